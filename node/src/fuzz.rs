@@ -12,7 +12,7 @@ mod replay;
 
 use bytes::Bytes;
 use prost::Message as _;
-use skein_node_core::batch::{self, Checked, MessageLimits};
+use skein_node_core::batch::{self, CheckedBatch, MessageLimits};
 use skein_node_peer as peer;
 use skein_node_raft as raft;
 use skein_node_storage::log;
@@ -80,7 +80,7 @@ pub fn kafka(bytes: &[u8]) -> bool {
 fn messages(bytes: &[u8]) -> bool {
     let batch = Bytes::copy_from_slice(bytes);
     let limits = MessageLimits { by_key: true, ..MessageLimits::up_to(bytes.len()) };
-    let Ok(Checked { count, runs }) = batch::check(&batch, &limits) else {
+    let Ok(CheckedBatch { count, runs }) = batch::check(&batch, &limits) else {
         let _ = (batch::messages(&batch).count(), batch::cut(&batch, 1, 2));
         return false;
     };

@@ -402,7 +402,7 @@ fn watch_disk(
     log: &Log,
     state: watch::Sender<DiskState>,
 ) -> impl Future<Output = ()> + use<> {
-    let watched = free_space::Watched {
+    let watched = free_space::WatchedDisk {
         disk: Arc::clone(env.disk()),
         dir: config.data_dir.clone(),
         disk_low_bytes: config.limits.disk_low_bytes,

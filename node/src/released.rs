@@ -2,6 +2,7 @@
 //!
 //! Each item is listed by name, so that an item which an inner crate makes public does not become part of this crate's
 //! API. Add one only if users need it. Hidden modules promise only the items and methods that were released.
+//! A type that its crate has renamed keeps its released name here.
 #![allow(deprecated, reason = "deprecated names are released too")]
 
 #[doc(hidden)]
@@ -25,8 +26,8 @@ pub mod auth {
 #[doc(hidden)]
 pub mod batch {
     pub use skein_node_core::batch::{
-        Allowances, BatchError, Checked, Fields, MessageLimits, check, check_converted, check_with, cut,
-        encoded_messages, messages, single, split, without_later_fields,
+        Allowances, BatchError, CheckedBatch as Checked, Fields, MessageLimits, check, check_converted,
+        check_with, cut, encoded_messages, messages, single, split, without_later_fields,
     };
 }
 
@@ -41,9 +42,9 @@ pub mod broker {
         DeadLetterInfo, DeadLetterReason, DeadLetterRoute, DeadLetterRun, DeclaredBinding, Destination,
         DropCounts, DropReason, EachMessage, EntryMeta, Event, FittedPublish, GiveUpReason, GivenUp, Group,
         GroupRecord, Growth, IMPLICIT_TOPICS, IdHash, IdsRecord, KafkaKey, KafkaProducerRecord,
-        KafkaQueueRecord, KafkaStateRecord, Live, LivePart, LogTime, Loss, Losses, MemberState, MessageMeta,
-        NamedBinding, Namespace, NodeAddresses, NodeCommand, NodeOutcome, Outcome, Overflow, PAGE_BLOCKS,
-        PARKED_RANGES_MAX, PRODUCER_IDLE_MAX_MS, PageRecord, PartitionLook, PartitionProgress,
+        KafkaQueueRecord, KafkaStateRecord, LivePart, LiveSize as Live, LogTime, Loss, Losses, MemberState,
+        MessageMeta, NamedBinding, Namespace, NodeAddresses, NodeCommand, NodeOutcome, Outcome, Overflow,
+        PAGE_BLOCKS, PARKED_RANGES_MAX, PRODUCER_IDLE_MAX_MS, PageRecord, PartitionLook, PartitionProgress,
         PasswordVerifier, Permission, Placement, Policy, Position, ProducerRecord, Properties, PublishPart,
         PublishedBatch, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX, Queue, QueueChange, QueueDeclaration, QueuePart,
         QueueRecord, Quota, ReadyRecord, Record, RecordKey, RecordProducer, RecordsPublish, RestoreError,
@@ -58,7 +59,8 @@ pub mod broker {
 #[doc(hidden)]
 pub mod checkpoint {
     pub use skein_node_storage::checkpoint::{
-        Changing, Checkpoint, CheckpointError, CheckpointReader, Checkpoints, Staged, StoredRecord,
+        ChangeGuard as Changing, Checkpoint, CheckpointError, CheckpointReader, Checkpoints, Staged,
+        StoredRecord,
     };
 }
 
@@ -110,7 +112,7 @@ pub mod env {
 
 #[doc(hidden)]
 pub mod free_space {
-    pub use skein_node_env::free_space::{DiskState, Watched, watch};
+    pub use skein_node_env::free_space::{DiskState, WatchedDisk as Watched, watch};
 }
 
 #[doc(hidden)]
@@ -131,10 +133,11 @@ pub mod listener {
 #[doc(hidden)]
 pub mod log {
     pub use skein_node_storage::log::{
-        Damage, DamagedRecord, Done, Entry, EntryId, Inspection, KeptEntry, Log, LogFailure, LogOptions,
-        LogStats, Lost, LostWrite, OpenError, Operation, Part, Parts, ReadError, RecordReport, RewriteError,
-        Rewritten, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATE_BYTES_MAX, SegmentFault, SegmentId,
-        SegmentReport, SegmentSurvey, ShardReport, ShardShare, ShardState, Stage, inspect,
+        Damage, DamagedRecord, Done, Entry, EntryId, Inspection, Log, LogFailure, LogOptions, LogStats,
+        LostWrite, OpenError, Operation, Part, Parts, ReadError, RecordReport, RetainedEntry as KeptEntry,
+        RewriteError, RewriteStats as Rewritten, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATE_BYTES_MAX,
+        SegmentFault, SegmentId, SegmentReport, SegmentSurvey, ShardLoss as Lost, ShardReport, ShardShare,
+        ShardState, Stage, inspect,
     };
 }
 
@@ -146,18 +149,18 @@ pub mod offsets {
 #[doc(hidden)]
 pub mod peer {
     pub use skein_node_peer::{
-        Connections, Dismissal, FailureDetector, Identity, IdentityCheck, Incoming, LevelSurvey, MemberList,
-        Members, NodeVersion, Peer, PeerHealth, PeerService, PeerTransport, Presence, Roster, Sightings,
-        is_host_and_port, says_removed, says_too_old,
+        Connections, FailureDetector, Identity, IdentityCheck, Incoming, LevelSurvey, MemberList, Members,
+        NodeVersion, Peer, PeerHealth, PeerService, PeerTransport, Presence, RemovalNotice as Dismissal,
+        Roster, Sightings, is_host_and_port, says_removed, says_too_old,
     };
 
     pub mod forward {
         pub use skein_node_peer::forward::{
-            AllocateProducerIdsRequest, AllocateProducerIdsResponse, CallHeader, CallReceiver, CallSender,
-            ChangeQueuesRequest, ChangeQueuesResponse, FRAMES_BYTES_MAX, Failure, ForwardError,
-            ForwardHandler, ForwardService, Forwarder, IncomingCall, NewQueue, NodeOverviewRequest,
-            ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest, ProposeRestoreResponse,
-            QueueToDelete, QueueUse, Received, Replies, UseQueueRequest, UseQueueResponse,
+            AllocateProducerIdsRequest, AllocateProducerIdsResponse, CallEvent as Received, CallHeader,
+            CallReceiver, CallSender, ChangeQueuesRequest, ChangeQueuesResponse, FRAMES_BYTES_MAX, Failure,
+            ForwardError, ForwardHandler, ForwardService, Forwarder, IncomingCall, NewQueue,
+            NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest,
+            ProposeRestoreResponse, QueueToDelete, QueueUse, Replies, UseQueueRequest, UseQueueResponse,
         };
     }
 }
@@ -185,16 +188,17 @@ pub mod raft {
         AppendRequests, AppendResults, CommandOutcome, Comparisons, FastFailover, FollowerLag, GroupError,
         GroupFailure, GroupsParts, LeaderAnnouncement, LeaderChanges, Leadership, Led, LoadError,
         MaintenanceError, MayBeReplaced, MembershipError, NeedsSnapshot, OpenGroupsError, PageMemory,
-        ProposeError, Proposed, RaftGroup, RaftGroups, ReceiveError, RegistryDeps, RepairSource, Repairs,
-        Replica, ReplicaSet, SavedStates, SavedStatesError, Scrubbing, SnapshotAnswers, SnapshotPieces,
-        Succession, Timers, TransferError, Transport, TransportError, UpkeepFailure,
+        ProposeError, ProposedCommand as Proposed, RaftGroup, RaftGroups, ReceiveError, RegistryDeps,
+        RepairSource, Repairs, Replica, ReplicaSet, SavedStates, SavedStatesError, ScrubOptions as Scrubbing,
+        SnapshotAnswers, SnapshotPieces, Succession, Timers, TransferError, Transport, TransportError,
+        UpkeepFailure,
     };
 
     pub mod codec {
         pub use skein_node_raft::codec::{
-            Commands, DecodeError, DecodedEntry, EntryHead, KEY_BYTES_MAX, PieceEncoder, Proposed,
-            decode_access_command, decode_entry, decode_record, encode_access_command, encode_entry,
-            encode_key, encode_record, queue_key_prefix,
+            Commands, DecodeError, DecodedEntry, EntryHead, KEY_BYTES_MAX, PieceEncoder,
+            ProposedCommand as Proposed, decode_access_command, decode_entry, decode_record,
+            encode_access_command, encode_entry, encode_key, encode_record, queue_key_prefix,
         };
     }
 
@@ -228,13 +232,13 @@ pub mod shard {
         Bodies, BodyError, BodyReader, ConsumerOptions, DeadLetterBatch, DeliveryHandle, FilterPredicate,
         GroupConsumer, GroupCounts, GroupUpdate, GroupUpdates, InternalClient, InternalClientError,
         JoinError, JoinMode, LeaseToken, MalformedToken, NewsReader, Outbox, OutboxItem, ReadyCounts,
-        ReadyError, Resumed, RetireIf, SettleError, SettleItem, SettleKind, ShardServer, ShardServers,
-        SubscribeError, Subscription, Unsettled, raise_of,
+        ReadyError, ResumedMessages as Resumed, RetireIf, SettleError, SettleItem, SettleKind, ShardServer,
+        ShardServers, SubscribeError, Subscription, UnsettledRange as Unsettled, raise_of,
     };
 
     pub mod dead_letters {
         pub use skein_node_shard::dead_letters::{
-            Courier, CourierError, DEAD_LETTER_BYTES_MAX, Fate, Letters, RoutedLetters, Wants,
+            Courier, CourierError, DEAD_LETTER_BYTES_MAX, Letters, RouteOutcome as Fate, RoutedLetters, Wants,
         };
     }
 }
@@ -247,7 +251,7 @@ pub mod tasks {
 #[doc(hidden)]
 pub mod telemetry {
     pub use skein_node_env::telemetry::{
-        Counted, Histogram, Metrics, TRACES, TelemetryError, TraceId, Traces, start,
+        Histogram, HistogramCounts as Counted, Metrics, TRACES, TelemetryError, TraceId, Traces, start,
     };
 }
 

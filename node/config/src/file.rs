@@ -12,7 +12,7 @@ use std::{
 use serde::Deserialize;
 use skein_node_core::broker::NodeAddresses;
 use skein_node_peer::{Members, is_host_and_port};
-use skein_node_raft::Scrubbing;
+use skein_node_raft::ScrubOptions;
 use skein_proto::{ids::NodeId, limits};
 use toml::Spanned;
 
@@ -535,8 +535,10 @@ impl LogFile {
             );
             return refuse(&self.snapshot_bytes_per_s, message);
         }
-        let scrubbing =
-            Scrubbing { bytes_per_s: self.scrub_bytes_per_s, every: Duration::from_secs(self.scrub_every_s) };
+        let scrubbing = ScrubOptions {
+            bytes_per_s: self.scrub_bytes_per_s,
+            every: Duration::from_secs(self.scrub_every_s),
+        };
         let direct_io = self.direct_io;
         Ok(LogConfig {
             segment_bytes,

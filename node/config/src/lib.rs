@@ -17,7 +17,7 @@ use std::{
 use skein_node_core::broker::NodeAddresses;
 use skein_node_env::disk;
 use skein_node_peer::Members;
-use skein_node_raft::{Scrubbing, Timers};
+use skein_node_raft::{ScrubOptions, Timers};
 pub use skein_node_tls::{TlsConfig, TlsMode};
 use skein_proto::ids::NodeId;
 
@@ -127,7 +127,7 @@ pub struct LogConfig {
     /// How fast snapshots are sent to other nodes, all of them together, in bytes a second; 0 for no limit.
     pub snapshot_bytes_per_s: u64,
     /// How cold segments are checked for damage.
-    pub scrubbing: Scrubbing,
+    pub scrubbing: ScrubOptions,
 }
 
 impl Config {

@@ -61,7 +61,7 @@ impl MessageLimits {
 
 /// The result of checking a sound batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckedBatch {
     /// The number of messages.
     pub count: u32,
     /// Runs of messages that are treated alike. Empty if all messages are ordinary.
@@ -128,7 +128,7 @@ pub enum BatchError {
 ///
 /// # Errors
 /// See [`BatchError`].
-pub fn check(batch: &[u8], limits: &MessageLimits) -> Result<Checked, BatchError> {
+pub fn check(batch: &[u8], limits: &MessageLimits) -> Result<CheckedBatch, BatchError> {
     check_with(batch, limits, Allowances::default())
 }
 
@@ -140,7 +140,7 @@ pub fn check_with(
     batch: &[u8],
     limits: &MessageLimits,
     allowances: Allowances,
-) -> Result<Checked, BatchError> {
+) -> Result<CheckedBatch, BatchError> {
     if batch.len() > limits::BATCH_BYTES_MAX && !is_one_large_message(batch, limits, allowances) {
         return Err(BatchError::TooManyBytes { bytes: batch.len(), bytes_max: limits::BATCH_BYTES_MAX });
     }
@@ -171,7 +171,7 @@ pub fn check_with(
     }
     match u32::try_from(position).expect("bounded by BATCH_MESSAGES_MAX") {
         0 => Err(BatchError::Empty),
-        count => Ok(Checked { count, runs: runs.finish() }),
+        count => Ok(CheckedBatch { count, runs: runs.finish() }),
     }
 }
 
@@ -417,7 +417,7 @@ mod tests {
 
     /// Returns how each message of a batch is treated, according to its runs.
     fn treated(batch: &Bytes) -> Vec<(Message, Properties, u64)> {
-        let Checked { count, runs } = check(batch, &ANY).unwrap();
+        let CheckedBatch { count, runs } = check(batch, &ANY).unwrap();
         let whole =
             BatchRun { count, length: batch.len() as u32, properties: Properties::default(), delay_ms: 0 };
         let mut rest = batch.clone();
@@ -569,7 +569,7 @@ mod tests {
         let message = Message { body: "b".into(), headers: headers("one"), ..Message::default() };
         let more = Message { headers: headers("two"), ..Message::default() };
         let batch = single(&message.encode_to_vec(), &more.encode_to_vec());
-        assert_eq!(check(&batch, &ANY), Ok(Checked { count: 1, runs: Vec::new() }));
+        assert_eq!(check(&batch, &ANY), Ok(CheckedBatch { count: 1, runs: Vec::new() }));
         let joined = MessageBatch::decode(batch).unwrap().messages.remove(0);
         assert_eq!(joined.body, "b");
         assert_eq!(joined.headers.len(), 2);

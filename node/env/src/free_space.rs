@@ -63,7 +63,7 @@ impl DiskState {
 }
 
 /// The disk to watch, and the parameters of its watermark.
-pub struct Watched {
+pub struct WatchedDisk {
     /// The disk.
     pub disk: Arc<dyn Disk>,
     /// The data directory.
@@ -74,7 +74,7 @@ pub struct Watched {
     pub segment_bytes: u64,
 }
 
-impl Watched {
+impl WatchedDisk {
     fn mark_bytes(&self, total_bytes: u64) -> u64 {
         match self.disk_low_bytes {
             0 => (total_bytes / MARK_PART).min(MARK_BYTES_MAX).max(MARK_SEGMENTS_MIN * self.segment_bytes),
@@ -104,7 +104,7 @@ impl Watched {
 
 /// Asks the disk again and again, as long as there are listeners. `spare_bytes` returns how many of the used bytes the
 /// log can use again. Listeners are woken when the disk becomes low, and when it no longer is.
-pub async fn watch(watched: Watched, spare_bytes: impl Fn() -> u64, state: watch::Sender<DiskState>) {
+pub async fn watch(watched: WatchedDisk, spare_bytes: impl Fn() -> u64, state: watch::Sender<DiskState>) {
     let mut ticks = tokio::time::interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut is_silent = false;
@@ -129,7 +129,7 @@ pub async fn watch(watched: Watched, spare_bytes: impl Fn() -> u64, state: watch
     }
 }
 
-fn log_change(watched: &Watched, before: DiskState, now: DiskState) {
+fn log_change(watched: &WatchedDisk, before: DiskState, now: DiskState) {
     let (dir, free_bytes) = (watched.dir.display(), now.free_bytes);
     if now.is_low && !before.is_low {
         tracing::warn!(
@@ -151,8 +151,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn watched(disk: &FaultyDisk, disk_low_bytes: u64) -> Watched {
-        Watched {
+    fn watched(disk: &FaultyDisk, disk_low_bytes: u64) -> WatchedDisk {
+        WatchedDisk {
             disk: Arc::new(disk.clone()),
             dir: PathBuf::from("data"),
             disk_low_bytes,

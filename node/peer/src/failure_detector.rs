@@ -76,7 +76,7 @@ pub struct PeerHealth {
 
 /// A peer's notice that this node cannot be part of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Dismissal {
+pub enum RemovalNotice {
     /// This node was removed.
     Removed {
         /// The node that says so.
@@ -121,7 +121,7 @@ pub struct FailureDetector {
     /// Receives each node whose process has died.
     pub deaths: mpsc::Sender<NodeId>,
     /// Receives the notice that this node has to stop.
-    pub dismissals: mpsc::Sender<Dismissal>,
+    pub dismissals: mpsc::Sender<RemovalNotice>,
     /// Learns of the cluster's feature level from the other nodes.
     pub identity: watch::Sender<Identity>,
 }
@@ -232,7 +232,7 @@ impl FailureDetector {
     fn on_heartbeat(&self, node: NodeId, heartbeat: AttendResponse) {
         let level = FeatureLevel::new(heartbeat.cluster_feature_level);
         if level > FeatureLevel::NEWEST {
-            return self.dismiss(Dismissal::TooOld { by: node, level });
+            return self.dismiss(RemovalNotice::TooOld { by: node, level });
         }
         // This node may lead a shard with entries of the new level before its replica of the catalog has the raise.
         self.identity.send_if_modified(|identity| identity.learn_level(level));
@@ -249,9 +249,9 @@ impl FailureDetector {
     async fn refused(&self, node: NodeId, refusal: &Status) -> StreamEnd {
         self.connections.report_tls_refusal(node, refusal);
         if identity_check::says_removed(refusal) {
-            self.dismiss(Dismissal::Removed { by: node });
+            self.dismiss(RemovalNotice::Removed { by: node });
         } else if let Some(level) = identity_check::says_too_old(refusal) {
-            self.dismiss(Dismissal::TooOld { by: node, level });
+            self.dismiss(RemovalNotice::TooOld { by: node, level });
         } else if refusal.code() == Code::PermissionDenied
             && let Some(version) = self.ask_version(node).await
         {
@@ -277,7 +277,7 @@ impl FailureDetector {
         Some(NodeVersion::from_proto(answer.into_inner().version))
     }
 
-    fn dismiss(&self, dismissal: Dismissal) {
+    fn dismiss(&self, dismissal: RemovalNotice) {
         // One is enough.
         let _ = self.dismissals.try_send(dismissal);
     }

@@ -25,7 +25,7 @@ pub use connections::{Connections, Members, Peer, is_host_and_port};
 #[cfg(any(test, feature = "testing"))]
 pub use dial::dial;
 pub use dial::{dial_member, dial_with_config};
-pub use failure_detector::{Dismissal, FailureDetector, PeerHealth};
+pub use failure_detector::{FailureDetector, PeerHealth, RemovalNotice};
 pub use identity_check::{IdentityCheck, says_removed, says_too_old};
 #[allow(deprecated, reason = "exports the deprecated type")]
 pub use presence::Presence;

@@ -7,7 +7,7 @@ use skein_node_raft::RaftGroups;
 use skein_proto::ids::NodeId;
 use tokio::sync::{mpsc, watch};
 
-use super::{Connections, Dismissal, FailureDetector, PeerHealth};
+use super::{Connections, FailureDetector, PeerHealth, RemovalNotice};
 
 /// Watches the other nodes.
 #[deprecated(note = "use `FailureDetector`")]
@@ -38,7 +38,7 @@ impl Presence {
             FailureDetector { node, connections, clock, groups, sightings, deaths, dismissals, identity };
         let relaying = async {
             while let Some(dismissal) = dismissed.recv().await {
-                if let Dismissal::Removed { by } = dismissal {
+                if let RemovalNotice::Removed { by } = dismissal {
                     // Fails when nobody listens.
                     let _ = removals.send(by).await;
                 }

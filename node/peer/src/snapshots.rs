@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use skein_node_raft::wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, StoredRecord};
-use skein_node_storage::log::{KeptEntry, Parts};
+use skein_node_storage::log::{Parts, RetainedEntry};
 use skein_proto::{ids::ShardId, peer};
 use tonic::Status;
 
@@ -89,7 +89,7 @@ pub(super) fn answer_from_proto(answer: peer::SnapshotAnswer) -> Result<Snapshot
     })
 }
 
-pub(super) fn entry_to_proto(entry: &KeptEntry) -> peer::KeptEntry {
+pub(super) fn entry_to_proto(entry: &RetainedEntry) -> peer::KeptEntry {
     let part = |(position, bytes): (u32, &Bytes)| peer::KeptPart { position, bytes: bytes.clone() };
     peer::KeptEntry {
         id: Some(peer::LogId { term: entry.term, index: entry.index }),
@@ -97,12 +97,12 @@ pub(super) fn entry_to_proto(entry: &KeptEntry) -> peer::KeptEntry {
     }
 }
 
-pub(super) fn entry_from_proto(entry: peer::KeptEntry) -> Result<KeptEntry, MissingField> {
+pub(super) fn entry_from_proto(entry: peer::KeptEntry) -> Result<RetainedEntry, MissingField> {
     // No entry has the last index: no range of indexes could end after it.
     let id = required(entry.id.filter(|id| id.index < u64::MAX), "KeptEntry", "id")?;
     let parts = entry.parts.into_iter().map(|part| (part.position, part.bytes)).collect();
     let parts = required(Parts::new(parts), "KeptEntry", "order of parts")?;
-    Ok(KeptEntry { index: id.index, term: id.term, parts })
+    Ok(RetainedEntry { index: id.index, term: id.term, parts })
 }
 
 fn entries_checksum(entries: &[peer::KeptEntry]) -> u32 {

@@ -15,7 +15,7 @@ use skein_node_raft::{
         VoteResponse,
     },
 };
-use skein_node_storage::log::KeptEntry;
+use skein_node_storage::log::RetainedEntry;
 use skein_proto::{
     ids::{NodeId, ShardId},
     peer,
@@ -212,7 +212,7 @@ impl Transport for PeerTransport {
         shard: ShardId,
         index: u64,
         committed_term: Option<u64>,
-    ) -> BoxFuture<'static, Result<Option<KeptEntry>, TransportError>> {
+    ) -> BoxFuture<'static, Result<Option<RetainedEntry>, TransportError>> {
         // The size of the entry is not known, so a peer gets more time for as long as it is seen to be alive.
         let connections = Arc::clone(&self.connections);
         let while_alive = async move {

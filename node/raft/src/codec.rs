@@ -21,7 +21,7 @@ mod topology;
 pub use access::{decode_access_command, encode_access_command};
 pub use backup::PieceEncoder;
 use bytes::Bytes;
-pub use entry::{Commands, DecodedEntry, EntryHead, Proposed, decode_entry, encode_entry};
+pub use entry::{Commands, DecodedEntry, EntryHead, ProposedCommand, decode_entry, encode_entry};
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};
 pub use restore::decode_piece;
 use skein_node_core::{

@@ -29,7 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use super::{
     adapter::{handle::RaftHandle, self_vote::SelfVote},
     backup::Freezer,
-    codec::Proposed,
+    codec::ProposedCommand,
     election::{
         eligibility::Eligibility,
         leader_hints::LeaderHints,
@@ -311,7 +311,7 @@ impl RaftGroup {
     /// proposer's mailbox is full. `permit` is held until the outcome is known.
     pub async fn propose_later(
         &self,
-        proposed: Proposed,
+        proposed: ProposedCommand,
         permit: Option<OwnedSemaphorePermit>,
     ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
         self.submit(proposed, permit, false, None).await
@@ -320,7 +320,7 @@ impl RaftGroup {
     /// Like [`propose_later`](Self::propose_later), for a batch that may be traced.
     pub async fn propose_followed(
         &self,
-        proposed: Proposed,
+        proposed: ProposedCommand,
         permit: OwnedSemaphorePermit,
         trace: Option<TraceId>,
     ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
@@ -331,7 +331,7 @@ impl RaftGroup {
     /// its own outcome.
     pub async fn propose_all(
         &self,
-        mut commands: Vec<(Proposed, Option<TraceId>)>,
+        mut commands: Vec<(ProposedCommand, Option<TraceId>)>,
         permit: OwnedSemaphorePermit,
     ) -> oneshot::Receiver<Result<Vec<CommandOutcome>, ProposeError>> {
         let (reply, outcomes) = oneshot::channel();
@@ -350,7 +350,7 @@ impl RaftGroup {
     /// to share its entry.
     pub async fn propose_patiently(
         &self,
-        proposed: Proposed,
+        proposed: ProposedCommand,
     ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
         self.submit(proposed, None, true, None).await
     }
@@ -360,7 +360,7 @@ impl RaftGroup {
     /// # Errors
     /// See [`ProposeError`], which tells "was not proposed" from "unknown".
     #[boxed]
-    pub async fn propose(&self, proposed: Proposed) -> Result<CommandOutcome, ProposeError> {
+    pub async fn propose(&self, proposed: ProposedCommand) -> Result<CommandOutcome, ProposeError> {
         // Without a quorum, openraft refuses the proposal.
         let _ = tokio::time::timeout(QUORUM_WAIT_MAX, self.handle.wait_for_quorum()).await;
         let outcome = self.propose_later(proposed, None).await;
@@ -396,7 +396,7 @@ impl RaftGroup {
 
     async fn submit(
         &self,
-        proposed: Proposed,
+        proposed: ProposedCommand,
         permit: Option<OwnedSemaphorePermit>,
         patient: bool,
         trace: Option<TraceId>,
@@ -409,7 +409,7 @@ impl RaftGroup {
 
     async fn enqueue(&self, proposal: Proposal) {
         let cluster = self.feature_level();
-        let needed = proposal.commands().map(Proposed::cluster_level_needed).fold(cluster, Ord::max);
+        let needed = proposal.commands().map(ProposedCommand::cluster_level_needed).fold(cluster, Ord::max);
         if needed > cluster {
             proposal.reply.refuse(ProposeError::FeatureLevelTooLow { needed, cluster });
         } else if let Err(refused) = self.proposals.send(proposal).await {

@@ -48,7 +48,7 @@ mod types;
 pub mod wire;
 
 pub use backup::FreezeError;
-pub use codec::Proposed;
+pub use codec::ProposedCommand;
 pub use election::{leader_hints::LeaderAnnouncement, transfer::TransferError};
 pub use error::{GroupError, GroupFailure};
 pub use failover::FastFailover;
@@ -59,7 +59,7 @@ pub use maintenance::{
     MaintenanceError,
     comparison::Comparisons,
     repair::{MayBeReplaced, RepairSource},
-    scrub::Scrubbing,
+    scrub::ScrubOptions,
 };
 pub use membership::MembershipError;
 pub use registry::{OpenGroupsError, RaftGroups, RegistryDeps};

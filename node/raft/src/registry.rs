@@ -33,7 +33,7 @@ use super::{
         comparison::{Comparer, Comparisons},
         rebuild::keep_intact,
         repair::Repairer,
-        scrub::{Scrubbing, scrub},
+        scrub::{ScrubOptions, scrub},
     },
     snapshot::Throttle,
     state::{damage::Repairs, load::LoadError, pages::PageMemory, store::ShardStore},
@@ -64,7 +64,7 @@ pub struct RegistryDeps {
     /// How fast all snapshots together are sent, in bytes per second; 0 for no limit.
     pub snapshot_bytes_per_s: u64,
     /// How the log is scrubbed.
-    pub scrubbing: Scrubbing,
+    pub scrubbing: ScrubOptions,
     /// The log's damaged entries.
     pub repairs: Repairs,
     /// Calls to peers.

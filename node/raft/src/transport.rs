@@ -10,7 +10,7 @@ use std::{
 
 pub use appends::AppendRequests;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
-use skein_node_storage::log::KeptEntry;
+use skein_node_storage::log::RetainedEntry;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -130,7 +130,7 @@ pub trait Transport: Send + Sync + 'static {
         shard: ShardId,
         index: u64,
         committed_term: Option<u64>,
-    ) -> BoxFuture<'static, Result<Option<KeptEntry>, TransportError>>;
+    ) -> BoxFuture<'static, Result<Option<RetainedEntry>, TransportError>>;
 
     /// Asks a peer to take over as leader.
     fn transfer_leader(

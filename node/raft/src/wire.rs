@@ -4,7 +4,7 @@ use bytes::Bytes;
 use openraft::alias;
 /// A record of a checkpoint.
 pub use skein_node_storage::checkpoint::StoredRecord;
-use skein_node_storage::log::{Entry, EntryId, KeptEntry};
+use skein_node_storage::log::{Entry, EntryId, RetainedEntry};
 use skein_proto::ids::{NodeId, ShardId};
 
 use super::types::{RaftLogId, RaftVote, TypeConfig};
@@ -128,7 +128,7 @@ pub enum SnapshotPiece {
     /// The first piece.
     Begin(SnapshotBegin),
     /// The parts that are still needed of entries that the state covers.
-    Entries(Vec<KeptEntry>),
+    Entries(Vec<RetainedEntry>),
     /// A part of the next record's value, which is too large for one piece.
     ValuePart(Bytes),
     /// Records of the state.

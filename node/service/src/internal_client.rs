@@ -14,7 +14,7 @@ use skein_node_service_base::{
 };
 use skein_node_shard::{
     DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError,
-    dead_letters::{Fate, RoutedLetters},
+    dead_letters::{RouteOutcome, RoutedLetters},
 };
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
@@ -49,7 +49,10 @@ impl InternalClient for Service {
         .boxed()
     }
 
-    fn route(&self, letters: RoutedLetters) -> BoxFuture<'static, Result<Vec<Fate>, InternalClientError>> {
+    fn route(
+        &self,
+        letters: RoutedLetters,
+    ) -> BoxFuture<'static, Result<Vec<RouteOutcome>, InternalClientError>> {
         RouteFollower { handles: Arc::clone(&self.handles), publishing: self.publishing.clone() }
             .follow(letters)
             .boxed()

@@ -13,7 +13,7 @@ use skein_node_core::broker::{
 };
 use skein_node_env::{tasks, tasks::boxed};
 use skein_node_peer::forward::ProposeRestoreResponse;
-use skein_node_raft::Proposed;
+use skein_node_raft::ProposedCommand;
 use skein_node_service_admin::catalog_writer::CatalogWriter;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, errors,
@@ -118,9 +118,9 @@ impl Restorer {
         let offsets = offsets.ok_or_else(|| out_of_order("the catalog's pieces must come first"))?;
         // These come first: once the piece counts as stored, nobody sends it again.
         for (shard, offsets) in offsets {
-            self.submit_restore(context, shard, &Proposed::restore(0, &offsets, payload)).await?;
+            self.submit_restore(context, shard, &ProposedCommand::restore(0, &offsets, payload)).await?;
         }
-        let proposed = Proposed::restore(head.attempt, &piece, payload);
+        let proposed = ProposedCommand::restore(head.attempt, &piece, payload);
         self.submit_restore(context, restored_shard(piece.source, shard_count), &proposed).await
     }
 
@@ -141,7 +141,7 @@ impl Restorer {
         if head.stage == RestoreStage::Defined {
             let sources: BTreeSet<_> = shard_ids.into_iter().map(ShardId::new).collect();
             for source in sources.into_iter().filter(|source| *source != ShardId::CATALOG) {
-                let probe = Proposed::restore(head.attempt, &piece::probe(source), &Bytes::new());
+                let probe = ProposedCommand::restore(head.attempt, &piece::probe(source), &Bytes::new());
                 let reached =
                     self.submit_restore(context, restored_shard(source, shard_count), &probe).await?;
                 if !reached.is_whole {
@@ -209,7 +209,7 @@ impl Restorer {
         backup: &str,
         step: RestoreStep,
     ) -> Result<ProposeRestoreResponse, Error> {
-        let proposed = Proposed::catalog(&CatalogCommand::Restore { backup: backup.to_owned(), step });
+        let proposed = ProposedCommand::catalog(&CatalogCommand::Restore { backup: backup.to_owned(), step });
         self.submit_restore(context, ShardId::CATALOG, &proposed).await
     }
 

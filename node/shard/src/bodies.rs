@@ -17,7 +17,7 @@ use skein_node_core::{
 use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::RaftGroup;
-use skein_node_storage::log::{KeptEntry, Log, Part, ReadError};
+use skein_node_storage::log::{Log, Part, ReadError, RetainedEntry};
 use skein_proto::{
     ids::{Offset, QueueId, ShardId},
     limits::BATCH_BYTES_MAX,
@@ -56,7 +56,7 @@ pub struct Bodies {
 }
 
 /// Entries that were read from disk together, by index.
-type ReadAheadEntries = Arc<Vec<KeptEntry>>;
+type ReadAheadEntries = Arc<Vec<RetainedEntry>>;
 
 /// Reads one stream's messages.
 pub struct BodyReader {
@@ -387,7 +387,7 @@ impl BodyReader {
     }
 }
 
-fn place_of(read: &[KeptEntry], index: u64) -> Option<usize> {
+fn place_of(read: &[RetainedEntry], index: u64) -> Option<usize> {
     read.binary_search_by_key(&index, |entry| entry.index).ok()
 }
 

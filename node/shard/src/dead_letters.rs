@@ -23,7 +23,7 @@ use skein_node_core::{
 };
 use skein_node_env::telemetry::LogLimit;
 use skein_node_planted::{Bug, is_planted};
-use skein_node_raft::{ProposeError, Proposed, RaftGroup};
+use skein_node_raft::{ProposeError, ProposedCommand, RaftGroup};
 use skein_proto::{
     broker::Message,
     dead_letter,
@@ -37,7 +37,7 @@ use tokio::{
 };
 
 use self::routed::{RoundOutcome, StallTimer};
-pub use super::internal_client::{Fate, RoutedLetters};
+pub use super::internal_client::{RouteOutcome, RoutedLetters};
 // Former names. A type alias could neither be implemented nor used as a constructor.
 #[doc(hidden)]
 pub use super::internal_client::{InternalClient as Courier, InternalClientError as CourierError};
@@ -294,7 +294,7 @@ async fn move_round(
     }
     let moved = Command::DeadLettersMoved { queue: key.queue, group: key.group, up_to };
     group.freezer().allow_removal().await;
-    within(STEP_WAIT_MAX, group.propose(Proposed::shard(&moved))).await?;
+    within(STEP_WAIT_MAX, group.propose(ProposedCommand::shard(&moved))).await?;
     Ok(RoundOutcome { up_to: Some(up_to), is_progress: true, ..RoundOutcome::default() })
 }
 
@@ -331,7 +331,7 @@ async fn route_round(
         let (unroutable, postponed) =
             (std::mem::take(&mut verdict.dropped), std::mem::take(&mut verdict.postponed));
         let change = QueueChange::DeadLettersRouted { group: key.group, up_to, unroutable, postponed };
-        let routed = Proposed::shard(&Command::Change { queue: key.queue, change });
+        let routed = ProposedCommand::shard(&Command::Change { queue: key.queue, change });
         group.freezer().allow_removal().await;
         within(STEP_WAIT_MAX, group.propose(routed)).await?;
     }

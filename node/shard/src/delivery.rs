@@ -64,8 +64,8 @@ use super::{
     filter_scan::FilterScan,
     group_updates::GroupMembers,
     handle::{
-        DeliveryHandle, GroupCounts, Inspection, JoinError, JoinMode, Request, Resumed, SettleError,
-        Subscribe, SubscribeError, SubscribeReply, Unsettled,
+        DeliveryHandle, GroupCounts, Inspection, JoinError, JoinMode, Request, ResumedMessages, SettleError,
+        Subscribe, SubscribeError, SubscribeReply, UnsettledRange,
     },
     internal_client::InternalClient,
     outbox::{OutboxItem, OutboxSender, outbox},
@@ -96,7 +96,7 @@ const OTHERS_GRACE_PART: u32 = 8;
 /// How many consumers can be expected to come back in that time. Larger groups get several parts.
 const CONSUMERS_PER_GRACE_PART: u32 = 1_024;
 
-type SettleReply = oneshot::Sender<Result<Vec<Unsettled>, SettleError>>;
+type SettleReply = oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>;
 
 /// A process that consumes several partitions or queues holds a lone suspect of each when one of them kills it. Each
 /// group therefore waits for a random time up to this when a consumer comes, so that the harmless ones get to go first.
@@ -537,7 +537,7 @@ impl Deliverer {
             replica.with_messages(|shard| self.track_consumer(shard, key, options, name.is_some()));
             let resumed = match mode {
                 JoinMode::ToStay { resume: Some(claim), .. } => self.resume(key, consumer, &claim),
-                _ => Resumed::default(),
+                _ => ResumedMessages::default(),
             };
             if name.is_some() && self.dispatcher.has_persistent_suspect(key) {
                 self.dispatcher.pause(key, self.now().steady_ms + self.random.u64() % SUSPECT_JITTER_MS);
@@ -568,7 +568,7 @@ impl Deliverer {
         });
     }
 
-    fn resume(&mut self, key: GroupKey, consumer: ConsumerId, claim: &Claim) -> Resumed {
+    fn resume(&mut self, key: GroupKey, consumer: ConsumerId, claim: &Claim) -> ResumedMessages {
         let now = self.now();
         let group_consumers = claim.group_consumers.max(self.dispatcher.expected(key));
         let others_until_ms = now.steady_ms + millis(rejoin_wait(self.grace, group_consumers));
@@ -594,7 +594,7 @@ impl Deliverer {
                 self.outboxes.remove(&former);
                 self.members.leave(key, former, self.dispatcher.expected(key));
             }
-            Resumed { held, settled, given_up }
+            ResumedMessages { held, settled, given_up }
         })
     }
 

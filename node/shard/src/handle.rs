@@ -105,7 +105,7 @@ impl JoinMode {
 
 /// The current state of the messages that were unacked on a consumer's lost stream.
 #[derive(Debug, Default)]
-pub struct Resumed {
+pub struct ResumedMessages {
     /// The messages that it holds again.
     pub held: OffsetSet,
     /// The messages that are acked.
@@ -151,7 +151,7 @@ pub struct SettleItem {
 
 /// Messages that were not settled, because the consumer does not hold them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Unsettled {
+pub struct UnsettledRange {
     /// The consumer that does not hold them.
     pub consumer: ConsumerId,
     /// Which messages.
@@ -209,7 +209,7 @@ pub(super) struct SubscribeReply {
     pub(super) consumer: ConsumerId,
     pub(super) run: GroupRun,
     pub(super) outbox: Outbox,
-    pub(super) resumed: Resumed,
+    pub(super) resumed: ResumedMessages,
     /// `None` for a consumer that takes messages only once.
     pub(super) updates: Option<GroupUpdates>,
 }
@@ -265,7 +265,7 @@ pub(super) enum Request {
     Settle {
         key: GroupKey,
         items: Vec<SettleItem>,
-        reply: oneshot::Sender<Result<Vec<Unsettled>, SettleError>>,
+        reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
     },
     Counts {
         key: GroupKey,
@@ -287,7 +287,7 @@ pub(super) enum Request {
     Scanned {
         scanned: FilterScan,
         unmatched: OffsetSet,
-        reply: oneshot::Sender<Result<Vec<Unsettled>, SettleError>>,
+        reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
     },
 }
 
@@ -449,7 +449,11 @@ impl DeliveryHandle {
     ///
     /// # Errors
     /// See [`SettleError`], which tells "nothing was settled" from "unknown".
-    pub async fn settle(&self, key: GroupKey, items: Vec<SettleItem>) -> Result<Vec<Unsettled>, SettleError> {
+    pub async fn settle(
+        &self,
+        key: GroupKey,
+        items: Vec<SettleItem>,
+    ) -> Result<Vec<UnsettledRange>, SettleError> {
         self.settle_later(key, items).await.await
     }
 
@@ -458,7 +462,7 @@ impl DeliveryHandle {
         &self,
         key: GroupKey,
         items: Vec<SettleItem>,
-    ) -> impl Future<Output = Result<Vec<Unsettled>, SettleError>> + Send + 'static {
+    ) -> impl Future<Output = Result<Vec<UnsettledRange>, SettleError>> + Send + 'static {
         let (reply, answer) = oneshot::channel();
         let sent = self.requests.send(Request::Settle { key, items, reply }).await.is_ok();
         async move {
@@ -482,7 +486,7 @@ impl DeliveryHandle {
         let consumers = self.inspect(key).await.consumers.into_iter();
         let brief = |(name, load): (String, ConsumerLoad)| GroupConsumer {
             name,
-            leased_messages: load.held_messages,
+            leased_messages: load.unacked_messages,
             priority: load.priority,
         };
         consumers.map(brief).collect()
@@ -538,7 +542,7 @@ impl Subscription {
 
     /// Returns the current state of the messages that were unacked on its previous stream.
     #[must_use]
-    pub fn resumed(&self) -> &Resumed {
+    pub fn resumed(&self) -> &ResumedMessages {
         &self.subscribed.resumed
     }
 

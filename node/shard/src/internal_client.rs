@@ -18,7 +18,10 @@ pub trait InternalClient: Send + Sync + 'static {
 
     /// Publishes messages to the queues that a dead-letter route leads to: to each once, however often this is called
     /// for it. Returns the outcome for each message.
-    fn route(&self, _letters: RoutedLetters) -> BoxFuture<'static, Result<Vec<Fate>, InternalClientError>> {
+    fn route(
+        &self,
+        _letters: RoutedLetters,
+    ) -> BoxFuture<'static, Result<Vec<RouteOutcome>, InternalClientError>> {
         Box::pin(async {
             Err(InternalClientError("this client cannot follow dead-letter routes".to_owned()))
         })
@@ -70,7 +73,7 @@ pub struct RoutedLetters {
 
 /// The outcome of routing a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum RouteOutcome {
     /// All queues that want it have stored it.
     Stored,
     /// Some have, and the others are full.

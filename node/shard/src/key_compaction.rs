@@ -23,7 +23,7 @@ use skein_node_env::{
     random::Random,
     tasks,
 };
-use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
+use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_proto::{
     ids::{Offset, QueueId},
     names,
@@ -283,7 +283,7 @@ impl Scan<'_> {
     async fn propose(&mut self, dead: Vec<OffsetRange>, cleaned_below: Offset) -> Result<(), PassError> {
         self.with_queue(|_| ())?;
         let change = QueueChange::Compact { dead, cleaned_below };
-        let proposed = Proposed::shard(&Command::Change { queue: self.queue, change });
+        let proposed = ProposedCommand::shard(&Command::Change { queue: self.queue, change });
         match self.cleaner.group.propose(proposed).await? {
             CommandOutcome::Shard(Outcome::Trimmed) => self.with_queue(|_| ()),
             _ => Err(PassError::Changed),

@@ -34,8 +34,8 @@ mod tracked_group;
 pub use bodies::{Bodies, BodyError, BodyReader, Piece};
 pub use group_updates::{GroupUpdate, GroupUpdates};
 pub use handle::{
-    DeliveryHandle, GroupConsumer, GroupCounts, Inspection, JoinError, JoinMode, Resumed, SettleError,
-    SettleItem, SettleKind, SubscribeError, Subscription, Unsettled,
+    DeliveryHandle, GroupConsumer, GroupCounts, Inspection, JoinError, JoinMode, ResumedMessages,
+    SettleError, SettleItem, SettleKind, SubscribeError, Subscription, UnsettledRange,
 };
 pub use internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError};
 pub use leases::{LeaseToken, MalformedToken};

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures::future;
 use skein_node_core::broker::{Command, DropReason, Group, Loss, Queue};
 use skein_node_env::clock::Clock;
-use skein_node_raft::{Proposed, RaftGroup};
+use skein_node_raft::{ProposedCommand, RaftGroup};
 use skein_proto::names;
 use tokio::time;
 
@@ -24,7 +24,7 @@ pub(super) async fn run(group: Arc<RaftGroup>, clock: Clock) {
     loop {
         time::sleep(CHECK_EVERY).await;
         let due = group.replica().with_messages(|shard| shard.parking_due(clock.wall_ms()));
-        let trim = |queue| group.propose(Proposed::shard(&Command::Trim { queue }));
+        let trim = |queue| group.propose(ProposedCommand::shard(&Command::Trim { queue }));
         // A queue whose trim fails is still due at the next check.
         future::join_all(due.into_iter().take(TRIMS_MAX).map(trim)).await;
         if clock.monotonic() >= quiet_until && report(&group) {

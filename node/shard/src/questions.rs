@@ -6,7 +6,7 @@ use skein_proto::ids::Offset;
 use tokio::sync::oneshot;
 
 use super::{
-    handle::{SettleError, Subscribe, Unsettled},
+    handle::{SettleError, Subscribe, UnsettledRange},
     redrive::Suspension,
 };
 
@@ -60,7 +60,7 @@ pub(super) enum Question {
     Discard {
         before: Offset,
         counted: Answer<u64>,
-        reply: oneshot::Sender<Result<Vec<Unsettled>, SettleError>>,
+        reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
     },
     Retire {
         condition: RetireIf,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Command, Outcome, Queue};
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
-use skein_node_raft::{CommandOutcome, Proposed, RaftGroup};
+use skein_node_raft::{CommandOutcome, ProposedCommand, RaftGroup};
 use skein_proto::{ids::QueueId, names};
 use tokio::{sync::watch, time};
 
@@ -116,7 +116,7 @@ async fn delete(
 ) -> Result<bool, InternalClientError> {
     let &UnusedQueue { ref name, queue, used_index, is_retired } = unused;
     let propose = async |command| {
-        let outcome = group.propose(Proposed::shard(&command)).await;
+        let outcome = group.propose(ProposedCommand::shard(&command)).await;
         outcome.map_err(|error| InternalClientError(error.to_string()))
     };
     if client.is_needed(name) {

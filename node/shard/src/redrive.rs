@@ -7,7 +7,7 @@ use skein_node_core::{
     dispatch::GroupKey,
     offsets::{OffsetRange, OffsetSet},
 };
-use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
+use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, QueueId},
@@ -175,7 +175,7 @@ impl Suspension {
     }
 
     async fn propose(&self, command: &Command) -> Result<Outcome, ProposeError> {
-        match self.group.propose(Proposed::shard(command)).await? {
+        match self.group.propose(ProposedCommand::shard(command)).await? {
             CommandOutcome::Shard(outcome) => Ok(outcome),
             CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),
         }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Command, Outcome, Position, Shard};
 use skein_node_env::{clock::Clock, random::Random, tasks, tasks::boxed, watches::UpdateWatch as _};
-use skein_node_raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups};
+use skein_node_raft::{CommandOutcome, Leadership, ProposeError, ProposedCommand, RaftGroup, RaftGroups};
 use skein_node_storage::log::Log;
 use skein_proto::ids::{QueueId, ShardId};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -76,7 +76,7 @@ impl ShardServer {
             return Ok(known);
         }
         let create = Command::CreateGroup { queue, name: name.to_owned(), start, filter: Vec::new() };
-        match self.group.propose(Proposed::shard(&create)).await? {
+        match self.group.propose(ProposedCommand::shard(&create)).await? {
             CommandOutcome::Shard(outcome) => Ok(outcome),
             CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),
         }
@@ -89,7 +89,7 @@ impl ShardServer {
     #[boxed]
     pub async fn ensure_feature_level(&self) -> Result<(), ProposeError> {
         match raise_of(&self.group) {
-            Some(raise) => self.group.propose(Proposed::shard(&raise)).await.map(drop),
+            Some(raise) => self.group.propose(ProposedCommand::shard(&raise)).await.map(drop),
             None => Ok(()),
         }
     }

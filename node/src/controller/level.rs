@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use skein_node_core::broker::{CatalogCommand, NodeCommand};
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_peer::{Identity, LevelSurvey, PeerHealth};
-use skein_node_raft::{Proposed, RaftGroups};
+use skein_node_raft::{ProposedCommand, RaftGroups};
 use tokio::sync::watch;
 
 /// How often to reconcile without a cause: this node may have begun to lead, or its proposal may have failed.
@@ -49,7 +49,7 @@ impl LevelReconciler {
         let survey = catalog.replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports));
         let Some(level) = survey.automatic_raise() else { return };
         let raise = NodeCommand::RaiseFeatureLevel { level, nodes: survey.nodes() };
-        if let Err(error) = catalog.propose(Proposed::catalog(&CatalogCommand::Node(raise))).await {
+        if let Err(error) = catalog.propose(ProposedCommand::catalog(&CatalogCommand::Node(raise))).await {
             // The next round proposes it again.
             tracing::debug!(%error, "the feature level was not raised");
         }

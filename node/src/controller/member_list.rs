@@ -10,7 +10,7 @@ use skein_node_core::broker::{
     NodeCommand,
 };
 use skein_node_peer::{Connections, Identity, MemberList, Members};
-use skein_node_raft::{Proposed, RaftGroups, Transport};
+use skein_node_raft::{ProposedCommand, RaftGroups, Transport};
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
@@ -140,7 +140,7 @@ impl MemberListReconciler {
     }
 
     async fn propose(&self, command: CatalogCommand) {
-        let proposed = Proposed::catalog(&command);
+        let proposed = ProposedCommand::catalog(&command);
         if let Err(error) = self.groups.catalog().propose(proposed).await {
             // The next round proposes it again if the catalog still lacks it.
             tracing::debug!(%error, "the catalog's member list was not updated");

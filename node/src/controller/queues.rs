@@ -16,7 +16,7 @@ use futures::{
 };
 use skein_node_core::broker::{CatalogQueue, Command, Outcome, Queue, Settings};
 use skein_node_env::{clock::Clock, watches::ReadWatch as _};
-use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup, RaftGroups};
+use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup, RaftGroups};
 use skein_node_shard::raise_of;
 use skein_proto::ids::{QueueId, ShardId};
 use tokio_stream::wrappers::WatchStream;
@@ -152,10 +152,11 @@ async fn reconcile_shard(
         }
     });
     let commands: Vec<_> = raise_of(group).into_iter().chain(commands).collect();
-    let outcomes = stream::iter(commands.iter().map(Proposed::shard).map(|proposed| group.propose(proposed)))
-        .buffered(IN_FLIGHT_MAX)
-        .collect::<Vec<_>>()
-        .await;
+    let outcomes =
+        stream::iter(commands.iter().map(ProposedCommand::shard).map(|proposed| group.propose(proposed)))
+            .buffered(IN_FLIGHT_MAX)
+            .collect::<Vec<_>>()
+            .await;
     let all_at = before.filter(|_| changed.is_some()).map_or(now, |before| before.all_at);
     outcomes.iter().all(is_done).then_some(ReconciledRevision { term, revision, retired, all_at })
 }
@@ -246,7 +247,7 @@ mod tests {
     }
 
     async fn change_catalog(groups: &RaftGroups, command: CatalogCommand) {
-        groups.catalog().propose(Proposed::catalog(&command)).await.unwrap();
+        groups.catalog().propose(ProposedCommand::catalog(&command)).await.unwrap();
     }
 
     /// The clock stands still, so that nobody looks at all queues again.
@@ -263,7 +264,7 @@ mod tests {
             shard_count: 1,
             colocated_with: None,
         };
-        let propose = async |command| shard.propose(Proposed::shard(&command)).await.unwrap();
+        let propose = async |command| shard.propose(ProposedCommand::shard(&command)).await.unwrap();
         let used = async {
             change_catalog(&groups, create("orders")).await;
             shard.replica().wait_open(QUEUE, 1).await;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skein_node_env::{clock::Clock, free_space::DiskState, tasks::TaskGroup, watches::ReadWatch as _};
-use skein_node_peer::{Connections, Dismissal, FailureDetector, Identity, PeerHealth};
+use skein_node_peer::{Connections, FailureDetector, Identity, PeerHealth, RemovalNotice};
 use skein_node_raft::{FastFailover, RaftGroups, Transport};
 use tokio::sync::{mpsc, watch};
 
@@ -122,8 +122,8 @@ fn start_failure_detector(
     tasks.spawn(FastFailover::new(node, Arc::clone(groups), Arc::clone(transport)).run(dead));
     tasks.spawn(async move {
         let failure = match dismissed.recv().await {
-            Some(Dismissal::Removed { by }) => NodeFailure::Removed { by },
-            Some(Dismissal::TooOld { by, level }) => NodeFailure::TooOld { by, level },
+            Some(RemovalNotice::Removed { by }) => NodeFailure::Removed { by },
+            Some(RemovalNotice::TooOld { by, level }) => NodeFailure::TooOld { by, level },
             None => return,
         };
         // The receiver is gone if the node is already stopping.

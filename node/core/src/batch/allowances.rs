@@ -60,7 +60,7 @@ mod tests {
     use skein_proto::broker::{Message, MessageBatch};
 
     use super::*;
-    use crate::batch::{BatchError, Checked, MessageLimits, check_with, single};
+    use crate::batch::{BatchError, CheckedBatch, MessageLimits, check_with, single};
 
     const THIRD: Allowances = Allowances { priority_max: None, is_level_four: false, is_dead_letter: false };
     const FOURTH: Allowances = Allowances { is_level_four: true, ..THIRD };
@@ -74,7 +74,7 @@ mod tests {
         messages: &[&Message],
         bytes_max: usize,
         allowances: Allowances,
-    ) -> Result<Checked, BatchError> {
+    ) -> Result<CheckedBatch, BatchError> {
         let batch = MessageBatch { messages: messages.iter().copied().cloned().collect() }.encode_to_vec();
         check_with(&batch, &MessageLimits::up_to(bytes_max), allowances)
     }

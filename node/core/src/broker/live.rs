@@ -15,7 +15,7 @@ pub struct LivePart {
 
 /// How much of some entries is still needed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Live {
+pub struct LiveSize {
     /// The bytes of all parts.
     pub bytes: u64,
     /// How many parts there are.
@@ -28,7 +28,7 @@ pub struct Live {
 pub(super) struct LiveTally {
     /// In rising order. Slot `n` lies before border `n`; one more slot lies after the last border.
     borders: Vec<u64>,
-    slots: Vec<Live>,
+    slots: Vec<LiveSize>,
 }
 
 impl LiveTally {
@@ -36,7 +36,7 @@ impl LiveTally {
         let mut borders: Vec<_> = ranges.iter().flat_map(|range| [range.start, range.end]).collect();
         borders.sort_unstable();
         borders.dedup();
-        let slots = vec![Live::default(); borders.len() + 1];
+        let slots = vec![LiveSize::default(); borders.len() + 1];
         Self { borders, slots }
     }
 
@@ -46,14 +46,14 @@ impl LiveTally {
     }
 
     /// Adds the live data of the entry at `index`, and of other entries in the same slot.
-    pub(super) fn add(&mut self, index: u64, live: Live) {
+    pub(super) fn add(&mut self, index: u64, live: LiveSize) {
         let slot = self.slot(index);
         self.slots[slot].add(live);
     }
 
     /// Returns how much is needed of each range, in order.
-    pub(super) fn answer(self, ranges: &[Range<u64>]) -> Vec<Live> {
-        let mut sum = Live::default();
+    pub(super) fn answer(self, ranges: &[Range<u64>]) -> Vec<LiveSize> {
+        let mut sum = LiveSize::default();
         let below: Vec<_> = self
             .slots
             .iter()
@@ -65,10 +65,10 @@ impl LiveTally {
         let below = |border| below[self.borders.partition_point(|other| *other < border)];
         let within = |range: &Range<u64>| {
             if range.is_empty() {
-                return Live::default();
+                return LiveSize::default();
             }
             let (all, before) = (below(range.end), below(range.start));
-            Live { bytes: all.bytes - before.bytes, parts: all.parts - before.parts }
+            LiveSize { bytes: all.bytes - before.bytes, parts: all.parts - before.parts }
         };
         ranges.iter().map(within).collect()
     }
@@ -78,7 +78,7 @@ impl LiveTally {
     }
 }
 
-impl Live {
+impl LiveSize {
     const fn add(&mut self, other: Self) {
         self.bytes += other.bytes;
         self.parts += other.parts;

@@ -70,7 +70,7 @@ pub use group::{
 pub use invitations::{Enrollment, Invitation, InvitationChange, InvitationCommand, InvitationOutcome};
 pub use kafka_producers::RecordProducer;
 pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};
-pub use live::{Live, LivePart};
+pub use live::{LivePart, LiveSize};
 pub use log_time::LogTime;
 /// Deprecated name of [`MemberState`].
 pub use nodes::MemberState as Standing;

@@ -7,7 +7,7 @@ use std::{
 
 use skein_proto::ids::{Offset, QueueId};
 
-use super::{Block, Live, PAGE_BLOCKS, PageRecord, SavedPages, packed::Packed, spill::Spilled};
+use super::{Block, LiveSize, PAGE_BLOCKS, PageRecord, SavedPages, packed::Packed, spill::Spilled};
 use crate::offsets::OffsetRange;
 
 /// The number of words in a [`RowSet`].
@@ -364,8 +364,8 @@ impl Sums {
         Self { blocks: 1, messages: block.count.into(), bytes: block.span.length.into(), special_blocks }
     }
 
-    pub(super) const fn live(self) -> Live {
-        Live { bytes: self.bytes, parts: self.blocks }
+    pub(super) const fn live(self) -> LiveSize {
+        LiveSize { bytes: self.bytes, parts: self.blocks }
     }
 }
 

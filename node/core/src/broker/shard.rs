@@ -19,7 +19,7 @@ use skein_proto::{
 
 use self::staging::Staging;
 use super::{
-    BlockSlice, Command, CoordinatedGroup, DropCounts, EntryMeta, Event, Live, LivePart, LogTime, Losses,
+    BlockSlice, Command, CoordinatedGroup, DropCounts, EntryMeta, Event, LivePart, LiveSize, LogTime, Losses,
     Outcome, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned, Settings,
     closed_queues::ClosedQueues,
     coordination::CoordinatedGroups,
@@ -165,7 +165,7 @@ impl Shard {
     /// Returns how much of each of these ranges of entries some group may still need, in their order. The ranges may
     /// overlap. Looks at every page of blocks, but only into those that lie on a range's border.
     #[must_use]
-    pub fn live_in(&self, ranges: &[Range<u64>]) -> Vec<Live> {
+    pub fn live_in(&self, ranges: &[Range<u64>]) -> Vec<LiveSize> {
         let mut tally = LiveTally::new(ranges);
         for queue in self.queues.values() {
             queue.tally_live(&mut tally);

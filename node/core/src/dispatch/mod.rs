@@ -20,7 +20,7 @@ mod waits;
 
 pub use dispatcher::{Dispatcher, Resumption};
 use skein_proto::ids::{GroupId, Offset, QueueId};
-pub use waits::{ConsumerLoad, DelayedMessages, Obstacle, Waits};
+pub use waits::{BlockReason, ConsumerLoad, DelayedMessages, Waits};
 
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 

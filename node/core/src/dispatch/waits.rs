@@ -6,7 +6,7 @@ use super::Credit;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Waits {
     /// Why ready messages are not being delivered, and their count. `None` if they are about to be delivered.
-    pub ready: Option<(Obstacle, u64)>,
+    pub ready: Option<(BlockReason, u64)>,
     /// Messages behind an unsettled one with the same key.
     pub behind_key: u64,
     /// Messages that were returned with a delay.
@@ -17,7 +17,7 @@ pub struct Waits {
 
 /// Why ready messages are not being delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum BlockReason {
     /// A new leader waits for the consumers of the old one.
     Grace,
     /// The group has no consumer.
@@ -43,9 +43,9 @@ pub struct DelayedMessages {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsumerLoad {
     /// The number of unacked messages.
-    pub held_messages: u64,
+    pub unacked_messages: u64,
     /// The size of the unacked messages, in bytes.
-    pub held_bytes: u64,
+    pub unacked_bytes: u64,
     /// The consumer's limits on unacked messages and bytes.
     pub credit: Credit,
     /// The consumer's priority.

@@ -19,7 +19,7 @@ pub struct Histogram(histogram::Histogram);
 
 /// The counts of a histogram.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Counted {
+pub struct HistogramCounts {
     /// Each bound in seconds, and the number of durations up to it.
     pub up_to: Vec<(f64, u64)>,
     /// The number of durations.
@@ -36,7 +36,7 @@ impl Histogram {
 
     /// Returns the counts so far. Slow: the library shows its counts only by encoding them.
     #[must_use]
-    pub fn counted(&self) -> Counted {
+    pub fn counted(&self) -> HistogramCounts {
         let metrics = Metrics::default();
         metrics.register("h", "", self.clone());
         let text = metrics.to_text();
@@ -44,7 +44,7 @@ impl Histogram {
             let lines = text.lines().filter(move |line| line.starts_with(series));
             lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
         };
-        Counted {
+        HistogramCounts {
             up_to: BOUNDS_S.into_iter().zip(values("h_bucket").map(|count| count as u64)).collect(),
             count: values("h_count").sum::<f64>() as u64,
             sum_s: values("h_sum").sum(),
@@ -86,7 +86,7 @@ mod tests {
         for us in [0, 100, 101, 5_000_000, 9_000_000] {
             histogram.record(Duration::from_micros(us));
         }
-        let Counted { up_to, count, sum_s } = histogram.counted();
+        let HistogramCounts { up_to, count, sum_s } = histogram.counted();
         assert_eq!((up_to[0], up_to[1], up_to[14]), ((0.0001, 2), (0.00025, 3), (5.0, 4)));
         assert!(count == 5 && (sum_s - 14.000_201).abs() < 1e-9, "{count} in {sum_s} s");
     }

@@ -11,7 +11,7 @@ mod traces;
 
 use std::{env, io::IsTerminal as _};
 
-pub use histogram::{Counted, Histogram};
+pub use histogram::{Histogram, HistogramCounts};
 pub use log_limit::LogLimit;
 pub use message_spans::PARENTS_PER_BATCH_MAX;
 pub use metrics::Metrics;

@@ -51,7 +51,7 @@ pub enum ForwardError {
 
 /// The next event on a call.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Received {
+pub enum CallEvent {
     /// A message.
     Message(Bytes),
     /// This many bytes wait at the other end, and are sent once they are granted.

@@ -25,7 +25,7 @@ use tonic::{Code, Streaming};
 
 use super::{
     FRAMES_BYTES_MAX,
-    call::{CallHeader, Failure, ForwardError, Received},
+    call::{CallEvent, CallHeader, Failure, ForwardError},
     legacy,
     link::{CallReceiver, CallSender, Link, Role},
 };
@@ -226,13 +226,13 @@ impl Replies {
     ///
     /// # Errors
     /// When the call has failed, after the messages that came before.
-    pub async fn next(&mut self) -> Result<Received, ForwardError> {
+    pub async fn next(&mut self) -> Result<CallEvent, ForwardError> {
         let next = match &mut self.source {
             Source::Link(receiver) => receiver.next().await?,
             Source::Legacy(replies) => legacy::next(replies).await?,
         };
         match (next, self.refusal.get()) {
-            (Received::End, Some(refusal)) => Err(refusal.clone()),
+            (CallEvent::End, Some(refusal)) => Err(refusal.clone()),
             (next, _) => Ok(next),
         }
     }

@@ -16,7 +16,7 @@ use tonic::{
     transport::Channel,
 };
 
-use super::call::{CallHeader, Failure, ForwardError, Received};
+use super::call::{CallEvent, CallHeader, Failure, ForwardError};
 
 /// Keeps an older node from forwarding the call again.
 const FORWARDED: &str = "skein-forwarded";
@@ -47,9 +47,9 @@ pub(super) async fn call(
         .map_err(|status| failed(&status))
 }
 
-pub(super) async fn next(replies: &mut Streaming<Bytes>) -> Result<Received, ForwardError> {
+pub(super) async fn next(replies: &mut Streaming<Bytes>) -> Result<CallEvent, ForwardError> {
     let reply = replies.message().await.map_err(|status| failed(&status))?;
-    Ok(reply.map_or(Received::End, Received::Message))
+    Ok(reply.map_or(CallEvent::End, CallEvent::Message))
 }
 
 fn failed(status: &Status) -> ForwardError {

@@ -15,7 +15,7 @@ use skein_proto::peer::{ForwardEnd, ForwardFrame, ForwardFrames, ForwardOpen};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    call::{self, CallHeader, Failure, ForwardError, Received},
+    call::{self, CallEvent, CallHeader, Failure, ForwardError},
     window::{CreditExceeded, ReceiveWindow, SendWindow},
 };
 
@@ -387,13 +387,13 @@ impl CallReceiver {
     ///
     /// # Errors
     /// When the call has failed, after the messages that came before.
-    pub async fn next(&mut self) -> Result<Received, ForwardError> {
+    pub async fn next(&mut self) -> Result<CallEvent, ForwardError> {
         self.wait_for(|call| {
             if let Some(message) = call.receiving.pop() {
-                return Some(Ok(Received::Message(message)));
+                return Some(Ok(CallEvent::Message(message)));
             }
-            let ended = call.ended.clone().map(|ended| ended.map(|()| Received::End));
-            ended.or_else(|| call.receiving.awaiting_grant().map(|bytes| Ok(Received::Announced(bytes))))
+            let ended = call.ended.clone().map(|ended| ended.map(|()| CallEvent::End));
+            ended.or_else(|| call.receiving.awaiting_grant().map(|bytes| Ok(CallEvent::Announced(bytes))))
         })
         .await
     }
@@ -408,12 +408,12 @@ impl CallReceiver {
     pub async fn message(&mut self) -> Option<Bytes> {
         loop {
             match self.next().await.ok()? {
-                Received::Message(message) => return Some(message),
-                Received::Announced(_) => {
+                CallEvent::Message(message) => return Some(message),
+                CallEvent::Announced(_) => {
                     self.link.state().update(self.id, |call| call.receiving.widen());
                     self.grant();
                 }
-                Received::End => return None,
+                CallEvent::End => return None,
             }
         }
     }

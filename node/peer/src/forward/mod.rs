@@ -22,7 +22,7 @@ pub use skein_proto::peer::{
 };
 
 pub use self::{
-    call::{CallHeader, Failure, ForwardError, Received},
+    call::{CallEvent, CallHeader, Failure, ForwardError},
     client::{Forwarder, Replies},
     link::{CallReceiver, CallSender},
     server::{ForwardHandler, ForwardService, IncomingCall},

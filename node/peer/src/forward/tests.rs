@@ -45,7 +45,7 @@ impl Pair {
     }
 }
 
-fn now(receiver: &mut CallReceiver) -> Option<Result<Received, ForwardError>> {
+fn now(receiver: &mut CallReceiver) -> Option<Result<CallEvent, ForwardError>> {
     receiver.next().now_or_never()
 }
 
@@ -66,7 +66,7 @@ fn calls_that_gather_cross_in_one_batch_with_their_context() {
     let _calls: Vec<_> = (0..1_000).map(|_| pair.caller.open(header.clone(), "x".into())).collect();
     assert_eq!((pair.exchange(), pair.incoming.len()), (1, 1_000));
     let (arrived, _, requests) = &mut pair.incoming[999];
-    assert_eq!((&*arrived, now(requests)), (&header, Some(Ok(Received::Message("x".into())))));
+    assert_eq!((&*arrived, now(requests)), (&header, Some(Ok(CallEvent::Message("x".into())))));
 }
 
 #[test]
@@ -78,14 +78,14 @@ fn a_call_that_is_not_read_stays_at_the_leader_and_holds_up_no_other() {
     to_other.send("confirm".into());
     drop(to_other);
     pair.exchange();
-    assert_eq!(now(&mut other), Some(Ok(Received::Message("confirm".into()))));
-    assert_eq!(now(&mut other), Some(Ok(Received::End)));
+    assert_eq!(now(&mut other), Some(Ok(CallEvent::Message("confirm".into()))));
+    assert_eq!(now(&mut other), Some(Ok(CallEvent::End)));
     assert!(to_stalled.ready(0).now_or_never().is_none());
 
-    assert_eq!(now(&mut stalled), Some(Ok(Received::Announced((1 << 20) + 32))));
+    assert_eq!(now(&mut stalled), Some(Ok(CallEvent::Announced((1 << 20) + 32))));
     stalled.grant();
     pair.exchange();
-    assert_eq!(now(&mut stalled), Some(Ok(Received::Message(large()))));
+    assert_eq!(now(&mut stalled), Some(Ok(CallEvent::Message(large()))));
     assert!(to_stalled.ready(0).now_or_never().is_some());
 }
 
@@ -102,7 +102,7 @@ fn a_small_answer_overtakes_large_ones_of_other_calls() {
     carry(&pair.caller, &pair.leader);
     to_small.send("confirm".into());
     carry(&pair.leader, &pair.caller);
-    assert_eq!(now(&mut small), Some(Ok(Received::Message("confirm".into()))));
+    assert_eq!(now(&mut small), Some(Ok(CallEvent::Message("confirm".into()))));
     assert_eq!(now(&mut browsers[7].0), None);
 }
 
@@ -115,10 +115,10 @@ fn a_refusal_comes_after_the_messages_before_it() {
     sender.set_outcome(Err(failure.clone()));
     drop(sender);
     pair.exchange();
-    assert!(matches!(now(&mut replies), Some(Ok(Received::Announced(_)))));
+    assert!(matches!(now(&mut replies), Some(Ok(CallEvent::Announced(_)))));
     replies.grant();
     pair.exchange();
-    assert_eq!(now(&mut replies), Some(Ok(Received::Message(large()))));
+    assert_eq!(now(&mut replies), Some(Ok(CallEvent::Message(large()))));
     assert_eq!(now(&mut replies), Some(Err(ForwardError::Refused(failure))));
 }
 

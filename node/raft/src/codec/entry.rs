@@ -45,7 +45,7 @@ pub struct EntryHead {
 
 /// A command that waits to be proposed.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Proposed(wire::Command);
+pub struct ProposedCommand(wire::Command);
 
 /// An entry as read from the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl EntryHead {
     }
 }
 
-impl Proposed {
+impl ProposedCommand {
     /// Whether the command is part of the flow of messages. Only the leader's replica is ever awaited for those.
     pub(crate) const fn is_traffic(&self) -> bool {
         matches!(
@@ -160,7 +160,7 @@ impl Proposed {
         }))
     }
 
-    /// Makes a command of [`Proposed::publish_each`] store the first messages that fit, if `partial`, and count only
+    /// Makes a command of [`ProposedCommand::publish_each`] store the first messages that fit, if `partial`, and count only
     /// the bodies towards the limit of bytes, if it gets the size of each. Either needs the fourth feature level.
     ///
     /// # Panics
@@ -175,7 +175,7 @@ impl Proposed {
         self
     }
 
-    /// Makes a command of [`Proposed::publish_each`] store its messages for one group. Needs the seventh feature level.
+    /// Makes a command of [`ProposedCommand::publish_each`] store its messages for one group. Needs the seventh feature level.
     ///
     /// # Panics
     /// If it is another command.
@@ -217,7 +217,7 @@ impl Proposed {
         self.0.encode_to_vec().into()
     }
 
-    /// Reads a step of a restore from [`Proposed::to_bytes`], and makes sure that this shard's replicas can decode it.
+    /// Reads a step of a restore from [`ProposedCommand::to_bytes`], and makes sure that this shard's replicas can decode it.
     pub fn restore_from_bytes(shard: ShardId, bytes: &Bytes) -> Result<Self, DecodeError> {
         let command = wire::Command::decode(bytes.clone())?;
         match (&command.command, shard) {
@@ -236,7 +236,7 @@ impl Proposed {
     ///
     /// # Panics
     /// If the command is a publish or a piece of a backup, which is not complete without its batch: use
-    /// [`Proposed::publish`] or [`Proposed::publish_each`].
+    /// [`ProposedCommand::publish`] or [`ProposedCommand::publish_each`].
     #[must_use]
     pub fn shard(command: &Command) -> Self {
         Self::of(match command {
@@ -335,13 +335,13 @@ impl Proposed {
 
 /// Encodes the body of an entry. The commands must all be for the same kind of shard. Each batch is copied once.
 #[must_use]
-pub fn encode_entry(head: EntryHead, commands: &[Proposed]) -> Bytes {
+pub fn encode_entry(head: EntryHead, commands: &[ProposedCommand]) -> Bytes {
     let EntryHead { leader_time_ms, replicated_index } = head;
-    let level = commands.iter().map(Proposed::feature_level).max().map_or(0, FeatureLevel::stored);
+    let level = commands.iter().map(ProposedCommand::feature_level).max().map_or(0, FeatureLevel::stored);
     let len = encoding::uint64::encoded_len(tag::LEADER_TIME_MS, &leader_time_ms)
         + encoding::uint64::encoded_len(tag::REPLICATED_INDEX, &replicated_index)
         + encoding::uint32::encoded_len(tag::FEATURE_LEVEL, &level)
-        + commands.iter().map(Proposed::encoded_len).sum::<usize>();
+        + commands.iter().map(ProposedCommand::encoded_len).sum::<usize>();
     let mut payload = BytesMut::with_capacity(len);
     encoding::uint64::encode(tag::LEADER_TIME_MS, &leader_time_ms, &mut payload);
     encoding::uint64::encode(tag::REPLICATED_INDEX, &replicated_index, &mut payload);

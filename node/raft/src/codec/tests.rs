@@ -25,7 +25,7 @@ use skein_proto::{
 
 use self::catalog::{catalog_command, keyed_catalog_record};
 use super::{
-    Commands, DecodeError, EntryHead, Proposed, decode_entry, decode_record, encode_entry, encode_key,
+    Commands, DecodeError, EntryHead, ProposedCommand, decode_entry, decode_record, encode_entry, encode_key,
     encode_record, queue_key_prefix,
 };
 
@@ -209,15 +209,15 @@ fn publish_each() -> impl Strategy<Value = (Command, Bytes)> {
     })
 }
 
-fn proposed(command: &Command, batch: &Bytes) -> Proposed {
+fn proposed(command: &Command, batch: &Bytes) -> ProposedCommand {
     match command {
         Command::Publish { queue, producer, count, runs, partitions, .. } => {
-            Proposed::publish(*queue, *producer, *count, batch.clone(), runs, *partitions)
+            ProposedCommand::publish(*queue, *producer, *count, batch.clone(), runs, *partitions)
         }
         Command::PublishEach { queue, producer, messages, routed, partitions, .. } => {
-            Proposed::publish_each(*queue, *producer, batch.clone(), messages, *routed, *partitions)
+            ProposedCommand::publish_each(*queue, *producer, batch.clone(), messages, *routed, *partitions)
         }
-        _ => Proposed::shard(command),
+        _ => ProposedCommand::shard(command),
     }
 }
 
@@ -365,7 +365,7 @@ proptest! {
         let names_level = proposals.iter().any(|proposed| proposed.feature_level() > FeatureLevel::FIRST);
         prop_assert_eq!(
             payload.len(),
-            empty.len() + 2 * usize::from(names_level) + proposals.iter().map(Proposed::encoded_len).sum::<usize>()
+            empty.len() + 2 * usize::from(names_level) + proposals.iter().map(ProposedCommand::encoded_len).sum::<usize>()
         );
         let entry = decode_entry(&payload).unwrap();
         prop_assert_eq!(entry.head, head);
@@ -385,7 +385,7 @@ proptest! {
 
     #[test]
     fn catalog_entries_round_trip(head in head(), commands in vec(catalog_command(), 1..8)) {
-        let proposals: Vec<_> = commands.iter().map(Proposed::catalog).collect();
+        let proposals: Vec<_> = commands.iter().map(ProposedCommand::catalog).collect();
         let entry = decode_entry(&encode_entry(head, &proposals)).unwrap();
         prop_assert_eq!(entry.head, head);
         prop_assert_eq!(entry.commands, Commands::Catalog(commands));
@@ -454,7 +454,7 @@ fn parts_that_are_not_the_whole_batch_are_refused() {
     let run = |count, length| BatchRun { count, length, properties: Properties::default(), delay_ms: 0 };
     let head = EntryHead { leader_time_ms: 0, replicated_index: 0 };
     let decode = |runs: &[BatchRun]| {
-        let publish = Proposed::publish(QueueId::new(1), None, 3, batch.clone(), runs, 0);
+        let publish = ProposedCommand::publish(QueueId::new(1), None, 3, batch.clone(), runs, 0);
         decode_entry(&encode_entry(head, &[publish])).err()
     };
     assert_eq!(decode(&[run(1, 2), run(2, 3)]), None);
@@ -466,8 +466,8 @@ fn parts_that_are_not_the_whole_batch_are_refused() {
 #[test]
 fn commands_of_both_kinds_do_not_mix() {
     let commands = [
-        Proposed::shard(&Command::CloseQueue { queue: QueueId::new(1) }),
-        Proposed::catalog(&CatalogCommand::DeleteQueue { name: "orders".into(), queue: None }),
+        ProposedCommand::shard(&Command::CloseQueue { queue: QueueId::new(1) }),
+        ProposedCommand::catalog(&CatalogCommand::DeleteQueue { name: "orders".into(), queue: None }),
     ];
     let head = EntryHead { leader_time_ms: 0, replicated_index: 0 };
     assert_eq!(decode_entry(&encode_entry(head, &commands)), Err(DecodeError::MixedCommands));
@@ -482,7 +482,7 @@ fn batches_for_several_queues_come_back_and_lie_where_they_are_said_to() {
         (QueueId::new(1), 2, Bytes::from_static(b"first"), Vec::new()),
         (QueueId::new(2), 1, Bytes::from_static(b"second"), vec![run(6)]),
     ];
-    let payload = encode_entry(head, &[Proposed::publish_together(producer, batches.clone())]);
+    let payload = encode_entry(head, &[ProposedCommand::publish_together(producer, batches.clone())]);
     let Commands::Shard(commands) = decode_entry(&payload).unwrap().commands else {
         panic!("of the catalog")
     };
@@ -498,7 +498,7 @@ fn batches_for_several_queues_come_back_and_lie_where_they_are_said_to() {
     }
     let twice =
         ["a", "b"].map(|batch| (QueueId::new(1), 1, Bytes::from_static(batch.as_bytes()), Vec::new()));
-    let payload = encode_entry(head, &[Proposed::publish_together(None, twice.to_vec())]);
+    let payload = encode_entry(head, &[ProposedCommand::publish_together(None, twice.to_vec())]);
     assert_eq!(decode_entry(&payload), Err(DecodeError::BatchRuns));
 }
 
@@ -508,10 +508,10 @@ fn an_entry_names_the_level_that_it_needs_and_is_refused_above_the_newest() {
     use skein_proto::features::FeatureLevel;
 
     let head = EntryHead { leader_time_ms: 1, replicated_index: 1 };
-    let of_nodes = |command| Proposed::catalog(&CatalogCommand::Node(command));
+    let of_nodes = |command| ProposedCommand::catalog(&CatalogCommand::Node(command));
     let plain = || of_nodes(NodeCommand::SetReplicas { replicas: 3 });
     let raise = |level| of_nodes(NodeCommand::RaiseFeatureLevel { level, nodes: [].into() });
-    let named = |commands: &[Proposed]| {
+    let named = |commands: &[ProposedCommand]| {
         let body: skein_proto::storage::current::EntryBody =
             prost::Message::decode(encode_entry(head, commands)).unwrap();
         body.feature_level

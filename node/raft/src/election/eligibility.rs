@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use skein_node_env::watches::ReadWatch as _;
-use skein_node_storage::log::Lost;
+use skein_node_storage::log::ShardLoss;
 use tokio::sync::watch;
 
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 pub(crate) struct Eligibility {
     handle: Arc<RaftHandle>,
     /// The replica's part of a possibly lost last write of the log; cleared once it has recovered.
-    pub(super) lost: watch::Sender<Option<Lost>>,
+    pub(super) lost: watch::Sender<Option<ShardLoss>>,
     /// Whether the node lets the replica stand for election, provided that it is intact.
     is_allowed: Mutex<bool>,
 }
@@ -29,7 +29,7 @@ impl Eligibility {
     }
 
     /// Watches the replica's part of a possibly lost write while it recovers.
-    pub(crate) fn lost(&self) -> watch::Receiver<Option<Lost>> {
+    pub(crate) fn lost(&self) -> watch::Receiver<Option<ShardLoss>> {
         self.lost.subscribe()
     }
 
@@ -39,7 +39,7 @@ impl Eligibility {
 
     /// Whether the replica may have promised a later leader to take no entries from this one.
     pub(crate) fn may_have_lost_vote(&self) -> bool {
-        *self.lost.current() == Some(Lost::Unknown)
+        *self.lost.current() == Some(ShardLoss::Unknown)
     }
 
     /// Lets the replica stand for election whenever it is intact.
@@ -106,8 +106,8 @@ impl Eligibility {
     fn must_withhold(&self, request: &VoteRequest) -> bool {
         match *self.lost.current() {
             None => false,
-            Some(Lost::EntriesUpTo(lost)) => request.last < Some(lost),
-            Some(Lost::Unknown) => true,
+            Some(ShardLoss::EntriesUpTo(lost)) => request.last < Some(lost),
+            Some(ShardLoss::Unknown) => true,
         }
     }
 

@@ -13,7 +13,7 @@ use std::{
 use futures::future::join_all;
 use openraft::RaftState;
 use skein_node_env::{tasks, watches::ReadWatch as _};
-use skein_node_storage::log::{EntryId, Log, Lost};
+use skein_node_storage::log::{EntryId, Log, ShardLoss};
 use skein_proto::ids::NodeId;
 
 use super::{eligibility::Eligibility, leader_hints::LeaderHints};
@@ -60,7 +60,7 @@ impl Recovery {
             self.report_unrecoverable();
             return false;
         }
-        if lost == Lost::Unknown && !is_only_voter {
+        if lost == ShardLoss::Unknown && !is_only_voter {
             // An election that had this replica's lost vote is over by then.
             tokio::time::sleep(self.handle.lease).await;
         }
@@ -72,7 +72,7 @@ impl Recovery {
             let still_lost = *self.eligibility.lost.current();
             match still_lost {
                 None => break,
-                Some(Lost::EntriesUpTo(lost)) if is_made_up_for(lost) => break,
+                Some(ShardLoss::EntriesUpTo(lost)) if is_made_up_for(lost) => break,
                 Some(_) => {}
             }
             if !has_asked_enough && let Some(most) = self.ask_others(transport, &mut answers).await {
@@ -137,10 +137,10 @@ impl Recovery {
         }
         self.eligibility.lost.send_modify(|lost| {
             *lost = match *lost {
-                Some(Lost::EntriesUpTo(lost)) => last.min(Some(lost)),
+                Some(ShardLoss::EntriesUpTo(lost)) => last.min(Some(lost)),
                 _ => last,
             }
-            .map(Lost::EntriesUpTo);
+            .map(ShardLoss::EntriesUpTo);
         });
     }
 

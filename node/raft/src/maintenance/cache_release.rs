@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        codec::Proposed,
+        codec::ProposedCommand,
         testing::{BATCH_BYTES, IsolatedNode, QUEUE, SHARD},
     };
 
@@ -105,18 +105,18 @@ mod tests {
         let group = node.group();
         let settings = Settings::default();
         let open = Command::OpenQueue { queue: QUEUE, name: "orders".into(), settings, revision: 1 };
-        group.propose(Proposed::shard(&open)).await.unwrap();
+        group.propose(ProposedCommand::shard(&open)).await.unwrap();
         let mut releaser = CacheReleaser::new(node.groups.iter().cloned(), node.log.clone());
         for _ in 0..BATCH_COUNT {
             let batch = vec![7; BATCH_BYTES].into();
-            group.propose(Proposed::publish(QUEUE, None, 1, batch, &[], 0)).await.unwrap();
+            group.propose(ProposedCommand::publish(QUEUE, None, 1, batch, &[], 0)).await.unwrap();
             releaser.pass();
         }
         assert!(releaser.pass());
         assert!(node.log.stats().cache_bytes >= BATCH_COUNT * BATCH_BYTES);
         let first = group.replica().next_live_index(0).unwrap();
 
-        group.propose(Proposed::shard(&Command::PurgeQueue { queue: QUEUE })).await.unwrap();
+        group.propose(ProposedCommand::shard(&Command::PurgeQueue { queue: QUEUE })).await.unwrap();
         for _ in 0..=BACKOFF_PASSES_MAX {
             releaser.pass();
         }

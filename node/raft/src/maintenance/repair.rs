@@ -18,7 +18,7 @@ use std::{
 };
 
 use skein_node_env::clock::Clock;
-use skein_node_storage::log::{KeptEntry, Log};
+use skein_node_storage::log::{Log, RetainedEntry};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::oneshot;
 
@@ -46,7 +46,7 @@ const AGREE_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// A peer's answer to a request for an entry.
 enum FetchOutcome {
-    Entry(KeptEntry),
+    Entry(RetainedEntry),
     /// The peer does not have the entry, or not all that is needed of it.
     Lacks,
     /// The peer could not be asked, or does not know yet whether its entry is committed.
@@ -239,7 +239,7 @@ impl Repairer {
         }
     }
 
-    async fn keep(&self, shard: ShardId, entry: KeptEntry) -> bool {
+    async fn keep(&self, shard: ShardId, entry: RetainedEntry) -> bool {
         let (done, durable) = oneshot::channel();
         self.log.keep(shard, &[entry], Box::new(move |result| drop(done.send(result))));
         // If writing fails, the log itself stops the node.

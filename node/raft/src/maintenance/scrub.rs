@@ -11,7 +11,7 @@ use crate::state::damage::Repairs;
 
 /// How the log is scrubbed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Scrubbing {
+pub struct ScrubOptions {
     /// How many bytes are read per second; 0 for no scrubbing.
     pub bytes_per_s: u64,
     /// The shortest time from the beginning of one round to the beginning of the next.
@@ -19,7 +19,7 @@ pub struct Scrubbing {
 }
 
 /// Scrubs the log for as long as the node runs.
-pub(crate) async fn scrub(log: Log, repairs: Repairs, scrubbing: Scrubbing, clock: Clock) {
+pub(crate) async fn scrub(log: Log, repairs: Repairs, scrubbing: ScrubOptions, clock: Clock) {
     if scrubbing.bytes_per_s == 0 {
         return;
     }
@@ -32,7 +32,7 @@ pub(crate) async fn scrub(log: Log, repairs: Repairs, scrubbing: Scrubbing, cloc
     }
 }
 
-async fn scrub_segment(log: &Log, repairs: &Repairs, scrubbing: Scrubbing, segment: SegmentId) {
+async fn scrub_segment(log: &Log, repairs: &Repairs, scrubbing: ScrubOptions, segment: SegmentId) {
     let reader = log.clone();
     let verified = tasks::spawn_blocking(move || {
         reader.verify(segment, &mut |chunk_bytes| pace(chunk_bytes, scrubbing.bytes_per_s))

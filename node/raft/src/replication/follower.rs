@@ -20,7 +20,7 @@ use skein_node_env::{
     watches::ReadWatch as _,
 };
 use skein_node_planted::{Bug, is_planted};
-use skein_node_storage::log::{EntryId, Lost};
+use skein_node_storage::log::{EntryId, ShardLoss};
 use tokio::sync::watch;
 
 use crate::{
@@ -37,7 +37,7 @@ const DISK_WAIT_MAX: Duration = Duration::from_millis(10);
 pub(crate) struct Follower {
     pub handle: Arc<RaftHandle>,
     /// The replica's part of a possibly lost last write of the log; cleared once it has recovered.
-    pub lost: watch::Receiver<Option<Lost>>,
+    pub lost: watch::Receiver<Option<ShardLoss>>,
     /// Set while the replica is being removed, and must take no entries.
     pub is_being_removed: Arc<AtomicBool>,
     pub leader_contact: LeaderContact,
@@ -84,7 +84,7 @@ impl Follower {
             is_planted(Bug::HollowTakesEntries)
                 || !is_being_removed.load(Ordering::Acquire) && !replica.is_hollow()
         };
-        if *self.lost.current() == Some(Lost::Unknown) {
+        if *self.lost.current() == Some(ShardLoss::Unknown) {
             // It may have forgotten a vote for a later leader. This one sees a broken call, and retries.
             return stream::empty().boxed();
         }

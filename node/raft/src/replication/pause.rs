@@ -54,7 +54,7 @@ impl PauseWatch {
         *self.requests.current() > 0
     }
 
-    /// Waits until [`is_requested`](Self::is_wanted) may have changed.
+    /// Waits until [`is_requested`](Self::is_requested) may have changed.
     ///
     /// # Errors
     /// If the other end is gone, and with it anything that could want a pause.

@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use super::{pacing::Pacer, pause::PauseWatch};
 use crate::{
     adapter::state_machine::Raft,
-    codec::{self, EntryHead, Proposed},
+    codec::{self, EntryHead, ProposedCommand},
     topology::Leadership,
     types::{Body, Outcomes, TypeConfig},
 };
@@ -85,8 +85,8 @@ pub enum ProposeError {
 
 pub(crate) struct Proposal {
     /// Commands that come just before `proposed` in its entry, with their traces. Most proposals have none.
-    pub before: Vec<(Proposed, Option<TraceId>)>,
-    pub proposed: Proposed,
+    pub before: Vec<(ProposedCommand, Option<TraceId>)>,
+    pub proposed: ProposedCommand,
     pub reply: Reply,
     /// Held until the outcome is known, so that admission counts bytes in flight.
     pub permit: Option<OwnedSemaphorePermit>,
@@ -131,16 +131,16 @@ pub(crate) struct Proposer {
 }
 
 impl Proposal {
-    pub(crate) fn commands(&self) -> impl Iterator<Item = &Proposed> {
+    pub(crate) fn commands(&self) -> impl Iterator<Item = &ProposedCommand> {
         self.before.iter().map(|(proposed, _)| proposed).chain([&self.proposed])
     }
 
     fn encoded_len(&self) -> usize {
-        self.commands().map(Proposed::encoded_len).sum()
+        self.commands().map(ProposedCommand::encoded_len).sum()
     }
 
     /// Adds the commands to those of an entry.
-    fn add_to(self, commands: &mut Vec<Proposed>) -> OutcomeWaiter {
+    fn add_to(self, commands: &mut Vec<ProposedCommand>) -> OutcomeWaiter {
         let Self { before, proposed, reply, permit, trace, .. } = self;
         let (command_count, mut traces) = (before.len() + 1, Vec::new());
         for (proposed, trace) in before.into_iter().chain([(proposed, trace)]) {
@@ -277,7 +277,7 @@ impl Proposer {
         let replicated_index = self.replicated_index.load(Ordering::Relaxed);
         let head = EntryHead { leader_time_ms: self.clock.wall_ms(), replicated_index };
         let body = codec::encode_entry(head, &commands);
-        self.pacer.note_entry(commands.iter().all(Proposed::is_traffic));
+        self.pacer.note_entry(commands.iter().all(ProposedCommand::is_traffic));
         waiting
             .iter()
             .flat_map(|waiting| &waiting.traces)

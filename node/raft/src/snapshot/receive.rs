@@ -22,7 +22,7 @@ use skein_node_env::{
 };
 use skein_node_storage::{
     checkpoint::{CheckpointError, Staged, StoredRecord},
-    log::{KeptEntry, LogFailure},
+    log::{LogFailure, RetainedEntry},
 };
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -367,7 +367,7 @@ impl SnapshotReceiver {
     }
 
     /// Writes the entries that no earlier snapshot has brought. Returns the last entry's index when all are durable.
-    async fn keep(&self, entries: Vec<KeptEntry>) -> Result<u64, ReceiveError> {
+    async fn keep(&self, entries: Vec<RetainedEntry>) -> Result<u64, ReceiveError> {
         let last = last_index(&entries, self.resume_index())?;
         let (log, shard) = (self.store.log.clone(), self.store.replica.shard());
         let lacking = tasks::spawn_blocking(move || log.not_kept(shard, entries)).await;
@@ -449,7 +449,7 @@ impl DiskBudget {
 }
 
 /// Returns the index of the last of these entries, which must rise and come after `before`.
-pub(crate) fn last_index(entries: &[KeptEntry], before: u64) -> Result<u64, ReceiveError> {
+pub(crate) fn last_index(entries: &[RetainedEntry], before: u64) -> Result<u64, ReceiveError> {
     let rises = entries.is_sorted_by(|one, next| one.index < next.index);
     let Some(last) = entries.last().map(|entry| entry.index).filter(|_| rises) else {
         return Err(ReceiveError::NotWhole("entries are not in order"));

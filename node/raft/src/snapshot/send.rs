@@ -9,7 +9,7 @@ use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
 use skein_node_storage::{
     checkpoint::CheckpointError,
-    log::{KeptEntry, Part, Parts, ReadError},
+    log::{Part, Parts, ReadError, RetainedEntry},
 };
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -207,7 +207,7 @@ impl SnapshotSender {
         &self,
         index: u64,
         remaining: &mut BTreeMap<u64, Vec<LivePart>>,
-    ) -> Result<Vec<KeptEntry>, SendError> {
+    ) -> Result<Vec<RetainedEntry>, SendError> {
         let shard = self.store.replica.shard();
         let mut repaired = None;
         loop {
@@ -296,7 +296,7 @@ fn read_live(
     shard: ShardId,
     first: u64,
     list: &BTreeMap<u64, Vec<LivePart>>,
-) -> Result<Vec<KeptEntry>, UnreadableEntry> {
+) -> Result<Vec<RetainedEntry>, UnreadableEntry> {
     let unreadable = |index| move |error| UnreadableEntry { index, error };
     let mut live = Vec::new();
     let mut remaining = list.range(first..).peekable();
@@ -319,7 +319,7 @@ fn read_live(
         });
         let slices = slices.collect::<Result<Vec<_>, UnreadableEntry>>()?;
         let parts = Parts::new(slices).expect("the state's parts of an entry rise and do not overlap");
-        live.push(KeptEntry { index: stored.index, term: stored.term, parts });
+        live.push(RetainedEntry { index: stored.index, term: stored.term, parts });
         remaining.next();
     }
     Ok(live)
@@ -347,7 +347,7 @@ struct Call {
 }
 
 impl Call {
-    async fn send_entries(&mut self, entries: Vec<KeptEntry>) -> Result<(), SendError> {
+    async fn send_entries(&mut self, entries: Vec<RetainedEntry>) -> Result<(), SendError> {
         let is_large = entries.iter().any(|entry| entry.parts.bytes() > BATCH_BYTES_MAX);
         // Two of the largest keep the receiver as busy as eight ordinary ones, and take as much memory.
         while self.unanswered >= if is_large { 2 } else { PIECES_IN_FLIGHT_MAX } {
@@ -419,7 +419,7 @@ mod tests {
     };
 
     /// Returns the indexes of the entries that a snapshot contains when its sender's peers have these entries.
-    async fn sent(peers: Vec<KeptEntry>) -> Vec<u64> {
+    async fn sent(peers: Vec<RetainedEntry>) -> Vec<u64> {
         let dir = tempfile::tempdir().unwrap();
         let (log, repairs) = (log(5), Repairs::default());
         let replica = Arc::new(Replica::new(SHARD, Machine::Messages(Shard::new()), None));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_node_core::broker::{BlockSpan, Record, RecordKey};
 use skein_node_storage::{
     checkpoint::{Checkpoint, CheckpointError},
-    log::{EntryId, KeptEntry, LogReader, Part, ReadError},
+    log::{EntryId, LogReader, Part, ReadError, RetainedEntry},
 };
 use skein_proto::ids::ShardId;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
@@ -55,7 +55,7 @@ pub struct FrozenState {
     digest: Option<Digest>,
     checkpoint: Checkpoint,
     log: LogReader,
-    ahead: RefCell<Vec<KeptEntry>>,
+    ahead: RefCell<Vec<RetainedEntry>>,
     /// No segment is retired that a saved checkpoint refers to, so this keeps the bodies too.
     _guard: Option<OwnedRwLockReadGuard<()>>,
     _turn: Option<OwnedSemaphorePermit>,
@@ -128,7 +128,8 @@ impl FrozenState {
     /// Returns a block as it is stored. It may share its memory with all that was read with it.
     pub fn body(&self, index: u64, span: BlockSpan) -> Result<Bytes, FrozenError> {
         let (shard, BlockSpan { position, length }) = (self.shard, span);
-        let place_in = |entries: &[KeptEntry]| entries.binary_search_by_key(&index, |entry| entry.index).ok();
+        let place_in =
+            |entries: &[RetainedEntry]| entries.binary_search_by_key(&index, |entry| entry.index).ok();
         let mut ahead = self.ahead.borrow_mut();
         if place_in(&ahead).is_none() {
             // If this fails, so does the read of the part, with the error that concerns it.

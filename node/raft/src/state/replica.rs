@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use skein_node_core::broker::{Catalog, Live, LivePart, Queue, Record, RecordKey, Shard};
+use skein_node_core::broker::{Catalog, LivePart, LiveSize, Queue, Record, RecordKey, Shard};
 use skein_node_env::watches;
 use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{
@@ -375,9 +375,9 @@ impl Replica {
     }
 
     /// How much of each of these ranges of entries some consumer group may still need. The ranges must rise.
-    pub(crate) fn live_in(&self, ranges: &[Range<u64>]) -> Vec<Live> {
+    pub(crate) fn live_in(&self, ranges: &[Range<u64>]) -> Vec<LiveSize> {
         match &self.lock().machine {
-            Machine::Catalog(_) => vec![Live::default(); ranges.len()],
+            Machine::Catalog(_) => vec![LiveSize::default(); ranges.len()],
             Machine::Messages(shard) => shard.live_in(ranges),
         }
     }

@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use skein_node_storage::{
-    checkpoint::{Changing, Checkpoint, CheckpointError, Staged},
+    checkpoint::{ChangeGuard, Checkpoint, CheckpointError, Staged},
     log::Log,
 };
 use skein_proto::ids::ShardId;
@@ -35,7 +35,7 @@ pub(crate) enum SnapshotData {
     /// This node's checkpoint, to send.
     Local(ShardStore),
     /// Another node's state, complete and on disk, to be installed here.
-    Received(Staged, Changing),
+    Received(Staged, ChangeGuard),
 }
 
 impl ShardStore {
@@ -75,7 +75,7 @@ impl ShardStore {
 
     /// Stages a copy of another checkpoint on this node. Message bodies are not copied, so a checkpoint that holds
     /// messages is refused.
-    pub(crate) fn copy_without_messages(&self, other: &Self) -> Result<(Staged, Changing), io::Error> {
+    pub(crate) fn copy_without_messages(&self, other: &Self) -> Result<(Staged, ChangeGuard), io::Error> {
         let position = other.checkpoint.position().map_err(io::Error::other)?;
         // Read only once, so that the same records are checked and copied.
         let records = other.checkpoint.records().collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;

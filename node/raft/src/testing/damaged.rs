@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use skein_node_env::disk::{Disk as _, faulty::FaultyDisk};
-use skein_node_storage::log::{Entry, EntryId, KeptEntry, Log, LogOptions, Parts};
+use skein_node_storage::log::{Entry, EntryId, Log, LogOptions, Parts, RetainedEntry};
 use skein_proto::ids::ShardId;
 
 use super::fuzz::seeds;
@@ -22,9 +22,9 @@ pub(crate) fn entries() -> Vec<Entry> {
 }
 
 /// Returns the damaged entry as it was.
-pub(crate) fn whole_entry() -> KeptEntry {
+pub(crate) fn whole_entry() -> RetainedEntry {
     let Entry { index, term, payload } = entries().swap_remove(DAMAGED as usize);
-    KeptEntry { index, term, parts: Parts::whole(payload) }
+    RetainedEntry { index, term, parts: Parts::whole(payload) }
 }
 
 /// Returns a log with these entries. They are known to be committed up to `committed`, and [`DAMAGED`] is damaged.

@@ -14,7 +14,7 @@ use skein_proto::ids::{Offset, ShardId};
 
 use crate::{
     adapter::state_machine::snapshot_meta,
-    codec::{self, Commands, DecodedEntry, Proposed, metadata},
+    codec::{self, Commands, DecodedEntry, ProposedCommand, metadata},
     snapshot::{last_index, whole},
     state::{
         load,
@@ -54,36 +54,36 @@ pub fn entries(shard: ShardId, payloads: &[&[u8]]) -> bool {
 fn encode(decoded: &DecodedEntry, payload: &Bytes) -> Bytes {
     let proposed: Vec<_> = match &decoded.commands {
         Commands::Shard(commands) => commands.iter().map(|command| propose(command, payload)).collect(),
-        Commands::Catalog(commands) => commands.iter().map(Proposed::catalog).collect(),
+        Commands::Catalog(commands) => commands.iter().map(ProposedCommand::catalog).collect(),
     };
     codec::encode_entry(decoded.head, &proposed)
 }
 
-fn propose(command: &Command, payload: &Bytes) -> Proposed {
+fn propose(command: &Command, payload: &Bytes) -> ProposedCommand {
     match command {
         Command::Publish { queue, producer, count, block, runs, partitions } => {
             let start = block.position as usize;
             let batch = payload.slice(start..start + block.length as usize);
-            Proposed::publish(*queue, *producer, *count, batch, runs, *partitions)
+            ProposedCommand::publish(*queue, *producer, *count, batch, runs, *partitions)
         }
         Command::PublishEach { queue, producer, block, messages, routed, partitions } => {
             let start = block.position as usize;
             let batch = payload.slice(start..start + block.length as usize);
-            Proposed::publish_each(*queue, *producer, batch, messages, *routed, *partitions)
+            ProposedCommand::publish_each(*queue, *producer, batch, messages, *routed, *partitions)
         }
         Command::PublishTogether { producer, parts } => {
             let batches = parts.iter().map(|PublishPart { queue, count, block, runs }| {
                 let start = block.position as usize;
                 (*queue, *count, payload.slice(start..start + block.length as usize), runs.clone())
             });
-            Proposed::publish_together(*producer, batches.collect())
+            ProposedCommand::publish_together(*producer, batches.collect())
         }
         Command::Change { queue, change: QueueChange::Publish(publish) } => {
             let FittedPublish { producer, block, messages, routed, partitions, partial, body_lengths } =
                 publish;
             let start = block.position as usize;
             let batch = payload.slice(start..start + block.length as usize);
-            Proposed::publish_each(*queue, *producer, batch, messages, *routed, *partitions)
+            ProposedCommand::publish_each(*queue, *producer, batch, messages, *routed, *partitions)
                 .fitted(*partial, body_lengths.clone())
         }
         Command::Change { queue, change: QueueChange::PublishToGroup { publish, group } } => {
@@ -94,10 +94,10 @@ fn propose(command: &Command, payload: &Bytes) -> Proposed {
             let RecordsPublish { producer, count, max_timestamp_ms, block, messages } = records;
             let start = block.position as usize;
             let batch = payload.slice(start..start + block.length as usize);
-            Proposed::publish_records(*queue, *producer, *count, *max_timestamp_ms, batch, messages)
+            ProposedCommand::publish_records(*queue, *producer, *count, *max_timestamp_ms, batch, messages)
         }
-        Command::Restore { attempt, piece } => Proposed::restore(*attempt, piece, payload),
-        _ => Proposed::shard(command),
+        Command::Restore { attempt, piece } => ProposedCommand::restore(*attempt, piece, payload),
+        _ => ProposedCommand::shard(command),
     }
 }
 
@@ -266,11 +266,12 @@ mod tests {
         let (queue, declaration) = (QueueId::new(1), Some(QueueDeclaration::default()));
         let settings =
             Settings { declaration, limits_spare_leased: true, max_bytes: Some(9), ..Settings::default() };
-        let open = Proposed::shard(&Command::OpenQueue { queue, name: "a".into(), settings, revision: 1 });
+        let open =
+            ProposedCommand::shard(&Command::OpenQueue { queue, name: "a".into(), settings, revision: 1 });
         let message =
             MessageMeta { place: 0, length: 5, properties: Properties::default(), delay_ms: 0, id: None };
-        let publish =
-            Proposed::publish_each(queue, None, "hello".into(), &[message], None, 0).fitted(true, vec![3]);
+        let publish = ProposedCommand::publish_each(queue, None, "hello".into(), &[message], None, 0)
+            .fitted(true, vec![3]);
         let head = codec::EntryHead { leader_time_ms: 1, replicated_index: 0 };
         assert!(entries(ShardId::new(1), &[&codec::encode_entry(head, &[open, publish])[..]]));
     }

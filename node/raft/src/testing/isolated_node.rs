@@ -15,15 +15,15 @@ use skein_node_env::{
     disk::faulty::FaultyDisk,
     free_space::DiskState,
 };
-use skein_node_storage::log::{KeptEntry, Log, LogOptions, Parts};
+use skein_node_storage::log::{Log, LogOptions, Parts, RetainedEntry};
 use skein_proto::ids::{NodeId, QueueId, ShardId};
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
 
 use super::{fuzz::seeds, peers::FakePeers};
 use crate::{
-    RaftGroup, RaftGroups, ReceiveError, RegistryDeps, Repairs, Scrubbing, Timers,
-    codec::{self, EntryHead, Proposed},
+    RaftGroup, RaftGroups, ReceiveError, RegistryDeps, Repairs, ScrubOptions, Timers,
+    codec::{self, EntryHead, ProposedCommand},
     wire::{SnapshotBegin, SnapshotPiece},
 };
 
@@ -75,7 +75,7 @@ pub struct IsolatedNode {
 
 impl IsolatedNode {
     /// Starts the node. Its peers have the entry `theirs`.
-    pub async fn start(theirs: Option<KeptEntry>) -> Self {
+    pub async fn start(theirs: Option<RetainedEntry>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
         let log = Log::open(Arc::new(FaultyDisk::new(1)), Path::new("log"), options, drop).unwrap();
@@ -112,7 +112,7 @@ pub(crate) fn parts(log: &Log, peers: FakePeers) -> RegistryDeps {
         lag_bytes_max: 1 << 30,
         page_memory_bytes: 0,
         snapshot_bytes_per_s: 0,
-        scrubbing: Scrubbing { bytes_per_s: 0, every: NEVER },
+        scrubbing: ScrubOptions { bytes_per_s: 0, every: NEVER },
         repairs: Repairs::default(),
         transport: Arc::new(peers),
         on_catalog: Box::new(|_| {}),
@@ -123,8 +123,8 @@ pub(crate) fn parts(log: &Log, peers: FakePeers) -> RegistryDeps {
 }
 
 /// Returns the entry with the batch of a [`snapshot`], as another replica has it.
-pub fn stored() -> KeptEntry {
-    KeptEntry { index: 2, term: 1, parts: Parts::whole(payloads().remove(1)) }
+pub fn stored() -> RetainedEntry {
+    RetainedEntry { index: 2, term: 1, parts: Parts::whole(payloads().remove(1)) }
 }
 
 /// Returns a snapshot of a queue with one batch: the begin, the batch's entry, the state, the end.
@@ -153,7 +153,7 @@ fn payloads() -> Vec<Bytes> {
     let settings = Settings::default();
     let open = Command::OpenQueue { queue: QUEUE, name: "orders".into(), settings, revision: 1 };
     let batch = vec![7; BATCH_BYTES].into();
-    let commands = [Proposed::shard(&open), Proposed::publish(QUEUE, None, 1, batch, &[], 0)];
+    let commands = [ProposedCommand::shard(&open), ProposedCommand::publish(QUEUE, None, 1, batch, &[], 0)];
     let head = EntryHead { leader_time_ms: 1, replicated_index: 0 };
     commands.iter().map(|command| codec::encode_entry(head, std::slice::from_ref(command))).collect()
 }

@@ -3,7 +3,7 @@
 use std::{future, sync::Mutex, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
-use skein_node_storage::log::KeptEntry;
+use skein_node_storage::log::RetainedEntry;
 use skein_proto::ids::{NodeId, ShardId};
 
 use crate::{
@@ -20,7 +20,7 @@ pub(crate) type TakeSnapshot = Box<dyn Fn(SnapshotPieces) -> SnapshotAnswers + S
 #[derive(Default)]
 pub(crate) struct FakePeers {
     /// The log entries that the peers have.
-    pub entries: Mutex<Vec<KeptEntry>>,
+    pub entries: Mutex<Vec<RetainedEntry>>,
     /// The handler for snapshots; `None` if the peers take none.
     pub take_snapshot: Option<TakeSnapshot>,
     /// The response to vote requests; `None` if the peers give none.
@@ -29,7 +29,7 @@ pub(crate) struct FakePeers {
 
 impl FakePeers {
     /// Returns peers that take no snapshots.
-    pub(crate) fn with_entries(entries: Vec<KeptEntry>) -> Self {
+    pub(crate) fn with_entries(entries: Vec<RetainedEntry>) -> Self {
         Self { entries: entries.into(), ..Self::default() }
     }
 }
@@ -103,7 +103,7 @@ impl Transport for FakePeers {
         _: ShardId,
         index: u64,
         _: Option<u64>,
-    ) -> BoxFuture<'static, Result<Option<KeptEntry>, TransportError>> {
+    ) -> BoxFuture<'static, Result<Option<RetainedEntry>, TransportError>> {
         let entry = self.entries.lock().unwrap().iter().find(|entry| entry.index == index).cloned();
         future::ready(Ok(entry)).boxed()
     }

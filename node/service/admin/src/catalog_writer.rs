@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures::future;
 use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
-use skein_node_raft::{CommandOutcome, Proposed};
+use skein_node_raft::{CommandOutcome, ProposedCommand};
 use skein_node_service_base::{Error, NodeHandles, errors, resolver::QueueRef, shards::LocalShards};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
@@ -30,7 +30,7 @@ impl CatalogWriter {
 
     #[boxed]
     pub(crate) async fn propose(&self, command: &CatalogCommand) -> Result<CatalogOutcome, Error> {
-        let outcome = self.handles.groups.catalog().propose(Proposed::catalog(command)).await;
+        let outcome = self.handles.groups.catalog().propose(ProposedCommand::catalog(command)).await;
         match outcome.map_err(errors::from_propose)? {
             CommandOutcome::Catalog(CatalogOutcome::Restore(_)) => Err(errors::restore_in_progress()),
             CommandOutcome::Catalog(outcome) => Ok(outcome),

@@ -7,7 +7,7 @@ use std::{
 };
 
 use skein_node_env::tasks::boxed;
-use skein_node_service_base::{Error, NodeHandles, Origin, Principal, RequestContext, router::Router};
+use skein_node_service_base::{Error, NodeHandles, Origin, RequestContext, router::Router};
 use skein_proto::{
     ids::NodeId,
     node::{ClientConnection, ClientProtocol, ListConnectionsRequest, ListConnectionsResponse},
@@ -140,6 +140,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_service_base::Principal;
+
     use super::*;
 
     #[test]

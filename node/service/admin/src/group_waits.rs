@@ -1,18 +1,18 @@
 //! Describes why a group's messages wait, and the load of its consumers.
 
-use skein_node_core::dispatch::{ConsumerLoad, DelayedMessages, Obstacle, Waits};
+use skein_node_core::dispatch::{BlockReason, ConsumerLoad, DelayedMessages, Waits};
 use skein_proto::node::{GroupConsumer, GroupWait, WaitReason};
 
 /// Returns an entry for each reason that has messages, in the order of the reasons.
 pub(crate) fn describe_waits(waits: &Waits, is_behind_older: bool, dead_letters: u64) -> Vec<GroupWait> {
     let ready = waits.ready.map(|(obstacle, count)| {
         let reason = match obstacle {
-            Obstacle::Grace => WaitReason::Failover,
-            Obstacle::NoConsumer if is_behind_older => WaitReason::OlderPartitions,
-            Obstacle::NoConsumer => WaitReason::NoConsumer,
-            Obstacle::NoCredit => WaitReason::NoCredit,
-            Obstacle::SingleActive => WaitReason::SingleActiveConsumer,
-            Obstacle::Isolation => WaitReason::Isolation,
+            BlockReason::Grace => WaitReason::Failover,
+            BlockReason::NoConsumer if is_behind_older => WaitReason::OlderPartitions,
+            BlockReason::NoConsumer => WaitReason::NoConsumer,
+            BlockReason::NoCredit => WaitReason::NoCredit,
+            BlockReason::SingleActive => WaitReason::SingleActiveConsumer,
+            BlockReason::Isolation => WaitReason::Isolation,
         };
         (reason, count, 0)
     });
@@ -38,11 +38,11 @@ pub(crate) fn describe_waits(waits: &Waits, is_behind_older: bool, dead_letters:
 pub(crate) fn describe_consumer((name, load): (String, ConsumerLoad)) -> GroupConsumer {
     GroupConsumer {
         name,
-        leased_messages: load.held_messages,
+        leased_messages: load.unacked_messages,
         priority: load.priority,
         credit_messages: load.credit.messages.into(),
         credit_bytes: load.credit.bytes,
-        leased_bytes: load.held_bytes,
+        leased_bytes: load.unacked_bytes,
         standby: load.is_standby,
     }
 }

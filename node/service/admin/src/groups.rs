@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skein_node_core::{
     broker::{Command, Outcome, Unpark},
-    dispatch::{GroupKey, Obstacle},
+    dispatch::{BlockReason, GroupKey},
     offsets::OffsetRange,
 };
 use skein_node_env::{clock::Clock, tasks::boxed};
@@ -334,7 +334,7 @@ impl GroupAdmin {
         let key = GroupKey { queue: queue.id, group: self.shards.find_group(queue, &request.group)? };
         let group = self.describe_group(queue, &request.group).await?;
         let Inspection { consumers, waits } = self.shards.delivery(queue.shard).await?.inspect(key).await;
-        let lacks_consumer = matches!(waits.ready, Some((Obstacle::NoConsumer, _)));
+        let lacks_consumer = matches!(waits.ready, Some((BlockReason::NoConsumer, _)));
         // Its consumers join only once it is done with the older partitions.
         let is_behind =
             lacks_consumer && Box::pin(self.expansion.is_behind_older(queue, &request.group)).await;

@@ -2,7 +2,7 @@
 
 use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, EntryMeta};
 use skein_node_env::tasks;
-use skein_node_raft::{ProposeError, Proposed};
+use skein_node_raft::{ProposeError, ProposedCommand};
 use skein_node_service_base::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver};
 use skein_proto::ids::ShardId;
 
@@ -31,7 +31,7 @@ impl ScratchCatalog {
     /// Fails where proposing the command would.
     pub(crate) fn apply(&mut self, command: CatalogCommand) -> Result<CatalogOutcome, Error> {
         let (needed, cluster) =
-            (Proposed::catalog(&command).cluster_level_needed(), self.catalog.feature_level());
+            (ProposedCommand::catalog(&command).cluster_level_needed(), self.catalog.feature_level());
         if needed > cluster {
             return Err(errors::from_propose(ProposeError::FeatureLevelTooLow { needed, cluster }));
         }

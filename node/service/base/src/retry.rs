@@ -9,7 +9,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, failover::backoff};
+use crate::{Error, ErrorKind, NodeHandles, Origin, RequestContext, failover::backoff};
 
 /// How long a call goes without a leader before its client gets the error.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -61,6 +61,7 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+    use crate::errors;
 
     #[tokio::test(start_paused = true)]
     async fn only_a_missing_leader_is_waited_for_and_not_for_ever() {

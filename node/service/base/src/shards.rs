@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skein_node_core::broker::{Command, Outcome, Queue, Settings};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
-use skein_node_raft::{CommandOutcome, Proposed, RaftGroup, RaftGroups};
+use skein_node_raft::{CommandOutcome, ProposedCommand, RaftGroup, RaftGroups};
 use skein_node_shard::{DeliveryHandle, ShardServer, ShardServers};
 use skein_proto::ids::{GroupId, NodeId, ShardId};
 
@@ -106,7 +106,7 @@ impl LocalShards {
     /// Proposes a command to a queue's shard, which this node leads.
     #[boxed]
     pub async fn propose(&self, queue: &QueueRef, command: Command) -> Result<Outcome, Error> {
-        let outcome = self.group(queue.shard)?.propose(Proposed::shard(&command)).await;
+        let outcome = self.group(queue.shard)?.propose(ProposedCommand::shard(&command)).await;
         match outcome.map_err(errors::from_propose)? {
             CommandOutcome::Shard(outcome) => Ok(outcome),
             CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),

@@ -11,7 +11,7 @@ use std::{
 
 use futures::future::BoxFuture;
 use skein_node_service_base::{Error, response_size};
-use skein_node_shard::{SettleError, Unsettled};
+use skein_node_shard::{SettleError, UnsettledRange};
 use skein_proto::{limits, node::SettleResult};
 
 use super::wire::settle_result;
@@ -25,7 +25,7 @@ const TAKEN_MAX: usize = UNREAD_MAX + limits::SETTLES_IN_FLIGHT_MAX;
 
 /// A settlement that is being replicated, with its id. An error takes the place of a request that was wrong.
 pub(super) type SettlementFuture =
-    BoxFuture<'static, Result<(u64, Result<Vec<Unsettled>, SettleError>), Error>>;
+    BoxFuture<'static, Result<(u64, Result<Vec<UnsettledRange>, SettleError>), Error>>;
 
 /// The settlements of one stream, from when they were received until their answers are sent, in order.
 pub(super) struct Answers {

@@ -16,7 +16,7 @@ use skein_node_service_base::{
     response_size::{self, MatchedMessages},
 };
 use skein_node_shard::{
-    ConsumerOptions, JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, Unsettled,
+    ConsumerOptions, JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, UnsettledRange,
 };
 use skein_proto::{
     ids::Offset,
@@ -306,8 +306,8 @@ impl TokenSettlement {
         }
     }
 
-    fn failures(mut self, unsettled: &[Unsettled]) -> Vec<TokenFailure> {
-        for Unsettled { consumer, range, refusal } in unsettled {
+    fn failures(mut self, unsettled: &[UnsettledRange]) -> Vec<TokenFailure> {
+        for UnsettledRange { consumer, range, refusal } in unsettled {
             let (reason, message) = errors::refusal(*refusal);
             if let Some(token) = self.tokens.remove(&(*consumer, range.first.get())) {
                 self.fail(token, reason, message);

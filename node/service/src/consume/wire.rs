@@ -5,7 +5,7 @@ use skein_node_core::{
     offsets::{OffsetRange, OffsetSet},
 };
 use skein_node_service_base::{Error, durations::check_duration, errors, response_size};
-use skein_node_shard::{SettleError, SettleItem, SettleKind, Unsettled};
+use skein_node_shard::{SettleError, SettleItem, SettleKind, UnsettledRange};
 use skein_proto::{
     ids::{GroupId, Offset, QueueId},
     limits,
@@ -50,7 +50,7 @@ fn extensions(consumer: ConsumerId, extends: Vec<StreamExtend>) -> Result<Vec<Se
 }
 
 pub(super) fn settle_result(
-    (settle_id, outcome): (u64, Result<Vec<Unsettled>, SettleError>),
+    (settle_id, outcome): (u64, Result<Vec<UnsettledRange>, SettleError>),
 ) -> SettleResult {
     let mut failures = match outcome {
         Ok(unsettled) => unsettled.into_iter().map(settle_failure).collect(),
@@ -72,7 +72,7 @@ pub(super) fn settle_result(
     SettleResult { settle_id, failures }
 }
 
-fn settle_failure(unsettled: Unsettled) -> SettleFailure {
+fn settle_failure(unsettled: UnsettledRange) -> SettleFailure {
     let (reason, message) = errors::refusal(unsettled.refusal);
     SettleFailure {
         offsets: Some(RangeRequest {

@@ -10,7 +10,7 @@ use skein_node_core::{batch, broker::Catalog};
 use skein_node_service_base::{Error, NodeHandles, RequestContext, resolver::Resolver};
 use skein_node_shard::{
     DeadLetterBatch, InternalClientError,
-    dead_letters::{Fate, RoutedLetters, send_wait_max},
+    dead_letters::{RouteOutcome, RoutedLetters, send_wait_max},
 };
 use skein_proto::{
     broker::{Message, MessageBatch},
@@ -38,7 +38,7 @@ struct Plan {
     /// Each letter as a batch.
     batches: Vec<Bytes>,
     /// The outcome of each dead letter if no queue accepts it.
-    outcomes: Vec<Fate>,
+    outcomes: Vec<RouteOutcome>,
     targets: BTreeMap<QueueId, Target>,
 }
 
@@ -51,13 +51,16 @@ struct Target {
 
 impl RouteFollower {
     /// Returns the fate of each letter. After an error, some queues may have stored some of them.
-    pub(super) async fn follow(self, mut letters: RoutedLetters) -> Result<Vec<Fate>, InternalClientError> {
+    pub(super) async fn follow(
+        self,
+        mut letters: RoutedLetters,
+    ) -> Result<Vec<RouteOutcome>, InternalClientError> {
         let resolver = Resolver::new(&self.handles);
         let mut plan = self.plan(&mut letters);
         if plan
             .outcomes
             .iter()
-            .any(|letter_outcome| matches!(letter_outcome, Fate::NoTopic | Fate::Unroutable))
+            .any(|letter_outcome| matches!(letter_outcome, RouteOutcome::NoTopic | RouteOutcome::Unroutable))
         {
             if !resolver.catch_up_catalog().await {
                 let message = "the route seems to lead nowhere, but this node's catalog may be out of date";
@@ -84,9 +87,9 @@ impl RouteFollower {
         }
         let outcomes = plan.outcomes.into_iter().zip(counts).map(|(otherwise, counts)| match counts {
             (0, _) => otherwise,
-            (_, 0) => Fate::Stored,
-            (targets, refusals) if refusals < targets => Fate::PartlyStored,
-            _ => Fate::Refused,
+            (_, 0) => RouteOutcome::Stored,
+            (targets, refusals) if refusals < targets => RouteOutcome::PartlyStored,
+            _ => RouteOutcome::Refused,
         });
         Ok(outcomes.collect())
     }
@@ -108,7 +111,7 @@ impl RouteFollower {
                 if letters.topic.is_empty() {
                     queues_named(catalog, &letters.namespace, message, &mut queues);
                 } else if !self.handles.routing_tables.route(catalog, &topic, encoded, &mut queues) {
-                    return Fate::NoTopic;
+                    return RouteOutcome::NoTopic;
                 }
                 for &queue in &queues {
                     let Some(name) = catalog.target_name(queue) else { continue };
@@ -122,7 +125,7 @@ impl RouteFollower {
                     }
                 }
                 // Or it is stored, which the sends will tell.
-                if queues.is_empty() { Fate::Unroutable } else { Fate::Cycle }
+                if queues.is_empty() { RouteOutcome::Unroutable } else { RouteOutcome::Cycle }
             });
             plan.outcomes.push(letter_outcome);
             plan.batches.push(batch);

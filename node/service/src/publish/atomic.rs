@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use skein_node_core::{
-    batch::{self, Checked, MessageLimits},
+    batch::{self, CheckedBatch, MessageLimits},
     broker::{BatchRun, Outcome, PublishedBatch},
 };
-use skein_node_raft::{CommandOutcome, ProposeError, Proposed};
+use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand};
 use skein_node_service_base::{
     Error, ErrorKind, errors,
     resolver::{QueueRef, Resolver},
@@ -57,7 +57,7 @@ pub(super) async fn send(
     writer.watermark.admit(group)?;
     queues.iter().try_for_each(|queue| writer.quotas.admit_bytes(queue))?;
     let producer = (producer_id != 0).then(|| (ProducerId::new(producer_id), Sequence::new(sequence)));
-    let proposed = Proposed::publish_together(producer, parts);
+    let proposed = ProposedCommand::publish_together(producer, parts);
     let outcome = group.propose_later(proposed, Some(permit)).await;
     let outcome = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
     match outcome.map_err(errors::from_propose)? {
@@ -140,7 +140,7 @@ fn part(
     }
     // Each run becomes a block.
     let limits = MessageLimits { one_by_one: rules.compacts, ..rules.limits };
-    let Checked { count, runs } =
+    let CheckedBatch { count, runs } =
         batch::check_with(&batch, &limits, rules.allowances).map_err(errors::from_batch)?;
     if rules.compacts {
         require_keys(&batch, &queue.name)?;

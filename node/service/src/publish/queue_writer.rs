@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use skein_node_core::{
-    batch::{self, Allowances, Checked, Fields, MessageLimits},
+    batch::{self, Allowances, CheckedBatch, Fields, MessageLimits},
     broker::{self, BatchRun, IdHash, MessageMeta, Outcome},
     offsets::OffsetSet,
 };
@@ -13,7 +13,7 @@ use skein_node_env::{
     clock::Clock,
     telemetry::{TRACES, TraceId},
 };
-use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
+use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_node_service_base::{
     Admission, Error, ErrorKind, NodeHandles,
     admission::DiskWatermark,
@@ -211,7 +211,7 @@ impl QueueWriter {
         group: &RaftGroup,
         queue: &QueueRef,
         submission: Submission,
-    ) -> Result<(Proposed, Option<TraceId>), Error> {
+    ) -> Result<(ProposedCommand, Option<TraceId>), Error> {
         let Submission { producer, sequence, batch, routed, partitions, ignores_ids, source } = submission;
         let message_bytes_max = match source {
             Source::Publisher | Source::PartialPublisher | Source::Redrive => self.message_bytes_max,
@@ -225,7 +225,7 @@ impl QueueWriter {
         message_limits.one_by_one |= routed.is_some() || is_partial || counts_body_bytes || compacts;
         message_limits.one_by_one |= source == Source::Redrive;
         let one_by_one = message_limits.one_by_one;
-        let Checked { count, runs } =
+        let CheckedBatch { count, runs } =
             batch::check_with(&batch, &message_limits, allowances).map_err(errors::from_batch)?;
         // A dead letter has nobody to be refused to. Without a key it is stored, and compaction leaves it alone.
         if compacts && source != Source::DeadLetters {
@@ -238,7 +238,10 @@ impl QueueWriter {
         };
         if !one_by_one {
             let trace = take_trace(&batch);
-            return Ok((Proposed::publish(queue.id, producer, count, batch, &runs, partitions), trace));
+            return Ok((
+                ProposedCommand::publish(queue.id, producer, count, batch, &runs, partitions),
+                trace,
+            ));
         }
         let follows = |routed: &Routed| (routed.follows != 0).then(|| Sequence::new(routed.follows));
         let origin = routed.as_ref().map(|routed| broker::Routed { follows: follows(routed) });
@@ -246,7 +249,7 @@ impl QueueWriter {
         let messages = each_message(&places, &runs, &batch, dedups)?;
         let trace = take_trace(&batch);
         let body_lengths = if counts_body_bytes { body_lengths(&batch) } else { Vec::new() };
-        let publish = Proposed::publish_each(queue.id, producer, batch, &messages, origin, partitions);
+        let publish = ProposedCommand::publish_each(queue.id, producer, batch, &messages, origin, partitions);
         Ok((publish.fitted(is_partial, body_lengths), trace))
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use skein_node_core::batch::{self, Allowances, Checked, MessageLimits};
+use skein_node_core::batch::{self, Allowances, CheckedBatch, MessageLimits};
 use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, Requests, Responses, errors, router::Router,
@@ -163,7 +163,7 @@ impl Replies {
     ) -> Result<Confirm, Error> {
         let limits = MessageLimits::up_to(self.handles.message_bytes_max);
         let allowances = Allowances::new(None, self.handles.groups.catalog().feature_level());
-        let Checked { count, .. } =
+        let CheckedBatch { count, .. } =
             batch::check_with(&batch, &limits, allowances).map_err(errors::from_batch)?;
         let routed_copies = if self.send(address, batch).await { count } else { 0 };
         Ok(Confirm {

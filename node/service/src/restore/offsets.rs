@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skein_node_core::broker::{BackupItem, BackupPiece, RestoreHead};
-use skein_node_raft::Proposed;
+use skein_node_raft::ProposedCommand;
 use skein_node_service_base::{Error, RequestContext};
 use skein_proto::ids::{Offset, QueueId, ShardId};
 
@@ -24,7 +24,7 @@ impl Restorer {
         });
         // The attempt has ended since it was looked up. Its last step will say how.
         let Some(mut ends) = ends else { return Ok(()) };
-        let probe = Proposed::restore(head.attempt, &piece::probe(ShardId::CATALOG), &Bytes::new());
+        let probe = ProposedCommand::restore(head.attempt, &piece::probe(ShardId::CATALOG), &Bytes::new());
         let mut committed = Vec::new();
         for number in 1..=self.handles.shard_count {
             let shard = ShardId::new(number);
@@ -36,7 +36,7 @@ impl Restorer {
         }
         // Shards without offsets get their piece too: it fences a call that lags until groups commit again.
         for (shard, queues) in committed {
-            let proposed = Proposed::restore(head.attempt, &piece_of(&ends, &queues), &Bytes::new());
+            let proposed = ProposedCommand::restore(head.attempt, &piece_of(&ends, &queues), &Bytes::new());
             self.submit_restore(context, shard, &proposed).await?;
         }
         Ok(())

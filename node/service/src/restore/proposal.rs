@@ -3,7 +3,7 @@
 use skein_node_core::broker::{CatalogOutcome, Outcome, RestoreOutcome};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse};
-use skein_node_raft::{CommandOutcome, Proposed};
+use skein_node_raft::{CommandOutcome, ProposedCommand};
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext, admission::DiskWatermark, errors, retry::across_leaders,
     shards::LocalShards,
@@ -19,7 +19,7 @@ impl Restorer {
         &self,
         context: &RequestContext,
         shard: ShardId,
-        step: &Proposed,
+        step: &ProposedCommand,
     ) -> Result<ProposeRestoreResponse, Error> {
         let request = ProposeRestoreRequest { shard_id: shard.get(), command: step.to_bytes() };
         across_leaders(&self.handles, context, || self.propose_restore(context, request.clone())).await
@@ -38,7 +38,7 @@ impl Restorer {
             let admitted = self.handles.admission.admit(request.command.len()).await;
             let _permit = admitted.map_err(errors::from_over_budget)?;
             // An entry that replicas cannot decode would stop them all.
-            let step = Proposed::restore_from_bytes(shard, &request.command);
+            let step = ProposedCommand::restore_from_bytes(shard, &request.command);
             let step = step.map_err(|error| invalid(&error.to_string()))?;
             if shard != ShardId::CATALOG {
                 DiskWatermark::new(&self.handles).admit(group)?;

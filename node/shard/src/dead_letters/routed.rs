@@ -8,7 +8,7 @@ use std::time::Duration;
 use skein_proto::ids::Sequence;
 use tokio::time::Instant;
 
-use crate::internal_client::Fate;
+use crate::internal_client::RouteOutcome;
 
 /// How long a letter that only full queues want keeps its place, so that brief backpressure keeps the order.
 const REFUSED_WAIT: Duration = Duration::from_secs(2);
@@ -51,30 +51,38 @@ impl StallTimer {
     /// letter waits behind these.
     pub(super) fn judge(
         &self,
-        letters: &[(Sequence, Option<Fate>)],
+        letters: &[(Sequence, Option<RouteOutcome>)],
         holds: bool,
         is_last: bool,
         now: Instant,
     ) -> RoundOutcome {
         let full_for = self.full_since(now).map_or(Duration::ZERO, |since| now - since);
-        let met_full_queue =
-            letters.iter().any(|(_, result)| matches!(result, Some(Fate::Refused | Fate::PartlyStored)));
+        let met_full_queue = letters
+            .iter()
+            .any(|(_, result)| matches!(result, Some(RouteOutcome::Refused | RouteOutcome::PartlyStored)));
         let mut verdict = RoundOutcome { met_full_queue, ..RoundOutcome::default() };
         for &(sequence, result) in letters {
             verdict.is_blocked = match result {
-                Some(Fate::NoTopic) => holds,
-                Some(Fate::Refused) => holds && full_for < REFUSED_WAIT,
-                Some(Fate::PartlyStored) => holds && full_for < PARTLY_STORED_WAIT,
+                Some(RouteOutcome::NoTopic) => holds,
+                Some(RouteOutcome::Refused) => holds && full_for < REFUSED_WAIT,
+                Some(RouteOutcome::PartlyStored) => holds && full_for < PARTLY_STORED_WAIT,
                 _ => false,
             };
             match result {
                 _ if verdict.is_blocked => break,
-                Some(Fate::Refused | Fate::Unroutable) if holds => verdict.postponed.push(sequence),
-                Some(Fate::Refused | Fate::Unroutable | Fate::NoTopic | Fate::Cycle) => {
+                Some(RouteOutcome::Refused | RouteOutcome::Unroutable) if holds => {
+                    verdict.postponed.push(sequence)
+                }
+                Some(
+                    RouteOutcome::Refused
+                    | RouteOutcome::Unroutable
+                    | RouteOutcome::NoTopic
+                    | RouteOutcome::Cycle,
+                ) => {
                     verdict.dropped.push(sequence);
                     verdict.is_progress = true;
                 }
-                Some(Fate::Stored | Fate::PartlyStored) | None => verdict.is_progress = true,
+                Some(RouteOutcome::Stored | RouteOutcome::PartlyStored) | None => verdict.is_progress = true,
             }
             verdict.up_to = Some(sequence);
         }
@@ -106,7 +114,7 @@ impl StallTimer {
 mod tests {
     use super::*;
 
-    fn numbered(results: &[Fate]) -> Vec<(Sequence, Option<Fate>)> {
+    fn numbered(results: &[RouteOutcome]) -> Vec<(Sequence, Option<RouteOutcome>)> {
         (1..).map(Sequence::new).zip(results.iter().copied().map(Some)).collect()
     }
 
@@ -117,26 +125,35 @@ mod tests {
 
     #[test]
     fn without_holding_nothing_waits() {
-        let results =
-            [Fate::NoTopic, Fate::Stored, Fate::Refused, Fate::PartlyStored, Fate::Unroutable, Fate::Cycle];
+        let results = [
+            RouteOutcome::NoTopic,
+            RouteOutcome::Stored,
+            RouteOutcome::Refused,
+            RouteOutcome::PartlyStored,
+            RouteOutcome::Unroutable,
+            RouteOutcome::Cycle,
+        ];
         let verdict = StallTimer::default().judge(&numbered(&results), false, true, Instant::now());
         assert_eq!(summary(&verdict), (Some(6), vec![1, 3, 5, 6], vec![]));
     }
 
     #[test]
     fn a_held_letter_makes_way_only_if_that_helps() {
-        let judge = |results: &[Fate], is_last| {
+        let judge = |results: &[RouteOutcome], is_last| {
             summary(&StallTimer::default().judge(&numbered(results), true, is_last, Instant::now()))
         };
-        assert_eq!(judge(&[Fate::Unroutable, Fate::Stored, Fate::Cycle], true), (Some(3), vec![3], vec![1]));
-        assert_eq!(judge(&[Fate::Unroutable], false), (Some(1), vec![], vec![1]));
-        assert_eq!(judge(&[Fate::Unroutable], true), (None, vec![], vec![]));
-        assert_eq!(judge(&[Fate::NoTopic], false), (None, vec![], vec![]));
+        assert_eq!(
+            judge(&[RouteOutcome::Unroutable, RouteOutcome::Stored, RouteOutcome::Cycle], true),
+            (Some(3), vec![3], vec![1])
+        );
+        assert_eq!(judge(&[RouteOutcome::Unroutable], false), (Some(1), vec![], vec![1]));
+        assert_eq!(judge(&[RouteOutcome::Unroutable], true), (None, vec![], vec![]));
+        assert_eq!(judge(&[RouteOutcome::NoTopic], false), (None, vec![], vec![]));
     }
 
     #[test]
     fn a_full_queue_holds_up_the_others_only_while_it_takes_some() {
-        let seconds_until_passed = |results: &[Fate]| {
+        let seconds_until_passed = |results: &[RouteOutcome]| {
             let (mut stall_timer, start) = (StallTimer::default(), Instant::now());
             (0..100).find(|second| {
                 let now = start + Duration::from_secs(*second);
@@ -145,8 +162,11 @@ mod tests {
                 verdict.up_to == Some(Sequence::new(results.len() as u64))
             })
         };
-        assert_eq!(seconds_until_passed(&[Fate::Refused, Fate::Stored]), Some(REFUSED_WAIT.as_secs()));
-        assert_eq!(seconds_until_passed(&[Fate::PartlyStored]), Some(PARTLY_STORED_WAIT.as_secs()));
-        assert_eq!(seconds_until_passed(&[Fate::Stored, Fate::PartlyStored]), None);
+        assert_eq!(
+            seconds_until_passed(&[RouteOutcome::Refused, RouteOutcome::Stored]),
+            Some(REFUSED_WAIT.as_secs())
+        );
+        assert_eq!(seconds_until_passed(&[RouteOutcome::PartlyStored]), Some(PARTLY_STORED_WAIT.as_secs()));
+        assert_eq!(seconds_until_passed(&[RouteOutcome::Stored, RouteOutcome::PartlyStored]), None);
     }
 }

@@ -84,7 +84,7 @@ mod tests {
     };
     use skein_node_env::{clock::Clock, random::Random};
     use skein_node_raft::{
-        Proposed,
+        ProposedCommand,
         testing::{IsolatedNode, QUEUE},
     };
     use skein_proto::ids::{GroupId, Offset};
@@ -118,12 +118,12 @@ mod tests {
         let open = Command::OpenQueue { queue, name, settings, revision: 0 };
         let (name, start) = ("mail".to_owned(), Position::First);
         let create = Command::CreateGroup { queue, name, start, filter: vec![1] };
-        let publish = Proposed::publish(queue, None, 10_000, vec![7].into(), &[], 0);
+        let publish = ProposedCommand::publish(queue, None, 10_000, vec![7].into(), &[], 0);
         let every_second =
             (0..RANGES_MAX as u64).map(|place| OffsetRange::new(Offset::new(2 * place + 1), 1));
         let (acks, returns, expired) = (every_second.collect(), Vec::new(), Vec::new());
         let settle = Command::Settle { queue, group, acks, returns, expired, seek_count: 0 };
-        let [open, create, settle] = [open, create, settle].map(|command| Proposed::shard(&command));
+        let [open, create, settle] = [open, create, settle].map(|command| ProposedCommand::shard(&command));
         for proposed in [open, create, publish, settle] {
             node.group().propose(proposed).await.unwrap();
         }
@@ -163,7 +163,7 @@ mod tests {
         delivery.counts(KEY).await;
         // Acks wait for a while, and the clock stands still, until there is something that does not wait.
         let other = Command::Trim { queue: KEY.queue };
-        node.group().propose(Proposed::shard(&other)).await.unwrap();
+        node.group().propose(ProposedCommand::shard(&other)).await.unwrap();
         assert_eq!(settled.await, Ok(Vec::new()));
         let scan = time::timeout(SOON, next).await.expect("nobody looks at the group again").unwrap();
         assert_eq!(scan.run.key, KEY);

@@ -8,7 +8,7 @@ use skein_node_core::{
     dispatch::GroupKey,
 };
 use skein_node_env::clock::millis;
-use skein_node_raft::{CommandOutcome, ProposeError, Proposed};
+use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand};
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
@@ -82,7 +82,7 @@ impl Deliverer {
     ) {
         self.deletions.set_retiring(queue, true);
         let command = Command::Change { queue, change: QueueChange::Retire { if_ends_at } };
-        let outcome = self.group.propose_later(Proposed::shard(&command), None).await;
+        let outcome = self.group.propose_later(ProposedCommand::shard(&command), None).await;
         let retiring = async move {
             let result = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
             OrderedStep::Retired(RetireResult { queue, result, caller })

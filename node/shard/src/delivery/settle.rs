@@ -10,11 +10,11 @@ use skein_node_core::{
 };
 use skein_node_env::{clock::millis, telemetry::TRACES};
 use skein_node_planted::{Bug, is_planted};
-use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
+use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 
 use super::{
     super::{
-        handle::{SettleError, SettleItem, SettleKind, Unsettled},
+        handle::{SettleError, SettleItem, SettleKind, UnsettledRange},
         pending_settlements::{PendingSettlements, later},
         stored::StoredMessages,
         tracked_group::InFlightCounts,
@@ -30,7 +30,7 @@ pub(super) struct SettlementResult {
     /// Counts of the messages that it settles, if its group is tracked.
     ended: InFlightCounts,
     result: Result<CommandOutcome, ProposeError>,
-    unsettled: Vec<Unsettled>,
+    unsettled: Vec<UnsettledRange>,
     reply: Option<SettleReply>,
 }
 
@@ -43,12 +43,12 @@ impl Deliverer {
             let is_elsewhere = self.dispatcher.group_of(consumer).is_some_and(|group| group != key);
             if is_elsewhere || self.resuming.contains(&consumer) {
                 // It holds nothing in this group, or is there under a new id.
-                unsettled.push(Unsettled { consumer, range, refusal: Refusal::LeaseLost });
+                unsettled.push(UnsettledRange { consumer, range, refusal: Refusal::LeaseLost });
                 continue;
             }
             if range.first == range.end() && !range.is_empty() {
                 // The last possible offset, which no queue reaches, has no end.
-                unsettled.push(Unsettled { consumer, range, refusal: Refusal::NotDelivered });
+                unsettled.push(UnsettledRange { consumer, range, refusal: Refusal::NotDelivered });
                 continue;
             }
             let parts = match kind {
@@ -66,7 +66,7 @@ impl Deliverer {
             };
             for (range, part) in parts {
                 match (part, kind) {
-                    (Err(refusal), _) => unsettled.push(Unsettled { consumer, range, refusal }),
+                    (Err(refusal), _) => unsettled.push(UnsettledRange { consumer, range, refusal }),
                     (Ok(_), SettleKind::Ack) => {
                         TRACES.ack(key.queue, range.first..range.end());
                         match ended.acks.last_mut() {
@@ -150,7 +150,7 @@ impl Deliverer {
         &mut self,
         key: GroupKey,
         ended: PendingSettlements,
-        unsettled: Vec<Unsettled>,
+        unsettled: Vec<UnsettledRange>,
         reply: Option<SettleReply>,
     ) {
         let mut commands = ended.into_commands(key, self.dispatcher.seek_count(key));
@@ -166,7 +166,7 @@ impl Deliverer {
     pub(super) async fn propose(
         &mut self,
         command: &Command,
-        unsettled: Vec<Unsettled>,
+        unsettled: Vec<UnsettledRange>,
         reply: Option<SettleReply>,
     ) {
         let key = match *command {
@@ -190,8 +190,8 @@ impl Deliverer {
             || (matches!(command, Command::Change { .. })
                 && key.is_some_and(|key| self.dispatcher.is_waiting(key) || self.joining.contains_key(&key)));
         let outcome = match is_awaited {
-            true => self.group.propose_later(Proposed::shard(command), None).await,
-            false => self.group.propose_patiently(Proposed::shard(command)).await,
+            true => self.group.propose_later(ProposedCommand::shard(command), None).await,
+            false => self.group.propose_patiently(ProposedCommand::shard(command)).await,
         };
         let settling = async move {
             let result = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));

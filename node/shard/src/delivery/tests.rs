@@ -11,7 +11,7 @@ use skein_node_core::{
 };
 use skein_node_env::clock::TimeSource as _;
 use skein_node_raft::{
-    CommandOutcome, Proposed,
+    CommandOutcome, ProposedCommand,
     testing::{IsolatedNode, QUEUE, SetTime},
 };
 use skein_proto::{
@@ -93,12 +93,16 @@ impl Leader {
         let raise =
             NodeCommand::RaiseFeatureLevel { level: FeatureLevel::FOURTH, nodes: [NodeId::new(1)].into() };
         for command in [found, raise] {
-            node.groups.catalog().propose(Proposed::catalog(&CatalogCommand::Node(command))).await.unwrap();
+            node.groups
+                .catalog()
+                .propose(ProposedCommand::catalog(&CatalogCommand::Node(command)))
+                .await
+                .unwrap();
         }
         let declaration = settings.declaration.clone().or_else(|| Some(QueueDeclaration::default()));
         let settings = Settings { declaration, limits_spare_leased: true, lease_ms: u32::MAX, ..settings };
         let open = Command::OpenQueue { queue: QUEUE, name: "orders".to_owned(), settings, revision: 1 };
-        node.group().propose(Proposed::shard(&open)).await.unwrap();
+        node.group().propose(ProposedCommand::shard(&open)).await.unwrap();
         let time = Arc::new(SetTime::default());
         time.set(Duration::from_secs(3_600));
         Self::start(node, time, Arc::default()).await
@@ -142,8 +146,14 @@ impl Leader {
             id: None,
         };
         let messages: Vec<_> = (0..count).map(message).collect();
-        let publish =
-            Proposed::publish_each(QUEUE, None, vec![7; 10 * messages.len()].into(), &messages, None, 0);
+        let publish = ProposedCommand::publish_each(
+            QUEUE,
+            None,
+            vec![7; 10 * messages.len()].into(),
+            &messages,
+            None,
+            0,
+        );
         match self.node.group().propose(publish.fitted(true, vec![4; messages.len()])).await.unwrap() {
             CommandOutcome::Shard(Outcome::Published { count, .. }) => count,
             refused => panic!("{refused:?}"),

@@ -108,7 +108,7 @@ impl CheckpointReader {
 }
 
 /// The exclusive right to change a checkpoint: no other task changes it or reads it from end to end meanwhile.
-pub struct Changing(
+pub struct ChangeGuard(
     #[expect(dead_code, reason = "what matters is that it is held")] OwnedRwLockWriteGuard<()>,
 );
 
@@ -231,13 +231,13 @@ impl Checkpoint {
 
     /// Returns the right to change the checkpoint; `None` if it is taken, or the checkpoint is [held](Self::hold).
     #[must_use]
-    pub fn try_change(&self) -> Option<Changing> {
-        Arc::clone(&self.gate).try_write_owned().ok().map(Changing)
+    pub fn try_change(&self) -> Option<ChangeGuard> {
+        Arc::clone(&self.gate).try_write_owned().ok().map(ChangeGuard)
     }
 
     /// Waits for the right to change the checkpoint.
-    pub async fn change(&self) -> Changing {
-        Changing(Arc::clone(&self.gate).write_owned().await)
+    pub async fn change(&self) -> ChangeGuard {
+        ChangeGuard(Arc::clone(&self.gate).write_owned().await)
     }
 
     /// Saves changed records and the position that they lead to, all or nothing, and waits until they are on disk.

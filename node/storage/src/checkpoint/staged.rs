@@ -5,7 +5,7 @@
 use skein_proto::ids::ShardId;
 
 use super::{
-    Changing, Checkpoint, CheckpointError, POSITION_KEY, StoredRecord, durable::Store,
+    ChangeGuard, Checkpoint, CheckpointError, POSITION_KEY, StoredRecord, durable::Store,
     steps::BATCH_RECORDS_MAX,
 };
 
@@ -115,7 +115,7 @@ impl Checkpoint {
     ///
     /// # Panics
     /// When the state belongs to another shard, or was staged before the last adoption.
-    pub fn adopt(&self, staged: Staged, _: &Changing) -> Result<(), CheckpointError> {
+    pub fn adopt(&self, staged: Staged, _: &ChangeGuard) -> Result<(), CheckpointError> {
         let Staged { store, tree, slot, shard } = staged;
         store.copy_if_needed(shard, &tree).map_err(store.save_error(shard))?;
         let mut current = self.current();

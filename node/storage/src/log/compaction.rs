@@ -11,7 +11,7 @@ use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::ShardId;
 
 use super::{
-    Done, KeptEntry, Log, Part, Parts,
+    Done, Log, Part, Parts, RetainedEntry,
     error::{LogFailure, Operation, ReadError, RewriteError},
     format::{Kind, Record, SegmentNumber},
     index::IndexedShard,
@@ -75,7 +75,7 @@ pub struct ShardShare {
 
 /// The result of rewriting a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rewritten {
+pub struct RewriteStats {
     /// How many bytes of payload were rewritten.
     pub bytes: u64,
 }
@@ -151,7 +151,7 @@ impl Log {
 
     /// Returns the entries of which the log has not yet kept exactly these parts. Blocks.
     #[must_use]
-    pub fn not_kept(&self, shard: ShardId, entries: Vec<KeptEntry>) -> Vec<KeptEntry> {
+    pub fn not_kept(&self, shard: ShardId, entries: Vec<RetainedEntry>) -> Vec<RetainedEntry> {
         self.shared.not_kept(shard, entries)
     }
 
@@ -166,7 +166,7 @@ impl Log {
         segment: SegmentId,
         live: &mut dyn FnMut(ShardId, Range<u64>) -> Vec<Part>,
         pace: &mut dyn FnMut(usize) -> ControlFlow<()>,
-    ) -> Result<Rewritten, RewriteError> {
+    ) -> Result<RewriteStats, RewriteError> {
         let (segment, positions) = self.positions_of(segment)?;
         let mut rewrite = Rewrite {
             log: self,
@@ -186,7 +186,7 @@ impl Log {
             let positions = range.filter_map(|index| Some((index, entries.get(index)?)));
             rewrite.rewrite(*shard, Kind::Entry, &positions.collect::<Vec<_>>(), live)?;
         }
-        Ok(Rewritten { bytes: rewrite.bytes })
+        Ok(RewriteStats { bytes: rewrite.bytes })
     }
 
     /// Retires segments, except those that are not sealed or have entries above the purge point of a shard. Blocks
@@ -362,7 +362,7 @@ impl Rewrite<'_> {
                 .iter()
                 .filter_map(|part| Some((part.position, entry.parts.get(part.position, part.length)?)))
                 .collect();
-            let KeptEntry { index, term, .. } = entry;
+            let RetainedEntry { index, term, .. } = entry;
             let slices = Parts::new(slices).ok_or(RewriteError::Contradiction { shard, index })?;
             self.chunk_bytes += slices.bytes();
             self.chunk.push(Record::retained(shard, index, term, slices.encode()));

@@ -11,7 +11,7 @@ use skein_node_env::disk::faulty::FaultyDisk;
 use skein_proto::ids::ShardId;
 
 use super::{
-    KeptEntry, Log, LogOptions, Parts, SEGMENT_BYTES_MIN,
+    Log, LogOptions, Parts, RetainedEntry, SEGMENT_BYTES_MIN,
     format::{
         BATCH_HEADER_BYTES, BatchHeader, Kind, Record, Seed, SegmentNumber, decode_batch, encode_batch,
         pad_to_block, testing::reseal_batch,
@@ -111,7 +111,7 @@ fn check_next_segment(mut index: Index) {
 }
 
 /// Writes entries that a peer sent to a log, and reads them back.
-pub fn keep(shard: ShardId, entries: &[KeptEntry]) {
+pub fn keep(shard: ShardId, entries: &[RetainedEntry]) {
     let disk = FaultyDisk::new(0);
     // No input is larger than half a segment.
     let options = LogOptions { segment_bytes: 4 * SEGMENT_BYTES_MIN, ..options() };

@@ -46,7 +46,7 @@ use std::{
 
 use batch::AlignedBuffer;
 use bytes::Bytes;
-pub use compaction::{Rewritten, SegmentId, SegmentSurvey, ShardShare};
+pub use compaction::{RewriteStats, SegmentId, SegmentSurvey, ShardShare};
 pub use error::{Damage, LogFailure, OpenError, Operation, ReadError, RewriteError};
 use files::{SegmentAllocator, SegmentFiles};
 use format::{BLOCK_BYTES, Record, SegmentNumber};
@@ -54,14 +54,14 @@ use index::Index;
 pub use inspect::{Inspection, RecordReport, SegmentFault, SegmentReport, ShardReport, Stage, inspect};
 pub use read_only::LogReader;
 use recovery::{RecoveredLog, recover};
-pub use retained::{KeptEntry, Part, Parts};
+pub use retained::{Part, Parts, RetainedEntry};
 use segment::{IndexLocation, Slot};
 use skein_node_env::{clock::Clock, disk::Disk, random::Random, tasks, telemetry::Histogram};
 use skein_proto::ids::ShardId;
 use state::{Shared, State, Urgency};
 pub use verify::DamagedRecord;
 use witness::{DurableMarker, LostFile};
-pub use witness::{Lost, LostWrite};
+pub use witness::{LostWrite, ShardLoss};
 use writer::{ActiveSegment, SealReserve, SegmentStart, Writer};
 
 /// The smallest segment: room for a header, some batches and an index.
@@ -457,8 +457,8 @@ impl Log {
     ///
     /// # Panics
     /// When the parts of an entry are larger than a payload may be; see [`append`](Self::append).
-    pub fn keep(&self, shard: ShardId, entries: &[KeptEntry], done: Done) {
-        let records = entries.iter().map(|KeptEntry { index, term, parts }| {
+    pub fn keep(&self, shard: ShardId, entries: &[RetainedEntry], done: Done) {
+        let records = entries.iter().map(|RetainedEntry { index, term, parts }| {
             assert!(
                 parts.bytes() <= self.shared.payload_bytes_max,
                 "entry {index} of shard {shard} is too large"
@@ -479,13 +479,13 @@ impl Log {
         shard: ShardId,
         index: u64,
         bytes_max: usize,
-    ) -> Result<Vec<KeptEntry>, ReadError> {
+    ) -> Result<Vec<RetainedEntry>, ReadError> {
         self.shared.read_kept(shard, index, bytes_max)
     }
 
     /// Like [`read_kept`](Self::read_kept), but only if the entry is in memory.
     #[must_use]
-    pub fn read_kept_cached(&self, shard: ShardId, index: u64) -> Option<KeptEntry> {
+    pub fn read_kept_cached(&self, shard: ShardId, index: u64) -> Option<RetainedEntry> {
         self.shared.lock().cached_retained(shard, index)
     }
 

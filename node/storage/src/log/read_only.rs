@@ -7,7 +7,7 @@ use skein_node_env::disk::Disk;
 use skein_proto::ids::ShardId;
 
 use super::{
-    Entry, KeptEntry, Log, OpenError, Part, ReadError, ShardState,
+    Entry, Log, OpenError, Part, ReadError, RetainedEntry, ShardState,
     files::SegmentFiles,
     recovery::{RecoveredLog, examine},
     shard_metadata::ShardMetadata,
@@ -51,7 +51,7 @@ impl LogReader {
         shard: ShardId,
         index: u64,
         bytes_max: usize,
-    ) -> Result<Vec<KeptEntry>, ReadError> {
+    ) -> Result<Vec<RetainedEntry>, ReadError> {
         self.0.read_kept(shard, index, bytes_max)
     }
 

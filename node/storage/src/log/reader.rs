@@ -10,7 +10,7 @@ use bytes::Bytes;
 use skein_proto::ids::ShardId;
 
 use super::{
-    Entry, KeptEntry, Part, Parts,
+    Entry, Part, Parts, RetainedEntry,
     error::ReadError,
     format::{Kind, RECORD_HEADER_BYTES, SegmentNumber, decode_record, record_bytes},
     positions::{Position, SegmentPositions},
@@ -136,7 +136,7 @@ impl Shared {
         shard: ShardId,
         index: u64,
         bytes_max: usize,
-    ) -> Result<Vec<KeptEntry>, ReadError> {
+    ) -> Result<Vec<RetainedEntry>, ReadError> {
         loop {
             let limits = Limits { end: u64::MAX, bytes_max };
             if let Some(entry) = self.lock().cached_retained(shard, index) {
@@ -181,7 +181,7 @@ impl Shared {
     }
 
     /// See [`Log::not_kept`](super::Log::not_kept).
-    pub(super) fn not_kept(&self, shard: ShardId, mut entries: Vec<KeptEntry>) -> Vec<KeptEntry> {
+    pub(super) fn not_kept(&self, shard: ShardId, mut entries: Vec<RetainedEntry>) -> Vec<RetainedEntry> {
         let end = entries.last().map_or(0, |last| last.index + 1);
         let limits = Limits { end, bytes_max: READ_BYTES_MAX };
         // Entries that were written together are read together.
@@ -196,7 +196,7 @@ impl Shared {
     }
 
     /// Reads a kept record that has all of `entry`, and some records after it; `None` if there is none.
-    fn read_same(&self, shard: ShardId, entry: &KeptEntry, limits: Limits) -> Option<Vec<KeptEntry>> {
+    fn read_same(&self, shard: ShardId, entry: &RetainedEntry, limits: Limits) -> Option<Vec<RetainedEntry>> {
         let is_candidate = self.lock().index.shard(shard)?.retained_in(entry.index).next().is_some();
         let visit = |found: RecordLocation| {
             let read = if found.kind == Kind::Kept { found.read(shard).ok()? } else { return None };
@@ -224,7 +224,7 @@ impl Shared {
         &self,
         shard: ShardId,
         index: u64,
-        is_match: impl Fn(&RecordLocation, &KeptEntry) -> bool,
+        is_match: impl Fn(&RecordLocation, &RetainedEntry) -> bool,
     ) -> bool {
         let wanted = self.visit(shard, index, Limits::only(index), |found| {
             let read = found.read(shard).unwrap_or_default();
@@ -344,9 +344,9 @@ impl State {
     }
 
     /// Returns the entry if it is in memory.
-    pub(super) fn cached_retained(&self, shard: ShardId, index: u64) -> Option<KeptEntry> {
+    pub(super) fn cached_retained(&self, shard: ShardId, index: u64) -> Option<RetainedEntry> {
         let entry = self.cache.read(shard, index..index.saturating_add(1), usize::MAX).pop()?;
-        Some(KeptEntry { index, term: entry.term, parts: Parts::whole(entry.payload) })
+        Some(RetainedEntry { index, term: entry.term, parts: Parts::whole(entry.payload) })
     }
 
     /// Returns the segments in which an entry, or parts of it, may be found.
@@ -425,7 +425,7 @@ fn near(records: impl Iterator<Item = (u64, Position)>, wanted: u64, limits: Lim
 
 impl RecordLocation {
     /// Reads the first record, and those after it up to the first damaged one.
-    pub(super) fn read(&self, shard: ShardId) -> Result<Vec<KeptEntry>, Miss> {
+    pub(super) fn read(&self, shard: ShardId) -> Result<Vec<RetainedEntry>, Miss> {
         let (Some((first, front)), Some((_, back))) = (self.records.first(), self.records.last()) else {
             return Ok(Vec::new());
         };
@@ -457,7 +457,7 @@ impl RecordLocation {
         position: Position,
         bytes: &Bytes,
         start: usize,
-    ) -> Option<KeptEntry> {
+    ) -> Option<RetainedEntry> {
         // An index may have a valid checksum and still give wrong places.
         let at = position.start().checked_sub(start)?;
         let record = decode_record(bytes.get(at..)?, self.segment.seed).ok().filter(|record| {
@@ -470,18 +470,18 @@ impl RecordLocation {
             Kind::Kept => Parts::decode(&payload)?,
             _ => Parts::whole(payload),
         };
-        Some(KeptEntry { index, term: record.term, parts })
+        Some(RetainedEntry { index, term: record.term, parts })
     }
 }
 
 /// Whether the records read, which are in rising order, have all of an entry.
-fn has_all(read: &[KeptEntry], entry: &KeptEntry) -> bool {
+fn has_all(read: &[RetainedEntry], entry: &RetainedEntry) -> bool {
     let found = read.binary_search_by_key(&entry.index, |read| read.index).map(|at| &read[at]);
     found.is_ok_and(|found| found.term == entry.term && found.parts.have_all(&entry.parts))
 }
 
 /// Returns the records that are whole, consecutive entries of raft's log. The first one must be of `term`.
-fn as_entries(records: Vec<KeptEntry>, found: &RecordLocation, term: u64) -> Vec<Entry> {
+fn as_entries(records: Vec<RetainedEntry>, found: &RecordLocation, term: u64) -> Vec<Entry> {
     let first = found.records.first().map_or(0, |(index, _)| *index);
     // Of kept records only the first one counts, because only its term is known.
     let count_max = if found.kind == Kind::Kept { 1 } else { usize::MAX };

@@ -15,7 +15,7 @@ pub struct Part {
 
 /// The parts that are left of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeptEntry {
+pub struct RetainedEntry {
     /// Its place in the shard's log.
     pub index: u64,
     /// The term that it was created in.

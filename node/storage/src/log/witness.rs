@@ -46,7 +46,7 @@ pub struct LostWrite {
 
 /// One shard's part of a lost write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lost {
+pub enum ShardLoss {
     /// Entries up to this one, and no vote.
     EntriesUpTo(EntryId),
     /// Any entries, and perhaps a vote.
@@ -78,10 +78,13 @@ impl LostWrite {
 
     /// Returns a shard's part of the write; `None` if it held nothing that a peer may count on.
     #[must_use]
-    pub fn of(&self, shard: ShardId) -> Option<Lost> {
-        let Some(shards) = &self.shards else { return Some(Lost::Unknown) };
+    pub fn of(&self, shard: ShardId) -> Option<ShardLoss> {
+        let Some(shards) = &self.shards else { return Some(ShardLoss::Unknown) };
         let highest = *shards.get(&shard.get())?;
-        Some(highest.map_or(Lost::Unknown, |(term, index)| Lost::EntriesUpTo(EntryId { term, index })))
+        Some(
+            highest
+                .map_or(ShardLoss::Unknown, |(term, index)| ShardLoss::EntriesUpTo(EntryId { term, index })),
+        )
     }
 
     fn of_records(records: &[PlacedRecord], was_durable: bool) -> Self {
@@ -275,7 +278,7 @@ mod tests {
         append(log, 1, LAST);
     }
 
-    fn lost(dir: &Path) -> Option<(bool, Option<Lost>, Option<Lost>)> {
+    fn lost(dir: &Path) -> Option<(bool, Option<ShardLoss>, Option<ShardLoss>)> {
         open(dir).lost_write().map(|lost| (lost.was_durable(), lost.of(SHARD), lost.of(OTHER)))
     }
 
@@ -290,7 +293,7 @@ mod tests {
     #[test]
     fn a_lost_write_is_remembered_until_it_is_made_up_for() {
         let dir = damaged(entry, |block, at| block[at] ^= 1);
-        let expected = Some((true, Some(Lost::EntriesUpTo(EntryId { term: 3, index: 1 })), None));
+        let expected = Some((true, Some(ShardLoss::EntriesUpTo(EntryId { term: 3, index: 1 })), None));
         assert_eq!(lost(dir.path()), expected);
         append(&open(dir.path()), 1, b"something else");
         assert_eq!(lost(dir.path()), expected);
@@ -301,7 +304,7 @@ mod tests {
     #[test]
     fn a_write_that_left_no_trace_is_missed_by_the_witness() {
         let dir = damaged(entry, |block, _| block.fill(0));
-        assert_eq!(lost(dir.path()), Some((true, Some(Lost::Unknown), Some(Lost::Unknown))));
+        assert_eq!(lost(dir.path()), Some((true, Some(ShardLoss::Unknown), Some(ShardLoss::Unknown))));
         fs::remove_file(dir.path().join(LOST_FILE)).unwrap();
         assert_eq!(lost(dir.path()), None, "whoever removes the file accepts the loss");
     }
@@ -320,7 +323,7 @@ mod tests {
     fn a_lost_vote_leaves_its_shard_in_doubt_and_a_lost_commit_position_none() {
         let vote = |log: &Log| log.save_vote(OTHER, Bytes::from_static(LAST), Box::new(drop));
         let dir = damaged(vote, |block, at| block[at] ^= 1);
-        assert_eq!(lost(dir.path()), Some((true, None, Some(Lost::Unknown))));
+        assert_eq!(lost(dir.path()), Some((true, None, Some(ShardLoss::Unknown))));
         let commit = |log: &Log| log.save_committed(SHARD, Bytes::from_static(LAST));
         assert_eq!(lost(damaged(commit, |block, at| block[at] ^= 1).path()), None);
         assert_eq!(lost(damaged(commit, |block, _| block.fill(0)).path()), None);

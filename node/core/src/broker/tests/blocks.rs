@@ -15,7 +15,7 @@ use skein_proto::ids::{Offset, QueueId};
 use super::range_of;
 use crate::{
     broker::{
-        Block, BlockSpan, Live, PAGE_BLOCKS, PageRecord, Properties, SavedPages, Spill, blocks::Blocks,
+        Block, BlockSpan, LiveSize, PAGE_BLOCKS, PageRecord, Properties, SavedPages, Spill, blocks::Blocks,
         live::LiveTally, packed::Packed, page::Sums,
     },
     offsets::{OffsetRange, OffsetSet},
@@ -176,7 +176,7 @@ impl CheckedBlocks {
         assert_eq!(self.blocks.sums(), live(&(0..u64::MAX)));
         let mut tally = LiveTally::new(entries);
         self.blocks.tally_live(&mut tally);
-        let expected: Vec<Live> = entries.iter().map(|range| live(range).live()).collect();
+        let expected: Vec<LiveSize> = entries.iter().map(|range| live(range).live()).collect();
         assert_eq!(tally.answer(entries), expected);
         for range in entries {
             let inside: Vec<_> =

@@ -36,7 +36,7 @@ fn due_ms(shard: &Shard) -> Vec<u64> {
 }
 
 #[test]
-fn delays_count_by_the_clock_of_who_leads_now() {
+fn delays_use_the_clock_of_the_current_leader() {
     let mut shard = shard();
     for time_ms in [NOON_MS, NOON_MS + DAY_MS, NOON_MS + 1_000, NOON_MS - DAY_MS] {
         assert!(is_stored(&mut shard, time_ms, (time_ms / 1_000 % 251) as u8));

@@ -1,7 +1,7 @@
 //! Tests blocks that are freed before older ones.
 
 use super::*;
-use crate::broker::{Live, LivePart, Queue, QueuePart, RestoreError};
+use crate::broker::{LivePart, LiveSize, Queue, QueuePart, RestoreError};
 
 const QUEUE: QueueId = QueueId::new(1);
 const FIRST: GroupId = GroupId::new(1);
@@ -79,7 +79,10 @@ fn an_old_message_keeps_only_itself() {
     }
     let part = LivePart { index: 10, position: 7, length: BYTES };
     assert_eq!(shard.live_parts(0..u64::MAX), [part]);
-    assert_eq!(shard.live_in(&[0..u64::MAX, 11..u64::MAX]), [Live { bytes: 10, parts: 1 }, Live::default()]);
+    assert_eq!(
+        shard.live_in(&[0..u64::MAX, 11..u64::MAX]),
+        [LiveSize { bytes: 10, parts: 1 }, LiveSize::default()]
+    );
     assert_eq!((shard.next_live_index(10), shard.next_live_index(11)), (Some(10), None));
     assert_eq!((queue(&shard).message_count(), queue(&shard).kept_bytes()), (2, 10));
     let changes = shard.take_changes();

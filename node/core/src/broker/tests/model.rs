@@ -12,7 +12,7 @@ use skein_proto::ids::{ProducerId, QueueId, Sequence};
 
 use self::queue::ModelQueue;
 use crate::broker::{
-    Block, BlockSpan, Command, Live, LivePart, LogTime, Outcome, PublishPart, PublishedBatch, Shard,
+    Block, BlockSpan, Command, LivePart, LiveSize, LogTime, Outcome, PublishPart, PublishedBatch, Shard,
 };
 
 #[derive(Default)]
@@ -145,9 +145,9 @@ impl Model {
         parts
     }
 
-    fn live_in(&self, entries: &Range<u64>) -> Live {
+    fn live_in(&self, entries: &Range<u64>) -> LiveSize {
         let parts = self.live_parts(entries);
-        Live { bytes: parts.iter().map(|part| u64::from(part.length)).sum(), parts: parts.len() as u64 }
+        LiveSize { bytes: parts.iter().map(|part| u64::from(part.length)).sum(), parts: parts.len() as u64 }
     }
 
     /// Compares everything that can be read of the shard, and which parts of these entries it still needs.

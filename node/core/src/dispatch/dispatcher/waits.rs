@@ -3,7 +3,7 @@
 use skein_proto::ids::QueueId;
 
 use super::Dispatcher;
-use crate::dispatch::{ConsumerId, ConsumerLoad, GroupKey, Now, Obstacle, Waits, group::Group};
+use crate::dispatch::{BlockReason, ConsumerId, ConsumerLoad, GroupKey, Now, Waits, group::Group};
 
 /// The most runs of delayed messages that are looked at, which takes about a millisecond. Further messages count with
 /// the kind that has more.
@@ -40,10 +40,10 @@ impl Dispatcher {
     pub fn load_of(&self, id: ConsumerId) -> Option<ConsumerLoad> {
         let consumer = self.consumers.get(&id).filter(|consumer| consumer.is_attached())?;
         let active = self.groups.get(&consumer.key)?.active;
-        let (held_messages, held_bytes) = consumer.unacked();
+        let (unacked_messages, unacked_bytes) = consumer.unacked();
         Some(ConsumerLoad {
-            held_messages,
-            held_bytes,
+            unacked_messages,
+            unacked_bytes,
             credit: consumer.credit,
             priority: consumer.priority,
             is_standby: active.is_some_and(|active| active != id),
@@ -56,24 +56,24 @@ impl Dispatcher {
         counts.filter(|(_, count)| *count > 0)
     }
 
-    fn obstacle(&self, group: &Group) -> Option<Obstacle> {
+    fn obstacle(&self, group: &Group) -> Option<BlockReason> {
         let takes = |id: ConsumerId| {
             self.consumers
                 .get(&id)
                 .is_some_and(|consumer| consumer.takes_more() && group.may_take(id, consumer))
         };
         if group.grace_until_ms > 0 {
-            Some(Obstacle::Grace)
+            Some(BlockReason::Grace)
         } else if group.attached.is_empty() {
-            Some(Obstacle::NoConsumer)
+            Some(BlockReason::NoConsumer)
         } else if group.is_held || group.is_suspended || group.round_robin.ready().any(takes) {
             None
         } else if group.round_robin.has_isolated() {
-            Some(Obstacle::Isolation)
+            Some(BlockReason::Isolation)
         } else if group.active.is_some() && group.attached.len() > 1 {
-            Some(Obstacle::SingleActive)
+            Some(BlockReason::SingleActive)
         } else {
-            Some(Obstacle::NoCredit)
+            Some(BlockReason::NoCredit)
         }
     }
 }

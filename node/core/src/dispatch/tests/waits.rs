@@ -4,7 +4,7 @@ use super::{
     scenarios::{ALL_RETAINED, NEW, PLENTY, at, id, poll},
     *,
 };
-use crate::dispatch::{DelayedMessages, Obstacle, Waits};
+use crate::dispatch::{BlockReason, DelayedMessages, Waits};
 
 const TWO: Credit = Credit { messages: 2, ..PLENTY };
 
@@ -22,11 +22,11 @@ fn waits(dispatcher: &mut Dispatcher, now_ms: u64) -> Waits {
 #[test]
 fn ready_messages_wait_for_the_grace_then_a_consumer_then_its_credit() {
     let mut dispatcher = with_ten(GroupStart { held_back_until_ms: 5, ..NEW });
-    assert_eq!(waits(&mut dispatcher, 0).ready, Some((Obstacle::Grace, 10)));
-    assert_eq!(waits(&mut dispatcher, 5).ready, Some((Obstacle::NoConsumer, 10)));
+    assert_eq!(waits(&mut dispatcher, 0).ready, Some((BlockReason::Grace, 10)));
+    assert_eq!(waits(&mut dispatcher, 5).ready, Some((BlockReason::NoConsumer, 10)));
     dispatcher.add_consumer(key(1), id(1), TWO, 0).unwrap();
     assert_eq!(dispatcher.waits(key(1), 10, at(5)), Waits::default(), "they are about to be delivered");
-    assert_eq!(waits(&mut dispatcher, 5).ready, Some((Obstacle::NoCredit, 8)));
+    assert_eq!(waits(&mut dispatcher, 5).ready, Some((BlockReason::NoCredit, 8)));
     dispatcher.pause(key(1), 20);
     let backoff = DelayedMessages { count: 8, next_due_ms: 20 };
     assert_eq!(waits(&mut dispatcher, 6), Waits { backoff, ..Waits::default() });
@@ -38,11 +38,11 @@ fn ready_messages_wait_for_the_grace_then_a_consumer_then_its_credit() {
 fn a_standby_is_no_help_to_the_single_active_consumer() {
     let mut dispatcher = with_ten(GroupStart { rules: Rules { single_active: true, ..RULES }, ..NEW });
     dispatcher.add_consumer(key(1), id(1), TWO, 0).unwrap();
-    assert_eq!(waits(&mut dispatcher, 0).ready, Some((Obstacle::NoCredit, 8)));
+    assert_eq!(waits(&mut dispatcher, 0).ready, Some((BlockReason::NoCredit, 8)));
     dispatcher.add_consumer(key(1), id(2), PLENTY, 0).unwrap();
-    assert_eq!(waits(&mut dispatcher, 0).ready, Some((Obstacle::SingleActive, 8)));
+    assert_eq!(waits(&mut dispatcher, 0).ready, Some((BlockReason::SingleActive, 8)));
     let loads = [1, 2].map(|consumer| dispatcher.load_of(id(consumer)).unwrap());
-    assert_eq!(loads.map(|load| (load.held_messages, load.is_standby)), [(2, false), (0, true)]);
+    assert_eq!(loads.map(|load| (load.unacked_messages, load.is_standby)), [(2, false), (0, true)]);
     assert_eq!(dispatcher.consumer_counts().collect::<Vec<_>>(), [(QUEUE, 2)]);
 }
 

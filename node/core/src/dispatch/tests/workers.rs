@@ -111,7 +111,7 @@ impl Run {
 }
 
 #[test]
-fn only_the_poison_is_given_up_wherever_it_lies_and_however_it_is_consumed() {
+fn only_the_poison_message_is_dead_lettered_wherever_it_is_and_however_it_is_consumed() {
     for max_deliveries in [1, 2, 3, 20] {
         for poison in [0, 1, 7, 500, 999] {
             for (width, has_stream) in

@@ -18,7 +18,7 @@ use skein_proto::{
     names,
 };
 
-use crate::codec::{Proposed, decode_access_command, encode_access_command};
+use crate::codec::{ProposedCommand, decode_access_command, encode_access_command};
 
 const NAME: &str = ".{0,9}";
 
@@ -143,7 +143,7 @@ proptest! {
     fn access_commands_round_trip_by_themselves_and_need_their_level(command in access_command()) {
         let is_newer = matches!(command, AccessCommand::SetDefaultQueueType { .. });
         prop_assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
-        let proposed = Proposed::catalog(&CatalogCommand::Access(command));
+        let proposed = ProposedCommand::catalog(&CatalogCommand::Access(command));
         let level = if is_newer { FeatureLevel::SEVENTH } else { FeatureLevel::THIRD };
         prop_assert_eq!(proposed.cluster_level_needed(), level);
     }
@@ -162,7 +162,7 @@ proptest! {
             let shown = format!("{command:?}");
             prop_assert!(!shown.contains("hidden token"));
             prop_assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
-            let proposed = Proposed::catalog(&CatalogCommand::Access(command));
+            let proposed = ProposedCommand::catalog(&CatalogCommand::Access(command));
             prop_assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
         }
     }
@@ -177,7 +177,7 @@ fn update(name: &str, expected: Settings, settings: Settings) -> CatalogCommand 
 }
 
 /// Returns a command for each place in which a command carries a name.
-fn commands_with(name: &str) -> Vec<Proposed> {
+fn commands_with(name: &str) -> Vec<ProposedCommand> {
     let (name, plain, usual) = (|| name.to_owned(), || "plain".to_owned(), Settings::default);
     let dead = || Settings { dead_letter_queue: Some(name()), ..usual() };
     let catalog = [
@@ -204,7 +204,7 @@ fn commands_with(name: &str) -> Vec<Proposed> {
         Command::OpenQueue { queue, name: plain(), settings: dead(), revision: 1 },
         Command::CreateGroup { queue, name: name(), start: Position::First, filter: Vec::new() },
     ];
-    catalog.iter().map(Proposed::catalog).chain(shard.iter().map(Proposed::shard)).collect()
+    catalog.iter().map(ProposedCommand::catalog).chain(shard.iter().map(ProposedCommand::shard)).collect()
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn a_name_that_older_nodes_refuse_needs_the_third_level_wherever_it_is() {
 #[test]
 fn the_names_of_partitions_and_an_owner_count_too() {
     let settings = Settings { partitions: 1, ..Settings::default() };
-    let level = |command: CatalogCommand| Proposed::catalog(&command).cluster_level_needed();
+    let level = |command: CatalogCommand| ProposedCommand::catalog(&command).cluster_level_needed();
     for (bytes, needed) in [(196, FeatureLevel::FIRST), (197, FeatureLevel::THIRD)] {
         assert_eq!(level(create(&"q".repeat(bytes), settings.clone(), None)), needed);
         assert_eq!(level(update(&"q".repeat(bytes), settings.clone(), settings.clone())), needed);
@@ -252,6 +252,6 @@ fn a_proposal_prints_no_secret() {
         CatalogCommand::Node(NodeCommand::Invite { token: "hidden".into(), replaces: None }),
         CatalogCommand::Node(join),
     ];
-    let printed = format!("{:?}", commands.each_ref().map(Proposed::catalog));
+    let printed = format!("{:?}", commands.each_ref().map(ProposedCommand::catalog));
     assert!(printed.contains("admin") && !printed.contains("hidden"), "{printed}");
 }

@@ -17,7 +17,7 @@ use super::{
     access::{access_command, keyed_access_record},
     settings,
 };
-use crate::Proposed;
+use crate::ProposedCommand;
 
 pub(super) fn catalog_command() -> impl Strategy<Value = CatalogCommand> {
     prop_oneof![
@@ -261,7 +261,7 @@ fn declarations_and_their_settings_need_the_fourth_level() {
             }),
             CatalogCommand::Topology(TopologyCommand::RemoveTopic { name: name(), if_unused: false }),
         ];
-        commands.map(|command| Proposed::catalog(&command).feature_level())
+        commands.map(|command| ProposedCommand::catalog(&command).feature_level())
     };
     assert_eq!(levels(Settings::default()), [1, 1, 3, 4, 4].map(FeatureLevel::new));
     assert_eq!(all.map(levels), [[FeatureLevel::FOURTH; 5]; 4]);

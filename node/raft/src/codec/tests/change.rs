@@ -20,7 +20,7 @@ const SUMMARY: ConsumerSummary = ConsumerSummary {
 };
 
 /// Checks that a command needs the fourth level, and returns it as it is read again.
-fn decoded(proposed: Proposed) -> Result<Command, DecodeError> {
+fn decoded(proposed: ProposedCommand) -> Result<Command, DecodeError> {
     assert_eq!(proposed.cluster_level_needed(), FeatureLevel::FOURTH);
     let entry =
         decode_entry(&encode_entry(EntryHead { leader_time_ms: 1, replicated_index: 0 }, &[proposed]))?;
@@ -60,7 +60,7 @@ fn changes_and_settings_round_trip_at_the_fourth_level() {
     let opens =
         settings.map(|settings| Command::OpenQueue { queue: QUEUE, name: "a".into(), settings, revision: 1 });
     for command in changes.map(|change| Command::Change { queue: QUEUE, change }).into_iter().chain(opens) {
-        assert_eq!(decoded(Proposed::shard(&command)).unwrap(), command);
+        assert_eq!(decoded(ProposedCommand::shard(&command)).unwrap(), command);
     }
 }
 
@@ -68,7 +68,7 @@ fn changes_and_settings_round_trip_at_the_fourth_level() {
 fn only_a_fitted_publish_needs_the_fourth_level() {
     let messages =
         [MessageMeta { place: 0, length: 5, properties: Properties::default(), delay_ms: 0, id: None }];
-    let each = || Proposed::publish_each(QUEUE, None, "hello".into(), &messages, None, 0);
+    let each = || ProposedCommand::publish_each(QUEUE, None, "hello".into(), &messages, None, 0);
     assert_eq!(each().fitted(false, Vec::new()).feature_level(), FeatureLevel::FIRST);
     for sent in [(true, vec![]), (false, vec![3])] {
         let command = decoded(each().fitted(sent.0, sent.1.clone())).unwrap();
@@ -94,10 +94,11 @@ fn the_ready_record_round_trips_and_sorts_after_all_queues() {
 fn the_commands_of_a_redrive_need_the_seventh_level() {
     let messages =
         [MessageMeta { place: 0, length: 5, properties: Properties::default(), delay_ms: 0, id: None }];
-    let publish = Proposed::publish_each(QUEUE, None, "hello".into(), &messages, None, 0).only_for("receipt");
+    let publish =
+        ProposedCommand::publish_each(QUEUE, None, "hello".into(), &messages, None, 0).only_for("receipt");
     let ranges = vec![OffsetRange::new(Offset::new(1), 2)];
     let redriven = Command::Change { queue: QUEUE, change: QueueChange::Redriven { ranges } };
-    let proposed = [publish, Proposed::shard(&redriven)];
+    let proposed = [publish, ProposedCommand::shard(&redriven)];
     assert!(proposed.iter().all(|command| command.cluster_level_needed() == FeatureLevel::SEVENTH));
     let entry = decode_entry(&encode_entry(EntryHead { leader_time_ms: 1, replicated_index: 0 }, &proposed));
     let Commands::Shard(commands) = entry.unwrap().commands else { panic!("commands of the other kind") };

@@ -11,7 +11,7 @@ const QUEUE: QueueId = QueueId::new(3);
 const HEAD: EntryHead = EntryHead { leader_time_ms: 1, replicated_index: 0 };
 
 /// Checks that a command needs the fifth level, and returns it as it is read again.
-fn decoded(proposed: Proposed) -> Result<Commands, DecodeError> {
+fn decoded(proposed: ProposedCommand) -> Result<Commands, DecodeError> {
     assert_eq!(proposed.cluster_level_needed(), FeatureLevel::FIFTH);
     Ok(decode_entry(&encode_entry(HEAD, &[proposed]))?.commands)
 }
@@ -24,7 +24,7 @@ fn committed(metadata: Option<&str>) -> CommittedOffset {
 fn resuming_a_producer_round_trips_at_the_seventh_level() {
     let change = QueueChange::ResumeProducer(RecordProducer { id: 1 << 62, epoch: 2, first_sequence: 3 });
     let command = Command::Change { queue: QUEUE, change };
-    let proposed = Proposed::shard(&command);
+    let proposed = ProposedCommand::shard(&command);
     assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
     let entry = decode_entry(&encode_entry(HEAD, &[proposed])).unwrap();
     assert_eq!(entry.commands, Commands::Shard(vec![command]));
@@ -70,10 +70,10 @@ fn commands_and_settings_round_trip_at_the_fifth_level() {
         });
     }
     for command in commands {
-        assert_eq!(decoded(Proposed::shard(&command)), Ok(Commands::Shard(vec![command])));
+        assert_eq!(decoded(ProposedCommand::shard(&command)), Ok(Commands::Shard(vec![command])));
     }
     for command in of_catalog {
-        assert_eq!(decoded(Proposed::catalog(&command)), Ok(Commands::Catalog(vec![command])));
+        assert_eq!(decoded(ProposedCommand::catalog(&command)), Ok(Commands::Catalog(vec![command])));
     }
 }
 
@@ -83,7 +83,7 @@ fn a_batch_of_records_is_found_in_its_entry() {
     let properties = Properties { key_slot: 4, ..Properties::default() };
     let message = |place, length| MessageMeta { place, length, properties, delay_ms: 0, id: None };
     let publish = |messages: &[MessageMeta]| {
-        Proposed::publish_records(QUEUE, producer, 2, -1, "hello".into(), messages)
+        ProposedCommand::publish_records(QUEUE, producer, 2, -1, "hello".into(), messages)
     };
     for messages in [Vec::new(), vec![message(0, 2), message(1, 3)]] {
         let payload = encode_entry(HEAD, &[publish(&messages)]);

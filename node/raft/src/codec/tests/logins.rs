@@ -10,7 +10,7 @@ use skein_proto::{
 };
 
 use crate::codec::{
-    Proposed, decode_access_command, decode_record, encode_access_command, encode_key, encode_record,
+    ProposedCommand, decode_access_command, decode_record, encode_access_command, encode_key, encode_record,
 };
 
 fn hidden() -> SecretBytes {
@@ -25,7 +25,7 @@ fn the_commands_round_trip_need_the_seventh_level_and_print_no_secret() {
         AccessCommand::SetJwtSubjects { user: "ann".into(), subjects: [].into() },
     ] {
         assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
-        let proposed = Proposed::catalog(&CatalogCommand::Access(command));
+        let proposed = ProposedCommand::catalog(&CatalogCommand::Access(command));
         assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
         assert!(!format!("{proposed:?}").contains("hidden"), "{proposed:?}");
     }
@@ -52,7 +52,7 @@ fn the_records_round_trip_sort_as_their_keys_and_are_not_restored_below_the_seve
         let items = vec![BackupItem::Record(key, Box::new(record))];
         let step =
             RestoreStep::Define(BackupPiece { source: ShardId::CATALOG, number: 0, is_last: true, items });
-        let proposed = Proposed::catalog(&CatalogCommand::Restore { backup: "b".into(), step });
+        let proposed = ProposedCommand::catalog(&CatalogCommand::Restore { backup: "b".into(), step });
         assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
     }
 }

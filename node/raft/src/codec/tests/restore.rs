@@ -27,7 +27,7 @@ fn body(block: &Block, log: &[Bytes]) -> Bytes {
 }
 
 /// Appends a command to a log, and applies it.
-fn append(shard: &mut Shard, log: &mut Vec<Bytes>, proposed: Proposed) {
+fn append(shard: &mut Shard, log: &mut Vec<Bytes>, proposed: ProposedCommand) {
     let payload = encode_entry(HEAD, &[proposed]);
     let Ok(Commands::Shard(commands)) = decode_entry(&payload).map(|entry| entry.commands) else {
         panic!("it is no entry of a message shard");
@@ -50,23 +50,23 @@ fn messages_of_any_size_reach_the_log_of_another_cluster() {
         Command::OpenQueue { queue: QUEUE, name: "a".into(), settings: Settings::default(), revision: 1 };
     let bodies = [10, 700_000, 700_000, 16 << 20, 20].map(|bytes| Bytes::from(vec![bytes as u8; bytes]));
     let (mut source, mut log) = (Shard::new(), Vec::new());
-    append(&mut source, &mut log, Proposed::shard(&open));
+    append(&mut source, &mut log, ProposedCommand::shard(&open));
     for batch in &bodies {
-        append(&mut source, &mut log, Proposed::publish(QUEUE, None, 1, batch.clone(), &[], 0));
+        append(&mut source, &mut log, ProposedCommand::publish(QUEUE, None, 1, batch.clone(), &[], 0));
     }
     let pieces = pieces_of(SHARD, source.records().collect(), &log);
     assert_eq!(pieces.len(), 4, "each ends before the block that takes it over its size");
 
     let (mut target, mut log) = (Shard::new(), Vec::new());
     for payload in &pieces {
-        let sent = Proposed::restore(1, &decode_piece(payload).unwrap(), payload).to_bytes();
-        assert!(Proposed::restore_from_bytes(ShardId::CATALOG, &sent).is_err());
-        let proposed = Proposed::restore_from_bytes(SHARD, &sent).unwrap();
+        let sent = ProposedCommand::restore(1, &decode_piece(payload).unwrap(), payload).to_bytes();
+        assert!(ProposedCommand::restore_from_bytes(ShardId::CATALOG, &sent).is_err());
+        let proposed = ProposedCommand::restore_from_bytes(SHARD, &sent).unwrap();
         assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SIXTH);
         append(&mut target, &mut log, proposed);
         assert_saved_alike(target.records().collect());
     }
-    append(&mut target, &mut log, Proposed::shard(&open));
+    append(&mut target, &mut log, ProposedCommand::shard(&open));
     assert!(target.queue(QUEUE).unwrap().blocks().map(|block| body(&block, &log)).eq(bodies));
 }
 
@@ -78,7 +78,7 @@ fn the_steps_of_the_catalog_and_what_they_stage_are_read_as_they_were_written() 
     let finish = RestoreStep::Finish { attempt: target.revision() + 1, shard_count: 4, is_logged_in: true };
     for step in [RestoreStep::Begin, define, finish, RestoreStep::Abort] {
         let command = CatalogCommand::Restore { backup: "b".into(), step };
-        let proposed = Proposed::catalog(&command);
+        let proposed = ProposedCommand::catalog(&command);
         assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SIXTH);
         let decoded = decode_entry(&encode_entry(HEAD, &[proposed])).unwrap();
         assert_eq!(decoded.commands, Commands::Catalog(vec![command.clone()]));
@@ -92,7 +92,8 @@ fn the_steps_of_the_catalog_and_what_they_stage_are_read_as_they_were_written() 
 fn the_ends_of_restored_queues_are_read_as_they_were_written() {
     let items = vec![BackupItem::Ends(vec![(QUEUE, Offset::ZERO), (QueueId::new(7), Offset::new(9))])];
     let piece = BackupPiece { source: ShardId::CATALOG, number: 0, is_last: true, items };
-    let decoded = decode_entry(&encode_entry(HEAD, &[Proposed::restore(3, &piece, &Bytes::new())])).unwrap();
+    let decoded =
+        decode_entry(&encode_entry(HEAD, &[ProposedCommand::restore(3, &piece, &Bytes::new())])).unwrap();
     assert_eq!(decoded.commands, Commands::Shard(vec![Command::Restore { attempt: 3, piece }]));
 }
 

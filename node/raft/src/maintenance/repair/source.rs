@@ -2,7 +2,7 @@
 //! that start at the same time, each may have an entry that the other cannot start without.
 
 use skein_node_env::tasks;
-use skein_node_storage::log::{KeptEntry, Log};
+use skein_node_storage::log::{Log, RetainedEntry};
 use skein_proto::ids::ShardId;
 
 use crate::{codec::metadata, state::damage::Repairs};
@@ -36,7 +36,7 @@ impl RepairSource {
         shard: ShardId,
         index: u64,
         committed_term: Option<u64>,
-    ) -> Result<Option<KeptEntry>, MayBeReplaced> {
+    ) -> Result<Option<RetainedEntry>, MayBeReplaced> {
         if !is_committed(&self.log, shard, index) {
             match (term_at(&self.log, shard, index), committed_term) {
                 (Some(here), Some(committed)) if here == committed => {}

@@ -9,7 +9,7 @@ use skein_node_storage::log::{Entry, EntryId, Parts};
 use super::*;
 use crate::{
     GroupError, OpenGroupsError, RaftGroups, RegistryDeps,
-    codec::{self, EntryHead, Proposed, metadata},
+    codec::{self, EntryHead, ProposedCommand, metadata},
     state::{damage::RepairCounts, replica::Machine},
     testing::{
         IsolatedNode,
@@ -83,8 +83,8 @@ async fn a_start_without_the_state_that_a_purged_log_led_to_waits_for_a_snapshot
 }
 
 /// Returns a leader's blank entry of term 2.
-fn of_next_leader(index: u64) -> KeptEntry {
-    KeptEntry { index, term: 2, parts: Parts::whole(bytes::Bytes::new()) }
+fn of_next_leader(index: u64) -> RetainedEntry {
+    RetainedEntry { index, term: 2, parts: Parts::whole(bytes::Bytes::new()) }
 }
 
 #[tokio::test]
@@ -114,7 +114,7 @@ async fn a_start_gets_repairs_from_nodes_that_only_the_catalog_names() {
     let log = log(DAMAGED);
     let found = NodeCommand::Found { nodes: vec![(NodeId::new(4), NodeAddresses::default())] };
     let head = EntryHead { leader_time_ms: 1, replicated_index: 0 };
-    let payload = codec::encode_entry(head, &[Proposed::catalog(&CatalogCommand::Node(found))]);
+    let payload = codec::encode_entry(head, &[ProposedCommand::catalog(&CatalogCommand::Node(found))]);
     let blank = Entry { index: 0, term: 1, payload: bytes::Bytes::new() };
     log.save_vote(ShardId::CATALOG, metadata::encode_vote(seeds::vote()), Box::new(drop));
     log.append(ShardId::CATALOG, vec![blank, Entry { index: 1, term: 1, payload }], Box::new(drop));

@@ -10,12 +10,12 @@ use skein_node_core::{
     },
     offsets::OffsetRange,
 };
-use skein_node_storage::log::{Entry, EntryId, KeptEntry, Parts};
+use skein_node_storage::log::{Entry, EntryId, Parts, RetainedEntry};
 use skein_proto::ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId};
 
 use crate::{
     codec::{
-        self, EntryHead, Proposed,
+        self, EntryHead, ProposedCommand,
         metadata::{self, Position},
     },
     state::replica::{Machine, Replica},
@@ -37,14 +37,14 @@ pub fn shard_entries() -> Vec<Bytes> {
         rejected: attempt > 1,
     };
     let producer = |sequence| Some((ProducerId::new(77), Sequence::new(sequence)));
-    let publish = |producer, count| Proposed::publish(QUEUE, producer, count, batch(count), &[], 0);
+    let publish = |producer, count| ProposedCommand::publish(QUEUE, producer, count, batch(count), &[], 0);
     let run = |count, length, priority| BatchRun {
         count,
         length,
         properties: Properties { ttl_ms: 3_000, deliver_at_ms: 9_000, priority, key_slot: 700 },
         delay_ms: 700,
     };
-    let urgent = Proposed::publish(QUEUE, None, 3, batch(3), &[run(1, 5, 9), run(2, 10, 1)], 0);
+    let urgent = ProposedCommand::publish(QUEUE, None, 3, batch(3), &[run(1, 5, 9), run(2, 10, 1)], 0);
     let start = |name: &str, start| Command::CreateGroup {
         queue: QUEUE,
         name: name.into(),
@@ -72,11 +72,14 @@ pub fn shard_entries() -> Vec<Bytes> {
     let second =
         Command::OpenQueue { queue: QueueId::new(2), name: "dead".into(), settings: stream, revision: 2 };
     vec![
-        entry(1, &[Proposed::shard(&open), Proposed::shard(&second)]),
-        entry(2, &[Proposed::shard(&start("first", ReadFrom::First)), publish(None, 4)]),
+        entry(1, &[ProposedCommand::shard(&open), ProposedCommand::shard(&second)]),
+        entry(2, &[ProposedCommand::shard(&start("first", ReadFrom::First)), publish(None, 4)]),
         entry(3, &[publish(producer(1), 3), publish(producer(2), 5), urgent]),
-        entry(4, &[Proposed::shard(&settle), Proposed::shard(&start("next", ReadFrom::Next))]),
-        entry(5, &[publish(None, 2), Proposed::shard(&Command::CloseQueue { queue: QueueId::new(2) })]),
+        entry(4, &[ProposedCommand::shard(&settle), ProposedCommand::shard(&start("next", ReadFrom::Next))]),
+        entry(
+            5,
+            &[publish(None, 2), ProposedCommand::shard(&Command::CloseQueue { queue: QueueId::new(2) })],
+        ),
     ]
 }
 
@@ -85,12 +88,12 @@ pub fn shard_ends() -> Vec<Bytes> {
     let group = GroupId::new(1);
     let moved = Command::DeadLettersMoved { queue: QUEUE, group, up_to: Sequence::new(1) };
     let mut entries = shard_entries();
-    entries.push(entry(6, &[Proposed::shard(&moved)]));
+    entries.push(entry(6, &[ProposedCommand::shard(&moved)]));
     let to = ReadFrom::Offset(Offset::new(2));
-    let trim = Proposed::shard(&Command::Trim { queue: QUEUE });
-    entries.push(entry(6, &[Proposed::shard(&Command::SeekGroup { queue: QUEUE, group, to }), trim]));
-    entries.push(entry(7, &[Proposed::shard(&Command::DeleteGroup { queue: QUEUE, group })]));
-    entries.push(entry(8, &[Proposed::shard(&Command::PurgeQueue { queue: QUEUE })]));
+    let trim = ProposedCommand::shard(&Command::Trim { queue: QUEUE });
+    entries.push(entry(6, &[ProposedCommand::shard(&Command::SeekGroup { queue: QUEUE, group, to }), trim]));
+    entries.push(entry(7, &[ProposedCommand::shard(&Command::DeleteGroup { queue: QUEUE, group })]));
+    entries.push(entry(8, &[ProposedCommand::shard(&Command::PurgeQueue { queue: QUEUE })]));
     entries
 }
 
@@ -100,11 +103,12 @@ pub fn catalog_entries() -> Vec<Bytes> {
         let dead_letter_queue = dead_letter_queue.map(str::to_owned);
         let settings = Settings { max_deliveries: 3, dead_letter_queue, ..Settings::default() };
         let (name, shard_count, colocated_with) = (name.into(), 4, None);
-        Proposed::catalog(&CatalogCommand::CreateQueue { name, settings, shard_count, colocated_with })
+        ProposedCommand::catalog(&CatalogCommand::CreateQueue { name, settings, shard_count, colocated_with })
     };
-    let delete =
-        |name: &str| Proposed::catalog(&CatalogCommand::DeleteQueue { name: name.into(), queue: None });
-    let update = Proposed::catalog(&CatalogCommand::UpdateQueue {
+    let delete = |name: &str| {
+        ProposedCommand::catalog(&CatalogCommand::DeleteQueue { name: name.into(), queue: None })
+    };
+    let update = ProposedCommand::catalog(&CatalogCommand::UpdateQueue {
         name: "dead".into(),
         expected: Settings { max_deliveries: 3, ..Settings::default() },
         settings: Settings { max_bytes: Some(1 << 20), ..Settings::default() },
@@ -119,7 +123,7 @@ pub fn catalog_entries() -> Vec<Bytes> {
 }
 
 /// An administrator with a token, a permission and a queue in a namespace.
-fn access_commands() -> Vec<Proposed> {
+fn access_commands() -> Vec<ProposedCommand> {
     let secret = || SecretBytes(vec![1, 2]);
     let scram = ScramVerifier { iterations: 1, salt: secret(), stored_key: secret(), server_key: secret() };
     let password = PasswordVerifier { sha256: scram.clone(), sha512: scram };
@@ -143,7 +147,7 @@ fn access_commands() -> Vec<Proposed> {
         colocated_with: None,
     };
     let commands = changes.into_iter().map(CatalogCommand::Access).chain([queue]);
-    commands.map(|command| Proposed::catalog(&command)).collect()
+    commands.map(|command| ProposedCommand::catalog(&command)).collect()
 }
 
 /// A checkpoint of the state that these entries make: its position, and its records.
@@ -171,8 +175,8 @@ pub fn pieces() -> Vec<SnapshotPiece> {
     let (position, stored) = checkpoint(SHARD, &payloads);
     let part = Parts::new(vec![(11, Bytes::from_static(b"some")), (15, Bytes::from_static(b"more"))]);
     let entries = vec![
-        KeptEntry { index: 2, term: 1, parts: Parts::whole(payloads[1].clone()) },
-        KeptEntry { index: 3, term: 1, parts: part.unwrap() },
+        RetainedEntry { index: 2, term: 1, parts: Parts::whole(payloads[1].clone()) },
+        RetainedEntry { index: 3, term: 1, parts: part.unwrap() },
     ];
     let (first, rest) = stored.split_at(2);
     let mut rest = rest.to_vec();
@@ -211,7 +215,7 @@ fn membership() -> Membership {
     Membership::new(vec![[1, 2, 3].into()], std::collections::BTreeMap::from([1, 2, 3].map(node))).unwrap()
 }
 
-fn entry(index: u64, commands: &[Proposed]) -> Bytes {
+fn entry(index: u64, commands: &[ProposedCommand]) -> Bytes {
     let head = EntryHead { leader_time_ms: 1_000 * index, replicated_index: index - 1 };
     codec::encode_entry(head, commands)
 }

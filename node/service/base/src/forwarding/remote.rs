@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message;
-use skein_node_peer::forward::{CallHeader, Failure, ForwardError, Forwarder, Received, Replies};
+use skein_node_peer::forward::{CallEvent, CallHeader, Failure, ForwardError, Forwarder, Replies};
 use skein_proto::{
     ids::{NodeId, ShardId},
     node::{Reason, SendRequest, SendResponse},
@@ -135,9 +135,9 @@ fn header(context: &RequestContext, method: &str) -> CallHeader {
 async fn next<A: Message + Default>(replies: &mut Replies) -> Result<Option<A>, Error> {
     loop {
         match replies.next().await? {
-            Received::Message(message) => return decode_answer(message).map(Some),
-            Received::Announced(_) => replies.grant(),
-            Received::End => return Ok(None),
+            CallEvent::Message(message) => return decode_answer(message).map(Some),
+            CallEvent::Announced(_) => replies.grant(),
+            CallEvent::End => return Ok(None),
         }
     }
 }
@@ -150,7 +150,7 @@ async fn next_delivery<A: Message + Default>(
     let mut reserved = None;
     loop {
         match replies.next().await? {
-            Received::Message(message) => {
+            CallEvent::Message(message) => {
                 let reservation = match reserved {
                     Some(reservation) => reservation,
                     None => budget.reserve(message.len()).await?,
@@ -158,11 +158,11 @@ async fn next_delivery<A: Message + Default>(
                 let charge = reservation.hand_over(message.len(), context);
                 return Ok(Some(Charged { response: decode_answer(message)?, charge }));
             }
-            Received::Announced(bytes) => {
+            CallEvent::Announced(bytes) => {
                 reserved = Some(budget.reserve(bytes).await?);
                 replies.grant();
             }
-            Received::End => return Ok(None),
+            CallEvent::End => return Ok(None),
         }
     }
 }

@@ -14,7 +14,7 @@ use skein_coordinator::{Coordinator, Effect, Response, Settings, Ticket};
 use skein_kafka::{ResponseError, messages::ListGroupsRequest};
 use skein_node_core::broker::{Command, CoordinatedGroup, Coordination, Outcome};
 use skein_node_env::clock::millis;
-use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
+use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_node_service_base::NodeHandles;
 use tokio::{
     sync::{Notify, oneshot},
@@ -63,7 +63,7 @@ impl Term {
         rebalances: &Counter,
     ) -> Option<Self> {
         let fence = Command::Coordinate { term: number, change: Coordination::Fence };
-        verdict_of(&raft.propose(Proposed::shard(&fence)).await)?.ok()?;
+        verdict_of(&raft.propose(ProposedCommand::shard(&fence)).await)?.ok()?;
         let stored: Vec<_> = raft.replica().with_messages(|shard| {
             shard.coordinated_groups().map(|group| (group.name().to_owned(), group.state().clone())).collect()
         });
@@ -149,7 +149,7 @@ impl Term {
             for change in due {
                 // Consumers commit often, and do not mind sharing an entry.
                 let is_patient = matches!(change, Coordination::Commit { .. });
-                let proposed = Proposed::shard(&Command::Coordinate { term: self.number, change });
+                let proposed = ProposedCommand::shard(&Command::Coordinate { term: self.number, change });
                 outcomes.push_back(match is_patient {
                     true => self.raft.propose_patiently(proposed).await,
                     false => self.raft.propose_later(proposed, None).await,

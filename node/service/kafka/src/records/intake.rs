@@ -9,7 +9,7 @@ use skein_node_core::{
     broker::{MessageMeta, RecordProducer, Settings},
 };
 use skein_node_env::telemetry::{TRACES, TraceParent};
-use skein_node_raft::Proposed;
+use skein_node_raft::ProposedCommand;
 use skein_node_service_base::trace_parents::trace_parents;
 use skein_proto::{ids::QueueId, limits};
 
@@ -141,9 +141,9 @@ impl Intake {
 }
 
 impl AcceptedBatch {
-    pub(super) fn into_command(self, queue: QueueId) -> Proposed {
+    pub(super) fn into_command(self, queue: QueueId) -> ProposedCommand {
         let Self { producer, count, max_timestamp_ms, batch, messages, .. } = self;
-        Proposed::publish_records(queue, producer, count, max_timestamp_ms, batch, &messages)
+        ProposedCommand::publish_records(queue, producer, count, max_timestamp_ms, batch, &messages)
     }
 }
 

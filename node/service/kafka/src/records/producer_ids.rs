@@ -5,7 +5,7 @@ use std::{ops::Range, time::Duration};
 use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse};
-use skein_node_raft::{CommandOutcome, Proposed};
+use skein_node_raft::{CommandOutcome, ProposedCommand};
 use skein_node_service_base::{Error, RequestContext, errors, failover::Failover, guard::Need};
 use skein_proto::features::FeatureLevel;
 use tokio::{
@@ -44,7 +44,7 @@ impl KafkaService {
         request: AllocateProducerIdsRequest,
     ) -> Result<AllocateProducerIdsResponse, Error> {
         let local = |AllocateProducerIdsRequest { count }| async move {
-            let command = Proposed::catalog(&CatalogCommand::AllocateProducerIds { count });
+            let command = ProposedCommand::catalog(&CatalogCommand::AllocateProducerIds { count });
             match self.handles.groups.catalog().propose(command).await.map_err(errors::from_propose)? {
                 CommandOutcome::Catalog(CatalogOutcome::ProducerIds { first }) => {
                     Ok(AllocateProducerIdsResponse { first_id: first })

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future};
 use sha2::{Digest as _, Sha256};
-use skein_node_core::batch::{self, Checked, Fields, MessageLimits};
+use skein_node_core::batch::{self, CheckedBatch, Fields, MessageLimits};
 use skein_node_env::tasks;
 use skein_node_peer::forward::PublishSharesRequest;
 use skein_node_service_base::{
@@ -216,7 +216,7 @@ impl TopicSession {
         let limits =
             MessageLimits { deliver_at_ms_max, ..MessageLimits::up_to(self.handles.message_bytes_max) };
         let allowances = batch::Allowances::new(None, self.handles.groups.catalog().feature_level());
-        let Checked { count, .. } =
+        let CheckedBatch { count, .. } =
             batch::check_with(&batch, &limits, allowances).map_err(errors::from_batch)?;
         if self.producer != 0 && sequence == 0 {
             return Err(errors::no_sequence());

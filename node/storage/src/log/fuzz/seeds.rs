@@ -9,7 +9,7 @@ use skein_proto::ids::ShardId;
 
 use super::{
     super::{
-        Entry, EntryId, KeptEntry, Log, Parts,
+        Entry, EntryId, Log, Parts, RetainedEntry,
         files::SegmentFiles,
         format::{
             BATCH_HEADER_BYTES, BLOCK_BYTES, BatchHeader, Record, Seed, SegmentHeader, SegmentNumber,
@@ -88,7 +88,7 @@ pub fn directories() -> Vec<(&'static str, Vec<Pieces>)> {
         log.purge(A, EntryId { term: 1, index: 4 });
         let parts = Parts::new(vec![(5, Bytes::from_static(b"some"))]).unwrap();
         let (done, durable) = channel();
-        let retained = [KeptEntry { index: 2, term: 1, parts }];
+        let retained = [RetainedEntry { index: 2, term: 1, parts }];
         log.keep(A, &retained, Box::new(move |result| drop(done.send(result))));
         durable.recv().unwrap().unwrap();
         let all: Vec<_> = log.survey().iter().map(|segment| segment.id).collect();

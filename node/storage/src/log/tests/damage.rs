@@ -92,7 +92,7 @@ fn a_damaged_entry_before_the_newest_batch_is_told_and_can_be_replaced() {
             let (done, result) = callback();
             let entry = &all[usize::try_from(index).unwrap() - 1];
             let parts = Parts::whole(entry.payload.clone());
-            log.keep(A, &[KeptEntry { index, term: 1, parts }], done);
+            log.keep(A, &[RetainedEntry { index, term: 1, parts }], done);
             result.recv().unwrap().unwrap();
             assert_eq!(log.read(A, 1..5, usize::MAX).unwrap(), all);
             drop(log);

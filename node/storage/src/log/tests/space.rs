@@ -24,7 +24,7 @@ fn no_throttle(_: usize) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
-fn keep(log: &Log, shard: ShardId, entry: KeptEntry) {
+fn keep(log: &Log, shard: ShardId, entry: RetainedEntry) {
     let (done, result) = callback();
     log.keep(shard, &[entry], done);
     result.recv().unwrap().unwrap();
@@ -111,7 +111,7 @@ fn a_part_in_two_segments_outlives_a_pass_that_retires_both() {
     for _ in 0..2 {
         fill_segment(&log);
         let parts = Parts::new(vec![(part(7).position, part_bytes(7))]).unwrap();
-        keep(&log, A, KeptEntry { index: 7, term: 1, parts });
+        keep(&log, A, RetainedEntry { index: 7, term: 1, parts });
     }
     fill_segment(&log);
     let needed = BTreeSet::from([7]);
@@ -234,7 +234,7 @@ fn a_retained_part_is_never_taken_for_an_entry_of_another_term() {
             true => Parts::whole(payload),
             false => Parts::new(vec![(100, payload.slice(100..200))]).unwrap(),
         };
-        keep(&log, A, KeptEntry { index: 40, term: 2, parts });
+        keep(&log, A, RetainedEntry { index: 40, term: 2, parts });
         append(&log, B, entries(1..20, 1, PAYLOAD_BYTES));
         log.truncate_after(B, None);
         assert!(log.read_cached(A, 40..41, 1).is_none(), "it is read from disk");
@@ -275,7 +275,7 @@ fn a_scrub_finds_damage_until_it_is_repaired() {
     assert_eq!(rewritten.unwrap_err().damaged_entry(), Some((A, index)));
     for DamagedRecord { index, .. } in &damaged {
         let parts = Parts::new(vec![(part(*index).position, part_bytes(*index))]).unwrap();
-        keep(&log, A, KeptEntry { index: *index, term: 1, parts });
+        keep(&log, A, RetainedEntry { index: *index, term: 1, parts });
     }
     assert_eq!(log.verify(sealed, &mut no_throttle).unwrap(), []);
     check(&log, &(1..=100).collect());
@@ -300,7 +300,7 @@ fn what_a_damaged_segment_can_no_longer_name_is_not_left_behind() {
     assert_eq!(rewritten.unwrap_err().damaged_entry(), Some((A, lost[0])));
     for index in lost {
         let parts = Parts::new(vec![(part(index).position, part_bytes(index))]).unwrap();
-        keep(&log, A, KeptEntry { index, term: 1, parts });
+        keep(&log, A, RetainedEntry { index, term: 1, parts });
     }
     log.rewrite(sealed, &mut live, &mut no_throttle).unwrap();
     assert_eq!(log.retire(&[sealed]).unwrap(), [sealed]);
@@ -376,7 +376,7 @@ fn spares_can_be_given_back() {
 fn retained_parts_are_distinguished_from_missing_ones() {
     let disk = FaultyDisk::new(1);
     let log = purged(&disk);
-    let of = |index, term, payload: Bytes| KeptEntry { index, term, parts: Parts::whole(payload) };
+    let of = |index, term, payload: Bytes| RetainedEntry { index, term, parts: Parts::whole(payload) };
     let whole = |index| of(index, 1, entry(index, 1, PAYLOAD_BYTES).payload);
     let (all, odd): (Vec<_>, Vec<_>) =
         ((1..=60).map(whole).collect(), (1..=60).step_by(2).map(whole).collect());
@@ -392,7 +392,7 @@ fn retained_parts_are_distinguished_from_missing_ones() {
     let part = |position, length| {
         let payload = entry(5, 1, PAYLOAD_BYTES).payload;
         let bytes = payload.slice(position..position + length);
-        KeptEntry { index: 5, term: 1, parts: Parts::new(vec![(position as u32, bytes)]).unwrap() }
+        RetainedEntry { index: 5, term: 1, parts: Parts::new(vec![(position as u32, bytes)]).unwrap() }
     };
     assert_eq!(log.not_kept(A, vec![part(100, 50)]), []);
     keep(&log, B, part(100, 50));
@@ -407,7 +407,7 @@ fn an_entry_may_be_kept_in_more_segments_than_there_are_indexes_in_memory() {
     let log = purged(&disk);
     let whole = |index| {
         let payload = entry(index, 1, PAYLOAD_BYTES).payload;
-        KeptEntry { index, term: 1, parts: Parts::whole(payload) }
+        RetainedEntry { index, term: 1, parts: Parts::whole(payload) }
     };
     let first = log.stats().segment_count;
     while log.stats().segment_count < first + RECENT_INDEXES_MAX + 4 {
