@@ -1,7 +1,6 @@
 //! Logins with a JWT (RFC 7519) of the configured issuer.
 
 mod advice;
-mod key;
 mod key_set;
 mod provider;
 
@@ -13,12 +12,13 @@ use skein_node_config::JwtConfig;
 use skein_node_core::broker::Access;
 use skein_node_env::Env;
 
-pub(super) use self::{key::Key, key_set::KeySet};
+pub(super) use self::key_set::KeySet;
 use super::{
     cache::Cache,
     credentials::CREDENTIALS_BYTES_MAX,
     error::{AuthConfigError, LoginError},
     fingerprint::{Fingerprint, FingerprintKey},
+    jwt_key::{self, Key},
     login::{Login, Proof},
 };
 
@@ -105,7 +105,7 @@ impl JwtLogins {
         let (header, claims) = message.split_once('.').ok_or_else(unknown)?;
         let header = object(header).ok_or_else(unknown)?;
         let field = |name: &str| header.get(name).and_then(Value::as_str);
-        let algorithm = field("alg").and_then(key::algorithm_named).ok_or_else(unknown)?;
+        let algorithm = field("alg").and_then(jwt_key::algorithm_named).ok_or_else(unknown)?;
         // It names extensions that a reader must understand.
         if header.contains_key("crit") {
             return Err(malformed());

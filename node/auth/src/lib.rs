@@ -8,6 +8,7 @@ mod credentials;
 mod error;
 mod fingerprint;
 mod jwt;
+mod jwt_key;
 mod login;
 mod password_logins;
 mod passwords;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use skein_node_core::broker::{Access, SecretBytes, User};
 use skein_proto::ids::UserId;
 
-use super::{error::LoginError, jwt::Key};
+use super::{error::LoginError, jwt_key::Key};
 
 /// A logged-in user and the proof of the login. Cheap to clone. It holds no reusable credentials.
 #[derive(Debug, Clone)]

@@ -7,7 +7,7 @@ use skein_amqp::{FRAME_BYTES_MAX, FRAME_BYTES_MIN};
 use skein_proto::limits::LARGE_BODY_BYTES_MAX;
 use toml::Spanned;
 
-use super::file::{Contradiction, refuse};
+use super::values::{Contradiction, refuse};
 
 /// A frame also bounds a message's properties, which must fit beside the largest body.
 const FRAME_BYTES: RangeInclusive<u32> = FRAME_BYTES_MIN..=FRAME_BYTES_MAX;

@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap,
     net::{SocketAddr, ToSocketAddrs as _},
     num::NonZero,
-    ops::Range,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -23,6 +22,7 @@ use super::{
     kafka::KafkaFile,
     raft::RaftFile,
     security::{AuthFile, Paths, TlsFile},
+    values::{Contradiction, NODE_ID, refuse, unwritten},
 };
 
 /// The most shards. Each keeps a stream open to each peer, and all of them share a connection.
@@ -121,14 +121,6 @@ struct RuntimeFile {
 /// The lowest speed for sending snapshots, in bytes a second: at this speed, a piece waits for a quarter of a second.
 const SNAPSHOT_BYTES_PER_S_MIN: u64 = 1 << 20;
 
-/// Stands in `advertise`, `tls` and `auth` for the id that a node is started with, in a file that nodes share.
-pub(super) const NODE_ID: &str = "{node_id}";
-
-/// Wraps a value that the file does not have. Its position is the file's beginning.
-pub(super) fn unwritten<T>(value: T) -> Spanned<T> {
-    Spanned::new(0..0, value)
-}
-
 impl Default for ClusterFile {
     fn default() -> Self {
         // Enough shards to spread the work over the cores of a few nodes, few enough that an idle cluster is quiet.
@@ -196,15 +188,6 @@ impl Default for LogFile {
             scrub_every_s: 3_600,
         }
     }
-}
-
-pub(super) struct Contradiction {
-    pub(super) at: Range<usize>,
-    pub(super) message: String,
-}
-
-pub(super) fn refuse<T, R>(value: &Spanned<T>, message: impl Into<String>) -> Result<R, Contradiction> {
-    Err(Contradiction { at: value.span(), message: message.into() })
 }
 
 impl File {

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::file::{Contradiction, refuse};
+use super::values::{Contradiction, refuse};
 
 /// Settings for the HTTP port's endpoints other than health checks and metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

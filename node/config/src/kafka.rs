@@ -9,7 +9,7 @@ use skein_proto::{
 };
 use toml::Spanned;
 
-use super::file::{Contradiction, NODE_ID, refuse};
+use super::values::{Contradiction, NODE_ID, refuse};
 
 /// How a node speaks Kafka's protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]

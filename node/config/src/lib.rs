@@ -1,34 +1,30 @@
 //! A node's configuration: one TOML file, read once, checked once.
 
 mod amqp;
+mod base;
 mod file;
 mod http;
 mod kafka;
 mod node_config;
 mod raft;
 mod security;
+mod values;
 
-use std::{
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::path::{Path, PathBuf};
 
-use skein_node_core::broker::NodeAddresses;
 use skein_node_env::disk;
-use skein_node_peer::Members;
-use skein_node_raft::{ScrubOptions, Timers};
 pub use skein_node_tls::{TlsConfig, TlsMode};
 use skein_proto::ids::NodeId;
 
-use self::file::{Contradiction, File};
 pub use self::{
     amqp::{AmqpConfig, Guest},
+    base::{Config, Limits, LogConfig},
     http::HttpConfig,
     kafka::KafkaConfig,
     node_config::{NodeConfig, PeerPortError, ServiceLimits},
     security::{AuthConfig, JwtConfig},
 };
+use self::{file::File, values::Contradiction};
 
 /// The longest line or message that an error repeats whole.
 const QUOTED_BYTES_MAX: usize = 1_000;
@@ -64,72 +60,6 @@ pub enum ConfigError {
     },
 }
 
-/// A checked configuration, without the settings of [`NodeConfig`]. See `deploy/node.example.toml` for what each field
-/// means.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
-    /// Which of `members` this node is. `None` if it joins a running cluster.
-    pub node: Option<NodeId>,
-    /// Where other nodes and clients reach this node.
-    pub advertised: NodeAddresses,
-    /// The directory in which this node keeps everything.
-    pub data_dir: PathBuf,
-    /// Where gRPC listens: for clients and, unless they have [a listener of their own](NodeConfig::listen_peer), peers.
-    pub listen_grpc: SocketAddr,
-    /// Where HTTP listens.
-    pub listen_http: SocketAddr,
-    /// The number of message shards in the cluster.
-    pub shard_count: u32,
-    /// The nodes that form the cluster; for a node that joins a running cluster, the nodes that it asks first.
-    pub members: Members,
-    /// Whether this node lets the cluster raise its feature level without a command.
-    pub auto_raise_feature_level: bool,
-    /// Limits on what clients may do.
-    pub limits: Limits,
-    /// The log.
-    pub log: LogConfig,
-    /// The timers of raft.
-    pub timers: Timers,
-    /// How long a stopping node waits for other nodes to take over the shards that it leads.
-    pub drain: Duration,
-    /// How long a new leader holds messages back for the consumers that may hold them.
-    pub grace: Duration,
-    /// Threads of the async runtime.
-    pub threads: usize,
-    /// Bytes of memory for the positions of messages that wait in queues.
-    pub page_memory_bytes: u64,
-    /// Whether a second process holds on to the node's memory, so that a crash closes its connections first.
-    pub defer_teardown: bool,
-}
-
-/// Limits on what clients may do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// The most bytes of batches in flight.
-    pub in_flight_bytes_max: u32,
-    /// The largest message, encoded, in bytes.
-    pub message_bytes_max: usize,
-    /// Publishes are refused while the disk has fewer free bytes than this; 0 chooses a value that suits the disk.
-    pub disk_low_bytes: u64,
-}
-
-/// The log's sizes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogConfig {
-    /// Bytes of one segment file.
-    pub segment_bytes: u64,
-    /// Bytes of the newest entries kept in memory.
-    pub cache_bytes: usize,
-    /// Whether to write past the page cache where the file system can.
-    pub direct_io: bool,
-    /// Bytes of the log that are kept for lagging replicas.
-    pub lag_bytes_max: u64,
-    /// How fast snapshots are sent to other nodes, all of them together, in bytes a second; 0 for no limit.
-    pub snapshot_bytes_per_s: u64,
-    /// How cold segments are checked for damage.
-    pub scrubbing: ScrubOptions,
-}
-
 impl Config {
     /// Reads and checks a file. `given` is the id that the node was started with, if any; the file may leave it out.
     ///
@@ -145,6 +75,26 @@ impl Config {
     /// See [`ConfigError`]. A setting that only [`NodeConfig`] can hold is refused, so that it is not lost.
     pub fn parse(path: &Path, text: &str, given: Option<NodeId>) -> Result<Self, ConfigError> {
         parse_with(path, text, |file| file.check_base_only(given))
+    }
+}
+
+impl NodeConfig {
+    /// Reads and checks a file. `given` is the id that the node was started with, if any; the file may leave it out.
+    ///
+    /// # Errors
+    /// See [`ConfigError`].
+    pub fn load(path: &Path, given: Option<NodeId>) -> Result<Self, ConfigError> {
+        Self::parse(path, &read(path)?, given)
+    }
+
+    /// Checks a configuration's text; `path` is for messages, and relative paths in `[tls]` and `[auth]` begin at its
+    /// directory.
+    ///
+    /// # Errors
+    /// See [`ConfigError`].
+    pub fn parse(path: &Path, text: &str, given: Option<NodeId>) -> Result<Self, ConfigError> {
+        let dir = path.parent().unwrap_or(Path::new(""));
+        parse_with(path, text, |file| file.check_all(dir, given))
     }
 }
 
@@ -188,6 +138,8 @@ fn shortened(message: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::NodeAddresses;
+
     use super::*;
 
     const GOOD: &str = r#"

@@ -1,10 +1,8 @@
 //! All settings of a node, and the checks that its ports fit the addresses at which it is reached.
 
-use std::{net::SocketAddr, path::Path};
+use std::net::SocketAddr;
 
-use skein_proto::ids::NodeId;
-
-use super::{AmqpConfig, AuthConfig, Config, ConfigError, HttpConfig, KafkaConfig, TlsConfig};
+use super::{AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, TlsConfig};
 
 /// A [`Config`], and the settings that it has no field for. Callers may build a `Config` field by field, so new
 /// settings go here.
@@ -68,24 +66,6 @@ impl From<Config> for NodeConfig {
 }
 
 impl NodeConfig {
-    /// Reads and checks a file. `given` is the id that the node was started with, if any; the file may leave it out.
-    ///
-    /// # Errors
-    /// See [`ConfigError`].
-    pub fn load(path: &Path, given: Option<NodeId>) -> Result<Self, ConfigError> {
-        Self::parse(path, &super::read(path)?, given)
-    }
-
-    /// Checks a configuration's text; `path` is for messages, and relative paths in `[tls]` and `[auth]` begin at its
-    /// directory.
-    ///
-    /// # Errors
-    /// See [`ConfigError`].
-    pub fn parse(path: &Path, text: &str, given: Option<NodeId>) -> Result<Self, ConfigError> {
-        let dir = path.parent().unwrap_or(Path::new(""));
-        super::parse_with(path, text, |file| file.check_all(dir, given))
-    }
-
     /// Returns where peers connect. `None` if they share `listen_grpc` with clients.
     #[must_use]
     pub const fn listen_peer(&self) -> Option<SocketAddr> {

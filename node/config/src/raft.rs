@@ -6,7 +6,7 @@ use serde::Deserialize;
 use skein_node_raft::Timers;
 use toml::Spanned;
 
-use super::file::{Contradiction, refuse, unwritten};
+use super::values::{Contradiction, refuse, unwritten};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]

@@ -7,7 +7,7 @@ use skein_node_tls::{TlsConfig, TlsMode};
 use skein_proto::ids::NodeId;
 use toml::Spanned;
 
-use super::file::{Contradiction, NODE_ID, refuse};
+use super::values::{Contradiction, NODE_ID, refuse};
 
 /// How a node authenticates clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

@@ -23,17 +23,18 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{Identity, dial::Dialer, identity_check::IdentityStamp, probe};
+use super::{Identity, Members, dial::Dialer, identity_check::IdentityStamp, probe};
 
 /// A peer that does not accept a connection within this time is down, or might as well be.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long to wait for the answer to a call. By default, followers wait about as long before they elect another
+/// leader: by then another node has asked.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(1_200);
+
 /// A silent connection is probed this often, and closed if no answer comes: streams have no deadline of their own.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The nodes of the cluster.
-pub type Members = BTreeMap<NodeId, NodeAddresses>;
 
 /// Connections to every other node.
 pub struct Connections {

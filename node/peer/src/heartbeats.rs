@@ -26,7 +26,7 @@ use tokio::{
 };
 use tonic::Streaming;
 
-use super::{Connections, convert, transport::CALL_TIMEOUT};
+use super::{Connections, connections::CALL_TIMEOUT, convert};
 
 /// The most appends that wait to be sent to one peer, and the most that wait for its answers. Each shard has one append
 /// under way, plus those that were given up because they took too long.

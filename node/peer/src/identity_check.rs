@@ -180,7 +180,7 @@ fn removed(node: NodeId) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Members, NodeVersion, service::MemberList};
+    use crate::{MemberList, Members, NodeVersion};
 
     fn identity(node: u64, cluster_id: Option<&str>) -> watch::Receiver<Identity> {
         let identity = Identity {

@@ -11,6 +11,7 @@ pub mod forward;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
 mod heartbeats;
+mod identity;
 mod identity_check;
 #[allow(deprecated, reason = "implements the deprecated type")]
 mod presence;
@@ -21,15 +22,16 @@ mod snapshots;
 mod transport;
 mod versions;
 
-pub use connections::{Connections, Members, Peer, is_host_and_port};
+pub use connections::{Connections, Peer, is_host_and_port};
 #[cfg(any(test, feature = "testing"))]
 pub use dial::dial;
 pub use dial::{dial_member, dial_with_config};
 pub use failure_detector::{FailureDetector, PeerHealth, RemovalNotice};
+pub use identity::{Identity, MemberList, Members};
 pub use identity_check::{IdentityCheck, says_removed, says_too_old};
 #[allow(deprecated, reason = "exports the deprecated type")]
 pub use presence::Presence;
-pub use service::{Identity, MemberList, PeerService};
+pub use service::PeerService;
 pub use transport::PeerTransport;
 pub use versions::{LevelSurvey, NodeVersion};
 

@@ -17,8 +17,7 @@ use skein_node_raft::{
     wire::{AppendResult, LeaderStatus, SnapshotPiece},
 };
 use skein_proto::{
-    features::FeatureLevel,
-    ids::{NodeId, QueueId, ShardId},
+    ids::{QueueId, ShardId},
     peer::{
         self, AppendEachRequest, AppendEachResponse, AppendRequest, AppendResponse, AttendRequest,
         AttendResponse, HelloRequest, HelloResponse, LookAtPartitionRequest, LookAtPartitionResponse,
@@ -31,55 +30,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{
-    Members, NodeVersion, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats, identity_check,
-    snapshots,
-};
-
-/// This node's identity, as reported to its peers.
-#[derive(Debug, Clone)]
-pub struct Identity {
-    /// This node.
-    pub node: NodeId,
-    /// Its cluster, once it belongs to one.
-    pub cluster_id: Option<String>,
-    /// Whether every node has joined the cluster: an empty data directory can then no longer join by itself.
-    pub formed: bool,
-    /// The number of message shards in the cluster.
-    pub shard_count: u32,
-    /// The nodes that formed the cluster, as this node is configured.
-    pub members: Members,
-    /// The nodes of the cluster, once its catalog lists them.
-    pub roster: Option<MemberList>,
-    /// The software version that this node reports.
-    pub version: NodeVersion,
-    /// The highest feature level that the cluster is known to have reached. The catalog's replica may lag behind it.
-    pub cluster_level: FeatureLevel,
-}
-
-/// The nodes that the cluster has or had, as its catalog says.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberList {
-    /// The nodes that the cluster has or has invited.
-    pub nodes: BTreeSet<NodeId>,
-    /// The id that the next node gets. A node with a lower id that is not in `nodes` was removed.
-    pub next: NodeId,
-}
-
-impl Identity {
-    /// Whether a node was removed from the cluster, as far as this one knows.
-    #[must_use]
-    pub fn has_removed(&self, node: NodeId) -> bool {
-        self.roster.as_ref().is_some_and(|members| node < members.next && !members.nodes.contains(&node))
-    }
-
-    /// Notes that the cluster has reached a feature level. Returns whether that is news.
-    pub fn learn_level(&mut self, level: FeatureLevel) -> bool {
-        let is_higher = level > self.cluster_level;
-        self.cluster_level = self.cluster_level.max(level);
-        is_higher
-    }
-}
+use super::{Identity, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats, identity_check, snapshots};
 
 /// The peer service. It answers `hello` from the start, `fetch_entry` once the log is open, and raft's calls once the
 /// groups are open.

@@ -24,13 +24,13 @@ use tokio::sync::oneshot;
 use tonic::{Code, Request, Status};
 
 use super::{
-    Connections, connections::Peer, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats::Heartbeats,
+    Connections,
+    connections::{CALL_TIMEOUT, Peer},
+    convert,
+    failure_detector::HEARTBEAT_INTERVAL,
+    heartbeats::Heartbeats,
     snapshots,
 };
-
-/// How long to wait for the answer to a call. By default, followers wait about as long before they elect another
-/// leader: by then another node has asked.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 /// The slowest transfer of entries that is waited for, in bytes per second. With a fixed timeout, a large message might
 /// never arrive.

@@ -17,7 +17,7 @@ use tokio::time;
 
 use super::{
     bodies::{Bodies, BodyError},
-    handle::DeliveryHandle,
+    handle::{DeliveryHandle, FilterScan},
     internal_client::InternalClient,
 };
 
@@ -37,17 +37,6 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// bytes of the leader's memory and half of that on other replicas, and a queue with more than about twice as many
 /// counts its length by whole batches.
 pub(super) const RANGES_MAX: usize = 2_000;
-
-/// Messages to scan for a group.
-#[derive(Debug)]
-pub(super) struct FilterScan {
-    pub(super) run: GroupRun,
-    pub(super) filter: Arc<[u8]>,
-    /// The offsets that they span. Other messages in this range need no scanning.
-    pub(super) range: OffsetRange,
-    /// Where they are stored.
-    blocks: Vec<BlockSlice>,
-}
 
 /// Returns the next messages of a range to scan for a group. `None` if there are none, or the group has to wait.
 pub(super) fn plan_scan(shard: &Shard, run: GroupRun, range: OffsetRange) -> Option<FilterScan> {

@@ -1,6 +1,9 @@
 //! The handle to a shard's delivery task, and the requests and answers that go through it.
 
+use std::sync::Arc;
+
 use skein_node_core::{
+    broker::BlockSlice,
     dispatch::{
         AddConsumerError, AddWithError, Claim, ConsumerId, ConsumerLoad, ConsumerOptions, Credit, GroupKey,
         GroupRun, Refusal, Waits,
@@ -11,10 +14,9 @@ use skein_proto::ids::{Offset, QueueId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    filter_scan::FilterScan,
     group_updates::GroupUpdates,
     outbox::{Outbox, OutboxItem},
-    questions::{Question, ReadyCounts, ReadyError, RetireIf},
+    questions::{Answer, ReadyCounts, ReadyError, RetireIf},
     redrive::Suspension,
 };
 
@@ -171,6 +173,15 @@ pub enum SettleError {
     OutcomeUnknown,
 }
 
+impl From<SettleError> for ReadyError {
+    fn from(error: SettleError) -> Self {
+        match error {
+            SettleError::Ended => Self::Ended,
+            SettleError::OutcomeUnknown => Self::OutcomeUnknown,
+        }
+    }
+}
+
 /// A group's counts that only the leader knows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GroupCounts {
@@ -221,6 +232,49 @@ pub(super) struct Subscribe {
     pub(super) mode: JoinMode,
     pub(super) options: ConsumerOptions,
     pub(super) reply: oneshot::Sender<Result<SubscribeReply, JoinError>>,
+}
+
+/// Messages to scan for a group.
+#[derive(Debug)]
+pub(super) struct FilterScan {
+    pub(super) run: GroupRun,
+    pub(super) filter: Arc<[u8]>,
+    /// The offsets that they span. Other messages in this range need no scanning.
+    pub(super) range: OffsetRange,
+    /// Where they are stored.
+    pub(super) blocks: Vec<BlockSlice>,
+}
+
+/// A request about one queue, which waits until its ready messages are known.
+pub(super) enum Question {
+    Counts {
+        renews: bool,
+        reply: Answer<ReadyCounts>,
+    },
+    /// `counted` is answered when the messages are chosen, and `reply` when that is replicated.
+    Discard {
+        before: Offset,
+        counted: Answer<u64>,
+        reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
+    },
+    Retire {
+        condition: RetireIf,
+        reply: Answer<u64>,
+    },
+    Poll {
+        consumer: ConsumerId,
+        reply: oneshot::Sender<u64>,
+    },
+    Suspend {
+        reply: oneshot::Sender<Suspension>,
+    },
+    /// Whether a consumer may join depends on who comes back, or on whether the queue stays.
+    Subscribe(Subscribe),
+    /// A consumer has left or was cancelled. If the queue goes with it, the answer waits for that.
+    Left {
+        consumer: ConsumerId,
+        done: oneshot::Sender<()>,
+    },
 }
 
 /// A request to the delivery task.

@@ -19,6 +19,7 @@ mod handle;
 mod internal_client;
 mod key_compaction;
 mod leases;
+mod legacy_groups;
 mod outbox;
 mod parking;
 mod pending_settlements;

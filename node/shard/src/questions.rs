@@ -1,14 +1,7 @@
-//! Requests that depend on which messages of a queue are ready. They wait while that is not known: during the grace
-//! period, and while a requeued message is on its way back.
+//! The conditions and answers of requests that depend on which messages of a queue are ready. Such requests wait while
+//! that is not known: during the grace period, and while a requeued message is on its way back.
 
-use skein_node_core::dispatch::ConsumerId;
-use skein_proto::ids::Offset;
 use tokio::sync::oneshot;
-
-use super::{
-    handle::{SettleError, Subscribe, UnsettledRange},
-    redrive::Suspension,
-};
 
 /// The default group of a queue, as AMQP describes it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -49,44 +42,3 @@ pub enum ReadyError {
 }
 
 pub(super) type Answer<T> = oneshot::Sender<Result<T, ReadyError>>;
-
-/// A request about one queue.
-pub(super) enum Question {
-    Counts {
-        renews: bool,
-        reply: Answer<ReadyCounts>,
-    },
-    /// `counted` is answered when the messages are chosen, and `reply` when that is replicated.
-    Discard {
-        before: Offset,
-        counted: Answer<u64>,
-        reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
-    },
-    Retire {
-        condition: RetireIf,
-        reply: Answer<u64>,
-    },
-    Poll {
-        consumer: ConsumerId,
-        reply: oneshot::Sender<u64>,
-    },
-    Suspend {
-        reply: oneshot::Sender<Suspension>,
-    },
-    /// Whether a consumer may join depends on who comes back, or on whether the queue stays.
-    Subscribe(Subscribe),
-    /// A consumer has left or was cancelled. If the queue goes with it, the answer waits for that.
-    Left {
-        consumer: ConsumerId,
-        done: oneshot::Sender<()>,
-    },
-}
-
-impl From<SettleError> for ReadyError {
-    fn from(error: SettleError) -> Self {
-        match error {
-            SettleError::Ended => Self::Ended,
-            SettleError::OutcomeUnknown => Self::OutcomeUnknown,
-        }
-    }
-}

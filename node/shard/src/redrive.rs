@@ -1,16 +1,16 @@
 //! Removes redriven messages from their dead-letter queue, and deletes the legacy groups that earlier redrives left.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use skein_node_core::{
-    broker::{Command, Outcome, Position, Queue, QueueChange, Shard},
+    broker::{Command, Outcome, Position, Queue, QueueChange},
     dispatch::GroupKey,
     offsets::{OffsetRange, OffsetSet},
 };
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_proto::{
     features::FeatureLevel,
-    ids::{GroupId, QueueId},
+    ids::QueueId,
     names::{self, REDRIVE_GROUP},
 };
 use tokio::{
@@ -18,17 +18,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{
-    handle::DeliveryHandle,
-    pending_settlements::{COMMAND_RANGES_MAX, PendingSettlements},
-};
-
-/// How often a leader looks for harmful legacy groups. It deletes those that it finds twice in a row: an older client
-/// creates the group a moment before it subscribes.
-const SWEEP_EVERY: Duration = Duration::from_secs(2);
-
-/// How long a queue is left alone whose legacy group could not be deleted: each attempt pauses its deliveries.
-const STUCK_PAUSE: Duration = Duration::from_secs(60);
+use super::pending_settlements::{COMMAND_RANGES_MAX, PendingSettlements};
 
 /// A group cannot be deleted until its dead letters are moved, which takes two commits.
 const DEAD_LETTERS_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -41,31 +31,10 @@ pub struct Suspension {
     /// Messages leased to connected consumers at its start, in the groups that a redrive takes messages from.
     held: OffsetSet,
     /// Whether an older client is redriving the queue.
-    is_legacy_group_in_use: bool,
+    pub(super) is_legacy_group_in_use: bool,
     /// The messages that were acked since, of which the dispatcher learns at the end.
     acked: OffsetSet,
     end: Option<oneshot::Sender<OffsetSet>>,
-}
-
-/// Deletes legacy groups that do harm even if nobody redrives again. Runs until aborted.
-pub(super) async fn sweep(group: Arc<RaftGroup>, delivery: DeliveryHandle) {
-    let mut due: BTreeMap<(QueueId, GroupId), Instant> = BTreeMap::new();
-    loop {
-        time::sleep(SWEEP_EVERY).await;
-        let due_before = std::mem::take(&mut due);
-        for found in group.replica().with_messages(Shard::harmful_legacy_groups) {
-            let mut due_at = due_before.get(&found).copied();
-            if due_at.is_some_and(|due_at| due_at <= Instant::now()) {
-                let Some(mut suspension) = delivery.suspend(found.0).await else { return };
-                if !suspension.is_legacy_group_in_use {
-                    // After an error, this node stops leading, and the next leader finds the group.
-                    let _ = suspension.clear_legacy_group(true).await;
-                    due_at = Some(Instant::now() + STUCK_PAUSE);
-                }
-            }
-            due.insert(found, due_at.unwrap_or_else(Instant::now));
-        }
-    }
 }
 
 impl Suspension {

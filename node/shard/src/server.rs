@@ -17,7 +17,7 @@ use super::{
     handle::DeliveryHandle,
     internal_client::InternalClient,
     key_compaction::{self, Cleaner},
-    parking, queue_expiry, redrive,
+    legacy_groups, parking, queue_expiry,
 };
 
 /// The pause before asking again whether this node leads: a new leader needs one round trip to a quorum.
@@ -144,7 +144,7 @@ impl ShardServer {
         drop(self.group.replica().with_messages(Shard::take_losses));
         let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.env.clock.clone()));
         let cleaner = tasks::spawn(self.cleaner().run());
-        let sweeper = tasks::spawn(redrive::sweep(Arc::clone(&self.group), handle.clone()));
+        let sweeper = tasks::spawn(legacy_groups::sweep(Arc::clone(&self.group), handle.clone()));
         self.delivery.send_replace(Some(handle));
         let is_deposed = tokio::select! {
             // An error means that the group is gone, and the leadership with it.

@@ -13,7 +13,7 @@ use skein_node_env::clock::Clock;
 use skein_proto::ids::NodeId;
 
 use super::{
-    Expiry, Protocol, TlsConfig, TlsError,
+    Expiry, TlsConfig, TlsError,
     certificate::{self, Subject},
     files::Contents,
     pem,
@@ -31,6 +31,19 @@ pub enum Caller {
     Node(NodeId),
     /// `tls.client_ca` has signed its certificate for this common name.
     User(Arc<str>),
+}
+
+/// The protocol that a listener speaks inside TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    /// HTTP/1.1.
+    Http1,
+    /// HTTP/2.
+    Http2,
+    /// AMQP 0-9-1.
+    Amqp,
+    /// The Kafka wire protocol.
+    Kafka,
 }
 
 pub(super) struct Credentials {

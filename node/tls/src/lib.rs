@@ -5,6 +5,7 @@
 mod certificate;
 mod config;
 mod credentials;
+mod error;
 mod files;
 pub mod pem;
 pub mod pki;
@@ -19,7 +20,6 @@ mod verify;
 
 use std::{
     io,
-    path::{Path, PathBuf},
     sync::{
         Arc, PoisonError, RwLock,
         atomic::{AtomicU64, Ordering},
@@ -34,7 +34,8 @@ use skein_proto::ids::NodeId;
 pub use self::{
     certificate::Expiry,
     config::{TlsConfig, TlsMode},
-    credentials::Caller,
+    credentials::{Caller, Protocol},
+    error::TlsError,
     stream::{connect, hang_up},
     verify::{client_config_builder, explain, probe_config},
 };
@@ -54,34 +55,6 @@ struct Shared {
     name: NodeName,
     current: RwLock<Arc<Credentials>>,
     reload_failures: AtomicU64,
-}
-
-/// Why a file of `[tls]` is refused. The message names the file and the cause.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("tls.{field} {path} {problem}")]
-pub struct TlsError {
-    field: &'static str,
-    path: PathBuf,
-    problem: String,
-}
-
-/// The protocol that a listener speaks inside TLS.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
-    /// HTTP/1.1.
-    Http1,
-    /// HTTP/2.
-    Http2,
-    /// AMQP 0-9-1.
-    Amqp,
-    /// The Kafka wire protocol.
-    Kafka,
-}
-
-impl TlsError {
-    fn new(field: &'static str, path: &Path, problem: impl std::fmt::Display) -> Self {
-        Self { field, path: path.to_owned(), problem: problem.to_string() }
-    }
 }
 
 impl NodeTls {
@@ -148,11 +121,6 @@ impl NodeTls {
     #[must_use]
     pub fn reload_failures(&self) -> u64 {
         self.0.reload_failures.load(Ordering::Relaxed)
-    }
-
-    /// Puts changed files into use, and warns of expiry, for as long as the future is polled.
-    pub async fn watch(self) {
-        reload::Reloader::new(self).run().await;
     }
 
     /// Whether the node's certificate has this host name.

@@ -26,6 +26,13 @@ const WARN_EVERY: Duration = Duration::from_secs(3_600);
 
 type ReadResult = Result<Contents, TlsError>;
 
+impl NodeTls {
+    /// Puts changed files into use, and warns of expiry, for as long as the future is polled.
+    pub async fn watch(self) {
+        Reloader::new(self).run().await;
+    }
+}
+
 pub(super) struct Reloader {
     tls: NodeTls,
     /// The last read that was refused, so that it is logged and counted once.

@@ -18,7 +18,7 @@ use skein_node_env::{
 };
 use tokio::sync::watch;
 
-use super::key::Key;
+use crate::jwt_key::Key;
 
 /// How often the file is read. Comparing its bytes also notices a swapped symbolic link, as in a Kubernetes volume.
 const READ_EVERY: Duration = Duration::from_secs(1);

@@ -11,8 +11,7 @@ use skein_node_env::telemetry::TRACES;
 
 use super::{
     super::{
-        filter_scan::{FilterScan, plan_scan},
-        pending_settlements::PendingSettlements,
+        filter_scan::plan_scan, handle::FilterScan, pending_settlements::PendingSettlements,
         stored::StoredMessages,
     },
     Deliverer, SettleReply,

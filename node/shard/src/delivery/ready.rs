@@ -14,9 +14,9 @@ use skein_proto::{
 
 use super::{
     super::{
-        handle::Subscribe,
+        handle::{Question, Subscribe},
         pending_settlements::{COMMAND_RANGES_MAX, PendingSettlements},
-        questions::{Answer, Question, ReadyCounts, ReadyError, RetireIf},
+        questions::{Answer, ReadyCounts, ReadyError, RetireIf},
         stored::StoredMessages,
     },
     Deliverer, SettleReply,

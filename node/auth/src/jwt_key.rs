@@ -17,7 +17,7 @@ const RSA_BYTES: RangeInclusive<usize> = 256..=1_024;
 const ENCRYPTION: [&str; 3] = ["RSA-OAEP", "RSA1_5", "ECDH-ES"];
 
 /// A key that verifies signatures.
-pub(crate) struct Key {
+pub(super) struct Key {
     id: Option<String>,
     /// The key decides these, so that a JWT cannot have it read as a key of another kind.
     algorithms: Vec<Algorithm>,
@@ -86,7 +86,7 @@ impl Key {
         self.is_removed.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_removed(&self) -> bool {
+    pub(super) fn is_removed(&self) -> bool {
         self.is_removed.load(Ordering::Relaxed)
     }
 
