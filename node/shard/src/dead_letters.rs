@@ -37,10 +37,10 @@ use tokio::{
 };
 
 use self::routed::{RoundOutcome, StallTimer};
-pub use super::internal_client::{RouteOutcome, RoutedLetters};
 // Former names. A type alias could neither be implemented nor used as a constructor.
 #[doc(hidden)]
 pub use super::internal_client::{InternalClient as Courier, InternalClientError as CourierError};
+pub use super::internal_client::{RouteOutcome, RoutedLetters};
 use super::{
     bodies::{Bodies, BodyError},
     internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
