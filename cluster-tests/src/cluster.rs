@@ -503,7 +503,11 @@ impl Cluster {
         dir.keep()
     }
 
-    async fn shard_of(&self, queue: &str) -> Result<u32> {
+    /// Returns a queue's shard.
+    ///
+    /// # Errors
+    /// When no running node describes the queue.
+    pub async fn shard_of(&self, queue: &str) -> Result<u32> {
         let mut last = None;
         for node_id in self.running() {
             let request = GetQueueRequest { name: queue.to_owned() };

@@ -43,9 +43,9 @@ const LAG_BYTES: u64 = 2 * SEGMENT_BYTES;
 
 /// How a slow node spends its time: it takes in a few MB a second, and less and less, so that in the end it cannot keep
 /// up on any machine.
-const STANDS_STILL: Duration = Duration::from_millis(100);
+const STANDS_STILL: Duration = Duration::from_millis(300);
 const GOES_ON: Duration = Duration::from_millis(4);
-const LONGER_EACH_TIME: Duration = Duration::from_millis(1);
+const LONGER_EACH_TIME: Duration = Duration::from_millis(3);
 
 /// Nodes write about this much, load included, while they rewrite a few segments.
 const REWRITING_BYTES: u64 = SEGMENT_BYTES;
@@ -195,26 +195,44 @@ async fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
         let (slow, fast) = (others[0], [leader, others[1]]);
         work.0.add(&load(), scenario.seed).await?;
         scenario.recorder.node_disturbed(slow, format!("node {slow} is slow"));
-        let given_back = wait::until("segments to go that the slow node lacks", LOAD_LIMIT, async || {
-            let begun = segments_begun(&scenario.cluster, slow)?;
-            for node_id in fast {
-                let gone = segments_gone(&scenario.cluster, node_id)?;
-                ensure!(
-                    gone > begun,
-                    "node {node_id} let {gone} segments go; the slow one has begun {begun}"
-                );
-            }
+        // A leader sends a snapshot only after it has purged entries that the follower lacks.
+        let mut snapshots = Vec::new();
+        for queue in load().queues {
+            snapshots.push(format!(
+                "sending a snapshot shard={} to={slow} ",
+                scenario.cluster.shard_of(&queue).await?
+            ));
+        }
+        let purged = wait::until("the purge of entries that the slow node lacks", LOAD_LIMIT, async || {
+            let logs = scenario.cluster.log_text(fast[0])? + &scenario.cluster.log_text(fast[1])?;
+            ensure!(
+                snapshots.iter().any(|line| logs.contains(line)),
+                "no leader has logged one of {snapshots:?}"
+            );
             Ok(())
         });
         tokio::select! {
             stuttered = stutter(scenario.cluster.process(slow)?) => stuttered,
-            given_back = given_back => given_back,
+            purged = purged => purged,
         }?;
+        let begun = segments_begun(&scenario.cluster, slow)?;
         scenario.cluster.process(slow)?.resume()?;
         scenario.recorder.node_disturbed(slow, format!("node {slow} is slow no more"));
         wait::until("the slow node to install a snapshot", GIVE_BACK_LIMIT, async || {
             let installed = scenario.cluster.metric(slow, "skein_snapshots_installed_total").await?;
             ensure!(installed > 0, "it got none");
+            Ok(())
+        })
+        .await?;
+        // A snapshot in transit pins the sender's log, so the space is promised only from here on.
+        wait::until("the segments that it pinned to be retired", GIVE_BACK_LIMIT, async || {
+            for node_id in fast {
+                let retired = segments_gone(&scenario.cluster, node_id)?;
+                ensure!(
+                    retired > begun,
+                    "node {node_id} has retired {retired}; the slow node had begun {begun}"
+                );
+            }
             Ok(())
         })
         .await?;
