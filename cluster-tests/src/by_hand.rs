@@ -14,7 +14,7 @@ pub const ARRIVES_WITHIN: Duration = Duration::from_secs(15);
 pub const QUIET: Duration = Duration::from_millis(700);
 
 /// The pause before something that was refused is tried again.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Returns the next message.
 ///
@@ -80,7 +80,7 @@ pub async fn hand_over(client: &Client, shard: ShardId, to: u64) -> Result<()> {
         match client.transfer_leader(shard, NodeId::new(to)).await {
             Ok(_) => return Ok(()),
             Err(error) if Instant::now() >= deadline => return Err(error.into()),
-            Err(_) => time::sleep(LOOK_AGAIN_AFTER).await,
+            Err(_) => time::sleep(RETRY_PAUSE).await,
         }
     }
 }

@@ -25,7 +25,9 @@ use skein_client::{Client, NodeId};
 use skein_proto::{limits::SHARD_REPLICAS_DEFAULT, names::DEFAULT_NAMESPACE};
 use tokio::time;
 
-use self::{amqp::AmqpWorkload, kafka::KafkaWorkload, keyed::Keyed, load::Load, plan::Round, probe::Probe};
+use self::{
+    amqp::AmqpWorkload, kafka::KafkaWorkload, keyed::KeyedWorkload, load::Load, plan::Round, probe::Probe,
+};
 pub use self::{
     fault::Fault,
     plan::{FaultPlan, Order},
@@ -57,7 +59,7 @@ const RESUME_LIMIT: Duration = Duration::from_secs(30);
 const REPLACE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Within this time after a fault, all nodes hear each other again, and every shard has a leader.
-const WHOLE_LIMIT: Duration = Duration::from_secs(30);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
 /// Confirms to wait for before a fault: enough that it meets publishes, deliveries and acks under way.
 const WARM_UP_CONFIRMS: usize = 200;
@@ -95,7 +97,7 @@ const QUEUES: [&str; 2] = ["orders", "invoices"];
 /// Injects faults under load, and judges what clients saw. The report tells what happened, even if the run failed.
 ///
 /// # Errors
-/// With what was seen to be wrong, or why the run could not show that all is well.
+/// With the violations found, or why the run could not show that all is well.
 pub async fn run(plan: &FaultPlan) -> Result<Report, (Report, String)> {
     run_on(Setup::default(), plan).await
 }
@@ -141,7 +143,7 @@ async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String
         let amqp =
             AmqpWorkload::start(&scenario.cluster, client.clone(), &scenario.recorder, plan.seed).await?;
         let kafka = KafkaWorkload::start(&scenario.cluster, &scenario.recorder, plan.seed).await?;
-        let keyed = Keyed::start(client).await?;
+        let keyed = KeyedWorkload::start(client).await?;
         let mut chaos = Chaos::new(&setup, keyed, probes);
         let injected = chaos.run_faults(scenario, plan, &mut report.events).await;
         let confirmed: Vec<_> = chaos.probes.drain(..).map(|probe| probe.confirmed()).collect();
@@ -189,7 +191,7 @@ struct Chaos {
     links: bool,
     machines: bool,
     network: bool,
-    keyed: Keyed,
+    keyed: KeyedWorkload,
     paused: BTreeSet<u64>,
     drained: Option<u64>,
     /// Replicas of each shard, once their number was changed.
@@ -210,7 +212,7 @@ struct Targets {
 }
 
 impl Chaos {
-    fn new(setup: &Setup, keyed: Keyed, probes: Vec<Probe>) -> Self {
+    fn new(setup: &Setup, keyed: KeyedWorkload, probes: Vec<Probe>) -> Self {
         let Setup { links, machines, network, .. } = *setup;
         Self {
             links,
@@ -421,7 +423,7 @@ impl Chaos {
         if let Some(node_id) = self.drained.take() {
             scenario.client().await?.undrain_node(NodeId::new(node_id)).await?;
         }
-        wait::until("the cluster to be whole", WHOLE_LIMIT, async || {
+        wait::until("the cluster to be whole", RECOVERY_LIMIT, async || {
             for topology in scenario.cluster.topologies().await {
                 let asked = topology.answering_node_id;
                 ensure!(topology.nodes.iter().all(|node| node.reachable), "node {asked} lacks some");

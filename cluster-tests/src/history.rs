@@ -33,15 +33,15 @@ pub struct History {
     pub settlements: Vec<Settlement>,
     /// Moves of groups, in the order in which they were invoked.
     pub seeks: Vec<Seek>,
-    /// What leaders showed of each queue, once all was calm.
+    /// The leaders' views of each queue, once all was calm.
     pub views: Vec<View>,
-    /// What each node counted, once all was calm.
+    /// Each node's counts, once all was calm.
     pub counts: Vec<Counts>,
     /// Events after which connections break and leaders change.
     pub disturbances: Vec<FaultEvent>,
     /// When nodes' clocks were set wrong.
     pub clocks_set: Vec<Moment>,
-    /// What queues promise beyond what every queue promises.
+    /// The additional guarantees of queues.
     pub rules: BTreeMap<String, Rule>,
     /// Groups that read their queue from its first message to its last.
     pub readers: BTreeSet<Reader>,
@@ -111,7 +111,7 @@ pub struct Delivery {
     pub received: Moment,
 }
 
-/// What a settlement asks for.
+/// The kind of a settlement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SettlementKind {
     /// The message is done.
@@ -165,11 +165,11 @@ pub struct View {
     pub queue: String,
     /// When the call began.
     pub invoked: Moment,
-    /// Offsets and what lies there.
+    /// Offsets and the messages at them.
     pub contents: Vec<(u64, Result<Identity, Garbled>)>,
 }
 
-/// What one node reports about a queue, from what it has applied itself.
+/// One node's counts for a queue, from its own applied state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Counts {
     /// The node.
@@ -252,7 +252,7 @@ impl History {
         confirms.chain(deliveries).chain(browsed)
     }
 
-    /// Returns what a queue promises beyond what every queue promises.
+    /// Returns a queue's additional guarantee.
     #[must_use]
     pub fn rule(&self, queue: &str) -> Option<Rule> {
         self.rules.get(queue).copied()

@@ -74,7 +74,7 @@ impl Connection {
         Ok(Self { stream, client_id: text("cluster-tests"), sent: 0, received: 0 })
     }
 
-    /// Sets what the client calls itself in its requests.
+    /// Sets the client id for requests.
     #[must_use]
     pub fn with_client_id(self, client_id: &str) -> Self {
         Self { client_id: text(client_id), ..self }

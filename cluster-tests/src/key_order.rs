@@ -14,7 +14,7 @@ use tokio::time;
 use crate::{by_hand::body, wait};
 
 /// How long a consumer waits for a message before it checks whether all are done.
-const PATIENCE: Duration = Duration::from_millis(500);
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Keeps track of which messages of each key are done: a consumer has acked them, and no consumer has got them again
 /// since. Clones are cheap, and share what they know.
@@ -130,7 +130,7 @@ impl KeyOrder {
     /// Returns the next message; `None` if all are done.
     async fn take(&self, consumer: &mut Consumer) -> Result<Option<Delivery>> {
         loop {
-            if let Ok(delivery) = time::timeout(PATIENCE, consumer.next()).await {
+            if let Ok(delivery) = time::timeout(RECEIVE_TIMEOUT, consumer.next()).await {
                 return Ok(Some(delivery.context("the consumer ended")??));
             }
             if self.is_complete() {

@@ -28,7 +28,7 @@ use tokio::{
 };
 
 /// How often to look at a node that takes no connections.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The most bytes that pass at once.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -74,7 +74,7 @@ pub struct Links {
 type Flows = Arc<BTreeMap<(u64, u64), watch::Sender<Flow>>>;
 
 /// The link for connections that one node makes to another one.
-struct Way {
+struct Link {
     address: SocketAddr,
     callee: SocketAddr,
     /// From the caller to the callee, and back.
@@ -101,7 +101,7 @@ impl Links {
             let callee = *nodes.get(&to).context("a way to nowhere")?;
             let flow =
                 |from, to| flows.get(&(from, to)).map(watch::Sender::subscribe).context("a way of one");
-            let way = Way {
+            let link = Link {
                 address,
                 callee,
                 there: flow(from, to)?,
@@ -109,7 +109,7 @@ impl Links {
                 is_relay: Arc::clone(&are_relays),
                 drops: drops.entry(to).or_default().clone(),
             };
-            tasks.spawn(way.run());
+            tasks.spawn(link.run());
         }
         Ok(Self { flows, addresses, are_relays, drops, _tasks: tasks })
     }
@@ -168,16 +168,16 @@ impl Links {
     }
 }
 
-impl Way {
+impl Link {
     async fn run(self) {
         loop {
             if TcpStream::connect(self.callee).await.is_err() {
-                time::sleep(LOOK_EVERY).await;
+                time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             // The address is in use only while the previous listener is being closed.
             let Ok(listener) = TcpListener::bind(self.address).await else {
-                time::sleep(LOOK_EVERY).await;
+                time::sleep(POLL_INTERVAL).await;
                 continue;
             };
             self.serve(listener).await;
@@ -311,7 +311,7 @@ mod tests {
             loop {
                 match TcpStream::connect(address).await {
                     Ok(connection) => return connection,
-                    Err(_) => time::sleep(LOOK_EVERY).await,
+                    Err(_) => time::sleep(POLL_INTERVAL).await,
                 }
             }
         };
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_held_back_comes_when_the_way_is_healed() {
+    async fn blocked_bytes_arrive_when_the_link_is_healed() {
         let (links, address, _serving) = echo().await;
         let mut connection = connect(address).await;
         says(&mut connection).await;
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_gone_refuses_connections() {
+    async fn a_link_to_a_stopped_node_refuses_connections() {
         let (_links, address, serving) = echo().await;
         let mut connection = connect(address).await;
         says(&mut connection).await;
@@ -356,7 +356,7 @@ mod tests {
         let _ = serving.await;
         let refused = async {
             while TcpStream::connect(address).await.is_ok() {
-                time::sleep(LOOK_EVERY).await;
+                time::sleep(POLL_INTERVAL).await;
             }
         };
         time::timeout(LIMIT, refused).await.unwrap();

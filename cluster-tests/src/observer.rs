@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 use crate::{recorder::Recorder, scopes::Scope};
 
 /// Often enough that a change is known before its effects have died down, and rarely enough to cost nothing.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A change counts as having happened right after the previous look, since its effects may show before the next one. If
 /// a node has not answered for longer than this, the change counts as this old.
@@ -43,7 +43,7 @@ impl Observer {
 async fn watch(channel: Channel, recorder: Recorder) {
     let mut client = ClusterClient::new(channel);
     let mut leaders = BTreeMap::new();
-    let mut looks = time::interval(LOOK_EVERY);
+    let mut looks = time::interval(POLL_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut looked_at = recorder.now();
     loop {

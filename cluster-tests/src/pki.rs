@@ -18,7 +18,7 @@ const VALID_FOR: Duration = Duration::from_hours(365 * 24);
 #[derive(Debug, Clone)]
 pub struct Authority {
     identity: Identity,
-    /// What follows each certificate that it issues: the intermediate CAs, itself first.
+    /// The chain that follows each certificate that it issues: the intermediate CAs, itself first.
     chain: String,
 }
 
@@ -31,7 +31,7 @@ pub struct Identity {
     pub key: String,
 }
 
-/// What a certificate says. Start from [`Profile::node`] or [`Profile::client`], and change what the test is about.
+/// A certificate's fields. Start from [`Profile::node`] or [`Profile::client`], and change what the test is about.
 #[derive(Debug, Clone)]
 pub struct Profile {
     /// The CN of the subject.

@@ -30,7 +30,7 @@ pub struct Recorder {
     context: Arc<Mutex<Context>>,
 }
 
-/// What is needed to judge a history, besides the history.
+/// The context needed to judge a history, besides the history.
 #[derive(Debug, Default)]
 struct Context {
     scopes: Scopes,

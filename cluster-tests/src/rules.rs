@@ -32,7 +32,7 @@ const BREAK_ONE_IN: u64 = 200;
 /// How long after its time to live a message may still arrive: it was on its way by then.
 pub const ON_ITS_WAY: Duration = Duration::from_secs(1);
 
-/// What a queue promises beyond what every queue promises.
+/// A guarantee of a queue, in addition to those of every queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
     /// No message comes before it is due, nor after its time to live, when it becomes a dead letter.
@@ -49,7 +49,7 @@ pub enum Rule {
     Moved,
 }
 
-/// What a message asks for.
+/// A message's delivery options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MessageOptions {
     /// How long it should not be delivered.
@@ -174,7 +174,7 @@ impl Rule {
         }
     }
 
-    /// Draws what a message asks for.
+    /// Draws a message's delivery options.
     pub fn wishes(self, identity: &Identity, random: &mut SmallRng) -> MessageOptions {
         let plain = MessageOptions::default();
         let millis = |random: &mut SmallRng, range| Some(Duration::from_millis(random.random_range(range)));
@@ -195,7 +195,7 @@ impl Rule {
         }
     }
 
-    /// Returns the message as its publisher sends it, with what it asks for.
+    /// Returns the message as its publisher sends it, with its delivery options.
     #[must_use]
     pub fn dress(self, message: Message, identity: &Identity, wishes: &MessageOptions) -> Message {
         let mut message = message.priority(wishes.priority);

@@ -161,7 +161,7 @@ impl Scenario {
         self.cluster.admin_client().await
     }
 
-    /// Starts a workload, and a watch over who leads. Both run until [`Scenario::finish`].
+    /// Starts a workload, and an observer of leadership. Both run until [`Scenario::finish`].
     ///
     /// # Errors
     /// When the cluster refuses.

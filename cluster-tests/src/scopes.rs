@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::history::{DISTURBANCE_LASTS, History, Moment, Reader};
 
-/// What a disturbance can affect.
+/// The part of a cluster that a disturbance can affect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
     /// Every shard.

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use tokio::time::{self, Instant};
 
-/// The time between two looks: short against everything that is waited for, long enough to leave the CPU to the nodes.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// The time between two polls: short against everything that is waited for, long enough to leave the CPU to the nodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Calls `look` until it returns a value. Its errors say what is still missing.
 ///
@@ -20,10 +20,10 @@ pub async fn until<T>(what: &str, limit: Duration, mut look: impl AsyncFnMut() -
             Ok(value) => return Ok(value),
             Err(still_missing) => missing = still_missing,
         }
-        if Instant::now() + LOOK_EVERY >= deadline {
+        if Instant::now() + POLL_INTERVAL >= deadline {
             break;
         }
-        time::sleep(LOOK_EVERY).await;
+        time::sleep(POLL_INTERVAL).await;
     }
     Err(missing).with_context(|| format!("{what}: not within {limit:?}"))
 }

@@ -34,7 +34,7 @@ const BURST_EVERY: Duration = Duration::from_millis(20);
 const BACKLOG_MAX: u64 = 200;
 
 /// How often a publisher checks how many messages wait, and how long it waits for an answer.
-const BACKLOG_LOOK_EVERY: Duration = Duration::from_millis(500);
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The largest body of most messages.
 const SMALL_BODY_BYTES_MAX: usize = 100;
@@ -45,12 +45,12 @@ const WINDOW_MESSAGES: usize = 2_000;
 /// The most calls whose end is awaited, in order: more than a producer's window or a consumer's credit.
 const CALLS_WAITING_MAX: usize = 4_096;
 
-/// What a workload does.
+/// The parameters of a workload.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// Queues, created if need be.
     pub queues: Vec<String>,
-    /// What the queues promise beyond what every queue promises.
+    /// The additional guarantees of the queues.
     pub rule: Option<Rule>,
     /// Producers of each queue.
     pub producers: u64,
@@ -103,7 +103,7 @@ pub struct Workload {
     client: Client,
     recorder: Recorder,
     readers: Vec<Reader>,
-    late: Vec<Crew>,
+    late: Vec<GroupPlan>,
     members_count: u64,
     stop_publishing: watch::Sender<bool>,
     stop_consuming: watch::Sender<bool>,
@@ -113,7 +113,7 @@ pub struct Workload {
 
 /// The consumers of one group.
 #[derive(Debug)]
-struct Crew {
+struct GroupPlan {
     reader: Reader,
     plan: Plan,
     seed: u64,
@@ -146,9 +146,9 @@ impl Workload {
     /// When the cluster refuses.
     pub async fn add(&mut self, plan: &Plan, seed: u64) -> Result<()> {
         let mut seeds = SmallRng::seed_from_u64(seed);
-        let crews = self.prepare(plan, &mut seeds).await?;
-        for crew in crews {
-            self.start_crew(crew).await?;
+        let group_plans = self.prepare(plan, &mut seeds).await?;
+        for group_plan in group_plans {
+            self.start_group(group_plan).await?;
         }
         for queue in &plan.queues {
             let shared = plan.rule.filter(|rule| rule.shares_messages()).map(|_| seeds.next_u64());
@@ -168,8 +168,8 @@ impl Workload {
     /// # Errors
     /// When the cluster refuses.
     pub async fn start_late_groups(&mut self) -> Result<()> {
-        for crew in std::mem::take(&mut self.late) {
-            self.start_crew(crew).await?;
+        for group_plan in std::mem::take(&mut self.late) {
+            self.start_group(group_plan).await?;
         }
         Ok(())
     }
@@ -188,7 +188,7 @@ impl Workload {
     /// # Errors
     /// When messages are left after `limit`.
     pub async fn drain(&mut self, limit: Duration) -> Result<()> {
-        let is_late = |reader: &Reader| self.late.iter().any(|crew| crew.reader == *reader);
+        let is_late = |reader: &Reader| self.late.iter().any(|group_plan| group_plan.reader == *reader);
         for reader in self.readers.iter().filter(|reader| !is_late(reader)) {
             wait::until(&format!("{reader} drained"), limit, async || {
                 let group = self.client.get_group(&reader.queue, &reader.group).await?;
@@ -219,35 +219,39 @@ impl Workload {
         time::timeout(limit, join_all(&mut self.consumers)).await.context("consumers did not end")?
     }
 
-    /// Creates the queues and groups, and returns the crews of the groups that do not start late.
-    async fn prepare(&mut self, plan: &Plan, seeds: &mut SmallRng) -> Result<Vec<Crew>> {
-        let mut crews = Vec::new();
+    /// Creates the queues and groups, and returns the group_plans of the groups that do not start late.
+    async fn prepare(&mut self, plan: &Plan, seeds: &mut SmallRng) -> Result<Vec<GroupPlan>> {
+        let mut group_plans = Vec::new();
         for queue in &plan.queues {
             self.create_queue(queue, plan.rule).await?;
             let mut groups: Vec<_> = plan.groups.iter().chain(&plan.late_groups).collect();
-            let is_kept = plan.keeps || groups.is_empty();
-            if is_kept && !groups.is_empty() {
+            let is_retained = plan.keeps || groups.is_empty();
+            if is_retained && !groups.is_empty() {
                 self.client.create_group(queue, KEEPING_GROUP, Position::First).await?;
             }
             for (number, group) in groups.drain(..).enumerate() {
                 self.client.create_group(queue, group, Position::First).await?;
                 let reader = Reader { queue: queue.clone(), group: group.clone() };
                 self.readers.push(reader.clone());
-                let crew = Crew { reader, plan: plan.clone(), seed: seeds.next_u64() };
-                if number < plan.groups.len() { crews.push(crew) } else { self.late.push(crew) }
+                let group_plan = GroupPlan { reader, plan: plan.clone(), seed: seeds.next_u64() };
+                if number < plan.groups.len() {
+                    group_plans.push(group_plan)
+                } else {
+                    self.late.push(group_plan)
+                }
             }
             let described = self.client.get_queue(queue).await?;
             let lease = described.settings.lease.unwrap_or(Duration::MAX);
             self.recorder.with_scopes(|scopes| scopes.add_queue(queue, described.shard.get(), lease));
             self.recorder.with(|history| {
-                if is_kept {
+                if is_retained {
                     history.kept.insert(queue.clone());
                 }
                 history.lease = lease;
             });
         }
         self.recorder.with(|history| history.readers.extend(self.readers.iter().cloned()));
-        Ok(crews)
+        Ok(group_plans)
     }
 
     /// Creates a queue, and before it its dead-letter queue, if it has one.
@@ -265,7 +269,7 @@ impl Workload {
         Ok(())
     }
 
-    async fn start_crew(&mut self, Crew { reader, plan, seed }: Crew) -> Result<()> {
+    async fn start_group(&mut self, GroupPlan { reader, plan, seed }: GroupPlan) -> Result<()> {
         let mut seeds = SmallRng::seed_from_u64(seed);
         if plan.rule == Some(Rule::Moved) {
             let (client, recorder) = (self.client.clone(), self.recorder.clone());
@@ -292,7 +296,7 @@ impl Workload {
         let publisher = Publisher {
             client: self.client.clone(),
             producer,
-            has_room: true,
+            has_capacity: true,
             look_at: Instant::now(),
             queue,
             number,
@@ -340,7 +344,7 @@ struct Publisher {
     client: Client,
     producer: Producer,
     /// Whether few enough messages were waiting to be consumed at the last look.
-    has_room: bool,
+    has_capacity: bool,
     look_at: Instant,
     queue: String,
     number: u64,
@@ -359,7 +363,7 @@ impl Publisher {
         while !*stop.borrow() {
             tokio::select! {
                 changed = stop.changed() => changed.context("the workload is gone")?,
-                _ = bursts.tick() => if self.has_room().await {
+                _ = bursts.tick() => if self.has_capacity().await {
                     self.burst(&waiting).await?;
                 },
             }
@@ -371,17 +375,17 @@ impl Publisher {
     }
 
     /// Whether its queue's groups keep up. While that cannot be found out, the last answer holds.
-    async fn has_room(&mut self) -> bool {
+    async fn has_capacity(&mut self) -> bool {
         let is_bounded = self.plan.rule.and_then(Rule::credit_messages).is_some();
         if is_bounded && Instant::now() >= self.look_at {
             let groups = self.plan.groups.iter().map(|group| self.client.get_group(&self.queue, group));
-            let looked = time::timeout(BACKLOG_LOOK_EVERY, future::try_join_all(groups)).await;
+            let looked = time::timeout(BACKLOG_POLL_INTERVAL, future::try_join_all(groups)).await;
             if let Ok(Ok(groups)) = looked {
-                self.has_room = groups.iter().all(|group| group.unacked_count <= BACKLOG_MAX);
+                self.has_capacity = groups.iter().all(|group| group.unacked_count <= BACKLOG_MAX);
             }
-            self.look_at = Instant::now() + BACKLOG_LOOK_EVERY;
+            self.look_at = Instant::now() + BACKLOG_POLL_INTERVAL;
         }
-        self.has_room
+        self.has_capacity
     }
 
     async fn burst(&mut self, waiting: &mpsc::Sender<(Call, Confirm)>) -> Result<()> {

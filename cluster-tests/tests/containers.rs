@@ -26,7 +26,7 @@ const RESUME_LIMIT: Duration = Duration::from_secs(25);
 /// A new node has all replicas within this time.
 const SETTLE_LIMIT: Duration = Duration::from_secs(40);
 
-/// What was published is confirmed, and then acked, within this time.
+/// Published messages are confirmed, and then acked, within this time.
 const DRAIN_LIMIT: Duration = Duration::from_secs(40);
 
 /// Enough that faults meet publishes, deliveries and acks under way.
@@ -164,9 +164,9 @@ impl Trial {
     /// Waits until enough more messages are confirmed in the queue to show that its leader is at work again.
     async fn wait_confirmed(&self, limit: Duration) -> Result<()> {
         let confirmed = || self.recorder.with(|history| confirmed_in(QUEUE, history));
-        let wanted = confirmed() + WARM_UP_CONFIRMS;
+        let target = confirmed() + WARM_UP_CONFIRMS;
         wait::until(&format!("{WARM_UP_CONFIRMS} more messages confirmed"), limit, async || {
-            let missing = wanted.saturating_sub(confirmed());
+            let missing = target.saturating_sub(confirmed());
             ensure!(missing == 0, "{missing} are missing");
             Ok(())
         })

@@ -41,8 +41,8 @@ struct Example {
     expected: String,
 }
 
-/// What a command did.
-struct Ran {
+/// A command's output, and whether it succeeded.
+struct Outcome {
     printed: String,
     succeeded: bool,
 }
@@ -97,7 +97,7 @@ fn is_as_expected(expected: &str, text: &str) -> bool {
     rest.ends_with(last)
 }
 
-async fn run(command: &str, cluster: &Cluster, skein: &Path) -> Result<Ran> {
+async fn run(command: &str, cluster: &Cluster, skein: &Path) -> Result<Outcome> {
     for part in command.split('|') {
         let program = part.split_whitespace().next().unwrap_or_default();
         ensure!(PROGRAMS.contains(&program), "{program:?} is none of {}", PROGRAMS.join(", "));
@@ -117,14 +117,14 @@ async fn run(command: &str, cluster: &Cluster, skein: &Path) -> Result<Ran> {
     let output = output?;
     let printed = [output.stdout, output.stderr].concat();
     let printed = String::from_utf8_lossy(&printed).trim_end().to_owned();
-    Ok(Ran { printed, succeeded: output.status.success() })
+    Ok(Outcome { printed, succeeded: output.status.success() })
 }
 
 /// Returns what is wrong with an example; `None` if it is as the page says.
 async fn complaint(example: &Example, cluster: &Cluster, skein: &Path) -> Option<String> {
     let Example { command, expected, .. } = example;
-    let Ran { printed, succeeded } = match run(command, cluster, skein).await {
-        Ok(ran) => ran,
+    let Outcome { printed, succeeded } = match run(command, cluster, skein).await {
+        Ok(outcome) => outcome,
         Err(error) => return Some(format!("{error:#}")),
     };
     let shall_succeed = !FAILURES.iter().any(|failure| expected.starts_with(failure));

@@ -210,7 +210,7 @@ fn orders_done(line: &str) -> Option<usize> {
     line.strip_suffix(" orders done")?.parse().ok()
 }
 
-/// An environment with what the examples need.
+/// An environment with the examples' dependencies.
 struct Python {
     program: PathBuf,
     /// The code that is generated from the schema. It lies elsewhere than the examples, so that the work tree stays as
@@ -291,7 +291,7 @@ impl Python {
     }
 
     /// Runs an example to its end.
-    async fn example(&self, servers: &[String], arguments: &[&str]) -> Result<Printed> {
+    async fn example(&self, servers: &[String], arguments: &[&str]) -> Result<ProgramOutput> {
         let ended = time::timeout(EXAMPLE_LIMIT, self.start(servers, arguments)?.end()).await;
         ended.with_context(|| format!("{} does not end within {EXAMPLE_LIMIT:?}", arguments[0]))?
     }
@@ -315,7 +315,7 @@ fn installed_file(venv: &Path) -> PathBuf {
     venv.join("installed.txt")
 }
 
-async fn finish(command: &mut Command, limit: Duration) -> Result<Printed> {
+async fn finish(command: &mut Command, limit: Duration) -> Result<ProgramOutput> {
     let example = Example::start(command)?;
     let ended = time::timeout(limit, example.end()).await;
     ended.with_context(|| format!("{} does not end within {limit:?}", program(command)))?
@@ -354,30 +354,30 @@ impl Example {
     }
 
     /// Waits until the program has ended.
-    async fn end(mut self) -> Result<Printed> {
+    async fn end(mut self) -> Result<ProgramOutput> {
         let mut pipe = self.child.stderr.take().context("its errors are piped")?;
         let mut stderr = String::new();
         let (read, read_errors) = tokio::join!(self.read_until(|_| false), pipe.read_to_string(&mut stderr));
         read?;
         read_errors?;
-        Ok(Printed { status: self.child.wait().await?, stdout: self.stdout, stderr })
+        Ok(ProgramOutput { status: self.child.wait().await?, stdout: self.stdout, stderr })
     }
 }
 
-/// A Python program that has ended.
-struct Printed {
+/// The exit status and output of a Python program.
+struct ProgramOutput {
     status: ExitStatus,
     stdout: String,
     stderr: String,
 }
 
-impl fmt::Display for Printed {
+impl fmt::Display for ProgramOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, after it printed\n{}{}", self.status, self.stdout, self.stderr)
     }
 }
 
-impl Printed {
+impl ProgramOutput {
     fn succeeded(self) -> Result<Self> {
         ensure!(self.status.success(), "{self}");
         Ok(self)

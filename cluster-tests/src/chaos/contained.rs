@@ -20,7 +20,7 @@ const AWAY: Duration = Duration::from_secs(2);
 /// The longest that killing one container takes, including the calm before and after.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// What was published is confirmed, and then acked, within this time.
+/// Published messages are confirmed, and then acked, within this time.
 const DRAIN_LIMIT: Duration = Duration::from_secs(60);
 
 /// The queue whose leader is killed.
@@ -30,7 +30,7 @@ const QUEUE: &str = QUEUES[0];
 /// what clients saw. The report tells what happened, even if the run failed.
 ///
 /// # Errors
-/// With what was seen to be wrong, or why the run could not show that all is well.
+/// With the violations found, or why the run could not show that all is well.
 pub async fn run(times: usize, seed: u64) -> Result<Report, (Report, String)> {
     let recorder = Recorder::start();
     let mut report = Report::default();

@@ -36,7 +36,7 @@ pub(super) struct KafkaWorkload {
     readers: JoinSet<Result<()>>,
 }
 
-/// Where all clients write down what they observe.
+/// The observations of all clients, shared between them.
 #[derive(Clone, Default)]
 struct Notes(Arc<Mutex<Observations>>);
 

@@ -35,7 +35,7 @@ const PARTITIONS_MAX: u32 = 48;
 const DRAIN_LIMIT: Duration = Duration::from_secs(60);
 
 /// The queue, with its publisher and its consumers.
-pub(super) struct Keyed {
+pub(super) struct KeyedWorkload {
     client: Client,
     order: KeyOrder,
     partitions: u32,
@@ -45,7 +45,7 @@ pub(super) struct Keyed {
     workers: JoinSet<Result<()>>,
 }
 
-impl Keyed {
+impl KeyedWorkload {
     /// Creates the queue, and starts publishing and consuming.
     pub(super) async fn start(client: Client) -> Result<Self> {
         let settings = QueueSettings {

@@ -29,7 +29,7 @@ pub enum Order {
     InTurn,
 }
 
-/// What should happen to a cluster.
+/// The faults to inject into a cluster.
 #[derive(Debug, Clone)]
 pub struct FaultPlan {
     /// The seed from which faults and messages are drawn.
@@ -48,7 +48,7 @@ pub struct FaultPlan {
     pub load_per_s: u64,
 }
 
-/// What happens in one round.
+/// The plan for one round.
 pub(super) struct Round {
     pub calm: Duration,
     pub fault: Fault,

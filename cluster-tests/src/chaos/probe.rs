@@ -24,7 +24,7 @@ const SEND_EVERY: Duration = Duration::from_millis(2);
 const WAITING_MAX: usize = 65_536;
 
 /// How many messages the probe's queue keeps.
-const KEPT_MESSAGES: u64 = 1_000;
+const RETAINED_MESSAGES: u64 = 1_000;
 
 /// A publisher that runs until it is dropped.
 pub(super) struct Probe {
@@ -38,7 +38,7 @@ impl Probe {
         let name = format!("probe-{queue}");
         let settings = QueueSettings {
             retention: Retention::Limits,
-            max_messages: Some(KEPT_MESSAGES),
+            max_messages: Some(RETAINED_MESSAGES),
             overflow: Some(Overflow::DropOldest),
             ..QueueSettings::default()
         };
@@ -73,9 +73,9 @@ impl Probe {
     /// Waits until this many more messages are confirmed.
     pub(super) async fn wait_confirmed(&self, more: usize, limit: Duration) -> Result<()> {
         let count = || self.confirmed.lock().unwrap_or_else(PoisonError::into_inner).len();
-        let wanted = count() + more;
+        let target = count() + more;
         wait::until(&format!("{more} more messages of a probe confirmed"), limit, async || {
-            ensure!(count() >= wanted, "some are missing");
+            ensure!(count() >= target, "some are missing");
             Ok(())
         })
         .await

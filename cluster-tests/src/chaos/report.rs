@@ -1,4 +1,4 @@
-//! What a run did, and how long its publishers waited for confirms.
+//! The events of a run, and how long its publishers waited for confirms.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -43,7 +43,7 @@ pub struct Waits {
     pub recovery: Duration,
 }
 
-/// What runs did, added up.
+/// The combined results of runs.
 #[derive(Debug, Clone, Default)]
 pub struct Report {
     /// What happened.

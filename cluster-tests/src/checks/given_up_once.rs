@@ -7,7 +7,7 @@ use crate::history::{History, Publish, SettlementKind};
 
 /// What a group, the only one of its queue, did with a message.
 #[derive(Default)]
-struct Fate {
+struct Disposition {
     is_acked: bool,
     may_be_acked: bool,
     is_returned: bool,
@@ -27,7 +27,7 @@ fn check_queue(history: &History, queue: &str) -> Vec<Violation> {
         .filter(|publish| publish.identity.queue == queue)
         .map(|publish| (publish.identity.uuid, publish))
         .collect();
-    let fates = fates(history, queue);
+    let dispositions = dispositions(history, queue);
     let mut dead = BTreeSet::new();
     let mut violations = Vec::new();
     let mut report = |sentence: String, publish: &Publish| {
@@ -42,11 +42,11 @@ fn check_queue(history: &History, queue: &str) -> Vec<Violation> {
                 publish,
             );
         }
-        let fate = fates.get(&identity.uuid);
-        if fate.is_some_and(|fate| fate.is_acked) {
+        let disposition = dispositions.get(&identity.uuid);
+        if disposition.is_some_and(|disposition| disposition.is_acked) {
             report(format!("{identity} was acked, and is a dead letter all the same"), publish);
         }
-        if publish.wishes.ttl.is_none() && !fate.is_some_and(|fate| fate.is_returned) {
+        if publish.wishes.ttl.is_none() && !disposition.is_some_and(|disposition| disposition.is_returned) {
             report(format!("{identity} was given up for no reason"), publish);
         }
     }
@@ -54,10 +54,12 @@ fn check_queue(history: &History, queue: &str) -> Vec<Violation> {
     let is_done = history.unfinished.is_empty() && history.given_up_is_known(queue);
     for publish in published.values().filter(|publish| is_done && publish.outcome.is_ok()) {
         let uuid = publish.identity.uuid;
-        let fate = fates.get(&uuid);
-        let may_be_acked = fate.is_some_and(|fate| (fate.is_acked || fate.may_be_acked) && !fate.is_rejected);
+        let disposition = dispositions.get(&uuid);
+        let may_be_acked = disposition.is_some_and(|disposition| {
+            (disposition.is_acked || disposition.may_be_acked) && !disposition.is_rejected
+        });
         if !may_be_acked && !dead.contains(&uuid) {
-            let what = if fate.is_some_and(|fate| fate.is_rejected) {
+            let what = if disposition.is_some_and(|disposition| disposition.is_rejected) {
                 "rejected, and not"
             } else {
                 "neither acked nor"
@@ -68,22 +70,22 @@ fn check_queue(history: &History, queue: &str) -> Vec<Violation> {
     violations
 }
 
-fn fates(history: &History, queue: &str) -> BTreeMap<u64, Fate> {
+fn dispositions(history: &History, queue: &str) -> BTreeMap<u64, Disposition> {
     let deliveries = history.deliveries.iter().filter(|delivery| delivery.reader.queue == queue);
     let at: BTreeMap<u64, u64> = deliveries
         .filter_map(|delivery| Some((delivery.offset, delivery.identity.as_ref().ok()?.uuid)))
         .collect();
-    let mut fates: BTreeMap<u64, Fate> = BTreeMap::new();
+    let mut dispositions: BTreeMap<u64, Disposition> = BTreeMap::new();
     for settlement in history.settlements.iter().filter(|settlement| settlement.reader.queue == queue) {
         let Some(uuid) = at.get(&settlement.offset) else { continue };
-        let fate = fates.entry(*uuid).or_default();
-        fate.is_returned |= settlement.kind != SettlementKind::Ack;
+        let disposition = dispositions.entry(*uuid).or_default();
+        disposition.is_returned |= settlement.kind != SettlementKind::Ack;
         match settlement.kind {
-            SettlementKind::Ack if settlement.outcome.is_ok() => fate.is_acked = true,
-            SettlementKind::Ack => fate.may_be_acked = true,
-            SettlementKind::Reject if settlement.outcome.is_ok() => fate.is_rejected = true,
+            SettlementKind::Ack if settlement.outcome.is_ok() => disposition.is_acked = true,
+            SettlementKind::Ack => disposition.may_be_acked = true,
+            SettlementKind::Reject if settlement.outcome.is_ok() => disposition.is_rejected = true,
             SettlementKind::Nack | SettlementKind::Reject => {}
         }
     }
-    fates
+    dispositions
 }

@@ -15,7 +15,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     history.readers.iter().filter(is_keyed).flat_map(|reader| check_reader(history, reader)).collect()
 }
 
-/// What happens to a group.
+/// An event in a group's history.
 enum Step<'a> {
     Ack(&'a Settlement),
     Delivery(&'a Delivery),

@@ -30,7 +30,7 @@ const EVIDENCE_MAX: usize = 12;
 /// The most violations that are printed for one property.
 const PRINTED_PER_PROPERTY_MAX: usize = 5;
 
-/// What the broker promises, as `docs/testing.md` explains it.
+/// A guarantee of the broker, as `docs/testing.md` explains it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Property {
     /// A confirmed message reaches every group, and stays in a queue that keeps everything.
@@ -80,7 +80,7 @@ pub struct Violation {
     pub evidence: Vec<String>,
 }
 
-/// What the checks say about a run.
+/// The result of checking a run.
 #[derive(Debug)]
 pub enum Verdict {
     /// Nothing was broken, and the run was fit to show it.

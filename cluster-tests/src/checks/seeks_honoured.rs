@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// For this long after a group was moved, messages may arrive that were already on their way.
-const ON_ITS_WAY: Duration = Duration::from_secs(1);
+const IN_FLIGHT_GRACE: Duration = Duration::from_secs(1);
 
 /// The first message from the new position arrives within this time.
 const COMES_WITHIN: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ fn check_seek(
     };
     let mut is_calm = |until| !tally.is_excused(&seek.reader, seek.invoked, until);
     for delivery in deliveries.iter().filter(|delivery| delivery.offset < seek.to) {
-        if delivery.received > returned + ON_ITS_WAY && is_calm(delivery.received) {
+        if delivery.received > returned + IN_FLIGHT_GRACE && is_calm(delivery.received) {
             let sentence = format!("{} got offset {} after it was moved", seek.reader, delivery.offset);
             report(sentence, Some(delivery));
         }

@@ -12,7 +12,7 @@ use rand::{RngExt as _, rngs::SmallRng};
 
 const BLOCK_BYTES: usize = 4096;
 
-/// What happens to a file.
+/// A kind of damage to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Harm {
     /// One bit changes.

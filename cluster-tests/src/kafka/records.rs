@@ -107,10 +107,11 @@ impl Connection {
         offset: i64,
         wait_ms: i32,
     ) -> Result<PartitionData> {
-        let wanted = FetchPartition::default().with_partition(partition).with_fetch_offset(offset);
-        let wanted = vec![wanted.with_partition_max_bytes(1 << 20)];
-        let wanted = vec![FetchTopic::default().with_topic(topic(name)).with_partitions(wanted)];
-        let request = FetchRequest::default().with_max_wait_ms(wait_ms).with_min_bytes(1).with_topics(wanted);
+        let requested = FetchPartition::default().with_partition(partition).with_fetch_offset(offset);
+        let requested = vec![requested.with_partition_max_bytes(1 << 20)];
+        let requested = vec![FetchTopic::default().with_topic(topic(name)).with_partitions(requested)];
+        let request =
+            FetchRequest::default().with_max_wait_ms(wait_ms).with_min_bytes(1).with_topics(requested);
         let answered = self.call(12, &request).await?.responses.pop();
         answered.and_then(|mut topic| topic.partitions.pop()).context("the partition has no answer")
     }

@@ -73,9 +73,9 @@ impl Connection {
     /// # Errors
     /// When the node names none.
     pub async fn leader_of(&mut self, name: &str, partition: i32) -> Result<u64> {
-        let wanted = vec![MetadataRequestTopic::default().with_name(Some(topic(name)))];
+        let requested = vec![MetadataRequestTopic::default().with_name(Some(topic(name)))];
         let request =
-            MetadataRequest::default().with_topics(Some(wanted)).with_allow_auto_topic_creation(false);
+            MetadataRequest::default().with_topics(Some(requested)).with_allow_auto_topic_creation(false);
         let metadata = self.call(12, &request).await?;
         let mut partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
         let found = partitions.find(|found| found.partition_index == partition);

@@ -37,13 +37,13 @@ pub(super) struct Member {
     pub recorder: Recorder,
 }
 
-/// What a consumer knew about its stream at the last look.
+/// The state of a consumer's stream at the last check.
 struct StreamWatch {
     interruptions: u64,
     looked_at: Moment,
 }
 
-type Waiting = mpsc::Sender<(Call, Settled)>;
+type PendingSettlements = mpsc::Sender<(Call, Settled)>;
 
 impl Member {
     /// Begins to consume.
@@ -120,7 +120,7 @@ impl Member {
         self.open().await
     }
 
-    async fn handle(&mut self, delivery: &Delivery, waiting: &Waiting) -> Result<Option<Pause>> {
+    async fn handle(&mut self, delivery: &Delivery, waiting: &PendingSettlements) -> Result<Option<Pause>> {
         let who = (&self.reader, self.number);
         let offset = delivery.offset.get();
         let identity = stamp::open(&delivery.message.body);

@@ -315,7 +315,7 @@ fn a_run_that_shows_nothing_is_no_pass() {
 }
 
 #[test]
-fn what_was_disturbed_may_come_again() {
+fn a_disturbance_excuses_a_redelivery() {
     let mut history = toy::history(3, STEPS);
     let (offset, identity) = middle(&history).unwrap();
     history.settlements.retain(|settlement| settlement.offset != offset);

@@ -1,4 +1,4 @@
-//! Tests the checks on stories that are told event by event: a promise that is kept is not flagged, and a broken one
+//! Tests the checks on timelines that are built event by event: a promise that is kept is not flagged, and a broken one
 //! is, by the right check only.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -13,8 +13,8 @@ use skein_cluster_tests::{
     stamp::Identity,
 };
 
-/// A history that is told event by event. All messages come from one producer, and a message's number is its offset.
-pub(crate) struct Story {
+/// A history that is built event by event. All messages come from one producer, and a message's number is its offset.
+pub(crate) struct Timeline {
     rule: Rule,
     pub(crate) history: History,
 }
@@ -23,16 +23,16 @@ pub(crate) const fn ms(ms: u64) -> Moment {
     Duration::from_millis(ms)
 }
 
-impl Story {
+impl Timeline {
     pub(crate) fn of(rule: Rule) -> Self {
         let mut history = History { lease: Duration::from_secs(30), ..History::default() };
         history.rules.insert(rule.queue().to_owned(), rule);
         let graveyard = rule.dead_letter_queue().map(str::to_owned);
         history.dead_letter_queues.extend(graveyard.map(|graveyard| (rule.queue().to_owned(), graveyard)));
-        let mut story = Self { rule, history };
-        let reader = story.reader();
-        story.history.readers.insert(reader);
-        story
+        let mut timeline = Self { rule, history };
+        let reader = timeline.reader();
+        timeline.history.readers.insert(reader);
+        timeline
     }
 
     pub(crate) fn reader(&self) -> Reader {
@@ -95,7 +95,7 @@ impl Story {
     }
 
     /// Makes two nodes show these messages among the dead letters.
-    pub(crate) fn given_up(mut self, numbers: &[u64]) -> Self {
+    pub(crate) fn dead_letters(mut self, numbers: &[u64]) -> Self {
         let contents: Vec<_> = (0..).zip(numbers.iter().map(|number| Ok(self.identity(*number)))).collect();
         let graveyard = self.rule.dead_letter_queue().expect("the queue gives messages up to one");
         for node_id in [1, 2] {
@@ -137,152 +137,154 @@ pub(crate) fn plain() -> MessageOptions {
 }
 
 #[test]
-fn what_somebody_holds_comes_to_nobody_else() {
-    let held = || Story::of(Rule::Ids).publish(0, 0, plain()).deliver(0, 100);
-    held().deliver(0, 200).to(2).expect(Property::RedeliveryJustified);
-    held().settle(0, 150, SettlementKind::Nack).deliver(0, 200).to(2).expect_pass();
-    held().disturb(150).deliver(0, 200).to(2).expect_pass();
-    held().deliver(0, 30_100).to(2).expect_pass();
+fn a_leased_message_goes_to_no_other_consumer() {
+    let leased = || Timeline::of(Rule::Ids).publish(0, 0, plain()).deliver(0, 100);
+    leased().deliver(0, 200).to(2).expect(Property::RedeliveryJustified);
+    leased().settle(0, 150, SettlementKind::Nack).deliver(0, 200).to(2).expect_pass();
+    leased().disturb(150).deliver(0, 200).to(2).expect_pass();
+    leased().deliver(0, 30_100).to(2).expect_pass();
     // The message was nacked once, and came to two other consumers.
-    let twice = held().settle(0, 150, SettlementKind::Nack).deliver(0, 200).to(2).deliver(0, 210).to(3);
+    let twice = leased().settle(0, 150, SettlementKind::Nack).deliver(0, 200).to(2).deliver(0, 210).to(3);
     twice.expect(Property::RedeliveryJustified);
     // An ack that is on its way does not end the delivery yet.
-    let acking = held().settle(0, 199, SettlementKind::Ack).deliver(0, 200).to(2);
+    let acking = leased().settle(0, 199, SettlementKind::Ack).deliver(0, 200).to(2);
     acking.expect(Property::RedeliveryJustified);
 }
 
 #[test]
-fn what_lies_before_comes_first() {
-    let story = || Story::of(Rule::Ids).publish(0, 0, plain()).publish(1, 0, plain()).done(1, 100);
-    story().done(0, 110).expect(Property::DeliveredInOrder);
-    story().done(0, 110).to(2).expect_pass();
-    story().disturb(105).done(0, 110).expect_pass();
+fn lower_offsets_are_delivered_first() {
+    let timeline = || Timeline::of(Rule::Ids).publish(0, 0, plain()).publish(1, 0, plain()).done(1, 100);
+    timeline().done(0, 110).expect(Property::DeliveredInOrder);
+    timeline().done(0, 110).to(2).expect_pass();
+    timeline().disturb(105).done(0, 110).expect_pass();
     // Message 0 went to another consumer first, and has come back.
-    let returned = Story::of(Rule::Ids).publish(0, 0, plain()).publish(1, 0, plain()).deliver(0, 50).to(2);
+    let returned = Timeline::of(Rule::Ids).publish(0, 0, plain()).publish(1, 0, plain()).deliver(0, 50).to(2);
     returned.settle(0, 60, SettlementKind::Nack).done(1, 100).done(0, 110).expect_pass();
 }
 
 #[test]
-fn what_is_published_after_a_confirm_lies_behind_it() {
+fn a_publish_after_a_confirm_gets_a_higher_offset() {
     // Message 1 is confirmed after 10 ms.
-    let story = |first_at_ms| {
-        let story = Story::of(Rule::Urgent).publish(0, first_at_ms, plain()).publish(1, 0, plain());
-        story.done(0, 200).done(1, 210)
+    let timeline = |first_at_ms| {
+        let timeline = Timeline::of(Rule::Urgent).publish(0, first_at_ms, plain()).publish(1, 0, plain());
+        timeline.done(0, 200).done(1, 210)
     };
-    story(11).expect(Property::BehindConfirmed);
-    story(9).expect_pass();
-    let mut unknown = story(11);
+    timeline(11).expect(Property::BehindConfirmed);
+    timeline(9).expect_pass();
+    let mut unknown = timeline(11);
     unknown.history.publishes[0].outcome = Outcome::Unknown("reset".to_owned());
     unknown.expect(Property::BehindConfirmed);
-    let mut late = story(11);
+    let mut late = timeline(11);
     late.history.publishes[1].outcome = Outcome::Unknown("reset".to_owned());
     late.expect_pass();
 }
 
 #[test]
 fn a_message_may_come_when_it_is_due_and_no_earlier() {
-    let story = || {
+    let timeline = || {
         let delayed = MessageOptions { delay: Some(ms(500)), ..plain() };
-        Story::of(Rule::Timed).publish(0, 100, delayed).given_up(&[])
+        Timeline::of(Rule::Timed).publish(0, 100, delayed).dead_letters(&[])
     };
-    story().done(0, 600).expect_pass();
-    story().done(0, 590).expect(Property::NotBeforeDue);
-    let mut clock = story().done(0, 590);
+    timeline().done(0, 600).expect_pass();
+    timeline().done(0, 590).expect(Property::NotBeforeDue);
+    let mut clock = timeline().done(0, 590);
     clock.history.clocks_set.push(ms(50));
     clock.expect_pass();
 }
 
 #[test]
-fn a_message_that_nobody_took_in_time_does_not_come() {
-    let story = || {
+fn an_expired_message_is_not_delivered() {
+    let timeline = || {
         let brief = MessageOptions { delay: Some(ms(500)), ttl: Some(ms(200)), ..plain() };
-        Story::of(Rule::Timed).publish(0, 0, plain()).done(0, 1).publish(1, 100, brief)
+        Timeline::of(Rule::Timed).publish(0, 0, plain()).done(0, 1).publish(1, 100, brief)
     };
-    story().done(1, 800).given_up(&[]).expect_pass();
-    story().done(1, 3_000).given_up(&[]).expect(Property::NotAfterExpiry);
-    story().disturb(1_500).done(1, 3_000).given_up(&[]).expect_pass();
-    story().given_up(&[1]).expect_pass();
+    timeline().done(1, 800).dead_letters(&[]).expect_pass();
+    timeline().done(1, 3_000).dead_letters(&[]).expect(Property::NotAfterExpiry);
+    timeline().disturb(1_500).done(1, 3_000).dead_letters(&[]).expect_pass();
+    timeline().dead_letters(&[1]).expect_pass();
 }
 
 #[test]
-fn what_is_given_up_is_a_dead_letter_once() {
+fn a_dead_message_is_dead_lettered_once() {
     let failed = || {
-        let story = Story::of(Rule::GivenUp).publish(0, 0, plain()).publish(1, 0, plain()).done(0, 20);
-        story.deliver(1, 30).settle(1, 31, SettlementKind::Nack)
+        let timeline = Timeline::of(Rule::GivenUp).publish(0, 0, plain()).publish(1, 0, plain()).done(0, 20);
+        timeline.deliver(1, 30).settle(1, 31, SettlementKind::Nack)
     };
-    failed().given_up(&[1]).expect_pass();
-    failed().given_up(&[1, 1]).expect(Property::GivenUpOnce);
-    failed().given_up(&[]).expect(Property::GivenUpOnce);
-    failed().given_up(&[1, 0]).expect(Property::GivenUpOnce);
+    failed().dead_letters(&[1]).expect_pass();
+    failed().dead_letters(&[1, 1]).expect(Property::GivenUpOnce);
+    failed().dead_letters(&[]).expect(Property::GivenUpOnce);
+    failed().dead_letters(&[1, 0]).expect(Property::GivenUpOnce);
     let rejected = || {
-        let story = Story::of(Rule::GivenUp).publish(0, 0, plain()).deliver(0, 30);
-        story.settle(0, 31, SettlementKind::Reject)
+        let timeline = Timeline::of(Rule::GivenUp).publish(0, 0, plain()).deliver(0, 30);
+        timeline.settle(0, 31, SettlementKind::Reject)
     };
-    rejected().given_up(&[0]).expect_pass();
-    rejected().given_up(&[]).expect(Property::GivenUpOnce);
-    rejected().deliver(0, 90).given_up(&[0]).expect(Property::AckedStaysAcked);
+    rejected().dead_letters(&[0]).expect_pass();
+    rejected().dead_letters(&[]).expect(Property::GivenUpOnce);
+    rejected().deliver(0, 90).dead_letters(&[0]).expect(Property::AckedStaysAcked);
     // The message was delivered, and neither nacked nor acked: there was no reason to give it up.
-    let taken = || Story::of(Rule::GivenUp).publish(0, 0, plain()).deliver(0, 30);
-    taken().given_up(&[0]).expect(Property::GivenUpOnce);
+    let taken = || Timeline::of(Rule::GivenUp).publish(0, 0, plain()).deliver(0, 30);
+    taken().dead_letters(&[0]).expect(Property::GivenUpOnce);
 }
 
 #[test]
 fn a_key_is_handled_in_order() {
-    let story = || {
+    let timeline = || {
         let key = |key| MessageOptions { key: Some(key), ..plain() };
-        let story = Story::of(Rule::Keyed).publish(0, 0, key(1)).publish(1, 0, key(2)).publish(2, 0, key(1));
-        story.done(1, 20)
+        let timeline =
+            Timeline::of(Rule::Keyed).publish(0, 0, key(1)).publish(1, 0, key(2)).publish(2, 0, key(1));
+        timeline.done(1, 20)
     };
-    story().done(0, 30).done(2, 40).expect_pass();
-    story().deliver(0, 30).done(2, 40).settle(0, 50, SettlementKind::Ack).expect(Property::KeysInOrder);
-    story().done(2, 40).done(0, 50).expect(Property::KeysInOrder);
+    timeline().done(0, 30).done(2, 40).expect_pass();
+    timeline().deliver(0, 30).done(2, 40).settle(0, 50, SettlementKind::Ack).expect(Property::KeysInOrder);
+    timeline().done(2, 40).done(0, 50).expect(Property::KeysInOrder);
 }
 
 #[test]
-fn what_two_publish_lies_at_one_offset() {
+fn duplicate_publishes_share_one_offset() {
     // The second publish is a duplicate, and is confirmed with an offset at which no message lies.
-    let story = || {
-        let mut story = Story::of(Rule::Ids).publish(0, 0, plain()).publish(0, 50, plain());
-        story.history.publishes[1].outcome = Outcome::Ok(1);
-        story.done(0, 30)
+    let timeline = || {
+        let mut timeline = Timeline::of(Rule::Ids).publish(0, 0, plain()).publish(0, 50, plain());
+        timeline.history.publishes[1].outcome = Outcome::Ok(1);
+        timeline.done(0, 30)
     };
-    story().expect_pass();
-    let mut twice = story().done(0, 60);
+    timeline().expect_pass();
+    let mut twice = timeline().done(0, 60);
     twice.history.deliveries[1].offset = 1;
     twice.history.settlements[1].offset = 1;
     twice.expect(Property::StoredOnce);
-    let mut refused = story();
+    let mut refused = timeline();
     refused.history.publishes[1].outcome = Outcome::Failed("no leader".to_owned());
     refused.expect_pass();
 }
 
 #[test]
 fn the_most_urgent_that_waits_comes_first() {
-    let story = || {
+    let timeline = || {
         let priority = |priority| MessageOptions { priority, ..plain() };
-        let story = Story::of(Rule::Urgent).publish(0, 0, plain()).publish(1, 100, priority(2));
-        story.publish(2, 120, priority(7)).done(0, 1_000)
+        let timeline = Timeline::of(Rule::Urgent).publish(0, 0, plain()).publish(1, 100, priority(2));
+        timeline.publish(2, 120, priority(7)).done(0, 1_000)
     };
-    story().done(2, 1_010).done(1, 1_020).expect_pass();
-    story().done(1, 1_010).done(2, 1_020).expect(Property::MostUrgentFirst);
-    story().disturb(900).done(1, 1_010).done(2, 1_020).expect_pass();
+    timeline().done(2, 1_010).done(1, 1_020).expect_pass();
+    timeline().done(1, 1_010).done(2, 1_020).expect(Property::MostUrgentFirst);
+    timeline().disturb(900).done(1, 1_010).done(2, 1_020).expect_pass();
     // The more urgent message was published while the other one was on its way.
-    let late = Story::of(Rule::Urgent).publish(0, 0, plain()).publish(1, 0, plain()).done(0, 30);
+    let late = Timeline::of(Rule::Urgent).publish(0, 0, plain()).publish(1, 0, plain()).done(0, 30);
     late.publish(2, 30, MessageOptions { priority: 9, ..plain() }).done(1, 50).done(2, 60).expect_pass();
 }
 
 #[test]
 fn a_group_goes_on_from_where_it_is_moved_to() {
-    let story = || {
-        let story = (0..4).fold(Story::of(Rule::Moved), |story, number| story.publish(number, 0, plain()));
-        (0..4).fold(story, |story, number| story.done(number, 100 + number)).seek(2, 1_000)
+    let timeline = || {
+        let timeline =
+            (0..4).fold(Timeline::of(Rule::Moved), |timeline, number| timeline.publish(number, 0, plain()));
+        (0..4).fold(timeline, |timeline, number| timeline.done(number, 100 + number)).seek(2, 1_000)
     };
-    story().done(2, 1_020).done(3, 1_030).expect_pass();
-    story().done(2, 1_020).expect(Property::SeeksHonoured);
-    story().expect(Property::SeeksHonoured);
-    story().done(2, 1_020).done(3, 1_030).done(1, 2_500).expect(Property::SeeksHonoured);
+    timeline().done(2, 1_020).done(3, 1_030).expect_pass();
+    timeline().done(2, 1_020).expect(Property::SeeksHonoured);
+    timeline().expect(Property::SeeksHonoured);
+    timeline().done(2, 1_020).done(3, 1_030).done(1, 2_500).expect(Property::SeeksHonoured);
     // Messages that were on their way still arrive, and what comes after the next move is not judged by this one.
-    story().done(1, 1_200).done(2, 1_300).done(3, 1_310).expect_pass();
-    let again = story().done(2, 1_020).seek(1, 5_000);
+    timeline().done(1, 1_200).done(2, 1_300).done(3, 1_310).expect_pass();
+    let again = timeline().done(2, 1_020).seek(1, 5_000);
     again.done(1, 5_020).done(2, 5_030).done(3, 5_040).expect_pass();
 }

@@ -142,13 +142,13 @@ async fn a_group_with_waiting_dead_letters_is_refused_first(skein: &Skein) -> Re
     // A file may make room itself, if that is enough for all of them.
     skein.succeed("publish jobs -n lab", "three\n").await?;
     skein.succeed("consume jobs -n lab --group g --count 1 --settle reject", "").await?;
-    let with_room_for = |count: u64| {
+    let with_capacity_for = |count: u64| {
         let mut file = file(json!({ "other": {} }));
         file["namespaces"]["lab"]["queues"]["full"]["max-messages"] = count.into();
         file
     };
-    skein.refuses(" --prune", &with_room_for(2), why).await?;
-    skein.succeed("definitions apply - --prune", &with_room_for(3).to_string()).await?;
+    skein.refuses(" --prune", &with_capacity_for(2), why).await?;
+    skein.succeed("definitions apply - --prune", &with_capacity_for(3).to_string()).await?;
     let moved = skein.succeed("browse full -n lab", "").await?;
     ensure!(moved.contains("two") && moved.contains("three"), "{moved}");
     Ok(())

@@ -26,12 +26,12 @@ const LIMIT: Duration = Duration::from_secs(90);
 const HOME: u64 = 1;
 
 /// A channel with a queue of its own, whose messages are numbers.
-struct Desk {
+struct TestQueue {
     channel: Channel,
     queue: &'static str,
 }
 
-impl Desk {
+impl TestQueue {
     async fn open(connection: &Connection, queue: &'static str) -> Result<Self> {
         Ok(Self { channel: amqp::confirming_channel(connection).await?, queue })
     }
@@ -43,11 +43,11 @@ impl Desk {
         arguments: FieldTable,
         count: u64,
     ) -> Result<Self> {
-        let desk = Self::open(connection, queue).await?;
+        let fixture = Self::open(connection, queue).await?;
         let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-        desk.channel.queue_declare(queue.into(), options, arguments).await?;
-        desk.publish(0..count).await?;
-        Ok(desk)
+        fixture.channel.queue_declare(queue.into(), options, arguments).await?;
+        fixture.publish(0..count).await?;
+        Ok(fixture)
     }
 
     async fn publish(&self, numbers: Range<u64>) -> Result<()> {
@@ -150,34 +150,34 @@ async fn prefetch_bounds_what_is_unacked_and_a_requeued_message_comes_first(
     connection: &Connection,
 ) -> Result<()> {
     let quorum = table("x-queue-type", AMQPValue::LongString("quorum".into()));
-    let desk = Desk::filled(connection, "prefetch", quorum, 10).await?;
-    desk.qos(3, false).await?;
-    let mut consumer = desk.consume().await?;
+    let fixture = TestQueue::filled(connection, "prefetch", quorum, 10).await?;
+    fixture.qos(3, false).await?;
+    let mut consumer = fixture.consume().await?;
     expect(&mut consumer, 1, 0..3).await?;
-    assert_eq!(desk.counts().await?, (7, 1));
-    desk.ack(2, true).await?;
+    assert_eq!(fixture.counts().await?, (7, 1));
+    fixture.ack(2, true).await?;
     expect(&mut consumer, 4, 3..5).await?;
-    desk.nack(4, true).await?;
+    fixture.nack(4, true).await?;
     let again = consumer.next().await.context("no redelivery")??;
     assert_eq!((again.delivery_tag, number(&again)?, again.redelivered), (6, 3, true));
     assert_eq!(again.properties.headers(), &Some(table("x-delivery-count", AMQPValue::LongLongInt(1))));
 
     // What a cancelled consumer was delivered can still be settled, and closing the channel requeues the rest.
-    desk.cancel(&consumer).await?;
-    desk.ack(3, false).await?;
-    assert_eq!(desk.counts().await?, (5, 0));
-    desk.close().await?;
+    fixture.cancel(&consumer).await?;
+    fixture.ack(3, false).await?;
+    assert_eq!(fixture.counts().await?, (5, 0));
+    fixture.close().await?;
     let rest: Vec<_> = (3..10).map(|number| (number, number < 5)).collect();
-    assert_eq!(Desk::open(connection, desk.queue).await?.get_all().await?, rest);
+    assert_eq!(TestQueue::open(connection, fixture.queue).await?.get_all().await?, rest);
     Ok(())
 }
 
 async fn a_global_prefetch_is_shared_and_hoards_nothing_after_a_cancel(
     connection: &Connection,
 ) -> Result<()> {
-    let first = Desk::filled(connection, "global-1", FieldTable::default(), 5).await?;
-    Desk::filled(connection, "global-2", FieldTable::default(), 5).await?;
-    let second = Desk { channel: first.channel.clone(), queue: "global-2" };
+    let first = TestQueue::filled(connection, "global-1", FieldTable::default(), 5).await?;
+    TestQueue::filled(connection, "global-2", FieldTable::default(), 5).await?;
+    let second = TestQueue { channel: first.channel.clone(), queue: "global-2" };
     first.qos(2, true).await?;
     let mut consumer = first.consume().await?;
     expect(&mut consumer, 1, 0..2).await?;
@@ -201,71 +201,72 @@ async fn a_global_prefetch_is_shared_and_hoards_nothing_after_a_cancel(
 }
 
 async fn gets_are_counted_recovered_and_rejected(connection: &Connection) -> Result<()> {
-    let dead = Desk::filled(connection, "dead", FieldTable::default(), 0).await?;
+    let dead = TestQueue::filled(connection, "dead", FieldTable::default(), 0).await?;
     let mut route = table("x-dead-letter-exchange", AMQPValue::LongString("".into()));
     route.insert("x-dead-letter-routing-key".into(), AMQPValue::LongString(dead.queue.into()));
-    let desk = Desk::filled(connection, "gets", route.clone(), 3).await?;
-    let unacked = desk.channel.basic_get(desk.queue.into(), BasicGetOptions { no_ack: true }).await?;
+    let fixture = TestQueue::filled(connection, "gets", route.clone(), 3).await?;
+    let unacked = fixture.channel.basic_get(fixture.queue.into(), BasicGetOptions { no_ack: true }).await?;
     assert_eq!(unacked.map(|got| (got.delivery.delivery_tag, got.message_count)), Some((1, 2)));
-    assert_eq!(desk.get_all().await?, [(1, false), (2, false)]);
-    desk.channel.basic_recover(BasicRecoverOptions { requeue: true }).await?;
-    assert_eq!(desk.get_all().await?, [(1, true), (2, true)]);
-    desk.nack(5, false).await?;
+    assert_eq!(fixture.get_all().await?, [(1, false), (2, false)]);
+    fixture.channel.basic_recover(BasicRecoverOptions { requeue: true }).await?;
+    assert_eq!(fixture.get_all().await?, [(1, true), (2, true)]);
+    fixture.nack(5, false).await?;
     expect(&mut dead.consume().await?, 1, 2..3).await?;
 
     // The stream that served the gets belongs to the queue that is deleted here.
-    desk.channel.queue_delete(desk.queue.into(), Default::default()).await?;
-    Desk::filled(connection, desk.queue, route, 1).await?;
-    desk.ack(4, false).await?;
-    assert_eq!(desk.get_all().await?, [(0, false)]);
+    fixture.channel.queue_delete(fixture.queue.into(), Default::default()).await?;
+    TestQueue::filled(connection, fixture.queue, route, 1).await?;
+    fixture.ack(4, false).await?;
+    assert_eq!(fixture.get_all().await?, [(0, false)]);
     Ok(())
 }
 
 async fn acks_in_a_transaction_count_from_its_commit(connection: &Connection) -> Result<()> {
-    let filled = Desk::filled(connection, "transacted", FieldTable::default(), 3).await?;
-    let desk = Desk { channel: connection.create_channel().await?, queue: filled.queue };
-    desk.channel.tx_select().await?;
-    assert_eq!(desk.get_all().await?.len(), 3);
-    desk.ack(2, true).await?;
-    desk.channel.tx_rollback().await?;
-    desk.ack(2, false).await?;
-    desk.channel.tx_commit().await?;
-    desk.ack(0, true).await?;
-    desk.close().await?;
+    let filled = TestQueue::filled(connection, "transacted", FieldTable::default(), 3).await?;
+    let fixture = TestQueue { channel: connection.create_channel().await?, queue: filled.queue };
+    fixture.channel.tx_select().await?;
+    assert_eq!(fixture.get_all().await?.len(), 3);
+    fixture.ack(2, true).await?;
+    fixture.channel.tx_rollback().await?;
+    fixture.ack(2, false).await?;
+    fixture.channel.tx_commit().await?;
+    fixture.ack(0, true).await?;
+    fixture.close().await?;
     assert_eq!(filled.get_all().await?, [(0, true), (2, true)]);
     Ok(())
 }
 
 async fn consumers_are_exclusive_prioritised_and_told_of_a_deletion(connection: &Connection) -> Result<()> {
-    let desk = Desk::filled(connection, "ranked", FieldTable::default(), 0).await?;
+    let fixture = TestQueue::filled(connection, "ranked", FieldTable::default(), 0).await?;
     let exclusive = BasicConsumeOptions { exclusive: true, ..BasicConsumeOptions::default() };
-    let alone = desk.consume_with(exclusive, FieldTable::default()).await?;
-    expect_refusal(Desk::open(connection, desk.queue).await?.consume().await, "in exclusive use")?;
-    desk.cancel(&alone).await?;
+    let alone = fixture.consume_with(exclusive, FieldTable::default()).await?;
+    expect_refusal(TestQueue::open(connection, fixture.queue).await?.consume().await, "in exclusive use")?;
+    fixture.cancel(&alone).await?;
 
-    let mut low = desk.consume().await?;
-    desk.qos(2, false).await?;
-    let mut high = desk.consume_with(Default::default(), table("x-priority", AMQPValue::LongInt(5))).await?;
-    desk.publish(0..3).await?;
+    let mut low = fixture.consume().await?;
+    fixture.qos(2, false).await?;
+    let mut high =
+        fixture.consume_with(Default::default(), table("x-priority", AMQPValue::LongInt(5))).await?;
+    fixture.publish(0..3).await?;
     let numbers = [next(&mut high).await?.1, next(&mut high).await?.1, next(&mut low).await?.1];
     assert_eq!(numbers, [0, 1, 2]);
 
-    desk.channel.queue_delete(desk.queue.into(), Default::default()).await?;
+    fixture.channel.queue_delete(fixture.queue.into(), Default::default()).await?;
     ensure!(low.next().await.is_none() && high.next().await.is_none(), "a consumer was not cancelled");
-    desk.ack(3, true).await?;
-    expect_refusal(desk.consume().await, "NOT_FOUND - no queue 'ranked' in vhost '/'")
+    fixture.ack(3, true).await?;
+    expect_refusal(fixture.consume().await, "NOT_FOUND - no queue 'ranked' in vhost '/'")
 }
 
 async fn an_unknown_tag_closes_the_channel_and_no_ack_needs_no_tags(connection: &Connection) -> Result<()> {
     // More than the first window.
-    let desk = Desk::filled(connection, "no-ack", FieldTable::default(), 1_000).await?;
-    desk.qos(1, false).await?;
+    let fixture = TestQueue::filled(connection, "no-ack", FieldTable::default(), 1_000).await?;
+    fixture.qos(1, false).await?;
     let no_ack = BasicConsumeOptions { no_ack: true, ..BasicConsumeOptions::default() };
-    let mut consumer = desk.consume_with(no_ack, FieldTable::default()).await?;
+    let mut consumer = fixture.consume_with(no_ack, FieldTable::default()).await?;
     expect(&mut consumer, 1, 0..1_000).await?;
-    desk.ack(7, false).await?;
+    fixture.ack(7, false).await?;
     expect_refusal(next(&mut consumer).await, "PRECONDITION_FAILED - unknown delivery tag 7")?;
-    assert_eq!(Desk::open(connection, desk.queue).await?.counts().await?, (0, 0));
+    assert_eq!(TestQueue::open(connection, fixture.queue).await?.counts().await?, (0, 0));
     Ok(())
 }
 
@@ -275,21 +276,21 @@ async fn a_partitioned_queue_is_consumed_under_one_tag(
 ) -> Result<()> {
     client.create_queue("parts", QueueSettings { partitions: Some(3), ..QueueSettings::default() }).await?;
     for partition in ["parts/0", "parts/1", "parts/2"] {
-        Desk::open(connection, partition).await?.publish(0..4).await?;
+        TestQueue::open(connection, partition).await?.publish(0..4).await?;
     }
-    let desk = Desk::open(connection, "parts").await?;
-    desk.qos(2, false).await?;
-    let mut consumer = desk.consume().await?;
+    let fixture = TestQueue::open(connection, "parts").await?;
+    fixture.qos(2, false).await?;
+    let mut consumer = fixture.consume().await?;
     let mut sum = 0;
     for _ in 0..11 {
         let (tag, number, _) = next(&mut consumer).await?;
         sum += number;
-        desk.ack(tag, false).await?;
+        fixture.ack(tag, false).await?;
     }
     let (_, last, _) = next(&mut consumer).await?;
     assert_eq!(sum + last, 18);
-    desk.close().await?;
-    assert_eq!(Desk::open(connection, "parts").await?.get_all().await?, [(last, true)]);
+    fixture.close().await?;
+    assert_eq!(TestQueue::open(connection, "parts").await?.get_all().await?, [(last, true)]);
     Ok(())
 }
 
@@ -300,17 +301,18 @@ async fn the_node_renews_leases_and_times_consumers_out(
 ) -> Result<()> {
     let lease = Some(Duration::from_secs(2));
     client.create_queue("short-lease", QueueSettings { lease, ..QueueSettings::default() }).await?;
-    let holder = Desk::open(connection, "short-lease").await?;
+    let holder = TestQueue::open(connection, "short-lease").await?;
     holder.publish(0..1).await?;
     assert_eq!(holder.get_all().await?, [(0, false)]);
 
-    let desk =
-        Desk::filled(connection, "timed", table("x-consumer-timeout", AMQPValue::LongInt(2_000)), 1).await?;
-    let mut consumer = desk.consume().await?;
+    let fixture =
+        TestQueue::filled(connection, "timed", table("x-consumer-timeout", AMQPValue::LongInt(2_000)), 1)
+            .await?;
+    let mut consumer = fixture.consume().await?;
     expect(&mut consumer, 1, 0..1).await?;
     expect_refusal(next(&mut consumer).await, "timed out. Timeout value used: 2000 ms")?;
-    assert_eq!(Desk::open(connection, desk.queue).await?.get_all().await?, [(0, true)]);
-    assert_eq!(Desk::open(connection, holder.queue).await?.get_all().await?, []);
+    assert_eq!(TestQueue::open(connection, fixture.queue).await?.get_all().await?, [(0, true)]);
+    assert_eq!(TestQueue::open(connection, holder.queue).await?.get_all().await?, []);
     Ok(())
 }
 
@@ -339,8 +341,8 @@ async fn consumers_behave_as_with_rabbitmq_on_a_node_that_does_not_lead() {
 async fn fail_over_under_consumers(scenario: &mut Scenario) -> Result<()> {
     const COUNT: u64 = 600;
     let connection = &amqp::connect(&scenario.cluster, HOME).await?;
-    let busy = Desk::filled(connection, "busy", FieldTable::default(), COUNT).await?;
-    let held = Desk::filled(connection, "held", FieldTable::default(), 4).await?;
+    let busy = TestQueue::filled(connection, "busy", FieldTable::default(), COUNT).await?;
+    let held = TestQueue::filled(connection, "held", FieldTable::default(), 4).await?;
     scenario.cluster.make_leader(busy.queue, 2).await?;
 
     // Tags 1 and 2 belong to a consumer that is cancelled, and 3 to a get.
@@ -373,8 +375,8 @@ async fn fail_over_under_consumers(scenario: &mut Scenario) -> Result<()> {
     held.ack(3, false).await?;
     busy.close().await?;
     held.close().await?;
-    assert_eq!(Desk::open(connection, busy.queue).await?.get_all().await?, []);
-    assert_eq!(Desk::open(connection, held.queue).await?.get_all().await?, [(1, true), (3, true)]);
+    assert_eq!(TestQueue::open(connection, busy.queue).await?.get_all().await?, []);
+    assert_eq!(TestQueue::open(connection, held.queue).await?.get_all().await?, [(1, true), (3, true)]);
     Ok(())
 }
 

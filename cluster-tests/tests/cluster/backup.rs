@@ -67,7 +67,7 @@ const CHECKS: [(&str, &str); 9] = [
 const MESSAGES: &str =
     "for queue in orders dead clicks once history later; do skein --json browse $queue | sort; done";
 
-/// What becomes of [`commit_kafka_offsets`]: the one in `history` is lowered to its end.
+/// The result of [`commit_kafka_offsets`]: the one in `history` is lowered to its end.
 const KAFKA_OFFSETS: (&str, &str) =
     (r#"skein --json kafka-group show readers | grep -o 'committed_offset":[0-9]*' | cut -d: -f2"#, "5 2");
 

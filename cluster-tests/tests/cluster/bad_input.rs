@@ -130,7 +130,7 @@ fn requests<T: Send + 'static>(requests: Vec<T>) -> impl tokio_stream::Stream<It
 }
 
 #[tokio::test]
-async fn queues_and_groups_refuse_what_makes_no_sense() {
+async fn queues_and_groups_refuse_invalid_requests() {
     run(async |scenario| {
         let mut queues = QueuesClient::new(prepared(scenario).await?);
         let too_long = "q".repeat(limits::NAME_BYTES_MAX + 1);

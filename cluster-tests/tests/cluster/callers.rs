@@ -123,7 +123,7 @@ impl Caller {
         self.broker().send(request).await.map(drop)
     }
 
-    /// Opens a publish stream, and returns what sends a message on it, and its confirms.
+    /// Opens a publish stream, and returns a sender for it, and its confirms.
     pub(crate) async fn publish(
         &self,
         queue: &str,

@@ -35,7 +35,7 @@ const LOAD_LIMIT: Duration = Duration::from_secs(90);
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(60);
 
 /// The nodes have discarded the beginning of their logs within this time: they free space every 30 s at least.
-const LET_GO_LIMIT: Duration = Duration::from_secs(75);
+const LOG_PURGE_LIMIT: Duration = Duration::from_secs(75);
 
 /// The queue whose follower is killed.
 const QUEUE: &str = "orders";
@@ -68,9 +68,9 @@ const INSTALL_WRITES: u32 = 10;
 const SENDING_PER_KILL: Duration = Duration::from_secs(4);
 
 /// The last index that was applied, by shard.
-type Applied = BTreeMap<u32, u64>;
+type AppliedIndexes = BTreeMap<u32, u64>;
 
-/// Returns a setup with small segments, and as little patience with replicas that lag as may be configured.
+/// Returns a setup with small segments, and the lowest limit on replica lag that may be configured.
 fn impatient() -> Setup {
     let log = "[log]\nsegment_bytes = 16777216\nlag_bytes_max = 16777216\n";
     let settings = format!("{log}{NO_PAGE_MEMORY}");
@@ -121,13 +121,13 @@ async fn publish_unrecorded(
     Ok(())
 }
 
-fn applied(topology: &Topology) -> Applied {
+fn applied(topology: &Topology) -> AppliedIndexes {
     topology.shards.iter().map(|shard| (shard.shard_id, shard.applied_index)).collect()
 }
 
 /// Returns the last index that any node has applied, by shard.
-async fn furthest(scenario: &Scenario) -> Applied {
-    let mut furthest = Applied::new();
+async fn furthest(scenario: &Scenario) -> AppliedIndexes {
+    let mut furthest = AppliedIndexes::new();
     for (shard, index) in scenario.cluster.topologies().await.iter().flat_map(applied) {
         let known = furthest.entry(shard).or_default();
         *known = index.max(*known);
@@ -136,10 +136,10 @@ async fn furthest(scenario: &Scenario) -> Applied {
 }
 
 /// Returns the shards in which a node has not applied everything up to the wanted index.
-async fn missing(scenario: &Scenario, node_id: u64, wanted: &Applied) -> Result<BTreeSet<u32>> {
+async fn missing(scenario: &Scenario, node_id: u64, target: &AppliedIndexes) -> Result<BTreeSet<u32>> {
     let own = applied(&scenario.cluster.topology(node_id).await?);
     let is_missing = |(shard, index): &(&u32, &u64)| own.get(*shard).is_none_or(|own| own < *index);
-    Ok(wanted.iter().filter(is_missing).map(|(shard, _)| *shard).collect())
+    Ok(target.iter().filter(is_missing).map(|(shard, _)| *shard).collect())
 }
 
 /// Waits until a node has applied what the others had applied when this was called. They go on meanwhile.
@@ -156,9 +156,9 @@ async fn wait_slowly_caught_up(scenario: &mut Scenario, workload: &mut Workload,
 }
 
 async fn wait_caught_up_within(scenario: &Scenario, node_id: u64, limit: Duration) -> Result<()> {
-    let wanted = furthest(scenario).await;
+    let target = furthest(scenario).await;
     wait::until(&format!("node {node_id} to have caught up"), limit, async || {
-        let missing = missing(scenario, node_id, &wanted).await?;
+        let missing = missing(scenario, node_id, &target).await?;
         ensure!(missing.is_empty(), "the shards {missing:?} are behind");
         Ok(())
     })
@@ -189,7 +189,7 @@ async fn wait_let_go(scenario: &Scenario) -> Result<()> {
             return Ok(());
         }
     }
-    wait::until("old segments to go", LET_GO_LIMIT, look).await
+    wait::until("old segments to go", LOG_PURGE_LIMIT, look).await
 }
 
 /// Kills a node, publishes much that must be kept, and makes the others discard their logs. Returns the dead node.
@@ -210,10 +210,10 @@ async fn wait_written(
     scenario: &Scenario,
     node_id: u64,
     bytes: u64,
-    wanted: &Applied,
+    target: &AppliedIndexes,
 ) -> Result<BTreeSet<u32>> {
     wait::until(&format!("node {node_id} to write {bytes} bytes"), CATCH_UP_LIMIT, async || {
-        let missing = missing(scenario, node_id, wanted).await?;
+        let missing = missing(scenario, node_id, target).await?;
         let written = scenario.cluster.metric(node_id, "skein_log_written_bytes_total").await?;
         ensure!(missing.is_empty() || written >= bytes, "{written}, and the shards {missing:?} are behind");
         Ok(missing)
@@ -276,7 +276,7 @@ async fn a_node_that_takes_anothers_place_gets_snapshots_and_dies_while_they_are
         scenario.require(KILL_RECEIVER);
         let mut work = scenario.start(&Plan::default()).await?;
         let gone = leave_far_behind(scenario, &mut work.0).await?;
-        let wanted = furthest(scenario).await;
+        let target = furthest(scenario).await;
         let invitation = scenario.cluster.invite(Some(gone)).await?;
         let joins = invitation.node_id;
         scenario.cluster.join_where_was(gone, &invitation)?;
@@ -284,7 +284,7 @@ async fn a_node_that_takes_anothers_place_gets_snapshots_and_dies_while_they_are
             scenario.cluster.topology(joins).await.map(drop)
         })
         .await?;
-        let missing = wait_written(scenario, joins, BULK_BYTES / 4, &wanted).await?;
+        let missing = wait_written(scenario, joins, BULK_BYTES / 4, &target).await?;
         ensure!(!missing.is_empty(), "everything had arrived before it was killed");
         kill(&mut scenario.cluster, &scenario.recorder, joins)?;
         scenario.recorder.fault_done(KILL_RECEIVER);
@@ -368,11 +368,11 @@ async fn the_receiver_of_a_snapshot_dies_again_and_again() {
         scenario.require(KILL_RECEIVER);
         let mut work = scenario.start(&Plan::default()).await?;
         let away = leave_far_behind(scenario, &mut work.0).await?;
-        let wanted = furthest(scenario).await;
+        let target = furthest(scenario).await;
         for point in points(scenario.seed, kill_points()) {
             scenario.cluster.restart(away)?;
             // What has arrived is not written again, so the points come one after another.
-            let missing = wait_written(scenario, away, step_bytes(point), &wanted).await?;
+            let missing = wait_written(scenario, away, step_bytes(point), &target).await?;
             bulk_queue_on(scenario, &missing).await?;
             kill(&mut scenario.cluster, &scenario.recorder, away)?;
             scenario.recorder.fault_done(KILL_RECEIVER);
@@ -391,13 +391,13 @@ async fn the_sender_of_a_snapshot_dies_again_and_again() {
         scenario.require(KILL_SENDER);
         let mut work = scenario.start(&Plan::default()).await?;
         let away = leave_far_behind(scenario, &mut work.0).await?;
-        let wanted = furthest(scenario).await;
+        let target = furthest(scenario).await;
         scenario.cluster.restart(away)?;
         let mut bytes = 0;
         for point in points(scenario.seed, kill_points()) {
             // The receiver continues where it is, so the points come one after another.
             bytes += step_bytes(point);
-            let missing = wait_written(scenario, away, bytes, &wanted).await?;
+            let missing = wait_written(scenario, away, bytes, &target).await?;
             let queue = bulk_queue_on(scenario, &missing).await?;
             let sender = scenario.cluster.leader_of(queue).await?;
             kill(&mut scenario.cluster, &scenario.recorder, sender)?;

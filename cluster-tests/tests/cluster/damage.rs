@@ -52,8 +52,8 @@ const QUEUE: &str = "orders";
 /// A queue that gets messages meanwhile.
 const OTHER_QUEUE: &str = "other";
 
-/// Where messages go that were given up.
-const GRAVEYARD: &str = "graveyard";
+/// The dead-letter queue.
+const DLQ: &str = "graveyard";
 
 /// Returns a setup with small segments, and a scrub that reads them as soon as the node has started.
 fn watchful() -> Setup {
@@ -221,7 +221,7 @@ async fn send_some(scenario: &Scenario) -> Result<Vec<String>> {
 }
 
 #[tokio::test]
-async fn nodes_that_start_together_give_each_other_what_is_damaged() {
+async fn nodes_that_start_together_repair_each_other() {
     scenario::run(LIMIT, async |scenario| {
         let bodies = send_some(scenario).await?;
         let count = u32::try_from(bodies.len())?;
@@ -254,7 +254,7 @@ async fn nodes_that_start_together_give_each_other_what_is_damaged() {
 }
 
 #[tokio::test]
-async fn what_no_node_can_read_any_more_is_refused_and_holds_up_nothing_else() {
+async fn data_damaged_on_every_node_is_refused_and_blocks_nothing_else() {
     scenario::run_with(&Setup { shards: 1, ..watchful() }, LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
@@ -304,13 +304,11 @@ async fn what_no_node_can_read_any_more_is_refused_and_holds_up_nothing_else() {
         consumer.close().await;
 
         // It is given up like any other message. What remains of it holds up no dead letters either.
-        client.create_queue(GRAVEYARD, QueueSettings::default()).await?;
+        client.create_queue(DLQ, QueueSettings::default()).await?;
         let short = Duration::from_millis(1);
-        client
-            .update_queue(QUEUE, QueueUpdate::new().dead_letter_queue(GRAVEYARD).message_ttl(short))
-            .await?;
+        client.update_queue(QUEUE, QueueUpdate::new().dead_letter_queue(DLQ).message_ttl(short)).await?;
         send(&client, QUEUE, &["late"]).await?;
-        let mut graves = client.consumer(GRAVEYARD, "undertaker").build().await?;
+        let mut graves = client.consumer(DLQ, "undertaker").build().await?;
         for _ in 0..2 {
             let dead = next(&mut graves).await?.message;
             let is_marked =
@@ -325,7 +323,7 @@ async fn what_no_node_can_read_any_more_is_refused_and_holds_up_nothing_else() {
 
 /// The configuration of the first node lists no other one. It knows them from the catalog.
 #[tokio::test]
-async fn a_node_that_starts_gets_what_is_damaged_from_nodes_that_joined_later() {
+async fn a_starting_node_repairs_damage_from_nodes_that_joined_later() {
     let setup = Setup { node_count: 1, ..Setup::default() };
     scenario::run_with(&setup, LIMIT, async |scenario| {
         for _ in 0..2 {

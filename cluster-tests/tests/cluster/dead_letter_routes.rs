@@ -34,7 +34,7 @@ async fn dead_letters_follow_their_routes() {
         let channel = amqp::confirming_channel(&connection).await?;
         let client = Client { cluster: &cluster, node_id: 1, channel };
         Box::pin(a_retry_loop_counts_and_does_not_grow(&client)).await.context("retry loop")?;
-        Box::pin(what_no_queue_takes_is_dropped(&client)).await.context("dropping")?;
+        Box::pin(unroutable_letters_are_dropped(&client)).await.context("dropping")?;
         Box::pin(a_held_letter_blocks_no_other(&client)).await.context("holding")?;
         Box::pin(each_target_gets_a_letter_once_across_a_failover(&mut cluster)).await.context("failover")
     };
@@ -73,7 +73,7 @@ async fn a_retry_loop_counts_and_does_not_grow(client: &Client<'_>) -> Result<()
     Ok(())
 }
 
-async fn what_no_queue_takes_is_dropped(client: &Client<'_>) -> Result<()> {
+async fn unroutable_letters_are_dropped(client: &Client<'_>) -> Result<()> {
     for (queue, route) in [("circle", route("", None)), ("astray", route("no-such-exchange", None))] {
         client.declare(queue, at_once(route)).await?;
         client.publish(queue, b"lost", BasicProperties::default()).await?;

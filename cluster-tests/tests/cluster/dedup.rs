@@ -102,10 +102,10 @@ async fn publish_until(client: Client, stop: watch::Receiver<bool>) -> Result<us
 
 /// Waits until this many more messages are stored than now.
 async fn grow(client: &Client, by: u64) -> Result<()> {
-    let wanted = client.get_queue(QUEUE).await?.message_count + by;
+    let target = client.get_queue(QUEUE).await?.message_count + by;
     wait::until("the load to go on", LIMIT, async || {
         let count = client.get_queue(QUEUE).await?.message_count;
-        ensure!(count >= wanted, "there are {count} of {wanted} messages");
+        ensure!(count >= target, "there are {count} of {target} messages");
         Ok(())
     })
     .await
@@ -179,7 +179,7 @@ async fn a_message_that_is_moved_is_no_duplicate() {
 }
 
 #[tokio::test]
-async fn what_comes_through_a_topic_counts_as_well() {
+async fn messages_from_a_topic_are_deduplicated_too() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         queue(&client, WINDOW).await?;

@@ -1,6 +1,6 @@
 //! With default settings, workers that die, fail or are slow destroy no work.
 //!
-//! Queues have a dead-letter queue, only so that the tests see what is given up.
+//! Queues have a dead-letter queue, only so that the tests see the dead messages.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -213,14 +213,14 @@ async fn a_lease_that_runs_out_gives_the_message_to_the_next() {
         publish(&client, "orders", 1).await?;
 
         let mut sleeper = client.consumer("orders", "mail").build().await?;
-        let held = next(&mut sleeper).await?;
+        let unacked = next(&mut sleeper).await?;
         let began = Instant::now();
         // An extension counts from when it is asked for.
-        held.extend(lease * 2).await?;
+        unacked.extend(lease * 2).await?;
         let mut other = client.consumer("orders", "mail").build().await?;
         let (again, late_ack) = tokio::select! {
-            again = next(&mut other) => (again?, held.ack()),
-            again = next(&mut sleeper) => (again?, held.ack()),
+            again = next(&mut other) => (again?, unacked.ack()),
+            again = next(&mut sleeper) => (again?, unacked.ack()),
         };
         let elapsed = began.elapsed();
         ensure!(elapsed >= lease * 2, "the extension was not kept: {elapsed:?}");
@@ -233,14 +233,14 @@ async fn a_lease_that_runs_out_gives_the_message_to_the_next() {
         // A lease that is not extended lasts as long as the queue says.
         let began = Instant::now();
         publish(&client, "orders", 1).await?;
-        let mut held = Vec::new();
+        let mut unacked = Vec::new();
         for attempt in [1, 2] {
             let delivery = tokio::select! {
                 delivery = next(&mut other) => delivery?,
                 delivery = next(&mut sleeper) => delivery?,
             };
             ensure!(delivery.attempt == attempt, "attempt {}", delivery.attempt);
-            held.push(delivery);
+            unacked.push(delivery);
         }
         let elapsed = began.elapsed();
         ensure!(elapsed >= lease, "it came again after {elapsed:?}");
@@ -430,7 +430,7 @@ async fn a_batch_is_followed_from_its_publish_to_its_ack() {
 
 /// A call's credit has room for more messages than its answer.
 #[tokio::test]
-async fn what_does_not_fit_into_an_answer_was_not_delivered() {
+async fn messages_that_do_not_fit_a_response_count_as_undelivered() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         let settings = QueueSettings { max_deliveries: Some(1), ..QueueSettings::default() };
@@ -454,7 +454,7 @@ async fn what_does_not_fit_into_an_answer_was_not_delivered() {
 
 /// Workers are restarted more often than a message may be delivered, each while it holds all messages that wait.
 #[tokio::test]
-async fn what_a_consumer_has_not_looked_at_when_it_leaves_was_not_delivered() {
+async fn unread_messages_of_a_leaving_consumer_count_as_undelivered() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue("orders", QueueSettings::default()).await?;
@@ -471,12 +471,12 @@ async fn what_a_consumer_has_not_looked_at_when_it_leaves_was_not_delivered() {
             consumer.close().await;
         }
         let mut consumer = client.consumer("orders", "mail").build().await?;
-        let held = next(&mut consumer).await?;
+        let unacked = next(&mut consumer).await?;
         consumer.close().await;
         let mut consumer = client.consumer("orders", "mail").build().await?;
         for _ in looked_at.len()..numbers.len() {
             let delivery = next(&mut consumer).await?;
-            let attempt = if delivery.offset == held.offset { 2 } else { 1 };
+            let attempt = if delivery.offset == unacked.offset { 2 } else { 1 };
             ensure!(delivery.attempt == attempt, "{delivery:?}");
             looked_at.insert(body(&delivery.message));
             delivery.ack().await?;

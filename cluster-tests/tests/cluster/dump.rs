@@ -33,7 +33,7 @@ const QUEUE: &str = "orders";
 /// Its records are in the log and in the checkpoint, and nothing of them is printed.
 const USER: &str = "somebody";
 
-/// What lies in a directory: when each file was changed last, and its bytes.
+/// The contents of a directory: when each file was changed last, and its bytes.
 type Contents = BTreeMap<PathBuf, (SystemTime, Vec<u8>)>;
 
 fn contents(dir: &Path) -> Result<Contents> {

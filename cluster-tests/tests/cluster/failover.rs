@@ -32,7 +32,7 @@ const QUEUE: &str = "orders";
 /// How many nodes are killed in the test that kills again and again.
 const KILLS: usize = 5;
 
-/// What a log says about a node that died, and about anything else that needs attention.
+/// Log messages about a node that died, and about anything else that needs attention.
 const ALARMS: [&str; 2] = ["the node's process has ended", " ERROR "];
 
 /// How many of the calls that should not have failed are shown.

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use skein_cluster_tests::{fixture, process::Programs};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_each_format_has_stored_is_all_there() -> Result<()> {
+async fn data_of_every_format_is_read_in_full() -> Result<()> {
     let programs = Programs::of_this_build()?;
     let mut opened = Vec::new();
     for entry in fs::read_dir(fixture::directory())? {

@@ -92,9 +92,9 @@ async fn look_at_queue(builder: ClientBuilder) -> Result<()> {
 }
 
 /// The directory in which a test runs the programs.
-struct Place(TempDir);
+struct WorkDir(TempDir);
 
-impl Place {
+impl WorkDir {
     fn new() -> Result<Self> {
         Ok(Self(tempfile::tempdir()?))
     }
@@ -196,68 +196,68 @@ async fn wait_joined(admin: &Client, node: NodeId) -> Result<String> {
 
 #[tokio::test]
 async fn one_command_makes_a_secure_cluster_that_nodes_join_by_their_token_alone() -> Result<()> {
-    let place = Place::new()?;
+    let work_dir = WorkDir::new()?;
     let test = async {
         let host = own_host(200);
-        let (file, _nodes) = init_and_start(&place, host)?;
+        let (file, _nodes) = init_and_start(&work_dir, host)?;
         let admin = file.wait_admin(&file.nodes[0].grpc).await?;
         let skein = command_line_binary()?;
         for command in
             ["context add shop --from out/cluster.json", "queue create orders", "publish orders geese"]
         {
-            place.output(&skein, command)?;
+            work_dir.output(&skein, command)?;
         }
-        assert_eq!(place.output(&skein, "consume orders")?, "geese\n");
+        assert_eq!(work_dir.output(&skein, "consume orders")?, "geese\n");
         for node in &file.nodes {
             file.check_closed(&node.grpc).await?;
         }
-        renew_and_issue(&place, &file, host).await?;
+        renew_and_issue(&work_dir, &file, host).await?;
         check_no_call_back(&file, host).await?;
-        Box::pin(join_two(&place, &file, &admin, host)).await
+        Box::pin(join_two(&work_dir, &file, &admin, host)).await
     };
-    place.explain(Box::pin(test).await)
+    work_dir.explain(Box::pin(test).await)
 }
 
-fn init_and_start(place: &Place, host: Ipv4Addr) -> Result<(ClusterFile, Vec<Process>)> {
-    assert!(place.node("init --out out --hosts a,b").is_err() && !place.path("out").exists());
+fn init_and_start(work_dir: &WorkDir, host: Ipv4Addr) -> Result<(ClusterFile, Vec<Process>)> {
+    assert!(work_dir.node("init --out out --hosts a,b").is_err() && !work_dir.path("out").exists());
     let init = format!("init --out out --name shop --hosts {host},{host},{host} --san balancer.example");
-    let printed = place.node(&init)?;
-    let file = place.cluster_file("out")?;
+    let printed = work_dir.node(&init)?;
+    let file = work_dir.cluster_file("out")?;
     assert!(printed.contains("skein context add shop --from out/cluster.json"), "{printed}");
     assert!(!printed.contains(&file.password));
-    place.check_modes(0o700, &["out", "out/node-1"])?;
-    place.check_modes(
+    work_dir.check_modes(0o700, &["out", "out/node-1"])?;
+    work_dir.check_modes(
         0o600,
         &["out/cluster.json", "out/ca.key", "out/admin-password", "out/node-3/node.key"],
     )?;
-    place.check_modes(0o600, &["out/node-1/ca.key", "out/node-1/admin-password"])?;
-    assert!(place.node(&init).is_err_and(|error| error.to_string().contains("overwrites nothing")));
-    place.node(&format!("{init} --if-absent"))?;
-    assert_eq!(place.cluster_file("out")?.password, file.password);
+    work_dir.check_modes(0o600, &["out/node-1/ca.key", "out/node-1/admin-password"])?;
+    assert!(work_dir.node(&init).is_err_and(|error| error.to_string().contains("overwrites nothing")));
+    work_dir.node(&format!("{init} --if-absent"))?;
+    assert_eq!(work_dir.cluster_file("out")?.password, file.password);
     let commands = printed.lines().filter_map(|line| line.strip_prefix("  skein-node ")?.strip_suffix(" &"));
-    let nodes = commands.zip(["one", "two", "three"]).map(|(command, name)| place.start(name, command));
+    let nodes = commands.zip(["one", "two", "three"]).map(|(command, name)| work_dir.start(name, command));
     Ok((file, nodes.collect::<Result<_>>()?))
 }
 
-async fn renew_and_issue(place: &Place, file: &ClusterFile, host: Ipv4Addr) -> Result<()> {
+async fn renew_and_issue(work_dir: &WorkDir, file: &ClusterFile, host: Ipv4Addr) -> Result<()> {
     let server = &file.nodes[0].grpc;
     let renewed = || anyhow::Ok(file.admin(server)?.tls(file.tls()?.server_name("renewed.example")));
     assert!(look_at_queue(renewed()?).await.is_err());
-    let key = fs::read(place.path("out/node-1/node.key"))?;
-    place.node(&format!("certificate --ca out --node 1 --hosts {host},renewed.example"))?;
+    let key = fs::read(work_dir.path("out/node-1/node.key"))?;
+    work_dir.node(&format!("certificate --ca out --node 1 --hosts {host},renewed.example"))?;
     // Without --hosts, they are kept.
-    assert!(place.node("certificate --ca out/node-1 --node 1 --days 5")?.starts_with("Renewed"));
-    assert_eq!(fs::read(place.path("out/node-1/node.key"))?, key);
+    assert!(work_dir.node("certificate --ca out/node-1 --node 1 --days 5")?.starts_with("Renewed"));
+    assert_eq!(fs::read(work_dir.path("out/node-1/node.key"))?, key);
     wait::until("the renewed certificate", LIMIT, async || look_at_queue(renewed()?).await).await?;
 
     for (others, cause) in [("--node 2", "not the certificate of node 2"), ("--user node", "does not belong")]
     {
-        let refused = place.node(&format!("certificate --ca out --out out/node-1 {others}"));
+        let refused = work_dir.node(&format!("certificate --ca out --out out/node-1 {others}"));
         assert!(refused.is_err_and(|error| error.to_string().contains(cause)), "{others}");
     }
-    place.node("certificate --ca out --user admin")?;
-    place.check_modes(0o600, &["admin.key"])?;
-    let (certificate, key) = (fs::read(place.path("admin.crt"))?, fs::read(place.path("admin.key"))?);
+    work_dir.node("certificate --ca out --user admin")?;
+    work_dir.check_modes(0o600, &["admin.key"])?;
+    let (certificate, key) = (fs::read(work_dir.path("admin.crt"))?, fs::read(work_dir.path("admin.key"))?);
     look_at_queue(only(server).tls(file.tls()?.identity_pem(&certificate, &key)?)).await
 }
 
@@ -285,59 +285,64 @@ async fn check_no_call_back(file: &ClusterFile, host: Ipv4Addr) -> Result<()> {
     Ok(())
 }
 
-async fn join_two(place: &Place, file: &ClusterFile, admin: &Client, host: Ipv4Addr) -> Result<()> {
+async fn join_two(work_dir: &WorkDir, file: &ClusterFile, admin: &Client, host: Ipv4Addr) -> Result<()> {
     let four = admin.invite_node(None, JoinTokenOptions::default().with_ca_key(true)).await?;
     let port = free_ports()?;
     let (token, address) = (&four.join_token, format!("127.0.0.1:{port}"));
     let ports = format!("--port {port} --http-port {} --peer-port {}", port + 1, port + 2);
     let join = format!("run {ports} --join-token {token}");
-    let node = place.start("four", &join)?;
+    let node = work_dir.start("four", &join)?;
     file.check_closed(&address).await?;
     assert_eq!(wait_joined(admin, four.node).await?, address);
-    place.check_modes(0o600, &["skein-data/tls/node.key", "skein-data/tls/ca.key"])?;
+    work_dir.check_modes(0o600, &["skein-data/tls/node.key", "skein-data/tls/ca.key"])?;
     look_at_queue(file.admin(&address)?.tls(file.tls()?.server_name("balancer.example"))).await?;
 
-    place.check_refused("used", host, token, "node 4 has joined with this token").await?;
-    place.check_refused("cut", host, &token[..token.len() - 3], "the join token is damaged").await?;
+    work_dir.check_refused("used", host, token, "node 4 has joined with this token").await?;
+    work_dir.check_refused("cut", host, &token[..token.len() - 3], "the join token is damaged").await?;
     let withdrawn = admin.add_node(None).await?;
     admin.remove_node(withdrawn.node).await?;
-    place
+    work_dir
         .check_refused("withdrawn", host, &withdrawn.join_token, "nobody was invited with this token")
         .await?;
 
     node.kill()?;
-    let node = place.start("four", &join)?;
+    let node = work_dir.start("four", &join)?;
     file.check_closed(&address).await?;
     node.kill()?;
-    let _four = place.start("four", "run")?;
+    let _four = work_dir.start("four", "run")?;
     file.check_closed(&address).await?;
     file.wait_admin(&address).await?;
 
     // Only the node that joined can sign now.
-    (1..=3).try_for_each(|id| fs::remove_file(place.path(&format!("out/node-{id}/ca.key"))))?;
+    (1..=3).try_for_each(|id| fs::remove_file(work_dir.path(&format!("out/node-{id}/ca.key"))))?;
     let five = admin.add_node(None).await?;
-    let _five = place
+    let _five = work_dir
         .start("five", &format!("run --data-dir five --advertise {host} --join-token {}", five.join_token))?;
     let address = wait_joined(admin, five.node).await?;
     assert_eq!(address, format!("{host}:7104"));
-    renew_without_ca_key(place, file, &address, five.node).await?;
+    renew_without_ca_key(work_dir, file, &address, five.node).await?;
     file.check_closed(&address).await?;
     look_at_queue(file.admin(&address)?).await
 }
 
 /// Renews the certificate of a node that has no CA's key, as the guide describes it.
-async fn renew_without_ca_key(place: &Place, file: &ClusterFile, address: &str, node: NodeId) -> Result<()> {
-    let refused = place.node(&format!("certificate --ca five/tls --node {node}"));
+async fn renew_without_ca_key(
+    work_dir: &WorkDir,
+    file: &ClusterFile,
+    address: &str,
+    node: NodeId,
+) -> Result<()> {
+    let refused = work_dir.node(&format!("certificate --ca five/tls --node {node}"));
     assert!(refused.is_err_and(|error| error.to_string().contains("has only on request")));
-    fs::create_dir(place.path("renewal"))?;
-    fs::copy(place.path("five/tls/node.crt"), place.path("renewal/node.crt"))?;
-    place.node(&format!("certificate --ca out --node {node} --out renewal"))?;
+    fs::create_dir(work_dir.path("renewal"))?;
+    fs::copy(work_dir.path("five/tls/node.crt"), work_dir.path("renewal/node.crt"))?;
+    work_dir.node(&format!("certificate --ca out --node {node} --out renewal"))?;
     for name in ["node.key", "node.crt"] {
-        fs::rename(place.path("renewal").join(name), place.path("five/tls").join(name))?;
+        fs::rename(work_dir.path("renewal").join(name), work_dir.path("five/tls").join(name))?;
     }
     wait::until("the renewed certificate", LIMIT, async || {
         ensure!(
-            fs::read_to_string(place.path("five.log"))?.contains("the TLS files have changed"),
+            fs::read_to_string(work_dir.path("five.log"))?.contains("the TLS files have changed"),
             "not read yet"
         );
         Ok(())
@@ -348,7 +353,7 @@ async fn renew_without_ca_key(place: &Place, file: &ClusterFile, address: &str, 
 
 #[tokio::test]
 async fn nodes_that_share_a_file_join_with_their_own_certificate_or_get_one() -> Result<()> {
-    let place = Place::new()?;
+    let work_dir = WorkDir::new()?;
     let test = async {
         let [_, second, third, _] = own_host(0).octets();
         let init = format!("init --shared --nodes 1 --hosts 127.{second}.{third}.{{node_id}} --data-dir");
@@ -359,58 +364,58 @@ async fn nodes_that_share_a_file_join_with_their_own_certificate_or_get_one() ->
             let changes =
                 [&[("0.0.0.0", &*ip), ("/data\"", &*dir), ("[cluster]", "[cluster]\nshards = 1")], changes]
                     .concat();
-            place.edit(&format!("{out}/shared/node.toml"), &config, &changes)?;
-            place.start(&format!("{out}-{id}"), &format!("run --config {config} --node-id {id} {flags}"))
+            work_dir.edit(&format!("{out}/shared/node.toml"), &config, &changes)?;
+            work_dir.start(&format!("{out}-{id}"), &format!("run --config {config} --node-id {id} {flags}"))
         };
-        place.node(&format!("{init} {} --out old", place.path("data").display()))?;
+        work_dir.node(&format!("{init} {} --out old", work_dir.path("data").display()))?;
         let mut nodes = vec![start("old", 1, &[("ca_key =", "# ca_key =")], "")?];
-        let file = place.cluster_file("old")?;
+        let file = work_dir.cluster_file("old")?;
         let admin = file.wait_admin(&file.nodes[0].grpc).await?;
         admin.create_queue(QUEUE, QueueSettings::default()).await?;
         let unused = admin.add_node(None).await?;
-        place.check_refused("unsigned", own_host(9), &unused.join_token, "no tls.ca_key").await?;
+        work_dir.check_refused("unsigned", own_host(9), &unused.join_token, "no tls.ca_key").await?;
         admin.remove_node(unused.node).await?;
 
         let (three, host) = (admin.add_node(None).await?, own_host(3));
-        place.node(&format!("certificate --ca old --node 3 --hosts {host}"))?;
-        let members = fs::read_to_string(place.path("old/shared/node.toml"))?;
+        work_dir.node(&format!("certificate --ca old --node 3 --hosts {host}"))?;
+        let members = fs::read_to_string(work_dir.path("old/shared/node.toml"))?;
         let members = &members
             [members.find("members = [").context("no members")?..members.find("\n]").context("no end")? + 2];
         nodes.push(start("old", 3, &[(members, "")], &format!("--join-token {}", three.join_token))?);
         look_at_queue(file.admin(&wait_joined(&admin, three.node).await?)?).await?;
-        assert!(!place.path("old-3/tls").exists());
+        assert!(!work_dir.path("old-3/tls").exists());
 
         let four = admin.add_node(None).await?;
         nodes.push(start("old", 4, &[], &format!("--join-token {}", four.join_token))?);
         look_at_queue(file.admin(&wait_joined(&admin, four.node).await?)?).await?;
-        assert!(place.path("old-4/tls/node.crt").exists());
+        assert!(work_dir.path("old-4/tls/node.crt").exists());
 
         // Another cluster answers at the address in that token.
         drop(nodes);
-        place.node(&format!("{init} {} --out new", place.path("data").display()))?;
+        work_dir.node(&format!("{init} {} --out new", work_dir.path("data").display()))?;
         let _node = start("new", 1, &[], "")?;
-        place
+        work_dir
             .check_refused("foreign", own_host(9), &unused.join_token, "another CA than the join token names")
             .await
     };
-    place.explain(Box::pin(test).await)
+    work_dir.explain(Box::pin(test).await)
 }
 
 #[tokio::test]
 async fn dev_secure_is_ready_when_the_admin_can_log_in_and_continues_in_its_directory() -> Result<()> {
-    let place = Place::new()?;
+    let work_dir = WorkDir::new()?;
     for round in ["first", "second"] {
-        let mut dev = place.start(round, "dev --secure --dir dev")?;
+        let mut dev = work_dir.start(round, "dev --secure --dir dev")?;
         let test = async {
-            let log = place.path(&format!("{round}.log"));
+            let log = work_dir.path(&format!("{round}.log"));
             let printed =
                 wait::until("dev's instructions", LIMIT, async || match fs::read_to_string(&log)? {
                     printed if printed.contains("kill -9") || dev.ended()?.is_some() => Ok(printed),
                     _ => bail!("they are not printed"),
                 });
-            let (printed, file) = (printed.await?, place.cluster_file("dev")?);
+            let (printed, file) = (printed.await?, work_dir.cluster_file("dev")?);
             ensure!(printed.contains("SKEIN_CA=") && !printed.contains(&file.password), "{printed}");
-            place.check_modes(0o600, &["dev/cluster.json"])?;
+            work_dir.check_modes(0o600, &["dev/cluster.json"])?;
             if round == "first" {
                 file.admin(&file.nodes[2].grpc)?
                     .connect()
@@ -427,7 +432,7 @@ async fn dev_secure_is_ready_when_the_admin_can_log_in_and_continues_in_its_dire
         let result = Box::pin(test).await;
         // Also after a failure: if it were killed, its nodes would stay.
         let status = dev.terminate(LIMIT).await;
-        place.explain(result)?;
+        work_dir.explain(result)?;
         assert!(status?.success());
     }
     Ok(())

@@ -284,11 +284,11 @@ fn new_topic(name: &str, partitions: i32, configs: &[(&str, &str)]) -> Creatable
 
 async fn look_up(
     connection: &mut Connection,
-    wanted: MetadataRequestTopic,
+    requested: MetadataRequestTopic,
     creates: bool,
 ) -> Result<MetadataResponseTopic> {
     let request =
-        MetadataRequest::default().with_topics(Some(vec![wanted])).with_allow_auto_topic_creation(creates);
+        MetadataRequest::default().with_topics(Some(vec![requested])).with_allow_auto_topic_creation(creates);
     connection.call(12, &request).await?.topics.pop().context("the topic has no answer")
 }
 
@@ -298,9 +298,9 @@ async fn create(connection: &mut Connection, new: CreatableTopic, validate_only:
 }
 
 async fn grow(connection: &mut Connection, name: &str, count: i32) -> Result<Code> {
-    let wanted =
+    let requested =
         CreatePartitionsTopic::default().with_name(topic(name)).with_count(count).with_assignments(None);
-    let request = CreatePartitionsRequest::default().with_topics(vec![wanted]);
+    let request = CreatePartitionsRequest::default().with_topics(vec![requested]);
     Ok(code(connection.call(3, &request).await?.results[0].error_code))
 }
 

@@ -196,11 +196,11 @@ async fn compacts(cluster: &mut Cluster) -> Result<()> {
     ensure!(publish(&channel, ("changes", "d"), b"", BasicProperties::default().with_headers(flag)).await?);
     cluster.make_leader("table", 2).await?;
     // The tombstone of `c` stays for the block that `pin` keeps, and the dead letter without a key is left alone.
-    until_kept(cluster, &[(2, "c"), (3, "pin"), (4, ""), (6, "a"), (9, "c")]).await?;
+    until_retained(cluster, &[(2, "c"), (3, "pin"), (4, ""), (6, "a"), (9, "c")]).await?;
 
     send(cluster, to("table", &["pin", "a"])).await?;
     cluster.kill(2)?;
-    until_kept(cluster, &[(4, ""), (11, "pin"), (12, "a")]).await?;
+    until_retained(cluster, &[(4, ""), (11, "pin"), (12, "a")]).await?;
     let fetched = fetch(cluster, "table", 0).await?;
     ensure!(fetched.iter().map(|record| record.offset).eq([4, 11, 12]), "{fetched:?}");
     Ok(())
@@ -254,16 +254,16 @@ async fn keys_are_required(cluster: &Cluster, channel: &Channel) -> Result<()> {
     let nacks =
         vec![TokenNack { lease_token: received[0].lease_token.clone(), delay_ms: None, reject: true }];
     broker.settle(SettleRequest { queue, group, nacks, ..SettleRequest::default() }).await?;
-    until_kept(cluster, &[(0, "a"), (1, "b"), (2, "c"), (3, "pin"), (4, "")]).await
+    until_retained(cluster, &[(0, "a"), (1, "b"), (2, "c"), (3, "pin"), (4, "")]).await
 }
 
-async fn until_kept(cluster: &Cluster, expected: &[(u64, &str)]) -> Result<()> {
+async fn until_retained(cluster: &Cluster, expected: &[(u64, &str)]) -> Result<()> {
     wait::until("the queue to keep what it should", LIMIT, async || {
-        let kept = browse(cluster, "table", None).await?;
-        let kept: Vec<_> = kept.iter().map(|(offset, message)| (*offset, &message.key[..])).collect();
+        let retained = browse(cluster, "table", None).await?;
+        let retained: Vec<_> = retained.iter().map(|(offset, message)| (*offset, &message.key[..])).collect();
         ensure!(
-            kept.iter().copied().eq(expected.iter().map(|(offset, key)| (*offset, key.as_bytes()))),
-            "{kept:?}"
+            retained.iter().copied().eq(expected.iter().map(|(offset, key)| (*offset, key.as_bytes()))),
+            "{retained:?}"
         );
         Ok(())
     })

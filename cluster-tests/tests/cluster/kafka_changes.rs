@@ -229,8 +229,9 @@ async fn produce(at: &mut Connection, producer: i64, sequence: i32) -> Result<(i
 
 /// Asks as a producer does, which wants a missing topic created.
 async fn metadata(at: &mut Connection, name: &str) -> Result<MetadataResponseTopic> {
-    let wanted = vec![MetadataRequestTopic::default().with_name(Some(topic(name)))];
-    let request = MetadataRequest::default().with_topics(Some(wanted)).with_allow_auto_topic_creation(true);
+    let requested = vec![MetadataRequestTopic::default().with_name(Some(topic(name)))];
+    let request =
+        MetadataRequest::default().with_topics(Some(requested)).with_allow_auto_topic_creation(true);
     at.call(12, &request).await?.topics.pop().context("the topic has no answer")
 }
 

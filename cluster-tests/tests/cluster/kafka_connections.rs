@@ -58,10 +58,13 @@ async fn bad_requests_end_only_their_connection_and_a_node_without_quorum_ends_a
     assert_eq!(too_new[..6], [0, 0, 0, 9, 0, 35], "UNSUPPORTED_VERSION, in version 0");
 
     // The Fetch would wait for an hour, and is answered first all the same.
-    let wanted = vec![FetchPartition::default().with_partition_max_bytes(1_000)];
-    let wanted = vec![FetchTopic::default().with_topic(topic("orders")).with_partitions(wanted)];
-    good.send(12, &FetchRequest::default().with_max_wait_ms(3_600_000).with_min_bytes(1).with_topics(wanted))
-        .await?;
+    let requested = vec![FetchPartition::default().with_partition_max_bytes(1_000)];
+    let requested = vec![FetchTopic::default().with_topic(topic("orders")).with_partitions(requested)];
+    good.send(
+        12,
+        &FetchRequest::default().with_max_wait_ms(3_600_000).with_min_bytes(1).with_topics(requested),
+    )
+    .await?;
     good.send(12, &all_topics()).await?;
     let fetched = timeout(LIMIT, good.receive::<FetchRequest>(12)).await??;
     assert_eq!(fetched.responses[0].partitions[0].error_code, 0);
@@ -117,9 +120,9 @@ async fn users_log_in_over_tls_choose_a_namespace_and_are_closed_when_they_lose_
 
     let mut ann = connect().await;
     ann.log_in_by_scram("ann:shop", PASSWORD).await?;
-    let wanted =
+    let requested =
         ["orders", "payroll"].map(|name| MetadataRequestTopic::default().with_name(Some(topic(name))));
-    let asked = ann.call(12, &MetadataRequest::default().with_topics(Some(wanted.to_vec()))).await?;
+    let asked = ann.call(12, &MetadataRequest::default().with_topics(Some(requested.to_vec()))).await?;
     assert_eq!(asked.topics[1].error_code, ResponseError::TopicAuthorizationFailed.code());
     wait::until("the new topic", LIMIT, async || {
         ensure!(visible_topics(&mut ann).await? == ["orders"]);

@@ -26,7 +26,7 @@ async fn compaction_and_retention_spare_the_active_segment() {
         let cluster = &scenario.cluster;
         let client = cluster.admin_client().await?;
         Box::pin(a_burst_outlasts_retention_bytes(cluster, &client)).await.context("retention")?;
-        Box::pin(only_what_has_left_it_is_compacted(cluster, &client)).await.context("compaction")
+        Box::pin(the_active_segment_is_not_compacted(cluster, &client)).await.context("compaction")
     })
     .await;
 }
@@ -48,7 +48,7 @@ async fn a_burst_outlasts_retention_bytes(cluster: &Cluster, client: &Client) ->
     .await
 }
 
-async fn only_what_has_left_it_is_compacted(cluster: &Cluster, client: &Client) -> Result<()> {
+async fn the_active_segment_is_not_compacted(cluster: &Cluster, client: &Client) -> Result<()> {
     let compact = [("cleanup.policy", "compact"), ("delete.retention.ms", "1")];
     let topics = [
         ("default", ("segment.ms", "604800000")),
@@ -80,8 +80,8 @@ async fn only_what_has_left_it_is_compacted(cluster: &Cluster, client: &Client) 
         ("default", vec![0, 1, 2, 3, 4]),
     ] {
         wait::until("the partition to keep what it should", SOON, async || {
-            let kept = offsets(&mut leader, name).await?;
-            ensure!(kept == expected, "{name} has {kept:?}");
+            let retained = offsets(&mut leader, name).await?;
+            ensure!(retained == expected, "{name} has {retained:?}");
             Ok(())
         })
         .await?;
@@ -89,9 +89,10 @@ async fn only_what_has_left_it_is_compacted(cluster: &Cluster, client: &Client) 
 
     // kafka-go must get a record, and none that it would deliver. librdkafka must get one just before the end.
     for (version, marker_offset) in [(10, 1), (12, 4)] {
-        let wanted = vec![FetchPartition::default().with_fetch_offset(2).with_partition_max_bytes(1 << 20)];
-        let wanted = vec![FetchTopic::default().with_topic(topic("native")).with_partitions(wanted)];
-        let answer = leader.call(version, &FetchRequest::default().with_topics(wanted)).await?;
+        let requested =
+            vec![FetchPartition::default().with_fetch_offset(2).with_partition_max_bytes(1 << 20)];
+        let requested = vec![FetchTopic::default().with_topic(topic("native")).with_partitions(requested)];
+        let answer = leader.call(version, &FetchRequest::default().with_topics(requested)).await?;
         let hole = &answer.responses[0].partitions[0];
         let records = records_in(hole)?;
         ensure!(

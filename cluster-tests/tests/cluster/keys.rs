@@ -68,22 +68,22 @@ async fn other_keys_and_messages_without_one_flow() {
         let messages = [("a 0", "a"), ("a 1", "a"), ("b 0", "b"), ("0", ""), ("1", ""), ("b 1", "b")];
         client.send(QUEUE, messages.map(|(text, key)| message(text, key)).to_vec()).await?;
         let mut first = client.consumer(QUEUE, GROUP).build().await?;
-        let mut held = Vec::new();
+        let mut unacked = Vec::new();
         for expected in ["a 0", "b 0", "0", "1"] {
             let delivery = first.next().await.context("the consumer ended")??;
             ensure!(body(&delivery.message) == expected, "{delivery:?} came instead of {expected}");
-            held.push(delivery);
+            unacked.push(delivery);
         }
         let mut second = client.consumer(QUEUE, GROUP).build().await?;
         // A message that was nacked is first again, whichever consumer gets it.
-        held[0].nack().await?;
+        unacked[0].nack().await?;
         let delivery = tokio::select! {
             delivery = first.next() => delivery,
             delivery = second.next() => delivery,
         };
         let delivery = delivery.context("the consumer ended")??;
         ensure!((&*body(&delivery.message), delivery.attempt) == ("a 0", 2), "{delivery:?}");
-        held[1].ack().await?;
+        unacked[1].ack().await?;
         let delivery = tokio::select! {
             delivery = first.next() => delivery,
             delivery = second.next() => delivery,

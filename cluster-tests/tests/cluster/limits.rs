@@ -23,7 +23,7 @@ const LIMIT: Duration = Duration::from_secs(90);
 const SOON: Duration = Duration::from_secs(15);
 
 const QUEUE: &str = "orders";
-const GRAVEYARD: &str = "graveyard";
+const DLQ: &str = "graveyard";
 
 fn header(message: &Message, name: &str) -> String {
     message.headers.get(name).map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default()
@@ -33,19 +33,19 @@ fn header(message: &Message, name: &str) -> String {
 async fn settings_of_a_living_queue_change() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
-        client.create_queue(GRAVEYARD, QueueSettings::default()).await?;
+        client.create_queue(DLQ, QueueSettings::default()).await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
         send(&client, QUEUE, &["poison"]).await?;
         let mut consumer = client.consumer(QUEUE, "mail").build().await?;
         next(&mut consumer).await?.nack().await?;
 
-        let update = QueueUpdate::new().max_deliveries(2).dead_letter_queue(GRAVEYARD);
+        let update = QueueUpdate::new().max_deliveries(2).dead_letter_queue(DLQ);
         let updated = client.update_queue(QUEUE, update).await?;
         ensure!(updated.settings.max_deliveries == Some(2), "{updated:?}");
         scenario.lose_leader(QUEUE).await?;
         // This nack is the second one, so the message is given up.
         next(&mut consumer).await?.nack().await?;
-        let mut graves = client.consumer(GRAVEYARD, "undertaker").build().await?;
+        let mut graves = client.consumer(DLQ, "undertaker").build().await?;
         ensure!(body(&next(&mut graves).await?.message) == "poison", "another message was given up");
 
         let delayed = QueueUpdate::new().redelivery_delay(Duration::from_secs(1)).max_deliveries(9);
@@ -69,7 +69,7 @@ async fn settings_of_a_living_queue_change() {
             ensure!(refused.reason() == reason && refused.to_string().contains(part), "{refused}");
         }
         let cycle = QueueUpdate::new().dead_letter_queue(QUEUE);
-        let refused = client.update_queue(GRAVEYARD, cycle).await.expect_err("it is a cycle");
+        let refused = client.update_queue(DLQ, cycle).await.expect_err("it is a cycle");
         ensure!(refused.reason() == Reason::InvalidSetting, "{refused}");
         ensure!(client.get_queue(QUEUE).await?.settings == before, "a refused change changed something");
         Ok(())
@@ -81,10 +81,10 @@ async fn settings_of_a_living_queue_change() {
 async fn a_full_queue_refuses_or_lets_the_oldest_go() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
-        client.create_queue(GRAVEYARD, QueueSettings::default()).await?;
+        client.create_queue(DLQ, QueueSettings::default()).await?;
         let settings = QueueSettings {
             max_messages: Some(4),
-            dead_letter_queue: Some(GRAVEYARD.to_owned()),
+            dead_letter_queue: Some(DLQ.to_owned()),
             ..QueueSettings::default()
         };
         client.create_queue(QUEUE, settings).await?;
@@ -103,7 +103,7 @@ async fn a_full_queue_refuses_or_lets_the_oldest_go() {
         client.update_queue(QUEUE, QueueUpdate::new().overflow(Overflow::DropOldest)).await?;
         send(&client, QUEUE, &["5", "6"]).await?;
         scenario.lose_leader(QUEUE).await?;
-        let mut graves = client.consumer(GRAVEYARD, "undertaker").build().await?;
+        let mut graves = client.consumer(DLQ, "undertaker").build().await?;
         for expected in ["1", "2"] {
             let dead = next(&mut graves).await?;
             let reason = header(&dead.message, "skein-dead-letter-reason");
@@ -120,15 +120,15 @@ async fn a_full_queue_refuses_or_lets_the_oldest_go() {
 }
 
 #[tokio::test]
-async fn messages_that_nobody_takes_in_time_are_given_up() {
+async fn expired_messages_become_dead() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         // However slow the machine is, the first message is taken within this time.
         let ttl = Duration::from_secs(3);
-        client.create_queue(GRAVEYARD, QueueSettings::default()).await?;
+        client.create_queue(DLQ, QueueSettings::default()).await?;
         let settings = QueueSettings {
             message_ttl: Some(ttl),
-            dead_letter_queue: Some(GRAVEYARD.to_owned()),
+            dead_letter_queue: Some(DLQ.to_owned()),
             ..QueueSettings::default()
         };
         client.create_queue(QUEUE, settings).await?;
@@ -141,16 +141,16 @@ async fn messages_that_nobody_takes_in_time_are_given_up() {
         client.send(QUEUE, vec![message("held"), message("long"), brief]).await?;
 
         // A message that is held does not expire: its consumer may be almost done with it.
-        let held = next(&mut consumer).await?;
-        ensure!(body(&held.message) == "held", "{held:?}");
-        let mut graves = client.consumer(GRAVEYARD, "undertaker").build().await?;
+        let unacked = next(&mut consumer).await?;
+        ensure!(body(&unacked.message) == "held", "{unacked:?}");
+        let mut graves = client.consumer(DLQ, "undertaker").build().await?;
         for expected in ["brief", "long"] {
             let dead = next(&mut graves).await?;
             let reason = header(&dead.message, "skein-dead-letter-reason");
             ensure!((body(&dead.message).as_str(), reason.as_str()) == (expected, "expired"), "{dead:?}");
             dead.ack().await?;
         }
-        held.ack().await?;
+        unacked.ack().await?;
         client.send(QUEUE, vec![message("later").delay(Duration::from_secs(8))]).await?;
         expect_nothing(&mut consumer).await?;
         // A time to live counts from when the message is due.
@@ -164,7 +164,7 @@ async fn messages_that_nobody_takes_in_time_are_given_up() {
             Ok(())
         })
         .await?;
-        let dead_letters = client.get_queue(GRAVEYARD).await?.next_offset;
+        let dead_letters = client.get_queue(DLQ).await?.next_offset;
         ensure!(dead_letters == Offset::new(2), "{dead_letters} dead letters");
 
         // Messages also expire without a consumer, and without a dead-letter queue to go to.
@@ -185,10 +185,10 @@ async fn messages_that_nobody_takes_in_time_are_given_up() {
 async fn dead_letters_go_back_to_where_they_came_from() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
-        client.create_queue(GRAVEYARD, QueueSettings::default()).await?;
+        client.create_queue(DLQ, QueueSettings::default()).await?;
         let settings = QueueSettings {
             max_deliveries: Some(1),
-            dead_letter_queue: Some(GRAVEYARD.to_owned()),
+            dead_letter_queue: Some(DLQ.to_owned()),
             ..QueueSettings::default()
         };
         client.create_queue(QUEUE, settings).await?;
@@ -201,7 +201,7 @@ async fn dead_letters_go_back_to_where_they_came_from() {
         wait_for_graves(&client, 3).await?;
         scenario.lose_leader(QUEUE).await?;
         let only_eu = RedriveOptions::new().header("region", "eu");
-        let moved = client.redrive(GRAVEYARD, only_eu, |_| {}).await?;
+        let moved = client.redrive(DLQ, only_eu, |_| {}).await?;
         ensure!((moved.moved_count, moved.left_count) == (2, 1), "{moved:?}");
         for _ in 0..2 {
             let back = next(&mut consumer).await?;
@@ -209,7 +209,7 @@ async fn dead_letters_go_back_to_where_they_came_from() {
             ensure!(back.message.headers.len() == 1, "the headers of its death stayed: {:?}", back.message);
             back.ack().await?;
         }
-        let moved = client.redrive(GRAVEYARD, RedriveOptions::new(), |_| {}).await?;
+        let moved = client.redrive(DLQ, RedriveOptions::new(), |_| {}).await?;
         ensure!((moved.moved_count, moved.left_count) == (1, 0), "{moved:?}");
         ensure!(take_bodies(&mut consumer, 1).await? == ["us"], "another one came back");
         expect_nothing(&mut consumer).await
@@ -222,20 +222,20 @@ async fn dead_letters_go_back_to_where_they_came_from() {
 async fn dead_letters_wait_in_order_until_there_is_room() {
     scenario::run(LIMIT, async |scenario| {
         const DEAD: usize = 600;
-        const ROOM: u64 = 30;
+        const CAPACITY: u64 = 30;
         let client = scenario.client().await?;
-        let small = QueueSettings { max_messages: Some(ROOM), ..QueueSettings::default() };
-        client.create_queue(GRAVEYARD, small).await?;
-        client.create_group(GRAVEYARD, "undertaker", Position::First).await?;
+        let small = QueueSettings { max_messages: Some(CAPACITY), ..QueueSettings::default() };
+        client.create_queue(DLQ, small).await?;
+        client.create_group(DLQ, "undertaker", Position::First).await?;
         create_hopeless_queue(&client).await?;
         let expected: Vec<_> = (0..DEAD).map(|number| number.to_string()).collect();
         let texts: Vec<_> = expected.iter().map(String::as_str).collect();
         send(&client, QUEUE, &texts).await?;
-        wait_for_graves(&client, ROOM).await?;
+        wait_for_graves(&client, CAPACITY).await?;
         scenario.lose_leader(QUEUE).await?;
-        wait_for_graves(&client, ROOM).await?;
-        client.update_queue(GRAVEYARD, QueueUpdate::new().no_max_messages()).await?;
-        let mut graves = client.consumer(GRAVEYARD, "undertaker").build().await?;
+        wait_for_graves(&client, CAPACITY).await?;
+        client.update_queue(DLQ, QueueUpdate::new().no_max_messages()).await?;
+        let mut graves = client.consumer(DLQ, "undertaker").build().await?;
         ensure!(take_bodies(&mut graves, DEAD).await? == expected, "they came in another order");
         wait_for_graves(&client, DEAD as u64).await
     })
@@ -244,14 +244,14 @@ async fn dead_letters_wait_in_order_until_there_is_room() {
 
 /// The messages are given up again as soon as they are back.
 #[tokio::test]
-async fn what_was_there_when_it_began_is_moved_and_nothing_else() {
+async fn a_redrive_moves_only_messages_present_at_its_start() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
-        client.create_queue(GRAVEYARD, QueueSettings::default()).await?;
+        client.create_queue(DLQ, QueueSettings::default()).await?;
         create_hopeless_queue(&client).await?;
         client.send(QUEUE, vec![Message::new("late"); 5]).await?;
         wait_for_graves(&client, 5).await?;
-        let moved = client.redrive(GRAVEYARD, RedriveOptions::new(), |_| {});
+        let moved = client.redrive(DLQ, RedriveOptions::new(), |_| {});
         let moved = time::timeout(SOON, moved).await.context("it chases what it has moved")??;
         ensure!((moved.moved_count, moved.left_count) == (5, 0), "{moved:?}");
         wait_for_graves(&client, 10).await
@@ -261,12 +261,12 @@ async fn what_was_there_when_it_began_is_moved_and_nothing_else() {
 
 /// The message is given up in its dead-letter queue as well, and moved back the same way.
 #[tokio::test]
-async fn who_dies_twice_remembers_where_it_came_from_at_first() {
+async fn a_message_dead_lettered_twice_keeps_its_first_origin() {
     scenario::run(LIMIT, async |scenario| {
-        const CRYPT: &str = "crypt";
+        const SECOND_DLQ: &str = "crypt";
         let client = scenario.client().await?;
-        client.create_queue(CRYPT, QueueSettings::default()).await?;
-        for (queue, dead_letter_queue) in [(GRAVEYARD, CRYPT), (QUEUE, GRAVEYARD)] {
+        client.create_queue(SECOND_DLQ, QueueSettings::default()).await?;
+        for (queue, dead_letter_queue) in [(DLQ, SECOND_DLQ), (QUEUE, DLQ)] {
             let dead_letter_queue = Some(dead_letter_queue.to_owned());
             client.create_queue(queue, QueueSettings { dead_letter_queue, ..Default::default() }).await?;
         }
@@ -282,18 +282,18 @@ async fn who_dies_twice_remembers_where_it_came_from_at_first() {
             names.map(|name| header(message, &format!("skein-dead-letter-{name}"))).join(" ")
         };
         ensure!(told(&reject(QUEUE, "mail").await?).trim().is_empty(), "it has died before");
-        let dead = reject(GRAVEYARD, "undertaker").await?;
+        let dead = reject(DLQ, "undertaker").await?;
         ensure!(told(&dead) == "orders mail 0 rejected", "{dead:?}");
         scenario.lose_leader(QUEUE).await?;
-        let mut crypt = client.consumer(CRYPT, "watch").build().await?;
+        let mut crypt = client.consumer(SECOND_DLQ, "watch").build().await?;
         let twice = next(&mut crypt).await?.message;
         ensure!(told(&twice) == "graveyard undertaker 0 rejected", "{twice:?}");
         ensure!(header(&twice, "skein-dead-letter-first-group") == "mail", "{twice:?}");
 
-        client.redrive(CRYPT, RedriveOptions::new(), |_| {}).await?;
-        let back = reject(GRAVEYARD, "watch").await?;
+        client.redrive(SECOND_DLQ, RedriveOptions::new(), |_| {}).await?;
+        let back = reject(DLQ, "watch").await?;
         ensure!(back.headers.keys().eq(dead.headers.keys()) && told(&back) == told(&dead), "{back:?}");
-        client.redrive(GRAVEYARD, RedriveOptions::new(), |_| {}).await?;
+        client.redrive(DLQ, RedriveOptions::new(), |_| {}).await?;
         let alive = reject(QUEUE, "mail").await?;
         ensure!(alive.headers.is_empty(), "{alive:?}");
         Ok(())
@@ -302,23 +302,23 @@ async fn who_dies_twice_remembers_where_it_came_from_at_first() {
 }
 
 #[tokio::test]
-async fn what_a_full_queue_has_no_room_for_stays_a_dead_letter() {
+async fn dead_letters_that_a_full_queue_refuses_stay_dead_letters() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
-        client.create_queue(GRAVEYARD, QueueSettings::default()).await?;
+        client.create_queue(DLQ, QueueSettings::default()).await?;
         let small = QueueSettings { max_messages: Some(2), ..QueueSettings::default() };
         client.create_queue(QUEUE, small).await?;
         let letter = |text| Message::new(text).header("skein-dead-letter-queue", QUEUE);
-        client.send(GRAVEYARD, ["one", "two", "three"].map(letter).into()).await?;
+        client.send(DLQ, ["one", "two", "three"].map(letter).into()).await?;
         let mut moved_count = 0;
         let options = RedriveOptions::new;
-        let ended = client.redrive(GRAVEYARD, options(), |so_far| moved_count = so_far.moved_count).await;
+        let ended = client.redrive(DLQ, options(), |so_far| moved_count = so_far.moved_count).await;
         let refused = ended.err().context("more was moved than there is room for")?;
         let is_full = refused.reason() == Reason::QueueFull;
         let is_third = matches!(refused, RedriveError::NotMoved { offset, .. } if offset.get() == 2);
         ensure!(is_full && is_third && moved_count == 2, "{refused}, after {moved_count}");
         client.update_queue(QUEUE, QueueUpdate::new().no_max_messages()).await?;
-        let moved = client.redrive(GRAVEYARD, options(), |_| {}).await?;
+        let moved = client.redrive(DLQ, options(), |_| {}).await?;
         ensure!((moved.moved_count, moved.left_count) == (1, 0), "{moved:?}");
         let mut consumer = client.consumer(QUEUE, "mail").build().await?;
         ensure!(take_bodies(&mut consumer, 3).await? == ["one", "two", "three"]);
@@ -331,7 +331,7 @@ async fn what_a_full_queue_has_no_room_for_stays_a_dead_letter() {
 async fn create_hopeless_queue(client: &Client) -> Result<()> {
     let settings = QueueSettings {
         message_ttl: Some(Duration::from_millis(1)),
-        dead_letter_queue: Some(GRAVEYARD.to_owned()),
+        dead_letter_queue: Some(DLQ.to_owned()),
         ..QueueSettings::default()
     };
     client.create_queue(QUEUE, settings).await?;
@@ -341,7 +341,7 @@ async fn create_hopeless_queue(client: &Client) -> Result<()> {
 
 /// Each leader sends the messages that it finds: more than its predecessor, or only a part of those.
 #[tokio::test]
-async fn what_is_moved_again_with_others_is_stored_once() {
+async fn overlapping_routed_batches_store_each_message_once() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
@@ -378,7 +378,7 @@ async fn what_is_moved_again_with_others_is_stored_once() {
 
 async fn wait_for_graves(client: &Client, count: u64) -> Result<()> {
     wait::until("the dead letters to be moved", SOON, async || {
-        let dead_letters = client.get_queue(GRAVEYARD).await?.next_offset;
+        let dead_letters = client.get_queue(DLQ).await?.next_offset;
         ensure!(dead_letters == Offset::new(count), "{dead_letters} were");
         Ok(())
     })
@@ -386,7 +386,7 @@ async fn wait_for_graves(client: &Client, count: u64) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_queue_that_nobody_uses_goes() {
+async fn an_unused_queue_expires() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         let expires = Duration::from_secs(5);
@@ -418,20 +418,20 @@ async fn a_queue_that_nobody_uses_goes() {
 }
 
 #[tokio::test]
-async fn what_a_consumer_rejects_is_given_up_at_once() {
+async fn a_rejected_message_is_dead_at_once() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
-        client.create_queue(GRAVEYARD, QueueSettings::default()).await?;
-        let dead_letter_queue = Some(GRAVEYARD.to_owned());
+        client.create_queue(DLQ, QueueSettings::default()).await?;
+        let dead_letter_queue = Some(DLQ.to_owned());
         client.create_queue(QUEUE, QueueSettings { dead_letter_queue, ..QueueSettings::default() }).await?;
         send(&client, QUEUE, &["hopeless", "fine", "as bad"]).await?;
         let mut consumer = client.consumer(QUEUE, "mail").build().await?;
         next(&mut consumer).await?.reject().await?;
         ensure!(take_bodies(&mut consumer, 1).await? == ["fine"], "others are not concerned");
-        let held = next(&mut consumer).await?;
+        let unacked = next(&mut consumer).await?;
         scenario.lose_leader(QUEUE).await?;
-        held.reject().await?;
-        let mut graves = client.consumer(GRAVEYARD, "undertaker").build().await?;
+        unacked.reject().await?;
+        let mut graves = client.consumer(DLQ, "undertaker").build().await?;
         for expected in ["hopeless", "as bad"] {
             let dead = next(&mut graves).await?;
             let header = |name| header(&dead.message, name);

@@ -57,7 +57,7 @@ async fn hears_nothing(client: &Client) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_keeps_what_it_holds_while_clocks_are_set() {
+async fn a_consumer_keeps_its_leases_while_clocks_are_set() {
     scenario::run_with(&on_machines(), LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
@@ -65,14 +65,14 @@ async fn a_consumer_keeps_what_it_holds_while_clocks_are_set() {
         client.producer(QUEUE).build().await?.send(Message::new("goose")).await?.await?;
         let mut consumer = client.consumer(QUEUE, "mail").build().await?;
         let next = time::timeout(DELIVERY_LIMIT, consumer.next()).await.context("nothing comes")?;
-        let held = next.context("the consumer ended")??;
+        let unacked = next.context("the consumer ended")??;
         for ahead_ms in [HOUR_MS, -HOUR_MS, 0] {
             for node_id in scenario.cluster.node_ids() {
                 machine::set_clock(&scenario.cluster, &scenario.recorder, node_id, ahead_ms)?;
             }
             hears_nothing(&client).await.with_context(|| format!("{ahead_ms} ms ahead"))?;
         }
-        held.ack().await?;
+        unacked.ack().await?;
         ensure!(client.get_group(QUEUE, "mail").await?.unacked_count == 0, "the ack was not kept");
         Ok(())
     })

@@ -28,7 +28,7 @@ const END_LIMIT: Duration = Duration::from_secs(20);
 const REMOVED_EXIT: i32 = 3;
 
 /// This many confirms show that the cluster carries on.
-const CARRIES_ON: usize = 300;
+const PROGRESS_CONFIRMS: usize = 300;
 const CARRY_ON_LIMIT: Duration = Duration::from_secs(30);
 
 /// Leaders are spread again within this time: the cluster must have been quiet for 15 s before.
@@ -38,7 +38,7 @@ const BALANCE_LIMIT: Duration = Duration::from_secs(60);
 async fn a_node_that_lost_its_data_is_replaced_and_the_others_can_then_fail() {
     scenario::run(LIMIT, async |scenario| {
         let mut load = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         kill(&mut scenario.cluster, &scenario.recorder, 3)?;
         fs::remove_dir_all(scenario.cluster.data_dir(3)?)?;
         scenario.cluster.restart(3)?;
@@ -55,7 +55,7 @@ async fn a_node_that_lost_its_data_is_replaced_and_the_others_can_then_fail() {
         // The new node counts: with it, the cluster can do without either of the others.
         for node_id in [1, 2] {
             kill(&mut scenario.cluster, &scenario.recorder, node_id)?;
-            scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
             scenario.cluster.heal().await?;
         }
         scenario.suspect = Some(4);
@@ -77,17 +77,17 @@ async fn a_cluster_grows_from_one_to_five_and_shrinks_to_three_under_load() {
                 load.1.add(scenario.cluster.channel(node_id)?);
             }
             scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
-            scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         }
         // The first node, which has led everything, is removed, and then the newest.
         for node_id in [1, 5] {
             scenario.cluster.remove(node_id).await?;
             scenario.cluster.wait_removed(node_id, SETTLE_LIMIT).await?;
             scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
-            scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         }
         kill_leader(&mut scenario.cluster, &scenario.recorder, "orders").await?;
-        scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         scenario.finish(load).await
     })
     .await;
@@ -97,7 +97,7 @@ async fn a_cluster_grows_from_one_to_five_and_shrinks_to_three_under_load() {
 async fn nodes_die_while_another_one_joins() {
     scenario::run(LIMIT, async |scenario| {
         let mut load = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         let invitation = scenario.cluster.invite(Some(2)).await?;
         scenario.cluster.join(&invitation, "")?;
         let joining = invitation.node_id;
@@ -123,7 +123,7 @@ async fn nodes_die_while_another_one_joins() {
         // killed.
         for _ in 0..3 {
             let killed = kill_leader(&mut scenario.cluster, &scenario.recorder, "orders").await?;
-            scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
             scenario.cluster.restart(killed)?;
         }
         scenario.cluster.wait_removed(2, SETTLE_LIMIT).await?;
@@ -155,7 +155,7 @@ async fn a_drained_node_leads_nothing_and_leaders_spread_again_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_joins_or_leaves_who_should_not() {
+async fn invalid_joins_and_removals_are_refused() {
     let setup = Setup { shards: 2, ..Setup::default() };
     scenario::run_with(&setup, LIMIT, async |scenario| {
         let mut cluster = ClusterClient::new(scenario.cluster.channel(1)?);
@@ -213,13 +213,13 @@ async fn a_node_that_was_removed_while_it_was_away_stays_out() {
 async fn a_node_that_is_leaving_may_stay_after_all() {
     scenario::run(LIMIT, async |scenario| {
         let load = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         let client = scenario.client().await?;
         // Node 3 gives up some of its leaderships and replicas. The rest is needed as long as node 2 is away.
         kill(&mut scenario.cluster, &scenario.recorder, 2)?;
         client.remove_node(NodeId::new(3)).await?;
         wait_led(&scenario.cluster, |leads| leads[2] == 0, END_LIMIT).await?;
-        scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         client.cancel_removal(NodeId::new(3)).await?;
         client.cancel_removal(NodeId::new(3)).await?;
         scenario.cluster.heal().await?;

@@ -45,7 +45,7 @@ async fn imported_definitions_serve_amqp_clients_and_the_management_api() {
     scenario::run_with(&Setup { shards: 1, ..Setup::patient() }.secured(), LIMIT, async |scenario| {
         let (cluster, admin) = (&scenario.cluster, scenario.client().await?);
         Box::pin(a_dry_run_foresees_the_import(cluster, &admin)).await.context("import")?;
-        Box::pin(users_that_exist_keep_what_they_have(cluster, &admin)).await.context("second import")?;
+        Box::pin(existing_users_are_unchanged(cluster, &admin)).await.context("second import")?;
 
         let follower = cluster.follower_of("jobs").await?;
         let (mut tunnels, connector) =
@@ -73,7 +73,9 @@ async fn imported_definitions_serve_amqp_clients_and_the_management_api() {
         let _consumer =
             channel.basic_consume("orders".into(), "".into(), options, FieldTable::default()).await?;
         Box::pin(a_follower_counts_and_lists(cluster, follower)).await.context("management API")?;
-        Box::pin(each_sees_what_it_may(cluster, follower)).await.context("access to the management API")
+        Box::pin(users_see_only_permitted_resources(cluster, follower))
+            .await
+            .context("access to the management API")
     })
     .await;
 }
@@ -227,7 +229,7 @@ async fn a_dry_run_foresees_the_import(cluster: &Cluster, admin: &Client) -> Res
 }
 
 /// That the password stays is seen when the user logs in.
-async fn users_that_exist_keep_what_they_have(cluster: &Cluster, admin: &Client) -> Result<()> {
+async fn existing_users_are_unchanged(cluster: &Cluster, admin: &Client) -> Result<()> {
     let wider = json!({
         "users": [
             { "name": "app", "password": "wrong", "tags": "administrator" },
@@ -291,7 +293,7 @@ async fn a_follower_counts_and_lists(cluster: &Cluster, node_id: u64) -> Result<
     Ok(())
 }
 
-async fn each_sees_what_it_may(cluster: &Cluster, node_id: u64) -> Result<()> {
+async fn users_see_only_permitted_resources(cluster: &Cluster, node_id: u64) -> Result<()> {
     for (user, path, names) in [
         (WATCHER, "queues", &["jobs", "orders", "secret"][..]),
         (WATCHER, "vhosts", &["/", "shop"][..]),

@@ -37,7 +37,7 @@ const HOME: u64 = 1;
 const WINDOW: u64 = 20;
 
 /// The consumer acks the first messages last, so it holds them across all changes.
-const HELD: u32 = 5;
+const UNACKED: u32 = 5;
 
 type Duplex<Q, A> = (mpsc::UnboundedSender<Q>, Streaming<A>);
 
@@ -126,7 +126,7 @@ impl Worker {
             {
                 ensure!(message.body == offset.to_string(), "offset {offset} holds {:?}", message.body);
                 ensure!(self.seen.insert(offset), "{offset} is delivered twice");
-                if offset >= HELD.into() {
+                if offset >= UNACKED.into() {
                     self.ack(offset, 1)?;
                 }
             }
@@ -182,7 +182,7 @@ async fn nothing_is_lost_or_doubled(to: &str) {
             both = async { tokio::try_join!(publishing, changing) } => both?.0,
             failed = working => return failed,
         };
-        worker.ack(0, HELD)?;
+        worker.ack(0, UNACKED)?;
         while (worker.seen.len() as u64) < confirmed || worker.acks_answered < worker.acks_sent {
             worker.step().await?;
         }

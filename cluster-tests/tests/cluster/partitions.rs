@@ -46,7 +46,7 @@ const LATE: Duration = Duration::from_millis(150);
 /// How long a client gives a node to answer.
 const ANSWER_LIMIT: Duration = Duration::from_millis(3_300);
 
-/// What a node logs each time that it begins to lead a shard.
+/// The message that a node logs each time that it begins to lead a shard.
 const LEADS: &str = "server: serving as leader";
 
 /// Longer than a cluster must be quiet before leaders are spread.
@@ -107,7 +107,7 @@ async fn terms_led_by_others(cluster: &Cluster, node_id: u64) -> Result<BTreeMap
 }
 
 /// Waits until another node leads the queue's shard, and the node itself reports that it leads nothing.
-async fn wait_given_up(cluster: &Cluster, node_id: u64) -> Result<()> {
+async fn wait_stepped_down(cluster: &Cluster, node_id: u64) -> Result<()> {
     wait::until(&format!("node {node_id} to give {QUEUE} up"), RESUME_LIMIT, async || {
         let leader = cluster.leader_of(QUEUE).await?;
         ensure!(leader != node_id, "it is still the newest leader");
@@ -124,7 +124,7 @@ async fn a_leader_that_is_cut_off_gives_up_and_is_followed() {
     run(CUT_OFF, async |scenario| {
         let leader = scenario.cluster.leader_of(QUEUE).await?;
         cut_off(&scenario.cluster, &scenario.recorder, leader)?;
-        wait_given_up(&scenario.cluster, leader).await?;
+        wait_stepped_down(&scenario.cluster, leader).await?;
         scenario.wait_each_confirmed(EACH_CONFIRMS, RESUME_LIMIT).await
     })
     .await;
@@ -135,7 +135,7 @@ async fn a_leader_that_nobody_hears_gives_up_and_is_followed() {
     run(NOT_HEARD, async |scenario| {
         let leader = scenario.cluster.leader_of(QUEUE).await?;
         let_nobody_hear(&scenario.cluster, &scenario.recorder, leader)?;
-        wait_given_up(&scenario.cluster, leader).await?;
+        wait_stepped_down(&scenario.cluster, leader).await?;
         scenario.wait_each_confirmed(EACH_CONFIRMS, RESUME_LIMIT).await
     })
     .await;
@@ -146,7 +146,7 @@ async fn a_leader_that_hears_nobody_gives_up_and_is_followed() {
     run(HEARS_NOBODY, async |scenario| {
         let leader = scenario.cluster.leader_of(QUEUE).await?;
         let_hear_nobody(&scenario.cluster, &scenario.recorder, leader)?;
-        wait_given_up(&scenario.cluster, leader).await?;
+        wait_stepped_down(&scenario.cluster, leader).await?;
         scenario.wait_each_confirmed(EACH_CONFIRMS, RESUME_LIMIT).await
     })
     .await;
@@ -324,7 +324,7 @@ async fn a_queue_whose_shard_does_not_hear_of_it_is_there_once_it_does() {
 
 /// If the first of two partitions has made a change, the caller must not be told that nothing was done.
 #[tokio::test]
-async fn what_only_some_partitions_could_do_has_an_unknown_outcome() {
+async fn a_call_that_succeeds_on_only_some_partitions_has_an_unknown_outcome() {
     scenario::run_with(&linked(), LIMIT, async |scenario| {
         scenario.require(CUT_PAIR);
         let client = scenario.client().await?;

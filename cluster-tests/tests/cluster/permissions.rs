@@ -521,13 +521,13 @@ async fn call(caller: &Caller, method: &str, request: Vec<u8>) -> Result<(), Sta
     grpc.ready().await.map_err(|error| Status::unknown(error.to_string()))?;
     let path = format!("/skein.broker.v1.{method}").parse().expect("a path");
     let request = Request::new(tokio_stream::once(Bytes::from(request)));
-    grpc.streaming(request, path, Encoded).await?.into_inner().message().await.map(drop)
+    grpc.streaming(request, path, RawCodec).await?.into_inner().message().await.map(drop)
 }
 
 /// Passes messages through as they are encoded.
-struct Encoded;
+struct RawCodec;
 
-impl Codec for Encoded {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = ();
     type Encoder = Self;
@@ -542,7 +542,7 @@ impl Codec for Encoded {
     }
 }
 
-impl Encoder for Encoded {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -552,7 +552,7 @@ impl Encoder for Encoded {
     }
 }
 
-impl Decoder for Encoded {
+impl Decoder for RawCodec {
     type Item = ();
     type Error = Status;
 

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 /// Limit for a step whose speed is not in question.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STEP_LIMIT: Duration = Duration::from_secs(30);
 
 /// Runs scripts in which `skein` talks to one cluster.
 struct Shell {
@@ -48,7 +48,7 @@ impl Shell {
 
 /// Returns the exit code, stdout and stderr.
 async fn end_of(child: Child) -> Result<(Option<i32>, String, String)> {
-    let Output { status, stdout, stderr } = time::timeout(PATIENCE, child.wait_with_output()).await??;
+    let Output { status, stdout, stderr } = time::timeout(STEP_LIMIT, child.wait_with_output()).await??;
     Ok((status.code(), String::from_utf8(stdout)?, String::from_utf8(stderr)?))
 }
 
@@ -59,7 +59,7 @@ async fn commands_say_what_became_of_each_message() -> Result<()> {
     let shell = Shell { servers: cluster.addresses().join(",") };
     Box::pin(publishing_ends_while_stdin_is_open(&shell, &client)).await?;
     Box::pin(a_slow_reader_gets_each_message_once(&shell, &client)).await?;
-    Box::pin(what_cannot_be_written_goes_back(&shell, &client)).await?;
+    Box::pin(unwritten_messages_are_requeued(&shell, &client)).await?;
     Box::pin(bodies_and_answers_come_back_as_they_were(&shell, &client)).await?;
 
     shell.run("skein queue create once --partitions 2 --dedup-window 1m").await?;
@@ -85,7 +85,7 @@ async fn publishing_ends_while_stdin_is_open(shell: &Shell, client: &Client) -> 
     let mut child = shell.start("exec skein publish long")?;
     let mut stdin = child.stdin.take().context("no stdin")?;
     stdin.write_all(b"a\nb\n").await?;
-    wait::until("two messages", PATIENCE, async || {
+    wait::until("two messages", STEP_LIMIT, async || {
         ensure!(client.get_queue("long").await?.message_count == 2);
         Ok(())
     })
@@ -101,13 +101,13 @@ async fn a_slow_reader_gets_each_message_once(shell: &Shell, client: &Client) ->
     shell.run("skein queue create slow --lease 1s; seq -f %01000g 300 | skein publish slow").await?;
     let child = shell.start("exec skein consume slow --count 300")?;
     // Nothing reads its output until a lease that began after its own has expired.
-    wait::until("the leases", PATIENCE, async || {
+    wait::until("the leases", STEP_LIMIT, async || {
         ensure!(client.get_group("slow", "default").await?.leased_count == 300);
         Ok(())
     })
     .await?;
     for attempt in [1, 2] {
-        let received = client.receive("slow", "clock", 1_000, PATIENCE).await?;
+        let received = client.receive("slow", "clock", 1_000, STEP_LIMIT).await?;
         ensure!(received.first().is_some_and(|first| first.attempt == attempt), "no attempt {attempt}");
     }
     let (code, stdout, stderr) = end_of(child).await?;
@@ -116,21 +116,21 @@ async fn a_slow_reader_gets_each_message_once(shell: &Shell, client: &Client) ->
     Ok(())
 }
 
-async fn what_cannot_be_written_goes_back(shell: &Shell, client: &Client) -> Result<()> {
+async fn unwritten_messages_are_requeued(shell: &Shell, client: &Client) -> Result<()> {
     shell.run("skein queue create cut --lease 1h; seq -f %01000g 500 | skein publish cut").await?;
     for (group, options) in [("counted", "--count 500"), ("streamed", "")] {
         let script = format!("skein consume cut --group {group} {options} | head -1");
         shell.run(&format!("skein group create cut spare-{group}")).await?;
         let (_, _, stderr) = end_of(shell.start(&script)?).await?;
         ensure!(stderr.contains(&format!("creating the group \"{group}\" beside")), "{stderr}");
-        wait::until("the unwritten messages", PATIENCE, async || {
+        wait::until("the unwritten messages", STEP_LIMIT, async || {
             let found = client.get_group("cut", group).await?;
             let acked = format!("reading; {} message", 500 - found.unacked_count);
             ensure!(found.leased_count == 0 && stderr.contains(&acked), "{found:?}: {stderr}");
             Ok(())
         })
         .await?;
-        let again = client.receive("cut", group, 500, PATIENCE).await?;
+        let again = client.receive("cut", group, 500, STEP_LIMIT).await?;
         let spent_count = again.iter().filter(|received| received.attempt > 1).count();
         ensure!(!again.is_empty() && spent_count <= 1, "{group}: {spent_count} have spent an attempt");
     }

@@ -38,7 +38,7 @@ const PROMPT_LIMIT: Duration = Duration::from_secs(25);
 const SOON: Duration = Duration::from_secs(15);
 
 /// This many confirms show that the cluster carries on.
-const CARRIES_ON: usize = 300;
+const PROGRESS_CONFIRMS: usize = 300;
 const CARRY_ON_LIMIT: Duration = Duration::from_secs(30);
 
 /// How much later a leader dies in each round, in confirms.
@@ -182,10 +182,10 @@ async fn partitions_that_were_there_from_the_beginning_wait_for_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_let_go_of_comes_back_as_a_snapshot_also_after_restarts() {
+async fn a_deleted_replica_returns_by_snapshot_also_after_restarts() {
     scenario::run(LIMIT, async |scenario| {
         let mut load = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         for node_id in [4, 5] {
             let invitation = scenario.cluster.invite(None).await?;
             ensure!(invitation.node_id == node_id, "it gets the id {}", invitation.node_id);
@@ -202,7 +202,7 @@ async fn what_was_let_go_of_comes_back_as_a_snapshot_also_after_restarts() {
         .await?;
         for node_id in [1, 2, 3] {
             kill(&mut scenario.cluster, &scenario.recorder, node_id)?;
-            scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
             scenario.cluster.heal().await?;
         }
         for node_id in [4, 5] {
@@ -212,7 +212,7 @@ async fn what_was_let_go_of_comes_back_as_a_snapshot_also_after_restarts() {
         scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
         for _ in 0..2 {
             kill_leader(&mut scenario.cluster, &scenario.recorder, "orders").await?;
-            scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
             scenario.cluster.heal().await?;
         }
         scenario.finish(load).await
@@ -224,7 +224,7 @@ async fn what_was_let_go_of_comes_back_as_a_snapshot_also_after_restarts() {
 async fn there_are_as_many_replicas_as_are_asked_for_and_five_survive_the_loss_of_two() {
     scenario::run_with(&five(), LIMIT, async |scenario| {
         let load = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         let client = scenario.client().await?;
         for wrong in [0, 2, 4, 9] {
             let refused = client.set_replicas(wrong).await.err().map(|error| error.reason());
@@ -240,12 +240,12 @@ async fn there_are_as_many_replicas_as_are_asked_for_and_five_survive_the_loss_o
                 Ok(())
             })
             .await?;
-            scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         }
         for node_id in [2, 4] {
             kill(&mut scenario.cluster, &scenario.recorder, node_id)?;
         }
-        scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         scenario.cluster.heal().await?;
         scenario.finish(load).await
     })
@@ -257,7 +257,7 @@ async fn leaders_die_while_replicas_come_and_go() {
     scenario::run_with(&five(), LIMIT, async |scenario| {
         scenario.require(KILL_LEADER);
         let load = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         let client = scenario.client().await?;
         for (round, replicas) in (0..).zip([5, 3, 5, 3, 5, 3, 5, 3]) {
             client.set_replicas(replicas).await?;
@@ -265,7 +265,7 @@ async fn leaders_die_while_replicas_come_and_go() {
             // discarded yet.
             scenario.wait_confirmed(LATER_BY * round, CARRY_ON_LIMIT).await?;
             let dead = kill_leader(&mut scenario.cluster, &scenario.recorder, "orders").await?;
-            scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
+            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
             scenario.cluster.restart(dead)?;
             scenario.cluster.wait_ready().await?;
         }

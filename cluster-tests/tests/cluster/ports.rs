@@ -35,7 +35,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
 /// This many confirms show that the cluster carries on.
-const CARRIES_ON: usize = 100;
+const PROGRESS_CONFIRMS: usize = 100;
 
 /// The nodes' limit of connections in the tests that reach it.
 const CONNECTIONS_MAX: usize = 30;
@@ -139,9 +139,9 @@ async fn with_two_ports_nodes_forward_fail_over_and_join_and_clients_get_no_peer
 
         let plan = Plan { queues: vec!["invoices".to_owned()], ..Plan::default() };
         let mut load = scenario.start(&plan).await?;
-        scenario.wait_confirmed(CARRIES_ON, STEP_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, STEP_LIMIT).await?;
         scenario.lose_leader("invoices").await?;
-        scenario.wait_confirmed(CARRIES_ON, STEP_LIMIT).await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, STEP_LIMIT).await?;
         scenario.cluster.heal().await?;
 
         let cluster = &mut scenario.cluster;
@@ -177,7 +177,7 @@ async fn a_rolling_restart_leaves_the_old_port_to_peers_and_gives_clients_a_new_
             cluster.set_variables(node_id, &[("SKEIN_LISTEN_PEER", old.to_string().leak())])?;
             kill(cluster, &scenario.recorder, node_id)?;
             cluster.heal().await?;
-            scenario.wait_confirmed(CARRIES_ON, STEP_LIMIT).await?;
+            scenario.wait_confirmed(PROGRESS_CONFIRMS, STEP_LIMIT).await?;
         }
         for new in clients.values() {
             let answer = ClusterClient::new(channel(*new)?).get_cluster(GetClusterRequest {}).await?;

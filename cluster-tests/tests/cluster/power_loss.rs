@@ -123,7 +123,7 @@ async fn all_nodes_lose_their_power_at_once_with_a_page_cache_between() {
 
 /// One record of the checkpoint is a file of its own then, and what it replaces in the log is gone.
 #[tokio::test]
-async fn what_a_checkpoint_has_of_a_purged_log_outlives_the_power() {
+async fn the_checkpoint_of_a_purged_log_survives_power_loss() {
     if let Some(why) = power::unavailable() {
         return scenario::skip(&why);
     }

@@ -26,7 +26,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 
 pub(super) const QUEUE: &str = "orders";
 const GROUP: &str = "stock";
-const GRAVEYARD: &str = "graves";
+const DLQ: &str = "graves";
 
 const KEYS: usize = 30;
 const MESSAGES_PER_KEY: usize = 100;
@@ -342,8 +342,8 @@ async fn dead_letters_go_from_partitions_to_partitions_and_back() {
     scenario::run(LIMIT, async |scenario| {
         scenario.require(KILL_LEADER);
         let client = scenario.client().await?;
-        client.create_queue(GRAVEYARD, partitions(3)).await?;
-        let dead_letter_queue = Some(GRAVEYARD.to_owned());
+        client.create_queue(DLQ, partitions(3)).await?;
+        let dead_letter_queue = Some(DLQ.to_owned());
         let settings = QueueSettings { max_deliveries: Some(1), dead_letter_queue, ..partitions(2) };
         client.create_queue(QUEUE, settings).await?;
         let bodies: BTreeSet<_> = (0..90).map(|number| number.to_string()).collect();
@@ -358,7 +358,7 @@ async fn dead_letters_go_from_partitions_to_partitions_and_back() {
             next(&mut consumer).await?.nack().await?;
             if number == bodies.len() / 3 {
                 let dead = kill_leader(&mut scenario.cluster, &scenario.recorder, "graves/0").await?;
-                client.update_queue(GRAVEYARD, QueueUpdate::new().partitions(5)).await?;
+                client.update_queue(DLQ, QueueUpdate::new().partitions(5)).await?;
                 scenario.cluster.restart(dead)?;
             }
         }
@@ -368,31 +368,30 @@ async fn dead_letters_go_from_partitions_to_partitions_and_back() {
             Ok(())
         })
         .await?;
-        let stored = stored_in(&client, GRAVEYARD, 5).await?;
+        let stored = stored_in(&client, DLQ, 5).await?;
         ensure!(stored.iter().sum::<u64>() == bodies.len() as u64, "{stored:?}");
         ensure!(
             stored.iter().filter(|count| **count > 0).count() > 1,
             "all are in one partition: {stored:?}"
         );
-        let mut graves = client.consumer(GRAVEYARD, "undertaker").build().await?;
+        let mut graves = client.consumer(DLQ, "undertaker").build().await?;
         let dead = next(&mut graves).await?;
         let header = |name: &str| dead.message.headers.get(name).map(|value| String::from_utf8_lossy(value));
         ensure!(header("skein-dead-letter-queue").as_deref() == Some(QUEUE), "{dead:?}");
         ensure!(header("skein-dead-letter-partition").is_some(), "{dead:?}");
         graves.close().await;
 
-        let some = client.redrive(GRAVEYARD, RedriveOptions::new().messages_max(60), |_| {}).await?;
-        let rest = client.redrive(GRAVEYARD, RedriveOptions::new(), |_| {}).await?;
+        let some = client.redrive(DLQ, RedriveOptions::new().messages_max(60), |_| {}).await?;
+        let rest = client.redrive(DLQ, RedriveOptions::new(), |_| {}).await?;
         ensure!((some.moved_count, rest.moved_count, rest.left_count) == (60, 30, 0), "{some:?}, {rest:?}");
         let back: BTreeSet<_> = take_bodies(&mut consumer, bodies.len()).await?.into_iter().collect();
         ensure!(back == bodies, "{back:?} came back");
         expect_nothing(&mut consumer).await?;
 
         let cycle = QueueUpdate::new().dead_letter_queue(QUEUE);
-        let refused =
-            client.update_queue(GRAVEYARD, cycle).await.err().context("messages would go in a circle")?;
+        let refused = client.update_queue(DLQ, cycle).await.err().context("messages would go in a circle")?;
         ensure!(refused.reason() == Reason::InvalidSetting, "{refused}");
-        let refused = client.delete_queue(GRAVEYARD).await.err().context("it is needed")?;
+        let refused = client.delete_queue(DLQ).await.err().context("it is needed")?;
         ensure!(refused.reason() == Reason::QueueInUse, "{refused}");
         Ok(())
     })
@@ -400,7 +399,7 @@ async fn dead_letters_go_from_partitions_to_partitions_and_back() {
 }
 
 #[tokio::test]
-async fn who_knows_a_queue_finds_the_one_that_is_made_anew_under_its_name() {
+async fn clients_find_a_queue_that_is_recreated_under_the_same_name() {
     scenario::run(LIMIT, async |scenario| {
         let (client, other) = (scenario.client().await?, scenario.client().await?);
         for settings in [QueueSettings::default(), partitions(3), QueueSettings::default(), partitions(2)] {

@@ -37,11 +37,11 @@ use tonic::{
     transport::Channel,
 };
 
-/// What is promised for a command while advertised addresses drop packets. It takes a tenth of that.
+/// The time limit for a command while advertised addresses drop packets. It takes a tenth of that.
 const COMMAND_LIMIT: Duration = Duration::from_secs(3);
 
 /// Limit for a command whose speed is not in question.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 
 /// On loopback, a connection that takes this long has lost its first packet.
 const DROPPED_AFTER: Duration = Duration::from_millis(200);
@@ -55,7 +55,7 @@ struct Skein {
 
 impl Skein {
     fn new(servers: &impl ToString) -> Result<Self> {
-        Ok(Self { program: command_line_binary()?, servers: servers.to_string(), limit: PATIENCE })
+        Ok(Self { program: command_line_binary()?, servers: servers.to_string(), limit: DEFAULT_LIMIT })
     }
 
     /// Runs a command, whose arguments are separated by blanks.

@@ -1,4 +1,4 @@
-//! What depends on which messages are ready: polls, limits, discards and priorities.
+//! Tests the features that depend on which messages are ready: polls, limits, discards and priorities.
 
 use std::time::Duration;
 

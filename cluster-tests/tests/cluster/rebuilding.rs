@@ -78,7 +78,7 @@ fn lose_group(data_dir: &Path) -> Result<()> {
     tamper(data_dir, SHARD, |tree| tree.remove(GROUP_KEY)?.map(drop).context("there is no group"))
 }
 
-/// Returns what `dump` says is wrong.
+/// Returns the problems that `dump` reports.
 fn dump_complaint(data_dir: &Path) -> Result<String> {
     let output = Command::new(node_binary()?).arg("dump").arg(data_dir).output()?;
     let said = String::from_utf8(output.stderr)?;

@@ -48,7 +48,9 @@ async fn a_message_goes_back_only_to_the_group_that_failed_it() {
             Box::pin(a_long_backlog_by_key_skips_it(&client, queue, update)).await.context(queue)?;
         }
         Box::pin(a_group_that_is_gone_or_filters_loses_nothing(&client)).await.context("gone")?;
-        Box::pin(what_expired_or_overflowed_goes_to_who_missed_it(&client)).await.context("missed")
+        Box::pin(expired_or_overflowed_messages_go_to_the_groups_that_missed_them(&client))
+            .await
+            .context("missed")
     })
     .await;
 }
@@ -139,7 +141,7 @@ async fn a_group_that_is_gone_or_filters_loses_nothing(client: &Client) -> Resul
     Ok(())
 }
 
-async fn what_expired_or_overflowed_goes_to_who_missed_it(client: &Client) -> Result<()> {
+async fn expired_or_overflowed_messages_go_to_the_groups_that_missed_them(client: &Client) -> Result<()> {
     let dead = create_with_groups(client, "news", QueueSettings::default()).await?;
     send(client, "news", &["old", "new"]).await?;
     drain(client, "news", "charge").await?;
@@ -178,7 +180,7 @@ async fn every_kind_of_dead_letter_queue_gives_up_each_message_once() {
         Box::pin(with_groups(&client)).await.context("with groups")?;
         Box::pin(behind_many_that_stay(&client)).await.context("many stay")?;
         Box::pin(while_they_expire(&client)).await.context("expiry")?;
-        Box::pin(kept_by_limits(scenario, &client)).await.context("limits")
+        Box::pin(retained_by_limits(scenario, &client)).await.context("limits")
     })
     .await;
 }
@@ -213,12 +215,12 @@ async fn with_groups(client: &Client) -> Result<()> {
         ensure!(redrive(client, "watched", RedriveOptions::new().header("no", "match")).await? == (0, 3));
     }
     let mut worker = client.consumer("watched", "default").credit_messages(1).build().await?;
-    let held = next(&mut worker).await?;
-    ensure!(held.attempt == 1, "looking has cost an attempt: {held:?}");
+    let unacked = next(&mut worker).await?;
+    ensure!(unacked.attempt == 1, "looking has cost an attempt: {unacked:?}");
     ensure!(redrive(client, "watched", RedriveOptions::new()).await? == (2, 1));
     ensure!(drain(client, "work", "g").await? == ["b", "c"]);
     ensure!(drain(client, "watched", "audit").await? == ["a", "b", "c"]);
-    held.ack().await?;
+    unacked.ack().await?;
     send(client, "watched", &["next"]).await?;
     ensure!(take_bodies(&mut worker, 1).await? == ["next"]);
     ensure!(redrive(client, "watched", RedriveOptions::new()).await?.0 == 0, "a handled one came back");
@@ -247,9 +249,9 @@ async fn while_they_expire(client: &Client) -> Result<()> {
     client.create_group("brief", "idle", Position::First).await?;
     client.send("brief", vec![letter("held", "back", "charge")]).await?;
     let mut worker = client.consumer("brief", "idle").build().await?;
-    let held = next(&mut worker).await?;
+    let unacked = next(&mut worker).await?;
     ensure!(redrive(client, "brief", RedriveOptions::new()).await? == (0, 1), "it is taken from its worker");
-    held.ack().await?;
+    unacked.ack().await?;
     worker.close().await;
     // The last ones expire first, and so meet the redrive.
     let letters = (0..COUNT).zip(slow_letters("back", 0..COUNT));
@@ -263,7 +265,7 @@ async fn while_they_expire(client: &Client) -> Result<()> {
     Ok(())
 }
 
-async fn kept_by_limits(scenario: &mut Scenario, client: &Client) -> Result<()> {
+async fn retained_by_limits(scenario: &mut Scenario, client: &Client) -> Result<()> {
     let settings =
         QueueSettings { retention: Retention::Limits, partitions: Some(2), ..QueueSettings::default() };
     client.create_queue("log", settings).await?;

@@ -15,9 +15,9 @@ use tokio::{net::TcpStream, time};
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// Work goes on again within this time; the timers below take three times as long.
-const GO_ON_LIMIT: Duration = Duration::from_secs(6);
+const RESUME_LIMIT: Duration = Duration::from_secs(6);
 
-/// What a node logs when it takes a peer for dead.
+/// The message that a node logs when it considers a peer dead.
 const DEATH: &str = "the node's process has ended";
 
 const QUEUE: &str = "orders";
@@ -30,7 +30,7 @@ fn without_timers() -> Setup {
 
 async fn publish(client: &Client) -> Result<()> {
     let confirm = async { anyhow::Ok(client.producer(QUEUE).build().await?.send("goose").await?.await?) };
-    time::timeout(GO_ON_LIMIT, confirm).await.context("nothing is confirmed")??;
+    time::timeout(RESUME_LIMIT, confirm).await.context("nothing is confirmed")??;
     Ok(())
 }
 

@@ -124,7 +124,7 @@ async fn consume(channel: &Channel, resume: Option<Resume>) -> Result<Streaming<
     Ok(broker.consume(requests).await?.into_inner())
 }
 
-/// Returns who the consumer is, once it holds this many messages, whether resumed or delivered.
+/// Returns the consumer's identity, once it holds this many messages, whether resumed or delivered.
 async fn who_holds(stream: &mut Streaming<ConsumeResponse>, messages: u32) -> Result<Subscribed> {
     let (mut who, mut held) = (None, 0);
     while held < messages {
@@ -153,7 +153,7 @@ async fn make_queue(client: &Client) -> Result<()> {
 }
 
 #[tokio::test]
-async fn what_is_held_from_before_a_group_was_moved_is_void_to_who_comes_back() {
+async fn leases_from_before_a_seek_are_void_when_a_consumer_resumes() {
     scenario::run(LIMIT, async |scenario| {
         let (client, channel) = (scenario.client().await?, scenario.cluster.channel(1)?);
         make_queue(&client).await?;
@@ -180,7 +180,7 @@ async fn what_is_held_from_before_a_group_was_moved_is_void_to_who_comes_back() 
 }
 
 #[tokio::test]
-async fn whoever_follows_a_queue_sees_each_message_once() {
+async fn following_a_queue_shows_each_message_once() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, stream()).await?;
@@ -205,7 +205,7 @@ async fn whoever_follows_a_queue_sees_each_message_once() {
 }
 
 #[tokio::test]
-async fn whoever_browses_sees_only_what_a_filter_wants() {
+async fn browsing_shows_only_messages_that_match_the_filter() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, stream()).await?;
@@ -285,7 +285,7 @@ async fn groups_and_readers_begin_at_the_newest_message() {
 }
 
 #[tokio::test]
-async fn whoever_follows_from_a_time_to_come_sees_nothing_older() {
+async fn following_from_a_future_time_shows_nothing_older() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, stream()).await?;
@@ -307,7 +307,7 @@ async fn whoever_follows_from_a_time_to_come_sees_nothing_older() {
 }
 
 #[tokio::test]
-async fn a_stream_keeps_what_its_limits_say() {
+async fn a_stream_retains_messages_up_to_its_limits() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings { max_messages: Some(3), ..stream() }).await?;

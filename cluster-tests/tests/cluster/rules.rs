@@ -55,7 +55,7 @@ async fn messages_come_in_their_time_while_leaders_die() {
 }
 
 #[tokio::test]
-async fn what_fails_too_often_is_given_up_once_while_leaders_die() {
+async fn failing_messages_are_dead_lettered_once_while_leaders_die() {
     scenario::run(LIMIT, async |scenario| lose_leaders(scenario, Rule::GivenUp).await).await;
 }
 
@@ -65,7 +65,7 @@ async fn keys_are_handled_in_order_while_leaders_die() {
 }
 
 #[tokio::test]
-async fn what_two_publish_is_stored_once_while_leaders_die() {
+async fn duplicate_publishes_are_stored_once_while_leaders_die() {
     scenario::run(LIMIT, async |scenario| lose_leaders(scenario, Rule::Ids).await).await;
 }
 

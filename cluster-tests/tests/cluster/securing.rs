@@ -34,7 +34,7 @@ const LIMIT: Duration = Duration::from_secs(180);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
 /// This many messages show that an application carries on.
-const CARRIES_ON: usize = 20;
+const PROGRESS_MESSAGES: usize = 20;
 
 const PUBLISH_EVERY: Duration = Duration::from_millis(5);
 
@@ -272,8 +272,8 @@ impl Operator<'_> {
 
     async fn carries_on(&mut self) -> Result<()> {
         let mut ledger = self.ledger.subscribe();
-        let wanted = ledger.borrow().consumed.len() + CARRIES_ON;
-        let consumed = async { ledger.wait_for(|ledger| ledger.consumed.len() >= wanted).await.map(drop) };
+        let target = ledger.borrow().consumed.len() + PROGRESS_MESSAGES;
+        let consumed = async { ledger.wait_for(|ledger| ledger.consumed.len() >= target).await.map(drop) };
         let context = || format!("the application {}", self.application.name);
         tokio::select! {
             Some(ended) = self.application.tasks.join_next() => ended?.with_context(context),

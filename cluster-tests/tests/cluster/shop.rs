@@ -15,7 +15,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// The shop is open, and then sold out, within this time.
 const SHOP_LIMIT: Duration = Duration::from_secs(60);
 
-/// What the shop prints when each of its services has done its work.
+/// The shop's output when each of its services has done its work.
 const ENDINGS: [&str; 4] = [
     "loyalty has seen each order once",
     "mail was down, and has caught up: it has seen each order once",

@@ -31,7 +31,7 @@ const SAVED_LIMIT: Duration = Duration::from_secs(60);
 const PAGE_MEMORY: &str = "skein_page_memory_bytes";
 
 #[tokio::test]
-async fn a_backlog_that_memory_has_no_room_for_is_delivered_whole() {
+async fn a_backlog_larger_than_memory_is_delivered_whole() {
     let setup = Setup { settings: NO_PAGE_MEMORY.to_owned(), ..Setup::default() };
     scenario::run_with(&setup, LIMIT, async |scenario| {
         scenario.require(KILL_LEADER);

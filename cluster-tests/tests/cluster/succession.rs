@@ -23,7 +23,7 @@ use tokio::time;
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// Work goes on again within this time; the timers below take three times as long.
-const GO_ON_LIMIT: Duration = Duration::from_secs(6);
+const RESUME_LIMIT: Duration = Duration::from_secs(6);
 
 /// A message that is held comes to no other consumer within this time. Longer than a new leader holds messages back.
 const QUIET: Duration = Duration::from_secs(4);
@@ -33,7 +33,7 @@ const PAUSE_FOLLOWERS: &str = "stop the followers for a while";
 
 /// A client that asks a cluster without a majority gives up after this time: long enough for each node that it asks to
 /// have looked for a leader.
-const PATIENCE: Duration = Duration::from_secs(12);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 
 const QUEUE: &str = "orders";
 const GROUP: &str = "mail";
@@ -41,8 +41,8 @@ const MESSAGES: usize = 200;
 
 /// How often leadership is handed over while messages are settled one by one, and the pause between: a new leader holds
 /// messages back for a moment.
-const HANDOVERS: u64 = 30;
-const HANDOVER_INTERVAL: Duration = Duration::from_millis(400);
+const TRANSFERS: u64 = 30;
+const TRANSFER_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Returns a setup with timers that are too long to wait for: twenty seconds of silence.
 fn without_timers() -> Setup {
@@ -54,7 +54,7 @@ async fn publish(client: &Client, count: usize) -> Result<()> {
     let producer = client.producer(QUEUE).build().await?;
     let sent: Vec<_> = future::join_all((0..count).map(|_| producer.send(Message::new("goose")))).await;
     for confirm in sent {
-        time::timeout(GO_ON_LIMIT, confirm?).await.context("nothing is confirmed")??;
+        time::timeout(RESUME_LIMIT, confirm?).await.context("nothing is confirmed")??;
     }
     Ok(())
 }
@@ -62,7 +62,7 @@ async fn publish(client: &Client, count: usize) -> Result<()> {
 async fn take(consumer: &mut Consumer, count: usize) -> Result<Vec<Delivery>> {
     let mut taken = Vec::new();
     while taken.len() < count {
-        let next = time::timeout(GO_ON_LIMIT, consumer.next()).await.context("nothing is delivered")?;
+        let next = time::timeout(RESUME_LIMIT, consumer.next()).await.context("nothing is delivered")?;
         taken.push(next.context("the consumer ended")??);
     }
     Ok(taken)
@@ -85,16 +85,16 @@ async fn a_dead_leader_is_followed_without_waiting_for_timers() {
 }
 
 #[tokio::test]
-async fn consumers_keep_what_they_hold_when_the_leader_dies() {
-    consumers_keep_what_they_hold(KILL_LEADER, async |scenario| {
+async fn consumers_keep_their_leases_when_the_leader_dies() {
+    consumers_keep_their_leases(KILL_LEADER, async |scenario| {
         kill_leader(&mut scenario.cluster, &scenario.recorder, QUEUE).await.map(drop)
     })
     .await;
 }
 
 #[tokio::test]
-async fn consumers_keep_what_they_hold_when_the_leader_gives_up_for_a_while() {
-    consumers_keep_what_they_hold(PAUSE_FOLLOWERS, async |scenario| {
+async fn consumers_keep_their_leases_when_the_leader_steps_down_for_a_while() {
+    consumers_keep_their_leases(PAUSE_FOLLOWERS, async |scenario| {
         pause_followers_until_the_leader_gives_up(scenario).await
     })
     .await;
@@ -137,7 +137,7 @@ async fn busy_consumers_get_nothing_twice_when_the_leader_dies() {
     .await;
 }
 
-async fn consumers_keep_what_they_hold(
+async fn consumers_keep_their_leases(
     fault: &'static str,
     disturb: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
 ) {
@@ -160,7 +160,7 @@ async fn consumers_keep_what_they_hold(
         let disturbed = time::timeout(QUIET, idle.next()).await;
         ensure!(disturbed.is_err(), "what somebody holds was delivered again: {disturbed:?}");
         let acks = future::join_all(held.iter().map(Delivery::ack));
-        let acks = time::timeout(GO_ON_LIMIT, acks).await.context("acks are not answered")?;
+        let acks = time::timeout(RESUME_LIMIT, acks).await.context("acks are not answered")?;
         for (delivery, ack) in held.iter().zip(acks) {
             ack.with_context(|| format!("acking {}", delivery.offset))?;
         }
@@ -197,7 +197,7 @@ async fn no_settlement_fails_because_leadership_is_handed_over() {
                 }
             };
             let settled =
-                time::timeout(GO_ON_LIMIT, settled).await.context("a settlement is not answered")?;
+                time::timeout(RESUME_LIMIT, settled).await.context("a settlement is not answered")?;
             settled.with_context(|| format!("settling {offset} in attempt {attempt}"))?;
         }
         handing_over.await?
@@ -208,15 +208,15 @@ async fn no_settlement_fails_because_leadership_is_handed_over() {
 /// Makes one node lead after the other.
 async fn hand_over_again_and_again(client: Client) -> Result<()> {
     let shard = client.get_queue(QUEUE).await?.shard;
-    for handover in 0..HANDOVERS {
+    for handover in 0..TRANSFERS {
         hand_over(&client, shard, 1 + handover % 3).await?;
-        time::sleep(HANDOVER_INTERVAL).await;
+        time::sleep(TRANSFER_INTERVAL).await;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn leadership_is_handed_to_whom_it_is_asked_for() {
+async fn leadership_is_transferred_to_the_requested_node() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
@@ -253,7 +253,7 @@ async fn pause_followers_until_the_leader_gives_up(scenario: &Scenario) -> Resul
     for node_id in &followers {
         kill::pause(&scenario.cluster, &scenario.recorder, *node_id)?;
     }
-    let given_up = wait::until("the leader to give up", GO_ON_LIMIT, async || {
+    let stepped_down = wait::until("the leader to give up", RESUME_LIMIT, async || {
         let topology = scenario.cluster.topology(leader).await?;
         let shard = topology.shards.iter().find(|shard| shard.shard_id == shard_id);
         let known = shard.context("the shard is gone")?.leader_node_id;
@@ -265,7 +265,7 @@ async fn pause_followers_until_the_leader_gives_up(scenario: &Scenario) -> Resul
         kill::resume(&scenario.cluster, &scenario.recorder, *node_id)?;
     }
     scenario.recorder.fault_done(PAUSE_FOLLOWERS);
-    given_up
+    stepped_down
 }
 
 #[tokio::test]
@@ -292,9 +292,9 @@ async fn without_a_majority_everybody_is_told_so_and_may_still_look() {
             kill::kill(&mut scenario.cluster, &scenario.recorder, node_id)?;
         }
         // This client asks all nodes, of which most are dead.
-        let client = Client::builder().servers(scenario.cluster.addresses()).request_timeout(PATIENCE);
+        let client = Client::builder().servers(scenario.cluster.addresses()).request_timeout(REQUEST_TIMEOUT);
         let client = client.connect().await?;
-        wait::until("nobody to lead", GO_ON_LIMIT, async || {
+        wait::until("nobody to lead", RESUME_LIMIT, async || {
             let topology = scenario.cluster.topology(kept).await?;
             ensure!(topology.shards.iter().all(|shard| shard.leader_node_id == 0), "some lead");
             Ok(())

@@ -43,7 +43,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
 /// This many confirms show that the cluster carries on.
-const CARRIES_ON: usize = 100;
+const PROGRESS_CONFIRMS: usize = 100;
 
 /// The connections of a flood, if the test may open as many files.
 const FLOOD_MAX: u64 = 10_000;
@@ -267,7 +267,7 @@ async fn fail_over(scenario: &mut Scenario) -> Result<()> {
     })
     .await?;
     scenario.cluster.restart(leader)?;
-    scenario.wait_confirmed(CARRIES_ON, STEP_LIMIT).await
+    scenario.wait_confirmed(PROGRESS_CONFIRMS, STEP_LIMIT).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

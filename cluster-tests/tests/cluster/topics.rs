@@ -43,7 +43,7 @@ fn message(key: &str, text: &str) -> Message {
 }
 
 #[tokio::test]
-async fn a_topic_passes_on_what_its_bindings_want() {
+async fn a_topic_routes_messages_that_match_its_bindings() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         for name in ["mail", "audit", "europe", "rest"] {
@@ -109,7 +109,7 @@ async fn a_topic_passes_on_what_its_bindings_want() {
 }
 
 #[tokio::test]
-async fn what_a_topic_cannot_be_is_refused_by_reason() {
+async fn invalid_topic_requests_are_refused_with_a_reason() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue("audit", QueueSettings::default()).await?;
@@ -271,7 +271,7 @@ async fn bindings_change_without_losing_or_doubling_a_message() {
 }
 
 #[tokio::test]
-async fn queues_consume_what_their_topic_passes_on() {
+async fn queues_deliver_the_messages_that_their_topic_routes() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_topic(TOPIC, None).await?;
@@ -309,7 +309,7 @@ async fn queues_consume_what_their_topic_passes_on() {
 }
 
 #[tokio::test]
-async fn what_one_queue_refuses_others_may_have_and_nobody_is_told_otherwise() {
+async fn a_publish_that_only_one_queue_refuses_has_an_unknown_outcome() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_topic(TOPIC, None).await?;

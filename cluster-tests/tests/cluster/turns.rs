@@ -129,7 +129,7 @@ async fn less_urgent_messages_have_their_share() {
 }
 
 #[tokio::test]
-async fn a_group_gets_only_what_it_wants() {
+async fn a_group_gets_only_messages_that_match_its_filter() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
@@ -176,7 +176,7 @@ async fn a_group_gets_only_what_it_wants() {
 }
 
 #[tokio::test]
-async fn what_a_group_without_consumers_does_not_want_leaves_room() {
+async fn messages_filtered_out_by_a_group_without_consumers_free_capacity() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         let settings = QueueSettings { max_messages: Some(20), ..QueueSettings::default() };
@@ -224,8 +224,8 @@ async fn only_one_consumer_is_active_and_another_takes_over() {
         ensure!(take_bodies(&mut first, 1).await? == ["2"], "they come in order");
         expect_nothing(&mut second).await?;
         // The first consumer holds a message when it goes, has another one that it has not looked at, and more wait.
-        let held = next(&mut first).await?;
-        ensure!(body(&held.message) == "3", "{held:?}");
+        let unacked = next(&mut first).await?;
+        ensure!(body(&unacked.message) == "3", "{unacked:?}");
         send(&client, QUEUE, &["4", "5", "6"]).await?;
         first.close().await;
         ensure!(take_bodies(&mut second, 4).await? == ["3", "4", "5", "6"], "the next consumer takes over");

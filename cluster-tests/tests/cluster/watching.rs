@@ -1,4 +1,4 @@
-//! Tests what a cluster tells those who watch it: changes of leader, metrics of queues, and logs.
+//! Tests monitoring: changes of leader, metrics of queues, and logs.
 
 use std::time::Duration;
 

@@ -50,7 +50,7 @@ const QUICK: [&str; 17] = [
     "forwarding::streams_work_through_any_node",
     "forwarding::unary_calls_work_through_any_node",
     "queue_partitions::single_calls_need_not_know_of_partitions",
-    "topics::a_topic_passes_on_what_its_bindings_want",
+    "topics::a_topic_routes_messages_that_match_its_bindings",
 ];
 
 /// Runs `cargo xtask test`: the jobs whose names contain one of the filters, or all and a few planted bugs.

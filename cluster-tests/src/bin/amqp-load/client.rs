@@ -20,7 +20,7 @@ pub(crate) const FRAMING: Framing = Framing { channel: 1, frame_max: FRAME_BYTES
 pub(crate) struct Client {
     socket: TcpStream,
     input: BytesMut,
-    /// What the next [`Self::exchange`] sends.
+    /// The output that the next [`Self::exchange`] sends.
     pub(crate) output: BytesMut,
     read_bytes: usize,
 }

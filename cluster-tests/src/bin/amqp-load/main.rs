@@ -84,7 +84,7 @@ struct Arguments {
     idle: Option<usize>,
 }
 
-/// What has happened since the warm-up.
+/// Measurements since the warm-up.
 #[derive(Default)]
 struct Tally {
     confirm_times: Vec<Duration>,

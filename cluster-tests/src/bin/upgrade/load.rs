@@ -83,12 +83,12 @@ pub(crate) struct CommandLine {
 }
 
 /// A partition and an offset.
-type Place = (Option<u64>, Option<u64>);
+type Position = (Option<u64>, Option<u64>);
 
-/// What a consumer has printed: for each body, which is a number, where it lies.
+/// The deliveries that a consumer has printed: the positions of each body, which is a number.
 #[derive(Default)]
-struct Delivered {
-    places: BTreeMap<u64, BTreeSet<Place>>,
+struct Deliveries {
+    positions: BTreeMap<u64, BTreeSet<Position>>,
     count: usize,
 }
 
@@ -99,7 +99,7 @@ pub(crate) struct Load {
     senders: JoinSet<Result<(&'static str, u64)>>,
     /// These end only if they fail.
     consumers: JoinSet<Result<()>>,
-    delivered: BTreeMap<&'static str, Arc<Mutex<Delivered>>>,
+    delivered: BTreeMap<&'static str, Arc<Mutex<Deliveries>>>,
 }
 
 impl CommandLine {
@@ -145,7 +145,7 @@ impl Load {
     pub(crate) async fn wait_progress(&mut self) -> Result<()> {
         const MORE: usize = 200;
         let counts = |load: &Self| -> Vec<_> {
-            load.delivered.iter().map(|(name, seen)| (*name, lock(seen).places.len())).collect()
+            load.delivered.iter().map(|(name, seen)| (*name, lock(seen).positions.len())).collect()
         };
         let before = counts(self);
         wait::until("progress of the load", LIMIT, async || {
@@ -174,18 +174,18 @@ impl Load {
                 let (published, seen) = (made[publisher], &self.delivered[consumer]);
                 wait::until(&format!("skein {consumer}"), LIMIT, async || {
                     let seen = lock(seen);
-                    let lost = (0..published).find(|number| !seen.places.contains_key(number));
+                    let lost = (0..published).find(|number| !seen.positions.contains_key(number));
                     lost.map_or(Ok(()), |number| bail!("message {number} is not delivered"))
                 })
                 .await?;
-                let Delivered { places, count } = &*lock(seen);
+                let Deliveries { positions, count } = &*lock(seen);
                 ensure!(
-                    places.len() as u64 == published,
+                    positions.len() as u64 == published,
                     "skein {consumer} got messages that were never sent"
                 );
-                let twice = places.iter().find(|(_, places)| places.len() > 1);
+                let twice = positions.iter().find(|(_, positions)| positions.len() > 1);
                 ensure!(twice.is_none(), "skein {consumer} got a message that is stored twice: {twice:?}");
-                println!("  {consumer}: all {published}, and {} redeliveries", count - places.len());
+                println!("  {consumer}: all {published}, and {} redeliveries", count - positions.len());
             }
         }
         self.check_running()?;
@@ -200,7 +200,7 @@ impl Load {
     }
 }
 
-fn lock(seen: &Mutex<Delivered>) -> std::sync::MutexGuard<'_, Delivered> {
+fn lock(seen: &Mutex<Deliveries>) -> std::sync::MutexGuard<'_, Deliveries> {
     seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -227,14 +227,14 @@ async fn publish(
     Ok((command, sent))
 }
 
-async fn consume(skein: CommandLine, command: &'static str, seen: Arc<Mutex<Delivered>>) -> Result<()> {
+async fn consume(skein: CommandLine, command: &'static str, seen: Arc<Mutex<Deliveries>>) -> Result<()> {
     let mut child = skein.command(command).arg("--follow").stdin(Stdio::null()).spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("no stdout")?).lines();
     while let Some(line) = lines.next_line().await? {
         let message: Value = serde_json::from_str(&line)?;
         let number = message["body"].as_str().context("no body")?.parse()?;
         let mut seen = lock(&seen);
-        seen.places
+        seen.positions
             .entry(number)
             .or_default()
             .insert((message["partition"].as_u64(), message["offset"].as_u64()));

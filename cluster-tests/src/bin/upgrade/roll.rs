@@ -28,7 +28,7 @@ const LIMIT: Duration = Duration::from_secs(90);
 /// The first release logs why its calls are refused only among the warnings of its Raft library.
 const LOG_REFUSALS: (&str, &str) = ("SKEIN_LOG", "warn,skein_node=info");
 
-/// What a node runs.
+/// The version that a node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
     Old,

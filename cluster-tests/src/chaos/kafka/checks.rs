@@ -10,10 +10,10 @@ use crate::{
     stamp::{Garbled, Identity},
 };
 
-/// What OffsetFetch shows before the first commit.
+/// The offset that OffsetFetch returns before the first commit.
 const NO_OFFSET: i64 = -1;
 
-/// What the consumer has observed, each list in the order of time.
+/// The consumer's observations, each list in chronological order.
 #[derive(Debug, Default)]
 pub(in crate::chaos) struct Observations {
     pub(super) fetches: Vec<Fetch>,

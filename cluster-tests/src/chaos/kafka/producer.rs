@@ -94,7 +94,7 @@ impl Producer {
         Ok(self.id.is_some())
     }
 
-    /// Sends what is in doubt and some new batches, and returns whether all were confirmed.
+    /// Sends the in-doubt batches and some new ones, and returns whether all were confirmed.
     async fn burst(&mut self, connection: &mut Connection) -> Result<bool> {
         for _ in self.window.len()..self.random.random_range(1..=IN_FLIGHT_MAX) {
             self.add_batch()?;

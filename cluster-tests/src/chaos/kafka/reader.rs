@@ -92,9 +92,9 @@ pub(super) async fn commit(
 }
 
 async fn committed(route: &Route, connection: &mut Connection) -> Result<Option<i64>> {
-    let wanted = OffsetFetchRequestTopic::default().with_name(kafka::topic(TOPIC));
+    let requested = OffsetFetchRequestTopic::default().with_name(kafka::topic(TOPIC));
     let request = OffsetFetchRequest::default().with_group_id(GroupId(kafka::text(GROUP)));
-    let request = request.with_topics(Some(vec![wanted.with_partition_indexes(vec![0])]));
+    let request = request.with_topics(Some(vec![requested.with_partition_indexes(vec![0])]));
     let Some(answer) = route.attempt(connection.call(7, &request)).await? else { return Ok(None) };
     if !route.notes.is_success("OffsetFetch", answer.error_code)? {
         return Ok(None);

@@ -24,7 +24,7 @@ const USER: &str = "kafka";
 const ANSWER_LIMIT: Duration = Duration::from_secs(4);
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// What one client knows about the cluster.
+/// One client's view of the cluster.
 #[derive(Clone)]
 pub(super) struct Route {
     pub notes: Notes,
@@ -93,8 +93,8 @@ impl Route {
     }
 
     async fn leader(&mut self, connection: &mut Connection) -> Result<SocketAddr> {
-        let wanted = vec![MetadataRequestTopic::default().with_name(Some(topic(TOPIC)))];
-        let request = MetadataRequest::default().with_topics(Some(wanted));
+        let requested = vec![MetadataRequestTopic::default().with_name(Some(topic(TOPIC)))];
+        let request = MetadataRequest::default().with_topics(Some(requested));
         let metadata = connection.call(12, &request.with_allow_auto_topic_creation(false)).await?;
         let partition = metadata.topics.first().and_then(|topic| topic.partitions.first());
         let partition = partition.with_context(|| format!("no partition is in {:?}", metadata.topics))?;

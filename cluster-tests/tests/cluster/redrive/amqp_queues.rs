@@ -78,7 +78,7 @@ async fn dead_letters_leave_and_handled_ones_stay_away(client: &Client, channel:
     }
     wait_stored(client, "dlq", 3).await?;
     get(channel, "dlq").await?.acker.ack(Default::default()).await?;
-    let held = get(channel, "dlq").await?;
+    let unacked = get(channel, "dlq").await?;
     ensure!(channel.queue_purge("dlq".into(), Default::default()).await? == 1);
     fail(channel, "work").await?;
     wait::until("the fourth", SOON, async || {
@@ -86,7 +86,7 @@ async fn dead_letters_leave_and_handled_ones_stay_away(client: &Client, channel:
     })
     .await?;
     ensure!(redrive(client, "dlq", RedriveOptions::new()).await? == (1, 1));
-    held.acker.ack(Default::default()).await?;
+    unacked.acker.ack(Default::default()).await?;
     wait_stored(client, "dlq", 0).await?;
     ensure!(ready(channel, "work").await? == 22 && client.get_queue("dlq").await?.groups.len() == 1);
     Ok(())

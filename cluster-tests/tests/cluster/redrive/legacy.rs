@@ -17,7 +17,9 @@ async fn groups_of_earlier_redrives_are_cleared_and_what_they_moved_stays_moved(
         client.create_queue("work", QueueSettings::default()).await?;
         client.create_group("work", "g", Position::First).await?;
         Box::pin(a_retry_queue_is_cleared_without_a_redrive(&client)).await.context("retry queue")?;
-        Box::pin(what_only_the_group_keeps_is_not_lost(&client)).await.context("keeper")?;
+        Box::pin(messages_retained_only_by_the_redrive_group_are_not_lost(&client))
+            .await
+            .context("keeper")?;
         for (queue, retention) in [("bare", Retention::UntilAcked), ("log", Retention::Limits)] {
             client.create_queue(queue, QueueSettings { retention, ..QueueSettings::default() }).await?;
             fill(&client, queue).await?;
@@ -55,7 +57,7 @@ async fn a_retry_queue_is_cleared_without_a_redrive(client: &Client) -> Result<(
     Ok(())
 }
 
-async fn what_only_the_group_keeps_is_not_lost(client: &Client) -> Result<()> {
+async fn messages_retained_only_by_the_redrive_group_are_not_lost(client: &Client) -> Result<()> {
     client.create_queue("watched", QueueSettings::default()).await?;
     client.create_group("watched", "alerts", Position::First).await?;
     fill(client, "watched").await?;
