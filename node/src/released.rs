@@ -220,9 +220,9 @@ pub mod random {
 pub mod service {
     pub use skein_node_service::{
         Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, FailoverBy,
-        Finished, GroupStats, NodeHandles, OpenConnection, Origin, OverBudget, Principal, Publisher,
-        QueueStats, Refusal, ReplyMailbox, RequestContext, Requests, Responses, RoutingTables, Service,
-        ServiceLimits, ServiceSlot, StreamLimit, UNROUTED, WriteBacklog,
+        GroupStats, NodeHandles, OpenConnection, Origin, OverBudget, Principal, PublishOutcomes as Finished,
+        Publisher, QueueStats, Refusal, ReplyMailbox, RequestContext, Requests, Responses, RoutingTables,
+        Service, ServiceLimits, ServiceSlot, StreamLimit, UNROUTED, WriteBacklog,
     };
 }
 

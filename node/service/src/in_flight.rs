@@ -41,7 +41,7 @@ pub(super) fn channel<F: Future>(requests_max: usize) -> (InFlight<F>, Outcomes<
 
 impl<F: Future + Unpin> InFlight<F> {
     /// Waits for capacity for one request. Returns false if the reader of the outcomes is gone.
-    pub(super) async fn room(&self) -> bool {
+    pub(super) async fn wait_for_capacity(&self) -> bool {
         // A stream that always finds requests must still let other tasks run.
         cooperative(poll_fn(|cx| self.poll_until(cx, |state| !state.is_full()))).await
     }
@@ -51,7 +51,7 @@ impl<F: Future + Unpin> InFlight<F> {
         poll_fn(|cx| self.poll_until(cx, |_| false)).await;
     }
 
-    /// Adds a request, for which the caller has waited for [room](Self::room).
+    /// Adds a request, for which the caller has waited for [capacity](Self::wait_for_capacity).
     pub(super) fn push(&self, request: F) {
         self.add(MaybeDone::Future(request));
     }
@@ -214,20 +214,20 @@ mod tests {
     }
 
     #[test]
-    fn the_writer_waits_for_room_until_the_reader_is_gone() {
+    fn the_writer_waits_for_capacity_until_the_reader_is_gone() {
         let ((in_flight, mut outcomes), (waker, wakes)) = (channel(1), task());
-        let room = || pin!(in_flight.room()).poll(&mut Context::from_waker(&waker));
+        let poll_capacity = || pin!(in_flight.wait_for_capacity()).poll(&mut Context::from_waker(&waker));
         in_flight.push(future::ready(1));
-        assert_eq!(room(), Poll::Pending);
+        assert_eq!(poll_capacity(), Poll::Pending);
         assert_eq!(outcomes.poll_next(&mut Context::from_waker(Waker::noop())), Poll::Ready(Some(1)));
-        assert_eq!((wakes(), room()), (1, Poll::Ready(true)));
+        assert_eq!((wakes(), poll_capacity()), (1, Poll::Ready(true)));
         in_flight.push(future::ready(2));
-        assert_eq!(room(), Poll::Pending);
+        assert_eq!(poll_capacity(), Poll::Pending);
         outcomes.limit(2);
-        assert_eq!((wakes(), room()), (1, Poll::Ready(true)));
+        assert_eq!((wakes(), poll_capacity()), (1, Poll::Ready(true)));
         in_flight.push(future::ready(3));
-        assert_eq!(room(), Poll::Pending);
+        assert_eq!(poll_capacity(), Poll::Pending);
         drop(outcomes);
-        assert_eq!((wakes(), room()), (1, Poll::Ready(false)));
+        assert_eq!((wakes(), poll_capacity()), (1, Poll::Ready(false)));
     }
 }

@@ -105,8 +105,8 @@ async fn send_in_turn(
     letters: &DeadLetterBatch,
     messages: Vec<&(u32, Bytes)>,
 ) -> Result<(), Error> {
-    for (place, batch) in messages {
-        let producer = [letters.producer.get(), letters.part.get(), u64::from(*place)];
+    for (index, batch) in messages {
+        let producer = [letters.producer.get(), letters.part.get(), u64::from(*index)];
         let request = SendRequest {
             producer_id: ProducerId::mixed(producer).get(),
             sequence: Sequence::FIRST.get(),

@@ -51,7 +51,7 @@ use self::{
 };
 pub use self::{
     calls::{FailoverBy, OpenConnection},
-    publish::{Finished, Publisher, Refusal, ReplyMailbox, UNROUTED},
+    publish::{PublishOutcomes, Publisher, Refusal, ReplyMailbox, UNROUTED},
     slot::ServiceSlot,
 };
 

@@ -13,11 +13,11 @@ use tokio::{
 use crate::ServiceSlot;
 
 /// How long a step waits for a node that starts, or for an election, and how often it is tried.
-const PATIENCE: Duration = Duration::from_secs(5);
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often to check whether the node is cut off.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A connection that a port has accepted.
 pub struct IncomingConnection {
@@ -35,31 +35,31 @@ pub struct IncomingConnection {
 
 /// Knows whether the node has reached no quorum for so long that its clients should go elsewhere.
 #[derive(Default)]
-pub struct CutOff(watch::Sender<bool>);
+pub struct QuorumLossWatch(watch::Sender<bool>);
 
 /// Counts one in a gauge, until it is dropped.
 pub struct GaugeGuard(Gauge);
 
-/// Repeats a call without effect for a while, as long as it says that it may succeed later.
-pub async fn patiently<T, F: Future<Output = Result<T, Error>>>(
+/// Retries a call without side effects while it fails as unavailable, up to a timeout.
+pub async fn retry_while_unavailable<T, F: Future<Output = Result<T, Error>>>(
     mut call: impl FnMut() -> F,
 ) -> Result<T, Error> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         match call().await {
             Err(error) if error.kind() == ErrorKind::Unavailable && Instant::now() < deadline => {}
             outcome => return outcome,
         }
-        time::sleep(TRY_AGAIN_AFTER).await;
+        time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-impl CutOff {
+impl QuorumLossWatch {
     /// Notes whether the node has been without a quorum for this long. Never returns.
     pub async fn watch(&self, slot: &ServiceSlot, limit: Duration) {
         let mut since = None;
         loop {
-            time::sleep(LOOK_EVERY).await;
+            time::sleep(CHECK_INTERVAL).await;
             let is_alone = slot.service().is_ok_and(|service| service.is_cut_off());
             since = is_alone.then(|| since.unwrap_or_else(Instant::now));
             let is_cut_off = since.is_some_and(|since: Instant| since.elapsed() >= limit);

@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_could_go_on_does_not_once_the_node_is_stopping() {
+    async fn stopping_takes_precedence_over_ready_work() {
         let (stop, mut stopping) = watch::channel(false);
         // Often enough to notice if the choice between two ready futures were random.
         for _ in 0..64 {

@@ -70,7 +70,7 @@ impl Channels {
     }
 
     /// Whether another frame may be passed to [`accept`](Self::accept).
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.backlog.used() < BACKLOG_BYTES_MAX && !self.memory.is_waiting()
     }
 

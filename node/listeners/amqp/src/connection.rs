@@ -31,7 +31,7 @@ use super::{
 /// The most reads before the channels run. Their messages go into the same batches.
 const READS_MAX: usize = 4;
 
-/// No more is read while a client leaves so many bytes of answers unread, beyond the room of its output. The first
+/// No more is read while a client leaves so many bytes of answers unread, beyond its output's capacity. The first
 /// limit applies until all clients together have the last, and has room for the return of the largest message.
 const OVERRUN_BYTES_MAX: usize = 20 << 20;
 const OVERRUN_BYTES_SCARCE: usize = 64 << 10;
@@ -59,7 +59,7 @@ pub(super) struct Connection {
     has_published: bool,
     blocked: Option<GaugeGuard>,
     /// The publish that has found the node short of disk or memory.
-    held: Option<Box<Frame>>,
+    blocked_frame: Option<Box<Frame>>,
     is_renewing: bool,
     /// Whether the last round has left input unread on purpose.
     was_paused: bool,
@@ -109,7 +109,7 @@ impl Connection {
             is_writable: true,
             has_published: false,
             blocked: None,
-            held: None,
+            blocked_frame: None,
             is_renewing: false,
             was_paused: false,
             closing: None,
@@ -124,8 +124,8 @@ impl Connection {
     fn round(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let now = Instant::now();
         if self.was_paused {
-            self.liveness.heard(now);
-            self.channels.memory.excuse();
+            self.liveness.record_read(now);
+            self.channels.memory.reset_deadline();
         }
         while let Poll::Ready(Some(event)) = self.events.poll_next_unpin(cx) {
             self.on_event(event, cx);
@@ -181,8 +181,8 @@ impl Connection {
             if self.was_paused || self.input != Input::Open {
                 return;
             }
-            let frame = match self.held.take() {
-                Some(held) => Ok(Some(*held)),
+            let frame = match self.blocked_frame.take() {
+                Some(blocked_frame) => Ok(Some(*blocked_frame)),
                 None => self.wire.next_frame(self.context.client.frame_max),
             };
             match frame {
@@ -191,7 +191,7 @@ impl Connection {
                     if matches!(frame.payload, Payload::Publish(_)) && !has_checked_pressure {
                         (has_checked_pressure, self.has_published) = (true, true);
                         if self.block_if_short() {
-                            self.held = Some(Box::new(frame));
+                            self.blocked_frame = Some(Box::new(frame));
                             continue;
                         }
                     }
@@ -205,7 +205,7 @@ impl Connection {
                     Poll::Pending => return,
                     Poll::Ready(true) => {
                         reads += 1;
-                        self.liveness.heard(now);
+                        self.liveness.record_read(now);
                     }
                     Poll::Ready(false) => {
                         self.input = Input::Ended;
@@ -265,7 +265,7 @@ impl Connection {
 
     fn is_paused(&self) -> bool {
         let waits =
-            self.blocked.is_some() || self.is_renewing || self.is_overrun() || !self.channels.has_room();
+            self.blocked.is_some() || self.is_renewing || self.is_overrun() || !self.channels.has_capacity();
         waits && self.closing.is_none()
     }
 
@@ -327,7 +327,7 @@ impl Connection {
             ));
         } else if self.blocked.is_none() {
             // A publisher that has filled its channels sends no publish that would be noticed.
-            if self.has_published && !self.channels.has_room() {
+            if self.has_published && !self.channels.has_capacity() {
                 self.block_if_short();
             }
         } else if self.context.service.pressure().is_none() {
@@ -392,7 +392,7 @@ impl Connection {
 
     fn begin_closing(&mut self) -> &mut Closing {
         self.closing.get_or_insert_with(|| {
-            (self.blocked, self.held) = (None, None);
+            (self.blocked, self.blocked_frame) = (None, None);
             self.channels.finish();
             Box::new(Closing::new(Instant::now()))
         })

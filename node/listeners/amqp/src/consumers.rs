@@ -53,12 +53,12 @@ use super::{
 const CHANGES_RUNNING_CONSUMERS: &str = "py-amqp";
 
 /// From this many queues on, the idle streams of `basic.get` are closed before another is opened.
-const GETTERS_KEPT_MAX: usize = 16;
+const CACHED_GETTERS_MAX: usize = 16;
 
 /// The consumers of one channel.
 pub(super) struct Consumers {
     context: ChannelContext,
-    outlet: DeliveryWriter,
+    writer: DeliveryWriter,
     streams: Streams,
     tags: Tags,
     replies: DirectReplies,
@@ -78,7 +78,7 @@ pub(super) struct Consumers {
 impl Consumers {
     pub(super) fn new(context: ChannelContext) -> Self {
         Self {
-            outlet: DeliveryWriter::new(&context),
+            writer: DeliveryWriter::new(&context),
             streams: Streams::new(context.clone()),
             tags: Tags::default(),
             replies: DirectReplies::new(context.clone()),
@@ -105,7 +105,7 @@ impl Consumers {
             }
         }
         self.flush();
-        self.outlet.method(AMQPMethod::QosOk(basic::QosOk {}));
+        self.writer.method(AMQPMethod::QosOk(basic::QosOk {}));
     }
 
     pub(super) async fn consume(&mut self, consume: basic::Consume) -> Result<(), Exception> {
@@ -138,7 +138,7 @@ impl Consumers {
             self.by_tag.insert(tag.clone(), id);
         }
         if !nowait {
-            self.outlet.method(AMQPMethod::ConsumeOk(basic::ConsumeOk { consumer_tag: tag }));
+            self.writer.method(AMQPMethod::ConsumeOk(basic::ConsumeOk { consumer_tag: tag }));
         }
         self.deliver();
         Ok(())
@@ -171,7 +171,7 @@ impl Consumers {
             self.flush();
         }
         if !nowait {
-            self.outlet.method(AMQPMethod::CancelOk(basic::CancelOk { consumer_tag }));
+            self.writer.method(AMQPMethod::CancelOk(basic::CancelOk { consumer_tag }));
         }
         Ok(())
     }
@@ -197,7 +197,7 @@ impl Consumers {
             }
         }
         let Some(getter) = self.streams.get_mut(id).filter(|getter| getter.backlog_count() > 0) else {
-            self.outlet.method(AMQPMethod::GetEmpty(basic::GetEmpty {}));
+            self.writer.method(AMQPMethod::GetEmpty(basic::GetEmpty {}));
             return Ok(());
         };
         let ready_count: u64 = getter.subscriptions.iter().map(|subscription| subscription.ready_count).sum();
@@ -205,7 +205,7 @@ impl Consumers {
         // A client that is gone gets no answer, and its message is requeued when the channel closes.
         getter.terms.no_ack = get.no_ack && !self.context.output.is_sealed();
         let deadline =
-            getter.write(&mut self.outlet, &mut self.tags, 1, |message, out, framing, tag, redelivered| {
+            getter.write(&mut self.writer, &mut self.tags, 1, |message, out, framing, tag, redelivered| {
                 message.encode_get_ok(out, framing, tag, redelivered, ready_count);
             });
         self.watch(deadline);
@@ -228,7 +228,7 @@ impl Consumers {
         self.tags.take_all().for_each(|run| self.streams.settle(run, Settle::Requeue));
         self.drain().await?;
         if answers {
-            self.outlet.method(AMQPMethod::RecoverOk(basic::RecoverOk {}));
+            self.writer.method(AMQPMethod::RecoverOk(basic::RecoverOk {}));
         }
         Ok(())
     }
@@ -256,9 +256,9 @@ impl Consumers {
 
     /// Waits for something to do, and does it. Cancel-safe.
     pub(super) async fn progress(&mut self) -> Result<(), Exception> {
-        let Self { outlet, replies, turns, streams, .. } = self;
+        let Self { writer, replies, turns, streams, .. } = self;
         let writable = async {
-            outlet.ready().await;
+            writer.ready().await;
             future::poll_fn(|cx| match replies.poll_next(cx) {
                 Poll::Pending if !turns.is_empty() => Poll::Ready(None),
                 reply => reply.map(Some),
@@ -335,11 +335,11 @@ impl Consumers {
 
     /// Polls a queue, and returns the getter whose backlog has the message, if there was one.
     async fn poll_queue(&mut self, queue: &str) -> Result<u64, Exception> {
-        let kept = self.getters.get(queue).copied();
-        let kept =
-            kept.filter(|id| self.streams.get(*id).is_some_and(|getter| getter.state == State::Active));
+        let cached = self.getters.get(queue).copied();
+        let cached =
+            cached.filter(|id| self.streams.get(*id).is_some_and(|getter| getter.state == State::Active));
         // A stream that was kept may belong to a queue of this name that is gone.
-        if let Some(id) = kept
+        if let Some(id) = cached
             && self.poll(id).await?.is_ok()
         {
             return Ok(id);
@@ -350,7 +350,7 @@ impl Consumers {
     }
 
     async fn open_getter(&mut self, queue: &str) -> Result<u64, Exception> {
-        if self.getters.len() >= GETTERS_KEPT_MAX {
+        if self.getters.len() >= CACHED_GETTERS_MAX {
             self.getters.retain(|_, id| {
                 let Some(getter) = self.streams.get_mut(*id) else { return false };
                 if getter.is_idle() {
@@ -437,7 +437,7 @@ impl Consumers {
             return Err(refusal(&error, &self.context, Subject::Queue(&terms.subscribe.queue)));
         }
         if self.context.client.capabilities.consumer_cancel_notify {
-            self.outlet.method(AMQPMethod::Cancel(basic::Cancel { consumer_tag, nowait: true }));
+            self.writer.method(AMQPMethod::Cancel(basic::Cancel { consumer_tag, nowait: true }));
         }
         Ok(())
     }
@@ -446,7 +446,7 @@ impl Consumers {
     fn deliver(&mut self) {
         self.flush();
         while let Some(&id) = self.turns.range(self.last_turn + 1..).next().or(self.turns.first())
-            && self.outlet.is_ready()
+            && self.writer.is_ready()
         {
             self.turns.remove(&id);
             let channel_allowance = self.streams.allowance();
@@ -454,7 +454,7 @@ impl Consumers {
             let allowance = consumer.allowance(channel_allowance).min(consumer.backlog_count());
             let Some(consumer_tag) = consumer.terms.tag.clone().filter(|_| allowance > 0) else { continue };
             let deadline = consumer.write(
-                &mut self.outlet,
+                &mut self.writer,
                 &mut self.tags,
                 allowance,
                 |message, out, framing, tag, again| {
@@ -473,7 +473,7 @@ impl Consumers {
     fn write_reply(&mut self, reply: &Bytes) {
         let (consumer_tag, tag) = (self.replies.tag().unwrap_or_default(), self.tags.next());
         self.tags.skip(1);
-        self.outlet.messages(|out, framing| {
+        self.writer.messages(|out, framing| {
             Outgoing::of(reply).encode_deliver(out, framing, consumer_tag, tag, false);
             None
         });

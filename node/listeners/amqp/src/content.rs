@@ -228,8 +228,8 @@ impl ContentMemory {
         self.due
     }
 
-    /// Gives the client its time again, because it was the node that did not read.
-    pub(super) fn excuse(&mut self) {
+    /// Restarts the client's deadline, because it was the node that did not read.
+    pub(super) fn reset_deadline(&mut self) {
         if self.due().is_some() {
             self.allow_time_for(self.used.used());
         }

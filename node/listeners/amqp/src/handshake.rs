@@ -11,7 +11,7 @@ use skein_amqp::{
 use skein_node_env::net::ConnectionInfo;
 use skein_node_service::{
     ErrorKind, OpenConnection, Principal, RequestContext, Service,
-    listener::{IncomingConnection, patiently},
+    listener::{IncomingConnection, retry_while_unavailable},
 };
 use skein_proto::{limits, names, node::Reason};
 use tokio::time;
@@ -120,7 +120,7 @@ impl Handshake<'_> {
             return Err(Exception::new(Code::AccessRefused, explanation).into());
         }
         let shared = self.shared;
-        let service = patiently(|| std::future::ready(shared.slot.shared())).await;
+        let service = retry_while_unavailable(|| std::future::ready(shared.slot.shared())).await;
         let service = service.map_err(|error| Exception::new(Code::ConnectionForced, error))?;
         let (mut request, mut client) = self.log_in(&service).await?;
         self.info.authenticated.cancel();
@@ -165,10 +165,12 @@ impl Handshake<'_> {
         let mechanism = start.mechanism.as_str();
         let credentials =
             sasl::credentials(mechanism, start.response.as_bytes(), certificate.as_ref()).map_err(refuse)?;
-        let mut stranger = RequestContext::client(Principal::Anonymous, Some(self.info.remote_addr));
-        stranger.evict = Some(self.info.closed.clone());
+        let mut anonymous = RequestContext::client(Principal::Anonymous, Some(self.info.remote_addr));
+        anonymous.evict = Some(self.info.closed.clone());
         let admits_guest = config.guest.admits(self.info.remote_addr);
-        let request = patiently(|| service.log_in(stranger.clone(), credentials.clone(), admits_guest)).await;
+        let request =
+            retry_while_unavailable(|| service.log_in(anonymous.clone(), credentials.clone(), admits_guest))
+                .await;
         let request = request.map_err(|error| match error.kind() {
             ErrorKind::Unavailable => Exception::new(Code::ConnectionForced, error).into(),
             ErrorKind::ResourceExhausted => Exception::new(Code::NotAllowed, error).into(),
@@ -294,7 +296,7 @@ async fn enter(
     }
     request.namespace = namespace.to_owned().into();
     let request = &*request;
-    patiently(|| service.open_connection(request)).await.map_err(|error| {
+    retry_while_unavailable(|| service.open_connection(request)).await.map_err(|error| {
         match (error.reason(), error.kind()) {
             (Some(Reason::NamespaceNotFound), _) => not_found(),
             (_, ErrorKind::Unavailable) => Exception::new(Code::ConnectionForced, error),

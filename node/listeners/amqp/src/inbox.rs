@@ -101,7 +101,7 @@ impl Inbox {
         Burst { requests, is_last: state.is_finished, charge: state.charge.take() }
     }
 
-    /// Waits until [`take`](Self::take) has news.
+    /// Waits until [`take`](Self::take) has something to report.
     pub(super) fn poll_ready(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.state();
         if state.is_finished || !state.requests.is_empty() {

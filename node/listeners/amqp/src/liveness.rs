@@ -11,7 +11,7 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 pub(super) struct Liveness {
     /// `None` if the client wants no heartbeats.
     timeout: Option<Duration>,
-    heard_at: Instant,
+    read_at: Instant,
     pub(super) written_at: Instant,
     stalled_at: Option<Instant>,
 }
@@ -19,12 +19,12 @@ pub(super) struct Liveness {
 impl Liveness {
     pub(super) fn new(heartbeat_s: u16, now: Instant) -> Self {
         let timeout = (heartbeat_s > 0).then(|| Duration::from_secs(heartbeat_s.into()));
-        Self { timeout, heard_at: now, written_at: now, stalled_at: None }
+        Self { timeout, read_at: now, written_at: now, stalled_at: None }
     }
 
     /// Notes that the client has sent something, or that the node has not listened.
-    pub(super) const fn heard(&mut self, now: Instant) {
-        self.heard_at = now;
+    pub(super) const fn record_read(&mut self, now: Instant) {
+        self.read_at = now;
     }
 
     /// Notes whether the connection cannot go on unless the client reads.
@@ -45,7 +45,7 @@ impl Liveness {
 
     /// Returns why the client is taken for dead, if it is.
     pub(super) fn verdict(&self, now: Instant) -> Option<&'static str> {
-        if self.timeout.is_some_and(|timeout| now - self.heard_at > 2 * timeout) {
+        if self.timeout.is_some_and(|timeout| now - self.read_at > 2 * timeout) {
             return Some("the client has missed two heartbeats");
         }
         let is_stuck = self.stalled_at.is_some_and(|since| now - since.max(self.written_at) >= STALL_MAX);
@@ -62,7 +62,7 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut beating = Liveness::new(60, start);
-        beating.heard(at(10));
+        beating.record_read(at(10));
         assert_eq!((beating.needs_heartbeat(at(14)), beating.needs_heartbeat(at(30))), (false, true));
         assert_eq!((beating.verdict(at(130)).is_some(), beating.verdict(at(131)).is_some()), (false, true));
 

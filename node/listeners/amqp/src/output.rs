@@ -21,7 +21,7 @@ const UNWRITTEN_BYTES_MAX: u64 = 256 << 10;
 #[derive(Clone, Default)]
 pub(super) struct Output(Arc<Shared>);
 
-/// A place in the bytes of a connection.
+/// A byte offset in a connection's output.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position(u64);
 
@@ -39,7 +39,7 @@ struct State {
     /// Where the last append began.
     last_start: u64,
     /// The charges of unwritten frames, and the bytes of those frames together.
-    held: VecDeque<(Range<u64>, Box<dyn Send>)>,
+    charges: VecDeque<(Range<u64>, Box<dyn Send>)>,
     charged_bytes: u64,
     writer: Option<Waker>,
     is_sealed: bool,
@@ -65,19 +65,19 @@ impl Output {
         if !state.is_sealed && frames.end > state.written_bytes {
             (state.last_start, state.charged_bytes) =
                 (frames.end, state.charged_bytes + frames.end - frames.start);
-            state.held.push_back((frames, Box::new(charge)));
+            state.charges.push_back((frames, Box::new(charge)));
         }
     }
 
     /// Returns whether the client reads fast enough to be sent more deliveries.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         let state = self.state();
         !state.is_sealed && !state.is_full()
     }
 
-    /// Waits until there is room, which is never once the connection closes. Cancel-safe.
-    pub(super) async fn room(&self) {
-        self.until(|| self.has_room()).await;
+    /// Waits until there is capacity, which is never once the connection closes. Cancel-safe.
+    pub(super) async fn wait_for_capacity(&self) {
+        self.until(|| self.has_capacity()).await;
     }
 
     /// Returns whether the socket has taken everything before a position.
@@ -109,7 +109,7 @@ impl Output {
         state.appended_bytes - state.written_bytes
     }
 
-    /// Returns the unwritten bytes beyond the room that no budget accounts for. Deliveries are not among them: a client
+    /// Returns the unwritten bytes over capacity that no budget accounts for. Deliveries are not among them: a client
     /// that reads them steadily always has more of them waiting, and must still be heard.
     pub(super) fn overrun_bytes(&self) -> usize {
         let state = self.state();
@@ -132,8 +132,8 @@ impl Output {
         let mut state = self.state();
         state.written_bytes += count as u64;
         let written_bytes = state.written_bytes;
-        let done = state.held.partition_point(|(frames, _)| frames.end <= written_bytes);
-        let released: Vec<_> = state.held.drain(..done).collect();
+        let done = state.charges.partition_point(|(frames, _)| frames.end <= written_bytes);
+        let released: Vec<_> = state.charges.drain(..done).collect();
         state.charged_bytes -= released.iter().map(|(frames, _)| frames.end - frames.start).sum::<u64>();
         drop(state);
         drop(released);
@@ -145,7 +145,7 @@ impl Output {
         let mut state = self.state();
         (state.appended_bytes, state.charged_bytes) = (state.written_bytes, 0);
         state.is_sealed = true;
-        let released = (mem::take(&mut state.gathered), mem::take(&mut state.held));
+        let released = (mem::take(&mut state.gathered), mem::take(&mut state.charges));
         drop(state);
         drop(released);
     }
@@ -190,35 +190,38 @@ mod tests {
 
     #[test]
     fn only_bytes_without_a_charge_are_an_overrun() {
-        const ROOM: usize = UNWRITTEN_BYTES_MAX as usize;
+        const CAPACITY: usize = UNWRITTEN_BYTES_MAX as usize;
         let output = Output::default();
         let append = |count: usize| output.append(|buffer| buffer.resize(buffer.len() + count, 1));
         for _ in 0..3 {
-            append(2 * ROOM);
+            append(2 * CAPACITY);
             output.hold(());
         }
         assert_eq!(output.overrun_bytes(), 0);
-        append(ROOM + 7);
+        append(CAPACITY + 7);
         assert_eq!(output.overrun_bytes(), 7);
-        output.advance(6 * ROOM + 2);
+        output.advance(6 * CAPACITY + 2);
         assert_eq!(output.overrun_bytes(), 5);
     }
 
     #[test]
-    fn room_and_held_values_follow_the_socket_and_nothing_follows_the_seal() {
+    fn writes_free_capacity_and_charges_and_a_sealed_output_takes_nothing() {
         let (output, charge) = (Output::default(), Arc::new(()));
         let first = output.append(|buffer| buffer.resize(UNWRITTEN_BYTES_MAX as usize, 1));
         output.hold(Arc::clone(&charge));
-        let mut room = Box::pin(output.room());
-        assert!((&mut room).now_or_never().is_none());
+        let mut capacity = Box::pin(output.wait_for_capacity());
+        assert!((&mut capacity).now_or_never().is_none());
         output.advance(1);
-        assert!(room.now_or_never().is_some());
+        assert!(capacity.now_or_never().is_some());
         assert_eq!((output.is_written(first), Arc::strong_count(&charge)), (false, 2));
         output.advance(UNWRITTEN_BYTES_MAX as usize - 1);
         assert_eq!((output.is_written(first), Arc::strong_count(&charge)), (true, 1));
 
         output.seal();
         let late = output.append(|buffer| buffer.extend_from_slice(b"late"));
-        assert_eq!((output.is_written(late), output.unwritten_bytes(), output.has_room()), (false, 0, false));
+        assert_eq!(
+            (output.is_written(late), output.unwritten_bytes(), output.has_capacity()),
+            (false, 0, false)
+        );
     }
 }

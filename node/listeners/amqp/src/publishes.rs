@@ -4,7 +4,7 @@ use std::{future::poll_fn, ops::Range, sync::Arc};
 
 use bytes::BytesMut;
 use skein_amqp::{Code, Exception, Framing, Prepared, Published, encode};
-use skein_node_service::{Error, ErrorKind, Finished, Publisher};
+use skein_node_service::{Error, ErrorKind, PublishOutcomes, Publisher};
 use skein_proto::{names::DIRECT_REPLY_TO, node::Reason};
 
 use super::{
@@ -84,7 +84,7 @@ impl Publishes {
             self.answer(finished)?;
         }
         match self.route(&message).await {
-            Ok(false) if message.mandatory => self.give_back(&message),
+            Ok(false) if message.mandatory => self.return_unroutable(&message),
             Ok(_) => Ok(()),
             Err(exception) => {
                 if !exception.is_hard() {
@@ -164,7 +164,7 @@ impl Publishes {
     }
 
     /// Returns an unroutable message. That is before its confirm, which needs a later call.
-    fn give_back(&mut self, message: &Published) -> Result<(), Exception> {
+    fn return_unroutable(&mut self, message: &Published) -> Result<(), Exception> {
         let framing = Framing { channel: self.context.number, frame_max: self.context.client.frame_max };
         let encode = |out: &mut BytesMut| encode::returned(out, framing, Code::NoRoute, message);
         match &mut self.mode {
@@ -189,7 +189,10 @@ impl Publishes {
     }
 
     /// Without confirms, a full queue drops messages silently, as it was declared to. No other loss is silent.
-    fn answer(&mut self, Finished { last_number, refusals, .. }: Finished) -> Result<(), Exception> {
+    fn answer(
+        &mut self,
+        PublishOutcomes { last_number, refusals, .. }: PublishOutcomes,
+    ) -> Result<(), Exception> {
         let close = |error: &Arc<Error>| refusal(error, &self.context, Subject::None);
         let mut errors = refusals.iter().map(|refusal| &refusal.error);
         if let Some(unknown) = errors.clone().find(|error| error.kind() == ErrorKind::Unavailable) {

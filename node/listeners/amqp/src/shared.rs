@@ -9,7 +9,7 @@ use skein_node_env::{
     Env,
     telemetry::{LogLimit, Metrics},
 };
-use skein_node_service::{ServiceSlot, listener::CutOff, meter::Meter};
+use skein_node_service::{ServiceSlot, listener::QuorumLossWatch, meter::Meter};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -33,7 +33,7 @@ pub(super) struct Shared {
     pub(super) errors: Counter,
     pub(super) warnings: LogLimit,
     stopping: CancellationToken,
-    cut_off: CutOff,
+    cut_off: QuorumLossWatch,
 }
 
 impl Shared {
@@ -50,7 +50,7 @@ impl Shared {
             errors: Counter::default(),
             warnings: LogLimit::default(),
             stopping,
-            cut_off: CutOff::default(),
+            cut_off: QuorumLossWatch::default(),
         }
     }
 

@@ -33,7 +33,7 @@ impl InProcess {
         Self { slot: slot.clone(), routes, same_cluster: SameCluster(identity) }
     }
 
-    /// Finds out who the caller is, as if these were the headers of a gRPC call.
+    /// Authenticates the caller, as if these were the headers of a gRPC call.
     pub async fn log_in(
         &self,
         headers: &HeaderMap,

@@ -44,7 +44,7 @@ pub(super) fn describe_caller(headers: &HeaderMap, extensions: &Extensions) -> R
     Ok(context)
 }
 
-/// Returns who is to carry the stream across leader changes.
+/// Returns which side resumes the stream after a leader change.
 pub(super) fn failover_of<T>(request: &Request<T>) -> Result<FailoverBy, Error> {
     match request.metadata().get(FAILOVER_METADATA).map(|value| value.as_bytes()) {
         None | Some(b"client") => Ok(FailoverBy::Client),

@@ -1,4 +1,4 @@
-//! Reads the messages of the schema from JSON. Errors name the place, and never quote a value: it may be a password.
+//! Reads the messages of the schema from JSON. Errors name the field, and never quote a value: it may be a password.
 
 use bytes::Bytes;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
@@ -12,7 +12,7 @@ use super::{arguments, failure::Failure, messages};
 /// The longest text of a filter: twice the maximum size of its 64 conditions.
 const FILTER_BYTES_MAX: usize = 256 << 10;
 
-/// Reads a message. `at` is its place in the request, such as `settings.compaction`; empty for the request itself.
+/// Reads a message. `at` is its path in the request, such as `settings.compaction`; empty for the request itself.
 pub(super) fn message(of: &MessageDescriptor, json: Json, at: &str) -> Result<DynamicMessage, Failure> {
     match (of.name(), json) {
         ("Filter", Json::String(text)) => filter(of, &text, at),

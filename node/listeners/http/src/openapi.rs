@@ -109,11 +109,11 @@ fn parameters(route: &Route, request: &MessageDescriptor, schemas: &mut Schemas)
         in_query.clear();
     }
     let in_query = in_query.into_iter().map(|field| ("query", field.name().to_owned(), field));
-    let described = in_path.chain(in_query).map(|(place, name, field)| {
+    let described = in_path.chain(in_query).map(|(location, name, field)| {
         let mut parameter = object([
             ("name", name.into()),
-            ("in", place.into()),
-            ("required", (place == "path").into()),
+            ("in", location.into()),
+            ("required", (location == "path").into()),
             ("description", comment(&field.parent_file(), field.path()).into()),
         ]);
         if schema::is_compound(&field) {

@@ -19,7 +19,7 @@ pub(super) struct Route {
     pub action: Action,
 }
 
-/// What a route does.
+/// The action of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     /// Makes the unary call `Service/Method`.

@@ -141,7 +141,7 @@ async fn describe(
     };
     let mut result = DescribeConfigsResult::default();
     (result.error_code, result.error_message) = outcome_of(&described);
-    let wanted: BTreeSet<_> = resource.configuration_keys.iter().flatten().map(StrBytes::as_str).collect();
+    let requested: BTreeSet<_> = resource.configuration_keys.iter().flatten().map(StrBytes::as_str).collect();
     for mut entry in described.unwrap_or_default() {
         if !request.include_synonyms {
             entry.synonyms = Vec::new();
@@ -149,7 +149,7 @@ async fn describe(
         if !request.include_documentation {
             entry.documentation = None;
         }
-        if wanted.is_empty() || wanted.contains(entry.name.as_str()) {
+        if requested.is_empty() || requested.contains(entry.name.as_str()) {
             result.configs.push(entry);
         }
     }

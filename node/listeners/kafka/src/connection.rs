@@ -119,12 +119,12 @@ impl<'a> Connection<'a> {
         queue: mpsc::Sender<PendingRequest<'a>>,
     ) -> Result<Infallible, Closing> {
         loop {
-            let place = queue.reserve().await.map_err(|_| Closing::Ended)?;
+            let permit = queue.reserve().await.map_err(|_| Closing::Ended)?;
             let frame = reader.next(true).await?;
             if !frame.is(ApiKey::Fetch) {
                 self.count_urgent(true);
             }
-            place.send(if frame.is(ApiKey::Produce) {
+            permit.send(if frame.is(ApiKey::Produce) {
                 self.propose(frame).await?
             } else {
                 self.hold(frame).await?

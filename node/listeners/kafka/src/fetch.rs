@@ -36,9 +36,9 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
     }
     let count = request.topics.iter().map(|topic| topic.partitions.len()).sum();
     let (mut keys, mut froms) = (Vec::with_capacity(count), Vec::with_capacity(count));
-    for wanted in &request.topics {
-        let topic = topic_key(&wanted.topic, wanted.topic_id, call.version >= TOPIC_IDS_FROM);
-        for partition in &wanted.partitions {
+    for requested in &request.topics {
+        let topic = topic_key(&requested.topic, requested.topic_id, call.version >= TOPIC_IDS_FROM);
+        for partition in &requested.partitions {
             keys.push(PartitionKey {
                 topic,
                 index: partition.partition,
@@ -72,7 +72,7 @@ fn response(
     for topic in &request.topics {
         let partitions = topic.partitions.iter().zip(&mut results);
         let partitions =
-            partitions.map(|(wanted, result)| partition_data(wanted.partition, result, &mut hints));
+            partitions.map(|(requested, result)| partition_data(requested.partition, result, &mut hints));
         let answer =
             FetchableTopicResponse::default().with_topic(topic.topic.clone()).with_topic_id(topic.topic_id);
         topics.push(answer.with_partitions(partitions.collect()));

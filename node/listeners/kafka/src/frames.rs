@@ -236,8 +236,8 @@ mod tests {
             for sent in &sent {
                 let frame = reader.next(true).await.unwrap();
                 assert_eq!(frame.bytes, sent[4..]);
-                let held = if frame.bytes.len() > SMALL_BYTES_MAX { frame.bytes.len() } else { 0 };
-                assert_eq!(memory.requests.available_permits(), NODE_BYTES_MAX - held);
+                let reserved = if frame.bytes.len() > SMALL_BYTES_MAX { frame.bytes.len() } else { 0 };
+                assert_eq!(memory.requests.available_permits(), NODE_BYTES_MAX - reserved);
             }
         };
         let all = sent.concat();

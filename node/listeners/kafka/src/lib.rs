@@ -30,7 +30,7 @@ use skein_node_env::{
 };
 use skein_node_service::{
     ServiceSlot,
-    listener::{CutOff, GaugeGuard, IncomingConnection},
+    listener::{GaugeGuard, IncomingConnection, QuorumLossWatch},
 };
 use tokio::io;
 
@@ -38,7 +38,7 @@ use self::{
     closing::Closing,
     connection::Connection,
     frames::{FrameMemory, Reader, Writer},
-    login::{LoggedIn, Login},
+    login::{Login, Session},
 };
 
 /// How long a node may reach no quorum before it closes its connections. Clients would keep asking it for leaders.
@@ -50,7 +50,7 @@ pub struct KafkaListener {
     config: KafkaConfig,
     slot: ServiceSlot,
     memory: FrameMemory,
-    cut_off: CutOff,
+    cut_off: QuorumLossWatch,
     connections: Gauge,
     errors: Counter,
     warnings: LogLimit,
@@ -68,7 +68,7 @@ impl KafkaListener {
             config: config.clone(),
             slot: slot.clone(),
             memory: FrameMemory::default(),
-            cut_off: CutOff::default(),
+            cut_off: QuorumLossWatch::default(),
             connections,
             errors,
             warnings: LogLimit::default(),
@@ -87,7 +87,7 @@ impl KafkaListener {
         let closing = tokio::select! {
             biased;
             () = self.cut_off.wait() => Closing::CutOff,
-            closing = self.converse(incoming) => closing,
+            closing = self.run_connection(incoming) => closing,
         };
         if !matches!(closing, Closing::Ended) {
             self.errors.inc();
@@ -97,7 +97,7 @@ impl KafkaListener {
         }
     }
 
-    async fn converse(&self, incoming: IncomingConnection) -> Closing {
+    async fn run_connection(&self, incoming: IncomingConnection) -> Closing {
         let IncomingConnection { socket, info, lacks_tls, is_tls, admit } = incoming;
         if lacks_tls {
             return Closing::LacksTls;
@@ -106,7 +106,7 @@ impl KafkaListener {
         let (mut reader, mut writer) = (Reader::new(read, &self.memory), Writer::new(write, &self.memory));
         // Boxed, so that an open connection does not keep the memory of its login.
         let login = Box::pin(Login::run(self, &info, &*admit, &mut reader, &mut writer)).await;
-        let LoggedIn { service, context, mut admitted } = match login {
+        let Session { service, context, mut admitted } = match login {
             Ok(logged_in) => logged_in,
             Err(closing) => return closing,
         };

@@ -10,7 +10,7 @@ use skein_kafka::{
 use skein_node_auth::Credentials;
 use skein_node_env::net::ConnectionInfo;
 use skein_node_service::{
-    Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, listener::patiently,
+    Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, listener::retry_while_unavailable,
 };
 use skein_proto::node::Reason;
 use tokio::{
@@ -32,7 +32,7 @@ const EXCHANGE_WAIT_MAX: Duration = Duration::from_secs(30);
 const LINGER_MAX: Duration = Duration::from_millis(250);
 
 /// A connection that is admitted to its namespace.
-pub(super) struct LoggedIn {
+pub(super) struct Session {
     pub(super) service: Arc<Service>,
     pub(super) context: RequestContext,
     pub(super) admitted: OpenConnection,
@@ -87,8 +87,8 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         admit: &'a (dyn Fn() -> bool + Send + Sync),
         reader: &'a mut Reader<'m, R>,
         writer: &'a mut Writer<'m, W>,
-    ) -> Result<LoggedIn, Closing> {
-        let service = patiently(|| future::ready(listener.slot.shared())).await;
+    ) -> Result<Session, Closing> {
+        let service = retry_while_unavailable(|| future::ready(listener.slot.shared())).await;
         let service = service.map_err(|error| Closing::Refused(error.to_string()))?;
         let mut login = Self { listener, service, info, admit, reader, writer, asked: None };
         match login.log_in().await {
@@ -107,7 +107,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         }
     }
 
-    async fn log_in(&mut self) -> Result<LoggedIn, Failure> {
+    async fn log_in(&mut self) -> Result<Session, Failure> {
         // A client may keep a connection in reserve, and say no more than ApiVersions for minutes. If it needs no
         // SASL, that must not run into the deadline for logins.
         let certificate = self.info.client_certificate.clone().map(Credentials::Certificate);
@@ -136,7 +136,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         }
     }
 
-    async fn exchange(&mut self, handshake: &Header, name: &str) -> Result<LoggedIn, Failure> {
+    async fn exchange(&mut self, handshake: &Header, name: &str) -> Result<Session, Failure> {
         let mechanism = Mechanism::named(name);
         let error_code = mechanism.map_or(ResponseError::UnsupportedSaslMechanism.code(), |_| 0);
         let offered = Mechanism::ALL.map(|(name, _)| StrBytes::from_static_str(name)).to_vec();
@@ -168,17 +168,18 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         Ok(logged_in)
     }
 
-    async fn enter(&mut self, claim: Option<Claim>) -> Result<LoggedIn, Failure> {
-        let mut stranger = RequestContext::client(Principal::Anonymous, Some(self.info.remote_addr));
-        stranger.evict = Some(self.info.closed.clone());
+    async fn enter(&mut self, claim: Option<Claim>) -> Result<Session, Failure> {
+        let mut anonymous = RequestContext::client(Principal::Anonymous, Some(self.info.remote_addr));
+        anonymous.evict = Some(self.info.closed.clone());
         let (credentials, namespace) = claim.map(|claim| (claim.credentials, claim.namespace)).unzip();
         if let Some(namespace) = namespace.flatten() {
-            stranger.namespace = namespace.into();
+            anonymous.namespace = namespace.into();
         }
         let service = Arc::clone(&self.service);
         let context =
-            patiently(|| service.authenticate(stranger.clone(), credentials.clone().map(Ok))).await?;
-        let admitted = patiently(|| service.open_kafka_connection(&context)).await?;
+            retry_while_unavailable(|| service.authenticate(anonymous.clone(), credentials.clone().map(Ok)))
+                .await?;
+        let admitted = retry_while_unavailable(|| service.open_kafka_connection(&context)).await?;
         self.info.authenticated.cancel();
         if !(self.admit)() {
             return Err(Closing::Refused(
@@ -186,7 +187,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
             )
             .into());
         }
-        Ok(LoggedIn { service, context, admitted })
+        Ok(Session { service, context, admitted })
     }
 
     /// Reads the client's next SASL message.

@@ -17,10 +17,10 @@ use super::{
 /// Answers without leader epochs, so that clients do not check for a truncation that cannot happen.
 pub(super) async fn list_offsets(call: &Call<'_>, request: ListOffsetsRequest) -> ListOffsetsResponse {
     let (mut keys, mut queries) = (Vec::new(), Vec::new());
-    for wanted in &request.topics {
-        for partition in &wanted.partitions {
+    for requested in &request.topics {
+        for partition in &requested.partitions {
             let (index, leader_epoch) = (partition.partition_index, partition.current_leader_epoch);
-            keys.push(PartitionKey { topic: TopicKey::Name(wanted.name.as_str()), index, leader_epoch });
+            keys.push(PartitionKey { topic: TopicKey::Name(requested.name.as_str()), index, leader_epoch });
             queries.push(query_of(partition.timestamp));
         }
     }
@@ -49,10 +49,10 @@ pub(super) async fn offset_for_leader_epoch(
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
     let mut keys = Vec::new();
-    for wanted in &request.topics {
-        for partition in &wanted.partitions {
+    for requested in &request.topics {
+        for partition in &requested.partitions {
             let (index, leader_epoch) = (partition.partition, partition.current_leader_epoch);
-            keys.push(PartitionKey { topic: TopicKey::Name(wanted.topic.as_str()), index, leader_epoch });
+            keys.push(PartitionKey { topic: TopicKey::Name(requested.topic.as_str()), index, leader_epoch });
         }
     }
     let mut results = call.service.kafka().epoch_ends(call.context, &keys).await.into_iter();
@@ -77,9 +77,9 @@ pub(super) async fn offset_for_leader_epoch(
 
 pub(super) async fn delete_records(call: &Call<'_>, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     let (mut keys, mut offsets) = (Vec::new(), Vec::new());
-    for wanted in &request.topics {
-        for partition in &wanted.partitions {
-            let topic = TopicKey::Name(wanted.name.as_str());
+    for requested in &request.topics {
+        for partition in &requested.partitions {
+            let topic = TopicKey::Name(requested.name.as_str());
             keys.push(PartitionKey { topic, index: partition.partition_index, leader_epoch: -1 });
             offsets.push(partition.offset);
         }

@@ -27,13 +27,13 @@ impl Hints {
     /// Waits a moment for an election to end, if a partition has moved and the response has room for its leader.
     pub(super) async fn new<T>(
         service: &Service,
-        has_room: bool,
+        supports_hints: bool,
         results: &[Result<T, PartitionError>],
     ) -> Self {
         let has_moved =
             results.iter().any(|result| result.as_ref().is_err_and(|error| error.moved().is_some()));
         let cluster =
-            if has_room && has_moved { Some(service.kafka().settled_cluster().await) } else { None };
+            if supports_hints && has_moved { Some(service.kafka().settled_cluster().await) } else { None };
         Self { cluster, named: Vec::new() }
     }
 

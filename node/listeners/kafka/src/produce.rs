@@ -151,10 +151,10 @@ fn fill(
         }
         match error {
             PartitionError::ProducerUnknown { start } => partition.log_start_offset = start.cast_signed(),
-            PartitionError::BadRecords { fault, places } => {
-                let named = places.into_iter().take(errors_left).map(|place| {
+            PartitionError::BadRecords { fault, positions } => {
+                let named = positions.into_iter().take(errors_left).map(|position| {
                     BatchIndexAndErrorMessage::default()
-                        .with_batch_index(place.cast_signed())
+                        .with_batch_index(position.cast_signed())
                         .with_batch_index_error_message(Some(StrBytes::from_static_str(fault.sentence())))
                 });
                 partition.record_errors = named.collect();

@@ -20,7 +20,7 @@ pub(super) enum Mechanism {
     OAuthBearer,
 }
 
-/// Who a client says it is, and in which namespace it wants to work.
+/// A client's claimed identity and requested namespace.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Claim {
     pub(super) credentials: Credentials,

@@ -62,7 +62,7 @@ pub(super) async fn create_topics(call: &Call<'_>, request: CreateTopicsRequest)
 pub(super) async fn delete_topics(call: &Call<'_>, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let context = &within(call, request.timeout_ms);
     let mut response = DeleteTopicsResponse::default();
-    for some in doomed(&request).chunks(TOPICS_AT_ONCE) {
+    for some in topics_to_delete(&request).chunks(TOPICS_AT_ONCE) {
         let deleting =
             future::join_all(some.iter().map(|topic| Box::pin(delete_topic(call, context, topic))));
         response.responses.extend(deleting.await);
@@ -105,10 +105,10 @@ pub(super) fn outcome_of<T>(result: &Result<T, TopicError>) -> (i16, Option<StrB
 
 /// Returns the first item of each key, in the order of the request.
 pub(super) fn distinct<K: Ord, T>(items: impl Iterator<Item = (K, T)>) -> Vec<DistinctItem<T>> {
-    let (mut places, mut named) = (BTreeMap::new(), Vec::<DistinctItem<T>>::new());
+    let (mut positions, mut named) = (BTreeMap::new(), Vec::<DistinctItem<T>>::new());
     for (key, item) in items {
-        let place = *places.entry(key).or_insert(named.len());
-        match named.get_mut(place) {
+        let position = *positions.entry(key).or_insert(named.len());
+        match named.get_mut(position) {
             Some(first) => first.is_repeated = true,
             None => named.push(DistinctItem { item, is_repeated: false }),
         }
@@ -201,7 +201,7 @@ fn configs(overrides: &ConfigOverrides) -> Vec<CreatableTopicConfigs> {
     configs.collect()
 }
 
-fn doomed(request: &DeleteTopicsRequest) -> Vec<DistinctItem<TopicToDelete<'_>>> {
+fn topics_to_delete(request: &DeleteTopicsRequest) -> Vec<DistinctItem<TopicToDelete<'_>>> {
     let names = request.topic_names.iter().map(|name| (Some(name.as_str()), Uuid::nil()));
     let either =
         request.topics.iter().map(|topic| (topic.name.as_ref().map(|name| name.as_str()), topic.topic_id));
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_named_twice_is_answered_once_and_refused() {
+    fn a_duplicate_is_answered_once_and_refused() {
         let named = distinct([("b", 1), ("a", 2), ("b", 3)].into_iter());
         let answers: Vec<_> = named.iter().map(|named| (named.item, named.once().is_ok())).collect();
         assert_eq!(answers, [(1, false), (2, true)]);

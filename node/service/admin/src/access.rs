@@ -191,7 +191,7 @@ impl AccessAdmin {
         self.writer.on_leader(context, request, local).await
     }
 
-    /// Replaces what a user may do in one namespace.
+    /// Replaces a user's permissions in one namespace.
     #[boxed]
     pub async fn set_permission(
         &self,

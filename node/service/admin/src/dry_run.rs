@@ -8,7 +8,7 @@ use skein_node_core::broker::Role;
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, Requests, errors,
-    guard::{Guard, Need, localize_error},
+    guard::{Guard, Requirement, localize_error},
     response_size,
 };
 use skein_proto::{
@@ -86,7 +86,7 @@ impl DryRuns {
         context: &RequestContext,
         mut changes: Requests<Result<CheckChangesRequest, Error>>,
     ) -> Result<CheckChangesResponse, Error> {
-        self.guard.require(context, "CheckChanges", Need::Role(Role::None)).await?;
+        self.guard.require(context, "CheckChanges", Requirement::Role(Role::None)).await?;
         let _permits = context.until_deadline(self.limit.acquire(self.guard.is_admin(context))).await?;
         let mut scratch = Box::new(ScratchCatalog::copy(&self.handles).await?);
         let queue_id_max = scratch.catalog.next_queue().get() + u64::from(CHANGES_MAX);

@@ -132,7 +132,7 @@ impl GroupAdmin {
         }
     }
 
-    /// Refuses an offset for a partitioned queue: an offset is a place in one partition only.
+    /// Refuses an offset for a partitioned queue: an offset is a position in one partition only.
     fn check_not_offset(&self, queue: &str, position: Option<&Position>) -> Result<(), Error> {
         let offset = position.filter(|position| matches!(position.position, Some(Choice::Offset(_))));
         match offset.and(self.resolver.known_partitions(queue)) {

@@ -277,7 +277,8 @@ fn draft_token(
 fn describe_all(catalog: &Catalog, now_ms: u64) -> Vec<node::Invitation> {
     let member_states: BTreeMap<_, _> = catalog.nodes().map(|(id, node)| (id, node.standing)).collect();
     if catalog.feature_level() < FeatureLevel::SEVENTH {
-        let invited = member_states.into_iter().filter(|(_, standing)| *standing == MemberState::Invited);
+        let invited =
+            member_states.into_iter().filter(|(_, member_state)| *member_state == MemberState::Invited);
         let open = node::Invitation { state: InvitationState::Open.into(), ..node::Invitation::default() };
         return invited.map(|(id, _)| node::Invitation { node_id: id.get(), ..open.clone() }).collect();
     }
@@ -287,11 +288,11 @@ fn describe_all(catalog: &Catalog, now_ms: u64) -> Vec<node::Invitation> {
 
 fn describe(
     id: NodeId,
-    standing: Option<MemberState>,
+    member_state: Option<MemberState>,
     invitation: &Invitation,
     now_ms: u64,
 ) -> node::Invitation {
-    let state = match standing {
+    let state = match member_state {
         None => InvitationState::Removed,
         Some(MemberState::Member | MemberState::Leaving) => InvitationState::Joined,
         Some(MemberState::Invited) if invitation.has_expired(now_ms) => InvitationState::Expired,

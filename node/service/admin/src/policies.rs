@@ -25,7 +25,7 @@ use tokio::time;
 use self::reconciler::PolicyReconciler;
 use super::{ScratchCatalog, access, catalog_writer::CatalogWriter, declarations::check_policy_value};
 
-/// What a policy may apply to.
+/// The valid targets of a policy.
 const KINDS: [&str; 5] = ["all", "queues", "classic_queues", "quorum_queues", "exchanges"];
 
 /// The most bytes of a policy's pattern and definition. The most policies of a namespace then fit one response.
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_not_take_effect_is_refused_by_name() {
+    fn ineffective_policy_settings_are_refused_by_name() {
         let text = |text: &'static str| Kind::Text(text.into());
         let mirrored = with("ha-mode", text("all"));
         let stored = to_wire(&check(&mirrored).unwrap());

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_warns_of_what_leaves_it_open() {
+    fn a_node_warns_of_insecure_settings() {
         let (open, plain, clear) =
             ("requires no authentication", "0.0.0.0:7101 without TLS", "and has no TLS");
         let cases: [(bool, bool, Option<TlsMode>, &[&str]); 9] = [

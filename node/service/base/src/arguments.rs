@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_accepted_can_be_read_again() {
+    fn accepted_arguments_can_be_decoded() {
         let nested = |levels| (1..levels).fold(with(Kind::Integer(1)), |inner, _| with(Kind::Table(inner)));
         assert_eq!(decode(&encode(Some(&nested(DEPTH_MAX))).unwrap()), nested(DEPTH_MAX));
         assert!(encode(Some(&nested(DEPTH_MAX + 1))).is_err());

@@ -1,4 +1,4 @@
-//! Who makes a call, from where, and until when. Listeners fill this in; nothing in a request can change it.
+//! The principal, origin and deadline of a call. Listeners fill this in; nothing in a request can change it.
 
 use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use super::{Error, errors};
 pub struct RequestContext {
     /// On whose behalf the call is made.
     pub principal: Principal,
-    /// How the principal has proved who it is. Only the node that the client is connected to knows.
+    /// How the principal authenticated. Only the node that the client is connected to knows.
     pub login: Option<Login>,
     /// Whether the client has presented any, even if they were not looked at.
     pub(crate) has_credentials: bool,
@@ -31,7 +31,7 @@ pub struct RequestContext {
     pub evict: Option<CancellationToken>,
 }
 
-/// Who a client is.
+/// A client's identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Principal {

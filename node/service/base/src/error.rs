@@ -46,7 +46,7 @@ pub enum ErrorKind {
     Unavailable = 14,
     /// Stored data cannot be read.
     DataLoss = 15,
-    /// The caller has not proved who it is.
+    /// The caller is not authenticated.
     Unauthenticated = 16,
 }
 
@@ -98,7 +98,7 @@ impl Error {
         self.0.reason
     }
 
-    /// Returns what the call has done.
+    /// Returns the effect of the call.
     #[must_use]
     pub fn effect(&self) -> Effect {
         self.0.effect

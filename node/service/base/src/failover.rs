@@ -27,11 +27,11 @@ pub struct Failover {
 
 impl Failover {
     pub const fn new(stopping: watch::Receiver<bool>) -> Self {
-        Self::lasting(stopping, OUTAGE_MAX)
+        Self::with_outage_max(stopping, OUTAGE_MAX)
     }
 
-    /// For a session that goes without a leader for another time than usual.
-    pub const fn lasting(stopping: watch::Receiver<bool>, outage_max: Duration) -> Self {
+    /// For a session with its own limit on the time without a leader.
+    pub const fn with_outage_max(stopping: watch::Receiver<bool>, outage_max: Duration) -> Self {
         Self { stopping, outage_max, outage_since: None }
     }
 

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_asks_what_it_says() {
+    fn each_kind_of_filter_matches_by_its_condition() {
         let headers = [("region", "eu-west"), ("empty", "")].map(|(name, value)| (name.into(), value.into()));
         let message =
             Message { key: "orders.7.created".into(), headers: headers.into(), ..Message::default() };
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused() {
+    fn invalid_filters_are_refused() {
         let exists = || filter(Choice::HeaderExists("a".into()));
         let deep = (0..DEPTH_MAX).fold(exists(), |inner, _| filter(Choice::Not(Box::new(inner))));
         let large = filter(Choice::All(wire::FilterList { filters: vec![exists(); PARTS_MAX] }));

@@ -168,7 +168,7 @@ const fn define(
 impl ConfigDefinition {
     pub fn of(name: &str) -> Result<&'static Self, String> {
         match TOPIC_CONFIGS.binary_search_by(|definition| definition.name.cmp(name)) {
-            Ok(place) => Ok(&TOPIC_CONFIGS[place]),
+            Ok(index) => Ok(&TOPIC_CONFIGS[index]),
             // Tools and their users search for Kafka's words.
             Err(_) => Err(format!("Unknown topic config name: {}", name.escape_debug())),
         }

@@ -156,8 +156,8 @@ mod tests {
         let batch: Bytes = sizes.map(|size| batch::single(&vec![0; size], &[])).concat().into();
         let cut: Vec<_> =
             pieces(MatchedMessages { first: Offset::new(7), count: 5, batch: batch.clone() }).collect();
-        let places: Vec<_> = cut.iter().map(|piece| (piece.first.get(), piece.count)).collect();
-        assert_eq!(places, [(7, 1), (8, 2), (10, 2)]);
+        let spans: Vec<_> = cut.iter().map(|piece| (piece.first.get(), piece.count)).collect();
+        assert_eq!(spans, [(7, 1), (8, 2), (10, 2)]);
         assert!(cut.iter().all(|piece| batch::messages(&piece.batch).count() == piece.count as usize));
         assert!(cut.iter().flat_map(|piece| piece.batch.iter()).eq(batch.iter()));
         let batch = batch::single(&[], &[]).repeat(20_000).into();

@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused_by_name() {
+    fn contradictory_settings_are_refused_by_name() {
         let default = QueueSettings::default;
         let limits = RetentionChoice::Limits.into();
         let routed = |key_bytes| {

@@ -124,8 +124,8 @@ impl NodeHandles {
     /// Returns the drop counts of each shard that this node leads.
     #[must_use]
     pub fn drops_by_shard(&self) -> Vec<(ShardId, DropCounts)> {
-        let led = self.groups.iter().skip(1).filter(|group| group.is_leader());
-        led.map(|group| (group.shard(), group.replica().with_messages(|shard| shard.drops()))).collect()
+        let leading = self.groups.iter().skip(1).filter(|group| group.is_leader());
+        leading.map(|group| (group.shard(), group.replica().with_messages(|shard| shard.drops()))).collect()
     }
 }
 
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_consumer_holds_and_is_due_is_ready() {
+    fn due_messages_without_a_lease_are_ready() {
         let stats = |unacked_messages| {
             let (leased_messages, delayed_messages, dead_letters_waiting) = (3, 2, 1);
             let group = Group {

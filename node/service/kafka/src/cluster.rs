@@ -70,7 +70,7 @@ struct ShardView {
 /// Finds out which leaders are dead, with few probes for many callers.
 pub(crate) struct LeaderProbes {
     handles: Arc<NodeHandles>,
-    /// When the last round of probes began, and who refused it.
+    /// When the last round of probes began, and the nodes that refused it.
     last_round: Mutex<Option<(Instant, BTreeSet<NodeId>)>>,
     changes: watch::Sender<u64>,
 }

@@ -14,7 +14,7 @@ use skein_node_service_admin::QueueAdmin;
 use skein_node_service_base::{
     DeliveryBudget, Error, NodeHandles, RequestContext,
     catch_up::SharedCatchUp,
-    guard::{Action, Guard, Need},
+    guard::{Action, Guard, Requirement},
     quota::Quotas,
     router::Router,
 };
@@ -95,6 +95,6 @@ impl KafkaService {
         action: Action,
         name: &str,
     ) -> Result<(), Error> {
-        self.guard.require(context, call, Need::On(action, name.to_owned())).await
+        self.guard.require(context, call, Requirement::On(action, name.to_owned())).await
     }
 }

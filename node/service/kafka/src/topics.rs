@@ -80,7 +80,7 @@ impl<'a> Topics<'a> {
     }
 
     pub(crate) fn by_id(&self, id: Uuid) -> Option<Topic> {
-        let (name, _) = self.place_of(QueueId::new(id.as_u64_pair().1))?;
+        let (name, _) = self.topic_partition_of(QueueId::new(id.as_u64_pair().1))?;
         self.by_name(name).filter(|topic| topic.id == id)
     }
 
@@ -101,12 +101,12 @@ impl<'a> Topics<'a> {
     }
 
     /// Returns the topic and the partition that a queue is, if it exists and is shown in this namespace.
-    pub(crate) fn place_of(&self, queue: QueueId) -> Option<(&'a str, u32)> {
+    pub(crate) fn topic_partition_of(&self, queue: QueueId) -> Option<(&'a str, u32)> {
         let qualified = self.catalog.queue_name(queue)?;
         let (found, (namespace, name)) = (self.catalog.queue(qualified)?, names::split(qualified));
-        let place = if found.settings.partitions > 0 { partitions::parse(name)? } else { (name, 0) };
-        (namespace == self.namespace && is_topic_name(place.0) && found.exclusive_to().is_none())
-            .then_some(place)
+        let partition = if found.settings.partitions > 0 { partitions::parse(name)? } else { (name, 0) };
+        (namespace == self.namespace && is_topic_name(partition.0) && found.exclusive_to().is_none())
+            .then_some(partition)
     }
 
     /// Returns all topics, whether or not the caller may know of them.
@@ -114,8 +114,9 @@ impl<'a> Topics<'a> {
         let before = names::before_namespace(self.namespace);
         let queues = self.catalog.queues_after(&before);
         let here = queues.take_while(|(name, _)| names::split(name).0 == self.namespace);
-        let firsts =
-            here.filter_map(|(_, queue)| self.place_of(queue.queue)).filter(|(_, partition)| *partition == 0);
+        let firsts = here
+            .filter_map(|(_, queue)| self.topic_partition_of(queue.queue))
+            .filter(|(_, partition)| *partition == 0);
         firsts.filter_map(|(name, _)| self.by_name(name)).collect()
     }
 }

@@ -21,7 +21,7 @@ use skein_proto::{
 pub use self::connections::OpenConnection;
 use super::Service;
 
-/// Who carries a stream across a change of leader.
+/// The side that resumes a stream after a leader change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailoverBy {
     /// The stream ends, and the client opens another one.
@@ -31,7 +31,7 @@ pub enum FailoverBy {
 }
 
 impl Service {
-    /// Finds out who a client is. Every call begins with this, before its request is read.
+    /// Authenticates a client. Every call begins with this, before its request is read.
     ///
     /// # Errors
     /// When the credentials are wrong, or missing where they are required, or the user has too many connections.

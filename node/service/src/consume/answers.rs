@@ -124,7 +124,7 @@ mod tests {
         let (in_flight, mut answers) = Answers::new();
         let mut sent = 0;
         let mut settle = |answers: &mut Answers| {
-            let is_taken = in_flight.room().now_or_never().is_some();
+            let is_taken = in_flight.wait_for_capacity().now_or_never().is_some();
             if is_taken {
                 in_flight.push(Box::pin(future::ready(Ok((sent, Ok(Vec::new()))))));
                 sent += 1;

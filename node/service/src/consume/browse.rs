@@ -61,7 +61,7 @@ pub(super) async fn open(
     let parked_by =
         request.parked.then(|| node.shards.one_group_or_all(&queue, &request.parked_group)).transpose()?;
     let replica = Arc::clone(node.shards.group(queue.shard)?.replica());
-    let place = replica.with_messages(|shard| {
+    let bounds = replica.with_messages(|shard| {
         let stored = shard.queue(queue.id)?;
         let start = match start {
             Position::First | Position::Time(_) => Offset::ZERO,
@@ -71,7 +71,7 @@ pub(super) async fn open(
         };
         Some((start.max(stored.published_from(from_time_ms)), stored.next_offset()))
     });
-    let (from, end) = place.ok_or_else(|| errors::queue_not_found(&queue.name))?;
+    let (from, end) = bounds.ok_or_else(|| errors::queue_not_found(&queue.name))?;
     if from > end {
         return Err(errors::from_outcome(&Outcome::PositionAfterEnd { next_offset: end }, &queue.name));
     }
@@ -153,12 +153,12 @@ impl BrowseSession {
             while end <= from {
                 // Fails when the node stops.
                 applied.changed().await.map_err(|_| errors::shutting_down())?;
-                let place = self.replica.with_messages(|shard| {
+                let bounds = self.replica.with_messages(|shard| {
                     let stored = shard.queue(self.queue.id)?;
                     Some((stored.published_from(self.from_time_ms), stored.next_offset()))
                 });
                 let (published_from, next) =
-                    place.ok_or_else(|| errors::queue_not_found(&self.queue.name))?;
+                    bounds.ok_or_else(|| errors::queue_not_found(&self.queue.name))?;
                 (from, end) = (from.max(published_from), next);
             }
         }

@@ -150,7 +150,7 @@ impl FilteredReader {
     /// entry and are as unreadable. Takes these out of `rest`, which was handed out after them. This counts as a
     /// delivery, so that they become dead in the end. Messages that a replica may still have are added to `rest`
     /// instead, and cost no attempt.
-    pub(super) async fn put_aside(&self, unreadable: OutboxItem, rest: &mut Vec<OutboxItem>) {
+    pub(super) async fn handle_unreadable(&self, unreadable: OutboxItem, rest: &mut Vec<OutboxItem>) {
         let index = unreadable.slice.index;
         if !self.reader.bodies.is_lost(index) {
             rest.push(unreadable);

@@ -25,7 +25,7 @@ const UNACKED_RANGES_MAX: usize = limits::RESUME_RANGES_MAX;
 #[derive(Default)]
 pub(super) struct Ledger {
     /// The attempt of each message that the client has not settled.
-    held: OffsetRuns<u32>,
+    unacked: OffsetRuns<u32>,
     unanswered: VecDeque<PendingSettlement>,
     unanswered_ranges: usize,
     /// From the last subscription; `None` before the first.
@@ -61,9 +61,9 @@ impl Ledger {
 
     pub(super) fn on_delivery(&mut self, delivery: &DeliveryBatch) {
         let range = OffsetRange::new(Offset::new(delivery.first_offset), delivery.count.into());
-        self.held.insert(range, delivery.attempt);
-        while self.held.run_count() > UNACKED_RANGES_MAX {
-            self.held.take_first(u64::MAX);
+        self.unacked.insert(range, delivery.attempt);
+        while self.unacked.run_count() > UNACKED_RANGES_MAX {
+            self.unacked.take_first(u64::MAX);
         }
         // The nack has been carried out. Sent again, it would end this delivery.
         for earlier in self.unanswered.iter_mut().filter(|_| delivery.attempt > 1) {
@@ -74,11 +74,11 @@ impl Ledger {
     pub(super) fn on_settle(&mut self, settle: &StreamSettle) {
         let mut attempts = OffsetRuns::new();
         for range in settle.nacks.iter().filter(|nack| !nack.reject).map(|nack| range_of(nack.offsets)) {
-            self.held
+            self.unacked
                 .overlapping(range)
                 .for_each(|(part, attempt)| attempts.insert(part.intersect(range), *attempt));
         }
-        settled_by(settle).for_each(|range| self.held.remove(range));
+        settled_by(settle).for_each(|range| self.unacked.remove(range));
         let ranges = 1 + settle.acks.len() + settle.nacks.len() + settle.extends.len();
         self.unanswered_ranges += ranges;
         self.unanswered.push_back(PendingSettlement { settle: settle.clone(), attempts, ranges });
@@ -87,8 +87,8 @@ impl Ledger {
     /// Forgets deliveries that the consumer has not seen: other consumers may hold them by the time of a claim.
     pub(super) fn on_leave(&mut self, leave: &Leave) {
         let seen: OffsetSet = leave.seen.iter().map(|range| range_of(Some(*range))).collect();
-        let unseen: Vec<_> = self.held.iter().flat_map(|(range, _)| seen.gaps(range)).collect();
-        unseen.into_iter().for_each(|range| self.held.remove(range));
+        let unseen: Vec<_> = self.unacked.iter().flat_map(|(range, _)| seen.gaps(range)).collect();
+        unseen.into_iter().for_each(|range| self.unacked.remove(range));
     }
 
     /// Notes the answer to the oldest settlement.
@@ -99,7 +99,7 @@ impl Ledger {
     /// Returns the leases to claim from the next leader; `None` before the first subscription.
     pub(super) fn claim(&self) -> Option<Resume> {
         let (consumer_id, run) = self.identity?;
-        let mut held: OffsetSet = self.held.iter().map(|(range, _)| range).collect();
+        let mut unacked: OffsetSet = self.unacked.iter().map(|(range, _)| range).collect();
         let mut returned = Vec::new();
         for PendingSettlement { settle, attempts, .. } in &self.unanswered {
             let rejects = settle.nacks.iter().filter(|nack| nack.reject).map(|nack| nack.offsets);
@@ -109,17 +109,17 @@ impl Ledger {
                 .copied()
                 .map(Some)
                 .chain(rejects)
-                .for_each(|range| held.insert(range_of(range)));
+                .for_each(|range| unacked.insert(range_of(range)));
             for (range, &attempt) in attempts.iter() {
-                held.insert(range);
+                unacked.insert(range);
                 returned.extend(
                     range_requests(range).map(|offsets| Returned { offsets: Some(offsets), attempt }),
                 );
             }
         }
         returned.truncate(limits::RESUME_RANGES_MAX);
-        let held = held.iter().flat_map(range_requests).take(limits::RESUME_RANGES_MAX).collect();
-        Some(Resume { held, group_consumers: self.group_consumers, consumer_id, run, returned })
+        let unacked = unacked.iter().flat_map(range_requests).take(limits::RESUME_RANGES_MAX).collect();
+        Some(Resume { held: unacked, group_consumers: self.group_consumers, consumer_id, run, returned })
     }
 
     /// Takes a leader's answer to the claim, and returns the settlements to send again. Each is sent, even if nothing
@@ -132,10 +132,10 @@ impl Ledger {
         let ended: OffsetSet = acked.iter().chain(set(&subscribed.given_up).iter()).collect();
         if self.identity.replace((subscribed.consumer_id, subscribed.run)).is_none() {
             // The client has resumed by itself, and the attempts are unknown.
-            self.held = resumed.iter().map(|range| (range, 0)).collect();
+            self.unacked = resumed.iter().map(|range| (range, 0)).collect();
         }
-        let lost: Vec<_> = self.held.iter().flat_map(|(range, _)| resumed.gaps(range)).collect();
-        lost.into_iter().for_each(|range| self.held.remove(range));
+        let lost: Vec<_> = self.unacked.iter().flat_map(|(range, _)| resumed.gaps(range)).collect();
+        lost.into_iter().for_each(|range| self.unacked.remove(range));
         let without =
             |range, done: &OffsetSet| done.gaps(range_of(range)).flat_map(range_requests).collect::<Vec<_>>();
         let repeat = |PendingSettlement { settle, attempts, .. }: &mut PendingSettlement| {
@@ -147,7 +147,7 @@ impl Ledger {
                 // A returned message that is not resumed is delivered again anyway.
                 let open = attempts.overlapping(range).flat_map(|(part, _)| {
                     let part = part.intersect(range);
-                    resumed.overlapping(part).flat_map(move |held| range_requests(held.intersect(part)))
+                    resumed.overlapping(part).flat_map(move |unacked| range_requests(unacked.intersect(part)))
                 });
                 let parts = if nack.reject { without(nack.offsets, &ended) } else { open.collect() };
                 settle
@@ -204,14 +204,14 @@ mod tests {
     }
 
     #[test]
-    fn the_claim_covers_what_is_held_or_unanswered() {
+    fn the_claim_covers_unacked_messages_and_pending_settlements() {
         let claim = busy().claim().unwrap();
         assert_eq!((claim.held, claim.consumer_id), (vec![range(1, 9)], 7));
         assert_eq!(claim.returned, [Returned { offsets: Some(range(3, 2)), attempt: 1 }]);
     }
 
     #[test]
-    fn only_what_the_last_leader_has_not_carried_out_is_sent_again() {
+    fn only_settlements_that_the_last_leader_did_not_apply_are_resent() {
         let mut ledger = busy();
         let again = ledger.on_subscribed(&Subscribed {
             settled: vec![range(1, 1)],

@@ -137,8 +137,8 @@ impl Subscriptions {
             let (mut reader, items) = waiting.0.take().expect("they were just there");
             answer = answer.fill(&mut reader, items).await;
             // The first turn may only find out that the messages are in a Kafka batch, and need more memory.
-            let goes_on = is_first && reader.is_short() && answer.messages.is_empty();
-            if !goes_on {
+            let should_continue = is_first && reader.is_short() && answer.messages.is_empty();
+            if !should_continue {
                 break (reader, reservation);
             }
             reader.pause();
@@ -225,7 +225,7 @@ impl Answer {
                 Err(unreadable) => {
                     self.unreadable = Some(unreadable);
                     self.left.extend(items);
-                    reader.put_aside(item, &mut self.left).await;
+                    reader.handle_unreadable(item, &mut self.left).await;
                     break;
                 }
             };
@@ -247,7 +247,7 @@ impl Answer {
         self
     }
 
-    /// Adds the wanted messages of an item while they fit. Returns the offset of the first one that does not.
+    /// Adds the matching messages of an item while they fit. Returns the offset of the first one that does not.
     fn add(&mut self, item: &OutboxItem, matched: Vec<MatchedMessages>) -> Option<Offset> {
         let OutboxItem { delivery, slice, .. } = item;
         for MatchedMessages { first, batch, .. } in matched {

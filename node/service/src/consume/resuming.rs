@@ -168,8 +168,8 @@ impl Subscriber {
                 responses.try_next().await
             };
             let sent = async {
-                let place = requests.as_ref().filter(|_| !unsent.is_empty())?.reserve().await.ok()?;
-                place.send(unsent.pop_front()?);
+                let permit = requests.as_ref().filter(|_| !unsent.is_empty())?.reserve().await.ok()?;
+                permit.send(unsent.pop_front()?);
                 Some(())
             };
             let request = async { Some(self.client.as_mut().filter(|_| takes_requests)?.next().await) };

@@ -48,9 +48,9 @@ pub(super) struct Sender {
     pub stalled_after: Duration,
     pub updates: WhenWoken<BoxStream<'static, Update>>,
     pub answers: Answers,
-    pub questions: WhenWoken<ReceiverStream<Question>>,
-    /// The question that is answered next.
-    pub question: Option<Question>,
+    pub ordered_requests: WhenWoken<ReceiverStream<OrderedRequest>>,
+    /// The ordered request that is answered next.
+    pub ordered_request: Option<OrderedRequest>,
     /// The next response's fields other than deliveries and answers.
     pub next: ConsumeResponse,
     /// Deliveries that are taken from the outbox, and not sent yet.
@@ -58,9 +58,9 @@ pub(super) struct Sender {
     pub items_bytes: usize,
 }
 
-/// A request whose answer has its place among the deliveries.
+/// A request whose answer is sent in order with the deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Question {
+pub(super) enum OrderedRequest {
     /// The consumer is cancelled. The answer follows the deliveries in its outbox.
     Cancel,
     /// The answer shares a response with its message, so that a lost stream loses both or neither.
@@ -155,7 +155,7 @@ impl Sender {
             let answer_count = self.answers.unread_count();
             let has_any = answer_count > 0
                 || !self.items.is_empty()
-                || self.question.is_some()
+                || self.ordered_request.is_some()
                 || self.next != ConsumeResponse::default();
             let backlog = turns + self.items.len() / ITEMS_PER_TURN + self.items_bytes / STREAMED_BYTES;
             let takes_items = self.answers.is_client_there() && backlog <= BEHIND_RESPONSES;
@@ -181,8 +181,8 @@ impl Sender {
                     self.items_bytes += self.items.iter().rev().take(count).map(estimate).sum::<usize>();
                     turns += 1;
                 }
-                Some(question) = self.questions.next(), if self.question.is_none() => {
-                    self.question = Some(question);
+                Some(ordered_request) = self.ordered_requests.next(), if self.ordered_request.is_none() => {
+                    self.ordered_request = Some(ordered_request);
                     self.take_waiting();
                 }
                 () = responder.demand(), if has_any => return Ok(()),
@@ -200,13 +200,13 @@ impl Sender {
     async fn send(&mut self, responder: &mut Deliveries) -> Result<(), Error> {
         let (settled, settled_bytes) = self.answers.take();
         let mut response = ConsumeResponse { settled, ..mem::take(&mut self.next) };
-        let read = match self.question {
+        let read = match self.ordered_request {
             _ if settled_bytes > SETTLED_BYTES => Ok(()),
-            Some(Question::Poll) => self.poll(&mut response, responder).await,
+            Some(OrderedRequest::Poll) => self.poll(&mut response, responder).await,
             _ => self.deliver(&mut response, responder).await,
         };
-        if self.question == Some(Question::Cancel) && self.items.is_empty() && read.is_ok() {
-            (self.question, response.cancelled) = (None, true);
+        if self.ordered_request == Some(OrderedRequest::Cancel) && self.items.is_empty() && read.is_ok() {
+            (self.ordered_request, response.cancelled) = (None, true);
         }
         if response != ConsumeResponse::default() {
             responder.send(Charged::free(response));
@@ -221,7 +221,7 @@ impl Sender {
         response: &mut ConsumeResponse,
         responder: &mut Deliveries,
     ) -> Result<(), Error> {
-        self.question = None;
+        self.ordered_request = None;
         loop {
             response.polled = None;
             let ready_messages = self.reader.poll(self.subscription.consumer()).await?;
@@ -294,7 +294,7 @@ impl Sender {
                 Ok(read) => read,
                 Err(unreadable) => {
                     self.items.extend(waiting);
-                    self.reader.put_aside(item, &mut self.items).await;
+                    self.reader.handle_unreadable(item, &mut self.items).await;
                     return Err(unreadable);
                 }
             };

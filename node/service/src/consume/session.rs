@@ -25,14 +25,14 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     answers::{Answers, SettlementFuture},
-    sender::{Question, Sender, stalled_after, updates_of},
+    sender::{OrderedRequest, Sender, stalled_after, updates_of},
     subscriptions::Subscriptions,
     wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
 };
 use crate::in_flight::InFlight;
 
 /// The most polls and cancels that wait for the sender. Beyond them, the client's requests wait.
-const QUESTIONS_MAX: usize = 16;
+const ORDERED_REQUESTS_MAX: usize = 16;
 
 /// A stream that has not joined its group yet.
 pub(super) struct Session {
@@ -105,13 +105,13 @@ impl Session {
         };
         let (settling, answers) = Answers::new();
         let reader = subscriptions.reader(&queue, key, delivery.clone())?;
-        let (asking, questions) = mpsc::channel(QUESTIONS_MAX);
+        let (ordered_sender, ordered_requests) = mpsc::channel(ORDERED_REQUESTS_MAX);
         let receiver = Receiver {
             delivery,
             key,
             consumer,
             settling,
-            asking,
+            ordered_sender,
             polls,
             subscriptions: Arc::clone(&subscriptions),
         };
@@ -124,8 +124,8 @@ impl Session {
             stalled_after: stalled_after(queue.settings.lease_ms),
             updates: WhenWoken::new(updates_of(updates, partitions)),
             answers,
-            questions: WhenWoken::new(ReceiverStream::new(questions)),
-            question: None,
+            ordered_requests: WhenWoken::new(ReceiverStream::new(ordered_requests)),
+            ordered_request: None,
             next: first,
             items: Vec::new(),
             items_bytes: 0,
@@ -140,7 +140,7 @@ struct Receiver {
     key: GroupKey,
     consumer: ConsumerId,
     settling: InFlight<SettlementFuture>,
-    asking: mpsc::Sender<Question>,
+    ordered_sender: mpsc::Sender<OrderedRequest>,
     polls: bool,
     subscriptions: Arc<Subscriptions>,
 }
@@ -154,7 +154,7 @@ impl Receiver {
 
     async fn take_requests(&self, inbound: &mut Requests<ConsumeRequest>) -> Result<(), Error> {
         // No more settlements are taken from a client that reads no answers.
-        while self.settling.room().await {
+        while self.settling.wait_for_capacity().await {
             let request = tokio::select! {
                 biased;
                 request = inbound.next() => request,
@@ -182,7 +182,7 @@ impl Receiver {
                         let message = "only a stream that has subscribed with `polls` can poll";
                         return Err(errors::wrong_first_message(message));
                     }
-                    let _ = self.asking.send(Question::Poll).await;
+                    let _ = self.ordered_sender.send(OrderedRequest::Poll).await;
                 }
                 _ => {
                     let message = "a consume stream subscribes once; credit, settlements and a leave follow";
@@ -197,7 +197,7 @@ impl Receiver {
         self.subscriptions.require_fourth_level("cancel").await?;
         self.delivery.cancel_later(self.consumer).await.await.map_err(errors::from_settle)?;
         // Fails when the stream has ended.
-        let _ = self.asking.send(Question::Cancel).await;
+        let _ = self.ordered_sender.send(OrderedRequest::Cancel).await;
         Ok(())
     }
 }

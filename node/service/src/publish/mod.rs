@@ -45,7 +45,7 @@ use self::{
 };
 pub use self::{
     replies::ReplyMailbox,
-    shared::{Finished, Publisher, Refusal},
+    shared::{PublishOutcomes, Publisher, Refusal},
     topic::UNROUTED,
 };
 

@@ -272,7 +272,7 @@ pub(crate) fn routed_by(group: &RaftGroup, queue: &QueueRef, producer: u64) -> V
         let batch = |(sequence, places): (Sequence, &OffsetSet)| {
             let places = places.iter().flat_map(|range| range.first.get()..range.end().get());
             // No batch has more messages than a u32 counts.
-            let places = places.filter_map(|place| u32::try_from(place).ok()).collect();
+            let places = places.filter_map(|index| u32::try_from(index).ok()).collect();
             RoutedBatch { sequence: sequence.get(), places }
         };
         queue.routed_by(ProducerId::new(producer)).map(batch).collect()
@@ -338,7 +338,7 @@ pub(super) fn no_key(position: usize, queue: &str) -> Error {
     Error::new(ErrorKind::InvalidArgument, Reason::InvalidProperty, message)
 }
 
-/// Returns each message of a batch with its place in the batch that was published, and with its id if ids count.
+/// Returns each message of a batch with its index in the batch that was published, and with its id if ids count.
 fn each_message(
     places: &[u32],
     runs: &[BatchRun],
@@ -352,10 +352,10 @@ fn each_message(
         return Err(Error::new(ErrorKind::InvalidArgument, Reason::MalformedMessage, message));
     }
     let mut messages = batch::encoded_messages(batch);
-    let each = places.iter().zip(runs).map(|(&place, run)| {
+    let each = places.iter().zip(runs).map(|(&index, run)| {
         let BatchRun { length, properties, delay_ms, .. } = *run;
         let id = messages.next().filter(|_| with_ids).and_then(|(_, message)| id_of(message));
-        MessageMeta { place, length, properties, delay_ms, id }
+        MessageMeta { place: index, length, properties, delay_ms, id }
     });
     Ok(each.collect())
 }

@@ -135,8 +135,8 @@ impl Publisher {
                     let response = response?.ok_or_else(errors::leader_moved)?;
                     response.confirms.into_iter().for_each(|confirm| self.confirm(confirm));
                 }
-                Ok(place) = confirms.reserve(), if !self.unread.is_empty() => {
-                    place.send(Ok(PublishResponse { opened: None, confirms: mem::take(&mut self.unread) }));
+                Ok(slot) = confirms.reserve(), if !self.unread.is_empty() => {
+                    slot.send(Ok(PublishResponse { opened: None, confirms: mem::take(&mut self.unread) }));
                 }
                 batch = batches.try_next(), if has_capacity => match batch {
                     Ok(Some((batch, permit))) => upstream.send(self.retain(batch, permit)),

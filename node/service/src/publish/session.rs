@@ -113,7 +113,7 @@ impl Session {
         pending: &InFlight<Pending>,
     ) -> Option<Error> {
         // No more batches are taken from a client that reads no confirms.
-        while pending.room().await {
+        while pending.wait_for_capacity().await {
             let PublishBatch { sequence, batch, routed } = match next_batch(inbound).await {
                 Ok(batch) => batch?,
                 Err(refused) => return Some(refused),

@@ -171,8 +171,8 @@ impl Round {
                 Err(_) if reader.is_lost(slice.index) => continue,
                 Err(error) => return Err(errors::from_body(&error)),
             };
-            for (encoded, place) in messages.into_iter().zip(u64::from(slice.skip)..) {
-                let offset = slice.block_first.plus(place);
+            for (encoded, position) in messages.into_iter().zip(u64::from(slice.skip)..) {
+                let offset = slice.block_first.plus(position);
                 let is_full = letters.len() >= letters_max
                     || scanned_bytes >= SCAN_BYTES_MAX
                     || (!letters.is_empty() && letter_bytes + encoded.len() > ROUND_BYTES_MAX);

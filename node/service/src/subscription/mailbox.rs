@@ -16,7 +16,7 @@ pub(super) struct Mailbox(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// It goes first, so that a settlement makes no room that a lower credit was meant to take away.
+    /// It goes first, so that a settlement frees no capacity that a lower credit was meant to take away.
     credit: Option<Request>,
     others: VecDeque<Request>,
     receiver: Option<Waker>,

@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_honoured_is_refused_by_name() {
+    fn unsupported_arguments_are_refused_by_name() {
         assert_eq!(parse("x-priority", AMQPValue::ShortShortInt(-3)).unwrap().priority, -3);
         assert_eq!(parse("x-priority", AMQPValue::LongLongInt(1 << 40)).unwrap().priority, i32::MAX);
         assert_eq!(parse("x-cancel-on-ha-failover", AMQPValue::Boolean(true)), Ok(Arguments::default()));

@@ -139,7 +139,7 @@ impl Consumer {
     /// they time out.
     pub(super) fn write(
         &mut self,
-        outlet: &mut DeliveryWriter,
+        writer: &mut DeliveryWriter,
         tags: &mut Tags,
         mut count_max: u64,
         encode: impl Fn(&Outgoing<'_>, &mut BytesMut, Framing, u64, bool),
@@ -154,7 +154,7 @@ impl Consumer {
         let deadline = timeout.filter(|_| !no_ack).map(|timeout| Deadline { since: Instant::now(), timeout });
         let mut bytes_left = TURN_BYTES;
         while count_max > 0 && bytes_left > 0 && subscription.backlog.count() > 0 {
-            outlet.messages(|out, framing| {
+            writer.messages(|out, framing| {
                 out.reserve(subscription.backlog.bytes().min(bytes_left));
                 let mut tag = tags.next();
                 let (offsets, bytes, charge) =

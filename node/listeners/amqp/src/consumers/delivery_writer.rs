@@ -23,10 +23,10 @@ impl DeliveryWriter {
         Self { output: context.output.clone(), framing, last: Position::default() }
     }
 
-    /// Whether deliveries may be written. A channel whose last ones are on the wire may, even without room: a busy one
-    /// could otherwise take all the room that a slow socket makes.
+    /// Whether deliveries may be written. A channel whose last ones are on the wire may, even at capacity: a busy one
+    /// could otherwise take all the capacity that a slow socket frees.
     pub(super) fn is_ready(&self) -> bool {
-        self.output.has_room() || (self.output.is_written(self.last) && !self.output.is_sealed())
+        self.output.has_capacity() || (self.output.is_written(self.last) && !self.output.is_sealed())
     }
 
     /// Waits until deliveries may be written. Cancel-safe.
@@ -38,7 +38,7 @@ impl DeliveryWriter {
         Box::pin(async {
             tokio::select! {
                 biased;
-                () = self.output.room() => {}
+                () = self.output.wait_for_capacity() => {}
                 () = self.output.written(self.last) => {}
             }
             if self.output.is_sealed() {

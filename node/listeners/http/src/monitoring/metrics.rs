@@ -275,8 +275,8 @@ fn add_shards(scrape: &mut Scrape, state: &HttpState) {
     let changes = changes.into_iter().map(|(shard, count)| (vec![("shard", shard.to_string())], count));
     let help = "Times that this node saw another node, or none, come to lead the shard.";
     scrape.family("skein_shard_leader_changes_total", Counter, help, changes);
-    let led = state.api.groups.iter().filter(|group| group.is_leader());
-    let replicas = led.map(|group| {
+    let leading = state.api.groups.iter().filter(|group| group.is_leader());
+    let replicas = leading.map(|group| {
         (vec![("shard", group.shard().to_string())], group.known_replicas().voters.len() as u64)
     });
     let help = "Replicas that count of a shard that this node leads, whether or not they are up.";

@@ -116,7 +116,7 @@ fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> O
         return Some("the node is stopping".to_owned());
     }
     let silent = api.sightings.current().silent.clone();
-    let is_heard = |leader| !silent.contains(&leader);
+    let is_responsive = |leader| !silent.contains(&leader);
     let all_but = |is_well: &dyn Fn(&RaftGroup) -> bool| {
         let ill = api.groups.iter().filter(|group| !is_well(group));
         let ill = ill.map(|group| group.shard()).filter(|shard| api.is_wanted_here(*shard));
@@ -131,7 +131,7 @@ fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> O
     if let Some(shards) = all_but(&|group| !group.is_rebuilding()) {
         return Some(format!("rebuilding shard {shards} from its leader"));
     }
-    if let Some(shards) = all_but(&|group| group.leadership().current().leader.is_some_and(is_heard)) {
+    if let Some(shards) = all_but(&|group| group.leadership().current().leader.is_some_and(is_responsive)) {
         return Some(format!("no leader in shard {shards}"));
     }
     if !has_caught_up.load(Ordering::Relaxed) {

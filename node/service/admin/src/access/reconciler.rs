@@ -25,7 +25,7 @@ use super::writer::AccessWriter;
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
 /// How often to look for a file.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long one try of a change may take: longer than its propagation may.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ impl AccessReconciler {
                 }
                 Err(_) => {}
             }
-            time::sleep(LOOK_EVERY).await;
+            time::sleep(CHECK_INTERVAL).await;
         }
         None
     }
@@ -141,7 +141,7 @@ impl AccessReconciler {
     async fn serve_resets(&self, data_dir: &Path) {
         let mut last_error = String::new();
         loop {
-            time::sleep(LOOK_EVERY).await;
+            time::sleep(CHECK_INTERVAL).await;
             let dir = data_dir.to_owned();
             // A directory that cannot be listed stops the node in other ways.
             for file in self.on_disk(move |env| ResetFile::all_in(env, &dir)).await.unwrap_or_default() {

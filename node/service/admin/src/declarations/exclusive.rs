@@ -34,8 +34,8 @@ use super::{
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// How often the reconciler looks without a reason to, and how soon after a round it looks again.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const RECHECK_AFTER: Duration = Duration::from_millis(20);
 
 /// How long one round of deleting may take. The next one goes on.
 const ROUND_MAX: Duration = Duration::from_secs(5);
@@ -126,9 +126,9 @@ impl ExclusiveQueues {
             outages.observe(&health.current_and_update(), Instant::now());
             leadership.mark_unchanged();
             let is_done = time::timeout(ROUND_MAX, Box::pin(self.round(&mut outages))).await == Ok(true);
-            time::sleep(LOOK_AGAIN_AFTER).await;
+            time::sleep(RECHECK_AFTER).await;
             tokio::select! {
-                () = time::sleep(if is_done { LOOK_EVERY } else { LOOK_AGAIN_AFTER }) => {}
+                () = time::sleep(if is_done { CHECK_INTERVAL } else { RECHECK_AFTER }) => {}
                 () = self.connections.next_end() => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = leadership.changed() => {}

@@ -36,18 +36,18 @@ impl Locality {
     pub(super) fn neighbour(&self, node: NodeId) -> Option<(String, SemaphorePermit<'_>)> {
         let permit = self.placing.try_acquire().ok()?;
         let shard_count = self.handles.shard_count;
-        let led: Vec<_> =
+        let leading: Vec<_> =
             all(shard_count).filter(|shard| self.shards.leader_of(*shard) == Some(node)).collect();
         let catalog = self.handles.groups.catalog().replica();
-        Some((catalog.with_catalog(|catalog| choose(catalog, shard_count, &led))?, permit))
+        Some((catalog.with_catalog(|catalog| choose(catalog, shard_count, &leading))?, permit))
     }
 }
 
-/// Returns a queue of the emptiest shard among `led`, unless that is too full. Empty shards come first, whoever leads
+/// Returns a queue of the emptiest shard in `leading`, unless it is too full. Empty shards come first, whoever leads
 /// them: a few busy queues gain more from shards of their own.
-fn choose(catalog: &Catalog, shard_count: u32, led: &[ShardId]) -> Option<String> {
+fn choose(catalog: &Catalog, shard_count: u32, leading: &[ShardId]) -> Option<String> {
     let least = all(shard_count).map(|shard| catalog.shard_load(shard)).min().filter(|least| *least > 0)?;
-    let chosen = led.iter().copied().min_by_key(|shard| catalog.shard_load(*shard))?;
+    let chosen = leading.iter().copied().min_by_key(|shard| catalog.shard_load(*shard))?;
     if catalog.shard_load(chosen) >= least + least / 2 + SURPLUS_QUEUES {
         return None;
     }
@@ -67,11 +67,11 @@ mod tests {
 
     /// Creates queues for clients of these nodes. Returns the loads of eight shards, which three nodes lead in turn,
     /// and how many queues are led by their client's node.
-    fn place(clients: impl Iterator<Item = u32>) -> (Vec<u64>, usize) {
+    fn place_queues(clients: impl Iterator<Item = u32>) -> (Vec<u64>, usize) {
         let (mut catalog, mut near_count) = (Catalog::with_queues(&[]), 0);
         for (number, node) in clients.enumerate() {
-            let led: Vec<_> = all(8).filter(|shard| shard.get() % 3 == node).collect();
-            let (name, colocated_with) = (format!("q{number}"), choose(&catalog, 8, &led));
+            let leading: Vec<_> = all(8).filter(|shard| shard.get() % 3 == node).collect();
+            let (name, colocated_with) = (format!("q{number}"), choose(&catalog, 8, &leading));
             let settings = Settings::default();
             catalog.run(CatalogCommand::CreateQueue {
                 name: name.clone(),
@@ -79,31 +79,31 @@ mod tests {
                 shard_count: 8,
                 colocated_with,
             });
-            near_count += usize::from(led.contains(&catalog.queue(&name).unwrap().shard));
+            near_count += usize::from(leading.contains(&catalog.queue(&name).unwrap().shard));
         }
         (all(8).map(|shard| catalog.shard_load(shard)).collect(), near_count)
     }
 
     #[test]
     fn the_first_queues_get_a_shard_each() {
-        assert_eq!(place([1; 8].into_iter()).0, [1; 8]);
+        assert_eq!(place_queues([1; 8].into_iter()).0, [1; 8]);
     }
 
     #[test]
     fn clients_of_all_nodes_get_queues_that_their_nodes_lead() {
-        let (_, near_count) = place((0..300).map(|number| number % 3));
+        let (_, near_count) = place_queues((0..300).map(|number| number % 3));
         assert!(near_count >= 280, "{near_count}");
     }
 
     #[test]
     fn the_clients_of_one_node_do_not_fill_its_shards() {
-        let (loads, _) = place([0; 1_000].into_iter());
+        let (loads, _) = place_queues([0; 1_000].into_iter());
         let (least, most) = (loads.iter().min().unwrap(), loads.iter().max().unwrap());
         assert!(*most <= least + least / 2 + SURPLUS_QUEUES, "{loads:?}");
     }
 
     #[test]
     fn a_node_that_leads_nothing_leaves_the_choice_to_the_catalog() {
-        assert_eq!(place([3; 16].into_iter()), (vec![2; 8], 0));
+        assert_eq!(place_queues([3; 16].into_iter()), (vec![2; 8], 0));
     }
 }

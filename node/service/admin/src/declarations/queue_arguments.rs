@@ -131,7 +131,7 @@ pub(crate) fn check_policy_value(key: &str, value: &Value) -> Result<(), String>
     }
 }
 
-/// Refuses a declaration that does not agree with a queue that exists. Who owns the queue has been checked.
+/// Refuses a declaration that does not agree with a queue that exists. Its owner has been checked.
 pub(super) fn check_equivalent(name: &str, received: &Declaration, settings: &Settings) -> Result<(), Error> {
     let none = Arguments::default();
     let given = received.arguments.as_ref().unwrap_or(&none);

@@ -18,10 +18,10 @@ use crate::{
 };
 
 /// How often to look without a change of the catalog: this node may have begun to lead, or a round may have failed.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after each round, so that one round covers many changes.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const RECHECK_AFTER: Duration = Duration::from_millis(100);
 
 /// The most queues that are read under the catalog's lock, and changed together.
 const PAGE_MAX: usize = 256;
@@ -58,8 +58,8 @@ impl PolicyReconciler {
     pub(super) async fn run(&self) {
         let (mut reached, mut changes) = (None, self.resolver.catalog_changes());
         loop {
-            let _ = time::timeout(LOOK_EVERY, changes.changed()).await;
-            time::sleep(LOOK_AGAIN_AFTER).await;
+            let _ = time::timeout(CHECK_INTERVAL, changes.changed()).await;
+            time::sleep(RECHECK_AFTER).await;
             reached = match self.handles.groups.catalog().is_leader() {
                 true => Box::pin(self.round(reached)).await.ok(),
                 false => None,

@@ -141,13 +141,13 @@ impl TopicAdmin {
         respond: fn(bool) -> R::Response,
     ) -> Result<R::Response, Error> {
         let attempt = || async {
-            if self.is_needless(command).await? {
+            if self.is_no_op(command).await? {
                 return Ok(respond(false));
             }
             let propose = |_| async { self.propose(command).await.map(respond) };
             let response = self.router.on_catalog(context, request.clone(), propose).await?;
             // The leader waits for this node only for a while, and the client may publish here next.
-            if self.foresee(command) != Some(Ok(false)) {
+            if self.no_op_result(command) != Some(Ok(false)) {
                 self.catch_up().await?;
             }
             Ok(response)
@@ -156,13 +156,13 @@ impl TopicAdmin {
     }
 
     /// Whether a command would change nothing. Fails if it would be refused.
-    async fn is_needless(&self, command: &TopologyCommand) -> Result<bool, Error> {
+    async fn is_no_op(&self, command: &TopologyCommand) -> Result<bool, Error> {
         require_declarations(&self.handles).await?;
-        if self.foresee(command).is_none() {
+        if self.no_op_result(command).is_none() {
             return Ok(false);
         }
         self.catch_up().await?;
-        if self.foresee(command).transpose()?.is_none() {
+        if self.no_op_result(command).transpose()?.is_none() {
             return Ok(false);
         }
         // The change may be that of a concurrent call, or of an attempt whose leader has died.
@@ -171,7 +171,7 @@ impl TopicAdmin {
     }
 
     /// Returns the answer to a command that would change nothing in the catalog as this node has it.
-    fn foresee(&self, command: &TopologyCommand) -> Option<Result<bool, Error>> {
+    fn no_op_result(&self, command: &TopologyCommand) -> Option<Result<bool, Error>> {
         self.resolver.with_catalog(|catalog| answer_without_change(catalog, command))
     }
 

@@ -42,7 +42,7 @@ pub(super) fn page(
     page
 }
 
-/// Bindings with one key are sorted by the ids of their destinations. If that of `after` is gone, so is its place
+/// Bindings with one key are sorted by the ids of their destinations. If that of `after` is gone, so is its position
 /// among them, and they are all listed again rather than some left out.
 fn following<'a>(
     catalog: &'a Catalog,

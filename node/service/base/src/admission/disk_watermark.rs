@@ -37,18 +37,18 @@ fn names(nodes: &[NodeId]) -> String {
 pub struct DiskWatermark {
     node: NodeId,
     disk: watch::Receiver<DiskState>,
-    sightings: watch::Receiver<PeerHealth>,
+    health: watch::Receiver<PeerHealth>,
 }
 
 impl DiskWatermark {
     pub fn new(handles: &NodeHandles) -> Self {
-        Self { node: handles.node, disk: handles.disk.clone(), sightings: handles.sightings.clone() }
+        Self { node: handles.node, disk: handles.disk.clone(), health: handles.sightings.clone() }
     }
 
     /// Makes sure that there is free space for a publish to a shard that this node leads.
     pub fn admit(&self, group: &RaftGroup) -> Result<(), Error> {
         let disk = *self.disk.current();
-        check(self.node, disk, &self.sightings.current(), || group.voters())
+        check(self.node, disk, &self.health.current(), || group.voters())
             .map_err(|error| errors::from_disk_full(&error))
     }
 
@@ -57,7 +57,7 @@ impl DiskWatermark {
         if node == self.node {
             self.disk.current().is_low
         } else {
-            self.sightings.current().low_on_disk.contains(&node)
+            self.health.current().low_on_disk.contains(&node)
         }
     }
 }
@@ -67,18 +67,18 @@ impl DiskWatermark {
 fn check(
     node: NodeId,
     disk: DiskState,
-    sightings: &PeerHealth,
+    health: &PeerHealth,
     voters: impl FnOnce() -> Vec<NodeId>,
 ) -> Result<(), DiskFull> {
     if disk.is_low {
         return Err(DiskFull::Here { node, disk });
     }
-    if sightings.low_on_disk.is_empty() {
+    if health.low_on_disk.is_empty() {
         return Ok(());
     }
     let voters = voters();
-    let low: Vec<_> = voters.iter().filter(|voter| sightings.low_on_disk.contains(voter)).copied().collect();
-    let has_free_space = |voter: &&NodeId| sightings.reachable.contains(voter) && !low.contains(voter);
+    let low: Vec<_> = voters.iter().filter(|voter| health.low_on_disk.contains(voter)).copied().collect();
+    let has_free_space = |voter: &&NodeId| health.reachable.contains(voter) && !low.contains(voter);
     let is_quorum = voters.iter().filter(has_free_space).count() > voters.len() / 2;
     if low.is_empty() || is_quorum { Ok(()) } else { Err(DiskFull::OnTooMany { low }) }
 }
@@ -94,14 +94,14 @@ mod tests {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect::<BTreeSet<_>>();
         let disk = DiskState { free_bytes: 700, mark_bytes: 800, is_low: low.contains(&1) };
         let others: Vec<_> = low.iter().copied().filter(|id| *id != 1).collect();
-        let sightings =
+        let health =
             PeerHealth { reachable: nodes(reachable), low_on_disk: nodes(&others), ..PeerHealth::default() };
         let voters = || (1..=3).map(NodeId::new).collect();
-        check(NodeId::new(1), disk, &sightings, voters).err().map(|error| error.to_string())
+        check(NodeId::new(1), disk, &health, voters).err().map(|error| error.to_string())
     }
 
     #[test]
-    fn publishes_are_taken_where_a_majority_has_room() {
+    fn publishes_are_accepted_while_a_quorum_has_free_space() {
         assert_eq!(refused(&[], &[1, 2, 3]), None);
         assert_eq!(refused(&[3], &[1, 2, 3]), None);
         assert_eq!(refused(&[], &[1]), None, "raft says what a leader that is alone may do");
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_refuses_what_too_few_replicas_have_room_for() {
+    fn a_leader_refuses_publishes_if_too_few_replicas_have_free_space() {
         let sentence = refused(&[2, 3], &[1, 2, 3]).unwrap();
         assert!(sentence.starts_with("the disks of node 2 and node 3 are"), "{sentence}");
         assert!(refused(&[3], &[1, 3]).is_some(), "node 2 is down, and node 3 would be filled up");

@@ -124,10 +124,10 @@ mod tests {
         let wait_max = Duration::from_millis(20);
         let write_backlog = WriteBacklog { bytes_max: 2_000, ..WriteBacklog::default() };
         let admission = Admission { wait_max, ..Admission::new(1_000, write_backlog.clone()) };
-        let held = admission.admit(700).await.unwrap();
+        let first_permit = admission.admit(700).await.unwrap();
         assert_eq!(admission.in_flight_bytes(), 700 + BATCH_OVERHEAD_BYTES);
         assert_eq!(admission.admit(100).await.unwrap_err(), OverBudget { budget_bytes: 1_000, wait_max });
-        drop(held);
+        drop(first_permit);
         drop(admission.admit(1 << 30).await.unwrap());
         assert_eq!(admission.in_flight_bytes(), 0);
         write_backlog.bytes.store(2_001, Ordering::Relaxed);

@@ -96,7 +96,7 @@ impl StreamPermit {
     /// Keeps the permit for as long as the responses live.
     pub fn hold_for<T: Send + 'static>(self, responses: Responses<T>) -> Responses<T> {
         let hold = move |_: &_| {
-            let _held = &self;
+            let _guard = &self;
         };
         responses.inspect(hold).boxed()
     }

@@ -52,7 +52,7 @@ impl Remote {
     }
 
     /// Whether the node is so old that it cannot even say which calls it does not know.
-    pub async fn knows_no_links(&self) -> Result<bool, Error> {
+    pub async fn is_legacy(&self) -> Result<bool, Error> {
         Ok(self.forwarder.is_legacy(self.target).await?)
     }
 
@@ -71,7 +71,7 @@ impl Remote {
     }
 
     /// Opens a stream whose responses have messages. These stay on the leader until the client asks for them and this
-    /// node's budget has room.
+    /// node's budget has capacity.
     pub async fn stream_deliveries<Q: Message + 'static, A: Message + Default + 'static>(
         &self,
         context: &RequestContext,

@@ -6,7 +6,7 @@ use skein_proto::node::{self, Arguments, DeclaredBinding, value::Kind};
 use super::{
     permissions::{
         Action::{Configure, Consume, Describe, Publish},
-        Need,
+        Requirement,
     },
     rules::{ADMIN, Rule, Use},
 };
@@ -21,7 +21,7 @@ pub(super) struct Route<'a> {
 }
 
 /// A request with one need, whose name is not qualified.
-pub(super) struct UnscopedRequest(pub Need);
+pub(super) struct UnscopedRequest(pub Requirement);
 
 /// Defines rules with a description for the audit log, which leaves out arguments: they may be large.
 macro_rules! rules {
@@ -41,7 +41,7 @@ macro_rules! rules {
 }
 
 rules! {
-    OpenNamespace: |_| vec![Use::Other(Need::Namespace)];
+    OpenNamespace: |_| vec![Use::Other(Requirement::Namespace)];
     UnscopedRequest: |only| vec![Use::Other(only.0.clone())];
     Route<'_>: |to| vec![Use::Other(route(to.topic, Some(to.key)))];
 
@@ -66,14 +66,14 @@ rules! {
     node::SetPolicyRequest: |set| policy(set.policy.as_mut().map(|policy| &mut policy.name)),
         |set| set.policy.as_ref().map(|policy| format!("name: {:?}, pattern: {:?}", policy.name, policy.pattern));
     node::DeletePolicyRequest: |delete| policy(Some(&mut delete.name)), |delete| Some(format!("{delete:?}"));
-    node::ListPoliciesRequest: |_| vec![Use::Other(Need::Namespace)];
+    node::ListPoliciesRequest: |_| vec![Use::Other(Requirement::Namespace)];
 }
 
 /// Returns the permission needed to send messages along a route. Without a key, any queue may be named.
-pub(super) fn route(topic: &str, key: Option<&[u8]>) -> Need {
+pub(super) fn route(topic: &str, key: Option<&[u8]>) -> Requirement {
     match topic {
-        "" => Need::ByName(key.map(|key| String::from_utf8_lossy(key).into_owned())),
-        _ => Need::On(Publish, topic.to_owned()),
+        "" => Requirement::ByName(key.map(|key| String::from_utf8_lossy(key).into_owned())),
+        _ => Requirement::On(Publish, topic.to_owned()),
     }
 }
 
@@ -102,7 +102,7 @@ fn declared_topic(declare: &mut node::DeclareTopicRequest) -> Vec<Use<'_>> {
 
 fn ends(binding: &mut Option<DeclaredBinding>) -> Vec<Use<'_>> {
     let Some(DeclaredBinding { source, destination, to_topic, .. }) = binding else {
-        return vec![Use::Other(Need::Namespace)];
+        return vec![Use::Other(Requirement::Namespace)];
     };
     let to =
         if *to_topic { Use::Topic(&[Publish], destination) } else { Use::Queue(&[Publish], destination) };
@@ -112,11 +112,15 @@ fn ends(binding: &mut Option<DeclaredBinding>) -> Vec<Use<'_>> {
 fn listed(list: &mut node::ListBindingsRequest) -> Vec<Use<'_>> {
     let after = list.after.iter_mut().flat_map(|after| [&mut after.source, &mut after.destination]);
     let source = (!list.source.is_empty()).then_some(&mut list.source);
-    after.chain(source).map(|name| Use::Topic(&[], name)).chain([Use::Other(Need::Namespace)]).collect()
+    after
+        .chain(source)
+        .map(|name| Use::Topic(&[], name))
+        .chain([Use::Other(Requirement::Namespace)])
+        .collect()
 }
 
 fn policy(name: Option<&mut String>) -> Vec<Use<'_>> {
-    [ADMIN, Use::Other(Need::Namespace)].into_iter().chain(name.map(Use::Policy)).collect()
+    [ADMIN, Use::Other(Requirement::Namespace)].into_iter().chain(name.map(Use::Policy)).collect()
 }
 
 fn describe(binding: &DeclaredBinding) -> String {

@@ -32,7 +32,7 @@ use self::{
 pub use self::{
     declarations::OpenNamespace,
     local_names::{Localize, localize_error},
-    permissions::{Action, Need, Rights},
+    permissions::{Action, Requirement, Rights},
     rules::{DeleteOffsets, Rule, Scrape},
 };
 use super::{
@@ -66,7 +66,7 @@ pub struct Guard {
 struct Grant {
     context: RequestContext,
     call: &'static str,
-    needs: Vec<Need>,
+    needs: Vec<Requirement>,
     /// The state that allowed it.
     access: Arc<Access>,
 }
@@ -225,7 +225,7 @@ impl Guard {
         &self,
         context: &RequestContext,
         call: &'static str,
-        need: Need,
+        need: Requirement,
     ) -> Result<(), Error> {
         self.authorize(context, call, &mut UnscopedRequest(need)).await.map(drop)
     }
@@ -260,7 +260,7 @@ impl Guard {
         if !R::NEEDS_NO_LOGIN {
             let Grant { needs, access, .. } = self.authorize(context, call, &mut request).await?;
             // Where nobody has a name, a line for each short-lived queue would tell nothing.
-            let is_about_queues = needs.iter().any(|need| matches!(need, Need::On(..)));
+            let is_about_queues = needs.iter().any(|need| matches!(need, Requirement::On(..)));
             is_audited = self.view.is_in_use(&access) || !is_about_queues;
         }
         let mut record = change.filter(|_| is_audited).map(|change| self.audit.begin(context, call, change));
@@ -405,7 +405,7 @@ impl Guard {
         access: &Access,
         catalog: Option<&Catalog>,
         uses: Vec<Use<'_>>,
-    ) -> Result<Vec<Need>, Error> {
+    ) -> Result<Vec<Requirement>, Error> {
         let has_patterns = !Rights::of(&context.principal, access).has(Role::Admin);
         let mut needs = Vec::new();
         for used in uses {
@@ -429,7 +429,9 @@ impl Guard {
                 Some(catalog) => subject(catalog, name),
                 None => self.subject_of(name).await?,
             };
-            needs.extend(actions.iter().map(|action| Need::On(*action, names::local(whole).to_owned())));
+            needs.extend(
+                actions.iter().map(|action| Requirement::On(*action, names::local(whole).to_owned())),
+            );
         }
         Ok(needs)
     }
@@ -450,7 +452,7 @@ impl Guard {
         Ok(self.view.with_catalog(|catalog| subject(catalog, name)))
     }
 
-    fn decide(&self, context: &RequestContext, needs: &[Need], access: &Access) -> Result<(), Error> {
+    fn decide(&self, context: &RequestContext, needs: &[Requirement], access: &Access) -> Result<(), Error> {
         let rights = match &context.login {
             Some(login) => Rights::Of(login.check(access, self.clock.wall_ms())?),
             None if self.view.requires_authentication(access) && context.has_credentials => {
@@ -488,8 +490,8 @@ impl Guard {
     }
 }
 
-const fn is_in_namespace(need: &Need) -> bool {
-    matches!(need, Need::Namespace | Need::On(..) | Need::ByName(_))
+const fn is_in_namespace(need: &Requirement) -> bool {
+    matches!(need, Requirement::Namespace | Requirement::On(..) | Requirement::ByName(_))
 }
 
 fn credentials_missing() -> Error {

@@ -19,9 +19,9 @@ pub enum Action {
     Consume,
 }
 
-/// Something that the caller must be allowed.
+/// An authorisation that the caller must have.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Need {
+pub enum Requirement {
     /// At least this role.
     Role(Role),
     /// To be this user, or an administrator.
@@ -80,29 +80,38 @@ impl<'a> Rights<'a> {
     }
 
     /// Refuses an unmet need, with an error that explains how to meet it.
-    pub(super) fn check(self, need: &Need, namespace: &str, has_given_password: bool) -> Result<(), Error> {
+    pub(super) fn check(
+        self,
+        need: &Requirement,
+        namespace: &str,
+        has_given_password: bool,
+    ) -> Result<(), Error> {
         let name = if let Self::Of(user) = self { user.name.as_str() } else { "" };
         let lack = match need {
             _ if self.has(Role::Admin) => return Ok(()),
-            Need::Role(role) if self.has(*role) => return Ok(()),
-            Need::Account(account) if account == name => return Ok(()),
-            Need::Secrets(account) if account == name && has_given_password => return Ok(()),
-            Need::Namespace if self.may_enter(namespace) => return Ok(()),
-            Need::On(action, subject) if self.may(*action, namespace, subject) => return Ok(()),
-            Need::ByName(queue) if self.may_publish_by_name(namespace, queue.as_deref()) => return Ok(()),
-            Need::ByName(Some(queue)) => {
+            Requirement::Role(role) if self.has(*role) => return Ok(()),
+            Requirement::Account(account) if account == name => return Ok(()),
+            Requirement::Secrets(account) if account == name && has_given_password => return Ok(()),
+            Requirement::Namespace if self.may_enter(namespace) => return Ok(()),
+            Requirement::On(action, subject) if self.may(*action, namespace, subject) => return Ok(()),
+            Requirement::ByName(queue) if self.may_publish_by_name(namespace, queue.as_deref()) => {
+                return Ok(());
+            }
+            Requirement::ByName(Some(queue)) => {
                 format!("has no publish permission on {queue:?} in namespace {namespace:?}")
             }
-            Need::ByName(None) => {
+            Requirement::ByName(None) => {
                 format!("has no publish permission on all queues in namespace {namespace:?}")
             }
-            Need::Secrets(account) if account == name => {
+            Requirement::Secrets(account) if account == name => {
                 "must log in with its password to create a token or change the password".to_owned()
             }
-            Need::Role(Role::Monitor) => "needs the role monitor for this".to_owned(),
-            Need::Role(_) | Need::Account(_) | Need::Secrets(_) => "needs the role admin for this".to_owned(),
-            Need::Namespace => format!("has no permission in namespace {namespace:?}"),
-            Need::On(action, subject) => {
+            Requirement::Role(Role::Monitor) => "needs the role monitor for this".to_owned(),
+            Requirement::Role(_) | Requirement::Account(_) | Requirement::Secrets(_) => {
+                "needs the role admin for this".to_owned()
+            }
+            Requirement::Namespace => format!("has no permission in namespace {namespace:?}"),
+            Requirement::On(action, subject) => {
                 let kind = match action {
                     Action::Describe => "",
                     Action::Configure => "configure ",

@@ -10,7 +10,7 @@ use super::{
     declarations::route,
     permissions::{
         Action::{self, Configure, Consume, Describe, Publish},
-        Need,
+        Requirement,
     },
 };
 
@@ -21,7 +21,7 @@ pub enum Use<'a> {
     Topic(&'static [Action], &'a mut String),
     Policy(&'a mut String),
     KafkaGroup(&'static [Action], &'a mut String),
-    Other(Need),
+    Other(Requirement),
 }
 
 /// A request of a client.
@@ -61,7 +61,7 @@ macro_rules! rules {
     (@ changes $request:ident) => { parameters($request) };
 }
 
-pub(super) const ADMIN: Use<'static> = Use::Other(Need::Role(Role::Admin));
+pub(super) const ADMIN: Use<'static> = Use::Other(Requirement::Role(Role::Admin));
 
 rules! {
     PublishOpen |open| [Use::Queue(&[Publish], &mut open.queue)];
@@ -85,7 +85,7 @@ rules! {
     DeleteQueueRequest changes |delete| [Use::Queue(&[Configure], &mut delete.name)];
     PurgeQueueRequest changes |purge| [Use::Queue(&[Configure], &mut purge.name)];
     GetQueueRequest |get| [Use::Queue(&[Describe], &mut get.name)];
-    ListQueuesRequest |_list| [Use::Other(Need::Namespace)];
+    ListQueuesRequest |_list| [Use::Other(Requirement::Namespace)];
 
     CreateGroupRequest changes |create| [Use::Queue(&[Consume], &mut create.queue)];
     UpdateGroupRequest changes |update| [Use::Queue(&[Consume], &mut update.queue)];
@@ -96,7 +96,7 @@ rules! {
         [Use::Queue(if unpark.discard { &[Consume] } else { &[Consume, Publish] }, &mut unpark.queue)]
     };
 
-    ListKafkaGroupsRequest |list| optional(&[Describe], &mut list.queue).or(Some(Use::Other(Need::Namespace)));
+    ListKafkaGroupsRequest |list| optional(&[Describe], &mut list.queue).or(Some(Use::Other(Requirement::Namespace)));
     GetKafkaGroupRequest |get| [Use::KafkaGroup(&[Describe], &mut get.name)];
     DeleteKafkaGroupRequest changes |delete| [Use::KafkaGroup(&[Configure], &mut delete.name)];
 
@@ -104,11 +104,11 @@ rules! {
     UpdateTopicRequest changes |update| with_alternate(&mut update.name, &mut update.alternate_queue);
     DeleteTopicRequest changes |delete| [Use::Topic(&[Configure], &mut delete.name)];
     GetTopicRequest |get| [Use::Topic(&[Describe], &mut get.name)];
-    ListTopicsRequest |_list| [Use::Other(Need::Namespace)];
+    ListTopicsRequest |_list| [Use::Other(Requirement::Namespace)];
     BindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
     UnbindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
 
-    GetOverviewRequest |_get| [Use::Other(Need::Namespace)];
+    GetOverviewRequest |_get| [Use::Other(Requirement::Namespace)];
     TransferLeaderRequest changes |_transfer| [ADMIN];
     AddNodeRequest changes |_add| [ADMIN];
     InviteNodeRequest changes |_invite| [ADMIN];
@@ -129,12 +129,12 @@ rules! {
     RequireAuthenticationRequest changes |_require| [ADMIN];
     UpdateUserRequest changes |_update| [ADMIN];
     DeleteUserRequest changes |_delete| [ADMIN];
-    GetUserRequest |get| [Use::Other(Need::Account(get.name.clone()))];
+    GetUserRequest |get| [Use::Other(Requirement::Account(get.name.clone()))];
     ListUsersRequest |_list| [ADMIN];
     SetPermissionRequest changes |_set| [ADMIN];
-    CreateTokenRequest changes |create| [Use::Other(Need::Secrets(create.user.clone()))];
-    RevokeTokenRequest changes |revoke| [Use::Other(Need::Account(revoke.user.clone()))];
-    GetJwtSubjectsRequest |get| [Use::Other(Need::Account(get.user.clone()))];
+    CreateTokenRequest changes |create| [Use::Other(Requirement::Secrets(create.user.clone()))];
+    RevokeTokenRequest changes |revoke| [Use::Other(Requirement::Account(revoke.user.clone()))];
+    GetJwtSubjectsRequest |get| [Use::Other(Requirement::Account(get.user.clone()))];
     SetJwtSubjectsRequest changes |_set| [ADMIN];
     CreateNamespaceRequest changes |_create| [ADMIN];
     UpdateNamespaceRequest changes |_update| [ADMIN];
@@ -170,7 +170,7 @@ macro_rules! diagnostics {
             const IS_DIAGNOSTIC: bool = true;
 
             fn uses(&mut self) -> Vec<Use<'_>> {
-                vec![Use::Other(Need::Role(Role::$role))]
+                vec![Use::Other(Requirement::Role(Role::$role))]
             }
         }
     )*};
@@ -216,7 +216,11 @@ impl Rule for node::CreateUserRequest {
 
 impl Rule for node::SetPasswordRequest {
     fn uses(&mut self) -> Vec<Use<'_>> {
-        vec![if self.imported_hash.is_some() { ADMIN } else { Use::Other(Need::Secrets(self.user.clone())) }]
+        vec![if self.imported_hash.is_some() {
+            ADMIN
+        } else {
+            Use::Other(Requirement::Secrets(self.user.clone()))
+        }]
     }
 
     fn change(&self) -> Option<String> {

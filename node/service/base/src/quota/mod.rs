@@ -27,7 +27,7 @@ const SEND_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The longest that a stream's batch waits for its own cost, within clients' timeouts. The next waits the rest.
 const OWN_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Who has a quota.
+/// The user or namespace that a quota applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Holder {
     User(UserId),

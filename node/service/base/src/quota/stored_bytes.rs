@@ -20,7 +20,7 @@ use crate::{Error, NodeHandles, RequestContext, errors, resolver::QueueRef, rout
 /// How long to wait for the node that has a shard's replica.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Who stores more than its quota, as of the last measurement.
+/// The quota holders that exceed their storage quota, as of the last measurement.
 pub(super) struct StoredBytes {
     groups: Arc<RaftGroups>,
     router: Router,

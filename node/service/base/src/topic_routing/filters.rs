@@ -221,7 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_message_goes_where_a_binding_wants_it(
+        fn a_message_is_routed_by_the_bindings_that_match(
             bindings in vec((1..5_u64, filter()), 0..12),
             alternate in prop::option::of(9..10_u64),
             messages in vec((vec("[ab]", 0..4), prop::option::of("[ab]")), 1..20),

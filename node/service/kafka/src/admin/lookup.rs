@@ -8,7 +8,7 @@ use skein_node_core::broker::Role;
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext,
-    guard::{Action, Need, Rights},
+    guard::{Action, Requirement, Rights},
 };
 use skein_proto::node::Reason;
 use tokio::time;
@@ -67,7 +67,7 @@ impl KafkaService {
     /// Returns the topics that the caller may know of.
     #[boxed]
     pub async fn list_topics(&self, context: &RequestContext) -> Result<Vec<TopicView>, Error> {
-        self.guard.require(context, "Metadata", Need::Namespace).await?;
+        self.guard.require(context, "Metadata", Requirement::Namespace).await?;
         let views = |topics: Topics<'_>| topics.all().into_iter().map(|topic| view(topics, topic)).collect();
         let mut views: Vec<TopicView> = self.with_topics(context, views);
         let access = self.guard.access();

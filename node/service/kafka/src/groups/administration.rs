@@ -29,7 +29,7 @@ impl KafkaService {
         request: &ListGroupsRequest,
     ) -> Result<Vec<ListedGroup>, ResponseError> {
         let (prefix, mut listed) = (names::qualify(&context.namespace, ""), Vec::new());
-        for shard in self.groups.led() {
+        for shard in self.groups.leader_shards() {
             // A shard that has just moved may be missing from its new leader's answer, so the client must ask again.
             let again = |_| ResponseError::CoordinatorLoadInProgress;
             let Some(term) = self.groups.unless_idle(shard).await.map_err(again)? else { continue };

@@ -29,7 +29,7 @@ pub(crate) struct Coordinators {
     pub(super) matcher: Matcher,
 }
 
-/// The place of one shard's coordinator.
+/// The slot for one shard's coordinator.
 struct Slot {
     handles: Arc<NodeHandles>,
     server: Arc<ShardServer>,
@@ -92,7 +92,7 @@ impl Coordinators {
     }
 
     /// Returns the shards that this node leads.
-    pub(super) fn led(&self) -> Vec<ShardId> {
+    pub(super) fn leader_shards(&self) -> Vec<ShardId> {
         self.slots
             .iter()
             .filter(|(_, slot)| slot.server.group().is_leader())

@@ -53,7 +53,7 @@ impl Sweep {
         let expired = term.stored(name, |stored| {
             let offsets = stored.offsets().iter().map(|(queue, offset)| (*queue, offset.at_ms));
             // The state of an empty group was last stored when its last member left.
-            self.judge(is_empty.then(|| stored.stored_at_ms()), &offsets.collect::<Vec<_>>())
+            self.expiry_scope(is_empty.then(|| stored.stored_at_ms()), &offsets.collect::<Vec<_>>())
         });
         match expired {
             Some(ExpiryScope::Group) => drop(groups.delete(name)),
@@ -67,7 +67,7 @@ impl Sweep {
     }
 
     /// `offsets` has the time of each commit.
-    fn judge(&self, empty_since_ms: Option<u64>, offsets: &[(QueueId, u64)]) -> ExpiryScope {
+    fn expiry_scope(&self, empty_since_ms: Option<u64>, offsets: &[(QueueId, u64)]) -> ExpiryScope {
         let has_passed = |since_ms: u64, span| self.now_ms.saturating_sub(since_ms) >= millis(span);
         let is_expired = |(queue, at_ms): &&(QueueId, u64)| {
             let is_deleted = *queue < self.next_queue && !self.queues.contains(queue);
@@ -90,30 +90,36 @@ mod tests {
 
     const DAY_MS: u64 = 86_400_000;
 
-    /// Judges on day 10, when queue 2 is deleted and queue 4 not yet known. Times are days.
-    fn judge(empty_since: Option<u64>, offsets: &[(u64, u64)]) -> ExpiryScope {
+    /// Evaluates expiry on day 10, when queue 2 is deleted and queue 4 not yet known. Times are days.
+    fn expiry_scope(empty_since: Option<u64>, offsets: &[(u64, u64)]) -> ExpiryScope {
         let queues = [1, 3].map(QueueId::new).into();
         let offsets: Vec<_> =
             offsets.iter().map(|(queue, day)| (QueueId::new(*queue), day * DAY_MS)).collect();
         let sweep = Sweep { now_ms: 10 * DAY_MS, queues, next_queue: QueueId::new(4) };
-        sweep.judge(empty_since.map(|day| day * DAY_MS), &offsets)
+        sweep.expiry_scope(empty_since.map(|day| day * DAY_MS), &offsets)
     }
 
     #[test]
     fn a_group_with_members_loses_only_the_offsets_of_deleted_queues() {
-        assert_eq!(judge(None, &[(1, 0), (2, 10), (4, 0)]), ExpiryScope::Offsets(vec![QueueId::new(2)]));
-        assert_eq!(judge(None, &[]), ExpiryScope::Nothing);
+        assert_eq!(
+            expiry_scope(None, &[(1, 0), (2, 10), (4, 0)]),
+            ExpiryScope::Offsets(vec![QueueId::new(2)])
+        );
+        assert_eq!(expiry_scope(None, &[]), ExpiryScope::Nothing);
     }
 
     #[test]
     fn an_offset_expires_a_week_after_its_commit_and_after_the_last_member_left() {
-        assert_eq!(judge(Some(4), &[(1, 0)]), ExpiryScope::Nothing);
-        assert_eq!(judge(Some(3), &[(1, 0), (3, 4)]), ExpiryScope::Offsets(vec![QueueId::new(1)]));
-        assert_eq!(judge(Some(3), &[(1, 0), (2, 9), (3, 3)]), ExpiryScope::Group);
+        assert_eq!(expiry_scope(Some(4), &[(1, 0)]), ExpiryScope::Nothing);
+        assert_eq!(expiry_scope(Some(3), &[(1, 0), (3, 4)]), ExpiryScope::Offsets(vec![QueueId::new(1)]));
+        assert_eq!(expiry_scope(Some(3), &[(1, 0), (2, 9), (3, 3)]), ExpiryScope::Group);
     }
 
     #[test]
     fn an_empty_group_without_offsets_stays_for_one_sweep() {
-        assert_eq!((judge(Some(10), &[]), judge(Some(9), &[])), (ExpiryScope::Nothing, ExpiryScope::Group));
+        assert_eq!(
+            (expiry_scope(Some(10), &[]), expiry_scope(Some(9), &[])),
+            (ExpiryScope::Nothing, ExpiryScope::Group)
+        );
     }
 }

@@ -22,7 +22,7 @@ use crate::KafkaService;
 const ENDS_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The offsets that the next messages of queues get.
-pub(super) type Ends = BTreeMap<QueueId, u64>;
+pub(super) type EndOffsets = BTreeMap<QueueId, u64>;
 
 /// A group at one moment.
 pub(super) struct Progress {
@@ -33,7 +33,7 @@ pub(super) struct Progress {
     pub offsets: BTreeMap<QueueId, (u64, u64)>,
 }
 
-/// Who is asked first where a queue ends.
+/// The preferred source of a queue's end offset.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EndOffsetSource {
     Leader,
@@ -100,7 +100,11 @@ impl KafkaService {
     }
 
     /// Asks once for each shard, and leaves out the queues of those that do not answer.
-    pub(super) async fn ends_of(&self, queues: &BTreeMap<QueueId, ShardId>, ask: EndOffsetSource) -> Ends {
+    pub(super) async fn ends_of(
+        &self,
+        queues: &BTreeMap<QueueId, ShardId>,
+        ask: EndOffsetSource,
+    ) -> EndOffsets {
         let mut by_shard: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         for (queue, shard) in queues {
             by_shard.entry(shard.get()).or_default().push(queue.get());
@@ -156,11 +160,11 @@ impl Progress {
         Some(Self { name: name.to_owned(), summary, offsets: offsets.unwrap_or_default() })
     }
 
-    pub(super) fn lag_in(&self, queue: QueueId, ends: &Ends) -> Option<u64> {
+    pub(super) fn lag_in(&self, queue: QueueId, ends: &EndOffsets) -> Option<u64> {
         Some(ends.get(&queue)?.saturating_sub(self.offsets.get(&queue)?.0))
     }
 
-    pub(super) fn describe(&self, ends: &Ends, coordinator: NodeId) -> KafkaGroup {
+    pub(super) fn describe(&self, ends: &EndOffsets, coordinator: NodeId) -> KafkaGroup {
         KafkaGroup {
             name: self.name.clone(),
             state: self.summary.state.to_owned(),

@@ -219,7 +219,7 @@ impl KafkaService {
     ) -> Vec<FetchedOffset> {
         let mut fetched: Vec<_> = self.with_topics(context, |topics| {
             let fetched = offsets.iter().filter_map(|(queue, offset)| {
-                let (topic, partition) = topics.place_of(*queue)?;
+                let (topic, partition) = topics.topic_partition_of(*queue)?;
                 Some(FetchedOffset::new(topic.into(), i32::try_from(partition).ok()?, Some(offset)))
             });
             fetched.collect()

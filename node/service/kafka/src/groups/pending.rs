@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded_and_fails_with_the_term() {
+    fn pending_changes_are_bounded_and_fail_with_the_term() {
         let mut pending = PendingChanges::default();
         let mut receipts = Vec::new();
         while pending.admit().is_ok() {

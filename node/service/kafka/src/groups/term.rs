@@ -148,9 +148,9 @@ impl Term {
             let (due, wake_at_ms) = self.with(|groups| Ok(groups.advance(self.now_ms()))).ok()?;
             for change in due {
                 // Consumers commit often, and do not mind sharing an entry.
-                let is_patient = matches!(change, Coordination::Commit { .. });
+                let can_wait = matches!(change, Coordination::Commit { .. });
                 let proposed = ProposedCommand::shard(&Command::Coordinate { term: self.number, change });
-                outcomes.push_back(match is_patient {
+                outcomes.push_back(match can_wait {
                     true => self.raft.propose_patiently(proposed).await,
                     false => self.raft.propose_later(proposed, None).await,
                 });

@@ -151,14 +151,14 @@ impl KafkaService {
         queues.extend(progress.offsets.keys());
         let queues = self.visible_queues(&context.principal, &queues);
         let ends = self.ends_of(&queues, EndOffsetSource::Leader).await;
-        let places: BTreeMap<(String, u32), QueueId> = self.with_topics_of_group(name, |topics| {
-            let place = |queue: &QueueId| {
-                topics.place_of(*queue).map(|(of, number)| ((of.to_owned(), number), *queue))
+        let by_partition: BTreeMap<(String, u32), QueueId> = self.with_topics_of_group(name, |topics| {
+            let with_partition = |queue: &QueueId| {
+                topics.topic_partition_of(*queue).map(|(of, number)| ((of.to_owned(), number), *queue))
             };
-            queues.keys().filter_map(place).collect()
+            queues.keys().filter_map(with_partition).collect()
         });
-        let visible: BTreeSet<&str> = places.keys().map(|(topic, _)| topic.as_str()).collect();
-        let offsets = places.iter().map(|((topic, partition), queue)| KafkaOffset {
+        let visible: BTreeSet<&str> = by_partition.keys().map(|(topic, _)| topic.as_str()).collect();
+        let offsets = by_partition.iter().map(|((topic, partition), queue)| KafkaOffset {
             queue: topic.clone(),
             partition: *partition,
             committed_offset: progress.offsets.get(queue).map(|(offset, _)| *offset),

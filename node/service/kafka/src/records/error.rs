@@ -52,13 +52,13 @@ pub enum PartitionError {
         /// The topic's limit, in bytes.
         bytes_max: usize,
     },
-    /// `places` are those of the first faulty records in the batch.
+    /// `positions` are those of the first faulty records in the batch.
     #[error("{}; nothing of the batch was stored", fault.sentence())]
     BadRecords {
         /// The way in which the records violate the topic's configuration.
         fault: RecordFault,
         /// The zero-based indexes of the first faulty records in the batch.
-        places: Vec<u32>,
+        positions: Vec<u32>,
     },
     /// An earlier batch in the producer's sequence is missing.
     #[error("a batch of this producer before this one is missing; send that first")]

@@ -70,22 +70,22 @@ pub struct FetchedRecords {
 #[derive(Default)]
 pub(super) struct FetchState {
     served: AtomicU64,
-    moves: Mutex<Moves>,
+    moves: Mutex<LeaderChangeTracker>,
 }
 
 /// When Fetches have seen leaders change.
 #[derive(Default)]
-struct Moves {
-    /// The count of changes at the last look, and when that was.
+struct LeaderChangeTracker {
+    /// The count of changes at the last check, and when that was.
     seen: Option<(u64, Instant)>,
     changed_at: Option<Instant>,
 }
 
 /// One partition of a Fetch.
 struct Cursor<'a> {
-    /// Its place in the request.
-    place: usize,
-    led: LeaderPartition<'a>,
+    /// Its index in the request.
+    request_index: usize,
+    local: LeaderPartition<'a>,
     from: FetchFrom,
     /// As of the last round; `None` if its shard has closed the queue.
     bounds: Option<Bounds>,
@@ -107,14 +107,21 @@ impl KafkaService {
         let mut wait = limits.wait.min(state.wait_max(*changes.current_and_update(), false));
         let found = self.open_partitions(context, ("Fetch", Action::Consume), keys).await;
         let (mut results, mut cursors) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
-        for (place, (found, &from)) in found.into_iter().zip(froms).enumerate() {
-            results.push(found.map(|led| {
-                wait = wait.min(renew(&led));
-                cursors.push(Cursor { place, led, from, bounds: None, share: Share::Nothing, failure: None });
+        for (request_index, (found, &from)) in found.into_iter().zip(froms).enumerate() {
+            results.push(found.map(|local| {
+                wait = wait.min(renew(&local));
+                cursors.push(Cursor {
+                    request_index,
+                    local,
+                    from,
+                    bounds: None,
+                    share: Share::Nothing,
+                    failure: None,
+                });
                 FetchedRecords::default()
             }));
         }
-        cursors.sort_by_key(|cursor| cursor.led.queue.shard);
+        cursors.sort_by_key(|cursor| cursor.local.queue.shard);
         // Each partition is sometimes the first, so none starves behind others that fill the response.
         let first = state.first_of(cursors.len());
         cursors.rotate_left(first);
@@ -150,7 +157,7 @@ impl KafkaService {
             bytes += batches.len();
             // Return the batches read before a damaged block. The next Fetch begins with that block.
             let failure = cursor.failure.take().filter(|_| batches.is_empty());
-            results[cursor.place] = failure.map_or(Ok(FetchedRecords { start, end, batches }), Err);
+            results[cursor.request_index] = failure.map_or(Ok(FetchedRecords { start, end, batches }), Err);
         }
         (results, reservation.map(|reserved| reserved.hand_over(bytes, context)).unwrap_or_default())
     }
@@ -185,8 +192,8 @@ impl KafkaService {
                 // Another round follows, for records appended since the last one.
                 let appended = Arc::new(Notify::new());
                 for of_shard in cursors.chunk_by(Cursor::shares_shard) {
-                    let queues = of_shard.iter().map(|cursor| cursor.led.queue.id);
-                    watches.push(of_shard[0].led.server.group().replica().watch_appends(queues, &appended));
+                    let queues = of_shard.iter().map(|cursor| cursor.local.queue.id);
+                    watches.push(of_shard[0].local.server.group().replica().watch_appends(queues, &appended));
                 }
                 waiter = Some(appended);
                 continue;
@@ -203,16 +210,16 @@ impl KafkaService {
     fn plan_round(cursors: &mut [Cursor<'_>], plan: &mut Plan) {
         plan.clear();
         for of_shard in cursors.chunk_by_mut(Cursor::shares_shard) {
-            let group = of_shard[0].led.server.group();
+            let group = of_shard[0].local.server.group();
             group.replica().with_messages(|shard| {
                 for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
-                    cursor.locate(shard.queue(cursor.led.queue.id), plan);
+                    cursor.locate(shard.queue(cursor.local.queue.id), plan);
                 }
             });
             let is_deposed = !group.is_leader() || group.replica().is_hollow();
             for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
                 if is_deposed {
-                    cursor.failure = Some(PartitionError::NotLeader(cursor.led.placement));
+                    cursor.failure = Some(PartitionError::NotLeader(cursor.local.placement));
                 } else if cursor.bounds.is_none() {
                     cursor.failure = Some(PartitionError::UnknownPartition);
                 }
@@ -223,7 +230,7 @@ impl KafkaService {
 
 impl Cursor<'_> {
     fn shares_shard(&self, other: &Self) -> bool {
-        self.led.queue.shard == other.led.queue.shard
+        self.local.queue.shard == other.local.queue.shard
     }
 
     /// Returns the offset to read from, if the partition has it.
@@ -255,11 +262,12 @@ impl Cursor<'_> {
         let mut result = Ok(());
         match &self.share {
             Share::Nothing => {}
-            Share::Hole(hole) => writer.cover(hole, is_old_client, &self.led.queue.settings),
-            Share::Blocks(places) => {
-                let (mut reader, settings) = (self.led.server.bodies().reader(), &*self.led.queue.settings);
-                for slice in &blocks[places.clone()] {
-                    match reader.read_stored(self.led.queue.id, slice).await {
+            Share::Hole(hole) => writer.cover(hole, is_old_client, &self.local.queue.settings),
+            Share::Blocks(range) => {
+                let (mut reader, settings) =
+                    (self.local.server.bodies().reader(), &*self.local.queue.settings);
+                for slice in &blocks[range.clone()] {
+                    match reader.read_stored(self.local.queue.id, slice).await {
                         Ok(block) if writer.push(slice, &block, settings) => {
                             tokio::task::consume_budget().await;
                         }
@@ -299,20 +307,20 @@ impl FetchState {
 
 async fn confirm_out_of_range(cursors: &mut [Cursor<'_>]) {
     let servers =
-        cursors.iter().filter(|cursor| cursor.is_out_of_range()).map(|cursor| cursor.led.server).collect();
+        cursors.iter().filter(|cursor| cursor.is_out_of_range()).map(|cursor| cursor.local.server).collect();
     let deposed = deposed_among(servers).await;
-    for cursor in cursors.iter_mut().filter(|cursor| deposed.contains(&cursor.led.queue.shard)) {
-        cursor.failure = Some(PartitionError::NotLeader(cursor.led.placement));
+    for cursor in cursors.iter_mut().filter(|cursor| deposed.contains(&cursor.local.queue.shard)) {
+        cursor.failure = Some(PartitionError::NotLeader(cursor.local.placement));
     }
 }
 
 /// Counts a Fetch as a use of a queue that expires. Returns how long it may wait before the queue needs the next.
-fn renew(led: &LeaderPartition<'_>) -> Duration {
-    let Some(expires_ms) = led.queue.settings.expires_ms else { return Duration::MAX };
-    let delivery = led.server.delivery().current().clone();
+fn renew(local: &LeaderPartition<'_>) -> Duration {
+    let Some(expires_ms) = local.queue.settings.expires_ms else { return Duration::MAX };
+    let delivery = local.server.delivery().current().clone();
     if let Some(delivery) = delivery {
         // The first poll sends the question, whose answer does not matter.
-        let _ = tokio::task::unconstrained(delivery.ready_counts(led.queue.id, true)).now_or_never();
+        let _ = tokio::task::unconstrained(delivery.ready_counts(local.queue.id, true)).now_or_never();
     }
     Duration::from_millis(expires_ms / 2)
 }

@@ -31,7 +31,7 @@ const SURELY_CONVERTIBLE_BYTES: usize = limits::LARGE_MESSAGE_BYTES_MAX / 8;
 
 /// The rules for a batch that arrives now, derived from its queue's settings.
 #[derive(Debug, Clone)]
-pub(super) struct Intake {
+pub(super) struct BatchRules {
     bytes_max: usize,
     /// Set if the records get the broker's time.
     pub(super) append_time_ms: Option<i64>,
@@ -57,7 +57,7 @@ pub(super) struct AcceptedBatch {
     pub(super) parents: Vec<(u32, TraceParent)>,
 }
 
-impl Intake {
+impl BatchRules {
     pub(super) fn new(settings: &Settings, now_ms: u64) -> Self {
         let (config, now_ms) = (TopicConfig::of(settings), i64::try_from(now_ms).unwrap_or(i64::MAX));
         let earliest_ms = now_ms.saturating_sub(config.timestamp_before_max_ms);
@@ -156,10 +156,10 @@ fn refuse_records(
     fault: RecordFault,
     is_faulty: &dyn Fn(&RecordView<'_>) -> bool,
 ) -> Result<(), PartitionError> {
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     records::visit(batch, &mut |record| {
-        places.extend(is_faulty(&record).then_some(record.offset_delta));
-        places.len() < FAULTS_MAX
+        positions.extend(is_faulty(&record).then_some(record.offset_delta));
+        positions.len() < FAULTS_MAX
     })?;
-    if places.is_empty() { Ok(()) } else { Err(PartitionError::BadRecords { fault, places }) }
+    if positions.is_empty() { Ok(()) } else { Err(PartitionError::BadRecords { fault, positions }) }
 }

@@ -20,7 +20,7 @@ use crate::{KafkaService, TopicConfig};
 /// How long all searches of one request may take: less than clients wait for an answer.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Which offset of a partition is wanted.
+/// Which offset of a partition is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OffsetQuery {
     /// The first offset of the partition.
@@ -76,7 +76,7 @@ impl KafkaService {
         confirm_partitions(&mut found).await;
         found
             .into_iter()
-            .map(|found| found.and_then(|led| Ok((led.placement.epoch(led.term), led.bounds()?.end))))
+            .map(|found| found.and_then(|local| Ok((local.placement.epoch(local.term), local.bounds()?.end))))
             .collect()
     }
 
@@ -105,13 +105,13 @@ impl KafkaService {
         found: PartitionLookup<'_>,
         query: OffsetQuery,
     ) -> Result<Option<ListedOffset>, PartitionError> {
-        let led = found?;
-        let (records, bounds) = (&self.records, led.bounds()?);
+        let local = found?;
+        let (records, bounds) = (&self.records, local.bounds()?);
         let hit = match query {
             OffsetQuery::Start => return Ok(Some(ListedOffset { offset: bounds.start, timestamp_ms: None })),
             OffsetQuery::End => return Ok(Some(ListedOffset { offset: bounds.end, timestamp_ms: None })),
-            OffsetQuery::Time(timestamp_ms) => records.first_from(&led, timestamp_ms).await?,
-            OffsetQuery::GreatestTime => records.greatest(&led).await?,
+            OffsetQuery::Time(timestamp_ms) => records.first_from(&local, timestamp_ms).await?,
+            OffsetQuery::GreatestTime => records.greatest(&local).await?,
             OffsetQuery::Unknown => return Err(PartitionError::UnknownQuery),
         };
         Ok(hit.map(|Hit { offset, timestamp_ms }| ListedOffset { offset, timestamp_ms: Some(timestamp_ms) }))
@@ -124,11 +124,11 @@ impl KafkaService {
         offset: i64,
         deadline: Instant,
     ) -> Result<u64, PartitionError> {
-        let led = found?;
-        if !TopicConfig::of(&led.queue.settings).may_delete {
+        let local = found?;
+        if !TopicConfig::of(&local.queue.settings).may_delete {
             return Err(PartitionError::KeepsRecords);
         }
-        let bounds = led.bounds()?;
+        let bounds = local.bounds()?;
         let offset = if offset == -1 { Some(bounds.end) } else { u64::try_from(offset).ok() };
         let offset = offset.filter(|offset| *offset <= bounds.end).ok_or(PartitionError::OutOfRange)?;
         if offset <= bounds.start {
@@ -136,14 +136,15 @@ impl KafkaService {
         }
         let (shards, change) =
             (LocalShards::new(&self.handles), QueueChange::TrimBefore { offset: Offset::new(offset) });
-        let trimming = Box::pin(shards.propose(&led.queue, Command::Change { queue: led.queue.id, change }));
+        let trimming =
+            Box::pin(shards.propose(&local.queue, Command::Change { queue: local.queue.id, change }));
         let trimming =
             async { time::timeout_at(deadline, trimming).await.map_err(|_| errors::deadline_passed())? };
-        let change = format!("queue: {:?}, before_offset: {offset}", names::local(&led.queue.name));
+        let change = format!("queue: {:?}, before_offset: {offset}", names::local(&local.queue.name));
         let outcome = self.guard.audited(context, "DeleteRecords", change, trimming).await;
-        match outcome.map_err(|error| PartitionError::in_shard(led.placement, error))? {
-            Outcome::Trimmed => Ok(led.bounds()?.start),
-            refused => Err(errors::from_outcome(&refused, &led.queue.name).into()),
+        match outcome.map_err(|error| PartitionError::in_shard(local.placement, error))? {
+            Outcome::Trimmed => Ok(local.bounds()?.start),
+            refused => Err(errors::from_outcome(&refused, &local.queue.name).into()),
         }
     }
 }

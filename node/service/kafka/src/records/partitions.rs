@@ -49,7 +49,7 @@ pub(super) struct Bounds {
 
 /// The waits that all partitions of one request share.
 #[derive(Default)]
-struct Waits {
+struct SharedWaits {
     /// Whether the catalog has caught up; `None` before the attempt.
     has_caught_up: Option<bool>,
     leader_deadline: Option<Instant>,
@@ -84,7 +84,7 @@ impl KafkaService {
         need: (&'static str, Action),
         keys: &[PartitionKey<'_>],
     ) -> Vec<PartitionLookup<'_>> {
-        let (mut found, mut waits, mut rest) = (Vec::with_capacity(keys.len()), Waits::default(), keys);
+        let (mut found, mut waits, mut rest) = (Vec::with_capacity(keys.len()), SharedWaits::default(), keys);
         while let Some(first) = rest.first() {
             let count = rest.iter().take_while(|key| key.topic == first.topic).count();
             let (of_topic, others) = rest.split_at(count);
@@ -122,7 +122,7 @@ impl KafkaService {
         let mut found = self.find_partitions(context, need, keys).await;
         let mut opening = Vec::new();
         for partition in &mut found {
-            if partition.as_ref().is_ok_and(|led| led.read(|_| ()) == Ok(None)) {
+            if partition.as_ref().is_ok_and(|local| local.read(|_| ()) == Ok(None)) {
                 opening.push(Box::pin(self.open_partition(partition)));
             }
         }
@@ -131,14 +131,14 @@ impl KafkaService {
     }
 
     async fn open_partition(&self, found: &mut PartitionLookup<'_>) {
-        let Ok(led) = found else { return };
+        let Ok(local) = found else { return };
         let shards = LocalShards::new(&self.handles);
-        let error = match time::timeout(LEADER_WAIT_MAX, shards.open_if_absent(&led.queue)).await {
+        let error = match time::timeout(LEADER_WAIT_MAX, shards.open_if_absent(&local.queue)).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) if error.reason() == Some(Reason::QueueNotFound) => {
                 PartitionError::UnknownPartition
             }
-            _ => PartitionError::NotLeader(led.placement),
+            _ => PartitionError::NotLeader(local.placement),
         };
         *found = Err(error);
     }
@@ -149,12 +149,12 @@ impl KafkaService {
         context: &RequestContext,
         (call, action): (&'static str, Action),
         topic: TopicKey<'k>,
-        waits: &mut Waits,
+        waits: &mut SharedWaits,
     ) -> Result<Cow<'k, str>, PartitionError> {
         let name = match topic {
             TopicKey::Name(name) => Cow::Borrowed(name),
             TopicKey::Id(id) => {
-                let topic = self.look_up_patiently(context, waits, move |topics| topics.by_id(id)).await?;
+                let topic = self.look_up_or_catch_up(context, waits, move |topics| topics.by_id(id)).await?;
                 Cow::Owned(topic.ok_or(PartitionError::UnknownTopicId)?.name)
             }
         };
@@ -170,11 +170,11 @@ impl KafkaService {
         context: &RequestContext,
         topic: &str,
         key: &PartitionKey<'_>,
-        waits: &mut Waits,
+        waits: &mut SharedWaits,
     ) -> PartitionLookup<'_> {
         let index = u32::try_from(key.index).map_err(|_| PartitionError::UnknownPartition)?;
         let found = self
-            .look_up_patiently(context, waits, |topics| {
+            .look_up_or_catch_up(context, waits, |topics| {
                 topics.partition(topic, index).map(|queue| (topics.placement(&queue), queue))
             })
             .await?;
@@ -193,10 +193,10 @@ impl KafkaService {
     }
 
     /// Looks something up, and again after a catch-up if the catalog lacks it: another node may just have created it.
-    async fn look_up_patiently<T>(
+    async fn look_up_or_catch_up<T>(
         &self,
         context: &RequestContext,
-        waits: &mut Waits,
+        waits: &mut SharedWaits,
         look_up: impl Fn(Topics<'_>) -> Option<T>,
     ) -> Result<Option<T>, PartitionError> {
         loop {
@@ -247,10 +247,10 @@ impl KafkaService {
 /// Refuses each partition for whose shard no quorum confirms this node as leader. The remaining partitions then have
 /// every previously confirmed record.
 pub(super) async fn confirm_partitions(found: &mut [PartitionLookup<'_>]) {
-    let servers = found.iter().flatten().map(|led| led.server).collect();
+    let servers = found.iter().flatten().map(|local| local.server).collect();
     let deposed = deposed_among(servers).await;
     for partition in found {
-        let placement = partition.as_ref().ok().map(|led| led.placement);
+        let placement = partition.as_ref().ok().map(|local| local.placement);
         if let Some(placement) = placement.filter(|placement| deposed.contains(&placement.shard)) {
             *partition = Err(PartitionError::NotLeader(placement));
         }
@@ -274,12 +274,12 @@ pub(super) fn refuse_repeated(found: &mut [PartitionLookup<'_>]) {
     if found.len() < 2 {
         return;
     }
-    let place_of =
-        |(place, found): (usize, &PartitionLookup<'_>)| Some((found.as_ref().ok()?.queue.id, place));
-    let mut places: Vec<_> = found.iter().enumerate().filter_map(place_of).collect();
-    places.sort_unstable();
-    for same in places.chunk_by(|left, right| left.0 == right.0).filter(|same| same.len() > 1) {
-        same.iter().for_each(|&(_, place)| found[place] = Err(PartitionError::Repeated));
+    let with_position =
+        |(position, found): (usize, &PartitionLookup<'_>)| Some((found.as_ref().ok()?.queue.id, position));
+    let mut positions: Vec<_> = found.iter().enumerate().filter_map(with_position).collect();
+    positions.sort_unstable();
+    for same in positions.chunk_by(|left, right| left.0 == right.0).filter(|same| same.len() > 1) {
+        same.iter().for_each(|&(_, position)| found[position] = Err(PartitionError::Repeated));
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::{
 
 use super::{
     PartitionError, PartitionKey,
-    intake::Intake,
+    intake::BatchRules,
     partitions::{LeaderPartition, refuse_repeated},
     resumption::SequencedBatch,
 };
@@ -66,7 +66,7 @@ struct InFlight {
 
 /// The partition state needed to accept a batch.
 struct ProduceContext {
-    intake: Intake,
+    intake: BatchRules,
     /// The first offset of the partition.
     start: u64,
     /// The batch, if the partition has missed earlier ones of its producer.
@@ -97,7 +97,7 @@ impl KafkaService {
         for ((found, batch), key) in found.into_iter().zip(batches).zip(keys) {
             let sequenced = SequencedBatch::of(&batch);
             let in_flight = match found {
-                Ok(led) => time::timeout_at(deadline, self.propose_records(led, key, batch))
+                Ok(local) => time::timeout_at(deadline, self.propose_records(local, key, batch))
                     .await
                     .unwrap_or_else(|_| Err(errors::deadline_passed().into())),
                 Err(error) => Err(error),
@@ -119,15 +119,15 @@ impl KafkaService {
 
     async fn propose_records(
         &self,
-        led: LeaderPartition<'_>,
+        local: LeaderPartition<'_>,
         key: &PartitionKey<'_>,
         batch: Bytes,
     ) -> Result<InFlight, PartitionError> {
-        let (records, group) = (&self.records, led.server.group());
-        self.quotas.admit_bytes(&led.queue)?;
-        let ProduceContext { intake, start, ahead } = match self.prepare_batch(&led, &batch, false)? {
+        let (records, group) = (&self.records, local.server.group());
+        self.quotas.admit_bytes(&local.queue)?;
+        let ProduceContext { intake, start, ahead } = match self.prepare_batch(&local, &batch, false)? {
             Some(prepared) => prepared,
-            None => Box::pin(self.open_for_records(&led, &batch)).await?,
+            None => Box::pin(self.open_for_records(&local, &batch)).await?,
         };
         let append_time_ms = intake.append_time_ms;
         let (mut accepted, slot) = if intake.is_heavy(&batch) {
@@ -142,9 +142,9 @@ impl KafkaService {
         records.watermark.admit(group)?;
         let ahead = ahead.filter(|_| group.feature_level() >= FeatureLevel::SEVENTH);
         if let Some(ahead) = ahead {
-            Box::pin(self.resume_producer(&led, key, ahead)).await?;
+            Box::pin(self.resume_producer(&local, key, ahead)).await?;
         }
-        let LeaderPartition { queue, placement, term, .. } = led;
+        let LeaderPartition { queue, placement, term, .. } = local;
         let (bytes, parents) = (accepted.batch.len(), std::mem::take(&mut accepted.parents));
         let trace = TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), bytes, parents);
         let outcome = group.propose_followed(accepted.into_command(queue.id), permit, trace).await;
@@ -156,28 +156,28 @@ impl KafkaService {
     /// case: the earlier one may be just ahead of it in the log.
     async fn resume_producer(
         &self,
-        led: &LeaderPartition<'_>,
+        local: &LeaderPartition<'_>,
         key: &PartitionKey<'_>,
         batch: SequencedBatch,
     ) -> Result<(), PartitionError> {
-        let (resumptions, queue) = (&self.records.resumptions, &led.queue);
-        if !resumptions.is_oldest(key, batch, (queue.shard, led.term), queue.id) {
+        let (resumptions, queue) = (&self.records.resumptions, &local.queue);
+        if !resumptions.is_oldest(key, batch, (queue.shard, local.term), queue.id) {
             resumptions.note_refusal(key, batch);
             return Ok(());
         }
         let resume = Command::Change { queue: queue.id, change: QueueChange::ResumeProducer(batch.producer) };
         let outcome = LocalShards::new(&self.handles).propose(queue, resume).await;
-        outcome.map(drop).map_err(|error| PartitionError::in_shard(led.placement, error))
+        outcome.map(drop).map_err(|error| PartitionError::in_shard(local.placement, error))
     }
 
     /// `None` if the queue has to be opened first.
     fn prepare_batch(
         &self,
-        led: &LeaderPartition<'_>,
+        local: &LeaderPartition<'_>,
         batch: &[u8],
         is_opened: bool,
     ) -> Result<Option<ProduceContext>, PartitionError> {
-        let (known, now_ms) = (&led.queue, self.handles.clock.wall_ms());
+        let (known, now_ms) = (&local.queue, self.handles.clock.wall_ms());
         let prepare = |queue: &Queue| {
             // A partition that was added later passes the expansion barrier before its first message.
             let has_passed = known.partitions_before == 0 || queue.next_offset().get() > 0;
@@ -185,27 +185,27 @@ impl KafkaService {
             let settings = if is_catalog_behind { queue.settings() } else { &*known.settings };
             let is_ready = is_opened || (has_passed && !queue.is_retired());
             is_ready.then(|| ProduceContext {
-                intake: Intake::new(settings, now_ms),
+                intake: BatchRules::new(settings, now_ms),
                 start: queue.log_start_offset().get(),
                 ahead: SequencedBatch::of(batch).filter(|batch| queue.has_missed_batches(batch.producer)),
             })
         };
-        Ok(led.read(prepare)?.flatten())
+        Ok(local.read(prepare)?.flatten())
     }
 
     async fn open_for_records(
         &self,
-        led: &LeaderPartition<'_>,
+        local: &LeaderPartition<'_>,
         batch: &[u8],
     ) -> Result<ProduceContext, PartitionError> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
-        while let Err(error) = self.records.expansion.ensure_open(&led.queue).await {
+        while let Err(error) = self.records.expansion.ensure_open(&local.queue).await {
             if !errors::is_partition_count_pending(&error) || Instant::now() >= deadline {
-                return Err(PartitionError::in_shard(led.placement, error));
+                return Err(PartitionError::in_shard(local.placement, error));
             }
             time::sleep(OPEN_AGAIN_AFTER).await;
         }
-        self.prepare_batch(led, batch, true)?.ok_or(PartitionError::UnknownPartition)
+        self.prepare_batch(local, batch, true)?.ok_or(PartitionError::UnknownPartition)
     }
 }
 

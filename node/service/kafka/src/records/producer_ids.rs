@@ -6,7 +6,7 @@ use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse};
 use skein_node_raft::{CommandOutcome, ProposedCommand};
-use skein_node_service_base::{Error, RequestContext, errors, failover::Failover, guard::Need};
+use skein_node_service_base::{Error, RequestContext, errors, failover::Failover, guard::Requirement};
 use skein_proto::features::FeatureLevel;
 use tokio::{
     sync::Mutex,
@@ -32,7 +32,7 @@ impl KafkaService {
     /// Returns an id that no producer of the cluster has had, nor one of the cluster that it replaces.
     #[boxed]
     pub async fn producer_id(&self, context: &RequestContext) -> Result<u64, Error> {
-        self.guard.require(context, "InitProducerId", Need::Namespace).await?;
+        self.guard.require(context, "InitProducerId", Requirement::Namespace).await?;
         let next = time::timeout(ID_WAIT_MAX, Box::pin(self.next_producer_id())).await;
         next.unwrap_or_else(|_| Err(errors::deadline_passed()))
     }

@@ -34,36 +34,36 @@ impl Records {
     /// Returns the first record with this timestamp or a later one.
     pub(super) async fn first_from(
         &self,
-        led: &LeaderPartition<'_>,
+        local: &LeaderPartition<'_>,
         timestamp_ms: i64,
     ) -> Result<Option<Hit>, PartitionError> {
-        self.search(led, Offset::ZERO, timestamp_ms, SearchMode::First).await
+        self.search(local, Offset::ZERO, timestamp_ms, SearchMode::First).await
     }
 
     /// Returns the first record with the greatest timestamp.
-    pub(super) async fn greatest(&self, led: &LeaderPartition<'_>) -> Result<Option<Hit>, PartitionError> {
-        let floor = led.read(Queue::max_timestamp_floor)?.unwrap_or(Offset::ZERO);
-        let Some(near) = self.search(led, floor, 0, SearchMode::Greatest).await? else { return Ok(None) };
-        self.search(led, Offset::new(near.offset), near.timestamp_ms, SearchMode::First).await
+    pub(super) async fn greatest(&self, local: &LeaderPartition<'_>) -> Result<Option<Hit>, PartitionError> {
+        let floor = local.read(Queue::max_timestamp_floor)?.unwrap_or(Offset::ZERO);
+        let Some(near) = self.search(local, floor, 0, SearchMode::Greatest).await? else { return Ok(None) };
+        self.search(local, Offset::new(near.offset), near.timestamp_ms, SearchMode::First).await
     }
 
     async fn search(
         &self,
-        led: &LeaderPartition<'_>,
+        local: &LeaderPartition<'_>,
         mut from: Offset,
         mut least_ms: i64,
         goal: SearchMode,
     ) -> Result<Option<Hit>, PartitionError> {
         let _turn = self.searches.acquire().await;
         // Producers may be faster than the search.
-        let end = led.read(Queue::next_offset)?.unwrap_or(Offset::ZERO);
-        let (mut reader, mut best) = (led.server.bodies().reader(), None);
+        let end = local.read(Queue::next_offset)?.unwrap_or(Offset::ZERO);
+        let (mut reader, mut best) = (local.server.bodies().reader(), None);
         loop {
-            let slices = led.read(|queue| next_slices(queue, from, end, least_ms))?.unwrap_or_default();
+            let slices = local.read(|queue| next_slices(queue, from, end, least_ms))?.unwrap_or_default();
             let Some(last) = slices.last() else { return Ok(best) };
             from = last.block_first.plus(last.block_count.into());
             for slice in slices {
-                let block = match reader.read_stored(led.queue.id, &slice).await {
+                let block = match reader.read_stored(local.queue.id, &slice).await {
                     Ok(block) => block,
                     Err(BodyError::Gone { .. }) => continue,
                     Err(error) => return Err(errors::from_body(&error).into()),
@@ -124,18 +124,19 @@ pub(super) fn find_in(
     goal: SearchMode,
 ) -> Result<Option<Hit>, BatchError> {
     let mut best: Option<Hit> = None;
-    let mut goes_on = |place: u32, timestamp_ms: i64| {
+    let mut visit_record = |offset_delta: u32, timestamp_ms: i64| {
         let is_better = timestamp_ms >= least_ms && best.is_none_or(|best| timestamp_ms > best.timestamp_ms);
-        if place >= slice.skip && is_better {
-            best = Some(Hit { offset: slice.block_first.get() + u64::from(place), timestamp_ms });
+        if offset_delta >= slice.skip && is_better {
+            best = Some(Hit { offset: slice.block_first.get() + u64::from(offset_delta), timestamp_ms });
         }
         best.is_none() || goal == SearchMode::Greatest
     };
     if records::is_record_batch(block) {
-        records::visit(block, &mut |record| goes_on(record.offset_delta, record.timestamp_ms))?;
+        records::visit(block, &mut |record| visit_record(record.offset_delta, record.timestamp_ms))?;
     } else {
-        for (place, (_, message)) in (0..).zip(batch::encoded_messages(block)) {
-            if !goes_on(place, records::view_message(message, slice.published_at_ms).timestamp_ms) {
+        for (offset_delta, (_, message)) in (0..).zip(batch::encoded_messages(block)) {
+            if !visit_record(offset_delta, records::view_message(message, slice.published_at_ms).timestamp_ms)
+            {
                 break;
             }
         }

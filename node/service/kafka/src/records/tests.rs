@@ -17,7 +17,7 @@ use skein_proto::{
 
 use super::{
     PartitionError, RecordFault,
-    intake::Intake,
+    intake::BatchRules,
     partitions::check_epoch,
     plan::{Plan, Share, slice_from},
     search::{SearchMode, find_in},
@@ -77,11 +77,11 @@ fn offsets_in(mut batches: &[u8]) -> Vec<Vec<u64>> {
 #[test]
 fn a_batch_is_stored_as_sent_unless_its_queue_treats_messages_one_by_one() {
     let sent = kafka_batch(&[("a", NOW_MS), ("b", NOW_MS)]);
-    let accepted = Intake::new(&Settings::default(), NOW_MS).accept(sent.clone()).unwrap();
+    let accepted = BatchRules::new(&Settings::default(), NOW_MS).accept(sent.clone()).unwrap();
     assert_eq!((&accepted.batch, accepted.messages.len()), (&sent, 0));
 
     let by_key = Settings { order_by_key: true, ..Settings::default() };
-    let accepted = Intake::new(&by_key, NOW_MS).accept(sent).unwrap();
+    let accepted = BatchRules::new(&by_key, NOW_MS).accept(sent).unwrap();
     assert_eq!(batch::encoded_messages(&accepted.batch).count(), 2);
     assert_ne!(accepted.messages[0].properties.key_slot, accepted.messages[1].properties.key_slot);
 }
@@ -89,8 +89,9 @@ fn a_batch_is_stored_as_sent_unless_its_queue_treats_messages_one_by_one() {
 #[test]
 fn a_refusal_names_the_records_that_the_topic_does_not_allow() {
     let sent = kafka_batch(&[("", NOW_MS), ("a", NOW_MS - 501), ("", NOW_MS - 500), ("b", NOW_MS + 501)]);
-    let refusal = |settings: &Settings| Intake::new(settings, NOW_MS).accept(sent.clone()).unwrap_err();
-    let faulty = |fault, places: &[u32]| PartitionError::BadRecords { fault, places: places.to_vec() };
+    let refusal = |settings: &Settings| BatchRules::new(settings, NOW_MS).accept(sent.clone()).unwrap_err();
+    let faulty =
+        |fault, positions: &[u32]| PartitionError::BadRecords { fault, positions: positions.to_vec() };
     let compaction = Some(Compaction { tombstone_ms: 1, min_lag_ms: 0 });
     assert_eq!(
         refusal(&Settings { compaction, ..Settings::default() }),
@@ -107,13 +108,13 @@ fn a_refusal_names_the_records_that_the_topic_does_not_allow() {
     let too_large = PartitionError::TooLarge { bytes: sent.len(), bytes_max: 200 };
     assert_eq!(refusal(&configured("max.message.bytes", "200")), too_large);
 
-    let cut = Intake::new(&Settings::default(), NOW_MS).accept(sent.slice(..100)).unwrap_err();
+    let cut = BatchRules::new(&Settings::default(), NOW_MS).accept(sent.slice(..100)).unwrap_err();
     assert!(matches!(cut, PartitionError::BadBatch { code: ResponseError::CorruptMessage, .. }), "{cut}");
 }
 
 #[test]
 fn append_time_replaces_the_timestamps_of_the_producer() {
-    let intake = Intake::new(&configured("message.timestamp.type", "LogAppendTime"), NOW_MS);
+    let intake = BatchRules::new(&configured("message.timestamp.type", "LogAppendTime"), NOW_MS);
     let accepted = intake.accept(kafka_batch(&[("a", 5), ("b", u64::from(u32::MAX))])).unwrap();
     assert_eq!(records::max_timestamp_ms(&accepted.batch), NOW_MS.cast_signed());
     assert_eq!(intake.append_time_ms, Some(NOW_MS.cast_signed()));
@@ -189,7 +190,7 @@ fn a_native_block_is_cut_at_the_limit_and_the_first_record_always_fits() {
 }
 
 #[test]
-fn a_search_finds_the_first_or_the_greatest_of_the_records_that_are_kept() {
+fn a_search_finds_the_first_or_the_greatest_retained_record() {
     let stored = kafka_batch(&[("a", 900), ("b", 100), ("c", 400), ("d", 250), ("e", 400)]);
     for block in [records::to_messages(&stored).unwrap(), stored] {
         let find = |from, least_ms, goal| {

@@ -64,10 +64,10 @@ impl Backlog {
         self.batches.is_empty() && self.waiting.is_empty()
     }
 
-    /// Returns the flight of the newest message.
-    pub(super) fn last_flight(&self) -> Option<Arc<PendingConfirms>> {
+    /// Returns the pending confirms of the newest message.
+    pub(super) fn last_pending_confirms(&self) -> Option<Arc<PendingConfirms>> {
         let last = self.waiting.back().or_else(|| self.batches.back()?.runs.last())?;
-        Some(Arc::clone(&last.flight))
+        Some(Arc::clone(&last.confirms))
     }
 
     pub(super) const fn has_sent(&self) -> bool {
@@ -259,9 +259,14 @@ mod tests {
     /// Adds one run of messages of these sizes, numbered from 1.
     fn push(backlog: &mut Backlog, sizes: &[usize]) -> Arc<PendingConfirms> {
         let bytes: Vec<u8> = sizes.iter().flat_map(|size| batch::single(&vec![0; *size], &[])).collect();
-        let flight = PendingConfirms::new(sizes.len(), None);
-        backlog.push(Run { bytes: bytes.into(), first: 1, count: sizes.len(), flight: Arc::clone(&flight) });
-        flight
+        let confirms = PendingConfirms::new(sizes.len(), None);
+        backlog.push(Run {
+            bytes: bytes.into(),
+            first: 1,
+            count: sizes.len(),
+            confirms: Arc::clone(&confirms),
+        });
+        confirms
     }
 
     /// Returns the sequence of the next batch, and the sizes of its messages.
@@ -271,9 +276,9 @@ mod tests {
         Some((sequence, batch::messages(&batch).map(|message| message.len()).collect()))
     }
 
-    fn refused(flight: &PendingConfirms) -> Vec<u64> {
-        assert!(flight.is_finished());
-        flight.take_refusals().into_iter().flat_map(|refusal| refusal.numbers).collect()
+    fn refused(confirms: &PendingConfirms) -> Vec<u64> {
+        assert!(confirms.is_finished());
+        confirms.take_refusals().into_iter().flat_map(|refusal| refusal.numbers).collect()
     }
 
     #[test]
@@ -298,16 +303,16 @@ mod tests {
     #[test]
     fn a_reader_waits_for_the_messages_before_it_and_not_for_later_ones() {
         let mut backlog = Backlog::default();
-        assert!(backlog.last_flight().is_none());
+        assert!(backlog.last_pending_confirms().is_none());
         push(&mut backlog, &[1]);
         send(&mut backlog);
-        let flight = backlog.last_flight().unwrap();
-        let mut finished = Box::pin(flight.finished());
+        let confirms = backlog.last_pending_confirms().unwrap();
+        let mut finished = Box::pin(confirms.finished());
         push(&mut backlog, &[2]);
         assert!((&mut finished).now_or_never().is_none());
         backlog.confirm(1, errors::stalled);
-        assert!(finished.now_or_never().is_some() && flight.finished().now_or_never().is_some());
-        assert!(!backlog.last_flight().unwrap().is_finished());
+        assert!(finished.now_or_never().is_some() && confirms.finished().now_or_never().is_some());
+        assert!(!backlog.last_pending_confirms().unwrap().is_finished());
     }
 
     #[test]
@@ -330,20 +335,20 @@ mod tests {
     #[test]
     fn only_what_does_not_fit_is_refused() {
         let mut backlog = Backlog::default();
-        let flights = [push(&mut backlog, &[1]), push(&mut backlog, &[9, 9, 1]), push(&mut backlog, &[1])];
+        let pending = [push(&mut backlog, &[1]), push(&mut backlog, &[9, 9, 1]), push(&mut backlog, &[1])];
         send(&mut backlog);
         backlog.confirm(2, errors::stalled);
-        assert_eq!(flights.map(|flight| refused(&flight)), [vec![], vec![2, 3], vec![1]]);
+        assert_eq!(pending.map(|confirms| refused(&confirms)), [vec![], vec![2, 3], vec![1]]);
 
         backlog.has_byte_limit = true;
-        let flight = push(&mut backlog, &[1, 9, 2, 9, 3]);
+        let confirms = push(&mut backlog, &[1, 9, 2, 9, 3]);
         send(&mut backlog);
         push(&mut backlog, &[BATCH_BYTES]);
         assert_eq!(send(&mut backlog), None, "it would overtake what is sent again");
         backlog.confirm(1, errors::stalled);
         assert_eq!(send(&mut backlog), Some((3, vec![2, 3, BATCH_BYTES])));
         backlog.confirm(3, errors::stalled);
-        assert_eq!(refused(&flight), [2, 4]);
+        assert_eq!(refused(&confirms), [2, 4]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use tokio::time;
 
 pub(super) use self::pending_confirms::Run;
 use self::producer::Producer;
-pub use self::{outbox::Finished, pending_confirms::Refusal, publisher::Publisher};
+pub use self::{outbox::PublishOutcomes, pending_confirms::Refusal, publisher::Publisher};
 use super::{PublishService, replies::ReplyAddress};
 use crate::meter::Meter;
 
@@ -115,14 +115,14 @@ impl SharedProducers {
 
 impl PublishService {
     pub(crate) async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
-        let flight = limits::is_valid_name(queue).then(|| {
+        let confirms = limits::is_valid_name(queue).then(|| {
             let name = names::qualify(&context.namespace, queue);
             let id = self.0.resolver.with_catalog(|catalog| Some(catalog.queue(&name)?.queue))?;
             let registry = self.0.shared.registry.lock().unwrap_or_else(PoisonError::into_inner);
-            registry.producers.get(&(id, true))?.last_flight()
+            registry.producers.get(&(id, true))?.last_pending_confirms()
         });
-        let Some(flight) = flight.flatten() else { return false };
-        let _ = time::timeout(READER_WAIT_MAX, flight.finished()).await;
+        let Some(confirms) = confirms.flatten() else { return false };
+        let _ = time::timeout(READER_WAIT_MAX, confirms.finished()).await;
         true
     }
 }

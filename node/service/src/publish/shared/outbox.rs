@@ -28,7 +28,7 @@ const TRANSACTION_BYTES_MAX: usize = 64 << 20;
 /// The outcome of a publisher's oldest messages.
 #[derive(Debug, Default)]
 #[non_exhaustive]
-pub struct Finished {
+pub struct PublishOutcomes {
     /// All messages up to this number have their outcome.
     pub last_number: u64,
     /// One refusal per message and queue that did not store it, in no order. Each is reported once.
@@ -39,14 +39,14 @@ pub(super) struct Outbox {
     publishing: PublishService,
     pub(super) staging: Staging,
     /// Oldest first.
-    flights: VecDeque<InFlight>,
+    in_flight: VecDeque<InFlightChunk>,
     in_flight_cost: usize,
     finished_number: u64,
     transaction: Option<Transaction>,
 }
 
-struct InFlight {
-    flight: Arc<PendingConfirms>,
+struct InFlightChunk {
+    confirms: Arc<PendingConfirms>,
     last_number: u64,
     cost: usize,
 }
@@ -59,8 +59,8 @@ struct Transaction {
 
 impl Outbox {
     pub(super) fn new(publishing: PublishService) -> Self {
-        let (staging, flights) = Default::default();
-        Self { publishing, staging, flights, in_flight_cost: 0, finished_number: 0, transaction: None }
+        let (staging, in_flight) = Default::default();
+        Self { publishing, staging, in_flight, in_flight_cost: 0, finished_number: 0, transaction: None }
     }
 
     /// Takes the message that was appended to the staging buffer.
@@ -123,9 +123,9 @@ impl Outbox {
 
     /// Publishers that have nothing in flight get the second half of the node's budget, so that publishers waiting for
     /// one shard do not block all others.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         let budget = &self.publishing.0.shared.unconfirmed;
-        if self.flights.is_empty() {
+        if self.in_flight.is_empty() {
             !budget.is_used_up()
         } else {
             self.in_flight_cost < WINDOW_BYTES && !budget.is_half_used()
@@ -133,33 +133,33 @@ impl Outbox {
     }
 
     pub(super) fn is_in_flight(&self) -> bool {
-        !self.flights.is_empty()
+        !self.in_flight.is_empty()
     }
 
     /// Waits for the next outcome; if nothing is in flight, for the node's budget.
-    pub(super) async fn wait(&mut self) -> Finished {
+    pub(super) async fn wait(&mut self) -> PublishOutcomes {
         self.hand_over();
-        if self.flights.is_empty() {
+        if self.in_flight.is_empty() {
             self.publishing.0.shared.unconfirmed.available().await;
-            return Finished { last_number: self.finished_number, refusals: Vec::new() };
+            return PublishOutcomes { last_number: self.finished_number, refusals: Vec::new() };
         }
         poll_fn(|context| self.poll_finished(context)).await
     }
 
-    pub(super) fn poll_finished(&mut self, context: &Context<'_>) -> Poll<Finished> {
-        let Some(oldest) = self.flights.front() else { return Poll::Pending };
-        ready!(oldest.flight.poll_finished(context));
+    pub(super) fn poll_finished(&mut self, context: &Context<'_>) -> Poll<PublishOutcomes> {
+        let Some(oldest) = self.in_flight.front() else { return Poll::Pending };
+        ready!(oldest.confirms.poll_finished(context));
         self.take_finished().map_or(Poll::Pending, Poll::Ready)
     }
 
-    pub(super) fn take_finished(&mut self) -> Option<Finished> {
-        let mut finished: Option<Finished> = None;
-        while let Some(oldest) = self.flights.pop_front_if(|oldest| oldest.flight.is_finished()) {
+    pub(super) fn take_finished(&mut self) -> Option<PublishOutcomes> {
+        let mut finished: Option<PublishOutcomes> = None;
+        while let Some(oldest) = self.in_flight.pop_front_if(|oldest| oldest.confirms.is_finished()) {
             self.in_flight_cost -= oldest.cost;
             self.finished_number = oldest.last_number;
             let finished = finished.get_or_insert_default();
             finished.last_number = oldest.last_number;
-            finished.refusals.append(&mut oldest.flight.take_refusals());
+            finished.refusals.append(&mut oldest.confirms.take_refusals());
         }
         finished
     }
@@ -172,9 +172,9 @@ impl Outbox {
     fn launch(&mut self, chunk: Chunk) {
         let (shared, last_number, cost) = (&self.publishing.0.shared, chunk.last_number, chunk.cost);
         let charge = shared.unconfirmed.charge(cost);
-        let flight = chunk.launch(Some(charge), |target, runs| shared.send(&self.publishing, target, runs));
+        let confirms = chunk.launch(Some(charge), |target, runs| shared.send(&self.publishing, target, runs));
         self.in_flight_cost += cost;
-        self.flights.push_back(InFlight { flight, last_number, cost });
+        self.in_flight.push_back(InFlightChunk { confirms, last_number, cost });
     }
 }
 

@@ -44,13 +44,13 @@ struct State {
     watched: Option<watch::Sender<()>>,
 }
 
-/// Consecutive messages of a flight, for one queue. It must be finished: dropping it is no answer.
+/// Consecutive messages for one queue, with their pending confirms. It must be finished: dropping it is no answer.
 pub(in crate::publish) struct Run {
     /// The messages, as a batch.
     pub(in crate::publish) bytes: Bytes,
     pub(super) first: u64,
     pub(super) count: usize,
-    pub(super) flight: Arc<PendingConfirms>,
+    pub(super) confirms: Arc<PendingConfirms>,
 }
 
 impl PendingConfirms {
@@ -71,7 +71,7 @@ impl PendingConfirms {
         if self.is_finished() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Waits until the flight is finished, beside its publisher.
+    /// Waits until every message has its outcome. For waiters other than the publisher.
     pub(super) async fn finished(&self) {
         let mut watched = self.state().watched.get_or_insert_default().subscribe();
         if !self.is_finished() {
@@ -91,24 +91,24 @@ impl PendingConfirms {
 impl Run {
     /// Answers for the messages: without a refusal, they are stored.
     pub(in crate::publish) fn finish(self, refusal: Option<&Arc<Error>>) {
-        let Self { first, count, flight, .. } = self;
+        let Self { first, count, confirms, .. } = self;
         if let Some(error) = refusal {
             let numbers = first..first + count as u64;
-            flight.state().refusals.push(Refusal { numbers, error: Arc::clone(error) });
+            confirms.state().refusals.push(Refusal { numbers, error: Arc::clone(error) });
         }
-        if flight.unanswered.fetch_sub(count, Ordering::AcqRel) == count {
-            let mut state = flight.state();
+        if confirms.unanswered.fetch_sub(count, Ordering::AcqRel) == count {
+            let mut state = confirms.state();
             (state.charge, state.watched) = (None, None);
             drop(state);
-            flight.waker.wake();
+            confirms.waker.wake();
         }
     }
 
     /// Takes off the first `count` messages, which are fewer than it has.
     pub(super) fn split_to(&mut self, count: usize) -> Self {
         let length = batch::encoded_messages(&self.bytes).take(count).map(|(entry, _)| entry.len()).sum();
-        let (bytes, flight) = (self.bytes.split_to(length), Arc::clone(&self.flight));
-        let taken = Self { bytes, first: self.first, count, flight };
+        let (bytes, confirms) = (self.bytes.split_to(length), Arc::clone(&self.confirms));
+        let taken = Self { bytes, first: self.first, count, confirms };
         self.first += count as u64;
         self.count -= count;
         taken

@@ -91,7 +91,7 @@ impl Producer {
         let was_running = std::mem::replace(&mut state.is_running, true);
         wake_stream(state);
         if !was_running {
-            let failover = Failover::lasting(publishing.0.handles.stopping.clone(), OUTAGE_MAX);
+            let failover = Failover::with_outage_max(publishing.0.handles.stopping.clone(), OUTAGE_MAX);
             let (publishing, name) = (publishing.clone(), String::new());
             let driver =
                 Driver { producer: self, publishing, failover, name, is_partitioned: false, pressure: None };
@@ -99,8 +99,8 @@ impl Producer {
         }
     }
 
-    pub(super) fn last_flight(&self) -> Option<Arc<PendingConfirms>> {
-        self.state().backlog.last_flight()
+    pub(super) fn last_pending_confirms(&self) -> Option<Arc<PendingConfirms>> {
+        self.state().backlog.last_pending_confirms()
     }
 
     /// Returns the batches for the current stream. `budget` bounds their copies, however many queues get a message.

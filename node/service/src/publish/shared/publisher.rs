@@ -12,7 +12,7 @@ use skein_proto::features::FeatureLevel;
 
 use super::{
     Target,
-    outbox::{Finished, Outbox},
+    outbox::{Outbox, PublishOutcomes},
     routes::{Keys, Routes},
 };
 use crate::publish::PublishService;
@@ -111,7 +111,7 @@ impl Publisher {
     /// Whether the next message may be published. Until it may, call [`Self::wait`].
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.outbox.has_room()
+        self.outbox.has_capacity()
     }
 
     /// Whether messages have been sent whose outcome was not taken yet.
@@ -122,17 +122,17 @@ impl Publisher {
 
     /// Sends the staged messages, and waits for the next outcome. If nothing is in flight, waits only until the node
     /// has memory for more. Can be cancelled.
-    pub async fn wait(&mut self) -> Finished {
+    pub async fn wait(&mut self) -> PublishOutcomes {
         self.outbox.wait().await
     }
 
     /// Takes the next outcome, if it is known.
-    pub fn take_finished(&mut self) -> Option<Finished> {
+    pub fn take_finished(&mut self) -> Option<PublishOutcomes> {
         self.outbox.take_finished()
     }
 
     /// Takes the next outcome. While nothing is in flight this is pending, and must be polled again after a flush.
-    pub fn poll_finished(&mut self, context: &Context<'_>) -> Poll<Finished> {
+    pub fn poll_finished(&mut self, context: &Context<'_>) -> Poll<PublishOutcomes> {
         self.outbox.poll_finished(context)
     }
 

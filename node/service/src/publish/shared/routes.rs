@@ -266,7 +266,7 @@ impl Routes {
     }
 
     fn failover(&self) -> Failover {
-        Failover::lasting(self.publishing.0.handles.stopping.clone(), OUTAGE_MAX)
+        Failover::with_outage_max(self.publishing.0.handles.stopping.clone(), OUTAGE_MAX)
     }
 
     fn remember(&mut self, key: Box<[u8]>, targets: Box<[Target]>) {

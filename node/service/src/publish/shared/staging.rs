@@ -132,23 +132,24 @@ impl Staging {
 }
 
 impl Chunk {
-    /// Gives each target its runs, in order, and returns the flight that they answer.
+    /// Gives each target its runs, in order, and returns their pending confirms.
     pub(super) fn launch(
         self,
         charge: Option<Charge>,
         mut send: impl FnMut(Target, &mut dyn Iterator<Item = Run>),
     ) -> Arc<PendingConfirms> {
-        let flight = PendingConfirms::new(self.spans.values().flatten().map(|span| span.count).sum(), charge);
+        let confirms =
+            PendingConfirms::new(self.spans.values().flatten().map(|span| span.count).sum(), charge);
         for (target, spans) in self.spans {
             let run = |Span { bytes, first, count }| Run {
                 bytes: self.bytes.slice(bytes),
                 first,
                 count,
-                flight: Arc::clone(&flight),
+                confirms: Arc::clone(&confirms),
             };
             send(target, &mut spans.into_iter().map(run));
         }
-        flight
+        confirms
     }
 }
 
@@ -167,25 +168,25 @@ mod tests {
 
     fn launch(staging: &mut Staging, charge: Option<Charge>) -> (Arc<PendingConfirms>, Vec<Run>) {
         let mut all = Vec::new();
-        let flight = staging.take().unwrap().launch(charge, |_, runs| all.extend(runs));
-        (flight, all)
+        let confirms = staging.take().unwrap().launch(charge, |_, runs| all.extend(runs));
+        (confirms, all)
     }
 
     #[test]
-    fn each_queue_gets_its_messages_in_runs_and_the_last_answer_ends_the_flight() {
+    fn each_queue_gets_its_messages_in_runs_and_the_last_answer_finishes_the_pending_confirms() {
         let (mut staging, budget) = (Staging::default(), Meter::new(1));
         for (message, queues) in [(b"a", &[1, 2][..]), (b"b", &[1]), (b"c", &[]), (b"d", &[1, 2])] {
             stage(&mut staging, message, queues);
         }
-        let (flight, runs) = launch(&mut staging, Some(budget.charge(1)));
+        let (confirms, runs) = launch(&mut staging, Some(budget.charge(1)));
         let text = |run: &Run| batch::messages(&run.bytes).flatten().map(char::from).collect::<String>();
         let described: Vec<_> = runs.iter().map(|run| format!("{}:{}", run.first, text(run))).collect();
         assert_eq!(described, ["1:ab", "4:d", "1:a", "4:d"]);
         for run in runs {
-            assert!(!flight.is_finished() && budget.is_used_up());
+            assert!(!confirms.is_finished() && budget.is_used_up());
             run.finish(None);
         }
-        assert!(flight.is_finished() && !budget.is_used_up());
+        assert!(confirms.is_finished() && !budget.is_used_up());
         assert!(staging.take().is_none() && staging.buffer.capacity() == 0);
     }
 

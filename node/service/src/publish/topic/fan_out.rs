@@ -12,8 +12,8 @@ pub(super) struct FanOut {
     batch: Bytes,
     /// Where each message lies in the batch.
     messages: Vec<Range<usize>>,
-    /// The places of the messages that each queue gets, in rising order.
-    pub(super) places: BTreeMap<QueueId, Vec<u32>>,
+    /// The indexes of the messages that each queue gets, in rising order.
+    pub(super) indexes: BTreeMap<QueueId, Vec<u32>>,
     /// How many messages no queue gets.
     pub(super) unrouted: u32,
 }
@@ -21,14 +21,14 @@ pub(super) struct FanOut {
 impl FanOut {
     /// Divides a checked batch among the queues of a topic. `route` sets the queues that get an encoded message.
     pub(super) fn of(batch: Bytes, mut route: impl FnMut(&[u8], &mut Vec<QueueId>)) -> Self {
-        let mut fan_out = Self { messages: Vec::new(), places: BTreeMap::new(), unrouted: 0, batch };
+        let mut fan_out = Self { messages: Vec::new(), indexes: BTreeMap::new(), unrouted: 0, batch };
         let mut queues = Vec::new();
         let mut end = 0;
-        for (place, (whole, message)) in (0..).zip(batch::encoded_messages(&fan_out.batch)) {
+        for (index, (whole, message)) in (0..).zip(batch::encoded_messages(&fan_out.batch)) {
             route(message, &mut queues);
             fan_out.unrouted += u32::from(queues.is_empty());
             for queue in &queues {
-                fan_out.places.entry(*queue).or_default().push(place);
+                fan_out.indexes.entry(*queue).or_default().push(index);
             }
             fan_out.messages.push(end..end + whole.len());
             end += whole.len();
@@ -36,19 +36,19 @@ impl FanOut {
         fan_out
     }
 
-    /// Returns the fields by which the message at a place is routed.
-    pub(super) fn fields(&self, place: u32) -> Fields<'_> {
-        let whole = &self.batch[self.messages[place as usize].clone()];
+    /// Returns the fields by which the message at an index is routed.
+    pub(super) fn fields(&self, index: u32) -> Fields<'_> {
+        let whole = &self.batch[self.messages[index as usize].clone()];
         let mut messages = batch::encoded_messages(whole).map(|(_, message)| message);
         Fields::of(messages.next().unwrap_or_default())
     }
 
-    /// Returns a batch of just the messages at these places. For all places, that is the batch itself, uncopied.
-    pub(super) fn share(&self, places: &[u32]) -> Bytes {
-        if places.len() == self.messages.len() {
+    /// Returns a batch of just the messages at these indexes. For all indexes, that is the batch itself, uncopied.
+    pub(super) fn share(&self, indexes: &[u32]) -> Bytes {
+        if indexes.len() == self.messages.len() {
             return self.batch.clone();
         }
-        let messages = || places.iter().map(|&place| &self.batch[self.messages[place as usize].clone()]);
+        let messages = || indexes.iter().map(|&index| &self.batch[self.messages[index as usize].clone()]);
         let mut share = BytesMut::with_capacity(messages().map(<[u8]>::len).sum());
         messages().for_each(|message| share.extend_from_slice(message));
         share.freeze()
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_queue_gets_what_its_bindings_want() {
+    fn each_queue_gets_the_messages_that_match_its_bindings() {
         let wants = |key: &str| {
             let choice = Choice::KeyEquals(key.to_owned().into());
             wire::Filter { filter: Some(choice) }.encode_to_vec()
@@ -91,10 +91,10 @@ mod tests {
         let fan_out =
             FanOut::of(batch.clone(), |message, queues| table.queues_of(&Fields::of(message), queues));
         assert_eq!(fan_out.unrouted, 1);
-        let places: Vec<_> = fan_out.places.values().cloned().collect();
-        assert_eq!(places, [vec![0, 3], vec![0, 1, 3]]);
-        let share = MessageBatch::decode(fan_out.share(&places[1])).unwrap().messages;
-        assert_eq!(share, [0, 1, 3].map(|place: usize| messages[place].clone()));
+        let indexes: Vec<_> = fan_out.indexes.values().cloned().collect();
+        assert_eq!(indexes, [vec![0, 3], vec![0, 1, 3]]);
+        let share = MessageBatch::decode(fan_out.share(&indexes[1])).unwrap().messages;
+        assert_eq!(share, [0, 1, 3].map(|index: usize| messages[index].clone()));
         assert_eq!(fan_out.share(&[0, 1, 2, 3]).as_ptr(), batch.as_ptr());
     }
 }

@@ -14,7 +14,7 @@ use super::fan_out::FanOut;
 pub(super) struct Partitioner {
     partitions: u32,
     hash: KeyHash,
-    /// The places of the messages that the partitions have already, by the sequence of the batch. If there were fewer
+    /// The indexes of the messages that the partitions have already, by the sequence of the batch. If there were fewer
     /// partitions then, one may have a message that would go to another one now.
     stored: BTreeMap<u64, BTreeSet<u32>>,
     /// The turn of the next message that may go anywhere and need not be found again.
@@ -24,8 +24,8 @@ pub(super) struct Partitioner {
 /// The messages of a batch that the partitions get.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Shares {
-    /// The places of the messages for each partition, in rising order.
-    pub places: BTreeMap<u32, Vec<u32>>,
+    /// The indexes of the messages for each partition, in rising order.
+    pub indexes: BTreeMap<u32, Vec<u32>>,
     /// How many messages a partition has already.
     pub stored: u32,
 }
@@ -43,36 +43,36 @@ impl Partitioner {
 
     /// Notes the messages that a partition has already.
     pub(super) fn note_stored(&mut self, batches: &[RoutedBatch]) {
-        for RoutedBatch { sequence, places } in batches {
-            self.stored.entry(*sequence).or_default().extend(places);
+        for RoutedBatch { sequence, places: indexes } in batches {
+            self.stored.entry(*sequence).or_default().extend(indexes);
         }
     }
 
-    /// Divides the messages at these places among the partitions. The same batch is always divided in the same way,
+    /// Divides the messages at these indexes among the partitions. The same batch is always divided in the same way,
     /// except for the messages that a partition has already.
-    pub(super) fn share(&mut self, sequence: u64, places: &[u32], batch: &FanOut) -> Shares {
-        let mut shares = Shares { places: BTreeMap::new(), stored: 0 };
-        for &place in places {
-            if self.stored.get(&sequence).is_some_and(|stored| stored.contains(&place)) {
+    pub(super) fn share(&mut self, sequence: u64, indexes: &[u32], batch: &FanOut) -> Shares {
+        let mut shares = Shares { indexes: BTreeMap::new(), stored: 0 };
+        for &index in indexes {
+            if self.stored.get(&sequence).is_some_and(|stored| stored.contains(&index)) {
                 shares.stored += 1;
                 continue;
             }
-            let fields = batch.fields(place);
+            let fields = batch.fields(index);
             let partition = match partitions::partition_key(fields.key(), fields.message_id()) {
                 Some(key) => self.hash.partition(key, self.partitions),
-                None => self.anywhere(sequence, place),
+                None => self.round_robin(sequence, index),
             };
-            shares.places.entry(partition).or_default().push(place);
+            shares.indexes.entry(partition).or_default().push(index);
         }
         shares
     }
 
-    fn anywhere(&mut self, sequence: u64, place: u32) -> u32 {
+    fn round_robin(&mut self, sequence: u64, index: u32) -> u32 {
         let turn = if sequence == 0 {
             self.turn += 1;
             self.turn
         } else {
-            sequence.wrapping_add(u64::from(place))
+            sequence.wrapping_add(u64::from(index))
         };
         u32::try_from(turn % u64::from(self.partitions)).unwrap_or_default()
     }
@@ -93,29 +93,29 @@ mod tests {
     }
 
     #[test]
-    fn keys_go_where_they_belong_and_others_take_turns() {
+    fn keyed_messages_are_hashed_and_others_go_round_robin() {
         let batch = fan_out(&["customer-1", "", "customer-1", "", ""]);
         let mut partitioner = Partitioner::over(3, KeyHash::Jump);
-        let Shares { places, stored } = partitioner.share(9, &[0, 1, 2, 3, 4], &batch);
-        assert_eq!((places[&1].as_slice(), stored), ([0, 1, 2, 4].as_slice(), 0));
-        assert_eq!(places[&0], [3]);
-        assert_eq!(partitioner.share(9, &[0, 1, 2, 3, 4], &batch), Shares { places, stored }, "sent again");
+        let Shares { indexes, stored } = partitioner.share(9, &[0, 1, 2, 3, 4], &batch);
+        assert_eq!((indexes[&1].as_slice(), stored), ([0, 1, 2, 4].as_slice(), 0));
+        assert_eq!(indexes[&0], [3]);
+        assert_eq!(partitioner.share(9, &[0, 1, 2, 3, 4], &batch), Shares { indexes, stored }, "sent again");
         // Messages that need not be found again go to the partitions in turn.
         let turns: BTreeSet<_> =
-            (0..3).flat_map(|_| partitioner.share(0, &[1], &batch).places.into_keys()).collect();
+            (0..3).flat_map(|_| partitioner.share(0, &[1], &batch).indexes.into_keys()).collect();
         assert_eq!(turns.len(), 3);
     }
 
     #[test]
-    fn what_a_partition_has_goes_to_no_other() {
+    fn a_stored_message_is_not_sent_to_another_partition() {
         let batch = fan_out(&["customer-1", "customer-2", "customer-3"]);
         let mut partitioner = Partitioner::over(8, KeyHash::Jump);
         let all = partitioner.share(4, &[0, 1, 2], &batch);
         partitioner.note_stored(&[RoutedBatch { sequence: 4, places: vec![1] }]);
         let rest = partitioner.share(4, &[0, 1, 2], &batch);
         assert_eq!(rest.stored, 1);
-        let places = |shares: &Shares| shares.places.values().flatten().copied().collect::<BTreeSet<_>>();
-        assert_eq!((places(&all), places(&rest)), ([0, 1, 2].into(), [0, 2].into()));
+        let indexes = |shares: &Shares| shares.indexes.values().flatten().copied().collect::<BTreeSet<_>>();
+        assert_eq!((indexes(&all), indexes(&rest)), ([0, 1, 2].into(), [0, 2].into()));
         assert_eq!(partitioner.share(5, &[1], &batch).stored, 0, "that is another batch");
     }
 }

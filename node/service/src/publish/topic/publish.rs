@@ -196,14 +196,14 @@ impl TopicSession {
         pending: &mpsc::Sender<ConfirmFuture>,
     ) -> Option<Error> {
         loop {
-            // Reserve a place first, so that no more batches are taken from a client that reads no confirms.
-            let place = pending.reserve().await.ok()?;
+            // Reserve capacity first, so that no more batches are taken from a client that reads no confirms.
+            let permit = pending.reserve().await.ok()?;
             let PublishBatch { sequence, batch, .. } = match session::next_batch(inbound).await {
                 Ok(batch) => batch?,
                 Err(refused) => return Some(refused),
             };
             match self.route(sequence, batch).await {
-                Ok(confirmed) => place.send(confirmed),
+                Ok(confirmed) => permit.send(confirmed),
                 Err(refused) => return Some(refused),
             }
         }
@@ -280,10 +280,10 @@ impl TopicSession {
                 by_queue.extend(queues);
             }
         }
-        for (queue, places) in by_queue {
+        for (queue, indexes) in by_queue {
             // `None` if the queue was deleted a moment ago, with its bindings.
             if let Some(sink) = self.sink(queue).await? {
-                sink.send(sequence, batch, &places, &mut sent.confirmed).await?;
+                sink.send(sequence, batch, &indexes, &mut sent.confirmed).await?;
             }
         }
         Ok(())
@@ -344,7 +344,7 @@ impl TopicSession {
     fn plan(&self, fan_out: &mut FanOut) -> Result<Plan, Error> {
         let catalog = self.handles.groups.catalog().replica();
         let mut plan = Plan::default();
-        for (queue, places) in std::mem::take(&mut fan_out.places) {
+        for (queue, indexes) in std::mem::take(&mut fan_out.indexes) {
             let found = catalog.with_catalog(|catalog| {
                 let known = catalog.queue(catalog.queue_name(queue)?)?;
                 let compacted = known.settings.compaction.as_ref().and_then(|_| catalog.target_name(queue));
@@ -353,14 +353,14 @@ impl TopicSession {
             // `None` if the queue was deleted a moment ago, with its bindings.
             let Some((shard, compacted)) = found else { continue };
             if let Some(name) = compacted
-                && let Some(place) =
-                    places.iter().find(|place| fan_out.fields(**place).compaction_key().is_none())
+                && let Some(index) =
+                    indexes.iter().find(|index| fan_out.fields(**index).compaction_key().is_none())
             {
-                return Err(queue_writer::no_key(*place as usize, &name));
+                return Err(queue_writer::no_key(*index as usize, &name));
             }
             match shard {
-                Some(shard) => plan.by_shard.entry(shard).or_default().push((queue, places)),
-                None => plan.by_queue.push((queue, places)),
+                Some(shard) => plan.by_shard.entry(shard).or_default().push((queue, indexes)),
+                None => plan.by_queue.push((queue, indexes)),
             }
         }
         Ok(plan)

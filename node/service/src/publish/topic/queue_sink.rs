@@ -30,7 +30,7 @@ pub(super) struct QueueSink {
     producer: u64,
     /// The queue, or its partitions in their order.
     queues: Vec<QueueRef>,
-    /// The channels to the queues that were needed so far, by their place in `queues`.
+    /// The channels to the queues that were needed so far, by their index in `queues`.
     channels: BTreeMap<u32, Channel>,
     /// How messages are spread over the partitions; `None` for a queue without partitions.
     partitioner: Option<Partitioner>,
@@ -68,8 +68,8 @@ impl QueueSink {
         match opened {
             Err(error) if is_not_found(&error) => return Ok(None),
             opened => {
-                for (place, (channel, stored)) in (0..).zip(opened?) {
-                    sink.channels.insert(place, channel);
+                for (index, (channel, stored)) in (0..).zip(opened?) {
+                    sink.channels.insert(index, channel);
                     sink.partitioner.iter_mut().for_each(|partitioner| partitioner.note_stored(&stored));
                 }
             }
@@ -86,24 +86,24 @@ impl QueueSink {
         Ok((Channel { target, last_sequence: 0, confirmed: Arc::default() }, stored))
     }
 
-    /// Sends the messages at these places, and adds the answers to wait for to `confirmed`.
+    /// Sends the messages at these indexes, and adds the answers to wait for to `confirmed`.
     pub(super) async fn send(
         &mut self,
         sequence: u64,
         batch: &FanOut,
-        places: &[u32],
+        indexes: &[u32],
         confirmed: &mut Vec<ConfirmFuture>,
     ) -> Result<(), Error> {
         let shares = match &mut self.partitioner {
-            Some(partitioner) => partitioner.share(sequence, places, batch),
-            None => Shares { places: [(0, places.to_vec())].into(), stored: 0 },
+            Some(partitioner) => partitioner.share(sequence, indexes, batch),
+            None => Shares { indexes: [(0, indexes.to_vec())].into(), stored: 0 },
         };
         if shares.stored > 0 {
             let routed_copies = shares.stored;
             let there = Confirm { sequence, duplicate: true, routed_copies, ..Confirm::default() };
             confirmed.push(future::ready(Ok(there)).boxed());
         }
-        for (partition, places) in shares.places {
+        for (partition, indexes) in shares.indexes {
             if !self.channels.contains_key(&partition) {
                 match self.channel_to(&self.queues[partition as usize]).await {
                     // The queue was deleted a moment ago, with its bindings.
@@ -112,7 +112,7 @@ impl QueueSink {
                 };
             }
             if let Some(channel) = self.channels.get_mut(&partition) {
-                confirmed.push(channel.send(sequence, batch.share(&places), &places).await?);
+                confirmed.push(channel.send(sequence, batch.share(&indexes), &indexes).await?);
             }
         }
         Ok(())
@@ -120,9 +120,9 @@ impl QueueSink {
 }
 
 impl Channel {
-    async fn send(&mut self, sequence: u64, share: Bytes, places: &[u32]) -> Result<ConfirmFuture, Error> {
-        let copies = u32::try_from(places.len()).expect("no more than the messages of a batch");
-        let routed = Routed { follows: self.follows(), places: places.to_vec() };
+    async fn send(&mut self, sequence: u64, share: Bytes, indexes: &[u32]) -> Result<ConfirmFuture, Error> {
+        let copies = u32::try_from(indexes.len()).expect("no more than the messages of a batch");
+        let routed = Routed { follows: self.follows(), places: indexes.to_vec() };
         self.last_sequence = sequence;
         let last_confirmed = Arc::clone(&self.confirmed);
         let confirmed = self.target.send(sequence, share, routed).await?;

@@ -22,7 +22,7 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// The most shares that travel together: a quarter of the commands that an entry should hold.
 const REQUEST_SHARES_MAX: usize = 1_024;
 
-/// Queues, each with the places of the messages that it gets.
+/// Queues, each with the indexes of the messages that it gets.
 pub(super) type QueueShares = Vec<(QueueId, Vec<u32>)>;
 
 /// The shards that one producer has reached.
@@ -80,7 +80,7 @@ impl ShardSinks {
             let writer = ShardWriter::open(&self.handles, writer, shard, self.producer)?;
             return Ok(Some(ShardSink::Local(writer)));
         };
-        if leader.knows_no_links().await? {
+        if leader.is_legacy().await? {
             return Ok(None);
         }
         let open = PublishSharesRequest {
@@ -113,16 +113,16 @@ impl ShardSinks {
     ) -> Result<(), Error> {
         let sink = self.sinks.get_mut(&shard).and_then(Option::as_mut).expect("the shard is reached");
         let (mut shares, mut bytes) = (Vec::with_capacity(queues.len().min(REQUEST_SHARES_MAX)), 0);
-        for (queue, places) in queues {
-            let batch = batch.share(&places);
-            let share_bytes = queue_writer::admitted_bytes(&batch, places.len());
+        for (queue, indexes) in queues {
+            let batch = batch.share(&indexes);
+            let share_bytes = queue_writer::admitted_bytes(&batch, indexes.len());
             let is_full = bytes + share_bytes > REQUEST_BYTES_MAX || shares.len() == REQUEST_SHARES_MAX;
             if is_full && !shares.is_empty() {
                 confirmed.push(sink.send(sequence, std::mem::take(&mut shares), bytes).await?);
                 bytes = 0;
             }
             let follows = if self.producer == 0 { 0 } else { self.unconfirmed.follows(queue, sequence) };
-            shares.push(QueueShare { queue_id: queue.get(), follows, places, batch });
+            shares.push(QueueShare { queue_id: queue.get(), follows, places: indexes, batch });
             bytes += share_bytes;
         }
         confirmed.push(sink.send(sequence, shares, bytes).await?);

@@ -88,11 +88,11 @@ impl ShardWriter {
         pending: &mpsc::Sender<ConfirmFuture>,
     ) -> Option<Error> {
         loop {
-            // Reserve a place first, so that no more is taken from a node that reads no answers.
-            let place = pending.reserve().await.ok()?;
+            // Reserve capacity first, so that no more is taken from a node that reads no answers.
+            let permit = pending.reserve().await.ok()?;
             let PublishSharesRequest { sequence, shares, .. } = requests.next().await?;
             match self.submit(sequence, shares).await {
-                Ok(confirmed) => place.send(confirmed),
+                Ok(confirmed) => permit.send(confirmed),
                 Err(refused) => return Some(refused),
             }
         }

@@ -49,9 +49,11 @@ pub(super) struct Listing<T> {
 
 impl Query {
     pub(super) fn parse(query: &str) -> Result<Self, Refusal> {
-        let value = |wanted: &str| {
-            let (_, value) =
-                query.split('&').filter_map(|pair| pair.split_once('=')).find(|(name, _)| *name == wanted)?;
+        let value = |parameter: &str| {
+            let (_, value) = query
+                .split('&')
+                .filter_map(|pair| pair.split_once('='))
+                .find(|(name, _)| *name == parameter)?;
             Some(percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned())
         };
         let Some(number) = value("page") else { return Ok(Self::default()) };
@@ -88,11 +90,11 @@ impl<T> Listing<T> {
             Filter::Text(text) => name.to_lowercase().contains(text.as_str()),
             Filter::Regex(regex) => regex.is_match(name),
         };
-        let place = self.filtered_count;
+        let index = self.filtered_count;
         self.filtered_count += usize::from(matches);
         match self.query.page {
-            Some(Page { number, size }) => Ok(matches && place / size == number - 1),
-            None if place < ITEMS_MAX => Ok(true),
+            Some(Page { number, size }) => Ok(matches && index / size == number - 1),
+            None if index < ITEMS_MAX => Ok(true),
             None => {
                 let reason = format!("there are more than {ITEMS_MAX} items; ask for a page");
                 Err(Refusal::bad_request("bad_request", &reason))
