@@ -219,7 +219,7 @@ impl Workload {
         time::timeout(limit, join_all(&mut self.consumers)).await.context("consumers did not end")?
     }
 
-    /// Creates the queues and groups, and returns the group_plans of the groups that do not start late.
+    /// Creates the queues and groups, and returns the plans of the groups that do not start late.
     async fn prepare(&mut self, plan: &Plan, seeds: &mut SmallRng) -> Result<Vec<GroupPlan>> {
         let mut group_plans = Vec::new();
         for queue in &plan.queues {
@@ -235,9 +235,9 @@ impl Workload {
                 self.readers.push(reader.clone());
                 let group_plan = GroupPlan { reader, plan: plan.clone(), seed: seeds.next_u64() };
                 if number < plan.groups.len() {
-                    group_plans.push(group_plan)
+                    group_plans.push(group_plan);
                 } else {
-                    self.late.push(group_plan)
+                    self.late.push(group_plan);
                 }
             }
             let described = self.client.get_queue(queue).await?;

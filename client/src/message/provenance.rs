@@ -25,7 +25,7 @@ pub struct Provenance {
     pub amqp_properties: Option<AmqpProperties>,
     /// Whether it deletes its key from a queue with compaction. For Kafka clients, that is a null value.
     pub is_tombstone: bool,
-    /// Extra fields from a Kafka producer. [`Producer::republish`](crate::Producer::republish) keeps it.
+    /// Extra fields from a Kafka producer. [`Producer::republish`](crate::Producer::republish) keeps them.
     pub kafka: Option<KafkaRecord>,
     extra_keys: Vec<Bytes>,
 }

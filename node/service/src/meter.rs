@@ -70,13 +70,11 @@ impl Meter {
 
 impl Charge {
     /// Returns this charge's part of the sum.
-    #[doc(hidden)]
     pub const fn amount(&self) -> usize {
         self.amount
     }
 
     /// Raises or lowers the amount.
-    #[doc(hidden)]
     pub fn set(&mut self, amount: usize) {
         let change = amount.wrapping_sub(std::mem::replace(&mut self.amount, amount));
         if change == 0 {
@@ -90,7 +88,6 @@ impl Charge {
     }
 
     /// Moves the amount to a new charge.
-    #[doc(hidden)]
     pub fn take(&mut self) -> Self {
         Self { meter: self.meter.clone(), amount: std::mem::take(&mut self.amount) }
     }

@@ -16,7 +16,7 @@ pub struct Settings {
     pub lease_ms: u32,
     /// How long a message that came back waits.
     pub redelivery: Backoff,
-    /// The policy for messages that every group has acked.
+    /// How messages that every group has acked are handled.
     pub retention: Retention,
     /// How long messages are kept. Applies only if acked messages are kept.
     pub max_age_ms: Option<u64>,
@@ -24,7 +24,7 @@ pub struct Settings {
     pub max_messages: Option<u64>,
     /// The most bytes of messages that are kept.
     pub max_bytes: Option<u64>,
-    /// The policy for a full queue.
+    /// How a full queue handles new messages.
     pub overflow: Overflow,
     /// How long a message may wait before it expires.
     pub message_ttl_ms: Option<u64>,
@@ -165,7 +165,7 @@ pub struct Backoff {
     pub multiplier: u32,
 }
 
-/// The policy for messages that every group has acked.
+/// How messages that every group has acked are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
     /// They are deleted. Without groups, everything is kept for the first one that is created.
@@ -174,7 +174,7 @@ pub enum Retention {
     Limits,
 }
 
-/// The policy for a full queue.
+/// How a full queue handles new messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overflow {
     /// A batch that does not fit is refused.

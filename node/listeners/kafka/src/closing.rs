@@ -4,7 +4,7 @@ use std::io;
 
 use skein_kafka::{DecodeError, EncodeError};
 
-use super::frames::{PRODUCE_BYTES_MAX, REQUEST_BYTES_MAX};
+use super::limits::{PRODUCE_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// Why a connection ends. It displays as the sentence for the log.
 #[derive(Debug, thiserror::Error)]

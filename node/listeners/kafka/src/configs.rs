@@ -25,18 +25,15 @@ use skein_node_service::{
 
 use super::{
     call::Call,
+    config_values::{FROM_BROKER_FILE, FROM_DEFAULT, FROM_TOPIC},
     topics::{DistinctItem, TIMEOUT_DEFAULT, distinct, invalid_request, outcome_of},
 };
+use crate::config_values::value_and_source;
 
 // The types of resources.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 const GROUP: i8 = 32;
-
-// Where a value comes from.
-const FROM_TOPIC: i8 = 1;
-const FROM_BROKER_FILE: i8 = 4;
-const FROM_DEFAULT: i8 = 5;
 
 /// The operations of `IncrementalAlterConfigs`, by their numbers.
 const OPERATIONS: [ConfigOperation; 4] =
@@ -115,14 +112,6 @@ pub(super) async fn incremental_alter_configs(
         response.responses.push(result.with_resource_type(resource_type).with_resource_name(name));
     }
     response
-}
-
-/// Returns the value of a topic's configuration, and where it comes from.
-pub(super) fn value_and_source(definition: &ConfigDefinition, overrides: &ConfigOverrides) -> (StrBytes, i8) {
-    match overrides.get(definition.name) {
-        Some(value) => (StrBytes::from_string(value.to_owned()), FROM_TOPIC),
-        None => (StrBytes::from_static_str(definition.default), FROM_DEFAULT),
-    }
 }
 
 async fn describe(

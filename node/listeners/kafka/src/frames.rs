@@ -12,12 +12,7 @@ use tokio::{
 };
 
 use super::closing::Closing;
-
-/// The largest Produce: Kafka's `socket.request.max.bytes`, up to which some clients fill a request.
-pub(super) const PRODUCE_BYTES_MAX: usize = 100 << 20;
-
-/// The largest other request: twice the state of the largest consumer group.
-pub(super) const REQUEST_BYTES_MAX: usize = 4 << 20;
+use crate::limits::{PRODUCE_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// A frame up to this size is not charged to the node, and a connection keeps a buffer of this size.
 pub(super) const SMALL_BYTES_MAX: usize = 128 << 10;

@@ -5,12 +5,14 @@
 
 mod call;
 mod closing;
+mod config_values;
 mod configs;
 mod connection;
 mod dispatch;
 mod fetch;
 mod frames;
 mod groups;
+mod limits;
 mod login;
 mod metadata;
 mod offsets;
@@ -105,7 +107,8 @@ impl KafkaListener {
         let (read, write) = io::split(socket);
         let (mut reader, mut writer) = (Reader::new(read, &self.memory), Writer::new(write, &self.memory));
         // Boxed, so that an open connection does not keep the memory of its login.
-        let login = Box::pin(Login::run(self, &info, &*admit, &mut reader, &mut writer)).await;
+        let login =
+            Box::pin(Login::run(&self.env, &self.slot, &info, &*admit, &mut reader, &mut writer)).await;
         let Session { service, context, mut admitted } = match login {
             Ok(logged_in) => logged_in,
             Err(closing) => return closing,

@@ -8,9 +8,10 @@ use skein_kafka::{
     messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
 };
 use skein_node_auth::Credentials;
-use skein_node_env::net::ConnectionInfo;
+use skein_node_env::{Env, net::ConnectionInfo};
 use skein_node_service::{
-    Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, listener::retry_while_unavailable,
+    Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, ServiceSlot,
+    listener::retry_while_unavailable,
 };
 use skein_proto::node::Reason;
 use tokio::{
@@ -19,7 +20,6 @@ use tokio::{
 };
 
 use super::{
-    KafkaListener,
     closing::Closing,
     dispatch::{self, DecodedFrame},
     frames::{IDLE_MAX, Reader, Writer},
@@ -40,7 +40,8 @@ pub(super) struct Session {
 
 /// A connection that is not.
 pub(super) struct Login<'a, 'm, R, W> {
-    listener: &'a KafkaListener,
+    env: &'a Env,
+    slot: &'a ServiceSlot,
     service: Arc<Service>,
     info: &'a ConnectionInfo,
     admit: &'a (dyn Fn() -> bool + Send + Sync),
@@ -82,15 +83,16 @@ impl From<Error> for Failure {
 
 impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
     pub(super) async fn run(
-        listener: &'a KafkaListener,
+        env: &'a Env,
+        slot: &'a ServiceSlot,
         info: &'a ConnectionInfo,
         admit: &'a (dyn Fn() -> bool + Send + Sync),
         reader: &'a mut Reader<'m, R>,
         writer: &'a mut Writer<'m, W>,
     ) -> Result<Session, Closing> {
-        let service = retry_while_unavailable(|| future::ready(listener.slot.shared())).await;
+        let service = retry_while_unavailable(|| future::ready(slot.shared())).await;
         let service = service.map_err(|error| Closing::Refused(error.to_string()))?;
-        let mut login = Self { listener, service, info, admit, reader, writer, asked: None };
+        let mut login = Self { env, slot, service, info, admit, reader, writer, asked: None };
         match login.log_in().await {
             Ok(logged_in) => Ok(logged_in),
             Err(Failure::Closing(closing)) => Err(closing),
@@ -112,7 +114,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         // SASL, that must not run into the deadline for logins.
         let certificate = self.info.client_certificate.clone().map(Credentials::Certificate);
         let claim = certificate.map(|credentials| Claim { credentials, namespace: None });
-        let needs_sasl = claim.is_none() && self.listener.slot.requires_authentication();
+        let needs_sasl = claim.is_none() && self.slot.requires_authentication();
         let mut implicit = if needs_sasl { None } else { Some(self.enter(claim).await) };
         loop {
             let frame = time::timeout(IDLE_MAX, self.reader.next(matches!(implicit, Some(Ok(_))))).await;
@@ -152,7 +154,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
             Mechanism::Scram(hash) => {
                 let exchange = ScramExchange::begin(&first)?;
                 let challenge = self.service.scram_challenge(exchange.user(), hash).await;
-                let random = self.listener.env.random();
+                let random = self.env.random();
                 let exchange =
                     exchange.challenge(challenge, &format!("{:016x}{:016x}", random.u64(), random.u64()));
                 self.send(exchange.server_first().to_owned()).await?;

@@ -22,7 +22,7 @@ use skein_node_service::{
 
 use super::{
     call::{Call, error_of},
-    configs::value_and_source,
+    config_values::value_and_source,
 };
 
 /// For requests that name no timeout, or ask not to wait: many failovers, and half of the clients' request timeout.

@@ -160,7 +160,7 @@ impl ProposedCommand {
         }))
     }
 
-    /// Makes a command of [`ProposedCommand::publish_each`] store the first messages that fit, if `partial`, and count only
+    /// Makes a command of [`Self::publish_each`] store the first messages that fit, if `partial`, and count only
     /// the bodies towards the limit of bytes, if it gets the size of each. Either needs the fourth feature level.
     ///
     /// # Panics
@@ -175,7 +175,7 @@ impl ProposedCommand {
         self
     }
 
-    /// Makes a command of [`ProposedCommand::publish_each`] store its messages for one group. Needs the seventh feature level.
+    /// Makes a command of [`Self::publish_each`] store its messages for one group. Needs the seventh feature level.
     ///
     /// # Panics
     /// If it is another command.
@@ -217,7 +217,7 @@ impl ProposedCommand {
         self.0.encode_to_vec().into()
     }
 
-    /// Reads a step of a restore from [`ProposedCommand::to_bytes`], and makes sure that this shard's replicas can decode it.
+    /// Reads a step of a restore from [`Self::to_bytes`], and makes sure that this shard's replicas can decode it.
     pub fn restore_from_bytes(shard: ShardId, bytes: &Bytes) -> Result<Self, DecodeError> {
         let command = wire::Command::decode(bytes.clone())?;
         match (&command.command, shard) {

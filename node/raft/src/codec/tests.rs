@@ -365,7 +365,8 @@ proptest! {
         let names_level = proposals.iter().any(|proposed| proposed.feature_level() > FeatureLevel::FIRST);
         prop_assert_eq!(
             payload.len(),
-            empty.len() + 2 * usize::from(names_level) + proposals.iter().map(ProposedCommand::encoded_len).sum::<usize>()
+            empty.len() + 2 * usize::from(names_level)
+                + proposals.iter().map(ProposedCommand::encoded_len).sum::<usize>()
         );
         let entry = decode_entry(&payload).unwrap();
         prop_assert_eq!(entry.head, head);

@@ -10,8 +10,8 @@ use skein_node_core::broker::{MemberState, Placement};
 use skein_node_env::{tasks, tasks::boxed, watches::ReadWatch as _};
 use skein_node_raft::{RaftGroup, ReplicaSet};
 use skein_node_service_base::{
-    Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, admission::DiskWatermark, errors,
-    router::Router, shards::LocalShards,
+    Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, disk_watermark::DiskWatermark,
+    errors, router::Router, shards::LocalShards,
 };
 use skein_proto::{
     ids::{NodeId, ShardId},

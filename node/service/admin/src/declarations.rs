@@ -28,6 +28,7 @@ use skein_node_peer::forward::{
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, arguments, errors,
     feature_levels::require_declarations,
+    policy_matcher,
     policy_matcher::Matcher,
     resolver::{self, QueueRef, Resolver},
     retry,
@@ -51,7 +52,7 @@ pub(crate) use self::{
     effective::with_policy,
     queue_arguments::{check_policy_value, type_of},
 };
-use super::{ScratchCatalog, policies, queues::known_parts};
+use super::{ScratchCatalog, queues::known_parts};
 
 /// The calls on declared queues.
 pub struct QueueDeclarations {
@@ -364,7 +365,7 @@ impl QueueDeclarations {
     /// Returns the policy that applies to the declared queue of this qualified name.
     pub fn policy_of(&self, queue: &str) -> Option<Policy> {
         let queue_type = self.type_of(queue)?;
-        Matcher::beside(&self.handles, queue).of_queue(queue, queue_type).map(policies::to_wire)
+        Matcher::beside(&self.handles.groups, queue).of_queue(queue, queue_type).map(policy_matcher::to_wire)
     }
 
     pub fn type_of(&self, queue: &str) -> Option<QueueType> {

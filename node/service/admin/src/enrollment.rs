@@ -22,9 +22,9 @@ use skein_proto::{
 use super::{
     invitations::{self, InvitationAdmin},
     member_hosts::MemberHosts,
-    nodes,
     tls_files::{self, KeyHolders},
 };
+use crate::node_refusals;
 
 /// The largest signing request: one for an RSA key of 4096 bits has some 1,200 bytes.
 const SIGNING_REQUEST_BYTES_MAX: usize = 4_096;
@@ -64,7 +64,7 @@ impl EnrollmentAdmin {
         let secret = invitations::secret_of(&request.join_token)?;
         let (node, invited, invitation) = invitations::find(&self.handles, &secret).await?;
         if invited.standing != MemberState::Invited {
-            return Err(nodes::refused(NodeOutcome::TokenUsed { by: node }, 0));
+            return Err(node_refusals::refused(NodeOutcome::TokenUsed { by: node }, 0));
         }
         let signing = signing_request(&request.signing_request)?;
         let record = record_of(context, secret, signing.as_ref());

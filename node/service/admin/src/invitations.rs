@@ -25,7 +25,7 @@ use skein_proto::{
 use subtle::ConstantTimeEq as _;
 use tokio::time;
 
-use super::{catalog_writer::CatalogWriter, nodes, tls_files};
+use super::{catalog_writer::CatalogWriter, node_refusals, tls_files};
 
 /// How long a list waits for the catalog to catch up. `skein cluster status` waits for it, also without a quorum.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -215,7 +215,7 @@ pub(crate) async fn find(
         let (id, node) = catalog.nodes().find(|(_, node)| has_secret(&node.token))?;
         Some((id, node.clone(), catalog.invitation(id).cloned()))
     });
-    found.ok_or_else(|| nodes::refused(NodeOutcome::TokenUnknown, 0))
+    found.ok_or_else(|| node_refusals::refused(NodeOutcome::TokenUnknown, 0))
 }
 
 /// Translates a refusal. `node_id` is the node that the request named.
@@ -235,7 +235,7 @@ pub(crate) fn refused(outcome: InvitationOutcome, node_id: u64) -> Error {
             );
             Error::new(ErrorKind::FailedPrecondition, Reason::NodeConflict, message)
         }
-        InvitationOutcome::Node(outcome) => nodes::refused(outcome, node_id),
+        InvitationOutcome::Node(outcome) => node_refusals::refused(outcome, node_id),
         InvitationOutcome::Enrolled { .. } => unreachable!("{outcome:?} is no refusal"),
     }
 }

@@ -18,6 +18,7 @@ mod group_waits;
 pub(crate) mod groups;
 mod invitations;
 mod member_hosts;
+mod node_refusals;
 mod nodes;
 mod overview;
 pub(crate) mod policies;

@@ -10,7 +10,7 @@ use skein_node_core::broker::{
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, arguments, errors, feature_levels::require_declarations,
-    regex, resolver::Resolver, retry, router::Router,
+    policy_matcher::to_wire, regex, resolver::Resolver, retry, router::Router,
 };
 use skein_proto::{
     arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS, is_supported_policy_key},
@@ -120,16 +120,6 @@ pub(crate) fn try_set(scratch: &mut ScratchCatalog, request: &SetPolicyRequest) 
 
 pub(crate) fn try_delete(scratch: &mut ScratchCatalog, request: &DeletePolicyRequest) -> Result<(), Error> {
     changed(&scratch.apply(CatalogCommand::Topology(deletion(request)))?, &request.name).map(drop)
-}
-
-pub(crate) fn to_wire(policy: &Policy) -> PolicyInfo {
-    PolicyInfo {
-        name: policy.name.clone(),
-        pattern: policy.pattern.clone(),
-        apply_to: policy.apply_to.clone(),
-        priority: policy.priority,
-        definition: Some(arguments::decode(&policy.definition)),
-    }
 }
 
 /// Returns the qualified name of the policy, and the command that sets it.

@@ -17,10 +17,7 @@ use skein_proto::{
     node::Reason,
 };
 
-use super::{
-    Error, ErrorKind,
-    admission::{DiskFull, OverBudget},
-};
+use super::{Error, ErrorKind};
 
 /// How much of an invalid name is quoted. Escaped, a character takes up to ten bytes.
 const SHOWN_CHARS_MAX: usize = 32;
@@ -343,10 +340,6 @@ pub fn from_over_budget(error: OverBudget) -> Error {
     Error::new(ErrorKind::ResourceExhausted, Reason::OverBudget, error.to_string())
 }
 
-pub(crate) fn from_disk_full(error: &DiskFull) -> Error {
-    Error::new(ErrorKind::ResourceExhausted, Reason::DiskFull, error.to_string())
-}
-
 pub fn from_propose(error: ProposeError) -> Error {
     match error {
         ProposeError::NotLeader { .. } => leader_moved(),
@@ -502,6 +495,19 @@ pub fn restore_in_progress() -> Error {
 
 pub fn reserved(message: String) -> Error {
     Error::new(ErrorKind::PermissionDenied, Reason::Reserved, message)
+}
+
+/// The budget was used up for longer than a batch may wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the node has held {budget_bytes} bytes in flight for {wait_max:?}, all that it may; slow down and \
+    send the batch again"
+)]
+pub struct OverBudget {
+    /// The budget, in bytes.
+    pub budget_bytes: u32,
+    /// How long the batch waited.
+    pub wait_max: Duration,
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ pub mod admission;
 pub mod arguments;
 pub mod catch_up;
 mod context;
+pub mod disk_watermark;
 pub mod durations;
 mod error;
 pub mod errors;
@@ -42,9 +43,10 @@ pub mod trace_parents;
 mod wildcards;
 
 pub use self::{
-    admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
+    admission::{Admission, Charge, Charged, DeliveryBudget, StreamLimit, WriteBacklog},
     context::{Origin, Principal, RequestContext},
     error::{Effect, Error, ErrorKind},
+    errors::OverBudget,
     handles::{Activities, NodeHandles},
     stats::{GroupStats, QueueStats, QueueTraffic},
     stream::{Requests, Responses},

@@ -5,14 +5,15 @@ use std::{cmp::Reverse, sync::Arc};
 use bytes::Bytes;
 use prost::Message as _;
 use skein_node_core::broker::{Catalog, Policy, QueueType};
+use skein_node_raft::RaftGroups;
 use skein_proto::{
     arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS},
     names,
-    node::{Arguments, value::Kind},
+    node::{Arguments, Policy as PolicyInfo, value::Kind},
 };
 
 use crate::{
-    NodeHandles,
+    arguments,
     regex::{self, Regex},
 };
 
@@ -47,10 +48,8 @@ impl Matcher {
     /// Of policies with the same priority, the last by name wins.
     pub(crate) fn new(policies: Vec<Policy>) -> Self {
         let candidate = |policy: Policy| {
-            let (pattern, definition) = (
-                regex::compile(&policy.pattern).ok()?,
-                Arguments::decode(policy.definition.clone()).unwrap_or_default(),
-            );
+            let (pattern, definition) =
+                (regex::compile(&policy.pattern).ok()?, arguments::decode(&policy.definition));
             Some(Candidate { policy, pattern, definition })
         };
         let mut candidates: Vec<_> = policies.into_iter().rev().filter_map(candidate).collect();
@@ -59,8 +58,8 @@ impl Matcher {
     }
 
     /// Reads the policies of the namespace of a qualified name. Matching does not hold the catalog's lock.
-    pub fn beside(handles: &NodeHandles, name: &str) -> Self {
-        Self::new(handles.groups.catalog().replica().with_catalog(|catalog| policies_beside(catalog, name)))
+    pub fn beside(groups: &RaftGroups, name: &str) -> Self {
+        Self::new(groups.catalog().replica().with_catalog(|catalog| policies_beside(catalog, name)))
     }
 
     pub fn of_queue(&self, name: &str, queue_type: QueueType) -> Option<&Policy> {
@@ -109,6 +108,16 @@ pub(crate) fn alternate_topic(catalog: &Catalog, topic: &str) -> Option<String> 
 
 fn policies_beside(catalog: &Catalog, name: &str) -> Vec<Policy> {
     catalog.policies(names::split(name).0).cloned().collect()
+}
+
+pub fn to_wire(policy: &Policy) -> PolicyInfo {
+    PolicyInfo {
+        name: policy.name.clone(),
+        pattern: policy.pattern.clone(),
+        apply_to: policy.apply_to.clone(),
+        priority: policy.priority,
+        definition: Some(arguments::decode(&policy.definition)),
+    }
 }
 
 #[cfg(test)]

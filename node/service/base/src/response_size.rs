@@ -37,11 +37,13 @@ pub struct Packer<B> {
     bytes: usize,
 }
 
-impl<B: Message> Packer<B> {
-    pub const fn new() -> Self {
+impl<B> Default for Packer<B> {
+    fn default() -> Self {
         Self { responses: Vec::new(), bytes_in_last: STREAMED_BYTES, bytes: 0 }
     }
+}
 
+impl<B: Message> Packer<B> {
     /// Adds a batch that [`pieces`] returned.
     pub fn push(&mut self, batch: B) {
         let bytes = item_bytes(&batch);
@@ -168,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_large_message_has_a_response_of_its_own() {
-        let mut packer = Packer::new();
+        let mut packer = Packer::default();
         for size in [10, 10, limits::RESPONSE_BYTES_MAX, 10] {
             packer.push(Bytes::from(vec![0; size]));
         }

@@ -1,6 +1,6 @@
 //! Decides where a call is served: on this node if it leads the shard, otherwise on the node that does.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc};
 
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::{PeerHealth, forward::Forwarder};
@@ -13,12 +13,8 @@ use super::{
     forwarding::{Call, QueueCall, Remote},
     partition::Merge,
     resolver::{QueueRef, Resolver},
-    shards::LocalShards,
+    shards::{LEADER_WAIT_MAX, LocalShards},
 };
-
-/// How long a call waits for a shard to have a leader: longer than a failover takes. An election that relies on timers
-/// may take longer, but a refusal is better than silence, and clients retry.
-pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Where to serve a call.
 pub enum Route {

@@ -1,6 +1,6 @@
 //! This node's replicas of the shards, and proposals to those that it leads.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Command, Outcome, Queue, Settings};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
@@ -11,8 +11,11 @@ use skein_proto::ids::{GroupId, NodeId, ShardId};
 use super::{
     Error, NodeHandles, errors,
     resolver::{self, QueueRef},
-    router::LEADER_WAIT_MAX,
 };
+
+/// How long a call waits for a shard to have a leader: longer than a failover takes. An election that relies on timers
+/// may take longer, but a refusal is better than silence, and clients retry.
+pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The shards on this node. Cheap to clone.
 #[derive(Clone)]

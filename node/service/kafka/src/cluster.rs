@@ -11,15 +11,14 @@ use std::{
 
 use futures::future;
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
-use skein_node_service_base::{NodeHandles, router::LEADER_WAIT_MAX};
+use skein_node_service_base::{NodeHandles, shards::LEADER_WAIT_MAX};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{Mutex, watch},
     time::{self, Instant},
 };
 
-use super::Placement;
-use crate::KafkaService;
+use crate::{KafkaService, epochs::Placement};
 
 /// How long a probe waits for a leader. A dead process refuses at once; one that is only slow keeps its shards.
 const PROBE_WAIT_MAX: Duration = Duration::from_millis(50);
@@ -89,7 +88,7 @@ impl KafkaService {
     }
 
     /// Returns a watch that changes when a shard's leader does, and when a node dies or comes back.
-    pub fn leader_changes(&self) -> watch::Receiver<u64> {
+    pub(crate) fn leader_changes(&self) -> watch::Receiver<u64> {
         self.leaders.changes.subscribe()
     }
 

@@ -25,8 +25,7 @@ use skein_proto::{ids::ShardId, limits, names};
 pub(crate) use self::coordinators::Coordinators;
 pub use self::offsets::{FetchedOffset, GroupQuery, OffsetToCommit};
 use self::term::Term;
-use super::Broker;
-use crate::KafkaService;
+use crate::{KafkaService, cluster::Broker};
 
 impl KafkaService {
     /// Coordinates the groups of each shard while this node leads it. Never returns.

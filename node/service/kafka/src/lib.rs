@@ -20,11 +20,9 @@ use skein_node_service_base::{
 };
 
 use self::{
-    admin::*,
-    cluster::*,
-    epochs::Placement,
-    groups::*,
-    records::*,
+    cluster::LeaderProbes,
+    groups::Coordinators,
+    records::Records,
     topics::{ClusterTag, TopicKey, Topics, is_topic_name},
 };
 pub use self::{groups::shard_of as coordinator_shard, native::NativeCalls};
@@ -32,11 +30,17 @@ pub use self::{groups::shard_of as coordinator_shard, native::NativeCalls};
 /// The part of this crate that listeners may use.
 pub mod api {
     pub use crate::{
-        KafkaService, admin::*, cluster::*, epochs::Placement, groups::*, records::*, topics::TopicKey,
+        KafkaService,
+        admin::*,
+        cluster::*,
+        epochs::Placement,
+        groups::{FetchedOffset, GroupQuery, OffsetToCommit},
+        records::*,
+        topics::TopicKey,
     };
 }
 
-/// The calls of Kafka's clients on one node. Each checks the caller's rights.
+/// The calls of Kafka's clients on one node. Those that take a context check the caller's rights.
 pub struct KafkaService {
     handles: Arc<NodeHandles>,
     router: Router,
@@ -84,7 +88,7 @@ impl KafkaService {
 
     /// Waits until the catalog has every topic that was created before. False if its leader does not answer.
     async fn catch_up_topics(&self) -> bool {
-        Box::pin(self.catch_up.catch_up()).await
+        self.catch_up.catch_up().await
     }
 
     /// Allows an action on a topic or a consumer group, given by its name in the caller's namespace.

@@ -17,7 +17,7 @@ mod writer;
 use std::sync::Arc;
 
 use skein_node_env::{tasks, watches::ReadWatch as _};
-use skein_node_service_base::{NodeHandles, admission::DiskWatermark, partition::Expansion};
+use skein_node_service_base::{NodeHandles, disk_watermark::DiskWatermark, partition::Expansion};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub use self::{

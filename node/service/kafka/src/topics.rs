@@ -6,7 +6,7 @@ use skein_node_core::broker::Catalog;
 use skein_node_service_base::resolver::QueueRef;
 use skein_proto::{ids::QueueId, names, partitions};
 
-use super::Placement;
+use crate::epochs::Placement;
 
 /// Kafka's limit, which leaves room for the suffix of a partition.
 pub(crate) const NAME_BYTES_MAX: usize = 249;

@@ -150,7 +150,10 @@ impl Service {
     pub fn defaults_to_quorum(&self, context: &RequestContext) -> bool {
         self.guard.access().default_queue_type(&context.namespace) == QueueType::Quorum
     }
+}
 
+/// Facts about a queue for which the caller has passed the guard.
+impl Service {
     /// Returns how long a consumer may hold a message of a queue, if an argument or a policy says so.
     #[must_use]
     pub fn consumer_timeout(&self, context: &RequestContext, queue: &str) -> Option<Duration> {

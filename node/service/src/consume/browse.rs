@@ -196,7 +196,7 @@ impl BrowseSession {
             let Some(last) = blocks.last() else { break };
             from = last.first.plus(last.slice.take.into());
             let reservation = self.reader.reserve(bytes, STREAMED_BYTES).await?;
-            let mut packer = Packer::new();
+            let mut packer = Packer::default();
             let read = self.read_blocks(blocks, &mut packer).await;
             let charge = reservation.hand_over(packer.bytes(), &self.context);
             for batches in packer.into_responses() {

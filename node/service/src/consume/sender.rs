@@ -252,7 +252,7 @@ impl Sender {
         }
         let (count, bytes) = self.next_items();
         let reservation = self.reader.reserve(bytes, STREAMED_BYTES).await?;
-        let mut packer = Packer::new();
+        let mut packer = Packer::default();
         let read = self.read(count, &mut packer).await;
         let charge = reservation.hand_over(packer.bytes(), &self.context);
         for deliveries in packer.into_responses() {

@@ -16,7 +16,7 @@ use skein_node_env::{
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_node_service_base::{
     Admission, Error, ErrorKind, NodeHandles,
-    admission::DiskWatermark,
+    disk_watermark::DiskWatermark,
     errors,
     filter::{self, Filter},
     partition::Expansion,

@@ -5,7 +5,7 @@ use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse};
 use skein_node_raft::{CommandOutcome, ProposedCommand};
 use skein_node_service_base::{
-    Error, ErrorKind, RequestContext, admission::DiskWatermark, errors, retry::across_leaders,
+    Error, ErrorKind, RequestContext, disk_watermark::DiskWatermark, errors, retry::across_leaders,
     shards::LocalShards,
 };
 use skein_proto::{ids::ShardId, node::Reason};

@@ -71,7 +71,7 @@ impl StallTimer {
             match result {
                 _ if verdict.is_blocked => break,
                 Some(RouteOutcome::Refused | RouteOutcome::Unroutable) if holds => {
-                    verdict.postponed.push(sequence)
+                    verdict.postponed.push(sequence);
                 }
                 Some(
                     RouteOutcome::Refused

@@ -7,7 +7,7 @@
 //! `pagecache/iobuf.rs`, `blob_io.rs` and `iterator.rs`.
 //!
 //! Each start tests whether sled's writes call the [`hooks`], which mend that. If they do not, the store keeps
-//! [copies](super::copies), which is slower and as safe.
+//! [copies], which is slower and as safe.
 
 use std::{
     fs::{self, File},

@@ -16,19 +16,13 @@ use crate::{
 };
 
 /// A crate whose top-level modules must not form a cycle.
-struct Scope {
+struct Scope<'s> {
     /// The crate's sources.
-    src: &'static str,
+    src: &'s str,
 }
 
-const SCOPES: [Scope; 6] = [
-    Scope { src: "client/src/" },
-    Scope { src: "node/src/" },
-    Scope { src: "node/core/src/" },
-    Scope { src: "node/env/src/" },
-    Scope { src: "node/raft/src/" },
-    Scope { src: "node/storage/src/" },
-];
+/// Its conversions of nested JSON call each other.
+const EXEMPT: &str = "node/listeners/http/src/";
 
 /// Stands for the items that the parent defines itself.
 const PARENT: &str = "(parent)";
@@ -53,7 +47,9 @@ struct Names {
 }
 
 pub(in crate::tidy) fn check(repository: &Repository, findings: &mut Vec<Finding>) {
-    for scope in &SCOPES {
+    let crates = repository.files.iter().filter_map(|file| file.path.strip_suffix("lib.rs"));
+    for src in crates.filter(|src| (src.starts_with("node/") && *src != EXEMPT) || *src == "client/src/") {
+        let scope = Scope { src };
         let graph = Scope::graph(&scope.production(repository));
         for (from, edges) in &graph {
             for (to, &(path, line)) in edges {
@@ -69,7 +65,7 @@ pub(in crate::tidy) fn check(repository: &Repository, findings: &mut Vec<Finding
     }
 }
 
-impl Scope {
+impl Scope<'_> {
     fn production<'a>(&self, repository: &'a Repository) -> Vec<Production<'a>> {
         let mut files = Vec::new();
         let mut test_modules = Vec::new();

@@ -114,8 +114,9 @@ impl PolicyReconciler {
         let mut updates = Vec::new();
         for (name, current) in &page {
             let Some(declaration) = &current.declaration else { continue };
-            let matcher =
-                matchers.entry(names::split(name).0).or_insert_with(|| Matcher::beside(&self.handles, name));
+            let matcher = matchers
+                .entry(names::split(name).0)
+                .or_insert_with(|| Matcher::beside(&self.handles.groups, name));
             let policy = matcher.queue_definition(name, type_of(&arguments::decode(&declaration.arguments)));
             updates
                 .extend(with_policy(current, &policy).map(|settings| self.update(name, current, settings)));

@@ -13,6 +13,8 @@ use tokio::{
     time,
 };
 
+use crate::errors::OverBudget;
+
 /// How long a publish waits for memory before it is refused. Long enough to ride out a slow fsync or two, short enough
 /// that a client learns of trouble before it times out by itself.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -40,19 +42,6 @@ pub struct WriteBacklog {
     pub bytes: Arc<AtomicU64>,
     /// How many may wait before no more is admitted.
     pub bytes_max: u64,
-}
-
-/// The budget was used up for longer than a batch may wait.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the node has held {budget_bytes} bytes in flight for {wait_max:?}, all that it may; slow down and \
-    send the batch again"
-)]
-pub struct OverBudget {
-    /// The budget, in bytes.
-    pub budget_bytes: u32,
-    /// How long the batch waited.
-    pub wait_max: Duration,
 }
 
 impl Admission {

@@ -15,7 +15,9 @@ use tokio::time;
 
 use super::{ConfigOverrides, TOPICS_AT_ONCE, TopicError, TopicKey};
 use crate::{
-    KafkaService, Placement, is_topic_name,
+    KafkaService,
+    epochs::Placement,
+    is_topic_name,
     topics::{Topic, Topics},
 };
 

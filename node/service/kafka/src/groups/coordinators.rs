@@ -8,10 +8,7 @@ use skein_node_env::{
     tasks::TaskGroup,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
-use skein_node_service_base::{
-    NodeHandles,
-    router::{LEADER_WAIT_MAX, Router},
-};
+use skein_node_service_base::{NodeHandles, router::Router, shards::LEADER_WAIT_MAX};
 use skein_node_shard::ShardServer;
 use skein_proto::ids::ShardId;
 use tokio::{sync::watch, time};

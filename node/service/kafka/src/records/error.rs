@@ -4,7 +4,7 @@ use skein_kafka::{ResponseError, records::BatchError};
 use skein_node_service_base::{Effect, Error};
 use skein_proto::node::Reason;
 
-use crate::Placement;
+use crate::epochs::Placement;
 
 /// Why a call failed for one partition. Only after [`Self::Failed`] may it have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

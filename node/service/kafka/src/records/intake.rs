@@ -14,7 +14,7 @@ use skein_node_service_base::trace_parents::trace_parents;
 use skein_proto::{ids::QueueId, limits};
 
 use super::{PartitionError, RecordFault};
-use crate::TopicConfig;
+use crate::admin::TopicConfig;
 
 /// The most faulty records of a batch that a refusal names.
 const FAULTS_MAX: usize = 1_000;

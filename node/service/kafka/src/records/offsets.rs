@@ -15,7 +15,7 @@ use super::{
     partitions::{PartitionLookup, confirm_partitions, refuse_repeated},
     search::Hit,
 };
-use crate::{KafkaService, TopicConfig};
+use crate::{KafkaService, admin::TopicConfig};
 
 /// How long all searches of one request may take: less than clients wait for an answer.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(20);

@@ -7,7 +7,10 @@ use skein_node_core::broker::Queue;
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_node_raft::Leadership;
 use skein_node_service_base::{
-    RequestContext, errors, guard::Action, resolver::QueueRef, router::LEADER_WAIT_MAX, shards::LocalShards,
+    RequestContext, errors,
+    guard::Action,
+    resolver::QueueRef,
+    shards::{LEADER_WAIT_MAX, LocalShards},
 };
 use skein_node_shard::{DeliveryHandle, ShardServer};
 use skein_proto::{ids::ShardId, node::Reason};
@@ -15,7 +18,8 @@ use tokio::time::{self, Instant};
 
 use super::PartitionError;
 use crate::{
-    KafkaService, Placement,
+    KafkaService,
+    epochs::Placement,
     topics::{TopicKey, Topics, is_topic_name},
 };
 

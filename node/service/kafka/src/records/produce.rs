@@ -8,7 +8,10 @@ use skein_node_core::broker::{Command, Outcome, Queue, QueueChange};
 use skein_node_env::{tasks::boxed, telemetry::TRACES};
 use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
 use skein_node_service_base::{
-    RequestContext, errors, guard::Action, quota::Quotas, router::LEADER_WAIT_MAX, shards::LocalShards,
+    RequestContext, errors,
+    guard::Action,
+    quota::Quotas,
+    shards::{LEADER_WAIT_MAX, LocalShards},
 };
 use skein_proto::features::FeatureLevel;
 use tokio::{
@@ -22,7 +25,7 @@ use super::{
     partitions::{LeaderPartition, refuse_repeated},
     resumption::SequencedBatch,
 };
-use crate::{KafkaService, Placement};
+use crate::{KafkaService, epochs::Placement};
 
 /// The longest throttle time that is reported. Clients pause for it once more, and a quota saves up only this much.
 const THROTTLE_REPORTED_MAX: Duration = Duration::from_secs(1);

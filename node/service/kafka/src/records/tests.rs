@@ -23,7 +23,7 @@ use super::{
     search::{SearchMode, find_in},
     writer::RecordWriter,
 };
-use crate::Placement;
+use crate::epochs::Placement;
 
 const NOW_MS: u64 = 1_000_000;
 

@@ -9,7 +9,7 @@ use skein_node_core::{
     broker::{BlockSlice, Settings},
 };
 
-use crate::TopicConfig;
+use crate::admin::TopicConfig;
 
 /// How much a message may grow as a record, in bytes: by the head of a batch, and by the names of headers for its
 /// properties.

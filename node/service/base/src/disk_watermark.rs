@@ -4,10 +4,10 @@
 use skein_node_env::{free_space::DiskState, watches::ReadWatch as _};
 use skein_node_peer::PeerHealth;
 use skein_node_raft::RaftGroup;
-use skein_proto::ids::NodeId;
+use skein_proto::{ids::NodeId, node::Reason};
 use tokio::sync::watch;
 
-use crate::{Error, NodeHandles, errors};
+use crate::{Error, ErrorKind, NodeHandles};
 
 /// There is too little free space to store another publish.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -49,7 +49,7 @@ impl DiskWatermark {
     pub fn admit(&self, group: &RaftGroup) -> Result<(), Error> {
         let disk = *self.disk.current();
         check(self.node, disk, &self.health.current(), || group.voters())
-            .map_err(|error| errors::from_disk_full(&error))
+            .map_err(|error| from_disk_full(&error))
     }
 
     /// Whether a node's disk is nearly full, as far as this node knows.
@@ -81,6 +81,10 @@ fn check(
     let has_free_space = |voter: &&NodeId| health.reachable.contains(voter) && !low.contains(voter);
     let is_quorum = voters.iter().filter(has_free_space).count() > voters.len() / 2;
     if low.is_empty() || is_quorum { Ok(()) } else { Err(DiskFull::OnTooMany { low }) }
+}
+
+fn from_disk_full(error: &DiskFull) -> Error {
+    Error::new(ErrorKind::ResourceExhausted, Reason::DiskFull, error.to_string())
 }
 
 #[cfg(test)]
