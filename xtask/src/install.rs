@@ -147,11 +147,11 @@ fn unpack(root: &Path, into: &Path) -> Result<Vec<PathBuf>> {
     Ok(dirs)
 }
 
-/// Both installs share their dependencies, so the codegen units are set alike: a package has no profile. Nothing is
+/// Both installs share most dependencies, so their settings are made alike: a package has no profile. Nothing is
 /// kept for the next run, since Cargo would not notice that the sources have changed.
 fn cargo(outside: &Path, dir: &Path) -> Command {
     let mut cargo = suite::cargo();
     cargo.env("CARGO_TARGET_DIR", outside.join("target")).env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "1");
-    cargo.current_dir(dir);
+    cargo.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "s").current_dir(dir);
     cargo
 }
