@@ -34,7 +34,7 @@ class Suite:
 SUITES = (
     Suite("aiormq", ("tests",), ("tests/test_channel.py", "-k", "amqp-amqp_channel0 or amqp_channel0-amqp]")),
     # test_robust_recovery.py starts RabbitMQ containers of its own.
-    Suite("aio-pika", ("tests", "--ignore=tests/test_robust_recovery.py"), ()),
+    Suite("aio-pika", ("tests", "--ignore=tests/test_robust_recovery.py"), ("tests/test_amqp.py", "-k", "not robust")),
     Suite("kombu", ("t/integration/test_py_amqp.py",), ("t/integration/test_py_amqp.py",)),
     # These two test result backends in Azure and in SQL.
     Suite(

@@ -83,6 +83,8 @@ pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
             "library",
             "clippy --locked --workspace --no-default-features --example publish -- -D warnings",
         )?,
+        lint("doc", "doc --locked --workspace --no-deps --document-private-items")?
+            .with("RUSTDOCFLAGS", "-D warnings"),
         xtask("package", "package")?,
     ];
     run(root, steps)
@@ -103,8 +105,6 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
     };
     let steps = vec![
         cargo("library", "clippy --locked -p skein-client --lib --no-default-features -- -D warnings"),
-        lint("doc", "doc --locked --workspace --no-deps --document-private-items")?
-            .with("RUSTDOCFLAGS", "-D warnings"),
         xtask("test", "test")?
             .with("SKEIN_SEED", &seed)
             .with("PROPTEST_RNG_SEED", &seed)

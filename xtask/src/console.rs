@@ -27,7 +27,7 @@ const NODE: Prerequisite<'_> = (
 );
 const CHROMIUM: Prerequisite<'_> = ("Chromium", &["sh", "-c", r#""${SKEIN_CHROMIUM:-chromium}" --version"#]);
 
-/// Returns the job of `cargo xtask test`, which is a run of [`test`].
+/// Returns the job of `cargo xtask test`, which is a run of [`test()`].
 pub(crate) fn job() -> Result<Job> {
     let mut command = Command::new(env::current_exe()?);
     command.arg("console-job");

@@ -37,15 +37,17 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 9] = [
+const JOBS: [(&str, &str); 11] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
+    ("amqp/aio-pika", "amqp suites --part aio-pika"),
     ("amqp/kombu", "amqp suites --part kombu"),
     ("amqp/celery", "amqp celery"),
     ("amqp/spring", "amqp spring"),
     ("kafka/applications", "kafka applications"),
     ("kafka/changes", "kafka changes"),
+    ("kafka/librdkafka", "kafka librdkafka --part"),
     ("kafka/mirror", "kafka mirror"),
 ];
 
