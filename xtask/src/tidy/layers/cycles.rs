@@ -270,6 +270,7 @@ mod tests {
     fn a_file_is_a_test_if_it_is_declared_as_one() {
         let with = |declaration| {
             cycles(&[
+                ("client/src/lib.rs", ""),
                 ("client/src/a.rs", declaration),
                 ("client/src/a/checks.rs", "use crate::b::B;"),
                 ("client/src/b.rs", "use crate::a::A;"),
