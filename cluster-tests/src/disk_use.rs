@@ -40,14 +40,6 @@ pub fn segments_gone(cluster: &Cluster, node_id: u64) -> Result<u64> {
     Ok(numbers.iter().max().map_or(0, |newest| newest - numbers.len() as u64))
 }
 
-/// Returns how many segments a node has begun since its log was created.
-///
-/// # Errors
-/// When the log's directory cannot be read.
-pub fn segments_begun(cluster: &Cluster, node_id: u64) -> Result<u64> {
-    Ok(segments(cluster, node_id)?.into_iter().max().unwrap_or_default())
-}
-
 fn segments(cluster: &Cluster, node_id: u64) -> Result<Vec<u64>> {
     let dir = cluster.data_dir(node_id)?.join("log");
     let files = fs::read_dir(&dir).with_context(|| format!("cannot list {}", dir.display()))?;
@@ -77,7 +69,21 @@ pub async fn wait_given_back(
     lag_bytes: u64,
     limit: Duration,
 ) -> Result<()> {
-    for node_id in cluster.running() {
+    wait_given_back_on(cluster, &cluster.running(), segment_bytes, lag_bytes, limit).await
+}
+
+/// Like [`wait_given_back`], for these nodes only.
+///
+/// # Errors
+/// When a log still takes more after `limit`.
+pub async fn wait_given_back_on(
+    cluster: &Cluster,
+    node_ids: &[u64],
+    segment_bytes: u64,
+    lag_bytes: u64,
+    limit: Duration,
+) -> Result<()> {
+    for &node_id in node_ids {
         wait::until(&format!("node {node_id} to give space back"), limit, async || {
             let live = live_bytes(cluster, node_id).await?;
             let spares = cluster.metric(node_id, "skein_log_spare_segments").await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use skein_cluster_tests::{
     cluster::{NO_PAGE_MEMORY, Setup},
-    disk_use::{segments_begun, segments_gone, wait_given_back},
+    disk_use::{wait_given_back, wait_given_back_on},
     faults::{
         kill::{KILL_ALL, KILL_FOLLOWER, KILL_REWRITER, kill, kill_all, kill_follower},
         schedule::{kill_points, points},
@@ -41,11 +41,9 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 /// How much of the log is kept for a node that is away, in the test in which one is.
 const LAG_BYTES: u64 = 2 * SEGMENT_BYTES;
 
-/// How a slow node spends its time: it takes in a few MB a second, and less and less, so that in the end it cannot keep
-/// up on any machine.
-const STANDS_STILL: Duration = Duration::from_millis(300);
-const GOES_ON: Duration = Duration::from_millis(4);
-const LONGER_EACH_TIME: Duration = Duration::from_millis(3);
+/// A slow node runs less than 1 % of the time. Its pauses stay well below the timeout of calls between nodes.
+const PAUSE_TIME: Duration = Duration::from_millis(450);
+const RUN_TIME: Duration = Duration::from_millis(3);
 
 /// Nodes write about this much, load included, while they rewrite a few segments.
 const REWRITING_BYTES: u64 = SEGMENT_BYTES;
@@ -174,13 +172,11 @@ async fn a_node_that_is_away_holds_back_no_more_of_the_log_than_it_may() {
 }
 
 async fn stutter(process: &Process) -> Result<()> {
-    let mut stands_still = STANDS_STILL;
     loop {
         process.pause()?;
-        time::sleep(stands_still).await;
+        time::sleep(PAUSE_TIME).await;
         process.resume()?;
-        time::sleep(GOES_ON).await;
-        stands_still += LONGER_EACH_TIME;
+        time::sleep(RUN_TIME).await;
     }
 }
 
@@ -215,7 +211,6 @@ async fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
             stuttered = stutter(scenario.cluster.process(slow)?) => stuttered,
             purged = purged => purged,
         }?;
-        let begun = segments_begun(&scenario.cluster, slow)?;
         scenario.cluster.process(slow)?.resume()?;
         scenario.recorder.node_disturbed(slow, format!("node {slow} is slow no more"));
         wait::until("the slow node to install a snapshot", GIVE_BACK_LIMIT, async || {
@@ -224,19 +219,10 @@ async fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
             Ok(())
         })
         .await?;
-        // A snapshot in transit pins the sender's log, so the space is promised only from here on.
-        wait::until("the segments that it pinned to be retired", GIVE_BACK_LIMIT, async || {
-            for node_id in fast {
-                let retired = segments_gone(&scenario.cluster, node_id)?;
-                ensure!(
-                    retired > begun,
-                    "node {node_id} has retired {retired}; the slow node had begun {begun}"
-                );
-            }
-            Ok(())
-        })
-        .await?;
         work.0.stop_publishing(LOAD_LIMIT).await?;
+        work.0.drain(LOAD_LIMIT).await?;
+        // A snapshot in transit pins the sender's log, so the space is promised only from here on.
+        wait_given_back_on(&scenario.cluster, &fast, SEGMENT_BYTES, LAG_BYTES, GIVE_BACK_LIMIT).await?;
         scenario.suspect = Some(slow);
         scenario.finish(work).await
     })
