@@ -10,8 +10,9 @@ start_engine() {
   ip netns add "$SKEIN_ENGINE_NETWORK" || return
   local inside=(nsenter --net="/run/netns/$SKEIN_ENGINE_NETWORK") dir=$SKEIN_ENGINE_DIR
   "${inside[@]}" ip link set lo up || return
+  # Without the cache's lock: the engine outlives a run that is killed.
   "${inside[@]}" dockerd --host "unix://$dir/sock" --data-root "$dir/data" --exec-root "$dir/run" \
-    --pidfile "$dir/pid" </dev/null >"$dir/log" 2>&1 &
+    --pidfile "$dir/pid" </dev/null >"$dir/log" 2>&1 9>&- &
   engine=$!
   local give_up_at=$((SECONDS + 60))
   until PATH="/usr/bin:$PATH" docker --host "unix://$dir/sock" version >/dev/null 2>&1; do
