@@ -2,7 +2,7 @@
 # Keeps compiled dependencies outside the checkout, so that the next checkout on this machine reuses them.
 # `.ci/run` sources this.
 
-# One run leaves about a third of this. Old versions of dependencies pile up.
+# One run leaves about 4 GiB. Old versions of dependencies pile up.
 CACHE_GIB_MAX=24
 
 # Points CARGO_TARGET_DIR at the cache, unless there is a target directory already.
