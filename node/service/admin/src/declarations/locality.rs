@@ -43,8 +43,8 @@ impl Locality {
     }
 }
 
-/// Returns a queue of the emptiest shard in `leading`, unless it is too full. Empty shards come first, whoever leads
-/// them: a few busy queues gain more from shards of their own.
+/// Returns a queue of the least loaded shard in `leading`, unless that shard is too full. Returns `None` while any
+/// shard of the cluster is empty: a few busy queues gain more from shards of their own than from a local leader.
 fn choose(catalog: &Catalog, shard_count: u32, leading: &[ShardId]) -> Option<String> {
     let least = all(shard_count).map(|shard| catalog.shard_load(shard)).min().filter(|least| *least > 0)?;
     let chosen = leading.iter().copied().min_by_key(|shard| catalog.shard_load(*shard))?;
