@@ -17,6 +17,12 @@ _IN_FLIGHT_MAX = 64
 # With this many batches in flight, messages gather until a confirm arrives or they are worth a batch of their own.
 _EAGER_IN_FLIGHT = 2
 _WORTH_BYTES = 32 << 10
+# They gather for at most this part of the confirm time, but for as long as a confirm takes on a LAN.
+_LINGER_PART, _LINGER_MIN = 1 / 16, 0.004
+# That keeps about 16 batches in flight. Many more mean a stall, and the other places are left to full batches.
+_LINGER_IN_FLIGHT_MAX = 24
+# The weight of a sample in the smoothed confirm time, as in TCP's round-trip time.
+_SAMPLE_WEIGHT = 1 / 8
 
 _ABOUT_THE_BATCH = ("MESSAGE_TOO_LARGE", "BATCH_TOO_LARGE", "BATCH_EMPTY", "MALFORMED_MESSAGE", "INVALID_PROPERTY")
 _ABOUT_SEQUENCES = ("SEQUENCE_GAP", "SEQUENCE_TOO_OLD", "PRODUCER_FORGOTTEN")
@@ -45,6 +51,7 @@ class Batch:
     was_sent: bool = False
     # Whether it is a part of a refused batch. Parts go one at a time, since one of them will be refused too.
     is_part: bool = False
+    sent_at: float = 0.0
 
 
 class Batcher:
@@ -62,6 +69,7 @@ class Batcher:
         self.progress_at = 0.0
         self._partition = partition
         self._first_sequence = 1
+        self._confirm_time = 0.0
         # How many of the first batches were sent on the current stream.
         self._in_flight = 0
         self._batch_bytes_max, self._batch_messages_max = _BATCH_BYTES_MAX, _BATCH_MESSAGES_MAX
@@ -82,17 +90,23 @@ class Batcher:
         self._batch_bytes_max = min(_BATCH_BYTES_MAX, opened.batch_bytes_max or _BATCH_BYTES_MAX)
         self._batch_messages_max = min(_BATCH_MESSAGES_MAX, opened.batch_messages_max or _BATCH_MESSAGES_MAX)
 
-    def is_sendable(self) -> bool:
+    def sendable_in(self, now: float) -> float | None:
+        """How long the next batch still gathers. `None` if there is none, or it waits for a confirm."""
         if self._in_flight >= min(len(self.batches), 1 if self.batches and self.batches[0].is_part else _IN_FLIGHT_MAX):
-            return False
+            return None
         batch = self.batches[self._in_flight]
-        return batch.is_sealed or batch.size >= _WORTH_BYTES or self._in_flight < _EAGER_IN_FLIGHT
+        if batch.is_sealed or batch.size >= _WORTH_BYTES or self._in_flight < _EAGER_IN_FLIGHT:
+            return 0
+        if self._in_flight >= _LINGER_IN_FLIGHT_MAX:
+            return None
+        linger = max(self._confirm_time * _LINGER_PART, _LINGER_MIN)
+        return max(self.batches[self._in_flight - 1].sent_at + linger - now, 0)
 
-    def next_to_send(self) -> broker_pb2.PublishRequest | None:
-        if not self.is_sendable():
+    def next_to_send(self, now: float) -> broker_pb2.PublishRequest | None:
+        if self.sendable_in(now) != 0:
             return None
         batch, request = self.batches[self._in_flight], broker_pb2.PublishRequest()
-        batch.is_sealed = True
+        batch.is_sealed, batch.sent_at = True, now
         request.batch.sequence = self._first_sequence + self._in_flight
         request.batch.batch.messages.extend(entry.message for entry in batch.entries)
         self._in_flight += 1
@@ -106,6 +120,7 @@ class Batcher:
         if not is_next or confirm.count != len(self.batches[0].entries):
             return False
         self.progress_at = now
+        self._confirm_time += (now - self.batches[0].sent_at - self._confirm_time) * _SAMPLE_WEIGHT
         self.unrouted_count += confirm.unrouted_messages
         self._first_sequence += 1
         for index, entry in enumerate(self._take_first().entries):

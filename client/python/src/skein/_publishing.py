@@ -49,7 +49,8 @@ class PublishStream(Stream[broker_pb2.PublishRequest, broker_pb2.PublishResponse
 
     def add(self, entry: Entry) -> None:
         self.batcher.add(entry)
-        if self.batcher.is_sendable():
+        # The first message of a batch starts the writer's timer.
+        if len(self.batcher.batches[-1].entries) == 1 or self.batcher.sendable_in(entry.created) == 0:
             self.sendable.notify()
 
     async def close(self, cause: Cause) -> None:
@@ -64,7 +65,13 @@ class PublishStream(Stream[broker_pb2.PublishRequest, broker_pb2.PublishResponse
         return broker_pb2.PublishRequest(open=self.opening)
 
     def next_request(self) -> broker_pb2.PublishRequest | None:
-        return self.batcher.next_to_send()
+        return self.batcher.next_to_send(time.monotonic())
+
+    def sendable_in(self) -> float | None:
+        return self.batcher.sendable_in(time.monotonic())
+
+    def is_waiting(self) -> bool:
+        return not self.is_open or bool(self.batcher.batches)
 
     def is_over(self) -> bool:
         return False

@@ -7,9 +7,10 @@ from typing import Generic, TypeVar
 import grpc
 from google.protobuf.message import Message as Proto
 
+from ._connection import Connection
 from ._errors import Cause, unavailable
 from ._outcome import Signal, stop
-from ._router import Connection, Router, backoff, log
+from ._router import Router, backoff, log
 from ._wire import cause_of, cause_of_status, method_of, serialize
 
 Request = TypeVar("Request", bound=Proto)
@@ -41,6 +42,7 @@ class Stream(ABC, Generic[Request, Response]):
         # Whether the node has answered the first request of the current, or last, stream.
         self.is_open = False
         self._response = response
+        self._leadership = router.leadership(shard)
 
     @abstractmethod
     def first_request(self) -> Request: ...
@@ -61,9 +63,18 @@ class Stream(ABC, Generic[Request, Response]):
     def may_move(self) -> bool:
         """Whether a stream that works may be given up for a direct one."""
 
+    def is_waiting(self) -> bool:
+        """Whether the node's silence would hold anything up."""
+        return True
+
+    def sendable_in(self) -> float | None:
+        """The time after which there will be a request even if nothing else happens."""
+        return None
+
     async def run_once(self) -> Cause:
         """Runs one stream, from connecting to its end, and returns why it ended."""
         self.is_open = False
+        self._leadership = self.router.leadership(self.shard)
         route = self.router.route(self.shard, self.attempt, self.forward_from)
         if isinstance(route, Cause):
             return route
@@ -72,21 +83,25 @@ class Stream(ABC, Generic[Request, Response]):
             method_of(first)[0], serialize, self._response.FromString
         )
         call = method(metadata=self.router.config.metadata(self.router.cluster_id, authorization))
-        writer = asyncio.create_task(self._write(call, first))
+        writer = asyncio.create_task(self._write(call, first, route))
 
         def stop_writing(_: object) -> None:
             # gRPC would replace the node's status by INTERNAL when a write that is under way fails.
             writer.cancel()
 
         call.add_done_callback(stop_writing)
-        ends = [asyncio.create_task(self._read(call, route.address)), asyncio.create_task(self._better_route(route))]
+        ends = [asyncio.create_task(self._read(call, route)), asyncio.create_task(self._better_route(route))]
+        route.users.add(self.is_waiting)
         try:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             end = next(end for end in ends if end.done())
             cause = unavailable("the connection was closed") if end.cancelled() else end.result()
         finally:
+            route.users.discard(self.is_waiting)
             call.cancel()
             await stop(writer, *ends)
+        if cause.is_retryable and cause is not MOVED:
+            route.note_failed()
         log.debug("the stream of %r ended: %r", self.name, str(cause))
         return unavailable("the token was replaced") if self.router.is_renewed(cause, authorization) else cause
 
@@ -95,27 +110,32 @@ class Stream(ABC, Generic[Request, Response]):
         if cause is MOVED:
             self.attempt = 0
             return
-        before = self.router.leader(self.shard), self.router.to_leader(self.shard)
-        await self.router.changed.wait(backoff(self.attempt))
-        is_same = before == (self.router.leader(self.shard), self.router.to_leader(self.shard))
-        self.attempt = self.attempt + 1 if is_same else 0
+        if self._leadership == self.router.leadership(self.shard):
+            await self.router.changed.wait(backoff(self.attempt))
+        self.attempt = self.attempt + 1 if self._leadership == self.router.leadership(self.shard) else 0
 
-    async def _write(self, call: grpc.aio.StreamStreamCall[Request, Response], first: Request) -> None:
+    async def _write(
+        self, call: grpc.aio.StreamStreamCall[Request, Response], first: Request, route: Connection
+    ) -> None:
         """A failure ends only this task: the reader gets the status."""
+        route.note_sent()
         await call.write(first)
         while not call.done():
             if self.is_open and (request := self.next_request()) is not None:
+                route.note_sent()
                 await call.write(request)
             elif self.is_over():
                 return await call.done_writing()
             else:
-                await self.sendable.wait()
+                await self.sendable.wait(self.sendable_in() if self.is_open else None)
 
-    async def _read(self, call: grpc.aio.StreamStreamCall[Request, Response], address: str) -> Cause:
+    async def _read(self, call: grpc.aio.StreamStreamCall[Request, Response], route: Connection) -> Cause:
+        address = route.address
         try:
             # Unlike read(), iteration yields the responses that came before a failure.
             async for response in call:
                 self.is_open = True
+                route.note_received()
                 self.router.note_accepted()
                 if cause := self.on_response(response):
                     return cause
@@ -127,12 +147,15 @@ class Stream(ABC, Generic[Request, Response]):
         return unavailable(f"{address} ended the stream")
 
     async def _better_route(self, route: Connection) -> Cause:
-        """Returns when another node leads, even if a node that forwards has not heard of that."""
-        leader, loop = self.router.leader(self.shard), asyncio.get_running_loop()
+        """Returns when the node is silent or another one leads, even if a node that forwards has not heard of that."""
+        leader, loop = self._leadership[0], asyncio.get_running_loop()
         node_id, overdue = route.node_id, loop.time() + _FORWARDED_WITHIN * (1 + self.attempt // 4)
         while True:
             now = self.router.leader(self.shard)
-            if leader and now and now != leader:
+            if route.should_be_left() or leader and now and now != leader:
+                return MOVED
+            # A node that was tried during the election may be the one that is cut off.
+            if not leader and not self.is_open and now != node_id and self.router.to_leader(self.shard):
                 return MOVED
             leader = now or leader
             is_forwarded = node_id != leader
