@@ -1,6 +1,10 @@
 //! Reads a queue without consuming from it, up to its end or for as long as the caller likes.
 
-use std::{collections::VecDeque, pin::Pin, time::SystemTime};
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    time::{Duration, SystemTime},
+};
 
 use futures::{
     Stream, StreamExt, TryStreamExt, future,
@@ -21,6 +25,7 @@ use crate::{
     message::{BatchReader, Message, Provenance},
     position::Position,
     retry::Backoff,
+    routing::Route,
     topology::Topology,
     unary::{self, malformed},
     wire_time::wall_time,
@@ -279,6 +284,7 @@ struct BrowseSession {
 
 struct OpenStream {
     responses: Streaming<node::BrowseResponse>,
+    route: Route,
     /// The address of the leader when the stream was opened.
     leader_address: Option<String>,
 }
@@ -298,14 +304,14 @@ impl BrowseSession {
             parked_group: self.parked_by.clone().unwrap_or_default(),
             ..node::BrowseRequest::default()
         };
-        let responses = self
+        let (responses, route) = self
             .client
-            .call(Repeat::Reads, Some(self.shard), |channel| {
+            .call_with_route(Duration::ZERO, Repeat::Reads, Some(self.shard), |channel| {
                 let request = request.clone();
                 async move { unary::broker(channel).browse(request).await }
             })
             .await?;
-        self.opened = Some(OpenStream { responses, leader_address });
+        self.opened = Some(OpenStream { responses, route, leader_address });
         Ok(())
     }
 
@@ -352,6 +358,9 @@ impl BrowseSession {
                     Ok(None) if self.follow => return Err(unavailable("the node ended the stream")),
                     response => return response.map_err(|status| Error::from_status(&status)),
                 },
+                cause = opened.route.broken(self.client.router(), Some(self.shard)), if self.follow => {
+                    return Err(Error::from_cause(cause));
+                }
                 // A node that no longer leads may not hear of new messages.
                 _ = self.topology.changed(), if self.follow => {
                     let leader = self.client.router().leader_address(self.shard);

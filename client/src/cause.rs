@@ -43,6 +43,11 @@ impl Cause {
         Self::new(Code::DeadlineExceeded, Reason::Unspecified, format!("{address} did not answer in time"))
     }
 
+    /// Marks a failure that came before the request left this machine.
+    pub(crate) fn before_sending(self) -> Self {
+        Self { never_sent: true, ..self }
+    }
+
     /// Reads the status that a node, or the connection to it, returned.
     pub(crate) fn from_status(status: &Status) -> Self {
         if let Some(cause) = NotSent::cause_in(status) {

@@ -19,7 +19,7 @@ use crate::{
     error::{Cause, ConnectError, Error},
     long_poll::LongPolls,
     retry::Backoff,
-    routing::{Channel, Router, WATCHED_NODES},
+    routing::{Channel, Route, Router, WATCHED_NODES, monitor},
     topology::Topology,
 };
 
@@ -56,8 +56,19 @@ pub(crate) enum Repeat {
     Reads,
     /// Doing it twice has the same effect as doing it once.
     Always,
+    /// Like `Always`, but it discards messages. A first attempt that arrives late would discard newer ones too, so it
+    /// gets the whole timeout.
+    AfterTimeout,
+    /// Only if it certainly did not happen, or its route is broken. A lost answer only delays messages.
+    IfNotDoneOrBroken,
     /// Only if it certainly did not happen.
     IfNotDone,
+}
+
+/// Why one attempt of a call has failed.
+struct Failure {
+    cause: Cause,
+    is_route_broken: bool,
 }
 
 impl Client {
@@ -68,13 +79,15 @@ impl Client {
     pub async fn topology(&self) -> Result<Topology, Error> {
         let router = &self.inner.router;
         let deadline = Instant::now() + self.inner.timeouts.request;
-        let mut backoff = Backoff::default();
+        let (mut backoff, mut turn) = (Backoff::default(), 0);
         loop {
-            let error = match router.ask_on(router.any(backoff.attempt()), None).await {
+            let route = router.any(turn);
+            let error = match router.ask_on(route.clone(), None).await {
                 Ok(topology) => return Ok(topology),
                 Err(cause) => Error::from_cause(cause),
             };
             let delay = backoff.next_delay(rand::random());
+            turn = router.turn_after(&route, error.cause(), backoff.attempt());
             if Instant::now() + delay >= deadline || !error.is_retryable() {
                 return Err(error);
             }
@@ -109,7 +122,8 @@ impl Client {
         security: Security,
     ) -> Result<Self, ConnectError> {
         let router = Arc::new(Router::connect(servers, timeouts, Arc::new(security)).await?);
-        let watchers = (0..WATCHED_NODES).map(|_| tokio::spawn(Arc::clone(&router).watch())).collect();
+        let watchers = (0..WATCHED_NODES).map(|_| tokio::spawn(Arc::clone(&router).watch()));
+        let watchers = watchers.chain([tokio::spawn(monitor(Arc::clone(&router)))]).collect();
         Ok(Self { inner: Arc::new(Inner { router, timeouts, watchers, long_polls: LongPolls::default() }) })
     }
 
@@ -201,22 +215,40 @@ impl Client {
         F: Fn(Channel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        Ok(self.call_with_route(extra, repeat, shard, call).await?.0)
+    }
+
+    /// Like [`Client::call_with_extra_time`], and also returns the route on which the answer came.
+    pub(crate) async fn call_with_route<T, F, Fut>(
+        &self,
+        extra: Duration,
+        repeat: Repeat,
+        shard: Option<ShardId>,
+        call: F,
+    ) -> Result<(T, Route), Error>
+    where
+        F: Fn(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let router = self.router();
+        let leader = || shard.and_then(|shard| router.leader(shard));
         let deadline = Instant::now() + self.inner.timeouts.request + extra;
-        let mut backoff = Backoff::default();
+        let (mut backoff, mut turn) = (Backoff::default(), 0);
         let mut unknown: Option<Cause> = None;
         let mut told: Option<Cause> = None;
         loop {
-            let renewals = self.router().security().renewals();
-            let route = self.router().route_call(shard, backoff.attempt()).await;
-            let cause = match time::timeout(self.attempt_timeout() + extra, call(route.channel)).await {
-                Ok(Ok(answer)) => {
-                    self.router().note_accepted();
-                    return Ok(answer.into_inner());
-                }
-                Ok(Err(status)) => Cause::of_node(&route.address, &status),
-                Err(_) => Cause::no_answer(&route.address),
-            };
-            if self.router().security().is_renewed_since(renewals, &cause) && Instant::now() < deadline {
+            let (renewals, former_leader) = (router.security().renewals(), leader());
+            let route = router.route_call(shard, turn).await;
+            let answer = Box::pin(call(route.channel.clone()));
+            let Failure { cause, is_route_broken } =
+                match self.attempt(extra, repeat, shard, &route, answer).await {
+                    Ok(answer) => {
+                        router.note_accepted();
+                        return Ok((answer.into_inner(), route));
+                    }
+                    Err(failure) => failure,
+                };
+            if router.security().is_renewed_since(renewals, &cause) && Instant::now() < deadline {
                 continue;
             }
             let not_done = repeat == Repeat::Reads || cause.is_certainly_not_done();
@@ -224,7 +256,12 @@ impl Client {
                 unknown = Some(cause.clone().after(told.as_ref()));
             }
             let delay = backoff.next_delay(rand::random());
-            let may_repeat = not_done || repeat == Repeat::Always;
+            turn = match shard {
+                None if cause.is_retryable() => router.turn_after(&route, &cause, backoff.attempt()),
+                _ => turn + 1,
+            };
+            let may_repeat =
+                not_done || is_route_broken || matches!(repeat, Repeat::Always | Repeat::AfterTimeout);
             let telling = cause.clone().or_rather(told);
             if !may_repeat || !telling.is_retryable() || Instant::now() + delay >= deadline {
                 return Err(match unknown {
@@ -234,7 +271,36 @@ impl Client {
                 });
             }
             told = Some(telling);
-            time::sleep(delay).await;
+            let new_leader =
+                router.wait_until(|| leader().is_some_and(|leader| Some(leader) != former_leader));
+            if time::timeout(delay, new_leader).await.is_ok() {
+                backoff.reset();
+                turn = 0;
+            }
+        }
+    }
+
+    /// Makes a call on one route, and waits as long as `repeat` asks for. Nothing is sent before `answer` is polled.
+    async fn attempt<T>(
+        &self,
+        extra: Duration,
+        repeat: Repeat,
+        shard: Option<ShardId>,
+        route: &Route,
+        answer: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Failure> {
+        let router = self.router();
+        let failed = |cause| Failure { cause, is_route_broken: false };
+        let may_leave = !matches!(repeat, Repeat::AfterTimeout | Repeat::IfNotDone);
+        if !may_leave {
+            Box::pin(route.verify(router, shard)).await.map_err(failed)?;
+        }
+        tokio::select! {
+            biased;
+            answer = answer => answer.map_err(|status| failed(Cause::of_node(&route.address, &status))),
+            () = time::sleep(self.attempt_timeout() + extra) => Err(failed(Cause::no_answer(&route.address))),
+            cause = route.broken(router, shard), if may_leave => Err(Failure { cause, is_route_broken: true }),
+            cause = route.dead(router), if repeat == Repeat::IfNotDone => Err(failed(cause)),
         }
     }
 }

@@ -21,6 +21,8 @@ pub(crate) struct RouteWatch {
     leader: Option<NodeId>,
     /// The changes of the topology. Kept between calls, of which a stream makes one for each response.
     changes: Option<WhenWoken<BoxStream<'static, ()>>>,
+    /// Resolves when the route is broken.
+    broken: WhenWoken<BoxFuture<'static, ()>>,
     /// A pending check whether the leader can be reached from here.
     asked: Option<BoxFuture<'static, bool>>,
     /// Whether it was reported already that the leader can be reached.
@@ -33,6 +35,8 @@ pub(crate) enum BetterRoute {
     /// The stream ends at a node that is no longer the leader, so it is worthless, even if another node forwards it:
     /// that node may not have heard of the new leader.
     NewLeader,
+    /// The node of the stream is out of reach, and another one is not.
+    Detour,
     /// The stream is forwarded to the leader, which can be reached directly. The stream works, so it can be left at any
     /// time.
     Direct,
@@ -41,7 +45,11 @@ pub(crate) enum BetterRoute {
 impl RouteWatch {
     pub(crate) fn new(client: &Client, shard: ShardId, route: &Route) -> Self {
         let leader = if route.is_leader { route.node } else { client.router().leader(shard) };
-        Self { node: route.node, leader, changes: None, asked: None, is_direct_reported: false }
+        let (client, watched) = (client.clone(), route.clone());
+        let broken = WhenWoken::new(
+            async move { drop(watched.broken(client.router(), Some(shard)).await) }.fuse().boxed(),
+        );
+        Self { node: route.node, leader, broken, changes: None, asked: None, is_direct_reported: false }
     }
 
     /// Waits until there is a better route. If the stream is forwarded, each change of the topology triggers a check
@@ -69,6 +77,7 @@ impl RouteWatch {
                         _ => {}
                     }
                 }
+                () = &mut self.broken => return BetterRoute::Detour,
                 Some(answers) = OptionFuture::from(self.asked.as_mut()) => {
                     self.asked = None;
                     if answers {
@@ -126,6 +135,7 @@ mod tests {
                 node: Some(NodeId::new(1)),
                 leader: leader_then,
                 changes: None,
+                broken: WhenWoken::new(std::future::pending().boxed()),
                 asked: None,
                 is_direct_reported: false,
             };

@@ -3,15 +3,19 @@
 
 mod bootstrap;
 mod connection;
+mod detector;
+mod monitor;
 mod pool;
+mod reachability;
+mod route;
 mod socket;
+mod traffic;
 mod watcher;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
 };
 
 use futures::future::{self, Either};
@@ -30,8 +34,9 @@ use self::{
     bootstrap::Answer,
     connection::Connection,
     pool::{HEAD_START, Pool},
+    reachability::Reachability,
 };
-pub(crate) use self::{connection::Channel, watcher::WATCHED_NODES};
+pub(crate) use self::{connection::Channel, monitor::monitor, route::Route, watcher::WATCHED_NODES};
 use crate::{
     config::{Security, Servers, Timeouts},
     credentials::Credentials,
@@ -39,14 +44,17 @@ use crate::{
     topology::Topology,
 };
 
-/// A node that forwards a stream and is silent for this long may have lost the leader, so another node is tried.
-const PASSED_ON_WITHIN: Duration = Duration::from_secs(1);
+/// Nodes that the cluster has lost get a turn from this many failures on, which take longer than an election.
+const LOST_NODES_FROM: u32 = 8;
+
+/// After this many failures a call for any node tries all nodes in turn, and no longer the preferred one.
+const PREFERRED_ATTEMPTS: u32 = 3;
 
 /// The most queues whose shard is remembered. Beyond that all are forgotten; a lookup costs one round trip.
 const QUEUES_REMEMBERED_MAX: usize = 4_096;
 
 /// The most consume streams of one shard that wait for their first response. Thousands that open at once, as after a
-/// failover, would all exceed [`PASSED_ON_WITHIN`] and start over together.
+/// failover, would all be [overdue](Route::overdue) and start over together.
 const OPENING_STREAMS_MAX: usize = 512;
 
 /// Knows the route to every shard.
@@ -56,6 +64,7 @@ pub(crate) struct Router {
     timeouts: Timeouts,
     security: Arc<Security>,
     topology: watch::Sender<Topology>,
+    reachability: Mutex<Reachability>,
     pool: Pool,
     shards: Mutex<BTreeMap<String, ShardId>>,
     /// For each shard by itself, so that a leader that hangs delays no other shard.
@@ -64,33 +73,6 @@ pub(crate) struct Router {
     watched: Mutex<BTreeSet<NodeId>>,
     /// Notified when a call succeeds.
     accepted: Notify,
-}
-
-/// A node to talk to.
-#[derive(Debug, Clone)]
-pub(crate) struct Route {
-    pub(crate) address: String,
-    /// `None` if no node can be reached: calls on `channel` then fail, and say why.
-    pub(crate) node: Option<NodeId>,
-    pub(crate) channel: Channel,
-    /// Whether the node leads the shard, as far as is known. Otherwise it forwards requests.
-    pub(crate) is_leader: bool,
-}
-
-impl Route {
-    fn new(Connection { address, node, channel, .. }: Connection, is_leader: bool) -> Self {
-        Self { address, node: Some(node), channel, is_leader }
-    }
-
-    /// Resolves when a forwarding node should have answered by now, and returns why to give it up. Never resolves for
-    /// the leader: other nodes tell when the leader does not answer.
-    pub(crate) async fn overdue(&self) -> Cause {
-        if self.is_leader {
-            return std::future::pending().await;
-        }
-        time::sleep(PASSED_ON_WITHIN).await;
-        Cause::unavailable("the node that should pass the stream on says nothing")
-    }
 }
 
 impl Router {
@@ -119,22 +101,36 @@ impl Router {
         for view in views {
             topology.learn(view);
         }
+        let reachability = Mutex::<Reachability>::default();
+        for (connection, view) in answers.iter().flatten() {
+            lock(&reachability).learn(connection.node, view);
+        }
         let topology = watch::Sender::new(topology);
         let pool = Pool::new(topology.clone(), timeouts, Arc::clone(&security));
         for (server, answer) in servers.given.iter().zip(answers) {
             pool.record(server, answer.map(|(connection, _)| connection), asked_at);
         }
         let (shards, opening, watched, accepted) = Default::default();
-        Self { servers, timeouts, security, topology, pool, shards, opening, watched, accepted }
+        Self { servers, timeouts, security, topology, reachability, pool, shards, opening, watched, accepted }
     }
 
     pub(crate) fn security(&self) -> &Security {
         &self.security
     }
 
-    /// Returns a receiver that is notified of every change of nodes and leaders, and of every new connection.
+    /// Returns a receiver that is notified of every change of nodes and leaders, and of every connection that is new,
+    /// falls silent or recovers.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Topology> {
         self.topology.subscribe()
+    }
+
+    /// Waits until a condition on leaders, nodes or connections holds.
+    pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool) {
+        let mut changes = self.subscribe();
+        while !condition() {
+            // The router holds the sender.
+            let _ = changes.changed().await;
+        }
     }
 
     pub(crate) fn leader(&self, shard: ShardId) -> Option<NodeId> {
@@ -153,10 +149,14 @@ impl Router {
         let may_forward = attempt >= forward_from;
         let failures = attempt.saturating_sub(forward_from);
         match leader.and_then(|leader| self.connection_to(leader)) {
-            Some(leader) if !may_forward || attempt.is_multiple_of(2) => Some(Route::new(leader, true)),
+            Some(leader) if !may_forward || attempt.is_multiple_of(2) => Some(Route::new(self, leader, true)),
             // The leader takes every other turn.
             Some(leader) => Some(self.in_turn(failures / 2, attempt, Some(&leader.address))),
-            None if attempt + 1 < forward_from => None,
+            None if attempt + 1 < forward_from
+                && !leader.is_some_and(|leader| self.is_silent_only_here(leader)) =>
+            {
+                None
+            }
             None => {
                 let address = leader.and_then(|leader| self.advertised(leader));
                 let has_head_start = address.is_some_and(|address| self.pool.has_head_start(&address));
@@ -189,6 +189,13 @@ impl Router {
         self.in_turn(attempt, attempt, None)
     }
 
+    /// Notes that a call for any node has failed for the `attempt`th time. Returns what to pass to [`Self::any`] next.
+    pub(crate) fn turn_after(&self, route: &Route, cause: &Cause, attempt: u32) -> u32 {
+        self.dial_all();
+        // A demotion puts another node in front. Later calls go there too, and see what this one has done.
+        if route.demote_for(cause) && attempt < PREFERRED_ATTEMPTS { 0 } else { attempt }
+    }
+
     pub(crate) fn shard_of(&self, queue: &str) -> Option<ShardId> {
         lock(&self.shards).get(queue).copied()
     }
@@ -217,7 +224,8 @@ impl Router {
         if !node.reachable {
             return directly.await;
         }
-        let through_another = pin!(async { self.ask_on(self.any(0), Some(node.id)).await });
+        let through_another =
+            pin!(async { self.ask_on(self.in_turn(0, 0, Some(address)), Some(node.id)).await });
         match time::timeout(HEAD_START, &mut directly).await {
             Ok(Ok(view)) => Ok(view),
             Ok(Err(_)) => through_another.await,
@@ -232,38 +240,40 @@ impl Router {
     /// Asks a node for the topology on a connection to that very node, and remembers it.
     pub(crate) async fn ask_directly(&self, node: NodeId) -> Result<Topology, Cause> {
         let connection = match (self.connection_to(node), self.advertised(node)) {
-            (None, Some(address)) => self.pool.reach(&address).await.filter(|found| found.node == node),
+            (None, Some(address)) => {
+                self.pool.reach(&address).await.filter(|found| found.node == node && !found.is_silent())
+            }
             (connection, _) => connection,
         };
         let connection =
             connection.ok_or_else(|| Cause::unavailable(format!("node {node} is not connected")))?;
-        self.ask_on(Route::new(connection, false), None).await
+        self.ask_on(Route::new(self, connection, false), None).await
     }
 
     /// Asks the node of a route for its topology, or that of the node `asked`, and remembers it.
     pub(crate) async fn ask_on(&self, route: Route, asked: Option<NodeId>) -> Result<Topology, Cause> {
-        let Route { address, channel, .. } = route;
-        let mut request = Request::new(GetClusterRequest {});
-        if let Some(asked) = asked {
-            request.metadata_mut().insert(ASKED_NODE_METADATA, asked.get().into());
-        }
-        let answer = time::timeout(self.timeouts.attempt(), ClusterClient::new(channel).get_cluster(request))
-            .await
-            .map_err(|_| Cause::no_answer(&address))?
-            .map_err(|status| Cause::of_node(&address, &status))?;
+        let (address, mut cluster) = (&route.address, ClusterClient::new(route.channel.clone()));
+        let answer = tokio::select! {
+            biased;
+            answer = cluster.get_cluster(cluster_request(asked)) => answer,
+            () = time::sleep(self.timeouts.attempt()) => return Err(Cause::no_answer(address)),
+            cause = route.broken(self, None) => return Err(cause),
+        };
+        let answer = answer.map_err(|status| Cause::of_node(address, &status))?;
         let view = answer.into_inner().topology.unwrap_or_default();
         if asked.is_some_and(|asked| asked.get() != view.answering_node_id) {
             return Err(Cause::unavailable(format!("{address} is too old to pass the question on")));
         }
-        let view = Topology::from(view);
-        self.learn(&address, view.clone())?;
+        let (author, view) = (NodeId::new(view.answering_node_id), Topology::from(view));
+        self.learn(address, author, view.clone())?;
         Ok(view)
     }
 
     /// Takes over the view that came from `address`. It is checked again, for a proxy may send each call elsewhere.
-    fn learn(&self, address: &str, view: Topology) -> Result<(), Cause> {
+    fn learn(&self, address: &str, author: NodeId, view: Topology) -> Result<(), Cause> {
         self.pool.check_cluster(address, &view)?;
-        if self.topology.send_if_modified(|topology| topology.learn(view)) {
+        let is_news = lock(&self.reachability).learn(author, &view);
+        if self.topology.send_if_modified(|topology| topology.learn(view) || is_news) {
             self.log_in_ahead();
         }
         self.pool.prune(|| self.addresses());
@@ -278,10 +288,12 @@ impl Router {
         }
     }
 
-    /// Returns an open connection to a node: at the address that it advertises, or else through a given server. If
+    /// Returns a working connection to a node: at the address that it advertises, or else through a given server. If
     /// there is none, one may be there next time.
     fn connection_to(&self, node: NodeId) -> Option<Connection> {
-        let at = |address: &String| self.pool.get(address).filter(|connection| connection.node == node);
+        let at = |address: &String| {
+            self.pool.get(address).filter(|found| found.node == node && !found.is_silent())
+        };
         let advertised = self.advertised(node);
         advertised.as_ref().and_then(at).or_else(|| {
             advertised.iter().for_each(|address| self.pool.dial(address));
@@ -295,14 +307,14 @@ impl Router {
         if attempt > 0 || connections.is_empty() {
             self.dial_all();
         }
-        if connections.len() > 1 {
-            connections.retain(|connection| Some(connection.address.as_str()) != except);
+        if attempt < LOST_NODES_FROM {
+            prefer(&mut connections, |connection| !self.is_lost(connection.node));
         }
+        prefer(&mut connections, |connection| Some(connection.address.as_str()) != except);
         if connections.is_empty() {
-            let (address, channel) = (self.servers.given.join(", "), connection::to_nowhere(self.why_none()));
-            return Route { address, node: None, channel, is_leader: false };
+            return Route::to_nowhere(self.servers.given.join(", "), self.why_none());
         }
-        Route::new(connections.swap_remove(turn as usize % connections.len()), false)
+        Route::new(self, connections.swap_remove(turn as usize % connections.len()), false)
     }
 
     /// Returns why there is no connection. That may pass, unless the nodes refuse the client, or all given servers
@@ -341,17 +353,37 @@ impl Router {
         })
     }
 
-    /// Returns the open connections, those to try first in front: to nodes that the cluster can reach and, among these,
-    /// to given servers. The order is stable, so that one call sees what the one before has done.
+    /// Returns the open connections; silent ones only if there are no others. Those to try first are in front: to nodes
+    /// that the cluster reaches, that have not failed lately, and that were given. The order is stable, so that one
+    /// call sees what the one before has done.
     fn connections(&self) -> Vec<Connection> {
-        let mut connections: Vec<_> =
-            self.addresses().iter().filter_map(|address| self.pool.get(address)).collect();
-        let topology = self.topology.borrow();
-        connections.sort_by_key(|Connection { address, node, .. }| {
-            let is_reachable = topology.node(*node).is_some_and(|node| node.reachable);
-            (!is_reachable, !self.servers.given.contains(address), *node)
+        let mut connections = self.open_connections();
+        prefer(&mut connections, |connection| !connection.is_silent());
+        connections.sort_by_cached_key(|connection| {
+            let Connection { address, node, .. } = connection;
+            (self.is_lost(*node), connection.demoted_at(), !self.servers.given.contains(address), *node)
         });
         connections
+    }
+
+    fn open_connections(&self) -> Vec<Connection> {
+        self.addresses().iter().filter_map(|address| self.pool.get(address)).collect()
+    }
+
+    /// Returns the open connections to all other nodes.
+    fn alternatives_to(&self, node: NodeId) -> Vec<Connection> {
+        self.open_connections().into_iter().filter(|other| other.node != node).collect()
+    }
+
+    /// Whether the cluster cannot reach a node.
+    fn is_lost(&self, node: NodeId) -> bool {
+        lock(&self.reachability).is_lost(node)
+    }
+
+    /// Whether the cluster reaches a node that this client does not, so that there is no election to wait for.
+    fn is_silent_only_here(&self, node: NodeId) -> bool {
+        !self.is_lost(node)
+            && self.open_connections().iter().any(|found| found.node == node && found.is_silent())
     }
 
     fn dial_all(&self) {
@@ -384,12 +416,31 @@ impl Router {
     }
 }
 
+/// Keeps only the preferred connections, if there are any.
+fn prefer(connections: &mut Vec<Connection>, is_preferred: impl Fn(&Connection) -> bool) {
+    let (preferred, others): (Vec<_>, Vec<_>) = connections.drain(..).partition(is_preferred);
+    *connections = if preferred.is_empty() { others } else { preferred };
+}
+
+/// Returns a request for the topology, to be passed on to the node `asked`.
+fn cluster_request(asked: Option<NodeId>) -> Request<GetClusterRequest> {
+    let mut request = Request::new(GetClusterRequest {});
+    if let Some(asked) = asked {
+        request.metadata_mut().insert(ASKED_NODE_METADATA, asked.get().into());
+    }
+    request
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use futures::FutureExt as _;
+
     use super::*;
     use crate::topology::{Node, samples};
 
@@ -427,7 +478,7 @@ mod tests {
     async fn streams_go_to_the_leader_first_then_to_the_others_in_turn() {
         let router = router(Some(2));
         let tried: Vec<_> = (0..8).map(|attempt| route(&router, attempt, 1).unwrap()).collect();
-        assert_eq!(tried, ["node:2", GIVEN, "node:2", "node:3", "node:2", "node:1", "node:2", GIVEN]);
+        assert_eq!(tried, ["node:2", GIVEN, "node:2", "node:3", "node:2", GIVEN, "node:2", "node:3"]);
     }
 
     #[tokio::test]
@@ -449,8 +500,44 @@ mod tests {
     #[tokio::test]
     async fn given_servers_are_tried_first_and_unreachable_nodes_last() {
         let router = router(None);
-        let tried: Vec<_> = (0..4).map(|attempt| router.any(attempt).address).collect();
-        assert_eq!(tried, [GIVEN, "node:2", "node:3", "node:1"]);
+        let tried = |from| [0, 1, 2, 3].map(|attempt| router.any(from + attempt).address);
+        assert_eq!(tried(0), [GIVEN, "node:2", "node:3", GIVEN]);
+        assert_eq!(tried(LOST_NODES_FROM), [GIVEN, "node:2", "node:3", "node:1"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_was_unavailable_is_not_preferred_for_a_while() {
+        let router = router(None);
+        let turn = router.turn_after(&router.any(0), &Cause::unavailable("it is sick"), 1);
+        assert_eq!([turn, 0].map(|turn| router.any(turn).address), ["node:2"; 2]);
+        time::advance(Duration::from_secs(60)).await;
+        assert_eq!(router.any(0).address, GIVEN);
+    }
+
+    #[tokio::test]
+    async fn a_silent_leader_is_bypassed_at_once_unless_all_nodes_are_silent() {
+        let router = router(Some(2));
+        let direct = router.route(SHARD, 0, 1).unwrap();
+        let is_broken = || direct.broken(&router, Some(SHARD)).now_or_never().is_some();
+        assert!(!is_broken());
+        router.pool.get("node:2").unwrap().set_silent(true);
+        assert!(is_broken());
+        assert!(direct.dead(&router).now_or_never().is_none(), "a call that cannot be repeated waits");
+        assert!((0..12).all(|attempt| route(&router, attempt, PATIENT).unwrap() != "node:2"));
+        router.open_connections().iter().for_each(|connection| connection.set_silent(true));
+        assert!(!is_broken() && router.any(0).node.is_some());
+    }
+
+    #[tokio::test]
+    async fn the_route_to_a_lost_leader_breaks_when_another_node_leads() {
+        let router = router(Some(1));
+        let direct = router.route(SHARD, 0, 1).unwrap();
+        let mut broken = pin!(direct.broken(&router, Some(SHARD)));
+        assert!(broken.as_mut().now_or_never().is_none());
+        let later =
+            Topology { shards: vec![samples::shard(SHARD, Some(2), 2)], ..router.topology.borrow().clone() };
+        router.learn(GIVEN, NodeId::new(3), later).unwrap();
+        assert!(broken.now_or_never().is_some());
     }
 
     #[tokio::test]
@@ -483,17 +570,15 @@ mod tests {
         later.shards[0].leader = Some(NodeId::new(3));
         later.shards[0].term = 2;
         let foreign = Topology { cluster_id: "other".into(), ..later.clone() };
-        assert_eq!(router.learn(GIVEN, foreign).unwrap_err().reason, Reason::WrongCluster);
+        assert_eq!(router.learn(GIVEN, NodeId::new(3), foreign).unwrap_err().reason, Reason::WrongCluster);
         assert!(!changes.has_changed().unwrap());
-        router.learn(GIVEN, later).unwrap();
+        router.learn(GIVEN, NodeId::new(3), later).unwrap();
         assert!(changes.has_changed().unwrap());
         assert_eq!(route(&router, 0, 1).unwrap(), "node:3");
     }
 
     #[tokio::test]
     async fn streams_of_one_shard_open_in_waves_and_delay_no_other_shard() {
-        use futures::FutureExt as _;
-
         let router = router_with(Some(2), &[2]);
         let permit = |shard| tokio::task::unconstrained(router.opening_permit(shard)).now_or_never();
         let mut opening: Vec<_> = (0..2 * OPENING_STREAMS_MAX).map_while(|_| permit(SHARD)).collect();

@@ -8,7 +8,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
 };
 use skein_proto::broker::Reason;
-use tokio::{io::BufReader, net::TcpStream};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::Code;
 
@@ -104,11 +104,11 @@ impl Tls {
     }
 
     /// Performs the handshake with the node at `address`.
-    pub(crate) async fn handshake(
+    pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         address: &str,
-        tcp: TcpStream,
-    ) -> Result<TlsStream<BufReader<TcpStream>>, Cause> {
+        tcp: S,
+    ) -> Result<TlsStream<BufReader<S>>, Cause> {
         let host = self.server_name.as_deref().unwrap_or_else(|| host_of(address));
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| failed(format!("{host:?} is not a name that a certificate can have")))?;

@@ -233,8 +233,8 @@ impl Client {
 
     /// Takes up to `messages_max` messages for `group`, and waits up to `wait` for the first one. Each is leased until
     /// it is settled with [`Client::settle`] or its lease runs out. Returns an empty list if no message arrives in
-    /// time. If an answer is lost, the call is not repeated internally: the messages in that answer are delivered again
-    /// after their leases.
+    /// time. If the node falls silent, the call goes on through another one; after any other loss of an answer it
+    /// fails. The messages in a lost answer are delivered again after their leases.
     ///
     /// # Errors
     /// When the queue does not exist, or the cluster does not answer.
@@ -262,8 +262,13 @@ impl Client {
             };
             let extra = rest.min(wait_max).saturating_sub(usual_wait);
             let answer = self
-                .call_with_extra_time(extra, Repeat::IfNotDone, Some(shard), |channel| {
-                    let request = request.clone();
+                .call_with_extra_time(extra, Repeat::IfNotDoneOrBroken, Some(shard), |channel| {
+                    // A repeated call waits only for the time that is left.
+                    let rest_ms = duration_ms(deadline.saturating_duration_since(Instant::now()));
+                    let request = node::ReceiveRequest {
+                        wait_ms: request.wait_ms.min(rest_ms.saturating_add(1)),
+                        ..request.clone()
+                    };
                     async move { broker(channel).receive(request).await }
                 })
                 .await?;

@@ -174,7 +174,7 @@ impl Session {
                 },
                 cause = &mut overdue => return cause,
                 better = route_watch.better(&self.client, &mut self.topology, self.shard) => match better {
-                    BetterRoute::NewLeader => return self.moved(),
+                    BetterRoute::NewLeader | BetterRoute::Detour => return self.moved(),
                     BetterRoute::Direct => has_direct_route = true,
                 },
             }
@@ -200,7 +200,7 @@ impl Session {
                 }
                 cause = &mut overdue, if !is_open => return cause,
                 better = route_watch.better(&self.client, &mut self.topology, self.shard) => match better {
-                    BetterRoute::NewLeader => return self.moved(),
+                    BetterRoute::NewLeader | BetterRoute::Detour => return self.moved(),
                     BetterRoute::Direct => has_direct_route = true,
                 },
             }
@@ -210,7 +210,7 @@ impl Session {
     fn moved(&mut self) -> Cause {
         // The current leader is then tried first, and directly.
         self.backoff.reset();
-        unavailable("another node leads the queue now")
+        unavailable("another node serves the queue now")
     }
 
     fn on_response(&mut self, response: node::ConsumeResponse) {

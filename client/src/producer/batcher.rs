@@ -14,7 +14,10 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use self::scope::{Scope, scope_of};
-use super::confirm::{BatchOutcome, BatchSlot, Confirm, Placement};
+use super::{
+    confirm::{BatchOutcome, BatchSlot, Confirm, Placement},
+    pacer::{PACED_BATCHES, Pacer},
+};
 use crate::{
     error::{Cause, ConfirmError, SendError},
     message::{BatchReader, EncodableMessage},
@@ -23,7 +26,7 @@ use crate::{
 
 /// While fewer batches than this are in flight, a message is sent at once: one batch can travel while the other is
 /// written. Otherwise messages gather until a confirm arrives or there are [`BATCH_WORTH_BYTES`]; a few large batches
-/// cost less.
+/// cost less. Where confirms come from far away, the [`Pacer`] ends that wait sooner.
 const EAGER_BATCHES_IN_FLIGHT: usize = 2;
 
 /// This many bytes are worth a batch of their own while others are in flight.
@@ -84,6 +87,9 @@ pub(super) struct Batcher {
     part_count: usize,
     /// The batch that is being filled, behind all others.
     open: Option<OpenBatch>,
+    pub(super) pacer: Pacer,
+    /// Whether the pacer's interval has passed since the last batch was sent.
+    is_due: bool,
     window_bytes_used: usize,
     window_messages_used: usize,
     /// The size of the buffer for the next batch, so that it seldom has to grow.
@@ -149,6 +155,8 @@ impl Batcher {
             in_flight_count: 0,
             part_count: 0,
             open: None,
+            pacer: Pacer::default(),
+            is_due: false,
             window_bytes_used: 0,
             window_messages_used: 0,
             buffer_bytes: BUFFER_BYTES_MIN,
@@ -241,6 +249,7 @@ impl Batcher {
     pub(super) fn begin_stream(&mut self) -> (u64, ProducerId) {
         self.end_stream();
         (self.is_stream_open, self.is_stream_served) = (false, false);
+        self.pacer = Pacer::default();
         let in_flight_count = std::mem::take(&mut self.in_flight_count);
         self.batches.iter_mut().take(in_flight_count).for_each(|batch| batch.was_sent = true);
         (self.stream, self.producer_id)
@@ -278,7 +287,18 @@ impl Batcher {
         let sequence = Sequence::new(self.first_sequence.get() + self.in_flight_count as u64);
         let bytes = self.batches[self.in_flight_count].bytes.clone();
         self.in_flight_count += 1;
+        self.is_due = false;
         Some((sequence, bytes))
+    }
+
+    /// Returns after how long the next batch [is due](Self::note_due), if it would otherwise wait for a confirm.
+    pub(super) fn due_after(&self) -> Option<Duration> {
+        self.pacer.interval().filter(|_| self.in_flight_count >= EAGER_BATCHES_IN_FLIGHT)
+    }
+
+    /// Lets the next batch leave, however small it is.
+    pub(super) const fn note_due(&mut self) {
+        self.is_due = true;
     }
 
     /// Remembers the waker to use when there is something to send.
@@ -502,10 +522,11 @@ impl Batcher {
         let open_bytes = self.open.as_ref().map_or(0, |open| open.bytes.len());
         let has_sealed = self.in_flight_count < self.batches.len();
         let in_flight_max = if self.part_count > 0 { 1 } else { limits::PRODUCER_BATCHES_IN_FLIGHT_MAX };
+        let eager_max = EAGER_BATCHES_IN_FLIGHT + if self.is_due { PACED_BATCHES as usize } else { 0 };
         self.in_flight_count < in_flight_max
             && (has_sealed
                 || open_bytes >= BATCH_WORTH_BYTES
-                || open_bytes > 0 && self.in_flight_count < EAGER_BATCHES_IN_FLIGHT)
+                || open_bytes > 0 && self.in_flight_count < eager_max)
     }
 
     fn seal(&mut self) {

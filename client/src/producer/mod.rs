@@ -3,6 +3,7 @@
 mod batcher;
 mod confirm;
 mod error;
+mod pacer;
 mod partition_stream;
 mod partitioner;
 mod rate_quota;

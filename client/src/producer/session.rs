@@ -11,13 +11,13 @@ use std::{
 use futures::Stream;
 use skein_proto::{
     broker::Reason,
-    ids::{ProducerId, ShardId},
+    ids::{ProducerId, Sequence, ShardId},
     node::{self, publish_request::Request},
     runtime::WhenWoken,
 };
 use tokio::{
     sync::watch,
-    time::{self, Instant},
+    time::{self, Instant, Sleep},
 };
 use tonic::{Code, Status};
 
@@ -214,8 +214,10 @@ impl Session {
                 self.shard = ShardId::new(opened.shard_id);
                 self.client.router().remember_shard(&self.destination.name, self.shard);
             }
-            if !response.confirms.is_empty() {
-                batcher.note_progress(Instant::now());
+            if let Some(last) = response.confirms.last() {
+                let now = Instant::now();
+                batcher.note_progress(now);
+                batcher.pacer.note_confirmed(Sequence::new(last.sequence), now);
             }
             let taken =
                 response.confirms.iter().try_for_each(|confirm| batcher.confirm(confirm, &mut settled));
@@ -323,6 +325,8 @@ struct Requests {
     shared: Arc<Shared>,
     stream: u64,
     open: Option<node::PublishOpen>,
+    /// Ends when the next batch need not wait for a confirm any longer.
+    due: Option<Pin<Box<Sleep>>>,
 }
 
 impl Requests {
@@ -338,7 +342,7 @@ impl Requests {
             to_topic,
             queue_id,
         };
-        Self { shared, stream, open: Some(open) }
+        Self { shared, stream, open: Some(open), due: None }
     }
 }
 
@@ -350,13 +354,19 @@ impl Stream for Requests {
         if let Some(open) = self.open.take() {
             return request(Request::Open(open));
         }
-        let mut batcher = self.shared.lock();
-        if !batcher.is_current(self.stream) || batcher.is_finished() {
+        let Self { shared, stream, due, .. } = &mut *self;
+        let mut batcher = shared.lock();
+        if !batcher.is_current(*stream) || batcher.is_finished() {
             return Poll::Ready(None);
+        }
+        if due.take_if(|due| due.as_mut().poll(cx).is_ready()).is_some() {
+            batcher.note_due();
         }
         let next = if batcher.awaits_opening() { None } else { batcher.next_to_send() };
         match next {
             Some((sequence, batch)) => {
+                batcher.pacer.note_sent(sequence, Instant::now);
+                *due = batcher.due_after().map(|interval| Box::pin(time::sleep(interval)));
                 request(Request::Batch(node::PublishBatch { sequence: sequence.get(), batch, routed: None }))
             }
             None => {

@@ -1,6 +1,6 @@
 //! Finds out from the given servers which cluster is meant.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{self, Instant};
@@ -13,6 +13,10 @@ use crate::{
     retry::Backoff,
     topology::Topology,
 };
+
+/// How much longer than the others a server may take that they advertise as one of their nodes. It hardly belongs to
+/// another cluster, and if its host has vanished, every new client waits this long.
+const MEMBER_WAIT: Duration = Duration::from_millis(200);
 
 /// The result of asking one server.
 pub(super) type Answer = Result<(Connection, Topology), Cause>;
@@ -65,10 +69,11 @@ async fn ask_all(
     security: &Arc<Security>,
     mut deadline: Instant,
 ) {
-    let mut asked = FuturesUnordered::new();
+    let (mut asked, mut pending, asked_at) = (FuturesUnordered::new(), Vec::new(), Instant::now());
     for (place, server) in servers.iter().enumerate() {
         if !answers[place].as_ref().is_err_and(Cause::bars_connection) {
             answers[place] = Err(Cause::no_answer(server));
+            pending.push(server);
             asked.push(async move { (place, ask(server, timeouts, security).await) });
         }
     }
@@ -77,6 +82,11 @@ async fn ask_all(
             deadline = deadline.min(Instant::now() + timeouts.connect);
         }
         answers[place] = answer;
+        pending.retain(|server| **server != servers[place]);
+        let nodes = || answers.iter().flatten().flat_map(|(_, view)| &view.nodes);
+        if pending.iter().all(|server| nodes().any(|node| node.grpc_address == **server)) {
+            deadline = deadline.min(Instant::now() + asked_at.elapsed() + MEMBER_WAIT);
+        }
     }
 }
 

@@ -5,7 +5,9 @@
 
 use std::{
     error::Error,
-    sync::Arc,
+    future::poll_fn,
+    pin::Pin,
+    sync::{Arc, Mutex},
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -19,16 +21,21 @@ use skein_proto::{
     limits,
     runtime::Coalescing,
 };
-use tokio::time;
+use tokio::time::{self, Instant};
 use tonic::{
     Request, Status,
-    codegen::Service,
+    body::Body,
+    codegen::{Body as _, Service, http},
     metadata::AsciiMetadataValue,
     service::{Interceptor, interceptor::InterceptedService},
     transport::{self, Endpoint, Uri},
 };
 
-use super::socket::{Socket, SocketState};
+use super::{
+    lock,
+    socket::{Socket, SocketState},
+    traffic::Traffic,
+};
 use crate::{
     cause::{Cause, NotSent},
     config::{Security, Timeouts},
@@ -44,6 +51,15 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest TLS handshake: as long as a connection may be silent.
 const HANDSHAKE_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_add(KEEPALIVE_TIMEOUT);
+
+/// How long calls for any node avoid one that has failed: longer than a node usually takes to recover or restart.
+const DEMOTED_FOR: Duration = Duration::from_secs(30);
+
+/// Every release answers this call from memory, and without a login.
+const PROBE_PATH: &str = "/grpc.health.v1.Health/Check";
+
+/// An empty message in gRPC's framing.
+const PROBE_BODY: &str = "\0\0\0\0\0";
 
 /// The gRPC channel for calls.
 pub(crate) type Channel = InterceptedService<transport::Channel, CallMetadata>;
@@ -81,6 +97,26 @@ pub(super) struct Connection {
     pub(super) node: NodeId,
     pub(super) channel: Channel,
     socket: Arc<SocketState>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    route_count: usize,
+    is_monitored: bool,
+    /// A silent connection stays open for the calls that cannot be repeated, and to see when it works again.
+    is_silent: bool,
+    demoted_at: Option<Instant>,
+}
+
+/// Makes a connection count as in use until it is dropped.
+#[derive(Debug)]
+pub(super) struct InUse(pub(super) Connection);
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        lock(&self.0.state).route_count -= 1;
+    }
 }
 
 impl Connection {
@@ -111,11 +147,66 @@ impl Connection {
         let view = answer.into_inner().topology.unwrap_or_default();
         metadata.cluster_id = view.cluster_id.parse().ok();
         let (node, channel) = (NodeId::new(view.answering_node_id), Channel::new(channel, metadata));
-        Ok((Self { address: address.to_owned(), node, channel, socket }, view.into()))
+        Ok((Self { address: address.to_owned(), node, channel, socket, state: Arc::default() }, view.into()))
     }
 
     pub(super) fn is_open(&self) -> bool {
         !self.socket.is_closed()
+    }
+
+    pub(super) fn traffic(&self) -> &Traffic {
+        &self.socket.traffic
+    }
+
+    pub(super) fn into_use(self) -> InUse {
+        lock(&self.state).route_count += 1;
+        self.traffic().activity.notify_one();
+        InUse(self)
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        lock(&self.state).route_count > 0
+    }
+
+    /// Returns `true` to the first caller only.
+    pub(super) fn begin_monitoring(&self) -> bool {
+        !std::mem::replace(&mut lock(&self.state).is_monitored, true)
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        lock(&self.state).is_silent
+    }
+
+    pub(super) fn set_silent(&self, is_silent: bool) {
+        self.demote();
+        lock(&self.state).is_silent = is_silent;
+    }
+
+    pub(super) fn demote(&self) {
+        lock(&self.state).demoted_at = Some(Instant::now());
+    }
+
+    /// Returns when the node last failed, if that still counts.
+    pub(super) fn demoted_at(&self) -> Option<Instant> {
+        lock(&self.state).demoted_at.filter(|at| at.elapsed() < DEMOTED_FOR)
+    }
+
+    /// Resolves when the other end has answered, whatever it says, or the connection has failed. tonic offers no way to
+    /// send a PING.
+    pub(super) async fn probe(&self) {
+        let request = http::Request::post(PROBE_PATH)
+            .version(http::Version::HTTP_2)
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .body(Body::new(PROBE_BODY.to_owned()))
+            .expect("its parts are constant and valid");
+        let mut channel = self.channel.clone();
+        if poll_fn(|cx| Service::<http::Request<Body>>::poll_ready(&mut channel, cx)).await.is_err() {
+            return;
+        }
+        let Ok(mut body) = channel.call(request).await.map(http::Response::into_body) else { return };
+        // Dropping an unread response would reset the stream.
+        while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {}
     }
 }
 
@@ -187,6 +278,12 @@ impl Connection {
     /// Returns a connection that counts as open, for tests of route selection.
     pub(super) fn sample(address: &str, node: u64) -> Self {
         let channel = to_nowhere(Cause::unavailable("it is a sample"));
-        Self { address: address.to_owned(), node: NodeId::new(node), channel, socket: Arc::default() }
+        Self {
+            address: address.to_owned(),
+            node: NodeId::new(node),
+            channel,
+            socket: Arc::default(),
+            state: Arc::default(),
+        }
     }
 }

@@ -15,6 +15,7 @@ use tokio::{
     net::TcpStream,
 };
 
+use super::traffic::{Metered, Traffic};
 use crate::{
     cause::Cause,
     tls::{self, Tls},
@@ -31,6 +32,7 @@ pub(super) struct Socket {
 pub(super) struct SocketState {
     address: String,
     is_closed: AtomicBool,
+    pub(super) traffic: Arc<Traffic>,
     /// TLS 1.3 refuses a client certificate after the handshake, and HTTP/2 does not pass that error on.
     tls_failure: OnceLock<Cause>,
 }
@@ -46,6 +48,7 @@ impl SocketState {
 
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
+        self.traffic.activity.notify_one();
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -64,6 +67,7 @@ impl Socket {
         tls: Option<Tls>,
         state: Arc<SocketState>,
     ) -> Result<Self, Cause> {
+        let tcp = Metered { tcp, traffic: Arc::clone(&state.traffic) };
         let stream: Pin<Box<dyn Stream>> = match tls {
             Some(tls) => Box::pin(tls.handshake(&state.address, tcp).await?),
             None => Box::pin(tcp),

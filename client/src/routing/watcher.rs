@@ -2,7 +2,10 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use skein_proto::broker::{Reason, WatchClusterRequest, cluster_client::ClusterClient};
+use skein_proto::{
+    broker::{Reason, WatchClusterRequest, cluster_client::ClusterClient},
+    ids::NodeId,
+};
 use tokio::time;
 
 use super::{Router, connection::Connection, lock};
@@ -83,7 +86,8 @@ impl Router {
         let opened = time::timeout(self.timeouts.connect, cluster.watch_cluster(WatchClusterRequest {}));
         let mut views = opened.await.map_err(|_| Cause::no_answer(address))?.map_err(failed)?.into_inner();
         while let Some(view) = views.message().await.map_err(failed)? {
-            self.learn(address, view.topology.unwrap_or_default().into())?;
+            let view = view.topology.unwrap_or_default();
+            self.learn(address, NodeId::new(view.answering_node_id), view.into())?;
             backoff.reset();
         }
         Err(Cause::unavailable("the node ended the stream"))

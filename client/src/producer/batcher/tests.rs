@@ -148,6 +148,22 @@ fn the_sender_of_an_ended_stream_can_be_woken() {
 }
 
 #[test]
+fn far_from_the_quorum_small_batches_leave_when_they_are_due() {
+    let (mut batcher, now) = (batcher(100), Instant::now());
+    batcher.pacer.note_sent(Sequence::FIRST, || now);
+    batcher.pacer.note_confirmed(Sequence::FIRST, now + Duration::from_millis(48));
+    for sequence in 1..=20 {
+        drop(push(&mut batcher, now));
+        if sequence > 2 {
+            assert!(sequences(&mut batcher).is_empty());
+            assert_eq!(batcher.due_after(), Some(Duration::from_millis(3)));
+            batcher.note_due();
+        }
+        assert_eq!(sequences(&mut batcher).pop(), (sequence <= 18).then_some(sequence));
+    }
+}
+
+#[test]
 fn enough_bytes_are_worth_a_batch() {
     let (mut batcher, now) = (batcher(100), Instant::now());
     batcher.limits.message_bytes = BATCH_WORTH_BYTES;
