@@ -51,10 +51,16 @@ pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
     );
     // Advisories are left out, because they need a database from the network.
     steps.extend(has_deny.then(|| cargo("deny", "deny --log-level error check licenses sources bans")));
+    let demo = |name, options: &str| {
+        anyhow::Ok(Step::new(name, Command::new(suite::planted_node()?), &format!("demo --json {options}")))
+    };
     steps.extend([
         xtask("test", "test")?,
         // Noticing a dead leader by timers, or by anything as slow, would take a second.
-        Step::new("demo", Command::new(suite::planted_node()?), "demo --seconds 20 --pause-max 700ms --json"),
+        demo("demo", "--seconds 13 --kill-every 4s --pause-max 700ms")?,
+        // These fail unless messages are confirmed while the fault lasts.
+        demo("freeze", "--fault freeze --seconds 2 --every 1s --rate 1000")?,
+        demo("cut-off", "--fault cut-off --seconds 2 --every 1s --rate 1000")?,
     ]);
     // At the lowest priority, the lints take only the processor time that the build and the tests leave.
     let log = target_dir()?.join("lints.log");

@@ -3,9 +3,10 @@
 mod protocol_port;
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io,
-    net::{Ipv4Addr, TcpListener, UdpSocket},
+    net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
     os::unix::process::{CommandExt as _, ExitStatusExt as _},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -53,11 +54,16 @@ pub(super) enum Ports {
     Any,
 }
 
+/// The addresses at which one node reaches another instead of directly, by the ids of both.
+pub(super) type Routes = BTreeMap<(u64, u64), SocketAddr>;
+
 /// A cluster whose processes end when it is dropped.
 pub(super) struct LocalCluster {
     dir: PathBuf,
     /// Whether the directory was made for this cluster, and is removed with it.
     temporary: bool,
+    /// Whether the kernel kills the nodes if this process is killed.
+    ends_with_parent: bool,
     nodes: Vec<LocalNode>,
     /// `None` unless the cluster is secure.
     login: Option<AdminLogin>,
@@ -106,6 +112,27 @@ impl LocalCluster {
         ports: Ports,
         is_secure: bool,
     ) -> anyhow::Result<Self> {
+        Self::configure(node_count, dir, ports, is_secure, &Routes::new())?.spawn()
+    }
+
+    /// Starts a temporary cluster whose nodes do not outlive the calling thread, even if they are frozen.
+    pub(super) fn start_for_faults(
+        node_count: u64,
+        is_secure: bool,
+        routes: &Routes,
+    ) -> anyhow::Result<Self> {
+        let mut cluster = Self::configure(node_count, None, Ports::Any, is_secure, routes)?;
+        cluster.ends_with_parent = true;
+        cluster.spawn()
+    }
+
+    fn configure(
+        node_count: u64,
+        dir: Option<&Path>,
+        ports: Ports,
+        is_secure: bool,
+        routes: &Routes,
+    ) -> anyhow::Result<Self> {
         if node_count == 0 || node_count.is_multiple_of(2) || node_count > 7 {
             bail!("a cluster has 1, 3, 5 or 7 nodes, not {node_count}");
         }
@@ -137,19 +164,23 @@ impl LocalCluster {
             nodes.iter().try_for_each(LocalNode::check_ports)?;
             nodes
         } else {
-            configure_nodes(&dir, node_count, if claim.is_some() { ports } else { Ports::Any }, is_secure)?
+            let ports = if claim.is_some() { ports } else { Ports::Any };
+            configure_nodes(&dir, node_count, ports, is_secure, routes)?
         };
         if ports == Ports::WellKnown {
             claim_protocol_ports(&mut nodes)?;
         }
         let login = is_secure_dir(&dir).then(|| AdminLogin::read(&secrets)).transpose()?;
         let claim = claim.filter(|_| nodes.iter().all(LocalNode::is_well_known));
-        let mut cluster = Self { dir, temporary, nodes, login, _lock: lock, _claim: claim };
-        for index in 0..cluster.nodes.len() {
-            cluster.nodes[index].spawn()?;
+        Ok(Self { dir, temporary, ends_with_parent: false, nodes, login, _lock: lock, _claim: claim })
+    }
+
+    fn spawn(mut self) -> anyhow::Result<Self> {
+        for node in &mut self.nodes {
+            node.spawn(self.ends_with_parent)?;
         }
-        cluster.write_cluster_file()?;
-        Ok(cluster)
+        self.write_cluster_file()?;
+        Ok(self)
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -234,9 +265,16 @@ impl LocalCluster {
         Ok(())
     }
 
+    pub(super) fn signal(&mut self, id: u64, signal: Signal) -> anyhow::Result<()> {
+        let process =
+            self.node_mut(id)?.process.as_ref().with_context(|| format!("node {id} does not run"))?;
+        kill_process(pid(process), signal).with_context(|| format!("node {id} cannot be signalled"))
+    }
+
     /// Starts a node again on its data.
     pub(super) fn restart(&mut self, id: u64) -> anyhow::Result<()> {
-        self.node_mut(id)?.spawn()?;
+        let ends_with_parent = self.ends_with_parent;
+        self.node_mut(id)?.spawn(ends_with_parent)?;
         self.write_cluster_file()
     }
 
@@ -367,14 +405,19 @@ impl LocalNode {
         Ok(())
     }
 
-    fn spawn(&mut self) -> anyhow::Result<()> {
+    fn spawn(&mut self, ends_with_parent: bool) -> anyhow::Result<()> {
         let program = std::env::current_exe().context("this program cannot find itself")?;
         let log = File::options()
             .create(true)
             .append(true)
             .open(&self.log)
             .with_context(|| format!("{} cannot be written", self.log.display()))?;
-        let process = Command::new(program)
+        let mut command = Command::new(program);
+        if ends_with_parent {
+            #[cfg(target_os = "linux")]
+            end_with_parent(&mut command);
+        }
+        let process = command
             .arg("run")
             .arg("--config")
             .arg(&self.config)
@@ -406,6 +449,22 @@ impl Drop for LocalCluster {
     }
 }
 
+/// Has the kernel kill the process when the thread that starts it ends. A frozen process cannot notice that by itself.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "no safe call runs between fork and exec")]
+fn end_with_parent(command: &mut Command) {
+    use rustix::process::{getpid, getppid, set_parent_process_death_signal};
+
+    let parent = getpid();
+    let ask = move || {
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        // The parent may have ended before that.
+        if getppid() == Some(parent) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
+    };
+    // SAFETY: `ask` makes two system calls, and neither allocates nor locks.
+    unsafe { command.pre_exec(ask) };
+}
+
 /// Locks a directory, so that no two clusters run in it: the second would overwrite the first one's `cluster.json`.
 #[expect(clippy::disallowed_methods, reason = "sets up nodes from outside, as a person would")]
 fn lock(dir: &Path) -> anyhow::Result<File> {
@@ -432,6 +491,7 @@ fn configure_nodes(
     node_count: u64,
     ports: Ports,
     is_secure: bool,
+    routes: &Routes,
 ) -> anyhow::Result<Vec<LocalNode>> {
     if is_secure {
         let (credentials, secrets) = (Credentials::generate(&Env::real(), None, &[])?, dir.join(SECRETS_DIR));
@@ -445,15 +505,17 @@ fn configure_nodes(
         .map(|listener| Ok(listener.local_addr()?.to_string()))
         .collect::<anyhow::Result<Vec<_>>>()?;
     let pairs: Vec<_> = (1..=node_count).zip(addresses.chunks_exact(2)).collect();
-    let members: String = pairs
-        .iter()
-        .map(|(id, pair)| {
-            format!("  {{ node_id = {id}, grpc = \"{}\", http = \"{}\" }},\n", pair[0], pair[1])
-        })
-        .collect();
+    let member = |lister: u64, id: u64, pair: &[String]| {
+        let grpc = match routes.get(&(lister, id)) {
+            Some(route) => format!("grpc = \"{route}\", clients = \"{}\"", pair[0]),
+            None => format!("grpc = \"{}\"", pair[0]),
+        };
+        format!("  {{ node_id = {id}, {grpc}, http = \"{}\" }},\n", pair[1])
+    };
     pairs
-        .into_iter()
-        .map(|(id, pair)| {
+        .iter()
+        .map(|&(id, pair)| {
+            let members: String = pairs.iter().map(|&(other, pair)| member(id, other, pair)).collect();
             let node = local_node(dir, id, pair[0].clone(), pair[1].clone());
             let data_dir = dir.join(format!("node-{id}"));
             let mut text = format!(

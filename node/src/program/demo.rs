@@ -1,24 +1,41 @@
-//! `skein-node demo`: kills the leader of a cluster under load again and again, and reports what was lost.
+//! `skein-node demo`: makes the leader of a cluster under load fail again and again, and reports what was lost.
 
+mod disk;
+mod fault;
 mod ledger;
+mod links;
 mod relay;
 mod screen;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use serde::Serialize;
-use skein_client::{Client, Message, QueueSettings, ShardId};
-use skein_node_env::{Env, clock::Clock, tasks, watches::UpdateWatch as _};
-use tokio::{sync::watch, task::JoinHandle};
+use skein_client::{Client, Message, NodeId, QueueSettings, ShardId};
+use skein_node_env::{
+    Env,
+    clock::Clock,
+    tasks,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+    task::{AbortHandle, JoinHandle},
+};
 
 use self::{
+    disk::FsyncTimes,
+    fault::Fault,
     ledger::{Ledger, Totals},
-    relay::Relay,
+    links::Links,
+    relay::{Relay, Victim},
     screen::Screen,
 };
-use super::cluster::{LocalCluster, Ports};
+use super::cluster::LocalCluster;
+
+const NODE_COUNT: u64 = 3;
 
 const QUEUE: &str = "demo";
 const GROUP: &str = "demo";
@@ -26,13 +43,13 @@ const GROUP: &str = "demo";
 /// The size of a message's body in bytes: its number, padded to the size of a usual event.
 const BODY_BYTES: usize = 100;
 
-/// How long a killed node stays down: long enough to see another leader at work without it.
+/// How long a fault lasts at least: long enough to see another leader at work.
 const DOWN_FOR: Duration = Duration::from_secs(1);
 
 /// How long confirmed messages may take to arrive once publishing has ended.
 const DRAIN_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// How long the cluster may take to heal after a restart, before the next kill.
+/// How long the cluster may take to confirm again during a fault, and to heal after it.
 const HEAL_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// How often the screen is redrawn.
@@ -44,13 +61,16 @@ pub struct DemoOptions {
     /// How long to publish, in seconds.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// How often to kill the leader, such as 5s or 800ms.
-    #[arg(long, default_value = "5s", value_parser = parse_duration)]
+    /// What happens to the leader.
+    #[arg(long, value_enum, default_value_t = Fault::Kill)]
+    fault: Fault,
+    /// How often the leader fails, such as 5s or 800ms.
+    #[arg(long, visible_alias = "every", default_value = "5s", value_parser = parse_duration)]
     kill_every: Duration,
     /// Messages to publish per second.
     #[arg(long, default_value_t = 20_000)]
     rate: u64,
-    /// Fail if the median of the longest pauses after each kill exceeds this, such as 700ms.
+    /// Fail if the median of the longest pauses after each fault exceeds this, such as 700ms.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pause_max: Option<Duration>,
     /// Run with TLS, and as a user who has logged in.
@@ -69,36 +89,45 @@ struct Verdict {
     lost: u64,
     duplicated: u64,
     redelivered: u64,
+    /// The number of faults, of whichever kind.
     kills: u64,
-    /// The longest pause between two confirms around each kill: the median and the worst, in milliseconds.
+    /// The longest pause between two confirms around each fault: the median and the worst, in milliseconds.
     gap_ms_p50: f64,
     gap_ms_max: f64,
+    fault: Fault,
+    /// How long an fsync took before the nodes started.
+    fsync_ms_p50: f64,
+    fsync_ms_max: f64,
 }
 
 /// Runs the demonstration.
 ///
 /// # Errors
-/// If the cluster does not start or heal, a confirmed message was lost, fewer leaders were killed than asked for, or
+/// If the cluster does not start or heal, a confirmed message was lost, fewer leaders failed than asked for, or
 /// the pauses were longer than allowed.
 pub fn demo(options: &DemoOptions) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {
-        let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {
             result = run(options) => result,
             _ = interrupt.recv() => bail!("interrupted"),
+            _ = terminate.recv() => bail!("terminated"),
         }
     })
 }
 
 async fn run(options: &DemoOptions) -> anyhow::Result<()> {
-    let mut screen = Screen::new(options.json);
+    let mut screen = Screen::new(options.json, options.fault.words());
+    let fsync = disk::settle(&screen).await?;
     screen.say("Starting three nodes...");
-    let mut cluster = LocalCluster::start(3, None, Ports::Any, options.secure)?;
+    let victim = watch::Sender::new(None);
+    let (mut cluster, _links) = start(options, &victim.subscribe()).await?;
     let client = cluster.wait_ready().await?;
     client.create_queue(QUEUE, QueueSettings::default()).await?;
     let shard = client.get_queue(QUEUE).await?.shard;
-    let _relay = offer_console(&cluster, &screen).await?;
+    let _relay = offer_console(&cluster, &screen, victim.subscribe()).await?;
 
     let clock = Clock::real();
     let ledger = Arc::new(Ledger::new(clock.clone()));
@@ -106,13 +135,15 @@ async fn run(options: &DemoOptions) -> anyhow::Result<()> {
     let consumer = tasks::spawn(consume(client.clone(), Arc::clone(&ledger)));
     let publisher = tasks::spawn(publish(client.clone(), Arc::clone(&ledger), options.rate, publishing));
 
-    let mut scene = KillPhase {
+    let mut scene = FaultPhase {
         cluster: &mut cluster,
         client: &client,
         shard,
         ledger: &ledger,
         screen: &mut screen,
         clock: &clock,
+        victim: &victim,
+        publisher: publisher.abort_handle(),
     };
     let kills = scene.play(options).await?;
     stop_publishing.send_replace(true);
@@ -123,25 +154,39 @@ async fn run(options: &DemoOptions) -> anyhow::Result<()> {
     cluster.stop()?;
 
     let asked_for = kills_asked_for(options);
-    let verdict = verdict(&ledger, kills);
+    let verdict = verdict(&ledger, kills, options.fault, fsync);
     screen.verdict(&verdict)?;
     if verdict.lost > 0 {
         bail!("{} confirmed messages were lost", verdict.lost);
     }
     if kills < asked_for {
-        bail!("the leader was killed {kills} times, and {asked_for} times was asked for");
+        bail!("the leader failed {kills} times, and {asked_for} times was asked for");
     }
     if let Some(pause_max) = options.pause_max
         && verdict.gap_ms_p50 > pause_max.as_secs_f64() * 1e3
     {
-        bail!("half of the kills cost {} ms or more, and {pause_max:?} was allowed", verdict.gap_ms_p50);
+        bail!("half of the faults cost {} ms or more, and {pause_max:?} was allowed", verdict.gap_ms_p50);
     }
     Ok(())
 }
 
-async fn offer_console(cluster: &LocalCluster, screen: &Screen) -> anyhow::Result<Relay> {
-    let nodes = cluster.nodes().iter().map(|node| node.http.clone()).collect();
-    let relay = Relay::start(Env::real(), nodes).await.context("no free port on loopback for the console")?;
+/// Starts the nodes, and the relays between them if the fault needs those.
+async fn start(options: &DemoOptions, victim: &Victim) -> anyhow::Result<(LocalCluster, Vec<Relay>)> {
+    let env = Env::real();
+    let links = match options.fault {
+        Fault::CutOff => Links::listen(&env, NODE_COUNT).await.context("no free ports on loopback")?,
+        Fault::Kill | Fault::Freeze => Links::default(),
+    };
+    let cluster = LocalCluster::start_for_faults(NODE_COUNT, options.secure, &links.routes())?;
+    let relays = links.serve(&env, cluster.nodes(), victim);
+    Ok((cluster, relays))
+}
+
+async fn offer_console(cluster: &LocalCluster, screen: &Screen, victim: Victim) -> anyhow::Result<Relay> {
+    let nodes = cluster.nodes().iter().map(|node| (node.id, node.http.clone())).collect();
+    let relay = Relay::to_any(Env::real(), nodes, victim)
+        .await
+        .context("no free port on loopback for the console")?;
     screen.say(&format!("Watch it in the console: {}", cluster.console_at(&relay.address.to_string())));
     if cluster.login().is_some() {
         screen.say(&format!("The CA and the login are in {}", cluster.dir().join("cluster.json").display()));
@@ -149,51 +194,91 @@ async fn offer_console(cluster: &LocalCluster, screen: &Screen) -> anyhow::Resul
     Ok(relay)
 }
 
-/// Returns how many kills fit before the end, each with time to recover from it.
+/// Returns how many faults fit before the end, each with time to recover from it.
 fn kills_asked_for(options: &DemoOptions) -> u64 {
     let seconds = Duration::from_secs(options.seconds);
     let fitting = seconds.saturating_sub(DOWN_FOR).as_millis() / options.kill_every.as_millis().max(1);
     u64::try_from(fitting).unwrap_or(u64::MAX)
 }
 
-/// The part of the demonstration in which leaders are killed.
-struct KillPhase<'a> {
+/// The part of the demonstration in which leaders fail.
+struct FaultPhase<'a> {
     cluster: &'a mut LocalCluster,
     client: &'a Client,
     shard: ShardId,
     ledger: &'a Arc<Ledger>,
     screen: &'a mut Screen,
     clock: &'a Clock,
+    victim: &'a watch::Sender<Option<u64>>,
+    publisher: AbortHandle,
 }
 
-impl KillPhase<'_> {
+impl FaultPhase<'_> {
     async fn play(&mut self, options: &DemoOptions) -> anyhow::Result<u64> {
         let start = self.clock.monotonic();
         let asked_for = kills_asked_for(options);
-        let mut kills = 0;
+        let (mut kills, mut last_faults) = (0, BTreeMap::new());
         while kills < asked_for {
             let next = start + options.kill_every * u32::try_from(kills + 1).unwrap_or(u32::MAX);
+            if options.fault != Fault::Kill {
+                self.rotate(&last_faults).await?;
+            }
             self.watch_until(next).await?;
             let leader = self.leader().await?;
-            self.ledger.mark_kill();
-            self.cluster.kill(leader)?;
-            self.screen.note(format!("killed node {leader}, the leader"));
+            self.fail(leader, options.fault).await?;
+            last_faults.insert(leader, kills);
             kills += 1;
-            self.watch_until(self.clock.monotonic() + DOWN_FOR).await?;
-            self.cluster.restart(leader)?;
-            self.screen.note(format!("started node {leader} again"));
         }
         self.watch_until(start + Duration::from_secs(options.seconds)).await?;
         Ok(kills)
     }
 
-    /// Returns the node that leads the queue's shard, once every node is back: killing a second of three nodes would
+    /// Hands the shard to the node whose last fault is longest ago. Otherwise two nodes could take all the faults, and
+    /// the failure detector is more patient with a node that keeps pausing.
+    async fn rotate(&mut self, last_faults: &BTreeMap<u64, u64>) -> anyhow::Result<()> {
+        let leader = self.leader().await?;
+        let next = (1..=NODE_COUNT).min_by_key(|id| (last_faults.get(id), *id != leader)).unwrap_or(leader);
+        // If the transfer is refused, the present leader will do.
+        if next != leader && self.client.transfer_leader(self.shard, NodeId::new(next)).await.is_ok() {
+            self.screen.note(format!("handed the queue to node {next}, so that the nodes take turns"));
+        }
+        Ok(())
+    }
+
+    /// Keeps a fault up until messages are confirmed without the node: its return must not be what ends the pause.
+    async fn fail(&mut self, leader: u64, fault: Fault) -> anyhow::Result<()> {
+        let words = fault.words();
+        self.ledger.mark_fault();
+        self.victim.send_replace(Some(leader));
+        fault.begin(self.cluster, leader)?;
+        self.screen.note(format!("{} node {leader}, the leader", words.began));
+        let began = self.clock.monotonic();
+        self.watch_until(began + DOWN_FOR / 2).await?;
+        // By now, the confirms that were on their way have arrived.
+        let confirmed = self.ledger.totals().confirmed;
+        self.watch_until(began + DOWN_FOR).await?;
+        // A publisher that has failed reports why at the end.
+        while self.ledger.totals().confirmed == confirmed && !self.publisher.is_finished() {
+            if self.clock.monotonic() > began + HEAL_WAIT_MAX {
+                bail!("nothing was confirmed for {HEAL_WAIT_MAX:?} while node {leader} was {}", words.state);
+            }
+            self.watch_until(self.clock.monotonic() + FRAME).await?;
+        }
+        fault.end(self.cluster, leader)?;
+        self.victim.send_replace(None);
+        self.screen.note(format!("{} node {leader} again", words.ended));
+        // For a moment, the node may still say that it leads.
+        self.watch_until(self.clock.monotonic() + FRAME).await
+    }
+
+    /// Returns the node that leads the queue's shard, once every node is back: losing a second of three nodes would
     /// stop publishing, which is not what this demonstrates.
     async fn leader(&mut self) -> anyhow::Result<u64> {
         let deadline = self.clock.monotonic() + HEAL_WAIT_MAX;
         loop {
-            if let Ok(topology) = self.client.topology().await
+            if let Ok(topology) = self.client.topology_of_leaders().await
                 && topology.nodes.iter().all(|node| node.reachable)
+                && topology.shard(self.shard).is_some_and(|shard| shard.behind.is_empty())
                 && let Some(leader) = topology.leader_of(self.shard)
                 && self.cluster.nodes().iter().all(|node| node.pid().is_some())
             {
@@ -232,13 +317,14 @@ impl KillPhase<'_> {
     async fn draw(&mut self) -> anyhow::Result<()> {
         self.cluster.check_alive()?;
         if self.screen.is_shown() {
-            let leader = self
-                .client
-                .topology()
+            // The node that is asked may be frozen.
+            let leader = tokio::time::timeout(FRAME, self.client.topology())
                 .await
                 .ok()
+                .and_then(Result::ok)
                 .and_then(|topology| topology.leader_of(self.shard).map(|node| node.id.get()));
-            self.screen.draw(self.cluster.nodes(), leader, &self.ledger.totals(), self.clock.monotonic());
+            let (victim, totals) = (*self.victim.current(), self.ledger.totals());
+            self.screen.draw(self.cluster.nodes(), leader, victim, &totals, self.clock.monotonic());
         }
         Ok(())
     }
@@ -311,11 +397,10 @@ fn number(body: &Bytes) -> Option<u64> {
     Some(u64::from_be_bytes(body.get(..8)?.try_into().ok()?))
 }
 
-fn verdict(ledger: &Ledger, kills: u64) -> Verdict {
+fn verdict(ledger: &Ledger, kills: u64, fault: Fault, fsync: FsyncTimes) -> Verdict {
     let Totals { confirmed, consumed, lost, duplicated, redelivered, .. } = ledger.totals();
     let mut gaps = ledger.gaps();
     gaps.sort_unstable();
-    let in_ms = |gap: Option<&Duration>| gap.map_or(0.0, |gap| (gap.as_secs_f64() * 1e4).round() / 10.0);
     Verdict {
         confirmed,
         consumed,
@@ -323,9 +408,16 @@ fn verdict(ledger: &Ledger, kills: u64) -> Verdict {
         duplicated,
         redelivered,
         kills,
-        gap_ms_p50: in_ms(gaps.get(gaps.len() / 2)),
-        gap_ms_max: in_ms(gaps.last()),
+        gap_ms_p50: gaps.get(gaps.len() / 2).copied().map_or(0.0, in_ms),
+        gap_ms_max: gaps.last().copied().map_or(0.0, in_ms),
+        fault,
+        fsync_ms_p50: in_ms(fsync.median),
+        fsync_ms_max: in_ms(fsync.worst),
     }
+}
+
+fn in_ms(time: Duration) -> f64 {
+    (time.as_secs_f64() * 1e4).round() / 10.0
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {

@@ -19,7 +19,7 @@ struct Entries {
     messages: Vec<Entry>,
     totals: Totals,
     last_confirm: Option<Duration>,
-    /// The longest pause between two confirms since each kill, the newest last.
+    /// The longest pause between two confirms since each fault, the newest last.
     gaps: Vec<Duration>,
 }
 
@@ -91,8 +91,8 @@ impl Ledger {
         }
     }
 
-    /// Notes that a leader is killed now: it causes the pauses from here on.
-    pub(super) fn mark_kill(&self) {
+    /// Notes that a leader fails now: it causes the pauses from here on.
+    pub(super) fn mark_fault(&self) {
         self.lock().gaps.push(Duration::ZERO);
     }
 

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Totals, Verdict};
+use super::{Totals, Verdict, fault::Words};
 use crate::program::cluster::LocalNode;
 
 /// How many events stay visible.
@@ -16,6 +16,7 @@ const NOTES_SHOWN: usize = 5;
 /// Draws the picture, or prints lines where there is no terminal.
 pub(super) struct Screen {
     json: bool,
+    words: Words,
     /// Whether stdout is a terminal: each picture then replaces the one before.
     redraw: bool,
     lines_drawn: usize,
@@ -25,9 +26,10 @@ pub(super) struct Screen {
 
 #[expect(clippy::print_stdout, reason = "this is what the program is asked to show")]
 impl Screen {
-    pub(super) fn new(json: bool) -> Self {
+    pub(super) fn new(json: bool, words: Words) -> Self {
         Self {
             json,
+            words,
             redraw: std::io::stdout().is_terminal(),
             lines_drawn: 0,
             notes: VecDeque::new(),
@@ -56,8 +58,15 @@ impl Screen {
         self.notes.push_back(text);
     }
 
-    pub(super) fn draw(&mut self, nodes: &[LocalNode], leader: Option<u64>, totals: &Totals, now: Duration) {
-        let picture = self.picture(nodes, leader, totals, now);
+    pub(super) fn draw(
+        &mut self,
+        nodes: &[LocalNode],
+        leader: Option<u64>,
+        victim: Option<u64>,
+        totals: &Totals,
+        now: Duration,
+    ) {
+        let picture = self.picture(nodes, leader, victim, totals, now);
         // Back to where the last picture began, and clear from there.
         if self.lines_drawn > 0 {
             print!("\x1b[{}A\x1b[J", self.lines_drawn);
@@ -72,12 +81,18 @@ impl Screen {
             println!("{}", serde_json::to_string(verdict)?);
             return Ok(());
         }
-        let Verdict { confirmed, consumed, lost, duplicated, redelivered, kills, gap_ms_p50, gap_ms_max } =
-            verdict;
-        println!("\n{kills} leaders killed, {confirmed} messages confirmed, {consumed} consumed.");
+        let Verdict {
+            confirmed, consumed, lost, duplicated, redelivered, kills, gap_ms_p50, gap_ms_max, ..
+        } = verdict;
+        let Words { noun, state, .. } = self.words;
+        println!("\n{kills} leaders {state}, {confirmed} messages confirmed, {consumed} consumed.");
         println!("lost {lost}   stored twice {duplicated}   delivered again {redelivered}");
         println!(
-            "longest pause between two confirms after a kill: median {gap_ms_p50} ms, worst {gap_ms_max} ms"
+            "longest pause between two confirms after a {noun}: median {gap_ms_p50} ms, worst {gap_ms_max} ms"
+        );
+        println!(
+            "fsync before the start: median {} ms, worst {} ms",
+            verdict.fsync_ms_p50, verdict.fsync_ms_max
         );
         println!(
             "{}",
@@ -90,13 +105,14 @@ impl Screen {
         &mut self,
         nodes: &[LocalNode],
         leader: Option<u64>,
+        victim: Option<u64>,
         totals: &Totals,
         now: Duration,
     ) -> String {
         let mut text = String::from("\n");
         for node in nodes {
-            let state = match node.pid() {
-                None => "\x1b[31m✗ killed\x1b[0m".to_owned(),
+            let state = match node.pid().filter(|_| victim != Some(node.id)) {
+                None => format!("\x1b[31m✗ {}\x1b[0m", self.words.state),
                 Some(pid) if leader == Some(node.id) => format!("\x1b[32m★ leads\x1b[0m    pid {pid}"),
                 Some(pid) => format!("● follows  pid {pid}"),
             };
@@ -108,7 +124,7 @@ impl Screen {
             .map_or_else(|| "-".to_owned(), |gap| format!("{:.1} ms", gap.as_secs_f64() * 1e3));
         let _ = writeln!(text, "\n  confirmed {:>10}   {:>8}/s", totals.confirmed, rates.0);
         let _ = writeln!(text, "  consumed  {:>10}   {:>8}/s", totals.consumed, rates.1);
-        let _ = writeln!(text, "  pause after the last kill  {gap}\n");
+        let _ = writeln!(text, "  pause after the last {}  {gap}\n", self.words.noun);
         for note in &self.notes {
             let _ = writeln!(text, "  {note}");
         }
