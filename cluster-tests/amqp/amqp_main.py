@@ -11,6 +11,7 @@ from pathlib import Path
 import applications
 import bench
 import differential
+import frozen_amqp
 import suites
 from harness import ISOLATED, Certificates, Skein, isolate, peer_program
 from rabbitmq import RabbitMq
@@ -37,6 +38,7 @@ def parse() -> argparse.Namespace:
     compared.add_argument("--steps", type=int, default=200, help="operations for each seed")
     commands.add_parser("celery", help="a Celery application, while leaders are killed")
     commands.add_parser("spring", help="a Spring AMQP application, while leaders are killed; needs Java 17 and Maven")
+    commands.add_parser("frozen", help="pika with short timeouts, whose node freezes")
     measured = commands.add_parser("bench", help="Skein's release build beside RabbitMQ's quorum queues")
     measured.add_argument("--seconds", type=int, default=8, help="for each load")
     return parser.parse_args()
@@ -88,6 +90,8 @@ def run_command(options: argparse.Namespace, scratch: Path) -> bool:
         rabbitmq = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS)
         return bench.run(skein, rabbitmq, options.programs / "amqp-load", options.seconds)
     with skein:
+        if options.command == "frozen":
+            return frozen_amqp.run(skein)
         if options.command == "celery":
             return applications.celery(skein, options.programs / "skein")
         if options.command == "spring":

@@ -7,6 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import frozen_kafka
 import kafka_applications
 import kafka_bench
 import kafka_mirror
@@ -31,6 +32,7 @@ def parse() -> argparse.Namespace:
     changes = commands.add_parser("changes", help="running clients whose topics grow, are created again and restored")
     changes.add_argument("--kafka", action="store_true", help="against Kafka, with the same expectations")
     commands.add_parser("mirror", help="MirrorMaker 2, from a Kafka broker into Skein")
+    commands.add_parser("frozen", help="librdkafka with short timeouts, whose leader freezes")
     measured = commands.add_parser("bench", help="Skein's release build beside Kafka, with Kafka's own tools")
     measured.add_argument("--seconds", type=int, default=10, help="for each load, after its warm-up")
     measured.add_argument("--warm-up", type=int, default=20, help="seconds for each client; Kafka's brokers get 90")
@@ -39,6 +41,9 @@ def parse() -> argparse.Namespace:
 
 
 def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
+    if options.command == "frozen":
+        with Skein(options.node, scratch / "skein") as skein:
+            return frozen_kafka.run(skein)
     if options.command == "applications":
         with Skein(options.node, scratch / "skein") as skein:
             return kafka_applications.run(skein, options.programs / "skein", java)
@@ -72,7 +77,8 @@ def main() -> None:
     options = parse()
     java = Java(options.tools)
     if ISOLATED not in os.environ:
-        java.build()
+        if options.command != "frozen":
+            java.build()
         if options.command == "librdkafka":
             librdkafka.build(options.tools)
         if options.command == "mirror":

@@ -14,6 +14,11 @@ const CHANNELS_WAIT_MAX: Duration = Duration::from_secs(70);
 /// How long an exception waits for the cleanup.
 const EXCEPTION_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// The same two limits on a node that cannot serve. Its client should move at once, and finds its exclusive queues
+/// locked until the channels have ended.
+const HURRIED_CHANNELS_WAIT_MAX: Duration = Duration::from_secs(2);
+const HURRIED_EXCEPTION_WAIT_MAX: Duration = Duration::from_millis(100);
+
 /// How long a client has to answer an exception. One that is busy reads it late.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -23,6 +28,8 @@ const HANG_UP_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A connection that reads no more requests.
 pub(super) struct Closing {
     began_at: Instant,
+    channels_wait_max: Duration,
+    exception_wait_max: Duration,
     cleanup: Cleanup,
     exception: Option<Exception>,
     close_ok: CloseOk,
@@ -71,6 +78,8 @@ impl Closing {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             began_at: now,
+            channels_wait_max: CHANNELS_WAIT_MAX,
+            exception_wait_max: EXCEPTION_WAIT_MAX,
             cleanup: Cleanup::Channels,
             exception: None,
             close_ok: CloseOk::NotAsked,
@@ -86,6 +95,11 @@ impl Closing {
             self.exception = Some(exception.clone());
         }
         is_first
+    }
+
+    pub(super) const fn hurry(&mut self) {
+        self.channels_wait_max = HURRIED_CHANNELS_WAIT_MAX;
+        self.exception_wait_max = HURRIED_EXCEPTION_WAIT_MAX;
     }
 
     pub(super) fn received_close(&mut self) {
@@ -105,7 +119,8 @@ impl Closing {
     /// Returns the step that is due, and takes it for done.
     pub(super) fn next(&mut self, seen: ConnectionStatus, now: Instant) -> Option<Step> {
         let waited = now - self.began_at;
-        if self.cleanup == Cleanup::Channels && (seen.have_channels_ended || waited >= CHANNELS_WAIT_MAX) {
+        if self.cleanup == Cleanup::Channels && (seen.have_channels_ended || waited >= self.channels_wait_max)
+        {
             if !seen.have_channels_ended {
                 let explanation = "the last requests did not finish in time, and may not have taken effect";
                 self.fail(&Exception::new(Code::ConnectionForced, explanation));
@@ -117,7 +132,8 @@ impl Closing {
         if seen.has_hung_up {
             return is_clean.then_some(Step::End);
         }
-        if self.told_at.is_none() && (is_clean || (self.exception.is_some() && waited >= EXCEPTION_WAIT_MAX))
+        if self.told_at.is_none()
+            && (is_clean || (self.exception.is_some() && waited >= self.exception_wait_max))
         {
             self.told_at = Some(now);
             if let Some(exception) = &self.exception {
@@ -188,5 +204,16 @@ mod tests {
         closing.received_close_ok();
         assert_eq!(closing.next(busy(start), later), Some(Step::HangUp));
         assert_eq!(closing.next(ConnectionStatus { has_hung_up: true, ..busy(start) }, later), None);
+    }
+
+    #[test]
+    fn a_node_that_cannot_serve_does_not_wait_for_stuck_channels() {
+        let start = Instant::now();
+        let (mut closing, exception) = (Closing::new(start), Exception::new(Code::ConnectionForced, "sick"));
+        closing.hurry();
+        closing.fail(&exception);
+        let steps = [HURRIED_EXCEPTION_WAIT_MAX, HURRIED_CHANNELS_WAIT_MAX]
+            .map(|wait| closing.next(busy(start), start + wait));
+        assert_eq!(steps, [Some(Step::SendClose(exception)), Some(Step::Release)]);
     }
 }

@@ -14,13 +14,18 @@ use skein_amqp::{
     protocol::connection::{self, AMQPMethod as Method},
     types::ShortString,
 };
-use skein_node_service::{Error, listener::GaugeGuard, meter::Charge};
+use skein_node_service::{
+    Error,
+    listener::{GaugeGuard, Shed},
+    meter::Charge,
+};
 use tokio::time::{self, Instant, Sleep};
 
 use super::{
     channels::{Channels, during},
     closing::{Closing, ConnectionStatus, Step},
     context::ChannelContext,
+    exceptions::go_elsewhere,
     handshake::NegotiatedConnection,
     liveness::Liveness,
     shared::Shared,
@@ -77,6 +82,7 @@ enum Input {
 
 enum Event {
     Forced(Exception),
+    Shed(Shed),
     Evicted,
     Renewed(Result<(), Error>),
     Released,
@@ -86,12 +92,14 @@ impl Connection {
     pub(super) fn new(shared: Arc<Shared>, opened: NegotiatedConnection) -> Self {
         let NegotiatedConnection { wire, info, context, tuned, mut admitted } = opened;
         let (now, node, closed) = (Instant::now(), Arc::clone(&shared), info.closed);
+        let host = info.remote_addr.ip();
         let forced = async move {
-            Event::Forced(tokio::select! {
+            tokio::select! {
                 biased;
-                exception = node.unavailable() => exception,
-                cause = admitted.revoked() => Exception::new(Code::ConnectionForced, cause),
-            })
+                exception = node.stopped() => Event::Forced(exception),
+                shed = node.shedding.wait(host) => Event::Shed(shed),
+                cause = admitted.revoked() => Event::Forced(Exception::new(Code::ConnectionForced, cause)),
+            }
         };
         let evicted = closed.cancelled_owned().map(|()| Event::Evicted);
         Self {
@@ -159,6 +167,16 @@ impl Connection {
     fn on_event(&mut self, event: Event, cx: &mut Context<'_>) {
         match event {
             Event::Forced(exception) => self.fail(&exception),
+            Event::Shed(Shed { reason, is_mandatory }) => {
+                // The messages of a client that has already left are still stored, however long that takes.
+                if is_mandatory && self.closing.is_none() {
+                    self.begin_closing().hurry();
+                }
+                // Advice must not turn an orderly close into an error.
+                if is_mandatory || self.closing.is_none() {
+                    self.fail(&go_elsewhere(&reason));
+                }
+            }
             Event::Evicted => self.drop_client("the client does not read its deliveries", cx),
             Event::Renewed(Ok(())) => {
                 self.is_renewing = false;

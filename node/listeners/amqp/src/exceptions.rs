@@ -42,6 +42,11 @@ pub(super) fn refusal(error: &Error, context: &ChannelContext, subject: Subject<
     Exception::new(code, explanation)
 }
 
+/// Returns the exception that sends a client to another node.
+pub(super) fn go_elsewhere(reason: &str) -> Exception {
+    Exception::new(Code::ConnectionForced, format_args!("{reason}; connect to another one"))
+}
+
 fn code_of(error: &Error) -> Code {
     match (error.reason(), error.kind()) {
         (Some(Reason::QueueLocked), _) => Code::ResourceLocked,

@@ -19,6 +19,7 @@ use tokio::time;
 use super::{
     channels::during,
     context::{Capabilities, ChannelContext, Client},
+    exceptions::go_elsewhere,
     sasl,
     shared::Shared,
     wire::Wire,
@@ -122,7 +123,24 @@ impl Handshake<'_> {
         let shared = self.shared;
         let service = retry_while_unavailable(|| std::future::ready(shared.slot.shared())).await;
         let service = service.map_err(|error| Exception::new(Code::ConnectionForced, error))?;
-        let (mut request, mut client) = self.log_in(&service).await?;
+        let start = self.start().await?;
+        let logged_in = match shared.shedding.refusal(&service, self.info.remote_addr.ip()) {
+            Some(reason) => Err(go_elsewhere(&reason)),
+            None => tokio::select! {
+                biased;
+                logged_in = log_in(shared, &service, &self.info, &start) => Ok(logged_in?),
+                exception = shared.unavailable() => Err(exception),
+            },
+        };
+        let (mut request, mut client) = match logged_in {
+            Ok(logged_in) => logged_in,
+            Err(exception) => {
+                // Clients take a close before `connection.tune` for a wrong password, which some never retry.
+                self.tune().await?;
+                self.next_method().await?;
+                return Err(exception.during(connection::CLASS_ID, connection::Open::METHOD_ID).into());
+            }
+        };
         self.info.authenticated.cancel();
         let has_slot = admit();
         let tuned = self.tune().await?;
@@ -142,7 +160,7 @@ impl Handshake<'_> {
         Ok((context, tuned, admitted))
     }
 
-    async fn log_in(&mut self, service: &Service) -> Result<(RequestContext, Client), Failure> {
+    async fn start(&mut self) -> Result<connection::StartOk, Failure> {
         let (config, certificate) = (&self.shared.config, self.info.client_certificate.clone());
         self.send(Method::Start(connection::Start {
             version_major: 0,
@@ -152,35 +170,7 @@ impl Handshake<'_> {
             locales: "en_US".into(),
         }));
         let Method::StartOk(start) = self.next_method().await? else { return Err(unexpected("starting")) };
-        let mut client = Client {
-            message_bytes_max: config.message_bytes_max,
-            consumer_timeout: config.consumer_timeout,
-            ..describe_client(&start.client_properties)
-        };
-        let is_told = client.capabilities.authentication_failure_close;
-        let refuse = |exception: Exception| match exception.code() {
-            Code::AccessRefused if !is_told => Failure::Silent,
-            _ => Failure::Refused(exception),
-        };
-        let mechanism = start.mechanism.as_str();
-        let credentials =
-            sasl::credentials(mechanism, start.response.as_bytes(), certificate.as_ref()).map_err(refuse)?;
-        let mut anonymous = RequestContext::client(Principal::Anonymous, Some(self.info.remote_addr));
-        anonymous.evict = Some(self.info.closed.clone());
-        let admits_guest = config.guest.admits(self.info.remote_addr);
-        let request =
-            retry_while_unavailable(|| service.log_in(anonymous.clone(), credentials.clone(), admits_guest))
-                .await;
-        let request = request.map_err(|error| match error.kind() {
-            ErrorKind::Unavailable => Exception::new(Code::ConnectionForced, error).into(),
-            ErrorKind::ResourceExhausted => Exception::new(Code::NotAllowed, error).into(),
-            _ => refuse(sasl::refused(mechanism, error.message())),
-        })?;
-        client.user = match (&request.principal, credentials) {
-            (Principal::User(name), _) => name.to_string(),
-            (_, credentials) => credentials.claimed_user().unwrap_or_default().to_owned(),
-        };
-        Ok((request, client))
+        Ok(start)
     }
 
     async fn tune(&mut self) -> Result<connection::TuneOk, Failure> {
@@ -276,6 +266,44 @@ impl Handshake<'_> {
     fn send(&self, method: Method) {
         self.wire.output.append_own(|out| encode::method(out, 0, &AMQPClass::Connection(method)));
     }
+}
+
+async fn log_in(
+    shared: &Shared,
+    service: &Service,
+    info: &ConnectionInfo,
+    start: &connection::StartOk,
+) -> Result<(RequestContext, Client), Failure> {
+    let (config, certificate) = (&shared.config, &info.client_certificate);
+    let mut client = Client {
+        message_bytes_max: config.message_bytes_max,
+        consumer_timeout: config.consumer_timeout,
+        ..describe_client(&start.client_properties)
+    };
+    let is_told = client.capabilities.authentication_failure_close;
+    let refuse = |exception: Exception| match exception.code() {
+        Code::AccessRefused if !is_told => Failure::Silent,
+        _ => Failure::Refused(exception),
+    };
+    let mechanism = start.mechanism.as_str();
+    let credentials =
+        sasl::credentials(mechanism, start.response.as_bytes(), certificate.as_ref()).map_err(refuse)?;
+    let mut anonymous = RequestContext::client(Principal::Anonymous, Some(info.remote_addr));
+    anonymous.evict = Some(info.closed.clone());
+    let admits_guest = config.guest.admits(info.remote_addr);
+    let request =
+        retry_while_unavailable(|| service.log_in(anonymous.clone(), credentials.clone(), admits_guest))
+            .await;
+    let request = request.map_err(|error| match error.kind() {
+        ErrorKind::Unavailable => Exception::new(Code::ConnectionForced, error).into(),
+        ErrorKind::ResourceExhausted => Exception::new(Code::NotAllowed, error).into(),
+        _ => refuse(sasl::refused(mechanism, error.message())),
+    })?;
+    client.user = match (&request.principal, credentials) {
+        (Principal::User(name), _) => name.to_string(),
+        (_, credentials) => credentials.claimed_user().unwrap_or_default().to_owned(),
+    };
+    Ok((request, client))
 }
 
 /// Admits a client to a virtual host.

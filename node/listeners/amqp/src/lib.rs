@@ -48,7 +48,7 @@ impl AmqpListener {
         self.0.register_metrics(metrics);
     }
 
-    /// Closes the connections whenever the node has been cut off for long. Never returns.
+    /// Closes the connections whenever the node is sick or cut off. Never returns.
     pub async fn watch_quorum(self) {
         self.0.watch_quorum().await;
     }

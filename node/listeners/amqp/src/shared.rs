@@ -9,14 +9,18 @@ use skein_node_env::{
     Env,
     telemetry::{LogLimit, Metrics},
 };
-use skein_node_service::{ServiceSlot, listener::QuorumLossWatch, meter::Meter};
+use skein_node_service::{
+    ServiceSlot,
+    listener::{Shed, ShedPolicy, ShedWatch},
+    meter::Meter,
+};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::content;
+use super::{content, exceptions::go_elsewhere};
 
-/// How long a node may reach no quorum before it sends its clients elsewhere: much longer than an election, and shorter
-/// than the others wait before they delete its exclusive queues.
+/// How long a node whose peers are dead keeps its clients: much longer than an election, and shorter than the others
+/// wait before they delete its exclusive queues.
 const CUT_OFF_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Shared {
@@ -33,7 +37,7 @@ pub(super) struct Shared {
     pub(super) errors: Counter,
     pub(super) warnings: LogLimit,
     stopping: CancellationToken,
-    cut_off: QuorumLossWatch,
+    pub(super) shedding: ShedWatch,
 }
 
 impl Shared {
@@ -50,7 +54,7 @@ impl Shared {
             errors: Counter::default(),
             warnings: LogLimit::default(),
             stopping,
-            cut_off: QuorumLossWatch::default(),
+            shedding: ShedWatch::default(),
         }
     }
 
@@ -65,16 +69,20 @@ impl Shared {
 
     /// Waits until the node serves no clients, and returns the exception to send them.
     pub(super) async fn unavailable(&self) -> Exception {
-        let explanation = tokio::select! {
+        tokio::select! {
             biased;
-            () = self.stopping.cancelled() => "broker forced connection closure with reason 'shutdown'",
-            () = self.cut_off.wait() => "this node reaches no quorum of its cluster; connect to another one",
-        };
-        Exception::new(Code::ConnectionForced, explanation)
+            exception = self.stopped() => exception,
+            Shed { reason, .. } = self.shedding.wait_mandatory() => go_elsewhere(&reason),
+        }
     }
 
-    /// Notes whether the node is cut off. Never returns.
+    pub(super) async fn stopped(&self) -> Exception {
+        self.stopping.cancelled().await;
+        Exception::new(Code::ConnectionForced, "broker forced connection closure with reason 'shutdown'")
+    }
+
+    /// Follows the node's health. Never returns.
     pub(super) async fn watch_quorum(&self) {
-        self.cut_off.watch(&self.slot, CUT_OFF_MAX).await;
+        self.shedding.watch(&self.slot, ShedPolicy { cut_off_max: CUT_OFF_MAX, is_eager: false }).await;
     }
 }

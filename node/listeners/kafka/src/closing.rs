@@ -36,8 +36,6 @@ pub(super) enum Closing {
     OverBudget,
     #[error("the client does not read its records, and limits.delivery_bytes_max is used up")]
     Evicted,
-    #[error("this node reaches no quorum of its cluster")]
-    CutOff,
 }
 
 impl From<io::Error> for Closing {

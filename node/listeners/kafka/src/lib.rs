@@ -32,9 +32,9 @@ use skein_node_env::{
 };
 use skein_node_service::{
     ServiceSlot,
-    listener::{GaugeGuard, IncomingConnection, QuorumLossWatch},
+    listener::{GaugeGuard, IncomingConnection, ShedPolicy, ShedWatch},
 };
-use tokio::io;
+use tokio::{io, time};
 
 use self::{
     closing::Closing,
@@ -46,13 +46,16 @@ use self::{
 /// How long a node may reach no quorum before it closes its connections. Clients would keep asking it for leaders.
 const CUT_OFF_MAX: Duration = Duration::from_secs(2);
 
+/// How long a slow node keeps its connections while it hands its shards over. Its answers name the new leaders.
+const HANDOVER_WAIT: Duration = Duration::from_secs(1);
+
 /// Serves the Kafka connections of one node.
 pub struct KafkaListener {
     env: Env,
     config: KafkaConfig,
     slot: ServiceSlot,
     memory: FrameMemory,
-    cut_off: QuorumLossWatch,
+    shedding: ShedWatch,
     connections: Gauge,
     errors: Counter,
     warnings: LogLimit,
@@ -70,25 +73,33 @@ impl KafkaListener {
             config: config.clone(),
             slot: slot.clone(),
             memory: FrameMemory::default(),
-            cut_off: QuorumLossWatch::default(),
+            shedding: ShedWatch::default(),
             connections,
             errors,
             warnings: LogLimit::default(),
         })
     }
 
-    /// Closes the connections whenever the node is cut off. Never returns.
+    /// Closes the connections whenever the node is sick or cut off. Never returns.
     pub async fn watch_quorum(self: Arc<Self>) {
-        self.cut_off.watch(&self.slot, CUT_OFF_MAX).await;
+        self.shedding.watch(&self.slot, ShedPolicy { cut_off_max: CUT_OFF_MAX, is_eager: true }).await;
     }
 
     /// Serves a connection until it has ended. The protocol cannot tell a client why that is, so the log does.
     #[boxed]
     pub async fn serve(self: Arc<Self>, incoming: IncomingConnection) {
         let (remote_addr, _counted) = (incoming.info.remote_addr, GaugeGuard::new(&self.connections));
+        // A slow node refuses nobody: metadata steers the clients, and it may still lead a shard.
+        let shed = async {
+            let shed = self.shedding.wait(remote_addr.ip()).await;
+            if !shed.is_mandatory {
+                let _ = time::timeout(HANDOVER_WAIT, self.shedding.wait_mandatory()).await;
+            }
+            Closing::Refused(shed.reason)
+        };
         let closing = tokio::select! {
             biased;
-            () = self.cut_off.wait() => Closing::CutOff,
+            closing = shed => closing,
             closing = self.run_connection(incoming) => closing,
         };
         if !matches!(closing, Closing::Ended) {

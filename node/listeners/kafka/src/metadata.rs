@@ -176,7 +176,8 @@ fn refused(error: &TopicError, key: Option<TopicKey<'_>>, version: i16) -> Metad
 
 /// Every node takes administrative requests. The catalog's leader need not forward them.
 fn controller(cluster: &ClusterView) -> BrokerId {
-    BrokerId(cluster.leader(ShardId::CATALOG).unwrap_or(cluster.this))
+    let listed = cluster.broker(cluster.this).or(cluster.brokers.first()).map(|broker| broker.id);
+    BrokerId(cluster.leader(ShardId::CATALOG).or(listed).unwrap_or(cluster.this))
 }
 
 fn topic_operations(call: &Call<'_>, topic: &TopicView) -> i32 {

@@ -156,6 +156,7 @@ impl AccessAdmin {
         context: &RequestContext,
         request: ListUsersRequest,
     ) -> Result<ListUsersResponse, Error> {
+        self.writer.refuse_stale_read().await?;
         let (access, mut page, mut bytes) = (self.writer.access(), ListUsersResponse::default(), 0);
         for user in access.users_after(&request.after).map(describe_user) {
             bytes += response_size::item_bytes(&user);
@@ -358,6 +359,7 @@ impl AccessAdmin {
         context: &RequestContext,
         ListNamespacesRequest {}: ListNamespacesRequest,
     ) -> Result<ListNamespacesResponse, Error> {
+        self.writer.refuse_stale_read().await?;
         let namespaces = self.handles.groups.catalog().replica().with_catalog(|catalog| {
             catalog
                 .access()
@@ -374,6 +376,7 @@ impl AccessAdmin {
         context: &RequestContext,
         ListDefaultQueueTypesRequest {}: ListDefaultQueueTypesRequest,
     ) -> Result<ListDefaultQueueTypesResponse, Error> {
+        self.writer.refuse_stale_read().await?;
         let namespaces = self.handles.groups.catalog().replica().with_catalog(|catalog| {
             catalog
                 .access()

@@ -6,7 +6,13 @@ use futures::future;
 use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_raft::{CommandOutcome, ProposedCommand};
-use skein_node_service_base::{Error, NodeHandles, errors, resolver::QueueRef, shards::LocalShards};
+use skein_node_service_base::{
+    Error, NodeHandles, errors,
+    health::{Health, Pauses},
+    resolver::QueueRef,
+    router::CATALOG_LEASE,
+    shards::LocalShards,
+};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
 
@@ -15,6 +21,9 @@ const PROPAGATION_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The pause before a node that did not answer is asked again.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
+
+/// How often a node is asked whether it has a change. A new route resets its connections once each way.
+const ATTEMPTS_MAX: usize = 3;
 
 /// Proposes to the catalog. Cheap to clone.
 #[derive(Clone)]
@@ -39,15 +48,29 @@ impl CatalogWriter {
     }
 
     /// Waits, with a timeout, until every reachable node has reached this node's applied index of the catalog.
+    /// A sick node checks its catalog before it routes, so only its lease is waited for.
     #[boxed]
     pub async fn propagate(&self) {
-        let NodeHandles { node: this, groups, sightings, transport, .. } = &*self.handles;
+        let NodeHandles { node: this, groups, .. } = &*self.handles;
         let index = *groups.catalog().replica().applied_index().current();
-        let reachable: Vec<NodeId> = sightings.current().reachable.iter().copied().collect();
-        let others = reachable.into_iter().filter(|node| node != this);
-        let applied = others.map(|node| transport.wait_applied(node, ShardId::CATALOG, index));
+        let (health, pauses) = (Health::new(&self.handles), Pauses::new(&self.handles));
+        let others = pauses.present().into_iter().filter(|node| node != this);
+        let applied = others
+            .map(|node| health.unless_sick(node, CATALOG_LEASE, self.wait_applied(&pauses, node, index)));
         // A node that does not answer cannot be asked to route messages either, or applies the change once it can.
         let _ = time::timeout(PROPAGATION_WAIT_MAX, future::join_all(applied)).await;
+    }
+
+    /// Asks again after a reset connection or a pause: the node would go on routing by its old catalog.
+    async fn wait_applied(&self, pauses: &Pauses, node: NodeId, index: u64) {
+        for _ in 0..ATTEMPTS_MAX {
+            let is_present = pauses.wait_out(node).await && pauses.present().contains(&node);
+            if !is_present || self.handles.transport.wait_applied(node, ShardId::CATALOG, index).await.is_ok()
+            {
+                return;
+            }
+            time::sleep(RETRY_AFTER).await;
+        }
     }
 
     /// Waits until a queue is open with its settings where its shard is. The shard's leader opens it as soon as its own

@@ -8,6 +8,7 @@ use std::{
 use futures::{StreamExt as _, stream};
 use skein_node_core::broker::{MemberState, Placement};
 use skein_node_env::{tasks, tasks::boxed, watches::ReadWatch as _};
+use skein_node_peer::Verdict;
 use skein_node_raft::{RaftGroup, ReplicaSet};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, disk_watermark::DiskWatermark,
@@ -198,10 +199,16 @@ impl ClusterAdmin {
         request: TransferLeaderRequest,
     ) -> Result<TransferLeaderResponse, Error> {
         let TransferLeaderRequest { shard_id, node_id } = request;
+        let (target, health) = (NodeId::new(node_id), self.handles.connections.health().current().clone());
+        if health.verdict(target) == Verdict::Sick {
+            let why = health.describe(target);
+            let message = format!("node {node_id} cannot lead shard {shard_id}: {why}; name another replica");
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::ReplicaNotReady, message));
+        }
         let transferred = self
             .shards
             .group(ShardId::new(shard_id))?
-            .transfer_to(NodeId::new(node_id), self.handles.transport.as_ref())
+            .transfer_to(target, self.handles.transport.as_ref())
             .await;
         let term = transferred.map_err(|error| errors::from_transfer(error, shard_id, node_id))?;
         Ok(TransferLeaderResponse { term })

@@ -28,6 +28,7 @@ use skein_node_peer::forward::{
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, arguments, errors,
     feature_levels::require_declarations,
+    health::Health,
     policy_matcher,
     policy_matcher::Matcher,
     resolver::{self, QueueRef, Resolver},
@@ -238,7 +239,7 @@ impl QueueDeclarations {
             let action = if agrees.is_ok() { QueueUse::Renew } else { QueueUse::Count };
             match self.count(context, name, action).await? {
                 Some(found) if found.first().id != first.id => return Err(refusals::changing(name)),
-                Some(_) if is_locked && self.exclusive.wait_released(first).await => {}
+                Some(_) if is_locked && self.exclusive.wait_released(first, declaration.exclusive).await => {}
                 Some(found) => return agrees.map(|()| Some(found)),
                 None => {}
             }
@@ -343,7 +344,9 @@ impl QueueDeclarations {
             return Ok(());
         }
         // It may have been declared, or deleted, through another node a moment ago.
-        Box::pin(self.resolver.catch_up_catalog()).await;
+        if !Box::pin(self.resolver.catch_up_catalog()).await && Health::new(&self.handles).is_stalled() {
+            return Err(errors::disk_stalled(self.handles.node));
+        }
         self.check_owner(context, queue)
     }
 

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use futures::future;
 use skein_node_env::watches::ReadWatch as _;
-use skein_node_service_base::{NodeHandles, RequestContext, forwarding::Call, router::Router};
+use skein_node_service_base::{
+    NodeHandles, RequestContext, forwarding::Call, health::SICK_ANSWER_WAIT, router::Router,
+};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
 
@@ -26,8 +28,9 @@ pub(crate) async fn ask_others<R: Call + Clone>(
             return (node, None);
         }
         let remote = router.remote(node, ShardId::CATALOG);
-        let answer = time::timeout(ANSWER_WAIT_MAX, remote.call(context, request.clone())).await;
-        (node, answer.ok().and_then(Result::ok))
+        let answer = time::timeout(ANSWER_WAIT_MAX, remote.call(context, request.clone()));
+        let answer = router.health().unless_sick(node, SICK_ANSWER_WAIT, Box::pin(answer)).await;
+        (node, answer.and_then(|answer| answer.ok()?.ok()))
     };
     let asked: Vec<_> =
         nodes.into_iter().filter(|node| *node >= first && *node != handles.node).map(ask).collect();

@@ -89,6 +89,7 @@ impl PolicyAdmin {
         _: ListPoliciesRequest,
     ) -> Result<ListPoliciesResponse, Error> {
         Resolver::new(&self.handles).catch_up_catalog().await;
+        self.router.refuse_stale_read().await?;
         let catalog = self.handles.groups.catalog().replica();
         let policies =
             catalog.with_catalog(|catalog| catalog.policies(&context.namespace).map(to_wire).collect());

@@ -18,6 +18,7 @@ use skein_node_service_base::{
     shards::LocalShards,
 };
 use skein_proto::{
+    ids::ShardId,
     node::{
         CreateQueueRequest, CreateQueueResponse, DeleteQueueRequest, DeleteQueueResponse, GetQueueRequest,
         GetQueueResponse, ListQueuesRequest, ListQueuesResponse, PurgeQueueRequest, PurgeQueueResponse,
@@ -113,7 +114,12 @@ impl QueueAdmin {
         context: &RequestContext,
         request: ListQueuesRequest,
     ) -> Result<ListQueuesResponse, Error> {
-        Ok(self.view.list(context, &request).await)
+        if !self.router.health().is_stalled() {
+            return Ok(self.view.list(context, &request).await);
+        }
+        let other = self.router.any_replica(ShardId::CATALOG).filter(|_| context.origin != Origin::Peer);
+        let other = other.ok_or_else(|| errors::disk_stalled(self.handles.node))?;
+        context.until_deadline(self.router.remote(other, ShardId::CATALOG).call(context, request)).await
     }
 
     /// Describes a queue. If its shard has no leader, returns what this node knows, which may be stale.
@@ -157,7 +163,8 @@ impl QueueAdmin {
                 answer => return answer,
             }
         };
-        let known = self.resolver.known_queue(&request.name).ok_or(refused)?;
+        let known = self.resolver.known_queue(&request.name);
+        let known = known.filter(|_| !self.router.health().is_stalled()).ok_or(refused)?;
         let mut queue = QueueInfo { leader_node_id: 0, ..self.view.local.describe_replica(&known) };
         response_size::queue(&mut queue);
         Ok(GetQueueResponse { queue: Some(queue) })

@@ -10,7 +10,9 @@ use futures::future;
 use skein_node_auth::Authenticator;
 use skein_node_config::{AuthConfig, TlsMode};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
-use skein_node_service_base::{Error, NodeHandles, Origin, RequestContext, router::Router};
+use skein_node_service_base::{
+    Error, NodeHandles, Origin, RequestContext, health::SICK_ANSWER_WAIT, router::Router,
+};
 use skein_node_tls::NodeTls;
 use skein_proto::{
     features::FeatureLevel,
@@ -97,9 +99,10 @@ impl SecurityAdmin {
 
     /// Returns nothing for a node that does not answer, or whose version does not know the call.
     async fn ask(&self, context: &RequestContext, node: NodeId) -> Vec<SecurityWarning> {
-        let node = self.router.remote(node, ShardId::CATALOG);
-        let answer = time::timeout(ANSWER_WAIT_MAX, node.call(context, GetSecurityRequest {})).await;
-        answer.ok().and_then(Result::ok).map(|answer| answer.warnings).unwrap_or_default()
+        let remote = self.router.remote(node, ShardId::CATALOG);
+        let answer = time::timeout(ANSWER_WAIT_MAX, remote.call(context, GetSecurityRequest {}));
+        let answer = self.router.health().unless_sick(node, SICK_ANSWER_WAIT, Box::pin(answer)).await;
+        answer.and_then(|answer| answer.ok()?.ok()).map(|answer| answer.warnings).unwrap_or_default()
     }
 
     fn jwt_warnings(&self) -> Vec<String> {

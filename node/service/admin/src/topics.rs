@@ -112,6 +112,7 @@ impl TopicAdmin {
         context: &RequestContext,
         request: GetTopicRequest,
     ) -> Result<GetTopicResponse, Error> {
+        self.router.refuse_stale_read().await?;
         context.until_deadline(self.get_topic(context, &request)).await
     }
 
@@ -122,6 +123,7 @@ impl TopicAdmin {
         context: &RequestContext,
         request: ListTopicsRequest,
     ) -> Result<ListTopicsResponse, Error> {
+        self.router.refuse_stale_read().await?;
         context.until_deadline(async { Ok(self.list_topics(context, &request)) }).await
     }
 

@@ -7,7 +7,7 @@ use skein_node_raft::RaftGroup;
 use skein_proto::{ids::NodeId, node::Reason};
 use tokio::sync::watch;
 
-use crate::{Error, ErrorKind, NodeHandles};
+use crate::{Error, ErrorKind, NodeHandles, health::Pauses};
 
 /// There is too little free space to store another publish.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,18 +38,29 @@ pub struct DiskWatermark {
     node: NodeId,
     disk: watch::Receiver<DiskState>,
     health: watch::Receiver<PeerHealth>,
+    pauses: Pauses,
 }
 
 impl DiskWatermark {
     pub fn new(handles: &NodeHandles) -> Self {
-        Self { node: handles.node, disk: handles.disk.clone(), health: handles.sightings.clone() }
+        Self {
+            node: handles.node,
+            disk: handles.disk.clone(),
+            health: handles.sightings.clone(),
+            pauses: Pauses::new(handles),
+        }
     }
 
     /// Makes sure that there is free space for a publish to a shard that this node leads.
     pub fn admit(&self, group: &RaftGroup) -> Result<(), Error> {
         let disk = *self.disk.current();
-        check(self.node, disk, &self.health.current(), || group.voters())
-            .map_err(|error| from_disk_full(&error))
+        let mut health =
+            PeerHealth { low_on_disk: self.health.current().low_on_disk.clone(), ..PeerHealth::default() };
+        if !health.low_on_disk.is_empty() {
+            // A follower's pause must not turn into refusals.
+            health.reachable = self.pauses.present();
+        }
+        check(self.node, disk, &health, || group.voters()).map_err(|error| from_disk_full(&error))
     }
 
     /// Whether a node's disk is nearly full, as far as this node knows.

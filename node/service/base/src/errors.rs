@@ -107,8 +107,8 @@ pub fn partition_count_pending(queue: &str) -> Error {
 /// This node does not know the name, and cannot reach the catalog's leader, which would know whether it exists.
 pub fn catalog_behind(name: &str) -> Error {
     let message = format!(
-        "{name:?} is not in this node's copy of the catalog, and the catalog's leader is unreachable; nothing was \
-         done, ask another node, or again in a moment"
+        "{name:?} is not in this node's copy of the catalog, and the catalog's leader is unreachable or this node's \
+         disk is stalled; nothing was done, ask another node, or again in a moment"
     );
     Error::new(ErrorKind::Unavailable, Reason::NoLeader, message)
 }
@@ -181,6 +181,12 @@ pub fn leader_unresponsive(this: NodeId, leader: NodeId) -> Error {
     let message = format!(
         "node {leader} leads the shard, and node {this} cannot reach it; nothing was done, ask another node"
     );
+    Error::new(ErrorKind::Unavailable, Reason::NoLeader, message)
+}
+
+pub fn disk_stalled(this: NodeId) -> Error {
+    let message =
+        format!("the disk of node {this} is stalled, so its replicas are out of date; ask another node");
     Error::new(ErrorKind::Unavailable, Reason::NoLeader, message)
 }
 

@@ -22,6 +22,7 @@ pub mod filter;
 pub mod forwarding;
 pub mod guard;
 mod handles;
+pub mod health;
 pub mod kafka_config;
 pub mod local_view;
 pub mod partition;

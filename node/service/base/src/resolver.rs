@@ -12,7 +12,7 @@ use skein_proto::{
 };
 use tokio::sync::watch;
 
-use super::{Error, NodeHandles, errors};
+use super::{Error, NodeHandles, errors, health::Health};
 
 /// How long a lookup waits for this node's catalog to catch up with its leader's.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
@@ -74,6 +74,7 @@ pub struct Resolver {
     node: NodeId,
     groups: Arc<RaftGroups>,
     transport: Arc<dyn Transport>,
+    health: Health,
 }
 
 impl Resolver {
@@ -82,6 +83,7 @@ impl Resolver {
             node: handles.node,
             groups: Arc::clone(&handles.groups),
             transport: Arc::clone(&handles.transport),
+            health: Health::new(handles),
         }
     }
 
@@ -156,8 +158,7 @@ impl Resolver {
         let catch_up = async {
             let catalog = self.groups.catalog();
             let index = self.read_index(catalog).await?;
-            catalog.replica().wait_applied(index).await;
-            Some(())
+            self.health.unless_stalled(catalog.replica().wait_applied(index)).await.ok()
         };
         // Without a leader to ask, local state is the best available answer.
         matches!(tokio::time::timeout(CATCH_UP_MAX, Box::pin(catch_up)).await, Ok(Some(())))

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use skein_node_env::watches::ReadWatch as _;
 use skein_proto::node::Reason;
-use tokio::{
-    sync::watch,
-    time::{self, Instant},
-};
+use tokio::time::{self, Instant};
 
-use crate::{Error, ErrorKind, NodeHandles, Origin, RequestContext, failover::backoff};
+use crate::{Error, ErrorKind, NodeHandles, Origin, RequestContext, failover::backoff, health::Health};
 
 /// How long a call goes without a leader before its client gets the error.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+/// The same on a node whose disk is stalled, which may itself be the cause: enough for it to hand its shards over.
+const STALLED_OUTAGE_MAX: Duration = Duration::from_millis(200);
 
 /// How long one attempt may take. A leader that freezes never answers, and another one has long been elected by then.
 const ATTEMPT_MAX: Duration = Duration::from_secs(10);
@@ -25,11 +25,15 @@ pub async fn across_leaders<T, F: Future<Output = Result<T, Error>>>(
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, Error> {
     let attempt = move || Box::pin(attempt());
-    context.until_deadline(repeat(&handles.stopping, context.origin, attempt)).await
+    let gives_up = |outage: Duration| {
+        let is_stalled = outage >= STALLED_OUTAGE_MAX && Health::new(handles).is_stalled();
+        is_stalled || *handles.stopping.current()
+    };
+    context.until_deadline(repeat(gives_up, context.origin, attempt)).await
 }
 
 async fn repeat<T, F: Future<Output = Result<T, Error>>>(
-    stopping: &watch::Receiver<bool>,
+    gives_up: impl Fn(Duration) -> bool,
     origin: Origin,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, Error> {
@@ -41,7 +45,7 @@ async fn repeat<T, F: Future<Output = Result<T, Error>>>(
             Err(_) => no_answer(),
         };
         let outage = began.elapsed();
-        if origin == Origin::Peer || outage >= OUTAGE_MAX || *stopping.current() {
+        if origin == Origin::Peer || outage >= OUTAGE_MAX || gives_up(outage) {
             return Err(error);
         }
         time::sleep(backoff(outage)).await;
@@ -65,7 +69,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_missing_leader_is_waited_for_and_not_for_ever() {
-        let (_stop, stopping) = watch::channel(false);
         let mut attempts = [
             future::ready(Err(errors::leader_gone())).boxed(),
             future::pending().boxed(),
@@ -73,14 +76,14 @@ mod tests {
             future::ready(Ok(())).boxed(),
         ]
         .into_iter();
-        let answer = repeat(&stopping, Origin::Client, || attempts.next().unwrap()).await;
+        let answer = repeat(|_| false, Origin::Client, || attempts.next().unwrap()).await;
         assert_eq!(answer, Err(errors::queue_not_found("q")));
 
         let gone = || future::ready(Err::<(), _>(errors::leader_gone()));
         let began = Instant::now();
-        assert_eq!(repeat(&stopping, Origin::Peer, gone).await, Err(errors::leader_gone()));
+        assert_eq!(repeat(|_| false, Origin::Peer, gone).await, Err(errors::leader_gone()));
         assert_eq!(began.elapsed(), Duration::ZERO, "the node that has forwarded the call retries");
-        assert_eq!(repeat(&stopping, Origin::Client, gone).await, Err(errors::leader_gone()));
+        assert_eq!(repeat(|_| false, Origin::Client, gone).await, Err(errors::leader_gone()));
         assert!((OUTAGE_MAX..=OUTAGE_MAX + 2 * backoff(OUTAGE_MAX)).contains(&began.elapsed()));
     }
 }

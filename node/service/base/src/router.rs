@@ -1,20 +1,28 @@
 //! Decides where a call is served: on this node if it leads the shard, otherwise on the node that does.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use skein_node_core::broker::Catalog;
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::{PeerHealth, forward::Forwarder};
 use skein_node_raft::RaftGroups;
 use skein_proto::ids::{NodeId, ShardId};
-use tokio::{sync::watch, time};
+use tokio::{
+    sync::{Mutex, watch},
+    time::{self, Instant},
+};
 
 use super::{
     Error, NodeHandles, Origin, RequestContext, errors,
-    forwarding::{Call, QueueCall, Remote},
+    forwarding::{Call, CatalogRevisionRequest, CatalogRevisionResponse, QueueCall, Remote},
+    health::Health,
     partition::Merge,
     resolver::{QueueRef, Resolver},
     shards::{LEADER_WAIT_MAX, LocalShards},
 };
+
+/// How long a sick node trusts its catalog after a check, and thus how long a change waits for a sick node.
+pub const CATALOG_LEASE: Duration = Duration::from_millis(20);
 
 /// Where to serve a call.
 pub enum Route {
@@ -27,7 +35,10 @@ pub enum Route {
 pub struct Router {
     node: NodeId,
     groups: Arc<RaftGroups>,
-    health: watch::Receiver<PeerHealth>,
+    peers: watch::Receiver<PeerHealth>,
+    health: Health,
+    /// When the last check of this node's catalog began, and whether it was current.
+    catalog_check: Arc<Mutex<Option<(Instant, bool)>>>,
     resolver: Resolver,
     shards: LocalShards,
     forwarder: Arc<Forwarder>,
@@ -38,7 +49,9 @@ impl Router {
         Self {
             node: handles.node,
             groups: Arc::clone(&handles.groups),
-            health: handles.sightings.clone(),
+            peers: handles.sightings.clone(),
+            health: Health::new(handles),
+            catalog_check: Arc::default(),
             resolver: Resolver::new(handles),
             shards: LocalShards::new(handles),
             forwarder: Arc::new(Forwarder::new(Arc::clone(&handles.connections))),
@@ -59,7 +72,7 @@ impl Router {
         }
         // A caller that waits for a silent leader could have asked another node. A leader that died is not silent: its
         // death is detected at once, and another node may lead by now.
-        if self.health.current().silent.contains(&leader) {
+        if self.peers.current().silent.contains(&leader) {
             return Err(errors::leader_unresponsive(self.node, leader));
         }
         Ok(Route::Remote(self.remote(leader, shard)))
@@ -80,13 +93,60 @@ impl Router {
     }
 
     /// Returns the node to ask about a shard without a replica here: its leader, or, if that is unknown or
-    /// unreachable, another reachable node that should have a replica.
+    /// unreachable, another reachable node that should have a replica. Sick nodes come last.
     pub fn any_replica(&self, shard: ShardId) -> Option<NodeId> {
         let leader = self.shards.leader_of(shard);
-        let reachable = self.health.current().reachable.clone();
+        let reachable = self.peers.current().reachable.clone();
         let is_there = |node: &NodeId| *node != self.node && reachable.contains(node);
-        let placed = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().find(is_there);
-        leader.filter(is_there).or_else(|| placed(self.groups.placement().get(&shard)?))
+        let placed: BTreeSet<NodeId> = self.groups.placement().get(&shard).cloned().unwrap_or_default();
+        leader.into_iter().chain(placed).filter(is_there).min_by_key(|node| self.health.is_sick(*node))
+    }
+
+    pub const fn health(&self) -> &Health {
+        &self.health
+    }
+
+    /// Whether changes of the catalog are answered without waiting for this node, because it is sick.
+    pub fn may_miss_changes(&self) -> bool {
+        self.health.is_sick(self.node)
+    }
+
+    /// Refuses a read of this node's catalog if a stalled disk keeps changes from it.
+    pub async fn refuse_stale_read(&self) -> Result<(), Error> {
+        if self.health.is_stalled() { self.check_catalog().await } else { Ok(()) }
+    }
+
+    /// Fails unless this node's catalog has every change that was answered before the call. Revisions are compared
+    /// first: a stalled replica lacks the first entry of a new leader, which changes nothing.
+    #[boxed]
+    pub async fn check_catalog(&self) -> Result<(), Error> {
+        let asked_at = Instant::now();
+        let mut last = self.catalog_check.lock().await;
+        if last.is_none_or(|(began_at, _)| began_at + CATALOG_LEASE <= asked_at) {
+            let began_at = Instant::now();
+            let context = RequestContext::internal().with_timeout(Some(LEADER_WAIT_MAX));
+            let current = self.catalog_revision(&context).await;
+            let is_same = current
+                .is_ok_and(|current| current.revision <= self.resolver.with_catalog(Catalog::revision));
+            *last = Some((began_at, is_same || self.resolver.catch_up_catalog().await));
+        }
+        match *last {
+            Some((_, true)) => Ok(()),
+            _ if self.health.is_stalled() => Err(errors::disk_stalled(self.node)),
+            _ => Err(errors::no_leader(ShardId::CATALOG)),
+        }
+    }
+
+    /// Returns the catalog's revision on its leader.
+    #[boxed]
+    pub async fn catalog_revision(&self, context: &RequestContext) -> Result<CatalogRevisionResponse, Error> {
+        let local = |_| async {
+            if !self.resolver.catch_up_catalog().await {
+                return Err(errors::no_leader(ShardId::CATALOG));
+            }
+            Ok(CatalogRevisionResponse { revision: self.resolver.with_catalog(Catalog::revision) })
+        };
+        self.on_catalog(context, CatalogRevisionRequest {}, local).await
     }
 
     /// Serves a unary call with `local` if this node leads the shard, and forwards it otherwise.

@@ -11,7 +11,8 @@ use std::{
 
 use futures::future;
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
-use skein_node_service_base::{NodeHandles, shards::LEADER_WAIT_MAX};
+use skein_node_peer::Verdict;
+use skein_node_service_base::{NodeHandles, health::Health, shards::LEADER_WAIT_MAX};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{Mutex, watch},
@@ -53,7 +54,7 @@ pub struct ClusterView {
     pub cluster_id: String,
     /// This node.
     pub this: i32,
-    /// The live nodes that have a Kafka address, by id.
+    /// The live nodes that have a Kafka address, by id, except for sick ones that lead nothing.
     pub brokers: Vec<Broker>,
     shards: BTreeMap<ShardId, ShardView>,
 }
@@ -81,6 +82,7 @@ impl KafkaService {
     }
 
     /// Returns the cluster once every message shard has a leader that is alive, or after a second.
+    /// An isolated node does not answer: clients would forget the brokers that serve. It closes their connections.
     #[boxed]
     pub async fn settled_cluster(&self) -> ClusterView {
         let dead = Box::pin(self.leaders.settle()).await;
@@ -110,7 +112,7 @@ impl KafkaService {
 
 impl ClusterView {
     fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>) -> Self {
-        let brokers: Vec<_> = {
+        let mut brokers: Vec<_> = {
             let health = handles.sightings.current();
             let live = health
                 .versions
@@ -127,6 +129,8 @@ impl ClusterView {
             (group.shard(), ShardView { leader: broker, term: leadership.term, replicas })
         });
         let shards = shards.collect();
+        let sick = handles.connections.health().current().with_verdict(Verdict::Sick);
+        leave_out_sick(&mut brokers, &sick, &shards);
         Self { cluster_id: handles.cluster_id.clone(), this: broker_id(handles.node), brokers, shards }
     }
 
@@ -168,6 +172,17 @@ impl Broker {
     }
 }
 
+/// Removes the sick brokers that no client needs, unless there are no others.
+fn leave_out_sick(brokers: &mut Vec<Broker>, sick: &BTreeSet<NodeId>, shards: &BTreeMap<ShardId, ShardView>) {
+    let stays = |broker: &Broker| {
+        sick.iter().all(|node| broker_id(*node) != broker.id)
+            || shards.values().any(|shard| shard.leader == Some(broker.id))
+    };
+    if brokers.iter().any(stays) {
+        brokers.retain(stays);
+    }
+}
+
 fn broker_id(node: NodeId) -> i32 {
     i32::try_from(node.get()).unwrap_or(i32::MAX)
 }
@@ -185,7 +200,8 @@ impl LeaderProbes {
             changes.mark_unchanged();
             let is_alive =
                 |node| !dead.contains(&node) && self.handles.sightings.current().reachable.contains(&node);
-            if self.leaders().all(|leader| leader.is_some_and(is_alive)) || Instant::now() >= deadline {
+            let is_settled = self.leaders().all(|leader| leader.is_some_and(is_alive));
+            if (is_settled || Instant::now() >= deadline) && !Health::new(&self.handles).is_isolated() {
                 return dead;
             }
             // Either way, it is time to look again.
@@ -201,7 +217,10 @@ impl LeaderProbes {
             return dead.clone();
         }
         let (began_at, NodeHandles { node: this, connections, .. }) = (Instant::now(), &*self.handles);
-        let others: BTreeSet<_> = self.leaders().flatten().filter(|node| node != this).collect();
+        // Probing a sick or silent node would only use up the time.
+        let (health, silent) = (Health::new(&self.handles), self.handles.sightings.current().silent.clone());
+        let mut others: BTreeSet<_> = self.leaders().flatten().collect();
+        others.retain(|node| node != this && !health.is_sick(*node) && !silent.contains(node));
         let probe = async |node| connections.refuses_calls(node, PROBE_WAIT_MAX).await.then_some(node);
         let dead = future::join_all(others.into_iter().map(probe)).await.into_iter().flatten().collect();
         last.insert((began_at, dead)).1.clone()
@@ -210,5 +229,24 @@ impl LeaderProbes {
     fn leaders(&self) -> impl Iterator<Item = Option<NodeId>> {
         let shards = self.handles.groups.iter().filter(|group| group.shard() != ShardId::CATALOG);
         shards.map(|group| group.leadership().current().leader)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sick_broker_is_listed_only_while_clients_need_it() {
+        let listed = |sick: &[u64], leader| {
+            let mut brokers: Vec<_> =
+                (1..=3).filter_map(|id| Broker::at(NodeId::new(id), "host:1")).collect();
+            let shards = [(ShardId::new(1), ShardView { leader, term: 1, replicas: Vec::new() })].into();
+            leave_out_sick(&mut brokers, &sick.iter().copied().map(NodeId::new).collect(), &shards);
+            brokers.iter().map(|broker| broker.id).collect::<Vec<_>>()
+        };
+        assert_eq!(listed(&[2], Some(1)), [1, 3]);
+        assert_eq!(listed(&[2], Some(2)), [1, 2, 3]);
+        assert_eq!(listed(&[1, 2, 3], None), [1, 2, 3]);
     }
 }

@@ -16,6 +16,7 @@ use skein_node_service_base::{
     Error, RequestContext,
     feature_levels::{require_fourth_level, require_level},
     guard::OpenNamespace,
+    health::Pauses,
     shards::LocalShards,
 };
 use skein_proto::{features::FeatureLevel, ids::ShardId, node::ClientProtocol};
@@ -106,10 +107,7 @@ impl Service {
 
     /// Whether a shard's leader, or half of the reachable nodes, is below the disk watermark.
     fn is_short_of_disk(&self) -> bool {
-        let (mut low, reachable) = {
-            let health = self.handles.sightings.current();
-            (health.low_on_disk.clone(), health.reachable.len())
-        };
+        let mut low = self.handles.sightings.current().low_on_disk.clone();
         low.extend(self.handles.disk.current().is_low.then_some(self.handles.node));
         if low.is_empty() {
             return false;
@@ -117,7 +115,8 @@ impl Service {
         let shards = LocalShards::new(&self.handles);
         let mut leaders =
             (1..=self.handles.shard_count).filter_map(|shard| shards.leader_of(ShardId::new(shard)));
-        2 * low.len() >= reachable || leaders.any(|leader| low.contains(&leader))
+        2 * low.len() >= Pauses::new(&self.handles).present().len()
+            || leaders.any(|leader| low.contains(&leader))
     }
 
     /// Returns how many partitions a queue has, as far as this node knows; `None` if it has none. For a listener whose

@@ -11,7 +11,7 @@ use skein_node_peer::forward::{
 };
 use skein_node_service_base::{
     Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, errors,
-    forwarding::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD},
+    forwarding::{BROWSE, CONSUME, Call, CatalogRevisionRequest, PUBLISH, PUBLISH_SHARES, READ_SHARD},
 };
 use skein_proto::node::{
     self, ConsumeRequest, PublishRequest, consume_request::Request::Subscribe, publish_request::Request::Open,
@@ -114,6 +114,9 @@ impl<'a> ForwardedCall<'a> {
             }
             RecordEnrollmentRequest::METHOD => {
                 self.unary(service.invitations.record(context, decode(first)?))
+            }
+            CatalogRevisionRequest::METHOD => {
+                self.unary(service.publishing.router().catalog_revision(context))
             }
             CheckCaKeyRequest::METHOD => self.unary(service.enrollment.check_ca_key(decode(first)?)),
             ChangeQueuesRequest::METHOD => {

@@ -11,9 +11,9 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use skein_node_core::batch::{self, Allowances, CheckedBatch, MessageLimits};
-use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_env::tasks;
 use skein_node_service_base::{
-    Error, NodeHandles, RequestContext, Requests, Responses, errors, router::Router,
+    Error, NodeHandles, RequestContext, Requests, Responses, errors, health::Pauses, router::Router,
     topic_routing::entry_shard,
 };
 use skein_proto::{
@@ -220,7 +220,7 @@ impl Replies {
     }
 
     async fn call(&self, node: NodeId, request: SendRequest) -> Result<SendResponse, Error> {
-        if self.handles.sightings.current().silent.contains(&node) {
+        if !Pauses::new(&self.handles).wait_out(node).await {
             return Err(errors::leader_unresponsive(self.handles.node, node));
         }
         let context = RequestContext::internal().with_timeout(Some(CALL_WAIT_MAX));

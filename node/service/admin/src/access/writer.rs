@@ -46,8 +46,13 @@ impl AccessWriter {
         self.resolver.catch_up_catalog().await
     }
 
+    pub(super) async fn refuse_stale_read(&self) -> Result<(), Error> {
+        self.router.refuse_stale_read().await
+    }
+
     /// Reads a user that must exist.
     pub(super) async fn find_user<T>(&self, name: &str, read: impl Fn(&User) -> T) -> Result<T, Error> {
+        self.refuse_stale_read().await?;
         if let Some(found) = self.access().user(name).map(&read) {
             return Ok(found);
         }

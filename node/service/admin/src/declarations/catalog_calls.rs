@@ -14,7 +14,10 @@ use skein_node_service_base::{
     resolver::{QueueRef, Resolver},
     router::Router,
 };
-use skein_proto::ids::{NodeId, QueueId};
+use skein_proto::{
+    ids::{NodeId, QueueId},
+    node::Reason,
+};
 use tokio::time;
 
 use super::{effective, locality::Locality, queue_arguments::type_of, refusals};
@@ -56,6 +59,10 @@ impl CatalogCalls {
         name: &str,
         declaration: &QueueDeclaration,
     ) -> Result<bool, Error> {
+        // This node would not learn of the queue, and so could not delete an exclusive one.
+        if self.router.health().is_stalled() {
+            return Err(errors::disk_stalled(self.handles.node));
+        }
         let owner =
             declaration.exclusive_to.unwrap_or(ConnectionId { node: NodeId::new(0), boot: 0, number: 0 });
         let queue = NewQueue {
@@ -102,7 +109,10 @@ impl CatalogCalls {
 
     async fn call(&self, context: &RequestContext, request: ChangeQueuesRequest) -> Result<bool, Error> {
         let ChangeQueuesResponse { created, applied_index } = self.serve(context, request).await?;
-        self.handles.groups.catalog().replica().wait_applied(applied_index).await;
+        let applied = self.handles.groups.catalog().replica().wait_applied(applied_index);
+        self.router.health().unless_stalled(applied).await.map_err(|stalled| {
+            Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, stalled.message())
+        })?;
         Ok(created)
     }
 

@@ -16,10 +16,15 @@ use skein_node_env::{
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_peer::{
-    PeerHealth,
+    PeerHealth, Verdict,
     forward::{QueueToDelete, QueueUse},
 };
-use skein_node_service_base::{Error, NodeHandles, RequestContext, resolver::QueueRef, retry};
+use skein_node_service_base::{
+    Error, NodeHandles, RequestContext,
+    health::{Health, Pauses},
+    resolver::QueueRef,
+    retry,
+};
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time::{self, Instant};
 
@@ -32,6 +37,11 @@ use super::{
 
 /// How long a node may be silent before its queues are deleted. A node that is cut off closes its connections earlier.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// After so much silence, and so many failure timeouts, a client may take over a queue of a node that is down. If that
+/// node still runs, it has closed its connections by then.
+const TAKEOVER_SILENCE_MIN: Duration = Duration::from_secs(3);
+const TAKEOVER_TIMEOUTS_MIN: u32 = 5;
 
 /// How often the reconciler looks without a reason to, and how soon after a round it looks again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -48,7 +58,7 @@ const RETIRING_MAX: usize = 256;
 const PROBE_MAX: Duration = Duration::from_secs(1);
 
 /// How long a declaration waits for the queue of another connection to be deleted: its client may have connected again
-/// sooner than its end was noticed. The longer wait is for a node that is not reachable, and includes an election.
+/// sooner than its end was noticed. The longer wait is for a node that is sick or away, and includes an election.
 const VERDICT_WAIT: Duration = Duration::from_millis(150);
 const VERDICT_WAIT_UNREACHABLE: Duration = Duration::from_secs(5);
 
@@ -85,8 +95,9 @@ impl ExclusiveQueues {
     }
 
     /// Waits briefly for an exclusive queue to be deleted, since its connection may have ended. Returns whether it is.
+    /// A caller that `takes_over` deletes it if its node is down.
     #[boxed]
-    pub(super) async fn wait_released(&self, queue: &QueueRef) -> bool {
+    pub(super) async fn wait_released(&self, queue: &QueueRef, takes_over: bool) -> bool {
         let Some(owner) = owner(&queue.settings) else { return false };
         let replica = self.handles.groups.catalog().replica();
         let is_deleted = || replica.with_catalog(|catalog| catalog.queue_name(queue.id).is_none());
@@ -95,12 +106,31 @@ impl ExclusiveQueues {
         while !is_deleted() && began.elapsed() < wait {
             let _ = time::timeout(VERDICT_WAIT, applied.changed()).await;
             if self.connections.has_ended(owner)
+                || Health::new(&self.handles).is_sick(owner.node)
                 || !self.handles.sightings.current().reachable.contains(&owner.node)
             {
                 wait = VERDICT_WAIT_UNREACHABLE;
             }
+            if takes_over && self.has_lost_clients(owner.node) {
+                // If this fails, the next round tries again.
+                let _ = self.delete(&self.to_delete(|_| vec![queue.id])).await;
+            }
         }
         is_deleted()
+    }
+
+    fn has_lost_clients(&self, node: NodeId) -> bool {
+        let health = self.handles.connections.health().current().clone();
+        let timeout = health.timeouts.get(&node).copied().unwrap_or_default();
+        let silence_min = TAKEOVER_SILENCE_MIN.max(timeout * TAKEOVER_TIMEOUTS_MIN);
+        health.verdict(node) == Verdict::Down && Pauses::new(&self.handles).silence(node) >= Some(silence_min)
+    }
+
+    /// The probe takes the direct link, so it proves nothing about a node that others still reach.
+    async fn is_gone(&self, node: NodeId) -> bool {
+        let health = Health::new(&self.handles);
+        let is_seen = || health.has_link(node) || self.handles.sightings.current().reachable.contains(&node);
+        !is_seen() && self.handles.connections.is_gone(node, PROBE_MAX).await && !is_seen()
     }
 
     /// Deletes the queues of the caller's connection, which is closing. Failed deletions are left to the reconciler.
@@ -121,16 +151,19 @@ impl ExclusiveQueues {
     pub(super) async fn reconcile(&self) {
         let (mut health, mut leadership) =
             (self.handles.sightings.clone(), self.handles.groups.catalog().leadership());
-        let mut outages = Outages::default();
+        let (mut outages, mut links) = (Outages::default(), self.handles.connections.health());
         loop {
             outages.observe(&health.current_and_update(), Instant::now());
             leadership.mark_unchanged();
             let is_done = time::timeout(ROUND_MAX, Box::pin(self.round(&mut outages))).await == Ok(true);
+            // A stalled catalog keeps showing queues that are deleted.
+            let is_done = is_done || Health::new(&self.handles).is_stalled();
             time::sleep(RECHECK_AFTER).await;
             tokio::select! {
                 () = time::sleep(if is_done { CHECK_INTERVAL } else { RECHECK_AFTER }) => {}
                 () = self.connections.next_end() => {}
                 Ok(()) = health.changed() => {}
+                Ok(()) = links.changed() => {}
                 Ok(()) = leadership.changed() => {}
             }
         }
@@ -151,7 +184,7 @@ impl ExclusiveQueues {
             let is_lost = catalog.is_leader()
                 && match verdict {
                     OwnerLiveness::Alive => false,
-                    OwnerLiveness::Suspect => self.handles.connections.is_gone(node, PROBE_MAX).await,
+                    OwnerLiveness::Suspect => self.is_gone(node).await,
                     OwnerLiveness::Lost => true,
                 };
             lost.extend(is_lost.then_some(node));

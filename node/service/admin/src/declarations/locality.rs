@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skein_node_core::broker::Catalog;
-use skein_node_service_base::{NodeHandles, shards::LocalShards};
+use skein_node_service_base::{NodeHandles, health::Health, shards::LocalShards};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -34,6 +34,9 @@ impl Locality {
     /// Returns a queue whose shard the next one of a client of `node` should share, and a permit to hold until that is
     /// created. `None` leaves the choice to the catalog.
     pub(super) fn neighbour(&self, node: NodeId) -> Option<(String, SemaphorePermit<'_>)> {
+        if Health::new(&self.handles).is_sick(node) {
+            return None;
+        }
         let permit = self.placing.try_acquire().ok()?;
         let shard_count = self.handles.shard_count;
         let leading: Vec<_> =

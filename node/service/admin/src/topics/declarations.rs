@@ -195,7 +195,13 @@ impl TopicAdmin {
 
     async fn catch_up(&self) -> Result<(), Error> {
         let is_current = self.catch_ups.catch_up().await;
-        if is_current { Ok(()) } else { Err(errors::no_leader(ShardId::CATALOG)) }
+        if is_current {
+            Ok(())
+        } else if self.router.health().is_stalled() {
+            self.router.check_catalog().await
+        } else {
+            Err(errors::no_leader(ShardId::CATALOG))
+        }
     }
 }
 

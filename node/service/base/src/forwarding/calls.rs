@@ -24,6 +24,16 @@ pub trait QueueCall: Call {
     fn for_queue(&self, queue: String) -> Self;
 }
 
+/// Asks the catalog's leader for a revision that has every confirmed change.
+#[derive(Clone, Copy, Message)]
+pub struct CatalogRevisionRequest {}
+
+#[derive(Clone, Copy, Message)]
+pub struct CatalogRevisionResponse {
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+}
+
 macro_rules! calls {
     ($($method:literal: $request:ident => $response:ident $(by $queue:ident)?;)*) => {$(
         impl Call for $request {
@@ -106,6 +116,7 @@ calls! {
     "Access/DeleteNamespace": DeleteNamespaceRequest => DeleteNamespaceResponse;
 
     // Only nodes make these calls.
+    "Cluster/CatalogRevision": CatalogRevisionRequest => CatalogRevisionResponse;
     "Access/Propose": ProposeAccessRequest => ProposeAccessResponse;
     "DeadLetters/SendToGroup": SendToGroupRequest => SendResponse;
     "Enrollment/Record": RecordEnrollmentRequest => RecordEnrollmentResponse;

@@ -5,6 +5,9 @@ mod remote;
 
 pub(crate) use self::calls::QueueCall;
 pub use self::{
-    calls::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD},
+    calls::{
+        BROWSE, CONSUME, Call, CatalogRevisionRequest, CatalogRevisionResponse, PUBLISH, PUBLISH_SHARES,
+        READ_SHARD,
+    },
     remote::Remote,
 };

@@ -36,6 +36,8 @@ pub(super) struct Backlog {
     waiting_bytes: usize,
     /// Whether a confirm has come since they began to wait.
     is_due: bool,
+    /// Whether the last batch was sent so long ago that the next one does not wait for a confirm.
+    pub(super) is_overdue: bool,
     /// So many messages are sent one by one, to find the one for which their batch was refused.
     suspects: usize,
     /// Whether the queue refuses by size. A smaller message may then fit after one that does not, and is sent again.
@@ -85,7 +87,8 @@ impl Backlog {
         }
         let is_serial = self.has_byte_limit || self.suspects > 0;
         let has_credit = self.sent < PRODUCER_BATCHES_IN_FLIGHT_MAX && self.sent_bytes < SENT_BYTES_MAX;
-        let has_batch = self.sent < self.batches.len() || self.is_due || self.waiting_bytes >= BATCH_BYTES;
+        let is_due = self.is_due || (self.is_overdue && !self.waiting.is_empty());
+        let has_batch = self.sent < self.batches.len() || is_due || self.waiting_bytes >= BATCH_BYTES;
         !is_serial && has_credit && has_batch
     }
 
@@ -104,6 +107,7 @@ impl Backlog {
     pub(super) fn send(&mut self, permit: Option<OwnedSemaphorePermit>) -> Option<PublishBatch> {
         let batch = self.batches.get_mut(self.sent)?;
         batch.permit = permit;
+        self.is_overdue = false;
         self.sent += 1;
         self.sent_bytes += batch.bytes;
         Some(PublishBatch { sequence: batch.sequence, batch: batch.encode(), routed: None })
@@ -370,5 +374,20 @@ mod tests {
         backlog.confirm(1, errors::stalled);
         assert_eq!((refused(&good), refused(&mixed)), (vec![], vec![1]));
         assert!(backlog.is_empty());
+    }
+
+    #[test]
+    fn an_overdue_confirm_lets_one_more_batch_go() {
+        let mut backlog = Backlog::default();
+        push(&mut backlog, &[1]);
+        send(&mut backlog);
+        backlog.is_overdue = true;
+        assert_eq!(send(&mut backlog), None);
+        push(&mut backlog, &[2]);
+        assert_eq!(send(&mut backlog), Some((2, vec![2])));
+        push(&mut backlog, &[3]);
+        assert_eq!(send(&mut backlog), None);
+        (backlog.is_overdue, backlog.has_byte_limit) = (true, true);
+        assert_eq!(send(&mut backlog), None, "it could overtake what is sent again");
     }
 }

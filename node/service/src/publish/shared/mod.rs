@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use skein_node_service_base::{NodeHandles, RequestContext, catch_up::SharedCatchUp};
+use skein_node_service_base::{NodeHandles, RequestContext, catch_up::SharedCatchUp, router::Router};
 use skein_proto::{ids::QueueId, limits, names};
 use tokio::time;
 
@@ -114,6 +114,10 @@ impl SharedProducers {
 }
 
 impl PublishService {
+    pub(crate) fn router(&self) -> &Router {
+        &self.0.router
+    }
+
     pub(crate) async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
         let confirms = limits::is_valid_name(queue).then(|| {
             let name = names::qualify(&context.namespace, queue);

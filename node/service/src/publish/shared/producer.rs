@@ -15,7 +15,7 @@ use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_raft::Leadership;
 use skein_node_service_base::{
     Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
-    resolver::QueueRef,
+    health::Health, resolver::QueueRef,
 };
 use skein_proto::{
     ids::{NodeId, QueueId},
@@ -46,6 +46,11 @@ const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(250);
 
 /// How long a stopping node keeps sending the messages that it has accepted.
 const STOP_GRACE: Duration = Duration::from_secs(1);
+
+/// Above this round trip between nodes, messages wait for a confirm only for a part of it, as in a shard's proposer.
+/// The confirm time is no measure: it also grows under load, when large batches matter most.
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(3);
+const BATCHES_PER_ROUND_TRIP: u32 = 16;
 
 /// The producer of one queue.
 pub(super) struct Producer {
@@ -104,10 +109,10 @@ impl Producer {
     }
 
     /// Returns the batches for the current stream. `budget` bounds their copies, however many queues get a message.
-    fn requests(self: Arc<Self>, budget: Admission) -> Requests<PublishRequest> {
+    fn requests(self: Arc<Self>, budget: Admission, health: Health) -> Requests<PublishRequest> {
         let epoch = self.state().epoch;
-        let next = move |(this, budget): (Arc<Self>, Admission)| async move {
-            let bytes = poll_fn(|context| this.poll_batch(epoch, context)).await?;
+        let next = move |(this, budget, health): (Arc<Self>, Admission, Health)| async move {
+            let bytes = this.next_batch(epoch, health.round_trip()).await?;
             let permit = loop {
                 if let Ok(permit) = budget.admit(bytes).await {
                     break permit;
@@ -115,9 +120,21 @@ impl Producer {
             };
             let batch =
                 Some(this.state()).filter(|state| state.epoch == epoch)?.backlog.send(Some(permit))?;
-            Some((PublishRequest { request: Some(Request::Batch(batch)) }, (this, budget)))
+            Some((PublishRequest { request: Some(Request::Batch(batch)) }, (this, budget, health)))
         };
-        stream::unfold((self, budget), next).fuse().boxed()
+        stream::unfold((self, budget, health), next).fuse().boxed()
+    }
+
+    /// Waits until a batch should be sent, and returns its size.
+    async fn next_batch(&self, epoch: u64, round_trip: Duration) -> Option<usize> {
+        let mut ready = poll_fn(|context| self.poll_batch(epoch, context));
+        if round_trip > DISTANT_ROUND_TRIP {
+            match time::timeout(round_trip / BATCHES_PER_ROUND_TRIP, &mut ready).await {
+                Ok(bytes) => return bytes,
+                Err(_) => self.state().backlog.is_overdue = true,
+            }
+        }
+        ready.await
     }
 
     fn poll_batch(&self, epoch: u64, context: &Context<'_>) -> Poll<Option<usize>> {
@@ -209,9 +226,15 @@ impl Driver {
         let leader_now = || leadership.as_ref().and_then(|leadership| leadership.current().leader);
         let (leader_before, shard) = (leader_now(), queue.shard);
         let opening = time::timeout(IDLE_PERIOD * SILENT_PERIODS_MAX, Box::pin(self.open(queue)));
-        let mut responses = opening.await.map_err(|_| errors::no_leader(shard))??;
+        let stopping = self.publishing.0.handles.stopping.clone();
+        let replaced = superseded(leader_before.and(leadership.clone()), leader_before, stopping.clone());
+        let mut responses = tokio::select! {
+            biased;
+            opened = opening => opened.map_err(|_| errors::no_leader(shard))??,
+            error = replaced => return Err(error),
+        };
         let leader = leader_before.or_else(leader_now);
-        let mut superseded = pin!(superseded(leadership, leader, self.publishing.0.handles.stopping.clone()));
+        let mut superseded = pin!(superseded(leadership, leader, stopping));
         let mut periods = time::interval_at(Instant::now() + IDLE_PERIOD, IDLE_PERIOD);
         periods.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut has_confirmed, mut silent_periods) = (false, 0);
@@ -260,7 +283,8 @@ impl Driver {
             }
             state.producer_id
         };
-        let batches = Arc::clone(&self.producer).requests(parts.retained.clone());
+        let batches =
+            Arc::clone(&self.producer).requests(parts.retained.clone(), parts.router.health().clone());
         let open = PublishOpen { queue: queue.name.clone(), producer_id, ..PublishOpen::default() };
         if self.is_partitioned {
             return Ok(parts.topics.publish_to_partitions(&context, queue.id, open, batches));

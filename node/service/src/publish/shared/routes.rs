@@ -34,6 +34,8 @@ pub(super) enum RouteMiss {
     Keys(Vec<Box<[u8]>>),
     /// No binding matches, and this node may have missed one.
     CutOff,
+    /// This node is sick, so changes of bindings do not wait for it.
+    Sick,
 }
 
 pub(super) struct Routes {
@@ -51,6 +53,8 @@ pub(super) struct Routes {
     has_caught_up: bool,
     /// Whether the node's connectivity to the cluster was confirmed during this burst.
     quorum_checked: bool,
+    /// Whether the bindings are known to be current for this burst.
+    bindings_checked: bool,
 }
 
 struct Topic {
@@ -77,6 +81,7 @@ impl Routes {
             is_paced: false,
             has_caught_up: false,
             quorum_checked: false,
+            bindings_checked: false,
         }
     }
 
@@ -126,6 +131,10 @@ impl Routes {
             self.require_key(keys, targets)?;
             return Ok(route_miss);
         }
+        if !self.bindings_checked && self.publishing.router().may_miss_changes() {
+            return Ok(Some(RouteMiss::Sick));
+        }
+        self.bindings_checked = true;
         match topic.by_key.get(keys.key).filter(|_| keys.extra.is_empty()) {
             Some(known) => targets.extend_from_slice(known),
             None => self.route_by_bindings(entry, keys, targets)?,
@@ -140,6 +149,11 @@ impl Routes {
     }
 
     pub(super) async fn resolve(&mut self, route_miss: RouteMiss) -> Result<(), Error> {
+        if matches!(route_miss, RouteMiss::Sick) && self.publishing.router().check_catalog().await.is_ok() {
+            self.bindings_checked = true;
+            self.forget_keys();
+            return Ok(());
+        }
         let RouteMiss::Keys(keys) = route_miss else {
             self.catch_up().await?;
             self.forget_keys();
@@ -162,6 +176,7 @@ impl Routes {
     /// Notes that the next message may have been sent after anything that was found out so far.
     pub(super) fn end_burst(&mut self) {
         self.quorum_checked = false;
+        self.bindings_checked = false;
         if mem::take(&mut self.has_caught_up) {
             self.forget_keys();
         }
@@ -259,9 +274,13 @@ impl Routes {
     async fn catch_up(&mut self) -> Result<(), Error> {
         let mut failover = self.failover();
         while !self.publishing.0.shared.catch_up.catch_up().await {
+            if self.publishing.router().health().is_stalled() {
+                self.publishing.router().check_catalog().await?;
+                break;
+            }
             failover.pause_after(errors::no_leader(ShardId::CATALOG)).await?;
         }
-        self.has_caught_up = true;
+        (self.has_caught_up, self.bindings_checked) = (true, true);
         Ok(())
     }
 

@@ -221,6 +221,9 @@ impl TopicSession {
         if self.producer != 0 && sequence == 0 {
             return Err(errors::no_sequence());
         }
+        if self.only.is_none() && self.connector.router.may_miss_changes() {
+            self.connector.router.check_catalog().await?;
+        }
         let mut fan_out = self.fan_out(batch)?;
         let unrouted = fan_out.unrouted;
         if self.mandatory && unrouted > 0 {
