@@ -50,6 +50,7 @@ mod error;
 mod filter;
 #[doc(hidden)]
 pub mod gateway;
+mod health;
 mod invitations;
 mod kafka_groups;
 mod long_poll;
@@ -111,6 +112,7 @@ pub use crate::{
         SendError, ServeError, SettleError,
     },
     filter::{Filter, ParseFilterError},
+    health::{ClusterHealth, LinkHealth, LinkState, NodeHealth, Symptom, Verdict},
     invitations::{CaKeyHolders, InvitationList, InvitationState, InvitationStatus, JoinTokenOptions},
     kafka_groups::{KafkaGroup, KafkaGroupDetails, KafkaMember, KafkaOffset},
     message::{AmqpProperties, Death, KafkaRecord, Message, Provenance},

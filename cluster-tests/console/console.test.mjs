@@ -291,6 +291,25 @@ test("a node is invited, and its token is renewed", async () => {
   await tab.row("New token").waitFor({ state: "detached" });
 });
 
+test("the cluster's page says why a node is sick, and who cannot reach whom", async () => {
+  const { nodes } = await api("GET", "/cluster/health");
+  const links = (node_id) => [{ node_id, state: "LINK_STATE_DOWN", relay_node_id: 1 }];
+  Object.assign(nodes[0], { verdict: "VERDICT_RECOVERING", description: "", links: [] });
+  Object.assign(nodes[1], { verdict: "VERDICT_SICK", description: "its disk is stalled", links: links(3) });
+  Object.assign(nodes[2], { links: links(2) });
+  await page.route("**/cluster/health", (route) => route.fulfill({ json: { nodes } }));
+  await tab.open("/cluster", "Cluster");
+  const notice = (hasText) => tab.main.locator(".notice", { hasText });
+  await notice("Node 2 is sick: its disk is stalled.").waitFor();
+  await notice("Nodes 2 and 3 cannot reach each other. Node 1 relays.").waitFor();
+  await tab.row("Node 1").getByText("recovering").waitFor();
+  await tab.row("Node 2").getByText("sick").waitFor();
+  await tab.sees("Node 2 sick");
+  await tab.screenshot("sick");
+  await page.unrouteAll({ behavior: "wait" });
+  await notice("Nodes 2 and 3 cannot reach each other").waitFor({ state: "detached" });
+});
+
 test("the map shows a failover, and the console outlives its node", async () => {
   await tab.open("/cluster", "Cluster");
   const { topology } = await api("GET", "/cluster");
@@ -317,7 +336,7 @@ test("the map shows a failover, and the console outlives its node", async () => 
   await tab.screenshot("offline");
   cluster.revive(1);
   await page.getByText("does not answer").waitFor({ state: "detached" });
-  await tab.sees("Healthy");
+  await tab.sees(/Healthy|Node \d (recovering|degraded)/);
 });
 
 test("an administrator manages users, and logs in and out", async () => {

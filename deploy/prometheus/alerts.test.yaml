@@ -105,3 +105,70 @@ tests:
         exp_alerts:
           - exp_labels: {job: skein, instance: "1", severity: warning}
             exp_annotations: {summary: Node 1 cannot use all or part of its JWT key set; JWTs that need those keys are refused.}
+
+  - name: a node that keeps falling sick or has a lasting symptom is reported, and a single blip is not
+    interval: 15s
+    input_series:
+      - series: skein_node_verdict{job="skein", instance="1", verdict="sick"}
+        values: 0x20 1 1 0 1 1 0 1 1
+      - series: skein_node_verdict{job="skein", instance="2", verdict="sick"}
+        values: 0x27 1
+      - series: skein_log_unsynced_age_seconds{job="skein", instance="1"}
+        values: 0+15x4
+      - series: skein_log_unsynced_age_seconds{job="skein", instance="2"}
+        values: 0.6x4
+      - series: skein_node_symptom{job="skein", instance="1", symptom="cpu_starved"}
+        values: 1x50
+      - series: skein_node_symptom{job="skein", instance="2", symptom="cpu_starved"}
+        values: 0x40 1x9
+    alert_rule_test:
+      - alertname: SkeinNodeSick
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: skein, instance: "1", verdict: sick, severity: warning}
+            exp_annotations: {summary: "Node 1 is sick, or keeps falling sick: it gives its shards and clients to the others."}
+      - alertname: SkeinDiskStalled
+        eval_time: 30s
+        exp_alerts:
+          - exp_labels: {job: skein, instance: "1", severity: critical}
+            exp_annotations: {summary: "A write of node 1 has waited 30s for its disk."}
+      - alertname: SkeinNodeStarved
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: skein, instance: "1", symptom: cpu_starved, severity: warning}
+            exp_annotations: {summary: "Node 1 gets too little CPU time."}
+
+  - name: a link is broken only if the node at its other end runs
+    interval: 15s
+    input_series:
+      - series: skein_link_up{job="skein", instance="1", node="2"}
+        values: 0x20
+      - series: skein_link_up{job="skein", instance="1", node="3"}
+        values: 0x20
+      - series: skein_peer_down{job="skein", instance="1", node="2"}
+        values: 0x20
+      - series: skein_peer_down{job="skein", instance="1", node="3"}
+        values: 1x20
+    alert_rule_test:
+      - alertname: SkeinLinkBroken
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: skein, instance: "1", node: "2", severity: warning}
+            exp_annotations: {summary: "The link from node 1 to node 2 is down or loses packets."}
+
+  - name: a dead replica counts as missing
+    interval: 15s
+    input_series:
+      - series: skein_shard_replicas{job="skein", instance="1", shard="1"}
+        values: 3x300
+      - series: skein_shard_replicas_up{job="skein", instance="1", shard="1"}
+        values: 3x20 2x280
+      - series: skein_shard_replicas_wanted{job="skein", instance="1"}
+        values: 3x300
+    alert_rule_test:
+      - {alertname: SkeinTooFewReplicas, eval_time: 62m, exp_alerts: []}
+      - alertname: SkeinTooFewReplicas
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {job: skein, severity: warning}
+            exp_annotations: {summary: "Some shards have only 2 live replicas, fewer than they are to have: fewer nodes may be lost than was meant."}

@@ -17,6 +17,32 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} was started {{ $value }} times within an hour: it ends again and again."
 
+      - alert: SkeinNodeSick
+        expr: avg_over_time(skein_node_verdict{verdict="sick"}[5m]) > 0.2
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} is sick, or keeps falling sick: it gives its shards and clients to the others."
+
+      - alert: SkeinDiskStalled
+        expr: skein_log_unsynced_age_seconds > 10
+        labels: {severity: critical}
+        annotations:
+          summary: "A write of node {{ $labels.instance }} has waited {{ $value | humanizeDuration }} for its disk."
+
+      - alert: SkeinNodeStarved
+        expr: skein_node_symptom{symptom="cpu_starved"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} gets too little CPU time."
+
+      - alert: SkeinLinkBroken
+        expr: (skein_link_up == 0 or skein_link_lossy == 1) unless skein_peer_down == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The link from node {{ $labels.instance }} to node {{ $labels.node }} is down or loses packets."
+
       - alert: SkeinMajorityLost
         expr: sum by (job) (up{job="skein"}) <= count by (job) (up{job="skein"}) / 2
         for: 30s
@@ -47,11 +73,14 @@ groups:
           summary: "Replicas of {{ $value }} shards are not where they belong: a node that joins or leaves is waited for."
 
       - alert: SkeinTooFewReplicas
-        expr: min by (job) (skein_shard_replicas) < on (job) max by (job) (skein_shard_replicas_wanted)
+        # Older releases have only the second metric, which counts dead replicas too.
+        expr: >-
+          min by (job) (skein_shard_replicas_up or skein_shard_replicas)
+          < on (job) max by (job) (skein_shard_replicas_wanted)
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "Some shards have only {{ $value }} replicas, fewer than they are to have: fewer nodes may be lost than was meant."
+          summary: "Some shards have only {{ $value }} live replicas, fewer than they are to have: fewer nodes may be lost than was meant."
 
       - alert: SkeinReplicaBehind
         expr: >-

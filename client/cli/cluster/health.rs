@@ -2,7 +2,7 @@
 
 use skein_client::{MemberState, Node, Topology};
 
-/// Returns what keeps the cluster from being healthy; `None` if every member is up and every shard has a leader.
+/// Returns the faults that the topology shows; `None` if every member is up and every shard has a leader.
 pub(super) fn faults(topology: &Topology) -> Option<String> {
     let fault = |node: &Node| match (node.reachable, node.low_on_disk) {
         (false, _) => Some(format!("node {} at {} is down", node.id, node.grpc_address)),

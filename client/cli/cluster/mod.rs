@@ -4,6 +4,7 @@ mod health;
 mod invitations;
 mod nodes;
 mod status;
+mod survey;
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use clap::Subcommand;
 use serde_json::json;
 use skein_client::{Client, Error, NodeId, Reason, ShardId};
 
-use self::invitations::TokenFlags;
 pub(crate) use self::{health::tolerance, invitations::last_holder_warning};
+use self::{invitations::TokenFlags, survey::Survey};
 use crate::{args, output::Output};
 
 /// How long a change is waited for without `--timeout`: enough to copy some tens of gigabytes to a new replica.
@@ -59,7 +60,8 @@ const CHECK_EXAMPLES: &str = "\
 Examples:
   skein cluster rolling-check                 may the first one go?
   systemctl restart skein-node                on its machine
-  skein cluster rolling-check --wait 10m      returns when the next one may";
+  skein cluster rolling-check --wait 10m      returns when the next one may
+  skein cluster rolling-check 2               may node 2 go? Its own faults do not count";
 
 const RAISE_EXAMPLES: &str = "\
 Examples:
@@ -76,10 +78,11 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show nodes and their versions, shards and their leaders, what is being done, invitations and security warnings.
+    /// Show nodes with health and version, shards and leaders, what is being done, invitations and security warnings.
     #[command(after_help = "Example:\n  skein cluster status --json")]
     Status {
-        /// End with an error if a node is down or low on disk, or a shard has no leader.
+        /// End with an error if a node is down, sick or low on disk, a disk is stalled, a link is down, or a shard has
+        /// no leader.
         #[arg(long)]
         check: bool,
     },
@@ -132,7 +135,7 @@ pub(crate) enum ClusterCommand {
     /// Wait until every shard has the replicas that it is to have.
     #[command(after_help = "Example:\n  skein cluster wait --timeout 10m")]
     Wait {
-        /// Also wait until every node is up, and none is low on disk.
+        /// Also wait until skein cluster status --check passes.
         #[arg(long)]
         healthy: bool,
     },
@@ -146,6 +149,9 @@ pub(crate) enum ClusterCommand {
     /// Say whether a node may be taken down now, as in a rolling restart; ends with an error when none may.
     #[command(after_help = CHECK_EXAMPLES)]
     RollingCheck {
+        /// Ask about this node only, such as a sick one.
+        #[arg(value_name = "NODE")]
+        node: Option<u64>,
         /// Wait for this long until one may.
         #[arg(long, value_name = "DURATION", value_parser = args::duration)]
         wait: Option<Duration>,
@@ -216,7 +222,9 @@ pub(crate) async fn run(
             client.set_replicas(count).await?;
             nodes::wait_replicas(client, limit, output).await?;
         }
-        ClusterCommand::RollingCheck { wait } => nodes::rolling_check(client, wait, output).await?,
+        ClusterCommand::RollingCheck { node, wait } => {
+            nodes::rolling_check(client, node.map(NodeId::new), wait, output).await?;
+        }
         ClusterCommand::RaiseLevel => {
             let level = client.raise_feature_level().await?;
             output.result(&json!({ "feature_level": level }), || {
@@ -243,9 +251,10 @@ pub(crate) async fn run(
 }
 
 async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::Result<()> {
-    let (topology, security, invited) =
-        tokio::join!(client.topology_of_leaders(), client.security(), client.invitations());
-    let topology = topology?;
+    let survey =
+        async { if check { Survey::take_for_check(client).await } else { Survey::take(client).await } };
+    let (survey, security, invited) = tokio::join!(Box::pin(survey), client.security(), client.invitations());
+    let survey = survey?;
     // Old nodes do not have these calls, and not every user may make them. The rest is worth showing all the same.
     let is_expected = |error: &Error| matches!(error.reason(), Reason::NodeTooOld | Reason::AccessDenied);
     if let Some(error) = security.as_ref().err().filter(|error| !is_expected(error)) {
@@ -256,7 +265,7 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
     }
     let (security, invited) = (security.ok(), invited.ok());
     let warnings = security.as_ref().map_or(&[][..], |security| &security.warnings);
-    let mut value = status::value(&topology);
+    let mut value = status::value(&survey);
     value["authentication_required"] =
         json!(security.as_ref().map(|security| security.authentication_required));
     value["security_warnings"] = warnings
@@ -264,13 +273,13 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
         .map(|warning| json!({ "node_id": warning.node.get(), "text": warning.text }))
         .collect();
     invitations::add_to_status(&mut value, invited.as_ref());
-    let faults = health::faults(&topology);
+    let faults = survey.faults();
     value["healthy"] = faults.is_none().into();
     // Scripts count columns.
     let with_peers = output.terminal_size().is_some();
     let shown = output.result(&value, || {
         let invited = invited.as_ref().map(invitations::text).unwrap_or_default();
-        status::text(&topology, with_peers) + &invited + &status::warnings_text(warnings)
+        status::text(&survey, with_peers) + &invited + &status::warnings_text(warnings)
     });
     if let Some(faults) = faults.filter(|_| check) {
         bail!("the cluster is not healthy: {faults}");

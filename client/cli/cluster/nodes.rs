@@ -8,14 +8,15 @@ use std::{
 use anyhow::bail;
 use indicatif::ProgressBar;
 use serde_json::json;
-use skein_client::{Client, MemberState, Node, NodeId, Shard, ShardId, Topology};
+use skein_client::{Client, MemberState, Node, NodeId, Shard, ShardId, Topology, Verdict};
 use skein_proto::leaders::{Leaders, Move, ShardLeader, is_balanced, next_move};
 
-use super::{WaitLimit, health, invitations, status::few_nodes_text};
+use super::{
+    WaitLimit, health, invitations,
+    status::few_nodes_text,
+    survey::{POLL_INTERVAL, Survey},
+};
 use crate::output::{self, Output};
-
-/// How often to check whether a change is complete.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The fewest nodes that go on when one of them fails.
 const NODES_TO_LOSE_ONE: usize = 3;
@@ -40,7 +41,7 @@ pub(super) async fn remove(
         output.note(&warning);
     }
     let what = format!("node {node} leaves");
-    let topology = wait(client, &what, limit, |topology| {
+    let Survey { topology, .. } = wait(client, &what, limit, |Survey { topology, .. }| {
         let has = |nodes: &[NodeId]| nodes.contains(&node);
         let left =
             topology.shards.iter().filter(|shard| has(&shard.replicas) || has(&shard.learners)).count();
@@ -69,15 +70,15 @@ pub(super) async fn drain(
         client.undrain_node(node).await?;
     } else {
         client.drain_node(node).await?;
-        let topology = client.topology_of_leaders().await?;
-        if may_lead(&topology).all(|other| other == node) && !leads(&topology, node).is_empty() {
+        let survey = Survey::take(client).await?;
+        if may_lead(&survey).all(|other| other == node) && !leads(&survey.topology, node).is_empty() {
             bail!(
                 "node {node} is drained, but leads on: there is no other node that may lead; bring one up, or \
                  let one lead again (skein cluster drain NODE --undo)"
             );
         }
-        wait(client, &format!("node {node} hands over"), limit, |topology| {
-            let leads = leads(topology, node).len();
+        wait(client, &format!("node {node} hands over"), limit, |survey| {
+            let leads = leads(&survey.topology, node).len();
             (leads, leads == 0)
         })
         .await?;
@@ -106,31 +107,33 @@ pub(super) async fn wait_settled(
     limit: WaitLimit,
     output: &Output,
 ) -> anyhow::Result<()> {
-    let topology = settled(client, until_healthy, limit).await?;
-    report_settled(&topology, "", output)
+    let survey = settled(client, until_healthy, limit).await?;
+    report_settled(&survey, "", output)
 }
 
 pub(super) async fn wait_replicas(client: &Client, limit: WaitLimit, output: &Output) -> anyhow::Result<()> {
-    let topology = settled(client, false, limit).await?;
-    let replicas = members(&topology).count().min(topology.shard_replicas as usize);
-    report_settled(&topology, &format!("\n{}", health::tolerance(replicas)), output)
+    let survey = settled(client, false, limit).await?;
+    let replicas = members(&survey.topology).count().min(survey.topology.shard_replicas as usize);
+    report_settled(&survey, &format!("\n{}", health::tolerance(replicas)), output)
 }
 
-async fn settled(client: &Client, until_healthy: bool, limit: WaitLimit) -> anyhow::Result<Topology> {
+async fn settled(client: &Client, until_healthy: bool, limit: WaitLimit) -> anyhow::Result<Survey> {
     let what = if until_healthy {
         "the cluster is not healthy"
     } else {
         "replicas are brought to where they belong"
     };
-    wait(client, what, limit, |topology| {
+    wait(client, what, limit, |survey| {
+        let topology = &survey.topology;
         let unsettled = topology.shards.iter().filter(|shard| !shard.is_settled());
-        let is_well = !until_healthy || health::faults(topology).is_none();
+        let is_well = !until_healthy || survey.faults().is_none();
         (unsettled.count(), topology.is_settled() && is_well)
     })
     .await
 }
 
-fn report_settled(topology: &Topology, remark: &str, output: &Output) -> anyhow::Result<()> {
+fn report_settled(survey: &Survey, remark: &str, output: &Output) -> anyhow::Result<()> {
+    let topology = &survey.topology;
     let members: Vec<_> = members(topology).map(NodeId::get).collect();
     let down: Vec<_> =
         health::members(topology).filter(|node| !node.reachable).map(|node| node.id.get()).collect();
@@ -142,7 +145,7 @@ fn report_settled(topology: &Topology, remark: &str, output: &Output) -> anyhow:
         let few_nodes = few_nodes_text(topology);
         format!("every shard has its replicas on the nodes {}{remark}{few_nodes}", members.join(", "))
     })?;
-    if let Some(faults) = health::faults(topology) {
+    if let Some(faults) = survey.faults() {
         output.note(&format!(
             "but {faults}; see skein cluster status, or wait with skein cluster wait --healthy"
         ));
@@ -152,32 +155,52 @@ fn report_settled(topology: &Topology, remark: &str, output: &Output) -> anyhow:
 
 pub(super) async fn rolling_check(
     client: &Client,
+    node: Option<NodeId>,
     wait: Option<Duration>,
     output: &Output,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + wait.unwrap_or_default();
     loop {
-        let topology = client.topology_of_leaders().await?;
-        let Some(why) = topology.shutdown_blocker() else { break };
+        let survey = Survey::take_for_check(client).await?;
+        if let Some(node) = node.filter(|node| survey.topology.node(*node).is_none()) {
+            bail!("the cluster has no node {node}; skein cluster status lists those that it has");
+        }
+        let Some(why) = survey.shutdown_blocker(node) else { break };
         if Instant::now() >= deadline {
-            bail!("no node may be taken down now: {why}{}", health::addresses_tried(&topology));
+            bail!("{}: {why}{}", refusal(&survey, node), health::addresses_tried(&survey.topology));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    output.result(&json!({ "may_go": true }), || "any one node may be taken down now".to_owned())?;
+    output.result(&json!({ "may_go": true }), || match node {
+        Some(node) => format!("node {node} may be taken down now"),
+        None => "any one node may be taken down now".to_owned(),
+    })?;
     Ok(())
+}
+
+fn refusal(survey: &Survey, node: Option<NodeId>) -> String {
+    let faulty: Vec<_> = survey.stoppable_faulty_nodes().iter().map(NodeId::to_string).collect();
+    match (node, faulty.first()) {
+        (Some(node), _) => format!("node {node} may not be taken down now"),
+        (None, None) => "no node may be taken down now".to_owned(),
+        (None, Some(first)) => format!(
+            "no node may be taken down now, except node {} (skein cluster rolling-check {first})",
+            faulty.join(" or ")
+        ),
+    }
 }
 
 pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Result<()> {
     let mut moved = 0;
-    let topology = client.topology_of_leaders().await?;
+    let survey = Survey::take(client).await?;
+    let topology = &survey.topology;
     if let Some(leaderless) = topology.leaderless() {
         bail!("leaders cannot be spread: {leaderless}; skein cluster status tells more");
     }
-    let may_lead = takers(&topology);
+    let may_lead = takers(&survey);
     let progress = output::shards_bar();
     progress.set_length(topology.shards.len() as u64);
-    let mut leaders = leaders(&topology, &may_lead);
+    let mut leaders = leaders(topology, &may_lead);
     // The moves end by themselves: each makes the differences smaller, or prepares one that does.
     while let Some(Move { shard, from, to }) = next_move(&leaders, &may_lead) {
         progress.set_message(format!("shard {shard} moves to node {to}"));
@@ -213,15 +236,16 @@ pub(super) fn leaders(topology: &Topology, may_lead: &BTreeSet<NodeId>) -> Leade
 }
 
 /// Returns the nodes that may be given leaders now.
-fn may_lead(topology: &Topology) -> impl Iterator<Item = NodeId> {
+fn may_lead(survey: &Survey) -> impl Iterator<Item = NodeId> {
     let may_lead = |node: &&Node| node.reachable && !node.drained && node.standing == MemberState::Member;
-    topology.nodes.iter().filter(may_lead).map(|node| node.id)
+    let is_well = |node: &NodeId| !matches!(survey.verdict(*node), Some(Verdict::Sick | Verdict::Down));
+    survey.topology.nodes.iter().filter(may_lead).map(|node| node.id).filter(is_well)
 }
 
 /// Returns the nodes over which leaders are spread.
-pub(super) fn takers(topology: &Topology) -> BTreeSet<NodeId> {
-    let has_room = |node: &NodeId| topology.node(*node).is_some_and(|node| !node.low_on_disk);
-    may_lead(topology).filter(has_room).collect()
+pub(super) fn takers(survey: &Survey) -> BTreeSet<NodeId> {
+    let has_room = |node: &NodeId| survey.topology.node(*node).is_some_and(|node| !node.low_on_disk);
+    may_lead(survey).filter(has_room).collect()
 }
 
 pub(super) fn leads(topology: &Topology, node: NodeId) -> Vec<ShardId> {
@@ -237,26 +261,28 @@ async fn wait(
     client: &Client,
     what: &str,
     limit: WaitLimit,
-    progress_of: impl Fn(&Topology) -> (usize, bool),
-) -> anyhow::Result<Topology> {
+    progress_of: impl Fn(&Survey) -> (usize, bool),
+) -> anyhow::Result<Survey> {
     let deadline = Instant::now() + limit.timeout;
     let progress = output::shards_bar();
     loop {
-        let topology = client.topology_of_leaders().await?;
-        let (left, is_done) = progress_of(&topology);
-        show(&progress, &topology, left);
+        let survey = Survey::take(client).await?;
+        let topology = &survey.topology;
+        let (left, is_done) = progress_of(&survey);
+        show(&progress, topology, left);
         if is_done {
             progress.finish_and_clear();
-            return Ok(topology);
+            return Ok(survey);
         }
         if Instant::now() >= deadline {
             progress.finish_and_clear();
-            let why = match (topology.leaderless(), activity(&topology)) {
+            let why = match (topology.leaderless(), activity(topology)) {
                 (Some(leaderless), _) => {
                     format!("{leaderless}, and nothing goes on until more nodes are back")
                 }
                 (None, Some(activity)) => format!("it goes on by itself ({activity})"),
-                (None, None) => health::faults(&topology)
+                (None, None) => survey
+                    .faults()
                     .unwrap_or_else(|| "it goes on by itself (skein cluster status tells more)".to_owned()),
             };
             let still = match left {

@@ -1,13 +1,19 @@
 //! `skein cluster status`: nodes, shards, leaders, and what is being done about them.
 
 use serde_json::{Value, json};
-use skein_client::{MemberState, Node, NodeId, SecurityWarning, Shard, Topology};
+use skein_client::{
+    LinkHealth, MemberState, Node, NodeHealth, NodeId, SecurityWarning, Shard, Topology, Verdict,
+};
 use skein_proto::leaders::next_move;
 
-use super::nodes::{leaders, leads, takers};
+use super::{
+    nodes::{leaders, leads, takers},
+    survey::Survey,
+};
 use crate::output::{table, wide_table};
 
-pub(super) fn text(topology: &Topology, with_peers: bool) -> String {
+pub(super) fn text(survey: &Survey, with_peers: bool) -> String {
+    let topology = &survey.topology;
     let mut nodes = vec![
         ["NODE", "ADDRESS", "STATE", "REPLICAS", "LEADS", "VERSION", "LEVEL"].map(str::to_owned).to_vec(),
     ];
@@ -17,7 +23,7 @@ pub(super) fn text(topology: &Topology, with_peers: bool) -> String {
         nodes.push(vec![
             node.id.to_string(),
             if node.grpc_address.is_empty() { "-".to_owned() } else { node.grpc_address.clone() },
-            state(node, topology.feature_level),
+            state(node, survey.verdict(node.id), topology.feature_level),
             replicas.to_string(),
             format!("{leads} of {} shards", topology.shards.len()),
             node.version.clone().unwrap_or_else(|| "-".to_owned()),
@@ -51,10 +57,12 @@ pub(super) fn text(topology: &Topology, with_peers: bool) -> String {
         .filter(|shard| !shard.activity.is_empty())
         .map(|shard| format!("\nshard {}: {}", shard.id, shard.activity))
         .collect();
-    let remarks = stranded_text(topology)
+    let findings: String = survey.findings().map(|finding| format!("\n{}", finding.text)).collect();
+    let remarks = findings
+        + &stranded_text(topology)
         + &few_nodes_text(topology)
         + &activities
-        + &leaders_text(topology)
+        + &leaders_text(survey)
         + &level_text(topology);
     let remarks = if remarks.is_empty() { remarks } else { format!("\n{remarks}") };
     let Topology { cluster_id, feature_level, .. } = topology;
@@ -117,12 +125,13 @@ pub(super) fn few_nodes_text(topology: &Topology) -> String {
 }
 
 /// Returns remarks on leaders that are yet to move, and what they wait for.
-fn leaders_text(topology: &Topology) -> String {
+fn leaders_text(survey: &Survey) -> String {
+    let topology = &survey.topology;
     let spared = topology.nodes.iter().filter(|node| node.drained || node.low_on_disk);
     let leading = spared.filter(|node| !leads(topology, node.id).is_empty());
     let waits = "should lead nothing: it hands over once another replica is up to date and may lead";
     let mut text: String = leading.map(|node| format!("\nnode {} {waits}", node.id)).collect();
-    let takers = takers(topology);
+    let takers = takers(survey);
     if text.is_empty()
         && topology.leaderless().is_none()
         && next_move(&leaders(topology, &takers), &takers).is_some()
@@ -133,7 +142,7 @@ fn leaders_text(topology: &Topology) -> String {
     text
 }
 
-fn state(node: &Node, cluster_level: u32) -> String {
+fn state(node: &Node, verdict: Option<Verdict>, cluster_level: u32) -> String {
     let mut state = match (node.standing, node.reachable) {
         (MemberState::Invited, _) => "invited",
         _ if node.feature_level.is_some_and(|level| level < cluster_level) => "too old",
@@ -142,6 +151,8 @@ fn state(node: &Node, cluster_level: u32) -> String {
     }
     .to_owned();
     let notes = [
+        (verdict == Some(Verdict::Sick), "sick"),
+        (verdict == Some(Verdict::Recovering), "recovering"),
         (node.low_on_disk, "low on disk"),
         (node.drained, "drained"),
         (node.standing == MemberState::Leaving, "leaving"),
@@ -155,7 +166,7 @@ fn state(node: &Node, cluster_level: u32) -> String {
     }
 }
 
-pub(super) fn value(topology: &Topology) -> Value {
+pub(super) fn value(Survey { topology, health }: &Survey) -> Value {
     let nodes: Vec<_> = topology
         .nodes
         .iter()
@@ -172,6 +183,7 @@ pub(super) fn value(topology: &Topology) -> Value {
                 "replaces_node_id": node.replaces.map(NodeId::get),
                 "version": node.version,
                 "feature_level": node.feature_level,
+                "health": health.node(node.id).map(health_value),
             })
         })
         .collect();
@@ -200,5 +212,25 @@ pub(super) fn value(topology: &Topology) -> Value {
         "feature_level": topology.feature_level,
         "feature_level_waits_for": topology.feature_level_waits_for,
         "shards_without_majority": stranded,
+    })
+}
+
+fn health_value(node: &NodeHealth) -> Value {
+    let link = |link: &LinkHealth| {
+        json!({
+            "node_id": link.peer.get(),
+            "state": link.state.name(),
+            "relay_node_id": link.relay.map(NodeId::get),
+            "round_trip_us": link.round_trip.as_micros(),
+        })
+    };
+    json!({
+        "verdict": node.verdict.name(),
+        "probation_left_ms": node.probation_left.as_millis(),
+        "reporting": node.is_reporting,
+        "symptoms": node.symptoms.iter().map(|symptom| symptom.name()).collect::<Vec<_>>(),
+        "description": node.description,
+        "write_age_ms": node.write_age.as_millis(),
+        "links": node.links.iter().map(link).collect::<Vec<_>>(),
     })
 }

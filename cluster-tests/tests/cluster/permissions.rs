@@ -198,6 +198,7 @@ fn cluster_rows() -> Vec<Row> {
     let all = permission("shop", [&["*"]; 3]);
     rows! {
         "Cluster/GetCluster" GetClusterRequest {} => USERS;
+        "Health/GetHealth" GetHealthRequest {} => USERS;
         "Cluster/WatchCluster" WatchClusterRequest {} => USERS;
         "Cluster/GetOverview" GetOverviewRequest {} => IN_NAMESPACE;
         "Cluster/ListConnections" ListConnectionsRequest {} => "monitor admin";

@@ -30,8 +30,9 @@ pub use skein_node_core::broker::Traffic;
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
 pub use skein_node_service_admin::ListedConnection;
 use skein_node_service_admin::{
-    AccessAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin, InvitationAdmin,
-    NodeAdmin, OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
+    AccessAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin, HealthAdmin,
+    InvitationAdmin, NodeAdmin, OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin,
+    TopicAdmin,
 };
 pub use skein_node_service_base::{
     Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, GroupStats,
@@ -68,6 +69,7 @@ pub struct Service {
     groups: GroupAdmin,
     topics: TopicAdmin,
     cluster: ClusterAdmin,
+    health: HealthAdmin,
     overview: OverviewAdmin,
     clients: ConnectionAdmin,
     nodes: NodeAdmin,
@@ -134,6 +136,7 @@ impl Service {
             groups,
             topics: TopicAdmin::new(&handles, &router),
             cluster: ClusterAdmin::new(&handles, &router, &streams),
+            health: HealthAdmin::new(&handles),
             overview: OverviewAdmin::new(&handles, &router),
             clients: ConnectionAdmin::new(&handles, &router),
             nodes: NodeAdmin::new(&handles, &router),

@@ -7,9 +7,9 @@ use skein_proto::{
     ids::NodeId,
     node::{
         self, access_server::Access, cluster_server::Cluster, dead_letters_server::DeadLetters,
-        declarations_server::Declarations, enrollment_server::Enrollment, invitations_server::Invitations,
-        jwt_subjects_server::JwtSubjects, kafka_groups_server::KafkaGroups, namespaces_server::Namespaces,
-        queues_server::Queues, topics_server::Topics,
+        declarations_server::Declarations, enrollment_server::Enrollment, health_server::Health,
+        invitations_server::Invitations, jwt_subjects_server::JwtSubjects, kafka_groups_server::KafkaGroups,
+        namespaces_server::Namespaces, queues_server::Queues, topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -27,6 +27,9 @@ pub struct TopicsService(pub ServiceSlot);
 /// Nodes and shards.
 #[derive(Clone)]
 pub struct ClusterService(pub ServiceSlot);
+
+/// The health of nodes and links.
+pub(super) struct HealthService(pub ServiceSlot);
 
 /// Redrives.
 pub(super) struct DeadLettersService(pub ServiceSlot);
@@ -178,6 +181,12 @@ unary_calls! {
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
         let context = context_of(&mut request)?;
         Ok(status::stream(self.0.service()?.watch_cluster(&context, request.into_inner()).await?))
+    }
+}
+
+unary_calls! {
+    Health for HealthService {
+        get_health(GetHealthRequest) -> GetHealthResponse;
     }
 }
 

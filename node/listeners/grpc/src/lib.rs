@@ -21,9 +21,10 @@ use skein_proto::{
         Reason, access_server::AccessServer, backups_server::BackupsServer, broker_server::BrokerServer,
         cluster_server::ClusterServer, dead_letters_server::DeadLettersServer,
         declarations_server::DeclarationsServer, definitions_server::DefinitionsServer,
-        enrollment_server::EnrollmentServer, invitations_server::InvitationsServer,
-        jwt_subjects_server::JwtSubjectsServer, kafka_groups_server::KafkaGroupsServer,
-        namespaces_server::NamespacesServer, queues_server::QueuesServer, topics_server::TopicsServer,
+        enrollment_server::EnrollmentServer, health_server::HealthServer,
+        invitations_server::InvitationsServer, jwt_subjects_server::JwtSubjectsServer,
+        kafka_groups_server::KafkaGroupsServer, namespaces_server::NamespacesServer,
+        queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -34,8 +35,8 @@ use tonic::{
 
 use self::{
     admin::{
-        AccessService, DeadLettersService, DeclarationsService, EnrollmentService, InvitationsService,
-        JwtSubjectsService, KafkaGroupsService, NamespacesService,
+        AccessService, DeadLettersService, DeclarationsService, EnrollmentService, HealthService,
+        InvitationsService, JwtSubjectsService, KafkaGroupsService, NamespacesService,
     },
     backups::BackupsService,
     definitions::DefinitionsService,
@@ -74,6 +75,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(DefinitionsServer::new(DefinitionsService(slot.clone()))))
         .add_service(checked!(KafkaGroupsServer::new(KafkaGroupsService(slot.clone()))))
         .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
+        .add_service(checked!(HealthServer::new(HealthService(slot.clone()))))
         .add_service(checked!(InvitationsServer::new(InvitationsService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
         .add_service(checked!(JwtSubjectsServer::new(JwtSubjectsService(slot.clone()))))

@@ -27,6 +27,14 @@ interface Topology extends Counts<"answering_node_id" | "shard_replicas" | "feat
   feature_level_waits_for: string;
 }
 
+interface NodeHealth {
+  node_id: number;
+  verdict: string;
+  symptoms: string[];
+  description: string;
+  links: ({ state: string } & Counts<"node_id" | "relay_node_id">)[];
+}
+
 interface Security {
   authentication_required: boolean;
   warnings: { node_id: number; text: string }[];

@@ -19,6 +19,7 @@ pub(super) const ASSETS: &[(&str, &[u8])] = assets![
     "format.js",
     "group.js",
     "groups.js",
+    "health.js",
     "history.js",
     "http.js",
     "icon.svg",

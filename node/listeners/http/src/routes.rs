@@ -76,6 +76,7 @@ pub(super) const ROUTES: &[Route] = &[
     call("DELETE", "/kafka-groups/{name}", "KafkaGroups/DeleteKafkaGroup"),
     call("GET", "/cluster", "Cluster/GetCluster"),
     call("PATCH", "/cluster", "Cluster/SetReplicas"),
+    call("GET", "/cluster/health", "Health/GetHealth"),
     call("POST", "/cluster/feature-level/raise", "Cluster/RaiseFeatureLevel"),
     call("GET", "/overview", "Cluster/GetOverview"),
     call("GET", "/connections", "Cluster/ListConnections"),

@@ -16,6 +16,7 @@ mod enrollment;
 mod every_node;
 mod group_waits;
 pub(crate) mod groups;
+mod health;
 mod invitations;
 mod member_hosts;
 mod node_refusals;
@@ -37,6 +38,7 @@ pub use self::{
     dry_run::DryRuns,
     enrollment::EnrollmentAdmin,
     groups::GroupAdmin,
+    health::HealthAdmin,
     invitations::InvitationAdmin,
     nodes::NodeAdmin,
     overview::OverviewAdmin,

@@ -59,6 +59,7 @@ unary_calls! {
     remove_queue(RemoveQueueRequest) -> RemoveQueueResponse = declarations.remove;
     discard_ready(DiscardReadyRequest) -> DiscardReadyResponse = declarations.discard_ready;
     list_policies(ListPoliciesRequest) -> ListPoliciesResponse = policies.list;
+    get_health(GetHealthRequest) -> GetHealthResponse = health.get;
     get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
     list_invitations(ListInvitationsRequest) -> ListInvitationsResponse = invitations.list;
     get_user(GetUserRequest) -> GetUserResponse = access.get_user;

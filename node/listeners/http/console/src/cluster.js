@@ -5,6 +5,7 @@ import { ask, confirm } from "./dialog.js";
 import { h } from "./dom.js";
 import { select } from "./fields.js";
 import { plural } from "./format.js";
+import { findings } from "./health.js";
 import { ApiError, attempt, path } from "./http.js";
 import { addNode, invitationCards, lastHolderWarning } from "./invitations.js";
 import { clusterMap, eventLog, nodeBadges } from "./map.js";
@@ -44,6 +45,7 @@ export async function clusterView(page) {
         ["Feature level", topology.feature_level || 1, topology.feature_level_waits_for],
       ]),
       clusterMap(true),
+      findings(cluster.running).map((finding) => notice(finding.tone, finding.text)),
       busy.map((shard) => notice("accent", `Shard ${shard.shard_id}: ${shard.activity}`)),
       nodeTable(topology, holders),
       invitations && invitationCards(invitations),

@@ -52,10 +52,15 @@ export const eventLog = (count) =>
 /** @type {(node: ClusterNode) => Child} */
 export const nodeBadges = (node) => [
   isDown(node) && badge("unreachable", "bad"),
+  verdict(node) === "VERDICT_SICK" && badge("sick", "bad"),
+  verdict(node) === "VERDICT_RECOVERING" && badge("recovering", "warn"),
   node.low_on_disk && badge("low on disk", "bad"),
   node.drained && badge("drained", "warn"),
   node.standing !== "NODE_STANDING_MEMBER" && badge(words(node.standing, "NODE_STANDING_"), "warn"),
 ];
+
+/** @type {(node: ClusterNode) => string | undefined} */
+const verdict = ({ node_id: id }) => cluster.running.find((node) => node.node_id === id)?.verdict;
 
 /** @type {(node: ClusterNode) => boolean} */
 const isDown = (node) => !node.reachable && node.standing !== "NODE_STANDING_INVITED";
@@ -63,8 +68,9 @@ const isDown = (node) => !node.reachable && node.standing !== "NODE_STANDING_INV
 /** @type {(topology: Topology, node: ClusterNode) => HTMLElement} */
 function nodeHeader(topology, node) {
   const led = topology.shards.filter((shard) => leaderOf(topology, shard) === node.node_id).length;
+  const isBad = isDown(node) || verdict(node) === "VERDICT_SICK";
   return h("th", { scope: "row" },
-    h("span", { class: `dot ${node.reachable ? "good" : isDown(node) ? "bad" : ""}` }),
+    h("span", { class: `dot ${isBad ? "bad" : node.reachable ? "good" : ""}` }),
     h("strong", {}, `Node ${node.node_id}`),
     nodeBadges(node),
     h("small", {}, node.grpc_address && `${node.grpc_address} · leads ${plural(led, "shard")}`));

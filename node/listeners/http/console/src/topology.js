@@ -1,6 +1,7 @@
 // Watches the cluster's nodes and leaders, and notes what changes. This also tells whether the node answers.
 
-import { ApiError, call } from "./http.js";
+import { findings } from "./health.js";
+import { ApiError, attempt, call } from "./http.js";
 
 /** @import { Tone } from "./widgets.js" */
 
@@ -8,10 +9,14 @@ import { ApiError, call } from "./http.js";
 const POLL_MS = 500;
 const ANSWER_MS_MAX = 4000;
 const EVENTS_MAX = 50;
+/** Fields that change with every poll, and are not shown. */
+const VOLATILE = ["applied_index", "probation_left_ms", "write_age_ms", "round_trip_us"];
 
 export const cluster = {
   /** @type {Topology | undefined} */
   topology: undefined,
+  /** @type {NodeHealth[]} The health of the reachable nodes. */
+  running: [],
   /** When the node stopped answering. 0 while it answers. */
   silentSinceMs: 0,
   /** @type {{ id: number, atMs: number, tone: Tone, text: string }[]} Newest first. */
@@ -28,8 +33,8 @@ export async function watch(signal, onChange) {
   let seen = "";
   while (!signal.aborted) {
     if (!document.hidden || !cluster.topology) await poll();
-    const state = JSON.stringify([cluster.topology, cluster.silentSinceMs], (key, value) =>
-      key === "applied_index" ? undefined : value);
+    const state = JSON.stringify([cluster.topology, cluster.running, cluster.silentSinceMs], (key, value) =>
+      VOLATILE.includes(key) ? undefined : value);
     if (state !== seen && !signal.aborted) onChange();
     seen = state;
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
@@ -56,23 +61,43 @@ export function health() {
   if (!topology) return ["Connecting", "accent"];
   const leaderless = topology.shards.filter((shard) => !leaderOf(topology, shard)).length;
   if (leaderless > 0) return [`${leaderless} of ${topology.shards.length} shards without a leader`, "bad"];
+  const [worst] = findings(cluster.running);
+  if (worst?.tone === "bad") return [worst.summary, worst.tone];
   const down = members(topology).filter((node) => !node.reachable).map((node) => node.node_id);
   if (down.length > 0) return [`${named("Node", down)} unreachable`, "warn"];
   const full = topology.nodes.filter((node) => node.low_on_disk).map((node) => node.node_id);
-  return full.length > 0 ? [`${named("Node", full)} low on disk`, "warn"] : ["Healthy", "good"];
+  if (full.length > 0) return [`${named("Node", full)} low on disk`, "warn"];
+  return worst ? [worst.summary, worst.tone] : ["Healthy", "good"];
 }
 
 async function poll() {
   try {
     /** @type {{ topology: Topology }} */
     const { topology } = await call("GET", "/cluster", { timeoutMs: ANSWER_MS_MAX });
+    const running = await healthOfRunning(topology);
     if (cluster.topology) compareNodes(cluster.topology, topology);
+    compareHealth(cluster.running, running);
     compareLeaders(topology);
-    Object.assign(cluster, { topology, silentSinceMs: 0 });
+    Object.assign(cluster, { topology, running, silentSinceMs: 0 });
   } catch (error) {
     if (!(error instanceof ApiError)) reportError(error);
     else if (error.status === 0 || error.status >= 500) cluster.silentSinceMs ||= Date.now();
   }
+}
+
+/** @type {(topology: Topology) => Promise<NodeHealth[]>} */
+async function healthOfRunning({ nodes }) {
+  /** @type {{ nodes: NodeHealth[] } | ApiError} */
+  const answer = await attempt(call("GET", "/cluster/health", { timeoutMs: ANSWER_MS_MAX }));
+  // Behind a load balancer, a node of an older release may answer.
+  const known = answer instanceof ApiError ? cluster.running : answer.nodes;
+  return known.filter(({ node_id: id }) => nodes.some((node) => node.node_id === id && node.reachable));
+}
+
+/** @type {(before: NodeHealth[], now: NodeHealth[]) => void} */
+function compareHealth(before, now) {
+  const known = findings(before).map(({ summary }) => summary);
+  for (const { summary, tone, text } of findings(now)) if (!known.includes(summary)) note(tone, text);
 }
 
 /** @type {(before: Topology, now: Topology) => void} */

@@ -1,27 +1,38 @@
 //! Metrics of this node and of its shards.
 
+use std::time::Duration;
+
 use axum::{
     extract::{RawQuery, State},
     http::header::CONTENT_TYPE,
     response::IntoResponse,
 };
 use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
+use skein_node_peer::Symptom;
 use skein_node_raft::{FollowerLag, RaftGroup};
 use skein_proto::ids::ShardId;
+use tokio::time;
 
 use super::{
-    HttpState, kafka_groups, queues,
+    HttpState,
+    health::add_health,
+    kafka_groups, queues,
     scrape::{
         Kind::{self, Counter, Gauge},
         Scrape,
     },
 };
 
+/// How long a node with a stalled disk waits for the metrics of queues: a tenth of Prometheus's scrape timeout.
+const STALLED_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// Returns all metrics in the Prometheus text format. `?queues=` gives the number of queues to report, those with the
 /// longest backlog first, or `all`. As many Kafka groups are reported.
 pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): RawQuery) -> impl IntoResponse {
     let mut scrape = Scrape::default();
     add_node(&mut scrape, &state);
+    let health = state.api.connections.health().current().clone();
+    add_health(&mut scrape, &health, state.api.node);
     add_clients(&mut scrape, &state);
     add_tls(&mut scrape, &state);
     add_disk(&mut scrape, &state);
@@ -34,9 +45,17 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
         Some("all") => usize::MAX,
         asked => asked.and_then(|count| count.parse().ok()).unwrap_or(queues::QUEUES_DEFAULT),
     };
-    queues::add_queues(&mut scrape, &state.api, queues_max).await;
-    if let Some(service) = state.clients.as_ref().and_then(|clients| clients.service().ok()) {
-        kafka_groups::add_kafka_groups(&mut scrape, service, queues_max).await;
+    let adding = Box::pin(async {
+        queues::add_queues(&mut scrape, &state.api, queues_max).await;
+        if let Some(service) = state.clients.as_ref().and_then(|clients| clients.service().ok()) {
+            kafka_groups::add_kafka_groups(&mut scrape, service, queues_max).await;
+        }
+    });
+    if health.has(state.api.node, Symptom::DiskStalled) {
+        // These come from tasks that may wait for the disk, and must not hold back the metrics that report the stall.
+        let _ = time::timeout(STALLED_WAIT_MAX, adding).await;
+    } else {
+        adding.await;
     }
     ([(CONTENT_TYPE, Metrics::CONTENT_TYPE)], scrape.into_text() + &state.metrics.to_text())
 }
@@ -281,6 +300,17 @@ fn add_shards(scrape: &mut Scrape, state: &HttpState) {
     });
     let help = "Replicas that count of a shard that this node leads, whether or not they are up.";
     scrape.family("skein_shard_replicas", Gauge, help, replicas);
+    let reachable = state.api.sightings.current().reachable.clone();
+    let up = state.api.groups.iter().filter(|group| group.is_leader()).map(|group| {
+        let count = group.known_replicas().voters.intersection(&reachable).count();
+        (vec![("shard", group.shard().to_string())], count as u64)
+    });
+    scrape.family(
+        "skein_shard_replicas_up",
+        Gauge,
+        "Reachable replicas of a shard that this node leads.",
+        up,
+    );
     let groups = state.api.groups.iter();
     let lags = groups.flat_map(|group| group.follower_lags().into_iter().map(|lag| (group.shard(), lag)));
     let lags: Vec<_> = lags.collect();

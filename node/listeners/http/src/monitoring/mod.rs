@@ -1,5 +1,6 @@
 //! Health, metrics and the management API over HTTP, for probes, scrapers and autoscalers.
 
+mod health;
 mod kafka_groups;
 mod login;
 mod management;
@@ -103,7 +104,7 @@ pub fn router(state: HttpState) -> Router {
 }
 
 /// Whether the node is ready: every shard that is or should be on this node has a reachable leader, its replicas
-/// are whole and have caught up since it started, its disk has free space, and it is not stopping.
+/// are whole and have caught up since it started, its disk has free space, and it is neither sick nor stopping.
 async fn ready(State(state): State<HttpState>) -> (StatusCode, String) {
     match why_not_ready(&state) {
         None => (StatusCode::OK, "ready\n".to_owned()),
@@ -114,6 +115,9 @@ async fn ready(State(state): State<HttpState>) -> (StatusCode, String) {
 fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> Option<String> {
     if *api.stopping.current() {
         return Some("the node is stopping".to_owned());
+    }
+    if let Some(why) = why_sick(api) {
+        return Some(why);
     }
     let silent = api.sightings.current().silent.clone();
     let is_responsive = |leader| !silent.contains(&leader);
@@ -149,4 +153,8 @@ fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> O
         let (free, mark) = (disk.free_bytes, disk.resume_bytes());
         format!("the disk is nearly full: {free} bytes are free, and publishing resumes at {mark}")
     })
+}
+
+fn why_sick(api: &NodeHandles) -> Option<String> {
+    health::sickness(&api.connections.health().current(), api.node)
 }

@@ -180,6 +180,7 @@ diagnostics! {
     // Every client needs the topology to find leaders.
     node::GetClusterRequest => None;
     node::WatchClusterRequest => None;
+    node::GetHealthRequest => None;
     node::GetSecurityRequest => Monitor;
     node::ListConnectionsRequest => Monitor;
     node::ListInvitationsRequest => Monitor;

@@ -24,7 +24,7 @@ use skein_node_service::{Principal, RequestContext, Service};
 use tokio::{sync::Semaphore, time};
 
 use self::{counts::Sampler, listing::Query, reads::Reads, refusal::Refusal};
-use super::{HttpState, why_not_ready};
+use super::{HttpState, why_not_ready, why_sick};
 
 /// The longest that a request takes. Counting 10,000 queues takes a fraction of it.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -72,11 +72,14 @@ async fn answer(state: &HttpState, head: &Parts) -> Result<String, Refusal> {
         ["policies", vhost, name] => reads.policy(vhost, name).await?,
         ["vhosts", vhost] => reads.vhost(vhost).await?,
         ["aliveness-test", vhost] => {
+            // First, because the lookup may wait for a catalog that has stopped applying.
+            passed(why_sick(&state.api))?;
             reads.vhost(vhost).await?;
             let cut_off = service.is_cut_off().then(|| "the node reaches no quorum".to_owned());
             passed(cut_off.or_else(|| why_not_ready(state)))?
         }
         ["health", "checks", "alarms"] => {
+            passed(why_sick(&state.api))?;
             passed(service.pressure().map(|why| format!("the cluster is {why}")))?
         }
         _ => {
