@@ -24,7 +24,7 @@ from apache import Java
 from harness import ISOLATED, allow_all_files, disk_mb_per_s, isolate, peer_program
 from loads import FIRST_RELEASE, LOADS, SYSTEMS
 from measuring import Measurement, Options
-from results import FAILED, KILL, TIMED_OUT, Results, System
+from results import FAILED, FAULTS, TIMED_OUT, VANISH, Results, System, amend
 
 ROOT = Path(__file__).parents[2]
 
@@ -52,7 +52,7 @@ NEEDS = {
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="cargo xtask bench", description=__doc__)
-    add, loads = parser.add_argument, [*(load.key for load in LOADS), KILL]
+    add, loads = parser.add_argument, [*(load.key for load in LOADS), *FAULTS]
     add("--systems", type=among(list(SYSTEMS)), default=[], help=f"only these, with commas: {', '.join(SYSTEMS)}")
     add("--loads", type=among(loads), default=[], help=f"only these, with commas: {', '.join(loads)}")
     for name, least, default, meaning in (
@@ -60,13 +60,14 @@ def parse() -> argparse.Namespace:
         ("--warm-up", 0, 1, "seconds before each span; three times as many with a JVM"),
         ("--jvm-warm-up", 0, 60, "seconds of load before Kafka is measured; its client alone gets a quarter"),
         ("--rounds", 1, 3, f"how often Skein runs through gRPC, in turn with {FIRST_RELEASE}"),
-        ("--kills", 0, 3, "how often the leader of each system is killed"),
-        ("--kills-limit", 0, 12, "seconds after which a system gets no further kill"),
+        ("--kills", 0, 3, "how often the leader of each system is killed, and how often its host vanishes"),
+        ("--kills-limit", 0, 12, "seconds after which a system gets no further fault of a kind"),
         ("--load-limit", 1, 60, "seconds that a load may take beyond its span and warm-up"),
     ):
         add(name, type=at_least(least), default=default, metavar="N", help=f"{meaning} (default: {default})")
     add("--install", action="store_true", help="install missing peers, with micromamba, Maven and Go")
     add("--render", type=Path, metavar="FILE", help="measure nothing, and publish the results in this file")
+    add("--only-failovers", action="store_true", help="with --render: keep the published results of all other loads")
     add("--results", type=Path, metavar="FILE", help="where the raw results go (default: bench.json among the tools)")
     add("--programs", type=Path, metavar="DIR", help="take skein-node, skein and amqp-load from here; build nothing")
     add("--node", type=Path, metavar="FILE", help="take this skein-node instead")
@@ -75,6 +76,8 @@ def parse() -> argparse.Namespace:
     options = parser.parse_args()
     if not (options.render or (options.programs and options.tools)):
         parser.error("give --programs and --tools, or --render")
+    if options.only_failovers and not options.render:
+        parser.error("--only-failovers needs --render")
     # Nodes run in directories of their own.
     vars(options).update({name: path.absolute() for name, path in vars(options).items() if isinstance(path, Path)})
     return options
@@ -157,6 +160,10 @@ def measure(options: argparse.Namespace, scratch: Path, saved: Path) -> Results:
         systems={},
         not_installed=[system for system in wanted if not is_installed(system, options)],
     )
+    faults = [fault for fault in FAULTS if fault in (options.loads or FAULTS)]
+    if VANISH in faults and not shutil.which("nft"):
+        print(f"{VANISH} is skipped: it needs nft, of nftables, on the path", flush=True)
+        faults.remove(VANISH)
     for number, ((make, keys), has_kills) in enumerate(schedule(settings.rounds)):
         systems = [system for system in keys if system in wanted and is_installed(system, options)]
         if not systems:
@@ -167,11 +174,20 @@ def measure(options: argparse.Namespace, scratch: Path, saved: Path) -> Results:
         found = {
             key: results["systems"].setdefault(key, System(version=driver.version(), reports={})) for key in systems
         }
-        Measurement(driver, settings, found).run(options.loads, has_kills and KILL in (options.loads or [KILL]))
+        Measurement(driver, settings, found).run(options.loads, faults if has_kills else [])
         for data in driver.cluster.directory.glob("data*"):
             shutil.rmtree(data)
         results["minutes"] = round((time.monotonic() - begun) / 60, 1)
         saved.write_text(json.dumps(results))
+    return results
+
+
+def published_with(failovers: Results) -> Results:
+    results: Results = json.loads((ROOT / pages.PUBLISHED).read_text())
+    try:
+        amend(results, failovers)
+    except ValueError as error:
+        sys.exit(str(error))
     return results
 
 
@@ -184,7 +200,8 @@ def publish(results: Results) -> None:
 def main() -> None:
     options = parse()
     if options.render:
-        return publish(json.loads(options.render.read_text()))
+        results = json.loads(options.render.read_text())
+        return publish(published_with(results) if options.only_failovers else results)
     if ISOLATED not in os.environ:
         for program in (options.node or options.programs / "skein-node", options.programs / "skein", options.old):
             if program and not program.is_file():
@@ -198,7 +215,7 @@ def main() -> None:
     results = measure(options, scratch, saved)
     if options.systems or options.loads:
         print(*(f"\n{name}\n\n{text}" for name, text in pages.sections(results).items() if name != "loads"), sep="\n")
-        print(f"\na part of a run is not published; --render {saved} does that")
+        print(f"\na part of a run is not published; --render {saved} does that, and --only-failovers keeps the rest")
     else:
         publish(results)
     reports = [report for system in results["systems"].values() for its in system["reports"].values() for report in its]

@@ -13,6 +13,7 @@ from generator import Generator
 from harness import Processes, Skein, is_listening, wait_until
 from loads import Load
 from rabbitmq import RabbitMq
+from results import VANISH
 
 GRPC_SERVERS = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 
@@ -36,7 +37,8 @@ class Span:
     name: str
     warm_up: int
     seconds: int
-    is_kill: bool = False
+    # What happens to the leader: one of `FAULTS`.
+    fault: str | None = None
 
     def arguments(self) -> list[str]:
         return ["--name", self.name, "--warmup", str(self.warm_up), "--seconds", str(self.seconds)]
@@ -68,6 +70,9 @@ class Driver(ABC):
 
     def kill(self, node: int) -> None:
         self.cluster.kill(f"node-{node}")
+
+    def process_id(self, node: int) -> int:
+        return self.cluster.running[f"node-{node}"].pid
 
     def close(self) -> None:  # noqa: B027 (most drivers hold nothing)
         """Ends a generator that has stayed for several loads."""
@@ -109,10 +114,10 @@ class SkeinGrpc(OnSkein):
         return [*load.arguments(), *(["--connection-per-client"] if load.has_connection_per_client else [])]
 
     def launch(self, arguments: list[str], span: Span) -> Generator:
-        if span.is_kill:
+        if span.fault:
             self.old_queues = frozenset(self.leaders())
         timing = ["--warmup", f"{span.warm_up}s", "--seconds", str(span.seconds)]
-        pids = [] if span.is_kill else ["--pids", ",".join(map(str, self.cluster.process_ids()))]
+        pids = [] if span.fault else ["--pids", ",".join(map(str, self.cluster.process_ids()))]
         return Generator(self.skein("bench", *arguments, *timing, *pids))
 
     def leader(self, span: Span, begin_line: str) -> int:
@@ -126,7 +131,7 @@ class ByAmqp(Driver):
     def launch(self, arguments: list[str], span: Span) -> Generator:
         command = [str(self.programs.amqp_load), *arguments, *span.arguments(), "--marks", "--delete", "--nodes"]
         nodes = [f"127.0.0.1:{port}" for port in Skein.ports]
-        if span.is_kill:
+        if span.fault:
             # The client does not reconnect, so it uses a node that survives.
             subprocess.run([*command, nodes[0], "--declare"], check=True, timeout=CALL_LIMIT_S)
             nodes = [nodes[self.leader(span, "") % 3]]
@@ -154,6 +159,9 @@ class Rabbit(ByAmqp):
 
     def kill(self, node: int) -> None:
         self.cluster.kill(f"r{self.cluster.ports[node - 1]}")
+
+    def process_id(self, node: int) -> int:
+        return self.cluster.process_ids()[node - 1]
 
     def restart(self, node: int) -> None:
         self.cluster.start(self.cluster.ports[node - 1])
@@ -223,8 +231,10 @@ class Nats(Driver):
     def launch(self, arguments: list[str], span: Span) -> Generator:
         command = [str(jetstream.program(self.programs.tools, "nats-load")), "--servers", jetstream.SERVERS]
         # A message that the dead leader took is never answered.
-        resending = ["--resend-after", "100ms"] if span.is_kill else []
-        return Generator([*command, *arguments, *span.arguments(), *resending])
+        resending = ["--resend-after", "100ms"] if span.fault else []
+        # The client's pings take minutes to notice that its own server has vanished.
+        placement = ["--avoid-leader"] if span.fault == VANISH else []
+        return Generator([*command, *arguments, *span.arguments(), *resending, *placement])
 
     def restart(self, node: int) -> None:
         self.cluster.start(node)

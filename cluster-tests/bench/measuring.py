@@ -1,4 +1,4 @@
-"""Takes one cluster through the loads and the kills. Whatever fails is recorded, and the rest goes on."""
+"""Takes one cluster through the loads and the failovers. Whatever fails is recorded, and the rest goes on."""
 
 import itertools
 import json
@@ -8,10 +8,11 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import vanishing
 from drivers import Driver, Span
 from harness import cpu_seconds, resident_kib
 from loads import LARGE, LOADS, MANY, SINGLE, SMALL, Load
-from results import FAILED, KILL, MEMORY, MEMORY_AT_ONCE, NO_COUNTERPART, TIMED_OUT, Report, System, value
+from results import FAILED, MEMORY, MEMORY_AT_ONCE, NO_COUNTERPART, TIMED_OUT, VANISH, Report, System, value
 
 # The span in which a leader is killed, and the time from its first line to the kill. `skein bench` prints its first
 # line after a second.
@@ -44,8 +45,10 @@ class Measurement:
         self.numbers = itertools.count()
         # The node that was killed, until it is needed again.
         self.victim: int | None = None
+        # The node that has vanished, until its gap is measured. It is then killed.
+        self.vanished: int | None = None
 
-    def run(self, named: list[str], has_kills: bool) -> None:
+    def run(self, named: list[str], faults: list[str]) -> None:
         """Runs the loads that are named; without names, the default ones."""
         cluster = self.driver.cluster
         try:
@@ -54,12 +57,12 @@ class Measurement:
             for system in self.systems:
                 self.run_loads(system, chosen(system, named))
             # Last, because a JVM that was restarted is cold.
-            for system in self.systems if has_kills else []:
-                self.run_kills(system)
+            for fault, system in itertools.product(faults, self.systems):
+                self.run_faults(system, fault)
         except ERRORS as error:
             print(f"{', '.join(self.systems)}: the cluster has failed: {error}", flush=True)
             for system, found in self.systems.items():
-                for key in [*(load.key for load in chosen(system, named)), MEMORY, *([KILL] if has_kills else [])]:
+                for key in [*(load.key for load in chosen(system, named)), MEMORY, *faults]:
                     found["reports"].setdefault(key, [{"missing": FAILED}])
         finally:
             self.driver.close()
@@ -85,12 +88,12 @@ class Measurement:
             memory = {"rss_mib": round(resident_kib(self.driver.cluster.process_ids()) / 1024)}
             self.record(system, key, memory, lambda report: f"{report['rss_mib']} MiB", time.monotonic())
 
-    def run_kills(self, system: str) -> None:
+    def run_faults(self, system: str, fault: str) -> None:
         deadline = time.monotonic() + self.options.kills_limit
         for _ in range(self.options.kills):
             begun = time.monotonic()
-            report = self.attempt(system, SINGLE, Span(self.name(), self.options.warm_up, KILL_SPAN_S, is_kill=True))
-            self.record(system, KILL, report, lambda report: f"{value(report, 'gap'):,.0f} ms", begun)
+            report = self.attempt(system, SINGLE, Span(self.name(), self.options.warm_up, KILL_SPAN_S, fault))
+            self.record(system, fault, report, lambda report: f"{value(report, 'gap'):,.0f} ms", begun)
             if time.monotonic() > deadline:
                 return
 
@@ -131,12 +134,14 @@ class Measurement:
         try:
             for line in generator.lines(span.warm_up + span.seconds + self.options.load_limit):
                 is_begin = line.startswith(("begin", "1 s "))
-                if span.is_kill and is_begin:
-                    self.kill_leader(span, line)
-                elif not span.is_kill and (line.startswith("begin") or line == "end"):
+                if span.fault and is_begin:
+                    self.fail_leader(span, line)
+                elif not span.fault and (line.startswith("begin") or line == "end"):
                     marks.append((time.monotonic(), cpu_seconds(self.driver.cluster.process_ids())))
                 elif line.startswith("{") and '"confirmed_per_s"' in line:
                     report.update(json.loads(line))
+                    # Otherwise, deleting the queues would wait for the node.
+                    self.kill_vanished()
                     if marks and report["confirmed_per_s"]:
                         (begun, before), (ended, after) = marks
                         cores = (after - before) / (ended - begun)
@@ -144,18 +149,30 @@ class Measurement:
         except BaseException:
             generator.kill()
             raise
-        if span.is_kill and not self.victim:
+        finally:
+            self.kill_vanished()
+        if span.fault and not self.victim:
             report.clear()
             raise RuntimeError("no leader was killed")
 
-    def kill_leader(self, span: Span, line: str) -> None:
+    def fail_leader(self, span: Span, line: str) -> None:
         begun = time.monotonic()
         time.sleep(KILL_AFTER_S)
         leader = self.driver.leader(span, line)
         if time.monotonic() - begun > KILL_SPAN_S / 2:
             raise RuntimeError("the leader was found too late to kill it within the span")
-        self.driver.kill(leader)
+        if span.fault == VANISH:
+            self.vanished = leader
+            vanishing.vanish(self.driver.process_id(leader))
+        else:
+            self.driver.kill(leader)
         self.victim = leader
+
+    def kill_vanished(self) -> None:
+        if self.vanished:
+            self.victim, self.vanished = self.vanished, None
+            vanishing.restore_network()
+            self.driver.kill(self.victim)
 
     def name(self) -> str:
         return f"load{next(self.numbers)}"

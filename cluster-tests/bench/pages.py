@@ -10,12 +10,14 @@ import chart
 from loads import FIRST_RELEASE, LOADS, SYSTEMS, TOPIC_400, TOPIC_4000, Metric
 from results import (
     CLUSTER_ROWS,
+    FAULT_ROWS,
     HEADLINES,
     MEMORY_AT_ONCE,
     Figure,
     Loss,
     Results,
     Row,
+    Run,
     advantage,
     columns,
     compared,
@@ -84,6 +86,8 @@ def headline(results: Results) -> str:
         f"One run of `cargo xtask bench`, in spans of {options['seconds']} s. Three nodes and the load generator "
         f"shared {machine['cores']} cores and one disk."
     )
+    if "amended" in results:
+        where += " Some failovers were measured in a run of their own."
     if not compared(results):
         return f"{where} {NO_PEER}"
     lost = loss_list(losses(results, compared(results)))
@@ -91,8 +95,21 @@ def headline(results: Results) -> str:
 
 
 def run(results: Results) -> str:
+    text = conditions(results)
+    if results["not_installed"]:
+        text += f" Not installed: {'; '.join(SYSTEMS[system] for system in results['not_installed'])}."
+    for later, faults in groupby(FAULT_ROWS, lambda row: results.get("amended", {}).get(row.key)):
+        if later:
+            titles = " and ".join(f'"{row.title}"' for row in faults)
+            text += f"\n\nThe figures for {titles} were measured separately.\n{conditions(later)}"
+    systems = [system for system in SYSTEMS if system in results["systems"]]
+    rows = [[SYSTEMS[system], results["systems"][system]["version"], DURABILITY[system]] for system in systems]
+    return f"{text}\n\n{table(['system', 'version', 'a confirmed message is'], rows, 3)}"
+
+
+def conditions(results: Run) -> str:
     machine, options = results["machine"], results["options"]
-    text = (
+    return (
         f"The run of {results['date']} took {results['minutes']:.0f} minutes on {machine['cores']} cores "
         f"({machine['cpu']}) with {machine['memory_gib']} GiB and Linux {machine['kernel']}. The load average before "
         f"it was {machine['load_average']:.1f}.\nThe disk ({machine['file_system']}) took "
@@ -100,11 +117,6 @@ def run(results: Results) -> str:
         + " ".join(f"--{name.replace('_', '-')} {value}" for name, value in options.items())
         + "`."
     )
-    if results["not_installed"]:
-        text += f" Not installed: {'; '.join(SYSTEMS[system] for system in results['not_installed'])}."
-    systems = [system for system in SYSTEMS if system in results["systems"]]
-    rows = [[SYSTEMS[system], results["systems"][system]["version"], DURABILITY[system]] for system in systems]
-    return f"{text}\n\n{table(['system', 'version', 'a confirmed message is'], rows, 3)}"
 
 
 def ratios(results: Results) -> str:
@@ -162,16 +174,14 @@ def load_table(results: Results, metric: Metric) -> str:
 
 
 def cluster_table(results: Results) -> str:
-    memory, kill = CLUSTER_ROWS
-    memories, rows = (Row(MEMORY_AT_ONCE, "", "memory"), memory), []
+    memories, rows = (Row(MEMORY_AT_ONCE, "", "memory"), CLUSTER_ROWS[0]), []
     for system in (system for system in SYSTEMS if system in results["systems"]):
-        gaps = figure(results, system, kill)
-        each = ", ".join(number(gap) for gap in sorted(gaps.values))
-        sizes = [amount(figure(results, system, row), "memory") for row in memories]
-        rows.append([SYSTEMS[system], *sizes, amount(gaps, "gap"), each])
-    return table(
-        ["", "memory as the last load ends", "after a pause", "gap in confirms, median", "each kill, ms"], rows
-    )
+        cells = [amount(figure(results, system, row), "memory") for row in memories]
+        for gaps in (figure(results, system, row) for row in FAULT_ROWS):
+            cells += [amount(gaps, "gap"), "; ".join(number(gap) for gap in sorted(gaps.values))]
+        rows.append([SYSTEMS[system], *cells])
+    faults = [text for row in FAULT_ROWS for text in (f"{row.title.lower()}: median gap", "each, ms")]
+    return table(["", "memory as the last load ends", "after a pause", *faults], rows)
 
 
 def first_release(results: Results) -> str:

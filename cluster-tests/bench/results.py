@@ -3,7 +3,7 @@
 import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from loads import LOADS, PAIRS, SYSTEMS, Metric
 
@@ -12,22 +12,28 @@ Report = dict[str, Any]
 FAILED, TIMED_OUT, NO_COUNTERPART, NOT_RUN = "failed", "timed out", "no counterpart", "not run"
 
 # What is reported beside those of the loads.
-MEMORY, MEMORY_AT_ONCE, KILL = "memory", "memory-now", "kill"
+MEMORY, MEMORY_AT_ONCE, KILL, VANISH = "memory", "memory-now", "kill", "vanish"
+FAULTS = (KILL, VANISH)
 
 
 class System(TypedDict):
     version: str
-    # By the key of a load, one report for each round; and under `KILL`, one for each kill.
+    # By the key of a load, one report for each round; and under each of `FAULTS`, one for each failover.
     reports: dict[str, list[Report]]
 
 
-class Results(TypedDict):
+class Run(TypedDict):
     date: str
     minutes: float
     machine: dict[str, Any]
     options: dict[str, int]
+
+
+class Results(Run):
     systems: dict[str, System]
     not_installed: list[str]
+    # The faults whose reports come from another run.
+    amended: NotRequired[dict[str, Run]]
 
 
 @dataclass(frozen=True)
@@ -62,8 +68,25 @@ class Loss:
     ratio: float | None
 
 
-CLUSTER_ROWS = (Row(MEMORY, "Memory after all loads", "memory"), Row(KILL, "Leader killed", "gap"))
+FAULT_ROWS = (Row(KILL, "Leader killed", "gap"), Row(VANISH, "Leader's host vanishes", "gap"))
+CLUSTER_ROWS = (Row(MEMORY, "Memory after all loads", "memory"), *FAULT_ROWS)
 HEADLINES = (*(Row(load.key, load.title, load.metric) for load in LOADS), *CLUSTER_ROWS)
+
+
+def amend(results: Results, later: Results) -> None:
+    """Takes the failovers of a later run. A row is replaced whole, so that its figures were measured side by side."""
+    faults = [fault for fault in FAULTS if any(fault in system["reports"] for system in later["systems"].values())]
+    if not faults:
+        raise ValueError(f"that run has no failovers; measure with --loads {','.join(FAULTS)}")
+    run = Run(date=later["date"], minutes=later["minutes"], machine=later["machine"], options=later["options"])
+    for fault in faults:
+        results.setdefault("amended", {})[fault] = run
+        for key, system in results["systems"].items():
+            system["reports"].pop(fault, None)
+            if (found := later["systems"].get(key)) and fault in found["reports"]:
+                system["reports"][fault] = found["reports"][fault]
+                if found["version"] != system["version"]:
+                    raise ValueError(f"{key} is {found['version']} in that run, and {system['version']} is published")
 
 
 def figure(results: Results, system: str, row: Row) -> Figure:

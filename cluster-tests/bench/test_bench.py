@@ -9,8 +9,9 @@ import pytest
 
 import chart
 import pages
+import vanishing
 from generator import Generator
-from results import FAILED, HEADLINES, NO_COUNTERPART, TIMED_OUT, losses
+from results import FAILED, HEADLINES, NO_COUNTERPART, TIMED_OUT, amend, losses
 
 ROOT = Path(__file__).parents[2]
 
@@ -90,6 +91,32 @@ def test_the_first_release_is_compared_row_by_row(results):
     assert cells(table, "100 queues, one") == ["4,000/s", "10,000/s (9,000–30,000)", "2.50"]
     assert cells(table, "A topic to 4,000") == ["timed out", "6,000/s", ""]
     assert cells(table, "The rate with 4,000") == ["", "0.75", ""]
+
+
+def test_later_failovers_replace_whole_rows_and_nothing_else(results):
+    reports = {"vanish": [{"gap_ms_max": 200}], "kill": [{"gap_ms_max": 5}], "many": [report(1)]}
+    later = results | {"date": "2002-03-04", "systems": {"skein": {"version": "1.0", "reports": reports}}}
+    amend(results, later)
+    assert cells(pages.cluster_table(results), "Skein, gRPC")[2::2] == ["5.00 ms", "200 ms"]
+    assert cells(pages.cluster_table(results), "Kafka")[2::2] == ["not run", "not run"]
+    assert cells(pages.ratios(results), "100 queues, one")[0] == "10,000/s"
+    assert pages.run(results).count("2002-03-04") == 1
+    with pytest.raises(ValueError, match="no failovers"):
+        amend(results, later | {"systems": {}})
+    with pytest.raises(ValueError, match="skein is 2"):
+        amend(results, later | {"systems": {"skein": {"version": "2", "reports": reports}}})
+
+
+def test_only_the_packets_of_the_vanished_process_are_dropped():
+    sockets = """LISTEN 0 50 *:9092 *:* users:(("java",pid=7,fd=3))
+ESTAB 0 0 [::ffff:127.0.0.1]:40000  [::ffff:127.0.0.1]:9093  users:(("java",pid=7,fd=4))
+ESTAB 0 0 127.0.0.1:40000 127.0.0.1:9094 users:(("java",pid=77,fd=4))"""
+    assert vanishing.drop_rules(sockets, 7) == [
+        "tcp dport 9092 drop",
+        "tcp sport 9092 drop",
+        "tcp sport 40000 tcp dport 9093 drop",
+        "tcp sport 9093 tcp dport 40000 drop",
+    ]
 
 
 def test_bars_are_in_proportion(results):

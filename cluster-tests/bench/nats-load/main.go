@@ -32,6 +32,7 @@ var (
 	warmup      = flag.Int("warmup", 1, "seconds before anything is measured")
 	seconds     = flag.Int("seconds", 4, "seconds that are measured")
 	isSeparate  = flag.Bool("connection-per-client", false, "otherwise producers share connections, and so do consumers")
+	avoidLeader = flag.Bool("avoid-leader", false, "connect to a follower of each stream")
 	resendAfter = flag.Duration("resend-after", 30*time.Second, "how long a producer waits for a confirm")
 )
 
@@ -67,7 +68,7 @@ func main() {
 	var reading []jetstream.ConsumeContext
 	forConsumers, forProducers := pool{}, pool{}
 	for index := range *consumers {
-		consumer := must(forConsumers.connect(leaders[index%*queues]).Consumer(ctx, stream(index), "bench"))
+		consumer := must(forConsumers.connect(serverFor(leaders[index%*queues])).Consumer(ctx, stream(index), "bench"))
 		reading = append(reading, must(consumer.Consume(func(message jetstream.Msg) {
 			// An ack fails while the client reconnects. The message then comes again.
 			if message.Ack() == nil {
@@ -77,7 +78,7 @@ func main() {
 	}
 	var clients []jetstream.JetStream
 	for index := range *producers {
-		clients = append(clients, forProducers.connect(leaders[index%*queues]))
+		clients = append(clients, forProducers.connect(serverFor(leaders[index%*queues])))
 	}
 	var producing sync.WaitGroup
 	started := time.Now()
@@ -95,7 +96,15 @@ func main() {
 	forEachStream(func(queue int) { check(admin.DeleteStream(ctx, stream(queue))) })
 }
 
-// Connects to a stream's leader, which saves a hop. The client learns of the other servers from it.
+// Returns the server for a stream's clients: by default its leader, which saves a hop.
+func serverFor(leader string) string {
+	if *avoidLeader {
+		return map[string]string{"1": "2", "2": "3", "3": "1"}[leader]
+	}
+	return leader
+}
+
+// Connects to one server. The client learns of the others from it.
 func (shared pool) connect(server string) jetstream.JetStream {
 	if *isSeparate || shared[server] == nil {
 		address := strings.Split(*servers, ",")[server[0]-'1']
