@@ -8,6 +8,9 @@ use tokio::{io, net::TcpListener, task::JoinSet};
 
 use crate::{cluster::Cluster, tls::Connector};
 
+/// Nodes on a network of their own see the AMQP clients come from another host.
+pub(crate) const ADMITS_GUEST: &str = "[amqp]\nguest = \"anywhere\"\n";
+
 /// Connects to a node of an open cluster as `guest`.
 ///
 /// # Errors

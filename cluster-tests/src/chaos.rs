@@ -6,6 +6,8 @@
 mod amqp;
 pub mod contained;
 mod fault;
+pub mod gaps;
+mod gray;
 mod kafka;
 mod keyed;
 mod load;
@@ -34,9 +36,10 @@ pub use self::{
     report::{Event, Report, Waits},
 };
 use crate::{
+    amqp::ADMITS_GUEST,
     checks::{Floor, Property},
     cluster::{Cluster, NO_PAGE_MEMORY, Setup},
-    faults::{kill, links, machine, packets},
+    faults::{self, gray::GrayFault, kill, links, machine, packets},
     recorder::Recorder,
     rules::Rule,
     scenario::{self, Scenario},
@@ -88,9 +91,6 @@ const MORE_REPLICAS: u32 = 5;
 /// The share of deliveries that has to be judged in a run with faults of every kind.
 const JUDGED_MIN: Floor = Floor::Percent(10);
 
-/// Nodes on a network of their own see the AMQP clients come from another host.
-const ADMITS_GUEST: &str = "[amqp]\nguest = \"anywhere\"\n";
-
 /// The queues whose leaders are hit.
 const QUEUES: [&str; 2] = ["orders", "invoices"];
 
@@ -99,7 +99,7 @@ const QUEUES: [&str; 2] = ["orders", "invoices"];
 /// # Errors
 /// With the violations found, or why the run could not show that all is well.
 pub async fn run(plan: &FaultPlan) -> Result<Report, (Report, String)> {
-    run_on(Setup::default(), plan).await
+    run_on(Setup::default(), plan, &[]).await
 }
 
 /// Like [`run`], on a cluster with TLS, where the load is that of a user with permissions and no role.
@@ -107,17 +107,29 @@ pub async fn run(plan: &FaultPlan) -> Result<Report, (Report, String)> {
 /// # Errors
 /// Like [`run`].
 pub async fn run_secure(plan: &FaultPlan) -> Result<Report, (Report, String)> {
-    run_on(Setup::secure(), plan).await
+    run_on(Setup::secure(), plan, &[]).await
 }
 
-async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String)> {
+/// Like [`run`], with each of these gray failures once. Clients of every protocol, on every node, must be served while
+/// each lasts. The faults must fit into [one cluster](faults::gray::setup).
+///
+/// # Errors
+/// Like [`run`].
+pub async fn run_gray(faults: &[GrayFault], nodes: u64, seed: u64) -> Result<Report, (Report, String)> {
+    let (length, order) = (faults.iter().map(|_| gray::ROUND_LIMIT).sum(), Order::Drawn);
+    let plan = FaultPlan { seed, nodes, length, rounds_max: 0, faults: Vec::new(), order, load_per_s: 0 };
+    run_on(faults::gray::setup(faults), &plan, faults).await
+}
+
+async fn run_on(base: Setup, plan: &FaultPlan, gray: &[GrayFault]) -> Result<Report, (Report, String)> {
     // Links, machines and networks take time of their own, so a cluster has only those that its faults need.
-    let links = plan.faults.iter().any(|fault| fault.needs_links());
+    let links = base.links || plan.faults.iter().any(|fault| fault.needs_links());
     let machines = plan.faults.iter().any(|fault| fault.needs_machines());
-    let network = plan.faults.iter().any(|fault| fault.needs_network());
+    let network = base.network || plan.faults.iter().any(|fault| fault.needs_network());
     // With odd seeds, nodes have no memory for where messages lie, and read that from checkpoints.
     let settings = if plan.seed % 2 == 1 { NO_PAGE_MEMORY } else { "" }.to_owned() + ADMITS_GUEST;
-    let setup = Setup { node_count: plan.nodes, links, machines, network, settings, ..base };
+    let setup =
+        Setup { node_count: plan.nodes, links, machines, network, settings, ..base.with_default_timers() };
     let limit = plan.length + OVERHEAD;
     let mut report = Report::default();
     let ended = scenario::attempt(&setup, plan.seed, limit, async |scenario| {
@@ -152,6 +164,7 @@ async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String
         let mut is_judged = false;
         let finished = async {
             injected?;
+            gray::run_faults(scenario, gray).await?;
             load.stop().await?;
             // Everything that was published should be delivered from here on, so it is judged even if another check
             // fails.

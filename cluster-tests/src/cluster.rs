@@ -7,6 +7,7 @@ mod ready;
 mod secure;
 mod setup;
 mod threads;
+mod timers;
 
 use std::{
     collections::BTreeMap,
@@ -14,6 +15,7 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     process::ExitStatus,
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -38,9 +40,9 @@ pub use self::{
 use crate::{
     links::Links,
     machine::Machine,
-    mount::Mount,
+    mount::{Freeze, Mount},
     network::{Host, Network},
-    process::{Process, Surroundings, log_tail},
+    process::{Process, Surroundings, log_tail, node_binary},
     scenario,
     security::Security,
     wait,
@@ -63,6 +65,8 @@ const DATA_DIR: &str = "data";
 /// Node processes with their directories. Dropping the cluster ends the processes and deletes everything.
 #[derive(Debug)]
 pub struct Cluster {
+    /// The frozen disks, by node. Declared, and so thawed, before the nodes are killed.
+    frozen: Mutex<BTreeMap<u64, Freeze>>,
     nodes: BTreeMap<u64, Node>,
     links: Option<Links>,
     /// Declared, and so dropped, after the nodes that run there.
@@ -71,6 +75,7 @@ pub struct Cluster {
     dir: TempDir,
     /// Decides how many threads each node has.
     seed: u64,
+    has_default_timers: bool,
     _permit: SemaphorePermit<'static>,
 }
 
@@ -99,6 +104,7 @@ impl Node {
     fn start(&mut self, token: Option<&str>) -> Result<()> {
         ensure!(self.process.is_none(), "it is running");
         self.log_start = fs::metadata(&self.log).map_or(0, |log| log.len());
+        timers::fit(&self.config, self.program.as_deref().map_or_else(|| node_binary(), Ok)?)?;
         let around = Surroundings {
             host: self.host.as_ref(),
             machine: self.machine.as_ref(),
@@ -149,7 +155,7 @@ impl Cluster {
         Self::prepare_seeded(setup, scenario::seed()).await
     }
 
-    async fn prepare_seeded(setup: &Setup, seed: u64) -> Result<Self> {
+    pub(crate) async fn prepare_seeded(setup: &Setup, seed: u64) -> Result<Self> {
         let permit = CLUSTERS.acquire().await.context("the semaphore is never closed")?;
         let dir = tempfile::Builder::new().prefix("skein-").tempdir().context("cannot make a directory")?;
         let node_ids: Vec<_> = (1..=setup.node_count).collect();
@@ -189,7 +195,18 @@ impl Cluster {
             nodes.insert(node_id, node);
         }
         let links = setup.links.then(|| links(&nodes)).transpose()?;
-        let mut cluster = Self { nodes, links, network, security: None, dir, seed, _permit: permit };
+        let (frozen, has_default_timers) = (Mutex::default(), setup.has_default_timers());
+        let mut cluster = Self {
+            frozen,
+            nodes,
+            links,
+            network,
+            security: None,
+            dir,
+            seed,
+            has_default_timers,
+            _permit: permit,
+        };
         for node_id in cluster.node_ids() {
             fs::write(&cluster.node(node_id)?.config, cluster.config_of(node_id, setup)?)
                 .context("cannot configure")?;
@@ -431,11 +448,34 @@ impl Cluster {
         Ok(data_dir(&self.node(node_id)?.config))
     }
 
+    /// Freezes a node's disk, so that its writes block, until [`Cluster::thaw_disk`]. Ending the node, dropping the
+    /// cluster and the death of this process thaw it too. The node's log output lies elsewhere.
+    ///
+    /// # Errors
+    /// When its disk is not of the kind [`Ext4`](crate::mount::DiskKind::Ext4), or is frozen already.
+    pub fn freeze_disk(&self, node_id: u64) -> Result<()> {
+        let mount = self.node(node_id)?.mount.as_ref();
+        let freeze = mount.with_context(|| format!("node {node_id} has no disk of its own"))?.freeze()?;
+        self.frozen().insert(node_id, freeze);
+        Ok(())
+    }
+
+    /// Thaws a node's disk, if it is frozen.
+    ///
+    /// # Errors
+    /// When there is no such node.
+    pub fn thaw_disk(&self, node_id: u64) -> Result<()> {
+        self.node(node_id)?;
+        self.frozen().remove(&node_id);
+        Ok(())
+    }
+
     /// Mounts a node's own disk again. The node must not be running.
     ///
     /// # Errors
     /// When it runs, has no disk of its own, or the disk cannot be mounted.
     pub fn remount(&mut self, node_id: u64) -> Result<()> {
+        self.thaw_disk(node_id)?;
         let node = self.nodes.get_mut(&node_id).context("no such node")?;
         ensure!(node.process.is_none(), "node {node_id} is running");
         node.mount.as_mut().with_context(|| format!("node {node_id} has no disk of its own"))?.remount()
@@ -494,6 +534,7 @@ impl Cluster {
     /// Ends everything, and returns the path of the directories, which are kept for inspection.
     #[must_use]
     pub fn keep(self) -> PathBuf {
+        self.frozen().clear();
         let Self { nodes, dir, .. } = self;
         for Node { process, mount, .. } in nodes.into_values() {
             drop(process);
@@ -525,7 +566,18 @@ impl Cluster {
         self.nodes.get(&node_id).with_context(|| format!("there is no node {node_id}"))
     }
 
+    fn frozen(&self) -> MutexGuard<'_, BTreeMap<u64, Freeze>> {
+        self.frozen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a test's settings with those that the harness adds.
+    fn settings_of(&self, node_id: u64, settings: &str) -> String {
+        let settings = if self.has_default_timers { settings } else { &timers::configure(settings) };
+        threads::configure(settings, self.seed, node_id)
+    }
+
     fn take_process(&mut self, node_id: u64) -> Result<Process> {
+        self.thaw_disk(node_id)?;
         let node = self.nodes.get_mut(&node_id).context("no such node")?;
         node.process.take().with_context(|| format!("node {node_id} is not running"))
     }
@@ -546,7 +598,7 @@ impl Cluster {
     fn config_of(&self, node_id: u64, Setup { shards, settings, .. }: &Setup) -> Result<String> {
         let members = self.members(node_id);
         let Node { grpc, http, amqp, kafka, config, .. } = self.node(node_id)?;
-        let (data_dir, settings) = (data_dir(config), threads::configure(settings, self.seed, node_id));
+        let (data_dir, settings) = (data_dir(config), self.settings_of(node_id, settings));
         Ok(format!(
             "node_id = {node_id}\ndata_dir = {data_dir:?}\n\n\
              [listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\namqp = \"{amqp}\"\nkafka = \"{kafka}\"\n\n\

@@ -23,6 +23,7 @@ pub mod mount;
 pub mod network;
 pub mod observer;
 pub mod pki;
+pub mod probes;
 pub mod process;
 pub mod recorder;
 pub mod replicas;

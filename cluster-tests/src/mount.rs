@@ -3,14 +3,24 @@
 
 use std::{
     fs::{self, File},
+    io::Read as _,
+    os::unix::{fs::MetadataExt as _, process::CommandExt as _},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::{Child, Command, Stdio},
 };
 
 use anyhow::{Context as _, Result, ensure};
 
 /// Enough for a file system that is mounted only to see whether that works.
 const TRIAL_BYTES: u64 = 16 << 20;
+
+/// Freezes a file system, says so, and thaws it when standard input ends, as it does when the test is killed. Ten
+/// minutes are more than any test may take.
+const FREEZE: &str = r#"trap '' HUP INT PIPE TERM
+fsfreeze --freeze "$0" || exit
+echo
+timeout --foreground --signal KILL 600 cat
+exec fsfreeze --unfreeze "$0""#;
 
 /// The kind of disk that a node's data lies on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,7 +33,7 @@ pub enum DiskKind {
         /// Its size.
         bytes: u64,
     },
-    /// ext4 in a file. It can be shut down while the machine goes on.
+    /// ext4 in a file. It can be frozen, or shut down, while the machine goes on.
     Ext4 {
         /// Its size. The file takes no more than what was written.
         bytes: u64,
@@ -98,6 +108,22 @@ impl Mount {
         self.mount()
     }
 
+    /// Blocks all writes to the file system until the result is dropped.
+    pub(crate) fn freeze(&self) -> Result<Freeze> {
+        let image = self.image.as_ref().context("only ext4 can be frozen")?;
+        // In a directory where nothing is mounted, fsfreeze would freeze the machine's own disk.
+        let is_own = self.is_mounted && fs::metadata(&self.at)?.dev() != fs::metadata(image)?.dev();
+        ensure!(is_own, "{} is not mounted", self.at.display());
+        let mut command = Command::new("sh");
+        // In a process group of its own, it outlives a signal to the test's group.
+        command.args(["-c", FREEZE]).arg(&self.at).process_group(0);
+        let watchdog = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut freeze = Freeze { watchdog: watchdog.context("cannot run sh")? };
+        let output = freeze.watchdog.stdout.as_mut().context("its output is piped")?;
+        output.read_exact(&mut [0]).context("fsfreeze failed")?;
+        Ok(freeze)
+    }
+
     /// Unmounts the file system and keeps its content for inspection: the image, or a copy in place of the directory.
     pub(crate) fn keep(mut self) -> Result<()> {
         if self.image.is_some() {
@@ -136,6 +162,19 @@ impl Drop for Mount {
     }
 }
 
+/// A frozen file system. Dropping this thaws it. Until then, a process that writes there cannot even be killed.
+#[derive(Debug)]
+pub(crate) struct Freeze {
+    watchdog: Child,
+}
+
+impl Drop for Freeze {
+    fn drop(&mut self) {
+        // Waiting closes its standard input. It reports a failure itself, on standard error.
+        let _ = self.watchdog.wait();
+    }
+}
+
 /// Runs a program to its end. Its complaints on standard error are part of the error.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
@@ -170,7 +209,7 @@ mod tests {
         let mut other = Command::new("unshare");
         other.args(["--mount", "sh", "-c", "echo; read line"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut other = other.spawn().unwrap();
-        std::io::Read::read_exact(other.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        other.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let mounts = format!("/proc/{}/mounts", other.id());
         let has_copy = || fs::read_to_string(&mounts).unwrap().contains(at.to_str().unwrap());
         assert!(has_copy());

@@ -34,10 +34,19 @@ pub enum Passing {
     Nothing,
 }
 
+/// A sender or receiver of packets.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Party {
+    Node(u64),
+    /// This process.
+    Clients,
+}
+
 /// A switch with hosts on it. Dropping it removes everything; the processes there must have ended.
 #[derive(Debug)]
 pub struct Network {
     switch: String,
+    own_address: Ipv4Addr,
     hosts: BTreeMap<u64, Host>,
 }
 
@@ -53,7 +62,10 @@ impl Network {
     #[must_use]
     pub fn unavailable() -> Option<String> {
         let lossy = Passing::Lossy { percent: 1 };
-        let trial = Self::new(&[1, 2]).and_then(|network| network.set(1, lossy, Passing::Nothing));
+        let trial = Self::new(&[1, 2]).and_then(|network| {
+            network.set(1, lossy, Passing::Nothing)?;
+            network.lose_in_switch(&[(Party::Node(1), Party::Clients)], 1)
+        });
         trial.err().map(|error| format!("{error:#}"))
     }
 
@@ -71,7 +83,8 @@ impl Network {
         let address = |host| Ipv4Addr::new(NETWORK[0], NETWORK[1], subnet, host);
         let name = |what: &str| format!("skein-{process}-{number}-{what}");
         // If something fails, this is dropped, which removes what was created until then.
-        let mut network = Self { switch: name("switch"), hosts: BTreeMap::new() };
+        let mut network =
+            Self { switch: name("switch"), own_address: address(OWN_HOST), hosts: BTreeMap::new() };
         let switch = network.switch.clone();
         ip(&["netns", "add", &switch])?;
         ip(&["-n", &switch, "link", "add", "bridge", "type", "bridge"])?;
@@ -139,6 +152,24 @@ impl Network {
         );
         let mut nft = host.command("nft");
         run(nft.args(["-f", "-"]), &rules)
+    }
+
+    /// Makes the switch lose this many of a hundred packets on these paths, from sender to receiver, and none on
+    /// others. The sender's kernel does not learn of it, as it does when its own filter drops a packet.
+    pub(crate) fn lose_in_switch(&self, paths: &[(Party, Party)], percent: u8) -> Result<()> {
+        let address = |party| match party {
+            Party::Node(node_id) => self.host(node_id).map(Host::address).context("there is no such node"),
+            Party::Clients => Ok(self.own_address),
+        };
+        let some = if percent < 100 { format!("numgen random mod 100 < {percent}") } else { String::new() };
+        let rule =
+            |&(from, to)| Ok(format!("ip saddr {} ip daddr {} {some} drop\n", address(from)?, address(to)?));
+        let rules = format!(
+            "add table bridge skein\nflush table bridge skein\ntable bridge skein {{\n\
+             chain through {{\ntype filter hook forward priority 0;\n{}}}\n}}\n",
+            paths.iter().map(rule).collect::<Result<String>>()?
+        );
+        run(Command::new("ip").args(["netns", "exec", &self.switch, "nft", "-f", "-"]), &rules)
     }
 }
 

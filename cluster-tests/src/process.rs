@@ -192,9 +192,12 @@ impl Process {
         self.signal(Signal::CONT)
     }
 
+    pub(crate) fn pid(&self) -> Result<Pid> {
+        i32::try_from(self.child.id()).ok().and_then(Pid::from_raw).context("not a process id")
+    }
+
     fn signal(&self, signal: Signal) -> Result<()> {
-        let id = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw).context("not a process id")?;
-        kill_process(id, signal).with_context(|| format!("cannot send {signal:?}"))
+        kill_process(self.pid()?, signal).with_context(|| format!("cannot send {signal:?}"))
     }
 }
 

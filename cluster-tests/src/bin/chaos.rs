@@ -3,10 +3,14 @@
 //!
 //! `cargo run --release -p skein-cluster-tests --bin chaos -- --seed 1 --minutes 10`
 
-use std::{process::ExitCode, time::Duration};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
-use clap::Parser;
-use skein_cluster_tests::chaos::{self, Fault, FaultPlan, Order, Report};
+use anyhow::{Result, anyhow, ensure};
+use clap::{Args, Parser, Subcommand, ValueEnum as _};
+use skein_cluster_tests::{
+    chaos::{self, Fault, FaultPlan, Order, Report, gaps},
+    faults::gray::GrayFault,
+};
 
 /// Each cluster lives for this long: what clients did must fit into memory when it is judged.
 const PIECE: Duration = Duration::from_secs(300);
@@ -16,7 +20,10 @@ const EVENTS: &str = "30";
 
 /// Injects faults of every kind into real clusters under load, and judges what clients saw.
 #[derive(Parser)]
+#[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
+    #[command(subcommand)]
+    mode: Option<Mode>,
     /// The seed from which faults and messages are drawn. Default: a random one.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
@@ -48,9 +55,62 @@ struct Arguments {
     secure: bool,
 }
 
+#[derive(Subcommand)]
+enum Mode {
+    /// Injects gray failures under load, checks that all clients are served while each lasts, and judges what they saw.
+    Gray {
+        #[command(flatten)]
+        rounds: Rounds,
+        /// How many nodes each cluster has.
+        #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=7))]
+        nodes: u64,
+    },
+    /// Measures how long the clients of each protocol wait during each gray failure, on a fresh cluster each time.
+    Gaps(Gaps),
+}
+
+#[derive(Args)]
+struct Rounds {
+    /// Only these faults. Default: all. Those of packets and disks take root.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', hide_default_value = true)]
+    #[arg(default_values_t = GrayFault::value_variants().to_vec())]
+    faults: Vec<GrayFault>,
+    /// How often each fault happens.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    rounds: u64,
+    /// The seed of the first round.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u64,
+}
+
+#[derive(Args)]
+struct Gaps {
+    #[command(flatten)]
+    rounds: Rounds,
+    /// How long each fault lasts.
+    #[arg(long, value_name = "S", default_value_t = 8, value_parser = clap::value_parser!(u64).range(3..=60))]
+    seconds: u64,
+    /// Another node program, which is measured in turn with this build's.
+    #[arg(long, value_name = "NODE")]
+    old: Option<PathBuf>,
+    /// Keeps the nodes' logs and the clients' errors below this directory.
+    #[arg(long, value_name = "DIR")]
+    logs: Option<PathBuf>,
+}
+
 #[tokio::main(flavor = "multi_thread")]
 async fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
+    if let Some(mode) = &arguments.mode {
+        // Dropping the run ends its nodes and removes what it created.
+        let ended = tokio::select! {
+            ended = Box::pin(mode.run()) => ended,
+            _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
+        };
+        let Err(error) = ended else { return ExitCode::SUCCESS };
+        print(&format!("{error:#}"));
+        return ExitCode::FAILURE;
+    }
     if let Some(why) = arguments.refusal() {
         print(&why);
         return ExitCode::FAILURE;
@@ -124,6 +184,58 @@ async fn run(plan: &FaultPlan, total: &mut Report, arguments: &Arguments) -> boo
             print(&format!("{total}\n{why}\n\nto repeat it: {command}"));
             false
         }
+    }
+}
+
+impl Mode {
+    async fn run(&self) -> Result<()> {
+        match self {
+            Self::Gray { rounds, nodes } => rounds.judge(*nodes).await,
+            Self::Gaps(gaps) => gaps.measure().await,
+        }
+    }
+}
+
+impl Rounds {
+    async fn judge(&self, nodes: u64) -> Result<()> {
+        let (linked, others): (Vec<GrayFault>, _) =
+            self.faults.iter().partition(|fault| **fault == GrayFault::Latency);
+        for seed in self.seeds() {
+            for faults in [&others, &linked].into_iter().filter(|faults| !faults.is_empty()) {
+                let names = faults.iter().map(GrayFault::to_string).collect::<Vec<_>>().join(",");
+                let command = format!("chaos gray --seed {seed} --nodes {nodes} --faults {names}");
+                print(&command);
+                let ended = Box::pin(chaos::run_gray(faults, nodes, seed)).await;
+                let report = ended.map_err(|(_, why)| anyhow!("{why}\n\nto repeat it: {command}"))?;
+                print(&format!("{} faults, {} confirmed: passed", faults.len(), report.confirmed));
+            }
+        }
+        Ok(())
+    }
+
+    fn seeds(&self) -> impl Iterator<Item = u64> {
+        (0..self.rounds).map(|round| self.seed.wrapping_add(round))
+    }
+}
+
+impl Gaps {
+    async fn measure(&self) -> Result<()> {
+        print(&gaps::heading());
+        let (hold, mut failures) = (Duration::from_secs(self.seconds), 0);
+        let old = self.old.as_deref().map(|old| ("old", Some(old)));
+        for &fault in &self.rounds.faults {
+            for seed in self.rounds.seeds() {
+                for (name, program) in [("new", None)].into_iter().chain(old) {
+                    let logs = self.logs.as_ref().map(|dir| dir.join(format!("{fault}-{seed}-{name}")));
+                    let row = gaps::measure(fault, hold, seed, program, logs.as_deref()).await;
+                    failures += usize::from(row.is_err());
+                    let row = row.unwrap_or_else(|error| format!("{fault:12}  failed: {error:#}"));
+                    print(&if old.is_some() { format!("{row}  {name}") } else { row });
+                }
+            }
+        }
+        ensure!(failures == 0, "{failures} measurements failed");
+        Ok(())
     }
 }
 

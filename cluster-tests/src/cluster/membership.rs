@@ -86,7 +86,7 @@ impl Cluster {
         let (config, log) = (node_dir.join("node.toml"), node_dir.join("log"));
         let members = self.members(node_id);
         let data_dir = node_dir.join(DATA_DIR);
-        let settings = super::threads::configure(settings, self.seed, node_id);
+        let settings = self.settings_of(node_id, settings);
         let text = format!(
             "data_dir = {data_dir:?}\n\n[listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\namqp = \"{amqp}\"\n\
              kafka = \"{kafka}\"\n\n\

@@ -19,6 +19,12 @@ pub const HOLD_LEVEL: (&str, &str) = ("SKEIN_AUTO_RAISE_FEATURE_LEVEL", "false")
 /// Among a setup's variables, this makes its cluster secure. In the environment of a test, it does so by default.
 const SECURE: (&str, &str) = ("SKEIN_TEST_SECURE", "1");
 
+/// Among a setup's variables, this keeps the harness from setting `raft.failure_timeout_ms`.
+const DEFAULT_TIMERS: (&str, &str) = ("SKEIN_TEST_DEFAULT_TIMERS", "1");
+
+/// Longer than any test lets a link be silent.
+const NEVER_MS: u64 = 120_000;
+
 /// The cluster that a test wants.
 #[derive(Debug, Clone)]
 pub struct Setup {
@@ -82,6 +88,25 @@ impl Setup {
     #[must_use]
     pub fn is_secure(&self) -> bool {
         self.variables.contains(&SECURE)
+    }
+
+    /// Returns this setup with the failure detector as fast as it is by default. Otherwise nodes get
+    /// `raft.failure_timeout_ms = 1000`, unless `settings` has timers. Set `variables` first: it is noted there.
+    #[must_use]
+    pub fn with_default_timers(mut self) -> Self {
+        self.variables.push(DEFAULT_TIMERS);
+        self
+    }
+
+    /// Returns this setup with a failure timeout that no test reaches. No third node then bridges a link that is cut,
+    /// and a silent node is left to Raft's timers. Set `settings` first.
+    #[must_use]
+    pub fn without_failure_timeout(self) -> Self {
+        Self { settings: super::timers::with_timeout(&self.settings, NEVER_MS), ..self }
+    }
+
+    pub(super) fn has_default_timers(&self) -> bool {
+        self.variables.contains(&DEFAULT_TIMERS)
     }
 
     /// Returns why there can be no such cluster here; `None` if there can.

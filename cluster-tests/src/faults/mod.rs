@@ -3,6 +3,7 @@
 pub mod damage;
 pub mod disk;
 pub mod files;
+pub mod gray;
 pub mod kill;
 pub mod links;
 pub mod machine;

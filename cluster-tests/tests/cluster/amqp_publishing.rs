@@ -289,7 +289,8 @@ async fn check_revoked_rights(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test]
 async fn a_node_whose_catalog_lags_confirms_nothing_for_a_queue_that_was_replaced() {
-    scenario::run_with(&Setup { shards: 1, links: true, ..Setup::patient() }, LIMIT, async |scenario| {
+    let setup = Setup { shards: 1, links: true, ..Setup::patient() }.without_failure_timeout();
+    scenario::run_with(&setup, LIMIT, async |scenario| {
         let (client, cluster) = (scenario.client().await?, &scenario.cluster);
         let connections = (connect(cluster, HOME).await?, connect(cluster, 3).await?);
         let (lagging, current) =

@@ -79,7 +79,7 @@ async fn a_topic_that_is_created_again_has_a_higher_epoch_and_lets_producers_go_
 #[tokio::test]
 async fn a_coordinator_whose_catalog_lags_keeps_the_offsets_of_two_topics_of_one_name_apart() -> Result<()> {
     let setup = Setup { shards: 2, links: true, variables: Vec::new(), ..Setup::patient() };
-    let cluster = Cluster::start_with(&setup).await?;
+    let cluster = Cluster::start_with(&setup.without_failure_timeout()).await?;
     kafka::create_topic(&cluster, TOPIC, 1, &[]).await?;
     kafka::create_topic(&cluster, "other", 1, &[]).await?;
     cluster.make_leader("orders/0", 3).await?;

@@ -64,7 +64,9 @@ fn linked() -> Setup {
 
 /// Runs a test on nodes whose links can be cut, under load that has begun when the test does.
 async fn run(fault: &'static str, test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {
-    scenario::run_with(&linked(), LIMIT, async |scenario| {
+    // Raft has to cope with a broken link by itself too, where no node relays.
+    let setup = if fault == CUT_PAIR { linked().without_failure_timeout() } else { linked() };
+    scenario::run_with(&setup, LIMIT, async |scenario| {
         scenario.require(fault);
         // With a single queue, every confirm goes through the leader that is hit.
         let plan = Plan { queues: vec![QUEUE.to_owned()], ..Plan::default() };
@@ -289,7 +291,7 @@ async fn a_leader_that_is_answered_too_late_gives_way_and_gets_nothing_to_lead()
 /// deposes neither.
 #[tokio::test]
 async fn a_queue_whose_shard_does_not_hear_of_it_is_there_once_it_does() {
-    scenario::run_with(&linked(), LIMIT, async |scenario| {
+    scenario::run_with(&linked().without_failure_timeout(), LIMIT, async |scenario| {
         scenario.require(CUT_PAIR);
         let client = scenario.client().await?;
         let shards = client.topology_of_leaders().await?.shards.into_iter().map(|shard| shard.id);
@@ -325,7 +327,7 @@ async fn a_queue_whose_shard_does_not_hear_of_it_is_there_once_it_does() {
 /// If the first of two partitions has made a change, the caller must not be told that nothing was done.
 #[tokio::test]
 async fn a_call_that_succeeds_on_only_some_partitions_has_an_unknown_outcome() {
-    scenario::run_with(&linked(), LIMIT, async |scenario| {
+    scenario::run_with(&linked().without_failure_timeout(), LIMIT, async |scenario| {
         scenario.require(CUT_PAIR);
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings { partitions: Some(2), ..Default::default() }).await?;

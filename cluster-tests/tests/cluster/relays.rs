@@ -25,7 +25,7 @@ const QUEUE: &str = "orders";
 /// Returns a setup with timers that are too long to wait for: only a death that is noticed brings a new leader.
 fn without_timers() -> Setup {
     let settings = "[raft]\nelection_min_ms = 18000\nelection_max_ms = 27000\n".to_owned();
-    Setup { settings, links: true, shards: 2, ..Setup::default() }
+    Setup { settings, links: true, shards: 2, ..Setup::default() }.without_failure_timeout()
 }
 
 async fn publish(client: &Client) -> Result<()> {

@@ -47,7 +47,7 @@ const TRANSFER_INTERVAL: Duration = Duration::from_millis(400);
 /// Returns a setup with timers that are too long to wait for: twenty seconds of silence.
 fn without_timers() -> Setup {
     let settings = "[raft]\nelection_min_ms = 18000\nelection_max_ms = 27000\n".to_owned();
-    Setup { settings, ..Setup::default() }
+    Setup { settings, ..Setup::default() }.without_failure_timeout()
 }
 
 async fn publish(client: &Client, count: usize) -> Result<()> {
