@@ -10,7 +10,7 @@ use prost_types::{
 use tonic_prost_build::{Builder, configure};
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 20] = [
+const FILES: [&str; 22] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
@@ -18,6 +18,7 @@ const FILES: [&str; 20] = [
     "skein/broker/v1/declarations.proto",
     "skein/broker/v1/kafka.proto",
     "skein/broker/v1/cluster.proto",
+    "skein/broker/v1/health.proto",
     "skein/broker/v1/access.proto",
     "skein/broker/v1/redrive.proto",
     "skein/broker/v1/http.proto",
@@ -27,6 +28,7 @@ const FILES: [&str; 20] = [
     "skein/peer/v1/forwarding.proto",
     "skein/peer/v1/declarations.proto",
     "skein/peer/v1/redrive.proto",
+    "skein/peer/v1/links.proto",
     "skein/storage/v1/consensus.proto",
     "skein/storage/v1/storage.proto",
     "skein/storage/v1/topology.proto",

@@ -15,6 +15,10 @@ pub trait TimeSource: Send + Sync {
     fn monotonic(&self) -> Duration;
     /// Time since the Unix epoch; may jump.
     fn wall(&self) -> Duration;
+    /// The CPU time that the process has used. By default, work takes none.
+    fn cpu_time(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 impl Clock {
@@ -35,6 +39,12 @@ impl Clock {
     #[must_use]
     pub fn monotonic(&self) -> Duration {
         self.0.monotonic()
+    }
+
+    /// Returns the CPU time that the process has used.
+    #[must_use]
+    pub fn cpu_time(&self) -> Duration {
+        self.0.cpu_time()
     }
 
     /// Returns the milliseconds since the Unix epoch; may jump. For people to read, and for replicated time, which the
@@ -63,5 +73,9 @@ impl TimeSource for RealTime {
 
     fn wall(&self) -> Duration {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    }
+
+    fn cpu_time(&self) -> Duration {
+        rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime).try_into().unwrap_or_default()
     }
 }

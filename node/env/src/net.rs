@@ -9,7 +9,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 pub use skein_proto::runtime::Coalescing;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio_util::sync::CancellationToken;
 
 pub use self::tcp::Tcp;
@@ -56,6 +56,11 @@ impl<S: Socket> Socket for tokio_rustls::client::TlsStream<S> {
     fn reset_on_drop(&self) {
         self.get_ref().0.reset_on_drop();
     }
+}
+
+impl Socket for DuplexStream {
+    /// Nothing to do: a dropped stream holds nothing back.
+    fn reset_on_drop(&self) {}
 }
 
 impl Connection for Box<dyn Socket> {

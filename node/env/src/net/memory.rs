@@ -86,8 +86,3 @@ impl Listener for BoundListener {
         self.address
     }
 }
-
-impl Socket for DuplexStream {
-    /// Nothing to do: a dropped stream holds nothing back.
-    fn reset_on_drop(&self) {}
-}
