@@ -197,6 +197,7 @@ impl File {
         dir: &Path,
         given: Option<NodeId>,
     ) -> Result<NodeConfig, Contradiction> {
+        let failure_timeout = self.raft.failure_timeout()?;
         let (peer, connections_max) = (self.listen.peer.take(), *self.limits.connections_max.get_ref());
         let service_limits = self.limits.check_service_limits()?;
         let (tls, auth) = (self.tls.take(), self.auth.take());
@@ -209,6 +210,7 @@ impl File {
         config.tls = tls.map(|tls| tls.get_ref().check(&paths)).transpose()?;
         config.auth = auth.map(|auth| auth.get_ref().check(&paths)).transpose()?.unwrap_or_default();
         config.service_limits = service_limits;
+        config.failure_timeout = failure_timeout;
         config.connections_max = (connections_max > 0).then_some(connections_max);
         config.amqp = amqp.map(|amqp| amqp.into_inner().check()).transpose()?.unwrap_or_default();
         config.kafka = kafka.map(|kafka| kafka.into_inner().check()).transpose()?.unwrap_or_default();
@@ -254,6 +256,9 @@ impl File {
         }
         if let Some(http) = &self.http {
             return refuse(http, message("[http]"));
+        }
+        if let Some(timeout) = &self.raft.failure_timeout_ms {
+            return refuse(timeout, message("raft.failure_timeout_ms"));
         }
         if *self.limits.connections_max.get_ref() > 0 {
             return refuse(&self.limits.connections_max, message("limits.connections_max"));

@@ -321,6 +321,18 @@ members = [
     }
 
     #[test]
+    fn the_failure_timeout_follows_a_longer_election_timeout_unless_it_is_written() {
+        let ms = |raft| {
+            parse_all(&format!("{GOOD}[raft]\n{raft}")).map(|config| config.failure_timeout().as_millis())
+        };
+        assert_eq!(ms("").unwrap(), 200);
+        assert_eq!(ms("election_min_ms = 600").unwrap(), 200);
+        assert_eq!(ms("election_min_ms = 3000\nelection_max_ms = 4500").unwrap(), 600);
+        assert_eq!(ms("failure_timeout_ms = 80").unwrap(), 80);
+        assert!(ms("failure_timeout_ms = 0").unwrap_err().contains("write 40 to 600000"));
+    }
+
+    #[test]
     fn each_mistake_is_refused_with_its_line_and_what_to_write() {
         let cases = [
             (

@@ -1,8 +1,8 @@
 //! All settings of a node, and the checks that its ports fit the addresses at which it is reached.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
-use super::{AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, TlsConfig};
+use super::{AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, TlsConfig, raft};
 
 /// A [`Config`], and the settings that it has no field for. Callers may build a `Config` field by field, so new
 /// settings go here.
@@ -24,6 +24,7 @@ pub struct NodeConfig {
     pub kafka: KafkaConfig,
     /// Whether and for whom the node serves its HTTP API and console.
     pub http: HttpConfig,
+    pub(super) failure_timeout: Option<Duration>,
     listen_peer: Option<SocketAddr>,
 }
 
@@ -60,12 +61,19 @@ impl From<Config> for NodeConfig {
             amqp: AmqpConfig::default(),
             kafka: KafkaConfig::default(),
             http: HttpConfig::default(),
+            failure_timeout: None,
             listen_peer: None,
         }
     }
 }
 
 impl NodeConfig {
+    /// Returns how long a peer may be silent on a quiet network before it counts as failed.
+    #[must_use]
+    pub fn failure_timeout(&self) -> Duration {
+        self.failure_timeout.unwrap_or_else(|| raft::default_failure_timeout(self.base.timers))
+    }
+
     /// Returns where peers connect. `None` if they share `listen_grpc` with clients.
     #[must_use]
     pub const fn listen_peer(&self) -> Option<SocketAddr> {

@@ -8,24 +8,36 @@ use toml::Spanned;
 
 use super::values::{Contradiction, refuse, unwritten};
 
+/// The range of `failure_timeout_ms`. Below it, timers are too coarse to measure anything.
+const FAILURE_TIMEOUT_MIN_MS: u64 = 40;
+const FAILURE_TIMEOUT_MAX_MS: u64 = 600_000;
+
+/// A fifth of the election timeout, so that raising that makes the failure detector more patient too. Never less than
+/// TCP takes to resend a packet.
+pub(super) fn default_failure_timeout(timers: Timers) -> Duration {
+    (timers.election_min / 5).clamp(Duration::from_millis(200), Duration::from_millis(FAILURE_TIMEOUT_MAX_MS))
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct RaftFile {
     heartbeat_ms: Spanned<u64>,
     election_min_ms: Spanned<u64>,
     election_max_ms: Spanned<u64>,
+    pub(super) failure_timeout_ms: Option<Spanned<u64>>,
     pub(super) drain_ms: u64,
     pub(super) grace_ms: u32,
 }
 
-/// A second of silence is longer than the pauses of a busy two-core machine; a dead process is noticed by its
-/// connections, not by these timers.
+/// A second of silence is longer than the pauses of a busy two-core machine. These timers are the fallback:
+/// the failure detector notices a failed node sooner.
 impl Default for RaftFile {
     fn default() -> Self {
         Self {
             heartbeat_ms: unwritten(200),
             election_min_ms: unwritten(1_000),
             election_max_ms: unwritten(1_500),
+            failure_timeout_ms: None,
             drain_ms: 5_000,
             grace_ms: 2_000,
         }
@@ -33,6 +45,19 @@ impl Default for RaftFile {
 }
 
 impl RaftFile {
+    pub(super) fn failure_timeout(&self) -> Result<Option<Duration>, Contradiction> {
+        let Some(written) = &self.failure_timeout_ms else { return Ok(None) };
+        let ms = *written.get_ref();
+        if !(FAILURE_TIMEOUT_MIN_MS..=FAILURE_TIMEOUT_MAX_MS).contains(&ms) {
+            let message = format!(
+                "raft.failure_timeout_ms is {ms}; write {FAILURE_TIMEOUT_MIN_MS} to {FAILURE_TIMEOUT_MAX_MS}, or leave \
+                 it out"
+            );
+            return refuse(written, message);
+        }
+        Ok(Some(Duration::from_millis(ms)))
+    }
+
     pub(super) fn check(&self) -> Result<Timers, Contradiction> {
         let heartbeat_ms = *self.heartbeat_ms.get_ref();
         let (min_ms, max_ms) = (*self.election_min_ms.get_ref(), *self.election_max_ms.get_ref());

@@ -1,32 +1,43 @@
-//! Connections to the other nodes: opened on first use, and reopened automatically.
+//! Connections to the other nodes: opened on first use, reopened automatically, and replaced when their route changes.
 
 use std::{
     collections::BTreeMap,
     error::Error as _,
     iter,
-    sync::{PoisonError, RwLock},
+    sync::{Arc, PoisonError, RwLock},
     time::Duration,
 };
 
 use skein_node_core::broker::NodeAddresses;
 use skein_node_env::{Env, telemetry::LogLimit, watches::ReadWatch as _};
+use skein_node_raft::PeerCondition;
 use skein_node_tls::{self as tls, NodeTls};
 use skein_proto::{
     ids::NodeId,
     limits::{CONNECTION_WINDOW_BYTES, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
-    peer::{HelloRequest, forwarding_client::ForwardingClient, peer_client::PeerClient},
+    peer::{
+        HelloRequest, forwarding_client::ForwardingClient, links_client::LinksClient, peer_client::PeerClient,
+    },
 };
 use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{
     Code, Status,
     service::interceptor::InterceptedService,
     transport::{Channel, Endpoint},
 };
 
-use super::{Identity, Members, dial::Dialer, identity_check::IdentityStamp, probe};
+use super::{
+    Identity, Members,
+    dial::Dialer,
+    health::{model::Route, shared::SharedHealth, view::ClusterHealth},
+    identity_check::IdentityStamp,
+    probe,
+    tunnel::LinkClient,
+};
 
 /// A peer that does not accept a connection within this time is down, or might as well be.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait for the answer to a call. By default, followers wait about as long before they elect another
 /// leader: by then another node has asked.
@@ -34,7 +45,7 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 /// A silent connection is probed this often, and closed if no answer comes: streams have no deadline of their own.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(2);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Connections to every other node.
 pub struct Connections {
@@ -42,9 +53,10 @@ pub struct Connections {
     tls: Option<NodeTls>,
     identity: watch::Receiver<Identity>,
     members: watch::Sender<Members>,
-    peers: RwLock<BTreeMap<NodeId, PeerChannels>>,
+    peers: RwLock<BTreeMap<NodeId, Arc<PeerChannels>>>,
     /// When the last heartbeat of each node arrived, by the monotonic clock.
     heard_at: watch::Sender<BTreeMap<NodeId, Duration>>,
+    pub(super) health: SharedHealth,
 }
 
 /// A client for calls to a peer, which marks each call with the node that it is meant for.
@@ -53,6 +65,12 @@ pub type Peer = PeerClient<InterceptedService<Channel, IdentityStamp>>;
 #[derive(Clone)]
 struct PeerChannels {
     address: String,
+    endpoint: Endpoint,
+    /// Dials over the direct link.
+    dialer: Dialer,
+    route: Route,
+    /// Cancelled when the route changes, which breaks the channels.
+    rerouted: CancellationToken,
     raft: Channel,
     /// For large transfers that can wait, so that raft never waits behind them.
     bulk: Channel,
@@ -106,6 +124,7 @@ impl Connections {
             members,
             peers: RwLock::new(peers),
             heard_at: watch::Sender::default(),
+            health: SharedHealth::default(),
         })
     }
 
@@ -128,8 +147,10 @@ impl Connections {
 
     /// Whether no process answers at a node's address. One that takes a connection and says nothing is not gone.
     pub async fn is_gone(&self, node: NodeId, within: Duration) -> bool {
-        let Some(address) = self.address(node) else { return false };
-        probe::probe(self.env.network().as_ref(), &address, within, within).await == probe::ProbeResult::Gone
+        // The probe takes the direct link, and proves nothing if that is broken.
+        let Some(peer) = self.channels(node).filter(|peer| peer.route == Route::Direct) else { return false };
+        probe::probe(self.env.network().as_ref(), &peer.address, within, within).await
+            == probe::ProbeResult::Gone
     }
 
     /// Returns a peer's certificate, as DER, if it completes a handshake in time. That works with any version.
@@ -159,10 +180,10 @@ impl Connections {
 
     /// Sets the nodes that the cluster has now. Keeps the connections to nodes whose address did not change.
     pub fn set_members(&self, members: Members) {
+        let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
         let known = |(id, member): (&NodeId, &NodeAddresses)| {
-            let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
             if let Some(known) = peers.get(id).filter(|known| known.address == member.grpc) {
-                return Some((*id, known.clone()));
+                return Some((*id, Arc::clone(known)));
             }
             let made = PeerChannels::new(&self.env, self.tls(), *id, &member.grpc);
             if let Err(error) = &made {
@@ -170,14 +191,78 @@ impl Connections {
             }
             Some((*id, made.ok()?))
         };
-        let peers = members.iter().filter_map(known).collect();
-        *self.peers.write().unwrap_or_else(PoisonError::into_inner) = peers;
+        *peers = members.iter().filter_map(known).collect();
+        drop(peers);
         self.heard_at.send_modify(|heard_at| heard_at.retain(|node, _| members.contains_key(node)));
         self.members.send_if_modified(|known| {
             let has_changed = *known != members;
             *known = members;
             has_changed
         });
+    }
+
+    /// Returns the health of the cluster. Receivers are notified when a state changes, not when a duration does.
+    #[must_use]
+    pub fn health(&self) -> watch::Receiver<ClusterHealth> {
+        self.health.view.subscribe()
+    }
+
+    pub(super) fn condition(&self, node: NodeId) -> PeerCondition {
+        let now = self.env.clock().monotonic();
+        self.health.with(|model| model.condition(now, node)).unwrap_or_default()
+    }
+
+    /// Waits for `timeout`, and then for as long as recent pauses of the two nodes can explain a late answer.
+    pub(super) async fn overdue(&self, node: NodeId, timeout: Duration) {
+        tokio::time::sleep(timeout).await;
+        tokio::time::sleep(self.condition(node).grace).await;
+    }
+
+    /// Returns the route to a node, and a token that is cancelled when it changes.
+    pub(super) fn route(&self, node: NodeId) -> (Route, CancellationToken) {
+        self.channels(node).map(|peer| (peer.route, peer.rerouted.clone())).unwrap_or_default()
+    }
+
+    /// Sets the route to a node, and returns whether it has changed. Calls on the old route then fail at once.
+    pub(super) fn set_route(&self, node: NodeId, route: Route) -> bool {
+        let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
+        let Some(old) = peers.get(&node).filter(|peer| peer.route != route).cloned() else { return false };
+        let rerouted = CancellationToken::new();
+        let reset = rerouted.child_token();
+        if route == Route::None {
+            reset.cancel();
+        }
+        let [raft, bulk, clients] = [(); 3].map(|()| {
+            let mut dialer = old.dialer.until(&reset);
+            if let Route::Relay(id) = route
+                && let Some(relay) = peers.get(&id)
+            {
+                dialer = dialer.through(self.link_client(id, relay, &reset), node);
+            }
+            dialer.dial(&old.endpoint)
+        });
+        peers.insert(node, Arc::new(PeerChannels { route, rerouted, raft, bulk, clients, ..(*old).clone() }));
+        drop(peers);
+        old.rerouted.cancel();
+        match (old.route, route) {
+            (_, Route::Relay(relay)) => {
+                tracing::warn!(%node, %relay, "the link to the node is broken or lossy; another node relays the calls");
+            }
+            (Route::Relay(_), Route::Direct) => tracing::info!(%node, "calls take the direct link again"),
+            _ => {}
+        }
+        true
+    }
+
+    /// Returns a client with a new connection over the direct link to a node. Dropping the guard resets it.
+    pub(super) fn direct_link(&self, node: NodeId) -> Option<(LinkClient, DropGuard)> {
+        let reset = CancellationToken::new();
+        Some((self.link_client(node, &*self.channels(node)?, &reset), reset.drop_guard()))
+    }
+
+    fn link_client(&self, target: NodeId, peer: &PeerChannels, reset: &CancellationToken) -> LinkClient {
+        let stamp = IdentityStamp { identity: self.identity.clone(), target, at_any_level: false };
+        LinksClient::with_interceptor(peer.dialer.until(reset).dial(&peer.endpoint), stamp)
     }
 
     /// Returns when the last heartbeat of a node arrived, by the monotonic clock.
@@ -221,20 +306,20 @@ impl Connections {
         }
     }
 
-    fn channels(&self, node: NodeId) -> Option<PeerChannels> {
+    fn channels(&self, node: NodeId) -> Option<Arc<PeerChannels>> {
         self.peers.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 
     /// Returns a client for calls to a peer. `None` if the node is not known.
     #[must_use]
     pub fn peer(&self, target: NodeId) -> Option<Peer> {
-        Some(self.client(target, self.channels(target)?.raft, false))
+        Some(self.client(target, self.channels(target)?.raft.clone(), false))
     }
 
     /// Returns a client for large transfers to a peer. `None` if the node is not known.
     #[must_use]
     pub fn bulk(&self, target: NodeId) -> Option<Peer> {
-        Some(self.client(target, self.channels(target)?.bulk, false))
+        Some(self.client(target, self.channels(target)?.bulk.clone(), false))
     }
 
     /// Returns a client on the connection for forwarded calls, which raft does not share. `None` if the node is not
@@ -244,12 +329,12 @@ impl Connections {
         target: NodeId,
     ) -> Option<ForwardingClient<InterceptedService<Channel, IdentityStamp>>> {
         let stamp = IdentityStamp { identity: self.identity.clone(), target, at_any_level: false };
-        Some(ForwardingClient::with_interceptor(self.channels(target)?.clients, stamp))
+        Some(ForwardingClient::with_interceptor(self.channels(target)?.clients.clone(), stamp))
     }
 
     /// Returns a client that a peer answers even if it is too old for the cluster: for asking who it is.
     pub(super) fn peer_at_any_level(&self, target: NodeId) -> Option<Peer> {
-        Some(self.client(target, self.channels(target)?.raft, true))
+        Some(self.client(target, self.channels(target)?.raft.clone(), true))
     }
 
     /// Returns this node's identity.
@@ -259,7 +344,7 @@ impl Connections {
 
     /// Returns the address at which a node is reached.
     pub(super) fn address(&self, node: NodeId) -> Option<String> {
-        self.channels(node).map(|peer| peer.address)
+        self.channels(node).map(|peer| peer.address.clone())
     }
 
     fn client(&self, target: NodeId, channel: Channel, at_any_level: bool) -> Peer {
@@ -271,7 +356,7 @@ impl Connections {
     /// Returns the connection for client calls that are forwarded to a node.
     #[must_use]
     pub fn clients(&self, node: NodeId) -> Option<Channel> {
-        self.channels(node).map(|peer| peer.clients)
+        self.channels(node).map(|peer| peer.clients.clone())
     }
 }
 
@@ -281,11 +366,13 @@ impl PeerChannels {
         tls: Option<&NodeTls>,
         node: NodeId,
         address: &str,
-    ) -> Result<Self, tonic::transport::Error> {
+    ) -> Result<Arc<Self>, tonic::transport::Error> {
         let (dialer, endpoint) =
             (Dialer::new(env.network(), CONNECT_TIMEOUT, tls, Some(node)), endpoint(address)?);
-        let [raft, bulk, clients] = [(); 3].map(|()| dialer.dial(&endpoint));
-        Ok(Self { address: address.to_owned(), raft, bulk, clients, refusals: LogLimit::default() })
+        let (route, rerouted, refusals) = Default::default();
+        let [raft, bulk, clients] = [(); 3].map(|()| dialer.until(&rerouted).dial(&endpoint));
+        let address = address.to_owned();
+        Ok(Arc::new(Self { address, endpoint, dialer, route, rerouted, raft, bulk, clients, refusals }))
     }
 }
 

@@ -1,5 +1,7 @@
 //! Runs gRPC channels over the network of the node's environment, in plain text or with TLS.
 
+mod resettable;
+
 use std::{
     io,
     sync::Arc,
@@ -17,13 +19,17 @@ use skein_node_env::{
 use skein_node_tls::{self as tls, NodeTls};
 use skein_proto::ids::NodeId;
 use tokio::time;
+use tokio_util::sync::CancellationToken;
 use tonic::{
     codegen::Service,
     transport::{Channel, Endpoint, Uri},
 };
 
-/// As long as keepalive takes to close a connection in plain text. A frozen node accepts connections and makes no
-/// handshake: the failure detector, which waits less, must see that as silence and not as a refusal.
+use self::resettable::{Resettable, reset_error};
+use crate::tunnel::{self, LinkClient};
+
+/// A frozen node accepts connections and makes no handshake: the failure detector, which waits less, must see that as
+/// silence and not as a refusal.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Returns a channel that connects on first use, and again whenever its connection is lost: to any node of the cluster
@@ -64,6 +70,9 @@ pub(super) struct Dialer {
     connect_timeout: Duration,
     encryption: Encryption,
     failures: LogLimit,
+    /// The node to go through, and the node to ask it for.
+    relay: Option<(LinkClient, NodeId)>,
+    reset: CancellationToken,
 }
 
 #[derive(Clone)]
@@ -82,16 +91,38 @@ impl Dialer {
         target: Option<NodeId>,
     ) -> Self {
         let encryption = tls.map_or(Encryption::None, |tls| Encryption::Node(tls.clone(), target));
-        Self { network: Arc::clone(network), connect_timeout, encryption, failures: LogLimit::default() }
+        let (failures, relay, reset) = Default::default();
+        Self { network: Arc::clone(network), connect_timeout, encryption, failures, relay, reset }
+    }
+
+    /// Returns a dialer whose connections break, and which makes no more, once `reset` is cancelled.
+    pub(super) fn until(&self, reset: &CancellationToken) -> Self {
+        Self { reset: reset.clone(), ..self.clone() }
+    }
+
+    /// Makes the dialer reach `target` through a relay.
+    pub(super) fn through(self, relay: LinkClient, target: NodeId) -> Self {
+        Self { relay: Some((relay, target)), ..self }
     }
 
     pub(super) fn dial(&self, endpoint: &Endpoint) -> Channel {
         endpoint.connect_with_connector_lazy(self.clone())
     }
 
+    async fn open(&self, address: &str) -> io::Result<Box<dyn Socket>> {
+        match self.relay.clone() {
+            Some((relay, target)) => {
+                Ok(Box::new(time::timeout(HANDSHAKE_TIMEOUT, tunnel::open(relay, target)).await??))
+            }
+            None => self.network.connect(address, self.connect_timeout).await,
+        }
+    }
+
     async fn connect(self, uri: Uri) -> io::Result<Box<dyn Socket>> {
         let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
-        let socket = self.network.connect(address.as_str(), self.connect_timeout).await?;
+        let opened = self.reset.run_until_cancelled(self.open(address.as_str())).await;
+        let socket: Box<dyn Socket> =
+            Box::new(Resettable::new(opened.ok_or_else(reset_error)??, &self.reset));
         let config = match &self.encryption {
             Encryption::None => None,
             Encryption::Node(tls, target) => tls.peer_config(*target),

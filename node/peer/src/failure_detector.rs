@@ -4,7 +4,8 @@
 //!
 //! Each node sends heartbeats to its peers on a stream that stays open. If the stream breaks while they arrive, and a
 //! new connection to the node is not accepted, or is closed without a greeting, its process is gone. Silence is no such
-//! proof: the node may be frozen or partitioned, and may still lead shards. Raft's election timeout handles that case.
+//! proof: the node may be frozen or partitioned. The [model of health](crate::health) decides that, and takes the
+//! route to the node away. This stream follows the route, so a node behind a relay is reachable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +29,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::{
-    Connections, Identity, NodeVersion, convert, identity_check,
+    Connections, Identity, NodeVersion, convert,
+    health::model::Route,
+    identity_check,
     probe::{self, ProbeResult},
 };
 
@@ -170,7 +173,15 @@ impl FailureDetector {
         let mut has_left = false;
         let mut probe_timeout = PROBE_TIMEOUT_MAX;
         loop {
-            let end = self.receive_heartbeats(node, &mut probe_timeout).await;
+            let (route, rerouted) = self.connections.route(node);
+            let end = match route {
+                Route::None => StreamEnd::Silent,
+                _ => self.receive_heartbeats(node, &mut probe_timeout).await,
+            };
+            // This node has broken the stream itself.
+            if rerouted.is_cancelled() {
+                continue;
+            }
             // A node that has left may still accept connections for a while.
             has_left = end == StreamEnd::Left || (has_left && end == StreamEnd::Unreachable);
             self.groups.note_announcements(node, &[]);
@@ -187,8 +198,9 @@ impl FailureDetector {
             }
             let now = self.clock.monotonic();
             let is_suspect = broken_at.is_some_and(|at| now.saturating_sub(at) < SUSPECT_FOR);
-            if !is_suspect {
-                tokio::time::sleep(RETRY_EVERY).await;
+            // Only the direct link can be probed.
+            if !is_suspect || route != Route::Direct {
+                let _ = tokio::time::timeout(RETRY_EVERY, rerouted.cancelled()).await;
             } else if !self.is_gone(node, probe_timeout).await {
                 tokio::time::sleep(SUSPECT_RETRY_EVERY).await;
             } else {
@@ -216,15 +228,19 @@ impl FailureDetector {
         *probe_timeout = self.measure_probe_timeout(node).await;
         let mut was_there = false;
         loop {
-            match tokio::time::timeout(HEARTBEAT_TIMEOUT, heartbeats.message()).await {
-                Ok(Ok(Some(heartbeat))) if heartbeat.leaving => return StreamEnd::Left,
-                Ok(Ok(Some(heartbeat))) => {
+            let received = tokio::select! {
+                biased;
+                received = heartbeats.message() => received,
+                () = self.connections.overdue(node, HEARTBEAT_TIMEOUT) => return StreamEnd::Silent,
+            };
+            match received {
+                Ok(Some(heartbeat)) if heartbeat.leaving => return StreamEnd::Left,
+                Ok(Some(heartbeat)) => {
                     was_there = true;
                     self.on_heartbeat(node, heartbeat);
                 }
-                Ok(Ok(None) | Err(_)) if was_there => return StreamEnd::Broken,
-                Ok(Ok(None) | Err(_)) => return StreamEnd::Unreachable,
-                Err(_) => return StreamEnd::Silent,
+                Ok(None) | Err(_) if was_there => return StreamEnd::Broken,
+                Ok(None) | Err(_) => return StreamEnd::Unreachable,
             }
         }
     }
@@ -285,6 +301,7 @@ impl FailureDetector {
     /// Whether a suspect's process has ended. One that takes a connection and says nothing has not, as far as is known.
     async fn is_gone(&self, node: NodeId, probe_timeout: Duration) -> bool {
         let Some(address) = self.connections.address(node) else { return true };
+        let probe_timeout = probe_timeout.max(self.connections.condition(node).grace);
         probe::probe(self.connections.env().network().as_ref(), &address, probe_timeout, GREETING_TIMEOUT)
             .await
             == ProbeResult::Gone

@@ -1,7 +1,8 @@
 //! Communication between nodes over gRPC: the service that answers peers, and the connections for calling them.
 //!
 //! Each peer has three connections: one for raft, one for snapshots and other large transfers, and one for forwarded
-//! client calls. A flood on one of them does not delay the others.
+//! client calls. A flood on one of them does not delay the others. They go through a third node while the direct link
+//! is broken. A fourth connection, for the heartbeats that measure that link, is always direct.
 
 mod connections;
 mod convert;
@@ -10,9 +11,12 @@ mod failure_detector;
 pub mod forward;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
+mod health;
+mod health_monitor;
 mod heartbeats;
 mod identity;
 mod identity_check;
+mod link_service;
 #[allow(deprecated, reason = "implements the deprecated type")]
 mod presence;
 mod probe;
@@ -20,6 +24,7 @@ mod queues;
 mod service;
 mod snapshots;
 mod transport;
+mod tunnel;
 mod versions;
 
 pub use connections::{Connections, Peer, is_host_and_port};
@@ -27,8 +32,11 @@ pub use connections::{Connections, Peer, is_host_and_port};
 pub use dial::dial;
 pub use dial::{dial_member, dial_with_config};
 pub use failure_detector::{FailureDetector, PeerHealth, RemovalNotice};
+pub use health::view::{ClusterHealth, LinkHealth, LinkState, NodeHealth, Shedding, Symptom, Verdict};
+pub use health_monitor::HealthMonitor;
 pub use identity::{Identity, MemberList, Members};
 pub use identity_check::{IdentityCheck, says_removed, says_too_old};
+pub use link_service::LinkService;
 #[allow(deprecated, reason = "exports the deprecated type")]
 pub use presence::Presence;
 pub use service::PeerService;

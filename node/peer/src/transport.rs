@@ -9,7 +9,7 @@ use std::{
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_raft::{
-    AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
+    AppendRequests, AppendResults, PeerCondition, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
     wire::{
         AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, StateDigest, TransferRequest, VoteRequest,
         VoteResponse,
@@ -95,11 +95,11 @@ impl PeerTransport {
             let reason = "it is not a member".to_owned();
             return std::future::ready(Err(TransportError::Unreachable { node, reason })).boxed();
         };
-        let call = call(client);
+        let (call, connections) = (call(client), Arc::clone(&self.connections));
         async move {
             tokio::select! {
                 result = call => result.map_err(|status| transport_error(node, &status)),
-                () = asked.then(|()| tokio::time::sleep(CALL_TIMEOUT)) => {
+                () = asked.then(|()| connections.overdue(node, CALL_TIMEOUT)) => {
                     Err(TransportError::Broken { node, reason: format!("no answer within {CALL_TIMEOUT:?}") })
                 }
             }
@@ -119,6 +119,20 @@ impl Transport for PeerTransport {
 
     fn hear(&self, node: NodeId) -> BoxFuture<'static, ()> {
         self.connections.next_heartbeat(node).boxed()
+    }
+
+    fn condition(&self, node: NodeId) -> PeerCondition {
+        self.connections.condition(node)
+    }
+
+    fn conditions_changed(&self) -> BoxFuture<'static, ()> {
+        let (connections, mut health) = (Arc::clone(&self.connections), self.connections.health());
+        async move {
+            // Cannot fail: the connections have the sender.
+            let _ = health.changed().await;
+            drop(connections);
+        }
+        .boxed()
     }
 
     fn append(
@@ -158,9 +172,10 @@ impl Transport for PeerTransport {
             let reason = "it is not a member".to_owned();
             return std::future::ready(Err(TransportError::Unreachable { node: to, reason })).boxed();
         };
+        let timeout = CALL_TIMEOUT + self.condition(to).grace;
         async move {
-            tokio::time::timeout(CALL_TIMEOUT, heartbeats.send(to, request)).await.unwrap_or_else(|_| {
-                Err(TransportError::Broken { node: to, reason: format!("no answer within {CALL_TIMEOUT:?}") })
+            tokio::time::timeout(timeout, heartbeats.send(to, request)).await.unwrap_or_else(|_| {
+                Err(TransportError::Broken { node: to, reason: format!("no answer within {timeout:?}") })
             })
         }
         .boxed()

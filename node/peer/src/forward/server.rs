@@ -4,13 +4,21 @@ use std::sync::Arc;
 
 use futures::{StreamExt as _, stream::BoxStream};
 use skein_node_env::tasks;
-use skein_proto::peer::{ForwardFrames, forwarding_server::Forwarding};
+use skein_proto::{
+    ids::NodeId,
+    peer::{ForwardFrames, forwarding_server::Forwarding},
+};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{
     call::{CallHeader, Failure},
     link::{CallReceiver, CallSender, Link, Role},
+};
+use crate::{
+    health::view::{ClusterHealth, Verdict},
+    identity_check,
 };
 
 /// A call that another node forwards.
@@ -34,16 +42,30 @@ pub trait ForwardHandler: Send + Sync + 'static {
 pub struct ForwardService {
     handler: Arc<dyn ForwardHandler>,
     closed: CancellationToken,
+    health: Option<watch::Receiver<ClusterHealth>>,
 }
 
 impl ForwardService {
     /// Passes calls to `handler`. Links drain once `closed` is cancelled.
     #[must_use]
     pub fn new(handler: Arc<dyn ForwardHandler>, closed: CancellationToken) -> Self {
-        Self { handler, closed }
+        Self { handler, closed, health: None }
     }
 
-    async fn read(self, link: Link, mut frames: Streaming<ForwardFrames>) {
+    /// Also ends the calls of a node that goes down, so that the messages which its consumers hold go to others.
+    #[must_use]
+    pub fn with_health(self, health: watch::Receiver<ClusterHealth>) -> Self {
+        Self { health: Some(health), ..self }
+    }
+
+    async fn goes_down(&self, caller: Option<NodeId>) -> Option<()> {
+        let (mut health, caller) = (self.health.clone()?, caller?);
+        // A node that is back may call before its heartbeats arrive.
+        health.wait_for(|health| health.verdict(caller) != Verdict::Down).await.ok()?;
+        health.wait_for(|health| health.verdict(caller) == Verdict::Down).await.ok().map(drop)
+    }
+
+    async fn read(self, caller: Option<NodeId>, link: Link, mut frames: Streaming<ForwardFrames>) {
         let reading = async {
             while let Ok(Some(frames)) = frames.message().await {
                 let Ok(calls) = link.receive(frames) else { return };
@@ -62,6 +84,7 @@ impl ForwardService {
             biased;
             () = reading => {}
             () = draining => {}
+            Some(()) = self.goes_down(caller) => {}
         }
         link.close("the caller closed it");
     }
@@ -76,7 +99,7 @@ impl Forwarding for ForwardService {
         request: Request<Streaming<ForwardFrames>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         let link = Link::new(Role::Leader);
-        tasks::spawn(self.clone().read(link.clone(), request.into_inner()));
+        tasks::spawn(self.clone().read(identity_check::source(&request), link.clone(), request.into_inner()));
         Ok(Response::new(link.frames().map(Ok).boxed()))
     }
 }

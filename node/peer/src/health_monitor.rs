@@ -1,0 +1,199 @@
+//! Drives the [model of health](crate::health) with the clock, the log and the peers' heartbeats, and acts on it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error as _,
+    sync::Arc,
+    time::Duration,
+};
+
+use skein_node_env::{
+    tasks,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
+use skein_node_raft::RaftGroups;
+use skein_node_storage::log::Log;
+use skein_proto::{ids::NodeId, peer::WatchLinkRequest};
+use tokio::{sync::mpsc, time};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Code, Status};
+
+use crate::{
+    connections::Connections,
+    health::{
+        model::{Model, Sample},
+        view::{ClusterHealth, NodeHealth, Shedding, Verdict},
+    },
+};
+
+/// How soon to ask a peer for heartbeats again, and one that is too old to send any.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+const RETRY_UNSUPPORTED_AFTER: Duration = Duration::from_secs(1);
+
+/// How often to replace the connection of a lost link. TCP backs off, and would notice late that it works again.
+const REDIAL_EVERY: Duration = Duration::from_secs(1);
+
+/// How long a new connection may take to be answered, unless the network refuses it sooner.
+const OPEN_WITHIN: Duration = Duration::from_secs(5);
+
+/// How often to check the lag of this node's replicas.
+const LAG_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Keeps [`Connections::health`] and the routes to peers up to date.
+pub struct HealthMonitor {
+    /// This node.
+    pub node: NodeId,
+    /// The failure detector's timeout on a quiet network.
+    pub timeout_min: Duration,
+    /// Connections to the other nodes.
+    pub connections: Arc<Connections>,
+    /// This node's replicas.
+    pub groups: Arc<RaftGroups>,
+    /// This node's log.
+    pub log: Log,
+    /// Receives each node whose shards need new leaders.
+    pub failures: mpsc::Sender<NodeId>,
+}
+
+impl HealthMonitor {
+    /// Runs for as long as the future is polled.
+    pub async fn run(self) {
+        let (clock, health) = (self.connections.env().clock(), &self.connections.health);
+        let model = Model::new(self.node, self.timeout_min, clock.monotonic());
+        let interval = model.interval();
+        health.start(model);
+        let mut members = self.connections.members();
+        members.mark_changed();
+        let mut receivers = BTreeMap::new();
+        let (mut is_lagging, mut lag_check_at) = (false, Duration::ZERO);
+        loop {
+            let now = clock.monotonic();
+            let next_tick = time::sleep(interval);
+            if members.has_changed().unwrap_or(false) {
+                let ids: BTreeSet<_> = members.current_and_update().keys().copied().collect();
+                health.with(|model| model.set_members(now, ids.clone()));
+                receivers.retain(|node, _| ids.contains(node));
+                for node in ids.into_iter().filter(|node| *node != self.node) {
+                    let start = || tasks::spawn(receive_from(Arc::clone(&self.connections), node));
+                    receivers.entry(node).or_insert_with(|| AbortOnDropHandle::new(start()));
+                }
+            }
+            if now >= lag_check_at {
+                (is_lagging, lag_check_at) = (self.is_lagging(), now + LAG_CHECK_EVERY);
+            }
+            self.tick(Sample {
+                now,
+                cpu_time: clock.cpu_time(),
+                write: self.log.pending_write(),
+                is_lagging,
+            });
+            next_tick.await;
+        }
+    }
+
+    fn is_lagging(&self) -> bool {
+        self.groups.iter().any(|group| {
+            let has_leader = group.leadership().current().leader.is_some();
+            has_leader && group.is_here() && !group.has_caught_up()
+        })
+    }
+
+    fn tick(&self, sample: Sample) {
+        let health = &self.connections.health;
+        let Some((failed, view)) = health.with(|model| (model.tick(sample), model.view())) else { return };
+        health.ticks.send_replace(());
+        let mut has_changed = false;
+        for node in view.nodes.keys().copied() {
+            let route = health.with(|model| model.route(node)).unwrap_or_default();
+            has_changed |= self.connections.set_route(node, route);
+        }
+        health.view.send_if_modified(|before| {
+            if !has_same_states(before, &view) {
+                has_changed = true;
+                log_changes(before, &view);
+            }
+            *before = view;
+            has_changed
+        });
+        for node in failed {
+            // If the channel is full, Raft's election timeout finds new leaders.
+            let _ = self.failures.try_send(node);
+        }
+    }
+}
+
+/// Feeds a peer's heartbeats to the model, until the task is aborted.
+async fn receive_from(connections: Arc<Connections>, node: NodeId) {
+    loop {
+        let pause = match receive_stream(&connections, node).await {
+            Err(status) if status.code() == Code::Unimplemented => {
+                connections.health.with(|model| model.on_unsupported(node));
+                RETRY_UNSUPPORTED_AFTER
+            }
+            ended => {
+                // Errors of the connection have a source; those that the peer sent have none.
+                let has_answered = ended.is_err_and(|status| status.source().is_none());
+                connections.health.with(|model| model.on_closed(node, has_answered));
+                RETRY_AFTER
+            }
+        };
+        time::sleep(pause).await;
+    }
+}
+
+/// Receives heartbeats on a new connection, until they end or the link is lost.
+async fn receive_stream(connections: &Connections, node: NodeId) -> Result<(), Status> {
+    let Some((mut client, _reset_on_drop)) = connections.direct_link(node) else { return Ok(()) };
+    let Ok(opened) = time::timeout(OPEN_WITHIN, client.watch_link(WatchLinkRequest {})).await else {
+        return Ok(());
+    };
+    let mut heartbeats = opened?.into_inner();
+    loop {
+        match time::timeout(REDIAL_EVERY, heartbeats.message()).await {
+            Ok(received) => {
+                let Some(heartbeat) = received? else { return Ok(()) };
+                let now = connections.env().clock().monotonic();
+                connections.health.with(|model| model.on_heartbeat(now, node, heartbeat));
+            }
+            Err(_) if connections.health.with(|model| model.is_lost(node)) == Some(true) => return Ok(()),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Whether two views differ only in their durations.
+fn has_same_states(before: &ClusterHealth, now: &ClusterHealth) -> bool {
+    fn links(health: &NodeHealth) -> impl Iterator<Item = impl PartialEq + use<>> {
+        health.links.iter().map(|(node, link)| (*node, link.state, link.relay))
+    }
+    let is_same = |(before, now): (&NodeHealth, &NodeHealth)| {
+        before.verdict == now.verdict && before.symptoms == now.symptoms && links(before).eq(links(now))
+    };
+    before.shedding == now.shedding
+        && before.nodes.keys().eq(now.nodes.keys())
+        && before.nodes.values().zip(now.nodes.values()).all(is_same)
+}
+
+fn log_changes(before: &ClusterHealth, now: &ClusterHealth) {
+    for (node, health) in &now.nodes {
+        let why = now.describe(*node);
+        if health.verdict == before.verdict(*node) && why == before.describe(*node) {
+            continue;
+        }
+        match health.verdict {
+            // The failure detector warns if the node did not leave in an orderly way.
+            Verdict::Down => tracing::info!(%node, "the node is down: a quorum has lost contact with it"),
+            Verdict::Sick => tracing::warn!(%node, why, "the node is sick, and gives up its shards"),
+            _ if !why.is_empty() => tracing::warn!(%node, why, "the node is degraded, but keeps serving"),
+            Verdict::Recovering => {
+                let seconds = health.probation_left.as_secs();
+                tracing::info!(%node, seconds, "the node is recovering, and gets shards back if it stays well");
+            }
+            Verdict::Serving if health.is_reporting => tracing::info!(%node, "the node is healthy"),
+            Verdict::Serving => {}
+        }
+    }
+    if before.shedding == Shedding::None && now.shedding != Shedding::None {
+        tracing::warn!("this node sends its clients to other nodes");
+    }
+}
