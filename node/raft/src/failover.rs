@@ -1,9 +1,12 @@
 //! Fast failover: elects new leaders for a dead node's shards without waiting for election timeouts. The surviving
 //! replicas compare their logs, and the one with the longest campaigns at once.
 //!
-//! It campaigns as if the dead leader had transferred leadership to it: voters grant that although the dead leader's
-//! lease has not ended. This is as safe as any election, since votes are written to disk, and a candidate with a
-//! shorter log gets none. But it makes the lease worthless for reads, which is why every read asks a quorum.
+//! A node counts as dead if its process has ended, if a quorum has lost contact with it, or if its disk is stalled and
+//! it has not transferred its shards.
+//!
+//! The replica campaigns as if the dead leader had transferred leadership to it: voters grant that although the dead
+//! leader's lease has not ended. This is as safe as any election, since votes are written to disk, and a candidate
+//! with a shorter log gets none. But it makes the lease worthless for reads, which is why every read asks a quorum.
 
 use std::{
     cmp::Reverse,
@@ -20,7 +23,7 @@ use tokio::{sync::mpsc, time};
 
 use super::{group::RaftGroup, registry::RaftGroups, transport::Transport, wire::ReplicaStatus};
 
-/// How long to wait for a replica's status.
+/// How long to wait for a replica's status, beyond the round trip.
 const ASK_TIMEOUT: Duration = Duration::from_millis(25);
 
 /// Every replica has its turn, this long after the previous one: plenty for an election, even on a machine that has
@@ -133,7 +136,11 @@ impl FastFailover {
             }
         }
         let answers = questions.into_iter().map(|(node, shards)| async move {
-            let answer = time::timeout(ASK_TIMEOUT, self.transport.standings(node, shards)).await;
+            let answer = time::timeout(
+                ASK_TIMEOUT + self.transport.condition(node).round_trip,
+                self.transport.standings(node, shards),
+            )
+            .await;
             Some((node, answer.ok()?.ok()?.into_iter().collect()))
         });
         future::join_all(answers).await.into_iter().flatten().collect()

@@ -117,8 +117,9 @@ impl RaftGroup {
         let handle = RaftHandle {
             node,
             shard,
-            raft: raft.clone(),
+            raft,
             store: store.clone(),
+            transport: Arc::clone(transport),
             clock: clock.clone(),
             lease,
             leadership,
@@ -127,18 +128,13 @@ impl RaftGroup {
         };
         let group = Self::assemble(Arc::new(handle), abandoned, network.pacer(), &deps);
         let watch = LeadershipWatch {
-            node,
-            shard,
-            raft,
-            replica: deps.store.replica,
-            clock: deps.clock,
-            lease,
+            handle: Arc::clone(&group.handle),
             quiet,
-            transport: deps.transport,
+            newest_hinted_term: 0,
             hint: group.hints.subscribe(),
             leader_changes: deps.leader_changes,
         };
-        tasks::spawn(watch.run(leadership_sender, deps.failures));
+        tasks::spawn(watch.run(leadership_sender));
         Ok(group)
     }
 
@@ -150,14 +146,12 @@ impl RaftGroup {
         deps: &GroupDeps,
     ) -> Self {
         let handle = || Arc::clone(&shared);
-        let RaftHandle { raft, store, clock, leadership, failures, .. } = &*shared;
+        let RaftHandle { raft, store, clock, failures, .. } = &*shared;
         let progress = Progress::new(handle());
         let (proposals, mailbox) = mpsc::channel(MAILBOX_MAX);
         let (pause, pause_watch) = pause();
         let proposer = Proposer::new(
-            raft.clone(),
-            leadership.clone(),
-            clock.clone(),
+            handle(),
             Arc::clone(&deps.confirm_times),
             progress.replicated_index(),
             pause_watch,
@@ -391,7 +385,8 @@ impl RaftGroup {
             false => transport.read_index(leader, self.shard()).await.ok(),
         };
         let Some(index) = index else { return false };
-        tokio::time::timeout(APPLY_WAIT_MAX, self.replica().wait_applied(index)).await.is_ok()
+        let wait = APPLY_WAIT_MAX + transport.condition(leader).grace;
+        tokio::time::timeout(wait, self.replica().wait_applied(index)).await.is_ok()
     }
 
     async fn submit(

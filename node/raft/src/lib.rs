@@ -84,7 +84,7 @@ pub use testing::fuzz;
 pub use timers::Timers;
 pub use topology::{LeaderChanges, Leadership, ReplicaSet};
 pub use transport::{
-    AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
+    AppendRequests, AppendResults, PeerCondition, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
 };
 
 /// Deprecated name of [`RegistryDeps`].

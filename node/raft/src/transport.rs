@@ -72,6 +72,21 @@ impl Stream for SnapshotPieces {
 /// The answers to a snapshot's pieces.
 pub type SnapshotAnswers = BoxStream<'static, Result<SnapshotAnswer, TransportError>>;
 
+/// What the failure detector knows of a peer. It affects only timing and the choice of leaders.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PeerCondition {
+    /// How much longer than usual to wait for the peer, because of recent pauses on either side.
+    pub grace: Duration,
+    /// The round trip on the network, without queueing.
+    pub round_trip: Duration,
+    /// Whether the peer is silent on every route.
+    pub is_silent: bool,
+    /// Whether the peer's disk is stalled, unlike those of a quorum.
+    pub is_stalled: bool,
+    /// How long the peer's current write has waited for its disk.
+    pub write_age: Duration,
+}
+
 /// Calls to peers.
 ///
 /// 1. `append` sends requests in order on one stream and yields answers in the same order. Any number may be in flight.
@@ -86,6 +101,16 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Waits until the failure detector has contact with a peer again.
     fn hear(&self, node: NodeId) -> BoxFuture<'static, ()>;
+
+    /// The condition of a peer. By default, nothing is known.
+    fn condition(&self, _node: NodeId) -> PeerCondition {
+        PeerCondition::default()
+    }
+
+    /// Completes once a peer may have become silent or stalled, or ceased to be, after this call.
+    fn conditions_changed(&self) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
+    }
 
     /// Opens a stream of appends to a peer.
     fn append(

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use openraft::{
-    RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _, errors::Fatal,
-    raft::linearizable_read::Linearizer,
+    Instant as _, RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _,
+    errors::Fatal, raft::linearizable_read::Linearizer,
 };
 use skein_node_env::{clock::Clock, watches::ReadWatch as _};
 use skein_node_storage::log::EntryId;
@@ -22,6 +22,7 @@ use crate::{
     error::GroupFailure,
     state::{replica::Replica, store::ShardStore},
     topology::{Leadership, ReplicaSet},
+    transport::{PeerCondition, Transport},
     types::TypeConfig,
     wire::{ReplicaStatus, Vote, VoteRequest, entry_id},
 };
@@ -33,6 +34,7 @@ pub(crate) struct RaftHandle {
     pub raft: Raft,
     pub store: ShardStore,
     pub clock: Clock,
+    pub transport: Arc<dyn Transport>,
     /// The leader lease: how long followers that answered a leader elect no other.
     pub lease: Duration,
     pub leadership: watch::Receiver<Leadership>,
@@ -65,6 +67,32 @@ impl RaftHandle {
 
     pub(crate) fn voters(&self) -> Vec<NodeId> {
         self.raft.voter_ids().map(NodeId::new).collect()
+    }
+
+    /// The conditions of the other voters.
+    pub(crate) fn voter_conditions(&self) -> Vec<PeerCondition> {
+        let others = self.voters().into_iter().filter(|voter| *voter != self.node);
+        others.map(|voter| self.transport.condition(voter)).collect()
+    }
+
+    /// How long a leader waits for a quorum: longer than the lease while the nodes are overloaded.
+    pub(crate) fn stretched_lease(&self) -> Duration {
+        self.lease + self.voter_conditions().iter().map(|peer| peer.grace).max().unwrap_or_default()
+    }
+
+    /// The network's round trip to the nearest quorum.
+    pub(crate) fn quorum_round_trip(&self) -> Duration {
+        let mut peers = self.voter_conditions();
+        peers.sort_by_key(|peer| (peer.is_silent || peer.is_stalled, peer.round_trip));
+        peers.get(peers.len().saturating_sub(1) / 2).map(|peer| peer.round_trip).unwrap_or_default()
+    }
+
+    /// How long ago the last request was sent that a quorum has answered. `None` if there is none, or no need for one.
+    pub(crate) fn quorum_ack_age(&self) -> Option<Duration> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let age = metrics.last_quorum_acked.as_ref()?.elapsed();
+        (age < self.lease || metrics.membership_config.voter_ids().count() > 1).then_some(age)
     }
 
     /// The newest membership in this replica's log, committed or not.
@@ -120,7 +148,7 @@ impl RaftHandle {
             self.heartbeat_acks.wait_for_quorum(self.node, &self.replica_set(), since).await;
             Some(linearizer)
         };
-        time::timeout(self.lease, Box::pin(confirm)).await.ok()?
+        time::timeout(self.stretched_lease(), Box::pin(confirm)).await.ok()?
     }
 
     /// If this node has just been elected, waits until a quorum has acknowledged it. openraft refuses proposals until

@@ -9,18 +9,21 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::ids::NodeId;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::{topology::ReplicaSet, wire::AppendResult};
 
-/// The newest acknowledged heartbeat of each follower of one shard. Clones share it.
+/// The newest acknowledged heartbeat of each follower of one shard, and when its answer came if the logs matched.
+/// Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct HeartbeatAcks {
     round: Arc<AtomicU64>,
-    acks: watch::Sender<BTreeMap<NodeId, Stamp>>,
+    acks: watch::Sender<BTreeMap<NodeId, (Stamp, Option<Instant>)>>,
 }
 
 /// When a heartbeat was sent.
@@ -47,18 +50,27 @@ impl HeartbeatAcks {
             return;
         }
         self.acks.send_if_modified(|acks| {
-            let is_newer = acks.get(&follower).is_none_or(|known| *known < sent);
-            if is_newer {
-                acks.insert(follower, sent);
+            let known = acks.get(&follower).map(|(known, _)| *known);
+            if known <= Some(sent) {
+                acks.insert(follower, (sent, matches!(answer, AppendResult::Matched(_)).then(Instant::now)));
             }
-            is_newer
+            known < Some(sent)
         });
+    }
+
+    /// Whether a follower's last answer was a match in this term, and came within this time.
+    pub(crate) fn has_answered(&self, follower: NodeId, term: u64, within: Duration) -> bool {
+        self.acks
+            .current()
+            .get(&follower)
+            .is_some_and(|(sent, at)| sent.term == term && at.is_some_and(|at| at.elapsed() < within))
     }
 
     /// Waits until a quorum has acknowledged `leader` in the term of `since`, and in its round or a later one.
     pub(crate) async fn wait_for_quorum(&self, leader: NodeId, replicas: &ReplicaSet, since: Stamp) {
-        let is_confirmed = |acks: &BTreeMap<NodeId, Stamp>| {
-            let is_fresh = |ack: &Stamp| ack.term == since.term && ack.round >= since.round;
+        let is_confirmed = |acks: &BTreeMap<NodeId, (Stamp, Option<Instant>)>| {
+            let is_fresh =
+                |(ack, _): &(Stamp, Option<Instant>)| ack.term == since.term && ack.round >= since.round;
             let has_acked = |voter: &&NodeId| **voter == leader || acks.get(*voter).is_some_and(is_fresh);
             let has_quorum =
                 |voters: &BTreeSet<NodeId>| voters.iter().filter(has_acked).count() > voters.len() / 2;

@@ -2,26 +2,24 @@
 //!
 //! A leader that no quorum has answered for the length of a lease steps down: the others may have elected another. But
 //! they do not while its heartbeats reach them, even if their answers are lost or late (an asymmetric partition). So it
-//! also goes quiet: it sends no entries and no heartbeats.
+//! also goes quiet: it sends no entries and no heartbeats. It waits longer while the nodes are overloaded, and not at
+//! all once the failure detector reports the others silent.
 
 use std::{sync::Arc, time::Duration};
 
-use openraft::{Instant as _, ServerState, async_runtime::watch::WatchReceiver as _, errors::Fatal};
-use skein_node_env::{clock::Clock, watches::UpdateWatch as _};
+use openraft::{ServerState, async_runtime::watch::WatchReceiver as _, errors::Fatal};
+use skein_node_env::watches::UpdateWatch as _;
 use skein_node_planted::{Bug, is_planted};
-use skein_proto::ids::{NodeId, ShardId};
+use skein_proto::ids::NodeId;
 use tokio::{
-    sync::{mpsc, watch},
+    sync::watch,
     time::{self, Interval, MissedTickBehavior},
 };
 
 use super::leader_hints::{LeaderHint, has_replica};
 use crate::{
-    adapter::state_machine::Raft,
-    error::GroupFailure,
-    state::replica::Replica,
+    adapter::handle::RaftHandle,
     topology::{LeaderChanges, Leadership},
-    transport::Transport,
 };
 
 /// How many times in a lease a leader checks its quorum.
@@ -37,17 +35,11 @@ const ANSWER_LEASES: u32 = 1;
 
 /// The task that tracks who leads a group.
 pub(crate) struct LeadershipWatch {
-    pub node: NodeId,
-    pub shard: ShardId,
-    pub raft: Raft,
-    pub replica: Arc<Replica>,
-    pub clock: Clock,
-    /// After this long without an answer from a quorum, followers may elect another leader.
-    pub lease: Duration,
+    pub handle: Arc<RaftHandle>,
     /// Set while this node must send no entries and no heartbeats.
     pub quiet: watch::Sender<bool>,
-    /// Has the failure detector's last contact with each node.
-    pub transport: Arc<dyn Transport>,
+    /// The newest term for which any leader has announced itself.
+    pub newest_hinted_term: u64,
     /// The newest leader hint.
     pub hint: watch::Receiver<Option<LeaderHint>>,
     /// Updated whenever the shard's leader changes.
@@ -56,72 +48,85 @@ pub(crate) struct LeadershipWatch {
 
 impl LeadershipWatch {
     /// Runs until the group ends. Reports a failure if the group was not asked to stop.
-    pub(crate) async fn run(
-        mut self,
-        leadership: watch::Sender<Leadership>,
-        failures: mpsc::UnboundedSender<GroupFailure>,
-    ) {
-        let mut metrics = self.raft.server_metrics();
+    pub(crate) async fn run(mut self, leadership: watch::Sender<Leadership>) {
+        let mut metrics = self.handle.raft.server_metrics();
         let mut checks = self.checks();
         // The term in which this node leads, and since when.
         let mut leads: Option<(u64, Duration)> = None;
         let mut quorum_loss = QuorumLoss::default();
         loop {
-            let (term, leader) = {
-                let metrics = metrics.borrow_watched();
-                let hint = self.hint.current_and_update();
-                // openraft takes the leader from the vote. A restarted leader still has it, but no longer leads.
-                let leads_itself = metrics.state == ServerState::Leader && !self.replica.is_hollow();
-                let leader = metrics.current_leader.map(NodeId::new);
-                if has_replica(self.node, &metrics, hint.as_ref()) {
-                    (
-                        metrics.vote.leader_id.term,
-                        leader.filter(|leader| *leader != self.node || leads_itself),
-                    )
-                } else {
-                    // The vote that this node had as a replica, if it was one, means nothing any more.
-                    hint.as_ref().map_or((0, None), |hint| (hint.announced.term, Some(hint.leader)))
-                }
-            };
+            let conditions_changed = self.handle.transport.conditions_changed();
+            let Leadership { term, leader } = self.known_leader();
             leads = match leads {
-                _ if leader != Some(self.node) => None,
+                _ if leader != Some(self.handle.node) => None,
                 Some((led, since)) if led == term => Some((led, since)),
-                _ => Some((term, self.clock.monotonic())),
+                _ => Some((term, self.handle.clock.monotonic())),
             };
             let is_cut_off = leads.is_some_and(|(_, since)| self.is_cut_off(since));
-            let now = self.clock.monotonic();
+            let now = self.handle.clock.monotonic();
             quorum_loss.note(now, is_cut_off, || self.is_quorum_alive());
-            let is_quiet = quorum_loss.keeps_quiet(now, self.lease);
+            let is_quiet = quorum_loss.keeps_quiet(now, self.handle.lease);
             self.quiet.send_if_modified(|quiet| std::mem::replace(quiet, is_quiet) != is_quiet);
             let now = Leadership { term, leader: leader.filter(|_| !is_cut_off) };
             let changed = leadership.send_if_modified(|known| std::mem::replace(known, now) != now);
             if changed {
-                self.leader_changes.send_modify(|changes| *changes.entry(self.shard).or_default() += 1);
+                self.leader_changes
+                    .send_modify(|changes| *changes.entry(self.handle.shard).or_default() += 1);
             }
             if changed && is_cut_off {
-                tracing::warn!(shard = %self.shard, term, "no quorum answers; this node steps down as leader");
+                tracing::warn!(shard = %self.handle.shard, term, "no quorum answers; this node steps down as leader");
             }
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() { break },
                 // An error means that the group is stopping, which the metrics tell.
                 Ok(()) = self.hint.changed() => {}
                 _ = checks.tick(), if leads.is_some() => {}
+                () = conditions_changed, if leads.is_some() => {}
             }
         }
-        let ended = self.raft.metrics().borrow_watched().running_state.clone();
+        let ended = self.handle.raft.metrics().borrow_watched().running_state.clone();
         if let Err(fatal) = ended
             && !matches!(fatal, Fatal::Stopped)
         {
             // The node may be gone already, and with it the receiver.
-            let _ = failures.send(GroupFailure { shard: self.shard, reason: fatal.to_string() });
+            let _ = self.handle.failures.send(self.handle.failure(&fatal));
+        }
+    }
+
+    /// Returns the leader according to this replica, or to the hint where that is newer.
+    fn known_leader(&mut self) -> Leadership {
+        let metrics = self.handle.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let hint = self.hint.current_and_update();
+        let hinted = hint.as_ref().map_or(Leadership { term: 0, leader: None }, |hint| Leadership {
+            term: hint.announced.term,
+            leader: Some(hint.leader),
+        });
+        self.newest_hinted_term = self.newest_hinted_term.max(hinted.term);
+        if !has_replica(self.handle.node, &metrics, hint.as_ref()) {
+            // The vote that this node had as a replica, if it was one, means nothing any more.
+            return hinted;
+        }
+        // openraft takes the leader from the vote. A restarted leader still has it, but no longer leads.
+        let leads_itself = metrics.state == ServerState::Leader && !self.handle.replica().is_hollow();
+        let leader = metrics
+            .current_leader
+            .map(NodeId::new)
+            .filter(|leader| *leader != self.handle.node || leads_itself);
+        // openraft learns of a leader only once it has written its vote, which a stalled disk prevents.
+        let own = Leadership { term: metrics.vote.leader_id.term, leader };
+        let term = own.term.max(self.newest_hinted_term);
+        Leadership {
+            term,
+            leader: [own, hinted].iter().filter(|known| known.term == term).find_map(|known| known.leader),
         }
     }
 
     /// Returns the moments at which a leader checks its quorum. They are the same for all shards of a node: waking up
     /// costs an idle node far more than the check itself.
     fn checks(&self) -> Interval {
-        let every = self.lease / CHECKS_PER_LEASE;
-        let since_last = every.mul_f64(self.clock.monotonic().div_duration_f64(every).fract());
+        let every = self.handle.lease / CHECKS_PER_LEASE;
+        let since_last = every.mul_f64(self.handle.clock.monotonic().div_duration_f64(every).fract());
         let mut checks = time::interval_at(time::Instant::now() + every.saturating_sub(since_last), every);
         checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         checks
@@ -129,13 +134,14 @@ impl LeadershipWatch {
 
     /// Whether the failure detector reports a quorum alive. It will then answer, unless the partition is asymmetric.
     fn is_quorum_alive(&self) -> bool {
-        let metrics = self.raft.metrics();
+        let metrics = self.handle.raft.metrics();
         let voters: Vec<_> =
             metrics.borrow_watched().membership_config.voter_ids().map(NodeId::new).collect();
-        let now = self.clock.monotonic();
+        let now = self.handle.clock.monotonic();
         let is_alive = |voter: &&NodeId| {
-            let heard_at = self.transport.heard_at(**voter);
-            **voter == self.node || heard_at.is_some_and(|at| now.saturating_sub(at) <= self.lease)
+            let heard_at = self.handle.transport.heard_at(**voter);
+            **voter == self.handle.node
+                || heard_at.is_some_and(|at| now.saturating_sub(at) <= self.handle.lease)
         };
         voters.iter().filter(is_alive).count() > voters.len() / 2
     }
@@ -145,15 +151,18 @@ impl LeadershipWatch {
         if is_planted(Bug::CutOffLeaderStays) {
             return false;
         }
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let unanswered = match &metrics.last_quorum_acked {
-            // A single voter is its own quorum, and needs no answers.
-            _ if metrics.membership_config.voter_ids().count() <= 1 => return false,
-            Some(acked) => acked.elapsed(),
-            None => self.clock.monotonic().saturating_sub(since),
-        };
-        unanswered > self.lease
+        let peers = self.handle.voter_conditions();
+        // A single voter is its own quorum, and needs no answers.
+        if self.handle.voters().len() <= 1 {
+            return false;
+        }
+        let unanswered = self
+            .handle
+            .quorum_ack_age()
+            .unwrap_or_else(|| self.handle.clock.monotonic().saturating_sub(since));
+        // While the voters change, two sets have a quorum each, and only openraft counts those.
+        let is_isolated = peers.iter().filter(|peer| peer.is_silent).count() > peers.len() / 2;
+        is_isolated && !self.handle.replica_set().is_changing || unanswered > self.handle.stretched_lease()
     }
 }
 

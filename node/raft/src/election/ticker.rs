@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use openraft::{ServerState, async_runtime::watch::WatchReceiver as _};
+use skein_node_env::watches::ReadWatch as _;
 
 use crate::{adapter::handle::RaftHandle, replication::follower::LeaderContact};
 
@@ -17,16 +18,19 @@ impl Ticker {
     /// Called at every heartbeat interval. As leader, sends heartbeats; does not wait if the group is busy.
     ///
     /// openraft checks its election timer 25 times a second, which is most of an idle shard's cost. So that is switched
-    /// off while no election can be due soon: in a leader, and in a follower that has just had a heartbeat.
+    /// off while no election can be due soon: in a leader, and in a follower that has just had a heartbeat. Under
+    /// overload it stays off for longer: an election would only add work.
     pub(crate) fn tick(&self) {
-        let RaftHandle { raft, lease, .. } = &*self.handle;
+        let RaftHandle { raft, lease, transport, leadership, .. } = &*self.handle;
         // openraft stays leader without a quorum, and needs heartbeats to learn that it has one again.
         let is_leader = raft.server_metrics().borrow_watched().state == ServerState::Leader;
         if is_leader {
             // An error means that the group has failed or is stopping.
             let _ = raft.trigger().heartbeat().now_or_never();
         }
-        let has_leader = is_leader || self.leader_contact.is_within(*lease / 2);
+        let leader = leadership.current().leader;
+        let grace = leader.map(|leader| transport.condition(leader).grace).unwrap_or_default();
+        let has_leader = is_leader || self.leader_contact.is_within(*lease / 2 + grace);
         raft.runtime_config().tick(!has_leader);
     }
 }

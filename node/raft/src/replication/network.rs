@@ -61,6 +61,9 @@ const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 const SNAPSHOT_PIN_FIRST: Duration = Duration::from_secs(30);
 const SNAPSHOT_PIN_FACTOR: u32 = 4;
 
+/// A peer whose write has waited this long is sent no snapshot.
+const STOPPED_WRITE_AGE: Duration = Duration::from_secs(2);
+
 /// Makes openraft's clients for one shard.
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -171,7 +174,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _: RPCOption,
+        option: RPCOption,
     ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -182,14 +185,14 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         self.abandoned.mark_unchanged();
         Box::pin(async move {
             if self.append_mode == AppendMode::OneByOne {
-                return self.append(AppendRequests::new(requests)).await;
+                return self.append(AppendRequests::new(requests), option.hard_ttl()).await;
             }
             let first = if self.hints.has(self.target) { requests.next().await } else { None };
             match first.as_ref().and_then(|first| self.hints.answer(self.target, first)) {
                 Some(answer) => Ok(stream::iter([Ok(answer.into_raft())]).boxed()),
                 None => {
                     let paced = self.pacer.pace(self.target, stream::iter(first).chain(requests));
-                    self.append(AppendRequests::new(paced)).await
+                    self.append(AppendRequests::new(paced), option.hard_ttl()).await
                 }
             }
         })
@@ -197,10 +200,11 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
 }
 
 impl PeerClient {
-    /// Sends requests to the peer, and returns its answers.
+    /// Sends requests to the peer, and returns its answers. openraft waits for that to a heartbeat until `timeout`.
     async fn append(
         &mut self,
         (requests, awaited): (AppendRequests, AppendGuard),
+        timeout: Duration,
     ) -> RpcResult<BoxStream<'static, RpcResult<StreamAppendResult<TypeConfig>>>> {
         let (transport, target) = (Arc::clone(&self.transport), self.target);
         let (mut quiet, abandoned) = (self.quiet.clone(), self.abandoned.clone());
@@ -236,7 +240,9 @@ impl PeerClient {
             AppendMode::OneByOne => {
                 let acks = self.heartbeat_acks.clone();
                 requests
-                    .then(move |request| send_heartbeat(transport.as_ref(), target, request, &acks))
+                    .then(move |request| {
+                        send_heartbeat(Arc::clone(&transport), target, request, acks.clone(), timeout)
+                    })
                     .boxed()
             }
         };
@@ -253,17 +259,40 @@ impl PeerClient {
 
 /// Sends a heartbeat, and records its answer. A task does that, because openraft stops waiting after one interval, and
 /// a later answer still counts for a read.
-fn send_heartbeat(
-    transport: &dyn Transport,
+///
+/// Under overload all answers are that late, and openraft would refuse proposals. So while late answers keep coming,
+/// it is told in time that the follower has answered. That only renews its lease, on which no read or commit depends.
+async fn send_heartbeat(
+    transport: Arc<dyn Transport>,
     target: NodeId,
     request: AppendRequest,
-    acks: &HeartbeatAcks,
-) -> BoxFuture<'static, Result<AppendResult, TransportError>> {
-    let (acks, sent) = (acks.clone(), acks.stamp(request.vote.term));
+    acks: HeartbeatAcks,
+    timeout: Duration,
+) -> Result<AppendResult, TransportError> {
+    let (recorder, sent, previous) = (acks.clone(), acks.stamp(request.vote.term), request.previous);
     let answer = transport.append_one(target, request);
-    let recorded = tasks::spawn(answer.inspect_ok(move |answer| acks.record(target, sent, *answer)));
-    let stopped = move |_| Err(TransportError::Broken { node: target, reason: "this node stops".to_owned() });
-    recorded.unwrap_or_else(stopped).boxed()
+    let mut recorded = tasks::spawn(answer.inspect_ok(move |answer| recorder.record(target, sent, *answer)));
+    let answered = match time::timeout(timeout / 2, &mut recorded).await {
+        Ok(answered) => answered,
+        Err(_) if acks.has_answered(target, sent.term, transport.condition(target).grace) => {
+            return Ok(AppendResult::Matched(previous));
+        }
+        Err(_) => recorded.await,
+    };
+    answered.unwrap_or_else(|_| {
+        Err(TransportError::Broken { node: target, reason: "this node stops".to_owned() })
+    })
+}
+
+/// Waits until a peer's disk has stopped. One that is only slow must still get its snapshots.
+async fn stalled(transport: &dyn Transport, node: NodeId) -> TransportError {
+    loop {
+        let condition = transport.condition(node);
+        if condition.is_stalled && condition.write_age >= STOPPED_WRITE_AGE {
+            return TransportError::Unreachable { node, reason: "its disk is stalled".to_owned() };
+        }
+        time::sleep(STOPPED_WRITE_AGE).await;
+    }
 }
 
 impl NetVote<TypeConfig> for PeerClient {
@@ -329,6 +358,9 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let sent = async move { sender?.send(transport, target, vote.into(), pin_expired).await };
         let mut cancel = pin!(cancel);
         let sent = tokio::select! {
+            biased;
+            // The snapshot would keep this node from reclaiming disk space, without making progress.
+            error = stalled(transport, target) => return Err(StreamingError::Unreachable(Unreachable::new(&error))),
             closed = &mut cancel => return Err(StreamingError::Closed(closed)),
             sent = sent => sent,
         };

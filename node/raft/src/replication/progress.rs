@@ -82,12 +82,16 @@ impl Progress {
         caught_up.map(|(node, _)| node).collect()
     }
 
-    /// The replicas that have answered a heartbeat within the lease.
+    /// The replicas that have answered a heartbeat within the lease, and are not known to be silent or stalled.
     pub(crate) fn responsive(&self, metrics: &RaftMetrics<TypeConfig>) -> BTreeSet<NodeId> {
         let in_time = metrics.heartbeat.iter().flatten().filter(|(_, answered)| {
             answered.as_ref().is_some_and(|answered| answered.elapsed() <= self.handle.lease)
         });
-        in_time.map(|(id, _)| NodeId::new(*id)).collect()
+        let is_working = |node: &NodeId| {
+            let condition = self.handle.transport.condition(*node);
+            !condition.is_silent && !condition.is_stalled
+        };
+        in_time.map(|(id, _)| NodeId::new(*id)).filter(is_working).collect()
     }
 
     /// As leader, raises the replicated index to the lowest match index. The next entry carries it to the followers.

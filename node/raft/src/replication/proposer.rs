@@ -10,18 +10,21 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
-use openraft::{errors::ClientWriteError, impls::OneshotResponder, raft::ClientWriteResult};
+use openraft::{
+    async_runtime::watch::WatchReceiver as _, errors::ClientWriteError, impls::OneshotResponder,
+    raft::ClientWriteResult,
+};
 use skein_node_core::broker::{CatalogOutcome, Outcome};
 use skein_node_env::{
-    clock::Clock,
     telemetry::{Histogram, TRACES, TraceId},
+    watches::ReadWatch as _,
 };
 use skein_proto::{features::FeatureLevel, ids::NodeId, limits::BATCH_BYTES_MAX};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::{pacing::Pacer, pause::PauseWatch};
 use crate::{
-    adapter::state_machine::Raft,
+    adapter::handle::RaftHandle,
     codec::{self, EntryHead, ProposedCommand},
     topology::Leadership,
     types::{Body, Outcomes, TypeConfig},
@@ -40,6 +43,12 @@ const ENTRY_COMMANDS_MAX: usize = 4_096;
 /// are queued, they wait no longer, as long as fewer than `IN_FLIGHT_MAX` entries are in flight.
 const WORTHWHILE_BYTES: usize = 256 << 10;
 const IN_FLIGHT_MAX: usize = 16;
+
+/// From this round trip on, waiting for an outcome costs more than further fsyncs do. Entries are then pipelined, up to
+/// so many in a round trip.
+const PIPELINED_ROUND_TRIP_MIN: Duration = Duration::from_millis(3);
+const ENTRIES_PER_ROUND_TRIP: u32 = 12;
+const ROUND_TRIP_READ_EVERY: Duration = Duration::from_millis(250);
 
 /// How long a command that is not urgent waits for others to share its entry. An ack that shares an entry with the next
 /// publish costs no fsync of its own.
@@ -114,9 +123,7 @@ struct OutcomeWaiter {
 type EntryOutcome = (Vec<OutcomeWaiter>, Result<ClientWriteResult<TypeConfig>, ProposeError>);
 
 pub(crate) struct Proposer {
-    raft: Raft,
-    leadership: watch::Receiver<Leadership>,
-    clock: Clock,
+    handle: Arc<RaftHandle>,
     confirm_times: Arc<Histogram>,
     /// The newest index known to be on every replica's disk. The group keeps it up to date.
     replicated_index: Arc<AtomicU64>,
@@ -125,7 +132,13 @@ pub(crate) struct Proposer {
     queued_commands: usize,
     /// When the queued commands are due to be proposed.
     due: Duration,
+    /// When the next entry may follow those in flight; `None` if it waits for their outcomes.
+    pipelined_at: Option<Duration>,
+    /// The round trip to a quorum, and until when that reading is used.
+    round_trip: (Duration, Duration),
     in_flight: FuturesOrdered<BoxFuture<'static, EntryOutcome>>,
+    /// The last term in which this node has proposed as leader.
+    led_term: Option<u64>,
     pause: PauseWatch,
     pacer: Pacer,
 }
@@ -178,24 +191,23 @@ impl Reply {
 
 impl Proposer {
     pub(crate) fn new(
-        raft: Raft,
-        leadership: watch::Receiver<Leadership>,
-        clock: Clock,
+        handle: Arc<RaftHandle>,
         confirm_times: Arc<Histogram>,
         replicated_index: Arc<AtomicU64>,
         pause: PauseWatch,
         pacer: Pacer,
     ) -> Self {
         Self {
-            raft,
-            leadership,
-            clock,
+            handle,
             confirm_times,
             replicated_index,
             queued: VecDeque::new(),
             queued_bytes: 0,
             queued_commands: 0,
             due: Duration::MAX,
+            pipelined_at: None,
+            led_term: None,
+            round_trip: Default::default(),
             in_flight: FuturesOrdered::new(),
             pause,
             pacer,
@@ -237,7 +249,8 @@ impl Proposer {
     }
 
     fn linger_left(&self) -> Duration {
-        self.due.saturating_sub(self.clock.monotonic())
+        let pipelined_at = self.pipelined_at.filter(|_| !self.in_flight.is_empty());
+        self.due.max(pipelined_at.unwrap_or_default()).saturating_sub(self.handle.clock.monotonic())
     }
 
     /// Whether to take more commands from the mailbox. One entry's worth is gathered at a time; the rest waits in the
@@ -247,17 +260,27 @@ impl Proposer {
     }
 
     fn is_worthwhile(&self, linger_left: Duration) -> bool {
-        let is_due = self.in_flight.is_empty() && linger_left.is_zero();
+        let is_due = (self.in_flight.is_empty() || self.pipelined_at.is_some()) && linger_left.is_zero();
         let is_full = !self.wants_more() || self.queued_bytes >= WORTHWHILE_BYTES;
-        !self.queued.is_empty() && (is_due || (is_full && self.in_flight.len() < IN_FLIGHT_MAX))
+        !self.queued.is_empty() && (is_due || is_full) && self.in_flight.len() < IN_FLIGHT_MAX
     }
 
     fn on_proposal(&mut self, proposal: Proposal) {
-        let now = self.clock.monotonic();
+        let now = self.handle.clock.monotonic();
         self.due = self.due.min(if proposal.patient { now + LINGER } else { now });
         self.queued_bytes += proposal.encoded_len();
         self.queued_commands += proposal.before.len() + 1;
         self.queued.push_back(proposal);
+    }
+
+    /// Sets when the next entry may follow one that is proposed now.
+    fn schedule_next(&mut self, now: Duration) {
+        let (round_trip, read_again_at) = &mut self.round_trip;
+        if now >= *read_again_at {
+            (*round_trip, *read_again_at) = (self.handle.quorum_round_trip(), now + ROUND_TRIP_READ_EVERY);
+        }
+        let is_far = *round_trip >= PIPELINED_ROUND_TRIP_MIN;
+        self.pipelined_at = is_far.then(|| now + *round_trip / ENTRIES_PER_ROUND_TRIP);
     }
 
     async fn propose(&mut self) {
@@ -274,8 +297,18 @@ impl Proposer {
         if let Some(large) = large {
             self.on_proposal(large);
         }
+        if lacks_lease(&self.handle) {
+            Box::pin(renew_lease(&self.handle)).await;
+        }
+        let Leadership { term, leader } = *self.handle.leadership.current();
+        if leader == Some(self.handle.node) {
+            self.led_term = Some(term);
+        } else if leader.is_some() || self.led_term == Some(term) {
+            // openraft would not answer while it waits for a stalled disk, or for a quorum that is cut off.
+            return refuse(waiting, ProposeError::NotLeader { leader });
+        }
         let replicated_index = self.replicated_index.load(Ordering::Relaxed);
-        let head = EntryHead { leader_time_ms: self.clock.wall_ms(), replicated_index };
+        let head = EntryHead { leader_time_ms: self.handle.clock.wall_ms(), replicated_index };
         let body = codec::encode_entry(head, &commands);
         self.pacer.note_entry(commands.iter().all(ProposedCommand::is_traffic));
         waiting
@@ -283,14 +316,16 @@ impl Proposer {
             .flat_map(|waiting| &waiting.traces)
             .for_each(|&(_, trace)| TRACES.propose(trace, &body));
         let (responder, outcome) = OneshotResponder::new_pair();
-        let (clock, confirm_times) = (self.clock.clone(), Arc::clone(&self.confirm_times));
+        let (clock, confirm_times) = (self.handle.clock.clone(), Arc::clone(&self.confirm_times));
         let begun = clock.monotonic();
-        let outcome_deadline = outcome_deadline(self.leadership.clone(), NodeId::new(*self.raft.node_id()));
-        let sent = self.raft.client_write_ff(Body(body), Some(responder)).await;
+        self.schedule_next(begun);
+        let outcome_deadline = outcome_deadline(self.handle.leadership.clone(), self.handle.node);
+        let sent = self.handle.raft.client_write_ff(Body(body), Some(responder)).await;
         self.in_flight.push_back(
             async move {
                 let result = match sent {
                     Ok(()) => tokio::select! {
+                        biased;
                         outcome = outcome => outcome.map_err(|_| ProposeError::OutcomeUnknown),
                         () = outcome_deadline => Err(ProposeError::OutcomeUnknown),
                     },
@@ -306,6 +341,23 @@ impl Proposer {
     }
 }
 
+/// Whether this node still leads, but openraft would refuse a proposal because its lease has run out.
+fn lacks_lease(handle: &RaftHandle) -> bool {
+    handle.quorum_ack_age().is_some_and(|age| age >= handle.lease) && handle.is_leader()
+}
+
+/// Waits until the lease is renewed or this node steps down. After a pause, that spares all clients a reconnect.
+async fn renew_lease(handle: &RaftHandle) {
+    let (mut metrics, mut leadership) = (handle.raft.metrics(), handle.leadership.clone());
+    let mut is_running = handle.raft.trigger().heartbeat().await.is_ok();
+    while is_running && lacks_lease(handle) {
+        is_running = tokio::select! {
+            changed = metrics.changed() => changed.is_ok(),
+            changed = leadership.changed() => changed.is_ok(),
+        };
+    }
+}
+
 /// Completes a while after this node has stopped leading. An outcome is then no longer waited for: a leader that is cut
 /// off would otherwise wait until it is reconnected, while others lead.
 async fn outcome_deadline(mut leadership: watch::Receiver<Leadership>, node: NodeId) {
@@ -313,11 +365,15 @@ async fn outcome_deadline(mut leadership: watch::Receiver<Leadership>, node: Nod
     // This node may not know yet that it leads. An error means that the group is stopping, and openraft tells that to
     // the callers that wait.
     let begun = tokio::time::timeout(OUTCOME_WAIT_MAX, leadership.wait_for(leads)).await;
-    let Ok(is_going_on) = begun.map(|leads| leads.is_ok()) else { return };
-    if !is_going_on || leadership.wait_for(|now| !leads(now)).await.is_err() {
+    let Ok(term) = begun.map(|leads| leads.ok().map(|leads| leads.term)) else { return };
+    if term.is_none() || leadership.wait_for(|now| !leads(now)).await.is_err() {
         return std::future::pending().await;
     }
-    tokio::time::sleep(OUTCOME_WAIT_MAX).await;
+    // A leader that steps down in its own term is cut off from any successor.
+    let has_successor = Some(leadership.current().term) != term;
+    if has_successor {
+        tokio::time::sleep(OUTCOME_WAIT_MAX).await;
+    }
 }
 
 fn on_finished(waiting: Vec<OutcomeWaiter>, result: Result<ClientWriteResult<TypeConfig>, ProposeError>) {
