@@ -168,7 +168,11 @@ fn every_page_is_in_the_index_and_is_compiled() {
         for (number, line) in (1..).zip(page.lines()) {
             let opening = ["```", "```console", "```sh", "```rust,no_run", "```toml"];
             assert!(!line.starts_with("```") || opening.contains(&line), "{name}:{number}: {line}");
-            assert!(line.chars().count() <= LINE_CHARS_MAX, "{name}:{number} is too long");
+            // A row of a table cannot be wrapped.
+            assert!(
+                line.starts_with('|') || line.chars().count() <= LINE_CHARS_MAX,
+                "{name}:{number} is too long"
+            );
         }
     }
 }

@@ -36,7 +36,7 @@ enum Command {
     Health(program::HealthOptions),
     /// Run a local cluster of real processes until Ctrl-C, to try things out.
     Dev(program::DevOptions),
-    /// Run a local cluster under load, kill its leader again and again, and check that nothing is lost.
+    /// Run a local cluster under load, make its leader fail again and again, and check that nothing is lost.
     Demo(program::DemoOptions),
     /// Show what a stopped node has on disk, and check all of it. Never writes there. Ends with an error when something
     /// is damaged.

@@ -36,7 +36,7 @@ use skein_node_env::{
     tasks::{self, TaskGroup},
     watches::ReadWatch as _,
 };
-use skein_node_peer::{Connections, Identity, Members, PeerHealth, PeerService, PeerTransport};
+use skein_node_peer::{Connections, Identity, Members, PeerService, PeerTransport, Verdict};
 use skein_node_raft::{
     GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
     Transport,
@@ -223,7 +223,7 @@ impl Node {
         let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
         let (limits, slot) = (node_config.service_limits, late.service.clone());
         let (services, health) =
-            services(peers, &identity_watch, &late.service, limits, listeners.closed()).await;
+            services(peers, &connections, &identity_watch, &late.service, limits, listeners.closed()).await;
         listeners.serve_grpc(grpc_ports, &services, move || slot.requires_authentication());
 
         let mut owner = match local.owner.clone() {
@@ -250,7 +250,8 @@ impl Node {
         let watches = Watches { disk: disk_watch, stopping: flag_of(stopping.clone()) };
         let controllers =
             Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
-        let handles = build_handles(config, controllers, &groups, &log, connections, transport, watches);
+        let handles =
+            build_handles(&node_config, controllers, &groups, &log, connections, transport, watches);
         let serving =
             ServiceDeps { authenticator, slot: late.service.clone(), health, is_founding, owner: &owner };
         let start = |metrics| serving.start(&node_config, &handles, &log, &background, metrics);
@@ -296,8 +297,7 @@ impl Node {
         drop(serving);
         // Streams are to end because the node stops, not because their leader moves. An error means the same as true.
         let _ = handles.stopping.clone().wait_for(|stopping| *stopping).await;
-        let health = handles.sightings.current().clone();
-        hand_over(&groups, &health, drain).await;
+        hand_over(&handles, drain).await;
         listeners.close().await;
         groups.shutdown().await;
         background.shutdown().await;
@@ -336,10 +336,13 @@ impl LateParts {
 }
 
 /// Hands the leadership of this node's shards to other nodes, for no longer than `drain`.
-async fn hand_over(groups: &RaftGroups, health: &PeerHealth, drain: Duration) {
+async fn hand_over(handles: &NodeHandles, drain: Duration) {
+    let groups = &handles.groups;
     let led: Vec<_> = groups.iter().filter(|group| group.is_leader()).collect();
     // These would refuse publishes, or hand leadership on at once.
-    let spared = &groups.drained_or_leaving() | &health.low_on_disk;
+    let mut spared = groups.drained_or_leaving();
+    spared.extend(&handles.sightings.current().low_on_disk);
+    spared.extend(handles.connections.health().current().with_verdict(Verdict::Sick));
     let moves = led.iter().map(|group| async {
         let Some(to) = group.hand_over(&spared).await else { return };
         tracing::info!(shard = %group.shard(), %to, "handed leadership over");
@@ -461,7 +464,7 @@ struct Watches {
 }
 
 fn build_handles(
-    config: &Config,
+    node_config: &NodeConfig,
     controllers: Controllers<'_>,
     groups: &Arc<RaftGroups>,
     log: &Log,
@@ -469,11 +472,18 @@ fn build_handles(
     transport: Arc<dyn Transport>,
     watches: Watches,
 ) -> Arc<NodeHandles> {
-    let clock = connections.env().clock().clone();
+    let (config, clock) = (&node_config.base, connections.env().clock().clone());
     let shards =
         Arc::new(ShardServers::new_in(groups, log, &clock, connections.env().random(), config.grace));
     let owner = controllers.owner.clone();
-    let (sightings, activities) = controllers.start(groups, &connections, &transport, &clock, &watches.disk);
+    let (sightings, activities) = controllers.start(
+        groups,
+        &connections,
+        &transport,
+        log,
+        &watches.disk,
+        node_config.failure_timeout(),
+    );
     let in_flight_bytes_max = config.limits.in_flight_bytes_max;
     // The backlog includes this node's writes as a follower, which must not make it refuse publishes as a leader.
     let followed_bytes_max = u64::from(owner.shards) * FOLLOWED_BYTES_MAX;

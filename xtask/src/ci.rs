@@ -106,7 +106,7 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
     let seed = seed.to_string();
     let chaos = |name, options: &str| {
         let program = Command::new(env::current_exe()?.with_file_name("chaos"));
-        let step = Step::new(name, program, &format!("--seed {seed} --minutes 15 {options}"));
+        let step = Step::new(name, program, &format!("{options} --seed {seed}"));
         anyhow::Ok(step.with("SKEIN_NODE_BIN", &suite::planted_node()?.to_string_lossy()))
     };
     let steps = vec![
@@ -123,8 +123,9 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         ),
         xtask("planted", "planted")?,
         cargo("build", CHAOS_BUILD),
-        chaos("chaos-3", "--nodes 3")?,
-        chaos("chaos-5", "--nodes 5 --secure")?,
+        chaos("chaos-3", "--minutes 15 --nodes 3")?,
+        chaos("chaos-5", "--minutes 15 --nodes 5 --secure")?,
+        chaos("chaos-gray", "gray --rounds 3")?,
         xtask("upgrade", "upgrade")?,
         xtask("install", "install")?,
         xtask("suites", "amqp suites")?,

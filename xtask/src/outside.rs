@@ -37,16 +37,18 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 11] = [
+const JOBS: [(&str, &str); 13] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
     ("amqp/aio-pika", "amqp suites --part aio-pika"),
     ("amqp/kombu", "amqp suites --part kombu"),
     ("amqp/celery", "amqp celery"),
+    ("amqp/frozen", "amqp frozen"),
     ("amqp/spring", "amqp spring"),
     ("kafka/applications", "kafka applications"),
     ("kafka/changes", "kafka changes"),
+    ("kafka/frozen", "kafka frozen"),
     ("kafka/librdkafka", "kafka librdkafka --part"),
     ("kafka/mirror", "kafka mirror"),
 ];

@@ -1,12 +1,12 @@
 //! Tests that clients and operators are served while a node is silent, sick or partly cut off. No fault is lifted
-//! before they have been. All but the test with TLS take root.
+//! before they have been. All but the test of the relay take root.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use lapin::ErrorKind;
-use skein_client::{NodeId, QueueSettings, ShardId};
+use skein_client::{NodeId, Permission, QueueSettings, ShardId};
 use skein_cluster_tests::{
     amqp,
     by_hand::{hand_over, send, take_bodies},
@@ -16,7 +16,11 @@ use skein_cluster_tests::{
     probes::Probes,
     scenario, wait,
 };
-use tokio::time;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time,
+};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
@@ -29,6 +33,8 @@ const SURVIVOR: u64 = 2;
 
 /// It stays empty. The probes' queues are in its shard.
 const QUEUE: &str = "orders";
+
+const PASSWORD: &str = "two geese in a row";
 
 /// AMQP's reply code that tells a client to connect again.
 const CONNECTION_FORCED: u16 = 320;
@@ -154,6 +160,52 @@ async fn a_third_node_relays_tls_across_a_broken_link() {
         ensure!(take_bodies(&mut consumer, 1).await? == ["goose"]);
         client.create_queue("new", QueueSettings::default()).await?;
         cluster.wait_whole().await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_disk_stalls_does_not_serve_a_user_that_was_deleted_meanwhile() {
+    let setup = Setup { shards: 1, ..gray::setup(&[GrayFault::StalledDisk]) }.secured();
+    scenario::run_with(&setup, LIMIT, async |scenario| {
+        let (cluster, admin) = (&scenario.cluster, scenario.cluster.admin_client().await?);
+        admin.create_queue(QUEUE, QueueSettings::default()).await?;
+        cluster.create_user("ann", PASSWORD, &[Permission::new("default").publish([QUEUE]).into()]).await?;
+        make_victim_lead(cluster).await?;
+        let tls = cluster.security().context("the cluster is open")?.tls()?;
+        let builder = skein_client::Client::builder().servers([cluster.grpc_address(VICTIM)?.to_string()]);
+        let ann = builder.only_given_servers(true).tls(tls).password("ann", PASSWORD).connect().await?;
+
+        cluster.freeze_disk(VICTIM)?;
+        send(&admin, QUEUE, &["shows the stall"]).await?;
+        wait_victim_leads_nothing(cluster).await?;
+        send(&ann, QUEUE, &["is forwarded"]).await?;
+        admin.delete_user("ann").await?;
+        let refusal = send(&ann, QUEUE, &["is refused"]).await.err().context("the user still publishes")?;
+        ensure!(format!("{refusal:#}").contains("is stalled"), "{refusal:#}");
+        Ok(())
+    })
+    .await;
+}
+
+/// A lossy network may drop a reset, and TCP does not send it again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sick_node_closes_connections_without_a_reset() {
+    let setup = Setup { shards: 1, ..gray::setup(&[GrayFault::StalledDisk]) };
+    scenario::run_with(&setup, LIMIT, async |scenario| {
+        let (cluster, admin) = (&scenario.cluster, scenario.cluster.admin_client().await?);
+        admin.create_queue(QUEUE, QueueSettings::default()).await?;
+        let address = cluster.http_address(VICTIM)?;
+        let mut socket = TcpStream::connect(address).await?;
+        socket
+            .write_all(format!("GET /api/v1/queues HTTP/1.1\r\nhost: {address}\r\n\r\n").as_bytes())
+            .await?;
+        socket.read_u8().await?;
+
+        cluster.freeze_disk(VICTIM)?;
+        send(&admin, QUEUE, &["shows the stall"]).await?;
+        time::timeout(STEP_LIMIT, socket.read_to_end(&mut Vec::new())).await??;
+        Ok(())
     })
     .await;
 }

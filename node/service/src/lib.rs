@@ -113,7 +113,7 @@ impl Service {
         let declarations = Arc::new(QueueDeclarations::new(&handles, &router));
         let access = AccessAdmin::new(&handles, &router, auth, authenticator.passwords());
         let security = SecurityAdmin::new(&handles, &router, auth, &authenticator);
-        let guard = Arc::new(Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)));
+        let guard = Arc::new(Guard::new(&handles, &router, auth, authenticator, Arc::clone(&quotas)));
         let kafka = NativeCalls(Arc::new(KafkaService::new(
             &handles,
             &router,

@@ -535,7 +535,10 @@ impl Deliverer {
             replica.with_messages(|shard| self.track_consumer(shard, key, options, name.is_some()));
             let resumed = match mode {
                 JoinMode::ToStay { resume: Some(claim), .. } => self.resume(key, consumer, &claim),
-                _ => ResumedMessages::default(),
+                _ => {
+                    self.shorten_grace(key);
+                    ResumedMessages::default()
+                }
             };
             if name.is_some() && self.dispatcher.has_persistent_suspect(key) {
                 self.dispatcher.pause(key, self.now().steady_ms + self.random.u64() % SUSPECT_JITTER_MS);
@@ -564,6 +567,15 @@ impl Deliverer {
             unused.retain(|unused| unused.queue != queue);
             false
         });
+    }
+
+    /// Notes that a new client waits for a group. It has found this leader, so earlier consumers can have too; often it
+    /// is one of them, and cannot resume. An exclusive consumer keeps its place for the whole grace period.
+    fn shorten_grace(&mut self, key: GroupKey) {
+        if !self.tracked.get(&key).is_some_and(|tracked| tracked.awaits_exclusive()) {
+            let wait = rejoin_wait(self.grace, self.dispatcher.expected(key));
+            self.dispatcher.shorten_grace(key, self.now().steady_ms + millis(wait));
+        }
     }
 
     fn resume(&mut self, key: GroupKey, consumer: ConsumerId, claim: &Claim) -> ResumedMessages {

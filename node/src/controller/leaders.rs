@@ -9,9 +9,14 @@ use std::{
     time::Duration,
 };
 
+use futures::future;
 use skein_node_core::broker::{MemberState, Placement};
-use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
-use skein_node_peer::PeerHealth;
+use skein_node_env::{
+    clock::Clock,
+    free_space::DiskState,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
+use skein_node_peer::{ClusterHealth, PeerHealth, Verdict};
 use skein_node_raft::{RaftGroup, RaftGroups, Transport};
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -56,38 +61,49 @@ pub struct LeaderBalance {
 /// The nodes' eligibility for leadership.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Candidates {
-    /// The members that have the catalog, and are not drained.
+    /// The members that have the catalog, and are neither drained nor sick.
     may_lead: BTreeSet<NodeId>,
     /// The drained nodes.
     drained: BTreeSet<NodeId>,
     /// The nodes whose disks are nearly full: they refuse publishes to the shards that they lead.
     low_on_disk: BTreeSet<NodeId>,
+    /// The sick nodes.
+    sick: BTreeSet<NodeId>,
 }
 
 /// The leader of each shard, as far as this node knows.
 type KnownLeaders = BTreeMap<ShardId, Option<NodeId>>;
 
 impl LeaderBalance {
-    /// Runs for the node's life.
+    /// Runs for the node's life, as if no node were ever sick.
     pub async fn run(self) {
+        self.run_with(watch::Sender::default().subscribe()).await;
+    }
+
+    /// Runs for the node's life.
+    pub(crate) async fn run_with(self, mut health: watch::Receiver<ClusterHealth>) {
         let mut ticks = tokio::time::interval(RECONCILE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut known = (KnownLeaders::new(), Candidates::default());
         let mut quiet_since = self.clock.monotonic();
         loop {
-            ticks.tick().await;
-            let seen = (self.known_leaders(), self.candidates());
+            tokio::select! {
+                _ = ticks.tick() => {}
+                Ok(()) = health.changed() => {}
+            }
+            let health = health.current_and_update().clone();
+            let seen = (self.known_leaders(), self.candidates(&health));
             if seen != known {
                 (known, quiet_since) = (seen, self.clock.monotonic());
             }
             let (known_leaders, candidates) = &known;
             if let Some(why) = candidates.why_none(self.node) {
-                self.give_all(candidates, why).await;
+                self.give_all(candidates, &avoided(&health), why).await;
                 continue;
             }
             let quiet_for = self.clock.monotonic().saturating_sub(quiet_since);
             if quiet_for >= QUIET_FOR + TURN * turn(self.node, known_leaders) {
-                self.even_out(&candidates.with_disk_space()).await;
+                self.even_out(&(&candidates.with_disk_space() - &avoided(&health))).await;
             }
         }
     }
@@ -96,8 +112,8 @@ impl LeaderBalance {
         self.groups.iter().map(|group| (group.shard(), group.leadership().current().leader)).collect()
     }
 
-    fn candidates(&self) -> Candidates {
-        let mut candidates = Candidates::default();
+    fn candidates(&self, health: &ClusterHealth) -> Candidates {
+        let mut candidates = Candidates { sick: health.with_verdict(Verdict::Sick), ..Candidates::default() };
         self.groups.catalog().replica().with_catalog(|catalog| {
             for (id, node) in catalog.nodes() {
                 if node.is_drained {
@@ -109,25 +125,34 @@ impl LeaderBalance {
         });
         // A node serves no clients before it has the catalog.
         let informed = self.groups.catalog().replica_set().nodes().collect();
-        candidates.may_lead = &candidates.may_lead & &informed;
+        candidates.may_lead = &(&candidates.may_lead & &informed) - &candidates.sick;
         candidates.low_on_disk.clone_from(&self.sightings.current().low_on_disk);
         candidates.low_on_disk.extend(self.disk.current().is_low.then_some(self.node));
         candidates
     }
 
-    async fn give_all(&self, candidates: &Candidates, why: &str) {
+    /// Transfers all shards at the same time: a sick node may take long for each.
+    async fn give_all(&self, candidates: &Candidates, avoided: &BTreeSet<NodeId>, why: &str) {
+        let (mut known_leaders, mut transfers) = (self.known_leaders(), Vec::new());
         let placement = self.groups.placement();
         for group in self.groups.iter().filter(|group| group.is_leader()) {
             let takers = candidates.takers(self.node, &group.replica_set().voters);
-            let known_leaders = self.known_leaders();
-            let rank =
-                |node: &NodeId| (candidates.low_on_disk.contains(node), count(&known_leaders, *node), *node);
+            let rank = |node: &NodeId| {
+                (
+                    candidates.low_on_disk.contains(node),
+                    avoided.contains(node),
+                    count(&known_leaders, *node),
+                    *node,
+                )
+            };
             if let Some(to) =
                 self.successors(group, &placement, &takers, STEADY_AFTER).into_iter().min_by_key(rank)
             {
-                self.give(group, to, why).await;
+                known_leaders.insert(group.shard(), Some(to));
+                transfers.push(self.give(group, to, why));
             }
         }
+        future::join_all(transfers).await;
     }
 
     async fn even_out(&self, may_lead: &BTreeSet<NodeId>) {
@@ -203,6 +228,7 @@ impl Candidates {
         match () {
             () if self.drained.contains(&node) => Some("this node is drained"),
             () if self.low_on_disk.contains(&node) => Some("this node's disk is nearly full"),
+            () if self.sick.contains(&node) => Some("this node is sick"),
             () => None,
         }
     }
@@ -221,6 +247,17 @@ impl Candidates {
     fn with_disk_space(&self) -> BTreeSet<NodeId> {
         &self.may_lead - &self.low_on_disk
     }
+}
+
+/// Returns the nodes that are given shards only if no other node can take them: those that were sick or silent a short
+/// while ago, and those at the ends of a broken link.
+fn avoided(health: &ClusterHealth) -> BTreeSet<NodeId> {
+    let mut avoided = health.with_verdict(Verdict::Recovering);
+    for (node, health) in &health.nodes {
+        let relayed = health.links.iter().filter(|(_, link)| link.relay.is_some());
+        avoided.extend(relayed.flat_map(|(peer, _)| [*node, *peer]));
+    }
+    avoided
 }
 
 fn count(known_leaders: &KnownLeaders, node: NodeId) -> usize {

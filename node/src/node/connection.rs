@@ -1,18 +1,25 @@
 //! An accepted connection: it holds a part of its listener, and a token closes it from anywhere.
 
 use std::{
-    io,
+    io, mem,
     net::SocketAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use skein_node_env::net::{ConnectionInfo, Socket};
+use skein_node_env::{
+    net::{ConnectionInfo, Socket},
+    tasks,
+};
 use skein_node_grpc::Listing;
 use skein_node_tls::Caller;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf},
+    time,
+};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
@@ -23,6 +30,9 @@ use super::{
 
 /// The most that is read from a pending connection: twice the largest headers, with which a call authenticates.
 pub(super) const PENDING_BYTES_MAX: usize = 64 << 10;
+
+/// How long a client has to close its end after the node has sent it away.
+const LINGER_MAX: Duration = Duration::from_secs(10);
 
 /// A socket whose reads and writes fail once its token is cancelled, and that cancels the token when it is dropped.
 pub(super) struct Connection {
@@ -92,6 +102,11 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         let ConnectionContext { info, admission, .. } = &self.accepted;
+        if admission.is_shed() {
+            let socket = mem::replace(&mut self.socket, Box::new(tokio::io::duplex(1).0));
+            tasks::spawn(close_gracefully(socket, Arc::clone(admission)));
+            return;
+        }
         if info.closed.is_cancelled() {
             // Otherwise the kernel would keep the send buffer for a client that does not read, and not tell it.
             self.socket.reset_on_drop();
@@ -99,6 +114,19 @@ impl Drop for Connection {
         admission.release();
         info.closed.cancel();
     }
+}
+
+/// Closes with a FIN, which TCP retransmits. A reset is sent only once: if a lossy network drops it, a client that
+/// waits for a response never notices. Unread input would cause a reset too, so it is discarded.
+async fn close_gracefully(mut socket: Box<dyn Socket>, admission: Arc<Admission>) {
+    let closed = async {
+        socket.shutdown().await?;
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    if time::timeout(LINGER_MAX, closed).await.is_err() {
+        socket.reset_on_drop();
+    }
+    admission.release();
 }
 
 impl Socket for Connection {

@@ -6,13 +6,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicUsize, Ordering},
+        Arc, Mutex, MutexGuard, Once, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use skein_node_env::{net::ConnectionInfo, telemetry::LogLimit};
+use skein_node_env::{net::ConnectionInfo, tasks, telemetry::LogLimit};
+use skein_node_service::listener::ShedWatch;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{self, Instant},
@@ -36,6 +37,7 @@ pub(super) struct Slots {
     limits: Arc<[ConnectionLimit]>,
     peers: Option<ConnectionLimit>,
     warnings: LogLimit,
+    shedding: Option<Arc<ShedWatch>>,
 }
 
 /// One connection's claim on its listener's capacity. Its calls decide whether it gets a slot.
@@ -51,6 +53,8 @@ pub(super) struct Admission {
     /// Of its time as pending: the calls that have no answer yet, and all calls that needed no login.
     open_calls: AtomicUsize,
     public_calls: AtomicUsize,
+    first_client_call: Once,
+    is_shed: Arc<AtomicBool>,
 }
 
 /// A call on a pending connection, until it is answered.
@@ -82,7 +86,12 @@ impl ConnectionLimit {
 
 impl Slots {
     pub(super) fn new(limits: impl Into<Arc<[ConnectionLimit]>>) -> Self {
-        Self { limits: limits.into(), peers: None, warnings: LogLimit::default() }
+        Self { limits: limits.into(), peers: None, warnings: LogLimit::default(), shedding: None }
+    }
+
+    /// Closes clients' connections when the node begins to shed them. A load balancer then chooses another node.
+    pub(super) fn with_shedding(self, shedding: &Arc<ShedWatch>) -> Self {
+        Self { shedding: Some(Arc::clone(shedding)), ..self }
     }
 
     /// Adds slots for `count` connections of peers.
@@ -114,6 +123,8 @@ impl Slots {
             stalled: CancellationToken::new(),
             open_calls: AtomicUsize::new(0),
             public_calls: AtomicUsize::new(0),
+            first_client_call: Once::new(),
+            is_shed: Arc::default(),
         }
     }
 
@@ -147,6 +158,7 @@ impl Admission {
     /// Returns whether the connection may serve a client: it has a regular slot, or one is free. It takes that slot,
     /// unless it has yet to authenticate.
     pub(super) fn admit_client(&self, connection: &ConnectionInfo) -> bool {
+        self.first_client_call.call_once(|| self.close_when_shed(connection));
         let mut state = self.state();
         match *state {
             AdmissionState::Regular { .. } => return true,
@@ -159,6 +171,23 @@ impl Admission {
             self.admitted.cancel();
         }
         true
+    }
+
+    fn close_when_shed(&self, connection: &ConnectionInfo) {
+        let Some(shedding) = self.slots.shedding.clone() else { return };
+        let (closed, host) = (connection.closed.clone(), connection.remote_addr.ip());
+        let is_shed = Arc::clone(&self.is_shed);
+        tasks::spawn(async move {
+            if closed.run_until_cancelled(shedding.wait_next(host)).await.is_some() {
+                is_shed.store(true, Ordering::Relaxed);
+                closed.cancel();
+            }
+        });
+    }
+
+    /// Returns whether the connection was closed because the node is sick.
+    pub(super) fn is_shed(&self) -> bool {
+        self.is_shed.load(Ordering::Relaxed)
     }
 
     /// Counts a call as open, if the connection is pending.

@@ -1,10 +1,11 @@
 //! Starts the controllers: tasks that keep the queues, the nodes, the replicas and the leaders as they should be.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use skein_node_env::{clock::Clock, free_space::DiskState, tasks::TaskGroup, watches::ReadWatch as _};
-use skein_node_peer::{Connections, FailureDetector, Identity, PeerHealth, RemovalNotice};
+use skein_node_env::{free_space::DiskState, tasks::TaskGroup, watches::ReadWatch as _};
+use skein_node_peer::{Connections, FailureDetector, HealthMonitor, Identity, PeerHealth, RemovalNotice};
 use skein_node_raft::{FastFailover, RaftGroups, Transport};
+use skein_node_storage::log::Log;
 use tokio::sync::{mpsc, watch};
 
 use super::{NodeFailure, local::LocalNode};
@@ -36,10 +37,11 @@ impl Controllers<'_> {
         groups: &Arc<RaftGroups>,
         connections: &Arc<Connections>,
         transport: &Arc<dyn Transport>,
-        clock: &Clock,
+        log: &Log,
         disk: &watch::Receiver<DiskState>,
+        failure_timeout: Duration,
     ) -> (watch::Receiver<PeerHealth>, watch::Receiver<Activities>) {
-        let (node, tasks) = (self.owner.node(), self.tasks);
+        let (node, tasks, clock) = (self.owner.node(), self.tasks, connections.env().clock());
         let (activities, activities_watch) = watch::channel(Activities::new());
         tasks.spawn(controller::reconcile_queues(Arc::clone(groups), clock.clone()));
         let member_list = MemberListReconciler {
@@ -51,15 +53,17 @@ impl Controllers<'_> {
             configured: self.local.members,
         };
         tasks.spawn(member_list.run());
-        let health = start_failure_detector(
-            tasks,
-            &self.identity,
-            groups,
-            connections,
-            transport,
-            clock,
-            self.failures,
-        );
+        let (failures, failed) = mpsc::channel(DEATHS_MAX);
+        tasks.spawn(FastFailover::new(node, Arc::clone(groups), Arc::clone(transport)).run(failed));
+        let monitor = HealthMonitor {
+            node,
+            timeout_min: failure_timeout,
+            connections: Arc::clone(connections),
+            groups: Arc::clone(groups),
+            log: log.clone(),
+            failures,
+        };
+        let health = start_failure_detector(tasks, &self.identity, monitor, self.failures);
         let level = LevelReconciler {
             groups: Arc::clone(groups),
             sightings: health.clone(),
@@ -87,39 +91,34 @@ impl Controllers<'_> {
             sightings: health.clone(),
             clock: clock.clone(),
         };
-        tasks.spawn(balance.run());
+        tasks.spawn(balance.run_with(connections.health()));
         (health, activities_watch)
     }
 }
 
-/// Watches the other nodes, and finds new leaders for the shards of those that die. Reports a failure if another node
-/// says that this one was removed, or is too old.
+/// Watches the other nodes. Reports a failure if another node says that this one was removed, or is too old.
 fn start_failure_detector(
     tasks: &TaskGroup,
     identity: &watch::Sender<Identity>,
-    groups: &Arc<RaftGroups>,
-    connections: &Arc<Connections>,
-    transport: &Arc<dyn Transport>,
-    clock: &Clock,
+    monitor: HealthMonitor,
     failures: mpsc::UnboundedSender<NodeFailure>,
 ) -> watch::Receiver<PeerHealth> {
     let Identity { node, version, .. } = identity.current().clone();
     let (sightings, health_watch) =
         watch::channel(PeerHealth { versions: [(node, version)].into(), ..PeerHealth::only(node) });
-    let (deaths, dead) = mpsc::channel(DEATHS_MAX);
     let (dismissals, mut dismissed) = mpsc::channel(1);
     let detector = FailureDetector {
         node,
-        connections: Arc::clone(connections),
-        clock: clock.clone(),
-        groups: Arc::clone(groups),
+        connections: Arc::clone(&monitor.connections),
+        clock: monitor.connections.env().clock().clone(),
+        groups: Arc::clone(&monitor.groups),
         sightings,
-        deaths,
+        deaths: monitor.failures.clone(),
         dismissals,
         identity: identity.clone(),
     };
     tasks.spawn(detector.run());
-    tasks.spawn(FastFailover::new(node, Arc::clone(groups), Arc::clone(transport)).run(dead));
+    tasks.spawn(monitor.run());
     tasks.spawn(async move {
         let failure = match dismissed.recv().await {
             Some(RemovalNotice::Removed { by }) => NodeFailure::Removed { by },

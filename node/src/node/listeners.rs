@@ -17,7 +17,10 @@ use skein_node_http::{
 };
 use skein_node_kafka::KafkaListener;
 use skein_node_peer::Identity;
-use skein_node_service::{ServiceSlot, listener::IncomingConnection};
+use skein_node_service::{
+    ServiceSlot,
+    listener::{IncomingConnection, ShedPolicy, ShedWatch},
+};
 use skein_node_tls::{NodeTls, Protocol};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -78,6 +81,8 @@ pub(super) struct Listeners {
     close_all: CancellationToken,
     /// Shared by the clients of all protocols.
     clients: ConnectionLimit,
+    /// For the connections of gRPC and HTTP.
+    shedding: Arc<ShedWatch>,
     amqp_stopping: CancellationToken,
     amqp_connections: TaskTracker,
 }
@@ -157,6 +162,7 @@ impl Listeners {
             tls,
             close_all: CancellationToken::new(),
             clients: ConnectionLimit::new(clients_max),
+            shedding: Arc::default(),
             amqp_stopping: tasks.token().child_token(),
             amqp_connections: TaskTracker::new(),
             tasks,
@@ -178,7 +184,8 @@ impl Listeners {
         let files = files_max();
         let clients = self.clients.clone();
         let peers_max = (files / PEERS_PART).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
-        let serve = |listener, role, slots| {
+        let serve = |listener, role, slots: Slots| {
+            let slots = slots.with_shedding(&self.shedding);
             let requires_authentication = Arc::clone(&requires_authentication);
             let limits =
                 pending_limits(if role == ListenerRole::Peers { files / PEER_PORT_PART } else { files });
@@ -210,6 +217,9 @@ impl Listeners {
         start: impl FnOnce(Metrics) -> HttpState,
     ) {
         let metrics = Metrics::default();
+        let (shedding, service) = (Arc::clone(&self.shedding), slot.clone());
+        let policy = ShedPolicy { cut_off_max: Duration::MAX, is_eager: false };
+        self.tasks.spawn(async move { shedding.watch(&service, policy).await });
         let amqp = AmqpListener::new(env, &config.amqp, slot, self.amqp_stopping.clone());
         amqp.register_metrics(&metrics);
         let kafka = KafkaListener::new(env, &config.kafka, slot, &metrics);
@@ -269,7 +279,7 @@ impl Listeners {
     fn serve_http(&self, listener: Box<dyn Listener>, api: HttpApi, state: HttpState) {
         let limits =
             PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(files_max() / HTTP_PORT_PART) };
-        let serves = ListenerKind::Http(Slots::new([self.clients.clone()]));
+        let serves = ListenerKind::Http(Slots::new([self.clients.clone()]).with_shedding(&self.shedding));
         let (acceptor, closed) = (self.acceptor(listener, serves, limits), self.closed());
         let service = http_api::with_connections(api.router(monitoring::router(state)));
         self.tasks.spawn_graceful(async move {

@@ -8,7 +8,7 @@ use skein_node_core::broker::{Catalog, MemberState};
 use skein_node_env::{net::ListenerRole, telemetry::LogLimit, watches::UpdateWatch as _};
 use skein_node_grpc as grpc;
 use skein_node_peer::{
-    Identity, IdentityCheck, PeerService,
+    Connections, Identity, IdentityCheck, LinkService, PeerService, Verdict,
     forward::{FRAMES_BYTES_MAX, ForwardService},
 };
 use skein_node_service::{NodeHandles, Service, ServiceLimits, ServiceSlot};
@@ -16,7 +16,7 @@ use skein_proto::{
     DESCRIPTORS,
     limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
     node::Reason,
-    peer::{forwarding_server::ForwardingServer, peer_server::PeerServer},
+    peer::{forwarding_server::ForwardingServer, links_server::LinksServer, peer_server::PeerServer},
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -62,6 +62,7 @@ pub(super) struct Services {
 /// Returns the services of the node, and their health reporter. The client services answer once `clients` is open.
 pub(super) async fn services(
     peers: PeerService,
+    connections: &Arc<Connections>,
     identity: &watch::Receiver<Identity>,
     clients: &ServiceSlot,
     limits: ServiceLimits,
@@ -73,8 +74,9 @@ pub(super) async fn services(
     let peers = PeerServer::new(peers)
         .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
-    let forwarding = ForwardingServer::new(ForwardService::new(Arc::new(clients.clone()), closed))
-        .max_decoding_message_size(FRAMES_BYTES_MAX);
+    let links = LinksServer::new(LinkService::new(Arc::clone(connections), closed.clone()));
+    let forwarding = ForwardService::new(Arc::new(clients.clone()), closed).with_health(connections.health());
+    let forwarding = ForwardingServer::new(forwarding).max_decoding_message_size(FRAMES_BYTES_MAX);
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -90,19 +92,24 @@ pub(super) async fn services(
     let all = public
         .clone()
         .add_service(InterceptedService::new(peers, identity_check.clone()))
+        .add_service(InterceptedService::new(links, identity_check.clone()))
         .add_service(InterceptedService::new(forwarding, identity_check.clone()));
     (Services { public, all, identity_check, http2_streams_max: grpc::http2_streams_max(limits) }, reporter)
 }
 
-/// Keeps `grpc.health.v1` up to date: the node serves while the catalog has a leader and the node is not stopping.
+/// Keeps `grpc.health.v1` up to date: the node serves while the catalog has a leader, unless it is stopping or sick.
 async fn report_health(handles: &NodeHandles, reporter: &HealthReporter) {
     let mut leadership = handles.groups.catalog().leadership();
     let mut stopping = handles.stopping.clone();
+    let mut health = handles.connections.health();
     loop {
-        let serving = leadership.current_and_update().leader.is_some() && !*stopping.current_and_update();
+        let is_sick = health.current_and_update().verdict(handles.node) == Verdict::Sick;
+        let serving =
+            !is_sick && leadership.current_and_update().leader.is_some() && !*stopping.current_and_update();
         set_health(reporter, if serving { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
+            changed = health.changed() => if changed.is_err() { return },
             changed = stopping.changed() => if changed.is_err() { return },
         }
     }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, future, sync::Arc, time::Duration};
 
 use skein_node_env::watches::ReadWatch as _;
-use skein_node_peer::{ClusterHealth, Connections, LinkState, PeerHealth, Symptom, Verdict};
+use skein_node_peer::{ClusterHealth, Connections, LinkState, PeerHealth, Shedding, Symptom, Verdict};
 use skein_proto::ids::NodeId;
 use tokio::{sync::watch, time};
 
@@ -41,6 +41,18 @@ impl Health {
 
     pub fn is_sick(&self, node: NodeId) -> bool {
         self.cluster.current().verdict(node) == Verdict::Sick
+    }
+
+    pub fn must_shed(&self) -> bool {
+        self.cluster.current().shedding == Shedding::Mandatory
+    }
+
+    pub fn is_down(&self, node: NodeId) -> bool {
+        self.cluster.current().verdict(node) == Verdict::Down
+    }
+
+    pub async fn wait_isolated(&self) {
+        self.wait_for(|cluster| cluster.has(self.node, Symptom::Isolated)).await;
     }
 
     pub fn is_isolated(&self) -> bool {

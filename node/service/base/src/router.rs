@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use skein_node_core::broker::Catalog;
-use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_env::{
+    tasks::boxed,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 use skein_node_peer::{PeerHealth, forward::Forwarder};
 use skein_node_raft::RaftGroups;
 use skein_proto::ids::{NodeId, ShardId};
@@ -61,8 +64,8 @@ impl Router {
     /// Finds the shard's leader, waiting a while for one.
     pub async fn route(&self, context: &RequestContext, shard: ShardId) -> Result<Route, Error> {
         let leader = match self.shards.leader_of(shard) {
-            Some(leader) => leader,
-            None => self.wait_for_leader(shard).await?,
+            Some(leader) if leader == self.node || !self.health.is_down(leader) => leader,
+            _ => self.wait_for_leader(shard).await?,
         };
         if leader == self.node {
             return Ok(Route::Local);
@@ -78,13 +81,25 @@ impl Router {
         Ok(Route::Remote(self.remote(leader, shard)))
     }
 
+    /// Waits for an election, unless this node is isolated and would not learn its result.
     #[boxed]
     async fn wait_for_leader(&self, shard: ShardId) -> Result<NodeId, Error> {
         let mut leadership = self.groups.get(shard).ok_or_else(|| errors::no_leader(shard))?.leadership();
-        match time::timeout(LEADER_WAIT_MAX, leadership.wait_for(|now| now.leader.is_some())).await {
-            Ok(Ok(now)) => now.leader.ok_or_else(|| errors::no_leader(shard)),
-            Ok(Err(_)) => Err(errors::shutting_down()),
-            Err(_) => Err(errors::no_leader(shard)),
+        let elected = async {
+            loop {
+                let leader = leadership.current_and_update().leader;
+                if let Some(leader) = leader.filter(|leader| !self.health.is_down(*leader)) {
+                    return Ok(leader);
+                }
+                leadership.changed().await.map_err(|_| errors::shutting_down())?;
+            }
+        };
+        tokio::select! {
+            biased;
+            elected = elected => elected,
+            _ = time::timeout(LEADER_WAIT_MAX, self.health.wait_isolated()) => {
+                self.shards.leader_of(shard).ok_or_else(|| errors::no_leader(shard))
+            }
         }
     }
 

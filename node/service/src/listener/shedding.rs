@@ -24,6 +24,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long clients that were advised to leave are turned away: twice the Java client's pause before it reconnects.
 const REFUSALS_EXPIRE_AFTER: Duration = Duration::from_secs(10);
 
+/// How long a new connection to an isolated node stays open: enough for a load balancer to notice.
+const ISOLATED_STAY_MAX: Duration = Duration::from_secs(5);
+
 const NO_QUORUM: &str = "this node reaches no quorum of its cluster";
 
 /// What differs between protocols.
@@ -94,6 +97,17 @@ impl ShedWatch {
             self.refusals().entry(host).or_insert((0, until)).0 += 1;
         }
         shed
+    }
+
+    /// Like [`wait`](Self::wait), but a connection that began during shedding may stay while the node forwards calls.
+    pub async fn wait_next(&self, host: IpAddr) {
+        let mut state = self.state.subscribe();
+        while time::timeout(ISOLATED_STAY_MAX, state.wait_for(|state| state.shed.is_none())).await.is_err() {
+            if state.current().shed.as_ref().is_some_and(|shed| shed.reason == NO_QUORUM) {
+                return;
+            }
+        }
+        self.wait(host).await;
     }
 
     /// Waits until the node cannot serve at all.
@@ -206,6 +220,18 @@ mod tests {
         watch.update(Some(shed(true)), Verdict::Sick);
         assert_eq!(returned.now_or_never(), Some(shed(true)));
         assert!(watch.take_refusal(HOST).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_returns_may_stay_unless_the_node_is_isolated() {
+        for (reason, is_closed) in [("its disk is stalled", false), (NO_QUORUM, true)] {
+            let watch = ShedWatch::default();
+            let mut open = watch.wait_next(HOST).boxed();
+            assert_eq!((&mut open).now_or_never(), None);
+            watch.update(Some(Shed { reason: reason.to_owned(), is_mandatory: true }), Verdict::Sick);
+            assert_eq!(open.now_or_never(), Some(()));
+            assert_eq!(time::timeout(3 * ISOLATED_STAY_MAX, watch.wait_next(HOST)).await.is_ok(), is_closed);
+        }
     }
 
     #[test]

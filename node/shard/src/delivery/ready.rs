@@ -33,6 +33,10 @@ struct DefaultGroupCounts {
 impl Deliverer {
     /// Has a question answered at the end of this turn, or as soon as its queue knows what is ready.
     pub(super) fn ask(&mut self, queue: QueueId, question: Question) {
+        // A consumer that reconnects declares its queue first.
+        if matches!(question, Question::Counts { renews: true, .. }) {
+            self.tracked_keys(queue).into_iter().for_each(|key| self.shorten_grace(key));
+        }
         self.questions.entry(queue).or_default().push(question);
         self.touched.insert(queue);
     }

@@ -340,6 +340,20 @@ async fn only_what_a_consumer_that_stays_away_may_have_had_is_flagged() {
 }
 
 #[tokio::test]
+async fn a_consumer_that_cannot_resume_waits_for_only_a_part_of_the_grace_period() {
+    let leader = Leader::of(Settings::default()).await;
+    leader.publish(2).await;
+    let mut lost = leader.join(5, ConsumerOptions::default()).await;
+    assert_eq!(leader.offsets(&mut lost).await, [0, 1]);
+
+    let leader = leader.fail_over().await;
+    let mut next = leader.join(5, ConsumerOptions::default()).await;
+    assert_eq!(taken(&mut next), []);
+    leader.pass(GRACE / 8).await;
+    assert_eq!(leader.offsets(&mut next).await, [0, 1]);
+}
+
+#[tokio::test]
 async fn a_consumer_is_replicated_and_has_its_first_messages_when_it_is_answered() {
     let leader = Leader::of(Settings::default()).await;
     leader.publish(3).await;

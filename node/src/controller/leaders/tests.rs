@@ -33,7 +33,12 @@ fn a_node_low_on_disk_leads_nothing_while_a_quorum_has_free_space() {
 
 #[test]
 fn a_drained_node_transfers_all_shards_even_to_nodes_low_on_disk() {
-    let candidates = Candidates { may_lead: set(&[1, 2]), drained: set(&[3]), low_on_disk: set(&[1, 2, 3]) };
+    let candidates = Candidates {
+        may_lead: set(&[1, 2]),
+        drained: set(&[3]),
+        low_on_disk: set(&[1, 2, 3]),
+        sick: set(&[]),
+    };
     assert_eq!(candidates.why_none(NodeId::new(3)), Some("this node is drained"));
     assert_eq!(takers(&candidates, 3), set(&[1, 2]));
 }

@@ -86,14 +86,18 @@ impl Dispatcher {
         let expected = usize::try_from(claim.group_consumers).unwrap_or(usize::MAX).min(GROUP_CONSUMERS_MAX);
         group.back_expected = group.back_expected.max(expected);
         let are_all_back = (1..=group.back.len()).contains(&group.back_expected);
-        let grace_until_ms = if are_all_back { now.steady_ms } else { others_until_ms };
-        if group.grace_until_ms > grace_until_ms {
-            self.deadlines.grace_periods.remove(&(group.grace_until_ms, key));
-            group.grace_until_ms = grace_until_ms;
-            self.deadlines.grace_periods.insert((grace_until_ms, key));
-        }
+        self.shorten_grace(key, if are_all_back { now.steady_ms } else { others_until_ms });
         self.offer_turn(id);
         resumed
+    }
+
+    /// Lets a group's grace period, if it is in one, end by this time of the steady clock.
+    pub fn shorten_grace(&mut self, key: GroupKey, until_ms: u64) {
+        if let Some(group) = self.groups.get_mut(&key).filter(|group| group.grace_until_ms > until_ms) {
+            self.deadlines.grace_periods.remove(&(group.grace_until_ms, key));
+            group.grace_until_ms = until_ms;
+            self.deadlines.grace_periods.insert((until_ms, key));
+        }
     }
 
     /// Returns the former ids of this consumer that are still known: the one on the stream that is lost, and the one on

@@ -11,12 +11,13 @@ use skein_node_raft::RaftGroups;
 use skein_proto::node::Reason;
 use tokio::{sync::Mutex, time::Instant};
 
-use crate::{Error, ErrorKind, NodeHandles, resolver::Resolver};
+use crate::{Error, ErrorKind, NodeHandles, resolver::Resolver, router::Router};
 
 /// Reads this node's catalog, and lets it catch up.
 pub(super) struct AccessView {
     groups: Arc<RaftGroups>,
     resolver: Resolver,
+    router: Router,
     /// `auth.required`.
     is_required_here: bool,
     /// Whether the catalog has caught up since the node started. Until then it may lack a revocation.
@@ -26,10 +27,11 @@ pub(super) struct AccessView {
 }
 
 impl AccessView {
-    pub(super) fn new(handles: &NodeHandles, is_required_here: bool) -> Self {
+    pub(super) fn new(handles: &NodeHandles, router: &Router, is_required_here: bool) -> Self {
         Self {
             groups: Arc::clone(&handles.groups),
             resolver: Resolver::new(handles),
+            router: router.clone(),
             is_required_here,
             has_caught_up: AtomicBool::new(false),
             last_attempt: Mutex::default(),
@@ -55,6 +57,22 @@ impl AccessView {
 
     pub(super) fn has_caught_up(&self) -> bool {
         self.has_caught_up.load(Ordering::Relaxed)
+    }
+
+    /// Fails if this node lacks a change of the catalog, which may be a revocation: those do not wait for a sick node.
+    /// An isolated node cannot find out, and forwards nothing.
+    pub(super) async fn refuse_if_stale(&self) -> Result<(), Error> {
+        let may_be_stale = self.router.may_miss_changes() && !self.router.health().is_isolated();
+        if may_be_stale && self.is_in_use(&self.current()) {
+            self.router.check_catalog().await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether this node cannot serve, so that changes of the catalog may never reach its open calls.
+    pub(super) fn has_stopped(&self) -> bool {
+        self.router.health().must_shed()
     }
 
     /// Returns the state with every change that was confirmed before the call. Concurrent callers share an attempt, so

@@ -38,6 +38,7 @@ pub use self::{
 use super::{
     Error, ErrorKind, NodeHandles, Principal, RequestContext, errors,
     quota::{Holder, Quotas},
+    router::Router,
 };
 
 /// How often open calls are checked. This is how long they may outlive their rights.
@@ -74,12 +75,13 @@ struct Grant {
 impl Guard {
     pub fn new(
         handles: &NodeHandles,
+        router: &Router,
         config: &AuthConfig,
         authenticator: Authenticator,
         quotas: Arc<Quotas>,
     ) -> Self {
         Self {
-            view: AccessView::new(handles, config.required),
+            view: AccessView::new(handles, router, config.required),
             authenticator,
             quotas,
             cluster_id: handles.cluster_id.clone(),
@@ -317,6 +319,11 @@ impl Guard {
     pub async fn revoke_continually(&self) {
         loop {
             tokio::time::sleep(RECHECK_EVERY).await;
+            if self.view.has_stopped()
+                && let Err(error) = self.view.refuse_if_stale().await
+            {
+                self.open_calls.select(|_| true).into_iter().for_each(|open| open.revoke(error.clone()));
+            }
             let access = self.view.current();
             // Tokens expire, and keys are withdrawn, without a change of the catalog.
             let may_differ =
@@ -377,6 +384,9 @@ impl Guard {
         uses: Vec<Use<'_>>,
         is_diagnostic: bool,
     ) -> Result<Grant, Error> {
+        if !is_diagnostic {
+            self.view.refuse_if_stale().await?;
+        }
         let mut access = self.view.current();
         if !is_diagnostic && !self.view.has_caught_up() && self.view.is_in_use(&access) {
             access = self.view.catch_up().await?;
