@@ -282,7 +282,7 @@ impl Client {
     /// When there is no such namespace, it has queues or topics, or the caller is no administrator.
     pub async fn delete_namespace(&self, name: &str) -> Result<(), Error> {
         let request = broker::DeleteNamespaceRequest { name: name.to_owned() };
-        let deleted = self.access(Repeat::AfterTimeout, request, |mut to, request| async move {
+        let deleted = self.access(Repeat::Always, request, |mut to, request| async move {
             to.delete_namespace(request).await
         });
         gone_already(deleted.await.map(drop), Reason::NamespaceNotFound)

@@ -54,11 +54,11 @@ struct Inner {
 pub(crate) enum Repeat {
     /// It changes nothing.
     Reads,
-    /// Doing it twice has the same effect as doing it once.
+    /// Doing it twice has the same effect as doing it once. But a first attempt that arrives late could undo a later
+    /// change, so it gets the whole timeout.
     Always,
-    /// Like `Always`, but it discards messages. A first attempt that arrives late would discard newer ones too, so it
-    /// gets the whole timeout.
-    AfterTimeout,
+    /// It has a sequence, by which a duplicate is recognised however late it arrives.
+    Sequenced,
     /// Only if it certainly did not happen, or its route is broken. A lost answer only delays messages.
     IfNotDoneOrBroken,
     /// Only if it certainly did not happen.
@@ -261,7 +261,7 @@ impl Client {
                 _ => turn + 1,
             };
             let may_repeat =
-                not_done || is_route_broken || matches!(repeat, Repeat::Always | Repeat::AfterTimeout);
+                not_done || is_route_broken || matches!(repeat, Repeat::Always | Repeat::Sequenced);
             let telling = cause.clone().or_rather(told);
             if !may_repeat || !telling.is_retryable() || Instant::now() + delay >= deadline {
                 return Err(match unknown {
@@ -291,7 +291,7 @@ impl Client {
     ) -> Result<T, Failure> {
         let router = self.router();
         let failed = |cause| Failure { cause, is_route_broken: false };
-        let may_leave = !matches!(repeat, Repeat::AfterTimeout | Repeat::IfNotDone);
+        let may_leave = !matches!(repeat, Repeat::Always | Repeat::IfNotDone);
         if !may_leave {
             Box::pin(route.verify(router, shard)).await.map_err(failed)?;
         }

@@ -390,7 +390,7 @@ impl Client {
     /// [`Reason::StillOpen`], the queue is deleted, but no other queue of this name should be created yet.
     pub async fn delete_queue(&self, name: &str) -> Result<(), Error> {
         let deleted = self
-            .call(Repeat::AfterTimeout, None, |channel| {
+            .call(Repeat::Always, None, |channel| {
                 let request = broker::DeleteQueueRequest { name: name.to_owned(), queue_id: 0 };
                 async move { QueuesClient::new(channel).delete_queue(request).await }
             })
@@ -406,7 +406,7 @@ impl Client {
     /// When the queue does not exist, or the cluster does not answer.
     pub async fn purge_queue(&self, name: &str) -> Result<u64, Error> {
         let answer = self
-            .call(Repeat::AfterTimeout, self.router().shard_of(name), |channel| {
+            .call(Repeat::Always, self.router().shard_of(name), |channel| {
                 let request = broker::PurgeQueueRequest { name: name.to_owned() };
                 async move { QueuesClient::new(channel).purge_queue(request).await }
             })
@@ -492,7 +492,7 @@ impl Client {
     /// answer; in that last case the group may have been moved.
     pub async fn seek_group(&self, queue: &str, group: &str, position: Position) -> Result<Offset, Error> {
         let answer = self
-            .call(Repeat::AfterTimeout, self.router().shard_of(queue), |channel| {
+            .call(Repeat::Always, self.router().shard_of(queue), |channel| {
                 let request = broker::SeekGroupRequest {
                     queue: queue.to_owned(),
                     group: group.to_owned(),
@@ -510,7 +510,7 @@ impl Client {
     /// When the queue or the group does not exist, or the cluster does not answer.
     pub async fn delete_group(&self, queue: &str, group: &str) -> Result<(), Error> {
         let deleted = self
-            .call(Repeat::AfterTimeout, self.router().shard_of(queue), |channel| {
+            .call(Repeat::Always, self.router().shard_of(queue), |channel| {
                 let request = broker::DeleteGroupRequest { queue: queue.to_owned(), group: group.to_owned() };
                 async move { QueuesClient::new(channel).delete_group(request).await }
             })

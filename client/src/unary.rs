@@ -141,7 +141,7 @@ impl Client {
             ..node::SendRequest::default()
         };
         let answer = self
-            .call(Repeat::Always, Some(shard), |channel| {
+            .call(Repeat::Sequenced, Some(shard), |channel| {
                 let request = request.clone();
                 async move { broker(channel).send(request).await }
             })
@@ -213,7 +213,7 @@ impl Client {
         };
         let shard = self.shard_to_publish_to(destination).await?;
         let answer = self
-            .call(Repeat::Always, Some(shard), |channel| {
+            .call(Repeat::Sequenced, Some(shard), |channel| {
                 let request = request.clone();
                 async move { broker(channel).send(request).await }
             })

@@ -15,11 +15,7 @@ use super::traffic::Traffic;
 pub(super) const QUIET: Duration = Duration::from_millis(100);
 
 /// The time between further probes, which still finds a failure within a second.
-const IDLE_INTERVAL: Duration = Duration::from_millis(400);
-
-/// After this long with nothing but probes, they become rare, so that idle clients cost a node little.
-const DORMANT_AFTER: Duration = Duration::from_secs(60);
-const DORMANT_INTERVAL: Duration = Duration::from_secs(3);
+const IDLE_INTERVAL: Duration = Duration::from_millis(600);
 
 /// The time that a probe has on a fast and steady network, before other nodes are asked.
 const TIMEOUT_MIN: Duration = Duration::from_millis(50);
@@ -87,7 +83,7 @@ struct Detector<'a, C> {
 impl<C: Probed> Detector<'_, C> {
     /// Returns when the connection has other traffic than probes, or is closed.
     async fn probe_while_idle(&mut self) {
-        let (activity, idle_since) = (&self.connection.traffic().activity, Instant::now());
+        let activity = &self.connection.traffic().activity;
         while self.connection.is_open() {
             if !self.connection.needs_probes() {
                 return activity.notified().await;
@@ -95,9 +91,7 @@ impl<C: Probed> Detector<'_, C> {
             self.check().await;
             // Forget the probe's own traffic.
             activity.notified().now_or_never();
-            let interval =
-                if idle_since.elapsed() < DORMANT_AFTER { IDLE_INTERVAL } else { DORMANT_INTERVAL };
-            if time::timeout(interval, activity.notified()).await.is_ok() {
+            if time::timeout(IDLE_INTERVAL, activity.notified()).await.is_ok() {
                 return;
             }
         }

@@ -133,14 +133,14 @@ class Router:
         unknown: Cause | None = None
         told: Cause | None = None
         attempt = 0
-        # A Send has a sequence.
+        # A Send has a sequence. Any other change that arrives late could undo a later one.
         is_idempotent = reads or repeats and isinstance(request, broker_pb2.SendRequest)
         while True:
             authorization, leadership = self.authorization(), self.leadership(shard)
             route = self.route(shard, attempt)
             if not is_idempotent:
                 route = await self._probed(route, shard, deadline)
-            is_stale = self._staleness(route, shard, is_idempotent) if reads or repeats else lambda: False
+            is_stale = self._staleness(route, shard) if is_idempotent else lambda: False
             answer = await self._attempt(route, path, request, response, authorization, deadline, is_stale)
             if not isinstance(answer, Cause):
                 self.note_accepted()
@@ -159,7 +159,7 @@ class Router:
         """Keeps a change off a link that is silent already. Its outcome would be unknown, and it might arrive late."""
         if isinstance(route, Cause) or not self._witnesses(route):
             return route
-        is_stale = self._staleness(route, shard, is_idempotent=True)
+        is_stale = self._staleness(route, shard)
         probe = asyncio.create_task(asyncio.wait([route.probe()], timeout=self._attempt_timeout(deadline)))
         ended = await self._wait_for(route, probe, probe.cancel, is_stale)
         if ended and ended[0] and route.node_id:
@@ -167,18 +167,12 @@ class Router:
         route.note_failed()
         return replace(unavailable(f"{route.address} does not answer"), never_sent=True)
 
-    def _staleness(self, route: Connection | Cause, shard: int, is_idempotent: bool) -> Callable[[], bool]:
+    def _staleness(self, route: Connection | Cause, shard: int) -> Callable[[], bool]:
         """Returns a test of whether a call that starts now should be given up for another route."""
         if isinstance(route, Cause):
             return lambda: True
-        leader, failed_at = self.leader(shard) or route.node_id, route.failed_at
-
-        def is_stale() -> bool:
-            has_moved = self.leader(shard) not in (0, leader)
-            # A healthy node that has handed its shard over still tells the outcome of a change.
-            return route.should_be_left() or has_moved and (is_idempotent or route.failed_at != failed_at)
-
-        return is_stale
+        leader = self.leader(shard) or route.node_id
+        return lambda: route.should_be_left() or self.leader(shard) not in (0, leader)
 
     async def _attempt(
         self,

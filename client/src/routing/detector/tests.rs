@@ -158,9 +158,7 @@ async fn busy_and_unused_connections_get_no_probes_and_idle_ones_few() {
         fake.is_unused.set(false);
         fake.traffic.note_sent(100);
         sleep_ms(61_000).await;
-        assert!((140..160).contains(&fake.probe_count.take()));
-        sleep_ms(60_000).await;
-        assert!(fake.probe_count.get() <= 21);
+        assert!((95..105).contains(&fake.probe_count.get()));
         fake.traffic.note_sent(100);
         assert!(fake.block().await < 300, "a request ends the backoff");
     })
