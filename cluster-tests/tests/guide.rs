@@ -3,7 +3,8 @@
 //!
 //! A line that begins with `$ ` is a command. The lines up to the next command are what it prints, first on stdout and
 //! then on stderr. `…` stands for anything. A command whose output begins with `skein: ` or `error: ` has to fail, and
-//! any other has to succeed. The doctests of `skein-client` check that the `rust` blocks compile.
+//! any other has to succeed. The doctests of `skein-client` check that the `rust` blocks compile, and
+//! `client/python/tests/test_guide.py` runs the `python` blocks.
 
 use std::{
     env, fs,
@@ -25,6 +26,10 @@ const PROGRAMS: [&str; 3] = ["skein", "printf", "seq"];
 
 /// How messages about failures begin: those of the command line itself, and those of the parser of its arguments.
 const FAILURES: [&str; 2] = ["skein: ", "error: "];
+
+/// What may follow a code fence. A block with a misspelt language would go untested.
+const FENCES: [&str; 11] =
+    ["", "console", "go", "java", "json", "python", "rust,no_run", "sh", "text", "toml", "typescript"];
 
 /// The same limit as for code.
 const LINE_CHARS_MAX: usize = 120;
@@ -166,8 +171,8 @@ fn every_page_is_in_the_index_and_is_compiled() {
             assert!(compiled.contains(&format!("docs/guide/{name}")), "client/src/lib.rs lacks {name}");
         }
         for (number, line) in (1..).zip(page.lines()) {
-            let opening = ["```", "```console", "```sh", "```rust,no_run", "```toml"];
-            assert!(!line.starts_with("```") || opening.contains(&line), "{name}:{number}: {line}");
+            let fence = line.strip_prefix("```");
+            assert!(fence.is_none_or(|language| FENCES.contains(&language)), "{name}:{number}: {line}");
             // A row of a table cannot be wrapped.
             assert!(
                 line.starts_with('|') || line.chars().count() <= LINE_CHARS_MAX,
