@@ -371,8 +371,10 @@ pub fn from_outcome(outcome: &Outcome, queue: &str) -> Error {
             ErrorKind::FailedPrecondition,
             Reason::SequenceGap,
             format!(
-                "a batch before this one is missing: the producer's next sequence is {expected}; \
-                 send the missing batches first, or go on under a new producer_id"
+                "the batch was not stored, because the producer's next sequence is {expected}; send the missing \
+                 batches first, or send this one with a new random producer_id and sequence 1. Concurrent calls \
+                 overtake each other: give each concurrent sender its own producer_id, and increase its sequence only \
+                 after a confirm"
             ),
         ),
         Outcome::ProducerForgotten => producer_forgotten(queue),
