@@ -17,7 +17,7 @@ use crate::{
 
 const DIR: &str = "node/listeners/http/console";
 
-const NODE: Prerequisite<'_> = (
+pub(crate) const NODE: Prerequisite<'_> = (
     "Node.js 20.19 with npm",
     &[
         "sh",

@@ -1,5 +1,6 @@
 //! Runs `cluster-tests/amqp` and `cluster-tests/kafka`, which check those listeners with outside clients, the benchmark
-//! of `cluster-tests/bench`, and the tests of `client/python`, in a Python environment of their own.
+//! of `cluster-tests/bench`, and the tests of `client/python` and `cluster-tests/stubs`, in a Python environment of
+//! their own.
 
 use std::{
     env,
@@ -12,6 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::{
     ci::NO_SKIP_VARIABLE,
+    console,
     suite::{self, Job},
     upgrade::{self, Profile, exit_code, succeed, target_dir},
 };
@@ -19,6 +21,9 @@ use crate::{
 const DIR: &str = "cluster-tests";
 
 const CLIENT_DIR: &str = "client/python";
+
+/// The test of the Go, Java and TypeScript examples, which also runs their linters.
+const STUBS_DIR: &str = "cluster-tests/stubs";
 
 /// What a check needs, and a command that succeeds where that is installed.
 pub(crate) type Prerequisite<'a> = (&'a str, &'a [&'a str]);
@@ -37,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 13] = [
+const JOBS: [(&str, &str); 16] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -51,6 +56,9 @@ const JOBS: [(&str, &str); 13] = [
     ("kafka/frozen", "kafka frozen"),
     ("kafka/librdkafka", "kafka librdkafka --part"),
     ("kafka/mirror", "kafka mirror"),
+    ("stubs/go", "stubs go"),
+    ("stubs/java", "stubs java"),
+    ("stubs/typescript", "stubs typescript"),
 ];
 
 /// Builds the programs, and runs a check or the benchmark of a protocol.
@@ -98,15 +106,13 @@ pub(crate) fn job(root: &Path, protocol: &str, arguments: &[&str]) -> Result<Exi
     if is_skipped(arguments.first().copied().unwrap_or_default())? {
         return Ok(ExitCode::SUCCESS);
     }
-    if protocol == "python" {
-        let mut pytest = Command::new(environment(root)?);
-        pytest.args(["-m", "pytest", "-q", "-p", "no:cacheprovider"]).env("PYTHONDONTWRITEBYTECODE", "1");
-        if arguments == ["pages"] {
-            return exit_code(pytest.current_dir(root.join(DIR).join("bench")));
-        }
-        return exit_code(pytest.envs(programs()?).current_dir(root.join(CLIENT_DIR)));
-    }
-    exit_code(&mut runner(root, protocol, &suite::planted_node()?, &target_dir()?.join("debug"), arguments)?)
+    let mut command = match (protocol, arguments) {
+        ("python", ["pages"]) => pytest(root, "cluster-tests/bench", &[]),
+        ("python", _) => pytest(root, CLIENT_DIR, &[]),
+        ("stubs", [language]) => pytest(root, STUBS_DIR, &["-k", &format!("[{language}]")]),
+        _ => runner(root, protocol, &suite::planted_node()?, &target_dir()?.join("debug"), arguments),
+    }?;
+    exit_code(&mut command)
 }
 
 /// Returns the variables that name the programs which were built for the tests.
@@ -123,9 +129,15 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
     // Writes the stubs, which mypy reads.
     succeed(Command::new(&python).arg("hatch_build.py").current_dir(root.join(CLIENT_DIR)))?;
     let folders = PYTHON_DIRS.map(|dir| format!("../{dir}"));
-    let projects = [(root.join(DIR).join(HARNESS), &folders[..]), (root.join(CLIENT_DIR), &[])];
-    for (dir, paths) in projects {
-        for check in ["ruff format --check --config", "ruff check --config", "mypy --config-file"] {
+    let all = ["ruff format --check --config", "ruff check --config", "mypy --config-file"];
+    let projects = [
+        (root.join(DIR).join(HARNESS), &folders[..], &all[..]),
+        (root.join(CLIENT_DIR), &[], &all[..]),
+        // Tests have no annotations for mypy to check.
+        (root.join(STUBS_DIR), &[], &all[..2]),
+    ];
+    for (dir, paths, checks) in projects {
+        for check in checks {
             let mut command = Command::new(&python);
             command.arg("-m").args(check.split(' ')).arg("pyproject.toml").arg("--cache-dir").arg(&cache);
             succeed(command.args(paths).current_dir(&dir))?;
@@ -138,15 +150,22 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
 fn is_skipped(command: &str) -> Result<bool> {
     let python = ["python3", "-c", "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"];
     let network = ["unshare", "--map-root-user", "--net", "ip", "link", "set", "lo", "up"];
-    let needs: [(&str, &[&str], bool); 6] = [
+    let needs: [(&str, &[&str], bool); 8] = [
         ("Python 3.11 with venv", &python, true),
-        ("a network namespace", &network, !["lint", "client", "pages"].contains(&command)),
+        (
+            "a network namespace",
+            &network,
+            !["lint", "client", "pages", "go", "java", "typescript"].contains(&command),
+        ),
         ("micromamba", &["micromamba", "--version"], command == "differential"),
         (
             "Maven",
             &["mvn", "--version"],
-            ["spring", "applications", "changes", "mirror", "librdkafka"].contains(&command),
+            ["spring", "applications", "changes", "mirror", "librdkafka", "java"].contains(&command),
         ),
+        // From this version on, Go fetches the toolchain that go.mod names.
+        ("Go 1.21", &["sh", "-c", "go env GOTOOLCHAIN | grep -q ."], command == "go"),
+        (console::NODE.0, console::NODE.1, command == "typescript"),
         ("kcat", &["kcat", "-V"], command == "applications"),
         ("make and g++, with zlib, zstd and OpenSSL", &["sh", "-c", NATIVE_PROBE], command == "librdkafka"),
     ];
@@ -165,6 +184,13 @@ pub(crate) fn lacks(command: &str, prerequisites: &[Prerequisite<'_>]) -> Result
     ensure!(env::var_os(NO_SKIP_VARIABLE).is_none(), "{NO_SKIP_VARIABLE} is set, but {missing} is missing");
     println!("{command} is skipped: it needs {missing}");
     Ok(true)
+}
+
+fn pytest(root: &Path, dir: &str, arguments: &[&str]) -> Result<Command> {
+    let mut command = Command::new(environment(root)?);
+    command.args(["-m", "pytest", "-q", "-p", "no:cacheprovider"]).args(arguments);
+    command.env("PYTHONDONTWRITEBYTECODE", "1").envs(programs()?).current_dir(root.join(dir));
+    Ok(command)
 }
 
 fn runner(root: &Path, protocol: &str, node: &Path, programs: &Path, arguments: &[&str]) -> Result<Command> {
