@@ -10,7 +10,7 @@ use prost_types::{
 use tonic_prost_build::{Builder, configure};
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 22] = [
+const FILES: [&str; 28] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
@@ -24,11 +24,17 @@ const FILES: [&str; 22] = [
     "skein/broker/v1/http.proto",
     "skein/broker/v1/backup.proto",
     "skein/broker/v1/definitions.proto",
+    "skein/broker/v1/connections.proto",
+    "skein/broker/v1/history.proto",
+    "skein/broker/v1/backlog.proto",
+    "skein/broker/v1/search.proto",
     "skein/peer/v1/peer.proto",
     "skein/peer/v1/forwarding.proto",
     "skein/peer/v1/declarations.proto",
     "skein/peer/v1/redrive.proto",
     "skein/peer/v1/links.proto",
+    "skein/peer/v1/traffic.proto",
+    "skein/peer/v1/backlog.proto",
     "skein/storage/v1/consensus.proto",
     "skein/storage/v1/storage.proto",
     "skein/storage/v1/topology.proto",

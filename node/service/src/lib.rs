@@ -17,6 +17,7 @@ pub mod meter;
 mod publish;
 mod redrive;
 mod restore;
+mod search;
 mod slot;
 mod stopping;
 pub mod subscription;
@@ -30,14 +31,14 @@ pub use skein_node_core::broker::Traffic;
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
 pub use skein_node_service_admin::ListedConnection;
 use skein_node_service_admin::{
-    AccessAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin, HealthAdmin,
-    InvitationAdmin, NodeAdmin, OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin,
-    TopicAdmin,
+    AccessAdmin, BacklogAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin,
+    HealthAdmin, HistoryAdmin, InvitationAdmin, NodeAdmin, OverviewAdmin, PolicyAdmin, QueueAdmin,
+    QueueDeclarations, SecurityAdmin, TopicAdmin,
 };
 pub use skein_node_service_base::{
     Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, GroupStats,
     NodeHandles, Origin, OverBudget, Principal, QueueStats, QueueTraffic, RequestContext, Requests,
-    Responses, RoutingTables, StreamLimit, WriteBacklog, regex,
+    Responses, RoutingTables, StreamLimit, WriteBacklog, connection_stats, regex,
 };
 use skein_node_service_base::{guard::Guard, partition::Expansion, quota::Quotas, router::Router};
 pub use skein_node_service_kafka::api as kafka;
@@ -71,6 +72,8 @@ pub struct Service {
     cluster: ClusterAdmin,
     health: HealthAdmin,
     overview: OverviewAdmin,
+    backlogs: BacklogAdmin,
+    history: HistoryAdmin,
     clients: ConnectionAdmin,
     nodes: NodeAdmin,
     invitations: InvitationAdmin,
@@ -137,7 +140,9 @@ impl Service {
             topics: TopicAdmin::new(&handles, &router),
             cluster: ClusterAdmin::new(&handles, &router, &streams),
             health: HealthAdmin::new(&handles),
-            overview: OverviewAdmin::new(&handles, &router),
+            overview: OverviewAdmin::new(&handles, &router, Arc::new(kafka.clone())),
+            backlogs: BacklogAdmin::new(&handles, &router, Arc::new(kafka.clone())),
+            history: history(&handles, &router, Arc::clone(&kafka.0)),
             clients: ConnectionAdmin::new(&handles, &router),
             nodes: NodeAdmin::new(&handles, &router),
             invitations: InvitationAdmin::new(&handles, &router),
@@ -167,6 +172,8 @@ impl Service {
             Box::pin(self.declarations.run()),
             Box::pin(self.policies.run()),
             self.kafka.run(),
+            self.history.run(),
+            self.clients.run(),
             Box::pin(self.access.reconcile(data_dir)),
         );
     }
@@ -205,4 +212,16 @@ impl Service {
     pub fn kafka(&self) -> &KafkaService {
         &self.kafka.0
     }
+}
+
+fn history(handles: &Arc<NodeHandles>, router: &Router, kafka: Arc<KafkaService>) -> HistoryAdmin {
+    HistoryAdmin::new(
+        handles,
+        router,
+        Arc::new(NativeCalls(Arc::clone(&kafka))),
+        Box::new(move |count| {
+            let kafka = Arc::clone(&kafka);
+            Box::pin(async move { kafka.groups_by_lag(count).await })
+        }),
+    )
 }

@@ -8,6 +8,7 @@ mod delivery_body;
 mod in_process;
 mod listing;
 mod login;
+mod on_call;
 mod request;
 mod status;
 
@@ -18,13 +19,14 @@ use skein_proto::{
     CLUSTER_ID_METADATA,
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
     node::{
-        Reason, access_server::AccessServer, backups_server::BackupsServer, broker_server::BrokerServer,
-        cluster_server::ClusterServer, dead_letters_server::DeadLettersServer,
-        declarations_server::DeclarationsServer, definitions_server::DefinitionsServer,
-        enrollment_server::EnrollmentServer, health_server::HealthServer,
-        invitations_server::InvitationsServer, jwt_subjects_server::JwtSubjectsServer,
-        kafka_groups_server::KafkaGroupsServer, namespaces_server::NamespacesServer,
-        queues_server::QueuesServer, topics_server::TopicsServer,
+        Reason, access_server::AccessServer, backlogs_server::BacklogsServer, backups_server::BackupsServer,
+        broker_server::BrokerServer, cluster_server::ClusterServer, connections_server::ConnectionsServer,
+        dead_letters_server::DeadLettersServer, declarations_server::DeclarationsServer,
+        definitions_server::DefinitionsServer, enrollment_server::EnrollmentServer,
+        health_server::HealthServer, history_server::HistoryServer, invitations_server::InvitationsServer,
+        jwt_subjects_server::JwtSubjectsServer, kafka_groups_server::KafkaGroupsServer,
+        namespaces_server::NamespacesServer, queues_server::QueuesServer, search_server::SearchServer,
+        topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -42,6 +44,7 @@ use self::{
     definitions::DefinitionsService,
     delivery_body::WithDeliveryBodies,
     login::WithLogin,
+    on_call::OnCallService,
 };
 pub use self::{
     admin::{ClusterService, QueuesService, TopicsService},
@@ -80,6 +83,10 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
         .add_service(checked!(JwtSubjectsServer::new(JwtSubjectsService(slot.clone()))))
         .add_service(checked!(NamespacesServer::new(NamespacesService(slot.clone()))))
+        .add_service(checked!(ConnectionsServer::new(OnCallService(slot.clone()))))
+        .add_service(checked!(BacklogsServer::new(OnCallService(slot.clone()))))
+        .add_service(checked!(HistoryServer::new(OnCallService(slot.clone()))))
+        .add_service(checked!(WithDeliveryBodies(SearchServer::new(OnCallService(slot.clone())))))
         .add_service(checked!(backups))
         .add_service(EnrollmentServer::new(EnrollmentService(slot.clone())))
 }

@@ -9,7 +9,10 @@ use prost_reflect::DynamicMessage;
 use skein_node_service::{Charge, Charged, ErrorKind, RequestContext, browse_page};
 use skein_proto::{
     limits::RESPONSE_BYTES_MAX,
-    node::{BrowsePageRequest, Reason, ReceiveRequest, RedriveCall, RedriveProgress, RedriveResult},
+    node::{
+        BrowsePageRequest, Reason, ReceiveRequest, RedriveCall, RedriveProgress, RedriveResult,
+        SearchMessagesRequest,
+    },
 };
 use tokio::time;
 
@@ -78,6 +81,11 @@ impl Call<'_> {
             Action::Receive => {
                 let receiving = service.receive(&context, ReceiveRequest::decode(request)?);
                 let Charged { response, charge } = Box::pin(receiving).await?;
+                (response.encode_to_vec().into(), charge)
+            }
+            Action::Search => {
+                let searching = service.search_messages(&context, SearchMessagesRequest::decode(request)?);
+                let Charged { response, charge } = searching.await?;
                 (response.encode_to_vec().into(), charge)
             }
             Action::Call(_) | Action::Publish | Action::PublishToTopic => {

@@ -9,6 +9,7 @@ use skein_node_service::browse_page::Page;
 use skein_proto::broker::{Death, Message, ReceivedMessage};
 
 use super::{
+    arguments,
     failure::Failure,
     from_json::{self, must_be},
     to_json::{bytes, object},
@@ -31,7 +32,7 @@ pub(super) const PLAIN_KEYS: [&str; 12] = [
 ];
 
 /// The keys that tell where and how a message was read. Publishing ignores them.
-const READ_KEYS: [&str; 9] = [
+const READ_KEYS: [&str; 10] = [
     "offset",
     "published_at_ms",
     "partition",
@@ -41,6 +42,7 @@ const READ_KEYS: [&str; 9] = [
     "topic",
     "deaths",
     "kafka_timestamp_ms",
+    "amqp",
 ];
 
 pub(super) fn read(
@@ -84,6 +86,7 @@ pub(super) fn write(received: ReceivedMessage, parked_at_ms: u64) -> Json {
     let ReceivedMessage { offset, attempt, published_at_ms, lease_token, message, partition } = received;
     let message = message.unwrap_or_default();
     let provenance = gateway::provenance(&message);
+    let amqp = skein_amqp::arguments::from_properties(&message.amqp_properties);
     let headers = message.headers.iter().map(|(name, value)| (name.as_str(), bytes(value)));
     let optional = [
         ("key", bytes(&message.key)),
@@ -99,6 +102,7 @@ pub(super) fn write(received: ReceivedMessage, parked_at_ms: u64) -> Json {
         ("tombstone", message.tombstone.into()),
         ("topic", message.topic.into()),
         ("deaths", message.deaths.into_iter().map(death).collect()),
+        ("amqp", amqp.as_ref().map(arguments::write).into()),
         ("amqp_properties", provenance.amqp_properties.map(|properties| properties.to_string()).into()),
         ("kafka_record", provenance.kafka.map(|record| record.to_string()).into()),
         ("attempt", attempt.into()),

@@ -28,6 +28,7 @@ pub(super) enum Action {
     PublishToTopic,
     Receive,
     Browse,
+    Search,
     Redrive,
 }
 
@@ -38,6 +39,7 @@ pub(super) const ROUTES: &[Route] = &[
     Route { method: "POST", path: "/queues/{queue}/messages", action: Action::Publish },
     Route { method: "POST", path: "/topics/{queue}/messages", action: Action::PublishToTopic },
     Route { method: "GET", path: "/queues/{queue}/messages", action: Action::Browse },
+    Route { method: "GET", path: "/queues/{queue}/search", action: Action::Search },
     Route { method: "POST", path: "/queues/{queue}/groups/{group}/receive", action: Action::Receive },
     Route { method: "POST", path: "/queues/{queue}/redrive", action: Action::Redrive },
     call("POST", "/queues/{queue}/groups/{group}/settle", "Broker/Settle"),
@@ -80,6 +82,12 @@ pub(super) const ROUTES: &[Route] = &[
     call("POST", "/cluster/feature-level/raise", "Cluster/RaiseFeatureLevel"),
     call("GET", "/overview", "Cluster/GetOverview"),
     call("GET", "/connections", "Cluster/ListConnections"),
+    call("GET", "/connections/traffic", "Connections/ListConnectionTraffic"),
+    call("POST", "/connections/{id}/close", "Connections/CloseConnection"),
+    call("GET", "/backlogs", "Backlogs/ListBacklogs"),
+    call("POST", "/kafka-groups/{name}/seek", "Backlogs/ResetKafkaGroup"),
+    call("GET", "/history", "History/GetHistory"),
+    call("GET", "/cluster/events", "History/ListEvents"),
     call("POST", "/nodes", "Cluster/AddNode"),
     call("PATCH", "/nodes/{node_id}", "Cluster/DrainNode"),
     call("DELETE", "/nodes/{node_id}", "Cluster/RemoveNode"),
@@ -142,6 +150,7 @@ impl Route {
             Action::Call(rpc) => Some(schema::method(rpc)),
             Action::Publish | Action::PublishToTopic => Some(schema::method("Broker/Send")),
             Action::Receive => Some(schema::method("Broker/Receive")),
+            Action::Search => Some(schema::method("Search/SearchMessages")),
             Action::Browse | Action::Redrive => None,
         }
     }

@@ -15,10 +15,14 @@ mod window;
 use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
 pub use skein_proto::peer::{
     AllocateProducerIdsRequest, AllocateProducerIdsResponse, ChangeQueuesRequest, ChangeQueuesResponse,
-    CheckCaKeyRequest, CheckCaKeyResponse, NewQueue, NodeOverviewRequest, ProposeAccessRequest,
-    ProposeAccessResponse, ProposeRestoreRequest, ProposeRestoreResponse, PublishSharesRequest, QueueShare,
-    QueueToDelete, QueueUse, RecordEnrollmentRequest, RecordEnrollmentResponse, RedriveRoundRequest,
-    RedriveRoundResponse, SendToGroupRequest, UseQueueRequest, UseQueueResponse,
+    CheckCaKeyRequest, CheckCaKeyResponse, FindOffsetRequest, FindOffsetResponse, KafkaCommit, KafkaReader,
+    KafkaReadersRequest, KafkaReadersResponse, NativeGroupBacklog, NewQueue, NodeConnectionsRequest,
+    NodeHistoryRequest, NodeOverviewRequest, NodeReadingRequest, NodeReadingResponse, PartitionBacklog,
+    ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest, ProposeRestoreResponse,
+    PublishSharesRequest, QueueBoundsResponse, QueueShare, QueueToDelete, QueueUse, RecordEnrollmentRequest,
+    RecordEnrollmentResponse, RedriveRoundRequest, RedriveRoundResponse, SendToGroupRequest, SeriesName,
+    SeriesReading, ShardBacklogsRequest, ShardBacklogsResponse, ShardReading, UseQueueRequest,
+    UseQueueResponse,
 };
 
 pub use self::{

@@ -6,6 +6,7 @@
 )]
 
 pub(crate) mod access;
+mod backlogs;
 pub mod catalog_writer;
 mod client_connections;
 mod cluster;
@@ -17,7 +18,9 @@ mod every_node;
 mod group_waits;
 pub(crate) mod groups;
 mod health;
+mod history;
 mod invitations;
+mod kafka_readers;
 mod member_hosts;
 mod node_refusals;
 mod nodes;
@@ -32,6 +35,7 @@ pub(crate) mod topics;
 pub(crate) use self::scratch_catalog::ScratchCatalog;
 pub use self::{
     access::{AccessAdmin, describe_user},
+    backlogs::BacklogAdmin,
     client_connections::{ConnectionAdmin, ListedConnection},
     cluster::ClusterAdmin,
     declarations::QueueDeclarations,
@@ -39,7 +43,9 @@ pub use self::{
     enrollment::EnrollmentAdmin,
     groups::GroupAdmin,
     health::HealthAdmin,
+    history::HistoryAdmin,
     invitations::InvitationAdmin,
+    kafka_readers::KafkaReaders,
     nodes::NodeAdmin,
     overview::OverviewAdmin,
     policies::PolicyAdmin,

@@ -5,9 +5,9 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFutu
 use prost::Message;
 use skein_node_env::tasks;
 use skein_node_peer::forward::{
-    AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest, CheckCaKeyRequest,
-    ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest, ProposeRestoreRequest,
-    RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
+    self, AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest,
+    CheckCaKeyRequest, ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest,
+    ProposeRestoreRequest, RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
 };
 use skein_node_service_base::{
     Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, errors,
@@ -132,9 +132,9 @@ impl<'a> ForwardedCall<'a> {
 
     fn start_unary(self, method: &str, request: Bytes) -> Result<CallFuture<'a>, Error> {
         macro_rules! dispatch {
-            ($($request:ident => $part:ident.$call:ident,)*) => {
+            ($($request:ty => $part:ident.$call:ident,)*) => {
                 match method {
-                    $(node::$request::METHOD => {
+                    $(<$request>::METHOD => {
                         Ok(self.unary(self.service.$part.$call(self.context, decode(request)?)))
                     })*
                     _ => self.start_from_table(method, request),
@@ -142,15 +142,21 @@ impl<'a> ForwardedCall<'a> {
             };
         }
         dispatch! {
-            QueueEndsRequest => kafka.queue_ends,
-            ShardKafkaGroupsRequest => kafka.groups_of_shard,
-            SendRequest => publishing.send,
-            ListQueuesRequest => queues.list,
-            DeclareTopicRequest => topics.declare,
-            RemoveTopicRequest => topics.remove,
-            DeclareBindingRequest => topics.declare_binding,
-            RemoveBindingRequest => topics.remove_binding,
-            ShardUsageRequest => quotas.shard_usage,
+            node::QueueEndsRequest => kafka.queue_ends,
+            node::ShardKafkaGroupsRequest => kafka.groups_of_shard,
+            node::SendRequest => publishing.send,
+            node::ListQueuesRequest => queues.list,
+            node::DeclareTopicRequest => topics.declare,
+            node::RemoveTopicRequest => topics.remove,
+            node::DeclareBindingRequest => topics.declare_binding,
+            node::RemoveBindingRequest => topics.remove_binding,
+            node::ShardUsageRequest => quotas.shard_usage,
+            forward::NodeConnectionsRequest => clients.traffic_of_node,
+            forward::NodeHistoryRequest => history.of_node,
+            forward::NodeReadingRequest => history.reading,
+            forward::FindOffsetRequest => kafka.find_offset,
+            forward::KafkaReadersRequest => kafka.readers,
+            forward::ShardBacklogsRequest => backlogs.of_shard,
         }
     }
 

@@ -61,6 +61,9 @@ unary_calls! {
     list_policies(ListPoliciesRequest) -> ListPoliciesResponse = policies.list;
     get_health(GetHealthRequest) -> GetHealthResponse = health.get;
     get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
+    get_history(GetHistoryRequest) -> GetHistoryResponse = history.get;
+    list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse = backlogs.list;
+    list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse = clients.list_traffic;
     list_invitations(ListInvitationsRequest) -> ListInvitationsResponse = invitations.list;
     get_user(GetUserRequest) -> GetUserResponse = access.get_user;
     list_users(ListUsersRequest) -> ListUsersResponse = access.list_users;
@@ -99,6 +102,8 @@ forwarded_calls! {
 
     get_cluster(GetClusterRequest) -> GetClusterResponse = cluster.get;
     list_connections(ListConnectionsRequest) -> ListConnectionsResponse = clients.list;
+    disconnect_client(CloseConnectionRequest) -> CloseConnectionResponse = clients.close;
+    list_events(ListEventsRequest) -> ListEventsResponse = history.events;
     transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;
     add_node(AddNodeRequest) -> AddNodeResponse = invitations.add;
     invite_node(InviteNodeRequest) -> AddNodeResponse = invitations.invite;
@@ -131,6 +136,7 @@ forwarded_calls! {
 
     get_kafka_group(GetKafkaGroupRequest) -> GetKafkaGroupResponse = kafka.get_group;
     delete_kafka_group(DeleteKafkaGroupRequest) -> DeleteKafkaGroupResponse = kafka.delete_group;
+    reset_kafka_group(ResetKafkaGroupRequest) -> ResetKafkaGroupResponse = kafka.reset_group;
 }
 
 /// Defines the listings of a namespace. Each listing's handler omits the items that the caller may not see.

@@ -85,7 +85,10 @@ calls! {
     "KafkaGroups/GetKafkaGroup": GetKafkaGroupRequest => GetKafkaGroupResponse;
     "KafkaGroups/DeleteKafkaGroup": DeleteKafkaGroupRequest => DeleteKafkaGroupResponse;
     "KafkaGroups/ShardKafkaGroups": ShardKafkaGroupsRequest => ListKafkaGroupsResponse;
-    "KafkaGroups/QueueEnds": QueueEndsRequest => QueueEndsResponse;
+    "KafkaGroups/QueueEnds": QueueEndsRequest => QueueBoundsResponse;
+    "Backlogs/ResetKafkaGroup": ResetKafkaGroupRequest => ResetKafkaGroupResponse;
+    "Connections/CloseConnection": CloseConnectionRequest => CloseConnectionResponse;
+    "History/ListEvents": ListEventsRequest => ListEventsResponse;
     "Backups/PrepareBackup": PrepareBackupRequest => PrepareBackupResponse;
     "Access/GetSecurity": GetSecurityRequest => GetSecurityResponse;
     "Cluster/GetCluster": GetClusterRequest => GetClusterResponse;
@@ -122,6 +125,12 @@ calls! {
     "Enrollment/Record": RecordEnrollmentRequest => RecordEnrollmentResponse;
     "Enrollment/CheckCaKey": CheckCaKeyRequest => CheckCaKeyResponse;
     "Cluster/NodeOverview": NodeOverviewRequest => GetOverviewResponse;
+    "Connections/NodeConnections": NodeConnectionsRequest => ListConnectionTrafficResponse;
+    "History/NodeHistory": NodeHistoryRequest => GetHistoryResponse;
+    "History/NodeReading": NodeReadingRequest => NodeReadingResponse;
+    "Backlogs/FindOffset": FindOffsetRequest => FindOffsetResponse by queue;
+    "Backlogs/KafkaReaders": KafkaReadersRequest => KafkaReadersResponse;
+    "Backlogs/ShardBacklogs": ShardBacklogsRequest => ShardBacklogsResponse;
     "Declarations/UseQueue": UseQueueRequest => UseQueueResponse;
     "Declarations/ChangeQueues": ChangeQueuesRequest => ChangeQueuesResponse;
     "DeadLetters/Round": RedriveRoundRequest => RedriveRoundResponse;

@@ -99,6 +99,10 @@ rules! {
     ListKafkaGroupsRequest |list| optional(&[Describe], &mut list.queue).or(Some(Use::Other(Requirement::Namespace)));
     GetKafkaGroupRequest |get| [Use::KafkaGroup(&[Describe], &mut get.name)];
     DeleteKafkaGroupRequest changes |delete| [Use::KafkaGroup(&[Configure], &mut delete.name)];
+    ResetKafkaGroupRequest changes |reset| {
+        [Use::KafkaGroup(&[Consume], &mut reset.name), Use::Queue(&[Consume], &mut reset.queue)]
+    };
+    ListBacklogsRequest |list| optional(&[Describe], &mut list.queue).or(Some(Use::Other(Requirement::Namespace)));
 
     CreateTopicRequest changes |create| with_alternate(&mut create.name, &mut create.alternate_queue);
     UpdateTopicRequest changes |update| with_alternate(&mut update.name, &mut update.alternate_queue);
@@ -109,6 +113,9 @@ rules! {
     UnbindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
 
     GetOverviewRequest |_get| [Use::Other(Requirement::Namespace)];
+    // Its handler qualifies the names, and has no points for those that the caller may not describe.
+    GetHistoryRequest |_get| [Use::Other(Requirement::Namespace)];
+    CloseConnectionRequest changes |_close| [ADMIN];
     TransferLeaderRequest changes |_transfer| [ADMIN];
     AddNodeRequest changes |_add| [ADMIN];
     InviteNodeRequest changes |_invite| [ADMIN];
@@ -181,8 +188,10 @@ diagnostics! {
     node::GetClusterRequest => None;
     node::WatchClusterRequest => None;
     node::GetHealthRequest => None;
+    node::ListEventsRequest => None;
     node::GetSecurityRequest => Monitor;
     node::ListConnectionsRequest => Monitor;
+    node::ListConnectionTrafficRequest => Monitor;
     node::ListInvitationsRequest => Monitor;
     Scrape => Monitor;
 }

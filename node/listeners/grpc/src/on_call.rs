@@ -1,0 +1,56 @@
+//! The gRPC services for incidents: connections, backlogs, search and history.
+
+use futures::{StreamExt as _, stream};
+use skein_node_service::ServiceSlot;
+use skein_proto::node::{
+    self, backlogs_server::Backlogs, connections_server::Connections, history_server::History,
+    search_server::Search,
+};
+use tonic::{Request, Response, Status};
+
+use super::{admin::unary_calls, delivery_body::BodySlot, request::context_of};
+
+/// Implements all four services.
+pub(super) struct OnCallService(pub ServiceSlot);
+
+unary_calls! {
+    Connections for OnCallService {
+        list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse;
+    }
+
+    async fn close_connection(
+        &self,
+        mut request: Request<node::CloseConnectionRequest>,
+    ) -> Result<Response<node::CloseConnectionResponse>, Status> {
+        let context = context_of(&mut request)?;
+        Ok(Response::new(self.0.service()?.disconnect_client(&context, request.into_inner()).await?))
+    }
+}
+
+unary_calls! {
+    Backlogs for OnCallService {
+        list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse;
+        reset_kafka_group(ResetKafkaGroupRequest) -> ResetKafkaGroupResponse;
+    }
+}
+
+unary_calls! {
+    History for OnCallService {
+        get_history(GetHistoryRequest) -> GetHistoryResponse;
+        list_events(ListEventsRequest) -> ListEventsResponse;
+    }
+}
+
+#[tonic::async_trait]
+impl Search for OnCallService {
+    async fn search_messages(
+        &self,
+        mut request: Request<node::SearchMessagesRequest>,
+    ) -> Result<Response<node::SearchMessagesResponse>, Status> {
+        let (context, body) = (context_of(&mut request)?, BodySlot::of(&request));
+        let found = self.0.service()?.search_messages(&context, request.into_inner()).await?;
+        let Some(body) = body else { return Ok(Response::new(found.response)) };
+        body.fill(stream::iter([Ok(found)]).boxed());
+        Ok(Response::new(node::SearchMessagesResponse::default()))
+    }
+}
