@@ -1,6 +1,6 @@
 //! Declares queues, topics and bindings as AMQP does, and manages the policies that apply to them.
 
-mod arguments;
+pub(crate) mod arguments;
 mod types;
 
 use skein_proto::{

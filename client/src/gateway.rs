@@ -1,4 +1,4 @@
-//! What a node's HTTP API must do exactly as this library does. Not for applications: it may change in any release.
+//! Conversions that the HTTP API and the command line share with this library. Not for applications: they may change.
 
 mod redrive;
 
@@ -9,6 +9,7 @@ pub use self::redrive::{Revived, is_dead_letter, revive, shared_producer, sole_p
 use crate::{
     filter::Filter,
     message::{Message, Provenance},
+    position::Position,
 };
 
 /// Converts a filter to the schema's.
@@ -21,6 +22,20 @@ pub fn filter_to_wire(filter: Filter) -> broker::Filter {
 #[must_use]
 pub fn filter_from_wire(wire: broker::Filter) -> Option<Filter> {
     Filter::from_wire(wire)
+}
+
+/// Converts a position to the schema's.
+#[must_use]
+pub fn position_to_wire(position: Position) -> broker::Position {
+    position.into_wire()
+}
+
+/// Returns the AMQP properties of a message by name, if it has any.
+#[cfg(feature = "cli")]
+#[must_use]
+pub fn amqp_properties(provenance: &Provenance) -> Option<crate::Arguments> {
+    let wire = skein_amqp::arguments::from_properties(&provenance.amqp_properties.as_ref()?.encoded)?;
+    Some(crate::declarations::arguments::from_wire(Some(wire))).filter(|properties| !properties.is_empty())
 }
 
 /// Returns the provenance of a message.

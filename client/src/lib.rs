@@ -56,6 +56,7 @@ mod kafka_groups;
 mod long_poll;
 mod message;
 mod nodes;
+mod on_call;
 mod options;
 mod outcome;
 mod overview;
@@ -124,7 +125,7 @@ pub use crate::{
     producer::{Confirm, Producer, ProducerBuilder, TrySendError},
     queues::{CreateOptions, Group, GroupConsumer, Queue},
     redrive::{DeadLetterReason, REDRIVE_GROUP, RedriveOptions, RedriveProgress},
-    request::Requester,
+    request::{ErrorReply, Requester},
     serve::{HandlerError, SERVER_GROUP},
     settings::{Compaction, DeadLetterRoute, Overflow, QueueSettings, QueueUpdate, Retention, Setting},
     tls::{Tls, TlsError},

@@ -54,7 +54,7 @@ pub(super) fn to_wire(arguments: Arguments) -> broker::Arguments {
     }
 }
 
-pub(super) fn from_wire(wire: Option<broker::Arguments>) -> Arguments {
+pub(crate) fn from_wire(wire: Option<broker::Arguments>) -> Arguments {
     wire.unwrap_or_default().values.into_iter().map(|(name, value)| (name, value_from_wire(value))).collect()
 }
 

@@ -54,7 +54,7 @@ pub struct Death {
 /// headers. They can be written as text, and parsed again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AmqpProperties {
-    encoded: Bytes,
+    pub(crate) encoded: Bytes,
     /// Of the fields that repeat the properties, as they were received.
     fingerprint: u64,
 }

@@ -4,6 +4,7 @@
 //! there before it carries a call, and is never dialled again: the pool opens a new one, which asks again.
 
 use std::{
+    env,
     error::Error,
     future::poll_fn,
     pin::Pin,
@@ -223,12 +224,22 @@ fn endpoint(address: &str, has_tls: bool) -> Option<Endpoint> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .ok()?
         .origin(format!("{scheme}://{address}").parse().ok()?)
+        .user_agent(user_agent())
+        .ok()?
         .initial_stream_window_size(limits::STREAM_WINDOW_BYTES)
         .initial_connection_window_size(limits::CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
     Some(endpoint)
+}
+
+/// Names the program and this library, for the list of connections. tonic appends its own name.
+fn user_agent() -> String {
+    let path = env::current_exe().unwrap_or_default();
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let program = name.replace(|c: char| !c.is_ascii_graphic(), "_");
+    format!("{program} skein-rust/{}", env!("CARGO_PKG_VERSION")).trim_start().to_owned()
 }
 
 /// A connector that keeps a channel from reconnecting by itself.

@@ -1,0 +1,58 @@
+//! The calls for incidents. Few programs need them, so they take and return the messages of the schema.
+
+use skein_proto::{
+    broker::{
+        self, Reason, backlogs_client::BacklogsClient, connections_client::ConnectionsClient,
+        history_client::HistoryClient, search_client::SearchClient,
+    },
+    limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
+};
+use tonic::Code;
+
+use crate::{
+    client::{Client, Repeat},
+    error::{Cause, Error},
+};
+
+macro_rules! calls {
+    ($($(#[$doc:meta])* $stub:ident.$method:ident($request:ident) -> $response:ident, $repeat:ident;)*) => {
+        impl Client {$(
+            $(#[$doc])*
+            ///
+            /// # Errors
+            /// When the cluster refuses or does not answer; with [`Reason::NodeTooOld`] if a node lacks the call.
+            pub async fn $method(&self, request: &broker::$request) -> Result<broker::$response, Error> {
+                let answer = self.call(Repeat::$repeat, None, |channel| async move {
+                    let mut stub = $stub::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
+                    stub.$method(request.clone()).await
+                });
+                answer.await.map_err(explain_unimplemented)
+            }
+        )*}
+    };
+}
+
+calls! {
+    /// Lists the busiest connections with their rates and queues. Needs the role monitor or admin.
+    ConnectionsClient.list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse, Reads;
+    /// Closes a client's connection to any node. Needs the role admin.
+    ConnectionsClient.close_connection(CloseConnectionRequest) -> CloseConnectionResponse, IfNotDone;
+    /// Lists one page of queues with their unread messages and their groups of all protocols.
+    BacklogsClient.list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse, Reads;
+    /// Sets the committed offsets of a Kafka group that has no members.
+    BacklogsClient.reset_kafka_group(ResetKafkaGroupRequest) -> ResetKafkaGroupResponse, IfNotDone;
+    /// Scans the next part of a queue. Repeat the call with the response's cursor while `more` is true.
+    SearchClient.search_messages(SearchMessagesRequest) -> SearchMessagesResponse, Reads;
+    /// Returns the last hour's rates and depths of the namespace, a queue or a group.
+    HistoryClient.get_history(GetHistoryRequest) -> GetHistoryResponse, Reads;
+    /// Lists what has happened to nodes, links and leaders in the last hour.
+    HistoryClient.list_events(ListEventsRequest) -> ListEventsResponse, Reads;
+}
+
+fn explain_unimplemented(error: Error) -> Error {
+    if error.cause().code != Code::Unimplemented {
+        return error;
+    }
+    let sentence = "a node runs an older release, which cannot do this; upgrade every node";
+    Error::NotAccepted(Cause::new(Code::Unimplemented, Reason::NodeTooOld, sentence))
+}
