@@ -45,8 +45,22 @@ pub(crate) fn to_json(arguments: &Arguments) -> Value {
 /// Formats the flags of a declaration that are set, and its arguments.
 pub(crate) fn declaration_text(flags: &[(&str, bool)], arguments: &Arguments) -> String {
     let set = flags.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| (*name).to_owned());
-    let arguments = (!arguments.is_empty()).then(|| to_json(arguments).to_string());
+    let arguments = (!arguments.is_empty()).then(|| to_text(arguments));
     set.chain(arguments).collect::<Vec<_>>().join(", ")
+}
+
+/// Formats arguments as `NAME=VALUE`. Text is quoted unless it is one word that `--argument` reads as text.
+pub(crate) fn to_text(arguments: &Arguments) -> String {
+    let is_word = |text: &str| {
+        !text.is_empty()
+            && !text.contains(char::is_whitespace)
+            && serde_json::from_str::<Value>(text).is_err()
+    };
+    let pairs = arguments.iter().map(|(name, value)| match to_value(value) {
+        Value::String(text) if is_word(&text) => format!("{name}={text}"),
+        value => format!("{name}={value}"),
+    });
+    pairs.collect::<Vec<_>>().join(" ")
 }
 
 fn from_value(value: &Value) -> Argument {
@@ -78,6 +92,12 @@ fn to_value(argument: &Argument) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn arguments_are_shown_as_they_are_written() {
+        let written = r#"a=quorum b=7 c="7" d="" e=[1,"x"]"#;
+        assert_eq!(to_text(&written.split(' ').map(|pair| argument(pair).unwrap()).collect()), written);
+    }
 
     #[test]
     fn a_value_is_json_or_else_text() {

@@ -1,12 +1,14 @@
 //! Words the question that a person is asked before a command destroys something.
 
 use skein_client::{Client, NodeId, Position, Queue, Reason, Retention};
+use skein_proto::broker::ResetKafkaGroupRequest;
 
 use crate::{
     Command,
     cluster::{ClusterCommand, last_holder_warning, tolerance},
+    connections::{self, ConnectionsArgs, ConnectionsCommand},
     group::GroupCommand,
-    kafka_group::KafkaGroupCommand,
+    kafka_group::{self, KafkaGroupCommand},
     namespace::NamespaceCommand,
     permission::PermissionCommand,
     policy::{self, PolicyCommand},
@@ -32,8 +34,13 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
             };
             format!("Delete group {group:?} of {queue:?}{unacked}?")
         }
-        Command::Group(GroupCommand::Seek { queue, group, .. }) => {
-            format!("Move group {group:?} of {queue:?}? Messages that it skips count as acked.")
+        Command::Group(GroupCommand::Seek { queue, group, to, place, kafka }) => {
+            about_seek(client, queue, group, place.position_or(*to), *kafka).await
+        }
+        Command::Connections(ConnectionsArgs {
+            command: Some(ConnectionsCommand::Close { id, .. }), ..
+        }) => {
+            format!("Close connection {}?", connections::named(client, id).await)
         }
         Command::Group(GroupCommand::Update { queue, group, filter: Some(_), .. }) => {
             let found = deleting_acked(client, queue).await?;
@@ -81,6 +88,29 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         }
         _ => return None,
     })
+}
+
+async fn about_seek(
+    client: &Client,
+    queue: &str,
+    group: &str,
+    position: Position,
+    mut is_kafka: bool,
+) -> String {
+    if !is_kafka && let Ok(found) = client.get_queue(queue).await {
+        is_kafka = kafka_group::is_meant(client, &found, group).await;
+    }
+    if !is_kafka {
+        return format!("Move group {group:?} of {queue:?}? Messages that it skips count as acked.");
+    }
+    let request =
+        ResetKafkaGroupRequest { dry_run: true, ..kafka_group::seek_request(queue, group, position) };
+    let outcome = client.reset_kafka_group(&request).await.map(|planned| {
+        let lag: u64 =
+            planned.offsets.iter().map(|reset| reset.end_offset.saturating_sub(reset.offset)).sum();
+        format!(" Its lag there will be {lag}.")
+    });
+    format!("Replace the offsets of Kafka group {group:?} in {queue:?}?{}", outcome.unwrap_or_default())
 }
 
 async fn about_queue(client: &Client, command: &QueueCommand) -> Option<String> {

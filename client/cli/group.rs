@@ -1,14 +1,17 @@
 //! `skein group`: create, update, seek, list, show, delete.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::bail;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 use skein_client::{Client, Filter, GroupConsumer, Offset, Position};
+use skein_proto::broker::ListBacklogsRequest;
 
 use crate::{
-    args, kafka_group,
+    args, backlog,
+    connections::GroupConnections,
+    kafka_group,
     output::{Output, table},
     queue::{group_table, group_value, parked_note},
     waits::{wait_sentence, wait_value},
@@ -29,7 +32,9 @@ const SEEK_EXAMPLES: &str = "\
 Examples:
   skein group seek orders mail --to next        skip all existing messages
   skein group seek orders mail --time 10m       read the last ten minutes again
-  skein group seek orders mail --offset 4711";
+  skein group seek orders mail --offset 4711
+
+A Kafka group is moved in the same way, once its members have stopped.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
@@ -81,11 +86,20 @@ pub(crate) enum GroupCommand {
         to: Option<Start>,
         #[command(flatten)]
         place: PositionArgs,
+        /// Move the Kafka group of this name, even if the queue has a group of its own with the same name.
+        #[arg(long)]
+        kafka: bool,
     },
-    /// List the consumer groups of a queue, and the Kafka consumer groups that read it.
+    /// List consumer groups, including those of Kafka clients, and say which are stuck.
     List {
-        /// The queue.
-        queue: String,
+        /// The queue [default: all queues, with fewer details]
+        queue: Option<String>,
+        /// List only the groups that are stuck.
+        #[arg(long)]
+        stuck: bool,
+        /// How long consumers may go without an ack or a commit, while messages wait, before their group is stuck.
+        #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = args::duration)]
+        stuck_after: Duration,
     },
     /// Show the progress of a consumer group, its consumers, and why its messages wait.
     Show {
@@ -166,18 +180,33 @@ pub(crate) async fn run(client: &Client, command: GroupCommand, output: &Output)
             let updated = client.set_filter(&queue, &group, filter).await?;
             output.result(&group_value(&updated), || format!("updated {group} of {queue}"))?;
         }
-        GroupCommand::Seek { queue, group, to, place } => {
-            let is_partitioned = client.get_queue(&queue).await?.is_partitioned();
+        GroupCommand::Seek { queue, group, to, place, kafka } => {
+            let found = client.get_queue(&queue).await?;
+            if kafka || kafka_group::is_meant(client, &found, &group).await {
+                let request = kafka_group::seek_request(&queue, &group, place.position_or(to));
+                return kafka_group::seek(client, &request, output).await;
+            }
             let offset = client.seek_group(&queue, &group, place.position_or(to)).await?;
             // Each partition has its own offset.
-            let offset = (!is_partitioned).then_some(offset.get());
+            let offset = (!found.is_partitioned()).then_some(offset.get());
             let value = json!({ "queue": queue, "group": group, "offset": offset });
             output.result(&value, || match offset {
                 Some(offset) => format!("{group} of {queue} goes on at offset {offset}"),
                 None => format!("moved {group} in all partitions of {queue}"),
             })?;
         }
-        GroupCommand::List { queue } => list(client, &queue, output).await?,
+        GroupCommand::List { queue, stuck, stuck_after } => {
+            let request = ListBacklogsRequest {
+                queue: queue.clone().unwrap_or_default(),
+                // On the wire, 0 stands for the default.
+                stuck_after_ms: u64::try_from(stuck_after.as_millis())?.max(1),
+                ..Default::default()
+            };
+            match queue {
+                Some(queue) if !stuck => list(client, &queue, request, output).await?,
+                _ => backlog::list_groups(client, request, stuck, output).await?,
+            }
+        }
         GroupCommand::Show { queue, group } => show(client, &queue, &group, output).await?,
         GroupCommand::Delete { queue, group } => {
             client.delete_group(&queue, &group).await?;
@@ -188,32 +217,56 @@ pub(crate) async fn run(client: &Client, command: GroupCommand, output: &Output)
     Ok(())
 }
 
-async fn list(client: &Client, queue: &str, output: &Output) -> anyhow::Result<()> {
+async fn list(
+    client: &Client,
+    queue: &str,
+    request: ListBacklogsRequest,
+    output: &Output,
+) -> anyhow::Result<()> {
     let described = client.get_queue(queue).await?;
     let (is_partitioned, groups) = (described.is_partitioned(), described.groups);
-    let of_kafka = kafka_group::of_queue(client, queue).await;
+    let (of_kafka, backlogs) =
+        tokio::join!(kafka_group::of_queue(client, queue), backlog::if_known(client, request));
     let of_kafka = of_kafka.as_deref();
     if of_kafka.is_none() && output.is_json() {
         output.note(kafka_group::NOT_KNOWN);
     }
     let kafka_values = of_kafka.unwrap_or_default().iter().map(kafka_group::group_value);
-    let values: Vec<_> = groups.iter().map(group_value).chain(kafka_values).collect();
-    Ok(output.list(&values, Value::clone, || {
+    let mut values: Vec<_> = groups.iter().map(group_value).chain(kafka_values).collect();
+    let mut sentences = Vec::new();
+    for group in backlogs.values().flat_map(|queue| &queue.groups) {
+        if let Some(value) = values.iter_mut().find(|value| value[backlog::name_key(group)] == group.name) {
+            value["stuck"] = backlog::stuck_word(group).into();
+        }
+        let name = backlog::label(&group.name, group.kafka);
+        sentences.extend(backlog::stuck_text(group).map(|why| format!("{name} is stuck: {why}")));
+    }
+    output.list(&values, Value::clone, || {
         group_table(&groups, is_partitioned) + &kafka_group::beside(of_kafka)
-    })?)
+    })?;
+    if !output.is_json() {
+        sentences.iter().for_each(|sentence| output.note(sentence));
+    }
+    Ok(())
 }
 
 async fn show(client: &Client, queue: &str, group: &str, output: &Output) -> anyhow::Result<()> {
     let group = client.get_group(queue, group).await?;
     let is_partitioned = client.get_queue(queue).await.is_ok_and(|queue| queue.is_partitioned());
+    let connections = match group.consumers.is_empty() {
+        true => GroupConnections::default(),
+        false => GroupConnections::find(client, queue, &group.name).await,
+    };
     let mut value = group_value(&group);
-    value["consumers"] = group.consumers.iter().map(consumer_value).collect();
+    value["consumers"] =
+        group.consumers.iter().map(|consumer| consumer_value(consumer, &connections)).collect();
     value["delivery_waits"] = group.waits.iter().map(wait_value).collect();
     let sentences: Vec<_> = group.waits.iter().map(wait_sentence).collect();
     let is_terminal = output.terminal_size().is_some();
     output.result(&value, || {
         let groups = std::slice::from_ref(&group);
-        let mut text = group_table(groups, is_partitioned) + &consumer_table(&group.consumers, is_terminal);
+        let mut text = group_table(groups, is_partitioned)
+            + &consumer_table(&group.consumers, &connections, is_terminal);
         if is_terminal && !sentences.is_empty() {
             text = format!("{text}\n\n{}", sentences.join("\n"));
         }
@@ -226,7 +279,7 @@ async fn show(client: &Client, queue: &str, group: &str, output: &Output) -> any
     Ok(())
 }
 
-fn consumer_value(consumer: &GroupConsumer) -> Value {
+fn consumer_value(consumer: &GroupConsumer, connections: &GroupConnections) -> Value {
     json!({
         "consumer": consumer.name,
         "leased_count": consumer.leased_count,
@@ -235,22 +288,23 @@ fn consumer_value(consumer: &GroupConsumer) -> Value {
         "credit_bytes": consumer.credit_bytes,
         "priority": consumer.priority,
         "standby": consumer.is_standby,
+        "connections": connections.ids(&consumer.name),
     })
 }
 
 /// Formats a table with one row for each consumer, behind an empty line; nothing if there are none.
-fn consumer_table(consumers: &[GroupConsumer], with_credit: bool) -> String {
+fn consumer_table(consumers: &[GroupConsumer], connections: &GroupConnections, is_terminal: bool) -> String {
     if consumers.is_empty() {
         return String::new();
     }
-    let heading = ["CONSUMER", "LEASED", "PRIORITY", "CREDIT"].map(str::to_owned);
+    let heading = ["CONSUMER", "LEASED", "PRIORITY", "CREDIT", "CONNECTION"].map(str::to_owned);
     let rows = consumers.iter().map(
         |GroupConsumer { name, leased_count, priority, credit_count, is_standby, .. }| {
             let credit = format!("{credit_count}{}", if *is_standby { " (standby)" } else { "" });
-            [name.clone(), leased_count.to_string(), priority.to_string(), credit]
+            [name.clone(), leased_count.to_string(), priority.to_string(), credit, connections.text(name)]
         },
     );
-    let columns = if with_credit { 4 } else { 3 };
+    let columns = if is_terminal { 5 } else { 3 };
     let rows: Vec<_> = [heading].into_iter().chain(rows).map(|row| row[..columns].to_vec()).collect();
     format!("\n\n{}", table(&rows))
 }

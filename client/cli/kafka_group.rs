@@ -5,12 +5,18 @@ use std::time::Duration;
 use anyhow::ensure;
 use clap::Subcommand;
 use serde_json::{Value, json};
-use skein_client::{Client, KafkaGroup, KafkaGroupDetails, KafkaMember, KafkaOffset, Offset};
+use skein_client::{
+    Client, KafkaGroup, KafkaGroupDetails, KafkaMember, KafkaOffset, Offset, Position, Queue, gateway,
+};
+use skein_proto::broker::{KafkaOffsetReset, ResetKafkaGroupRequest};
 
-use crate::output::{Output, age, table, unix_ms};
+use crate::{
+    connections::GroupConnections,
+    output::{Output, age, or_dash, titled, unix_ms},
+};
 
-/// How long a command about a queue waits for its Kafka groups. Listing them needs the leader of every shard.
-const BESIDE_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a command waits for extras that need every node or shard, such as the Kafka groups of a queue.
+pub(crate) const BESIDE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The note that such a command prints after that.
 pub(crate) const NOT_KNOWN: &str = "Kafka groups are not known at the moment; see skein kafka-group list";
@@ -43,7 +49,10 @@ pub(crate) async fn run(client: &Client, command: KafkaGroupCommand, output: &Ou
         }
         KafkaGroupCommand::Show { group } => {
             let details = client.get_kafka_group(&group).await?;
-            output.result(&details_value(&details), || details_text(&details))?;
+            let connections = GroupConnections::find(client, "", &group).await;
+            // Scripts read the tables.
+            let shown = output.terminal_size().map(|_| &connections);
+            output.result(&details_value(&details, &connections), || details_text(&details, shown))?;
         }
         KafkaGroupCommand::Delete { group } => {
             let existed = client.delete_kafka_group(&group).await?;
@@ -53,6 +62,40 @@ pub(crate) async fn run(client: &Client, command: KafkaGroupCommand, output: &Ou
         }
     }
     Ok(())
+}
+
+/// Whether a name stands for a Kafka group. A queue's own group of that name comes first.
+pub(crate) async fn is_meant(client: &Client, queue: &Queue, group: &str) -> bool {
+    let lacks_own = queue.has_counts && queue.groups.iter().all(|own| own.name != group);
+    lacks_own && client.get_kafka_group(group).await.is_ok()
+}
+
+pub(crate) fn seek_request(queue: &str, group: &str, position: Position) -> ResetKafkaGroupRequest {
+    let position = Some(gateway::position_to_wire(position));
+    ResetKafkaGroupRequest { name: group.to_owned(), queue: queue.to_owned(), position, dry_run: false }
+}
+
+pub(crate) async fn seek(
+    client: &Client,
+    request: &ResetKafkaGroupRequest,
+    output: &Output,
+) -> anyhow::Result<()> {
+    let offsets = client.reset_kafka_group(request).await?.offsets;
+    let values = offsets.iter().map(|reset| {
+        json!({
+            "partition": reset.partition,
+            "previous_offset": reset.previous_offset,
+            "offset": reset.offset,
+            "end_offset": reset.end_offset,
+        })
+    });
+    let rows = offsets.iter().map(|KafkaOffsetReset { partition, previous_offset, offset, end_offset }| {
+        vec![partition.to_string(), or_dash(*previous_offset), offset.to_string(), end_offset.to_string()]
+    });
+    let ResetKafkaGroupRequest { name, queue, .. } = request;
+    let value = json!({ "queue": queue, "kafka_group": name, "offsets": values.collect::<Value>() });
+    let table = titled(&["PARTITION", "FROM", "TO", "END"], rows);
+    Ok(output.result(&value, || format!("moved Kafka group {name} in {queue}\n\n{table}"))?)
 }
 
 /// Returns the Kafka groups that read a queue; `None` if the cluster cannot tell at once.
@@ -81,7 +124,7 @@ pub(crate) fn group_value(group: &KafkaGroup) -> Value {
     })
 }
 
-fn details_value(details: &KafkaGroupDetails) -> Value {
+fn details_value(details: &KafkaGroupDetails, connections: &GroupConnections) -> Value {
     let member =
         |KafkaMember { member_id, instance_id, client_id, client_host, assignments, .. }: &KafkaMember| {
             json!({
@@ -90,6 +133,7 @@ fn details_value(details: &KafkaGroupDetails) -> Value {
                 "client_id": client_id,
                 "client_host": client_host,
                 "assignments": assignments,
+                "connections": connections.ids(member_id),
             })
         };
     let offset = |offset: &KafkaOffset| {
@@ -109,7 +153,7 @@ fn details_value(details: &KafkaGroupDetails) -> Value {
     value
 }
 
-fn details_text(details: &KafkaGroupDetails) -> String {
+fn details_text(details: &KafkaGroupDetails, connections: Option<&GroupConnections>) -> String {
     let mut parts = vec![group_table(std::slice::from_ref(&details.group))];
     if !details.offsets.is_empty() {
         let heading = ["QUEUE", "PARTITION", "OFFSET", "END", "LAG", "COMMITTED"];
@@ -118,6 +162,10 @@ fn details_text(details: &KafkaGroupDetails) -> String {
     if !details.members.is_empty() {
         let heading = ["MEMBER", "INSTANCE", "CLIENT", "HOST", "PARTITIONS"];
         parts.push(titled(&heading, details.members.iter().map(member_row)));
+    }
+    if let Some(connections) = connections.filter(|_| !details.members.is_empty()) {
+        let row = |member: &KafkaMember| vec![member.member_id.clone(), connections.text(&member.member_id)];
+        parts.push(titled(&["MEMBER", "CONNECTION"], details.members.iter().map(row)));
     }
     if details.is_truncated {
         parts.push("the group has more members or offsets than fit into one answer".to_owned());
@@ -161,15 +209,6 @@ fn member_row(member: &KafkaMember) -> Vec<String> {
         member.client_host.clone(),
         assigned.collect::<Vec<_>>().join(" "),
     ]
-}
-
-fn titled(heading: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let heading = heading.iter().map(|title| (*title).to_owned()).collect();
-    table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>())
-}
-
-fn or_dash(value: Option<impl ToString>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 mod args;
 mod arguments;
+mod backlog;
 mod backup;
 mod bench;
 mod bodies;
@@ -16,6 +17,7 @@ mod definitions;
 mod destructive;
 mod group;
 mod hints;
+mod history;
 mod import;
 mod interrupt;
 mod kafka_group;
@@ -29,6 +31,7 @@ mod queue;
 mod quota;
 mod request;
 mod restore;
+mod search;
 mod secrets;
 mod text;
 mod times;
@@ -109,13 +112,19 @@ enum Command {
     Consume(consume::ConsumeArgs),
     /// Read messages without consuming them.
     Browse(browse::BrowseArgs),
+    /// Find messages by id, key or text, without consuming them.
+    Search(search::SearchArgs),
     /// Show the cluster, add, replace and remove nodes, and move leaders.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Show the busiest queues, and which consumer groups keep up.
     Top(top::TopArgs),
-    /// List the gRPC, AMQP and Kafka clients that are connected to the cluster.
-    Connections,
+    /// List the connections of clients with their traffic, the busiest first, or close one.
+    Connections(connections::ConnectionsArgs),
+    /// Show the last hour's rates and backlog of the namespace, a queue or a group.
+    History(history::HistoryArgs),
+    /// Show what has happened to nodes, links and leaders in the last hour.
+    Events,
     /// Benchmark a cluster: publish and consume for a while, then report throughput, latency and lost messages.
     Bench(bench::BenchArgs),
     /// Manage users, their passwords, API tokens and quotas.
@@ -222,17 +231,7 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         return Box::pin(definitions::run(command, options, &cli.connect, output)).await;
     }
     let namespace = options.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
-    // These are about the whole cluster, and must work before the namespace exists.
-    if matches!(
-        cli.command,
-        Command::Cluster(_)
-            | Command::Connections
-            | Command::User(_)
-            | Command::Permission(_)
-            | Command::Namespace(_)
-            | Command::Backup(_)
-            | Command::Restore(_)
-    ) {
+    if is_cluster_wide(&cli.command) {
         options.namespace = None;
     }
     // Where a command waits for the cluster to change, the timeout is for that, and each call has the usual one.
@@ -255,7 +254,10 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Consume(args) => consume::run(&client, args, output).await,
         Command::Browse(args) => browse::run(&client, args, output).await,
         Command::Cluster(command) => cluster::run(&client, command, timeout, output).await,
-        Command::Connections => connections::run(&client, output).await,
+        Command::Connections(args) => connections::run(&client, args, output).await,
+        Command::Search(args) => search::run(&client, args, output).await,
+        Command::History(args) => history::run(&client, args, output).await,
+        Command::Events => history::events(&client, output).await,
         Command::Top(args) => top::run(&client, args, output).await,
         Command::Bench(args) => bench::run(&client, &builder, args, output).await,
         Command::User(command) => user::run(&client, command, output).await,
@@ -270,6 +272,21 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
             unreachable!("it needs no client from here, and has run")
         }
     }
+}
+
+/// These commands are about the whole cluster, and must work before the namespace exists.
+const fn is_cluster_wide(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Cluster(_)
+            | Command::Connections(connections::ConnectionsArgs { queue: None, group: None, .. })
+            | Command::Events
+            | Command::User(_)
+            | Command::Permission(_)
+            | Command::Namespace(_)
+            | Command::Backup(_)
+            | Command::Restore(_)
+    )
 }
 
 /// Whether the program that reads our output has stopped reading, which is not a failure.

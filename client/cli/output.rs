@@ -8,10 +8,10 @@ use std::{
 
 use indicatif::{HumanDuration, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
-use skein_client::{Death, Message, Offset, Provenance, Reason};
+use skein_client::{Death, Message, Offset, Provenance, Reason, gateway};
 
 use crate::{
-    question,
+    arguments, question,
     text::{visible, visible_lines, width},
 };
 
@@ -232,6 +232,36 @@ pub(crate) fn unix_ms(time: SystemTime) -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
+pub(crate) fn titled(heading: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    let heading = heading.iter().map(|title| (*title).to_owned()).collect();
+    table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>())
+}
+
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// Formats a rate, with a decimal if it is small.
+pub(crate) fn rate(per_s: f64) -> String {
+    if per_s > 0.0 && per_s < 10.0 { format!("{per_s:.1}") } else { format!("{per_s:.0}") }
+}
+
+/// The inverse of [`unix_ms`].
+pub(crate) fn wall_time(ms: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(ms)
+}
+
+/// Formats milliseconds since the Unix epoch as a time is written in arguments.
+pub(crate) fn timestamp(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
+    or_dash(time.map(|time| time.format("%FT%TZ")))
+}
+
+/// Turns the name of an enum value of the schema, such as `STUCK_REASON_HELD_KEY`, into `held-key`.
+pub(crate) fn enum_word(name: &str, prefix: &str) -> String {
+    name.trim_start_matches(prefix).to_lowercase().replace('_', "-")
+}
+
 /// Returns how long ago a time was. Clocks differ, so a time in the future counts as now.
 pub(crate) fn age(time: SystemTime) -> String {
     HumanDuration(time.elapsed().unwrap_or_default()).to_string()
@@ -308,6 +338,9 @@ fn add_provenance(value: &mut Value, provenance: &Provenance) {
     }
     if let Some(properties) = amqp_properties {
         value["amqp_properties"] = json!(properties.to_string());
+    }
+    if let Some(properties) = gateway::amqp_properties(provenance) {
+        value["amqp"] = arguments::to_json(&properties);
     }
     if *is_tombstone {
         value["tombstone"] = json!(true);

@@ -118,7 +118,7 @@ fn set(
             (record.map(|record| provenance.kafka = Some(record)), PRINTED)
         }
         "offset" | "published_at_ms" | "kafka_timestamp_ms" | "partition" | "attempt" | "topic"
-        | "deaths" | "lease_token" | "parked_at_ms" => {
+        | "deaths" | "lease_token" | "parked_at_ms" | "amqp" => {
             return Ok(true);
         }
         _ => return Ok(false),

@@ -11,7 +11,7 @@ use anyhow::ensure;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use skein_client::{Client, QueueDeclaration};
-use skein_proto::partitions;
+use skein_proto::{broker::ListBacklogsRequest, partitions};
 
 pub(crate) use self::{
     create::CreateArgs,
@@ -24,7 +24,7 @@ use self::{
     redrive::RedriveArgs,
     settings::SettingsArgs,
 };
-use crate::{arguments::ArgumentArgs, kafka_group, output::Output};
+use crate::{arguments::ArgumentArgs, backlog, kafka_group, output::Output};
 
 const CREATE_EXAMPLES: &str = "\
 Examples:
@@ -124,14 +124,7 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
             let queue = update(client, &name, &settings, &clear).await?;
             output.result(&view::queue_value(&queue), || format!("updated {name}"))?;
         }
-        QueueCommand::List { prefix } => {
-            let queues = client.list_queues_with_prefix(&prefix).await?;
-            if output.is_json() {
-                queues.iter().try_for_each(|queue| output.line(&view::queue_value(queue).to_string()))?;
-            } else {
-                output.line(&view::queue_table(&queues))?;
-            }
-        }
+        QueueCommand::List { prefix } => list(client, &prefix, output).await?,
         QueueCommand::Show { name } => {
             let queue = client.get_queue(&name).await?;
             let mut partitions = Vec::new();
@@ -167,6 +160,24 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
         QueueCommand::Redrive(args) => redrive::run(client, args, output).await?,
     }
     Ok(())
+}
+
+async fn list(client: &Client, prefix: &str, output: &Output) -> anyhow::Result<()> {
+    let queues = client.list_queues_with_prefix(prefix).await?;
+    // Scripts read the table.
+    if !output.is_json() && output.terminal_size().is_none() {
+        return Ok(output.line(&view::queue_table(&queues, None))?);
+    }
+    // The prefix may reach into the number of a partition.
+    let contains = prefix.rsplit_once('/').map_or(prefix, |(whole, _)| whole).to_owned();
+    let backlogs = backlog::if_known(client, ListBacklogsRequest { contains, ..Default::default() }).await;
+    let value = |queue: &_| {
+        let mut value = view::queue_value(queue);
+        let whole = backlogs.get(backlog::whole_name(queue));
+        value["queue_backlog_count"] = whole.map(|whole| whole.backlog_messages).into();
+        value
+    };
+    Ok(output.list(&queues, value, || view::queue_table(&queues, Some(&backlogs)))?)
 }
 
 async fn declare(client: &Client, args: DeclareArgs, output: &Output) -> anyhow::Result<()> {

@@ -8,6 +8,7 @@ use super::{
     settings::{add_settings, parking_text, settings_text},
 };
 use crate::{
+    backlog::{Backlogs, whole_name},
     output::{age, table, unix_ms, wide_table},
     text::command_line,
 };
@@ -92,17 +93,24 @@ pub(crate) fn group_value(group: &Group) -> Value {
     })
 }
 
-pub(crate) fn queue_table(queues: &[Queue]) -> String {
-    let heading = ["QUEUE", "MESSAGES", "BYTES", "GROUPS", "SHARD", "LEADER"].map(str::to_owned).to_vec();
+pub(crate) fn queue_table(queues: &[Queue], backlogs: Option<&Backlogs>) -> String {
+    let mut heading = ["QUEUE", "MESSAGES", "BYTES", "GROUPS", "SHARD", "LEADER"].map(str::to_owned).to_vec();
+    heading.extend(backlogs.map(|_| "BACKLOG".to_owned()));
     let row = |queue: &Queue| {
-        vec![
+        let mut row = vec![
             queue.name.clone(),
             counted(queue, &queue.message_count),
             counted(queue, &queue.message_bytes),
             counted(queue, &queue.groups.len()),
             queue.shard.to_string(),
             leader(queue),
-        ]
+        ];
+        row.extend(backlogs.map(|backlogs| match backlogs.get(whole_name(queue)) {
+            Some(whole) if whole.name == queue.name => whole.backlog_messages.to_string(),
+            Some(whole) => format!("{} (whole queue)", whole.backlog_messages),
+            None => "?".to_owned(),
+        }));
+        row
     };
     let rows: Vec<_> = std::iter::once(heading).chain(queues.iter().map(row)).collect();
     table(&rows)
@@ -132,7 +140,7 @@ pub(crate) fn queue_text(queue: &Queue, partitions: &[Queue]) -> String {
         settings.chain([vec!["parking".to_owned(), parking_text(queue.parking)]]).chain(extra_text(queue));
     let mut parts = vec![table(&state.chain(settings).collect::<Vec<_>>())];
     if !partitions.is_empty() {
-        parts.push(queue_table(partitions));
+        parts.push(queue_table(partitions, None));
     }
     if !queue.groups.is_empty() {
         parts.push(
@@ -187,7 +195,7 @@ mod tests {
         let wire = broker::Queue { name: "orders".to_owned(), shard_id: 2, ..broker::Queue::default() };
         let mut queue = Queue::from(wire);
         let second_line = |queue: &Queue| {
-            let listed = queue_table(std::slice::from_ref(queue));
+            let listed = queue_table(std::slice::from_ref(queue), None);
             listed.lines().nth(1).unwrap().split_whitespace().map(str::to_owned).collect::<Vec<_>>()
         };
         assert_eq!(second_line(&queue), ["orders", "?", "?", "?", "2", "none"]);

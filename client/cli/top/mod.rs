@@ -15,6 +15,7 @@ use clap::{Args, ValueEnum};
 use console::{Key, Term};
 use futures::future;
 use skein_client::{Client, Error, Queue, Topology};
+use skein_proto::broker::ListBacklogsRequest;
 use tokio::{
     sync::oneshot,
     time::{self, Instant},
@@ -24,7 +25,7 @@ use self::{
     fit::Screen,
     rates::{QueueActivity, Sample},
 };
-use crate::{args, output::Output};
+use crate::{args, backlog, output::Output};
 
 /// Clears a terminal and moves to its top.
 const CLEAR: &str = "\x1b[2J\x1b[H";
@@ -41,7 +42,7 @@ Examples:
 
 Columns: messages published and done (acked or given up) per second; messages that the group has not
 acked, how many of them consumers hold, the number of consumers, and the age of the oldest unacked one.
-On a terminal, queues and columns that do not fit are left out.")]
+For a Kafka group, acked means committed. On a terminal, queues and columns that do not fit are left out.")]
 pub(crate) struct TopArgs {
     /// Time between updates.
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = args::duration)]
@@ -155,8 +156,10 @@ async fn refresh(client: &Client, args: &TopArgs, before: &Sample) -> Result<Ref
 }
 
 async fn sample(client: &Client) -> Result<Sample, Error> {
-    let queues = client.list_queues().await?;
-    Ok(Sample::of(Instant::now(), queues))
+    let listing = async { (client.list_queues().await, Instant::now()) };
+    let ((queues, at), backlogs) =
+        tokio::join!(listing, backlog::if_known(client, ListBacklogsRequest::default()));
+    Ok(Sample::of(at, queues?, backlogs))
 }
 
 /// Adds stats that only leaders have: consumers and their unacked messages. A queue that is gone meanwhile stays as

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use skein_client::{Group, Queue};
-use skein_proto::partitions;
+use skein_proto::broker::GroupBacklog;
 use tokio::time::Instant;
 
 use super::SortKey;
+use crate::backlog::{Backlogs, whole_name};
 
 /// The counts of all queues at one time.
 #[derive(Debug)]
@@ -23,6 +24,7 @@ struct QueueCounts {
     bytes: u64,
     /// How many messages each group has not acked.
     groups: BTreeMap<String, u64>,
+    kafka_groups: Vec<GroupBacklog>,
 }
 
 /// A queue, and how busy it was between two times.
@@ -44,21 +46,26 @@ pub(super) struct GroupActivity {
     pub(super) unacked: u64,
     /// Stats that only the queue's leader has; `None` if it was not asked or did not answer.
     pub(super) known: Option<Group>,
+    /// The number of consumers if it is a Kafka group.
+    pub(super) kafka_consumers: Option<u32>,
 }
 
 impl Sample {
     /// Counts the partitions of a queue together.
-    pub(super) fn of(at: Instant, listed: Vec<Queue>) -> Self {
+    pub(super) fn of(at: Instant, listed: Vec<Queue>, backlogs: Backlogs) -> Self {
         let mut queues: BTreeMap<String, QueueCounts> = BTreeMap::new();
         for queue in listed {
-            let whole = partitions::parse(&queue.name).filter(|_| queue.settings.partitions.is_some());
-            let name = whole.map_or(queue.name.as_str(), |(whole, _)| whole);
-            let counts = queues.entry(name.to_owned()).or_default();
+            let counts = queues.entry(whole_name(&queue).to_owned()).or_default();
             counts.published += queue.next_offset.get();
             counts.messages += queue.message_count;
             counts.bytes += queue.message_bytes;
             for group in queue.groups {
                 *counts.groups.entry(group.name).or_default() += group.unacked_count;
+            }
+        }
+        for (name, backlog) in backlogs {
+            if let Some(counts) = queues.get_mut(&name) {
+                counts.kafka_groups = backlog.groups.into_iter().filter(|group| group.kafka).collect();
             }
         }
         Self { at, queues }
@@ -68,7 +75,7 @@ impl Sample {
 impl QueueActivity {
     /// Adds what the queue's leader reports about its groups.
     pub(super) fn take_in(&mut self, groups: &[Group]) {
-        for busy in &mut self.groups {
+        for busy in self.groups.iter_mut().filter(|busy| busy.kafka_consumers.is_none()) {
             busy.known = groups.iter().find(|group| group.name == busy.name).cloned();
         }
     }
@@ -86,15 +93,34 @@ impl QueueActivity {
 pub(super) fn between(before: &Sample, after: &Sample) -> Vec<QueueActivity> {
     let seconds = after.at.saturating_duration_since(before.at).as_secs_f64().max(f64::EPSILON);
     let rate = |count: u64| count as f64 / seconds;
+    let done = |counts: &QueueCounts, unacked: u64| counts.published.saturating_sub(unacked);
     let nothing = QueueCounts::default();
     let busy = after.queues.iter().map(|(name, now)| {
         let then = before.queues.get(name).unwrap_or(&nothing);
         let groups = now.groups.iter().map(|(name, &unacked)| {
-            let done = |counts: &QueueCounts, unacked: u64| counts.published.saturating_sub(unacked);
             // A new group starts with everything unacked. A group that was moved back has done less than before.
             let unacked_then = then.groups.get(name).copied().unwrap_or(then.published);
             let done_meanwhile = done(now, unacked).saturating_sub(done(then, unacked_then));
-            GroupActivity { name: name.clone(), done_per_s: rate(done_meanwhile), unacked, known: None }
+            GroupActivity {
+                name: name.clone(),
+                done_per_s: rate(done_meanwhile),
+                unacked,
+                known: None,
+                kafka_consumers: None,
+            }
+        });
+        let of_kafka = now.kafka_groups.iter().map(|group| {
+            let done_now = done(now, group.backlog_messages);
+            // A sample may lack the Kafka groups, so one that appears need not be new.
+            let earlier = then.kafka_groups.iter().find(|earlier| earlier.name == group.name);
+            let done_then = earlier.map_or(done_now, |earlier| done(then, earlier.backlog_messages));
+            GroupActivity {
+                name: group.name.clone(),
+                done_per_s: rate(done_now.saturating_sub(done_then)),
+                unacked: group.backlog_messages,
+                known: None,
+                kafka_consumers: Some(group.consumers),
+            }
         });
         QueueActivity {
             name: name.clone(),
@@ -102,7 +128,7 @@ pub(super) fn between(before: &Sample, after: &Sample) -> Vec<QueueActivity> {
             published_per_s: rate(now.published.saturating_sub(then.published)),
             messages: now.messages,
             bytes: now.bytes,
-            groups: groups.collect(),
+            groups: groups.chain(of_kafka).collect(),
         }
     });
     busy.collect()
@@ -136,7 +162,7 @@ mod tests {
             let groups = groups.iter().map(|(name, unacked)| ((*name).to_owned(), *unacked)).collect();
             (
                 (*name).to_owned(),
-                QueueCounts { published: *published, messages: *published, bytes: 0, groups },
+                QueueCounts { published: *published, messages: *published, groups, ..Default::default() },
             )
         });
         Sample { at, queues: counts.collect() }

@@ -10,7 +10,8 @@ use super::{
     rates::{GroupActivity, QueueActivity},
 };
 use crate::{
-    output::{age, table, unix_ms},
+    backlog::label,
+    output::{age, or_dash, rate, table, unix_ms},
     text::fitting,
 };
 
@@ -91,18 +92,13 @@ fn of_group(group: &GroupActivity, age: fn(SystemTime) -> String) -> Vec<String>
     let unknown = || "-".to_owned();
     let known = group.known.as_ref();
     vec![
-        group.name.clone(),
+        label(&group.name, group.kafka_consumers.is_some()),
         rate(group.done_per_s),
         group.unacked.to_string(),
         known.map_or_else(unknown, |known| known.leased_count.to_string()),
-        known.map_or_else(unknown, |known| known.consumer_count.to_string()),
+        or_dash(known.map(|known| known.consumer_count).or(group.kafka_consumers)),
         known.and_then(|known| known.oldest_unacked_at).map_or_else(unknown, age),
     ]
-}
-
-/// Formats a rate, with a decimal if it is small.
-fn rate(per_s: f64) -> String {
-    if per_s > 0.0 && per_s < 10.0 { format!("{per_s:.1}") } else { format!("{per_s:.0}") }
 }
 
 pub(super) fn value(topology: &Topology, queues: &[QueueActivity]) -> Value {
@@ -113,17 +109,20 @@ pub(super) fn value(topology: &Topology, queues: &[QueueActivity]) -> Value {
             "done_per_s": group.done_per_s,
             "unacked_count": group.unacked,
             "leased_count": known.map(|known| known.leased_count),
-            "consumer_count": known.map(|known| known.consumer_count),
+            "consumer_count": known.map(|known| known.consumer_count).or(group.kafka_consumers),
             "oldest_unacked_at_ms": known.and_then(|known| known.oldest_unacked_at).map(unix_ms),
         })
     };
     let queue = |queue: &QueueActivity| {
+        let (of_kafka, own): (Vec<_>, Vec<_>) =
+            queue.groups.iter().partition(|group| group.kafka_consumers.is_some());
         json!({
             "queue": queue.name,
             "published_per_s": queue.published_per_s,
             "message_count": queue.messages,
             "message_bytes": queue.bytes,
-            "groups": queue.groups.iter().map(group).collect::<Vec<_>>(),
+            "groups": own.into_iter().map(group).collect::<Value>(),
+            "kafka_groups": of_kafka.into_iter().map(group).collect::<Value>(),
         })
     };
     json!({
@@ -146,6 +145,7 @@ mod tests {
             done_per_s: 1e6,
             unacked: 1 << 30,
             known: None,
+            kafka_consumers: None,
         };
         let queue = |number: u32| QueueActivity {
             name: format!("{}-{number}", "注文".repeat(20)),
