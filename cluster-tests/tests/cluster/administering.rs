@@ -243,9 +243,9 @@ async fn only_a_terminal_is_asked(skein: &Skein) -> Result<()> {
     Ok(())
 }
 
-struct Skein {
-    program: PathBuf,
-    servers: String,
+pub(crate) struct Skein {
+    pub(crate) program: PathBuf,
+    pub(crate) servers: String,
 }
 
 impl Skein {
@@ -272,18 +272,18 @@ impl Skein {
         Ok(())
     }
 
-    async fn succeed(&self, line: &str, input: &str) -> Result<String> {
+    pub(crate) async fn succeed(&self, line: &str, input: &str) -> Result<String> {
         let (has_succeeded, said) = self.run(line, input).await?;
         ensure!(has_succeeded, "skein {line}: {said}");
         Ok(said)
     }
 
     /// Returns whether it has succeeded, and all that it has written.
-    async fn run(&self, line: &str, input: &str) -> Result<(bool, String)> {
+    pub(crate) async fn run(&self, line: &str, input: &str) -> Result<(bool, String)> {
         self.finish(Command::new(&self.program).args(line.split(' ')), input).await
     }
 
-    async fn on_terminal(&self, line: &str, typed: &str) -> Result<(bool, String)> {
+    pub(crate) async fn on_terminal(&self, line: &str, typed: &str) -> Result<(bool, String)> {
         self.finish(&mut self.in_terminal(line), typed).await
     }
 

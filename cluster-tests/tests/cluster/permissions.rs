@@ -249,8 +249,29 @@ fn cluster_rows() -> Vec<Row> {
     }
 }
 
+#[allow(clippy::needless_update, reason = "rows name only the fields that matter")]
+fn on_call_rows() -> Vec<Row> {
+    let first = Position { position: Some(position::Position::Start(GroupStart::First.into())) };
+    rows! {
+        "Connections/ListConnectionTraffic" ListConnectionTrafficRequest {} => "monitor admin";
+        "Connections/CloseConnection" CloseConnectionRequest { id: "1-gone" } => ADMIN, Unspecified;
+        "Backlogs/ListBacklogs" ListBacklogsRequest {} => IN_NAMESPACE;
+        "Backlogs/ListBacklogs" ListBacklogsRequest { queue: "parts" } => DESCRIBERS;
+        "Backlogs/ResetKafkaGroup" ResetKafkaGroupRequest { name: "gone", queue: "q", position: first }
+            => CONSUMERS, GroupNotFound;
+        "Backlogs/ResetKafkaGroup" ResetKafkaGroupRequest { name: "gone", queue: "other", position: first }
+            => ADMIN, GroupNotFound;
+        "Search/SearchMessages" SearchMessagesRequest { queue: "parts", text: "m" } => CONSUMERS;
+        "History/GetHistory" GetHistoryRequest {} => IN_NAMESPACE;
+        "History/ListEvents" ListEventsRequest {} => USERS;
+    }
+}
+
 fn table() -> Vec<Row> {
-    [message_rows(), queue_rows(), declaration_rows(), cluster_rows()].into_iter().flatten().collect()
+    [message_rows(), queue_rows(), declaration_rows(), cluster_rows(), on_call_rows()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 #[test]
@@ -282,8 +303,9 @@ async fn every_call_is_served_for_those_in_its_row_and_refused_for_all_others() 
                         _ => Some(Reason::AccessDenied),
                     };
                     let status = call(&caller, method, request).await.err().unwrap_or_else(|| Status::ok(""));
-                    let is_as_expected =
-                        reason(&status) == expected && (status.code() == Code::Ok) == expected.is_none();
+                    let bare_not_found = (status.code() == Code::NotFound).then_some(Reason::Unspecified);
+                    let is_as_expected = reason(&status).or(bare_not_found) == expected
+                        && (status.code() == Code::Ok) == expected.is_none();
                     // The separator of qualified names, as it is or escaped.
                     if !is_as_expected
                         || status.message().contains('\u{1f}')
