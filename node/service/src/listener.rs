@@ -2,11 +2,11 @@
 
 mod shedding;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::gauge::Gauge;
 use skein_node_env::net::{ConnectionInfo, Socket};
-use skein_node_service_base::{Error, ErrorKind};
+use skein_node_service_base::{Error, ErrorKind, connection_stats::ConnectionStats};
 use tokio::time::{self, Instant};
 
 pub use self::shedding::{Shed, ShedPolicy, ShedWatch};
@@ -21,6 +21,8 @@ pub struct IncomingConnection {
     pub socket: Box<dyn Socket>,
     /// The details of the connection and its client.
     pub info: ConnectionInfo,
+    /// Its counters. The socket counts the bytes.
+    pub stats: Arc<ConnectionStats>,
     /// Whether it speaks plain text to a node that requires TLS.
     pub lacks_tls: bool,
     /// Whether the connection uses TLS.

@@ -53,7 +53,7 @@ pub(super) struct ConnectionContext {
     pub(super) info: ConnectionInfo,
     pub(super) encryption: Encryption,
     pub(super) admission: Arc<Admission>,
-    /// Used only on gRPC ports.
+    /// Used only on gRPC and HTTP ports.
     pub(super) listing: Listing,
 }
 
@@ -93,16 +93,23 @@ impl Connection {
             Some(ReadBudget { bytes_left: PENDING_BYTES_MAX.saturating_sub(received.len()), lifted });
         let authenticated = CancellationToken::new();
         let info = ConnectionInfo { remote_addr, closed, client_certificate, authenticated };
-        let listing = Listing::new(matches!(encryption, Encryption::Tls(_)));
+        admission.stats().inbound.add_bytes(received.len());
+        let listing = Listing::new(matches!(encryption, Encryption::Tls(_)), Arc::clone(admission.stats()));
         let accepted = ConnectionContext { info, encryption, admission: Arc::new(admission), listing };
         Self { socket, received, accepted, read_closed, write_closed, budget }
+    }
+
+    fn count_written(&self, bytes: usize) -> usize {
+        self.accepted.admission.stats().outbound.add_bytes(bytes);
+        bytes
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
         let ConnectionContext { info, admission, .. } = &self.accepted;
-        if admission.is_shed() {
+        if admission.stats().is_dismissed() {
+            info.closed.cancel();
             let socket = mem::replace(&mut self.socket, Box::new(tokio::io::duplex(1).0));
             tasks::spawn(close_gracefully(socket, Arc::clone(admission)));
             return;
@@ -156,8 +163,12 @@ impl AsyncRead for Connection {
             return Poll::Ready(Ok(()));
         }
         budget.take_if(|budget| budget.lifted.as_mut().poll(cx).is_ready());
+        let inbound = &accepted.admission.stats().inbound;
         let Some(ReadBudget { bytes_left, .. }) = budget else {
-            return Pin::new(socket).poll_read(cx, buffer);
+            let before = buffer.filled().len();
+            return Pin::new(socket)
+                .poll_read(cx, buffer)
+                .map_ok(|()| inbound.add_bytes(buffer.filled().len() - before));
         };
         if *bytes_left == 0 {
             accepted.admission.stall();
@@ -168,6 +179,7 @@ impl AsyncRead for Connection {
         let count = part.filled().len();
         buffer.advance(count);
         *bytes_left -= count;
+        inbound.add_bytes(count);
         Poll::Ready(Ok(()))
     }
 }
@@ -175,7 +187,7 @@ impl AsyncRead for Connection {
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.write_closed.check(cx)?;
-        Pin::new(&mut self.socket).poll_write(cx, bytes)
+        Pin::new(&mut self.socket).poll_write(cx, bytes).map_ok(|count| self.count_written(count))
     }
 
     fn poll_write_vectored(
@@ -184,7 +196,7 @@ impl AsyncWrite for Connection {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.write_closed.check(cx)?;
-        Pin::new(&mut self.socket).poll_write_vectored(cx, parts)
+        Pin::new(&mut self.socket).poll_write_vectored(cx, parts).map_ok(|count| self.count_written(count))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -7,13 +7,13 @@
 use std::{
     sync::{
         Arc, Mutex, MutexGuard, Once, PoisonError,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use skein_node_env::{net::ConnectionInfo, tasks, telemetry::LogLimit};
-use skein_node_service::listener::ShedWatch;
+use skein_node_service::{connection_stats::ConnectionStats, listener::ShedWatch};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{self, Instant},
@@ -54,7 +54,7 @@ pub(super) struct Admission {
     open_calls: AtomicUsize,
     public_calls: AtomicUsize,
     first_client_call: Once,
-    is_shed: Arc<AtomicBool>,
+    stats: Arc<ConnectionStats>,
 }
 
 /// A call on a pending connection, until it is answered.
@@ -124,7 +124,7 @@ impl Slots {
             open_calls: AtomicUsize::new(0),
             public_calls: AtomicUsize::new(0),
             first_client_call: Once::new(),
-            is_shed: Arc::default(),
+            stats: Arc::default(),
         }
     }
 
@@ -176,18 +176,17 @@ impl Admission {
     fn close_when_shed(&self, connection: &ConnectionInfo) {
         let Some(shedding) = self.slots.shedding.clone() else { return };
         let (closed, host) = (connection.closed.clone(), connection.remote_addr.ip());
-        let is_shed = Arc::clone(&self.is_shed);
+        let stats = Arc::clone(&self.stats);
         tasks::spawn(async move {
             if closed.run_until_cancelled(shedding.wait_next(host)).await.is_some() {
-                is_shed.store(true, Ordering::Relaxed);
+                stats.dismiss("the node is sick");
                 closed.cancel();
             }
         });
     }
 
-    /// Returns whether the connection was closed because the node is sick.
-    pub(super) fn is_shed(&self) -> bool {
-        self.is_shed.load(Ordering::Relaxed)
+    pub(super) const fn stats(&self) -> &Arc<ConnectionStats> {
+        &self.stats
     }
 
     /// Counts a call as open, if the connection is pending.

@@ -48,7 +48,7 @@ pub(super) struct AcceptedConnection(HttpConnection);
 
 impl Connected<IncomingStream<'_, Acceptor>> for AcceptedConnection {
     fn connect_info(stream: IncomingStream<'_, Acceptor>) -> Self {
-        let ConnectionContext { info, admission, .. } = stream.io().connect_info();
-        Self(HttpConnection::new(info, move |info| admission.admit_client(info)))
+        let ConnectionContext { info, admission, listing, .. } = stream.io().connect_info();
+        Self(HttpConnection::new(info, listing, move |info| admission.admit_client(info)))
     }
 }

@@ -132,6 +132,7 @@ fn incoming(connection: Connection) -> IncomingConnection {
     IncomingConnection {
         socket: Box::new(connection),
         info: info.clone(),
+        stats: Arc::clone(admission.stats()),
         lacks_tls: encryption == Encryption::Missing,
         is_tls: matches!(encryption, Encryption::Tls(_)),
         admit: Box::new(move || admission.admit_client(&info)),

@@ -92,12 +92,13 @@ impl Connection {
     pub(super) fn new(shared: Arc<Shared>, opened: NegotiatedConnection) -> Self {
         let NegotiatedConnection { wire, info, context, tuned, mut admitted } = opened;
         let (now, node, closed) = (Instant::now(), Arc::clone(&shared), info.closed);
-        let host = info.remote_addr.ip();
+        let (host, stats) = (info.remote_addr.ip(), context.request.stats.clone().unwrap_or_default());
         let forced = async move {
             tokio::select! {
                 biased;
                 exception = node.stopped() => Event::Forced(exception),
                 shed = node.shedding.wait(host) => Event::Shed(shed),
+                reason = stats.dismissed() => Event::Forced(Exception::new(Code::ConnectionForced, reason)),
                 cause = admitted.revoked() => Event::Forced(Exception::new(Code::ConnectionForced, cause)),
             }
         };

@@ -271,6 +271,7 @@ impl Consumers {
             event = streams.next() => (None, Some(event)),
         };
         if let Some(reply) = reply {
+            self.context.request.count_outbound(1);
             self.write_reply(&reply);
         }
         if let Some(event) = event {

@@ -1,6 +1,6 @@
 //! The beginning of a connection: protocol header, login, limits and virtual host.
 
-use std::{future::poll_fn, task::Poll, time::Duration};
+use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
 use futures::FutureExt as _;
 use skein_amqp::{
@@ -11,6 +11,7 @@ use skein_amqp::{
 use skein_node_env::net::ConnectionInfo;
 use skein_node_service::{
     ErrorKind, OpenConnection, Principal, RequestContext, Service,
+    connection_stats::ConnectionStats,
     listener::{IncomingConnection, retry_while_unavailable},
 };
 use skein_proto::{limits, names, node::Reason};
@@ -66,6 +67,7 @@ struct Handshake<'a> {
     shared: &'a Shared,
     wire: Wire,
     info: ConnectionInfo,
+    stats: Arc<ConnectionStats>,
     frame_max: u32,
 }
 
@@ -87,8 +89,9 @@ impl From<Exception> for Failure {
 
 /// Makes the handshake. `None` if the client has gone, or was refused.
 pub(super) async fn open(shared: &Shared, incoming: IncomingConnection) -> Option<NegotiatedConnection> {
-    let IncomingConnection { socket, info, lacks_tls, admit, .. } = incoming;
-    let mut handshake = Handshake { shared, wire: Wire::new(socket), info, frame_max: FIRST_FRAME_BYTES_MAX };
+    let IncomingConnection { socket, info, stats, lacks_tls, admit, .. } = incoming;
+    let mut handshake =
+        Handshake { shared, wire: Wire::new(socket), info, stats, frame_max: FIRST_FRAME_BYTES_MAX };
     match time::timeout(HANDSHAKE_WAIT_MAX, handshake.run(lacks_tls, &*admit)).await {
         Ok(Ok((context, tuned, admitted))) => Some(NegotiatedConnection {
             wire: handshake.wire,
@@ -142,6 +145,7 @@ impl Handshake<'_> {
             }
         };
         self.info.authenticated.cancel();
+        request.stats = Some(Arc::clone(&self.stats));
         let has_slot = admit();
         let tuned = self.tune().await?;
         (self.frame_max, client.frame_max) = (tuned.frame_max, tuned.frame_max);

@@ -68,9 +68,9 @@ where
 }
 
 async fn log_in(slot: &ServiceSlot, head: &mut Parts) -> Result<(), Error> {
-    let context = authenticate(slot, &head.headers, &head.extensions).await?;
+    let mut context = authenticate(slot, &head.headers, &head.extensions).await?;
     if let Some(listing) = head.extensions.remove::<Listing>() {
-        listing.note_call(slot.service()?, &context, &head.headers);
+        listing.note_call(slot.service()?, &mut context, &head.headers);
     }
     head.extensions.insert(context);
     Ok(())

@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
+use axum::http::HeaderMap;
 use skein_node_env::{net::ConnectionInfo, tasks, watches::UpdateWatch as _};
+use skein_node_grpc::Listing;
+use skein_node_service::{RequestContext, Service};
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +24,7 @@ type TakeSlot = dyn Fn(&ConnectionInfo) -> bool + Send + Sync;
 
 struct Shared {
     info: ConnectionInfo,
+    listing: Listing,
     take_slot: Box<TakeSlot>,
     is_busy: watch::Sender<bool>,
     watchdog: Once,
@@ -33,10 +37,17 @@ impl HttpConnection {
     /// `take_slot` counts the connection as a client's, unless their limit is reached.
     pub fn new(
         info: ConnectionInfo,
+        listing: Listing,
         take_slot: impl Fn(&ConnectionInfo) -> bool + Send + Sync + 'static,
     ) -> Self {
         let (take_slot, is_busy) = (Box::new(take_slot), watch::Sender::new(false));
-        Self(Arc::new(Shared { info, take_slot, is_busy, watchdog: Once::new() }))
+        Self(Arc::new(Shared {
+            info,
+            listing: listing.for_http(),
+            take_slot,
+            is_busy,
+            watchdog: Once::new(),
+        }))
     }
 
     pub(super) fn info(&self) -> &ConnectionInfo {
@@ -48,10 +59,15 @@ impl HttpConnection {
         RequestGuard(self.clone())
     }
 
+    /// Shows the connection in the list of connections, with the caller of a request that has authenticated.
+    pub(super) fn note_call(&self, service: &Service, context: &mut RequestContext, headers: &HeaderMap) {
+        self.0.listing.note_call(service, context, headers);
+    }
+
     /// Makes the connection safe from newer ones. At the limit of connections it stays among those of probes, and is
     /// served all the same: that is when an operator needs the console.
     pub(super) fn admit(&self) {
-        let Shared { info, take_slot, is_busy, watchdog } = &*self.0;
+        let Shared { info, take_slot, is_busy, watchdog, .. } = &*self.0;
         take_slot(info);
         watchdog.call_once(|| drop(tasks::spawn(close_when_idle(is_busy.subscribe(), info.closed.clone()))));
     }
@@ -84,7 +100,7 @@ mod tests {
         let remote_addr = ([127, 0, 0, 1], 1).into();
         let info =
             ConnectionInfo { remote_addr, closed: closed.clone(), client_certificate: None, authenticated };
-        let connection = HttpConnection::new(info, |_| true);
+        let connection = HttpConnection::new(info, Listing::new(false, Arc::default()), |_| true);
         let busy = connection.begin_request();
         connection.admit();
         assert!(time::timeout(3 * IDLE_MAX, closed.cancelled()).await.is_err());

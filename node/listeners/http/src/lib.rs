@@ -121,8 +121,9 @@ impl HttpApi {
         if let Some(namespace) = query.remove("namespace") {
             head.headers.insert(NAMESPACE_METADATA, request::encode_namespace(&namespace));
         }
-        let context = self.grpc.log_in(&head.headers, connection.info()).await?;
+        let mut context = self.grpc.log_in(&head.headers, connection.info()).await?;
         connection.admit();
+        connection.note_call(self.slot.service()?, &mut context, &head.headers);
         let mut share = self.budget.admit(connection.info().remote_addr.ip())?;
         let body = body::read(body, route.body_bytes_max(), &mut share).await?;
         let given = RequestInput { route, path, query, headers: head.headers, body };

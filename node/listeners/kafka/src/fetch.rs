@@ -17,6 +17,7 @@ use skein_node_service::{
 use super::{
     call::Call,
     partitions::{Hints, read_code_of, topic_key},
+    traffic::record_count,
 };
 
 /// The first versions with topic ids, and with hints at leaders.
@@ -59,6 +60,7 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
     let fetching =
         call.service.kafka().fetch(call.context, (keys.as_slice(), froms.as_slice()), limits, call.hurried());
     let (results, charge) = fetching.await;
+    call.context.count_outbound(results.iter().flatten().map(|read| record_count(&read.batches)).sum());
     let hints = Hints::new(call.service, call.version >= HINTS_FROM, &results).await;
     (response(&request, results, hints), vec![charge])
 }

@@ -20,6 +20,7 @@ mod partitions;
 mod produce;
 mod sasl;
 mod topics;
+mod traffic;
 
 use std::{sync::Arc, time::Duration};
 
@@ -89,12 +90,14 @@ impl KafkaListener {
     #[boxed]
     pub async fn serve(self: Arc<Self>, incoming: IncomingConnection) {
         let (remote_addr, _counted) = (incoming.info.remote_addr, GaugeGuard::new(&self.connections));
+        let stats = Arc::clone(&incoming.stats);
         // A slow node refuses nobody: metadata steers the clients, and it may still lead a shard.
         let shed = async {
             let shed = self.shedding.wait(remote_addr.ip()).await;
             if !shed.is_mandatory {
                 let _ = time::timeout(HANDOVER_WAIT, self.shedding.wait_mandatory()).await;
             }
+            stats.dismiss(&shed.reason);
             Closing::Refused(shed.reason)
         };
         let closing = tokio::select! {
@@ -111,7 +114,7 @@ impl KafkaListener {
     }
 
     async fn run_connection(&self, incoming: IncomingConnection) -> Closing {
-        let IncomingConnection { socket, info, lacks_tls, is_tls, admit } = incoming;
+        let IncomingConnection { socket, info, stats, lacks_tls, is_tls, admit } = incoming;
         if lacks_tls {
             return Closing::LacksTls;
         }
@@ -120,16 +123,17 @@ impl KafkaListener {
         // Boxed, so that an open connection does not keep the memory of its login.
         let login =
             Box::pin(Login::run(&self.env, &self.slot, &info, &*admit, &mut reader, &mut writer)).await;
-        let Session { service, context, mut admitted } = match login {
+        let Session { service, mut context, mut admitted } = match login {
             Ok(logged_in) => logged_in,
             Err(closing) => return closing,
         };
+        context.stats = Some(Arc::clone(&stats));
         let connection = Connection::new(&service, &context, &self.config, is_tls);
         tokio::select! {
             biased;
             closing = connection.run(reader, writer) => closing,
             revoked = admitted.revoked() => Closing::Refused(revoked.to_string()),
-            () = info.closed.cancelled() => Closing::Evicted,
+            () = info.closed.cancelled() => if stats.is_dismissed() { Closing::Ended } else { Closing::Evicted },
         }
     }
 }

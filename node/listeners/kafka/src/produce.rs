@@ -23,6 +23,7 @@ use skein_node_service::{
 use super::{
     call::Call,
     partitions::{Hints, code_of, timeout_of, topic_key},
+    traffic::record_count,
 };
 
 /// The first versions with hints at leaders, and with topic ids.
@@ -49,7 +50,8 @@ pub(super) async fn produce(
         return future::ready(response).boxed();
     }
     let partitions = request.topic_data.iter_mut().flat_map(|topic| &mut topic.partition_data);
-    let batches = partitions.map(|partition| partition.records.take().unwrap_or_default()).collect();
+    let batches: Vec<_> = partitions.map(|partition| partition.records.take().unwrap_or_default()).collect();
+    call.context.count_inbound(batches.iter().map(|batch| record_count(batch)).sum());
     let keys = keys_of(&request, call.version);
     let proposed =
         call.service.kafka().produce(call.context, &keys, batches, timeout_of(request.timeout_ms)).await;

@@ -3,11 +3,15 @@
 use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
 
 use skein_node_auth::Login;
-use skein_proto::names::DEFAULT_NAMESPACE;
+use skein_proto::{names::DEFAULT_NAMESPACE, node::UseKind};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{Error, errors};
+use super::{
+    Error,
+    connection_stats::{ConnectionStats, Use},
+    errors,
+};
 
 /// The circumstances of one call. They follow it to partitions, to the queues of a topic, and to other nodes.
 #[derive(Debug, Clone)]
@@ -29,6 +33,9 @@ pub struct RequestContext {
     pub deadline: Option<Instant>,
     /// Cancelled to evict the client. The listener must then drop all that it holds for the client.
     pub evict: Option<CancellationToken>,
+    /// The counters of the client's connection. Only the node that the client is connected to has them.
+    #[doc(hidden)]
+    pub stats: Option<Arc<ConnectionStats>>,
 }
 
 /// A client's identity.
@@ -77,6 +84,7 @@ impl RequestContext {
             remote_addr,
             deadline: None,
             evict: None,
+            stats: None,
         }
     }
 
@@ -88,7 +96,31 @@ impl RequestContext {
     /// Returns the context of the calls that this node makes in order to serve this one.
     #[doc(hidden)]
     pub fn delegated(&self) -> Self {
-        Self { origin: Origin::Internal, ..self.clone() }
+        Self { origin: Origin::Internal, stats: None, ..self.clone() }
+    }
+
+    /// Notes that the client's connection uses a queue or topic of its namespace.
+    #[doc(hidden)]
+    pub fn note_use(&self, kind: UseKind, name: &str) {
+        if let Some(stats) = &self.stats {
+            stats.note(Use { kind, namespace: &self.namespace, name, ..Use::default() });
+        }
+    }
+
+    /// Counts messages that the client has published.
+    #[doc(hidden)]
+    pub fn count_inbound(&self, messages: u64) {
+        if let Some(stats) = &self.stats {
+            stats.inbound.add_messages(messages);
+        }
+    }
+
+    /// Counts messages that go to the client.
+    #[doc(hidden)]
+    pub fn count_outbound(&self, messages: u64) {
+        if let Some(stats) = &self.stats {
+            stats.outbound.add_messages(messages);
+        }
     }
 
     /// Sets the deadline to `timeout` from now.

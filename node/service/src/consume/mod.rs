@@ -15,10 +15,12 @@ mod wire;
 
 use std::sync::Arc;
 
+use futures::{StreamExt as _, TryStreamExt as _};
 use skein_node_env::tasks::boxed;
 use skein_node_service_admin::GroupAdmin;
 use skein_node_service_base::{
     Charged, DeliveryBudget, Error, NodeHandles, Origin, RequestContext, Requests, Responses, StreamLimit,
+    connection_stats::{StreamUse, Use},
     forwarding::{BROWSE, CONSUME},
     partition::Expansion,
     resolver::{self, Resolver},
@@ -29,7 +31,7 @@ use skein_proto::{
     limits, names,
     node::{
         BrowseRequest, BrowseResponse, ConsumeRequest, ConsumeResponse, ReceiveRequest, ReceiveResponse,
-        SettleRequest, SettleResponse, Subscribe, consume_request::Request as Inbound,
+        SettleRequest, SettleResponse, Subscribe, UseKind, consume_request::Request as Inbound,
     },
 };
 
@@ -83,7 +85,8 @@ impl ConsumeService {
         requests: Requests<ConsumeRequest>,
     ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
         let permit = self.0.streams.admit(context)?;
-        Ok(permit.hold_for(Box::pin(self.open(context, subscribe, requests)).await?))
+        let listed = list_consumer(context, &subscribe);
+        Ok(permit.hold_for(counted(listed, Box::pin(self.open(context, subscribe, requests)).await?)))
     }
 
     /// Like [`Self::consume`], for clients that cannot fail over by themselves. This node reclaims the consumer's
@@ -99,7 +102,9 @@ impl ConsumeService {
         requests: Requests<ConsumeRequest>,
     ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
         let permit = self.0.streams.admit(context)?;
-        Ok(permit.hold_for(Box::pin(resuming::start(self, context, subscribe, requests)).await?))
+        let listed = list_consumer(context, &subscribe);
+        let responses = Box::pin(resuming::start(self, context, subscribe, requests)).await?;
+        Ok(permit.hold_for(counted(listed, responses)))
     }
 
     /// Fetches messages from a position on, without consuming them.
@@ -132,13 +137,19 @@ impl ConsumeService {
         request: ReceiveRequest,
     ) -> Result<Charged<ReceiveResponse>, Error> {
         let _permit = (request.wait_ms > 0).then(|| self.0.streams.admit(context)).transpose()?;
+        if let Some(stats) = &context.stats {
+            let (namespace, name) = names::split(&request.queue);
+            stats.note(Use { kind: UseKind::Consume, namespace, name, group: &request.group, consumer: "" });
+        }
         let receiving = async {
             match self.0.local.resolver.partition_names(&request.queue).await {
                 Some(_) => Box::pin(self.all_partitions(context).receive(request)).await,
                 None => self.receive_from_queue(context, request).await,
             }
         };
-        context.until_deadline(Box::pin(receiving)).await
+        let received = context.until_deadline(Box::pin(receiving)).await?;
+        context.count_outbound(received.response.messages.len() as u64);
+        Ok(received)
     }
 
     /// Acks, returns or extends messages by their lease tokens.
@@ -218,6 +229,27 @@ impl ConsumeService {
     pub(crate) fn partition_count(&self, context: &RequestContext, queue: &str) -> Option<u32> {
         self.0.local.resolver.known_partitions(&names::qualify(&context.namespace, queue))
     }
+}
+
+/// Lists a consumer with its connection, under the name by which its group knows it on any leader.
+fn list_consumer(context: &RequestContext, subscribe: &Subscribe) -> Option<StreamUse> {
+    let (stats, mut consumer) = (context.stats.as_ref()?, subscribe.name.clone());
+    name_consumer(&mut consumer, context);
+    let ((namespace, name), group) = (names::split(&subscribe.queue), &subscribe.group);
+    Some(stats.open_stream(Use { kind: UseKind::Consume, namespace, name, group, consumer: &consumer }))
+}
+
+/// Counts the deliveries for the consumer's connection.
+fn counted(
+    listed: Option<StreamUse>,
+    responses: Responses<Charged<ConsumeResponse>>,
+) -> Responses<Charged<ConsumeResponse>> {
+    let Some(listed) = listed else { return responses };
+    let count = move |charged: &Charged<ConsumeResponse>| {
+        let counts = charged.response.deliveries.iter().map(|batch| u64::from(batch.count));
+        listed.stats().outbound.add_messages(counts.sum());
+    };
+    responses.inspect_ok(count).boxed()
 }
 
 /// Adds where a consumer connects from to its name, which people see in their terminals.

@@ -9,6 +9,7 @@ mod resuming;
 mod session;
 mod shared;
 mod topic;
+mod traffic;
 
 use std::sync::Arc;
 
@@ -112,7 +113,8 @@ impl PublishService {
         batches: Requests<PublishRequest>,
     ) -> Result<Responses<PublishResponse>, Error> {
         let permit = self.0.streams.admit(context)?;
-        Ok(permit.hold_for(Box::pin(self.open(context, open, batches)).await?))
+        let listed = traffic::list_stream(context, &open);
+        Ok(permit.hold_for(traffic::counted(listed, Box::pin(self.open(context, open, batches)).await?)))
     }
 
     /// Like [`Self::publish`], for clients that cannot fail over by themselves. This node keeps unconfirmed batches and
@@ -128,7 +130,9 @@ impl PublishService {
         batches: Requests<PublishRequest>,
     ) -> Result<Responses<PublishResponse>, Error> {
         let permit = self.0.streams.admit(context)?;
-        Ok(permit.hold_for(Box::pin(resuming::start(self, context, open, batches)).await?))
+        let listed = traffic::list_stream(context, &open);
+        let responses = Box::pin(resuming::start(self, context, open, batches)).await?;
+        Ok(permit.hold_for(traffic::counted(listed, responses)))
     }
 
     /// Opens a stream for the shares that another node routes from a topic to the queues of a shard that this node
@@ -152,10 +156,13 @@ impl PublishService {
         context: &RequestContext,
         request: SendRequest,
     ) -> Result<SendResponse, Error> {
+        traffic::note_send(context, &request);
         let also = request.also.iter().map(|also| &*also.batch);
         let batches: Vec<_> = [&*request.batch].into_iter().chain(also).collect();
         self.0.writer.quotas.pace_briefly(context, &batches).await?;
-        self.send(context, request).await
+        let sent = self.send(context, request).await?;
+        context.count_inbound(traffic::messages(sent.confirm.iter().chain(&sent.also)));
+        Ok(sent)
     }
 
     /// Publishes one batch, or one to each of several queues atomically.

@@ -213,3 +213,21 @@ async fn the_token_resets_a_connection_whose_client_does_not_read() {
     let ended = client.read_to_end(&mut Vec::new()).await;
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
+
+#[tokio::test]
+async fn a_dismissed_connection_has_counted_its_bytes_and_ends_without_a_reset_despite_unread_input() {
+    let mut port = Port::on(Arc::new(Tcp), grpc(one_slot(), false), None).await;
+    let mut client = port.send(PREFACE).await;
+    let mut connection = port.accepted.recv().await.unwrap();
+    let accepted = connection.connect_info();
+    let stats = accepted.admission.stats();
+    client.write_all(b"read, and unread").await.unwrap();
+    connection.read_exact(&mut [0; PREFACE.len() + 4]).await.unwrap();
+    connection.write_all(b"bye").await.unwrap();
+    connection.flush().await.unwrap();
+    assert_eq!((stats.inbound.totals(), stats.outbound.totals()), ((0, 28), (0, 3)));
+    stats.dismiss("it floods");
+    drop(connection);
+    assert!(accepted.info.closed.is_cancelled());
+    assert_eq!(client.read_to_end(&mut Vec::new()).await.unwrap(), 3);
+}

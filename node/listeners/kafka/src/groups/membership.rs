@@ -10,6 +10,8 @@ use skein_kafka::{
         find_coordinator_response::Coordinator,
     },
 };
+use skein_node_service::connection_stats::Use;
+use skein_proto::node::UseKind;
 
 use crate::call::Call;
 
@@ -57,15 +59,38 @@ pub(crate) async fn find_coordinator(
         .with_port(only.port)
 }
 
+/// Returns the group and the member of a request that only a member makes.
+fn member_of(request: &Request) -> Option<(StrBytes, StrBytes)> {
+    let (group, member) = match request {
+        Request::SyncGroup(sync) => (&sync.group_id, &sync.member_id),
+        Request::Heartbeat(heartbeat) => (&heartbeat.group_id, &heartbeat.member_id),
+        Request::ConsumerGroupHeartbeat(heartbeat) => (&heartbeat.group_id, &heartbeat.member_id),
+        Request::JoinGroup(_) | Request::LeaveGroup(_) => return None,
+    };
+    (!member.is_empty()).then(|| (group.0.clone(), member.clone()))
+}
+
+/// Lists a member with its connection.
+fn note_member(call: &Call<'_>, group: &str, consumer: &str) {
+    if let Some(stats) = &call.context.stats {
+        let namespace = &call.context.namespace;
+        stats.note(Use { kind: UseKind::KafkaMember, namespace, name: "", group, consumer });
+    }
+}
+
 /// Defines handlers that pass their request to the coordinator.
 macro_rules! coordinated {
     ($($name:ident: $kind:ident($request:ty) -> $response:ty;)*) => {$(
         pub(crate) async fn $name(call: &Call<'_>, request: $request) -> $response {
             let client = (call.version, call.client_id.as_str());
-            match Box::pin(call.service.kafka().coordinate(call.context, client, Request::$kind(request))).await {
-                Response::$kind(response) => response,
-                _ => unreachable!("a response is of its request's kind"),
+            let request = Request::$kind(request);
+            let member = member_of(&request);
+            let response = Box::pin(call.service.kafka().coordinate(call.context, client, request)).await;
+            let Response::$kind(response) = response else { unreachable!("a response is of its request's kind") };
+            if let Some((group, member)) = member.filter(|_| response.error_code == 0) {
+                note_member(call, &group, &member);
             }
+            response
         }
     )*};
 }

@@ -1,6 +1,7 @@
 //! One client's messages, published one by one.
 
 use std::{
+    mem,
     sync::Arc,
     task::{Context, Poll},
 };
@@ -17,6 +18,9 @@ use super::{
 };
 use crate::publish::PublishService;
 
+/// A client whose input is never drained has its messages counted for its connection after this many.
+const UNCOUNTED_MAX: u64 = 256;
+
 /// Publishes single messages to topics, in order. Each queue stores them in that order, once, also if its leader
 /// changes. Messages are numbered from 1.
 ///
@@ -29,6 +33,8 @@ pub struct Publisher {
     outbox: Outbox,
     /// The current message's targets.
     targets: Vec<Target>,
+    /// The messages that the connection's counter lacks.
+    uncounted: u64,
 }
 
 impl Publisher {
@@ -43,6 +49,7 @@ impl Publisher {
             routes: Routes::new(publishing, guard, context),
             outbox: Outbox::new(publishing.clone()),
             targets: Vec::new(),
+            uncounted: 0,
         }
     }
 
@@ -90,6 +97,11 @@ impl Publisher {
             Box::pin(self.outbox.waiting_for(self.routes.resolve(route_miss))).await?;
         }
         self.outbox.accept(&self.targets)?;
+        self.routes.note_use(key, &self.targets, self.uncounted == 0);
+        self.uncounted += 1;
+        if self.uncounted == UNCOUNTED_MAX {
+            self.context.count_inbound(mem::take(&mut self.uncounted));
+        }
         if self.targets.is_empty() && !is_mandatory {
             self.routes.count_unrouted();
         }
@@ -104,6 +116,9 @@ impl Publisher {
 
     /// Sends the messages that have gathered. Call it whenever the client's input is drained.
     pub fn flush(&mut self) {
+        if self.uncounted > 0 {
+            self.context.count_inbound(mem::take(&mut self.uncounted));
+        }
         self.outbox.hand_over();
         self.routes.end_burst();
     }

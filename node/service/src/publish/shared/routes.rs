@@ -8,7 +8,9 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::{QueueId, ShardId},
-    limits, names, partitions,
+    limits, names,
+    node::UseKind,
+    partitions,
 };
 use tokio::sync::watch;
 
@@ -55,6 +57,8 @@ pub(super) struct Routes {
     quorum_checked: bool,
     /// Whether the bindings are known to be current for this burst.
     bindings_checked: bool,
+    /// Whether the current message's topic or queue had to be looked up.
+    is_new_destination: bool,
 }
 
 struct Topic {
@@ -82,6 +86,7 @@ impl Routes {
             has_caught_up: false,
             quorum_checked: false,
             bindings_checked: false,
+            is_new_destination: false,
         }
     }
 
@@ -108,6 +113,7 @@ impl Routes {
             self.topics.clear();
         }
         self.selected = self.topics.len();
+        self.is_new_destination = true;
         self.topics.push(Topic { name: qualified, is_delayed, by_key: BTreeMap::new() });
         Ok(is_delayed)
     }
@@ -159,11 +165,24 @@ impl Routes {
             self.forget_keys();
             return Ok(());
         };
+        self.is_new_destination = true;
         for key in keys {
             let target = self.look_up_key(&key).await?;
             self.remember(key, target.into_iter().collect());
         }
         Ok(())
+    }
+
+    /// Lists a message's destination with its connection, if it is new or the message begins a burst.
+    pub(super) fn note_use(&mut self, key: &[u8], targets: &[Target], begins_burst: bool) {
+        if !mem::take(&mut self.is_new_destination) && !begins_burst {
+            return;
+        }
+        match self.topics.get(self.selected).map_or("", Topic::local_name) {
+            "" if targets.iter().any(|target| matches!(target, Target::Reply(..))) => {}
+            "" => self.context.note_use(UseKind::PublishQueue, &String::from_utf8_lossy(key)),
+            topic => self.context.note_use(UseKind::PublishTopic, topic),
+        }
     }
 
     /// Counts a message of the selected topic that is dropped.
