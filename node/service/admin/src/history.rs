@@ -1,0 +1,231 @@
+//! Keeps the last hour of the cluster's numbers and events in memory.
+//!
+//! At each step, every node reads the shards that it leads and fetches the readings of the others. So each node has the
+//! history of the whole cluster, and can fill the gaps of one that was down.
+
+mod events;
+mod frames;
+mod reading;
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures::future::BoxFuture;
+use skein_node_core::broker::{Permission, Role};
+use skein_node_env::tasks::boxed;
+use skein_node_peer::forward::{NodeHistoryRequest, NodeReadingRequest, NodeReadingResponse, SeriesName};
+use skein_node_service_base::{
+    Error, ErrorKind, NodeHandles, Origin, RequestContext,
+    forwarding::Call,
+    guard::{Action, Rights},
+    router::Router,
+};
+use skein_proto::{
+    ids::NodeId,
+    node::{
+        GetHistoryRequest, GetHistoryResponse, KafkaGroup, ListEventsRequest, ListEventsResponse, Reason,
+    },
+};
+use tokio::{sync::Mutex as AsyncMutex, time};
+
+use self::{
+    events::{EventLog, View},
+    frames::Frames,
+    reading::Reader,
+};
+use super::{every_node::ask_others, kafka_readers::KafkaReaders};
+
+/// How far back the history goes.
+const SPAN_MS: u64 = 3_600_000;
+
+/// The time between two points. Steps begin at its multiples on the wall clock, so that all nodes have the same ones.
+const STEP_MS: u64 = 10_000;
+
+/// How far into a step it is recorded, so that a node whose clock is a little behind has begun it too.
+const SKEW_MS: u64 = 250;
+
+/// How often leaders and health are compared. Changes of reachability are noticed at once.
+const EVENTS_PERIOD: Duration = Duration::from_secs(1);
+
+/// Returns up to so many of the Kafka groups that this node coordinates, greatest lag first.
+type KafkaGroups = Box<dyn Fn(usize) -> BoxFuture<'static, Vec<KafkaGroup>> + Send + Sync>;
+
+/// The calls about the last hour.
+pub struct HistoryAdmin {
+    handles: Arc<NodeHandles>,
+    router: Router,
+    /// Held during a reading, so that all nodes get the same one.
+    reader: AsyncMutex<Reader>,
+    frames: Mutex<Frames>,
+    events: Mutex<EventLog>,
+}
+
+impl HistoryAdmin {
+    pub fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        kafka: Arc<dyn KafkaReaders>,
+        kafka_groups: KafkaGroups,
+    ) -> Self {
+        Self {
+            handles: Arc::clone(handles),
+            router: router.clone(),
+            reader: AsyncMutex::new(Reader::new(handles, kafka, kafka_groups)),
+            frames: Mutex::default(),
+            events: Mutex::new(EventLog::new(handles.node, handles.clock.wall_ms())),
+        }
+    }
+
+    /// Records. Never returns.
+    #[boxed]
+    pub async fn run(&self) {
+        tokio::join!(self.record_frames(), self.record_events());
+    }
+
+    /// Returns the points of a series; none if the caller may not see it.
+    #[boxed]
+    pub async fn get(
+        &self,
+        context: &RequestContext,
+        request: GetHistoryRequest,
+    ) -> Result<GetHistoryResponse, Error> {
+        let (now_ms, after_ms) = (self.handles.clock.wall_ms(), request.after_ms);
+        let series = series_of(&context.namespace, request)?;
+        let access =
+            self.handles.groups.catalog().replica().with_catalog(|catalog| Arc::clone(catalog.access()));
+        if !may_see(Rights::of(&context.principal, &access), &series) {
+            return Ok(GetHistoryResponse { points: Vec::new(), step_ms: STEP_MS, now_ms });
+        }
+        let after_ms = after_ms.max(now_ms.saturating_sub(SPAN_MS));
+        let request = NodeHistoryRequest { series: Some(series), after_ms };
+        let mut history = self.of_node(context, request.clone()).await?;
+        if lock(&self.frames).has_gaps(after_ms, now_ms) {
+            for other in self.ask(context, &request).await {
+                frames::fill_gaps(&mut history.points, other.points);
+            }
+        }
+        Ok(history)
+    }
+
+    /// Returns the points that this node has recorded. The node that asks has checked the caller's rights.
+    #[boxed]
+    pub async fn of_node(
+        &self,
+        context: &RequestContext,
+        request: NodeHistoryRequest,
+    ) -> Result<GetHistoryResponse, Error> {
+        let points = lock(&self.frames).points(&request.series.unwrap_or_default(), request.after_ms);
+        let history = GetHistoryResponse { points, step_ms: STEP_MS, now_ms: self.handles.clock.wall_ms() };
+        context.until_deadline(async { Ok(history) }).await
+    }
+
+    /// Returns this step's numbers of the shards that this node leads.
+    #[boxed]
+    pub async fn reading(
+        &self,
+        context: &RequestContext,
+        request: NodeReadingRequest,
+    ) -> Result<NodeReadingResponse, Error> {
+        let NodeReadingRequest {} = request;
+        context.until_deadline(async { Ok(self.reader.lock().await.current(&self.handles).await) }).await
+    }
+
+    /// Lists the events as one node saw them: merging the lists of several would repeat each event.
+    #[boxed]
+    pub async fn events(
+        &self,
+        context: &RequestContext,
+        request: ListEventsRequest,
+    ) -> Result<ListEventsResponse, Error> {
+        let from_ms = self.handles.clock.wall_ms().saturating_sub(SPAN_MS);
+        let own = lock(&self.events).list(from_ms);
+        if context.origin == Origin::Peer || own.since_ms <= from_ms {
+            return Ok(own);
+        }
+        let oldest = self.ask(context, &request).await.into_iter().min_by_key(|other| other.since_ms);
+        Ok(oldest.filter(|oldest| oldest.since_ms < own.since_ms).unwrap_or(own))
+    }
+
+    async fn record_frames(&self) {
+        let (context, clock) = (RequestContext::internal(), &self.handles.clock);
+        loop {
+            time::sleep(Duration::from_millis(STEP_MS - clock.wall_ms() % STEP_MS + SKEW_MS)).await;
+            let (at_ms, request) = (clock.wall_ms() / STEP_MS * STEP_MS, NodeReadingRequest {});
+            let (own, mut readings) =
+                tokio::join!(self.reading(&context, request), self.ask(&context, &request));
+            readings.extend(own);
+            lock(&self.frames).record(at_ms, self.handles.shard_count, &readings);
+        }
+    }
+
+    async fn record_events(&self) {
+        let mut peers = self.handles.sightings.clone();
+        loop {
+            let view = View::of(&self.handles);
+            lock(&self.events).observe(&view, self.handles.clock.wall_ms());
+            tokio::select! {
+                biased;
+                Ok(()) = peers.changed() => {}
+                () = time::sleep(EVENTS_PERIOD) => {}
+            }
+        }
+    }
+
+    async fn ask<R: Call + Clone>(&self, context: &RequestContext, request: &R) -> Vec<R::Response> {
+        let answers = ask_others(&self.handles, &self.router, context, NodeId::new(0), request).await;
+        answers.into_iter().filter_map(|(_, answer)| answer).collect()
+    }
+}
+
+fn series_of(namespace: &str, request: GetHistoryRequest) -> Result<SeriesName, Error> {
+    let GetHistoryRequest { queue, group, kafka_group, .. } = request;
+    let (group, stray) = if queue.is_empty() { (kafka_group, group) } else { (group, kafka_group) };
+    if !stray.is_empty() {
+        let message = "name a queue, a queue and its group, or only a kafka_group";
+        return Err(Error::new(ErrorKind::InvalidArgument, Reason::InvalidSetting, message));
+    }
+    Ok(SeriesName { namespace: namespace.to_owned(), queue, group })
+}
+
+/// A sum cannot be taken apart afterwards, so it needs a permission for every name that a queue may have had.
+fn may_see(rights: Rights<'_>, SeriesName { namespace, queue, .. }: &SeriesName) -> bool {
+    if !queue.is_empty() {
+        return rights.may(Action::Describe, namespace, queue);
+    }
+    rights.has(Role::Monitor)
+        || matches!(rights, Rights::Of(user) if user.permissions.get(namespace).is_some_and(covers_all_names))
+}
+
+fn covers_all_names(permission: &Permission) -> bool {
+    let universal: &[&str] = if permission.regex { &[".*", "^.*", "^.*$"] } else { &["*"] };
+    let mut patterns = permission.configure.iter().chain(&permission.publish).chain(&permission.consume);
+    patterns.any(|pattern| universal.contains(&pattern.as_str()))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_permission_for_all_names_shows_the_sums_of_a_namespace() {
+        let covers = |pattern: &str, regex| {
+            covers_all_names(&Permission {
+                consume: vec![pattern.to_owned()],
+                regex,
+                ..Permission::default()
+            })
+        };
+        assert!(covers("*", false) && covers(".*", true));
+        assert!(!covers("orders*", false) && !covers(".*", false) && !covers("^[^s].*", true));
+        for queue in ["", "orders"] {
+            let series = SeriesName { queue: queue.to_owned(), ..SeriesName::default() };
+            assert!(may_see(Rights::All, &series) && !may_see(Rights::None, &series));
+        }
+    }
+}
