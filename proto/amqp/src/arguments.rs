@@ -4,6 +4,7 @@ use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use bytes::Bytes;
 use skein_proto::node::{Arguments, Value, ValueList, value::Kind};
 
+pub use crate::readable::from_properties;
 use crate::table::decimal;
 
 /// Converts the table of a decoded method. The service checks the size and the depth of the result.

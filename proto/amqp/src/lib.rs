@@ -12,6 +12,7 @@ mod frame;
 mod outgoing;
 mod properties;
 mod published;
+mod readable;
 mod stored;
 mod table;
 #[cfg(test)]
