@@ -15,8 +15,8 @@ use skein_proto::{
 
 use crate::Service;
 
-const MESSAGES_DEFAULT: u32 = 100;
-const MESSAGES_MAX: u32 = 1_000;
+pub(crate) const MESSAGES_DEFAULT: u32 = 100;
+pub(crate) const MESSAGES_MAX: u32 = 1_000;
 
 /// Stands between the offsets of a cursor. It needs no percent-encoding.
 const SEPARATOR: &str = "-";
@@ -89,13 +89,17 @@ pub async fn read(
     Ok(page)
 }
 
-async fn describe(service: &Service, context: &RequestContext, name: &str) -> Result<Queue, Error> {
+pub(crate) async fn describe(
+    service: &Service,
+    context: &RequestContext,
+    name: &str,
+) -> Result<Queue, Error> {
     let request = GetQueueRequest { name: name.to_owned() };
     Ok(service.get_queue(context, request).await?.queue.unwrap_or_default())
 }
 
 /// Returns the number and the name of each partition, or the queue itself if it has none.
-fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
+pub(crate) fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
     match &queue.settings {
         Some(settings) if queue.queue_id == 0 => (0..settings.partitions)
             .map(|number| (Some(number), partitions::name(&queue.name, number)))
@@ -105,7 +109,7 @@ fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
 }
 
 /// Returns the offset that the next message of a queue without partitions gets.
-fn end_of(queue: &Queue) -> Result<u64, Error> {
+pub(crate) fn end_of(queue: &Queue) -> Result<u64, Error> {
     queue.counts.as_ref().map(|counts| counts.next_offset).ok_or_else(|| {
         let message = format!("no node that stores {:?} can be reached; try again", queue.name);
         Error::new(ErrorKind::Unavailable, Reason::NoLeader, message)
@@ -145,7 +149,7 @@ async fn read_into(
     Ok(())
 }
 
-fn undecodable(error: &prost::DecodeError) -> Error {
+pub(crate) fn undecodable(error: &prost::DecodeError) -> Error {
     Error::without_reason(ErrorKind::Internal, format!("a stored batch cannot be decoded: {error}"))
 }
 
