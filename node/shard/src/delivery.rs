@@ -677,7 +677,7 @@ impl Deliverer {
             self.dispatcher.poll(now, &stored, deliveries);
             // Expire the messages that were spared on arrival, and that no consumer has taken.
             expired.extend(self.dispatcher.take_expired(now, &stored));
-            self.hand_over(shard, deliveries);
+            self.hand_over(shard, deliveries, now.wall_ms);
             expired
         });
         for key in self.dispatcher.take_released() {
@@ -693,10 +693,10 @@ impl Deliverer {
     }
 
     /// Puts deliveries into their consumers' outboxes.
-    fn hand_over(&self, shard: &mut Shard, deliveries: &[Delivery]) {
+    fn hand_over(&self, shard: &mut Shard, deliveries: &[Delivery], now_ms: u64) {
         for of_group in deliveries.chunk_by(|one, next| one.key == next.key) {
             let (key, count) = (of_group[0].key, of_group.iter().map(|each| u64::from(each.count)).sum());
-            shard.traffic_mut().count_delivered(key.queue, key.group, count);
+            shard.traffic_mut().count_delivered(key.queue, key.group, count, now_ms);
         }
         let handed_out_at = Instant::now();
         let mut last: Option<OutboxItem> = None;

@@ -128,7 +128,8 @@ impl ShardServer {
         let (dead_letters, pending) = mpsc::unbounded_channel();
         let (unused, to_delete) = watch::channel(Vec::new());
         let (depose, deposed) = oneshot::channel();
-        self.group.replica().with_messages(|shard| shard.traffic_mut().start_counting());
+        let now_ms = self.env.clock.wall_ms();
+        self.group.replica().with_messages(|shard| shard.traffic_mut().start_counting(now_ms));
         let (group, env) = (Arc::clone(&self.group), self.env.clone());
         let (handle, mut task) =
             delivery::start(group, env, initial.term, Arc::clone(client), dead_letters, unused, deposed);

@@ -476,7 +476,7 @@ impl Shard {
             return Outcome::GroupNotFound;
         };
         let acked = settlement.acks.iter().fold(0, |sum: u64, range| sum.saturating_add(range.count));
-        self.traffic.count_acked(id, group, acked);
+        self.traffic.count_acked(id, group, acked, time_ms);
         self.note_taken_back(id, group, taken_back);
         Outcome::Settled
     }

@@ -11,11 +11,21 @@ use skein_proto::ids::{GroupId, QueueId};
 #[derive(Debug, Default)]
 pub struct ShardTraffic {
     is_counting: bool,
+    /// When this node last began to count.
+    started_at_ms: u64,
     /// Includes the queues that are deleted.
     total: Traffic,
     /// Only the queues and groups that have had traffic.
     queues: BTreeMap<QueueId, Traffic>,
-    groups: BTreeMap<(QueueId, GroupId), GroupTraffic>,
+    groups: BTreeMap<(QueueId, GroupId), (GroupTraffic, Progress)>,
+}
+
+/// When a group last acked, or got its first delivery after that. Further deliveries are no progress: a consumer that
+/// hangs gets them too.
+#[derive(Debug, Clone, Copy, Default)]
+struct Progress {
+    at_ms: u64,
+    awaits_ack: bool,
 }
 
 /// Numbers of messages.
@@ -43,9 +53,11 @@ pub struct GroupTraffic {
 }
 
 impl ShardTraffic {
-    pub fn start_counting(&mut self) {
-        self.is_counting = true;
-        self.groups.values_mut().for_each(|group| group.acked_in_term = 0);
+    pub fn start_counting(&mut self, now_ms: u64) {
+        (self.is_counting, self.started_at_ms) = (true, now_ms);
+        for (traffic, progress) in self.groups.values_mut() {
+            (traffic.acked_in_term, *progress) = (0, Progress::default());
+        }
     }
 
     pub const fn stop_counting(&mut self) {
@@ -61,22 +73,41 @@ impl ShardTraffic {
     }
 
     pub fn of_group(&self, queue: QueueId, group: GroupId) -> GroupTraffic {
-        self.groups.get(&(queue, group)).copied().unwrap_or_default()
+        self.groups.get(&(queue, group)).map(|(traffic, _)| *traffic).unwrap_or_default()
     }
 
-    pub fn count_delivered(&mut self, queue: QueueId, group: GroupId, count: u64) {
+    pub const fn started_at_ms(&self) -> u64 {
+        self.started_at_ms
+    }
+
+    /// Returns when a group last made progress; 0 if it has made none since counting started.
+    pub fn progress_at_ms(&self, queue: QueueId, group: GroupId) -> u64 {
+        self.groups.get(&(queue, group)).map_or(0, |(_, progress)| progress.at_ms)
+    }
+
+    pub fn count_delivered(&mut self, queue: QueueId, group: GroupId, count: u64, now_ms: u64) {
         if self.add(queue, count, |traffic| &mut traffic.delivered) {
-            self.groups.entry((queue, group)).or_default().delivered += count;
+            let (of_group, progress) = self.groups.entry((queue, group)).or_default();
+            of_group.delivered += count;
+            if !progress.awaits_ack {
+                *progress = Progress { at_ms: now_ms, awaits_ack: true };
+            }
         }
+    }
+
+    /// Counts records that a Kafka client has fetched as delivered. A Fetch names no group.
+    pub fn count_fetched(&mut self, queue: QueueId, count: u64) {
+        self.add(queue, count, |traffic| &mut traffic.delivered);
     }
 
     pub(super) fn count_published(&mut self, queue: QueueId, count: u64) {
         self.add(queue, count, |traffic| &mut traffic.published);
     }
 
-    pub(super) fn count_acked(&mut self, queue: QueueId, group: GroupId, count: u64) {
+    pub(super) fn count_acked(&mut self, queue: QueueId, group: GroupId, count: u64, now_ms: u64) {
         if self.add(queue, count, |traffic| &mut traffic.acked) {
-            let of_group = self.groups.entry((queue, group)).or_default();
+            let (of_group, progress) = self.groups.entry((queue, group)).or_default();
+            *progress = Progress { at_ms: now_ms, awaits_ack: false };
             of_group.acked = of_group.acked.saturating_add(count);
             of_group.acked_in_term = of_group.acked_in_term.saturating_add(count);
         }
@@ -105,5 +136,23 @@ impl ShardTraffic {
             *counter = counter.saturating_add(count);
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redeliveries_without_an_ack_are_no_progress() {
+        let (mut traffic, queue, group) = (ShardTraffic::default(), QueueId::new(1), GroupId::new(1));
+        traffic.start_counting(10);
+        assert_eq!(traffic.progress_at_ms(queue, group), 0);
+        traffic.count_delivered(queue, group, 1, 20);
+        traffic.count_acked(queue, group, 0, 30);
+        traffic.count_delivered(queue, group, 1, 40);
+        assert_eq!(traffic.progress_at_ms(queue, group), 20);
+        traffic.count_acked(queue, group, 1, 50);
+        assert_eq!(traffic.progress_at_ms(queue, group), 50);
     }
 }

@@ -65,6 +65,8 @@ pub struct GroupStats {
 pub struct QueueTraffic {
     /// The number of messages published to the queue.
     pub published: u64,
+    /// The number of deliveries to all groups, and of records that Kafka's clients fetched.
+    pub delivered: u64,
     /// With their names.
     pub groups: Vec<(String, GroupTraffic)>,
 }
@@ -117,7 +119,8 @@ impl NodeHandles {
             let (groups, traffic) = (shard.queue(queue.id)?.groups(), shard.traffic());
             let groups =
                 groups.map(|group| (group.name().to_owned(), traffic.of_group(queue.id, group.id())));
-            Some(QueueTraffic { published: traffic.of_queue(queue.id).published, groups: groups.collect() })
+            let Traffic { published, delivered, .. } = traffic.of_queue(queue.id);
+            Some(QueueTraffic { published, delivered, groups: groups.collect() })
         })
     }
 

@@ -123,7 +123,7 @@ impl Deliverer {
         let (now, replica) = (self.now(), Arc::clone(self.group.replica()));
         let (delivery, ready) = replica.with_messages(|shard| {
             let delivery = self.dispatcher.poll_one(consumer, now, &StoredMessages(shard));
-            self.hand_over(shard, delivery.as_slice());
+            self.hand_over(shard, delivery.as_slice(), now.wall_ms);
             (delivery, ready_count(&self.dispatcher, shard, key))
         });
         delivery.iter().for_each(super::trace);

@@ -441,7 +441,7 @@ fn traffic_is_counted_only_while_the_node_serves_and_without_what_was_not_stored
     apply_one(&mut shard, 3, 0, publish_many(5));
     assert_eq!(counts(&shard), ((0, 0, 0), true), "a follower counts nothing");
 
-    shard.traffic_mut().start_counting();
+    shard.traffic_mut().start_counting(0);
     let rejected = Return { rejected: true, ..back(range_of(2, 1), 1) };
     for command in [publish(7, 1), publish(7, 1), publish_many(3), settle(&[range_of(0, 2)], &[rejected])] {
         apply_one(&mut shard, 4, 0, command);
@@ -450,7 +450,7 @@ fn traffic_is_counted_only_while_the_node_serves_and_without_what_was_not_stored
 
     shard.traffic_mut().stop_counting();
     apply_one(&mut shard, 5, 0, publish_many(100));
-    shard.traffic_mut().start_counting();
+    shard.traffic_mut().start_counting(0);
     apply_one(&mut shard, 6, 0, settle(&[range_of(3, 1)], &[]));
     assert_eq!(counts(&shard), ((4, 3, 1), true), "what another leader has counted makes no jump");
     let of_group = shard.traffic().of_group(QUEUE, GROUP);

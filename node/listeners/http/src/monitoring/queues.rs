@@ -118,7 +118,7 @@ fn add_traffic(scrape: &mut Scrape, api: &NodeHandles, queues: &[QueueStats]) {
     };
     let help = "Messages stored in the shard while this node led it.";
     by_shard("skein_messages_published_total", help, |traffic| traffic.published);
-    let help = "Deliveries from the shard while this node led it, redeliveries included.";
+    let help = "Deliveries from the shard while this node led it, redeliveries and Kafka's fetches included.";
     by_shard("skein_messages_delivered_total", help, |traffic| traffic.delivered);
     let help = "Messages acked in the shard while this node led it.";
     by_shard("skein_messages_acked_total", help, |traffic| traffic.acked);
@@ -130,6 +130,9 @@ fn add_traffic(scrape: &mut Scrape, api: &NodeHandles, queues: &[QueueStats]) {
     let published = queues.iter().map(|(queue, traffic)| (labels(queue, None), traffic.published));
     let help = "Messages stored in the queue while this node led it.";
     scrape.family("skein_queue_published_total", Kind::Counter, help, published);
+    let delivered = queues.iter().map(|(queue, traffic)| (labels(queue, None), traffic.delivered));
+    let help = "Deliveries from the queue while this node led it, redeliveries and Kafka's fetches included.";
+    scrape.family("skein_queue_delivered_total", Kind::Counter, help, delivered);
     let groups = || {
         queues.iter().flat_map(|(queue, traffic)| {
             traffic

@@ -282,6 +282,13 @@ impl Cursor<'_> {
             }
         }
         writer.finish();
+        let queue = self.local.queue.id;
+        self.local.server.group().replica().with_messages(|shard| {
+            // The counts of a queue that was closed meanwhile would never be forgotten.
+            if shard.queue(queue).is_some() {
+                shard.traffic_mut().count_fetched(queue, writer.record_count);
+            }
+        });
         result
     }
 }

@@ -13,7 +13,10 @@ use skein_node_service_base::{
     shards::{LEADER_WAIT_MAX, LocalShards},
 };
 use skein_node_shard::{DeliveryHandle, ShardServer};
-use skein_proto::{ids::ShardId, node::Reason};
+use skein_proto::{
+    ids::ShardId,
+    node::{Reason, UseKind},
+};
 use tokio::time::{self, Instant};
 
 use super::PartitionError;
@@ -166,6 +169,11 @@ impl KafkaService {
             return Err(PartitionError::UnknownPartition);
         }
         self.allow(context, call, action, &name).await?;
+        match call {
+            "Produce" => context.note_use(UseKind::PublishQueue, &name),
+            "Fetch" => context.note_use(UseKind::Consume, &name),
+            _ => {}
+        }
         Ok(name)
     }
 

@@ -28,11 +28,13 @@ pub(super) struct RecordWriter<'a> {
     bytes_max: usize,
     /// Whether the response has no records yet, so that the first batch is written whatever its size.
     is_first: bool,
+    /// How many of the requested records it has written.
+    pub(super) record_count: u64,
 }
 
 impl<'a> RecordWriter<'a> {
     pub(super) const fn new(out: &'a mut BytesMut, bytes_max: usize, is_first: bool) -> Self {
-        Self { out, native: None, bytes_max, is_first }
+        Self { out, native: None, bytes_max, is_first, record_count: 0 }
     }
 
     /// Writes as much of a slice as fits, given its whole block. Returns whether the entire slice was written.
@@ -42,6 +44,7 @@ impl<'a> RecordWriter<'a> {
             if fits {
                 self.finish();
                 records::write_stored(self.out, block, slice.block_first.get());
+                self.record_count += u64::from(slice.take);
             }
             return fits;
         }
@@ -57,6 +60,7 @@ impl<'a> RecordWriter<'a> {
             let (builder, last) = self.native.get_or_insert_with(begin);
             builder.push(offset, slice.published_at_ms, message);
             *last = offset;
+            self.record_count += 1;
         }
         true
     }
