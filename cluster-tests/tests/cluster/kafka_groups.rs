@@ -38,7 +38,7 @@ const ASSIGNMENT: &[u8] = b"\0\0\0\0\0\x01\0\x06orders\0\0\0\x02\0\0\0\0\0\0\0\x
 const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x01\0\x06orders\xff\xff\xff\xff";
 
 /// A member with its generation or epoch, or a client that commits without being one.
-struct Member {
+pub(crate) struct Member {
     group: &'static str,
     id: String,
     epoch: i32,
@@ -249,7 +249,7 @@ async fn check_native_view(cluster: &Cluster, client: &Client) -> Result<()> {
     ensure!(of_orders.len() == 1 && (of_orders[0].lag, of_orders[0].member_count) == (7, 1), "{of_orders:?}");
     let mail = client.get_kafka_group("mail").await?;
     let lags: Vec<_> = mail.offsets.iter().map(|of| (of.queue.as_str(), of.partition, of.lag)).collect();
-    ensure!(lags == [("orders", 0, Some(7)), ("orders", 1, None), ("plain", 0, Some(2))], "{mail:?}");
+    ensure!(lags == [("orders", 0, Some(7)), ("orders", 1, Some(0)), ("plain", 0, Some(2))], "{mail:?}");
     ensure!(mail.members[0].assignments == BTreeMap::from([("orders".to_owned(), vec![0, 1])]), "{mail:?}");
     wait::until("the lag in the metrics", LIMIT, async || {
         let node_id = mail.group.coordinator.get();
@@ -296,7 +296,7 @@ async fn check_offset_requests(at: &mut Connection, member: &Member) -> Result<(
 }
 
 impl Member {
-    fn outside(group: &'static str) -> Self {
+    pub(crate) fn outside(group: &'static str) -> Self {
         Self { group, id: String::new(), epoch: -1 }
     }
 
@@ -325,7 +325,11 @@ impl Member {
     }
 
     /// Joins by KIP-848 as the only member. Returns how many partitions it gets.
-    async fn join_modern(at: &mut Connection, group: &'static str, regex: &str) -> Result<(Self, usize)> {
+    pub(crate) async fn join_modern(
+        at: &mut Connection,
+        group: &'static str,
+        regex: &str,
+    ) -> Result<(Self, usize)> {
         let mut member = Self { group, id: "only".to_owned(), epoch: 0 };
         let mut beat = at.call(1, &Self::joining(group, regex)).await?;
         wait::until("an assignment", LIMIT, async || {
@@ -358,7 +362,7 @@ impl Member {
     }
 
     /// Returns the error code of each offset.
-    async fn commit(&self, at: &mut Connection, offsets: &[(&str, i32, i64)]) -> Result<Vec<i16>> {
+    pub(crate) async fn commit(&self, at: &mut Connection, offsets: &[(&str, i32, i64)]) -> Result<Vec<i16>> {
         let topics = at.call(9, &self.commit_request(offsets)).await?.topics;
         Ok(topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code).collect())
     }
@@ -384,7 +388,7 @@ fn partitions_in(beat: &ConsumerGroupHeartbeatResponse) -> usize {
     topics.map(|topic| topic.partitions.len()).sum()
 }
 
-async fn all_offsets(at: &mut Connection, group: &str) -> Result<Vec<(String, i32, i64)>> {
+pub(crate) async fn all_offsets(at: &mut Connection, group: &str) -> Result<Vec<(String, i32, i64)>> {
     let all = OffsetFetchRequestGroup::default().with_group_id(id(group)).with_topics(None);
     let fetched = at.call(9, &OffsetFetchRequest::default().with_groups(vec![all])).await?.groups.pop();
     let fetched = fetched.context("no group")?;

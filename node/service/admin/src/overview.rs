@@ -17,8 +17,8 @@ use skein_proto::{
 };
 use tokio::sync::Mutex;
 
-use self::sample::{Sample, add_overview};
-use super::every_node::ask_others;
+use self::sample::{Sample, add_overview, keep_deepest};
+use super::{every_node::ask_others, kafka_readers::KafkaReaders};
 
 /// How long a sample is used. However many callers there are, a node looks at its queues no more often than this.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
@@ -30,6 +30,7 @@ const SUMS_MAX: usize = 256;
 pub struct OverviewAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
+    kafka: Arc<dyn KafkaReaders>,
     /// Held while a sample is taken, so that concurrent callers wait for the same one.
     latest: Mutex<OverviewCache>,
 }
@@ -42,8 +43,8 @@ struct OverviewCache {
 }
 
 impl OverviewAdmin {
-    pub fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
-        Self { handles: Arc::clone(handles), router: router.clone(), latest: Mutex::default() }
+    pub fn new(handles: &Arc<NodeHandles>, router: &Router, kafka: Arc<dyn KafkaReaders>) -> Self {
+        Self { handles: Arc::clone(handles), router: router.clone(), kafka, latest: Mutex::default() }
     }
 
     /// Sums up the caller's namespace over all nodes that answer.
@@ -60,10 +61,12 @@ impl OverviewAdmin {
             .into_iter()
             .filter_map(|(_, answer)| answer)
             .for_each(|more| add_overview(&mut overview, more));
+        keep_deepest(&mut overview.deepest_queues);
         Ok(overview)
     }
 
-    /// Sums up the queues of a namespace that this node leads, and that the caller may list.
+    /// Sums up the queues of a namespace that this node leads, and that the caller may list. Besides its deepest
+    /// queues, it returns its share of the partitioned ones, whose rank only the sum over all nodes tells.
     pub async fn of_node(
         &self,
         context: &RequestContext,
@@ -101,7 +104,7 @@ impl OverviewAdmin {
         {
             return Arc::clone(sample);
         }
-        let sample = Arc::new(Sample::take(&self.handles, latest.sample.as_deref()).await);
+        let sample = Arc::new(Sample::take(&self.handles, &*self.kafka, latest.sample.as_deref()).await);
         *latest = OverviewCache { sample: Some(Arc::clone(&sample)), sums: BTreeMap::new() };
         sample
     }

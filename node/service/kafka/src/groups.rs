@@ -9,6 +9,8 @@ mod membership;
 mod offsets;
 mod pending;
 mod re2;
+mod readers;
+mod reset;
 mod term;
 mod view;
 

@@ -2,8 +2,13 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use skein_node_env::tasks::boxed;
-use skein_node_peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse};
+use skein_node_peer::forward::{
+    AllocateProducerIdsRequest, AllocateProducerIdsResponse, FindOffsetRequest, FindOffsetResponse,
+    KafkaReadersRequest, KafkaReadersResponse, QueueBoundsResponse,
+};
+use skein_node_service_admin::KafkaReaders;
 use skein_node_service_base::{Error, RequestContext};
 use skein_proto::{ids::ShardId, node};
 
@@ -50,6 +55,36 @@ impl NativeCalls {
         self.0.remove_group(context, request).await
     }
 
+    /// Resets a group's offsets, on its coordinator.
+    #[boxed]
+    pub async fn reset_group(
+        &self,
+        context: &RequestContext,
+        request: node::ResetKafkaGroupRequest,
+    ) -> Result<node::ResetKafkaGroupResponse, Error> {
+        self.0.reset_offsets(context, request).await
+    }
+
+    /// Finds offsets for a reset, on the leader of their partition.
+    #[boxed]
+    pub async fn find_offset(
+        &self,
+        context: &RequestContext,
+        request: FindOffsetRequest,
+    ) -> Result<FindOffsetResponse, Error> {
+        self.0.find_offset(context, request).await
+    }
+
+    /// Lists what the groups of one shard read.
+    #[boxed]
+    pub async fn readers(
+        &self,
+        context: &RequestContext,
+        request: KafkaReadersRequest,
+    ) -> Result<KafkaReadersResponse, Error> {
+        self.0.readers_of_shard(context, request).await
+    }
+
     /// Lists the groups that one shard coordinates.
     #[boxed]
     pub async fn groups_of_shard(
@@ -60,13 +95,13 @@ impl NativeCalls {
         self.0.groups_of_shard(context, request).await
     }
 
-    /// Returns the ends of queues in one shard, from which lag is computed.
+    /// Returns the bounds of queues in one shard, from which lag is computed.
     #[boxed]
     pub async fn queue_ends(
         &self,
         context: &RequestContext,
         request: node::QueueEndsRequest,
-    ) -> Result<node::QueueEndsResponse, Error> {
+    ) -> Result<QueueBoundsResponse, Error> {
         self.0.queue_ends(context, request).await
     }
 
@@ -83,5 +118,15 @@ impl NativeCalls {
     /// Tells a shard's coordinator of the groups that a restore has stored.
     pub fn adopt_groups(&self, shard: ShardId) {
         self.0.adopt_groups(shard);
+    }
+}
+
+impl KafkaReaders for NativeCalls {
+    fn of_shard<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        request: KafkaReadersRequest,
+    ) -> BoxFuture<'a, Result<KafkaReadersResponse, Error>> {
+        Box::pin(self.readers(context, request))
     }
 }

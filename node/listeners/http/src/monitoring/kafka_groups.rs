@@ -16,7 +16,7 @@ pub(super) async fn add_kafka_groups(scrape: &mut Scrape, service: &Service, gro
             groups.iter().map(|group| (labels(&group.name), value(group))),
         );
     };
-    let help = "Offsets between what the Kafka group has committed and the ends of its partitions.";
+    let help = "Offsets that the Kafka group has not committed, in all partitions of its topics.";
     by_group("skein_kafka_group_lag_messages", help, |group| group.lag);
     by_group("skein_kafka_group_members", "Members of the Kafka group.", |group| group.members.into());
     let help = "Rebalances of the Kafka groups that this node has coordinated.";

@@ -14,13 +14,18 @@ use skein_proto::{
 };
 use tokio::{task, time};
 
+use crate::kafka_readers::{self, KafkaReaders, ReadersByQueue, ReadersByShard, unread};
+
 /// How many of the deepest queues an overview names.
 const DEEPEST_MAX: usize = 10;
+
+/// How many partitioned queues a node reports, the deepest first. With the longest names, they take about 300 KiB.
+const PARTITIONED_MAX: usize = 1_000;
 
 /// An average over more than this says little about the present.
 const RATE_SPAN_MAX: Duration = Duration::from_secs(60);
 
-/// How long a delivery task may take to count its consumers. One that has lost its quorum may not answer at all.
+/// How long a delivery task or a coordinator may take to answer. One that has lost its quorum may not answer at all.
 const CONSUMERS_WAIT_MAX: Duration = Duration::from_millis(500);
 
 pub(super) struct Sample {
@@ -30,6 +35,7 @@ pub(super) struct Sample {
     span: Option<Duration>,
     /// The queues of each shard, by id.
     shards: BTreeMap<ShardId, Vec<Row>>,
+    readers: ReadersByShard,
 }
 
 /// One queue or partition.
@@ -40,6 +46,7 @@ struct Row {
     groups: u64,
     consumers: u64,
     messages: u64,
+    next_offset: u64,
     bytes: u64,
     backlog: u64,
     unacked: u64,
@@ -50,11 +57,17 @@ struct Row {
 }
 
 impl Sample {
-    pub(super) async fn take(handles: &NodeHandles, before: Option<&Self>) -> Self {
+    pub(super) async fn take(handles: &NodeHandles, kafka: &dyn KafkaReaders, before: Option<&Self>) -> Self {
         let local = LocalShards::new(handles);
         let ids: Vec<_> = (1..=handles.shard_count).map(ShardId::new).collect();
         let asked: Vec<_> = ids.iter().map(|shard| count_consumers(&local, *shard)).collect();
-        let consumers = future::join_all(asked).await;
+        let readers = kafka_readers::ask_shards(kafka, handles.shard_count, &[], CONSUMERS_WAIT_MAX);
+        let (consumers, mut readers) = tokio::join!(future::join_all(asked), readers);
+        // Old offsets are better than none: topics would seem unread during their coordinator's failover.
+        for (shard, answer) in before.into_iter().flat_map(|before| &before.readers) {
+            readers.entry(*shard).or_insert_with(|| answer.clone());
+        }
+        let by_queue = kafka_readers::by_queue(&readers);
         let (taken_at, mut shards) = (handles.clock.monotonic(), BTreeMap::new());
         for (id, consumers) in ids.into_iter().zip(consumers) {
             let (Some(consumers), Some(here)) = (consumers, local.replica_of(id)) else { continue };
@@ -67,10 +80,11 @@ impl Sample {
                     rows[at].consumers += count;
                 }
             }
+            rows.iter_mut().for_each(|row| row.add_kafka_groups(&by_queue));
             shards.insert(id, rows);
             task::consume_budget().await;
         }
-        Self::after(before, taken_at, shards)
+        Self { readers, ..Self::after(before, taken_at, shards) }
     }
 
     /// Works out the traffic since the sample before. A shard that it lacks has none: its counts may be of any age.
@@ -84,7 +98,8 @@ impl Sample {
             }
         }
         let span = before.map(|before| taken_at.saturating_sub(before.taken_at));
-        Self { taken_at, span: span.filter(|span| !span.is_zero() && *span <= RATE_SPAN_MAX), shards }
+        let span = span.filter(|span| !span.is_zero() && *span <= RATE_SPAN_MAX);
+        Self { taken_at, span, shards, readers: ReadersByShard::new() }
     }
 
     /// Sums up the queues of a namespace that may be listed. A partition goes by the name of its queue for that.
@@ -95,7 +110,7 @@ impl Sample {
         shard_count: u32,
         may_list: &(dyn Fn(&str) -> bool + Sync),
     ) -> GetOverviewResponse {
-        let mut sum = GetOverviewResponse::default();
+        let (mut sum, mut partitioned) = (GetOverviewResponse::default(), Vec::new());
         let (mut total, mut recent) = (Traffic::default(), Traffic::default());
         for rows in self.shards.values() {
             for row in rows {
@@ -106,11 +121,14 @@ impl Sample {
                 let (whole, number) = partition.unwrap_or((name, 0));
                 if of_row == namespace && may_list(whole) {
                     row.add_to(&mut sum, name, number == 0);
+                    partitioned.extend(row.is_partition.then(|| row.depth(whole)));
                     total = combine(total, row.total, u64::saturating_add);
                     recent = combine(recent, row.recent, u64::saturating_add);
                 }
             }
         }
+        add_shares(&mut sum, partitioned);
+        sum.deepest_queues.truncate(DEEPEST_MAX + PARTITIONED_MAX);
         let is_missing = |shard: &u32| !self.shards.contains_key(&ShardId::new(*shard));
         GetOverviewResponse {
             totals: Some(total),
@@ -131,6 +149,7 @@ impl Row {
             groups: queue.groups().len() as u64,
             consumers: 0,
             messages: queue.listed_count(),
+            next_offset: queue.next_offset().get(),
             bytes: queue.kept_bytes(),
             backlog: backlog(queue),
             unacked: queue.groups().map(|group| group.backlog_count(queue.next_offset())).sum(),
@@ -138,6 +157,21 @@ impl Row {
             total: Traffic { published, delivered, acked, dropped },
             recent: Traffic::default(),
         }
+    }
+
+    fn add_kafka_groups(&mut self, readers: &ReadersByQueue<'_>) {
+        for (reader, commit) in readers.get(&self.id.get()).into_iter().flatten() {
+            let count = unread(commit, self.next_offset, self.messages);
+            self.backlog = if self.groups == 0 { count } else { self.backlog.max(count) };
+            self.unacked += count;
+            self.groups += 1;
+            self.consumers += u64::from(reader.members);
+        }
+    }
+
+    fn depth(&self, name: &str) -> QueueDepth {
+        let Self { consumers, messages, bytes, backlog, .. } = *self;
+        QueueDepth { name: name.to_owned(), backlog_messages: backlog, messages, bytes, consumers }
     }
 
     /// A queue with partitions and its groups are counted with the first partition.
@@ -153,10 +187,9 @@ impl Row {
         sum.unacked_messages += self.unacked;
         sum.parked_messages += self.parked;
         let last = sum.deepest_queues.get(DEEPEST_MAX - 1);
-        if backlog > 0 && last.is_none_or(|last| (Reverse(backlog), name) < rank(last)) {
-            let depth =
-                QueueDepth { name: name.to_owned(), backlog_messages: backlog, messages, bytes, consumers };
-            sum.deepest_queues.push(depth);
+        if !self.is_partition && backlog > 0 && last.is_none_or(|last| (Reverse(backlog), name) < rank(last))
+        {
+            sum.deepest_queues.push(self.depth(name));
             keep_deepest(&mut sum.deepest_queues);
         }
     }
@@ -181,8 +214,26 @@ pub(super) fn add_overview(sum: &mut GetOverviewResponse, more: GetOverviewRespo
         dropped: one.dropped + other.dropped,
     });
     sum.missing_shard_ids.retain(|shard| more.missing_shard_ids.contains(shard));
-    sum.deepest_queues.extend(more.deepest_queues);
-    keep_deepest(&mut sum.deepest_queues);
+    add_shares(sum, more.deepest_queues);
+}
+
+/// Merges parts of queues into the sum's list, and ranks it. The sum's totals must include them already.
+fn add_shares(sum: &mut GetOverviewResponse, mut shares: Vec<QueueDepth>) {
+    shares.append(&mut sum.deepest_queues);
+    shares.sort_by(|one, other| one.name.cmp(&other.name));
+    for share in shares {
+        let Some(whole) = sum.deepest_queues.last_mut().filter(|last| last.name == share.name) else {
+            sum.deepest_queues.push(share);
+            continue;
+        };
+        whole.backlog_messages += share.backlog_messages;
+        whole.messages += share.messages;
+        whole.bytes += share.bytes;
+        // Each partition has counted the queue's consumers.
+        sum.consumers = sum.consumers.saturating_sub(whole.consumers.min(share.consumers));
+        whole.consumers = whole.consumers.max(share.consumers);
+    }
+    sum.deepest_queues.sort_by(|one, other| rank(one).cmp(&rank(other)));
 }
 
 /// Returns the consumers of each group of a shard; `None` unless this node serves it.
@@ -191,7 +242,8 @@ async fn count_consumers(local: &LocalShards, shard: ShardId) -> Option<Vec<(Que
     time::timeout(CONSUMERS_WAIT_MAX, delivery.consumer_counts()).await.ok().flatten()
 }
 
-fn keep_deepest(queues: &mut Vec<QueueDepth>) {
+pub(super) fn keep_deepest(queues: &mut Vec<QueueDepth>) {
+    queues.retain(|queue| queue.backlog_messages > 0);
     queues.sort_by(|one, other| rank(one).cmp(&rank(other)));
     queues.truncate(DEEPEST_MAX);
 }
@@ -232,6 +284,7 @@ mod tests {
             groups: 1,
             consumers: 0,
             messages: published,
+            next_offset: published,
             bytes: 0,
             backlog: published,
             unacked: published,
@@ -257,8 +310,22 @@ mod tests {
 
         let rows = (1..=12).map(|id| row(id, &format!("orders-{id}"), id)).collect();
         add_overview(&mut sum, sample(None, 0, vec![(3, rows)]).sum("default", 3, &may_list).await);
+        keep_deepest(&mut sum.deepest_queues);
         assert_eq!((sum.queues, sum.messages, sum.missing_shard_ids), (13, 79, vec![2]));
         assert!(sum.deepest_queues.iter().map(|queue| queue.backlog_messages).eq((3..=12).rev()));
+    }
+
+    #[tokio::test]
+    async fn a_partitioned_queue_is_ranked_by_its_sum_over_all_nodes() {
+        let part = |number: u64| Row { consumers: 1, ..row(20 + number, &format!("parts/{number}"), 4) };
+        let rows = (1..=10).map(|id| row(id, &format!("orders-{id}"), 9)).chain([part(0), part(1)]).collect();
+        let mut sum = sample(None, 0, vec![(1, rows)]).sum("default", 2, &|_| true).await;
+        add_overview(&mut sum, sample(None, 0, vec![(2, vec![part(2)])]).sum("default", 2, &|_| true).await);
+        let first = &sum.deepest_queues[0];
+        assert_eq!(
+            (first.name.as_str(), first.backlog_messages, first.consumers, sum.consumers),
+            ("parts", 12, 1, 1)
+        );
     }
 
     #[tokio::test]

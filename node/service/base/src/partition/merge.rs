@@ -11,6 +11,7 @@ use skein_proto::{
     },
 };
 
+use super::DistinctConsumers;
 use crate::{Error, errors, response_size};
 
 /// An answer for a partitioned queue that is combined from the answers of its partitions.
@@ -57,11 +58,12 @@ impl Merge for GetGroupResponse {
     const IS_CHANGE: bool = false;
 
     fn merge(_: &str, answers: Vec<Self>) -> Self {
-        let mut groups = Vec::new();
+        let (mut groups, mut distinct) = (Vec::new(), DistinctConsumers::default());
         let mut by_name: BTreeMap<String, GroupConsumer> = BTreeMap::new();
         let mut by_reason: BTreeMap<i32, GroupWait> = BTreeMap::new();
         for Self { group, consumers, waits } in answers {
             groups.extend(group);
+            distinct.add_partition(consumers.iter().map(|consumer| consumer.name.clone()));
             for consumer in consumers {
                 match by_name.get_mut(&consumer.name) {
                     Some(sum) => add_consumer(sum, &consumer),
@@ -74,8 +76,9 @@ impl Merge for GetGroupResponse {
                 sum.next_due_at_ms = sum.next_due_at_ms.min(wait.next_due_at_ms);
             }
         }
+        let sum = groups.into_iter().reduce(added);
         Self {
-            group: groups.into_iter().reduce(added),
+            group: sum.map(|sum| GroupInfo { consumers: sum.consumers.max(distinct.count()), ..sum }),
             consumers: by_name.into_values().take(GROUP_CONSUMERS_LISTED_MAX).collect(),
             waits: by_reason.into_values().collect(),
         }
@@ -140,7 +143,8 @@ fn added(one: GroupInfo, other: GroupInfo) -> GroupInfo {
         acked_floor: 0,
         unacked_messages: one.unacked_messages + other.unacked_messages,
         leased_messages: one.leased_messages + other.leased_messages,
-        consumers: one.consumers + other.consumers,
+        // A consumer of the queue subscribes to each of its partitions.
+        consumers: one.consumers.max(other.consumers),
         dead_letters_waiting: one.dead_letters_waiting + other.dead_letters_waiting,
         returned_messages: one.returned_messages + other.returned_messages,
         dead_lettered_total: one.dead_lettered_total + other.dead_lettered_total,

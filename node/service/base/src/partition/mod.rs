@@ -1,11 +1,13 @@
 //! Partitioned queues: several queues under one name.
 
+mod consumers;
 mod count;
 mod expansion;
 mod merge;
 
 pub(crate) use self::merge::Merge;
 pub use self::{
+    consumers::DistinctConsumers,
     count::{EXPANSIONS_MAX, PartitionCount, retry_while_count_pending},
     expansion::{Expansion, pause_after},
     merge::describe,

@@ -9,20 +9,21 @@ use std::{
 use futures::future::join_all;
 use skein_coordinator::Summary;
 use skein_node_env::tasks::boxed;
+use skein_node_peer::forward::QueueBoundsResponse;
 use skein_node_service_base::{Error, Principal, RequestContext, guard::Rights, shards::LocalShards};
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
-    node::{KafkaGroup, QueueEndsRequest, QueueEndsResponse},
+    node::{KafkaGroup, QueueEndsRequest},
 };
 
-use super::term::Term;
+use super::{readers::ReadTopic, term::Term};
 use crate::KafkaService;
 
 /// How long to wait for the leader of a queue's shard. A replica here answers in its place.
 const ENDS_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// The offsets that the next messages of queues get.
-pub(super) type EndOffsets = BTreeMap<QueueId, u64>;
+/// For each queue, its first offset, which older nodes do not tell, and the offset that its next message gets.
+pub(super) type EndOffsets = BTreeMap<QueueId, (Option<u64>, u64)>;
 
 /// A group at one moment.
 pub(super) struct Progress {
@@ -31,6 +32,7 @@ pub(super) struct Progress {
     pub summary: Summary,
     /// Each committed offset, and when it was committed.
     pub offsets: BTreeMap<QueueId, (u64, u64)>,
+    pub topics: Vec<ReadTopic>,
 }
 
 /// The preferred source of a queue's end offset.
@@ -48,7 +50,7 @@ impl KafkaService {
         let mut groups = Vec::new();
         for term in self.groups.running() {
             groups.extend(
-                term.names("").unwrap_or_default().iter().filter_map(|name| Progress::of(&term, name)),
+                term.names("").unwrap_or_default().iter().filter_map(|name| self.progress_of(&term, name)),
             );
         }
         let mut groups = self.with_lags(&Principal::Anonymous, &groups, EndOffsetSource::Replica).await;
@@ -67,7 +69,7 @@ impl KafkaService {
         &self,
         context: &RequestContext,
         request: QueueEndsRequest,
-    ) -> Result<QueueEndsResponse, Error> {
+    ) -> Result<QueueBoundsResponse, Error> {
         context.until_deadline(async { Ok(self.ends_here(&request).unwrap_or_default()) }).await
     }
 
@@ -78,7 +80,7 @@ impl KafkaService {
         groups: &[Progress],
         ask: EndOffsetSource,
     ) -> Vec<KafkaGroup> {
-        let queues = groups.iter().flat_map(|group| group.offsets.keys().copied()).collect();
+        let queues = groups.iter().flat_map(Progress::queues).collect();
         let ends = self.ends_of(&self.visible_queues(principal, &queues), ask).await;
         groups.iter().map(|group| group.describe(&ends, self.handles.node)).collect()
     }
@@ -113,18 +115,22 @@ impl KafkaService {
         for (shard_id, queue_ids) in by_shard {
             asking.push(self.ends_in_shard(QueueEndsRequest { shard_id, queue_ids }, ask));
         }
-        let answers = join_all(asking).await.into_iter().flatten();
-        answers
-            .flat_map(|answer| answer.next_offsets)
-            .map(|(queue, end)| (QueueId::new(queue), end))
-            .collect()
+        let mut ends = EndOffsets::new();
+        for QueueBoundsResponse { next_offsets, first_offsets } in
+            join_all(asking).await.into_iter().flatten()
+        {
+            for (queue, end) in next_offsets {
+                ends.insert(QueueId::new(queue), (first_offsets.get(&queue).copied(), end));
+            }
+        }
+        ends
     }
 
     async fn ends_in_shard(
         &self,
         request: QueueEndsRequest,
         ask: EndOffsetSource,
-    ) -> Option<QueueEndsResponse> {
+    ) -> Option<QueueBoundsResponse> {
         let here = self.ends_here(&request);
         if ask == EndOffsetSource::Replica && here.is_some() {
             return here;
@@ -135,20 +141,22 @@ impl KafkaService {
         router.on_shard(&context, ShardId::new(request.shard_id), request, local).await.ok().or(here)
     }
 
-    fn ends_here(&self, request: &QueueEndsRequest) -> Option<QueueEndsResponse> {
+    fn ends_here(&self, request: &QueueEndsRequest) -> Option<QueueBoundsResponse> {
         let shard = Some(ShardId::new(request.shard_id)).filter(|shard| *shard != ShardId::CATALOG)?;
-        let next_offsets =
-            LocalShards::new(&self.handles).replica_of(shard)?.replica().with_messages(|shard| {
-                let end = |id: &u64| Some((*id, shard.whole_queue(QueueId::new(*id))?.next_offset().get()));
-                request.queue_ids.iter().filter_map(end).collect()
-            });
-        Some(QueueEndsResponse { next_offsets })
+        let mut bounds = QueueBoundsResponse::default();
+        LocalShards::new(&self.handles).replica_of(shard)?.replica().with_messages(|shard| {
+            for queue in request.queue_ids.iter().filter_map(|id| shard.whole_queue(QueueId::new(*id))) {
+                bounds.first_offsets.insert(queue.id().get(), queue.first_offset().get());
+                bounds.next_offsets.insert(queue.id().get(), queue.next_offset().get());
+            }
+        });
+        Some(bounds)
     }
 }
 
 impl Progress {
     /// `None` if there is no such group, or the term has ended.
-    pub(super) fn of(term: &Term, name: &str) -> Option<Self> {
+    pub(super) fn without_topics(term: &Term, name: &str) -> Option<Self> {
         let summary = term.with(|groups| Ok(groups.coordinator.summary(name))).ok()??;
         let offsets = term.stored(name, |stored| {
             // Clients commit a negative offset to say that there is none.
@@ -157,11 +165,29 @@ impl Progress {
             });
             offsets.collect()
         });
-        Some(Self { name: name.to_owned(), summary, offsets: offsets.unwrap_or_default() })
+        Some(Self {
+            name: name.to_owned(),
+            summary,
+            offsets: offsets.unwrap_or_default(),
+            topics: Vec::new(),
+        })
     }
 
+    /// Returns the partitions that it reads.
+    pub(super) fn queues(&self) -> impl Iterator<Item = QueueId> {
+        self.topics.iter().flat_map(|topic| &topic.partitions).copied()
+    }
+
+    /// Leaves out other partitions, and then the topics without any.
+    pub(super) fn retain_queues(&mut self, keep: impl Fn(&QueueId) -> bool) {
+        self.topics.iter_mut().for_each(|topic| topic.partitions.retain(&keep));
+        self.topics.retain(|topic| !topic.partitions.is_empty());
+    }
+
+    /// Without a commit, all that the partition has is unread.
     pub(super) fn lag_in(&self, queue: QueueId, ends: &EndOffsets) -> Option<u64> {
-        Some(ends.get(&queue)?.saturating_sub(self.offsets.get(&queue)?.0))
+        let (first, end) = *ends.get(&queue)?;
+        Some(end.saturating_sub(self.offsets.get(&queue).map(|(offset, _)| *offset).or(first)?))
     }
 
     pub(super) fn describe(&self, ends: &EndOffsets, coordinator: NodeId) -> KafkaGroup {
@@ -171,11 +197,7 @@ impl Progress {
             protocol: self.summary.group_type.to_owned(),
             protocol_type: self.summary.protocol_type.clone(),
             members: u32::try_from(self.summary.members).unwrap_or(u32::MAX),
-            lag: self
-                .offsets
-                .keys()
-                .filter_map(|queue| self.lag_in(*queue, ends))
-                .fold(0, u64::saturating_add),
+            lag: self.queues().filter_map(|queue| self.lag_in(queue, ends)).fold(0, u64::saturating_add),
             coordinator_node_id: coordinator.get(),
         }
     }

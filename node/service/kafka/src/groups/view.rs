@@ -22,11 +22,7 @@ use skein_proto::{
     },
 };
 
-use super::{
-    administration,
-    lag::{EndOffsetSource, Progress},
-    term::Term,
-};
+use super::{administration, lag::EndOffsetSource, term::Term};
 use crate::{KafkaService, topics::Topics};
 
 /// The most groups in one page of a list. With the longest names, they take less than 2 MiB.
@@ -117,12 +113,12 @@ impl KafkaService {
             let (of, local) = names::split(&name);
             let is_listed =
                 of == namespace && local > list.after.as_str() && rights.may(Action::Describe, of, local);
-            let Some(mut group) = is_listed.then(|| Progress::of(term, &name)).flatten() else { continue };
+            let Some(mut group) = is_listed.then(|| self.progress_of(term, &name)).flatten() else {
+                continue;
+            };
             if let Some(queues) = &queues {
-                group.offsets.retain(|queue, _| queues.contains(queue));
-                if group.offsets.is_empty()
-                    && self.assigned(&name, &members_of(term, &name)).is_disjoint(queues)
-                {
+                group.retain_queues(|queue| queues.contains(queue));
+                if group.topics.is_empty() {
                     continue;
                 }
             }
@@ -144,12 +140,10 @@ impl KafkaService {
         term: &Term,
         name: &str,
     ) -> Result<GetKafkaGroupResponse, Error> {
-        let (progress, members) = (Progress::of(term, name), members_of(term, name));
+        let (progress, members) = (self.progress_of(term, name), members_of(term, name));
         term.with(|_| Ok(())).map_err(|_| errors::leader_moved())?;
         let progress = progress.ok_or_else(|| not_found(name))?;
-        let mut queues = self.assigned(name, &members);
-        queues.extend(progress.offsets.keys());
-        let queues = self.visible_queues(&context.principal, &queues);
+        let queues = self.visible_queues(&context.principal, &progress.queues().collect());
         let ends = self.ends_of(&queues, EndOffsetSource::Leader).await;
         let by_partition: BTreeMap<(String, u32), QueueId> = self.with_topics_of_group(name, |topics| {
             let with_partition = |queue: &QueueId| {
@@ -163,7 +157,7 @@ impl KafkaService {
             partition: *partition,
             committed_offset: progress.offsets.get(queue).map(|(offset, _)| *offset),
             committed_at_ms: progress.offsets.get(queue).map_or(0, |(_, at_ms)| *at_ms),
-            end_offset: ends.get(queue).copied(),
+            end_offset: ends.get(queue).map(|(_, end)| *end),
             lag: progress.lag_in(*queue, &ends),
         });
         let mut group = progress.describe(&ends, self.handles.node);
@@ -192,32 +186,19 @@ impl KafkaService {
         }))
     }
 
-    /// Returns the queues that are assigned to the members of a group.
-    fn assigned(&self, group: &str, members: &[MemberSummary]) -> BTreeSet<QueueId> {
-        let mut queues = BTreeSet::new();
-        for (topic, partitions) in members.iter().flat_map(|member| &member.assignment) {
-            self.with_topics_of_group(group, |topics| {
-                let find =
-                    |partition: &i32| Some(topics.partition(topic, u32::try_from(*partition).ok()?)?.id);
-                queues.extend(partitions.iter().filter_map(find));
-            });
-        }
-        queues
-    }
-
     /// A forwarded call has its namespace only in the group's qualified name.
-    fn with_topics_of_group<T>(&self, group: &str, read: impl FnOnce(Topics<'_>) -> T) -> T {
+    pub(super) fn with_topics_of_group<T>(&self, group: &str, read: impl FnOnce(Topics<'_>) -> T) -> T {
         let catalog = self.handles.groups.catalog().replica();
         catalog.with_catalog(|catalog| read(Topics::new(catalog, names::split(group).0, self.tag)))
     }
 
     /// Below that level, other nodes may not know the calls.
-    fn may_have_kafka_groups(&self) -> bool {
+    pub(super) fn may_have_kafka_groups(&self) -> bool {
         self.handles.groups.catalog().feature_level() >= FeatureLevel::FIFTH
     }
 }
 
-fn members_of(term: &Term, group: &str) -> Vec<MemberSummary> {
+pub(super) fn members_of(term: &Term, group: &str) -> Vec<MemberSummary> {
     term.with(|groups| Ok(groups.coordinator.members(group))).unwrap_or_default()
 }
 
@@ -260,7 +241,7 @@ fn merged(pages: Vec<ListKafkaGroupsResponse>, page_size: usize) -> ListKafkaGro
     ListKafkaGroupsResponse { groups, more }
 }
 
-fn not_found(group: &str) -> Error {
+pub(super) fn not_found(group: &str) -> Error {
     let message = format!("there is no Kafka group {:?}; see skein kafka-group list", names::local(group));
     Error::new(ErrorKind::NotFound, Reason::GroupNotFound, message)
 }

@@ -6,16 +6,19 @@ use std::time::Duration;
 use futures::future;
 use skein_node_core::broker::{Command, Outcome, QueueChange};
 use skein_node_env::tasks::boxed;
-use skein_node_service_base::{RequestContext, errors, guard::Action, shards::LocalShards};
+use skein_node_peer::forward::{FindOffsetRequest, FindOffsetResponse};
+use skein_node_service_base::{
+    Error, RequestContext, errors, guard::Action, resolver::QueueRef, shards::LocalShards,
+};
 use skein_proto::{ids::Offset, names};
 use tokio::time::{self, Instant};
 
 use super::{
     PartitionError, PartitionKey,
-    partitions::{PartitionLookup, confirm_partitions, refuse_repeated},
+    partitions::{LeaderPartition, PartitionLookup, confirm_partitions, deposed_among, refuse_repeated},
     search::Hit,
 };
-use crate::{KafkaService, admin::TopicConfig};
+use crate::{KafkaService, admin::TopicConfig, epochs::Placement};
 
 /// How long all searches of one request may take: less than clients wait for an answer.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(20);
@@ -98,6 +101,46 @@ impl KafkaService {
             trims.push(self.trim_before(context, found, offset, deadline));
         }
         future::join_all(trims).await
+    }
+
+    /// Asks a partition's leader for its bounds, and for the offset of a timestamp. Checks no permission.
+    #[boxed]
+    pub(crate) async fn find_offset(
+        &self,
+        context: &RequestContext,
+        request: FindOffsetRequest,
+    ) -> Result<FindOffsetResponse, Error> {
+        let context = context.clone().with_timeout(Some(SEARCH_TIME_MAX));
+        let local = |queue, request: FindOffsetRequest| async move {
+            self.find_offset_here(queue, request.timestamp_ms).await.map_err(|error| match error {
+                PartitionError::Failed(error) => error,
+                PartitionError::UnknownPartition => errors::queue_not_found(&request.queue),
+                _ => errors::leader_moved(),
+            })
+        };
+        self.router.on_queue(&context, request, local).await
+    }
+
+    async fn find_offset_here(
+        &self,
+        queue: QueueRef,
+        timestamp_ms: Option<i64>,
+    ) -> Result<FindOffsetResponse, PartitionError> {
+        let shards = LocalShards::new(&self.handles);
+        let (term, server) = (shards.delivery(queue.shard).await?.term(), &**shards.server(queue.shard)?);
+        shards.open_if_absent(&queue).await?;
+        let placement =
+            self.handles.groups.catalog().replica().with_catalog(|all| Placement::of(&queue, all));
+        if !deposed_among(vec![server]).await.is_empty() {
+            return Err(PartitionError::NotLeader(placement));
+        }
+        let local = LeaderPartition { queue, placement, server, term };
+        let bounds = local.bounds()?;
+        let found_offset = match timestamp_ms {
+            Some(timestamp_ms) => self.records.first_from(&local, timestamp_ms).await?.map(|hit| hit.offset),
+            None => None,
+        };
+        Ok(FindOffsetResponse { first_offset: bounds.start, next_offset: bounds.end, found_offset })
     }
 
     async fn list_offset(

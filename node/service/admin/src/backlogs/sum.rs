@@ -1,0 +1,56 @@
+//! Adds up the partitions of a queue, with their own groups and the Kafka groups that read them.
+
+use std::collections::BTreeMap;
+
+use skein_node_peer::forward::PartitionBacklog;
+use skein_node_service_base::partition::DistinctConsumers;
+use skein_proto::node::{GroupBacklog, QueueBacklog};
+
+use super::stuck;
+use crate::kafka_readers::{ReadersByQueue, unread};
+
+pub(super) fn of_queue<'a>(
+    name: String,
+    partitions: impl Iterator<Item = &'a PartitionBacklog>,
+    readers: &ReadersByQueue<'_>,
+    recent_ms: u64,
+) -> QueueBacklog {
+    let mut native: BTreeMap<&str, (GroupBacklog, DistinctConsumers<u32>)> = BTreeMap::new();
+    let mut kafka: BTreeMap<&str, GroupBacklog> = BTreeMap::new();
+    let mut backlog_messages = 0;
+    for partition in partitions {
+        let mut slowest = None;
+        let mut add = |sum: &mut GroupBacklog, count: u64, stuck: i32| {
+            slowest = slowest.max(Some(count));
+            sum.backlog_messages += count;
+            // "No consumer" is the lowest reason, so one that explains more replaces it.
+            sum.stuck = sum.stuck.max(stuck);
+        };
+        for group in &partition.groups {
+            let (sum, consumers) = native.entry(&group.name).or_default();
+            consumers.add_partition(group.consumers.iter().copied());
+            add(sum, group.backlog_messages, group.stuck);
+        }
+        for (reader, commit) in readers.get(&partition.queue_id).into_iter().flatten() {
+            let sum = kafka.entry(&reader.group).or_default();
+            sum.consumers = reader.members;
+            let stuck = stuck::of_kafka(reader, commit, partition, recent_ms);
+            add(sum, unread(commit, partition.next_offset, partition.messages), stuck.into());
+        }
+        backlog_messages += slowest.unwrap_or(partition.messages);
+    }
+    let native = native.into_iter().map(|(name, (sum, consumers))| GroupBacklog {
+        name: name.to_owned(),
+        consumers: consumers.count(),
+        ..sum
+    });
+    let kafka =
+        kafka.into_iter().map(|(name, sum)| GroupBacklog { name: name.to_owned(), kafka: true, ..sum });
+    let groups: Vec<_> = native.chain(kafka).collect();
+    QueueBacklog {
+        name,
+        backlog_messages,
+        consumers: groups.iter().map(|group| group.consumers).sum(),
+        groups,
+    }
+}
