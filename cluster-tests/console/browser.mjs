@@ -1,10 +1,11 @@
 // Drives Chromium, and notes whatever a page must never do.
 
+import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 
-import { WAIT_MS_MAX } from "./nodes.mjs";
+import { WAIT_MS_MAX, eventually } from "./nodes.mjs";
 
 const { chromium } = createRequire(new URL("../../node/listeners/http/console/", import.meta.url))("playwright-core");
 
@@ -94,6 +95,11 @@ export class Tab {
   async cells(text) {
     await this.row(text).waitFor();
     return (await this.row(text).locator("td").allInnerTexts()).map((cell) => cell.trim());
+  }
+
+  /** Waits until the first row with this text begins with these cells. */
+  hasRow(text, cells) {
+    return eventually(async () => assert.deepEqual((await this.cells(text)).slice(0, cells.length), cells));
   }
 
   /** Saves the page in light and dark, if SKEIN_SCREENSHOTS names a directory. */

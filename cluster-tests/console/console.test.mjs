@@ -18,6 +18,9 @@ before(async () => {
   [browser] = await Promise.all([launch(), cluster.start()]);
   tab = await new Tab().start(browser, cluster.nodes[0].origin);
   page = tab.page;
+  // By default, a group is stuck only after 30 s.
+  await page.context().route(/\/api\/v1\/backlogs\?/, (route) =>
+    route.fallback({ url: `${route.request().url()}&stuck_after_ms=1` }));
 });
 afterEach(() => assert.deepEqual(tab.offences.splice(0), []));
 after(() => Promise.all([browser?.close(), cluster.stop()]));
@@ -79,7 +82,7 @@ test("a queue is created, published to, browsed and changed", async () => {
   await tab.screenshot("settings");
 });
 
-test("a stuck group says why", async () => {
+test("a stuck group says why, and leads to the connection to close", async () => {
   await tab.open("/queues/orders", "orders");
   await tab.press("Create group");
   await tab.submitWarned({ Name: "billing", "Start at": "1" });
@@ -93,7 +96,7 @@ test("a stuck group says why", async () => {
   await tab.sees("No consumer: 10 messages wait");
   await tab.press("Groups");
   await tab.titled("Consumer groups");
-  assert.deepEqual((await tab.cells("billing")).slice(0, 4), ["billing", "orders", "–", "11"]);
+  await tab.hasRow("billing", ["billing", "orders", "no consumer", "–", "0", "11"]);
 
   await api("POST", "/queues", { name: "keyed", settings: { order_by_key: true, redelivery_delay_ms: 3_600_000 } });
   await publish("keyed", { body: "returned", key: "a" }, { body: "behind it", key: "a" });
@@ -105,15 +108,33 @@ test("a stuck group says why", async () => {
   await eventually(async () => assert.equal(await held(), 1000));
   await tab.open("/queues/keyed/workers", "workers");
   for (const reason of ["No credit", "Held key", "Backoff"]) await tab.sees(`${reason}: 1 message waits`);
-  assert.equal(await tab.main.locator(".heading .badge").innerText(), "no credit");
-  await tab.row("127.0.0.1").waitFor();
-  await tab.press("Connections");
-  await tab.row("gRPC").waitFor();
+  await tab.open("/stuck", "Consumer groups");
+  await tab.row("keyed").getByText("stuck: ").waitFor();
+  await tab.screenshot("stuck");
+  await tab.press("workers");
+  await tab.main.locator(".heading").getByText("stuck: ").waitFor();
+
+  await tab.row("127.0.0.1").getByRole("link").press("Enter");
+  await tab.titled("Connections");
+  await tab.row("consumes keyed").getByText("gRPC", { exact: true }).waitFor();
+  assert.equal(await tab.main.locator("tbody tr").count(), 1);
+  await tab.press("Show all");
+  await tab.row("HTTP").waitFor();
+  await Promise.all([page.waitForResponse(/by_bytes=true/), tab.fill({ "Sort by": { option: "bytes" } })]);
   await tab.screenshot("connections");
+  const link = tab.row(/gRPC.*consumes keyed/).getByRole("link").first();
+  const id = (await link.getAttribute("href")).split("/").at(-1);
+  await link.press("Enter");
+  await tab.sees("1,000 in all");
+  await tab.screenshot("connection");
+  await tab.press("Close");
+  await tab.submit({ Reason: "it hangs" });
+  await tab.sees("Closed the connection from 127.0.0.1:");
+  await eventually(async () => assert.equal((await api("GET", `/connections/traffic?id=${id}`)).total, 0));
   consumer.kill("SIGKILL");
 });
 
-test("a Kafka group shows its lag", async () => {
+test("a Kafka group shows its lag, and is reset after a preview", async () => {
   await api("POST", "/queues", { name: "clicks", settings: { partitions: 2, retention: "RETENTION_LIMITS" } });
   await publish("clicks/0", { body: "a" }, { body: "b" }, { body: "c" });
   await eventually(() => cluster.commitKafkaOffset("analytics", "clicks", 1));
@@ -122,14 +143,77 @@ test("a Kafka group shows its lag", async () => {
   await tab.titled("analytics");
   assert.deepEqual((await tab.cells("clicks")).slice(0, 5), ["clicks", "0", "1", "3", "2"]);
   await tab.screenshot("kafka-group");
+  const committed = async () => (await api("GET", "/kafka-groups/analytics")).offsets[0].committed_offset;
+  await tab.press("Reset offsets");
+  await tab.fill({ Partition: "0", "Continue from": "2" }, tab.dialog);
+  await page.keyboard.press("Enter");
+  const preview = page.getByRole("dialog", { name: "Reset analytics in clicks/0?" });
+  await preview.waitFor();
+  assert.deepEqual(await preview.locator("td").allInnerTexts(), ["0", "1", "2", "1", "skips 1"]);
+  await tab.screenshot("kafka-reset");
+  assert.equal(await committed(), 1);
+  await tab.press("Reset offsets", preview);
+  await tab.sees("Reset 1 offset of analytics");
+  assert.equal(await committed(), 2);
+
+  await tab.open("/queues?q=clicks", "Queues");
+  await eventually(async () => assert.deepEqual((await tab.cells("clicks")).slice(4, 6), ["1", "1"]));
   await tab.press("clicks");
-  await tab.row("analytics").waitFor();
+  await tab.hasRow("analytics", ["analytics", "no consumer", "0", "1"]);
   await tab.screenshot("queue");
   await tab.press("Partitions");
   await tab.row("clicks/1").waitFor();
   await tab.press("Messages");
   await tab.press("Inspect");
   await tab.sees("Message 0 of clicks/0");
+});
+
+test("a search finds messages, and can be stopped and continued", async () => {
+  await api("POST", "/queues", { name: "invoices" });
+  await publish("invoices", ...Array.from({ length: 60 }, (_, at) => ({ body: `A-${at}`, message_id: `m-${at}` })));
+  await tab.open("/queues/invoices?tab=search", "invoices");
+  await tab.fill({ In: { option: "message_id" }, "Search for": "m-3" });
+  await page.keyboard.press("Enter");
+  await tab.sees("Finished: 1 match");
+  assert.equal((await tab.cells("A-3"))[0], "3");
+
+  // The first call ends after two matches, and the second is held back.
+  let held;
+  await page.route(/\/invoices\/search\?/, async (route) => {
+    const url = route.request().url();
+    if (url.includes("cursor=") && !held) held = route;
+    else await route.continue({ url: held ? url : url.replace("messages_max=50", "messages_max=2") });
+  });
+  await tab.fill({ In: { option: "body_contains" }, "Search for": "A-" });
+  await page.keyboard.press("Enter");
+  await tab.sees("2 messages scanned, up to 58 left");
+  await eventually(() => assert.ok(held));
+  await tab.press("Stop");
+  await held.continue();
+  await tab.sees("Stopped: 2 matches");
+  await tab.screenshot("search");
+  await tab.press("Continue");
+  await tab.press("Next matches");
+  await tab.sees("Finished: 60 matches");
+  assert.equal(await tab.main.locator("tbody tr").count(), 10);
+  await page.unrouteAll({ behavior: "wait" });
+});
+
+test("AMQP's properties and settings are readable", async () => {
+  const declaration = { durable: true, arguments: { "x-dead-letter-exchange": "dlx" } };
+  await api("POST", "/declarations/queues", { name: "payments", declaration });
+  // The flags, the headers {tags: [true]}, the delivery mode and the app id.
+  const encoded = "\x30\x08" + "\0\0\0\x0c\x04tagsA\0\0\0\x02t\x01" + "\x02" + "\x04shop";
+  await publish("payments", { body: "paid", amqp_properties: btoa(encoded) });
+  await tab.open("/queues/payments?tab=settings", "payments");
+  const rows = [["Maximum deliveries", "no limit"], ["Parking time", "off"], ["Dead-letter route", "exchange dlx"]];
+  for (const cells of rows) await tab.hasRow(cells[0], cells);
+  await tab.press("Messages");
+  await tab.press("Inspect");
+  const text = await tab.dialog.innerText();
+  for (const fact of [/app_id\s+shop/, /2 \(persistent\)/, /tags\s+\[true\]/]) assert.match(text, fact);
+  await tab.screenshot("amqp-message");
+  await page.keyboard.press("Escape");
 });
 
 test("dead and parked messages are redriven", async () => {
@@ -176,6 +260,11 @@ test("a topic's bindings are drawn and changed", async () => {
   await tab.sees("mail.#");
   assert.deepEqual(await page.locator(".bindings li a").allInnerTexts(), ["orders", "mail", "jobs"]);
   await tab.screenshot("topic");
+  await tab.open("/topics", "Topics");
+  await tab.hasRow("events", ["events", "by filters", "jobs", "2"]);
+  await tab.open("/queues/mail?tab=bindings", "mail");
+  await tab.hasRow("events", ["events", 'key "mail.#"']);
+  await tab.press("events");
   for (const queue of ["orders", "mail"]) {
     const binding = page.locator(".bindings li", { hasText: queue });
     await tab.press("Unbind", binding);
@@ -310,6 +399,26 @@ test("the cluster's page says why a node is sick, and who cannot reach whom", as
   await notice("Nodes 2 and 3 cannot reach each other").waitFor({ state: "detached" });
 });
 
+test("a chart starts with what the nodes have recorded", async () => {
+  const history = await eventually(async () => {
+    const answer = await api("GET", "/history?queue=invoices");
+    assert.deepEqual([answer.points.at(-1).messages, answer.points.at(-1).partial], [60, false]);
+    return answer;
+  });
+  // By this clock, the points are half an hour old.
+  const json = { ...history, now_ms: history.now_ms + 1_800_000 };
+  await page.route(/\/api\/v1\/history\?.*queue=invoices/, (route) => route.fulfill({ json }));
+  await api("POST", "/queues/invoices/purge");
+  await tab.open("/queues/invoices", "invoices");
+  await page.reload();
+  const depth = page.getByRole("region", { name: "Depth" });
+  const scale = () => depth.locator(".levels span").first().textContent();
+  await eventually(async () => assert.equal(await scale(), "80"));
+  await tab.press("Show 5 minutes", depth);
+  await eventually(async () => assert.equal(await scale(), "2"));
+  await page.unrouteAll({ behavior: "wait" });
+});
+
 test("the map shows a failover, and the console outlives its node", async () => {
   await tab.open("/cluster", "Cluster");
   const { topology } = await api("GET", "/cluster");
@@ -317,6 +426,7 @@ test("the map shows a failover, and the console outlives its node", async () => 
   await tab.press(`Make node 3 the leader of shard ${shard}`);
   await tab.submit();
   await page.getByLabel(`Node 3 leads shard ${shard} `).waitFor();
+  await tab.sees(/moved from node [12] to node 3/);
 
   await cluster.kill(3);
   await tab.sees("Node 3 became unreachable");
@@ -325,6 +435,8 @@ test("the map shows a failover, and the console outlives its node", async () => 
   await tab.screenshot("failover");
   cluster.revive(3);
   await tab.sees("Node 3 is back");
+  await page.reload();
+  await tab.sees("Node 3 became unreachable");
 
   await tab.open("/", "Overview");
   await tab.row("jobs").waitFor();
@@ -406,6 +518,11 @@ test("a user with few permissions gets what it may use", async () => {
   await tab.titled("Queues");
   assert.deepEqual(await tab.main.locator("tbody a").allInnerTexts(), ["carts"]);
   await tab.open("/queues/salaries", "Not allowed");
+
+  await api("PATCH", "/users/ann", { role: "ROLE_MONITOR" });
+  await tab.open("/connections", "Connections");
+  await tab.row("HTTP").waitFor();
+  assert.deepEqual(await tab.main.locator("button").allInnerTexts(), []);
 
   await tab.press("ann");
   await tab.press("Create token");

@@ -5,7 +5,7 @@ import { test } from "node:test";
 
 import { policyWarning, settingsWarning, skippingWarning } from "../../node/listeners/http/console/src/deletion.js";
 import * as format from "../../node/listeners/http/console/src/format.js";
-import { GAP_MS, counter } from "../../node/listeners/http/console/src/history.js";
+import { GAP_MS, backfill, counter } from "../../node/listeners/http/console/src/history.js";
 import { path } from "../../node/listeners/http/console/src/http.js";
 import { parsePosition } from "../../node/listeners/http/console/src/position.js";
 import { permits, session } from "../../node/listeners/http/console/src/session.js";
@@ -41,6 +41,11 @@ test("a total that starts again, or a gap, makes no spike in its rate", () => {
   const readings = [[0, 1000], [2000, 1200], [4000, 10], [6000, 210], [6001 + GAP_MS, 9e6], [8001 + GAP_MS, 9e6 + 200]];
   const rates = readings.map(([atMs, total]) => counter(["test"], total, atMs)).at(-1);
   assert.deepEqual(rates.map(({ value }) => value), [100, 100, 100]);
+});
+
+test("the nodes' points fill the time before and between the tab's readings", () => {
+  const points = (...seconds) => seconds.map((value) => ({ atMs: value * 1000, value }));
+  assert.deepEqual(backfill(points(19, 21, 41), points(10, 20, 30, 40)), points(10, 19, 21, 30, 41));
 });
 
 test("no name leads to another route", () => {

@@ -59,8 +59,7 @@ interface Overview
   missing_shard_ids: number[];
 }
 
-interface Connection extends Counts<"node_id" | "connection_id" | "connected_at_ms"> {
-  protocol: string;
+interface Connection extends Counts<"node_id" | "connected_at_ms"> {
   address: string;
   user: string;
   namespace: string;
@@ -68,9 +67,43 @@ interface Connection extends Counts<"node_id" | "connection_id" | "connected_at_
   tls: boolean;
 }
 
+type Throughput = Counts<"messages" | "bytes" | "messages_per_second" | "bytes_per_second">;
+type ConnectionUse = Record<"kind" | "namespace" | "name" | "group" | "consumer", string>;
+
+interface ConnectionTraffic extends Record<"inbound" | "outbound", Throughput> {
+  id: string;
+  protocol: string;
+  connection: Connection;
+  uses: ConnectionUse[];
+  more_uses: boolean;
+}
+
+interface HistoryPoint extends Counts<"at_ms" | "messages" | "unacked_messages" | "parked_messages"> {
+  rates: Overview["rates"];
+  partial: boolean;
+}
+
+interface ClusterEvents extends Counts<"observer_node_id" | "since_ms"> {
+  events: { at_ms: number; severity: string; text: string }[];
+}
+
+interface QueueBacklog extends Counts<"backlog_messages" | "consumers"> {
+  name: string;
+  groups: GroupBacklog[];
+}
+
+interface GroupBacklog extends Counts<"backlog_messages" | "consumers"> {
+  name: string;
+  kafka: boolean;
+  stuck: string;
+}
+
 interface QueueSettings extends Record<string, unknown> {
   partitions: number;
   dead_letter_queue: string;
+  dead_letter_route: { topic: string; key: Bytes | null; hold_unroutable: boolean } | null;
+  compaction: { tombstone_ms: number | null; min_lag_ms: number } | null;
+  kafka_config: Record<string, string>;
   retention: string;
 }
 
@@ -105,7 +138,14 @@ interface Message extends Counts<"offset" | "published_at_ms"> {
   partition?: number;
   parked_at_ms?: number;
   deaths?: { queue: string; reason: string; count: number }[];
+  amqp?: { headers?: Record<string, unknown>; [property: string]: unknown };
   [property: string]: unknown;
+}
+
+interface SearchPart extends Counts<"scanned_messages" | "remaining_messages"> {
+  messages: Message[];
+  more: boolean;
+  cursor: string;
 }
 
 interface Topic {
@@ -148,6 +188,10 @@ interface KafkaGroupDetails {
   offsets: ({ queue: string } & Counts<"partition" | "committed_at_ms"> &
     Record<"committed_offset" | "end_offset" | "lag", number | null>)[];
   truncated: boolean;
+}
+
+interface KafkaOffsetReset extends Counts<"partition" | "offset" | "end_offset"> {
+  previous_offset: number | null;
 }
 
 type Quota = Record<string, number>;

@@ -7,6 +7,8 @@ macro_rules! assets {
 /// The name and the bytes of each file in `console/src`.
 pub(super) const ASSETS: &[(&str, &[u8])] = assets![
     "api.js",
+    "backlogs.js",
+    "bindings.js",
     "chart.js",
     "cluster.js",
     "connections.js",
@@ -44,8 +46,10 @@ pub(super) const ASSETS: &[(&str, &[u8])] = assets![
     "queue.js",
     "queues.js",
     "quota.js",
+    "recorded.js",
     "redrive.js",
     "router.js",
+    "search.js",
     "sections.js",
     "session.js",
     "settings.js",

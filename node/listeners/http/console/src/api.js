@@ -30,6 +30,9 @@ export const getGroup = (queue, group) => read(path`/queues/${queue}/groups/${gr
 /** @type {(queue: string, query: Query) => Promise<{ messages: Message[], more: boolean, cursor: string }>} */
 export const browse = (queue, query) => read(path`/queues/${queue}/messages`, query);
 
+/** @type {(queue: string, query: Query) => Promise<SearchPart>} */
+export const searchMessages = (queue, query) => read(path`/queues/${queue}/search`, query);
+
 /** @type {(query: Query) => Promise<{ topics: Topic[], more: boolean }>} */
 export const listTopics = (query) => read("/topics", query);
 
@@ -48,8 +51,17 @@ export const listKafkaGroups = (query) => read("/kafka-groups", query);
 /** @type {(name: string) => Promise<KafkaGroupDetails>} */
 export const getKafkaGroup = (name) => read(path`/kafka-groups/${name}`);
 
-/** @type {(query: Query) => Promise<{ connections: Connection[], more: boolean, missing_node_ids: number[] }>} */
-export const listConnections = (query) => call("GET", "/connections", { query });
+/** @type {(query: Query) => Promise<{ queues: QueueBacklog[], more: boolean, missing_shard_ids: number[] }>} */
+export const listBacklogs = (query) => read("/backlogs", query);
+
+/** @type {(of: Query) => Promise<{ connections: ConnectionTraffic[], total: number, missing_node_ids: number[] }>} */
+export const listConnections = (of) => read("/connections/traffic", of);
+
+/** @type {(query: Query) => Promise<{ points: HistoryPoint[], now_ms: number }>} */
+export const getHistory = (query) => read("/history", query);
+
+/** @type {() => Promise<ClusterEvents>} */
+export const listEvents = () => call("GET", "/cluster/events");
 
 /** @type {() => Promise<Invitations>} */
 export const listInvitations = () => call("GET", "/invitations");

@@ -2,8 +2,9 @@
 
 import { h, patch, svg } from "./dom.js";
 import { clock, compact } from "./format.js";
-import { GAP_MS, SPAN_MS, latest } from "./history.js";
-import { card } from "./widgets.js";
+import { GAP_MS, RECENT_MS, SPAN_MS, latest } from "./history.js";
+import { here, parameter } from "./router.js";
+import { card, link } from "./widgets.js";
 
 /** @import { Point } from "./history.js" */
 /** @typedef {[label: string, points: Point[]]} Series */
@@ -26,10 +27,13 @@ addEventListener("hashchange", () => pointers.clear());
  * @type {(title: string, series: Series[]) => HTMLElement}
  */
 export function chart(title, series) {
-  const all = series.flatMap(([, points]) => points);
-  const endMs = all.length > 0 ? Math.max(...all.map((point) => point.atMs)) : Date.now();
-  const spanMs = Math.min(SPAN_MS, Math.max(SPAN_MS_MIN, ...all.map((point) => endMs - point.atMs)));
-  const top = ceiling(Math.max(0, ...all.map((point) => point.value)));
+  const times = series.flatMap(([, points]) => points.map((point) => point.atMs));
+  const endMs = times.length > 0 ? Math.max(...times) : Date.now();
+  const knownMs = Math.max(SPAN_MS_MIN, endMs - Math.min(...times));
+  const isZoomed = parameter("span") === "5m";
+  const spanMs = Math.min(isZoomed ? RECENT_MS : SPAN_MS, knownMs);
+  const visible = series.map(([, points]) => points.filter((point) => point.atMs >= endMs - spanMs));
+  const top = ceiling(Math.max(0, ...visible.flat().map((point) => point.value)));
   /** @type {(point: Point) => number[]} */
   const place = ({ atMs, value }) => [SIDE * (1 - (endMs - atMs) / spanMs), SIDE * (1 - value / top)].map(Math.round);
   const pointer = pointers.get(title);
@@ -50,10 +54,11 @@ export function chart(title, series) {
     return h("span", {}, h("span", { class: `dot series-${at}` }), label,
       h("strong", {}, value === undefined ? "–" : compact(value)));
   });
-  const lines = series.map(([, points], at) =>
+  const lines = visible.map((points, at) =>
     svg("g", { class: `series-${at}` }, runs(points).map((run) => line(run.map(place)))));
   const drawing = { viewBox: `0 0 ${SIDE} ${SIDE}`, preserveAspectRatio: "none" };
-  return card(title, false,
+  const zoom = isZoomed ? link(here({ span: "" }), "Show the hour") : link(here({ span: "5m" }), "Show 5 minutes");
+  return card(title, knownMs > RECENT_MS && zoom,
     h("div", { class: "legend" }, legend),
     h("div", { class: "chart padded", "aria-hidden": "true" },
       h("div", { class: "levels" }, [top, top / 2, 0].map((level) => h("span", {}, compact(level)))),

@@ -8,7 +8,8 @@ import { plural } from "./format.js";
 import { findings } from "./health.js";
 import { ApiError, attempt, path } from "./http.js";
 import { addNode, invitationCards, lastHolderWarning } from "./invitations.js";
-import { clusterMap, eventLog, nodeBadges } from "./map.js";
+import { clusterMap, nodeBadges } from "./map.js";
+import { eventLog, readEvents } from "./recorded.js";
 import { isAdmin, isMonitor } from "./session.js";
 import { cluster, health, members } from "./topology.js";
 import { badge, button, card, code, heading, muted, notice, row, stats, table } from "./widgets.js";
@@ -18,6 +19,7 @@ import { badge, button, card, code, heading, muted, notice, row, stats, table } 
 
 /** @type {import("./page.js").View} */
 export async function clusterView(page) {
+  void readEvents(page);
   const security = isMonitor() ? await page.once(() => attempt(getSecurity())) : undefined;
   const warnings = security instanceof ApiError ? [] : (security?.warnings ?? []);
   // The nodes are shown even if this call fails.
@@ -49,7 +51,7 @@ export async function clusterView(page) {
       busy.map((shard) => notice("accent", `Shard ${shard.shard_id}: ${shard.activity}`)),
       nodeTable(topology, holders),
       invitations && invitationCards(invitations),
-      eventLog(Infinity),
+      eventLog(),
       warnings.length > 0 && card("Security warnings", false, table(warnings, (w) => w.node_id + w.text, "", [
         ["Node", (warning) => warning.node_id],
         ["Warning", (warning) => warning.text],

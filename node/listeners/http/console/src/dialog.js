@@ -6,7 +6,8 @@ import { button, notice, row } from "./widgets.js";
 
 /** @import { Child } from "./dom.js" */
 /** @typedef {(entered: Entered) => Promise<unknown>} Action A string that it returns is shown as a note. */
-/** @typedef {(entered: Entered) => Promise<string | false> | string | false} Warning What an action may destroy. */
+/** @typedef {string | { title: string, verb: string, content: Child }} Question A sentence, or a whole preview. */
+/** @typedef {(entered: Entered) => Promise<Question | false> | Question | false} Warning What an action may harm. */
 /** @typedef {{ verb: string, action: Action, isDestructive: boolean, warning?: Warning, onclose?(): void }} Form */
 
 const TOAST_MS = 5000;
@@ -51,14 +52,16 @@ export function explain(error) {
 
 /**
  * Shows a warning above the form that it is about.
- * @type {(verb: string, warning: string) => Promise<boolean>}
+ * @type {(verb: string, warning: Question) => Promise<boolean>}
  */
 const isAccepted = (verb, warning) =>
   new Promise((resolve) => {
     const action = async () => resolve(true);
     const onclose = () => resolve(false);
-    const content = h("p", {}, warning);
-    open("This cannot be undone", content, { verb: `${verb} anyway`, action, isDestructive: true, onclose });
+    const question = typeof warning === "string"
+      ? { title: "This cannot be undone", verb: `${verb} anyway`, content: h("p", {}, warning) }
+      : warning;
+    open(question.title, question.content, { verb: question.verb, action, isDestructive: true, onclose });
   });
 
 /** @type {(title: string, content: Child, form?: Form) => void} */

@@ -1,7 +1,9 @@
 // A consumer group's page: why it waits, its lag, and its consumers.
 
 import { change, getGroup, getQueue } from "./api.js";
+import { backlogOf, groupState, ownGroup } from "./backlogs.js";
 import { chart } from "./chart.js";
+import { connectionsLink } from "./connections.js";
 import { skippingWarning } from "./deletion.js";
 import { ask, confirm } from "./dialog.js";
 import { input } from "./fields.js";
@@ -10,6 +12,7 @@ import { counter, gauge } from "./history.js";
 import { path } from "./http.js";
 import { PAGE_SIZE, pager } from "./paging.js";
 import { parsePosition, positionField } from "./position.js";
+import { readHistory } from "./recorded.js";
 import { go, href, may, namespace, parameter } from "./router.js";
 import { waitNotice } from "./waits.js";
 import { amount, badge, button, card, code, columns, heading, link, notice, row, stats, table } from "./widgets.js";
@@ -17,16 +20,17 @@ import { amount, badge, button, card, code, columns, heading, link, notice, row,
 /** @import { Child } from "./dom.js" */
 
 /** @type {import("./page.js").View} */
-export async function groupView(_page, queue, name) {
+export async function groupView(page, queue, name) {
   const space = namespace();
-  const { group, consumers, waits } = await getGroup(queue, name);
+  const [{ group, consumers, waits }, backlog, withHistory] =
+    await Promise.all([getGroup(queue, name), backlogOf(queue), readHistory(page, { queue, group: name })]);
   /** @type {(keep: typeof gauge, label: string, value: number) => import("./chart.js").Series} */
-  const series = (keep, label, value) => [label, keep([space, queue, name, label], value)];
+  const series = (keep, label, value) => withHistory([label, keep([space, queue, name, label], value)]);
   const parkedTab = href(["queues", queue], { tab: "parked", group: name });
   return [
     heading(name, {
       crumbs: [link(href(["queues"]), "Queues"), link(href(["queues", queue]), queue)],
-      about: ["Consumer group", groupState(group, waits), group.filter && code(group.filter)],
+      about: ["Consumer group", groupState(ownGroup(backlog, name)), group.filter && code(group.filter)],
       actions: may("consume", queue) && [
         button("Set filter", () => setFilter(queue, group)),
         button("Seek", () => seek(queue, name)),
@@ -54,19 +58,8 @@ export async function groupView(_page, queue, name) {
     waits.map(waitNotice),
     group.parked_messages > 0 && may("consume", queue) &&
       notice("accent", "Parked messages wait for you to ", link(parkedTab, "inspect and redrive them"), "."),
-    consumerTable(consumers),
+    consumerTable(queue, name, consumers),
   ];
-}
-
-/**
- * A group's state in a word. It needs numbers that only the shard's leader has.
- * @type {(group: Group, waits?: Wait[]) => HTMLElement}
- */
-export function groupState({ unacked_messages: unacked, leased_messages: leased, consumers }, waits = []) {
-  if (unacked === 0) return consumers > 0 ? badge("caught up", "good") : badge("idle");
-  if (waits.some(({ reason }) => reason === "WAIT_REASON_NO_CREDIT")) return badge("no credit", "warn");
-  if (leased > 0) return badge("consuming", "good");
-  return badge(consumers === 0 ? "no consumer" : "waiting", "warn");
 }
 
 /** @type {(value?: string | null) => HTMLElement} */
@@ -94,13 +87,14 @@ export function createGroup(queue) {
 /** @type {(queue: string, group: string) => Promise<string | false>} */
 const skipping = async (queue, group) => skippingWarning((await getQueue(queue)).queue, group);
 
-/** @type {(consumers: Consumer[]) => Child} */
-function consumerTable(consumers) {
+/** @type {(queue: string, group: string, consumers: Consumer[]) => Child} */
+function consumerTable(queue, group, consumers) {
   const from = Number(parameter("after")) || 0;
   const to = Math.min(from + PAGE_SIZE, consumers.length);
   return card("Consumers", false,
     table(consumers.slice(from, to), ({ name }) => name, "No consumer is connected.", [
-      ["Name and address", ({ name, standby }) => row(name, standby && badge("stands by"))],
+      ["Name and address", ({ name, standby }) =>
+        row(connectionsLink(name, { queue, group, consumer: name }), standby && badge("stands by"))],
       ["#Holds", (consumer) => amount(consumer.leased_messages)],
       ["#Credit", (consumer) => count(consumer.credit_messages)],
       ["#Size held", (consumer) => size(consumer.leased_bytes)],

@@ -1,11 +1,13 @@
-// Remembers recent readings for charts. Nodes keep no history, so it starts when the console is opened.
+// Remembers this tab's recent readings for charts. They are finer than what nodes record.
 
 /** @typedef {{ atMs: number, value: number }} Point */
 
 /** How far back charts go. */
-export const SPAN_MS = 5 * 60_000;
+export const SPAN_MS = 60 * 60_000;
+/** How long the tab's own readings are kept. */
+export const RECENT_MS = 5 * 60_000;
 /** Readings that are further apart are not joined: nothing is known about the time between them. */
-export const GAP_MS = 15_000;
+export const GAP_MS = 25_000;
 /** Readings that come sooner after the last one are skipped, since their rates would be noise. */
 const STEP_MS = 1500;
 /** A rate is the mean over this time, which hides that nodes cache their totals. */
@@ -22,7 +24,7 @@ const series = new Map();
  */
 export function gauge(key, value, atMs = Date.now()) {
   const name = JSON.stringify(key);
-  const points = (series.get(name) ?? []).filter((point) => point.atMs >= atMs - SPAN_MS);
+  const points = (series.get(name) ?? []).filter((point) => point.atMs >= atMs - RECENT_MS);
   if (value !== undefined && atMs - (points.at(-1)?.atMs ?? -Infinity) >= STEP_MS) points.push({ atMs, value });
   series.delete(name);
   series.set(name, points);
@@ -48,6 +50,15 @@ export function counter(key, total, atMs) {
     }
     return { atMs, value: (growth * 1000) / ms };
   });
+}
+
+/**
+ * Adds the points that nodes have recorded for the times at which the tab took no readings.
+ * @type {(live: Point[], recorded: Point[]) => Point[]}
+ */
+export function backfill(live, recorded) {
+  const missed = recorded.filter(({ atMs }) => !live.some((point) => Math.abs(point.atMs - atMs) < 2 * STEP_MS));
+  return [...missed, ...live].sort((a, b) => a.atMs - b.atMs);
 }
 
 /** @type {(points: Point[]) => number | undefined} */

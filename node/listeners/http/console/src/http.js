@@ -86,3 +86,9 @@ export const attempt = (answer) =>
     if (error instanceof ApiError && error.status !== 0) return error;
     throw error;
   });
+
+/**
+ * Returns nothing if a call fails, for a detail that must not keep its page from showing.
+ * @type {<T>(answer: Promise<T>) => Promise<T | undefined>}
+ */
+export const optional = (answer) => answer.catch(() => undefined);

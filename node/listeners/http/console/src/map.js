@@ -3,12 +3,12 @@
 import { change } from "./api.js";
 import { ask } from "./dialog.js";
 import { h } from "./dom.js";
-import { clock, plural, words } from "./format.js";
+import { plural, words } from "./format.js";
 import { path } from "./http.js";
 import { icon } from "./icons.js";
 import { isAdmin } from "./session.js";
 import { cluster, leaderOf } from "./topology.js";
-import { badge, card, empty, muted, table } from "./widgets.js";
+import { badge, card, empty } from "./widgets.js";
 
 /** @import { Child } from "./dom.js" */
 
@@ -40,14 +40,6 @@ export function clusterMap(canMove = false) {
         h("thead", {}, h("tr", {}, h("th", { scope: "col" }, h("span", { class: "unseen" }, "Node")), shards)),
         h("tbody", {}, rows))));
 }
-
-/** @type {(count: number) => HTMLElement} */
-export const eventLog = (count) =>
-  card("Events", muted("since this tab was opened"),
-    table(cluster.events.slice(0, count), ({ id }) => id, "No node has come or gone, and no leader has changed.", [
-      ["Time", ({ atMs }) => h("time", {}, clock(atMs))],
-      ["Event", ({ tone, text }) => [h("span", { class: `dot ${tone}` }), text]],
-    ]));
 
 /** @type {(node: ClusterNode) => Child} */
 export const nodeBadges = (node) => [

@@ -13,7 +13,8 @@ const PREVIEW_CHARS = 200;
 /** Browsers take seconds to lay out megabytes of text. The download has the whole body. */
 const BODY_CHARS_MAX = 100_000;
 /** Fields that have a place of their own in the dialog. */
-const SHOWN_APART = new Set(["body", "headers", "offset", "partition"]);
+const SHOWN_APART = new Set(["amqp", "body", "headers", "offset", "partition"]);
+const DELIVERY_MODES = new Map([[1, "1 (transient)"], [2, "2 (persistent)"]]);
 
 /** @type {(bytes: Bytes) => HTMLElement} */
 export const preview = (bytes) => h("code", { class: "clip" }, brief(bytes));
@@ -39,8 +40,12 @@ export function showMessage(queue, message, parked) {
   // An offset means something only in one partition.
   const source = partition === undefined || queue.endsWith(`/${partition}`) ? queue : `${queue}/${partition}`;
   const death = deathOf(message);
-  const headers = Object.entries(message.headers ?? {});
-  const properties = Object.entries(message).filter(([name]) => !SHOWN_APART.has(name));
+  // AMQP's own headers have types, arrays and tables.
+  const { headers: typed, ...amqp } = message.amqp ?? {};
+  const headers = Object.entries({ ...message.headers, ...typed });
+  const properties = Object.entries(message)
+    .filter(([name]) => !SHOWN_APART.has(name) && !(name === "amqp_properties" && message.amqp));
+  const amqpProperties = Object.entries(amqp).filter(([name, value]) => value !== message[name]);
   const bytes = typeof body === "string" ? new TextEncoder().encode(body) : fromHex(body.hex);
   const text = typeof body === "string" ? body : body.hex.slice(0, BODY_CHARS_MAX).replace(/../g, "$& ");
   const isCut = text.length > BODY_CHARS_MAX;
@@ -49,6 +54,7 @@ export function showMessage(queue, message, parked) {
   show(`Message ${offset} of ${source}`, [
     death && notice("warn", `A dead letter from ${brief(death.queue)}: ${brief(death.reason)}`),
     facts(properties.map(([name, value]) => property(name, value))),
+    amqpProperties.length > 0 && [h("h3", {}, "AMQP properties"), facts(amqpProperties.map(amqpProperty))],
     headers.length > 0 && [h("h3", {}, "Headers"), facts(headers.map(([name, value]) => [name, field(value)]))],
     h("h3", {}, "Body ", muted(`${size(bytes.length)}${typeof body === "string" ? "" : ", in hexadecimal"}`)),
     h("pre", { tabindex: 0 }, isCut ? text.slice(0, BODY_CHARS_MAX) : (indentJson(text) ?? text)),
@@ -65,13 +71,21 @@ export function showMessage(queue, message, parked) {
 function property(name, value) {
   const isTime = /_(at|timestamp)_ms$/.test(name) && typeof value === "number";
   const label = (isTime ? name.replace(/_ms$/, "") : name).replaceAll("_", " ");
-  const isBytes = typeof value === "string" || (value instanceof Object && "hex" in value);
-  const text = isTime ? dateTime(value) : isBytes ? /** @type {Bytes} */ (value) : JSON.stringify(value);
-  return [label.charAt(0).toUpperCase() + label.slice(1), field(text)];
+  return [label.charAt(0).toUpperCase() + label.slice(1), field(isTime ? dateTime(value) : value)];
 }
 
-/** @type {(bytes: Bytes) => HTMLElement} */
-const field = (bytes) => code(asText(bytes).slice(0, BODY_CHARS_MAX));
+/** @type {(property: [name: string, value: unknown]) => [Child, Child]} */
+function amqpProperty([name, value]) {
+  if (name === "timestamp" && typeof value === "number") return [name, field(`${value} (${dateTime(value * 1000)})`)];
+  return [name, field((name === "delivery_mode" && DELIVERY_MODES.get(Number(value))) || value)];
+}
+
+/** @type {(value: unknown) => HTMLElement} */
+function field(value) {
+  const isHex = value instanceof Object && "hex" in value && typeof value.hex === "string";
+  const isBytes = typeof value === "string" || (isHex && Object.keys(value).length === 1);
+  return code((isBytes ? asText(/** @type {Bytes} */ (value)) : JSON.stringify(value)).slice(0, BODY_CHARS_MAX));
+}
 
 /** @type {(hex: string) => Uint8Array<ArrayBuffer>} */
 const fromHex = (hex) =>

@@ -11,8 +11,8 @@ import { PAGE_SIZE, pager } from "./paging.js";
 import { hasPartitions } from "./partitions.js";
 import { POSITION_HINT, parsePosition } from "./position.js";
 import { redriveAll, unpark } from "./redrive.js";
-import { go, here, may, parameter } from "./router.js";
-import { badge, button, code, muted, notice, padded, panel, row, table } from "./widgets.js";
+import { go, here, href, may, parameter } from "./router.js";
+import { badge, button, code, link, muted, notice, padded, panel, row, table } from "./widgets.js";
 
 /** @import { Child } from "./dom.js" */
 /** @import { Page } from "./page.js" */
@@ -21,35 +21,44 @@ import { badge, button, code, muted, notice, padded, panel, row, table } from ".
 export async function messagesTab(page, queue, isParked) {
   const group = parameter("group");
   const found = await page.once(() => attempt(read(queue, isParked)));
-  if (found instanceof ApiError) return panel(toolbar(page, queue, isParked), padded(notice("bad", explain(found))));
+  if (found instanceof ApiError) {
+    const search = link(href(["queues", queue.name], { tab: "search" }), "search the queue");
+    const hint = found.status === 400 && parameter("filter") && h("p", {}, "To find an id or a body, ", search, ".");
+    return panel(toolbar(page, queue, isParked), padded(notice("bad", explain(found)), hint));
+  }
 
   const { messages, more, cursor } = found;
-  const hasDead = messages.some(deathOf);
   const none = parameter("filter") ? "No message matches." : `There are no ${isParked ? "parked " : ""}messages here.`;
-  /** @type {(message: Message) => string} */
-  const place = ({ partition, offset }) => (partition === undefined ? String(offset) : `${partition} / ${offset}`);
   const actions = isParked
     ? messages.length > 0 && [
       may("publish", queue.name) && button("Redrive all", () => unpark(queue.name, { group })),
       button("Discard all", () => unpark(queue.name, { group, discard: true }), "danger"),
     ]
-    : hasDead && may("publish") && button("Redrive dead letters", () => redriveAll(queue.name));
+    : messages.some(deathOf) && may("publish") && button("Redrive dead letters", () => redriveAll(queue.name));
   return panel(
     toolbar(page, queue, isParked),
     actions && padded(row(actions)),
-    table(messages, place, none, [
-      [hasPartitions(queue) ? "Partition / offset" : "Offset", (message) => code(place(message))],
-      [isParked ? "Parked" : "Published", (message) =>
-        h("time", {}, dateTime(message.parked_at_ms ?? message.published_at_ms))],
-      ["Key", ({ key }) => (key ? preview(key) : muted("–"))],
-      ["Body", (message) => (message.tombstone ? badge("tombstone") : preview(message.body))],
-      [hasDead ? "Dead because" : "_Dead because", (message) => {
-        const death = deathOf(message);
-        return death && badge(brief(death.reason), "warn");
-      }],
-      ["_Actions", (message) => row(button("Inspect", () => showMessage(queue.name, message, isParked && { group })))],
-    ]),
+    messageTable(queue, messages, none, isParked && { group }),
     pager(plural(messages.length, "message"), more && cursor));
+}
+
+/** @type {(queue: Queue, messages: Message[], none: string, parked: { group: string } | false) => Child} */
+export function messageTable(queue, messages, none, parked) {
+  const hasDead = messages.some(deathOf);
+  /** @type {(message: Message) => string} */
+  const place = ({ partition, offset }) => (partition === undefined ? String(offset) : `${partition} / ${offset}`);
+  return table(messages, place, none, [
+    [hasPartitions(queue) ? "Partition / offset" : "Offset", (message) => code(place(message))],
+    [parked ? "Parked" : "Published", (message) =>
+      h("time", {}, dateTime(message.parked_at_ms ?? message.published_at_ms))],
+    ["Key", ({ key }) => (key ? preview(key) : muted("–"))],
+    ["Body", (message) => (message.tombstone ? badge("tombstone") : preview(message.body))],
+    [hasDead ? "Dead because" : "_Dead because", (message) => {
+      const death = deathOf(message);
+      return death && badge(brief(death.reason), "warn");
+    }],
+    ["_Actions", (message) => row(button("Inspect", () => showMessage(queue.name, message, parked)))],
+  ]);
 }
 
 /** @type {(queue: Queue, isParked: boolean) => ReturnType<typeof browse>} */

@@ -6,7 +6,8 @@ import { explain } from "./dialog.js";
 import { count, plural, rate, size } from "./format.js";
 import { gauge } from "./history.js";
 import { ApiError, attempt } from "./http.js";
-import { clusterMap, eventLog } from "./map.js";
+import { clusterMap } from "./map.js";
+import { eventLog, readEvents, readHistory } from "./recorded.js";
 import { href, namespace } from "./router.js";
 import { session } from "./session.js";
 import { health, named } from "./topology.js";
@@ -15,21 +16,22 @@ import { amount, badge, card, columns, heading, link, notice, stats, table } fro
 /** @import { Child } from "./dom.js" */
 
 /** @type {import("./page.js").View} */
-export async function overviewView() {
+export async function overviewView(page) {
   const title = () => heading("Overview", { actions: badge(...health()) });
   if (session.namespaces.length === 0) {
     const text = "You have no permission in any namespace yet. An administrator can give you one.";
     return () => [title(), notice("accent", text), clusterMap()];
   }
   const space = namespace();
-  const overview = await attempt(getOverview());
+  void readEvents(page);
+  const [overview, withHistory] = await Promise.all([attempt(getOverview()), readHistory(page, {})]);
   if (overview instanceof ApiError) {
     return () => [title(), notice("warn", explain(overview)), clusterMap(), eventLog(8)];
   }
 
   const missing = overview.missing_shard_ids;
   /** @type {(name: string, value: number | undefined) => import("./chart.js").Series} */
-  const series = (name, value) => [name, gauge([space, name], value)];
+  const series = (name, value) => withHistory([name, gauge([space, name], value)]);
   const rates = [
     series("Published", overview.rates?.published),
     series("Delivered", overview.rates?.delivered),
@@ -70,7 +72,7 @@ function totals(overview) {
 /** @type {(overview: Overview) => Child} */
 function backlogs({ deepest_queues: deepest, queues, missing_shard_ids: missing }) {
   const none = missing.length > 0 ? "Not known." : queues > 0 ? "No message is waiting." : "There are no queues yet.";
-  return card("Longest backlogs", link(href(["queues"]), "All queues"),
+  return card("Longest backlogs", link(href(["stuck"]), "Stuck groups"),
     table(deepest, ({ name }) => name, none, [
       ["Queue", ({ name }) => link(href(["queues", name]), name)],
       ["#Backlog", (queue) => count(queue.backlog_messages)],

@@ -80,6 +80,14 @@ export class Page {
     return value;
   }
 
+  /**
+   * Whether a value from `once` is still on the screen.
+   * @param {unknown} value
+   */
+  shows(value) {
+    return this.#content.isConnected && this.#kept?.key === location.hash && this.#kept.value === value;
+  }
+
   /** @param {Child | (() => Child)} content */
   #show(content) {
     this.#draw = typeof content === "function" ? content : undefined;
@@ -90,14 +98,15 @@ export class Page {
   }
 
   /**
-   * Keeps the focus in the page when the row that had it is gone.
+   * Keeps the focus with a row that has moved, or in the page if the row is gone.
    * @param {Child} content
    */
   #fill(content) {
-    const hadFocus = this.#content.contains(document.activeElement);
+    const focused = document.activeElement;
+    const hadFocus = focused instanceof HTMLElement && this.#content.contains(focused);
     patch(this.#content, content);
     const isLost = hadFocus && document.activeElement === document.body;
-    if (isLost) this.#content.parentElement?.focus({ preventScroll: true });
+    if (isLost) (focused.isConnected ? focused : this.#content.parentElement)?.focus({ preventScroll: true });
   }
 
   /** @param {unknown} error */

@@ -8,6 +8,8 @@ import { link, muted, row } from "./widgets.js";
 /** @import { Child } from "./dom.js" */
 
 export const PAGE_SIZE = 50;
+/** The most that nodes list at once, and more than the partitions that a queue can have. */
+export const PAGE_SIZE_MAX = 1000;
 
 /** Someone who types on does not need the list in between. */
 const TYPING_PAUSE_MS = 150;
@@ -23,9 +25,9 @@ let typing = 0;
 
 /**
  * A field that sets the parameter `q` as the user types.
- * @type {(label: string) => HTMLElement}
+ * @type {(label: string, beside?: Child) => HTMLElement}
  */
-export function searchBar(label) {
+export function searchBar(label, beside) {
   /** @type {(event: Event) => void} */
   const oninput = (event) => {
     const [from, to] = [location.hash, here({ q: new Entered(event).exact("q"), after: "" })];
@@ -33,7 +35,7 @@ export function searchBar(label) {
     typing = setTimeout(() => location.hash === from && location.replace(to), TYPING_PAUSE_MS);
   };
   return h("form", { class: "toolbar", role: "search", onsubmit: (event) => event.preventDefault() },
-    input(label, "q", { type: "search", value: parameter("q"), wide: true, oninput }));
+    input(label, "q", { type: "search", value: parameter("q"), wide: true, oninput }), beside);
 }
 
 /**

@@ -1,6 +1,7 @@
 // The list of queues.
 
 import { change } from "./api.js";
+import { backlogsOf } from "./backlogs.js";
 import { ask } from "./dialog.js";
 import { input } from "./fields.js";
 import { age, plural, rate, size, sum } from "./format.js";
@@ -17,6 +18,7 @@ import { amount, badge, button, heading, link, muted, panel, row, table } from "
 export async function queuesView() {
   const [space, contains] = [namespace(), parameter("q")];
   const { queues, next } = await listWholeQueues(contains, parameter("after"));
+  const backlogs = await backlogsOf(queues, contains, parameter("after"));
   /** @type {(queue: Queue) => Group[]} */
   const groups = (queue) => queue.counts?.groups ?? [];
   return [
@@ -28,8 +30,8 @@ export async function queuesView() {
         ["#Published", (queue) => rate(latest(published(space, queue)))],
         ["#Stored", ({ counts }) => amount(counts?.messages)],
         ["#Size", ({ counts }) => (counts ? size(counts.bytes) : muted("–"))],
-        ["#Groups", ({ counts }) => amount(counts?.groups.length)],
-        ["#Unacked", (queue) => amount(queue.counts && sum(groups(queue), (group) => group.unacked_messages))],
+        ["#Groups", ({ name }) => amount(backlogs.get(name)?.groups.length)],
+        ["#Backlog", ({ name }) => amount(backlogs.get(name)?.backlog_messages)],
         ["#Oldest unacked", (queue) => age(oldestUnacked(groups(queue)))],
         ["#Parked", (queue) => amount(queue.counts && sum(groups(queue), (group) => group.parked_messages), "warn")],
       ]),

@@ -1,9 +1,9 @@
 // Which page each address leads to.
 
 import { clusterView } from "./cluster.js";
-import { connectionsView } from "./connections.js";
+import { connectionView, connectionsView } from "./connections.js";
 import { groupView } from "./group.js";
-import { groupsView, kafkaGroupsView } from "./groups.js";
+import { groupsView, kafkaGroupsView, stuckGroupsView } from "./groups.js";
 import { ApiError } from "./http.js";
 import { kafkaGroupView } from "./kafka-group.js";
 import { namespacesView } from "./namespaces.js";
@@ -25,7 +25,7 @@ import { usersView } from "./users.js";
  * @property {View[]} views By the number of names that follow.
  * @property {string} [label] Its entry in the navigation.
  * @property {Icon} [icon]
- * @property {string} [also] Another section that this entry stands for.
+ * @property {string[]} [also] Other sections that this entry stands for.
  * @property {() => boolean} [isOffered]
  */
 
@@ -36,9 +36,16 @@ export const SECTIONS = [
   { name: "", label: "Overview", icon: "overview", views: [overviewView] },
   { name: "queues", label: "Queues", icon: "queue", views: [queuesView, queueView, groupView], isOffered: hasAccess },
   { name: "topics", label: "Topics", icon: "topic", views: [topicsView, topicView], isOffered: hasAccess },
-  { name: "groups", label: "Groups", icon: "groups", views: [groupsView], also: "kafka", isOffered: hasAccess },
+  {
+    name: "groups", label: "Groups", icon: "groups", views: [groupsView], also: ["kafka", "stuck"],
+    isOffered: hasAccess,
+  },
   { name: "kafka", views: [kafkaGroupsView, kafkaGroupView] },
-  { name: "connections", label: "Connections", icon: "connection", views: [connectionsView], isOffered: isMonitor },
+  { name: "stuck", views: [stuckGroupsView] },
+  {
+    name: "connections", label: "Connections", icon: "connection", views: [connectionsView, connectionView],
+    isOffered: isMonitor,
+  },
   { name: "cluster", label: "Cluster", icon: "cluster", views: [clusterView] },
   { name: "policies", label: "Policies", icon: "policy", views: [policiesView], isOffered: hasAccess },
   { name: "namespaces", label: "Namespaces", icon: "namespace", views: [namespacesView], isOffered: isMonitor },

@@ -3,9 +3,11 @@
 import { change, getQueue } from "./api.js";
 import { settingsWarning } from "./deletion.js";
 import { ask } from "./dialog.js";
+import { h } from "./dom.js";
 import { checkbox, fields, folded, input, select } from "./fields.js";
 import { duration, exactSize, parseCount, parseDuration, parseSize } from "./format.js";
 import { path } from "./http.js";
+import { asText } from "./message.js";
 import { href, may } from "./router.js";
 import { button, card, code, link, muted, table } from "./widgets.js";
 
@@ -21,6 +23,10 @@ const OVERFLOWS = [
   ["OVERFLOW_DROP_OLDEST", "Drop the oldest"],
 ];
 const PARTITIONERS = [["PARTITIONER_UNSPECIFIED", "Jump hash"], ["PARTITIONER_MURMUR2", "murmur2, as in Kafka"]];
+
+/** The `max_deliveries` that stands for no limit. */
+const UNLIMITED = 2 ** 32 - 1;
+const NO_LIMIT = "no limit";
 
 /** How many of the settings a form shows at first. */
 const USUAL_COUNT = 6;
@@ -64,18 +70,10 @@ export function settingsTab({ name, settings, declaration }) {
     await change("PATCH", path`/queues/${name}`, { settings: changed, update_fields: Object.keys(changed) });
     return "Saved the settings";
   }, async (entered) => settingsWarning((await getQueue(name)).queue, changedSettings(entered, settings)));
-  /** @type {(setting: Setting) => Child} */
-  const value = (setting) => {
-    const [[key, , kind], text] = [setting, written(setting, settings)];
-    if (kind === "flag") return text ? "yes" : muted("no");
-    if (Array.isArray(kind)) return kind.find(([choice]) => choice === text)?.[1] ?? text;
-    if (text && key === "dead_letter_queue") return link(href(["queues", text]), text);
-    return text ? (kind === "json" ? code(text) : text) : muted("not set");
-  };
   return [
     card("Settings", may("configure", name) && button("Edit settings", edit), table(SETTINGS, ([key]) => key, "", [
       ["Setting", ([, label]) => label],
-      ["Value", value],
+      ["Value", (setting) => shown(setting, settings)],
       ["Meaning", ([, , , meaning]) => muted(meaning)],
     ])),
     declaration && card("Declaration", muted(declaration.durable ? "durable" : "transient"),
@@ -84,6 +82,33 @@ export function settingsTab({ name, settings, declaration }) {
         ["Value", ([, argument]) => code(JSON.stringify(argument))],
       ])),
   ];
+}
+
+/** @type {(setting: Setting, settings: QueueSettings) => Child} */
+function shown(setting, settings) {
+  const [[name, , kind], text] = [setting, written(setting, settings)];
+  const { dead_letter_route: route, compaction } = settings;
+  if (kind === "flag") return text ? "yes" : muted("no");
+  if (Array.isArray(kind)) return kind.find(([choice]) => choice === text)?.[1] ?? text;
+  if (name === "park_ms" && (settings.drop_exhausted || settings.dead_letter_queue || route)) return muted("off");
+  if (!text) return muted("not set");
+  if (name === "dead_letter_queue") return link(href(["queues", text]), text);
+  if (name === "dead_letter_route" && route) return routeText(route);
+  if (name === "compaction" && compaction) {
+    const { min_lag_ms: lagMs, tombstone_ms: tombstoneMs } = compaction;
+    return ["on", lagMs > 0 && `, after ${duration(lagMs)}`,
+      tombstoneMs !== null && `; tombstones stay ${duration(tombstoneMs)}`];
+  }
+  if (name !== "kafka_config") return text;
+  return Object.entries(settings.kafka_config).map((entry) => h("div", {}, code(entry.join("="))));
+}
+
+/** @type {(route: NonNullable<QueueSettings["dead_letter_route"]>) => Child} */
+function routeText({ topic, key, hold_unroutable: holds }) {
+  const target = topic
+    ? ["exchange ", link(href(["topics", topic]), topic), key !== null && `, routing key "${asText(key)}"`]
+    : key ? ["queue ", link(href(["queues", asText(key)]), asText(key))] : "the default exchange";
+  return [target, holds && "; unroutable messages wait"];
 }
 
 /**
@@ -107,6 +132,7 @@ export function settingFields(settings) {
 export function changedSettings(entered, settings) {
   const changed = SETTINGS.filter((setting) => entered.exact(setting[0]) !== written(setting, settings));
   return Object.fromEntries(changed.map(([name, label, kind]) => {
+    if (name === "max_deliveries" && entered.text(name) === NO_LIMIT) return [name, UNLIMITED];
     try {
       return [name, entered.text(name) ? parse(kind, entered.text(name)) : null];
     } catch (cause) {
@@ -122,6 +148,7 @@ export function changedSettings(entered, settings) {
 function written([name, , kind], settings) {
   const value = settings?.[name];
   if (Array.isArray(kind)) return String(value ?? kind[0][0]);
+  if (name === "max_deliveries" && value === UNLIMITED) return NO_LIMIT;
   if (name === "priority_max") return String(value ?? "");
   if (!value || (name === "kafka_config" && Object.keys(value).length === 0)) return "";
   if (kind === "duration") return duration(Number(value));

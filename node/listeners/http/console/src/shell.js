@@ -66,7 +66,7 @@ function sidebar(onLogOut, redraw) {
   /** @type {(event: Event) => void} */
   const onchange = (event) => go(href([current], { ns: new Entered(event).exact("ns") }));
   const links = SECTIONS.filter((section) => section.label && (section.isOffered?.() ?? true)).map((section) => {
-    const isCurrent = section.name === current || section.also === current;
+    const isCurrent = section.name === current || section.also?.includes(current);
     return h("a", { href: href([section.name]), "aria-current": isCurrent && "page", "data-key": section.name },
       section.icon && icon(section.icon), section.label);
   });

@@ -54,7 +54,7 @@ export async function topicView(_page, name) {
 }
 
 /** @type {(topic: Topic, declared: DeclaredBinding[]) => Branch[]} */
-const branches = ({ name, bindings }, declared) => [
+export const branches = ({ name, bindings }, declared) => [
   ...bindings.map(({ queue, filter }) => ({
     condition: filter || "all messages",
     target: queue,

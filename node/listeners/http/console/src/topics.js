@@ -1,6 +1,7 @@
 // The list of topics.
 
 import { change, listTopics } from "./api.js";
+import { declaredBindings } from "./bindings.js";
 import { ask } from "./dialog.js";
 import { input } from "./fields.js";
 import { plural, words } from "./format.js";
@@ -9,9 +10,12 @@ import { go, href, may, parameter } from "./router.js";
 import { amount, badge, button, heading, link, muted, panel, table } from "./widgets.js";
 
 /** @type {import("./page.js").View} */
-export async function topicsView() {
+export async function topicsView(page) {
   const prefix = parameter("q");
   const { topics, more } = await listTopics({ prefix, after: parameter("after"), page_size: PAGE_SIZE });
+  const declared = await page.once(declaredBindings);
+  /** @type {(topic: Topic) => number} */
+  const bindings = (topic) => topic.bindings.length + (declared.bySource.get(topic.name)?.length ?? 0);
   return [
     heading("Topics", {
       about: "A topic copies each message into the queues that are bound to it and want it",
@@ -23,7 +27,7 @@ export async function topicsView() {
         ["Name", ({ name }) => link(href(["topics", name]), name)],
         ["Routing", routing],
         ["Alternate queue", ({ alternate_queue: name }) => (name ? link(href(["queues", name]), name) : muted("–"))],
-        ["#Bindings by filter", (topic) => amount(topic.bindings.length)],
+        [declared.more ? "#Bindings, at least" : "#Bindings", (topic) => amount(bindings(topic))],
       ]),
       pager(plural(topics.length, "topic"), more && topics.at(-1)?.name)),
   ];

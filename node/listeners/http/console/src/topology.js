@@ -1,4 +1,4 @@
-// Watches the cluster's nodes and leaders, and notes what changes. This also tells whether the node answers.
+// Watches the cluster's nodes and leaders. This also tells whether the node answers.
 
 import { findings } from "./health.js";
 import { ApiError, attempt, call } from "./http.js";
@@ -8,7 +8,6 @@ import { ApiError, attempt, call } from "./http.js";
 /** A node answers this from memory, and a failover takes about as long. */
 const POLL_MS = 500;
 const ANSWER_MS_MAX = 4000;
-const EVENTS_MAX = 50;
 /** Fields that change with every poll, and are not shown. */
 const VOLATILE = ["applied_index", "probation_left_ms", "write_age_ms", "round_trip_us"];
 
@@ -19,8 +18,6 @@ export const cluster = {
   running: [],
   /** When the node stopped answering. 0 while it answers. */
   silentSinceMs: 0,
-  /** @type {{ id: number, atMs: number, tone: Tone, text: string }[]} Newest first. */
-  events: [],
   /** @type {Map<number, { node: number, before: number, atMs: number }>} The last leader of each shard. */
   leaders: new Map(),
 };
@@ -75,8 +72,6 @@ async function poll() {
     /** @type {{ topology: Topology }} */
     const { topology } = await call("GET", "/cluster", { timeoutMs: ANSWER_MS_MAX });
     const running = await healthOfRunning(topology);
-    if (cluster.topology) compareNodes(cluster.topology, topology);
-    compareHealth(cluster.running, running);
     compareLeaders(topology);
     Object.assign(cluster, { topology, running, silentSinceMs: 0 });
   } catch (error) {
@@ -94,41 +89,11 @@ async function healthOfRunning({ nodes }) {
   return known.filter(({ node_id: id }) => nodes.some((node) => node.node_id === id && node.reachable));
 }
 
-/** @type {(before: NodeHealth[], now: NodeHealth[]) => void} */
-function compareHealth(before, now) {
-  const known = findings(before).map(({ summary }) => summary);
-  for (const { summary, tone, text } of findings(now)) if (!known.includes(summary)) note(tone, text);
-}
-
-/** @type {(before: Topology, now: Topology) => void} */
-function compareNodes(before, now) {
-  for (const { node_id: id, reachable } of members(now)) {
-    const old = members(before).find((node) => node.node_id === id);
-    if (!old) note("good", `Node ${id} joined`);
-    else if (old.reachable && !reachable) note("bad", `Node ${id} became unreachable`);
-    else if (!old.reachable && reachable) note("good", `Node ${id} is back`);
-  }
-  for (const { node_id: id } of members(before)) {
-    if (!now.nodes.some((node) => node.node_id === id)) note("warn", `Node ${id} left the cluster`);
-  }
-}
-
 /** @type {(topology: Topology) => void} */
 function compareLeaders({ shards }) {
-  /** @type {Map<string, number[]>} */
-  const moves = new Map();
   for (const { shard_id: id, leader_node_id: node } of shards) {
     const before = cluster.leaders.get(id)?.node ?? 0;
     if (node === 0 || node === before) continue;
     cluster.leaders.set(id, { node, before, atMs: Date.now() });
-    const move = `from node ${before} to node ${node}`;
-    if (before) moves.set(move, [...(moves.get(move) ?? []), id]);
   }
-  for (const [move, ids] of moves) note("accent", `The lead of ${named("shard", ids)} moved ${move}`);
-}
-
-/** @type {(tone: Tone, text: string) => void} */
-function note(tone, text) {
-  const id = (cluster.events[0]?.id ?? 0) + 1;
-  cluster.events = [{ id, atMs: Date.now(), tone, text }, ...cluster.events].slice(0, EVENTS_MAX);
 }
