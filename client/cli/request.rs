@@ -6,8 +6,9 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use anyhow::anyhow;
 use clap::Args;
-use skein_client::{Client, Message, Offset, Provenance};
+use skein_client::{Client, ErrorReply, Message, Offset, Provenance};
 
 use crate::{
     args,
@@ -27,7 +28,8 @@ Examples:
   skein request thumbnails --file picture.png --raw > small.png
 
 The request has a reply queue and a correlation id. Whoever serves it publishes the answer to that queue, with that id.
-After --timeout, 5s by default, the command fails, and a request that nobody has taken expires.";
+After --timeout, 5s by default, the command fails, and a request that nobody has taken expires.
+An answer with the header skein-error is an error: the command prints it on stderr, and fails.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -79,7 +81,9 @@ pub(crate) async fn run(
     };
     requester.close().await;
     let Some(answer) = answer else { interrupt::exit() };
-    Ok(print(&answer?, &bodies, output)?)
+    let answer =
+        ErrorReply::check(answer?).map_err(|error| anyhow!("{queue} answered with an error: {error}"))?;
+    Ok(print(&answer, &bodies, output)?)
 }
 
 fn print(answer: &Message, bodies: &BodyArgs, output: &Output) -> io::Result<()> {

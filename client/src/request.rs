@@ -25,6 +25,9 @@ const REPLY_QUEUE_EXPIRES: Duration = Duration::from_secs(60);
 /// The group in which a requester reads its reply queue.
 const REPLY_GROUP: &str = "requester";
 
+/// Marks an answer as an error. Its value is the error's kind, and the body is its text.
+const ERROR_HEADER: &str = "skein-error";
+
 /// Sends requests and gets their answers. Owns a private reply queue, which is deleted at once by [`Requester::close`],
 /// and otherwise a minute after it was last read.
 ///
@@ -50,6 +53,18 @@ pub struct Requester {
     waiting: Arc<PendingRequests>,
     /// Dropping it ends the task that reads the reply queue.
     _lives: oneshot::Sender<()>,
+}
+
+/// An error as the answer to a request. A handler of [`Client::serve`] fails with it, and the requester finds it with
+/// [`ErrorReply::check`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text} ({kind})")]
+#[non_exhaustive]
+pub struct ErrorReply {
+    /// A name of the application's choice for programs, such as `unknown-product`.
+    pub kind: String,
+    /// What went wrong, for people.
+    pub text: String,
 }
 
 /// The requests that wait for an answer, by correlation id; or why answers cannot be read any more.
@@ -87,6 +102,8 @@ impl Requester {
     /// has none, its `correlation_id`, which the answer has as well. A request that no server has taken within
     /// `timeout` is not delivered any more, unless it has a time to live of its own.
     ///
+    /// An error reply is returned like any answer. [`ErrorReply::check`] tells them apart.
+    ///
     /// # Errors
     /// When the request was not stored, or no answer came in time: it may have been handled all the same.
     pub async fn request(
@@ -122,6 +139,31 @@ impl Requester {
     pub async fn close(self) {
         // If this fails, the queue expires a little later.
         let _ = self.client.delete_queue(&self.reply_queue).await;
+    }
+}
+
+impl ErrorReply {
+    /// Creates an error for a handler to answer with.
+    #[must_use]
+    pub fn new(kind: impl Into<String>, text: impl Into<String>) -> Self {
+        Self { kind: kind.into(), text: text.into() }
+    }
+
+    /// Returns an ordinary answer as it is.
+    ///
+    /// # Errors
+    /// When the answer is an error reply: it has the header `skein-error`.
+    pub fn check(answer: Message) -> Result<Message, Self> {
+        match answer.headers.get(ERROR_HEADER) {
+            Some(kind) => {
+                Err(Self::new(String::from_utf8_lossy(kind), String::from_utf8_lossy(&answer.body)))
+            }
+            None => Ok(answer),
+        }
+    }
+
+    pub(crate) fn into_message(self) -> Message {
+        Message::new(self.text).header(ERROR_HEADER, self.kind)
     }
 }
 

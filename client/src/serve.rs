@@ -10,6 +10,7 @@ use crate::{
     consumer::Delivery,
     error::{Error, ServeError},
     message::Message,
+    request::ErrorReply,
 };
 
 /// Requests that one server handles at a time.
@@ -21,7 +22,7 @@ const FULL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// The group that servers of one queue share.
 pub const SERVER_GROUP: &str = "server";
 
-/// Why a request cannot be answered now.
+/// Why a request cannot be answered now, or an [`ErrorReply`] to answer it with.
 pub type HandlerError = Box<dyn StdError + Send + Sync>;
 
 impl Client {
@@ -33,6 +34,8 @@ impl Client {
     /// one. So a request may be handled more than once, and the requester gets the first answer. If the reply queue is
     /// full, that is a second later. A request whose answer no queue will ever take is rejected; an answer whose reply
     /// queue is gone is discarded.
+    ///
+    /// A handler that fails with an [`ErrorReply`] has answered: its requester gets that, and the request is acked.
     ///
     /// The user needs the consume permission on the queue, and the publish permission on `reply.*`.
     ///
@@ -75,7 +78,9 @@ impl Client {
     async fn handle(&self, request: Delivery, answer: impl Future<Output = Result<Message, HandlerError>>) {
         let (offset, attempt) = (request.offset, request.attempt);
         let Message { reply_to, correlation_id, .. } = &request.message;
-        let answer = match answer.await {
+        let answer =
+            answer.await.or_else(|error| error.downcast::<ErrorReply>().map(|reply| reply.into_message()));
+        let answer = match answer {
             Ok(answer) => Message { correlation_id: correlation_id.clone(), ..answer },
             Err(error) => {
                 tracing::warn!(%offset, attempt, %error, "a request failed");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skein_client::{Client, Message, QueueSettings, Reason, RequestError, ServeError};
+use skein_client::{Client, ErrorReply, Message, QueueSettings, Reason, RequestError, ServeError};
 use tokio::task::JoinHandle;
 
 use super::{cluster::Cluster, soon};
@@ -10,7 +10,7 @@ use super::{cluster::Cluster, soon};
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts a cluster with a queue of requests, and a server that answers each with its own text twice. The request "no"
-/// fails.
+/// fails, and "never" gets an error reply.
 async fn start() -> (Cluster, Client, JoinHandle<Result<(), ServeError>>) {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
@@ -20,7 +20,11 @@ async fn start() -> (Cluster, Client, JoinHandle<Result<(), ServeError>>) {
         server
             .serve("tax", |request| async move {
                 let text = String::from_utf8(request.body.to_vec())?;
-                if text == "no" { Err("not this one".into()) } else { Ok(Message::new(text.repeat(2))) }
+                match text.as_str() {
+                    "no" => Err("not this one".into()),
+                    "never" => Err(ErrorReply::new("tax-free", "no tax on that").into()),
+                    _ => Ok(Message::new(text.repeat(2))),
+                }
             })
             .await
     });
@@ -47,6 +51,19 @@ async fn each_request_gets_its_own_reply() {
     assert!(cluster.shared.state().queues.contains_key(&reply_queue));
     requester.close().await;
     assert!(!cluster.shared.state().queues.contains_key(&reply_queue));
+    serving.abort();
+}
+
+#[tokio::test]
+async fn a_handler_answers_with_an_error() {
+    let (_cluster, client, serving) = start().await;
+    let requester = client.requester().await.unwrap();
+    let answer = soon("an error", requester.request("tax", Message::new("never"), TIMEOUT)).await.unwrap();
+    assert_eq!(answer.headers["skein-error"], "tax-free");
+    assert_eq!(answer.body, "no tax on that");
+    assert_eq!(ErrorReply::check(answer), Err(ErrorReply::new("tax-free", "no tax on that")));
+    let answer = soon("an answer", requester.request("tax", Message::new("a"), TIMEOUT)).await.unwrap();
+    assert_eq!(ErrorReply::check(answer).unwrap().body, "aa");
     serving.abort();
 }
 
