@@ -39,14 +39,15 @@ def free_ports(count):
 
 
 class Cluster:
-    def __init__(self, directory, node_count, is_secure=False):
+    def __init__(self, directory, node_count, is_secure=False, has_all_protocols=False):
         self.dir = directory / "cluster"
         self.ids = range(1, node_count + 1)
         self.processes = {}
         self.is_hurt = False
-        ports = free_ports(3 * node_count)
+        ports = free_ports(5 * node_count)
         self.servers = [f"127.0.0.1:{port}" for port in ports[:node_count]]
-        options = f"--nodes {node_count} --amqp-port 0 --kafka-port 0 --port {ports[0]}"
+        self.amqp_port, self.kafka_port = ports[3 * node_count :: node_count] if has_all_protocols else (0, 0)
+        options = f"--nodes {node_count} --amqp-port {self.amqp_port} --kafka-port {self.kafka_port} --port {ports[0]}"
         options += f" --http-port {ports[node_count]} --peer-port {ports[2 * node_count]}"
         self.node("init", "--out", self.dir, *options.split())
         self.environment = {"SKEIN_SERVERS": ",".join(self.servers), "SKEIN_CONTEXTS_FILE": str(directory / "none")}
@@ -101,11 +102,11 @@ class Cluster:
     def node(self, *arguments):
         subprocess.run([program("SKEIN_NODE_BIN"), *arguments], check=True, stdout=subprocess.DEVNULL)
 
-    def cli(self, *arguments, input=""):
+    def cli(self, *arguments, input="", status=0):
         command = [program("SKEIN_BIN"), *arguments]
         ran = subprocess.run(command, env=os.environ | self.environment, input=input, capture_output=True, text=True)
-        assert ran.returncode == 0, ran.stderr
-        return ran.stdout
+        assert ran.returncode == status, ran.stderr
+        return ran.stderr if status else ran.stdout
 
     def stored(self, queue):
         """All messages of a queue, as the Rust library reads them."""

@@ -1,7 +1,9 @@
 """Publishing, consuming, requests and administration on a healthy cluster."""
 
 import asyncio
+import copy
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
@@ -170,6 +172,67 @@ def test_requests_get_their_own_replies_even_if_a_handler_fails(cluster, client,
     assert refusal(client.get_queue, reply_queue) == "QUEUE_NOT_FOUND"
     with client.requester() as requester, pytest.raises(skein.RequestTimeout):
         requester.request(name, "nobody listens", timeout=0.05)
+
+
+def test_an_error_reply_reaches_the_requester_and_is_not_retried(cluster, client, name):
+    client.create_queue(name)
+    client.create_queue(f"{name}.replies")
+    handled = []
+
+    def refuse(request):
+        handled.append(request.text)
+        raise skein.ErrorReply("sold-out", f"no {request.text} left")
+
+    with ThreadPoolExecutor() as threads, skein.connect(cluster.servers) as server:
+        threads.submit(server.serve, name, refuse)
+        with client.requester() as requester, pytest.raises(skein.ErrorReply) as raised:
+            requester.request(name, "crème", PATIENCE)
+        error = copy.copy(raised.value)
+        assert (error.kind, error.text, error.is_retryable) == ("sold-out", "no crème left", False)
+
+        client.send(name, Message("tea", reply_to=f"{name}.replies", correlation_id="7"))
+        reply = client.consumer(f"{name}.replies").receive(PATIENCE).message
+        assert reply == Message("no tea left", headers={"skein-error": "sold-out"}, correlation_id="7")
+        until(lambda: client.get_queue(name).counts.messages == 0)
+        assert handled == ["crème", "tea"]
+
+        printed = cluster.cli("request", name, "jam", "--timeout", str(PATIENCE), status=1)
+        assert printed == f"skein: {name} answered with an error: no jam left (sold-out)\n"
+
+
+def test_arguments_of_the_wrong_type_are_refused_by_name(cluster, client, name):
+    async def with_asyncio():
+        async with skein.aio.connect(cluster.servers) as aio, aio.producer(name) as producer:
+            await producer.send_many("hello")
+
+    def refused(sentence, call, *arguments, **options):
+        with pytest.raises(TypeError, match=sentence):
+            call(*arguments, **options)
+
+    client.create_queue(name)
+    producer, consumer, now = client.producer(name), client.consumer(name), datetime.now(UTC)
+    for one in "hello", "", b"hello", bytearray(1), memoryview(b"a"), Message("a"), {"order": 7}:
+        refused(f"iterable of messages, not one {type(one).__name__}", producer.send_many, one)
+    refused("not one str", asyncio.run, with_asyncio())
+    for time in 0, now.timestamp(), now.isoformat(), now.date(), timedelta(hours=1):
+        refused("deliver_at must be a datetime", producer.send, Message(deliver_at=time))
+    for duration in "5s", now:
+        for field in "ttl", "delay":
+            refused(f"{field} must be a number of seconds", client.send, name, Message(**{field: duration}))
+        refused("timeout must be a number of seconds", consumer.receive, duration)
+    for headers in "a=b", [("a", b"b")]:
+        refused("headers must be a dict", Message, headers=headers)
+    host, port = cluster.servers[0].split(":")
+    for servers in cluster.servers[0].encode(), (host, int(port)):
+        refused("servers must be a str", skein.connect, servers)
+    assert [outcome(each) for each in producer.send_many(text for text in ("a", b"b"))] == [0, 1]
+
+
+@pytest.mark.parametrize("path, shown", [("/srv/café\n.py", "caf%C3%A9.py"), ("/srv/shop/__main__.py", "shop")])
+def test_a_connection_names_the_library_and_the_program(cluster, monkeypatch, path, shown):
+    monkeypatch.setattr("sys.argv", [path])
+    with skein.connect(cluster.servers):
+        until(lambda: f"skein-python ({shown}:{os.getpid()})" in cluster.cli("connections", "--json"))
 
 
 def test_the_window_makes_a_sender_wait_and_cancelling_loses_nothing(cluster, name):

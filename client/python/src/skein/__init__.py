@@ -2,7 +2,7 @@
 
 from . import aio, filters
 from ._blocking import Client, Consumer, Delivery, Pending, Producer, Requester, connect
-from ._errors import LeaseLost, OutcomeUnknown, Refused, RequestTimeout, SkeinError
+from ._errors import ErrorReply, LeaseLost, OutcomeUnknown, Refused, RequestTimeout, SkeinError
 from ._message import Message, Stored
 from .broker.v1.queues_pb2 import Filter, Group, Queue, QueueSettings
 from .broker.v1.topics_pb2 import Topic
@@ -11,6 +11,7 @@ __all__ = [
     "Client",
     "Consumer",
     "Delivery",
+    "ErrorReply",
     "Filter",
     "Group",
     "LeaseLost",

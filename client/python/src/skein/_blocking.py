@@ -14,7 +14,7 @@ from . import aio
 from ._consumer import DeliveryBase
 from ._errors import SkeinError
 from ._inbox import Action
-from ._message import Duration, Message, Sendable, Stored, seconds
+from ._message import Duration, Message, Sendable, Stored, check_many, seconds
 from ._resource import Resource, Resources
 from ._router import Response, log
 from ._thread import loop_thread
@@ -88,6 +88,7 @@ class Producer(_Blocking[aio.Producer]):
 
     def send_many(self, messages: Iterable[Sendable]) -> list[Pending[Stored]]:
         """Like `send` for each message, and several times faster. If one is refused, those before it are sent."""
+        check_many(messages)
         rest = iter(messages)
         confirms: list[Pending[Stored]] = []
         while chunk := list(itertools.islice(rest, _CHUNK_MESSAGES)):

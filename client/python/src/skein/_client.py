@@ -106,7 +106,11 @@ class Client(Admin):
         return Opening(lambda: Requester._open(self._lookup, self._resources))
 
     async def serve(self, queue: str, handler: Handler, *, concurrency: int = 64) -> None:
-        """Answers requests until the client is closed. If the handler raises, the request is delivered again."""
+        """Answers requests until the client is closed.
+
+        If the handler raises `ErrorReply`, the requester gets that error. After any other exception, the request is
+        delivered again.
+        """
         async with self.consumer(queue, SERVER_GROUP, credit_messages=concurrency, auto_extend=True) as requests:
             await serve(self._lookup, requests, handler, concurrency)
 

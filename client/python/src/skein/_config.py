@@ -4,6 +4,7 @@ import base64
 import os
 import re
 import ssl
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -34,7 +35,6 @@ _CHANNEL_OPTIONS: list[tuple[str, int | str]] = [
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
     ("grpc.service_config_disable_resolution", 1),
-    ("grpc.primary_user_agent", "skein-python"),
 ]
 
 
@@ -93,11 +93,14 @@ class Config:
     def open_channel(self, address: str) -> grpc.aio.Channel:
         # Without a scheme, a host named `unix` would be taken for one.
         target = f"dns:///{address}"
+        # A header takes only ASCII.
+        agent = f"skein-python ({quote(process_name(), safe=':')})"
+        options = [*_CHANNEL_OPTIONS, ("grpc.primary_user_agent", agent)]
         if self._tls is None:
-            return grpc.aio.insecure_channel(target, _CHANNEL_OPTIONS)
+            return grpc.aio.insecure_channel(target, options)
         name = self._options.tls_server_name
         override = [("grpc.ssl_target_name_override", name)] if name else []
-        return grpc.aio.secure_channel(target, self._tls, [*_CHANNEL_OPTIONS, *override])
+        return grpc.aio.secure_channel(target, self._tls, [*options, *override])
 
     def metadata(self, cluster_id: str, authorization: str) -> tuple[tuple[str, str], ...]:
         namespace = "" if self.namespace == "default" else quote(self.namespace, safe="")
@@ -122,6 +125,13 @@ class Config:
         return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
 
 
+def process_name() -> str:
+    """The program and its process id, by which operators find a connection or a consumer."""
+    path = Path(sys.argv[0] if sys.argv else "")
+    program = "".join(filter(str.isprintable, path.parent.name if path.name == "__main__.py" else path.name))
+    return f"{program[:50] or 'python'}:{os.getpid()}"
+
+
 def _variable(name: str) -> str | None:
     return os.environ.get(f"SKEIN_{name}") or None
 
@@ -138,7 +148,10 @@ def _switch(given: bool | None, name: str) -> bool:
 def _addresses(servers: str | Sequence[str]) -> tuple[list[str], set[str]]:
     """Returns the distinct addresses as host:port, and the schemes that they were written with."""
     addresses, schemes = [], set()
-    for server in filter(None, map(str.strip, servers.split(",") if isinstance(servers, str) else servers)):
+    given = servers.split(",") if isinstance(servers, str) else list(servers)
+    if not all(isinstance(server, str) for server in given):
+        raise TypeError('servers must be a str such as "host:port,host:port", or a list of str')
+    for server in filter(None, map(str.strip, given)):
         match = _ADDRESS.fullmatch(server)
         if not match or not 0 < int(match[3]) < 2**16:
             # What precedes an @ may be a password.

@@ -1,8 +1,6 @@
 """Consumes a queue, with all its partitions, as a member of a group."""
 
 import asyncio
-import os
-import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,6 +8,7 @@ from datetime import datetime
 from typing import Self
 
 from . import _partitions
+from ._config import process_name
 from ._consuming import ConsumeStream
 from ._errors import Cause, Refused
 from ._inbox import Action, Received, Settlement
@@ -138,7 +137,7 @@ class Consumer(Resource):
             credit=credit,
             priority=settings.priority,
             exclusive=settings.exclusive,
-            name=_process_name() if settings.name is None else settings.name,
+            name=process_name() if settings.name is None else settings.name,
         )
         consumer = cls(lookup, owner, subscribe, settings.auto_extend)
         try:
@@ -226,8 +225,3 @@ class Consumer(Resource):
         if self._is_partitioned and not self._is_closed:
             self._add_partitions(stream.partitions)
         self._news.notify()
-
-
-def _process_name() -> str:
-    program = "".join(filter(str.isprintable, os.path.basename(sys.argv[0] if sys.argv else "")))
-    return f"{program[:50] or 'python'}:{os.getpid()}"

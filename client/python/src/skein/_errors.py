@@ -95,5 +95,24 @@ class OutcomeUnknown(SkeinError):
     """The operation may or may not have taken effect."""
 
 
+class ErrorReply(SkeinError):
+    """A handler raises this to answer with an error, and `request` raises it in the requester.
+
+    `kind` is a name of your choice for programs, such as "unknown-product"; `text` is for people.
+    """
+
+    def __init__(self, kind: str, text: str) -> None:
+        if not (isinstance(kind, str) and isinstance(text, str)):
+            raise TypeError("the kind and the text of an error reply must be str")
+        super().__init__(Cause("FAILED_PRECONDITION", "ERROR_REPLY", text))
+        self.kind = kind
+        self.text = text
+        # copy and pickle pass these to the constructor.
+        self.args = (kind, text)
+
+    def __str__(self) -> str:
+        return f"{self.text} ({self.kind})"
+
+
 class RequestTimeout(OutcomeUnknown):
     """No reply came in time. The request may have been handled all the same."""

@@ -1,7 +1,7 @@
 """Messages, and their conversion to and from the schema's."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -52,7 +52,7 @@ class Message:
     ) -> None:
         self.body = as_bytes(body, "a body")
         self.key = as_bytes(key, "a key")
-        self.headers = {name: as_bytes(value, "a header") for name, value in headers.items()} if headers else {}
+        self.headers = _as_headers(headers) if headers else {}
         self.message_id = message_id
         self.correlation_id = correlation_id
         self.reply_to = reply_to
@@ -97,13 +97,29 @@ def as_bytes(value: object, what: str) -> bytes:
     raise TypeError(f"{what} must be str or bytes, not {type(value).__name__}")
 
 
+def _as_headers(headers: Mapping[str, str | bytes]) -> dict[str, bytes]:
+    if not hasattr(headers, "items"):
+        raise TypeError(f"headers must be a dict of names and values, not {type(headers).__name__}")
+    return {name: as_bytes(value, "a header") for name, value in headers.items()}
+
+
+def check_many(messages: Iterable[Sendable]) -> None:
+    """Text and dicts are iterable too, and would become a message for each character or key."""
+    if isinstance(messages, Message | str | bytes | bytearray | memoryview | Mapping):
+        raise TypeError(f"send_many takes an iterable of messages, not one {type(messages).__name__}; use send for one")
+
+
 def as_message(message: Sendable) -> Message:
     return message if isinstance(message, Message) else Message(message)
 
 
 def seconds(duration: Duration, what: str) -> float:
     value = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    if not 0 <= value < math.inf:
+    try:
+        is_in_range = 0 <= value < math.inf
+    except TypeError:
+        raise TypeError(f"{what} must be a number of seconds or a timedelta, not {type(duration).__name__}") from None
+    if not is_in_range:
         raise ValueError(f"{what} must be a finite time that is not negative, not {duration!r}")
     return value
 
@@ -118,8 +134,11 @@ def whole_ms(duration: Duration, what: str, ms_max: int) -> int:
 
 
 def epoch_ms(time: datetime, what: str) -> int:
+    if not isinstance(time, datetime):
+        examples = "datetime.now(UTC) + timedelta(hours=1) or datetime.fromtimestamp(seconds, UTC)"
+        raise TypeError(f"{what} must be a datetime, not {type(time).__name__}; for example, {examples}")
     if time.utcoffset() is None:
-        raise ValueError(f"{what} needs a time zone")
+        raise ValueError(f"{what} needs a time zone, as in datetime.now(UTC)")
     return max((time - _EPOCH) // timedelta(milliseconds=1), 0)
 
 

@@ -16,7 +16,7 @@ from . import _partitions
 from ._batcher import Entry
 from ._errors import Cause, Refused, SkeinError, closed
 from ._lookup import Destination, Lookup
-from ._message import Sendable, Stored, to_wire
+from ._message import Sendable, Stored, check_many, to_wire
 from ._outcome import Pending, Signal
 from ._publishing import PublishStream
 from ._resource import Resource, Resources
@@ -103,6 +103,7 @@ class Producer(Resource):
 
     async def send_many(self, messages: Iterable[Sendable]) -> list[Pending[Stored]]:
         """Calls `send` for each message. If one is refused, those before it are on their way."""
+        check_many(messages)
         return [await self.send(message) for message in messages]
 
     async def flush(self) -> None:

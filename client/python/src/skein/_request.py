@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Self
 
 from ._consumer import Consumer, ConsumerSettings, Delivery
-from ._errors import Cause, OutcomeUnknown, Refused, RequestTimeout, SkeinError, closed
+from ._errors import Cause, ErrorReply, OutcomeUnknown, Refused, RequestTimeout, SkeinError, closed
 from ._lookup import Lookup
 from ._message import Duration, Message, Sendable, as_message, from_wire, seconds, to_wire
 from ._outcome import Pending, stop
@@ -23,6 +23,8 @@ _REPLY_QUEUE_EXPIRES_MS = 60_000
 _REPLY_CREDIT = 1_000
 # A request whose reply found no room is handled again after this many seconds.
 _FULL_PAUSE = 1.0
+# Marks a reply as an error. Its value is the error's kind, and the body is its text.
+_ERROR_HEADER = "skein-error"
 
 SERVER_GROUP = "server"
 
@@ -51,7 +53,10 @@ class Requester(Resource):
         return cls(lookup, owner, name, replies)
 
     async def request(self, queue: str, message: Sendable, timeout: Duration = 10.0) -> Message:
-        """Sends a request and returns its reply. Without a `ttl` of its own, the request expires after `timeout`."""
+        """Sends a request and returns its reply, or raises the handler's `ErrorReply`.
+
+        Without a `ttl` of its own, the request expires after `timeout`.
+        """
         limit, request = seconds(timeout, "timeout"), copy.copy(as_message(message))
         request.correlation_id = request.correlation_id or secrets.token_hex(16)
         request.reply_to = self.reply_queue
@@ -66,7 +71,7 @@ class Requester(Resource):
         try:
             async with asyncio.timeout(limit):
                 await self._lookup.send(queue, [to_wire(request)])
-                return await reply
+                return _checked(await reply)
         except TimeoutError:
             raise RequestTimeout(Cause("DEADLINE_EXCEEDED", "", f"no reply came within {limit:g} s")) from None
         finally:
@@ -96,6 +101,12 @@ class Requester(Resource):
                 reply._set(error=OutcomeUnknown(failure))
 
 
+def _checked(reply: Message) -> Message:
+    if (kind := reply.headers.get(_ERROR_HEADER)) is not None:
+        raise ErrorReply(kind.decode(errors="replace"), reply.body.decode(errors="replace"))
+    return reply
+
+
 async def serve(lookup: Lookup, requests: Consumer, handler: Handler, concurrency: int) -> None:
     """The credit alone would not bound the handlers: each partition has some, and a lost lease frees it."""
     handling: set[asyncio.Task[None]] = set()
@@ -113,7 +124,7 @@ async def serve(lookup: Lookup, requests: Consumer, handler: Handler, concurrenc
 async def _handle(lookup: Lookup, request: Delivery, handler: Handler) -> None:
     try:
         # The handler gets a copy, which it may change and return.
-        reply = to_wire(await handler(from_wire(request._received.message)))
+        reply = to_wire(await _answer(handler, from_wire(request._received.message)))
     except Exception:
         log.exception("the handler failed for %r", request)
         request.nack()
@@ -127,6 +138,13 @@ async def _handle(lookup: Lookup, request: Delivery, handler: Handler) -> None:
             log.warning("the reply to %r is not stored: %r", request, str(error))
             return _give_back(request, error)
     request.ack()
+
+
+async def _answer(handler: Handler, request: Message) -> Sendable:
+    try:
+        return await handler(request)
+    except ErrorReply as error:
+        return Message(error.text, headers={_ERROR_HEADER: error.kind})
 
 
 def _give_back(request: Delivery, error: SkeinError) -> None:
