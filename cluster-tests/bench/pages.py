@@ -49,7 +49,6 @@ def files(results: Results, root: Path) -> dict[str, str]:
     return {
         PUBLISHED: json.dumps(results, indent=1) + "\n",
         PAGE: fill((root / PAGE).read_text(), sections(results)),
-        "README.md": fill((root / "README.md").read_text(), {"headline": headline(results)}),
         "docs/images/performance.svg": chart.draw(results),
     }
 
@@ -78,20 +77,6 @@ def sections(results: Results) -> dict[str, str]:
         "first-release": first_release(results),
         "loads": load_list(),
     }
-
-
-def headline(results: Results) -> str:
-    machine, options = results["machine"], results["options"]
-    where = (
-        f"One run of `cargo xtask bench`, in spans of {options['seconds']} s. Three nodes and the load generator "
-        f"shared {machine['cores']} cores and one disk."
-    )
-    if "amended" in results:
-        where += " Some failovers were measured in a run of their own."
-    if not compared(results):
-        return f"{where} {NO_PEER}"
-    lost = loss_list(losses(results, compared(results)))
-    return f"{where}\n\n{ratios(results)}\n\nWhere Skein loses in this table:\n\n{lost}"
 
 
 def run(results: Results) -> str:

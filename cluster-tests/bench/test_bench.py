@@ -78,7 +78,7 @@ def test_cells_say_what_is_missing(results):
 def test_every_loss_is_listed_however_narrow(results):
     found = [(loss.row.key, loss.theirs, loss.ratio) for loss in losses(results, list(HEADLINES))]
     assert found == [("single", "kafka", 0.5), ("small", "kafka", None), ("large", "kafka", 0.999)]
-    assert pages.headline(results).splitlines()[-3:] == [
+    assert pages.sections(results)["losses"].splitlines()[:3] == [
         "- One message at a time: median confirm: 0.50× vs Kafka, no fsync.",
         "- Pipelined, 100 B: no result vs Kafka, no fsync.",
         "- Pipelined, 1 KiB: 0.99× vs Kafka, no fsync.",
@@ -128,7 +128,7 @@ def test_bars_are_in_proportion(results):
 
 def test_a_run_without_peers_renders(results):
     results["systems"] = {"skein": results["systems"]["skein"]}
-    assert "No peer was measured." in pages.files(results, ROOT)["README.md"]
+    assert "No peer was measured." in pages.files(results, ROOT)[pages.PAGE]
 
 
 def test_only_the_text_between_markers_is_replaced():
