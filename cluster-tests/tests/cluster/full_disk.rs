@@ -138,6 +138,8 @@ async fn full_disks_drain_although_a_node_is_away() {
             for node_id in scenario.cluster.running() {
                 let (status, why) = scenario.cluster.get(node_id, "/readyz").await?;
                 if status == 503 && why.contains("the disk is nearly full") {
+                    let (status, why) = scenario.cluster.get(node_id, "/readyz?exclude=disk").await?;
+                    ensure!(status == 200, "a load balancer would keep consumers out: {why}");
                     return Ok(());
                 }
             }

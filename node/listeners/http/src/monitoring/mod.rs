@@ -18,7 +18,7 @@ use std::{
 
 use axum::{
     Router,
-    extract::State,
+    extract::{RawQuery, State},
     http::StatusCode,
     middleware,
     routing::{any, get},
@@ -105,14 +105,22 @@ pub fn router(state: HttpState) -> Router {
 
 /// Whether the node is ready: every shard that is or should be on this node has a reachable leader, its replicas
 /// are whole and have caught up since it started, its disk has free space, and it is neither sick nor stopping.
-async fn ready(State(state): State<HttpState>) -> (StatusCode, String) {
-    match why_not_ready(&state) {
+///
+/// `?exclude=disk` ignores free space. It is for load balancers, which must still let in the consumers that free some.
+async fn ready(State(state): State<HttpState>, RawQuery(query): RawQuery) -> (StatusCode, String) {
+    let excludes_disk = query.is_some_and(|query| query.split('&').any(|pair| pair == "exclude=disk"));
+    let why = if excludes_disk { why_not_serving(&state) } else { why_not_ready(&state) };
+    match why {
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
     }
 }
 
-fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> Option<String> {
+fn why_not_ready(state: &HttpState) -> Option<String> {
+    why_not_serving(state).or_else(|| why_disk_is_low(&state.api))
+}
+
+fn why_not_serving(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> Option<String> {
     if *api.stopping.current() {
         return Some("the node is stopping".to_owned());
     }
@@ -148,6 +156,10 @@ fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> O
     if clients.as_ref().is_some_and(|clients| !clients.is_open()) {
         return Some("the node is starting".to_owned());
     }
+    None
+}
+
+fn why_disk_is_low(api: &NodeHandles) -> Option<String> {
     let disk = *api.disk.current();
     disk.is_low.then(|| {
         let (free, mark) = (disk.free_bytes, disk.resume_bytes());
