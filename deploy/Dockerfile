@@ -1,5 +1,5 @@
-# The image of a node. It holds skein-node, the command line skein, the few shared libraries that they name and an empty
-# data directory; no shell, and nothing that a distribution would have to mend.
+# The image of a node. It holds skein-node, the command line skein, the few shared libraries that they name, the public
+# CAs and an empty data directory; no shell.
 #
 # From source:
 #   docker build --file deploy/Dockerfile --tag skein .
@@ -12,7 +12,7 @@
 FROM scratch AS base
 # A number, since there is no /etc/passwd; Kubernetes also wants to see that it is not 0.
 USER 10001:10001
-EXPOSE 5672 7101 7201 7301
+EXPOSE 5672 7101 7201 7301 9092
 ENTRYPOINT ["/bin/skein-node"]
 CMD ["run", "--config", "/etc/skein/node.toml"]
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Lays out what the image is made of: in root/, the two programs and the shared libraries that they name; in data/, what
-# belongs to the user that runs them.
+# Lays out what the image is made of: in root/, the two programs, the shared libraries that they name, and the public
+# CAs; in data/, what belongs to the user that runs them.
 #
 # usage: image-files.sh <directory with skein-node and skein> <directory to make>
 set -euo pipefail
@@ -35,3 +35,12 @@ for program in skein-node skein; do
     cp --dereference --parents "$library" "$root"
   done
 done
+
+# For exporting traces over https. Mozilla's list, since the machine's own bundle may include private CAs.
+cas=(/usr/share/ca-certificates/mozilla/*.crt)
+if [ -f "${cas[0]}" ]; then
+  mkdir -p "$root/etc/ssl/certs"
+  awk 1 "${cas[@]}" >"$root/etc/ssl/certs/ca-certificates.crt"
+else
+  echo "no ${cas[0]}: the image trusts no CA, so traces over https need OTEL_EXPORTER_OTLP_CERTIFICATE" >&2
+fi
