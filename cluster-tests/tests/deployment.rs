@@ -243,9 +243,9 @@ fn the_pods_of_kubernetes_are_the_members_of_their_configuration() {
     assert_eq!(string(&nodes["spec"]["clusterIP"]), "None");
     assert_eq!(nodes["spec"]["publishNotReadyAddresses"].as_bool(), Some(true));
     manifest("kubernetes/namespace.yaml", "Namespace", namespace);
-    // Full disks make every node unready, and must not keep out the consumers that make room.
+    // Otherwise the pod of a dead machine would keep its share of new connections.
     let clients = manifest("kubernetes/services.yaml", "Service", "skein");
-    assert_eq!(clients["spec"]["publishNotReadyAddresses"].as_bool(), Some(true));
+    assert_eq!(clients["spec"]["publishNotReadyAddresses"].as_bool(), None);
 
     let config = config("kubernetes/node.toml");
     let [grpc_port, http_port] = config.ports();
@@ -283,7 +283,7 @@ fn a_pod_is_probed_where_it_answers_and_has_what_it_needs() {
     assert_eq!(string(&named(&clients["spec"]["ports"], "amqp")["targetPort"]), "amqp");
     assert_eq!(string(&named(&clients["spec"]["ports"], "kafka")["targetPort"]), "kafka");
     for (probe, path) in
-        [("startupProbe", "/livez"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz")]
+        [("startupProbe", "/livez"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz?exclude=disk")]
     {
         let asked = &container[probe]["httpGet"];
         assert_eq!((string(&asked["path"]), string(&asked["port"])), (path, "http"), "{probe}");
@@ -446,6 +446,77 @@ fn cert_manager_gives_each_member_the_files_and_names_that_it_needs() {
         assert_eq!(strings(&certificate["uris"]), [format!("skein://skein/node/{node_id}")]);
         assert!(strings(&certificate["dnsNames"]).contains(&grpc.split_once(':').unwrap().0));
         assert!(strings(&certificate["usages"]).ends_with(&["server auth", "client auth"]));
+    }
+}
+
+/// Renders the chart as the release `name` in a namespace of that name; `None` if the test is skipped.
+fn chart(name: &str, values: &str) -> Option<Result<Vec<Value>, String>> {
+    let mut helm = Command::new("helm");
+    helm.args(["template", name, "--namespace", name]).arg(path("helm/skein"));
+    let output = helm.args(values.split_whitespace().flat_map(|value| ["--set-json", value])).output();
+    let output = output.map_err(|error| scenario::skip(&format!("cannot run helm: {error}"))).ok()?;
+    if !output.status.success() {
+        return Some(Err(String::from_utf8_lossy(&output.stderr).into_owned()));
+    }
+    Some(parse(&String::from_utf8_lossy(&output.stdout)).map_err(|error| error.to_string()))
+}
+
+fn object<'a>(manifests: &'a [Value], kind: &str, name: &str) -> &'a Value {
+    let found = manifests.iter().find(|found| found["kind"] == kind && found["metadata"]["name"] == name);
+    found.unwrap_or_else(|| panic!("no {kind} {name}"))
+}
+
+#[test]
+fn the_kustomizations_build_the_pods_of_the_chart_and_keep_the_released_immutable_fields() {
+    let released = "{serviceName: skein-nodes, podManagementPolicy: Parallel,
+        selector: {matchLabels: {app.kubernetes.io/name: skein}},
+        volumeClaimTemplates: [{metadata: {name: data, labels: {app.kubernetes.io/name: skein}},
+            spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 20Gi}}}}]}";
+    let released: BTreeMap<String, Value> = serde_yaml_ng::from_str(released).unwrap();
+    for (suffix, mode) in [("", "open"), ("-secure", "secret"), ("-cert-manager", "cert-manager")] {
+        let Some(plain) = kustomized(&format!("kubernetes{suffix}")) else { return };
+        let values = format!(r#"security.mode="{mode}" image.tag="latest""#);
+        let Some(chart) = chart("skein", &values).transpose().unwrap() else { return };
+        // Kustomize appends a hash to the ConfigMap's name.
+        let hashed = string(&named(&pod(&plain)["volumes"], "config")["configMap"]["name"]);
+        let unhashed = serde_yaml_ng::to_string(pod(&plain)).unwrap().replace(hashed, "skein-node");
+        assert_eq!(&parse(&unhashed).unwrap()[0], pod(&chart), "{mode}");
+        for (field, value) in &released {
+            assert_eq!(&object(&plain, "StatefulSet", "skein")["spec"][field], value);
+            assert_eq!(&object(&chart, "StatefulSet", "skein")["spec"][field], value);
+        }
+    }
+}
+
+#[test]
+fn the_values_of_the_chart_reach_the_nodes_and_mistakes_are_refused() {
+    let values = r#"initialNodes=5 replicas=6 security.mode="cert-manager" monitoring.prometheus=true
+        resources.requests.cpu="2500m" externalKafka.address="k{ordinal}.example.com:9094"
+        settings={"log":{"cache_bytes":67108864},"auth":{"jwt":{"audience":"mq"}}}"#;
+    let Some(manifests) = chart("mq", values).transpose().unwrap() else { return };
+    let config = string(&object(&manifests, "ConfigMap", "mq-node")["data"]["node.toml"]);
+    let config: toml::Value = toml::from_str(config).unwrap();
+    let last = config["cluster"]["members"].as_array().unwrap().last().unwrap();
+    assert_eq!(last["clients"].as_str(), Some("mq-5.mq-nodes.mq.svc:7101"));
+    assert_eq!(config["runtime"]["threads"].as_integer(), Some(3));
+    assert_eq!(config["log"]["cache_bytes"].as_integer(), Some(64 << 20));
+    assert_eq!(config["auth"]["jwt"]["audience"].as_str(), Some("mq"));
+    assert_eq!(config["auth"]["required"].as_bool(), Some(true));
+    let container = &pod(&manifests)["containers"][0];
+    assert_eq!(container["image"], concat!("skein:", env!("CARGO_PKG_VERSION")));
+    assert_eq!(
+        named(&container["env"], "SKEIN_KAFKA_ADVERTISE")["value"],
+        "k$(SKEIN_NODE_ID).example.com:9094"
+    );
+    let spec = |kind, name| &object(&manifests, kind, name)["spec"];
+    assert_eq!(spec("Service", "mq-kafka-6")["ports"][0]["port"], 9094);
+    assert_eq!(spec("Certificate", "mq-node-5")["dnsNames"][3], "k5.example.com");
+    assert_eq!(spec("ScrapeConfig", "mq")["staticConfigs"][0]["targets"][5], "mq-6.mq-nodes.mq.svc:7201");
+    assert_eq!(spec("PrometheusRule", "mq")["groups"][0]["rules"][0]["expr"], r#"up{job="mq"} == 0"#);
+
+    for mistake in ["initialNodes=2", "replicaCount=3", r#"externalKafka.address="k.example.com:9092""#] {
+        let refusal = chart("mq", mistake).unwrap().unwrap_err();
+        assert!(refusal.contains(mistake.split_once('=').unwrap().0), "{refusal}");
     }
 }
 

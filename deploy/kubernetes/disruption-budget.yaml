@@ -1,9 +1,11 @@
-# Drains of machines wait for each other: two of three nodes are always left, which is a majority.
+# Rendered from the chart by ../helm/render.sh.
+# Drains of machines wait for each other: a shard has three replicas, and needs two.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: skein
+  labels: {app.kubernetes.io/name: skein}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {}
+    matchLabels: {app.kubernetes.io/name: skein}

@@ -1,22 +1,29 @@
+# Rendered from the chart by ../helm/render.sh.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: skein
+  labels: {app.kubernetes.io/name: skein}
 spec:
   serviceName: skein-nodes
   replicas: 3
-  # Pods are skein-1, skein-2, skein-3, and node ids begin at 1.
+  selector:
+    matchLabels: {app.kubernetes.io/name: skein}
+  # Node ids begin at 1.
   ordinals: {start: 1}
-  # The first start needs all three nodes, a later one needs two: none can wait for another to be ready.
+  # The first start needs all nodes, a later one a quorum: none can wait for another to be ready.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
-  # A rolling update is safe because a node is ready only when its replicas have caught up with their leaders. This adds
-  # a margin for a node that fails soon after that, but do not count on it: with Parallel, some versions of Kubernetes
-  # go on to the next pod as soon as one is ready.
+  # A rolling update waits until each restarted node has caught up. With Parallel it ignores the pods that it has not
+  # reached yet: if one of them is down, the quorum is lost until a node is back. OnDelete leaves each step to you.
+  updateStrategy:
+    type: RollingUpdate
+  # A margin for a node that fails soon after it is ready. With Parallel, some versions of Kubernetes ignore it.
   minReadySeconds: 10
   # Volumes stay when pods go. A node whose volume is lost does not rejoin by itself.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   template:
+    metadata:
+      labels: {app.kubernetes.io/name: skein}
     spec:
       # A node that is told to stop hands its leadership over by itself, so no preStop hook is needed. That takes up to
       # raft.drain_ms, 5 s; then connections close and the log is flushed.
@@ -79,14 +86,18 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          # Disks tend to fill up together, and the consumers that free space must still reach a node.
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet: {path: "/readyz?exclude=disk", port: http}
             periodSeconds: 2
             timeoutSeconds: 3
             failureThreshold: 2
           resources:
-            requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 2Gi}
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: "1"
+              memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -104,6 +115,7 @@ spec:
   volumeClaimTemplates:
     - metadata:
         name: data
+        labels: {app.kubernetes.io/name: skein}
       spec:
         accessModes: [ReadWriteOnce]
         resources:

@@ -1,0 +1,76 @@
+# Objects are named after the release, written RELEASE below.
+
+image:
+  # Where you pushed the image. There is no public one.
+  repository: skein
+  # Default: the chart's version.
+  tag: ""
+  # Names of Secrets with the registry's credentials.
+  pullSecrets: []
+
+# The nodes that form the cluster: 1, 3, 5 or 7. Fixed at installation.
+initialNodes: 3
+# The number of pods, once you have added or removed nodes with `skein cluster`. Default: initialNodes.
+replicas: null
+
+# Each node's volume. Kubernetes refuses later changes here; to grow a volume, edit its claim.
+storage:
+  size: 20Gi
+  # Default: the cluster's default class. Use local or block storage, not a shared file system.
+  className: ""
+
+# A node gets one worker thread per requested CPU, unless settings.runtime.threads is set.
+resources:
+  requests: {cpu: "1", memory: 1Gi}
+  limits: {memory: 2Gi}
+
+security:
+  # secret:       TLS and logins, with the files of `skein-node init --shared` in a Secret.
+  # cert-manager: TLS and logins. cert-manager issues the certificates; a Secret has admin's first `password`.
+  # open:         neither. Whoever reaches a node can read and delete everything.
+  mode: secret
+  # That Secret. Default: RELEASE, or RELEASE-admin with cert-manager.
+  secretName: ""
+  # More DNS names for cert-manager's certificates, such as a load balancer's.
+  extraHosts: []
+
+# The Service that clients connect to first.
+service:
+  type: ClusterIP
+  annotations: {}
+
+# A Service for each pod, for Kafka clients outside Kubernetes. {ordinal} stands for the pod's number.
+externalKafka:
+  # What each node advertises to all Kafka clients: "kafka-{ordinal}.example.com:9092", or with NodePort
+  # "machines.example.com:3009{ordinal}". Empty: no such Services.
+  address: ""
+  type: LoadBalancer
+  # Such as external-dns.alpha.kubernetes.io/hostname: "kafka-{ordinal}.example.com"
+  annotations: {}
+
+monitoring:
+  # A ScrapeConfig and a PrometheusRule for the Prometheus Operator. The job is named RELEASE.
+  prometheus: false
+  # The labels by which your Prometheus selects both.
+  labels: {}
+  # A Secret whose `token` belongs to a user with the role monitor. Default: RELEASE-monitor. Not needed if open.
+  tokenSecretName: ""
+  # A ConfigMap with the dashboard, labelled for Grafana's sidecar.
+  dashboard: false
+
+# RollingUpdate, or OnDelete to restart each pod yourself after `skein cluster rolling-check`.
+updateStrategy: RollingUpdate
+
+# With false, nodes may share a machine, whose failure can then take the quorum. For trials.
+oneNodePerMachine: true
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+
+# Sections of node.toml, such as {http: {api: true}, log: {cache_bytes: 67108864}}. See node.example.toml.
+settings: {}
+# Additions to the pod, such as OTEL_* variables or a JWT key set.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
