@@ -82,6 +82,7 @@ pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
         // These come first, so that their tools are installed when the tests need them.
         xtask("python", "python-lint")?,
         xtask("console", "console-lint")?,
+        xtask("deploy", "deploy-lint")?,
         lint("clippy", CLIPPY)?,
         // The client library without the dependencies of the command line. Selecting the package instead of its example
         // would give its dependencies other features, and check them all again.
@@ -128,6 +129,7 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         chaos("chaos-gray", "gray --rounds 3")?,
         xtask("upgrade", "upgrade")?,
         xtask("install", "install")?,
+        xtask("kubernetes", "kubernetes")?,
         xtask("suites", "amqp suites")?,
         xtask("rabbitmq", &format!("amqp differential --seed {seed}"))?,
         xtask("librdkafka", "kafka librdkafka")?,

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 
 mod ci;
 mod console;
+mod dist;
 mod floors;
 mod install;
 mod outside;
@@ -29,7 +30,7 @@ usage: cargo xtask <command>
   compile  builds the tests without running them
   ci       everything that must pass before a merge, in order, with timings
   soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed or that of --seed N
-  lints    clippy; ruff and mypy for Python; eslint and tsc for the console; package
+  lints    clippy; ruff and mypy for Python; eslint and tsc for the console; helm and shellcheck; package
   amqp     outside clients' tests, the comparison with RabbitMQ, and the AMQP benchmark; see amqp --help
   kafka    the same for Kafka's protocol; see kafka --help
   bench    Skein beside its first release and its peers; writes docs/performance.md; see bench --help
@@ -37,6 +38,10 @@ usage: cargo xtask <command>
   floors   dependencies that are older than the version that fixed a vulnerability
   package  packages the published crates, and checks what is in them
   install  installs the programs from those packages and from the last commit, and runs the demo with each
+  dist     writes a release into target/dist: the programs, the image, the chart, the wheel and their checksums;
+           with --programs DIR, takes skein-node and skein from there instead of building them
+  kubernetes
+           does the same, then runs the chart under load on a Kubernetes cluster of its own; needs root
   planted  plants every bug, or those that are named, and sees whether a test notices
   upgrade  rolls a loaded cluster from the first release to this tree, back, and up again;
            with --old DIR, takes that release's skein-node and skein from there instead of building them
@@ -74,6 +79,11 @@ fn run() -> Result<ExitCode> {
         ["console-lint"] => console::lint(root),
         ["package"] => install::package(root),
         ["install"] => install::install(root),
+        ["dist"] => dist::write(root, None),
+        ["dist", "--programs", programs] => dist::write(root, Some(programs)),
+        ["kubernetes"] => dist::kubernetes(root, None),
+        ["kubernetes", "--programs", programs] => dist::kubernetes(root, Some(programs)),
+        ["deploy-lint"] => dist::lint(root),
         ["soak"] => ci::soak(root, None),
         ["soak", "--seed", seed] => ci::soak(root, Some(seed)),
         ["planted", ref bugs @ ..] => planted::run(root, bugs),
