@@ -72,8 +72,9 @@ pub(crate) const fn name_key(group: &GroupBacklog) -> &'static str {
     if group.kafka { "kafka_group" } else { "group" }
 }
 
+/// Has no space, which would shift the fields of a row for scripts.
 pub(crate) fn label(group: &str, is_kafka: bool) -> String {
-    if is_kafka { format!("{group} (Kafka)") } else { group.to_owned() }
+    if is_kafka { format!("{group}(Kafka)") } else { group.to_owned() }
 }
 
 pub(crate) fn stuck_word(group: &GroupBacklog) -> Option<String> {

@@ -103,6 +103,7 @@ pub(crate) async fn named(client: &Client, id: &str) -> String {
 async fn list(client: &Client, args: ConnectionsArgs, output: &Output) -> anyhow::Result<()> {
     let wants_all =
         matches!(args, ConnectionsArgs { queue: None, group: None, contains: None, count: None, .. });
+    let shows_traffic = output.terminal_size().is_some() || !wants_all || args.by == SortKey::Bytes;
     let request = ListConnectionTrafficRequest {
         limit: args.count.unwrap_or(TRAFFIC_MAX),
         queue: args.queue.unwrap_or_default(),
@@ -124,7 +125,7 @@ async fn list(client: &Client, args: ConnectionsArgs, output: &Output) -> anyhow
         rows.extend(others.map(|who| Row { who, traffic: None }));
         missing_node_ids = all.missing_nodes.iter().map(|node| node.get()).collect();
     }
-    output.list(&rows, Row::value, || connection_table(&rows, output.terminal_size().is_some()))?;
+    output.list(&rows, Row::value, || connection_table(&rows, shows_traffic))?;
     if rows.iter().any(|row| row.traffic.is_none()) {
         output.note("traffic is missing for nodes of an older release, and beyond the busiest connections");
     }
@@ -139,14 +140,17 @@ async fn list(client: &Client, args: ConnectionsArgs, output: &Output) -> anyhow
     Ok(())
 }
 
-fn connection_table(rows: &[Row], is_terminal: bool) -> String {
+fn connection_table(rows: &[Row], shows_traffic: bool) -> String {
     let heading = WHO.into_iter().chain(WHAT).map(str::to_owned).collect();
     let mut lines: Vec<Vec<_>> = [heading].into_iter().chain(rows.iter().map(Row::cells)).collect();
-    // People look for the id, the client and its traffic first. Scripts rely on the order of the columns.
-    if is_terminal {
-        for line in &mut lines {
+    for line in &mut lines {
+        if shows_traffic {
+            // People look for the id, the client and its traffic first.
             line.rotate_left(WHO.len());
             line.swap(0, 1);
+        } else {
+            // Scripts take the rest of the line for the client's name.
+            line.truncate(WHO.len() + 1);
         }
     }
     wide_table(&lines)

@@ -233,7 +233,9 @@ async fn list(
     }
     let kafka_values = of_kafka.unwrap_or_default().iter().map(kafka_group::group_value);
     let mut values: Vec<_> = groups.iter().map(group_value).chain(kafka_values).collect();
-    let mut sentences = Vec::new();
+    let mut sentences = Vec::from_iter(
+        backlogs.is_empty().then(|| "the cluster cannot tell which groups are stuck".to_owned()),
+    );
     for group in backlogs.values().flat_map(|queue| &queue.groups) {
         if let Some(value) = values.iter_mut().find(|value| value[backlog::name_key(group)] == group.name) {
             value["stuck"] = backlog::stuck_word(group).into();

@@ -156,6 +156,8 @@ test("a Kafka group shows its lag, and is reset after a preview", async () => {
   await tab.sees("Reset 1 offset of analytics");
   assert.equal(await committed(), 2);
 
+  await tab.open("/", "Overview");
+  await tab.hasRow("clicks", ["clicks", "1"]);
   await tab.open("/queues?q=clicks", "Queues");
   await eventually(async () => assert.deepEqual((await tab.cells("clicks")).slice(4, 6), ["1", "1"]));
   await tab.press("clicks");

@@ -38,7 +38,7 @@ async fn backlog_means_unread_and_kafka_groups_can_be_reset() {
         let lag = client.get_kafka_group("g").await?.group.lag;
         ensure!(lag == 26, "partitions without a commit count: {lag}");
         expect_backlogs(cluster, &["kt 26, g 26 by 0 NoConsumer"]).await?;
-        expect_overview(cluster, &[("kt", 26)], 0).await?;
+        expect_overview(cluster, &[("kt/1", 10), ("kt/2", 10), ("kt/0", 6)], 0).await?;
         check_resets(cluster).await?;
 
         let (member, _) = Member::join_modern(&mut at, "g", "kt").await?;
@@ -50,7 +50,7 @@ async fn backlog_means_unread_and_kafka_groups_can_be_reset() {
             "{refused}"
         );
         ensure!(member.commit(&mut at, &[0, 1, 2].map(|partition| ("kt", partition, 10))).await? == [0; 3]);
-        expect_overview(cluster, &[], 1).await?;
+        expect_overview(cluster, &[], 3).await?;
         check_hung_consumer(cluster, &client).await
     })
     .await;

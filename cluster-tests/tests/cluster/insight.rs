@@ -115,7 +115,7 @@ async fn check_sums(cluster: &Cluster) -> Result<()> {
         let sums = sums.await?;
         assert_eq!((sums.queues, sums.groups, sums.unacked_messages), (2, 2, 7));
         let deepest = sums.deepest_queues.iter().map(|queue| (queue.name.as_str(), queue.backlog_messages));
-        assert_eq!(deepest.collect::<Vec<_>>(), [("clicks", 5), ("orders", 2)]);
+        assert_eq!(deepest.collect::<Vec<_>>(), [("clicks/1", 3), ("clicks/0", 2), ("orders", 2)]);
     }
     let request = ListQueuesRequest { contains: "der".into(), ..Default::default() };
     let listed = QueuesClient::new(cluster.channel(1)?).list_queues(request).await?.into_inner().queues;

@@ -4,7 +4,7 @@
 use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
+use futures::{TryStreamExt as _, future::try_join_all};
 use prost::Message as _;
 use skein_node_core::batch;
 use skein_node_env::tasks::boxed;
@@ -56,15 +56,12 @@ impl Service {
     ) -> Result<Charged<SearchMessagesResponse>, Error> {
         let parts = parts_of(&describe(self, context, &request.queue).await?);
         // For each partition, the offsets that are still to be scanned.
-        let mut ranges = Vec::new();
-        if request.cursor.is_empty() {
-            for (_, name) in &parts {
-                let queue = describe(self, context, name).await?;
-                ranges.push(queue.counts.as_ref().map_or(0, |counts| counts.first_offset)..end_of(&queue)?);
-            }
+        let mut ranges = if request.cursor.is_empty() {
+            let asked: Vec<_> = parts.iter().map(|(_, name)| stored_range(self, context, name)).collect();
+            try_join_all(asked).await?
         } else {
-            ranges = parse_cursor(&request.cursor, parts.len())?;
-        }
+            parse_cursor(&request.cursor, parts.len())?
+        };
         let mut scan = Scan::new(&request);
         for (index, ((partition, queue), range)) in parts.into_iter().zip(&mut ranges).enumerate() {
             // The first is opened in any case, so that the guard also decides on a search with nothing to scan.
@@ -79,7 +76,7 @@ impl Service {
             while has_room && !range.is_empty() {
                 match responses.try_next().await? {
                     Some(read) => has_room = scan.read(read.response.batches, partition, range)?,
-                    None => range.start = range.end,
+                    None => (range.start, has_room) = (range.end, Instant::now() < scan.deadline),
                 }
             }
             if !has_room {
@@ -158,6 +155,11 @@ impl<'a> Scan<'a> {
             remaining_messages,
         }
     }
+}
+
+async fn stored_range(service: &Service, context: &RequestContext, name: &str) -> Result<Range<u64>, Error> {
+    let queue = describe(service, context, name).await?;
+    Ok(queue.counts.as_ref().map_or(0, |counts| counts.first_offset)..end_of(&queue)?)
 }
 
 fn parse_cursor(text: &str, count_max: usize) -> Result<Vec<Range<u64>>, Error> {

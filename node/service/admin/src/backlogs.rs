@@ -42,8 +42,8 @@ const PAGE_MAX: usize = 1_000;
 /// The default lease, and six of Kafka's default intervals between commits.
 const STUCK_AFTER_MS_DEFAULT: u64 = 30_000;
 
-/// How long a shard may take to answer: less than the 1.6 s that `skein` waits for the node that asks.
-const ANSWER_WAIT_MAX: Duration = Duration::from_millis(1_200);
+/// How long a shard may take to answer. With 0.5 s for the catalog, it is less than the 1.6 s that `skein` waits.
+const ANSWER_WAIT_MAX: Duration = Duration::from_millis(900);
 
 /// The call that lists backlogs.
 pub struct BacklogAdmin {

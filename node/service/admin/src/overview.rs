@@ -17,7 +17,7 @@ use skein_proto::{
 };
 use tokio::sync::Mutex;
 
-use self::sample::{Sample, add_overview, keep_deepest};
+use self::sample::{Sample, add_overview};
 use super::{every_node::ask_others, kafka_readers::KafkaReaders};
 
 /// How long a sample is used. However many callers there are, a node looks at its queues no more often than this.
@@ -61,12 +61,10 @@ impl OverviewAdmin {
             .into_iter()
             .filter_map(|(_, answer)| answer)
             .for_each(|more| add_overview(&mut overview, more));
-        keep_deepest(&mut overview.deepest_queues);
         Ok(overview)
     }
 
-    /// Sums up the queues of a namespace that this node leads, and that the caller may list. Besides its deepest
-    /// queues, it returns its share of the partitioned ones, whose rank only the sum over all nodes tells.
+    /// Sums up the queues of a namespace that this node leads, and that the caller may list.
     pub async fn of_node(
         &self,
         context: &RequestContext,

@@ -23,6 +23,13 @@ export async function backlogsOf(queues, contains, after) {
   return new Map(queues.map(({ name }, at) => [name, found[at]]));
 }
 
+/**
+ * The backlog of a queue's own groups, for when the cluster cannot tell that of Kafka's.
+ * @type {(queue: Queue) => number | undefined}
+ */
+export const ownBacklog = ({ counts }) =>
+  counts?.groups.length ? Math.max(...counts.groups.map((group) => group.unacked_messages)) : undefined;
+
 /** @type {(backlog: QueueBacklog | undefined, name: string) => GroupBacklog | undefined} */
 export const ownGroup = (backlog, name) => backlog?.groups.find((group) => !group.kafka && group.name === name);
 

@@ -1,12 +1,14 @@
 // The first page: totals and rates of the namespace, the cluster's map, and the longest backlogs.
 
-import { getOverview } from "./api.js";
+import { getOverview, getQueue } from "./api.js";
+import { backlogOf } from "./backlogs.js";
 import { chart } from "./chart.js";
 import { explain } from "./dialog.js";
 import { count, plural, rate, size } from "./format.js";
 import { gauge } from "./history.js";
-import { ApiError, attempt } from "./http.js";
+import { ApiError, attempt, optional } from "./http.js";
 import { clusterMap } from "./map.js";
+import { hasPartitions } from "./partitions.js";
 import { eventLog, readEvents, readHistory } from "./recorded.js";
 import { href, namespace } from "./router.js";
 import { session } from "./session.js";
@@ -29,6 +31,7 @@ export async function overviewView(page) {
     return () => [title(), notice("warn", explain(overview)), clusterMap(), eventLog(8)];
   }
 
+  overview.deepest_queues = await mergePartitions(overview.deepest_queues);
   const missing = overview.missing_shard_ids;
   /** @type {(name: string, value: number | undefined) => import("./chart.js").Series} */
   const series = (name, value) => withHistory([name, gauge([space, name], value)]);
@@ -79,4 +82,19 @@ function backlogs({ deepest_queues: deepest, queues, missing_shard_ids: missing 
       ["#Size", (queue) => size(queue.bytes)],
       ["#Consumers", (queue) => (queue.consumers > 0 ? amount(queue.consumers) : badge("none", "warn"))],
     ]));
+}
+
+/**
+ * Nodes rank single partitions. This gives their queue one row instead, with the numbers of all its partitions.
+ * @type {(deepest: Overview["deepest_queues"]) => Promise<Overview["deepest_queues"]>}
+ */
+async function mergePartitions(deepest) {
+  const byQueue = Map.groupBy(deepest, ({ name }) => name.replace(/\/\d+$/, ""));
+  const merged = await Promise.all([...byQueue].map(async ([name, rows]) => {
+    if (rows[0].name === name) return rows;
+    const [found, backlog] = await Promise.all([optional(getQueue(name)), backlogOf(name)]);
+    const counts = found && hasPartitions(found.queue) && found.queue.counts;
+    return counts && backlog ? [{ ...counts, ...backlog }] : rows;
+  }));
+  return merged.flat().sort((a, b) => b.backlog_messages - a.backlog_messages);
 }

@@ -1,7 +1,7 @@
 // A queue's page: its numbers and groups, with tabs for its messages and settings.
 
 import { change, getQueue, listQueues } from "./api.js";
-import { backlogOf, groupState, ownGroup } from "./backlogs.js";
+import { backlogOf, groupState, ownBacklog, ownGroup } from "./backlogs.js";
 import { bindingsTab } from "./bindings.js";
 import { chart } from "./chart.js";
 import { confirm } from "./dialog.js";
@@ -67,7 +67,8 @@ export async function queueView(page, name) {
     queue.counts && stats([
       ["Stored", count(queue.counts.messages), size(queue.counts.bytes)],
       ["Published", rate(latest(rates[0][1])), `${count(queue.counts.published_total)} in all`],
-      ["Backlog", amount(backlog?.backlog_messages), backlog && plural(backlog.groups.length, "consumer group")],
+      ["Backlog", amount(backlog?.backlog_messages ?? ownBacklog(queue)),
+        backlog && plural(backlog.groups.length, "consumer group")],
       ["Consumers", amount(backlog?.consumers), "connected"],
       ["Parked", count(parked), "out of attempts", parked > 0 && "warn"],
     ]),
@@ -124,7 +125,7 @@ function groupCards(queue, backlog) {
         ["Group", (group) =>
           row(link(href(["queues", name, group.name]), group.name), group.filter && code(group.filter))],
         ["State", (group) => (isLed ? groupState(ownGroup(backlog, group.name)) : badge("no leader", "bad"))],
-        ["#Consumers", (group) => amount(group.consumers)],
+        ["#Consumers", (group) => amount((ownGroup(backlog, group.name) ?? group).consumers)],
         ["#Unacked", (group) => amount(group.unacked_messages)],
         ["#In flight", (group) => amount(group.leased_messages)],
         ["#Oldest unacked", (group) => age(group.oldest_unacked_at_ms)],

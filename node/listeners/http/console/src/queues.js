@@ -1,7 +1,7 @@
 // The list of queues.
 
 import { change } from "./api.js";
-import { backlogsOf } from "./backlogs.js";
+import { backlogsOf, ownBacklog } from "./backlogs.js";
 import { ask } from "./dialog.js";
 import { input } from "./fields.js";
 import { age, plural, rate, size, sum } from "./format.js";
@@ -30,8 +30,8 @@ export async function queuesView() {
         ["#Published", (queue) => rate(latest(published(space, queue)))],
         ["#Stored", ({ counts }) => amount(counts?.messages)],
         ["#Size", ({ counts }) => (counts ? size(counts.bytes) : muted("–"))],
-        ["#Groups", ({ name }) => amount(backlogs.get(name)?.groups.length)],
-        ["#Backlog", ({ name }) => amount(backlogs.get(name)?.backlog_messages)],
+        ["#Groups", ({ name, counts }) => amount((backlogs.get(name) ?? counts)?.groups.length)],
+        ["#Backlog", (queue) => amount(backlogs.get(queue.name)?.backlog_messages ?? ownBacklog(queue))],
         ["#Oldest unacked", (queue) => age(oldestUnacked(groups(queue)))],
         ["#Parked", (queue) => amount(queue.counts && sum(groups(queue), (group) => group.parked_messages), "warn")],
       ]),

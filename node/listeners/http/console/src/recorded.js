@@ -21,11 +21,10 @@ const VALUES = {
   Delivered: (point) => point.rates?.delivered,
   Acked: (point) => point.rates?.acked,
   Dropped: (point) => point.rates?.dropped,
-  // A sum without some shards would look like a drop.
-  Stored: (point) => (point.partial ? undefined : point.messages),
-  Unacked: (point) => (point.partial ? undefined : point.unacked_messages),
-  Lag: (point) => (point.partial ? undefined : point.unacked_messages),
-  Parked: (point) => (point.partial ? undefined : point.parked_messages),
+  Stored: (point) => point.messages,
+  Unacked: (point) => point.unacked_messages,
+  Lag: (point) => point.unacked_messages,
+  Parked: (point) => point.parked_messages,
 };
 const TONES = new Map([
   ["EVENT_SEVERITY_GOOD", "good"],
@@ -53,7 +52,8 @@ export async function readHistory(page, of) {
     histories.set(page, { readAtMs, points });
   }
   return ([label, live]) => [label, backfill(live, points.flatMap((point) => {
-    const value = VALUES[label]?.(point);
+    // A sum without some shards would look like a drop.
+    const value = point.partial ? undefined : VALUES[label]?.(point);
     return value === undefined ? [] : [{ atMs: point.at_ms, value }];
   }))];
 }

@@ -19,9 +19,6 @@ use crate::kafka_readers::{self, KafkaReaders, ReadersByQueue, ReadersByShard, u
 /// How many of the deepest queues an overview names.
 const DEEPEST_MAX: usize = 10;
 
-/// How many partitioned queues a node reports, the deepest first. With the longest names, they take about 300 KiB.
-const PARTITIONED_MAX: usize = 1_000;
-
 /// An average over more than this says little about the present.
 const RATE_SPAN_MAX: Duration = Duration::from_secs(60);
 
@@ -110,7 +107,7 @@ impl Sample {
         shard_count: u32,
         may_list: &(dyn Fn(&str) -> bool + Sync),
     ) -> GetOverviewResponse {
-        let (mut sum, mut partitioned) = (GetOverviewResponse::default(), Vec::new());
+        let mut sum = GetOverviewResponse::default();
         let (mut total, mut recent) = (Traffic::default(), Traffic::default());
         for rows in self.shards.values() {
             for row in rows {
@@ -121,14 +118,11 @@ impl Sample {
                 let (whole, number) = partition.unwrap_or((name, 0));
                 if of_row == namespace && may_list(whole) {
                     row.add_to(&mut sum, name, number == 0);
-                    partitioned.extend(row.is_partition.then(|| row.depth(whole)));
                     total = combine(total, row.total, u64::saturating_add);
                     recent = combine(recent, row.recent, u64::saturating_add);
                 }
             }
         }
-        add_shares(&mut sum, partitioned);
-        sum.deepest_queues.truncate(DEEPEST_MAX + PARTITIONED_MAX);
         let is_missing = |shard: &u32| !self.shards.contains_key(&ShardId::new(*shard));
         GetOverviewResponse {
             totals: Some(total),
@@ -165,13 +159,9 @@ impl Row {
             self.backlog = if self.groups == 0 { count } else { self.backlog.max(count) };
             self.unacked += count;
             self.groups += 1;
-            self.consumers += u64::from(reader.members);
+            // One member reads each partition.
+            self.consumers += u64::from(reader.members > 0);
         }
-    }
-
-    fn depth(&self, name: &str) -> QueueDepth {
-        let Self { consumers, messages, bytes, backlog, .. } = *self;
-        QueueDepth { name: name.to_owned(), backlog_messages: backlog, messages, bytes, consumers }
     }
 
     /// A queue with partitions and its groups are counted with the first partition.
@@ -187,9 +177,10 @@ impl Row {
         sum.unacked_messages += self.unacked;
         sum.parked_messages += self.parked;
         let last = sum.deepest_queues.get(DEEPEST_MAX - 1);
-        if !self.is_partition && backlog > 0 && last.is_none_or(|last| (Reverse(backlog), name) < rank(last))
-        {
-            sum.deepest_queues.push(self.depth(name));
+        if backlog > 0 && last.is_none_or(|last| (Reverse(backlog), name) < rank(last)) {
+            let depth =
+                QueueDepth { name: name.to_owned(), backlog_messages: backlog, messages, bytes, consumers };
+            sum.deepest_queues.push(depth);
             keep_deepest(&mut sum.deepest_queues);
         }
     }
@@ -214,26 +205,8 @@ pub(super) fn add_overview(sum: &mut GetOverviewResponse, more: GetOverviewRespo
         dropped: one.dropped + other.dropped,
     });
     sum.missing_shard_ids.retain(|shard| more.missing_shard_ids.contains(shard));
-    add_shares(sum, more.deepest_queues);
-}
-
-/// Merges parts of queues into the sum's list, and ranks it. The sum's totals must include them already.
-fn add_shares(sum: &mut GetOverviewResponse, mut shares: Vec<QueueDepth>) {
-    shares.append(&mut sum.deepest_queues);
-    shares.sort_by(|one, other| one.name.cmp(&other.name));
-    for share in shares {
-        let Some(whole) = sum.deepest_queues.last_mut().filter(|last| last.name == share.name) else {
-            sum.deepest_queues.push(share);
-            continue;
-        };
-        whole.backlog_messages += share.backlog_messages;
-        whole.messages += share.messages;
-        whole.bytes += share.bytes;
-        // Each partition has counted the queue's consumers.
-        sum.consumers = sum.consumers.saturating_sub(whole.consumers.min(share.consumers));
-        whole.consumers = whole.consumers.max(share.consumers);
-    }
-    sum.deepest_queues.sort_by(|one, other| rank(one).cmp(&rank(other)));
+    sum.deepest_queues.extend(more.deepest_queues);
+    keep_deepest(&mut sum.deepest_queues);
 }
 
 /// Returns the consumers of each group of a shard; `None` unless this node serves it.
@@ -242,8 +215,7 @@ async fn count_consumers(local: &LocalShards, shard: ShardId) -> Option<Vec<(Que
     time::timeout(CONSUMERS_WAIT_MAX, delivery.consumer_counts()).await.ok().flatten()
 }
 
-pub(super) fn keep_deepest(queues: &mut Vec<QueueDepth>) {
-    queues.retain(|queue| queue.backlog_messages > 0);
+fn keep_deepest(queues: &mut Vec<QueueDepth>) {
     queues.sort_by(|one, other| rank(one).cmp(&rank(other)));
     queues.truncate(DEEPEST_MAX);
 }
@@ -310,22 +282,8 @@ mod tests {
 
         let rows = (1..=12).map(|id| row(id, &format!("orders-{id}"), id)).collect();
         add_overview(&mut sum, sample(None, 0, vec![(3, rows)]).sum("default", 3, &may_list).await);
-        keep_deepest(&mut sum.deepest_queues);
         assert_eq!((sum.queues, sum.messages, sum.missing_shard_ids), (13, 79, vec![2]));
         assert!(sum.deepest_queues.iter().map(|queue| queue.backlog_messages).eq((3..=12).rev()));
-    }
-
-    #[tokio::test]
-    async fn a_partitioned_queue_is_ranked_by_its_sum_over_all_nodes() {
-        let part = |number: u64| Row { consumers: 1, ..row(20 + number, &format!("parts/{number}"), 4) };
-        let rows = (1..=10).map(|id| row(id, &format!("orders-{id}"), 9)).chain([part(0), part(1)]).collect();
-        let mut sum = sample(None, 0, vec![(1, rows)]).sum("default", 2, &|_| true).await;
-        add_overview(&mut sum, sample(None, 0, vec![(2, vec![part(2)])]).sum("default", 2, &|_| true).await);
-        let first = &sum.deepest_queues[0];
-        assert_eq!(
-            (first.name.as_str(), first.backlog_messages, first.consumers, sum.consumers),
-            ("parts", 12, 1, 1)
-        );
     }
 
     #[tokio::test]

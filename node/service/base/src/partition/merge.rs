@@ -76,9 +76,10 @@ impl Merge for GetGroupResponse {
                 sum.next_due_at_ms = sum.next_due_at_ms.min(wait.next_due_at_ms);
             }
         }
-        let sum = groups.into_iter().reduce(added);
+        // A partition lists only so many of its consumers.
+        let consumers = groups.iter().map(|group| group.consumers).fold(distinct.count(), u32::max);
         Self {
-            group: sum.map(|sum| GroupInfo { consumers: sum.consumers.max(distinct.count()), ..sum }),
+            group: groups.into_iter().reduce(added).map(|sum| GroupInfo { consumers, ..sum }),
             consumers: by_name.into_values().take(GROUP_CONSUMERS_LISTED_MAX).collect(),
             waits: by_reason.into_values().collect(),
         }
@@ -143,8 +144,7 @@ fn added(one: GroupInfo, other: GroupInfo) -> GroupInfo {
         acked_floor: 0,
         unacked_messages: one.unacked_messages + other.unacked_messages,
         leased_messages: one.leased_messages + other.leased_messages,
-        // A consumer of the queue subscribes to each of its partitions.
-        consumers: one.consumers.max(other.consumers),
+        consumers: one.consumers + other.consumers,
         dead_letters_waiting: one.dead_letters_waiting + other.dead_letters_waiting,
         returned_messages: one.returned_messages + other.returned_messages,
         dead_lettered_total: one.dead_lettered_total + other.dead_lettered_total,
