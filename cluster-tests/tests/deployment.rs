@@ -492,7 +492,7 @@ fn the_kustomizations_build_the_pods_of_the_chart_and_keep_the_released_immutabl
 fn the_values_of_the_chart_reach_the_nodes_and_mistakes_are_refused() {
     let values = r#"initialNodes=5 replicas=6 security.mode="cert-manager" monitoring.prometheus=true
         resources.requests.cpu="2500m" externalKafka.address="k{ordinal}.example.com:9094"
-        settings={"log":{"cache_bytes":67108864},"auth":{"jwt":{"audience":"mq"}}}"#;
+        settings={"log":{"cache_bytes":67108864},"tls":{"ca_key":null},"auth":{"jwt":{"audience":"mq"}}}"#;
     let Some(manifests) = chart("mq", values).transpose().unwrap() else { return };
     let config = string(&object(&manifests, "ConfigMap", "mq-node")["data"]["node.toml"]);
     let config: toml::Value = toml::from_str(config).unwrap();

@@ -19,7 +19,8 @@ render() {
     2> >(grep -v 'found symbolic link' >&2) |
     sed '1d; /^# Source: /d; /checksum\/config/d; /^$/d; s/image: skein:.*/image: skein/')
   if [[ $3 == *.toml ]]; then
-    text=$(sed '1,/node.toml: |/d; s/^    //' <<<"$text")
+    # Without the threads, which would not follow an overlay's CPU request.
+    text=$(sed '1,/node.toml: |/d; s/^    //; /^\[runtime\]/,+2d' <<<"$text")
   fi
   text="# Rendered from the chart by ../helm/render.sh."$'\n'$text
   if [ -z "$check" ]; then

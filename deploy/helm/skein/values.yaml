@@ -50,6 +50,7 @@ externalKafka:
 
 monitoring:
   # A ScrapeConfig and a PrometheusRule for the Prometheus Operator. The job is named RELEASE.
+  # Most alerts cover every Skein cluster that this Prometheus scrapes, so a second release repeats them.
   prometheus: false
   # The labels by which your Prometheus selects both.
   labels: {}

@@ -63,7 +63,7 @@ auth:
 {{- range $key, $value := . }}
 {{- if kindIs "map" $value }}
 {{- include "skein.keys" $value | replace "\n" (printf "\n%s." $key) }}
-{{- else }}
+{{- else if not (kindIs "invalid" $value) }}
 {{ $key }} = {{ toJson $value }}
 {{- end }}
 {{- end }}
