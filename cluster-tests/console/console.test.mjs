@@ -204,9 +204,9 @@ test("a search finds messages, and can be stopped and continued", async () => {
 test("AMQP's properties and settings are readable", async () => {
   const declaration = { durable: true, arguments: { "x-dead-letter-exchange": "dlx" } };
   await api("POST", "/declarations/queues", { name: "payments", declaration });
-  // The flags, the headers {tags: [true]}, the delivery mode and the app id.
-  const encoded = "\x30\x08" + "\0\0\0\x0c\x04tagsA\0\0\0\x02t\x01" + "\x02" + "\x04shop";
-  await publish("payments", { body: "paid", amqp_properties: btoa(encoded) });
+  // As `skein browse --json` prints a persistent AMQP message with an app id and the headers {tags: [true]}.
+  const amqp_properties = "eMTPvB0Ygl0wCAAAAAwEdGFnc0EAAAACdAECBHNob3A=";
+  await publish("payments", { body: "paid", amqp_properties });
   await tab.open("/queues/payments?tab=settings", "payments");
   const rows = [["Maximum deliveries", "no limit"], ["Parking time", "off"], ["Dead-letter route", "exchange dlx"]];
   for (const cells of rows) await tab.hasRow(cells[0], cells);

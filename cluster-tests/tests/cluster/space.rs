@@ -10,7 +10,6 @@ use skein_cluster_tests::{
         kill::{KILL_ALL, KILL_FOLLOWER, KILL_REWRITER, kill, kill_all, kill_follower},
         schedule::{kill_points, points},
     },
-    process::Process,
     scenario::{self, Scenario},
     wait,
     workload::Plan,
@@ -171,8 +170,11 @@ async fn a_node_that_is_away_holds_back_no_more_of_the_log_than_it_may() {
     .await;
 }
 
-async fn stutter(process: &Process) -> Result<()> {
+/// Each pause is a disturbance: clients leave a silent node, and what they held may be delivered again.
+async fn stutter(scenario: &Scenario, node_id: u64) -> Result<()> {
+    let process = scenario.cluster.process(node_id)?;
     loop {
+        scenario.recorder.node_disturbed(node_id, format!("node {node_id} is paused"));
         process.pause()?;
         time::sleep(PAUSE_TIME).await;
         process.resume()?;
@@ -190,7 +192,6 @@ async fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
         let others: Vec<_> = scenario.cluster.running().into_iter().filter(|node| *node != leader).collect();
         let (slow, fast) = (others[0], [leader, others[1]]);
         work.0.add(&load(), scenario.seed).await?;
-        scenario.recorder.node_disturbed(slow, format!("node {slow} is slow"));
         // A leader sends a snapshot only after it has purged entries that the follower lacks.
         let mut snapshots = Vec::new();
         for queue in load().queues {
@@ -208,7 +209,7 @@ async fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
             Ok(())
         });
         tokio::select! {
-            stuttered = stutter(scenario.cluster.process(slow)?) => stuttered,
+            stuttered = stutter(scenario, slow) => stuttered,
             purged = purged => purged,
         }?;
         scenario.cluster.process(slow)?.resume()?;
