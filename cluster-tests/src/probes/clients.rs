@@ -139,7 +139,6 @@ async fn stub_consumer(probe: &Probe, address: SocketAddr) -> Ended {
             let acks = vec![OffsetRange { first: delivery.first_offset, count: delivery.count }];
             send(consume_request::Request::Settle(StreamSettle { settle_id, acks, ..Default::default() }))
                 .await?;
-            send(consume_request::Request::Credit(Credit { messages: delivery.count, bytes: 0 })).await?;
         }
     }
 }
