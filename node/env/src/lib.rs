@@ -1,12 +1,14 @@
 //! The environment that a node is started in: its clock, randomness, disk and network.
 //!
 //! A running node reaches the outside world through its [`Env`] alone, so that tests can run real nodes in one process.
-//! Three things bypass it:
+//! Four things bypass it:
 //!
 //! - sled opens the files of the checkpoints by itself, in the real file system;
 //! - openraft draws its election jitter from the thread's random generator;
+//! - threads start and wait through [`blocking`];
 //! - timers and deadlines are tokio's, and follow tokio's clock.
 
+pub mod blocking;
 pub mod clock;
 pub mod disk;
 pub mod free_space;

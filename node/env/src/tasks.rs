@@ -1,11 +1,13 @@
-//! The only place that starts tasks and threads.
+//! The only place that starts tasks.
 
 use std::{future::Future, thread};
 
 use futures::FutureExt as _;
 pub use skein_node_macros::boxed;
-use tokio::task::JoinHandle;
+use tokio::{sync::oneshot, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use crate::blocking;
 
 /// Starts a task whose end, for whatever reason, concerns only its owner.
 #[allow(clippy::disallowed_methods, reason = "the one place that spawns")]
@@ -18,7 +20,7 @@ where
     tokio::spawn(future.boxed())
 }
 
-/// Starts a named thread for work that blocks all its life, as the log's writer does.
+/// Starts a named thread of the operating system. A node's parts use [`blocking::Thread`].
 ///
 /// # Errors
 /// When the operating system refuses another thread.
@@ -37,7 +39,10 @@ where
     F: FnOnce() -> T + Send + 'static,
     T: Send + 'static,
 {
-    tokio::task::spawn_blocking(body)
+    let Some(scheduler) = blocking::scheduler() else { return tokio::task::spawn_blocking(body) };
+    let (done, result) = oneshot::channel();
+    scheduler.spawn(Box::new(move || drop(done.send(body()))));
+    spawn(result.map(|result| result.expect("blocking work has panicked")))
 }
 
 /// Tasks that are stopped and awaited together. Dropping the group cancels its token.
@@ -99,7 +104,7 @@ pub async fn yield_to_ready() {
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot::{self, error::TryRecvError};
+    use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
-use skein_node_env::tasks;
+use skein_node_env::{blocking, tasks};
 use skein_node_raft::{FreezeError, FrozenError, Remedy, Repairs, Section};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, errors,
@@ -140,7 +140,10 @@ impl ShardBackupSender {
             let permit = Arc::clone(&self.reads).acquire_owned().await;
             let read = tasks::spawn_blocking(move || {
                 let _permit = permit;
-                (section.next_piece(&|index| runtime.block_on(repair(&repairs, shard, index))), section)
+                (
+                    section.next_piece(&|index| blocking::block_on(&runtime, repair(&repairs, shard, index))),
+                    section,
+                )
             });
             let (piece, rest) = read.await.map_err(|_| errors::shutting_down())?;
             section = rest;

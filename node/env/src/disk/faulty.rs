@@ -127,6 +127,13 @@ impl FaultyDisk {
         twin.faults.clear();
     }
 
+    /// Ends the process that uses the disk: its locks are released, and its file handles no longer work.
+    pub fn end_process(&self) {
+        let mut twin = self.lock();
+        twin.boot += 1;
+        twin.locked_dirs.clear();
+    }
+
     /// Returns the files' names, sorted.
     pub fn names(&self) -> Vec<PathBuf> {
         self.lock().names.keys().cloned().collect()

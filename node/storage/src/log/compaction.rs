@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, atomic::Ordering, mpsc},
 };
 
+use skein_node_env::blocking;
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::ShardId;
 
@@ -240,7 +241,7 @@ impl Log {
         let done: Done = Box::new(move |result| drop(done.send(result)));
         self.enqueue(self.shared.lock(), records, Some(done));
         let gone = || LogFailure::new(&self.shared.dir, Operation::Run, "the log's writer is gone");
-        durable.recv().unwrap_or_else(|_| Err(gone()))
+        blocking::recv(&durable).unwrap_or_else(|| Err(gone()))
     }
 }
 

@@ -9,13 +9,12 @@ use std::{
         atomic::{AtomicU64, Ordering},
         mpsc::{Receiver, RecvTimeoutError, Sender, channel},
     },
-    thread::JoinHandle,
     time::Duration,
 };
 
 use skein_node_env::{
+    blocking::{self, Thread},
     disk::{Access, Disk, DiskFile},
-    tasks,
 };
 
 use super::{
@@ -167,7 +166,7 @@ impl SegmentFiles {
     ) -> Result<(), LogFailure> {
         loop {
             let pause = if self.has_too_many() { SHRINK_EVERY } else { Duration::MAX };
-            match jobs.recv_timeout(pause) {
+            match blocking::recv_timeout(jobs, pause) {
                 Ok(Job::Prepare(number)) => match self.prepare(number) {
                     Err(failure) if failure.operation == Operation::Sync => return Err(failure),
                     // A disk that is full now may have space when the segment is needed.
@@ -244,7 +243,7 @@ pub(super) struct SegmentAllocator {
     /// Bounded by the number of segments: one preparation, and one retirement for each. Limits are rare.
     jobs: Option<Sender<Job>>,
     prepared: Receiver<Result<PreparedSegment, LogFailure>>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Thread>,
 }
 
 enum Job {
@@ -271,7 +270,7 @@ impl SegmentAllocator {
                 on_failure(failure);
             }
         };
-        let thread = tasks::spawn_thread("log-files", body)?;
+        let thread = Thread::spawn("log-files", body)?;
         let allocator = Self { jobs: Some(jobs), prepared, thread: Some(thread) };
         allocator.prepare(next);
         Ok(allocator)
@@ -320,7 +319,7 @@ impl SegmentAllocator {
     }
 
     fn receive(&self, number: SegmentNumber) -> Result<PreparedSegment, LogFailure> {
-        self.prepared.recv().unwrap_or_else(|_| {
+        blocking::recv(&self.prepared).unwrap_or_else(|| {
             let path = format!("{number}{SEGMENT_SUFFIX}");
             Err(LogFailure::new(path, Operation::Prepare, "the thread that prepares segments is gone"))
         })
@@ -338,8 +337,8 @@ impl Drop for SegmentAllocator {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // The thread ends with its queue. If it panicked, the panic was already reported.
-            drop(thread.join());
+            // The thread ends with its queue.
+            thread.join();
         }
     }
 }

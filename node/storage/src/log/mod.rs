@@ -41,7 +41,6 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
-    thread::{self, JoinHandle},
 };
 
 use batch::AlignedBuffer;
@@ -56,7 +55,7 @@ pub use read_only::LogReader;
 use recovery::{RecoveredLog, recover};
 pub use retained::{Part, Parts, RetainedEntry};
 use segment::{IndexLocation, Slot};
-use skein_node_env::{clock::Clock, disk::Disk, random::Random, tasks, telemetry::Histogram};
+use skein_node_env::{blocking::Thread, clock::Clock, disk::Disk, random::Random, telemetry::Histogram};
 use skein_proto::ids::ShardId;
 use state::{Shared, State, Urgency};
 pub use verify::DamagedRecord;
@@ -274,7 +273,7 @@ impl Log {
             witness,
             _dir_lock: dir_lock,
         };
-        let thread = tasks::spawn_thread("log-writer", move || writer.run()).map_err(io_error("serve"))?;
+        let thread = Thread::spawn("log-writer", move || writer.run()).map_err(io_error("serve"))?;
         let thread = WriterThread { shared: shared.clone(), handle: Mutex::new(Some(thread)) };
         Ok(Self { shared, thread: Arc::new(thread), lost: lost.flatten().map(Arc::new) })
     }
@@ -578,17 +577,16 @@ fn activate(
 /// Stops the writer when the last handle is dropped.
 struct WriterThread {
     shared: Arc<Shared>,
-    handle: Mutex<Option<JoinHandle<()>>>,
+    handle: Mutex<Option<Thread>>,
 }
 
 impl WriterThread {
     fn stop(&self) {
         self.shared.close();
         let handle = self.handle.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // A callback may drop the last handle on the writer thread itself, which cannot wait for its own end.
-        if let Some(handle) = handle.filter(|handle| handle.thread().id() != thread::current().id()) {
-            // A panic on that thread was reported as a failure.
-            drop(handle.join());
+        // A callback may drop the last handle on the writer thread itself, which then does not wait.
+        if let Some(handle) = handle {
+            handle.join();
         }
     }
 }

@@ -11,7 +11,7 @@ use std::{
     task::Wake,
 };
 
-use skein_node_env::{tasks, telemetry::Histogram};
+use skein_node_env::{blocking, tasks, telemetry::Histogram};
 use skein_proto::ids::ShardId;
 use tokio::sync::Notify;
 
@@ -292,7 +292,8 @@ impl Shared {
                 return false;
             }
             state.writer_waits = true;
-            state = self.work.wait(state).expect("nothing panics while it holds the log's lock");
+            state = blocking::wait(&self.work, &self.state, state)
+                .expect("nothing panics while it holds the log's lock");
         }
         let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX && taken.len() < BATCH_RECORDS_MAX {

@@ -59,7 +59,7 @@ fn check(direct_io: bool, later: u64, fault: Fault, operation: Operation) {
 /// injected fault. The last of these changes makes the file's name durable.
 fn wait_until_prepared(disk: &FaultyDisk, number: u64) {
     while !disk.is_name_durable(&segment(number)) {
-        thread::yield_now();
+        std::thread::yield_now();
     }
 }
 
