@@ -43,7 +43,10 @@ use skein_node_raft::{
 };
 use skein_node_service::{Admission, NodeHandles, RoutingTables, ServiceSlot, WriteBacklog};
 use skein_node_shard::ShardServers;
-use skein_node_storage::log::{Log, LogFailure, LogOptions, OpenError};
+use skein_node_storage::{
+    checkpoint::{Checkpoints, OpenStore},
+    log::{Log, LogFailure, LogOptions, OpenError},
+};
 use skein_node_tls::TlsError;
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::{mpsc, watch};
@@ -206,7 +209,17 @@ impl Node {
         config: impl Into<NodeConfig>,
         token: Option<&str>,
     ) -> Result<Self, StartError> {
-        let mut node_config = config.into();
+        Self::start_with_store(env, config.into(), token, &Checkpoints::open).await
+    }
+
+    /// Like [`start_in`](Self::start_in), with another checkpoint store.
+    #[doc(hidden)]
+    pub async fn start_with_store(
+        env: Env,
+        mut node_config: NodeConfig,
+        token: Option<&str>,
+        store: &OpenStore,
+    ) -> Result<Self, StartError> {
         let dir = DataDir::open(&node_config.base.data_dir, Arc::clone(env.disk()))?;
         let (grpc_ports, late_ports) = listeners::bind(&env, &node_config).await?;
         let owner = joining::join_node(&env, &mut node_config, token, &dir).await?;
@@ -240,7 +253,7 @@ impl Node {
         let transport: Arc<dyn Transport> = Arc::new(PeerTransport::new(Arc::clone(&connections)));
         let peers = Peers { transport: &transport, connections: &connections, members: &local.members };
         let parts = registry_deps(config, &owner, &log, repairs, peers, disk_watch.clone(), failed.clone());
-        let groups = Arc::new(RaftGroups::open(parts, &dir.checkpoint()).await?);
+        let groups = Arc::new(RaftGroups::open_with_store(parts, &dir.checkpoint(), store).await?);
         check_level(&groups)?;
         local.check_joined_addresses(&node_config, &groups)?;
         let _ = late.groups.set(Arc::clone(&groups));

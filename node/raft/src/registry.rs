@@ -15,7 +15,10 @@ use skein_node_core::broker::{Catalog, MemberState, Placement};
 use skein_node_env::{
     clock::Clock, free_space::DiskState, tasks, tasks::boxed, telemetry::Histogram, watches::ReadWatch as _,
 };
-use skein_node_storage::{checkpoint::CheckpointError, log::Log};
+use skein_node_storage::{
+    checkpoint::{CheckpointError, Checkpoints, OpenStore},
+    log::Log,
+};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{mpsc, watch},
@@ -127,11 +130,21 @@ impl RaftGroups {
     ///
     /// # Errors
     /// See [`OpenGroupsError`].
-    #[boxed]
     pub async fn open(deps: RegistryDeps, checkpoint_dir: &Path) -> Result<Self, OpenGroupsError> {
+        Self::open_with_store(deps, checkpoint_dir, &Checkpoints::open).await
+    }
+
+    /// Like [`open`](Self::open), with another checkpoint store.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn open_with_store(
+        deps: RegistryDeps,
+        dir: &Path,
+        open: &OpenStore,
+    ) -> Result<Self, OpenGroupsError> {
         let repairs = deps.repairs.clone();
         let memory = PageMemory::new(deps.page_memory_bytes);
-        let (loaded, was_store_damaged) = startup::load_all(&deps, checkpoint_dir, &memory)?;
+        let (loaded, was_store_damaged) = startup::load_all(&deps, dir, open, &memory)?;
         let throttle = Arc::new(Throttle::new(deps.snapshot_bytes_per_s, deps.clock.clone()));
         let confirm_times = Arc::new(Histogram::default());
         for (shard, index) in deps.log.damaged() {

@@ -6,7 +6,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use skein_node_storage::checkpoint::{Checkpoint, Checkpoints};
+use skein_node_storage::checkpoint::{Checkpoint, Checkpoints, OpenStore};
 use skein_proto::ids::{NodeId, ShardId};
 
 use super::{OpenGroupsError, RegistryDeps};
@@ -27,9 +27,10 @@ pub(crate) type LoadedShard = (Arc<Replica>, Checkpoint);
 pub(crate) fn load_all(
     deps: &RegistryDeps,
     dir: &Path,
+    open: &OpenStore,
     memory: &PageMemory,
 ) -> Result<(Vec<LoadedShard>, bool), OpenGroupsError> {
-    let damage = match Checkpoints::catch_panics(dir, || load_intact(deps, dir, memory)) {
+    let damage = match Checkpoints::catch_panics(dir, || load_from(deps, &open(dir)?, memory)) {
         Ok(Ok(loaded)) => return Ok((loaded, false)),
         Ok(Err(error)) if !error.is_damage() => return Err(error.into()),
         Ok(Err(damage)) => damage,
@@ -47,7 +48,7 @@ pub(crate) fn load_all(
         %damage, kept_in = %kept_in.display(),
         "the checkpoints are damaged or missing; the state is rebuilt from the log and from the other replicas"
     );
-    let checkpoints = Checkpoints::open(dir)?;
+    let checkpoints = open(dir)?;
     for shard in shards(deps) {
         if let Some(purged) = deps.log.shard_state(shard).purged {
             let position = Position::rebuilding(Some(purged));
@@ -55,10 +56,6 @@ pub(crate) fn load_all(
         }
     }
     Ok((load_from(deps, &checkpoints, memory)?, true))
-}
-
-fn load_intact(deps: &RegistryDeps, dir: &Path, memory: &PageMemory) -> Result<Vec<LoadedShard>, LoadError> {
-    load_from(deps, &Checkpoints::open(dir)?, memory)
 }
 
 fn load_from(

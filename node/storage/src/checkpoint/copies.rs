@@ -7,6 +7,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, File},
     io::{self, BufReader, Read as _, Write as _},
+    ops::Bound,
     path::{Path, PathBuf},
 };
 
@@ -14,9 +15,10 @@ use skein_proto::ids::ShardId;
 
 use super::{
     durable::Store,
+    engine::{Change, Engine, Tree},
     hooks::unless_gone,
     staged::{SLOTS_TREE, Slot},
-    steps::{self, BATCH_RECORDS_MAX, Change},
+    steps::{self, BATCH_RECORDS_MAX},
 };
 
 /// Exists while the copies are complete and current. Versions that keep no copies delete files with this extension when
@@ -45,13 +47,12 @@ impl Copies {
     }
 
     /// Copies every checkpoint of a store that has no complete copies.
-    pub(super) fn create(&self, store: &Store) -> sled::Result<()> {
+    pub(super) fn create(&self, store: &Store, tree_names: &[sled::IVec]) -> sled::Result<()> {
         self.remove()?;
         fs::create_dir_all(self.folder())?;
         let slots = store.db.open_tree(SLOTS_TREE)?;
-        let names = store.db.tree_names();
-        for shard in names.iter().filter_map(|name| Slot::shard_of(name)).collect::<BTreeSet<_>>() {
-            let tree = store.db.open_tree(Slot::read(&slots, shard)?.tree_name(shard))?;
+        for shard in tree_names.iter().filter_map(|name| Slot::shard_of(name)).collect::<BTreeSet<_>>() {
+            let tree = store.db.open_tree(&Slot::read(&slots, shard)?.tree_name(shard))?;
             steps::finish(store, &tree, shard)?;
             self.save(shard, &tree)?;
         }
@@ -62,12 +63,13 @@ impl Copies {
     }
 
     /// Replaces a shard's copy, all or nothing, and waits until it is on disk.
-    pub(super) fn save(&self, shard: ShardId, tree: &sled::Tree) -> sled::Result<()> {
+    pub(super) fn save(&self, shard: ShardId, tree: &Tree) -> sled::Result<()> {
         let path = self.folder().join(shard.to_string());
         let unfinished = path.with_extension("new");
         let mut file = File::create(&unfinished)?;
-        let mut records =
-            tree.iter().map(|record| record.map(|(key, value)| (key.to_vec(), Some(value.to_vec()))));
+        let mut records = tree
+            .range_from(Bound::Unbounded)
+            .map(|record| record.map(|(key, value)| (key.to_vec(), Some(value.to_vec()))));
         loop {
             let block: Vec<Change> = records.by_ref().take(BATCH_RECORDS_MAX).collect::<sled::Result<_>>()?;
             let bytes = steps::encode(&block);
@@ -106,12 +108,12 @@ impl Copies {
     }
 
     /// Fills an empty store.
-    pub(super) fn load_into(&self, db: &sled::Db) -> sled::Result<()> {
+    pub(super) fn load_into(&self, db: &dyn Engine) -> sled::Result<()> {
         for (shard, path) in self.files()? {
-            let tree = db.open_tree(Slot::A.tree_name(shard))?;
-            read(&path, |block| tree.apply_batch(steps::batch_of(block)))?;
+            let tree = db.open_tree(&Slot::A.tree_name(shard))?;
+            read(&path, |block| tree.apply(block))?;
         }
-        db.flush().map(drop)
+        db.flush()
     }
 
     /// Makes sled's files the checkpoints again.

@@ -23,6 +23,7 @@ use skein_proto::ids::ShardId;
 use super::{
     CheckpointError,
     copies::{self, Copies},
+    engine::{Engine, Tree},
     hooks::{self, LargeValues},
 };
 
@@ -33,11 +34,11 @@ pub(super) const VALUE_BYTES_MAX: usize = 100 << 10;
 /// The store of all shards. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Store {
-    pub(super) db: sled::Db,
+    pub(super) db: Arc<dyn Engine>,
     dir: PathBuf,
     /// Present unless the hooks make sled durable.
     copies: Option<Copies>,
-    _large_values: Arc<LargeValues>,
+    _large_values: Option<Arc<LargeValues>>,
 }
 
 impl Store {
@@ -60,14 +61,14 @@ impl Store {
         if has_copies {
             copies.load_into(&db)?;
         }
-        let mut store = Self { db, dir: dir.to_owned(), copies: None, _large_values: large_values };
-        if hooks::probe(&store.db)? && may_use_hooks {
+        let mut store = Self { _large_values: Some(large_values), ..Self::on(Arc::new(db.clone()), dir) };
+        if hooks::probe(&db)? && may_use_hooks {
             // Also makes the names of sled's files durable.
             copies.remove()?;
             return Ok(store);
         }
         if !has_copies {
-            copies.create(&store)?;
+            copies.create(&store, &db.tree_names())?;
         }
         tracing::warn!(
             "sled's flushes are not durable in this build, so each checkpoint is also written whole, which is slower"
@@ -76,13 +77,18 @@ impl Store {
         Ok(store)
     }
 
+    /// Returns a store on an engine whose flushes are durable.
+    pub(super) fn on(db: Arc<dyn Engine>, dir: &Path) -> Self {
+        Self { db, dir: dir.to_owned(), copies: None, _large_values: None }
+    }
+
     /// Waits until sled has written everything so far.
     pub(super) fn flush(&self) -> sled::Result<()> {
-        self.db.flush().map(drop)
+        self.db.flush()
     }
 
     /// Makes this tree durable as a shard's checkpoint, unless a flush does that. Nothing may change it meanwhile.
-    pub(super) fn copy_if_needed(&self, shard: ShardId, tree: &sled::Tree) -> sled::Result<()> {
+    pub(super) fn copy_if_needed(&self, shard: ShardId, tree: &Tree) -> sled::Result<()> {
         self.copies.as_ref().map_or(Ok(()), |copies| copies.save(shard, tree))
     }
 

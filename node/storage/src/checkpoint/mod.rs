@@ -7,6 +7,8 @@ mod copies;
 mod damage;
 mod durable;
 #[doc(hidden)]
+pub mod engine;
+#[doc(hidden)]
 pub mod hooks;
 #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
 #[path = "../../../src/overrides.rs"]
@@ -23,6 +25,7 @@ use std::{
 };
 
 use durable::Store;
+use engine::{Engine, Tree};
 use skein_proto::ids::ShardId;
 use staged::Slot;
 pub use staged::Staged;
@@ -75,15 +78,18 @@ pub enum CheckpointError {
 pub struct Checkpoints {
     store: Store,
     /// Which of a shard's two trees is its checkpoint.
-    slots: sled::Tree,
+    slots: Tree,
 }
+
+/// Opens the store at a path, as [`Checkpoints::open`] does.
+pub type OpenStore = dyn Fn(&Path) -> Result<Checkpoints, CheckpointError> + Sync;
 
 /// One shard's checkpoint. Cheap to clone.
 #[derive(Clone)]
 pub struct Checkpoint {
     store: Store,
-    slots: sled::Tree,
-    current: Arc<Mutex<(Slot, sled::Tree)>>,
+    slots: Tree,
+    current: Arc<Mutex<(Slot, Tree)>>,
     shard: ShardId,
     /// Held by readers that need the checkpoint to stay unchanged, and exclusively by those that change it.
     gate: Arc<RwLock<()>>,
@@ -91,7 +97,7 @@ pub struct Checkpoint {
 
 /// Reads single records of a checkpoint. Sees later saves, but not a state that [replaces it](Checkpoint::adopt).
 pub struct CheckpointReader {
-    tree: sled::Tree,
+    tree: Tree,
     shard: ShardId,
 }
 
@@ -126,8 +132,20 @@ impl Checkpoints {
             .mode(sled::Mode::LowSpace)
             // We flush when necessary; a timer would only add writes.
             .flush_every_ms(None);
-        let store =
-            Store::open(path, config).and_then(|store| Ok((store.db.open_tree(staged::SLOTS_TREE)?, store)));
+        Self::new(path, Store::open(path, config))
+    }
+
+    /// Opens a store on another engine than sled. The path only names it in errors.
+    ///
+    /// # Errors
+    /// When the engine fails.
+    #[doc(hidden)]
+    pub fn open_on(engine: Arc<dyn Engine>, path: &Path) -> Result<Self, CheckpointError> {
+        Self::new(path, Ok(Store::on(engine, path)))
+    }
+
+    fn new(path: &Path, store: sled::Result<Store>) -> Result<Self, CheckpointError> {
+        let store = store.and_then(|store| Ok((store.db.open_tree(staged::SLOTS_TREE)?, store)));
         let (slots, store) =
             store.map_err(|source| CheckpointError::Open { path: path.to_owned(), source })?;
         Ok(Self { store, slots })
@@ -140,7 +158,7 @@ impl Checkpoints {
     pub fn shard(&self, shard: ShardId) -> Result<Checkpoint, CheckpointError> {
         let open = || {
             let slot = Slot::read(&self.slots, shard)?;
-            let tree = self.store.db.open_tree(slot.tree_name(shard))?;
+            let tree = self.store.db.open_tree(&slot.tree_name(shard))?;
             steps::finish(&self.store, &tree, shard)?;
             Ok((slot, tree))
         };
@@ -178,7 +196,7 @@ impl Checkpoint {
     /// together are larger than the state that they describe.
     pub fn records(&self) -> impl Iterator<Item = Result<StoredRecord, CheckpointError>> + use<> {
         let shard = self.shard;
-        self.tree().range::<&[u8], _>((Bound::Excluded(POSITION_KEY), Bound::Unbounded)).map(move |item| {
+        self.tree().range_from(Bound::Excluded(POSITION_KEY)).map(move |item| {
             let (key, value) = item.map_err(|source| CheckpointError::Read { shard, source })?;
             Ok((key.to_vec(), value.to_vec()))
         })
@@ -213,7 +231,7 @@ impl Checkpoint {
         let after = Bound::Excluded(after.unwrap_or(POSITION_KEY));
         let mut records = Vec::new();
         let mut bytes = 0;
-        for item in self.tree().range::<&[u8], _>((after, Bound::Unbounded)) {
+        for item in self.tree().range_from(after) {
             let (key, value) = item.map_err(|source| CheckpointError::Read { shard: self.shard, source })?;
             bytes += key.len() + value.len();
             if bytes > bytes_max && !records.is_empty() {
@@ -267,11 +285,11 @@ impl Checkpoint {
         (self.position().unwrap(), self.records().map(Result::unwrap).collect())
     }
 
-    fn tree(&self) -> sled::Tree {
+    fn tree(&self) -> Tree {
         self.current().1.clone()
     }
 
-    fn current(&self) -> MutexGuard<'_, (Slot, sled::Tree)> {
+    fn current(&self) -> MutexGuard<'_, (Slot, Tree)> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

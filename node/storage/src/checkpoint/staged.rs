@@ -5,7 +5,7 @@
 use skein_proto::ids::ShardId;
 
 use super::{
-    ChangeGuard, Checkpoint, CheckpointError, POSITION_KEY, StoredRecord, durable::Store,
+    ChangeGuard, Checkpoint, CheckpointError, POSITION_KEY, StoredRecord, durable::Store, engine::Tree,
     steps::BATCH_RECORDS_MAX,
 };
 
@@ -22,8 +22,8 @@ pub(super) enum Slot {
 }
 
 impl Slot {
-    pub(super) fn read(slots: &sled::Tree, shard: ShardId) -> sled::Result<Self> {
-        let is_b = slots.get(shard.get().to_be_bytes())?.is_some_and(|name| name == Self::B.name());
+    pub(super) fn read(slots: &Tree, shard: ShardId) -> sled::Result<Self> {
+        let is_b = slots.get(&shard.get().to_be_bytes())?.is_some_and(|name| name == Self::B.name());
         Ok(if is_b { Self::B } else { Self::A })
     }
 
@@ -55,7 +55,7 @@ impl Slot {
 /// Another node's state that is being received.
 pub struct Staged {
     store: Store,
-    tree: sled::Tree,
+    tree: Tree,
     slot: Slot,
     shard: ShardId,
 }
@@ -67,12 +67,9 @@ impl Staged {
     /// When sled cannot write them.
     pub fn add(&self, records: &[StoredRecord]) -> Result<(), CheckpointError> {
         for records in records.chunks(BATCH_RECORDS_MAX) {
-            let mut batch = sled::Batch::default();
-            for (key, value) in records {
-                batch.insert(&key[..], &value[..]);
-            }
-            let added = self.tree.apply_batch(batch);
-            added.map_err(self.store.save_error(self.shard))?;
+            let changes: Vec<_> =
+                records.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+            self.tree.apply(&changes).map_err(self.store.save_error(self.shard))?;
         }
         Ok(())
     }
@@ -98,7 +95,7 @@ impl Checkpoint {
     pub fn stage(&self) -> Result<Staged, CheckpointError> {
         let slot = self.current().0.other();
         let stage = || {
-            let tree = self.store.db.open_tree(slot.tree_name(self.shard))?;
+            let tree = self.store.db.open_tree(&slot.tree_name(self.shard))?;
             tree.clear()?;
             Ok(tree)
         };
@@ -121,7 +118,7 @@ impl Checkpoint {
         let mut current = self.current();
         assert_eq!((shard, slot), (self.shard, current.0.other()), "a state is adopted where it was staged");
         let switch = || {
-            self.slots.insert(shard.get().to_be_bytes(), slot.name())?;
+            self.slots.insert(&shard.get().to_be_bytes(), slot.name().as_bytes())?;
             store.flush()
         };
         switch().map_err(store.save_error(shard))?;
@@ -207,6 +204,15 @@ mod tests {
         }
         let store = Checkpoints::reopen(dir.path());
         assert_eq!(store.shard(shard).unwrap().load().0.as_deref(), Some(&b"new"[..]));
-        assert!(store.store.db.open_tree(Slot::A.tree_name(shard)).unwrap().is_empty());
+        assert!(
+            store
+                .store
+                .db
+                .open_tree(&Slot::A.tree_name(shard))
+                .unwrap()
+                .range_from(std::ops::Bound::Unbounded)
+                .next()
+                .is_none()
+        );
     }
 }

@@ -4,11 +4,14 @@
 //! batch with thousands of records most of the old data is never freed. So a large change is first written down as a
 //! few large values, and then made in small batches. If that is cut off, the next start makes the whole change again.
 
+use std::ops::Bound;
+
 use skein_proto::ids::ShardId;
 
 use super::{
     POSITION_KEY,
     durable::{Store, VALUE_BYTES_MAX},
+    engine::{Change, Tree},
 };
 
 /// The most records changed in one batch. sled still frees everything after twice as many, but little after thousands.
@@ -21,18 +24,15 @@ const CHUNKS_MAX: usize = 32;
 /// value that is a separate file can be missing although the others are there.
 const CHUNK_COUNT_KEY: &[u8] = b"count";
 
-/// The key of a changed record, and its new value; `None` deletes it.
-pub(super) type Change = (Vec<u8>, Option<Vec<u8>>);
-
 /// Opens the tree in which a shard's large changes are written down before they are made.
-pub(super) fn notes_tree(db: &sled::Db, shard: ShardId) -> sled::Result<sled::Tree> {
-    db.open_tree(format!("shard-{shard}-changes"))
+pub(super) fn notes_tree(store: &Store, shard: ShardId) -> sled::Result<Tree> {
+    store.db.open_tree(&format!("shard-{shard}-changes"))
 }
 
 /// Makes a change, all or nothing, and waits until it is on disk.
 pub(super) fn change(
     store: &Store,
-    tree: &sled::Tree,
+    tree: &Tree,
     shard: ShardId,
     mut changes: Vec<Change>,
     position: &[u8],
@@ -42,21 +42,21 @@ pub(super) fn change(
     let is_large = |(_, value): &Change| value.as_ref().is_some_and(|value| value.len() > VALUE_BYTES_MAX);
     // After a power cut, a large value can be missing although the others are there.
     if changes.len() <= BATCH_RECORDS_MAX && !changes.iter().any(is_large) {
-        tree.apply_batch(batch_of(&changes))?;
+        tree.apply(&changes)?;
         return store.flush();
     }
-    let notes = notes_tree(&store.db, shard)?;
+    let notes = notes_tree(store, shard)?;
     note(&notes, &changes)?;
     store.flush()?;
     make(store, tree, &notes, &changes)
 }
 
 /// Makes a change again that was written down but may have been made only in part.
-pub(super) fn finish(store: &Store, tree: &sled::Tree, shard: ShardId) -> sled::Result<()> {
-    let notes = notes_tree(&store.db, shard)?;
+pub(super) fn finish(store: &Store, tree: &Tree, shard: ShardId) -> sled::Result<()> {
+    let notes = notes_tree(store, shard)?;
     let (mut count, mut expected_count) = (0, None);
     let mut changes = Vec::new();
-    for note in &notes {
+    for note in notes.range_from(Bound::Unbounded) {
         let (key, value) = note?;
         if key == CHUNK_COUNT_KEY {
             expected_count = value.first_chunk().map(|count| u64::from_be_bytes(*count));
@@ -71,9 +71,9 @@ pub(super) fn finish(store: &Store, tree: &sled::Tree, shard: ShardId) -> sled::
     if changes.is_empty() { Ok(()) } else { make(store, tree, &notes, &changes) }
 }
 
-fn make(store: &Store, tree: &sled::Tree, notes: &sled::Tree, changes: &[Change]) -> sled::Result<()> {
+fn make(store: &Store, tree: &Tree, notes: &Tree, changes: &[Change]) -> sled::Result<()> {
     for changes in changes.chunks(BATCH_RECORDS_MAX) {
-        tree.apply_batch(batch_of(changes))?;
+        tree.apply(changes)?;
     }
     store.flush()?;
     // This reaches the disk with the next flush, and so before any later change.
@@ -81,25 +81,13 @@ fn make(store: &Store, tree: &sled::Tree, notes: &sled::Tree, changes: &[Change]
 }
 
 /// Writes a large change down, in one batch, so that it is there completely or not at all.
-fn note(notes: &sled::Tree, changes: &[Change]) -> sled::Result<()> {
-    let mut batch = sled::Batch::default();
+fn note(notes: &Tree, changes: &[Change]) -> sled::Result<()> {
     let chunks = changes.chunks(changes.len().div_ceil(CHUNKS_MAX));
-    batch.insert(CHUNK_COUNT_KEY, &(chunks.len() as u64).to_be_bytes());
-    for (number, changes) in (0_u32..).zip(chunks) {
-        batch.insert(&number.to_be_bytes(), encode(changes));
-    }
-    notes.apply_batch(batch)
-}
-
-pub(super) fn batch_of(changes: &[Change]) -> sled::Batch {
-    let mut batch = sled::Batch::default();
-    for (key, value) in changes {
-        match value {
-            Some(value) => batch.insert(&key[..], &value[..]),
-            None => batch.remove(&key[..]),
-        }
-    }
-    batch
+    let mut batch = vec![(CHUNK_COUNT_KEY.to_vec(), Some((chunks.len() as u64).to_be_bytes().to_vec()))];
+    batch.extend(
+        (0_u32..).zip(chunks).map(|(number, chunk)| (number.to_be_bytes().to_vec(), Some(encode(chunk)))),
+    );
+    notes.apply(&batch)
 }
 
 /// Encodes each change as the lengths of key and value, the key, and the value. The length of the value is stored plus
@@ -172,8 +160,8 @@ mod tests {
             changes.push((450_u32.to_be_bytes().to_vec(), None));
             changes.push((POSITION_KEY.to_vec(), Some(b"new".to_vec())));
             // The change was written down and begun.
-            note(&notes_tree(&store.store.db, SHARD).unwrap(), &changes).unwrap();
-            checkpoint.tree().apply_batch(batch_of(&changes[..BATCH_RECORDS_MAX])).unwrap();
+            note(&notes_tree(&store.store, SHARD).unwrap(), &changes).unwrap();
+            checkpoint.tree().apply(&changes[..BATCH_RECORDS_MAX]).unwrap();
             store.store.flush().unwrap();
         }
         for _ in 0..2 {
@@ -190,9 +178,9 @@ mod tests {
         {
             let store = Checkpoints::open(dir.path()).unwrap();
             store.shard(SHARD).unwrap().save(b"old", puts(5, b"old")).unwrap();
-            let notes = notes_tree(&store.store.db, SHARD).unwrap();
+            let notes = notes_tree(&store.store, SHARD).unwrap();
             note(&notes, &puts(100, &[1; 10_000])).unwrap();
-            notes.remove(1_u32.to_be_bytes()).unwrap();
+            notes.apply(&[(1_u32.to_be_bytes().to_vec(), None)]).unwrap();
             store.store.flush().unwrap();
         }
         for _ in 0..2 {
