@@ -1,6 +1,6 @@
 //! Connects a client to its cluster.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use skein_proto::{limits, names::DEFAULT_NAMESPACE};
@@ -9,6 +9,7 @@ use tonic::metadata::AsciiMetadataValue;
 use crate::{
     client::Client,
     config::{Security, Servers, Timeouts},
+    connector::Connector,
     credentials::{Credentials, RenewableToken},
     error::ConnectError,
     tls::Tls,
@@ -46,6 +47,7 @@ pub struct ClientBuilder {
     tls: Option<Tls>,
     credentials: Option<Credentials>,
     namespace: Option<String>,
+    connector: Option<Arc<dyn Connector>>,
 }
 
 impl Client {
@@ -73,7 +75,15 @@ impl ClientBuilder {
     fn new() -> Self {
         let timeouts = Timeouts { connect: CONNECT_TIMEOUT, request: REQUEST_TIMEOUT };
         let (servers, default_servers) = Default::default();
-        Self { servers, default_servers, timeouts, tls: None, credentials: None, namespace: None }
+        Self {
+            servers,
+            default_servers,
+            timeouts,
+            tls: None,
+            credentials: None,
+            namespace: None,
+            connector: None,
+        }
     }
 
     /// Adds nodes to ask for the topology, as `host:port`. One that answers is enough. They decide which cluster the
@@ -154,7 +164,7 @@ impl ClientBuilder {
     /// # Panics
     /// Outside a Tokio runtime.
     pub async fn connect(self) -> Result<Client, ConnectError> {
-        let Self { servers, default_servers, timeouts, tls, credentials, namespace } = self;
+        let Self { servers, default_servers, timeouts, tls, credentials, namespace, connector } = self;
         let written = if servers.given.is_empty() { &default_servers } else { &servers.given };
         if written.is_empty() {
             return Err(ConnectError::NoServers);
@@ -165,7 +175,20 @@ impl ClientBuilder {
         let namespace = namespace.filter(|name| name != DEFAULT_NAMESPACE);
         let namespace =
             namespace.map(|name| encoded_namespace(&name).map(|encoded| (name, encoded))).transpose()?;
-        Client::start(Servers { given, ..servers }, timeouts, Security { tls, credentials, namespace }).await
+        Client::start(
+            Servers { given, ..servers },
+            timeouts,
+            Security { tls, credentials, namespace, connector },
+        )
+        .await
+    }
+
+    /// Connects by other means than TCP.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn connector(mut self, connector: Arc<dyn Connector>) -> Self {
+        self.connector = Some(connector);
+        self
     }
 
     pub(crate) fn default_servers(mut self, servers: Vec<String>) -> Self {

@@ -1,11 +1,11 @@
 //! How a client reaches its cluster: addresses, timeouts, TLS and credentials.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use skein_proto::{broker::Reason, features::FeatureLevel};
 use tonic::{Code, metadata::AsciiMetadataValue};
 
-use crate::{cause::Cause, credentials::Credentials, tls::Tls};
+use crate::{cause::Cause, connector::Connector, credentials::Credentials, tls::Tls};
 
 /// The request timeout is divided by this: a node has that long to answer a call before another one is tried.
 const ATTEMPTS_PER_REQUEST_TIMEOUT: u32 = 3;
@@ -30,6 +30,8 @@ pub(crate) struct Security {
     pub(crate) credentials: Option<Credentials>,
     /// The name, and its percent-encoded form; `None` for the default namespace.
     pub(crate) namespace: Option<(String, AsciiMetadataValue)>,
+    /// `None` for TCP.
+    pub(crate) connector: Option<Arc<dyn Connector>>,
 }
 
 impl Security {

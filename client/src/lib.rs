@@ -43,6 +43,8 @@ mod changes;
 mod client;
 mod client_connections;
 mod config;
+#[doc(hidden)]
+pub mod connector;
 mod consumer;
 mod credentials;
 mod declarations;

@@ -10,6 +10,7 @@ use skein_proto::broker::{
     BrowseRequest, BrowsedBatch, ListQueuesRequest, Queue, broker_client::BrokerClient,
     queues_client::QueuesClient,
 };
+use tonic::transport::Channel;
 
 use crate::{
     cluster::Cluster,
@@ -34,7 +35,7 @@ pub async fn compare(cluster: &mut Cluster, recorder: &Recorder, suspect: Option
     wait_applied(cluster).await?;
     let queues: Vec<_> = recorder.with(|history| history.kept.iter().cloned().collect());
     for node_id in cluster.running() {
-        let counts = counts(cluster, node_id).await?;
+        let counts = counts(&cluster.admin_channel(node_id)?, node_id).await?;
         recorder.with(|history| history.counts.extend(counts));
     }
 
@@ -111,9 +112,12 @@ async fn wait_applied(cluster: &Cluster) -> Result<()> {
 }
 
 /// Returns what a node counts in each queue. A node without a replica asks another one, and may not know yet which.
-async fn counts(cluster: &Cluster, node_id: u64) -> Result<Vec<Counts>> {
+///
+/// # Errors
+/// When it does not know them in time.
+pub async fn counts(channel: &Channel, node_id: u64) -> Result<Vec<Counts>> {
     wait::until(&format!("node {node_id} to know all counts"), CATCH_UP_LIMIT, async || {
-        let mut queues = QueuesClient::new(cluster.admin_channel(node_id)?);
+        let mut queues = QueuesClient::new(channel.clone());
         let answer = queues.list_queues(ListQueuesRequest::default()).await;
         let answer = answer.with_context(|| format!("ListQueues on node {node_id}"))?.into_inner();
         ensure!(!answer.more, "more queues than fit a page");
@@ -158,10 +162,19 @@ fn figures(queue: &Queue) -> Option<BTreeMap<String, u64>> {
 /// Browses a queue through its leader, records what it shows, and returns which node that was.
 pub(crate) async fn view(cluster: &Cluster, recorder: &Recorder, queue: &str) -> Result<u64> {
     let node_id = cluster.leader_of(queue).await?;
+    record_view(cluster.admin_channel(node_id)?, node_id, recorder, queue).await?;
+    Ok(node_id)
+}
+
+/// Browses a queue through the node that leads it, and records what it shows.
+///
+/// # Errors
+/// When the queue cannot be read.
+pub async fn record_view(channel: Channel, node_id: u64, recorder: &Recorder, queue: &str) -> Result<()> {
     let invoked = recorder.now();
     let request = BrowseRequest { queue: queue.to_owned(), ..BrowseRequest::default() };
-    let mut client = BrokerClient::new(cluster.admin_channel(node_id)?)
-        .max_decoding_message_size(skein_proto::limits::GRPC_MESSAGE_BYTES_MAX);
+    let mut client =
+        BrokerClient::new(channel).max_decoding_message_size(skein_proto::limits::GRPC_MESSAGE_BYTES_MAX);
     let browse = async {
         let mut contents = Vec::new();
         let mut batches = client.browse(request).await?.into_inner();
@@ -176,5 +189,5 @@ pub(crate) async fn view(cluster: &Cluster, recorder: &Recorder, queue: &str) ->
     };
     let contents = browse.await.with_context(|| format!("browsing {queue} on node {node_id}"))?;
     recorder.with(|history| history.views.push(View { node_id, queue: queue.to_owned(), invoked, contents }));
-    Ok(node_id)
+    Ok(())
 }

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use skein_proto::{
     CLUSTER_ID_METADATA, NAMESPACE_METADATA,
@@ -40,6 +40,7 @@ use super::{
 use crate::{
     cause::{Cause, NotSent},
     config::{Security, Timeouts},
+    connector::Stream,
     error::ConnectError,
     tls::Tls,
     topology::Topology,
@@ -61,6 +62,8 @@ const PROBE_PATH: &str = "/grpc.health.v1.Health/Check";
 
 /// An empty message in gRPC's framing.
 const PROBE_BODY: &str = "\0\0\0\0\0";
+
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// The gRPC channel for calls.
 pub(crate) type Channel = InterceptedService<transport::Channel, CallMetadata>;
@@ -129,9 +132,10 @@ impl Connection {
     ) -> Result<(Self, Topology), Cause> {
         let endpoint = endpoint(address, security.tls.is_some())
             .ok_or_else(|| Cause::unavailable(format!("{address:?} is not an address")))?;
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(timeouts.connect));
+        let tcp = match &security.connector {
+            Some(connector) => connector.connect(address.to_owned(), timeouts.connect).err_into().boxed(),
+            None => connect_tcp(endpoint.uri().clone(), timeouts.connect).boxed(),
+        };
         let socket = SocketState::new(address);
         let channel = endpoint.connect_with_connector_lazy(DialOnce {
             tcp: Some(tcp),
@@ -242,9 +246,17 @@ fn user_agent() -> String {
     format!("{program} skein-rust/{}", env!("CARGO_PKG_VERSION")).trim_start().to_owned()
 }
 
+async fn connect_tcp(uri: Uri, timeout: Duration) -> Result<Box<dyn Stream>, BoxError> {
+    let mut tcp = HttpConnector::new();
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(timeout));
+    poll_fn(|cx| tcp.poll_ready(cx)).await?;
+    Ok(Box::new(tcp.call(uri).await?.into_inner()))
+}
+
 /// A connector that keeps a channel from reconnecting by itself.
 struct DialOnce {
-    tcp: Option<HttpConnector>,
+    tcp: Option<BoxFuture<'static, Result<Box<dyn Stream>, BoxError>>>,
     tls: Option<Tls>,
     /// Why calls fail once `tcp` is used up.
     afterwards: Cause,
@@ -253,22 +265,22 @@ struct DialOnce {
 
 impl Service<Uri> for DialOnce {
     type Response = TokioIo<Coalescing<Socket>>;
-    type Error = Box<dyn Error + Send + Sync>;
+    type Error = BoxError;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.tcp.as_mut().map_or(Poll::Ready(Ok(())), |tcp| tcp.poll_ready(cx).map_err(Into::into))
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let Some(mut tcp) = self.tcp.take() else {
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let Some(tcp) = self.tcp.take() else {
             // After a GOAWAY the socket stays for the streams that it has, and takes no new ones.
             self.socket.close();
             return std::future::ready(Err(NotSent(self.afterwards.clone()).into())).boxed();
         };
-        let (dialled, tls, state) = (tcp.call(uri), self.tls.take(), Arc::clone(&self.socket));
+        let (tls, state) = (self.tls.take(), Arc::clone(&self.socket));
         async move {
-            let tcp = dialled.await?.into_inner();
+            let tcp = tcp.await?;
             // The channel's task outlives a call that has timed out, so a silent server must not hold it.
             let socket = time::timeout(HANDSHAKE_TIMEOUT, Socket::new(tcp, tls, state)).await?;
             Ok(TokioIo::new(Coalescing::new(socket.map_err(NotSent)?, wake_after_turn)))

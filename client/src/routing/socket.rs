@@ -10,14 +10,12 @@ use std::{
     task::{Context, Poll},
 };
 
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::traffic::{Metered, Traffic};
 use crate::{
     cause::Cause,
+    connector::Stream,
     tls::{self, Tls},
 };
 
@@ -36,10 +34,6 @@ pub(super) struct SocketState {
     /// TLS 1.3 refuses a client certificate after the handshake, and HTTP/2 does not pass that error on.
     tls_failure: OnceLock<Cause>,
 }
-
-trait Stream: AsyncRead + AsyncWrite + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Send> Stream for S {}
 
 impl SocketState {
     pub(super) fn new(address: &str) -> Arc<Self> {
@@ -63,7 +57,7 @@ impl SocketState {
 impl Socket {
     /// Performs the TLS handshake, if there is to be one.
     pub(super) async fn new(
-        tcp: TcpStream,
+        tcp: Box<dyn Stream>,
         tls: Option<Tls>,
         state: Arc<SocketState>,
     ) -> Result<Self, Cause> {

@@ -12,12 +12,12 @@ use std::{
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
     sync::Notify,
     time::Instant,
 };
 
 use super::lock;
+use crate::connector::Stream;
 
 /// The traffic of one socket.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) struct Traffic {
 
 /// A socket that records its traffic. It lies below TLS, where a part of a record counts too.
 pub(super) struct Metered {
-    pub(super) tcp: TcpStream,
+    pub(super) tcp: Box<dyn Stream>,
     pub(super) traffic: Arc<Traffic>,
 }
 
