@@ -29,6 +29,7 @@ usage: cargo xtask <command>
            --record to write what they took into xtask/schedule.txt
   compile  builds the tests without running them
   ci       everything that must pass before a merge, in order, with timings
+  sim      simulates clusters under faults: --seed N [--seeds K]; see sim --help
   soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed or that of --seed N
   lints    clippy; ruff and mypy for Python; eslint and tsc for the console; helm and shellcheck; package
   amqp     outside clients' tests, the comparison with RabbitMQ, and the AMQP benchmark; see amqp --help
@@ -69,6 +70,7 @@ fn run() -> Result<ExitCode> {
         ["check", ref filters @ ..] => ci::check(root, filters),
         ["test", ref arguments @ ..] => suite::run(root, arguments),
         ["compile"] => Err(suite::compile(root)).context("cannot run cargo"),
+        ["sim", ref arguments @ ..] => suite::simulate(root, arguments),
         ["ci"] => ci::ci(root),
         ["lints"] => ci::lints(root),
         [protocol @ ("amqp" | "kafka"), ref arguments @ ..] => outside::run(root, protocol, arguments),

@@ -4,7 +4,7 @@ use std::{
     env, fs,
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::{Command, ExitCode, Stdio},
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -51,6 +51,15 @@ pub(crate) fn cargo() -> Command {
 /// Becomes the cargo that compiles the tests. Returns only if that fails to start.
 pub(crate) fn compile(root: &Path) -> std::io::Error {
     cargo().args(["test", "--no-run"]).args(SELECTION).current_dir(root).exec()
+}
+
+/// Builds the simulator as the tests do, and becomes it.
+pub(crate) fn simulate(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
+    // With examples, dependencies get the features that they have for tests.
+    let built =
+        cargo().args(["build", "--bin", "sim", "--examples"]).args(SELECTION).current_dir(root).status()?;
+    ensure!(built.success(), "the simulator does not build");
+    Err(Command::new(profile_dir()?.join("sim")).args(arguments).exec()).context("cannot run the simulator")
 }
 
 /// Returns where the node lies in which bugs can be planted.

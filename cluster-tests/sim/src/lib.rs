@@ -1,0 +1,22 @@
+//! Runs real nodes and clients on one thread, in simulated time. A seed decides everything that happens.
+//!
+//! Each seed runs in a process of its own, because libraries keep state in statics. See `docs/testing.md`.
+#![cfg(target_os = "linux")]
+
+mod clients;
+mod cluster;
+mod disk;
+mod lifetime;
+mod network;
+mod process;
+mod runner;
+mod system;
+mod trace;
+mod world;
+
+pub use runner::main;
+
+/// The seams need `Sync`, although there is only one thread.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.try_lock().expect("no simulated thread is suspended while it holds a lock")
+}

@@ -1,0 +1,189 @@
+//! The command line: runs each seed in a child process, sums them up, and shrinks the first failure.
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program's output")]
+
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    num::NonZeroUsize,
+    panic, process, thread,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Parser;
+use futures::{StreamExt as _, stream};
+
+use crate::{
+    lifetime, system,
+    trace::{self, RARE_PATHS, Report},
+    world,
+};
+
+/// In real time. It ends a task that spins, or a deadlock, in which simulated time stands still.
+const SEED_LIMIT: Duration = Duration::from_secs(300);
+
+/// From this many seeds on, a run must reach every rare path.
+const LARGE_RUN: u64 = 100;
+
+const STACK_BYTES: usize = 64 << 20;
+
+/// Simulates the lifetimes of clusters under faults. The same build and seed give the same run.
+#[derive(Clone, Parser)]
+#[command(bin_name = "cargo xtask sim")]
+struct Options {
+    /// The first seed.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// How many seeds to run.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    seeds: u64,
+    /// How many to run at a time [default: one for each core]
+    #[arg(long)]
+    jobs: Option<NonZeroUsize>,
+    /// Inject only the faults with these numbers.
+    #[arg(long, num_args = 0.., value_name = "N")]
+    faults: Option<Vec<usize>>,
+    /// Print the timeline, with more log lines if a filter such as openraft=debug follows.
+    #[arg(long, num_args = 0..=1, default_missing_value = "", value_name = "FILTER")]
+    timeline: Option<String>,
+    /// List all seeds that fail, instead of shrinking the first.
+    #[arg(long)]
+    keep_going: bool,
+    #[arg(long, hide = true)]
+    child: bool,
+}
+
+/// Runs the program.
+///
+/// # Errors
+/// When a seed fails.
+pub fn main() -> Result<()> {
+    let options = Options::parse();
+    if options.child {
+        thread::Builder::new().stack_size(STACK_BYTES).spawn(move || simulate(&options))?;
+        thread::sleep(SEED_LIMIT);
+        bail!("the simulation stands still");
+    }
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run_all(&options))
+}
+
+fn simulate(options: &Options) {
+    system::take_over(options.seed);
+    trace::capture_logs(options.timeline.as_deref().unwrap_or_default());
+    panic::set_hook(Box::new(|panic| {
+        trace::fail(panic.to_string());
+        report_and_exit();
+    }));
+    let (world, all) = world::draw(options.seed);
+    trace::note(format!("{world:?}"));
+    let faults: Vec<_> =
+        options.fault_numbers().into_iter().filter_map(|number| all.get(number).cloned()).collect();
+    if let Err(error) = lifetime::run(&world, &faults) {
+        trace::fail(format!("{error:#}"));
+    }
+    // This one, and the one that waits for the time limit.
+    if fs::read_dir("/proc/self/task").is_ok_and(|threads| threads.count() > 2) {
+        trace::fail("a thread was started outside the simulation".to_owned());
+    }
+    report_and_exit();
+}
+
+fn report_and_exit() {
+    println!("{}", serde_json::json!(trace::finish()));
+    process::exit(0);
+}
+
+async fn run_all(options: &Options) -> Result<()> {
+    let seeds =
+        options.seed..options.seed.checked_add(options.seeds).context("the last seed is too large")?;
+    let jobs = options.jobs.map_or_else(thread::available_parallelism, Ok)?.get();
+    let run = async |seed| (seed, Options { seed, ..options.clone() }.run().await);
+    let mut reports = stream::iter(seeds).map(run).buffer_unordered(jobs);
+    let (mut hashes, mut counts, mut failed) = (BTreeMap::new(), BTreeMap::<_, usize>::new(), Vec::new());
+    while let Some((seed, report)) = reports.next().await {
+        let report = report?;
+        hashes.insert(seed, report.hash);
+        eprintln!(
+            "[{}/{}] seed {seed}: {}",
+            hashes.len(),
+            options.seeds,
+            report.failure.as_deref().unwrap_or("ok")
+        );
+        if options.timeline.is_some() {
+            println!("{}", report.timeline.join("\n"));
+        } else if report.failure.is_some() && !options.keep_going {
+            drop(reports);
+            return shrink(Options { seed, ..options.clone() }, report).await;
+        }
+        failed.extend(report.failure.map(|_| seed));
+        report.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+    }
+    let mut hasher = DefaultHasher::new();
+    hashes.values().for_each(|hash| hash.hash(&mut hasher));
+    let listed: Vec<_> = counts.iter().map(|(name, count)| format!("{count} {name}")).collect();
+    println!(
+        "{} seeds, {} failed; {}; hash {:016x}",
+        options.seeds,
+        failed.len(),
+        listed.join(", "),
+        hasher.finish()
+    );
+    ensure!(failed.is_empty(), "these seeds failed: {failed:?}");
+    for (path, _) in RARE_PATHS {
+        ensure!(options.seeds < LARGE_RUN || counts.contains_key(path), "no seed had any {path}");
+    }
+    Ok(())
+}
+
+/// Leaves out each fault without which the seed still fails in the same way, and returns that failure.
+async fn shrink(mut options: Options, mut report: Report) -> Result<()> {
+    for number in options.fault_numbers().into_iter().rev() {
+        eprintln!("trying without fault {number}");
+        let faults = options.fault_numbers().into_iter().filter(|other| *other != number).collect();
+        let fewer = Options { faults: Some(faults), ..options.clone() };
+        let outcome = fewer.run().await?;
+        if kind_of_failure(&outcome) == kind_of_failure(&report) {
+            (options, report) = (fewer, outcome);
+        }
+    }
+    println!("{}\n\nThe faults that remain:", report.timeline.join("\n"));
+    for (number, fault) in world::draw(options.seed).1.iter().enumerate() {
+        if options.fault_numbers().contains(&number) {
+            println!("{number:4}  {fault}");
+        }
+    }
+    let (failure, arguments) = (report.failure.unwrap_or_default(), options.arguments().join(" "));
+    bail!("{failure}\n\nto repeat it: cargo xtask sim {arguments} --timeline")
+}
+
+/// Returns the first words of a failure, without numbers. They name the check.
+fn kind_of_failure(report: &Report) -> Vec<&str> {
+    let words = report.failure.iter().flat_map(|text| text.split(|c: char| !c.is_alphabetic()));
+    words.filter(|word| !word.is_empty()).take(3).collect()
+}
+
+impl Options {
+    fn fault_numbers(&self) -> Vec<usize> {
+        self.faults.clone().unwrap_or_else(|| (0..world::draw(self.seed).1.len()).collect())
+    }
+
+    fn arguments(&self) -> Vec<String> {
+        let faults = self.fault_numbers().into_iter().map(|number| number.to_string());
+        [format!("--seed={}", self.seed), "--faults".to_owned()].into_iter().chain(faults).collect()
+    }
+
+    async fn run(&self) -> Result<Report> {
+        let mut child = tokio::process::Command::new(env::current_exe()?);
+        child
+            .arg("--child")
+            .args(self.arguments())
+            .args(self.timeline.iter().map(|filter| format!("--timeline={filter}")));
+        // Backtraces would get into errors, and so into the hash.
+        let output = child.env("RUST_BACKTRACE", "0").kill_on_drop(true).output().await?;
+        Ok(serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Report {
+            failure: Some(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr))),
+            ..Report::default()
+        }))
+    }
+}

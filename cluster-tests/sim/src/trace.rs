@@ -1,0 +1,121 @@
+//! Records a lifetime: the hash of all that happened, a timeline of faults and log lines, and the rare paths reached.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    fmt::{self, Write as _},
+    hash::{DefaultHasher, Hash, Hasher as _},
+};
+
+use serde::{Deserialize, Serialize};
+use tracing::{Event, Subscriber, field::Field};
+use tracing_subscriber::{EnvFilter, Layer, layer::Context, prelude::*};
+
+use crate::{
+    network::{CLIENTS, Host},
+    system,
+};
+
+/// The paths that a large run must reach, each with a part of its log message.
+pub(crate) const RARE_PATHS: [(&str, &str); 7] = [
+    ("elections", ELECTED),
+    ("step-downs", "steps down as leader"),
+    ("fast failovers", "failing over a dead node's shards"),
+    ("relays", "another node relays the calls"),
+    ("sick nodes", "the node is sick"),
+    ("snapshots", "the snapshot has been installed here"),
+    ("rewritten segments", "a segment was rewritten"),
+];
+
+const ELECTED: &str = ": serving as leader ";
+
+/// Nodes repair these by themselves, but no simulated fault should cause them.
+const VIOLATIONS: [&str; 2] = ["different states", "differs from its quorum"];
+
+thread_local! {
+    static TRACE: RefCell<Trace> = RefCell::default();
+}
+
+/// The outcome of one seed.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) hash: u64,
+    pub(crate) counts: BTreeMap<String, usize>,
+    pub(crate) timeline: Vec<String>,
+    pub(crate) failure: Option<String>,
+}
+
+#[derive(Default)]
+struct Trace {
+    report: Report,
+    hasher: DefaultHasher,
+    host: Host,
+    /// By the shard and the term.
+    leaders: BTreeMap<String, Host>,
+}
+
+struct LogLines;
+
+/// Adds the log lines that pass this filter to the timeline. The checks read those of level `info`.
+pub(crate) fn capture_logs(filter: &str) {
+    tracing_subscriber::registry().with(EnvFilter::new(format!("skein=info,{filter}"))).with(LogLines).init();
+}
+
+/// Attributes what follows to a host.
+pub(crate) fn enter(host: Host) {
+    TRACE.with_borrow_mut(|trace| trace.host = host);
+}
+
+pub(crate) fn hash(event: impl Hash) {
+    TRACE.with_borrow_mut(|trace| (system::now(), trace.host, event).hash(&mut trace.hasher));
+}
+
+pub(crate) fn note(line: impl fmt::Display) {
+    let line = format!("{:8.3} {line}", system::now().as_secs_f64());
+    TRACE.with_borrow_mut(|trace| trace.report.timeline.push(line));
+}
+
+pub(crate) fn count(name: &str, more: usize) {
+    TRACE.with_borrow_mut(|trace| *trace.report.counts.entry(name.to_owned()).or_default() += more);
+}
+
+/// Fails the seed. The first reason counts.
+pub(crate) fn fail(why: String) {
+    TRACE.with_borrow_mut(|trace| _ = trace.report.failure.get_or_insert(why));
+}
+
+pub(crate) fn has_failed() -> bool {
+    TRACE.with_borrow(|trace| trace.report.failure.is_some())
+}
+
+pub(crate) fn finish() -> Report {
+    let Trace { report, hasher, .. } = TRACE.take();
+    Report { hash: hasher.finish(), ..report }
+}
+
+impl<S: Subscriber> Layer<S> for LogLines {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let host = TRACE.with_borrow(|trace| trace.host);
+        let mut line = if host == CLIENTS { "client:".to_owned() } else { format!("node {host}:") };
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            _ = match field.name() {
+                "message" => write!(line, " {value:?}"),
+                name => write!(line, " {name}={value:?}"),
+            };
+        });
+        note(&line);
+        RARE_PATHS.iter().filter(|(_, text)| line.contains(text)).for_each(|(name, _)| count(name, 1));
+        if line.contains("a bug is planted") {
+            count("planted bugs", 1);
+        }
+        if let Some((_, term)) = line.split_once(ELECTED) {
+            let first = TRACE.with_borrow_mut(|trace| *trace.leaders.entry(term.to_owned()).or_insert(host));
+            if first != host {
+                fail(format!("two leaders in one term: nodes {first} and {host}, {term}"));
+            }
+        }
+        if VIOLATIONS.iter().any(|text| line.contains(text)) {
+            fail(line);
+        }
+    }
+}
