@@ -91,7 +91,8 @@ kubectl create secret generic skein-join --from-literal "token=$token"
 upgrade --set replicas=4
 eventually kubectl wait --for condition=Ready pod/skein-4
 skein cluster wait
-[[ $(upgrade --set replicas=null 2>&1) == *"would stop the nodes"* ]] || fail "an upgrade dropped the added node"
+[[ $(helm upgrade skein "$chart" --reset-values 2>&1) == *"would stop the nodes"* ]] ||
+  fail "an upgrade dropped the added node"
 touch stop
 wait "$publisher"
 
