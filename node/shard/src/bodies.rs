@@ -14,7 +14,7 @@ use skein_node_core::{
     broker::{BlockSlice, Shard},
     offsets::OffsetRange,
 };
-use skein_node_env::tasks;
+use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::RaftGroup;
 use skein_node_storage::log::{Log, Part, ReadError, RetainedEntry};
@@ -140,8 +140,11 @@ impl Bodies {
         if let Some(read) = self.recent(index) {
             return Ok(read);
         }
-        let read =
+        let applied = *self.group.replica().applied_index().current();
+        let mut read =
             self.read(index, slot, move |log, shard| log.read_kept(shard, index, READ_AHEAD_BYTES)).await?;
+        // They are remembered by index, beyond this term, and another leader may replace those that are not committed.
+        read.retain(|entry| entry.index == index || (entry.index <= applied && !self.is_replaced(entry)));
         let read = Arc::new(read);
         // A large message has no neighbours, and would stay in memory long after its delivery.
         if read.first().is_some_and(|entry| entry.parts.bytes() > BATCH_BYTES_MAX + REMEMBERED_EXTRA_BYTES) {
@@ -152,6 +155,11 @@ impl Bodies {
             reads.truncate(READS_MAX);
         });
         Ok(read)
+    }
+
+    /// An entry stays on disk until the one that replaces it is written.
+    fn is_replaced(&self, entry: &RetainedEntry) -> bool {
+        matches!(self.log.term_at(self.group.shard(), entry.index), Ok(Some(term)) if term != entry.term)
     }
 
     fn recent(&self, index: u64) -> Option<ReadAheadEntries> {
@@ -396,8 +404,35 @@ mod tests {
     use skein_node_raft::testing::{
         BATCH_BYTES, IsolatedNode, QUEUE, send, snapshot_without_entries, stored,
     };
+    use skein_node_storage::log::Entry;
+    use tokio::sync::oneshot;
 
     use super::*;
+
+    async fn append(log: &Log, shard: ShardId, indexes: std::ops::Range<u64>, term: u64) {
+        let entries = indexes.map(|index| Entry { index, term, payload: vec![0; 20_000].into() }).collect();
+        let (done, written) = oneshot::channel();
+        log.append(shard, entries, Box::new(|result| drop(done.send(result))));
+        written.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_entry_that_was_read_ahead_and_then_replaced_is_read_again() {
+        let node = IsolatedNode::start(None).await;
+        let (log, shard) = (&node.log, node.group().shard());
+        let bodies = Bodies::new(log.clone(), Arc::clone(node.group()), Conversions::new());
+        let first = log.shard_state(shard).last.map_or(1, |last| last.index + 1);
+        // So many that the first ones leave the cache.
+        append(log, shard, first..first + 250, 8).await;
+        log.release_cached(shard, u64::MAX);
+        assert!(log.read_kept(shard, first, READ_AHEAD_BYTES).unwrap().len() > 1);
+        bodies.read_entries(first).await.unwrap();
+
+        log.truncate_after(shard, Some(first));
+        append(log, shard, first + 1..first + 2, 9).await;
+        let read = bodies.read_entries(first + 1).await.unwrap();
+        assert_eq!(read[place_of(&read, first + 1).unwrap()].term, 9);
+    }
 
     #[tokio::test]
     async fn a_kept_message_that_the_log_has_lost_comes_from_another_replica() {
