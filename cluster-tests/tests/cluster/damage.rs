@@ -215,8 +215,9 @@ async fn send_some(scenario: &Scenario) -> Result<Vec<String>> {
         let (queue, batch) = (QUEUE.to_owned(), Some(MessageBatch { messages }));
         let send = SendRequest { queue, batch, ..SendRequest::default() };
         BrokerClient::new(scenario.cluster.channel(1)?).send(send).await?;
+        // Otherwise a follower may get many in its last write, which damage to one of them cuts off as a whole.
+        scenario.cluster.wait_replicated().await?;
     }
-    scenario.cluster.wait_replicated().await?;
     Ok(bodies)
 }
 
