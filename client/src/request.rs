@@ -63,7 +63,7 @@ pub struct Requester {
 pub struct ErrorReply {
     /// A name of the application's choice for programs, such as `unknown-product`.
     pub kind: String,
-    /// What went wrong, for people.
+    /// The error message, for people.
     pub text: String,
 }
 

@@ -19,7 +19,7 @@ EXAMPLES = Path(__file__).parents[2] / "client/examples"
 PATIENCE_S = 120
 ORDERS = [f"order {number:03}" for number in range(500)]
 
-# What builds and lints each example, and what runs it. Java's lints are in pom.xml, and tsc is part of the build.
+# The build and run commands of each example. Java's lints are in pom.xml, and tsc is part of the build.
 LANGUAGES = {
     "go": ('./generate.sh && go build -o bin/example && go vet . && ! gofmt -l *.go | grep ""', "bin/example"),
     "java": (

@@ -27,7 +27,7 @@ const PROGRAMS: [&str; 3] = ["skein", "printf", "seq"];
 /// How messages about failures begin: those of the command line itself, and those of the parser of its arguments.
 const FAILURES: [&str; 2] = ["skein: ", "error: "];
 
-/// What may follow a code fence. A block with a misspelt language would go untested.
+/// The allowed languages of code blocks. A block with a misspelt language would go untested.
 const FENCES: [&str; 11] =
     ["", "console", "go", "java", "json", "python", "rust,no_run", "sh", "text", "toml", "typescript"];
 

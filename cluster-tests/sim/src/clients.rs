@@ -1,4 +1,4 @@
-//! What the clients do in a lifetime: the workloads of the cluster tests, and then a comparison of the replicas.
+//! Runs the workloads of the cluster tests, and then compares the replicas.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -76,7 +76,7 @@ async fn ask_for_checkpoints(channel: Channel, world: World) {
     }
 }
 
-/// Records what each node counts, and what each replica shows as the leader. Checks the digests of their checkpoints.
+/// Compares the replicas' digests. Records each node's queue counts, and each replica's messages while it leads.
 async fn compare(client: &Client, channels: &Channels, recorder: &Recorder) -> Result<()> {
     let shards =
         wait::until("every replica to catch up", STEP_LIMIT, async || caught_up(channels).await).await?;

@@ -13,7 +13,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 /// The time of one step: the resolution of tokio's timers.
 pub(crate) const TICK: Duration = Duration::from_millis(1);
 
-/// What the clocks show at the start.
+/// The Unix time at which a simulation starts.
 pub(crate) const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 
 thread_local! {

@@ -72,7 +72,7 @@ impl Stream for SnapshotPieces {
 /// The answers to a snapshot's pieces.
 pub type SnapshotAnswers = BoxStream<'static, Result<SnapshotAnswer, TransportError>>;
 
-/// What the failure detector knows of a peer. It affects only timing and the choice of leaders.
+/// The failure detector's view of a peer. It affects only timing and the choice of leaders.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PeerCondition {
     /// How much longer than usual to wait for the peer, because of recent pauses on either side.

@@ -32,7 +32,7 @@ const SLOW_ROUND_TRIP_INTERVALS: u32 = 4;
 /// How long a replica may be far behind before that is a symptom.
 const LAGGING_AFTER: Duration = Duration::from_secs(5);
 
-/// What a node reads from its environment at each tick.
+/// The node's measurements at one tick.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Sample {
     pub now: Duration,

@@ -1,4 +1,4 @@
-//! What the model remembers: decaying statistics, and probation after failures.
+//! The model's history: decaying statistics, and probation after failures.
 
 use std::time::Duration;
 

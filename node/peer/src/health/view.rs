@@ -23,7 +23,7 @@ pub enum Symptom {
     Isolated,
 }
 
-/// What the cluster does about a node.
+/// The cluster's verdict on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Verdict {
     /// It serves. It may have symptoms, if no quorum of other nodes is better off.
@@ -37,7 +37,7 @@ pub enum Verdict {
     Down,
 }
 
-/// What this node does with its clients' connections.
+/// Whether this node closes its clients' connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Shedding {
     /// It keeps them.
@@ -74,13 +74,13 @@ pub struct LinkHealth {
 /// The health of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeHealth {
-    /// What the cluster does about it.
+    /// The cluster's verdict on it.
     pub verdict: Verdict,
     /// How much longer a recovering node must stay well.
     pub probation_left: Duration,
     /// Whether the fields below are known. They are not without a direct link, or if the node runs an older release.
     pub is_reporting: bool,
-    /// What is wrong with it.
+    /// Its symptoms.
     pub symptoms: BTreeSet<Symptom>,
     /// The age of the oldest unsynced write of its log.
     pub write_age: Duration,
@@ -93,7 +93,7 @@ pub struct NodeHealth {
 pub struct ClusterHealth {
     /// Every member, including this node. Empty while this node starts.
     pub nodes: BTreeMap<NodeId, NodeHealth>,
-    /// What this node does with its clients.
+    /// Whether this node sends its clients away.
     pub shedding: Shedding,
     /// How long each peer may now be silent before this node counts the link as down.
     pub timeouts: BTreeMap<NodeId, Duration>,

@@ -1,4 +1,4 @@
-//! What one connection carries and uses. Its socket and its calls write this, and the list of connections reads it.
+//! The traffic and the queues of one connection, which its socket and calls record for the list of connections.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-// What the nodes have recorded in the last hour: the points of charts, and the cluster's events.
+// The nodes' history of the last hour: the points of charts, and the cluster's events.
 
 import { getHistory, listEvents } from "./api.js";
 import { h } from "./dom.js";

@@ -7,7 +7,7 @@ use skein_proto::{ids::GroupId, node::StuckReason};
 
 use crate::kafka_readers::unread;
 
-/// What the shard's state says of a group.
+/// A group's backlog and progress, from the shard's state.
 pub(super) struct StoredGroup {
     pub id: GroupId,
     pub name: String,

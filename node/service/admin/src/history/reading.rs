@@ -38,7 +38,7 @@ pub(super) struct Reader {
     latest: Option<(u64, NodeReadingResponse)>,
 }
 
-/// What one shard looked like at the last reading.
+/// One shard's counters at the last reading.
 #[derive(Default)]
 struct ShardReader {
     series_max: usize,
