@@ -6,4 +6,5 @@
 pub mod batch;
 pub mod broker;
 pub mod dispatch;
+mod invariants;
 pub mod offsets;

@@ -1,5 +1,7 @@
 //! A queue's messages, as references to the batches in the log that hold them.
 
+mod invariants;
+
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use skein_proto::ids::{Offset, QueueId};

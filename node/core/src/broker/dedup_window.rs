@@ -143,6 +143,11 @@ impl DedupWindow {
         Ok(())
     }
 
+    /// Whether the set has as many ids as the list, which therefore has none twice.
+    pub(super) fn is_consistent(&self) -> bool {
+        self.known.len() == self.order.len() || is_planted(Bug::IdForgotten)
+    }
+
     fn end(&self) -> u64 {
         self.first + self.order.len() as u64
     }

@@ -3,6 +3,7 @@
 
 mod adoption;
 mod dead_letters;
+mod invariants;
 mod parked;
 
 use std::{collections::BTreeSet, sync::Arc};

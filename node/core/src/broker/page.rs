@@ -211,6 +211,11 @@ impl Page {
         self.retained = RowSet::first(row_count);
     }
 
+    /// Whether looking at its blocks may read them from disk.
+    pub(super) const fn is_spilled(&self) -> bool {
+        matches!(self.rows, Rows::Spilled(_))
+    }
+
     /// Whether a checkpoint has something under this page's number.
     pub(super) fn is_saved(&self) -> bool {
         self.saved != CheckpointState::Nothing
@@ -352,7 +357,7 @@ impl Rows {
 }
 
 impl BlockPosition {
-    const fn of(block: &Block) -> Self {
+    pub(super) const fn of(block: &Block) -> Self {
         let Block { index, first, published_at_ms, .. } = *block;
         Self { index, first, end: block.end(), published_at_ms }
     }

@@ -184,6 +184,17 @@ impl Producers {
         self.by_id.keys().chain(&self.changed).copied()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// Whether the derived fields agree with the producers.
+    pub(super) fn is_consistent(&self) -> bool {
+        self.by_use.len() == self.by_id.len()
+            && self.by_id.iter().all(|(&id, producer)| self.by_use.contains(&(producer.used_at_ms, id)))
+            && self.by_id.values().map(Producer::routed_ranges).sum::<usize>() == self.routed_ranges
+    }
+
     fn get_or_insert(&mut self, id: ProducerId, now_ms: u64) -> &mut Producer {
         if !self.by_id.contains_key(&id) {
             self.make_room();

@@ -5,6 +5,7 @@ mod append;
 mod checkpoint;
 mod deletion;
 mod expansion_barrier;
+mod invariants;
 mod kafka;
 mod parked;
 mod partition_progress;

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use skein_proto::ids::{Offset, QueueId, ShardId};
 
 use super::{BackupItem, Record, RecordKey};
+pub(super) use crate::invariants::require;
 
 /// The most that an offset or a counter of a backup may be. Nothing that is added to it later can overflow.
 pub(super) const COUNT_MAX: u64 = 1 << 62;
@@ -163,9 +164,4 @@ pub struct StagedQueue {
 /// Returns the shard that gets the queues of a backup's shard. Queues that shared a shard still do.
 pub fn restored_shard(source: ShardId, shard_count: u32) -> ShardId {
     ShardId::new(1 + source.get().saturating_sub(1) % shard_count.max(1))
-}
-
-/// Returns `what` as an error unless the condition holds.
-pub(super) const fn require(holds: bool, what: &'static str) -> Result<(), &'static str> {
-    if holds { Ok(()) } else { Err(what) }
 }

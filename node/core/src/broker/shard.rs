@@ -2,6 +2,7 @@
 
 mod change;
 mod checkpoint;
+mod invariants;
 mod parking;
 mod queue_expiry;
 mod staging;
@@ -29,7 +30,7 @@ use super::{
     settings::CommonSettings,
     traffic::ShardTraffic,
 };
-use crate::offsets::OffsetRange;
+use crate::{invariants::Pacer, offsets::OffsetRange};
 
 /// The queues, groups and producers that result from the entries of one log.
 #[derive(Debug, Default)]
@@ -62,6 +63,7 @@ pub struct Shard {
     /// Records of queues that were closed since the last checkpoint.
     gone: BTreeSet<RecordKey>,
     head_changed: bool,
+    checks: Pacer,
 }
 
 /// The events since the dispatcher last asked. It asks after every entry, whose commands bound the size.
@@ -85,7 +87,9 @@ impl Shard {
         self.time = self.time.at(entry.leader_time_ms);
         self.replicated_index = self.replicated_index.max(entry.replicated_index);
         self.head_changed = true;
-        commands.iter().map(|command| self.apply_command(entry.index, command)).collect()
+        let outcomes = commands.iter().map(|command| self.apply_command(entry.index, command)).collect();
+        debug_assert_eq!(self.verify_if_due(), Ok(()), "broken invariant after entry {}", entry.index);
+        outcomes
     }
 
     /// Returns the queue with this id.

@@ -1,5 +1,7 @@
 //! A consumer: its credit, and the leases that use it up.
 
+mod invariants;
+
 use std::{
     cmp,
     collections::{BTreeMap, btree_map::Entry},

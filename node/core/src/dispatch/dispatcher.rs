@@ -3,6 +3,7 @@
 mod abandon;
 mod deprecated;
 mod filter_scan;
+mod invariants;
 mod ready;
 mod resume;
 mod settle;
@@ -32,7 +33,7 @@ use super::{
     round::Round,
     timers::Timers,
 };
-use crate::offsets::OffsetRange;
+use crate::{invariants::Pacer, offsets::OffsetRange};
 
 /// All groups and consumers of one shard.
 #[derive(Debug, Default)]
@@ -56,6 +57,7 @@ pub struct Dispatcher {
     /// The queues whose groups neither deliver nor expire messages.
     suspended: BTreeSet<QueueId>,
     key_queue_max: KeyQueueMax,
+    pub(super) checks: Pacer,
 }
 
 impl Dispatcher {
@@ -435,6 +437,7 @@ impl Dispatcher {
                 }
             }
         }
+        self.check_invariants();
     }
 
     /// Returns in how many milliseconds to call [`Dispatcher::expire`] and [`Dispatcher::poll`], if nothing else

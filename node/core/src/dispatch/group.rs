@@ -1,5 +1,7 @@
 //! A consumer group as its dispatcher sees it: its deliverable messages, and its round robin.
 
+mod invariants;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},

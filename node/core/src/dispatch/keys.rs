@@ -4,6 +4,7 @@
 //! offsets is in memory, so that other keys can be found behind any number of them.
 
 mod backlog;
+mod invariants;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -97,7 +98,6 @@ impl KeyQueues {
     }
 
     /// Returns how many entries are in memory.
-    #[cfg(test)]
     pub(super) fn entry_count(&self) -> usize {
         self.messages.len() + self.backlog.range_count()
     }

@@ -36,6 +36,16 @@ impl PriorityQueues {
         self.by_priority.values().map(OffsetRuns::len).sum()
     }
 
+    pub(super) fn run_count(&self) -> usize {
+        self.by_priority.values().map(OffsetRuns::run_count).sum()
+    }
+
+    /// Whether the fields are as their comments say.
+    pub(super) fn is_consistent(&self) -> bool {
+        self.owed_percent < 100
+            && self.by_priority.values().all(|queue| !queue.is_empty() && queue.is_consistent())
+    }
+
     /// Whether there are messages of several priorities, so that the delivery order matters.
     pub(super) fn are_several(&self) -> bool {
         self.by_priority.len() > 1

@@ -118,6 +118,23 @@ impl RoundRobin {
         }
     }
 
+    /// Whether a consumer is where its slot says.
+    pub(super) fn contains(&self, id: ConsumerId, consumer: &Consumer) -> bool {
+        let level = self.levels.get(&Reverse(consumer.priority));
+        level.zip(consumer.slot).is_some_and(|(level, slot)| match slot {
+            Slot::Ready { ticket } => level.ready.get(&ticket) == Some(&id),
+            Slot::Blocked(Blocked::Bytes { left }) => level.short_of_bytes.contains(&(left, id)),
+            Slot::Blocked(Blocked::Isolation { unacked }) => level.isolated.contains(&(unacked, id)),
+        })
+    }
+
+    /// Whether it has so many consumers, counts the blocked ones correctly, and has no empty level.
+    pub(super) fn is_consistent(&self, consumer_count: usize) -> bool {
+        self.levels.values().all(|level| level.len() > 0)
+            && self.levels.values().map(Level::len).sum::<usize>() == consumer_count
+            && self.ready().count() + self.blocked_count == consumer_count
+    }
+
     fn insert(&mut self, id: ConsumerId, consumer: &mut Consumer, slot: impl FnOnce(&Level) -> Slot) {
         self.remove(id, consumer);
         let level = self.levels.entry(Reverse(consumer.priority)).or_default();

@@ -8,7 +8,7 @@ mod model;
 mod options;
 mod returns;
 mod scale;
-mod scenarios;
+pub(super) mod scenarios;
 mod timers;
 mod waits;
 mod workers;
@@ -32,7 +32,7 @@ const RULES: Rules =
 const BLOCK: u64 = 5;
 
 /// Messages of different sizes, the same for every queue; those below `first` are not kept.
-struct TestStored {
+pub(super) struct TestStored {
     first: u64,
     /// The messages that wait to be moved to another queue.
     dead: OffsetRange,
@@ -102,7 +102,7 @@ impl Stored for TestStored {
     }
 }
 
-const fn key(group: u32) -> GroupKey {
+pub(super) const fn key(group: u32) -> GroupKey {
     GroupKey { queue: QUEUE, group: GroupId::new(group) }
 }
 

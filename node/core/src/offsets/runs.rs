@@ -178,6 +178,14 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
         Some((taken, value))
     }
 
+    /// Whether the runs are ordered, disjoint, joined where they can be, and counted correctly.
+    pub(crate) fn is_consistent(&self) -> bool {
+        self.iter().map(|(range, _)| range.count).sum::<u64>() == self.offset_count
+            && self.runs.iter().is_sorted_by(|(_, run), (first, next)| {
+                run.end < *first || (run.end == *first && run.value != next.value)
+            })
+    }
+
     /// Removes all offsets.
     pub fn clear(&mut self) {
         *self = Self::new();

@@ -82,6 +82,11 @@ impl OffsetSet {
         self.0.remove(range);
     }
 
+    /// Whether the ranges are ordered, apart, and counted correctly.
+    pub(crate) fn is_consistent(&self) -> bool {
+        self.0.is_consistent()
+    }
+
     /// Removes all offsets from the set.
     pub fn clear(&mut self) {
         self.0.clear();

@@ -175,6 +175,21 @@ impl TailCache {
             .collect()
     }
 
+    pub(super) fn entry_count(&self) -> usize {
+        self.shards.values().map(VecDeque::len).sum()
+    }
+
+    /// Returns the shard's cached entries, oldest first.
+    pub(super) fn entries(&self, shard: ShardId) -> impl Iterator<Item = &Entry> {
+        self.shards.get(&shard).into_iter().flatten().map(|cached| &cached.entry)
+    }
+
+    /// Whether its counters are right, given how many entries are not on disk yet.
+    pub(super) fn is_consistent(&self, unwritten_count: u64) -> bool {
+        self.written_count + unwritten_count == self.pushed_count
+            && self.shards.values().flatten().map(CachedEntry::bytes).sum::<usize>() == self.bytes
+    }
+
     fn horizon(&self, newest_bytes: u64) -> ReleaseBoundary {
         ReleaseBoundary {
             written_count: self.written_count,

@@ -1,6 +1,8 @@
 //! The state that the log's handles and its writer share: the log as its users see it, the log as it is on disk, and
 //! the queue between the two.
 
+mod invariants;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     path::PathBuf,

@@ -15,7 +15,7 @@ use skein_node_env::disk::{Disk, RealDisk, faulty::FaultyDisk};
 
 use super::*;
 
-const A: ShardId = ShardId::new(1);
+pub(super) const A: ShardId = ShardId::new(1);
 const B: ShardId = ShardId::new(2);
 
 /// Small, so that sealing and recycling happen within a test.
@@ -40,7 +40,7 @@ fn try_open(disk: &FaultyDisk) -> Result<Log, OpenError> {
     Log::open(Arc::new(disk.clone()), &dir(), small(), |_| {})
 }
 
-fn open(disk: &FaultyDisk) -> Log {
+pub(super) fn open(disk: &FaultyDisk) -> Log {
     try_open(disk).unwrap()
 }
 
@@ -51,7 +51,7 @@ fn entry(index: u64, term: u64, payload_bytes: usize) -> Entry {
     Entry { index, term, payload: payload.into() }
 }
 
-fn entries(range: Range<u64>, term: u64, payload_bytes: usize) -> Vec<Entry> {
+pub(super) fn entries(range: Range<u64>, term: u64, payload_bytes: usize) -> Vec<Entry> {
     range.map(|index| entry(index, term, payload_bytes)).collect()
 }
 
@@ -65,7 +65,7 @@ fn callback() -> (Done, Receiver<Result<(), LogFailure>>) {
     (Box::new(move |result| drop(sender.send(result))), receiver)
 }
 
-fn append(log: &Log, shard: ShardId, entries: Vec<Entry>) {
+pub(super) fn append(log: &Log, shard: ShardId, entries: Vec<Entry>) {
     let (done, result) = callback();
     log.append(shard, entries, done);
     result.recv().unwrap().unwrap();

@@ -69,7 +69,14 @@ struct Plan {
 impl Writer {
     /// Writes until the log is closed.
     pub(super) fn run(mut self) {
-        while self.shared.take(&mut self.taken) {
+        let mut unchecked: usize = 0;
+        loop {
+            if cfg!(debug_assertions) {
+                unchecked = unchecked.checked_sub(1).unwrap_or_else(|| self.shared.check_invariants());
+            }
+            if !self.shared.take(&mut self.taken) {
+                return;
+            }
             while !self.taken.is_empty() {
                 self.on_taken();
             }

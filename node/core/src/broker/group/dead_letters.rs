@@ -92,6 +92,10 @@ impl DeadLetters {
         })
     }
 
+    pub(super) fn run_count(&self) -> usize {
+        self.by_sequence.len()
+    }
+
     pub(super) fn get(&self, sequence: Sequence) -> Option<DeadLetter> {
         let (first, &(range, given_up)) = self.by_sequence.range(..=sequence).next_back()?;
         let place = sequence.get() - first.get();

@@ -124,6 +124,10 @@ impl Shard {
             // Drop the pages that were read for the checks.
             shard.spill(spill);
         }
+        shard.verify_if_due().map_err(|(queue, what)| RestoreError::Contradiction {
+            key: RecordKey::Queue { queue, part: QueuePart::Head },
+            what,
+        })?;
         Ok(shard)
     }
 

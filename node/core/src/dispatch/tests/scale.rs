@@ -49,6 +49,8 @@ struct LargeGroup {
 impl LargeGroup {
     fn new(size: u64, start: GroupStart, credit: Credit) -> Self {
         let (mut dispatcher, next_offset) = (Dispatcher::new(), start.next_offset.get());
+        // Checks of invariants scan the consumers, so put them off for good.
+        dispatcher.checks.admit(usize::MAX);
         dispatcher.add_group(key(1), start, &ALL_RETAINED);
         for consumer in 1..=size {
             dispatcher.add_consumer(key(1), id(consumer), credit, 0).unwrap();

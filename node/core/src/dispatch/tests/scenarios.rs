@@ -4,12 +4,12 @@ use skein_proto::limits::GROUP_CONSUMERS_MAX;
 
 use super::*;
 
-pub(super) const PLENTY: Credit = Credit { messages: 1_000, bytes: 1 << 30 };
-pub(super) const ALL_RETAINED: TestStored =
+pub(in crate::dispatch) const PLENTY: Credit = Credit { messages: 1_000, bytes: 1 << 30 };
+pub(in crate::dispatch) const ALL_RETAINED: TestStored =
     TestStored { first: 0, dead: OffsetRange::new(Offset::ZERO, 0), special: false };
 
 /// A group without messages.
-pub(super) const NEW: GroupStart = GroupStart {
+pub(in crate::dispatch) const NEW: GroupStart = GroupStart {
     rules: RULES,
     ready: OffsetRuns::new(),
     fresh_from: Offset::ZERO,
@@ -20,11 +20,11 @@ pub(super) const NEW: GroupStart = GroupStart {
 };
 
 /// A moment at which both clocks say the same.
-pub(super) fn at(ms: u64) -> Now {
+pub(in crate::dispatch) fn at(ms: u64) -> Now {
     Now { wall_ms: ms, steady_ms: ms }
 }
 
-pub(super) fn id(raw: u64) -> ConsumerId {
+pub(in crate::dispatch) fn id(raw: u64) -> ConsumerId {
     ConsumerId::new(raw)
 }
 
