@@ -369,6 +369,8 @@ impl Dispatcher {
     pub fn take_expired(&mut self, now: Now, stored: &dyn Stored) -> Vec<Expired> {
         let mut expired = Vec::new();
         if is_planted(Bug::ExpiredDelivered) {
+            // Timers that stay due would make the caller spin.
+            self.timers.expiries.clear();
             return expired;
         }
         self.end_grace_periods(now.steady_ms);
