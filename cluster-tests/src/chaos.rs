@@ -8,7 +8,8 @@ pub mod contained;
 mod fault;
 pub mod gaps;
 mod gray;
-mod kafka;
+#[doc(hidden)]
+pub mod kafka;
 mod keyed;
 mod load;
 mod plan;

@@ -1,5 +1,6 @@
 //! Speaks Kafka's protocol to nodes, one request at a time, with a codec that we did not write.
 
+mod offsets;
 mod records;
 mod routing;
 mod scram;
@@ -13,8 +14,9 @@ use kafka_protocol::{
     messages::{RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslHandshakeRequest, TopicName},
     protocol::{Decodable as _, Encodable as _, HeaderVersion as _, Request},
 };
+use skein_client::connector::Stream;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
 
@@ -23,10 +25,6 @@ pub use self::{
     routing::{coordinator, create_topic, leader},
 };
 use crate::{cluster::Cluster, tls::Connector};
-
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// A connection to one node.
 pub struct Connection {
@@ -71,7 +69,11 @@ impl Connection {
                 Box::new(stream)
             }
         };
-        Ok(Self { stream, client_id: text("cluster-tests"), sent: 0, received: 0 })
+        Ok(Self::over(stream))
+    }
+
+    pub(crate) fn over(stream: Box<dyn Stream>) -> Self {
+        Self { stream, client_id: text("cluster-tests"), sent: 0, received: 0 }
     }
 
     /// Sets the client id for requests.

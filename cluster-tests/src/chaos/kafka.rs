@@ -15,8 +15,8 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use tokio::{sync::watch, task::JoinSet, time};
 
-pub(super) use self::checks::Observations;
-use self::{producer::Producer, route::Route};
+use self::producer::Producer;
+pub use self::{checks::Observations, route::Route};
 use crate::{cluster::Cluster, history::Outcome, recorder::Recorder, workload::join_all};
 
 /// One of the queues whose leaders are hit. It keeps everything, and Kafka sees it as a topic with one partition.
@@ -25,8 +25,11 @@ const TOPIC: &str = super::QUEUES[0];
 /// Producing ends, and reading catches up, within this time once the cluster is whole.
 const END_LIMIT: Duration = Duration::from_secs(60);
 
+const PAUSE: Duration = Duration::from_millis(100);
+
 /// Clients under way. Dropping this ends them at once.
-pub(super) struct KafkaWorkload {
+pub struct KafkaWorkload {
+    topic: &'static str,
     recorder: Recorder,
     notes: Notes,
     stop_producing: watch::Sender<bool>,
@@ -43,34 +46,47 @@ struct Notes(Arc<Mutex<Observations>>);
 impl KafkaWorkload {
     /// Starts the clients. The queue must exist.
     pub(super) async fn start(cluster: &Cluster, recorder: &Recorder, seed: u64) -> Result<Self> {
-        let notes = Notes::default();
-        let route = Route::new(cluster, &notes).await?;
+        Ok(Self::start_on(Route::new(cluster).await?, recorder, PAUSE, seed))
+    }
+
+    /// Starts the clients on a route's topic, with a pause after each burst and each Fetch.
+    #[must_use]
+    pub fn start_on(route: Route, recorder: &Recorder, pause: Duration, seed: u64) -> Self {
+        let (topic, notes) = (route.topic, route.notes.clone());
         let (stop_producing, end) = (watch::Sender::new(false), watch::Sender::new(None));
         let (mut producers, mut readers) = (JoinSet::new(), JoinSet::new());
         for is_idempotent in [true, false] {
             let producer = Producer::new(route.clone(), recorder, is_idempotent, seed);
-            producers.spawn(producer.run(stop_producing.subscribe()));
+            producers.spawn(producer.run(pause, stop_producing.subscribe()));
         }
         let (position, to_commit) = watch::channel(0);
-        readers.spawn(reader::fetch(route.clone(), recorder.clone(), position, end.subscribe()));
-        readers.spawn(reader::commit(route, recorder.clone(), to_commit));
-        Ok(Self { recorder: recorder.clone(), notes, stop_producing, end, producers, readers })
+        readers.spawn(reader::fetch(route.clone(), recorder.clone(), pause, position, end.subscribe()));
+        readers.spawn(reader::commit(route, recorder.clone(), 2 * pause, to_commit));
+        Self { topic, recorder: recorder.clone(), notes, stop_producing, end, producers, readers }
+    }
+
+    /// Returns the offset after the last confirmed record.
+    #[must_use]
+    pub fn confirmed_end(&self) -> i64 {
+        self.recorder.with(|history| {
+            let own = history.publishes.iter().filter(|publish| publish.identity.queue == self.topic);
+            let ends = own.filter_map(|publish| match publish.outcome {
+                Outcome::Ok(offset) => Some(offset.cast_signed() + 1),
+                _ => None,
+            });
+            ends.max().unwrap_or(0)
+        })
     }
 
     /// Ends producing, and reads and commits all that is confirmed by then. The cluster must be whole.
-    pub(super) async fn finish(mut self) -> Result<Observations> {
+    ///
+    /// # Errors
+    /// When a client has failed, or does not end.
+    pub async fn finish(mut self) -> Result<Observations> {
         self.stop_producing.send_replace(true);
         let produced = time::timeout(END_LIMIT, join_all(&mut self.producers)).await;
         produced.with_context(|| self.stuck("producers"))??;
-        let last = self.recorder.with(|history| {
-            let own = history.publishes.iter().filter(|publish| publish.identity.queue == TOPIC);
-            let offsets = own.filter_map(|publish| match publish.outcome {
-                Outcome::Ok(offset) => Some(offset),
-                _ => None,
-            });
-            offsets.max()
-        });
-        self.end.send_replace(Some(i64::try_from(last.context("nothing was confirmed")?)? + 1));
+        self.end.send_replace(Some(self.confirmed_end()));
         let read = time::timeout(END_LIMIT, join_all(&mut self.readers)).await;
         read.with_context(|| self.stuck("reader"))??;
         Ok(std::mem::take(&mut *self.notes.lock()))

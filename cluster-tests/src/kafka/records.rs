@@ -107,8 +107,20 @@ impl Connection {
         offset: i64,
         wait_ms: i32,
     ) -> Result<PartitionData> {
+        self.fetch_in_epoch(name, partition, -1, offset, wait_ms).await
+    }
+
+    /// A leader of another epoch refuses, unless the epoch is -1.
+    pub(crate) async fn fetch_in_epoch(
+        &mut self,
+        name: &str,
+        partition: i32,
+        epoch: i32,
+        offset: i64,
+        wait_ms: i32,
+    ) -> Result<PartitionData> {
         let requested = FetchPartition::default().with_partition(partition).with_fetch_offset(offset);
-        let requested = vec![requested.with_partition_max_bytes(1 << 20)];
+        let requested = vec![requested.with_current_leader_epoch(epoch).with_partition_max_bytes(1 << 20)];
         let requested = vec![FetchTopic::default().with_topic(topic(name)).with_partitions(requested)];
         let request =
             FetchRequest::default().with_max_wait_ms(wait_ms).with_min_bytes(1).with_topics(requested);

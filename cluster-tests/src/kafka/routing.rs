@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use kafka_protocol::messages::{
     CreateTopicsRequest, FindCoordinatorRequest, MetadataRequest,
     create_topics_request::{CreatableTopic, CreatableTopicConfig},
+    create_topics_response::CreatableTopicResult,
     metadata_request::MetadataRequestTopic,
 };
 
@@ -24,14 +25,7 @@ pub async fn create_topic(
     partitions: i32,
     configs: &[(&str, &str)],
 ) -> Result<()> {
-    let config = |(name, value): &(&str, &str)| {
-        CreatableTopicConfig::default().with_name(text(name)).with_value(Some(text(value)))
-    };
-    let new = CreatableTopic::default().with_name(topic(name)).with_num_partitions(partitions);
-    let new = new.with_replication_factor(-1).with_configs(configs.iter().map(config).collect());
-    let request = CreateTopicsRequest::default().with_topics(vec![new]).with_timeout_ms(30_000);
-    let created =
-        any(cluster).await?.call(7, &request).await?.topics.pop().context("the topic has no answer")?;
+    let created = any(cluster).await?.create_topic(name, partitions, configs).await?;
     ensure!(created.error_code == 0, "{name} is refused: {created:?}");
     Ok(())
 }
@@ -68,6 +62,25 @@ async fn any(cluster: &Cluster) -> Result<Connection> {
 }
 
 impl Connection {
+    /// Creates a topic with these configurations.
+    ///
+    /// # Errors
+    /// When the connection ends. A refusal is in the answer.
+    pub async fn create_topic(
+        &mut self,
+        name: &str,
+        partitions: i32,
+        configs: &[(&str, &str)],
+    ) -> Result<CreatableTopicResult> {
+        let config = |(name, value): &(&str, &str)| {
+            CreatableTopicConfig::default().with_name(text(name)).with_value(Some(text(value)))
+        };
+        let new = CreatableTopic::default().with_name(topic(name)).with_num_partitions(partitions);
+        let new = new.with_replication_factor(-1).with_configs(configs.iter().map(config).collect());
+        let request = CreateTopicsRequest::default().with_topics(vec![new]).with_timeout_ms(30_000);
+        self.call(7, &request).await?.topics.pop().context("the topic has no answer")
+    }
+
     /// Asks which node leads a partition.
     ///
     /// # Errors

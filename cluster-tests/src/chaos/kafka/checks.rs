@@ -15,13 +15,17 @@ const NO_OFFSET: i64 = -1;
 
 /// The consumer's observations, each list in chronological order.
 #[derive(Debug, Default)]
-pub(in crate::chaos) struct Observations {
+pub struct Observations {
     pub(super) fetches: Vec<Fetch>,
     /// The offsets that were refused as out of range. All are valid: nothing is deleted, and none is skipped.
     pub(super) out_of_range: Vec<(Moment, i64)>,
     pub(super) group_calls: Vec<(Moment, GroupCall)>,
     /// Why any client last had to try again.
     pub(super) last_failure: String,
+    /// Whether a producer had no whole burst confirmed before it was told to stop.
+    pub(super) has_starved_producer: bool,
+    /// How often the idempotent producer had to send its batches again.
+    pub resend_count: usize,
 }
 
 /// A Fetch that has succeeded.
@@ -45,13 +49,28 @@ pub(super) enum GroupCall {
 }
 
 impl Observations {
-    /// Fails with the first broken rule. The history must have a view of the topic from after the last Fetch.
+    /// Judges a run of chaos, whose faults leave every producer time to work.
     pub(in crate::chaos) fn check(&self, history: &History) -> Result<()> {
+        ensure!(!self.has_starved_producer, "nothing was confirmed while the faults lasted");
+        self.check_topic(TOPIC, history)
+    }
+
+    /// Returns the last high watermark.
+    #[must_use]
+    pub fn high_watermark(&self) -> i64 {
+        self.fetches.last().map_or(0, |fetch| fetch.high_watermark)
+    }
+
+    /// Judges the observations. The history must have a view of the topic from after the last Fetch.
+    ///
+    /// # Errors
+    /// With the first broken rule.
+    pub fn check_topic(&self, topic: &str, history: &History) -> Result<()> {
         if let Some((at, offset)) = self.out_of_range.first() {
             bail!("at {at:?}, the valid offset {offset} was out of range");
         }
         self.check_order()?;
-        self.check_records(history)?;
+        self.check_records(topic, history)?;
         self.check_commits()
     }
 
@@ -74,9 +93,9 @@ impl Observations {
     }
 
     /// As far as it has come, the consumer has seen what confirms, deliveries and views show, and nothing else.
-    fn check_records(&self, history: &History) -> Result<()> {
+    fn check_records(&self, topic: &str, history: &History) -> Result<()> {
         let mut stored = BTreeMap::new();
-        for sighting in history.sightings().filter(|sighting| sighting.queue == TOPIC) {
+        for sighting in history.sightings().filter(|sighting| sighting.queue == topic) {
             stored.entry(i64::try_from(sighting.offset)?).or_insert(sighting.identity);
         }
         let mut fetched = BTreeSet::new();

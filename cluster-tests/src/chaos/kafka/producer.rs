@@ -5,11 +5,11 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{sync::watch, time};
 
-use super::{TOPIC, route::Route};
+use super::route::Route;
 use crate::{
     history::Outcome,
     kafka::{
@@ -25,7 +25,6 @@ use crate::{
 };
 
 const VERSION: i16 = 10;
-const BURST_EVERY: Duration = Duration::from_millis(100);
 
 /// A broker remembers this many batches of a producer.
 const IN_FLIGHT_MAX: usize = 5;
@@ -66,16 +65,16 @@ impl Producer {
     }
 
     /// Produces until it is told to stop, and all of one more burst is confirmed.
-    pub(super) async fn run(mut self, stop: watch::Receiver<bool>) -> Result<()> {
+    pub(super) async fn run(mut self, pause: Duration, stop: watch::Receiver<bool>) -> Result<()> {
         loop {
             let mut connection = self.route.connect(None).await;
             while self.identify(&mut connection).await? && self.burst(&mut connection).await? {
                 if *stop.borrow() {
-                    ensure!(self.has_confirms, "nothing was confirmed while the faults lasted");
+                    self.route.notes.lock().has_starved_producer |= !self.has_confirms;
                     return Ok(());
                 }
                 self.has_confirms = true;
-                time::sleep(BURST_EVERY).await;
+                time::sleep(pause).await;
             }
         }
     }
@@ -109,6 +108,7 @@ impl Producer {
             let outcome = outcome.unwrap_or_else(|| Outcome::Unknown("the connection failed".to_owned()));
             are_confirmed &= outcome.is_ok();
             if self.is_idempotent && !are_confirmed {
+                self.route.notes.lock().resend_count += 1;
                 self.window.push_front((request, calls));
                 break;
             }
@@ -145,7 +145,7 @@ impl Producer {
         let (mut records, mut calls) = (Vec::new(), Vec::new());
         for _ in 0..self.random.random_range(1..=BATCH_RECORDS_MAX) {
             self.records_count += 1;
-            let (queue, uuid) = (TOPIC.to_owned(), self.random.next_u64());
+            let (queue, uuid) = (self.route.topic.to_owned(), self.random.next_u64());
             let identity = Identity { queue, producer: self.number, sequence: self.records_count, uuid };
             let body = stamp::seal(&identity, self.random.random_range(0..=BODY_BYTES_MAX));
             records.push(kafka::record(None, Some(&body[..])));
@@ -153,7 +153,9 @@ impl Producer {
         }
         let sequenced = self.id.map(|(producer, epoch)| Sequenced { producer, epoch, sequence });
         let data = PartitionProduceData::default().with_records(Some(kafka::batch(&records, sequenced)?));
-        let data = TopicProduceData::default().with_name(kafka::topic(TOPIC)).with_partition_data(vec![data]);
+        let data = TopicProduceData::default()
+            .with_name(kafka::topic(self.route.topic))
+            .with_partition_data(vec![data]);
         let request = ProduceRequest::default().with_acks(-1).with_timeout_ms(3_000);
         self.window.push_back((request.with_topic_data(vec![data]), calls));
         Ok(())

@@ -2,43 +2,37 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::Result;
 use tokio::{sync::watch, time};
 
 use super::{
-    TOPIC,
     checks::{Fetch, GroupCall},
     route::Route,
 };
 use crate::{
-    kafka::{
-        self, Connection, ResponseError,
-        messages::{
-            GroupId, OffsetCommitRequest, OffsetFetchRequest,
-            offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
-            offset_fetch_request::OffsetFetchRequestTopic,
-        },
-    },
+    kafka::{self, Connection, ResponseError},
     recorder::Recorder,
     stamp,
 };
 
 const GROUP: &str = "reader";
-const FETCH_EVERY: Duration = Duration::from_millis(100);
 const FETCH_WAIT_MS: i32 = 500;
-const COMMIT_EVERY: Duration = Duration::from_millis(200);
 
 /// Fetches until it has reached the end, once that is set.
 pub(super) async fn fetch(
     mut route: Route,
     recorder: Recorder,
+    pause: Duration,
     position: watch::Sender<i64>,
     end: watch::Receiver<Option<i64>>,
 ) -> Result<()> {
     let mut from = 0;
     loop {
         let mut connection = route.connect(None).await;
-        while let Some(answer) = route.attempt(connection.fetch(TOPIC, 0, from, FETCH_WAIT_MS)).await? {
+        while let Some(answer) = route
+            .attempt(connection.fetch_in_epoch(route.topic, 0, route.leader_epoch, from, FETCH_WAIT_MS))
+            .await?
+        {
             let (at, high_watermark) = (recorder.now(), answer.high_watermark);
             if answer.error_code == ResponseError::OffsetOutOfRange.code() {
                 route.notes.lock().out_of_range.push((at, from));
@@ -58,7 +52,7 @@ pub(super) async fn fetch(
             if end.borrow().is_some_and(|end| from >= end) {
                 return Ok(());
             }
-            time::sleep(FETCH_EVERY).await;
+            time::sleep(pause).await;
         }
     }
 }
@@ -67,6 +61,7 @@ pub(super) async fn fetch(
 pub(super) async fn commit(
     mut route: Route,
     recorder: Recorder,
+    pause: Duration,
     position: watch::Receiver<i64>,
 ) -> Result<()> {
     let mut is_done = false;
@@ -86,32 +81,20 @@ pub(super) async fn commit(
                 break;
             }
             is_done = is_last;
-            time::sleep(COMMIT_EVERY).await;
+            if !is_done {
+                time::sleep(pause).await;
+            }
         }
     }
 }
 
 async fn committed(route: &Route, connection: &mut Connection) -> Result<Option<i64>> {
-    let requested = OffsetFetchRequestTopic::default().with_name(kafka::topic(TOPIC));
-    let request = OffsetFetchRequest::default().with_group_id(GroupId(kafka::text(GROUP)));
-    let request = request.with_topics(Some(vec![requested.with_partition_indexes(vec![0])]));
-    let Some(answer) = route.attempt(connection.call(7, &request)).await? else { return Ok(None) };
-    if !route.notes.is_success("OffsetFetch", answer.error_code)? {
-        return Ok(None);
-    }
-    let Some(partition) = answer.topics.first().and_then(|topic| topic.partitions.first()) else {
-        bail!("the partition is not in {answer:?}");
-    };
-    Ok(route.notes.is_success("OffsetFetch", partition.error_code)?.then_some(partition.committed_offset))
+    let answer = route.attempt(connection.committed(GROUP, route.topic, 0)).await?;
+    let Some((code, offset)) = answer else { return Ok(None) };
+    Ok(route.notes.is_success("OffsetFetch", code)?.then_some(offset))
 }
 
 async fn commit_once(route: &Route, connection: &mut Connection, offset: i64) -> Result<bool> {
-    let partitions = vec![OffsetCommitRequestPartition::default().with_committed_offset(offset)];
-    let topic =
-        OffsetCommitRequestTopic::default().with_name(kafka::topic(TOPIC)).with_partitions(partitions);
-    let request = OffsetCommitRequest::default().with_group_id(GroupId(kafka::text(GROUP)));
-    let request = request.with_generation_id_or_member_epoch(-1).with_topics(vec![topic]);
-    let Some(answer) = route.attempt(connection.call(8, &request)).await? else { return Ok(false) };
-    let partition = answer.topics.first().and_then(|topic| topic.partitions.first());
-    route.notes.is_success("OffsetCommit", partition.context("the partition has no answer")?.error_code)
+    let code = route.attempt(connection.commit(GROUP, ("", -1), route.topic, &[(0, offset)].into())).await?;
+    code.map_or(Ok(false), |code| route.notes.is_success("OffsetCommit", code))
 }

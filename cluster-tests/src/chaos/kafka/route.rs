@@ -1,8 +1,9 @@
-//! Connects a Kafka client to the topic's leader or to the group's coordinator, and notices when a connection fails.
+//! Connects a Kafka client to a partition's leader or to the group's coordinator, and notices when a connection fails.
 
-use std::{collections::VecDeque, io, net::SocketAddr, time::Duration};
+use std::{collections::VecDeque, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use skein_client::connector;
 use skein_proto::names::DEFAULT_NAMESPACE;
 use tokio::time;
 
@@ -22,22 +23,27 @@ const USER: &str = "kafka";
 
 /// A node that is paused accepts connections and requests, and says nothing.
 const ANSWER_LIMIT: Duration = Duration::from_secs(4);
+const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// One client's view of the cluster.
 #[derive(Clone)]
-pub(super) struct Route {
-    pub notes: Notes,
+pub struct Route {
+    pub(super) notes: Notes,
+    pub(super) topic: &'static str,
+    partition: i32,
+    /// Replaces TCP.
+    connector: Option<Arc<dyn connector::Connector>>,
     /// The nodes to ask, in turn. Those that join later are learned from answers.
     known: VecDeque<SocketAddr>,
     /// On a secure cluster, with the password of a user that has no role.
     tls: Option<(Connector, String)>,
     /// A node that names a leader of an earlier epoch is not believed.
-    leader_epoch: i32,
+    pub(super) leader_epoch: i32,
 }
 
 impl Route {
-    pub(super) async fn new(cluster: &Cluster, notes: &Notes) -> Result<Self> {
+    pub(super) async fn new(cluster: &Cluster) -> Result<Self> {
         let mut tls = None;
         if let Some(security) = cluster.security() {
             let password = format!("{:032x}", rand::random::<u128>());
@@ -45,11 +51,41 @@ impl Route {
             tls = Some((security.connector(None)?, password));
         }
         let known = cluster.node_ids().into_iter().map(|node_id| cluster.kafka_address(node_id));
-        Ok(Self { notes: notes.clone(), known: known.collect::<Result<_>>()?, tls, leader_epoch: -1 })
+        let (notes, known) = (Notes::default(), known.collect::<Result<_>>()?);
+        Ok(Self { notes, topic: TOPIC, partition: 0, connector: None, known, tls, leader_epoch: -1 })
     }
 
-    /// Connects to the coordinator of this group, or without one to the topic's leader, however long that takes.
-    pub(super) async fn connect(&mut self, group: Option<&str>) -> Connection {
+    /// Returns a route to a topic's first partition, on a cluster without logins.
+    #[must_use]
+    pub fn through(
+        connector: Arc<dyn connector::Connector>,
+        nodes: Vec<SocketAddr>,
+        topic: &'static str,
+    ) -> Self {
+        let (notes, connector, known) = (Notes::default(), Some(connector), nodes.into());
+        Self { notes, topic, partition: 0, connector, known, tls: None, leader_epoch: -1 }
+    }
+
+    /// Returns a route to another partition of the topic.
+    #[must_use]
+    pub fn to_partition(&self, partition: i32) -> Self {
+        Self { partition, leader_epoch: -1, ..self.clone() }
+    }
+
+    /// Returns why this route, or one that was made from it, last had to try again.
+    #[must_use]
+    pub fn last_failure(&self) -> String {
+        self.notes.lock().last_failure.clone()
+    }
+
+    /// Whether clients retry after this error code. If so, it becomes the last failure.
+    #[must_use]
+    pub fn must_retry(&self, request: &str, code: i16) -> bool {
+        matches!(self.notes.is_success(request, code), Ok(false))
+    }
+
+    /// Connects to the coordinator of this group, or without one to a partition's leader, however long that takes.
+    pub async fn connect(&mut self, group: Option<&str>) -> Connection {
         loop {
             time::sleep(CONNECT_AGAIN_AFTER).await;
             self.known.rotate_left(1);
@@ -61,8 +97,11 @@ impl Route {
         }
     }
 
-    /// Returns `None` if the connection breaks or stays silent. A malformed response is an error.
-    pub(super) async fn attempt<T>(&self, call: impl Future<Output = Result<T>>) -> Result<Option<T>> {
+    /// Returns `None` if the connection breaks or stays silent.
+    ///
+    /// # Errors
+    /// When the response is malformed.
+    pub async fn attempt<T>(&self, call: impl Future<Output = Result<T>>) -> Result<Option<T>> {
         self.notes.lock().last_failure = match time::timeout(ANSWER_LIMIT, call).await {
             Ok(Err(error)) if error.is::<io::Error>() => format!("{error:#}"),
             Ok(answer) => return answer.map(Some),
@@ -84,7 +123,14 @@ impl Route {
         if named == asked { Ok(connection) } else { self.open(named).await }
     }
 
-    async fn open(&self, address: SocketAddr) -> Result<Connection> {
+    /// Connects to one node, whatever it leads.
+    ///
+    /// # Errors
+    /// When the node takes no connection.
+    pub async fn open(&self, address: SocketAddr) -> Result<Connection> {
+        if let Some(connector) = &self.connector {
+            return Ok(Connection::over(connector.connect(address.to_string(), CONNECT_LIMIT).await?));
+        }
         let mut connection = Connection::open(address, self.tls.as_ref().map(|(tls, _)| tls)).await?;
         if let Some((_, password)) = &self.tls {
             connection.log_in(USER, password).await?;
@@ -93,10 +139,11 @@ impl Route {
     }
 
     async fn leader(&mut self, connection: &mut Connection) -> Result<SocketAddr> {
-        let requested = vec![MetadataRequestTopic::default().with_name(Some(topic(TOPIC)))];
+        let requested = vec![MetadataRequestTopic::default().with_name(Some(topic(self.topic)))];
         let request = MetadataRequest::default().with_topics(Some(requested));
         let metadata = connection.call(12, &request.with_allow_auto_topic_creation(false)).await?;
-        let partition = metadata.topics.first().and_then(|topic| topic.partitions.first());
+        let mut partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
+        let partition = partitions.find(|found| found.partition_index == self.partition);
         let partition = partition.with_context(|| format!("no partition is in {:?}", metadata.topics))?;
         let leader = metadata.brokers.iter().find(|broker| broker.node_id == partition.leader_id);
         let leader = leader.context("no leader is named")?;
