@@ -3,15 +3,21 @@
 //! Each seed runs in a process of its own, because libraries keep state in statics. See `docs/testing.md`.
 #![cfg(target_os = "linux")]
 
+mod availability;
 mod clients;
 mod cluster;
 mod disk;
+mod durability;
+mod leaders;
 mod lifetime;
 mod network;
+mod operator;
 mod process;
+mod replicas;
 mod runner;
 mod system;
 mod trace;
+mod workloads;
 mod world;
 
 pub use runner::main;

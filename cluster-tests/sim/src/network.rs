@@ -44,6 +44,8 @@ pub(crate) struct Interface {
 struct State {
     /// The greatest latency from one host to another. Without an entry, that direction is cut.
     links: BTreeMap<(Host, Host), Duration>,
+    /// Added to the latency, without jitter.
+    delays: BTreeMap<(Host, Host), Duration>,
     listeners: BTreeMap<SocketAddr, mpsc::UnboundedSender<Accepted>>,
     /// The ids of a connection's two ends differ in their lowest bit.
     ends: BTreeMap<u64, End>,
@@ -97,6 +99,10 @@ impl Interface {
 
     pub(crate) fn set_links(&self, links: BTreeMap<(Host, Host), Duration>) {
         lock(&self.state).links = links;
+    }
+
+    pub(crate) fn set_delays(&self, delays: BTreeMap<(Host, Host), Duration>) {
+        lock(&self.state).delays = delays;
     }
 
     /// Drops what this host's connections have in flight. Each end finds out once a reset can reach it.
@@ -180,7 +186,9 @@ impl State {
     }
 
     fn send(&mut self, from: u64, segment: Segment) {
-        let due = system::now() + self.latency(self.ends[&(from ^ 1)].link).unwrap_or_default();
+        let link = self.ends[&(from ^ 1)].link;
+        let delay = self.delays.get(&link).copied().unwrap_or_default();
+        let due = system::now() + self.latency(link).unwrap_or_default() + delay;
         self.end(from ^ 1).in_flight.push_back((due, segment));
     }
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::Parser;
+use clap::{Args as _, Parser};
 use futures::{StreamExt as _, stream};
 
 use crate::{
@@ -41,6 +41,8 @@ struct Options {
     /// How many to run at a time [default: one for each core]
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
+    #[command(flatten)]
+    overrides: world::Overrides,
     /// Inject only the faults with these numbers.
     #[arg(long, num_args = 0.., value_name = "N")]
     faults: Option<Vec<usize>>,
@@ -70,16 +72,16 @@ pub fn main() -> Result<()> {
 
 fn simulate(options: &Options) {
     system::take_over(options.seed);
-    trace::capture_logs(options.timeline.as_deref().unwrap_or_default());
     panic::set_hook(Box::new(|panic| {
         trace::fail(panic.to_string());
         report_and_exit();
     }));
-    let (world, all) = world::draw(options.seed);
+    let (world, all) = world::draw(options.seed, &options.overrides);
     trace::note(format!("{world:?}"));
     let faults: Vec<_> =
         options.fault_numbers().into_iter().filter_map(|number| all.get(number).cloned()).collect();
-    if let Err(error) = lifetime::run(&world, &faults) {
+    let captured = trace::capture_logs(options.timeline.as_deref().unwrap_or_default());
+    if let Err(error) = captured.and_then(|()| lifetime::run(&world, &faults)) {
         trace::fail(format!("{error:#}"));
     }
     // This one, and the one that waits for the time limit.
@@ -148,7 +150,7 @@ async fn shrink(mut options: Options, mut report: Report) -> Result<()> {
         }
     }
     println!("{}\n\nThe faults that remain:", report.timeline.join("\n"));
-    for (number, fault) in world::draw(options.seed).1.iter().enumerate() {
+    for (number, fault) in world::draw(options.seed, &options.overrides).1.iter().enumerate() {
         if options.fault_numbers().contains(&number) {
             println!("{number:4}  {fault}");
         }
@@ -163,14 +165,26 @@ fn kind_of_failure(report: &Report) -> Vec<&str> {
     words.filter(|word| !word.is_empty()).take(3).collect()
 }
 
+/// Returns this program's arguments that belong to [`world::Overrides`].
+fn override_arguments() -> impl Iterator<Item = String> {
+    let (flags, mut belongs) = (world::Overrides::augment_args(clap::Command::default()), false);
+    env::args().filter(move |word| {
+        if let Some(flag) = word.strip_prefix("--") {
+            belongs = flags.get_arguments().any(|known| known.get_long() == flag.split('=').next());
+        }
+        belongs
+    })
+}
+
 impl Options {
     fn fault_numbers(&self) -> Vec<usize> {
-        self.faults.clone().unwrap_or_else(|| (0..world::draw(self.seed).1.len()).collect())
+        self.faults.clone().unwrap_or_else(|| (0..world::draw(self.seed, &self.overrides).1.len()).collect())
     }
 
     fn arguments(&self) -> Vec<String> {
         let faults = self.fault_numbers().into_iter().map(|number| number.to_string());
-        [format!("--seed={}", self.seed), "--faults".to_owned()].into_iter().chain(faults).collect()
+        let own = [format!("--seed={}", self.seed), "--faults".to_owned()];
+        override_arguments().chain(own).chain(faults).collect()
     }
 
     async fn run(&self) -> Result<Report> {

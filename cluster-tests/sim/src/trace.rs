@@ -9,7 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tracing::{Event, Subscriber, field::Field};
-use tracing_subscriber::{EnvFilter, Layer, layer::Context, prelude::*};
+use tracing_subscriber::{Layer, filter::Targets, layer::Context, prelude::*};
 
 use crate::{
     network::{CLIENTS, Host},
@@ -18,7 +18,7 @@ use crate::{
 
 /// The paths that a large run must reach, each with a part of its log message.
 pub(crate) const RARE_PATHS: [(&str, &str); 7] = [
-    ("elections", ELECTED),
+    ("elections", ": serving as leader "),
     ("step-downs", "steps down as leader"),
     ("fast failovers", "failing over a dead node's shards"),
     ("relays", "another node relays the calls"),
@@ -26,8 +26,6 @@ pub(crate) const RARE_PATHS: [(&str, &str); 7] = [
     ("snapshots", "the snapshot has been installed here"),
     ("rewritten segments", "a segment was rewritten"),
 ];
-
-const ELECTED: &str = ": serving as leader ";
 
 /// Nodes repair these by themselves, but no simulated fault should cause them.
 const VIOLATIONS: [&str; 2] = ["different states", "differs from its quorum"];
@@ -50,15 +48,18 @@ struct Trace {
     report: Report,
     hasher: DefaultHasher,
     host: Host,
-    /// By the shard and the term.
-    leaders: BTreeMap<String, Host>,
 }
 
-struct LogLines;
+struct LogLines {
+    shows_leases: bool,
+}
 
 /// Adds the log lines that pass this filter to the timeline. The checks read those of level `info`.
-pub(crate) fn capture_logs(filter: &str) {
-    tracing_subscriber::registry().with(EnvFilter::new(format!("skein=info,{filter}"))).with(LogLines).init();
+pub(crate) fn capture_logs(filter: &str) -> anyhow::Result<()> {
+    let lines = LogLines { shows_leases: filter.contains("leases") };
+    let targets: Targets = format!("skein=info,leases=trace,{filter}").trim_end_matches(',').parse()?;
+    tracing_subscriber::registry().with(targets).with(lines).init();
+    Ok(())
 }
 
 /// Attributes what follows to a host.
@@ -84,6 +85,11 @@ pub(crate) fn fail(why: String) {
     TRACE.with_borrow_mut(|trace| _ = trace.report.failure.get_or_insert(why));
 }
 
+/// Returns the timeline's first line with this text.
+pub(crate) fn find(text: &str) -> Option<String> {
+    TRACE.with_borrow(|trace| trace.report.timeline.iter().find(|line| line.contains(text)).cloned())
+}
+
 pub(crate) fn has_failed() -> bool {
     TRACE.with_borrow(|trace| trace.report.failure.is_some())
 }
@@ -103,16 +109,14 @@ impl<S: Subscriber> Layer<S> for LogLines {
                 name => write!(line, " {name}={value:?}"),
             };
         });
+        crate::leaders::observe(host, &line);
+        if event.metadata().target() == "leases" && !self.shows_leases {
+            return;
+        }
         note(&line);
         RARE_PATHS.iter().filter(|(_, text)| line.contains(text)).for_each(|(name, _)| count(name, 1));
         if line.contains("a bug is planted") {
             count("planted bugs", 1);
-        }
-        if let Some((_, term)) = line.split_once(ELECTED) {
-            let first = TRACE.with_borrow_mut(|trace| *trace.leaders.entry(term.to_owned()).or_insert(host));
-            if first != host {
-                fail(format!("two leaders in one term: nodes {first} and {host}, {term}"));
-            }
         }
         if VIOLATIONS.iter().any(|text| line.contains(text)) {
             fail(line);

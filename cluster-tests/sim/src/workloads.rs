@@ -1,0 +1,47 @@
+//! Runs a world's workloads side by side. Each has queues of its own, and checks what the docs promise for them.
+
+mod amqp;
+mod backup;
+mod compaction;
+mod groups;
+mod kafka;
+mod kafka_groups;
+mod limits;
+mod partitions;
+mod queues;
+mod reads;
+mod redrive;
+mod topics;
+
+use anyhow::{Context as _, Result};
+use futures::{FutureExt as _, TryStreamExt as _, stream::FuturesUnordered};
+
+pub(crate) use self::backup::restore_all;
+use crate::{clients::Clients, operator, replicas, world::Work};
+
+pub(crate) async fn run(cx: &Clients) -> Result<()> {
+    let drawn = cx.world.work.iter().map(|work| {
+        let workload = match work {
+            Work::Amqp => amqp::run(cx).boxed_local(),
+            Work::Kafka => kafka::run(cx).boxed_local(),
+            Work::KafkaGroups => kafka_groups::run(cx).boxed_local(),
+            Work::Compaction => compaction::run(cx).boxed_local(),
+            Work::Topics => topics::run(cx).boxed_local(),
+            Work::Partitions => partitions::run(cx).boxed_local(),
+            Work::Groups => groups::run(cx).boxed_local(),
+            Work::Limits => limits::run(cx).boxed_local(),
+            Work::Redrive => redrive::run(cx).boxed_local(),
+            Work::Backup => backup::run(cx).boxed_local(),
+            Work::Reads => reads::run(cx).boxed_local(),
+        };
+        workload.map(move |outcome| outcome.with_context(|| format!("{work:?}"))).boxed_local()
+    });
+    let always = [
+        queues::run(cx).boxed_local(),
+        operator::run(cx).boxed_local(),
+        replicas::ask_for_checkpoints(cx).boxed_local(),
+    ];
+    // Unlike `try_join`, this polls only the workloads that were woken.
+    drawn.chain(always).collect::<FuturesUnordered<_>>().try_collect::<()>().await?;
+    replicas::compare(cx).await.context("comparing replicas")
+}
