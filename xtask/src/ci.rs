@@ -127,7 +127,7 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         chaos("chaos-3", "--minutes 15 --nodes 3")?,
         chaos("chaos-5", "--minutes 15 --nodes 5 --secure")?,
         chaos("chaos-gray", "gray --rounds 3")?,
-        xtask("sim", &format!("sim --seed {seed} --seeds 1000"))?,
+        xtask("sim", &format!("sim --optimised --seed {seed} --seeds 3000"))?,
         xtask("upgrade", "upgrade")?,
         xtask("install", "install")?,
         xtask("kubernetes", "kubernetes")?,

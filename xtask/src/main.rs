@@ -29,7 +29,7 @@ usage: cargo xtask <command>
            --record to write what they took into xtask/schedule.txt
   compile  builds the tests without running them
   ci       everything that must pass before a merge, in order, with timings
-  sim      simulates clusters under faults: --seed N [--seeds K]; see sim --help
+  sim      simulates clusters under faults: [--optimised] --seed N [--seeds K]; see sim --help
   soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed or that of --seed N
   lints    clippy; ruff and mypy for Python; eslint and tsc for the console; helm and shellcheck; package
   amqp     outside clients' tests, the comparison with RabbitMQ, and the AMQP benchmark; see amqp --help

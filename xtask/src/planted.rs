@@ -5,7 +5,7 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::suite::{self, Build, Job};
 
@@ -20,11 +20,12 @@ struct Plant {
     is_sampled: bool,
 }
 
-const PLANTS: [Plant; 30] = [
+const PLANTS: [Plant; 31] = [
     plant("never-synced", "power_loss::all_nodes_lose_their_power_at_once"),
     plant("vote-forgotten", "failover::all_three_die_at_once_and_return"),
     plant("followers-not-waited-for", "failover::nodes_die_again_and_again"),
     sampled("cut-off-leader-stays", "partitions::a_leader_that_is_cut_off_gives_up_and_is_followed"),
+    plant("deposed-leader-reads", "read_index::answers_to_what_was_sent_before_a_read_do_not_confirm_it"),
     sampled("damage-ends-log", "damage::damage_in_the_newest_segment_is_repaired_from_the_others"),
     plant("rewrite-loses", "space::one_old_message_does_not_hold_the_log_back"),
     plant("checkpoint-lacks", "catch_up::a_follower_that_was_away_for_too_long_gets_a_snapshot"),
@@ -93,10 +94,9 @@ fn drawn(draw: usize) -> impl Iterator<Item = &'static Plant> {
 }
 
 fn jobs(build: &Build, plants: impl Iterator<Item = &'static Plant>) -> Result<Vec<Job>> {
-    let tests = build.cluster_test_names()?;
     let job = |Plant { bug, test, .. }: &Plant| {
-        ensure!(tests.iter().any(|known| known == test), "there is no test {test} to catch {bug}");
-        let mut job = build.cluster_test(test)?;
+        let found = build.cluster_jobs()?.into_iter().find(|job| job.name == *test);
+        let mut job = found.with_context(|| format!("there is no test {test} to catch {bug}"))?;
         job.command.env("SKEIN_NODE_BIN", suite::planted_node()?).env("SKEIN_PLANTED_BUG", bug);
         job.planted = Some(*bug);
         Ok(job)

@@ -6,12 +6,12 @@ use anyhow::{Context as _, ensure};
 use skein_cluster_tests::{
     faults::{
         kill::{
-            self, KILL_ALL, KILL_FOLLOWER, KILL_LEADER, KILL_MAJORITY, ROLLING_RESTART, kill_all,
-            kill_follower, kill_leader, kill_majority, rolling_restart,
+            self, KILL_ALL, KILL_FOLLOWER, KILL_LEADER, ROLLING_RESTART, kill_all,
+            kill_follower, kill_leader, rolling_restart,
         },
         schedule::{self, Victim},
     },
-    scenario, wait,
+    scenario,
     workload::Plan,
 };
 use tokio::time;
@@ -60,22 +60,6 @@ async fn the_leader_dies() {
 }
 
 #[tokio::test]
-async fn a_follower_dies() {
-    scenario::run(LIMIT, async |scenario| {
-        scenario.require(KILL_FOLLOWER);
-        let work = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
-        kill_follower(&mut scenario.cluster, &scenario.recorder, QUEUE).await?;
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
-        // It comes back and catches up while the others work.
-        scenario.cluster.heal().await?;
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
-        scenario.finish(work).await
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn nobody_waits_busily_for_a_node_that_is_away() {
     scenario::run(LIMIT, async |scenario| {
         scenario.require(KILL_FOLLOWER);
@@ -91,37 +75,6 @@ async fn nobody_waits_busily_for_a_node_that_is_away() {
             let worked = node.cpu_time()? - before;
             ensure!(worked < IDLE_WORK_MAX, "node {node_id} worked for {worked:?} within {IDLE:?}");
         }
-        scenario.finish(work).await
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn two_of_three_die_and_nothing_false_is_confirmed() {
-    scenario::run(LIMIT, async |scenario| {
-        scenario.require(KILL_MAJORITY);
-        let work = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
-        let dead = kill_majority(&mut scenario.cluster, &scenario.recorder, QUEUE).await?;
-
-        // Earlier confirms may still be on their way to the harness. After that, none may come any more, while
-        // publishers keep trying: their windows fill up.
-        let silence = Duration::from_secs(3);
-        let after_death = scenario.recorder.now() + Duration::from_secs(1);
-        wait::until("publishers to try in vain", RESUME_LIMIT, async || {
-            let silent = scenario.recorder.now().saturating_sub(after_death);
-            ensure!(silent >= silence, "only for {silent:?}");
-            ensure!(scenario.publishes_open() > 0, "nobody tries");
-            Ok(())
-        })
-        .await?;
-        let confirmed = scenario.confirmed_since(after_death);
-        ensure!(confirmed == 0, "{confirmed} messages were confirmed by one node of three");
-
-        // One node returns: two of three are a majority, and everything resumes.
-        let back = dead.first().context("somebody died")?;
-        scenario.cluster.restart(*back)?;
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
         scenario.finish(work).await
     })
     .await;

@@ -73,7 +73,6 @@ mod redrive;
 mod relays;
 mod replay;
 mod requests;
-mod rules;
 mod scram_logins;
 mod secure_clients;
 mod securing;

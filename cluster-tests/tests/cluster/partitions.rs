@@ -1,15 +1,15 @@
 //! Tests nodes that do not hear each other under load, in every combination. The histories are judged.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{time::Duration};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use skein_client::{Message, NodeId, Position, QueueSettings, Reason, ShardId};
 use skein_cluster_tests::{
     by_hand::hand_over,
     cluster::{Cluster, Setup},
     faults::links::{
-        CUT_OFF, CUT_PAIR, HEARS_NOBODY, NOT_HEARD, SLOW, cut_off, cut_pair, heal, let_hear_nobody,
-        let_nobody_hear, slow_down,
+        CUT_OFF, CUT_PAIR, SLOW, cut_off, cut_pair, heal,
+        slow_down,
     },
     scenario::{self, Scenario},
     wait,
@@ -97,17 +97,6 @@ async fn wait_whole(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-/// Returns the shards that other nodes lead, each with its term as its leader reports it.
-async fn terms_led_by_others(cluster: &Cluster, node_id: u64) -> Result<BTreeMap<u32, u64>> {
-    let mut terms = BTreeMap::new();
-    for other in cluster.running().into_iter().filter(|other| *other != node_id) {
-        let topology = cluster.topology(other).await?;
-        let led = topology.shards.iter().filter(|shard| shard.leader_node_id == other);
-        terms.extend(led.map(|shard| (shard.shard_id, shard.term)));
-    }
-    Ok(terms)
-}
-
 /// Waits until another node leads the queue's shard, and the node itself reports that it leads nothing.
 async fn wait_stepped_down(cluster: &Cluster, node_id: u64) -> Result<()> {
     wait::until(&format!("node {node_id} to give {QUEUE} up"), RESUME_LIMIT, async || {
@@ -133,46 +122,6 @@ async fn a_leader_that_is_cut_off_gives_up_and_is_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_nobody_hears_gives_up_and_is_followed() {
-    run(NOT_HEARD, async |scenario| {
-        let leader = scenario.cluster.leader_of(QUEUE).await?;
-        let_nobody_hear(&scenario.cluster, &scenario.recorder, leader)?;
-        wait_stepped_down(&scenario.cluster, leader).await?;
-        scenario.wait_each_confirmed(EACH_CONFIRMS, RESUME_LIMIT).await
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_hears_nobody_gives_up_and_is_followed() {
-    run(HEARS_NOBODY, async |scenario| {
-        let leader = scenario.cluster.leader_of(QUEUE).await?;
-        let_hear_nobody(&scenario.cluster, &scenario.recorder, leader)?;
-        wait_stepped_down(&scenario.cluster, leader).await?;
-        scenario.wait_each_confirmed(EACH_CONFIRMS, RESUME_LIMIT).await
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_was_cut_off_deposes_nobody_when_it_is_back() {
-    run(CUT_OFF, async |scenario| {
-        let follower = scenario.cluster.follower_of(QUEUE).await?;
-        cut_off(&scenario.cluster, &scenario.recorder, follower)?;
-        time::sleep(LONG).await;
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
-        let before = terms_led_by_others(&scenario.cluster, follower).await?;
-        heal(&scenario.cluster, &scenario.recorder)?;
-        wait_whole(&scenario.cluster).await?;
-        let after = terms_led_by_others(&scenario.cluster, follower).await?;
-        let deposed: Vec<_> = before.iter().filter(|(shard, term)| after.get(shard) != Some(term)).collect();
-        ensure!(deposed.is_empty(), "the shards {deposed:?} have another leader or term: {after:?}");
-        Ok(())
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn two_that_hear_only_a_third_do_not_depose_each_other_for_ever() {
     run(CUT_PAIR, async |scenario| {
         let leader = scenario.cluster.leader_of(QUEUE).await?;
@@ -192,56 +141,6 @@ async fn two_that_hear_only_a_third_do_not_depose_each_other_for_ever() {
         let later = term(&scenario.cluster).await?;
         ensure!(later <= settled + 1, "terms went from {settled} to {later}");
         scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_replaced_while_another_one_is_cut_off_and_comes_back() {
-    run(CUT_OFF, async |scenario| {
-        let leader = scenario.cluster.leader_of(QUEUE).await?;
-        let [other, goes] =
-            [1, 2, 3].into_iter().filter(|node_id| *node_id != leader).collect::<Vec<_>>()[..]
-        else {
-            bail!("node {leader} is not one of three");
-        };
-        let invitation = scenario.cluster.invite(Some(goes)).await?;
-        scenario.cluster.join(&invitation, "")?;
-        wait::until("the new node to get a replica", BACK_LIMIT, async || {
-            let shards = scenario.cluster.topology(leader).await?.shards;
-            let comes = |ids: &[u64]| ids.contains(&invitation.node_id);
-            let has_one =
-                shards.iter().any(|shard| comes(&shard.replica_node_ids) || comes(&shard.learner_node_ids));
-            ensure!(has_one, "no shard has given it one");
-            Ok(())
-        })
-        .await?;
-        // Of the three nodes that count, two are left, one of which is being replaced.
-        cut_off(&scenario.cluster, &scenario.recorder, other)?;
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
-        heal(&scenario.cluster, &scenario.recorder)?;
-        scenario.cluster.wait_removed(goes, RESUME_LIMIT).await?;
-        scenario.cluster.wait_settled(RESUME_LIMIT).await?;
-        scenario.suspect = Some(invitation.node_id);
-        Ok(())
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_slow_follower_holds_nobody_up() {
-    run(SLOW, async |scenario| {
-        let follower = scenario.cluster.follower_of(QUEUE).await?;
-        let before = terms_led_by_others(&scenario.cluster, follower).await?;
-        slow_down(&scenario.cluster, &scenario.recorder, follower, Duration::from_millis(150))?;
-        time::sleep(LONG).await;
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
-        let after = terms_led_by_others(&scenario.cluster, follower).await?;
-        ensure!(
-            before.iter().all(|(shard, term)| after.get(shard) == Some(term)),
-            "{before:?} became {after:?}"
-        );
-        Ok(())
     })
     .await;
 }

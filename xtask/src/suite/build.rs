@@ -15,8 +15,8 @@ use super::job::Job;
 /// planted in this node, and none is unless `SKEIN_PLANTED_BUG` names one.
 const SELECTION: [&str; 4] = ["--locked", "--workspace", "--features", "skein-node/planted-bugs"];
 
-/// The test program whose tests are jobs of their own.
-const CLUSTER: &str = "cluster";
+/// The test programs whose tests are jobs of their own: those of real clusters, and of simulated ones.
+const CLUSTERS: [&str; 2] = ["cluster", "simulation"];
 
 /// Names a node program to test instead of this build's.
 const NODE_VARIABLE: &str = "SKEIN_NODE_BIN";
@@ -53,13 +53,20 @@ pub(crate) fn compile(root: &Path) -> std::io::Error {
     cargo().args(["test", "--no-run"]).args(SELECTION).current_dir(root).exec()
 }
 
-/// Builds the simulator as the tests do, and becomes it.
+/// Builds the simulator, and becomes it: that of the tests, or with `--optimised` first, a faster one.
 pub(crate) fn simulate(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
-    // With examples, dependencies get the features that they have for tests.
-    let built =
-        cargo().args(["build", "--bin", "sim", "--examples"]).args(SELECTION).current_dir(root).status()?;
-    ensure!(built.success(), "the simulator does not build");
-    Err(Command::new(profile_dir()?.join("sim")).args(arguments).exec()).context("cannot run the simulator")
+    let mut cargo = cargo();
+    cargo.current_dir(root);
+    let failure = if let ["--optimised", arguments @ ..] = arguments {
+        let run = "run --locked --profile sim -p skein-sim --features skein-node/planted-bugs --";
+        cargo.args(run.split(' ')).args(arguments).exec()
+    } else {
+        // With examples, dependencies get the features that they have for tests.
+        let built = cargo.args(["build", "--bin", "sim", "--examples"]).args(SELECTION).status()?;
+        ensure!(built.success(), "the simulator does not build");
+        Command::new(profile_dir()?.join("sim")).args(arguments).exec()
+    };
+    Err(failure).context("cannot run the simulator")
 }
 
 /// Returns where the node lies in which bugs can be planted.
@@ -75,21 +82,15 @@ impl Build {
 
     /// Builds the cluster tests alone.
     pub(crate) fn cluster_tests(root: &Path) -> Result<Self> {
-        Self::of(root, &["--test", CLUSTER])
+        Self::of(root, CLUSTERS.map(|target| ["--test", target]).as_flattened())
     }
 
     /// Returns a job for each cluster test, for each other test program, and for the doctests.
     pub(crate) fn jobs(&self) -> Result<Vec<Job>> {
-        let mut jobs = Vec::new();
-        for program in &self.programs {
-            if program.target == CLUSTER {
-                for test in self.cluster_test_names()? {
-                    jobs.push(self.cluster_test(&test)?);
-                }
-            } else {
-                let package = program.package_dir.file_name().unwrap_or_default().display();
-                jobs.push(Job::new(format!("{package}/{}", program.target), program.command()?));
-            }
+        let mut jobs = self.cluster_jobs()?;
+        for program in self.programs.iter().filter(|program| !program.has_cluster_tests()) {
+            let package = program.package_dir.file_name().unwrap_or_default().display();
+            jobs.push(Job::new(format!("{package}/{}", program.target), program.command()?));
         }
         let mut doctests = cargo();
         doctests.args(["test", "--doc"]).args(SELECTION).current_dir(&self.root);
@@ -97,27 +98,19 @@ impl Build {
         Ok(jobs)
     }
 
-    /// Returns the names of the cluster tests, such as `failover::the_leader_dies`.
-    pub(crate) fn cluster_test_names(&self) -> Result<Vec<String>> {
-        let listed = self.cluster()?.command()?.arg("--list").output().context("cannot list the tests")?;
-        ensure!(
-            listed.status.success(),
-            "cannot list the tests: {}",
-            String::from_utf8_lossy(&listed.stderr)
-        );
-        let listed = String::from_utf8(listed.stdout)?;
-        Ok(listed.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
-    }
-
-    /// Returns the job of one cluster test.
-    pub(crate) fn cluster_test(&self, test: &str) -> Result<Job> {
-        let mut command = self.cluster()?.command()?;
-        command.args(["--exact", test, "--show-output"]);
-        Ok(Job::new(test.to_owned(), command))
-    }
-
-    fn cluster(&self) -> Result<&Program> {
-        self.programs.iter().find(|program| program.target == CLUSTER).context("no cluster tests were built")
+    /// Returns a job for each cluster test, with a name such as `failover::the_leader_dies`.
+    pub(crate) fn cluster_jobs(&self) -> Result<Vec<Job>> {
+        let mut jobs = Vec::new();
+        for program in self.programs.iter().filter(|program| program.has_cluster_tests()) {
+            let listed = program.command()?.arg("--list").output().context("cannot list the tests")?;
+            ensure!(listed.status.success(), "cannot list the tests: {}", String::from_utf8_lossy(&listed.stderr));
+            for test in String::from_utf8(listed.stdout)?.lines().filter_map(|line| line.strip_suffix(": test")) {
+                let mut command = program.command()?;
+                command.args(["--exact", test, "--show-output"]);
+                jobs.push(Job::new(test.to_owned(), command));
+            }
+        }
+        Ok(jobs)
     }
 
     fn of(root: &Path, targets: &[&str]) -> Result<Self> {
@@ -144,6 +137,10 @@ impl Program {
         let package_dir = Path::new(field("manifest_path")?).parent()?.to_owned();
         let target = field("name")?.to_owned();
         path.parent()?.ends_with("deps").then_some(Self { target, package_dir, path })
+    }
+
+    fn has_cluster_tests(&self) -> bool {
+        CLUSTERS.contains(&self.target.as_str())
     }
 
     fn command(&self) -> Result<Command> {

@@ -1,0 +1,53 @@
+//! Tests who leads under scripted faults. The simulator itself checks that clients are served meanwhile.
+
+use crate::Run;
+
+fn leader_is_replaced_once(fault: &str) -> Run {
+    let run = Run::script(&format!("{fault}:2:5000..30000"));
+    assert_eq!(run.elected(0..5), [2]);
+    assert!(matches!(run.elected(5..30)[..], [1 | 3]), "{}", run.0);
+    run
+}
+
+fn follower_deposes_nobody(fault: &str) {
+    let run = Run::script(&format!("{fault}:3:5000..15000"));
+    assert_eq!(run.elected(0..30), [2]);
+}
+
+#[test]
+fn a_leader_that_nobody_hears_gives_up_and_is_followed() {
+    assert!(leader_is_replaced_once("cut-outbound").count("step-downs held to the time limit") > 0);
+}
+
+#[test]
+fn a_leader_that_hears_nobody_gives_up_and_is_followed() {
+    assert!(leader_is_replaced_once("cut-inbound").count("step-downs held to the time limit") > 0);
+}
+
+#[test]
+fn a_follower_dies() {
+    follower_deposes_nobody("crash");
+}
+
+#[test]
+fn a_follower_that_was_cut_off_deposes_nobody_when_it_is_back() {
+    follower_deposes_nobody("cut-off");
+}
+
+#[test]
+fn a_slow_follower_holds_nobody_up() {
+    follower_deposes_nobody("slow-links=200");
+}
+
+#[test]
+fn two_of_three_die_and_nothing_false_is_confirmed() {
+    let run = Run::script("crash:1:5000..12000 crash:3:5000..30000");
+    assert!(run.elected(5..12).is_empty() && !run.elected(12..15).is_empty(), "{}", run.0);
+    assert_eq!(run.count("confirms durable on a quorum"), run.count("confirms"));
+}
+
+#[test]
+fn a_node_is_replaced_while_another_one_is_cut_off_and_comes_back() {
+    let run = Run::script("replace:1:5000..15000 cut-off:3:5300..12000");
+    assert_eq!(run.count("restarts of removed nodes refused"), 1);
+}
