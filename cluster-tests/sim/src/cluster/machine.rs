@@ -1,0 +1,215 @@
+//! One machine: its node, which a supervisor restarts, and what faults do to it.
+
+use std::{
+    path::Path,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use anyhow::Result;
+use futures::future::LocalBoxFuture;
+use skein_node::{
+    bootstrap::BootstrapError,
+    datadir::DataDirError,
+    joining::JoinError,
+    node::{Node, NodeFailure, StartError},
+};
+use skein_node_env::{
+    Env,
+    clock::{Clock, TimeSource},
+    random::Random,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::roster;
+use crate::{
+    disk::Storage,
+    lock,
+    network::{Host, Interface},
+    process::Process,
+    system, trace,
+    world::{DATA_DIR, Fault, Kind, World},
+};
+
+/// The pause after an exit with an error.
+const RESTART_AFTER: Duration = Duration::from_secs(1);
+
+/// The file by which a node claims its directory.
+const IDENTITY_FILE: &str = "node.json";
+
+pub(super) struct Machine {
+    pub(super) id: Host,
+    join_token: Option<String>,
+    network: Interface,
+    storage: Storage,
+    /// What the node sees while `storage` is not mounted.
+    mount_point: Option<Storage>,
+    time: Arc<SimulatedTime>,
+    faults: Vec<Fault>,
+    down_until: Duration,
+    node: Option<RunningNode>,
+}
+
+struct RunningNode {
+    process: Process,
+    main: LocalBoxFuture<'static, Result<()>>,
+    stop: CancellationToken,
+}
+
+#[derive(Default)]
+struct SimulatedTime {
+    /// The wall time at the simulation's start, according to this clock.
+    epoch: Mutex<Duration>,
+}
+
+impl Machine {
+    pub(super) fn new(id: Host, network: Interface, join_token: Option<String>) -> Self {
+        Self {
+            id,
+            join_token,
+            network,
+            storage: Storage::new(id),
+            mount_point: None,
+            time: Arc::default(),
+            faults: Vec::new(),
+            down_until: Duration::ZERO,
+            node: None,
+        }
+    }
+
+    /// Applies the lasting effects of those faults that name this machine.
+    pub(super) fn set_faults(&mut self, world: &World, faults: &[Fault]) {
+        self.faults = faults.iter().filter(|fault| fault.nodes.contains(&self.id)).cloned().collect();
+        let (mut sync_time, mut epoch, mut disk_faults) = (world.sync_time, system::EPOCH, Vec::new());
+        for fault in &self.faults {
+            match fault.kind {
+                Kind::SlowDisk(time) => sync_time = sync_time.max(time),
+                Kind::StalledDisk => sync_time = Duration::MAX,
+                Kind::Disk(disk) => disk_faults.push(disk),
+                Kind::ClockAhead(error) => epoch = system::EPOCH + error,
+                Kind::ClockBehind(error) => epoch = system::EPOCH.saturating_sub(error),
+                _ => {}
+            }
+        }
+        self.storage.set_faults(sync_time, &disk_faults);
+        *lock(&self.time.epoch) = epoch;
+        let is_unmounted = self.faults.iter().any(|fault| fault.kind == Kind::EmptyDirectory);
+        if is_unmounted != self.mount_point.is_some() {
+            self.kill();
+            self.mount_point = is_unmounted.then(|| Storage::new(self.id));
+        }
+    }
+
+    pub(super) fn begin(&mut self, fault: Kind) {
+        match fault {
+            Kind::PowerLoss => {
+                self.kill();
+                self.storage.lose_power();
+                self.network.lose_outgoing();
+            }
+            Kind::ReplaceDead => {
+                self.begin(Kind::PowerLoss);
+                self.retire();
+            }
+            Kind::Stop => self.node.iter().for_each(|node| node.stop.cancel()),
+            Kind::ResetConnections => self.network.reset_connections(),
+            Kind::ClockAhead(_) | Kind::ClockBehind(_) => trace::count("clock jumps", 1),
+            _ if fault.keeps_down() => self.kill(),
+            _ => {}
+        }
+        if let Kind::Disk(disk) = fault {
+            self.storage.begin(disk);
+        }
+    }
+
+    pub(super) fn step(&mut self, world: &World) -> Result<()> {
+        let now = system::now();
+        if self.faults.iter().any(|fault| fault.freezes_at(now)) {
+            return Ok(());
+        }
+        if let Some(node) = &mut self.node {
+            if let Some(exit) = node.process.step(node.main.as_mut()) {
+                exit.or_else(|error| self.excuse(error))?;
+                self.kill();
+            }
+        } else if now >= self.down_until && !self.faults.iter().any(|fault| fault.kind.keeps_down()) {
+            self.node = Some(self.start(world)?);
+        }
+        Ok(())
+    }
+
+    /// Schedules the restart after an exit that a fault explains. Returns any other error.
+    fn excuse(&mut self, error: anyhow::Error) -> Result<()> {
+        trace::note(format!("node {}: EXITED: {error:#}", self.id));
+        self.down_until = system::now() + RESTART_AFTER;
+        let is_removed = roster::with(|roster| roster.removed.contains(&self.id));
+        match error.downcast_ref() {
+            Some(StartError::Formation(
+                BootstrapError::LostDirectory { .. } | BootstrapError::Removed { .. },
+            )) if self.mount_point.is_some() => {
+                trace::count("empty directories refused", 1);
+            }
+            Some(StartError::Join(JoinError::DataDir(DataDirError::Removed { .. }))) if is_removed => {
+                trace::count("restarts of removed nodes refused", 1);
+                self.retire();
+            }
+            _ if is_removed && matches!(error.downcast_ref(), Some(NodeFailure::Removed { .. })) => {}
+            _ if self.storage.excuses_exit(&error) => {}
+            _ => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn retire(&mut self) {
+        self.down_until = Duration::MAX;
+        roster::with(|roster| roster.ended.insert(self.id));
+    }
+
+    fn start(&self, world: &World) -> Result<RunningNode> {
+        let storage = self.mount_point.as_ref().unwrap_or(&self.storage).clone();
+        let (clock, network) = (Clock::from_source(self.time.clone()), Arc::new(self.network.clone()));
+        let env = Env::new(clock, Random::seeded(rand::random()), storage.disk(), network);
+        let (config, token, stop) =
+            (world.config(self.id)?, self.join_token.clone(), CancellationToken::new());
+        let stopped = stop.clone();
+        let main = Box::pin(async move {
+            let starting = Box::pin(Node::start_with_store(env, config, token.as_deref(), &storage));
+            let Some(mut node) = stopped.run_until_cancelled(starting).await.transpose()? else {
+                return Ok(());
+            };
+            if let Some(failure) = stopped.run_until_cancelled(Box::pin(node.failed())).await {
+                return Err(failure.into());
+            }
+            Box::pin(node.stop()).await;
+            Ok(())
+        });
+        Ok(RunningNode { process: Process::new(), main, stop })
+    }
+
+    fn kill(&mut self) {
+        self.mount_point.as_ref().unwrap_or(&self.storage).end_process();
+        if let Some(RunningNode { process, main, .. }) = self.node.take() {
+            process.kill(main);
+        }
+        if let Some(empty) = &self.mount_point
+            && empty
+                .disk()
+                .list(Path::new(DATA_DIR))
+                .unwrap_or_default()
+                .iter()
+                .any(|name| name == IDENTITY_FILE)
+        {
+            trace::fail(format!("node {} has claimed an empty directory", self.id));
+        }
+    }
+}
+
+impl TimeSource for SimulatedTime {
+    fn monotonic(&self) -> Duration {
+        system::now()
+    }
+
+    fn wall(&self) -> Duration {
+        *lock(&self.epoch) + system::now()
+    }
+}

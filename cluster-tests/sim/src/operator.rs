@@ -1,0 +1,135 @@
+//! Changes the membership, transfers leadership and raises the feature level, whatever other faults are in effect.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures::future;
+use skein_client::{MemberState, NodeId, ShardId};
+use skein_proto::features::FeatureLevel;
+use tokio::time;
+use tonic::Code;
+
+use crate::{
+    clients::Clients,
+    cluster::roster,
+    network::Host,
+    system, trace,
+    world::{Fault, Kind},
+};
+
+/// With fewer nodes, shards would lose replicas.
+const MEMBERS_MIN: usize = 3;
+
+pub(super) async fn run(cx: &Clients) -> Result<()> {
+    let transfers = cx.faults.iter().filter(|fault| fault.kind == Kind::Transfer);
+    let transfers =
+        transfers.flat_map(|fault| (0..=cx.world.shards).map(move |shard| transfer(cx, fault, shard)));
+    let changes = future::try_join(change_members(cx), raise_level(cx));
+    future::join(changes, future::join_all(transfers)).await.0.map(drop)
+}
+
+async fn transfer(cx: &Clients, fault: &Fault, shard: u32) {
+    time::sleep(time_until(fault.during.start)).await;
+    let call = cx.client.transfer_leader(ShardId::new(shard), id(fault.nodes[0]));
+    // The node may be down, or have no replica.
+    if let Ok(Ok(_)) = time::timeout(time_until(fault.during.end), call).await {
+        trace::count("leadership transfers", 1);
+    }
+}
+
+async fn raise_level(cx: &Clients) -> Result<()> {
+    let Some(at) = cx.world.raise_at else { return Ok(()) };
+    time::sleep(time_until(at)).await;
+    let held = cx.retry("the topology", async || Ok(cx.client.topology().await?.feature_level)).await?;
+    let raised = cx.retry("raising the level", async || Ok(cx.client.raise_feature_level().await?)).await?;
+    ensure!(
+        (held, raised) == (1, FeatureLevel::NEWEST.get()),
+        "the level was raised from {held} to {raised}"
+    );
+    trace::count("feature levels raised", 1);
+    Ok(())
+}
+
+/// A change may begin while the replicas of the previous one still move.
+async fn change_members(cx: &Clients) -> Result<()> {
+    for fault in cx.faults.iter().filter(|fault| fault.kind.changes_members()) {
+        time::sleep(time_until(fault.during.start)).await;
+        match fault.kind {
+            Kind::Remove | Kind::RemoveDown => remove(cx, fault.nodes[0]).await?,
+            _ => add(cx, fault.nodes.first().copied()).await?,
+        }
+    }
+    cx.until_healed().await;
+    cx.retry("removed nodes to exit and stay out", async || {
+        withdraw_lost_invitations(cx).await?;
+        let running = roster::with(|roster| &roster.removed - &roster.ended);
+        ensure!(
+            running.is_empty(),
+            "nodes {running:?} still run: {:?}",
+            cx.client.topology_of_leaders().await?
+        );
+        Ok(())
+    })
+    .await
+}
+
+async fn add(cx: &Clients, replaces: Option<Host>) -> Result<()> {
+    let invite = async || {
+        withdraw_lost_invitations(cx).await?;
+        Ok(cx.client.add_node(replaces.map(id)).await?)
+    };
+    let ticket = cx.retry("an invitation", invite).await?;
+    let host = Host::try_from(ticket.node.get())?;
+    trace::note(format!("operator: starts node {host}, replacing {replaces:?}"));
+    let is_new = roster::with(|roster| {
+        roster.removed.extend(replaces);
+        roster.to_start.push((host, ticket.join_token));
+        roster.added.insert(host)
+    });
+    ensure!(is_new && host > cx.world.nodes, "the id {host} was given out twice");
+    trace::count(if replaces.is_some() { "nodes replaced" } else { "nodes added" }, 1);
+    cx.retry(&format!("node {host} to join"), async || {
+        let nodes = cx.client.topology().await?.nodes;
+        ensure!(
+            nodes.iter().any(|node| node.id == id(host) && node.standing == MemberState::Member),
+            "{nodes:?}"
+        );
+        Ok(())
+    })
+    .await
+}
+
+async fn remove(cx: &Clients, host: Host) -> Result<()> {
+    if roster::members(cx.world.nodes).len() <= MEMBERS_MIN {
+        add(cx, None).await?;
+    }
+    trace::note(format!("operator: removes node {host}"));
+    trace::count("nodes removed", 1);
+    roster::with(|roster| roster.removed.insert(host));
+    cx.retry("a removal", async || match cx.client.remove_node(id(host)).await {
+        // An earlier attempt has taken effect.
+        Err(error) if error.cause().code == Code::NotFound => Ok(()),
+        outcome => Ok(outcome?),
+    })
+    .await
+}
+
+/// After an unknown outcome, a node may be invited whose token nobody has.
+async fn withdraw_lost_invitations(cx: &Clients) -> Result<()> {
+    for node in cx.client.topology().await?.nodes {
+        let is_started = roster::with(|roster| roster.added.iter().any(|host| id(*host) == node.id));
+        if node.standing == MemberState::Invited && !is_started {
+            cx.client.remove_node(node.id).await?;
+            trace::count("lost invitations withdrawn", 1);
+        }
+    }
+    Ok(())
+}
+
+fn id(host: Host) -> NodeId {
+    NodeId::new(host.into())
+}
+
+fn time_until(at: Duration) -> Duration {
+    at.saturating_sub(system::now())
+}

@@ -1,0 +1,139 @@
+//! The kinds of fault, and their effects on links and nodes.
+
+use std::{fmt, ops::Range, time::Duration};
+
+use crate::{
+    disk::DiskFault,
+    network::{CLIENTS, Host},
+};
+
+/// Later than the end of any lifetime.
+const NEVER: Duration = Duration::from_hours(1);
+
+/// A migrating node runs for this long, so that it has calls in flight when it freezes.
+const MIGRATION_LEAD: Duration = Duration::from_millis(80);
+
+/// After a migration, the peers' old answers arrive this far apart.
+const MIGRATION_STAGGER: Duration = Duration::from_millis(12);
+
+#[derive(Debug, Clone)]
+pub(crate) struct Fault {
+    pub(crate) kind: Kind,
+    /// Those that have not joined yet, or have left, are not affected.
+    pub(crate) nodes: Vec<Host>,
+    pub(crate) during: Range<Duration>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Crash,
+    PowerLoss,
+    Stop,
+    Freeze,
+    /// A freeze after which the node receives old answers, one peer after the other.
+    Migration,
+    /// From the other nodes, but not from clients.
+    CutOff,
+    CutInbound,
+    CutOutbound,
+    CutFrom(Host),
+    SlowLinks(Duration),
+    ResetConnections,
+    SlowDisk(Duration),
+    StalledDisk,
+    Disk(DiskFault),
+    /// A founder restarts while its disk is not mounted.
+    EmptyDirectory,
+    /// Of the wall clock only.
+    ClockAhead(Duration),
+    ClockBehind(Duration),
+    /// Of every shard's leadership, to the node.
+    Transfer,
+    /// Names no node: the cluster chooses the id.
+    Add,
+    /// Of a running node. Another one is added first if fewer than three would remain.
+    Remove,
+    /// Like `Remove`, of a node that is down until the fault ends.
+    RemoveDown,
+    Replace,
+    /// Of a node that loses power and never returns.
+    ReplaceDead,
+}
+
+impl Kind {
+    pub(crate) fn removes(self) -> bool {
+        matches!(self, Self::Remove | Self::RemoveDown | Self::Replace | Self::ReplaceDead)
+    }
+
+    pub(crate) fn changes_members(self) -> bool {
+        self == Self::Add || self.removes()
+    }
+
+    pub(crate) fn keeps_down(self) -> bool {
+        matches!(self, Self::Crash | Self::PowerLoss | Self::Stop | Self::RemoveDown)
+            || matches!(self, Self::Disk(disk) if disk.stops_node())
+    }
+
+    pub(crate) fn is_damage(self) -> bool {
+        matches!(self, Self::Disk(disk) if disk.is_damage())
+    }
+}
+
+impl Fault {
+    pub(crate) fn new(kind: Kind, nodes: &[Host], during_ms: Range<u64>) -> Self {
+        let during = Duration::from_millis(during_ms.start)..Duration::from_millis(during_ms.end);
+        Self { kind, nodes: nodes.to_vec(), during }
+    }
+
+    /// Returns when its nodes are unhealthy, without the time to recover. Damage may be noticed at any later time.
+    pub(crate) fn unhealthy(&self) -> Option<Range<Duration>> {
+        match self.kind {
+            Kind::ClockAhead(_) | Kind::ClockBehind(_) | Kind::Transfer | Kind::Add => None,
+            kind if kind.removes() || kind.is_damage() => Some(self.during.start..NEVER),
+            _ => Some(self.during.clone()),
+        }
+    }
+
+    /// Returns how wrong its nodes' wall clocks are, in either direction.
+    pub(crate) fn clock_error(&self) -> Duration {
+        match self.kind {
+            Kind::ClockAhead(error) | Kind::ClockBehind(error) => error,
+            _ => Duration::ZERO,
+        }
+    }
+
+    pub(crate) fn freezes_at(&self, now: Duration) -> bool {
+        self.kind == Kind::Freeze
+            || (self.kind == Kind::Migration && now >= self.during.start + MIGRATION_LEAD)
+    }
+
+    /// Returns the fixed time that this fault adds to a link's latency.
+    pub(crate) fn delay(&self, from: Host, to: Host) -> Option<Duration> {
+        (self.kind == Kind::Migration && self.nodes.contains(&to) && ![to, CLIENTS].contains(&from))
+            .then(|| self.during.end.saturating_sub(self.during.start) + MIGRATION_STAGGER * from.into())
+    }
+
+    /// Returns a link's latency under this fault; `None` if it is cut.
+    pub(crate) fn on_link(&self, from: Host, to: Host, latency: Duration) -> Option<Duration> {
+        let [is_outbound, is_inbound] = [from, to].map(|host| self.nodes.contains(&host));
+        let is_between_sides = is_outbound != is_inbound && from != CLIENTS && to != CLIENTS;
+        let is_cut = match self.kind {
+            Kind::SlowLinks(delay) if is_outbound || is_inbound => return Some(latency.max(delay)),
+            Kind::PowerLoss | Kind::ReplaceDead => is_outbound || is_inbound,
+            Kind::CutOff => is_between_sides,
+            Kind::CutInbound => is_between_sides && is_inbound,
+            Kind::CutOutbound => is_between_sides && is_outbound,
+            Kind::CutFrom(other) => {
+                from != to && ((is_outbound && to == other) || (is_inbound && from == other))
+            }
+            _ => false,
+        };
+        (!is_cut).then_some(latency)
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} of nodes {:?}, {:?}", self.kind, self.nodes, self.during)
+    }
+}

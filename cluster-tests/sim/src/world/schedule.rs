@@ -1,0 +1,163 @@
+//! Draws faults that a cluster must survive together, and also with any of them left out.
+
+use std::{ops::Range, time::Duration};
+
+use rand::{RngExt as _, rngs::SmallRng, seq::IteratorRandom as _};
+
+use super::fault::{Fault, Kind};
+use crate::{
+    disk::DiskFault,
+    network::{CLIENTS, Host},
+};
+
+/// Faults happen in these milliseconds. Before them, the cluster forms and the clients start.
+pub(crate) const FAULTS_MS: Range<u64> = 4_000..30_000;
+
+/// Fewer than three, so that a founder stays: clients know only the founders' addresses.
+const MEMBERSHIP_CHANGES_MAX: usize = 2;
+
+/// A delay that begins under a clock that is ahead lasts longer by as much, and the workloads must wait for it. Larger
+/// jumps forward happen when a clock that was behind is corrected.
+const AHEAD_MAX: Duration = Duration::from_secs(8);
+
+pub(super) struct Schedule<'a> {
+    random: &'a mut SmallRng,
+    founders: Host,
+    /// The only node whose disk is damaged or missing.
+    victim: Host,
+    faults: Vec<Fault>,
+}
+
+impl<'a> Schedule<'a> {
+    pub(super) fn new(random: &'a mut SmallRng, founders: Host) -> Self {
+        // Node 1 bootstraps differently from the others.
+        let victim = random.random_range(0..=founders).max(1);
+        Self { random, founders, victim, faults: Vec::new() }
+    }
+
+    /// Adds faults of the named kinds. Without names it draws a few kinds, which meet more often than all would.
+    pub(super) fn add_some(&mut self, names: &[String]) {
+        let delay_ms = pick(self.random, &[30, 150, 800]);
+        // Two clocks differ by less than the hour for which a join token is valid.
+        let clock_error_ms = pick(self.random, &[300, 5_000, 90_000, 1_200_000]);
+        let mut kinds = named_kinds(delay_ms, clock_error_ms, self.random.random_range(1..=self.founders));
+        kinds.retain(|(_, kind)| self.allows(*kind));
+        if names.is_empty() {
+            let count = self.random.random_range(1..=7);
+            kinds = kinds.into_iter().sample(self.random, count);
+            // The other kinds would make restarts and partitions too rare.
+            kinds.push(("", pick(self.random, &[Kind::Crash, Kind::PowerLoss, Kind::CutOff])));
+        } else {
+            kinds.retain(|(name, _)| names.iter().any(|wanted| wanted == name));
+        }
+        for _ in 0..self.random.random_range(1..=16) {
+            if let Some((_, kind)) = kinds.iter().choose(self.random) {
+                self.add(*kind);
+            }
+        }
+    }
+
+    /// Adds a fault, unless the cluster need not survive it.
+    pub(super) fn add(&mut self, kind: Kind) {
+        let kind =
+            if let Kind::ClockAhead(error) = kind { Kind::ClockAhead(error.min(AHEAD_MAX)) } else { kind };
+        if self.allows(kind) {
+            let fault = Fault::new(kind, &self.draw_nodes(kind), self.draw_time(kind));
+            self.faults.push(fault);
+        }
+    }
+
+    pub(super) fn finish(mut self) -> Vec<Fault> {
+        self.faults.sort_by_key(|fault| fault.during.start);
+        self.faults
+    }
+
+    fn allows(&self, kind: Kind) -> bool {
+        let is_redundant = self.founders >= 3;
+        let may_lose_data = is_redundant && self.count(|other| other == Kind::ReplaceDead) == 0;
+        match kind {
+            _ if kind.changes_members() && self.count(Kind::changes_members) == MEMBERSHIP_CHANGES_MAX => {
+                false
+            }
+            Kind::ReplaceDead => may_lose_data && self.count(Kind::is_damage) == 0,
+            _ if kind.is_damage() => may_lose_data,
+            Kind::EmptyDirectory | Kind::Migration => is_redundant,
+            _ => is_redundant || !kind.removes(),
+        }
+    }
+
+    fn count(&self, is_counted: impl Fn(Kind) -> bool) -> usize {
+        self.faults.iter().filter(|fault| is_counted(fault.kind)).count()
+    }
+
+    fn draw_nodes(&mut self, kind: Kind) -> Vec<Host> {
+        let stays =
+            |node: &Host| !self.faults.iter().any(|fault| fault.kind.removes() && fault.nodes == [*node]);
+        let hosts = self.founders + self.count(Kind::changes_members) as Host;
+        match kind {
+            Kind::Add => Vec::new(),
+            Kind::Transfer => (1..=hosts).sample(self.random, 1),
+            _ if kind == Kind::EmptyDirectory || kind.is_damage() => vec![self.victim],
+            _ if kind == Kind::Migration || kind.removes() => {
+                (1..=self.founders).filter(stays).sample(self.random, 1)
+            }
+            _ => {
+                let count = pick(self.random, &[1, 1, 1, 1, 1, 1, 2, hosts]);
+                (1..=hosts).sample(self.random, count.into())
+            }
+        }
+    }
+
+    fn draw_time(&mut self, kind: Kind) -> Range<u64> {
+        let lengths = match kind {
+            // Long enough to be deposed.
+            Kind::Migration => 900..1_600,
+            // About as long as the change takes.
+            _ if kind.changes_members() => 4_000..12_000,
+            _ => 1..pick(self.random, &[400, 3_000, 12_000]),
+        };
+        let start = self.random.random_range(FAULTS_MS.start..=FAULTS_MS.end - lengths.start);
+        start..FAULTS_MS.end.min(start + self.random.random_range(lengths))
+    }
+}
+
+/// Returns every kind, with its name on the command line.
+pub(super) fn named_kinds(delay_ms: u64, clock_error_ms: u64, other: Host) -> Vec<(&'static str, Kind)> {
+    let [delay, error] = [delay_ms, clock_error_ms].map(Duration::from_millis);
+    vec![
+        ("crash", Kind::Crash),
+        ("power-loss", Kind::PowerLoss),
+        ("stop", Kind::Stop),
+        ("freeze", Kind::Freeze),
+        ("migration", Kind::Migration),
+        ("cut-off", Kind::CutOff),
+        ("cut-inbound", Kind::CutInbound),
+        ("cut-outbound", Kind::CutOutbound),
+        ("cut-from-node", Kind::CutFrom(other)),
+        ("cut-from-clients", Kind::CutFrom(CLIENTS)),
+        ("slow-links", Kind::SlowLinks(delay)),
+        ("reset-connections", Kind::ResetConnections),
+        ("slow-disk", Kind::SlowDisk(delay)),
+        ("stalled-disk", Kind::StalledDisk),
+        ("low-disk", Kind::Disk(DiskFault::Low)),
+        ("full-disk", Kind::Disk(DiskFault::Full)),
+        ("flipped-bits", Kind::Disk(DiskFault::FlippedBits)),
+        ("flipped-bits-stopped", Kind::Disk(DiskFault::FlippedBitsStopped)),
+        ("lost-write", Kind::Disk(DiskFault::LostWrite)),
+        ("damaged-checkpoints", Kind::Disk(DiskFault::DamagedCheckpoints)),
+        ("lost-checkpoints", Kind::Disk(DiskFault::LostCheckpoints)),
+        ("empty-directory", Kind::EmptyDirectory),
+        ("clock-ahead", Kind::ClockAhead(error)),
+        ("clock-behind", Kind::ClockBehind(error)),
+        ("transfer", Kind::Transfer),
+        ("add", Kind::Add),
+        ("remove", Kind::Remove),
+        ("remove-down", Kind::RemoveDown),
+        ("replace", Kind::Replace),
+        ("replace-dead", Kind::ReplaceDead),
+    ]
+}
+
+pub(super) fn pick<T: Copy>(random: &mut SmallRng, choices: &[T]) -> T {
+    choices[random.random_range(0..choices.len())]
+}
