@@ -1,0 +1,357 @@
+//! AMQP clients, which connect to any node. An exchange feeds two queues; one is consumed, and has dead letters.
+
+mod connection;
+mod history;
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    io,
+    ops::Range,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::future::try_join_all;
+use skein_amqp::{
+    AMQPClass, Ack, Payload,
+    protocol::{
+        basic::{self, AMQPMethod as Basic},
+        confirm, exchange, queue, tx,
+    },
+    types::{AMQPValue, FieldTable},
+};
+use skein_client::Position;
+use skein_cluster_tests::{by_hand::stored_bodies, workload::KEEPING_GROUP};
+use skein_proto::names::DEFAULT_GROUP;
+use tokio::time::{self, Instant};
+
+use self::{
+    connection::Connection,
+    history::{Channel, Delivery, History, State},
+};
+use crate::{clients::Clients, system, trace};
+
+const EXCHANGE: &str = "amqp.in";
+const DEAD_EXCHANGE: &str = "amqp.rejected";
+const WORK: &str = "amqp.work";
+const COPY: &str = "amqp.copy";
+const DEAD: &str = "amqp.dead";
+
+const REJECT_EVERY: usize = 11;
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+const DRAINING_PAUSE: Duration = Duration::from_millis(100);
+const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+const CHANNEL_LIFE_MAX: Duration = Duration::from_secs(12);
+
+struct Workload<'a> {
+    cx: &'a Clients,
+    history: RefCell<History>,
+    is_quorum: bool,
+    is_single_active: bool,
+    /// Whether a fault may have kept the declarations from a node.
+    must_redeclare: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Publisher,
+    Consumer,
+    Getter,
+}
+
+/// A client during one connection.
+struct Session<'a> {
+    cx: &'a Clients,
+    history: &'a RefCell<History>,
+    connection: Connection,
+    channel: usize,
+    ends_at: Duration,
+    /// Of the last confirm or delivery.
+    last_tag: u64,
+    /// The indices of unsettled deliveries, by their tags.
+    held: BTreeMap<u64, usize>,
+}
+
+pub(super) async fn run(cx: &Clients) -> Result<()> {
+    let (is_quorum, is_single_active) = (rand::random(), rand::random_ratio(1, 3));
+    let mut workload =
+        Workload { cx, history: RefCell::default(), is_quorum, is_single_active, must_redeclare: false };
+    cx.retry("declaring", async || {
+        let node = rand::random_range(1..=cx.world.nodes);
+        workload.declare(&mut Connection::open(&cx.network, node).await?).await?;
+        Ok(cx.client.create_group(WORK, KEEPING_GROUP, Position::First).await?)
+    })
+    .await?;
+    workload.must_redeclare = cx.faults.iter().any(|fault| fault.during.start <= system::now());
+    let working = async {
+        let roles = [Role::Publisher; 2].into_iter().chain((!is_single_active).then_some(Role::Getter));
+        try_join_all(roles.map(|role| workload.client(role))).await?;
+        cx.retry("draining", async || workload.drained().await).await
+    };
+    let [work, copy, dead] = tokio::select! {
+        biased;
+        Err(error) = try_join_all([Role::Consumer; 2].map(|role| workload.client(role))) => return Err(error),
+        stored = working => stored?,
+    };
+    let history = workload.history.borrow();
+    history.check_stored(&work).context(WORK)?;
+    history.check_stored(&copy).context(COPY)?;
+    let mut rejected = history.messages(State::Rejected);
+    for message in &dead {
+        ensure!(rejected.remove(message), "message {message} is dead-lettered twice, or without a reject");
+    }
+    if is_single_active {
+        history.check_order(&work)?;
+    }
+    trace::count("AMQP confirms", history.confirmed.len());
+    trace::count("AMQP messages stored without a confirm", work.len() - history.confirmed.len());
+    trace::count("AMQP dead letters", dead.len());
+    history.check_channels(cx)
+}
+
+/// Draws the time until a client's next call. Calls are few, so they are timed to be in flight when a fault begins.
+pub(super) fn draw_pause(cx: &Clients) -> Duration {
+    if !cx.is_running() {
+        return DRAINING_PAUSE;
+    }
+    let up_to = |time| rand::random_range(Duration::ZERO..time);
+    let flight = 8 * cx.world.latency + 2 * cx.world.sync_time;
+    let aimed = cx.faults.iter().filter_map(|fault| fault.during.start.checked_sub(system::now() + flight));
+    aimed.map(|pause| pause + up_to(flight)).fold(up_to(PAUSE_MAX), Duration::min)
+}
+
+pub(super) async fn pause(cx: &Clients) {
+    _ = time::timeout(draw_pause(cx), cx.until_healed()).await;
+}
+
+impl Workload<'_> {
+    async fn declare(&self, connection: &mut Connection) -> Result<()> {
+        for name in [EXCHANGE, DEAD_EXCHANGE] {
+            let declare =
+                exchange::Declare { exchange: name.into(), kind: "fanout".into(), ..Default::default() };
+            connection.call(&AMQPClass::Exchange(exchange::AMQPMethod::Declare(declare))).await?;
+        }
+        let mut of_work = FieldTable::default();
+        of_work.insert("x-dead-letter-exchange".into(), AMQPValue::LongString(DEAD_EXCHANGE.into()));
+        of_work.insert("x-single-active-consumer".into(), AMQPValue::Boolean(self.is_single_active));
+        if self.is_quorum {
+            of_work.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+            of_work.insert("x-delivery-limit".into(), AMQPValue::LongInt(1_000));
+        }
+        for (name, source) in [(DEAD, DEAD_EXCHANGE), (COPY, EXCHANGE), (WORK, EXCHANGE)] {
+            let arguments = if name == WORK { of_work.clone() } else { FieldTable::default() };
+            let declare =
+                queue::Declare { queue: name.into(), durable: true, arguments, ..Default::default() };
+            connection.call(&AMQPClass::Queue(queue::AMQPMethod::Declare(declare))).await?;
+            let bind = queue::Bind { queue: name.into(), exchange: source.into(), ..Default::default() };
+            connection.call(&AMQPClass::Queue(queue::AMQPMethod::Bind(bind))).await?;
+        }
+        Ok(())
+    }
+
+    /// Connects again and again. A consumer ends only with an error.
+    async fn client(&self, role: Role) -> Result<()> {
+        while self.cx.is_running() || role == Role::Consumer {
+            match self.connect(role).await {
+                Err(error) if error.is::<io::Error>() => time::sleep(RECONNECT_PAUSE).await,
+                ended => ended.with_context(|| format!("{role:?}"))?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn connect(&self, role: Role) -> Result<()> {
+        let (cx, history, node) = (self.cx, &self.history, rand::random_range(1..=self.cx.world.nodes));
+        let mut connection = Connection::open(&cx.network, node).await?;
+        if self.must_redeclare && role == Role::Publisher {
+            self.declare(&mut connection).await?;
+        }
+        let (channel, now) = (history.borrow().channels.len(), system::now());
+        history.borrow_mut().channels.push(Channel { node, during: now..Duration::MAX, broken_by: None });
+        let ends_at = rand::random_range(now..now + CHANNEL_LIFE_MAX);
+        let mut session =
+            Session { cx, history, connection, channel, ends_at, last_tag: 0, held: BTreeMap::new() };
+        trace::note(format_args!("client: AMQP channel {channel} is a {role:?} on node {node}"));
+        let ended = match role {
+            Role::Publisher => session.publish().await,
+            Role::Consumer => session.consume().await,
+            Role::Getter => session.get().await,
+        };
+        let broken_by = ended.as_ref().err().map(ToString::to_string);
+        trace::note(format_args!(
+            "client: AMQP channel {channel}: {}",
+            broken_by.as_deref().unwrap_or("closed")
+        ));
+        history.borrow_mut().channels[channel] = Channel { node, during: now..system::now(), broken_by };
+        ended
+    }
+
+    /// Returns the messages of the three queues, if none is missing anywhere.
+    async fn drained(&self) -> Result<[Vec<usize>; 3]> {
+        let group = self.cx.client.get_group(WORK, DEFAULT_GROUP).await?;
+        ensure!(group.unacked_count + group.dead_letters_waiting_count == 0, "{group:?}");
+        let (confirmed, rejected, acked) = {
+            let history = self.history.borrow();
+            (history.confirmed.clone(), history.messages(State::Rejected), history.messages(State::Acked))
+        };
+        let work = self.stored(WORK, &confirmed).await?;
+        for message in &work {
+            ensure!(
+                acked.contains(message) || rejected.contains(message),
+                "no consumer settled message {message}"
+            );
+        }
+        Ok([work, self.stored(COPY, &confirmed).await?, self.stored(DEAD, &rejected).await?])
+    }
+
+    async fn stored(&self, queue: &str, expected: &BTreeSet<usize>) -> Result<Vec<usize>> {
+        let bodies = stored_bodies(&self.cx.client, queue).await?;
+        let stored: Vec<usize> = bodies.iter().map(|body| body.parse()).collect::<Result<_, _>>()?;
+        let lost: Vec<_> = expected.iter().filter(|message| !stored.contains(message)).collect();
+        ensure!(lost.is_empty(), "{queue} lacks the messages {lost:?}");
+        Ok(stored)
+    }
+}
+
+impl Session<'_> {
+    fn goes_on(&self) -> bool {
+        self.cx.is_running() && system::now() < self.ends_at
+    }
+
+    /// A `commit-ok` and a `close-ok` count as confirms. No fault is a reason for a nack or a return.
+    async fn publish(&mut self) -> Result<()> {
+        if rand::random_ratio(1, 5) {
+            self.connection.call(&AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {}))).await?;
+            while self.goes_on() {
+                pause(self.cx).await;
+                let sent = self.burst();
+                self.connection.call(&AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {}))).await?;
+                self.history.borrow_mut().confirmed.extend(sent);
+            }
+            return self.close().await;
+        }
+        self.connection
+            .call(&AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select::default())))
+            .await?;
+        let mut sent = Vec::new();
+        while self.goes_on() {
+            // Bursts do not wait for confirms, so that several are under way during a failover.
+            let until = Instant::now() + draw_pause(self.cx);
+            while let Ok(frame) = time::timeout_at(until, self.connection.next()).await {
+                let frame = frame?;
+                let Payload::Ack(Ack { delivery_tag: tag, multiple }) = frame else {
+                    bail!("no confirm: {frame:?}")
+                };
+                let is_next = tag == self.last_tag + 1 || (multiple && tag > self.last_tag);
+                ensure!(is_next, "{frame:?} follows the confirm of {}", self.last_tag);
+                self.last_tag = tag;
+                let confirmed = sent.get(..usize::try_from(tag)?).context("a confirm without a publish")?;
+                self.history.borrow_mut().confirmed.extend(confirmed);
+            }
+            sent.extend(self.burst());
+        }
+        self.close().await?;
+        self.history.borrow_mut().confirmed.extend(sent);
+        Ok(())
+    }
+
+    fn burst(&mut self) -> Range<usize> {
+        let published = &mut self.history.borrow_mut().published;
+        let messages = published.len()..published.len() + rand::random_range(1..=5);
+        published.resize(messages.end, self.channel);
+        for message in messages.clone() {
+            self.connection.publish(EXCHANGE, message.to_string());
+        }
+        messages
+    }
+
+    async fn consume(&mut self) -> Result<()> {
+        let is_draining = !self.cx.is_running();
+        let prefetch_count = if is_draining { 500 } else { 1 << rand::random_range(0..6) };
+        let qos = basic::Qos { prefetch_count, global: rand::random_ratio(1, 4) };
+        self.connection.call(&AMQPClass::Basic(Basic::Qos(qos))).await?;
+        let consume = basic::Consume { queue: WORK.into(), ..Default::default() };
+        self.connection.call(&AMQPClass::Basic(Basic::Consume(consume))).await?;
+        while self.goes_on() || is_draining {
+            let until = Instant::now() + draw_pause(self.cx);
+            while let Ok(frame) = time::timeout_at(until, self.connection.next()).await {
+                match frame? {
+                    Payload::Deliver(deliver) => {
+                        self.receive(deliver.delivery_tag, deliver.redelivered).await?
+                    }
+                    other => bail!("no delivery: {other:?}"),
+                }
+                ensure!(
+                    self.held.len() <= prefetch_count.into(),
+                    "the prefetch of {prefetch_count} is exceeded"
+                );
+            }
+            trace::count("AMQP prefetches filled", (self.held.len() == usize::from(prefetch_count)).into());
+            self.settle();
+        }
+        self.close().await
+    }
+
+    async fn get(&mut self) -> Result<()> {
+        while self.goes_on() {
+            self.connection
+                .send(&AMQPClass::Basic(Basic::Get(basic::Get { queue: WORK.into(), no_ack: false })));
+            match self.connection.next().await? {
+                Payload::Method(AMQPClass::Basic(Basic::GetOk(got))) => {
+                    self.receive(got.delivery_tag, got.redelivered).await?;
+                    trace::count("AMQP gets", 1);
+                }
+                Payload::Method(AMQPClass::Basic(Basic::GetEmpty(_))) => {}
+                other => bail!("a get was answered with {other:?}"),
+            }
+            pause(self.cx).await;
+            self.settle();
+        }
+        self.close().await
+    }
+
+    async fn receive(&mut self, tag: u64, is_redelivered: bool) -> Result<()> {
+        let message = self.connection.body().await?.parse()?;
+        let delivery = Delivery {
+            message,
+            channel: self.channel,
+            at: system::now(),
+            is_redelivered,
+            state: State::Held,
+        };
+        ensure!(tag == self.last_tag + 1, "the tag {tag} follows {}: {delivery:?}", self.last_tag);
+        self.last_tag = tag;
+        let deliveries = &mut self.history.borrow_mut().deliveries;
+        let is_held = self.held.values().any(|index| deliveries[*index].message == message);
+        ensure!(!is_held, "a channel got a message that it holds: {delivery:?}");
+        self.held.insert(tag, deliveries.len());
+        deliveries.push(delivery);
+        Ok(())
+    }
+
+    /// Settles most held messages. None is both acked and rejected, so its end is known whichever settlement counts.
+    fn settle(&mut self) {
+        let sometimes = || self.cx.is_running() && rand::random_ratio(1, 8);
+        for (delivery_tag, index) in self.held.extract_if(.., |_, _| !sometimes()) {
+            let delivery = &mut self.history.borrow_mut().deliveries[index];
+            let (state, method) = if sometimes() {
+                let nack = basic::Nack { delivery_tag, multiple: false, requeue: true };
+                (State::Requeued(system::now()), Basic::Nack(nack))
+            } else if delivery.message.is_multiple_of(REJECT_EVERY) {
+                (State::Rejected, Basic::Reject(basic::Reject { delivery_tag, requeue: false }))
+            } else {
+                (State::Acked, Basic::Ack(basic::Ack { delivery_tag, multiple: false }))
+            };
+            delivery.state = state;
+            self.connection.send(&AMQPClass::Basic(method));
+        }
+    }
+
+    async fn close(&mut self) -> Result<()> {
+        for index in self.held.values() {
+            self.history.borrow_mut().deliveries[*index].state = State::Requeued(system::now());
+        }
+        self.connection.close().await
+    }
+}

@@ -1,0 +1,123 @@
+//! What the AMQP clients saw, and the checks on it. A message's body is its index among all publishes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::{clients::Clients, network::Host, trace, world::Kind};
+
+/// A node counts as healthy this long after its fault.
+const RECOVERY: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct History {
+    pub(super) channels: Vec<Channel>,
+    /// The channel of each message.
+    pub(super) published: Vec<usize>,
+    pub(super) confirmed: BTreeSet<usize>,
+    pub(super) deliveries: Vec<Delivery>,
+}
+
+#[derive(Debug)]
+pub(super) struct Channel {
+    pub(super) node: Host,
+    pub(super) during: Range<Duration>,
+    pub(super) broken_by: Option<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Delivery {
+    pub(super) message: usize,
+    pub(super) channel: usize,
+    pub(super) at: Duration,
+    pub(super) is_redelivered: bool,
+    pub(super) state: State,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Held,
+    Acked,
+    Rejected,
+    Requeued(Duration),
+}
+
+impl History {
+    pub(super) fn messages(&self, state: State) -> BTreeSet<usize> {
+        self.deliveries.iter().filter(|it| it.state == state).map(|it| it.message).collect()
+    }
+
+    /// A queue has each message once, in the order of its channel.
+    pub(super) fn check_stored(&self, stored: &[usize]) -> Result<()> {
+        let mut last = BTreeMap::new();
+        for &message in stored {
+            let channel = self.published.get(message).context("a message was never published")?;
+            if let Some(before) = last.insert(channel, message) {
+                ensure!(before < message, "message {message} is stored after {before} of the same channel");
+            }
+        }
+        Ok(())
+    }
+
+    /// First deliveries come in the queue's order. That needs a single active consumer, since one that leaves returns
+    /// the messages that it was not sent yet as new.
+    pub(super) fn check_order(&self, stored: &[usize]) -> Result<()> {
+        let mut last = BTreeMap::new();
+        for delivery in self.deliveries.iter().filter(|it| !it.is_redelivered) {
+            // An unconfirmed message may have been stored after the queue was read.
+            let Some(place) = stored.iter().position(|it| *it == delivery.message) else { continue };
+            ensure!(last.insert(delivery.channel, place) < Some(place), "out of order: {delivery:?}");
+        }
+        Ok(())
+    }
+
+    /// Redeliveries are flagged, and a channel survives another node's failure with its unacked messages and its acks.
+    pub(super) fn check_channels(&self, cx: &Clients) -> Result<()> {
+        let spared: Vec<_> = self.channels.iter().map(|channel| channel.is_spared(cx)).collect();
+        for (channel, _) in self.channels.iter().zip(&spared).filter(|(_, is_spared)| **is_spared) {
+            ensure!(channel.broken_by.is_none(), "a channel of a healthy node broke: {channel:?}");
+            let met_fault = cx.faults.iter().any(|fault| channel.during.contains(&fault.during.start));
+            trace::count("AMQP channels that outlived a fault", met_fault.into());
+        }
+        let mut by_message = BTreeMap::<_, Vec<&Delivery>>::new();
+        for again in &self.deliveries {
+            let earlier = by_message.entry(again.message).or_default();
+            for first in &*earlier {
+                // Otherwise the first delivery may be the last to arrive.
+                let is_later = spared[again.channel] || first.channel == again.channel;
+                let is_flagged = again.is_redelivered || (first.is_redelivered && !is_later);
+                ensure!(is_flagged, "not flagged as redelivered: {again:?}, after {first:?}");
+                let is_free = matches!(first.state, State::Requeued(at) if at <= again.at);
+                ensure!(is_free || !is_later || !spared[first.channel], "{again:?} came despite {first:?}");
+            }
+            trace::count("AMQP redeliveries", (!earlier.is_empty()).into());
+            earlier.push(again);
+        }
+        Ok(())
+    }
+}
+
+impl Channel {
+    /// Whether at most one node had faults while the channel was open, and not its own.
+    fn is_spared(&self, cx: &Clients) -> bool {
+        let mut faulty = BTreeSet::new();
+        for fault in cx.faults.iter().filter(|fault| fault.during.start <= self.during.end) {
+            let Some(unhealthy) = fault.unhealthy() else { continue };
+            // Delays stretch the nodes' timeouts, and keep a node sick, long after their end.
+            if matches!(fault.kind, Kind::SlowLinks(_) | Kind::SlowDisk(_)) {
+                return false;
+            }
+            if self.during.start < unhealthy.end + RECOVERY {
+                faulty.extend(fault.nodes.iter().copied());
+                if let Kind::CutFrom(other) = fault.kind {
+                    faulty.insert(other);
+                }
+            }
+        }
+        faulty.len() <= usize::from(cx.world.nodes >= 3) && !faulty.contains(&self.node)
+    }
+}
