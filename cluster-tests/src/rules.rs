@@ -21,7 +21,7 @@ const FAILS_ONE_IN: u64 = 10;
 const REJECTED_ONE_IN: u64 = 3;
 
 /// How often a message is delivered before it is given up.
-const DELIVERIES_MAX: u32 = 3;
+pub(crate) const DELIVERIES_MAX: u32 = 3;
 
 /// How long ids are remembered: longer than any run.
 const DEDUP_WINDOW: Duration = Duration::from_secs(3_600);
@@ -217,11 +217,15 @@ impl Rule {
     /// Returns how a consumer handles a message.
     #[must_use]
     pub fn handling(self, identity: &Identity) -> Handling {
+        self.handling_with_breaks(identity, BREAK_ONE_IN)
+    }
+
+    pub(crate) fn handling_with_breaks(self, identity: &Identity, break_one_in: u64) -> Handling {
         // This depends on the message alone, so that it fails at every consumer.
         let fails = self == Self::GivenUp && identity.uuid.is_multiple_of(FAILS_ONE_IN);
         let is_rejected = identity.sequence.is_multiple_of(REJECTED_ONE_IN);
         let kind = if is_rejected { SettlementKind::Reject } else { SettlementKind::Nack };
-        let breaks = (identity.uuid / FAILS_ONE_IN).is_multiple_of(BREAK_ONE_IN);
+        let breaks = (identity.uuid / FAILS_ONE_IN).is_multiple_of(break_one_in);
         let pause = match self {
             Self::Timed => Some(Pause { lasts: Duration::from_secs(3), leaves: true }),
             Self::Urgent => Some(Pause { lasts: Duration::from_millis(500), leaves: false }),

@@ -1,7 +1,10 @@
 //! Says which queues each disturbance of a history could affect, so that it excuses nothing in other queues.
 
+mod leases;
+
 use std::{collections::BTreeMap, time::Duration};
 
+pub use self::leases::Leases;
 use crate::history::{DISTURBANCE_LASTS, History, Moment, Reader};
 
 /// The part of a cluster that a disturbance can affect.
@@ -27,6 +30,7 @@ pub struct Scopes {
     queues: BTreeMap<String, (u32, Duration)>,
     leaders: BTreeMap<u32, Vec<Leadership>>,
     broken_streams: Vec<(Reader, Moment, Moment)>,
+    pub(crate) leases: Option<Leases>,
 }
 
 /// The leader of a shard from a moment on.
@@ -45,6 +49,11 @@ impl Scopes {
     /// Narrows the disturbance with this index in [`History::disturbances`].
     pub fn narrow(&mut self, disturbance: usize, scope: Scope) {
         self.scopes.insert(disturbance, scope);
+    }
+
+    /// Makes the checks of deliveries excuse single messages, by what happened to their leases, instead of periods.
+    pub fn set_leases(&mut self, leases: Leases) {
+        self.leases = Some(leases);
     }
 
     /// Records the shard and the lease of a queue.

@@ -3,7 +3,7 @@
 mod member;
 mod mover;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future;
@@ -17,7 +17,7 @@ use tokio::{
 
 use self::{member::Member, mover::Mover};
 use crate::{
-    history::{Outcome, Reader},
+    history::{Moment, Outcome, Reader},
     recorder::{Call, Recorder},
     rules::{MessageOptions, Rule},
     stamp::{self, Identity},
@@ -29,6 +29,9 @@ pub const KEEPING_GROUP: &str = "keep";
 
 /// Messages come in bursts, this often.
 const BURST_EVERY: Duration = Duration::from_millis(20);
+
+/// Longer than any run.
+const NEVER: Duration = Duration::from_secs(1 << 24);
 
 /// How many messages may wait if consumers hold few at a time: more would only show how slow the machine is.
 const BACKLOG_MAX: u64 = 200;
@@ -102,6 +105,7 @@ impl Default for Plan {
 pub struct Workload {
     client: Client,
     recorder: Recorder,
+    schedule: Option<Arc<[Moment]>>,
     readers: Vec<Reader>,
     late: Vec<GroupPlan>,
     members_count: u64,
@@ -125,9 +129,23 @@ impl Workload {
     /// # Errors
     /// When the cluster refuses.
     pub async fn start(client: Client, recorder: &Recorder, plan: &Plan, seed: u64) -> Result<Self> {
-        let mut workload = Self {
+        let mut workload = Self::new(client, recorder);
+        workload.add(plan, seed).await?;
+        Ok(workload)
+    }
+
+    /// Returns a workload without plans, whose publishers send bursts only at these moments, in ascending order. A
+    /// queue's publishers take turns, unless they share their messages.
+    #[must_use]
+    pub fn scheduled(client: Client, recorder: &Recorder, bursts: &[Moment]) -> Self {
+        Self { schedule: Some(bursts.into()), ..Self::new(client, recorder) }
+    }
+
+    fn new(client: Client, recorder: &Recorder) -> Self {
+        Self {
             client,
             recorder: recorder.clone(),
+            schedule: None,
             readers: Vec::new(),
             late: Vec::new(),
             members_count: 0,
@@ -135,9 +153,7 @@ impl Workload {
             stop_consuming: watch::Sender::new(false),
             publishers: JoinSet::new(),
             consumers: JoinSet::new(),
-        };
-        workload.add(plan, seed).await?;
-        Ok(workload)
+        }
     }
 
     /// Starts another plan as well, for other queues.
@@ -296,6 +312,7 @@ impl Workload {
         let publisher = Publisher {
             client: self.client.clone(),
             producer,
+            schedule: self.schedule.clone(),
             has_capacity: true,
             look_at: Instant::now(),
             queue,
@@ -317,6 +334,7 @@ impl Workload {
             random,
             nack_percent: plan.nack_percent,
             rule: plan.rule,
+            is_scheduled: self.schedule.is_some(),
             is_over: self.stop_publishing.subscribe(),
             recorder: self.recorder.clone(),
         };
@@ -343,6 +361,7 @@ pub(crate) async fn join_all(tasks: &mut JoinSet<Result<()>>) -> Result<()> {
 struct Publisher {
     client: Client,
     producer: Producer,
+    schedule: Option<Arc<[Moment]>>,
     /// Whether few enough messages were waiting to be consumed at the last look.
     has_capacity: bool,
     look_at: Instant,
@@ -361,6 +380,9 @@ impl Publisher {
         let mut bursts = time::interval(BURST_EVERY);
         bursts.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !*stop.borrow() {
+            if let Some(pause) = self.scheduled_pause() {
+                bursts.reset_after(pause);
+            }
             tokio::select! {
                 changed = stop.changed() => changed.context("the workload is gone")?,
                 _ = bursts.tick() => if self.has_capacity().await {
@@ -374,9 +396,18 @@ impl Publisher {
         confirms.await.context("the task that waits for confirms panicked")
     }
 
+    /// Returns the time until its next turn in the schedule, if it has a schedule.
+    fn scheduled_pause(&self) -> Option<Duration> {
+        let turns = if self.plan.rule.is_some_and(Rule::shares_messages) { 1 } else { self.plan.producers };
+        let now = self.recorder.now();
+        let mut bursts = self.schedule.as_ref()?.iter().zip(self.number..);
+        let next = bursts.find(|(at, turn)| **at > now && turn.is_multiple_of(turns));
+        Some(next.map_or(NEVER, |(at, _)| at.saturating_sub(now)))
+    }
+
     /// Whether its queue's groups keep up. While that cannot be found out, the last answer holds.
     async fn has_capacity(&mut self) -> bool {
-        let is_bounded = self.plan.rule.and_then(Rule::credit_messages).is_some();
+        let is_bounded = self.schedule.is_none() && self.plan.rule.and_then(Rule::credit_messages).is_some();
         if is_bounded && Instant::now() >= self.look_at {
             let groups = self.plan.groups.iter().map(|group| self.client.get_group(&self.queue, group));
             let looked = time::timeout(BACKLOG_POLL_INTERVAL, future::try_join_all(groups)).await;

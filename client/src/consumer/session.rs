@@ -106,6 +106,7 @@ impl Session {
             !is_over && time::timeout(CLOSE_TIMEOUT, going_on).await.is_ok()
         };
         if !is_in_time {
+            tracing::trace!(target: "leases", consumer = %self.subscribe.name, "leases suspended");
             self.lose(&closed());
         }
     }
@@ -117,6 +118,7 @@ impl Session {
             let cause = self.stream().await;
             self.shared.interruptions.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(queue = self.subscribe.queue, %cause, "the consume stream ended");
+            tracing::trace!(target: "leases", consumer = %self.subscribe.name, "leases suspended");
             if self.shared.lock().is_over() {
                 return self.lose(&cause);
             }
@@ -221,6 +223,9 @@ impl Session {
             wake(reader);
         }
         if let Some(subscribed) = &response.subscribed {
+            for node::OffsetRange { first, count } in &subscribed.resumed {
+                tracing::trace!(target: "leases", consumer = %self.subscribe.name, first, count, "leases resumed");
+            }
             self.shard = ShardId::new(subscribed.shard_id);
             self.client.router().remember_shard(&self.subscribe.queue, self.shard);
             self.lease_ms = subscribed.lease_ms;

@@ -1,28 +1,21 @@
 //! Runs one cluster from its start, through its faults, to the verdict.
 
-use std::{collections::BTreeSet, mem::ManuallyDrop, time::Duration};
+use std::{mem::ManuallyDrop, time::Duration};
 
-use anyhow::{Result, bail, ensure};
-use skein_cluster_tests::{
-    checks::{Property, Verdict},
-    history::History,
-    recorder::Recorder,
-};
+use anyhow::{Result, ensure};
+use skein_cluster_tests::{checks::Verdict, history::DISTURBANCE_LASTS, recorder::Recorder, scopes::Scope};
 
 use crate::{
-    clients,
+    availability,
+    clients::Clients,
     cluster::Cluster,
+    durability,
+    leaders::{self, Seen, Tenure},
     network::{CLIENTS, Interface},
     process::Process,
-    system, trace,
+    system, trace, workloads,
     world::{Fault, World},
 };
-
-/// While a healthy quorum exists, a publish is confirmed within this time.
-const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
-
-/// A node counts as healthy this long after its fault.
-const RECOVERY: Duration = Duration::from_secs(5);
 
 const LIFETIME_MAX: Duration = Duration::from_secs(300);
 
@@ -31,7 +24,9 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
     // Their destructors need their runtimes, and the process ends anyway.
     let mut cluster = ManuallyDrop::new(Cluster::new(world.clone(), network.clone()));
     let process = ManuallyDrop::new(Process::new());
-    let mut clients = ManuallyDrop::new(Box::pin(clients::run(world, network.of(CLIENTS), &recorder)));
+    let mut clients = ManuallyDrop::new(Box::pin(async {
+        workloads::run(&Clients::connect(world, faults, network.of(CLIENTS), &recorder).await?).await
+    }));
     while !trace::has_failed() {
         system::tick();
         let now = system::now();
@@ -40,7 +35,6 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
         for fault in faults.iter().filter(|fault| [fault.during.start, fault.during.end].contains(&now)) {
             let what = format!("{}: {fault}", if fault.during.start == now { "FAULT" } else { "HEALED" });
             trace::note(&what);
-            recorder.disturbed(what);
             has_changed = true;
         }
         if has_changed {
@@ -48,9 +42,11 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
                 .set_faults(&faults.iter().filter(|fault| fault.during.contains(&now)).collect::<Vec<_>>());
         }
         cluster.step()?;
+        leaders::check()?;
         trace::enter(CLIENTS);
         if process.step(clients.as_mut()).transpose()?.is_some() {
-            return judge(world, faults, &recorder);
+            judge(world, faults, &recorder)?;
+            return workloads::restore_all(world);
         }
     }
     Ok(())
@@ -58,37 +54,36 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
 
 fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     trace::count("faults", faults.len());
+    let Seen { tenures, leases, .. } = leaders::take();
+    recorder.with_scopes(|scopes| scopes.set_leases(leases));
+    record_disturbances(faults, &tenures, recorder);
     let (verdict, coverage) = recorder.verdict();
-    for cases in
-        [Property::DeliveredInOrder, Property::RedeliveryJustified].map(|property| coverage.of(property))
-    {
-        trace::count("order and redelivery checks judged", cases.judged);
-        trace::count("order and redelivery checks excused", cases.excused);
-    }
-    match verdict {
-        Verdict::Passed(_) => {}
-        Verdict::Unknown(doubts)
-            if world.nodes == 1 && doubts.iter().all(|doubt| doubt.starts_with("only one")) => {}
-        verdict => bail!("{verdict}"),
-    }
+    trace::count("checks judged", coverage.total().judged);
+    trace::count("checks excused", coverage.total().excused);
+    // One seed may have few cases: it is a large run that must have enough.
+    ensure!(!matches!(verdict, Verdict::Violated(_)), "{verdict}");
     recorder.with(|history| {
         trace::count("confirms", history.confirmed_count());
-        check_availability(world, faults, history)
+        durability::check(world, faults, history)?;
+        availability::check(world, faults, history, &tenures)
     })
 }
 
-/// Shards have three replicas, so each has a healthy quorum while at most one node has faults.
-fn check_availability(world: &World, faults: &[Fault], history: &History) -> Result<()> {
-    for publish in &history.publishes {
-        let due = publish.invoked + CONFIRM_LIMIT;
-        let overlaps =
-            |fault: &&Fault| fault.during.start < due && publish.invoked < fault.during.end + RECOVERY;
-        let faulty: BTreeSet<_> = faults.iter().filter(overlaps).flat_map(|fault| &fault.nodes).collect();
-        if faulty.len() <= usize::from(world.nodes > 1) {
-            let is_in_time = publish.outcome.is_ok() && publish.returned.is_some_and(|at| at <= due);
-            ensure!(is_in_time, "a healthy quorum did not confirm within {CONFIRM_LIMIT:?}: {publish}");
-            trace::count("confirms held to the time limit", 1);
+/// Records the periods that excuse a slow seek or a wrong time. The other checks go by the leases.
+fn record_disturbances(faults: &[Fault], tenures: &[Tenure], recorder: &Recorder) {
+    for fault in faults {
+        // After a clock was ahead, timestamps stand still until the right time has caught up.
+        let end = LIFETIME_MAX.min(fault.during.end + fault.clock_error());
+        let steps = (0..u32::MAX).map(|step| fault.during.start + DISTURBANCE_LASTS * step);
+        for at in steps.take_while(|at| *at < end).chain([end]) {
+            if fault.clock_error().is_zero() {
+                recorder.disturbed_at(at, fault.to_string());
+            } else {
+                recorder.with(|history| history.clocks_set.push(at));
+            }
         }
     }
-    Ok(())
+    for tenure in tenures {
+        recorder.disturbed_in(Scope::Shard(tenure.shard), tenure.during.end, "the leader stopped serving");
+    }
 }

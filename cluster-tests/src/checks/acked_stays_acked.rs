@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Property, Violation};
+use super::{Property, Tally, Violation};
 use crate::{
     history::{Delivery, History, Settlement, SettlementKind},
     rules::Rule,
@@ -12,8 +12,8 @@ use crate::{
 ///
 /// An ok settlement shows that no other consumer held the message then. So an earlier delivery can still be on its way
 /// only if its lease was lost, in the buffer of a stream that broke. It is recognised by its own settlement, which
-/// fails.
-pub(super) fn check(history: &History) -> Vec<Violation> {
+/// fails. If the leases are known, they decide instead.
+pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     let mut acks: BTreeMap<_, &Settlement> = BTreeMap::new();
     let mut attempts: BTreeMap<_, Vec<&Settlement>> = BTreeMap::new();
     for settlement in &history.settlements {
@@ -27,6 +27,9 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
         }
     }
     let was_stale = |delivery: &Delivery| {
+        if let Some(leases) = tally.leases() {
+            return leases.is_lost(history, delivery);
+        }
         let settled =
             attempts.get(&(&delivery.reader, delivery.offset)).into_iter().flatten().find(|settlement| {
                 settlement.consumer == delivery.consumer && settlement.invoked >= delivery.received

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use super::Property;
 use crate::{
-    history::{History, Moment, Reader},
-    scopes::{Excuses, Scopes},
+    history::{Delivery, History, Moment, Reader},
+    scopes::{Excuses, Leases, Scopes},
 };
 
 /// How many cases of one property a run had. A case is an event at which the property could have been broken.
@@ -45,6 +45,13 @@ impl Coverage {
         self.0.get(&property).copied().unwrap_or_default()
     }
 
+    /// Returns the cases of all properties together.
+    #[must_use]
+    pub fn total(&self) -> Cases {
+        let sum = |part: fn(&Cases) -> usize| self.0.values().map(part).sum();
+        Cases { judged: sum(|cases| cases.judged), excused: sum(|cases| cases.excused) }
+    }
+
     /// Returns why the run falls short of a floor; `None` if it does not.
     pub(super) fn shortfall(&self, property: Property, floor: Floor) -> Option<String> {
         let Cases { judged, excused } = self.of(property);
@@ -80,6 +87,26 @@ impl<'a> Tally<'a> {
         let is_judged = !self.is_excused(reader, from, to);
         self.count(property, is_judged);
         is_judged
+    }
+
+    /// Like [`Self::judges`], for a case that ends with a delivery. If the leases are known, they decide instead.
+    pub(super) fn judges_delivery(
+        &mut self,
+        property: Property,
+        from: Moment,
+        delivery: &Delivery,
+        is_excused: impl FnOnce(&Leases) -> bool,
+    ) -> bool {
+        let Some(leases) = self.leases() else {
+            return self.judges(property, &delivery.reader, from, delivery.received);
+        };
+        let is_judged = !is_excused(leases);
+        self.count(property, is_judged);
+        is_judged
+    }
+
+    pub(super) fn leases(&self) -> Option<&'a Leases> {
+        self.scopes.leases.as_ref()
     }
 
     pub(super) fn count(&mut self, property: Property, is_judged: bool) {

@@ -24,7 +24,10 @@ pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> 
             continue;
         }
         let newest = newest.entry((reader, consumer)).or_insert(delivery);
-        let is_judged = tally.judges(Property::DeliveredInOrder, reader, newest.received, delivery.received);
+        let is_judged =
+            tally.judges_delivery(Property::DeliveredInOrder, newest.received, delivery, |leases| {
+                leases.is_missing(history, reader, *offset, delivery.received)
+            });
         if *offset >= newest.offset {
             *newest = delivery;
         } else if is_judged && !is_moved_between(history, newest, delivery) {

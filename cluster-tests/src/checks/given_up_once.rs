@@ -2,8 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Property, Violation};
-use crate::history::{History, Publish, SettlementKind};
+use super::{Property, Tally, Violation};
+use crate::{
+    history::{History, Moment, Outcome, Publish, SettlementKind},
+    rules::DELIVERIES_MAX,
+    scopes::Leases,
+};
 
 /// What a group, the only one of its queue, did with a message.
 #[derive(Default)]
@@ -16,11 +20,11 @@ struct Disposition {
 
 /// Violations, in queues that have a dead-letter queue: a message that is among the dead letters twice, although its
 /// ack was answered, or for no reason; a message that was neither acked nor is among the dead letters.
-pub(super) fn check(history: &History) -> Vec<Violation> {
-    history.dead_letter_queues.keys().flat_map(|queue| check_queue(history, queue)).collect()
+pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
+    history.dead_letter_queues.keys().flat_map(|queue| check_queue(history, queue, tally.leases())).collect()
 }
 
-fn check_queue(history: &History, queue: &str) -> Vec<Violation> {
+fn check_queue(history: &History, queue: &str, leases: Option<&Leases>) -> Vec<Violation> {
     let published: BTreeMap<u64, &Publish> = history
         .publishes
         .iter()
@@ -46,7 +50,10 @@ fn check_queue(history: &History, queue: &str) -> Vec<Violation> {
         if disposition.is_some_and(|disposition| disposition.is_acked) {
             report(format!("{identity} was acked, and is a dead letter all the same"), publish);
         }
-        if publish.wishes.ttl.is_none() && !disposition.is_some_and(|disposition| disposition.is_returned) {
+        if publish.wishes.ttl.is_none()
+            && !disposition.is_some_and(|disposition| disposition.is_returned)
+            && !leases.is_some_and(|leases| is_exhausted(history, leases, publish))
+        {
             report(format!("{identity} was given up for no reason"), publish);
         }
     }
@@ -68,6 +75,13 @@ fn check_queue(history: &History, queue: &str) -> Vec<Violation> {
         }
     }
     violations
+}
+
+/// Whether a message was sent so often that broken streams alone may have used up its attempts.
+fn is_exhausted(history: &History, leases: &Leases, publish: &Publish) -> bool {
+    let Outcome::Ok(offset) = publish.outcome else { return false };
+    let mut readers = history.readers.iter().filter(|reader| reader.queue == publish.identity.queue);
+    readers.any(|reader| leases.sends(reader, offset, Moment::MAX).count() >= DELIVERIES_MAX as usize)
 }
 
 fn dispositions(history: &History, queue: &str) -> BTreeMap<u64, Disposition> {

@@ -58,6 +58,11 @@ fn lateness(
     if !publish.outcome.is_ok() {
         return None;
     }
+    if let Some(leases) = tally.leases() {
+        let sent = leases.sends(&delivery.reader, delivery.offset, delivery.received).last()?;
+        tally.count(Property::NotAfterExpiry, true);
+        return sent.checked_sub(expired + ON_ITS_WAY);
+    }
     // If a leader stood still after it sent a message, the message arrives only when the leader resumes.
     let since = expired.min(delivery.received);
     let is_judged = tally.judges(Property::NotAfterExpiry, &delivery.reader, since, delivery.received);

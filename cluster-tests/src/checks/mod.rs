@@ -104,24 +104,24 @@ pub struct Summary {
 
 type Check = fn(&History) -> Vec<Violation>;
 
-const CHECKS: [Check; 11] = [
+const CHECKS: [Check; 9] = [
     nothing_lost::check,
     no_phantom::check,
     failed_stays_hidden::check,
     one_message_per_offset::check,
     producer_order::check,
     behind_confirmed::check,
-    acked_stays_acked::check,
     stored_once::check,
     replicas_agree::check,
-    given_up_once::check,
     keys_in_order::check,
 ];
 
 /// A check of a property that a disturbance can excuse.
 type ExcusableCheck = fn(&History, &mut Tally<'_>) -> Vec<Violation>;
 
-const EXCUSABLE_CHECKS: [ExcusableCheck; 5] = [
+const EXCUSABLE_CHECKS: [ExcusableCheck; 7] = [
+    acked_stays_acked::check,
+    given_up_once::check,
     delivered_in_order::check,
     redelivery_justified::check,
     in_time::check,

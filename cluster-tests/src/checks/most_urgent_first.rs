@@ -7,7 +7,7 @@ use std::{
 
 use super::{Property, Tally, Violation};
 use crate::{
-    history::{Delivery, History, Moment, Publish},
+    history::{Delivery, History, Moment, Outcome, Publish},
     rules::Rule,
 };
 
@@ -49,7 +49,14 @@ fn check_queue(history: &History, queue: &str, tally: &mut Tally<'_>) -> Vec<Vio
         let Some(priority) = uuid(next).and_then(|uuid| priorities.get(&uuid)) else { continue };
         let passed_over = waiting.values().find(|publish| publish.wishes.priority > *priority);
         // A new leader holds back for a while the messages that may have been sent already.
-        let is_judged = tally.judges(Property::MostUrgentFirst, &next.reader, before.received, next.received);
+        let is_judged = tally.judges_delivery(Property::MostUrgentFirst, before.received, next, |leases| {
+            let is_missing = |offset| leases.is_missing(history, &next.reader, offset, next.received);
+            let mut more_urgent = waiting.values().filter(|publish| publish.wishes.priority > *priority);
+            leases.broke_between(next.consumer, before.received, next.received)
+                || passed_over.is_some()
+                    && more_urgent
+                        .all(|publish| matches!(publish.outcome, Outcome::Ok(offset) if is_missing(offset)))
+        });
         if let Some(passed_over) = passed_over.filter(|_| is_judged) {
             let sentence = format!("offset {} of {queue} came before {}", next.offset, passed_over.identity);
             let evidence = [passed_over.to_string(), before.to_string(), next.to_string()];

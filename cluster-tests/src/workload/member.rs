@@ -24,6 +24,9 @@ const NACK_DELAY_MS: std::ops::Range<u64> = 0..200;
 /// A consumer sees its stream end within this time after a seek was answered.
 const SEEK_ENDS_STREAMS_WITHIN: Duration = Duration::from_millis(500);
 
+/// With few messages, a larger share of them must be followed by a break.
+const SCHEDULED_BREAK_ONE_IN: u64 = 30;
+
 /// One consumer of one group.
 pub(super) struct Member {
     pub client: Client,
@@ -32,6 +35,8 @@ pub(super) struct Member {
     pub random: SmallRng,
     pub nack_percent: u32,
     pub rule: Option<Rule>,
+    /// Whether messages come in a few scheduled bursts.
+    pub is_scheduled: bool,
     /// Whether publishing has ended: what is left should be drained without breaks.
     pub is_over: watch::Receiver<bool>,
     pub recorder: Recorder,
@@ -49,6 +54,7 @@ impl Member {
     /// Begins to consume.
     pub(super) async fn open(&self) -> Result<Consumer> {
         let mut builder = self.client.consumer(&self.reader.queue, &self.reader.group);
+        builder = builder.name(format!("member-{}", self.number));
         if let Some(credit) = self.rule.and_then(Rule::credit_messages) {
             builder = builder.credit_messages(credit);
         }
@@ -124,7 +130,13 @@ impl Member {
         let who = (&self.reader, self.number);
         let offset = delivery.offset.get();
         let identity = stamp::open(&delivery.message.body);
-        let handling = self.rule.zip(identity.as_ref().ok()).map(|(rule, identity)| rule.handling(identity));
+        let handling = self.rule.zip(identity.as_ref().ok()).map(|(rule, identity)| {
+            if self.is_scheduled {
+                rule.handling_with_breaks(identity, SCHEDULED_BREAK_ONE_IN)
+            } else {
+                rule.handling(identity)
+            }
+        });
         self.recorder.delivered(who, offset, delivery.attempt, identity);
         // Only first deliveries are nacked at random, so that only messages that always fail are given up for good.
         let returns = delivery.attempt == 1 && self.random.random_range(0..100) < self.nack_percent;

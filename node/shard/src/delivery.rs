@@ -716,6 +716,14 @@ impl Deliverer {
             if delivery.first < delivered_below {
                 outbox.set_delivered_below(delivered_below);
             }
+            tracing::trace!(
+                target: "leases",
+                queue = %queue.name(),
+                group = %queue.group(delivery.key.group).map_or("", broker::Group::name),
+                first = %delivery.first,
+                count = delivery.count,
+                "leases granted"
+            );
             let lease = Duration::from_millis(queue.settings().lease_ms.into());
             let leased_until = outbox.lease_end(&delivery, handed_out_at + lease);
             let item = OutboxItem { delivery, slice, filter, leased_until };

@@ -1,0 +1,104 @@
+//! The cluster tests' publishers and consumers, whose history is judged at the end.
+//!
+//! Raft entries cost CPU time and messages hardly any, so bursts are few and large, and timed to meet the faults.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use skein_client::{Message, QueueSettings, Retention};
+use skein_cluster_tests::{
+    rules::Rule,
+    workload::{Plan, Workload},
+};
+use tokio::time;
+
+use crate::{
+    clients::{Clients, STEP_LIMIT},
+    trace,
+    world::FAULTS_MS,
+};
+
+/// Each period of this length has a burst, with or without faults.
+const BURST_EVERY_MS: u64 = 600;
+
+/// Most failovers and restarts end within this time.
+const REACTION_TIME: Duration = Duration::from_millis(400);
+
+const FILL_EVERY: Duration = Duration::from_millis(300);
+
+/// Several attempts may share an entry, which must fit the smallest segment.
+const FILL_BYTES: usize = 48 << 10;
+
+pub(super) async fn run(cx: &Clients) -> Result<()> {
+    let mut workload = Workload::scheduled(cx.client.clone(), &cx.recorder, &draw_bursts(cx));
+    let plain = Plan {
+        queues: vec!["orders".to_owned()],
+        groups: vec!["mail".to_owned()],
+        burst_messages: 8,
+        body_bytes_max: 500,
+        ..Plan::default()
+    };
+    workload.add(&plain, rand::random()).await?;
+    // A message that is delayed by such a clock may be due long after the run.
+    let is_clock_far_off = cx.faults.iter().any(|fault| fault.clock_error() > STEP_LIMIT / 4);
+    for rule in cx.world.rules.iter().filter(|rule| **rule != Rule::Timed || !is_clock_far_off) {
+        // In some queues, each message is acked in an entry of its own.
+        let burst_messages = if matches!(rule, Rule::Timed | Rule::Urgent) { 1 } else { 2 };
+        workload
+            .add(
+                &Plan { burst_messages, body_bytes_max: plain.body_bytes_max, ..rule.plan() },
+                rand::random(),
+            )
+            .await?;
+    }
+    fill_segments(cx).await?;
+    workload.stop_publishing(STEP_LIMIT).await?;
+    if let Err(error) = workload.drain(STEP_LIMIT).await {
+        if !is_clock_far_off || !only_delayed_are_left(cx).await? {
+            return Err(error).context("after the last fault");
+        }
+        cx.recorder.unfinished("a wrong clock has delayed messages");
+        trace::count("drains cut short by a wrong clock", 1);
+    }
+    workload.stop_consuming(STEP_LIMIT).await
+}
+
+async fn only_delayed_are_left(cx: &Clients) -> Result<bool> {
+    for reader in cx.recorder.with(|history| history.readers.clone()) {
+        let group = cx.client.get_group(&reader.queue, &reader.group).await?;
+        let blocks_key = reader.queue == Rule::Keyed.queue() && group.delayed_count > 0;
+        if group.unacked_count > group.delayed_count && !blocks_key {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Writes data that is soon dropped, until the faults end. So segments are rewritten, and replicas need snapshots.
+async fn fill_segments(cx: &Clients) -> Result<()> {
+    let settings =
+        QueueSettings { retention: Retention::Limits, max_messages: Some(1), ..QueueSettings::default() };
+    cx.retry("the filler's queue", async || Ok(cx.client.create_queue("filler", settings.clone()).await?))
+        .await?;
+    while cx.is_running() {
+        // Nothing is checked here, so failures do not matter.
+        _ = cx.client.send("filler", vec![Message::new(vec![1_u8; FILL_BYTES])]).await;
+        time::sleep(FILL_EVERY).await;
+    }
+    Ok(())
+}
+
+fn draw_bursts(cx: &Clients) -> Vec<Duration> {
+    let up_to = |time| rand::random_range(Duration::ZERO..time);
+    let steady = (0..FAULTS_MS.end / BURST_EVERY_MS)
+        .map(|period| Duration::from_millis(period * BURST_EVERY_MS + rand::random_range(0..BURST_EVERY_MS)));
+    // From a publish to the answer to its ack.
+    let flight = 8 * cx.world.latency + 2 * cx.world.sync_time;
+    let aimed = cx.faults.iter().map(|fault| &fault.during).flat_map(|during| {
+        let before = [during.start, during.start, during.end].map(|at| at.saturating_sub(up_to(flight)));
+        before.into_iter().chain([during.start, during.end].map(|at| at + up_to(REACTION_TIME)))
+    });
+    let mut bursts: Vec<_> = steady.chain(aimed).collect();
+    bursts.sort_unstable();
+    bursts
+}
