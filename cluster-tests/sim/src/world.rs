@@ -28,7 +28,7 @@ pub(crate) const DATA_DIR: &str = "/simulated";
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
 /// More than the workloads publish in a second.
-const BACKLOG_BYTES_PER_S: u64 = 64 << 10;
+const BACKLOG_BYTES_PER_S: u64 = 16 << 10;
 
 #[derive(Debug, Clone)]
 pub(crate) struct World {
@@ -147,9 +147,9 @@ impl Overrides {
 }
 
 impl World {
-    /// Returns the same settings for another cluster, which has the newest feature level from its start.
+    /// Returns the settings for a cluster to restore into, which needs the newest feature level and large entries.
     pub(crate) fn resized(&self, nodes: Host, shards: u32) -> Self {
-        Self { nodes, shards, raise_at: None, ..self.clone() }
+        Self { nodes, shards, raise_at: None, segment_bytes: SEGMENT_BYTES_MAX, ..self.clone() }
     }
 
     /// Enlarges the segments: all that is published during an outage may become one entry, which must fit into half of
