@@ -24,10 +24,14 @@ const BURST_EVERY_MS: u64 = 600;
 /// Most failovers and restarts end within this time.
 const REACTION_TIME: Duration = Duration::from_millis(400);
 
-const FILL_EVERY: Duration = Duration::from_millis(300);
+/// The first segment is rewritten once about eight are full.
+const FILL_EVERY: Duration = Duration::from_millis(120);
 
-/// Several attempts may share an entry, which must fit the smallest segment.
-const FILL_BYTES: usize = 48 << 10;
+/// Several attempts may share an entry, which must fit half a segment.
+const FILLS_PER_SEGMENT: u64 = 12;
+
+/// Larger segments take too much CPU time to fill.
+const FILLED_SEGMENT_BYTES_MAX: u64 = 3 << 19;
 
 pub(super) async fn run(cx: &Clients) -> Result<()> {
     let mut workload = Workload::scheduled(cx.client.clone(), &cx.recorder, &draw_bursts(cx));
@@ -51,7 +55,10 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
             )
             .await?;
     }
-    fill_segments(cx).await?;
+    if cx.world.segment_bytes <= FILLED_SEGMENT_BYTES_MAX {
+        fill_segments(cx).await?;
+    }
+    cx.until_healed().await;
     workload.stop_publishing(STEP_LIMIT).await?;
     if let Err(error) = workload.drain(STEP_LIMIT).await {
         if !is_clock_far_off || !only_delayed_are_left(cx).await? {
@@ -80,9 +87,10 @@ async fn fill_segments(cx: &Clients) -> Result<()> {
         QueueSettings { retention: Retention::Limits, max_messages: Some(1), ..QueueSettings::default() };
     cx.retry("the filler's queue", async || Ok(cx.client.create_queue("filler", settings.clone()).await?))
         .await?;
+    let bytes = usize::try_from(cx.world.segment_bytes / FILLS_PER_SEGMENT)?;
     while cx.is_running() {
         // Nothing is checked here, so failures do not matter.
-        _ = cx.client.send("filler", vec![Message::new(vec![1_u8; FILL_BYTES])]).await;
+        _ = cx.client.send("filler", vec![Message::new(vec![1_u8; bytes])]).await;
         time::sleep(FILL_EVERY).await;
     }
     Ok(())
