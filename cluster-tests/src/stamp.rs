@@ -1,5 +1,7 @@
 //! Stamps the body of every test message, so that the message can be told from all others, and damage is noticed.
 
+use std::io::BufRead as _;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// The identity of a message. Its publisher assigns it before the message is sent.
@@ -79,6 +81,18 @@ pub fn open(body: &[u8]) -> Result<Identity, Garbled> {
     })
 }
 
+/// Returns the UUIDs of the bodies that begin anywhere in these bytes. Checksums are not verified.
+#[must_use]
+pub fn uuids_in(mut bytes: &[u8]) -> Vec<u64> {
+    let mut uuids = Vec::new();
+    while bytes.skip_until(MAGIC[0]).is_ok_and(|skipped| skipped > 0) {
+        // After the checksum, the producer and the sequence.
+        let uuid = bytes.strip_prefix(&MAGIC[1..]).and_then(|rest| rest.get(4 + 2 * 8..)?.first_chunk());
+        uuids.extend(uuid.copied().map(u64::from_be_bytes));
+    }
+    uuids
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -95,6 +109,7 @@ mod tests {
             let mut body = seal(&identity, size).to_vec();
             prop_assert!(body.len() >= size);
             prop_assert_eq!(open(&body), Ok(identity));
+            prop_assert_eq!(uuids_in(&[b"SKS", &body[..], &body[..], &MAGIC].concat()), [uuid; 2]);
 
             let at = damage_at.index(body.len());
             body[at] ^= 1_u8 << bit;

@@ -1,51 +1,200 @@
-//! Makes the syncs of a [`FaultyDisk`] take simulated time, during which a loss of power tears the write.
+//! A machine's disk and checkpoint store. Syncs take simulated time, during which a crash interrupts them.
+
+mod damage;
+pub(crate) mod synced;
+#[cfg(test)]
+mod tests;
 
 use std::{
-    io,
-    path::Path,
+    io, mem,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
+use skein_cluster_tests::stamp;
 use skein_node_env::{
     blocking,
     disk::{Access, DirLock, Disk, DiskFile, FreeSpace, faulty::FaultyDisk},
 };
+use skein_node_storage::checkpoint::{
+    CheckpointError, Checkpoints, StoreProvider, engine::memory::MemoryEngine,
+};
 
-use crate::{lock, process, system, trace};
+use self::damage::LogDamage;
+use crate::{lock, network::Host, process, system, trace};
 
-/// Clones share their files.
+const TOTAL_BYTES: u64 = 1 << 40;
+
+/// Below the default watermark of 1 GiB by more than the log's spare files.
+const LOW_BYTES_MAX: u64 = 900 << 20;
+
+/// A part of the error of a node that needs a damaged entry to start, which its peers have purged.
+const UNREPAIRABLE: &str = "is damaged, no other node has it";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskFault {
+    /// Below the watermark.
+    Low,
+    /// Writes that need space fail.
+    Full,
+    /// In the payloads of entries, while the node runs.
+    FlippedBits,
+    FlippedBitsStopped,
+    /// The log's last write is undone, or a sector of it.
+    LostWrite,
+    DamagedCheckpoints,
+    LostCheckpoints,
+}
+
+/// Clones share their contents.
 #[derive(Clone)]
-pub(crate) struct TimedDisk {
-    pub(crate) files: FaultyDisk,
-    sync_time_max: Arc<Mutex<Duration>>,
+pub(crate) struct Storage {
+    host: Host,
+    files: FaultyDisk,
+    /// Whether even a write to a file with reserved space needs more.
+    is_copy_on_write: bool,
+    state: Arc<Mutex<State>>,
 }
 
-struct TimedFile {
-    disk: TimedDisk,
-    file: Arc<dyn DiskFile>,
+#[derive(Default)]
+struct State {
+    checkpoints: MemoryEngine,
+    log: LogDamage,
+    faults: Vec<DiskFault>,
+    sync_time_max: Duration,
+    low_bytes: u64,
+    has_been_damaged: bool,
+    /// Since the process started.
+    has_refused_write: bool,
+}
+
+struct File {
+    storage: Storage,
+    path: PathBuf,
+    inner: Arc<dyn DiskFile>,
     is_direct: bool,
+    /// The UUIDs of the messages written since the last sync.
+    unsynced: Mutex<Vec<u64>>,
 }
 
-impl TimedDisk {
-    pub(crate) fn new() -> Self {
-        Self { files: FaultyDisk::new(rand::random()), sync_time_max: Arc::default() }
+impl DiskFault {
+    /// A cluster survives these on one node only.
+    pub(crate) fn is_damage(self) -> bool {
+        !matches!(self, Self::Low | Self::Full)
+    }
+
+    pub(crate) fn stops_node(self) -> bool {
+        self.is_damage() && self != Self::FlippedBits
+    }
+}
+
+impl Storage {
+    pub(crate) fn new(host: Host) -> Self {
+        Self {
+            host,
+            files: FaultyDisk::new(rand::random()),
+            is_copy_on_write: rand::random(),
+            state: Arc::default(),
+        }
+    }
+
+    pub(crate) fn disk(&self) -> Arc<dyn Disk> {
+        Arc::new(self.clone())
     }
 
     /// Applies to syncs in progress too.
-    pub(crate) fn set_sync_time_max(&self, time: Duration) {
-        *lock(&self.sync_time_max) = time;
+    pub(crate) fn set_faults(&self, sync_time_max: Duration, faults: &[DiskFault]) {
+        let mut state = lock(&self.state);
+        (state.sync_time_max, state.faults) = (sync_time_max, faults.to_vec());
+    }
+
+    pub(crate) fn begin(&self, fault: DiskFault) {
+        let mut state = lock(&self.state);
+        state.has_been_damaged |= fault.is_damage();
+        match fault {
+            DiskFault::Low => state.low_bytes = rand::random_range(0..LOW_BYTES_MAX),
+            DiskFault::Full => {}
+            DiskFault::FlippedBits | DiskFault::FlippedBitsStopped => state.log.flip_bits(&self.files),
+            DiskFault::LostWrite => state.log.lose_last_write(&self.files),
+            DiskFault::DamagedCheckpoints => {
+                damage::change_record(&state.checkpoints).expect("memory does not fail")
+            }
+            DiskFault::LostCheckpoints => state.checkpoints = MemoryEngine::default(),
+        }
+    }
+
+    pub(crate) fn end_process(&self) {
+        self.files.end_process();
+        let mut state = lock(&self.state);
+        state.has_refused_write = false;
+        state.checkpoints.crash(|unflushed| {
+            trace::count("crashes with unflushed checkpoints", usize::from(unflushed > 0));
+            rand::random_range(0..=unflushed)
+        });
+    }
+
+    pub(crate) fn lose_power(&self) {
+        self.files.restart();
+        lock(&self.state).log.note_power_loss();
+    }
+
+    /// Whether a fault of this disk allows its node to exit. If the node would have to be replaced, the damage is
+    /// undone instead.
+    pub(crate) fn excuses_exit(&self, error: &anyhow::Error) -> bool {
+        let (mut state, error) = (lock(&self.state), format!("{error:#}"));
+        if state.has_refused_write {
+            trace::count("exits on a full disk", 1);
+            return true;
+        }
+        let is_excused = error.contains(UNREPAIRABLE) && state.log.undo(&self.files);
+        trace::count("exits on a damaged log", usize::from(is_excused));
+        is_excused
+    }
+
+    fn refuse_if_full(&self) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        if state.faults.contains(&DiskFault::Full) {
+            state.has_refused_write = true;
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
     }
 
     fn wait(&self) {
         let (since, percent) = (system::now(), rand::random_range(1..=100));
-        while process::may_block() && system::now() - since < *lock(&self.sync_time_max) / 100 * percent {
+        while process::may_block() && system::now() - since < lock(&self.state).sync_time_max / 100 * percent
+        {
             blocking::sleep(system::TICK);
         }
     }
 }
 
-impl Disk for TimedDisk {
+impl StoreProvider for Storage {
+    fn open(&self, path: &Path) -> Result<Checkpoints, CheckpointError> {
+        let storage = self.clone();
+        let engine = lock(&self.state).checkpoints.clone().with_hook(move |last_written| {
+            // A snapshot is adopted under a lock, with which a simulated thread cannot be suspended.
+            if last_written != Some("slots") {
+                storage.wait();
+            }
+            storage.refuse_if_full()
+        });
+        Checkpoints::open_on(engine, path)
+    }
+
+    fn set_aside(&self, path: &Path) -> Result<PathBuf, CheckpointError> {
+        let mut state = lock(&self.state);
+        if !state.has_been_damaged {
+            trace::fail(format!("node {} discards checkpoints that no fault has damaged", self.host));
+        }
+        trace::count("checkpoint stores set aside", 1);
+        state.checkpoints = MemoryEngine::default();
+        Ok(path.to_owned())
+    }
+}
+
+impl Disk for Storage {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         self.files.create_dir_all(dir)
     }
@@ -59,13 +208,21 @@ impl Disk for TimedDisk {
     }
 
     fn create(&self, path: &Path, bytes: u64) -> io::Result<()> {
+        self.refuse_if_full()?;
         self.files.create(path, bytes)
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let is_direct = access == Access::Write { direct: true };
-        let file = self.files.open(path, if is_direct { Access::Write { direct: false } } else { access })?;
-        Ok(Arc::new(TimedFile { disk: self.clone(), file, is_direct }))
+        let inner =
+            self.files.open(path, if is_direct { Access::Write { direct: false } } else { access })?;
+        Ok(Arc::new(File {
+            storage: self.clone(),
+            path: path.to_owned(),
+            inner,
+            is_direct,
+            unsynced: Mutex::default(),
+        }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -85,33 +242,46 @@ impl Disk for TimedDisk {
         self.files.sync_dir(dir)
     }
 
-    fn free_space(&self, dir: &Path) -> io::Result<FreeSpace> {
-        self.files.free_space(dir)
+    fn free_space(&self, _: &Path) -> io::Result<FreeSpace> {
+        let state = lock(&self.state);
+        let free_bytes = match &state.faults {
+            faults if faults.contains(&DiskFault::Full) => 0,
+            faults if faults.contains(&DiskFault::Low) => state.low_bytes,
+            _ => TOTAL_BYTES,
+        };
+        Ok(FreeSpace { free_bytes, total_bytes: TOTAL_BYTES })
     }
 }
 
-impl DiskFile for TimedFile {
+impl DiskFile for File {
     fn bytes(&self) -> io::Result<u64> {
-        self.file.bytes()
+        self.inner.bytes()
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_at(buffer, offset)
+        self.inner.read_at(buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         trace::hash((offset, bytes));
-        self.file.write_at(bytes, offset)?;
+        if self.storage.is_copy_on_write {
+            self.storage.refuse_if_full()?;
+        }
+        lock(&self.storage.state).log.before_write(&*self.inner, &self.path, bytes, offset)?;
+        self.inner.write_at(bytes, offset)?;
+        lock(&self.unsynced).extend(stamp::uuids_in(bytes));
         if self.is_direct { self.sync_data() } else { Ok(()) }
     }
 
     fn write_cached(&self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_cached(bytes)
+        self.inner.write_cached(bytes)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.disk.wait();
-        self.file.sync_data()
+        self.storage.wait();
+        self.inner.sync_data()?;
+        synced::note(self.storage.host, mem::take(&mut lock(&self.unsynced)));
+        Ok(())
     }
 
     fn writes_are_durable(&self) -> bool {

@@ -33,6 +33,9 @@ const BATCH_NUMBER_AT: usize = 8;
 const BATCH_LENGTH_AT: usize = 16;
 const BATCH_HEADER_BYTES: usize = 32;
 const RECORD_LENGTH_AT: usize = 4;
+const RECORD_KIND_AT: usize = 8;
+/// Entries, and their kept parts.
+const ENTRY_KINDS: [u8; 2] = [1, 6];
 const RECORD_HEADER_BYTES: usize = 32;
 const RECORD_ALIGN_BYTES: usize = 8;
 const TRAILER_MAGIC: &[u8] = b"SKIX";
@@ -89,9 +92,10 @@ pub fn flip(cluster: &Cluster, recorder: &Recorder, node_id: u64, place: Place, 
     let mut bytes = fs::read(&segment.path).context("cannot read a segment")?;
     let places = match place {
         Place::ColdSegment => batches.to_vec(),
-        Place::NewestSegment => {
-            batches[..batches.len() / 2].iter().flat_map(|batch| payloads(&bytes, batch.clone())).collect()
-        }
+        Place::NewestSegment => batches[..batches.len() / 2]
+            .iter()
+            .flat_map(|batch| payloads(&bytes, batch.clone(), PAYLOAD_BYTES_MIN))
+            .collect(),
         Place::LastBatch => batches[batches.len() - 1..].to_vec(),
     };
     if places.is_empty() {
@@ -232,14 +236,28 @@ fn batches(bytes: &[u8]) -> Vec<Range<usize>> {
     batches
 }
 
-/// Returns where the payloads of a batch's large records lie.
-fn payloads(bytes: &[u8], batch: Range<usize>) -> Vec<Range<usize>> {
+/// Returns the number of the batch that these bytes begin with.
+#[must_use]
+pub fn batch_number(bytes: &[u8]) -> Option<u64> {
+    u64_at(bytes, BATCH_NUMBER_AT).filter(|_| bytes.starts_with(BATCH_MAGIC))
+}
+
+/// Returns where the payloads of a segment's entries lie. Other replicas can repair damage there.
+#[must_use]
+pub fn entry_payloads(segment: &[u8]) -> Vec<Range<usize>> {
+    let all = batches(segment).into_iter().flat_map(|batch| payloads(segment, batch, 1));
+    all.filter(|payload| ENTRY_KINDS.contains(&segment[payload.start - RECORD_HEADER_BYTES + RECORD_KIND_AT]))
+        .collect()
+}
+
+/// Returns where a batch's payloads of at least `bytes_min` lie.
+fn payloads(bytes: &[u8], batch: Range<usize>, bytes_min: usize) -> Vec<Range<usize>> {
     let mut payloads = Vec::new();
     let mut at = batch.start;
     while let Some(length) = u32_at(bytes, at + RECORD_LENGTH_AT).filter(|_| at < batch.end) {
         let start = at + RECORD_HEADER_BYTES;
         let end = start + length as usize;
-        if length as usize >= PAYLOAD_BYTES_MIN && end <= batch.end {
+        if length as usize >= bytes_min && end <= batch.end {
             payloads.push(start..end);
         }
         at = end.next_multiple_of(RECORD_ALIGN_BYTES);
@@ -296,6 +314,6 @@ mod tests {
         // follows both.
         let large = first + 56 + 32..first + 56 + 32 + 2_001;
         let last = large.end.next_multiple_of(8) + 32..large.end.next_multiple_of(8) + 32 + 1_500;
-        assert_eq!(payloads(&bytes, first..bytes.len()), [large, last]);
+        assert_eq!(payloads(&bytes, first..bytes.len(), PAYLOAD_BYTES_MIN), [large, last]);
     }
 }

@@ -27,10 +27,10 @@ pub(crate) type LoadedShard = (Arc<Replica>, Checkpoint);
 pub(crate) fn load_all(
     deps: &RegistryDeps,
     dir: &Path,
-    open: &OpenStore,
+    provider: &OpenStore,
     memory: &PageMemory,
 ) -> Result<(Vec<LoadedShard>, bool), OpenGroupsError> {
-    let damage = match Checkpoints::catch_panics(dir, || load_from(deps, &open(dir)?, memory)) {
+    let damage = match Checkpoints::catch_panics(dir, || load_from(deps, &provider.open(dir)?, memory)) {
         Ok(Ok(loaded)) => return Ok((loaded, false)),
         Ok(Err(error)) if !error.is_damage() => return Err(error.into()),
         Ok(Err(damage)) => damage,
@@ -43,12 +43,12 @@ pub(crate) fn load_all(
             damage => OpenGroupsError::Damaged { dir: dir.to_owned(), source: damage },
         });
     }
-    let kept_in = Checkpoints::set_aside(dir)?;
+    let kept_in = provider.set_aside(dir)?;
     tracing::error!(
         %damage, kept_in = %kept_in.display(),
         "the checkpoints are damaged or missing; the state is rebuilt from the log and from the other replicas"
     );
-    let checkpoints = open(dir)?;
+    let checkpoints = provider.open(dir)?;
     for shard in shards(deps) {
         if let Some(purged) = deps.log.shard_state(shard).purged {
             let position = Position::rebuilding(Some(purged));

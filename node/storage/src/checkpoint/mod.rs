@@ -81,8 +81,27 @@ pub struct Checkpoints {
     slots: Tree,
 }
 
-/// Opens the store at a path, as [`Checkpoints::open`] does.
-pub type OpenStore = dyn Fn(&Path) -> Result<Checkpoints, CheckpointError> + Sync;
+/// How a node gets its store.
+pub type OpenStore = dyn StoreProvider;
+
+/// Opens and replaces stores. [`Checkpoints::open`] is the provider for the real file system.
+#[doc(hidden)]
+pub trait StoreProvider: Sync {
+    /// See [`Checkpoints::open`].
+    fn open(&self, path: &Path) -> Result<Checkpoints, CheckpointError>;
+    /// See [`Checkpoints::set_aside`].
+    fn set_aside(&self, path: &Path) -> Result<PathBuf, CheckpointError>;
+}
+
+impl<F: Fn(&Path) -> Result<Checkpoints, CheckpointError> + Sync> StoreProvider for F {
+    fn open(&self, path: &Path) -> Result<Checkpoints, CheckpointError> {
+        self(path)
+    }
+
+    fn set_aside(&self, path: &Path) -> Result<PathBuf, CheckpointError> {
+        Checkpoints::set_aside(path)
+    }
+}
 
 /// One shard's checkpoint. Cheap to clone.
 #[derive(Clone)]

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    iter,
+    io, iter,
     ops::Bound,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -28,7 +28,25 @@ struct MemoryTree {
     name: String,
 }
 
+struct Hooked<F> {
+    engine: MemoryEngine,
+    before_flush: F,
+}
+
 impl MemoryEngine {
+    /// Calls a function before each flush, which can delay or fail it. It gets the tree of the last unflushed write.
+    pub fn with_hook(
+        self,
+        before_flush: impl Fn(Option<&str>) -> io::Result<()> + Send + Sync + 'static,
+    ) -> Arc<dyn Engine> {
+        Arc::new(Hooked { engine: self, before_flush })
+    }
+
+    /// Returns the names of the trees.
+    pub fn tree_names(&self) -> Vec<String> {
+        self.lock().trees.keys().cloned().collect()
+    }
+
     /// Undoes the last unflushed writes. `choose` gets their number, and returns how many of them survive.
     pub fn crash(&self, choose: impl FnOnce(usize) -> usize) {
         let mut state = self.lock();
@@ -66,6 +84,18 @@ impl Engine for MemoryEngine {
     fn flush(&self) -> sled::Result<()> {
         self.lock().undo.clear();
         Ok(())
+    }
+}
+
+impl<F: Fn(Option<&str>) -> io::Result<()> + Send + Sync> Engine for Hooked<F> {
+    fn open_tree(&self, name: &str) -> sled::Result<Tree> {
+        self.engine.open_tree(name)
+    }
+
+    fn flush(&self) -> sled::Result<()> {
+        let tree = self.engine.lock().undo.last().map(|(tree, _)| tree.clone());
+        (self.before_flush)(tree.as_deref())?;
+        self.engine.flush()
     }
 }
 
