@@ -69,6 +69,24 @@ pub enum Bug {
     OlderNotAsked,
 }
 
+/// More bugs that can be planted. New ones go here, because [`Bug`] was released as an exhaustive enum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(feature = "planted-bugs", derive(clap::ValueEnum))]
+#[non_exhaustive]
+pub enum ExtraBug {
+    /// A read relies on openraft's check of leadership, which a deposed leader can pass on late answers.
+    DeposedLeaderReads,
+}
+
+#[cfg(not(feature = "planted-bugs"))]
+impl ExtraBug {
+    /// Whether this bug is planted in this process.
+    #[must_use]
+    pub const fn is_planted(self) -> bool {
+        false
+    }
+}
+
 /// Whether a bug is planted in this process.
 #[cfg(not(feature = "planted-bugs"))]
 #[must_use]
@@ -85,22 +103,30 @@ mod planting {
 
     use clap::ValueEnum as _;
 
-    use super::Bug;
+    use super::{Bug, ExtraBug};
 
     /// The bug to plant, by its name with hyphens; none if it is not set.
     const VARIABLE: &str = "SKEIN_PLANTED_BUG";
 
-    static PLANTED: LazyLock<Option<Bug>> = LazyLock::new(|| {
-        let name = env::var(VARIABLE).ok().filter(|name| !name.is_empty())?;
-        let bug =
-            Bug::from_str(&name, false).unwrap_or_else(|_| panic!("{VARIABLE}: there is no bug {name:?}"));
+    static PLANTED: LazyLock<(Option<Bug>, Option<ExtraBug>)> = LazyLock::new(|| {
+        let Some(name) = env::var(VARIABLE).ok().filter(|name| !name.is_empty()) else { return (None, None) };
+        let named = (Bug::from_str(&name, false).ok(), ExtraBug::from_str(&name, false).ok());
+        assert!(named != (None, None), "{VARIABLE}: there is no bug {name:?}");
         tracing::error!(bug = name, "a bug is planted in this process");
-        Some(bug)
+        named
     });
 
     /// Whether a bug is planted in this process.
     #[must_use]
     pub fn is_planted(bug: Bug) -> bool {
-        *PLANTED == Some(bug)
+        PLANTED.0 == Some(bug)
+    }
+
+    impl ExtraBug {
+        /// Whether this bug is planted in this process.
+        #[must_use]
+        pub fn is_planted(self) -> bool {
+            PLANTED.1 == Some(self)
+        }
     }
 }
