@@ -1,4 +1,4 @@
-//! Lets the simulator replace TCP. Not for applications: it may change in any release.
+//! Lets the simulator replace TCP and threads. Not for applications: it may change in any release.
 
 use std::{fmt, io, time::Duration};
 
@@ -9,6 +9,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub trait Connector: fmt::Debug + Send + Sync {
     /// Connects to `host:port` within `timeout`.
     fn connect(&self, address: String, timeout: Duration) -> Connecting;
+
+    /// Runs work on a backup file, in place of tokio's blocking threads.
+    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
 }
 
 /// An attempt to connect.

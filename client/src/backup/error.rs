@@ -2,9 +2,9 @@
 
 use std::io;
 
-use tokio::task;
+use tokio::{sync::oneshot, task};
 
-use crate::error::Error;
+use crate::{client::Client, error::Error};
 
 /// Why a backup was not taken, read or restored.
 #[derive(Debug, thiserror::Error)]
@@ -32,9 +32,15 @@ pub enum BackupError {
     },
 }
 
-/// Runs work on a file off the async threads.
+/// Runs work on a file off the async threads, or where the client's connector runs it.
 pub(super) async fn blocking<T: Send + 'static>(
+    client: &Client,
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
-    task::spawn_blocking(work).await.map_err(io::Error::other)?
+    let Some(connector) = &client.router().security().connector else {
+        return task::spawn_blocking(work).await.map_err(io::Error::other)?;
+    };
+    let (done, outcome) = oneshot::channel();
+    connector.run_blocking(Box::new(move || drop(done.send(work()))));
+    outcome.await.map_err(io::Error::other)?
 }

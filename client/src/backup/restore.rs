@@ -123,7 +123,7 @@ impl Client {
         let (mut next, mut reached, mut setback_count) = (0, 0, 0);
         while next < file.piece_count(shard) {
             let source = file.clone();
-            let piece = blocking(move || source.piece(shard, next)).await?;
+            let piece = blocking(self, move || source.piece(shard, next)).await?;
             let request = RestorePieceRequest { backup_id: file.summary().id.clone(), piece };
             let send = |channel| {
                 let request = request.clone();

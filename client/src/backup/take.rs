@@ -93,7 +93,7 @@ impl Client {
             let restart_count = backoff.attempt();
             let mut report = |progress| on_progress(BackupProgress { restart_count, ..progress });
             match Box::pin(self.read_shards(head, ticket, &output, &mut report)).await {
-                Ok(()) => return output.finish().await,
+                Ok(()) => return output.finish(self).await,
                 Err(BackupError::Cluster(error)) if may_pass(&error) && restart_count < RESTARTS_MAX => {
                     tracing::debug!(%error, "the backup starts over");
                     time::sleep(backoff.next_delay(rand::random())).await;
@@ -131,7 +131,7 @@ impl Client {
         // All are read together: streams that wait would use up the window of the connection that they share.
         let tagged = shards.zip(opened).map(|(shard, pieces)| stream::repeat(shard).zip(pieces));
         let mut responses = stream::select_all(tagged);
-        output.write(move |writer| writer.begin(head)).await?;
+        output.write(self, move |writer| writer.begin(head)).await?;
         while progress.done_count < progress.shard_count {
             let next = time::timeout(SILENCE_MAX, responses.next()).await.ok().flatten();
             let (shard, response) =
@@ -144,7 +144,7 @@ impl Client {
                 Some(end) => writer.end_shard(shard, &end),
                 None => writer.add_piece(shard, &piece),
             };
-            output.write(write).await?;
+            output.write(self, write).await?;
             report(progress);
         }
         Ok(())
@@ -167,19 +167,20 @@ impl Client {
 impl Output {
     async fn write(
         &self,
+        client: &Client,
         write: impl FnOnce(&mut BackupWriter) -> io::Result<()> + Send + 'static,
     ) -> Result<(), BackupError> {
         let this = self.clone();
-        blocking(move || {
+        blocking(client, move || {
             let mut writer = this.0.lock().unwrap_or_else(PoisonError::into_inner);
             Ok(write(writer.as_mut().expect("only `finish` takes the writer"))?)
         })
         .await
     }
 
-    async fn finish(self) -> Result<BackupSummary, BackupError> {
+    async fn finish(self, client: &Client) -> Result<BackupSummary, BackupError> {
         let writer = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        blocking(move || Ok(writer.expect("a backup is finished once").finish()?)).await
+        blocking(client, move || Ok(writer.expect("a backup is finished once").finish()?)).await
     }
 }
 

@@ -1,0 +1,101 @@
+//! What the clients knew around a backup, and what a restored cluster must therefore have.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    ops::Range,
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use skein_client::BackupSummary;
+
+use crate::trace;
+
+/// The names of the workload's other queues begin with this one.
+pub(super) const QUEUE: &str = "backup";
+pub(super) const DEAD: &str = "backup.dead";
+pub(super) const GROUP: &str = "workers";
+
+/// A group without consumers, for which the queue keeps every message.
+pub(super) const ARCHIVE: &str = "archive";
+
+/// The messages in each batch.
+pub(super) const BATCH: u64 = 4;
+
+#[derive(Clone, Default)]
+pub(super) struct Ledger {
+    pub(super) has_archive: bool,
+    pub(super) queues: Vec<String>,
+    /// Of the messages that were confirmed or delivered, by offset. No two are equal.
+    pub(super) bodies: BTreeMap<u64, Bytes>,
+    pub(super) delivered: BTreeSet<u64>,
+    /// The offsets whose ack or reject was answered.
+    pub(super) settled: BTreeSet<u64>,
+}
+
+pub(super) struct Backup {
+    pub(super) file: File,
+    pub(super) summary: BackupSummary,
+    pub(super) during: Range<Duration>,
+    pub(super) before: Ledger,
+    pub(super) after: Ledger,
+}
+
+/// What a restored cluster has.
+pub(super) struct Contents {
+    pub(super) queues: Vec<String>,
+    pub(super) end: u64,
+    pub(super) stored: BTreeMap<u64, Bytes>,
+    /// What [`GROUP`] still got.
+    pub(super) unsettled: BTreeMap<u64, Bytes>,
+    /// The dead letters, once all have been moved.
+    pub(super) dead: BTreeMap<u64, Bytes>,
+}
+
+pub(super) fn is_rejected(offset: u64) -> bool {
+    !offset.is_multiple_of(3)
+}
+
+impl Backup {
+    pub(super) fn check(&self, Contents { queues, end, stored, unsettled, dead }: &Contents) -> Result<()> {
+        let Self { before, after, summary, .. } = self;
+        ensure!(summary.damaged_count() == 0, "messages were saved without content: {summary:?}");
+        ensure!(before.queues.iter().all(|name| queues.contains(name)), "{queues:?} of {:?}", before.queues);
+        ensure!(before.bodies.keys().all(|offset| offset < end), "confirmed messages from {end} on are lost");
+        ensure!(end.is_multiple_of(BATCH), "the queue ends within a batch, at {end}");
+        ensure!(
+            !before.has_archive || stored.keys().copied().eq(0..*end),
+            "{:?} of {end} are kept",
+            stored.keys()
+        );
+        for (offset, body) in stored.iter().chain(unsettled) {
+            ensure!(after.bodies.get(offset).is_none_or(|sent| sent == body), "message {offset} has changed");
+        }
+        for offset in 0..*end {
+            let copies = dead.values().filter(|body| after.bodies.get(&offset) == Some(body)).count();
+            // A letter that was saved in both queues is moved once more.
+            ensure!(
+                copies <= 2 * usize::from(is_rejected(offset)),
+                "message {offset} has {copies} dead letters"
+            );
+            if unsettled.contains_key(&offset) {
+                ensure!(!before.settled.contains(&offset), "message {offset} was settled, and came again");
+            } else {
+                ensure!(
+                    after.delivered.contains(&offset),
+                    "message {offset} was not settled, and did not come"
+                );
+                ensure!(
+                    copies > 0 || !is_rejected(offset),
+                    "the dead letter of {offset} is in neither queue"
+                );
+            }
+            let is_in_both = copies + usize::from(unsettled.contains_key(&offset)) > 1;
+            trace::count("dead letters saved in both queues", is_in_both.into());
+            trace::count("restored messages judged", 1);
+        }
+        Ok(())
+    }
+}
