@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _,
-    future::BoxFuture,
+    future::{BoxFuture, ready},
     stream::{self, BoxStream},
 };
 use openraft::{
@@ -180,7 +180,8 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let shard = self.shard;
-        let mut requests = input.map(move |request| AppendRequest::from_raft(shard, request)).fuse();
+        let requests = input.map(move |request| AppendRequest::from_raft(shard, request));
+        let mut requests = until_stuck(requests).fuse();
         // Only followers that are abandoned from now on count.
         self.abandoned.mark_unchanged();
         Box::pin(async move {
@@ -255,6 +256,20 @@ impl PeerClient {
         let falls_quiet = async move { drop(quiet.wait_for(|quiet| *quiet).await) };
         Ok(answers.take_until(falls_quiet.boxed()).boxed())
     }
+}
+
+/// Ends a stream whose next entries have been purged. openraft would send empty requests on it for ever, even after a
+/// snapshot: it takes up the follower's new position only between streams. A single such request may be a race.
+fn until_stuck<S>(requests: S) -> impl Stream<Item = AppendRequest> + Unpin
+where
+    S: Stream<Item = AppendRequest> + Unpin,
+{
+    let mut in_a_row = 0;
+    requests.take_while(move |request| {
+        let omits_entries = request.entries.is_empty() && request.previous < request.leader_commit;
+        in_a_row = if omits_entries { in_a_row + 1 } else { 0 };
+        ready(in_a_row < 2)
+    })
 }
 
 /// Sends a heartbeat, and records its answer. A task does that, because openraft stops waiting after one interval, and
@@ -439,5 +454,26 @@ fn rpc_error(error: TransportError) -> RPCError<TypeConfig> {
         error @ (TransportError::NoRoom { .. } | TransportError::Broken { .. }) => {
             RPCError::Network(NetworkError::new(&error))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_node_storage::log::EntryId;
+
+    use super::*;
+    use crate::testing::fuzz::seeds;
+
+    #[tokio::test]
+    async fn a_stream_ends_when_it_keeps_omitting_committed_entries() {
+        let empty = |(previous, committed)| AppendRequest {
+            shard: ShardId::CATALOG,
+            vote: seeds::vote(),
+            previous: Some(EntryId { term: 1, index: previous }),
+            leader_commit: Some(EntryId { term: 1, index: committed }),
+            entries: Vec::new(),
+        };
+        let requests = [(3, 2), (3, 3), (3, 4), (4, 4), (4, 9), (4, 9), (4, 9)].map(empty);
+        assert_eq!(until_stuck(stream::iter(requests)).count().await, 5);
     }
 }
