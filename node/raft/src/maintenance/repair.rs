@@ -47,6 +47,8 @@ const AGREE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// A peer's answer to a request for an entry.
 enum FetchOutcome {
     Entry(RetainedEntry),
+    /// The peer has purged the entry and kept its messages, but raft's log on this node still needs all of it.
+    Messages(RetainedEntry),
     /// The peer does not have the entry, or not all that is needed of it.
     Lacks,
     /// The peer could not be asked, or does not know yet whether its entry is committed.
@@ -154,7 +156,7 @@ impl Repairer {
     async fn repair(&self, shard: ShardId, index: u64) {
         let known = |subject: &Subject| (Arc::clone(&subject.replica), subject.group.is_none());
         let Some((replica, is_opening)) = self.subjects().get(&shard).map(known) else { return };
-        let mut everybody_answered = true;
+        let (mut everybody_answered, mut messages) = (true, None);
         for peer in self.peers(&replica) {
             match self.fetch(&replica, peer, index).await {
                 FetchOutcome::Entry(entry) => {
@@ -164,6 +166,7 @@ impl Repairer {
                         return;
                     }
                 }
+                FetchOutcome::Messages(entry) => messages = Some(entry),
                 FetchOutcome::Lacks => {}
                 FetchOutcome::NoAnswer(error) => {
                     tracing::debug!(%shard, index, %peer, %error, "a peer cannot say whether it has an entry");
@@ -181,8 +184,14 @@ impl Repairer {
         let is_lost = everybody_answered && (is_committed(&self.log, shard, index) || had_time);
         // The other replicas may lack the entry because it is no longer needed.
         if is_lost && !self.forget_unneeded(shard, index) {
-            let before = self.repairs.settle((shard, index), Some(Damage::Lost));
-            if before != Some(Damage::Lost) {
+            let has_messages = match messages {
+                Some(entry) => self.keep(shard, entry).await,
+                None => false,
+            };
+            let is_new = self.repairs.settle((shard, index), Some(Damage::Lost)) != Some(Damage::Lost);
+            if is_new && has_messages {
+                tracing::warn!(%shard, index, "no replica has the whole entry any more; its messages were repaired");
+            } else if is_new {
                 tracing::error!(%shard, index, "no replica has the entry any more; its messages are refused");
             }
         }
@@ -232,9 +241,11 @@ impl Repairer {
         let live = replica.live_parts(index..index + 1);
         let has_live = live.iter().all(|part| entry.parts.get(part.position, part.length).is_some());
         // Raft needs the whole entry, and exactly the one that was there.
-        let suits_raft = entry.parts.is_whole() && term.is_none_or(|term| term == entry.term);
+        let is_same = term.is_none_or(|term| term == entry.term);
+        let suits_raft = entry.parts.is_whole() && is_same;
         match has_live && (suits_raft || !self.is_in_raft(shard, index)) {
             true => FetchOutcome::Entry(entry),
+            false if has_live && is_same => FetchOutcome::Messages(entry),
             false => FetchOutcome::Lacks,
         }
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use skein_node_core::broker::{Catalog, CatalogCommand, NodeAddresses, NodeCommand, Shard};
 use skein_node_env::{clock::TimeSource, watches::ReadWatch as _};
-use skein_node_storage::log::{Entry, EntryId, Parts};
+use skein_node_storage::log::{Entry, EntryId, Part, Parts};
 
 use super::*;
 use crate::{
@@ -160,6 +160,17 @@ async fn the_replacement_of_a_lost_committed_entry_does_not_count_as_committed()
     let source = RepairSource::new(&log, &Repairs::default());
     assert!(source.entry(SHARD, 3, None).await.is_ok_and(|entry| entry.is_some()));
     assert_eq!(source.entry(SHARD, 4, None).await.err(), Some(MayBeReplaced));
+}
+
+#[tokio::test]
+async fn messages_are_repaired_from_peers_that_have_purged_the_rest_of_their_entry() {
+    let messages = whole_entry().parts.get(1, 4).unwrap();
+    let kept = RetainedEntry { parts: Parts::new(vec![(1, messages.clone())]).unwrap(), ..whole_entry() };
+    let (log, peers) = (log(3), Arc::new(FakePeers::with_entries(vec![kept])));
+    let repairer = Repairer::new(Repairs::default(), log.clone(), peers, NodeId::new(1), hasty());
+    repairer.add_replica(&Arc::new(Replica::new(SHARD, Machine::Messages(Shard::new()), None)));
+    repairer.repair(SHARD, DAMAGED).await;
+    assert_eq!(log.read_part(SHARD, Part { index: DAMAGED, position: 1, length: 4 }).unwrap(), messages);
 }
 
 #[tokio::test]
