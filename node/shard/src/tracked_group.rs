@@ -42,6 +42,8 @@ pub(super) struct TrackedGroup {
     window_end: Option<Offset>,
     /// The newest stream that the earlier leader's summary counts.
     inherited_newest: u64,
+    is_newest_missing: bool,
+    inherited_streams: u32,
     delivered_below: Offset,
     had_consumer: bool,
 }
@@ -79,6 +81,8 @@ impl TrackedGroup {
             missing_until_ms: 0,
             window_end: None,
             inherited_newest: 0,
+            is_newest_missing: false,
+            inherited_streams: 0,
         }
     }
 
@@ -90,6 +94,8 @@ impl TrackedGroup {
             missing_until_ms: now_ms + RETURN_WAIT_MS,
             window_end: (stored.streams > 0).then(|| window_end(queue, group, stored.window)),
             inherited_newest: stored.newest,
+            is_newest_missing: stored.newest != ConsumerId::NOBODY.get(),
+            inherited_streams: stored.streams,
             ..Self::new(stored)
         }
     }
@@ -106,10 +112,17 @@ impl TrackedGroup {
     }
 
     /// Notes that a stream has resumed which this leader did not know, or not any more.
-    pub(super) fn on_resumed(&mut self, before: ConsumerId) {
+    ///
+    /// It must not stand in for another one if the summary does not count it: because it joined later, or had left
+    /// already, as one that knew a larger group may have.
+    pub(super) fn on_resumed(&mut self, before: ConsumerId, group_consumers: u32) {
         let is_later = (1..LATER_IDS_MAX).contains(&before.get().wrapping_sub(self.inherited_newest));
-        if !is_later || self.window_end.is_none() {
+        let is_newest = before.get() == self.inherited_newest;
+        self.is_newest_missing &= !is_newest;
+        if self.window_end.is_none() {
             self.missing = self.missing.saturating_sub(1);
+        } else if is_newest || (!is_later && group_consumers <= self.inherited_streams) {
+            self.missing = self.missing.saturating_sub(1).max(self.is_newest_missing.into());
         }
     }
 
@@ -291,10 +304,29 @@ mod tests {
         let below = Offset::new(20);
         let new = TrackedGroup::new(ConsumerSummary::default());
         let mut tracked = TrackedGroup { missing: 1, window_end: Some(below), inherited_newest: 7, ..new };
-        tracked.on_resumed(ConsumerId::new(8));
+        tracked.on_resumed(ConsumerId::new(8), 1);
         assert_eq!(tracked.delivered_below(), below);
-        tracked.on_resumed(ConsumerId::new(7));
+        tracked.on_resumed(ConsumerId::new(7), 1);
         assert_eq!(tracked.delivered_below(), Offset::ZERO);
+    }
+
+    #[test]
+    fn a_stream_that_had_left_stands_in_for_none_that_is_counted() {
+        // The summary counts 6 and 7; 5 had left.
+        for (resumed, below) in [([(5, 3), (7, 2)], 20), ([(5, 2), (6, 2)], 20), ([(6, 2), (7, 2)], 0)] {
+            let mut tracked = TrackedGroup {
+                missing: 2,
+                window_end: Some(Offset::new(20)),
+                inherited_newest: 7,
+                is_newest_missing: true,
+                inherited_streams: 2,
+                ..TrackedGroup::new(ConsumerSummary::default())
+            };
+            for (before, group_consumers) in resumed {
+                tracked.on_resumed(ConsumerId::new(before), group_consumers);
+            }
+            assert_eq!(tracked.delivered_below(), Offset::new(below), "{resumed:?}");
+        }
     }
 
     #[test]
