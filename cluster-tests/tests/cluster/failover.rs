@@ -6,8 +6,8 @@ use anyhow::{Context as _, ensure};
 use skein_cluster_tests::{
     faults::{
         kill::{
-            self, KILL_ALL, KILL_FOLLOWER, KILL_LEADER, ROLLING_RESTART, kill_all,
-            kill_follower, kill_leader, rolling_restart,
+            self, KILL_ALL, KILL_FOLLOWER, KILL_LEADER, ROLLING_RESTART, kill_all, kill_follower,
+            kill_leader, rolling_restart,
         },
         schedule::{self, Victim},
     },

@@ -1,16 +1,13 @@
 //! Tests nodes that do not hear each other under load, in every combination. The histories are judged.
 
-use std::{time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use skein_client::{Message, NodeId, Position, QueueSettings, Reason, ShardId};
 use skein_cluster_tests::{
     by_hand::hand_over,
     cluster::{Cluster, Setup},
-    faults::links::{
-        CUT_OFF, CUT_PAIR, SLOW, cut_off, cut_pair, heal,
-        slow_down,
-    },
+    faults::links::{CUT_OFF, CUT_PAIR, SLOW, cut_off, cut_pair, heal, slow_down},
     scenario::{self, Scenario},
     wait,
     workload::Plan,

@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use skein_client::{Message, QueueSettings};
+use skein_client::{Code, Message, QueueSettings, ShardId};
 use skein_cluster_tests::{
-    by_hand::send,
+    by_hand::{hand_over, send},
     cluster::{Cluster, Setup},
     links::Flow,
     scenario, wait,
 };
-use skein_proto::peer::{ReadIndexRequest, StandingsRequest, peer_client::PeerClient};
+use skein_proto::{
+    broker::{GetGroupRequest, UpdateQueueRequest, queues_client::QueuesClient},
+    peer::{ReadIndexRequest, StandingsRequest, peer_client::PeerClient},
+};
 use tokio::time;
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -77,6 +80,30 @@ async fn answers_to_what_was_sent_before_a_read_do_not_confirm_it() {
             Ok(())
         })
         .await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_leader_that_is_cut_off_does_not_say_that_a_queue_or_a_group_is_missing() {
+    scenario::run_with(&Setup { links: true, shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {
+        let (client, cluster) = (scenario.client().await?, &scenario.cluster);
+        client.create_queue(QUEUE, QueueSettings::default()).await?;
+        send(&client, QUEUE, &["first"]).await?;
+        let leader = cluster.leader_of(QUEUE).await?;
+        hand_over(&client, ShardId::CATALOG, leader).await?;
+        let node = QueuesClient::new(cluster.channel(leader)?);
+        for (flow, expected) in [(Flow::OPEN, Code::NotFound), (Flow::CUT, Code::Unavailable)] {
+            cluster.links()?.set_from(leader, flow);
+            let update = UpdateQueueRequest { name: "new".to_owned(), ..UpdateQueueRequest::default() };
+            let get = GetGroupRequest { queue: QUEUE.to_owned(), group: "new".to_owned() };
+            let (mut first, mut second) = (node.clone(), node.clone());
+            let (queue, group) = tokio::join!(first.update_queue(update), second.get_group(get));
+            let codes = [queue.err(), group.err()].map(|refusal| refusal.map(|status| status.code()));
+            ensure!(codes == [Some(expected); 2], "{codes:?}");
+        }
+        cluster.links()?.heal();
+        Ok(())
     })
     .await;
 }

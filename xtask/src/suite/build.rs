@@ -103,8 +103,14 @@ impl Build {
         let mut jobs = Vec::new();
         for program in self.programs.iter().filter(|program| program.has_cluster_tests()) {
             let listed = program.command()?.arg("--list").output().context("cannot list the tests")?;
-            ensure!(listed.status.success(), "cannot list the tests: {}", String::from_utf8_lossy(&listed.stderr));
-            for test in String::from_utf8(listed.stdout)?.lines().filter_map(|line| line.strip_suffix(": test")) {
+            ensure!(
+                listed.status.success(),
+                "cannot list the tests: {}",
+                String::from_utf8_lossy(&listed.stderr)
+            );
+            for test in
+                String::from_utf8(listed.stdout)?.lines().filter_map(|line| line.strip_suffix(": test"))
+            {
                 let mut command = program.command()?;
                 command.args(["--exact", test, "--show-output"]);
                 jobs.push(Job::new(test.to_owned(), command));

@@ -11,7 +11,7 @@ use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, Origin, RequestContext, errors,
     feature_levels::require_level,
     partition::{self, Expansion},
-    resolver::{QueueRef, Resolver},
+    resolver::{self, QueueRef, Resolver},
     response_size,
     router::Router,
     settings,
@@ -193,6 +193,11 @@ impl QueueAdmin {
         request: UpdateQueueRequest,
     ) -> Result<UpdateQueueResponse, Error> {
         let (name, shard_count) = (&request.name, self.handles.shard_count);
+        resolver::check_queue_name(name)?;
+        // A leader that was deposed, or has just been elected, may lack the queue.
+        if known_parts(&self.resolver, name).is_empty() && !self.resolver.catch_up_catalog().await {
+            return Err(errors::catalog_behind(name));
+        }
         for _ in 0..UPDATES_MAX {
             let (command, settings) =
                 self.resolver.with_catalog(|catalog| changes::update(catalog, shard_count, &request))?;

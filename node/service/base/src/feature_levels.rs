@@ -1,6 +1,6 @@
 //! Refuses calls that need a higher feature level than the cluster has.
 
-use skein_proto::{features::FeatureLevel, node::Reason};
+use skein_proto::{features::FeatureLevel, ids::ShardId, node::Reason};
 
 use crate::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver};
 
@@ -12,17 +12,21 @@ pub async fn require_fourth_level(handles: &NodeHandles, what: &str) -> Result<(
 /// Refuses an operation that needs a higher feature level than the cluster has.
 pub async fn require_level(handles: &NodeHandles, needed: FeatureLevel, what: &str) -> Result<(), Error> {
     let level = || handles.groups.catalog().replica().with_catalog(|catalog| catalog.feature_level());
-    if level() < needed {
-        Box::pin(Resolver::new(handles).catch_up_catalog()).await;
+    let knows_all = level() < needed && Box::pin(Resolver::new(handles).catch_up_catalog()).await;
+    match level() {
+        level if level >= needed => Ok(()),
+        level => Err(refusal(what, needed, knows_all.then_some(level))),
     }
-    if level() >= needed {
-        return Ok(());
-    }
+}
+
+/// `level` is `None` if this node's catalog may be behind, as while it is rebuilt. Clients must then try again.
+fn refusal(what: &str, needed: FeatureLevel, level: Option<FeatureLevel>) -> Error {
+    let Some(level) = level else { return errors::no_leader(ShardId::CATALOG) };
     let message = format!(
-        "{what} needs feature level {needed}, and the cluster has {}; upgrade every node, and see skein cluster status",
-        level()
+        "{what} needs feature level {needed}, and the cluster has {level}; upgrade every node, and see skein cluster \
+         status"
     );
-    Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
+    Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message)
 }
 
 /// Refuses a call below feature level 4, whose leader may not know it.
@@ -43,5 +47,17 @@ pub async fn require_declarations(handles: &NodeHandles) -> Result<(), Error> {
             Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
         }
         _ => Err(errors::no_leader(handles.groups.catalog().shard())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_current_catalog_shows_that_the_level_is_too_low() {
+        let reason = |level| refusal("AMQP", FeatureLevel::FOURTH, level).reason();
+        assert_eq!(reason(Some(FeatureLevel::FIRST)), Some(Reason::FeatureLevelTooLow));
+        assert_eq!(reason(None), Some(Reason::NoLeader));
     }
 }

@@ -9,7 +9,10 @@ use skein_node_env::{
 };
 use skein_node_peer::{PeerHealth, forward::Forwarder};
 use skein_node_raft::RaftGroups;
-use skein_proto::ids::{NodeId, ShardId};
+use skein_proto::{
+    ids::{NodeId, ShardId},
+    node::Reason,
+};
 use tokio::{
     sync::{Mutex, watch},
     time::{self, Instant},
@@ -174,7 +177,15 @@ impl Router {
     ) -> Result<R::Response, Error> {
         let serving = async {
             match self.route(context, shard).await? {
-                Route::Local => local(request).await,
+                Route::Local => {
+                    let refusal = match local(request).await {
+                        Err(refusal) if refusal.reason() == Some(Reason::GroupNotFound) => refusal,
+                        answer => return answer,
+                    };
+                    // A successor may have created the group.
+                    let leads = Box::pin(self.shards.group(shard)?.confirm_leadership()).await;
+                    Err(if leads { refusal } else { errors::no_leader(shard) })
+                }
                 Route::Remote(leader) => leader.call(context, request).await,
             }
         };

@@ -7,13 +7,12 @@ use skein_node_core::{
     dispatch::{Credit, GroupKey},
 };
 use skein_node_service_base::{
-    DeliveryBudget, Error, ErrorKind, NodeHandles, errors,
+    DeliveryBudget, Error, NodeHandles, errors, feature_levels,
     partition::Expansion,
     resolver::{self, QueueRef, Resolver},
     shards::LocalShards,
 };
 use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode, Subscription};
-use skein_proto::{features::FeatureLevel, node::Reason};
 
 use super::{budgeted_reader::BudgetedReader, filtered_reader::FilteredReader};
 
@@ -62,18 +61,7 @@ impl Subscriptions {
 
     /// Refuses a feature that a node of an older version would ignore if it became leader.
     pub(super) async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
-        let level = || self.handles.groups.catalog().feature_level();
-        if level() < FeatureLevel::FOURTH {
-            self.resolver.catch_up_catalog().await;
-        }
-        if level() >= FeatureLevel::FOURTH {
-            return Ok(());
-        }
-        let message = format!(
-            "{what} needs feature level 4, and the cluster has {}; upgrade every node, and see skein cluster status",
-            level().get()
-        );
-        Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
+        feature_levels::require_fourth_level(&self.handles, what).await
     }
 
     /// Returns a reader for the messages of one consumer.
