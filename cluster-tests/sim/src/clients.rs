@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
-use skein_client::{Client, ClientBuilder};
+use skein_client::Client;
 use skein_cluster_tests::{recorder::Recorder, wait};
 use skein_node_env::net::Network;
 use tokio::time;
@@ -39,7 +39,8 @@ impl Clients {
         network: Interface,
         recorder: &Recorder,
     ) -> Result<Self> {
-        let client = builder(world, &network).connect().await?;
+        let builder = Client::builder().servers(addresses(world, GRPC_PORT)).request_timeout(STEP_LIMIT);
+        let client = builder.connector(Arc::new(network.clone())).connect().await?;
         let healed_at = Duration::from_millis(FAULTS_MS.end);
         Ok(Self {
             world: world.clone(),
@@ -49,11 +50,6 @@ impl Clients {
             recorder: recorder.clone(),
             healed_at,
         })
-    }
-
-    /// For a client with connections of its own.
-    pub(crate) fn builder(&self) -> ClientBuilder {
-        builder(&self.world, &self.network)
     }
 
     /// Returns the founders' addresses.
@@ -94,9 +90,4 @@ impl Clients {
 
 fn addresses(world: &World, port: u16) -> Vec<String> {
     (1..=world.nodes).map(|node| address(node, port).to_string()).collect()
-}
-
-fn builder(world: &World, network: &Interface) -> ClientBuilder {
-    let builder = Client::builder().servers(addresses(world, GRPC_PORT));
-    builder.request_timeout(STEP_LIMIT).connector(Arc::new(network.clone()))
 }

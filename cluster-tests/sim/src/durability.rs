@@ -3,13 +3,9 @@
 use anyhow::{Result, ensure};
 use skein_cluster_tests::history::History;
 
-use crate::{
-    disk::synced,
-    trace,
-    world::{Fault, World},
-};
+use crate::{disk::synced, trace, world::World};
 
-pub(crate) fn check(world: &World, _: &[Fault], history: &History) -> Result<()> {
+pub(crate) fn check(world: &World, history: &History) -> Result<()> {
     let quorum = if world.nodes >= 3 { 2 } else { 1 };
     for publish in history.publishes.iter().filter(|publish| publish.outcome.is_ok()) {
         let times = synced::times(publish.identity.uuid);

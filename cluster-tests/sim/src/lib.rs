@@ -6,6 +6,7 @@
 mod availability;
 mod clients;
 mod cluster;
+mod coverage;
 mod disk;
 mod durability;
 mod leaders;

@@ -64,7 +64,7 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     ensure!(!matches!(verdict, Verdict::Violated(_)), "{verdict}");
     recorder.with(|history| {
         trace::count("confirms", history.confirmed_count());
-        durability::check(world, faults, history)?;
+        durability::check(world, history)?;
         availability::check(world, faults, history, &tenures)
     })
 }

@@ -15,16 +15,13 @@ use clap::{Args as _, Parser};
 use futures::{StreamExt as _, stream};
 
 use crate::{
-    lifetime, system,
-    trace::{self, RARE_PATHS, Report},
+    coverage, lifetime, system,
+    trace::{self, Report},
     world,
 };
 
 /// In real time. It ends a task that spins, or a deadlock, in which simulated time stands still.
 const SEED_LIMIT: Duration = Duration::from_secs(300);
-
-/// From this many seeds on, a run must reach every rare path.
-const LARGE_RUN: u64 = 100;
 
 const STACK_BYTES: usize = 64 << 20;
 
@@ -132,8 +129,8 @@ async fn run_all(options: &Options) -> Result<()> {
         hasher.finish()
     );
     ensure!(failed.is_empty(), "these seeds failed: {failed:?}");
-    for (path, _) in RARE_PATHS {
-        ensure!(options.seeds < LARGE_RUN || counts.contains_key(path), "no seed had any {path}");
+    if options.seeds >= coverage::LARGE_RUN && override_arguments().next().is_none() {
+        coverage::check(&counts)?;
     }
     Ok(())
 }

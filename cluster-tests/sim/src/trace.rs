@@ -12,20 +12,10 @@ use tracing::{Event, Subscriber, field::Field};
 use tracing_subscriber::{Layer, filter::Targets, layer::Context, prelude::*};
 
 use crate::{
+    coverage::RARE_PATHS,
     network::{CLIENTS, Host},
     system,
 };
-
-/// The paths that a large run must reach, each with a part of its log message.
-pub(crate) const RARE_PATHS: [(&str, &str); 7] = [
-    ("elections", ": serving as leader "),
-    ("step-downs", "steps down as leader"),
-    ("fast failovers", "failing over a dead node's shards"),
-    ("relays", "another node relays the calls"),
-    ("sick nodes", "the node is sick"),
-    ("snapshots", "the snapshot has been installed here"),
-    ("rewritten segments", "a segment was rewritten"),
-];
 
 /// Nodes repair these by themselves, but no simulated fault should cause them.
 const VIOLATIONS: [&str; 2] = ["different states", "differs from its quorum"];

@@ -14,7 +14,6 @@ use tokio::time;
 
 use crate::{
     clients::{Clients, STEP_LIMIT},
-    trace,
     world::FAULTS_MS,
 };
 
@@ -59,26 +58,7 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
         fill_segments(cx).await?;
     }
     cx.until_healed().await;
-    workload.stop_publishing(STEP_LIMIT).await?;
-    if let Err(error) = workload.drain(STEP_LIMIT).await {
-        if !is_clock_far_off || !only_delayed_are_left(cx).await? {
-            return Err(error).context("after the last fault");
-        }
-        cx.recorder.unfinished("a wrong clock has delayed messages");
-        trace::count("drains cut short by a wrong clock", 1);
-    }
-    workload.stop_consuming(STEP_LIMIT).await
-}
-
-async fn only_delayed_are_left(cx: &Clients) -> Result<bool> {
-    for reader in cx.recorder.with(|history| history.readers.clone()) {
-        let group = cx.client.get_group(&reader.queue, &reader.group).await?;
-        let blocks_key = reader.queue == Rule::Keyed.queue() && group.delayed_count > 0;
-        if group.unacked_count > group.delayed_count && !blocks_key {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+    workload.end(STEP_LIMIT).await.context("after the last fault")
 }
 
 /// Writes data that is soon dropped, until the faults end. So segments are rewritten, and replicas need snapshots.

@@ -19,7 +19,8 @@ fn simulator(arguments: &str) -> Command {
 impl Run {
     fn of(arguments: &str) -> Self {
         let ran = simulator(arguments).output().expect("the simulator starts");
-        let [output, errors] = [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let [output, errors] =
+            [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         assert!(ran.status.success(), "{errors}to repeat it: cargo xtask sim {arguments}");
         Self(output)
     }

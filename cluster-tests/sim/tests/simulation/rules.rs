@@ -4,7 +4,8 @@ use crate::Run;
 
 /// Kills the leader, and then each node that may have followed it.
 fn lose_leaders(rule: &str) {
-    let run = Run::script(&format!("crash:2:6000..8000 crash:1:10000..12000 crash:3:14000..16000 --rules {rule}"));
+    let run =
+        Run::script(&format!("crash:2:6000..8000 crash:1:10000..12000 crash:3:14000..16000 --rules {rule}"));
     assert!(run.elected(6..16).len() >= 2, "{}", run.0);
     assert!(run.count("checks judged") > 19 * run.count("checks excused"), "{}", run.0);
 }

@@ -1,0 +1,93 @@
+//! Fails a large run that has missed a rare path, or has excused too many checks.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+
+/// The fewest seeds of a large run.
+pub(crate) const LARGE_RUN: u64 = 300;
+
+const JUDGED_PERCENT_MIN: usize = 95;
+
+/// The paths that a large run must reach, each with a part of its log message.
+pub(crate) const RARE_PATHS: [(&str, &str); 11] = [
+    ("elections", ": serving as leader "),
+    ("step-downs", "steps down as leader"),
+    ("fast failovers", "failing over a dead node's shards"),
+    ("relays", "another node relays the calls"),
+    ("sick nodes", "the node is sick"),
+    ("snapshots", "the snapshot has been installed here"),
+    ("rewritten segments", "a segment was rewritten"),
+    ("repaired entries", "a damaged entry was repaired"),
+    ("lost writes", "recovered from the lost write"),
+    ("rebuilt replicas", "has been rebuilt"),
+    ("disks below the watermark", "is nearly full"),
+];
+
+/// The paths that workloads and faults count themselves.
+const COUNTED_PATHS: [&str; 32] = [
+    "confirms durable on a quorum",
+    "confirms held to the time limit",
+    "deliveries held to the time limit",
+    "step-downs held to the time limit",
+    "exits on a full disk",
+    "checkpoint stores set aside",
+    "crashes with unflushed checkpoints",
+    "nodes added",
+    "nodes replaced",
+    "restarts of removed nodes refused",
+    "empty directories refused",
+    "feature levels raised",
+    "leadership transfers",
+    "clock jumps",
+    "AMQP channels that outlived a fault",
+    "AMQP dead letters",
+    "AMQP redeliveries",
+    "Kafka resends",
+    "Kafka commits of replaced members refused",
+    "Kafka reconnects without a rebalance",
+    "records dropped by key compaction",
+    "expired tombstones judged",
+    "messages judged against changing bindings",
+    "failed atomic publishes",
+    "partitions added under load",
+    "active consumers that left with messages",
+    "refusals by full queues",
+    "interrupted redrives",
+    "lookups judged",
+    "lookups refused",
+    "resumed restores",
+    "backups that started over",
+];
+
+pub(crate) fn check(counts: &BTreeMap<String, usize>) -> Result<()> {
+    let count = |name| counts.get(name).copied().unwrap_or_default();
+    let missed: Vec<_> = paths().filter(|path| count(*path) == 0).collect();
+    ensure!(missed.is_empty(), "no seed had any {}", missed.join(", or "));
+    let (judged, excused) = (count("checks judged"), count("checks excused"));
+    ensure!(
+        100 * judged > JUDGED_PERCENT_MIN * (judged + excused),
+        "{excused} checks were excused, and {judged} judged"
+    );
+    Ok(())
+}
+
+fn paths() -> impl Iterator<Item = &'static str> {
+    RARE_PATHS.into_iter().map(|(name, _)| name).chain(COUNTED_PATHS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_count_of_zero_or_many_excuses_fail_a_run() {
+        let passes = |name, count| {
+            let counts = paths().map(|path| (path, 1)).chain([("checks judged", 96), (name, count)]);
+            check(&counts.map(|(name, count)| (name.to_owned(), count)).collect()).is_ok()
+        };
+        assert!(passes("checks excused", 4));
+        assert!(!passes("checks excused", 6));
+        assert!(!passes("snapshots", 0));
+    }
+}
