@@ -16,6 +16,7 @@ mod listeners;
 mod local;
 mod opening;
 mod pending;
+mod removal;
 mod security;
 mod services;
 mod serving;
@@ -253,7 +254,7 @@ impl Node {
         let transport: Arc<dyn Transport> = Arc::new(PeerTransport::new(Arc::clone(&connections)));
         let peers = Peers { transport: &transport, connections: &connections, members: &local.members };
         let parts = registry_deps(config, &owner, &log, repairs, peers, disk_watch.clone(), failed.clone());
-        let groups = Arc::new(RaftGroups::open_with_store(parts, &dir.checkpoint(), store).await?);
+        let groups = removal::open_groups(parts, store, &connections, &dir, &config.data_dir, &owner).await?;
         check_level(&groups)?;
         local.check_joined_addresses(&node_config, &groups)?;
         let _ = late.groups.set(Arc::clone(&groups));
@@ -294,11 +295,8 @@ impl Node {
             failure = initial_groups::form_rest(&self.dir, &mut self.owner, &groups) => failure.into(),
             never = level::record(&self.dir, self.identity.clone()) => never,
         };
-        if let NodeFailure::Removed { .. } = failure
-            && let Err(error) = self.dir.claim(&self.owner.clone().removed())
-        {
-            // If the node is started again, the others tell it again.
-            tracing::warn!(%error, "the data directory does not say that its node was removed");
+        if let NodeFailure::Removed { .. } = failure {
+            removal::record(&self.dir, &self.owner);
         }
         failure
     }

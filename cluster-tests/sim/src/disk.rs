@@ -118,7 +118,7 @@ impl Storage {
             DiskFault::FlippedBits | DiskFault::FlippedBitsStopped => state.log.flip_bits(&self.files),
             DiskFault::LostWrite => state.log.lose_last_write(&self.files),
             DiskFault::DamagedCheckpoints => {
-                damage::change_record(&state.checkpoints).expect("memory does not fail")
+                damage::change_record(&state.checkpoints).expect("memory does not fail");
             }
             DiskFault::LostCheckpoints => state.checkpoints = MemoryEngine::default(),
         }

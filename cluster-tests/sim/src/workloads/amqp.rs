@@ -278,7 +278,7 @@ impl Session<'_> {
             while let Ok(frame) = time::timeout_at(until, self.connection.next()).await {
                 match frame? {
                     Payload::Deliver(deliver) => {
-                        self.receive(deliver.delivery_tag, deliver.redelivered).await?
+                        self.receive(deliver.delivery_tag, deliver.redelivered).await?;
                     }
                     other => bail!("no delivery: {other:?}"),
                 }

@@ -51,3 +51,10 @@ fn a_node_is_replaced_while_another_one_is_cut_off_and_comes_back() {
     let run = Run::script("replace:1:5000..15000 cut-off:3:5300..12000");
     assert_eq!(run.count("restarts of removed nodes refused"), 1);
 }
+
+#[test]
+fn a_removed_node_with_a_damaged_log_exits() {
+    let run = Run::script("remove-down:3:5000..15000 flipped-bits-stopped:3:6000..6100");
+    assert!(run.0.contains("an entry is damaged"), "{}", run.0);
+    assert_eq!(run.count("restarts of removed nodes refused"), 1);
+}

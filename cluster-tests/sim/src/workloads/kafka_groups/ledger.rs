@@ -36,7 +36,7 @@ impl Ledger {
         for partition in partitions {
             match self.owners.borrow_mut().insert((*partition, epoch), member.to_owned()) {
                 Some(owner) => {
-                    ensure!(owner == member, "{owner} and {member} own {partition} in epoch {epoch}")
+                    ensure!(owner == member, "{owner} and {member} own {partition} in epoch {epoch}");
                 }
                 None => trace::count("Kafka assignments judged", 1),
             }
