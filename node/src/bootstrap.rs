@@ -23,7 +23,7 @@ use skein_node_peer::{Connections, Identity, says_removed, says_too_old};
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
     ids::NodeId,
-    peer::{HelloRequest, HelloResponse},
+    peer::{HelloRequest, HelloResponse, StandingsRequest},
 };
 use tokio::sync::watch;
 
@@ -324,4 +324,10 @@ impl Bootstrap<'_> {
             Err(BootstrapError::OtherConfiguration { peer })
         }
     }
+}
+
+/// Whether a peer refuses this node because it was removed.
+pub(crate) async fn is_removed_by(connections: &Connections, node: NodeId) -> bool {
+    let Some(mut peer) = connections.peer(node) else { return false };
+    peer.standings(StandingsRequest::default()).await.is_err_and(|refusal| says_removed(&refusal))
 }

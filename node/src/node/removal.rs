@@ -6,14 +6,14 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use skein_node_env::watches::ReadWatch as _;
-use skein_node_peer::{Connections, says_removed};
+use skein_node_peer::Connections;
 use skein_node_raft::{RaftGroups, RegistryDeps};
 use skein_node_storage::checkpoint::OpenStore;
-use skein_proto::peer::StandingsRequest;
 use tokio::time;
 
 use super::StartError;
 use crate::{
+    bootstrap,
     datadir::{DataDir, DataDirError, NodeIdentity},
     joining::JoinError,
 };
@@ -42,10 +42,9 @@ async fn noticed(connections: &Connections, dir: &DataDir, path: &Path, owner: &
         time::sleep(ASK_EVERY).await;
         let nodes: Vec<_> = connections.members().current().keys().copied().collect();
         for node in nodes {
-            let Some(mut peer) = connections.peer(node) else { continue };
-            let answer =
-                time::timeout(ASK_EVERY, Box::pin(peer.standings(StandingsRequest::default()))).await;
-            if matches!(answer, Ok(Err(refusal)) if says_removed(&refusal)) {
+            if time::timeout(ASK_EVERY, Box::pin(bootstrap::is_removed_by(connections, node))).await
+                == Ok(true)
+            {
                 record(dir, owner);
                 return JoinError::DataDir(DataDirError::Removed {
                     dir: path.to_owned(),

@@ -94,7 +94,8 @@ fn verify_turn(group: &Group, id: ConsumerId, consumer: &Consumer) -> Verdict {
     }
 }
 
-#[cfg(all(test, debug_assertions))]
+#[cfg(test)]
+#[cfg(debug_assertions)]
 mod tests {
     use skein_proto::ids::Offset;
 
