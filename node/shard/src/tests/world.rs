@@ -278,8 +278,8 @@ impl World {
         let others_until_ms = self.now.steady_ms + OTHERS_COME_WITHIN_MS;
         let stored = StoredMessages(&self.core);
         let resumed = self.dispatcher.resume(id, &claim, self.now, others_until_ms, &stored).held;
-        self.holds[slot % 2].note_back(&claim, id, self.now.steady_ms, others_until_ms);
         self.check_resumed(slot, id, &claim, &resumed);
+        self.holds[slot % 2].note_back(&claim, id, self.now.steady_ms, others_until_ms);
         let kept = has.into_iter().filter(|(offset, _)| resumed.contains(Offset::new(*offset as u64)));
         self.clients[slot].has = kept.map(|(offset, (attempt, _))| (offset, (attempt, None))).collect();
     }

@@ -56,7 +56,12 @@ impl Dispatcher {
         let until_ms = now.steady_ms.saturating_add(u64::from(group.rules().lease_ms));
         // Credit does not bound these consumers' leases: it may have been lowered, or does not apply.
         let is_unbounded = consumer.options.polls || consumer.options.counts_prefetched;
-        let most = if is_unbounded {
+        // A single active consumer's successor may hold older messages by now, which these would overtake.
+        let is_replaced =
+            group.rules().single_active && group.grace_until_ms <= now.steady_ms && !group.leased.is_empty();
+        let most = if is_replaced {
+            0
+        } else if is_unbounded {
             u32::MAX
         } else {
             consumer.credit.messages.saturating_mul(CLAIMED_CREDITS_MAX)
@@ -127,5 +132,37 @@ impl Dispatcher {
     /// Takes the groups that have left their grace period since the last call.
     pub fn take_released(&mut self) -> Vec<GroupKey> {
         std::mem::take(&mut self.released)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        dispatch::{
+            Credit,
+            tests::{
+                key,
+                scenarios::{ALL_RETAINED, NEW, PLENTY, at, id},
+            },
+        },
+        offsets::{OffsetRange, OffsetRuns},
+    };
+
+    #[test]
+    fn a_single_active_consumer_resumes_nothing_beside_its_successor() {
+        for (single_active, resumed) in [(false, 2), (true, 0)] {
+            let (mut dispatcher, mut start) = (Dispatcher::new(), NEW);
+            start.rules.single_active = single_active;
+            dispatcher.add_group(key(1), start, &ALL_RETAINED);
+            dispatcher.add_consumer(key(1), id(2), Credit { messages: 1, ..PLENTY }, 0).unwrap();
+            dispatcher.handle_appended(key(1).queue, Offset::new(3), &ALL_RETAINED);
+            dispatcher.poll(at(0), &ALL_RETAINED, &mut Vec::new());
+            dispatcher.add_consumer(key(1), id(3), PLENTY, 0).unwrap();
+            let held = vec![OffsetRange::new(Offset::ZERO, 3)];
+            let claim =
+                Claim { held, returned: OffsetRuns::new(), group_consumers: 2, before: id(1), run: None };
+            assert_eq!(dispatcher.resume(id(3), &claim, at(0), 0, &ALL_RETAINED).held.len(), resumed);
+        }
     }
 }

@@ -108,7 +108,11 @@ impl World {
             |_, delivery_state| !matches!(delivery_state, DeliveryState::With { consumer, .. } if *consumer == old),
         );
         let until_ms = self.now.steady_ms + u64::from(self.core.queue(QUEUE).unwrap().settings().lease_ms);
-        let mut left = 8 * CREDITS[slot];
+        let is_leased = |state| matches!(state, &DeliveryState::With { .. });
+        let is_replaced = self.model.settings.single_active_consumer
+            && self.holds[number].until_ms <= self.now.steady_ms
+            && self.model.groups[number].delivery_states.values().any(is_leased);
+        let mut left = if is_replaced { 0 } else { 8 * CREDITS[slot] };
         for offset in claim.held.iter().copied().flat_map(offsets) {
             let at = Offset::new(offset as u64);
             let is_free = self.model.is_due(number, offset, self.now.wall_ms)
