@@ -206,7 +206,8 @@ impl Bodies {
                 return Err(error.into());
             };
             self.group.repairs().report(shard, damaged);
-            is_repaired = self.group.repairs().wait(shard, damaged).await;
+            // An entry that is lost as a whole may still have its messages back.
+            is_repaired = self.group.repairs().wait(shard, damaged).await || self.is_lost(damaged);
             if !is_repaired {
                 return Err(error.into());
             }
@@ -354,7 +355,7 @@ impl BodyReader {
         let group = Arc::clone(&self.bodies.group);
         let shard = group.shard();
         group.repairs().report(shard, index);
-        let all = match group.repairs().wait(shard, index).await {
+        let all = match group.repairs().wait(shard, index).await || self.bodies.is_lost(index) {
             true => self.concatenated(blocks).await,
             false => Err(BodyError::Gone { shard, index }),
         };

@@ -15,7 +15,7 @@ use tokio::{
 const SIZE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// That time grows by this much with each consumer, so that a group gets about 1,000 updates a second at most, however
-/// many consumers come and go. A stale size is harmless: a new leader takes the largest that it is told, and the latest
+/// many consumers come and go. A stale size is safe: a new leader takes the largest that it is told, and the latest
 /// consumer has the exact one.
 const SIZE_INTERVAL_PER_CONSUMER: Duration = Duration::from_millis(1);
 

@@ -232,7 +232,10 @@ impl SnapshotSender {
                 return Ok(Vec::new());
             }
             self.store.repairs.report(shard, unreadable);
-            if self.store.repairs.wait(shard, unreadable).await && repaired != Some(unreadable) {
+            // An entry that is lost as a whole may still have its messages back.
+            let is_settled = self.store.repairs.wait(shard, unreadable).await
+                || self.store.repairs.is_lost(shard, unreadable);
+            if is_settled && repaired != Some(unreadable) {
                 repaired = Some(unreadable);
                 continue;
             }

@@ -52,10 +52,10 @@ impl Section {
         let mut read = |block: &Block| {
             state.body(block.index, block.span).or_else(|error| match remedy(block.index) {
                 Remedy::ReadAgain => state.body(block.index, block.span),
-                Remedy::Replace => {
+                Remedy::Replace => state.body(block.index, block.span).or_else(|_| {
                     *damaged_count += u64::from(block.count);
                     Ok(damaged(block.count))
-                }
+                }),
                 Remedy::Fail => Err(error),
             })
         };
