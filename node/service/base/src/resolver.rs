@@ -97,7 +97,7 @@ impl Resolver {
         self.known_queue(name).ok_or_else(|| {
             match (self.known_partitions(name), self.known_destination(name)) {
                 (Some(partitions), _) => errors::is_partitioned(name, partitions),
-                (None, Some(Destination::Topic)) => errors::is_a_topic(name),
+                (None, Some(Destination::Topic)) if knows_all => errors::is_a_topic(name),
                 _ if knows_all => errors::queue_not_found(name),
                 _ => errors::catalog_behind(name),
             }

@@ -30,6 +30,9 @@ use super::{
 /// How long a sick node trusts its catalog after a check, and thus how long a change waits for a sick node.
 pub const CATALOG_LEASE: Duration = Duration::from_millis(20);
 
+/// How long a refusal waits for a quorum to confirm that this node leads.
+const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// Where to serve a call.
 pub enum Route {
     Local,
@@ -183,7 +186,10 @@ impl Router {
                         answer => return answer,
                     };
                     // A successor may have created the group.
-                    let leads = Box::pin(self.shards.group(shard)?.confirm_leadership()).await;
+                    let group = self.shards.group(shard)?;
+                    let leads = Box::pin(tokio::time::timeout(CONFIRM_WAIT_MAX, group.confirm_leadership()))
+                        .await
+                        == Ok(true);
                     Err(if leads { refusal } else { errors::no_leader(shard) })
                 }
                 Route::Remote(leader) => leader.call(context, request).await,

@@ -7,6 +7,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     features::FeatureLevel,
+    ids::ShardId,
     node::{PublishOpen, Reason, SendRequest},
     partitions,
 };
@@ -91,7 +92,9 @@ impl DestinationQuery {
         if !is_new || context.origin != Origin::Client || has_level() {
             return Ok(());
         }
-        resolver.catch_up_catalog().await;
+        if !resolver.catch_up_catalog().await && !has_level() {
+            return Err(errors::no_leader(ShardId::CATALOG));
+        }
         let message = "partial, to_topic and queue_id need feature level 4; upgrade every node, and see \
                        skein cluster status";
         let too_low = || Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message);
