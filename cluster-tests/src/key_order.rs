@@ -16,12 +16,13 @@ use crate::{by_hand::body, wait};
 /// How long a consumer waits for a message before it checks whether all are done.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Keeps track of which messages of each key are done: a consumer has sent an ack for them. A later delivery does not
-/// undo that, since it may come from a deposed leader. Clones are cheap, and share what they know.
+/// Keeps track of which messages of each key are done: a consumer has acked them, and no consumer has got them again
+/// since. Clones are cheap, and share what they know.
 #[derive(Debug, Clone)]
 pub struct KeyOrder {
     keys: usize,
     nack_delay: Duration,
+    allows_stale: bool,
     progress: Arc<Mutex<Progress>>,
 }
 
@@ -45,13 +46,13 @@ impl KeyOrder {
     /// Returns a tracker of this many keys. [`KeyOrder::end_at`] sets later how many messages each has.
     #[must_use]
     pub fn open(keys: usize) -> Self {
-        Self { keys, nack_delay: Duration::from_millis(30), progress: Arc::default() }
+        Self { keys, nack_delay: Duration::from_millis(30), allows_stale: false, progress: Arc::default() }
     }
 
-    /// Makes all nacked messages return at once, whatever the leader's clock does.
+    /// Allows for wrong clocks, by nacking without a delay, and for deposed leaders, whose deliveries undo no ack.
     #[must_use]
-    pub fn without_delays(self) -> Self {
-        Self { nack_delay: Duration::ZERO, ..self }
+    pub fn under_any_fault(self) -> Self {
+        Self { nack_delay: Duration::ZERO, allows_stale: true, ..self }
     }
 
     /// Sets how many messages each key has.
@@ -161,6 +162,7 @@ impl KeyOrder {
                 let at = format!("offset {offset}, attempt {attempt}, partition {partition:?}");
                 violations.push(format!("{place} of key {key} ({at}) came before {missing} was done"));
             }
+            done[place] &= self.allows_stale;
         });
     }
 

@@ -96,6 +96,7 @@ impl Conditions<'_> {
             }
         }
         trace::count(&format!("{what} held to the time limit"), is_timed.into());
+        trace::count(&format!("{what} without a time limit"), (!is_timed).into());
         Ok(())
     }
 
@@ -124,7 +125,8 @@ impl Conditions<'_> {
 
     /// A leader without room refuses publishes until it has handed over.
     fn must_accept(&self, period: &Range<Duration>) -> bool {
-        self.has_quorum(period) && !self.during(period).any(|fault| matches!(fault.kind, Kind::Disk(_)))
+        self.has_quorum(period)
+            && !self.during(period).any(|fault| matches!(fault.kind, Kind::Disk(disk) if !disk.is_damage()))
     }
 
     /// Returns by how much the delays up to a moment may have stretched timeouts.

@@ -25,7 +25,10 @@ pub(crate) const RARE_PATHS: [(&str, &str); 11] = [
 ];
 
 /// The paths that workloads and faults count themselves.
-const COUNTED_PATHS: [&str; 32] = [
+const COUNTED_PATHS: [&str; 35] = [
+    "NotAfterExpiry judged",
+    "MostUrgentFirst judged",
+    "SeeksHonoured judged",
     "confirms durable on a quorum",
     "confirms held to the time limit",
     "deliveries held to the time limit",

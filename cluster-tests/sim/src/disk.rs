@@ -143,7 +143,8 @@ impl Storage {
     /// undone instead.
     pub(crate) fn excuses_exit(&self, error: &anyhow::Error) -> bool {
         let (mut state, error) = (lock(&self.state), format!("{error:#}"));
-        if state.has_refused_write {
+        let causes = [&io::ErrorKind::StorageFull.to_string(), "while a checkpoint was being saved"];
+        if state.has_refused_write && causes.iter().any(|cause| error.contains(cause)) {
             trace::count("exits on a full disk", 1);
             return true;
         }

@@ -2,8 +2,13 @@
 
 use std::{mem::ManuallyDrop, time::Duration};
 
-use anyhow::{Result, ensure};
-use skein_cluster_tests::{checks::Verdict, history::DISTURBANCE_LASTS, recorder::Recorder, scopes::Scope};
+use anyhow::{Result, bail, ensure};
+use skein_cluster_tests::{
+    checks::{Property, Verdict},
+    history::DISTURBANCE_LASTS,
+    recorder::Recorder,
+    scopes::Scope,
+};
 
 use crate::{
     availability,
@@ -60,8 +65,16 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     let (verdict, coverage) = recorder.verdict();
     trace::count("checks judged", coverage.total().judged);
     trace::count("checks excused", coverage.total().excused);
-    // One seed may have few cases: it is a large run that must have enough.
-    ensure!(!matches!(verdict, Verdict::Violated(_)), "{verdict}");
+    for property in [Property::NotAfterExpiry, Property::MostUrgentFirst, Property::SeeksHonoured] {
+        trace::count(&format!("{property:?} judged"), coverage.of(property).judged);
+    }
+    match verdict {
+        Verdict::Passed(_) => {}
+        // A single replica has none to be compared with.
+        Verdict::Unknown(doubts)
+            if world.nodes == 1 && doubts.iter().all(|doubt| doubt.starts_with("only one")) => {}
+        verdict => bail!("{verdict}"),
+    }
     recorder.with(|history| {
         trace::count("confirms", history.confirmed_count());
         durability::check(world, history)?;

@@ -26,9 +26,11 @@ pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> 
             }
         }
     }
-    let was_stale = |delivery: &Delivery| {
+    let mut was_stale = |delivery: &Delivery| {
         if let Some(leases) = tally.leases() {
-            return leases.is_lost(history, delivery);
+            let is_lost = leases.is_lost(history, delivery);
+            tally.count(Property::AckedStaysAcked, !is_lost);
+            return is_lost;
         }
         let settled =
             attempts.get(&(&delivery.reader, delivery.offset)).into_iter().flatten().find(|settlement| {

@@ -59,7 +59,10 @@ fn lateness(
         return None;
     }
     if let Some(leases) = tally.leases() {
-        let sent = leases.sends(&delivery.reader, delivery.offset, delivery.received).last()?;
+        let sent = leases
+            .sends(&delivery.reader, delivery.offset, delivery.received)
+            .last()
+            .unwrap_or(delivery.received);
         tally.count(Property::NotAfterExpiry, true);
         return sent.checked_sub(expired + ON_ITS_WAY);
     }

@@ -73,7 +73,9 @@ impl Leases {
         self.last_break(consumer, received, answered).is_some_and(|last| {
             // A consumer also gets its lease back if another has had the message meanwhile, and nacked it.
             !last.resumed.iter().any(|offsets| offsets.contains(&offset))
-                || settlements.any(|each| each.kind == SettlementKind::Nack)
+                || settlements.any(|each| {
+                    each.kind == SettlementKind::Nack && each.consumer != consumer && each.invoked <= answered
+                })
         })
     }
 

@@ -51,8 +51,7 @@ async fn grow_under_load(cx: &Clients) -> Result<()> {
         Ok(cx.client.create_topic(TOPIC, Some(QUEUE)).await?)
     })
     .await?;
-    // A delayed nack could last as long as a clock's jump.
-    let order = KeyOrder::open(KEYS).without_delays();
+    let order = KeyOrder::open(KEYS).under_any_fault();
     let work = || order.clone().work(cx.client.clone(), QUEUE, GROUP, usize::MAX);
     let judged = async {
         let (counts, ()) = tokio::try_join!(publish(cx, &order, &growth), grow(cx, &growth))?;

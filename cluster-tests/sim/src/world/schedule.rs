@@ -3,6 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use rand::{RngExt as _, rngs::SmallRng, seq::IteratorRandom as _};
+use skein_proto::limits::CLUSTER_NODES_MAX;
 
 use super::fault::{Fault, Kind};
 use crate::{
@@ -79,6 +80,7 @@ impl<'a> Schedule<'a> {
             _ if kind.changes_members() && self.count(Kind::changes_members) == MEMBERSHIP_CHANGES_MAX => {
                 false
             }
+            Kind::Add => usize::from(self.founders) < CLUSTER_NODES_MAX,
             Kind::ReplaceDead => may_lose_data && self.count(Kind::is_damage) == 0,
             _ if kind.is_damage() => may_lose_data,
             Kind::EmptyDirectory | Kind::Migration => is_redundant,

@@ -3,16 +3,17 @@
 use crate::Run;
 
 /// Kills the leader, and then each node that may have followed it.
-fn lose_leaders(rule: &str) {
+fn lose_leaders(rule: &str) -> Run {
     let run =
         Run::script(&format!("crash:2:6000..8000 crash:1:10000..12000 crash:3:14000..16000 --rules {rule}"));
     assert!(run.elected(6..16).len() >= 2, "{}", run.0);
     assert!(run.count("checks judged") > 19 * run.count("checks excused"), "{}", run.0);
+    run
 }
 
 #[test]
 fn messages_come_in_their_time_while_leaders_die() {
-    lose_leaders("timed");
+    assert!(lose_leaders("timed").count("NotAfterExpiry judged") >= 5);
 }
 
 #[test]
@@ -32,10 +33,10 @@ fn duplicate_publishes_are_stored_once_while_leaders_die() {
 
 #[test]
 fn the_most_urgent_comes_first_while_leaders_die() {
-    lose_leaders("urgent");
+    assert!(lose_leaders("urgent").count("MostUrgentFirst judged") >= 30);
 }
 
 #[test]
 fn a_group_is_moved_again_and_again_while_leaders_die() {
-    lose_leaders("moved");
+    assert!(lose_leaders("moved").count("SeeksHonoured judged") >= 1);
 }
