@@ -45,8 +45,13 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     // A message that is delayed by such a clock may be due long after the run.
     let is_clock_far_off = cx.faults.iter().any(|fault| fault.clock_error() > STEP_LIMIT / 4);
     for rule in cx.world.rules.iter().filter(|rule| **rule != Rule::Timed || !is_clock_far_off) {
-        // In some queues, each message is acked in an entry of its own.
-        let burst_messages = if matches!(rule, Rule::Timed | Rule::Urgent) { 1 } else { 2 };
+        // An order shows only among messages that wait together.
+        let burst_messages = match rule {
+            Rule::Keyed => 8,
+            Rule::Urgent => 5,
+            Rule::Timed => 1,
+            _ => 2,
+        };
         workload
             .add(
                 &Plan { burst_messages, body_bytes_max: plain.body_bytes_max, ..rule.plan() },
