@@ -187,8 +187,7 @@ impl Router {
                     };
                     // A successor may have created the group.
                     let group = self.shards.group(shard)?;
-                    let leads = Box::pin(tokio::time::timeout(CONFIRM_WAIT_MAX, group.confirm_leadership()))
-                        .await
+                    let leads = Box::pin(time::timeout(CONFIRM_WAIT_MAX, group.confirm_leadership())).await
                         == Ok(true);
                     Err(if leads { refusal } else { errors::no_leader(shard) })
                 }
