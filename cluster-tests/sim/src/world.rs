@@ -147,6 +147,11 @@ impl Overrides {
 }
 
 impl World {
+    /// Returns about the time from a publish to the answer to its ack.
+    pub(crate) fn flight_time(&self) -> Duration {
+        8 * self.latency + 2 * self.sync_time
+    }
+
     /// Returns the settings for a cluster to restore into, which needs the newest feature level and large entries.
     pub(crate) fn resized(&self, nodes: Host, shards: u32) -> Self {
         Self { nodes, shards, raise_at: None, segment_bytes: SEGMENT_BYTES_MAX, ..self.clone() }

@@ -37,7 +37,7 @@ pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> 
         // A first delivery is a case too: it would have been reported if the message had come just before.
         let since = before.unwrap_or(delivery).received;
         let is_judged = tally.judges_delivery(Property::RedeliveryJustified, since, delivery, |leases| {
-            // What a deposed leader has sent may arrive second.
+            // A deposed leader's delivery may arrive second.
             before.into_iter().chain([delivery]).any(|each| leases.is_lost(history, each))
         });
         let Some(before) = before.filter(|_| is_judged) else {

@@ -42,7 +42,7 @@ pub(super) struct Machine {
     join_token: Option<String>,
     network: Interface,
     storage: Storage,
-    /// What the node sees while `storage` is not mounted.
+    /// The empty directory that the node sees while `storage` is not mounted.
     mount_point: Option<Storage>,
     time: Arc<SimulatedTime>,
     faults: Vec<Fault>,

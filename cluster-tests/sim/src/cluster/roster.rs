@@ -1,4 +1,4 @@
-//! What the operator and the machines tell each other about nodes that join and leave.
+//! The lists of joining and leaving nodes, which the operator and the machines share.
 
 use std::{cell::RefCell, collections::BTreeSet};
 

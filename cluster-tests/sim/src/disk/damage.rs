@@ -21,9 +21,9 @@ const FLIPS_MAX: usize = 4;
 #[derive(Default)]
 pub(super) struct LogDamage {
     last_batch: Option<u64>,
-    /// What the last batch has overwritten, if that write may be lost.
+    /// The bytes that the last batch has overwritten, if that write may be lost.
     overwritten: Option<Patch>,
-    /// What each damage has overwritten, unless the node has written there since.
+    /// The bytes that each damage has overwritten, unless the node has written there since.
     originals: Vec<Patch>,
 }
 

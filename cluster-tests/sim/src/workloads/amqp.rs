@@ -116,7 +116,7 @@ pub(super) fn draw_pause(cx: &Clients) -> Duration {
         return DRAINING_PAUSE;
     }
     let up_to = |time| rand::random_range(Duration::ZERO..time);
-    let flight = 8 * cx.world.latency + 2 * cx.world.sync_time;
+    let flight = cx.world.flight_time();
     let aimed = cx.faults.iter().filter_map(|fault| fault.during.start.checked_sub(system::now() + flight));
     aimed.map(|pause| pause + up_to(flight)).fold(up_to(PAUSE_MAX), Duration::min)
 }

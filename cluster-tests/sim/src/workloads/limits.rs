@@ -16,7 +16,7 @@ const GROUP: &str = "slow";
 
 const MESSAGES_MAX: usize = 8;
 
-/// What the consumer of the refusing queue has done. The acks that count lie between those sent and those answered.
+/// The acks of the refusing queue's consumer. Those that count lie between those sent and those answered.
 #[derive(Default)]
 struct Acks {
     sent: BTreeSet<Offset>,

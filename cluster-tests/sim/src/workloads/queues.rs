@@ -85,8 +85,7 @@ fn draw_bursts(cx: &Clients) -> Vec<Duration> {
     let up_to = |time| rand::random_range(Duration::ZERO..time);
     let steady = (0..FAULTS_MS.end / BURST_EVERY_MS)
         .map(|period| Duration::from_millis(period * BURST_EVERY_MS + rand::random_range(0..BURST_EVERY_MS)));
-    // From a publish to the answer to its ack.
-    let flight = 8 * cx.world.latency + 2 * cx.world.sync_time;
+    let flight = cx.world.flight_time();
     let aimed = cx.faults.iter().map(|fault| &fault.during).flat_map(|during| {
         let before = [during.start, during.start, during.end].map(|at| at.saturating_sub(up_to(flight)));
         before.into_iter().chain([during.start, during.end].map(|at| at + up_to(REACTION_TIME)))

@@ -1,4 +1,4 @@
-//! What the AMQP clients saw, and the checks on it. A message's body is its index among all publishes.
+//! The AMQP clients' history, and the checks on it. A message's body is its index among all publishes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

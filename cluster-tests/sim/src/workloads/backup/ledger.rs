@@ -1,4 +1,4 @@
-//! What the clients knew around a backup, and what a restored cluster must therefore have.
+//! The clients' ledgers before and after a backup, and the checks of a restored cluster against them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,12 +43,12 @@ pub(super) struct Backup {
     pub(super) after: Ledger,
 }
 
-/// What a restored cluster has.
+/// The queues and messages of a restored cluster.
 pub(super) struct Contents {
     pub(super) queues: Vec<String>,
     pub(super) end: u64,
     pub(super) stored: BTreeMap<u64, Bytes>,
-    /// What [`GROUP`] still got.
+    /// The messages that [`GROUP`] still got.
     pub(super) unsettled: BTreeMap<u64, Bytes>,
     /// The dead letters, once all have been moved.
     pub(super) dead: BTreeMap<u64, Bytes>,

@@ -35,7 +35,7 @@ const FAULT_MS_MAX: u64 = 1_500;
 /// By then, a deposed leader has noticed. Until it does, it may be browsed.
 const STEP_DOWN: Duration = Duration::from_millis(500);
 
-/// What nodes showed during a restore, other than nothing.
+/// The non-empty queue lists and the end offsets that nodes showed during a restore.
 #[derive(Debug, Default)]
 struct Shown {
     lists: BTreeSet<Vec<String>>,
