@@ -94,6 +94,15 @@ fn report_and_exit() {
 }
 
 async fn run_all(options: &Options) -> Result<()> {
+    // A scripted fault of a node that never exists would pass without testing anything.
+    let (world, faults) = world::draw(options.seed, &options.overrides);
+    let last = usize::from(world.nodes) + faults.iter().filter(|fault| fault.kind.changes_members()).count();
+    for node in faults.iter().flat_map(|fault| &fault.nodes) {
+        ensure!(
+            (1..=last).contains(&usize::from(*node)),
+            "there is no node {node}; the nodes are 1 to {last}"
+        );
+    }
     let seeds =
         options.seed..options.seed.checked_add(options.seeds).context("the last seed is too large")?;
     let jobs = options.jobs.map_or_else(thread::available_parallelism, Ok)?.get();

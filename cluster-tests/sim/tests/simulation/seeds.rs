@@ -31,3 +31,9 @@ fn a_failure_is_shrunk_to_the_fault_that_causes_it() {
     assert!(!ran.status.success() && printed.contains("node 2 still led shard 1"), "{printed}");
     assert!(printed.contains("--seed=1 --faults 1 --timeline"), "{printed}");
 }
+
+#[test]
+fn a_script_with_an_unknown_node_is_refused() {
+    let ran = simulator("--script crash:9:5000..6000").output().unwrap();
+    assert!(!ran.status.success() && String::from_utf8_lossy(&ran.stderr).contains("there is no node 9"));
+}
