@@ -11,10 +11,12 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use skein_node_core::broker::NodeAddresses;
 use skein_node_env::{
     disk::{self, DirLock, Disk},
     random::Random,
 };
+use skein_node_peer::Members;
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 
 /// The file that says which node the directory belongs to.
@@ -22,6 +24,9 @@ const IDENTITY_FILE: &str = "node.json";
 
 /// The file with the name under which the directory joins a cluster.
 const NAME_FILE: &str = "joining.json";
+
+/// The file with the last known member list. It is a cache of the catalog, and may be missing.
+const MEMBERS_FILE: &str = "members.json";
 
 /// The directories of the log and of the checkpoints.
 const LOG_DIR: &str = "log";
@@ -55,6 +60,15 @@ struct IdentityFile {
     /// Covers the other fields: a changed id could make the node pass for another one. The first release writes none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checksum: Option<u32>,
+}
+
+/// An element of `members.json`.
+#[derive(Serialize, Deserialize)]
+struct SavedMember {
+    id: u64,
+    grpc: String,
+    http: String,
+    clients: String,
 }
 
 /// Returns the checksum of all fields of a JSON object but its checksum, however the text is laid out.
@@ -287,6 +301,35 @@ impl DataDir {
         let name = random.name();
         self.write(NAME_FILE, &format!("{name:?}\n"), "write joining.json in it")?;
         Ok(name)
+    }
+
+    /// Returns the member list that was saved last, which is empty if none was.
+    pub(crate) fn members(&self) -> Result<Members, DataDirError> {
+        let doing = "read members.json in it";
+        let Some(text) = self.read(&self.dir.join(MEMBERS_FILE), doing)? else { return Ok(Members::new()) };
+        let saved: Vec<SavedMember> = serde_json::from_str(&text).map_err(|error| DataDirError::Io {
+            dir: self.dir.clone(),
+            doing,
+            source: error.into(),
+        })?;
+        let member = |SavedMember { id, grpc, http, clients }| {
+            (NodeId::new(id), NodeAddresses { grpc, http, clients })
+        };
+        Ok(saved.into_iter().map(member).collect())
+    }
+
+    pub(crate) fn save_members(&self, members: &Members) -> Result<(), DataDirError> {
+        let saved = members.clone().into_iter();
+        let saved: Vec<_> = saved
+            .map(|(id, NodeAddresses { grpc, http, clients })| SavedMember {
+                id: id.get(),
+                grpc,
+                http,
+                clients,
+            })
+            .collect();
+        let text = serde_json::to_string_pretty(&saved).expect("addresses are plain data");
+        self.write(MEMBERS_FILE, &text, "write members.json in it")
     }
 
     fn read(&self, file: &Path, doing: &'static str) -> Result<Option<String>, DataDirError> {

@@ -17,6 +17,7 @@ mod local;
 mod opening;
 mod pending;
 mod removal;
+mod saved_members;
 mod security;
 mod services;
 mod serving;
@@ -59,7 +60,6 @@ use self::{
 };
 use crate::{
     bootstrap::{self, BootstrapError},
-    controller::introduce,
     datadir::{DataDir, DataDirError, NodeIdentity},
     joining::{self, JoinError},
 };
@@ -252,7 +252,8 @@ impl Node {
         let _ = late.repair_source.set(RepairSource::new(&log, &repairs));
         background.spawn(watch_disk(&env, config, &log, disk_state));
         let transport: Arc<dyn Transport> = Arc::new(PeerTransport::new(Arc::clone(&connections)));
-        let peers = Peers { transport: &transport, connections: &connections, members: &local.members };
+        let peers =
+            Peers { transport: &transport, connections: &connections, members: &local.members, dir: &dir };
         let parts = registry_deps(config, &owner, &log, repairs, peers, disk_watch.clone(), failed.clone());
         let groups = removal::open_groups(parts, store, &connections, &dir, &config.data_dir, &owner).await?;
         check_level(&groups)?;
@@ -294,6 +295,7 @@ impl Node {
             failure = groups.maintain() => failure.into(),
             failure = initial_groups::form_rest(&self.dir, &mut self.owner, &groups) => failure.into(),
             never = level::record(&self.dir, self.identity.clone()) => never,
+            never = saved_members::record(&self.dir, &self.handles.connections) => never,
         };
         if let NodeFailure::Removed { .. } = failure {
             removal::record(&self.dir, &self.owner);
@@ -432,6 +434,7 @@ struct Peers<'a> {
     transport: &'a Arc<dyn Transport>,
     connections: &'a Arc<Connections>,
     members: &'a Members,
+    dir: &'a DataDir,
 }
 
 /// Returns the dependencies of the raft groups. Their failures are passed on to `failures`.
@@ -461,7 +464,7 @@ fn registry_deps(
         scrubbing: config.log.scrubbing,
         repairs,
         transport: Arc::clone(peers.transport),
-        on_catalog: Box::new(introduce(peers.connections, peers.members)),
+        on_catalog: Box::new(saved_members::introduce(peers.dir, peers.connections, peers.members)),
         clock: peers.connections.env().clock().clone(),
         disk,
         failures: group_failures,

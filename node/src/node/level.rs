@@ -17,7 +17,7 @@ const FOUNDED_WAIT_MAX: Duration = Duration::from_secs(30);
 const REPORTS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The pause after the data directory could not be written.
-const RECORD_AGAIN_AFTER: Duration = Duration::from_secs(5);
+pub(super) const RECORD_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// Waits until a cluster that was just formed has the newest level, or is not going to get it by itself.
 pub(super) async fn wait_first_raise(handles: Arc<NodeHandles>) {
