@@ -597,7 +597,7 @@ impl Deliverer {
                 && former.is_empty()
                 && claim.before != ConsumerId::NOBODY
             {
-                tracked.on_resumed(claim.before, claim.group_consumers);
+                tracked.on_resumed(claim.before);
             }
             for former in former {
                 // No client listens on the lost stream.

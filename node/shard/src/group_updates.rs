@@ -11,6 +11,8 @@ use tokio::{
     time::{self, Instant},
 };
 
+use crate::tracked_group::fingerprint;
+
 /// The shortest time between two updates of the size to one consumer.
 const SIZE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
@@ -36,6 +38,8 @@ pub(super) struct GroupMembers(BTreeMap<GroupKey, Members>);
 struct Members {
     /// The consumers, with their names.
     consumers: BTreeMap<ConsumerId, String>,
+    /// The combined [`fingerprint`] of the consumers.
+    fingerprint: u64,
     latest: watch::Sender<GroupUpdate>,
     /// Wakes consumers that ignore `latest` until their next update of the size is due.
     lease_ms: watch::Sender<u32>,
@@ -60,6 +64,7 @@ impl GroupMembers {
         lease_ms: u32,
     ) -> GroupUpdates {
         let members = self.0.entry(key).or_default();
+        members.fingerprint ^= fingerprint(consumer.0);
         members.consumers.extend([consumer]);
         members.publish_size(expected);
         members.publish_lease(lease_ms);
@@ -85,10 +90,17 @@ impl GroupMembers {
         (u32::try_from(consumers.len()).unwrap_or(u32::MAX), newest)
     }
 
+    /// Returns the combined [`fingerprint`] of a group's consumers.
+    pub(super) fn fingerprint(&self, key: GroupKey) -> u64 {
+        self.0.get(&key).map_or(0, |members| members.fingerprint)
+    }
+
     /// Removes a consumer from a group, if it is there.
     pub(super) fn leave(&mut self, key: GroupKey, consumer: ConsumerId, expected: u32) {
         let Some(members) = self.0.get_mut(&key) else { return };
-        members.consumers.remove(&consumer);
+        if members.consumers.remove(&consumer).is_some() {
+            members.fingerprint ^= fingerprint(consumer);
+        }
         if members.consumers.is_empty() {
             self.0.remove(&key);
         } else {

@@ -1,8 +1,10 @@
 //! The consumer summary that a leader replicates for a group, and how its successor uses it.
 //!
-//! Leases are not replicated. The leader keeps a [`ConsumerSummary`] ahead of its deliveries instead: how many streams
+//! Leases are not replicated. The leader keeps a [`ConsumerSummary`] ahead of its deliveries instead: which streams
 //! there are, and a *window* of the oldest open messages, beyond which nothing is delivered. If all streams resume, the
 //! next leader knows all leases. If one does not, any message in the window may have been delivered.
+
+use std::collections::VecDeque;
 
 use skein_node_core::{
     broker::{ConsumerSummary, Queue},
@@ -23,9 +25,6 @@ const SMALL_NEED: u64 = 64;
 /// as long as one consumer requeues all that it has.
 const REQUEUE_STREAK_MAX_MS: u64 = 100;
 
-/// A leader's consumer ids count up from a random number. Those this close above one of them are later ones.
-const LATER_IDS_MAX: u64 = 1 << 32;
-
 /// A group whose consumers are summarized: one of a declared queue, one whose ready messages are limited, or one that
 /// has had a consumer with options.
 #[derive(Debug)]
@@ -40,10 +39,11 @@ pub(super) struct TrackedGroup {
     missing_until_ms: u64,
     /// During the grace period: where the earlier leader's window ended.
     window_end: Option<Offset>,
-    /// The newest stream that the earlier leader's summary counts.
-    inherited_newest: u64,
-    is_newest_missing: bool,
-    inherited_streams: u32,
+    /// During the grace period: the fingerprint of the streams that have yet to resume. Their number would not do,
+    /// because a stream that the summary does not count may resume too.
+    awaited: u64,
+    /// The fingerprint and the newest stream of each summary that joining consumers wait for, oldest first.
+    counting: VecDeque<(u64, ConsumerId)>,
     delivered_below: Offset,
     had_consumer: bool,
 }
@@ -61,6 +61,7 @@ pub(super) struct InFlightCounts {
 pub(super) struct ConsumerCounts {
     pub(super) streams: u32,
     pub(super) newest: ConsumerId,
+    pub(super) fingerprint: u64,
     pub(super) occupancy: Occupancy,
     /// How many of the streams wait to be counted before they begin, and the credit that they will have.
     pub(super) joining: u32,
@@ -80,9 +81,8 @@ impl TrackedGroup {
             missing: 0,
             missing_until_ms: 0,
             window_end: None,
-            inherited_newest: 0,
-            is_newest_missing: false,
-            inherited_streams: 0,
+            awaited: 0,
+            counting: VecDeque::new(),
         }
     }
 
@@ -93,9 +93,7 @@ impl TrackedGroup {
             missing: stored.streams.max(stored.had_consumer.into()),
             missing_until_ms: now_ms + RETURN_WAIT_MS,
             window_end: (stored.streams > 0).then(|| window_end(queue, group, stored.window)),
-            inherited_newest: stored.newest,
-            is_newest_missing: stored.newest != ConsumerId::NOBODY.get(),
-            inherited_streams: stored.streams,
+            awaited: stored.newest,
             ..Self::new(stored)
         }
     }
@@ -112,18 +110,11 @@ impl TrackedGroup {
     }
 
     /// Notes that a stream has resumed which this leader did not know, or not any more.
-    ///
-    /// It must not stand in for another one if the summary does not count it: because it joined later, or had left
-    /// already, as one that knew a larger group may have.
-    pub(super) fn on_resumed(&mut self, before: ConsumerId, group_consumers: u32) {
-        let is_later = (1..LATER_IDS_MAX).contains(&before.get().wrapping_sub(self.inherited_newest));
-        let is_newest = before.get() == self.inherited_newest;
-        self.is_newest_missing &= !is_newest;
-        if self.window_end.is_none() {
-            self.missing = self.missing.saturating_sub(1);
-        } else if is_newest || (!is_later && group_consumers <= self.inherited_streams) {
-            self.missing = self.missing.saturating_sub(1).max(self.is_newest_missing.into());
+    pub(super) fn on_resumed(&mut self, before: ConsumerId) {
+        if self.awaited != 0 {
+            self.awaited ^= fingerprint(before);
         }
+        self.missing = self.missing.saturating_sub(1);
     }
 
     /// Notes that a consumer's stream has ended without a word.
@@ -163,7 +154,7 @@ impl TrackedGroup {
 
     /// Returns the offset below which a consumer may have got messages that has not come back by now.
     pub(super) fn delivered_below(&self) -> Offset {
-        let window_end = self.window_end.filter(|_| self.missing > 0);
+        let window_end = self.window_end.filter(|_| self.missing > 0 || self.awaited != 0);
         self.delivered_below.max(window_end.unwrap_or(Offset::ZERO))
     }
 
@@ -182,7 +173,7 @@ impl TrackedGroup {
 
     /// Returns the summary to replicate, unless it is the last one. `exempt` is that of the summary.
     pub(super) fn next_summary(&mut self, census: &ConsumerCounts, exempt: u64) -> Option<ConsumerSummary> {
-        let ConsumerCounts { streams, newest, occupancy, joining_credit, .. } = *census;
+        let ConsumerCounts { streams, newest, fingerprint, occupancy, joining, joining_credit } = *census;
         if !occupancy.is_in_grace {
             (self.delivered_below, self.window_end) = (self.delivered_below(), None);
         }
@@ -190,7 +181,7 @@ impl TrackedGroup {
         let mut summary = ConsumerSummary {
             // A consumer that has left may still hold messages.
             streams: streams.max(occupancy.counting),
-            newest: newest.get(),
+            newest: fingerprint,
             active: occupancy.active.map_or(0, ConsumerId::get),
             is_exclusive: occupancy.is_exclusive,
             had_consumer: self.had_consumer,
@@ -201,13 +192,24 @@ impl TrackedGroup {
         if self.window_end.is_some() {
             // This leader may fail before the others have come back.
             summary.streams = summary.streams.saturating_add(self.missing).max(last.streams);
-            summary.newest = if streams == 0 { last.newest } else { summary.newest };
+            summary.newest ^= self.awaited;
             summary.is_exclusive |= last.is_exclusive;
             summary.window = summary.window.max(last.window);
             summary.exempt = last.exempt;
         }
+        if joining == 0 {
+            self.counting = VecDeque::new();
+        } else if summary.newest != last.newest {
+            self.counting.push_back((summary.newest, newest));
+        }
         self.proposed = summary;
         (summary != last).then_some(summary)
+    }
+
+    /// Returns the newest stream that the stored summary counts, if a joining consumer has waited for that summary.
+    pub(super) fn newest_counted(&mut self, stored: ConsumerSummary) -> Option<ConsumerId> {
+        let place = self.counting.iter().position(|(fingerprint, _)| *fingerprint == stored.newest)?;
+        self.counting.drain(..=place).next_back().map(|(_, newest)| newest)
     }
 
     /// Returns how many of the oldest messages that are open on other replicas the consumers may have got.
@@ -228,9 +230,11 @@ impl TrackedGroup {
     }
 }
 
-/// Whether a summary counts a consumer of this leader.
-pub(super) const fn is_counted(stored: ConsumerSummary, consumer: ConsumerId) -> bool {
-    stored.newest.wrapping_sub(consumer.get()) < LATER_IDS_MAX
+/// Hashes a consumer's id. The XOR of such hashes identifies a set of streams, and is stored: this must not change.
+pub(super) const fn fingerprint(consumer: ConsumerId) -> u64 {
+    const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+    let product = consumer.get().wrapping_mul(MULTIPLIER);
+    (product ^ (product >> 32)).wrapping_mul(MULTIPLIER)
 }
 
 /// Returns the offset behind the messages that a group's consumers may have got, if they got no more than `window` of
@@ -266,7 +270,15 @@ mod tests {
 
     fn census(streams: u32, newest: u64, unacked_max: u64) -> ConsumerCounts {
         let occupancy = Occupancy { counting: streams, unacked_max, ..Occupancy::default() };
-        ConsumerCounts { streams, newest: ConsumerId::new(newest), occupancy, joining: 0, joining_credit: 0 }
+        let newest = ConsumerId::new(newest);
+        ConsumerCounts {
+            streams,
+            newest,
+            fingerprint: fingerprint(newest),
+            occupancy,
+            joining: 0,
+            joining_credit: 0,
+        }
     }
 
     #[test]
@@ -294,37 +306,23 @@ mod tests {
         let mut tracked = TrackedGroup::new(ConsumerSummary::default());
         let before = tracked.next_summary(&census(1, 7, 10), 0).unwrap();
         let joining = ConsumerCounts { joining: 1, joining_credit: 500, ..census(2, 8, 10) };
-        assert!(tracked.is_covered(&joining, before) && !is_counted(before, ConsumerId::new(8)));
+        assert!(tracked.is_covered(&joining, before));
         let after = tracked.next_summary(&joining, 0).unwrap();
-        assert!(tracked.is_covered(&census(2, 8, 510), after) && is_counted(after, ConsumerId::new(8)));
+        assert!(tracked.is_covered(&census(2, 8, 510), after));
+        assert_eq!(tracked.newest_counted(before), None);
+        assert_eq!(tracked.newest_counted(after), Some(ConsumerId::new(8)));
     }
 
     #[test]
     fn a_stream_that_the_summary_does_not_count_stands_in_for_none_that_it_does() {
-        let below = Offset::new(20);
-        let new = TrackedGroup::new(ConsumerSummary::default());
-        let mut tracked = TrackedGroup { missing: 1, window_end: Some(below), inherited_newest: 7, ..new };
-        tracked.on_resumed(ConsumerId::new(8), 1);
-        assert_eq!(tracked.delivered_below(), below);
-        tracked.on_resumed(ConsumerId::new(7), 1);
-        assert_eq!(tracked.delivered_below(), Offset::ZERO);
-    }
-
-    #[test]
-    fn a_stream_that_had_left_stands_in_for_none_that_is_counted() {
-        // The summary counts 6 and 7; 5 had left.
-        for (resumed, below) in [([(5, 3), (7, 2)], 20), ([(5, 2), (6, 2)], 20), ([(6, 2), (7, 2)], 0)] {
-            let mut tracked = TrackedGroup {
-                missing: 2,
-                window_end: Some(Offset::new(20)),
-                inherited_newest: 7,
-                is_newest_missing: true,
-                inherited_streams: 2,
-                ..TrackedGroup::new(ConsumerSummary::default())
-            };
-            for (before, group_consumers) in resumed {
-                tracked.on_resumed(ConsumerId::new(before), group_consumers);
-            }
+        // The summary counts 6 and 7; 5 had left, and 8 joined later.
+        let awaited = fingerprint(ConsumerId::new(6)) ^ fingerprint(ConsumerId::new(7));
+        for (resumed, below) in
+            [(&[5, 7][..], 20), (&[6, 8], 20), (&[5, 8], 20), (&[7, 6], 0), (&[6, 7, 5], 0)]
+        {
+            let new = TrackedGroup::new(ConsumerSummary::default());
+            let mut tracked = TrackedGroup { missing: 2, window_end: Some(Offset::new(20)), awaited, ..new };
+            resumed.iter().for_each(|id| tracked.on_resumed(ConsumerId::new(*id)));
             assert_eq!(tracked.delivered_below(), Offset::new(below), "{resumed:?}");
         }
     }

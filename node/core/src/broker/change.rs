@@ -114,7 +114,7 @@ pub struct FittedPublish {
 pub struct ConsumerSummary {
     /// How many streams the group has, polling and cancelled ones too. The next leader waits for them.
     pub streams: u32,
-    /// The id of the newest of those. A stream that has joined since is not among them.
+    /// Identifies those streams: a hash of their ids. Older versions store the id of the newest.
     pub newest: u64,
     /// The id of the single active consumer; 0 for none.
     pub active: u64,

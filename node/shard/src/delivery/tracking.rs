@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::{
     super::{
         handle::{JoinError, SubscribeReply},
-        tracked_group::{ConsumerCounts, TrackedGroup, is_counted},
+        tracked_group::{ConsumerCounts, TrackedGroup},
     },
     Deliverer,
 };
@@ -106,10 +106,12 @@ impl Deliverer {
             let keys: Vec<_> = self.joining.range(GroupKey::all_of(queue)).map(|(key, _)| *key).collect();
             for key in keys {
                 let stored = shard.queue(queue).and_then(|queue| queue.consumer_summary(key.group));
+                let tracked = self.tracked.get_mut(&key).zip(stored);
+                let newest_counted = tracked.and_then(|(tracked, stored)| tracked.newest_counted(stored));
                 for joining in self.joining.remove(&key).unwrap_or_default() {
                     let consumer = joining.subscribed.consumer;
                     let is_there = self.dispatcher.group_of(consumer).is_some();
-                    if replicates && is_there && !stored.is_some_and(|stored| is_counted(stored, consumer)) {
+                    if replicates && is_there && newest_counted < Some(consumer) {
                         self.joining.entry(key).or_default().push(joining);
                     } else if joining.reply.send(Ok(joining.subscribed)).is_ok() {
                         self.dispatcher.set_credit(consumer, joining.credit);
@@ -157,6 +159,7 @@ impl Deliverer {
         ConsumerCounts {
             streams,
             newest,
+            fingerprint: self.members.fingerprint(key),
             occupancy: self.dispatcher.occupancy(key),
             joining: u32::try_from(joining.len()).unwrap_or(u32::MAX),
             joining_credit: joining.iter().map(|joining| u64::from(joining.credit.messages)).sum(),
