@@ -143,8 +143,7 @@ impl Storage {
     /// undone instead.
     pub(crate) fn excuses_exit(&self, error: &anyhow::Error) -> bool {
         let (mut state, error) = (lock(&self.state), format!("{error:#}"));
-        let causes = [&io::ErrorKind::StorageFull.to_string(), "while a checkpoint was being saved"];
-        if state.has_refused_write && causes.iter().any(|cause| error.contains(cause)) {
+        if state.has_refused_write && error.contains(&io::ErrorKind::StorageFull.to_string()) {
             trace::count("exits on a full disk", 1);
             return true;
         }

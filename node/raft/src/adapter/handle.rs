@@ -193,10 +193,10 @@ impl RaftHandle {
         self.raft.trigger().snapshot().await.map_err(|fatal| self.failure(&fatal))?;
         let mut progress = self.raft.metrics();
         while progress.borrow_watched().snapshot < applied {
-            progress.changed().await.map_err(|_| GroupFailure {
-                shard: self.shard,
-                reason: "it ended while a checkpoint was being saved".to_owned(),
-            })?;
+            if progress.changed().await.is_err() {
+                let cause = progress.borrow_watched().running_state.clone().err();
+                return Err(self.failure(&cause.unwrap_or(Fatal::Stopped)));
+            }
         }
         Ok(true)
     }
