@@ -101,8 +101,10 @@ async fn a_long_backlog_by_key_skips_it(client: &Client, queue: &str, update: Qu
     ensure!([charge.unacked_count, charge.ready_count] == [BACKLOG + 1; 2], "{charge:?}");
     client.update_queue(queue, update).await?;
     let mut consumer = client.consumer(queue, "charge").build().await?;
-    for _ in 0..BACKLOG {
-        drop(next(&mut consumer).await?.ack());
+    for offset in 0..BACKLOG {
+        let delivery = next(&mut consumer).await?;
+        ensure!(delivery.offset.get() == offset, "instead of offset {offset}: {delivery:?}");
+        drop(delivery.ack());
     }
     ensure!(take_bodies(&mut consumer, 1).await? == ["last"]);
     Ok(())

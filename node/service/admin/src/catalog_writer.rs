@@ -77,16 +77,21 @@ impl CatalogWriter {
     /// catalog tells it to.
     #[boxed]
     pub async fn wait_open(&self, queue: &QueueRef) {
+        let is_open_on =
+            |node| self.handles.connections.wait_open(node, queue.shard, queue.id, queue.settings_revision);
         loop {
             if let Some(group) = self.shards.replica_of(queue.shard) {
-                return group.replica().wait_open(queue.id, queue.settings_revision).await;
+                group.replica().wait_open(queue.id, queue.settings_revision).await;
+                // A follower may apply an entry before its leader does. A later leader applies it before it serves.
+                if let Some(leader) =
+                    self.shards.leader_of(queue.shard).filter(|node| *node != self.handles.node)
+                {
+                    is_open_on(leader).await;
+                }
+                return;
             }
             if let Some(leader) = self.shards.leader_of(queue.shard)
-                && self
-                    .handles
-                    .connections
-                    .wait_open(leader, queue.shard, queue.id, queue.settings_revision)
-                    .await
+                && is_open_on(leader).await
             {
                 return;
             }
