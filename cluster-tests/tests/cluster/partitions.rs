@@ -153,10 +153,11 @@ async fn wait_missed(cluster: &Cluster, missed: u64, by: u64) -> Result<()> {
     .await
 }
 
-/// While nothing is published, only heartbeats show who leads.
+/// While nothing is published, only heartbeats show who leads. On a busy machine, the failure detector would stretch
+/// the lease until the answers are in time.
 #[tokio::test]
 async fn a_leader_that_is_answered_too_late_gives_way_and_gets_nothing_to_lead() {
-    scenario::run_with(&linked(), LIMIT, async |scenario| {
+    scenario::run_with(&linked().without_failure_timeout(), LIMIT, async |scenario| {
         scenario.require(SLOW);
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;

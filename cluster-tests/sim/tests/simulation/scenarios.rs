@@ -25,6 +25,11 @@ fn a_leader_that_hears_nobody_gives_up_and_is_followed() {
 }
 
 #[test]
+fn a_slow_leader_is_replaced() {
+    leader_is_replaced_once("slow-links=150");
+}
+
+#[test]
 fn a_follower_dies() {
     follower_deposes_nobody("crash");
 }
