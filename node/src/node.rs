@@ -38,7 +38,7 @@ use skein_node_env::{
     tasks::{self, TaskGroup},
     watches::ReadWatch as _,
 };
-use skein_node_peer::{Connections, Identity, Members, PeerService, PeerTransport, Verdict};
+use skein_node_peer::{Connections, Identity, PeerService, PeerTransport, Verdict};
 use skein_node_raft::{
     GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
     Transport,
@@ -252,8 +252,7 @@ impl Node {
         let _ = late.repair_source.set(RepairSource::new(&log, &repairs));
         background.spawn(watch_disk(&env, config, &log, disk_state));
         let transport: Arc<dyn Transport> = Arc::new(PeerTransport::new(Arc::clone(&connections)));
-        let peers =
-            Peers { transport: &transport, connections: &connections, members: &local.members, dir: &dir };
+        let peers = Peers { transport: &transport, connections: &connections, local: &local, dir: &dir };
         let parts = registry_deps(config, &owner, &log, repairs, peers, disk_watch.clone(), failed.clone());
         let groups = removal::open_groups(parts, store, &connections, &dir, &config.data_dir, &owner).await?;
         check_level(&groups)?;
@@ -433,7 +432,7 @@ fn watch_disk(
 struct Peers<'a> {
     transport: &'a Arc<dyn Transport>,
     connections: &'a Arc<Connections>,
-    members: &'a Members,
+    local: &'a LocalNode,
     dir: &'a DataDir,
 }
 
@@ -464,7 +463,7 @@ fn registry_deps(
         scrubbing: config.log.scrubbing,
         repairs,
         transport: Arc::clone(peers.transport),
-        on_catalog: Box::new(saved_members::introduce(peers.dir, peers.connections, peers.members)),
+        on_catalog: Box::new(saved_members::introduce(peers.dir, peers.connections, &peers.local.members)),
         clock: peers.connections.env().clock().clone(),
         disk,
         failures: group_failures,

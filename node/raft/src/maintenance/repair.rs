@@ -25,6 +25,7 @@ use tokio::sync::oneshot;
 pub use self::source::{MayBeReplaced, RepairSource};
 use self::source::{is_committed, term_at};
 use crate::{
+    codec::metadata,
     group::RaftGroup,
     state::{
         damage::{Damage, Repairs},
@@ -156,7 +157,7 @@ impl Repairer {
     async fn repair(&self, shard: ShardId, index: u64) {
         let known = |subject: &Subject| (Arc::clone(&subject.replica), subject.group.is_none());
         let Some((replica, is_opening)) = self.subjects().get(&shard).map(known) else { return };
-        let (mut everybody_answered, mut messages) = (true, None);
+        let (mut silent, mut messages) = (Vec::new(), None);
         for peer in self.peers(&replica) {
             match self.fetch(&replica, peer, index).await {
                 FetchOutcome::Entry(entry) => {
@@ -170,7 +171,7 @@ impl Repairer {
                 FetchOutcome::Lacks => {}
                 FetchOutcome::NoAnswer(error) => {
                     tracing::debug!(%shard, index, %peer, %error, "a peer cannot say whether it has an entry");
-                    everybody_answered = false;
+                    silent.push(peer);
                 }
             }
         }
@@ -178,6 +179,7 @@ impl Repairer {
             self.repairs.settle((shard, index), Some(Damage::Replaced { first }));
             return;
         }
+        let everybody_answered = silent.is_empty() || self.have_no_replica(&replica, &silent).await;
         // An entry that is not known to be committed may yet be replaced by another one, and so is not lost. But a
         // group that is still starting hears from no leader, and cannot wait for ever.
         let had_time = self.have_answered_long(everybody_answered) && is_opening;
@@ -195,6 +197,19 @@ impl Repairer {
                 tracing::error!(%shard, index, "no replica has the entry any more; its messages are refused");
             }
         }
+    }
+
+    /// Whether the shard's leader says that none of these nodes has a replica. They may have been removed without this
+    /// node's knowledge, and would then never answer.
+    async fn have_no_replica(&self, replica: &Replica, nodes: &[NodeId]) -> bool {
+        for peer in self.peers(replica).into_iter().filter(|peer| !nodes.contains(peer)) {
+            if let Ok(status) = self.transport.standpoint(peer, replica.shard(), 0).await
+                && let Ok(position) = metadata::decode_position(&status.position)
+            {
+                return position.membership.nodes().all(|(id, _)| !nodes.contains(&NodeId::new(*id)));
+            }
+        }
+        false
     }
 
     /// Notes whether all peers have answered just now. Returns whether they have done so for long enough to agree on
