@@ -91,6 +91,13 @@ impl Dispatcher {
         let expected = usize::try_from(claim.group_consumers).unwrap_or(usize::MAX).min(GROUP_CONSUMERS_MAX);
         group.back_expected = group.back_expected.max(expected);
         let are_all_back = (1..=group.back.len()).contains(&group.back_expected);
+        // After two quick failovers, the summary may name the active consumer by an id that it never learned.
+        let holds_all = !resumed.held.is_empty() && resumed.held.len() == group.leased.len();
+        let is_active_absent = group.preferred.is_none() || group.preferred != group.active;
+        if consumer.options.counts_prefetched && group.grace_until_ms > 0 && holds_all && is_active_absent {
+            group.preferred = Some(id);
+            self.choose_active(key);
+        }
         self.shorten_grace(key, if are_all_back { now.steady_ms } else { others_until_ms });
         self.offer_turn(id);
         resumed
@@ -148,6 +155,22 @@ mod tests {
         },
         offsets::{OffsetRange, OffsetRuns},
     };
+
+    #[test]
+    fn the_consumer_that_holds_the_messages_stays_active_under_any_former_id() {
+        let (mut dispatcher, mut start) = (Dispatcher::new(), NEW);
+        (start.rules.single_active, start.next_offset, start.held_back_until_ms) = (true, Offset::new(3), 9);
+        dispatcher.add_group(key(1), start, &ALL_RETAINED);
+        dispatcher.await_consumers(key(1), 2, Some(id(9)));
+        for consumer in [id(2), id(3)] {
+            dispatcher.add_consumer(key(1), consumer, PLENTY, 0).unwrap();
+        }
+        dispatcher.consumers.get_mut(&id(3)).unwrap().options.counts_prefetched = true;
+        let held = vec![OffsetRange::new(Offset::ZERO, 1)];
+        let claim = Claim { held, returned: OffsetRuns::new(), group_consumers: 2, before: id(1), run: None };
+        dispatcher.resume(id(3), &claim, at(0), 5, &ALL_RETAINED);
+        assert_eq!(dispatcher.occupancy(key(1)).active, Some(id(3)));
+    }
 
     #[test]
     fn a_single_active_consumer_resumes_nothing_beside_its_successor() {
