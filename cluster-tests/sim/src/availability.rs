@@ -28,7 +28,7 @@ const STEP_DOWN_LIMIT: Duration = Duration::from_millis(1_200);
 /// Timeouts stretch by four times the longest recent delay, up to this.
 const MARGIN_MAX: Duration = Duration::from_secs(5);
 
-/// To the nodes, a shorter cut looks like a delay.
+/// To the nodes, a shorter cut or power loss looks like a delay.
 const OUTAGE_MIN: Duration = Duration::from_millis(1_500);
 
 /// A node counts as healthy this long after its fault: it has to start, connect and catch up.
@@ -137,6 +137,8 @@ impl Conditions<'_> {
                 Kind::SlowLinks(delay) | Kind::SlowDisk(delay) => 2 * delay,
                 _ if at < fault.during.end => Duration::ZERO,
                 Kind::Freeze | Kind::Migration => length,
+                // The silence lasts until the peers have connected again.
+                Kind::PowerLoss if length < OUTAGE_MIN => OUTAGE_MIN,
                 kind if length < OUTAGE_MIN && (isolates(kind) || matches!(kind, Kind::CutFrom(_))) => length,
                 _ => Duration::ZERO,
             }

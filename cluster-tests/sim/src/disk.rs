@@ -139,6 +139,12 @@ impl Storage {
         lock(&self.state).log.note_power_loss();
     }
 
+    /// Deletes the log's note of a write that a power loss has torn. Returns whether there was one.
+    pub(crate) fn give_up_torn_write(&self, data_dir: &str) -> bool {
+        let note = Path::new(data_dir).join("log/lost-write.json");
+        !lock(&self.state).has_been_damaged && self.files.remove(&note).is_ok()
+    }
+
     /// Whether a fault of this disk allows its node to exit. If the node would have to be replaced, the damage is
     /// undone instead.
     pub(crate) fn excuses_exit(&self, error: &anyhow::Error) -> bool {

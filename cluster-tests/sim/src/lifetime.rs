@@ -78,6 +78,9 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     recorder.with(|history| {
         trace::count("confirms", history.confirmed_count());
         durability::check(world, history)?;
+        if crate::cluster::roster::with(|roster| roster.has_given_up_write) {
+            return Ok(());
+        }
         availability::check(world, faults, history, &tenures)
     })
 }

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::roster;
 use crate::{
-    disk::Storage,
+    disk::{DiskFault, Storage},
     lock,
     network::{Host, Interface},
     process::Process,
@@ -33,6 +33,10 @@ use crate::{
 
 /// The pause after an exit with an error.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
+
+/// A torn write stalls a shard for good if the only other replica that may have it has lost its state. At this
+/// time, long after the last fault, the operator gives the write up.
+const GIVE_UP_TORN_WRITE_AT: Duration = Duration::from_secs(50);
 
 /// The file by which a node claims its directory.
 const IDENTITY_FILE: &str = "node.json";
@@ -110,6 +114,7 @@ impl Machine {
             Kind::ReplaceDead => {
                 self.begin(Kind::PowerLoss);
                 self.retire();
+                roster::with(|roster| roster.has_lost_state = true);
             }
             Kind::Stop => self.node.iter().for_each(|node| node.stop.cancel()),
             Kind::ResetConnections => self.network.reset_connections(),
@@ -119,6 +124,8 @@ impl Machine {
         }
         if let Kind::Disk(disk) = fault {
             self.storage.begin(disk);
+            let loses_state = matches!(disk, DiskFault::LostCheckpoints | DiskFault::DamagedCheckpoints);
+            roster::with(|roster| roster.has_lost_state |= loses_state);
         }
     }
 
@@ -126,6 +133,14 @@ impl Machine {
         let now = system::now();
         if self.faults.iter().any(|fault| fault.freezes_at(now)) {
             return Ok(());
+        }
+        if now == GIVE_UP_TORN_WRITE_AT
+            && roster::with(|roster| roster.has_lost_state)
+            && self.storage.give_up_torn_write(DATA_DIR)
+        {
+            trace::count("torn writes given up by the operator", 1);
+            roster::with(|roster| roster.has_given_up_write = true);
+            self.kill();
         }
         if let Some(node) = &mut self.node {
             if let Some(exit) = node.process.step(node.main.as_mut()) {

@@ -17,6 +17,10 @@ pub(crate) struct Roster {
     pub(crate) removed: BTreeSet<Host>,
     /// The nodes that will not run again.
     pub(crate) ended: BTreeSet<Host>,
+    /// Whether a node has lost its checkpoints or its whole disk.
+    pub(crate) has_lost_state: bool,
+    /// Whether a shard had no quorum until the operator gave a torn write up.
+    pub(crate) has_given_up_write: bool,
 }
 
 pub(crate) fn with<T>(access: impl FnOnce(&mut Roster) -> T) -> T {

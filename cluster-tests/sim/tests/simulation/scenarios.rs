@@ -63,3 +63,10 @@ fn a_removed_node_with_a_damaged_log_exits() {
     assert!(run.0.contains("an entry is damaged"), "{}", run.0);
     assert_eq!(run.count("restarts of removed nodes refused"), 1);
 }
+
+#[test]
+fn a_damaged_node_whose_peers_were_all_replaced_ends_its_start() {
+    let damage = "flipped-bits-stopped:1:16000..17000 lost-checkpoints:1:16100..17000";
+    let run = Run::script(&format!("replace:2:1000..6000 replace:3:8000..14000 {damage} --seed 9"));
+    assert!(run.0.contains("an entry in this node's log is damaged"), "{}", run.0);
+}

@@ -70,7 +70,11 @@ impl History {
         for delivery in self.deliveries.iter().filter(|it| !it.is_redelivered) {
             // An unconfirmed message may have been stored after the queue was read.
             let Some(place) = stored.iter().position(|it| *it == delivery.message) else { continue };
-            ensure!(last.insert(delivery.channel, place) < Some(place), "out of order: {delivery:?}");
+            if last.insert(delivery.channel, place) >= Some(place) {
+                let is_near = |it: &&Delivery| it.at.abs_diff(delivery.at) < Duration::from_secs(2);
+                let near: Vec<_> = self.deliveries.iter().filter(is_near).collect();
+                anyhow::bail!("out of order: {delivery:?}, among {near:?}");
+            }
         }
         Ok(())
     }
