@@ -24,8 +24,10 @@ impl FeatureLevel {
     pub const SIXTH: Self = Self(6);
     /// Redrives to one group, and has expiring join tokens, users for JWTs and default queue types.
     pub const SEVENTH: Self = Self(7);
+    /// Has transactions.
+    pub const EIGHTH: Self = Self(8);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::SEVENTH;
+    pub const NEWEST: Self = Self::EIGHTH;
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]

@@ -76,6 +76,18 @@ pub enum Bug {
 pub enum ExtraBug {
     /// A read relies on openraft's check of leadership, which a deposed leader can pass on late answers.
     DeposedLeaderReads,
+    /// The messages of an aborted transaction are delivered.
+    AbortedDelivered,
+    /// A commit keeps its messages, and loses its acks.
+    CommitTorn,
+    /// A participant that does not answer at once is told to abort a committed transaction.
+    CommitLost,
+    /// A transaction may ack a message that is acked already.
+    AckedTwice,
+    /// A delayed `EndTxn` ends the producer's next transaction.
+    DelayedEndAccepted,
+    /// A batch is staged after its transaction was resolved, and holds the stable offset for ever.
+    LateStageAccepted,
 }
 
 #[cfg(not(feature = "planted-bugs"))]

@@ -76,7 +76,7 @@ pub struct BackupTotals {
     pub message_bytes: u64,
 }
 
-/// Takes the records of one state in key order.
+/// Takes the records of one state in key order, after an [`UndecidedFilter`](super::UndecidedFilter).
 #[derive(Debug, Default)]
 pub struct Exporter {
     time: LogTime,
@@ -134,7 +134,7 @@ impl Exporter {
                 | RecordKey::Access(
                     AccessKey::DecoySecret | AccessKey::FormerPasswords(_) | AccessKey::Invitation(_),
                 )
-                | RecordKey::Kafka(KafkaKey::Coordinator)
+                | RecordKey::Kafka(KafkaKey::Coordinator | KafkaKey::Transaction(_))
                 | RecordKey::Restore(_),
                 _,
             ) => Vec::new(),

@@ -2,12 +2,12 @@
 
 use skein_proto::{
     features::FeatureLevel,
-    ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
+    ids::{GroupId, Offset, ProducerId, QueueId, Sequence, ShardId},
 };
 
 use super::{
-    AccessCommand, BackupPiece, BatchRun, Coordination, IdHash, NodeCommand, Properties, QueueChange,
-    RestoreStep, Settings, TopologyCommand,
+    AccessCommand, BackupPiece, BatchRun, Coordination, Decision, HomeCommand, IdHash, NodeCommand,
+    Properties, QueueChange, RestoreStep, Settings, Ticket, TopologyCommand, TransactionId,
 };
 use crate::offsets::OffsetRange;
 
@@ -197,6 +197,41 @@ pub enum Command {
         /// Its queues have the ids of this cluster, and its blocks lie in the entry that carries this command.
         piece: BackupPiece,
     },
+}
+
+/// A step of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "it is boxed as a whole")]
+pub enum TransactionCommand {
+    /// Changes the transactions whose home this shard is.
+    Home {
+        /// This shard.
+        home: ShardId,
+        /// The change.
+        command: HomeCommand,
+    },
+    /// Applies a command so that it counts only if a transaction commits. This is the last point at which it can be
+    /// refused.
+    Stage {
+        /// The transaction.
+        ticket: Ticket,
+        /// A publish to one queue, the acks of a [`Command::Settle`], or a [`Coordination::Commit`].
+        command: Command,
+    },
+    /// Carries out the home's decision. May be repeated.
+    Resolve {
+        /// The transaction.
+        id: TransactionId,
+        /// How it ended.
+        decision: Decision,
+    },
+}
+
+/// [`Command`] was released as exhaustive, so transactions travel in a part of it that may grow.
+impl From<TransactionCommand> for Command {
+    fn from(command: TransactionCommand) -> Self {
+        Self::Coordinate { term: 0, change: Coordination::Transaction(Box::new(command)) }
+    }
 }
 
 /// Parked messages whose parking ends.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use skein_proto::ids::QueueId;
 
-use super::{KafkaKey, KafkaStateRecord, Outcome, Record, RecordKey, RestoreError};
+use super::{KafkaKey, KafkaStateRecord, Outcome, Record, RecordKey, RestoreError, TransactionCommand};
 
 /// The most Kafka groups in a shard. A new coordinator restores all of them before it answers.
 pub const COORDINATED_GROUPS_MAX: usize = 20_000;
@@ -47,6 +47,8 @@ pub enum Coordination {
         /// The group.
         group: String,
     },
+    /// A step of a transaction, of any protocol. It has no term, and needs the eighth feature level.
+    Transaction(Box<TransactionCommand>),
 }
 
 /// Where a Kafka group continues in a queue. It holds no messages.
@@ -137,7 +139,7 @@ impl CoordinatedGroups {
             self.changed.insert(KafkaKey::Coordinator);
         }
         match change {
-            Coordination::Fence => {}
+            Coordination::Fence | Coordination::Transaction(_) => {}
             Coordination::Store { group, state } => return self.store(group, state, now_ms),
             Coordination::Commit { group, offsets } => return self.commit(group, offsets, now_ms),
             Coordination::DeleteOffsets { group, queues } => self.delete_offsets(group, queues),
@@ -226,9 +228,10 @@ impl CoordinatedGroups {
 
     fn store(&mut self, name: &str, state: &Bytes, now_ms: u64) -> Outcome {
         let bytes = self.bytes - self.get(name).map_or(0, |group| group.state.len()) + state.len();
-        let Some(group) = self.admit(name, self.offset_count, bytes, now_ms) else {
+        if !self.has_room(name, (self.offset_count, bytes)) {
             return Outcome::TooManyGroups;
-        };
+        }
+        let group = self.admit(name, (self.offset_count, bytes), now_ms);
         (group.state, group.stored_at_ms) = (state.clone(), now_ms);
         let number = group.number;
         self.changed.insert(KafkaKey::Group { number, queue: None });
@@ -236,6 +239,39 @@ impl CoordinatedGroups {
     }
 
     fn commit(&mut self, name: &str, offsets: &[(QueueId, CommittedOffset)], now_ms: u64) -> Outcome {
+        if !self.has_room(name, self.sums_after(name, offsets)) {
+            return Outcome::TooManyGroups;
+        }
+        self.force_commit(name, offsets, now_ms);
+        Outcome::Coordinated
+    }
+
+    /// Checks that a transaction may commit these offsets later, and creates their group.
+    pub(super) fn prepare_commit(
+        &mut self,
+        term: u64,
+        name: &str,
+        offsets: &[(QueueId, CommittedOffset)],
+        now_ms: u64,
+    ) -> Outcome {
+        if !self.has_room(name, self.sums_after(name, offsets)) {
+            return Outcome::TooManyGroups;
+        }
+        self.apply(term, &Coordination::Commit { group: name.to_owned(), offsets: Vec::new() }, now_ms)
+    }
+
+    /// Replaces offsets regardless of the limits, which a committed transaction may exceed by its own size.
+    pub(super) fn force_commit(&mut self, name: &str, offsets: &[(QueueId, CommittedOffset)], now_ms: u64) {
+        let group = self.admit(name, self.sums_after(name, offsets), now_ms);
+        for (queue, offset) in offsets {
+            group.offsets.insert(*queue, CommittedOffset { at_ms: now_ms, ..offset.clone() });
+        }
+        let number = group.number;
+        self.changed.extend(offsets.iter().map(|(queue, _)| KafkaKey::Group { number, queue: Some(*queue) }));
+    }
+
+    /// Returns the number of offsets and the bytes after a commit.
+    fn sums_after(&self, name: &str, offsets: &[(QueueId, CommittedOffset)]) -> (usize, usize) {
         let offsets: BTreeMap<_, _> = offsets.iter().map(|(queue, offset)| (*queue, offset)).collect();
         let (known, mut offset_count, mut bytes) = (self.get(name), self.offset_count, self.bytes);
         for (queue, offset) in &offsets {
@@ -243,49 +279,40 @@ impl CoordinatedGroups {
             offset_count += usize::from(before.is_none());
             bytes = bytes - before.map_or(0, metadata_bytes) + metadata_bytes(offset);
         }
-        let Some(group) = self.admit(name, offset_count, bytes, now_ms) else {
-            return Outcome::TooManyGroups;
-        };
-        for (&queue, &offset) in &offsets {
-            group.offsets.insert(queue, CommittedOffset { at_ms: now_ms, ..offset.clone() });
-        }
-        let number = group.number;
-        self.changed.extend(offsets.into_keys().map(|queue| KafkaKey::Group { number, queue: Some(queue) }));
-        Outcome::Coordinated
+        (offset_count, bytes)
     }
 
-    /// Takes the sums that a change of a group leads to, and returns the group, which it creates if need be. `None` if
-    /// that would exceed a limit.
+    /// Whether a change of a group, which leads to these sums, lets nothing grow beyond its limit.
+    fn has_room(&self, name: &str, (offset_count, bytes): (usize, usize)) -> bool {
+        let is_known = self.numbers.contains_key(name);
+        (is_known || self.groups.len() < COORDINATED_GROUPS_MAX)
+            && offset_count <= COMMITTED_OFFSETS_MAX.max(self.offset_count)
+            && bytes + if is_known { 0 } else { name.len() } <= COORDINATED_BYTES_MAX.max(self.bytes)
+    }
+
+    /// Takes the sums that a change of a group leads to, and returns the group, which it creates if need be.
     fn admit(
         &mut self,
         name: &str,
-        offset_count: usize,
-        bytes: usize,
+        (offset_count, bytes): (usize, usize),
         now_ms: u64,
-    ) -> Option<&mut CoordinatedGroup> {
+    ) -> &mut CoordinatedGroup {
         let known = self.numbers.get(name).copied();
-        let bytes = bytes + if known.is_some() { 0 } else { name.len() };
-        let group_count = self.groups.len() + usize::from(known.is_none());
-        if group_count > COORDINATED_GROUPS_MAX
-            || offset_count > COMMITTED_OFFSETS_MAX
-            || bytes > COORDINATED_BYTES_MAX
-        {
-            return None;
-        }
-        (self.offset_count, self.bytes) = (offset_count, bytes);
+        (self.offset_count, self.bytes) =
+            (offset_count, bytes + if known.is_some() { 0 } else { name.len() });
         let number = known.unwrap_or(self.next_number);
         if known.is_none() {
             self.next_number += 1;
             self.numbers.insert(name.to_owned(), number);
             self.changed.extend([KafkaKey::Coordinator, KafkaKey::Group { number, queue: None }]);
         }
-        Some(self.groups.entry(number).or_insert_with(|| CoordinatedGroup {
+        self.groups.entry(number).or_insert_with(|| CoordinatedGroup {
             number,
             name: name.to_owned(),
             state: Bytes::new(),
             stored_at_ms: now_ms,
             offsets: BTreeMap::new(),
-        }))
+        })
     }
 
     fn delete_offsets(&mut self, name: &str, queues: &[QueueId]) {
@@ -319,7 +346,7 @@ impl CoordinatedGroups {
             KafkaKey::Group { number, queue: Some(queue) } => {
                 KafkaStateRecord::Offset(self.groups.get(&number)?.offsets.get(&queue)?.clone())
             }
-            KafkaKey::Queue { .. } | KafkaKey::ProducerIds => return None,
+            KafkaKey::Queue { .. } | KafkaKey::ProducerIds | KafkaKey::Transaction(_) => return None,
         }))
     }
 }

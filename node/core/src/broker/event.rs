@@ -21,7 +21,7 @@ pub enum Event {
     Appended {
         /// The queue.
         queue: QueueId,
-        /// The offset after the last message.
+        /// The queue's stable offset: that after the last message, unless a transaction is open.
         next_offset: Offset,
     },
     /// A group was moved: its earlier deliveries are void.

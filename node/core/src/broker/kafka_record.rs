@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use skein_proto::ids::{Offset, QueueId};
 
-use super::{CommittedOffset, PublishedBatch, TimeSpan};
+use super::{CommittedOffset, PublishedBatch, TimeSpan, TransactionKey, TransactionRecord};
 use crate::offsets::OffsetRange;
 
 /// The name of a [`KafkaStateRecord`]. Parts sort after what they belong to.
@@ -27,6 +27,8 @@ pub enum KafkaKey {
     },
     /// The catalog's [`KafkaStateRecord::ProducerIds`].
     ProducerIds,
+    /// A [`KafkaStateRecord::Transaction`].
+    Transaction(TransactionKey),
 }
 
 /// One piece of the state that Kafka clients need.
@@ -59,6 +61,8 @@ pub enum KafkaStateRecord {
         /// How many, which is also the highest.
         allocated_count: u64,
     },
+    /// State of transactions, of any protocol. Needs the eighth feature level.
+    Transaction(TransactionRecord),
 }
 
 /// A queue's Kafka state, stored beside its [`QueueRecord`](super::QueueRecord).

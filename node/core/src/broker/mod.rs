@@ -42,6 +42,8 @@ mod time_index;
 mod topics;
 mod topology;
 mod traffic;
+mod transaction;
+mod undecided;
 
 pub use access::{
     Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, FormerPassword, INITIAL_ADMIN,
@@ -53,7 +55,8 @@ pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
 pub use change::{ConsumerSummary, FittedPublish, QueueChange, RecordsPublish};
 pub use command::{
-    BlockSpan, CatalogCommand, Command, EntryMeta, MessageMeta, Position, PublishPart, Return, Routed, Unpark,
+    BlockSpan, CatalogCommand, Command, EntryMeta, MessageMeta, Position, PublishPart, Return, Routed,
+    TransactionCommand, Unpark,
 };
 pub use coordination::{
     COMMITTED_OFFSETS_MAX, COORDINATED_BYTES_MAX, COORDINATED_GROUPS_MAX, CommittedOffset, CoordinatedGroup,
@@ -101,6 +104,14 @@ pub use topology::{
     TopicDeclaration, TopologyCommand, TopologyKey, TopologyLimit, TopologyOutcome, TopologyRecord,
 };
 pub use traffic::{GroupTraffic, Traffic};
+pub use transaction::{
+    Decision, Ending, HeldAcks, HiddenBatch, Home, HomeCommand, HomeTransaction, KafkaOwner, NativeOwner,
+    OWNER_IDLE_MAX_MS, OWNER_IDLE_MIN_MS, OWNERS_MAX, Owner, OwnerRecord, OwnerState, Participant,
+    PendingOffset, ProducerEpoch, QueueTransactions, ResolvedRecord, SHARD_ITEMS_MAX, SHARD_TRANSACTIONS_MAX,
+    Scope, StagedChanges, StagedTransaction, TRANSACTION_ITEMS_MAX, TRANSACTION_QUEUES_MAX, Ticket,
+    TransactionId, TransactionKey, TransactionOutcome, TransactionRecord,
+};
+pub use undecided::{SavedRecords, UndecidedFilter};
 
 /// Deprecated name of [`DeadLetterInfo`].
 #[deprecated(note = "use `DeadLetterInfo`")]

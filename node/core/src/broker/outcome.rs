@@ -2,7 +2,9 @@
 
 use skein_proto::ids::{GroupId, Offset, QueueId, Sequence, ShardId};
 
-use super::{AccessOutcome, NodeOutcome, PublishedBatch, RestoreOutcome, Settings, TopologyOutcome};
+use super::{
+    AccessOutcome, NodeOutcome, PublishedBatch, RestoreOutcome, Settings, TopologyOutcome, TransactionOutcome,
+};
 
 /// The outcome of a [`Command`](super::Command).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,6 +122,20 @@ pub enum Outcome {
     CoordinatorFenced,
     /// The outcome of a piece of a backup.
     Restore(RestoreOutcome),
+}
+
+/// [`Outcome`] was released as exhaustive, and [`RestoreOutcome`] is the only part of it that may grow.
+impl From<TransactionOutcome> for Outcome {
+    fn from(outcome: TransactionOutcome) -> Self {
+        Self::Restore(RestoreOutcome::Transaction(outcome))
+    }
+}
+
+impl Outcome {
+    /// Returns the outcome of a step of a transaction, if it is one.
+    pub const fn of_transaction(&self) -> Option<TransactionOutcome> {
+        if let Self::Restore(RestoreOutcome::Transaction(outcome)) = self { Some(*outcome) } else { None }
+    }
 }
 
 /// The outcome of a [`CatalogCommand`](super::CatalogCommand).

@@ -12,6 +12,7 @@ mod partition_progress;
 mod ready;
 mod redrive;
 mod retention;
+mod transactions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,11 +32,11 @@ pub(super) use self::{
     redrive::REDRIVEN_RECORD,
 };
 pub use self::{expansion_barrier::Growth, partition_progress::PartitionProgress};
-use self::{kafka::KafkaState, ready::ReadyState};
+use self::{kafka::KafkaState, ready::ReadyState, transactions::TransactionState};
 use super::{
     Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LogTime, Outcome, Position,
     Properties, Return, Settings, blocks::Blocks, dedup_window::DedupWindow, group::ReturnOutcome,
-    live::LiveTally, producers::Producers,
+    live::LiveTally, page::Sums, producers::Producers,
 };
 use crate::offsets::{OffsetRange, OffsetSet};
 
@@ -76,6 +77,8 @@ pub struct Queue {
     ready: Option<Box<ReadyState>>,
     /// Likewise.
     kafka: Option<Box<KafkaState>>,
+    /// Likewise.
+    transactions: Option<Box<TransactionState>>,
     /// The messages that a redrive has moved, as far as they may still be kept.
     redriven: OffsetSet,
     /// Groups that were created, changed or forgotten since the last checkpoint.
@@ -138,6 +141,7 @@ impl Queue {
             drops: DropCounts::default(),
             ready: None,
             kafka: None,
+            transactions: None,
             redriven: OffsetSet::new(),
             changed_groups: BTreeSet::new(),
         }
@@ -346,9 +350,16 @@ impl Queue {
 
     /// Returns the parts of these entries that hold kept messages.
     pub(super) fn live_parts(&self, entries: Range<u64>) -> impl Iterator<Item = LivePart> {
-        self.blocks.in_entries(entries).map(
+        let kept = self.blocks.in_entries(entries.clone());
+        kept.chain(self.aborted_blocks().filter(move |block| entries.contains(&block.index))).map(
             |Block { index, span: BlockSpan { position, length }, .. }| LivePart { index, position, length },
         )
+    }
+
+    /// Returns the lowest raft index from `from` on whose entry holds kept messages.
+    pub(super) fn next_live_index(&self, from: u64) -> Option<u64> {
+        let aborted = self.aborted_blocks().find(|block| block.index >= from);
+        self.blocks.in_entries(from..u64::MAX).take(1).chain(aborted).map(|block| block.index).min()
     }
 
     /// Returns how much memory the blocks take, in bytes.
@@ -360,6 +371,7 @@ impl Queue {
     /// Adds everything that is kept to the tally.
     pub(super) fn tally_live(&self, tally: &mut LiveTally) {
         self.blocks.tally_live(tally);
+        self.aborted_blocks().for_each(|block| tally.add(block.index, Sums::of(&block).live()));
     }
 
     /// Applies a name and settings, unless they are older than the current ones. Returns the resulting drops.
@@ -388,17 +400,19 @@ impl Queue {
         taken
     }
 
-    /// Deletes all messages, and returns how many there were.
+    /// Deletes all messages but the undecided ones, and returns how many there were.
     pub(super) fn purge(&mut self) -> u64 {
-        let messages = self.listed_count();
+        let (messages, stable) =
+            (self.listed_count().saturating_sub(self.staged_count()), self.stable_offset());
         for group in self.groups.values_mut() {
-            group.skip_to(self.next_offset);
+            group.skip_to(stable);
             self.changed_groups.insert(group.id());
         }
-        self.first_offset = self.next_offset;
-        self.length_floor = self.next_offset;
-        self.blocks.drop_below(self.first_offset);
-        self.start_log_at(self.first_offset);
+        (self.first_offset, self.length_floor) = (stable, stable);
+        self.blocks.drop_below(stable);
+        self.start_log_at(stable);
+        self.discard(&self.unstaged_before(self.next_offset));
+        self.drop_expired_hidden(0);
         messages
     }
 
@@ -415,8 +429,8 @@ impl Queue {
         };
         let id = self.next_group;
         self.next_group = GroupId::new(id.get() + 1);
-        let mut group = Group::new(id, name.to_owned(), start, filter);
-        self.ack_holes(&mut group);
+        let mut group = Group::new(id, name.to_owned(), start.min(self.stable_offset()), filter);
+        self.ack_holes(&mut group, start);
         self.groups.insert(id, group.into());
         self.changed_groups.insert(id);
         self.free_acked();
@@ -452,9 +466,10 @@ impl Queue {
             Outcome::DeadLettersPending
         } else {
             if !is_planted(Bug::SeekIgnored) {
-                group.seek(to);
+                group.seek(to.min(self.stable_offset()));
             }
-            self.ack_holes(&mut group);
+            self.ack_holes(&mut group, to);
+            self.forget_held(id);
             self.changed_groups.insert(id);
             Outcome::GroupMoved { offset: group.acked_floor() }
         };
@@ -479,10 +494,11 @@ impl Queue {
         Ok(offset.max(self.length_floor))
     }
 
-    /// Returns the offset of the newest kept message or, if there is none, of the next message.
+    /// Returns the offset of the newest kept message before the stable offset or, if there is none, that offset.
     #[must_use]
     pub fn newest(&self) -> Offset {
-        self.blocks.back().map_or(self.next_offset, |newest| Offset::new(newest.end.get() - 1))
+        let end = self.stable_blocks_end().filter(|end| *end > self.first_offset);
+        end.map_or(self.stable_offset(), |end| Offset::new(end.get() - 1))
     }
 
     /// Returns the offset of the first kept message that was published at this time or later or, if there is none, of
@@ -498,9 +514,11 @@ impl Queue {
         self.next_kept(self.blocks.start_of_newest(bytes_max)).unwrap_or(self.next_offset)
     }
 
-    /// Acks the messages that are gone or redriven, so that the group does not wait for them.
-    fn ack_holes(&self, group: &mut Group) {
-        for hole in self.blocks.gaps(OffsetRange::between(group.acked_floor(), self.next_offset)) {
+    /// Acks the messages that are gone or redriven, so that the group does not wait for them. Of the messages before
+    /// its start, it gets only those whose transactions commit later.
+    fn ack_holes(&self, group: &mut Group, start: Offset) {
+        let holes = self.blocks.gaps(OffsetRange::between(group.acked_floor(), self.next_offset));
+        for hole in holes.chain(self.unstaged_before(start)) {
             group.ack(hole, self.next_offset);
         }
         self.ack_redriven(group);
@@ -517,6 +535,7 @@ impl Queue {
         self.groups.remove(&id);
         self.changed_groups.insert(id);
         self.forget_summary(id);
+        self.forget_held(id);
         // It may have been the only group that still needed some of the messages.
         self.free_all_acked();
         Outcome::GroupDeleted
@@ -532,21 +551,25 @@ impl Queue {
         let Settlement { index, acks, returns, expired, seek_count } = settlement;
         self.used_index = index;
         let policy = self.dead_letter_policy(now_ms);
-        let next_offset = self.next_offset;
         if self.groups.get(&id)?.seek_count() != seek_count {
             // The messages were delivered before the group was moved.
             return Some(ReturnOutcome::default());
         }
+        let mut unheld = Vec::with_capacity(returns.len());
+        for &back in returns {
+            unheld.extend(self.defer_held(id, back).into_iter().map(|range| Return { range, ..back }));
+        }
+        let (expired, stable) = (self.spare_held(id, expired), self.stable_offset());
         let taken = self.change_group(id, |group| {
             for &range in acks {
-                group.ack(range, next_offset);
+                group.ack(range, stable);
             }
             let mut taken = ReturnOutcome::default();
-            for &back in returns {
-                group.take_back(back, next_offset, policy, &mut taken);
+            for back in unheld {
+                group.take_back(back, stable, policy, &mut taken);
             }
-            for &range in expired {
-                group.declare_dead(range, DeadLetterReason::Expired, next_offset, policy, &mut taken);
+            for range in expired {
+                group.declare_dead(range, DeadLetterReason::Expired, stable, policy, &mut taken);
             }
             taken
         })?;
@@ -594,7 +617,7 @@ impl Queue {
     /// have to be moved first. Returns whether it is retired.
     pub(super) fn retire(&mut self, used_index: u64) -> bool {
         let is_unused = self.used_index == used_index && self.settings.expires_ms.is_some();
-        self.is_retired |= is_unused && !self.has_dead_letters();
+        self.is_retired |= is_unused && !self.has_dead_letters() && self.staged_changes().next().is_none();
         self.is_retired
     }
 

@@ -8,7 +8,7 @@ use skein_proto::{
 use super::{
     AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts, Growth,
     IdHash, KafkaKey, KafkaStateRecord, LogTime, PublishedBatch, RestoreKey, RestoreRecord, Returned,
-    Settings, TopologyKey, TopologyRecord,
+    Settings, TopologyKey, TopologyRecord, TransactionKey, TransactionRecord,
 };
 use crate::offsets::OffsetRange;
 
@@ -104,6 +104,19 @@ pub enum Record {
     Kafka(KafkaStateRecord),
     /// Under [`RecordKey::Restore`].
     Restore(RestoreRecord),
+}
+
+/// [`RecordKey`] and [`Record`] were released as exhaustive, so transactions are stored in parts that may grow.
+impl From<TransactionKey> for RecordKey {
+    fn from(key: TransactionKey) -> Self {
+        Self::Kafka(KafkaKey::Transaction(key))
+    }
+}
+
+impl From<TransactionRecord> for Record {
+    fn from(record: TransactionRecord) -> Self {
+        Self::Kafka(KafkaStateRecord::Transaction(record))
+    }
 }
 
 /// Shard-wide state.

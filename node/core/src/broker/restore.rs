@@ -72,6 +72,8 @@ pub enum RestoreOutcome {
     OutOfOrder,
     /// The piece is refused, for this reason.
     Invalid(String),
+    /// Not about a restore: see [`Outcome::of_transaction`](super::Outcome::of_transaction).
+    Transaction(super::TransactionOutcome),
 }
 
 /// A shard's report, used to keep Kafka's offsets within their restored partitions.

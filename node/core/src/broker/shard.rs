@@ -6,6 +6,7 @@ mod invariants;
 mod parking;
 mod queue_expiry;
 mod staging;
+mod transactions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,8 +21,9 @@ use skein_proto::{
 
 use self::staging::Staging;
 use super::{
-    BlockSlice, Command, CoordinatedGroup, DropCounts, EntryMeta, Event, LivePart, LiveSize, LogTime, Losses,
-    Outcome, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned, Settings,
+    BlockSlice, Command, CoordinatedGroup, DropCounts, EntryMeta, Event, Home, LivePart, LiveSize, LogTime,
+    Losses, Outcome, Participant, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned,
+    Settings,
     closed_queues::ClosedQueues,
     coordination::CoordinatedGroups,
     group::ReturnOutcome,
@@ -55,6 +57,8 @@ pub struct Shard {
     traffic: ShardTraffic,
     common_settings: CommonSettings,
     coordinated: CoordinatedGroups,
+    home: Home,
+    participant: Participant,
     /// Tracks which of `queues` are being restored. Only storage operations see these queues.
     staging: Staging,
     observer: Option<PendingEvents>,
@@ -71,7 +75,7 @@ pub struct Shard {
 struct PendingEvents {
     events: Vec<Event>,
     appended: BTreeMap<QueueId, Offset>,
-    /// Messages that were appended for one group, and acked for the others.
+    /// Ranges with messages that were acked without a delivery: for a redrive to another group, or by a transaction.
     reserved: Vec<(QueueId, OffsetRange)>,
 }
 
@@ -180,8 +184,7 @@ impl Shard {
     /// Returns the lowest raft index from `from` on whose entry some group may still need. Asks every queue.
     #[must_use]
     pub fn next_live_index(&self, from: u64) -> Option<u64> {
-        let next_of = |queue: &Queue| queue.live_parts(from..u64::MAX).next();
-        self.stored_queues().filter_map(next_of).map(|part| part.index).min()
+        self.stored_queues().filter_map(|queue| queue.next_live_index(from)).min()
     }
 
     /// Returns the highest index that is known to be on the disks of all replicas.
@@ -194,6 +197,11 @@ impl Shard {
     #[must_use]
     pub const fn time_ms(&self) -> u64 {
         self.time.highest_ms
+    }
+
+    /// Returns the time by which the idleness of producers is measured.
+    pub const fn elapsed_ms(&self) -> u64 {
+        self.time.elapsed_ms
     }
 
     /// Returns its queues' traffic counts for the time that this node served them.
@@ -223,7 +231,7 @@ impl Shard {
         events
     }
 
-    /// Takes the messages that were appended for only one group since the last call. Comes after the events.
+    /// Takes the ranges in which groups may have acked messages without a delivery. Comes after the events.
     pub fn take_reserved(&mut self) -> Vec<(QueueId, OffsetRange)> {
         self.observer.as_mut().map(|observer| std::mem::take(&mut observer.reserved)).unwrap_or_default()
     }
@@ -275,9 +283,7 @@ impl Shard {
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(*level),
             Command::Unpark { queue, unpark } => self.unpark(*queue, *unpark),
             Command::Change { queue, change } => self.apply_change(index, *queue, change),
-            Command::Coordinate { term, change } => {
-                self.coordinated.apply(*term, change, self.time.highest_ms)
-            }
+            Command::Coordinate { term, change } => self.coordinate(index, *term, change),
             Command::Restore { attempt, piece } => Outcome::Restore(self.stage(index, *attempt, piece)),
         }
     }
@@ -416,10 +422,12 @@ impl Shard {
             .map_or(next_offset.since(before), |retained| queue.message_count().saturating_sub(retained));
         if next_offset != before || matches!(outcome, Outcome::Published { duplicate: false, .. }) {
             let taken = queue.enforce_limits(batch.time.highest_ms);
+            let (stable_offset, stored) =
+                (queue.stable_offset(), if queue.is_staging() { 0 } else { stored });
             self.traffic.count_published(id, stored);
             self.note_dropped(id, taken);
             if let Some(observer) = &mut self.observer {
-                observer.appended.insert(id, next_offset);
+                observer.appended.insert(id, stable_offset);
             }
         }
         outcome

@@ -391,6 +391,14 @@ impl Group {
         self.advance_fresh(self.fresh_from);
     }
 
+    /// Treats waiting messages as if they were on their way back to the core.
+    pub(super) fn await_returns(&mut self, key: GroupKey, messages: &OffsetSet, stored: &dyn Stored) {
+        for range in messages.iter() {
+            self.pass_over(range).into_iter().for_each(|part| self.returning.insert(part));
+        }
+        self.hold_up_keys(key, stored);
+    }
+
     /// Lets the fresh messages begin at the first one from an offset on that is not skipped.
     fn advance_fresh(&mut self, from: Offset) {
         self.fresh_from = self.skipped.first_gap(from);

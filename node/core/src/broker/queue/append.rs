@@ -190,10 +190,13 @@ impl Queue {
                 return Outcome::QueueFull;
             }
         }
-        if !self.ids.has_capacity(ids.len()) {
+        if !self.ids.has_capacity(ids.len() + if ids.is_empty() { 0 } else { self.staged_id_count() }) {
             return Outcome::TooManyIds;
         }
-        ids.into_iter().for_each(|id| self.ids.insert(id, batch.time.passed_ms));
+        // The id of an aborted message must not make its retry a duplicate.
+        if !self.is_staging() {
+            ids.into_iter().for_each(|id| self.ids.insert(id, batch.time.passed_ms));
+        }
         match (producer, routed) {
             (Some((id, sequence)), Some(_)) => {
                 self.producers.record_routed(id, sequence, &missing, batch.time.elapsed_ms);
@@ -272,6 +275,7 @@ impl Queue {
         let mut position = batch.span.position;
         let mut last: Option<(BlockSpan, BatchRun)> = None;
         let mut holes: Vec<OffsetRange> = Vec::new();
+        let stages_ids = self.is_staging() && self.settings.dedup_window_ms.is_some();
         for (message, size) in each.sized() {
             let MessageMeta { length, properties, delay_ms, .. } = *message;
             let start = position;
@@ -292,7 +296,8 @@ impl Queue {
             if !each.body_lengths.is_empty() {
                 self.note_overhead(length.saturating_sub(size));
             }
-            if !each.body_lengths.is_empty() || self.settings.compaction.is_some() {
+            if !each.body_lengths.is_empty() || self.settings.compaction.is_some() || stages_ids {
+                message.id.filter(|_| stages_ids).into_iter().for_each(|id| self.stage_id(id));
                 // A block of its own tells the size of the message, and can be dropped alone.
                 let run = BatchRun { count: 1, length, properties, delay_ms };
                 self.push_run(batch, BlockSpan { position: start, length }, &run);
@@ -371,6 +376,7 @@ impl Queue {
         }
         let block = Block { index, first: self.next_offset, published_at_ms, span, count, properties };
         self.next_offset = block.end();
+        self.stage_block(&block);
         self.blocks.push(block);
     }
 }

@@ -7,6 +7,7 @@ use skein_proto::{features::FeatureLevel, ids::GroupId};
 use super::{
     super::{
         QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, Retention, Settings, Spill,
+        TransactionKey, TransactionRecord,
     },
     Blocks, DedupWindow, Group, OffsetRange, Queue, QueueId, REDRIVEN_RECORD, ReadyState,
 };
@@ -53,7 +54,11 @@ impl Queue {
         let is_changed = self.ready.as_mut().is_some_and(|ready| std::mem::take(&mut ready.is_changed));
         let ready =
             is_changed.then(|| self.ready_record()).flatten().map(|(key, record)| (key, Some(record)));
-        let kafka = self.take_kafka_changes();
+        let mut kafka = self.take_kafka_changes();
+        if self.transactions.as_mut().is_some_and(|state| std::mem::take(&mut state.is_changed)) {
+            let record = self.transactions_record().map(|record| TransactionRecord::Queue(record).into());
+            kafka.push((TransactionKey::Queue(self.id).into(), record));
+        }
         parts.into_iter().map(|(part, record)| (self.key(part), record)).chain(ready).chain(kafka).collect()
     }
 
@@ -66,7 +71,8 @@ impl Queue {
         let head = [QueuePart::Head].into_iter();
         let ready = self.ready.is_some().then_some(RecordKey::Ready { queue: self.id });
         let parts = head.chain(groups).chain(pages).chain(producers).chain(ids);
-        parts.map(|part| self.key(part)).chain(ready).chain(self.saved_kafka_keys())
+        let transactions = self.transactions.is_some().then(|| TransactionKey::Queue(self.id).into());
+        parts.map(|part| self.key(part)).chain(ready).chain(self.saved_kafka_keys()).chain(transactions)
     }
 
     pub(in crate::broker) fn restore_head(

@@ -37,6 +37,7 @@ impl Queue {
         self.change_kafka();
         self.start_log_at(offset);
         self.free_acked();
+        self.drop_expired_hidden(0);
         Outcome::Trimmed
     }
 
@@ -49,9 +50,9 @@ impl Queue {
         if self.settings.compaction.is_none() {
             return CompactionResult::default();
         }
-        let cleaned_below = cleaned_below.min(self.next_offset).max(self.cleaned_below());
+        let cleaned_below = cleaned_below.min(self.stable_offset()).max(self.cleaned_below());
         self.change_kafka().cleaned_below = cleaned_below;
-        let retained = OffsetRange::between(self.first_offset, self.next_offset);
+        let retained = OffsetRange::between(self.first_offset, self.stable_offset());
         // Joined first, since a block may lie in several.
         let dead: OffsetSet = dead.iter().map(|range| range.intersect(retained)).collect();
         let ranges = dead.iter().map(|range| self.blocks_inside(range));
@@ -61,9 +62,14 @@ impl Queue {
             let dropped = group.count_dead_as_dropped(&ranges);
             losses.push((group.id(), Loss { dropped, parked: 0 }));
         }
-        ranges.iter().for_each(|range| self.blocks.drop_inside(*range));
-        self.pass_over(&ranges);
+        self.discard(&ranges);
         CompactionResult { ranges, losses }
+    }
+
+    /// Drops ranges of whole blocks, and acks them for every group.
+    pub(super) fn discard(&mut self, ranges: &[OffsetRange]) {
+        ranges.iter().for_each(|range| self.blocks.drop_inside(*range));
+        self.pass_over(ranges);
     }
 
     /// Returns a range of kept offsets without the blocks that have other kept messages too.

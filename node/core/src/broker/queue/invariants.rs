@@ -41,6 +41,7 @@ impl Queue {
             let floor = self.groups().map(Group::acked_floor).min();
             require(floor.is_none_or(|floor| floor == first_offset), "it keeps messages below all floors")?;
         }
+        self.verify_transactions()?;
         require(self.producers.is_consistent(), "its producers disagree with their index or counter")?;
         require(self.ids.is_consistent(), "its deduplication window disagrees with its index")
     }

@@ -87,6 +87,11 @@ impl Queue {
         reached_ms.map_or(self.first_offset, |timestamp_ms| self.time_floor(timestamp_ms))
     }
 
+    /// Returns the Kafka producers that it remembers, by id.
+    pub fn kafka_producers(&self) -> impl Iterator<Item = (u64, KafkaProducerRecord)> {
+        self.kafka.iter().flat_map(|kafka| kafka.producers.records())
+    }
+
     /// Whether a batch is ahead of the last known sequence of its producer, which may have sent the batches in between
     /// to an earlier queue of this name.
     pub fn has_missed_batches(&self, batch: RecordProducer) -> bool {

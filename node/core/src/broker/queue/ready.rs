@@ -171,13 +171,13 @@ impl Queue {
         seek_count: u32,
         now_ms: u64,
     ) -> Option<ReturnOutcome> {
-        let (policy, next_offset) = (self.dead_letter_policy(now_ms), self.next_offset);
+        let (policy, stable) = (self.dead_letter_policy(now_ms), self.stable_offset());
+        let ranges =
+            if self.group(id)?.seek_count() == seek_count { self.spare_held(id, ranges) } else { Vec::new() };
         let mut taken = ReturnOutcome::default();
         self.change_group(id, |group| {
-            if group.seek_count() == seek_count {
-                for &range in ranges {
-                    group.declare_dead(range, DeadLetterReason::Overflow, next_offset, policy, &mut taken);
-                }
+            for range in ranges {
+                group.declare_dead(range, DeadLetterReason::Overflow, stable, policy, &mut taken);
             }
         })?;
         self.free_holes(taken.dropped.iter().copied());
@@ -206,7 +206,7 @@ impl Queue {
 
     /// Retires the queue, unless it ends elsewhere than the caller knows. Returns whether it is retired.
     pub(in crate::broker) fn retire_at(&mut self, end: Option<Offset>) -> bool {
-        self.is_retired |= end.is_none_or(|end| end == self.next_offset);
+        self.is_retired |= end.is_none_or(|end| end == self.next_offset && self.staged_count() == 0);
         self.is_retired
     }
 

@@ -20,6 +20,7 @@ pub(in crate::broker) const REDRIVEN_RECORD: GroupId = GroupId::new(0);
 impl Queue {
     /// Returns the messages of a range that a redrive may move: those that wait in the queue, and were not moved yet.
     pub fn redrivable_in(&self, range: OffsetRange) -> OffsetSet {
+        let (range, _) = range.split_at(self.stable_offset());
         let mut waiting = self.waiting_for(&self.deciding_groups(), range);
         self.redriven.overlapping(range).for_each(|moved| waiting.remove(moved));
         self.legacy_moves_in(range).for_each(|moved| waiting.remove(moved));
@@ -53,6 +54,11 @@ impl Queue {
     /// Returns the message count shown to users: retained messages that have not left the queue by a redrive.
     pub fn listed_count(&self) -> u64 {
         self.message_count() - self.hidden_count_in(self.stored_range())
+    }
+
+    /// Returns how many of the listed messages lie before the stable offset.
+    pub fn stable_listed_count(&self) -> u64 {
+        self.listed_count().saturating_sub(self.unstable_sums().messages)
     }
 
     /// Returns how many messages of a range have left the queue by a redrive, although their blocks are kept.
@@ -135,8 +141,9 @@ impl Queue {
 
     /// Notes that messages were redriven, acks them, and frees those that no group needs.
     pub(in crate::broker) fn mark_redriven(&mut self, ranges: &[OffsetRange]) {
-        let (stored, next_offset) = (self.stored_range(), self.next_offset);
-        let ranges = ranges.iter().map(|range| range.intersect(stored));
+        let (stable, next_offset) =
+            (OffsetRange::between(self.first_offset, self.stable_offset()), self.next_offset);
+        let ranges = ranges.iter().map(|range| range.intersect(stable));
         let moved: OffsetSet = ranges.filter(|range| !range.is_empty()).collect();
         for (id, acks) in self.redrive_acks(&moved) {
             self.change_group(id, |group| acks.into_iter().for_each(|range| group.ack(range, next_offset)));

@@ -64,21 +64,26 @@ impl Queue {
     /// Whether anything is kept longer than allowed.
     pub(in crate::broker) fn is_trim_due(&self, now_ms: u64, passed_ms: u64) -> bool {
         let are_ids_due = |window_ms: u64| self.ids.is_long_due(window_ms, passed_ms);
-        self.too_old(now_ms).max(self.too_large(now_ms)) > self.length_floor
+        self.too_old(now_ms).max(self.too_large(now_ms)).min(self.droppable_end()) > self.length_floor
+            || self.has_expired_hidden(now_ms)
             || self.settings.dedup_window_ms.is_some_and(are_ids_due)
     }
 
     /// Drops messages that are too old or exceed the limits.
     pub(in crate::broker) fn enforce_limits(&mut self, now_ms: u64) -> ReturnOutcome {
+        self.drop_expired_hidden(now_ms);
         let too_old = self.too_old(now_ms);
-        let floor = too_old.max(self.too_much()).max(self.too_large(now_ms));
+        let mut floor = too_old.max(self.too_much()).max(self.too_large(now_ms));
+        if floor > self.length_floor {
+            floor = floor.min(self.droppable_end());
+        }
         if floor <= self.length_floor {
             return ReturnOutcome::default();
         }
         let dropped = OffsetRange::between(self.length_floor, floor);
         let mut taken = ReturnOutcome { dropped_below: Some(floor), ..ReturnOutcome::default() };
         if self.groups.is_empty() {
-            taken.loss.dropped = self.drops_without_groups(too_old.max(self.length_floor), floor);
+            taken.loss.dropped = self.drops_without_groups(too_old.clamp(self.length_floor, floor), floor);
         }
         self.length_floor = floor;
         let (policy, next_offset) = (self.dead_letter_policy(now_ms), self.next_offset);
@@ -246,25 +251,26 @@ impl Queue {
         }
         let Sums { messages, bytes, .. } = self.counted();
         let over = |retained: u64, max: Option<u64>| max.map_or(0, |max| retained.saturating_sub(max));
-        let mut messages = over(messages, self.settings.max_messages);
-        let mut bytes = over(bytes, self.settings.max_bytes);
+        let unstable = self.unstable_sums();
+        let mut messages = over(messages - unstable.messages, self.settings.max_messages);
+        let mut bytes = over(bytes - unstable.bytes, self.settings.max_bytes);
         if bytes > 0 && self.segment_for_max_bytes().is_some() {
             bytes = 0;
         }
         let exact_count = if messages > 0 { self.exact_count() } else { None };
         if let Some(exact_count) = exact_count {
-            messages = over(exact_count, self.settings.max_messages);
+            messages = over(exact_count.saturating_sub(unstable.messages), self.settings.max_messages);
         }
         let mut floor = self.length_floor;
         if messages == 0 && bytes == 0 {
             return floor;
         }
-        let newest_end = self.blocks.back().map_or(floor, |newest| newest.end);
+        let newest_end = self.stable_blocks_end();
         for block in self.blocks.ending_after(floor) {
             let rest = OffsetRange::between(block.first.max(floor), block.end());
             let counting =
                 if exact_count.is_some() { self.counting_in(rest) } else { [rest].into_iter().collect() };
-            if bytes > 0 && block.end() < newest_end {
+            if bytes > 0 && Some(block.end()) < newest_end {
                 messages = messages.saturating_sub(counting.len());
                 bytes = bytes.saturating_sub(block.span.length.into());
                 floor = block.end();
@@ -301,9 +307,9 @@ impl Queue {
         now_ms: u64,
         is_due: impl Fn(&Block, u64) -> bool,
     ) -> Offset {
-        let mut later_bytes = self.counted().bytes;
+        let mut later_bytes = self.counted().bytes - self.unstable_sums().bytes;
         let due = self.blocks.ending_after(self.length_floor).take_while(|block| {
-            later_bytes -= u64::from(block.span.length);
+            later_bytes = later_bytes.saturating_sub(block.span.length.into());
             is_due(block, later_bytes) && !segment.contains(block, later_bytes, now_ms)
         });
         due.last().map_or(self.length_floor, |block| block.end())

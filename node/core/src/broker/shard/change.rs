@@ -69,6 +69,8 @@ impl Shard {
 
     fn trim_before(&mut self, id: QueueId, offset: Offset) -> Outcome {
         let Some(queue) = self.change_queue(id) else { return self.refusal(id) };
+        // Undecided messages stay, and so do those behind them.
+        let offset = if offset > queue.next_offset() { offset } else { offset.min(queue.stable_offset()) };
         let outcome = queue.trim_before(offset);
         if outcome == Outcome::Trimmed {
             self.note(Event::Purged { queue: id, below: offset });

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{
-    super::{KafkaKey, QueuePart, Record, RecordKey, RestoreError, ShardRecord, Spill},
+    super::{
+        KafkaKey, KafkaStateRecord, QueuePart, Record, RecordKey, RestoreError, ShardRecord, Spill,
+        TransactionKey,
+    },
     ClosedQueues, Queue, Shard,
 };
 
@@ -14,7 +17,11 @@ impl Shard {
         let ready = self.stored_queues().filter_map(Queue::ready_record);
         let kafka = self.stored_queues().flat_map(Queue::kafka_records).chain(self.coordinated.records());
         let head = [(RecordKey::Shard, self.head())].into_iter();
-        head.chain(queues).chain(ready).chain(kafka).chain(self.staging.records())
+        head.chain(queues)
+            .chain(ready)
+            .chain(kafka)
+            .chain(self.transaction_records())
+            .chain(self.staging.records())
     }
 
     /// Takes the records that changed since the last call, or since the state was restored, in key order; `None` for
@@ -31,6 +38,7 @@ impl Shard {
             }
         }
         changes.extend(self.coordinated.take_changes());
+        changes.extend(self.take_transaction_changes());
         changes.extend(self.staging.take_changes());
         changes.into_iter().collect()
     }
@@ -107,6 +115,10 @@ impl Shard {
                     let queue = shard.queues.get_mut(&queue).ok_or(RestoreError::Orphan(key))?;
                     queue.restore_kafka(producer, record)?;
                 }
+                (
+                    RecordKey::Kafka(KafkaKey::Transaction(part)),
+                    Record::Kafka(KafkaStateRecord::Transaction(record)),
+                ) => shard.restore_transaction(part, record)?,
                 (RecordKey::Kafka(part), Record::Kafka(record)) => shard.coordinated.restore(part, record)?,
                 (RecordKey::Restore(part), Record::Restore(record)) => shard.load_staging(part, &record)?,
                 _ => return Err(RestoreError::Misplaced(key)),
@@ -117,6 +129,8 @@ impl Shard {
                 queue.finish_restore(message_count)?;
             }
         }
+        let key = TransactionKey::Clock.into();
+        shard.home.finish_restore().map_err(|what| RestoreError::Contradiction { key, what })?;
         shard.legacy_queues =
             shard.queues().filter(|it| it.legacy_group().is_some()).map(Queue::id).collect();
         shard.parking_queues = shard.queues().filter(|queue| queue.has_parked()).map(Queue::id).collect();

@@ -21,6 +21,16 @@ impl Shard {
         if self.staging.has(id) {
             return require(!self.aging_queues.contains(&id), "it ages before it is open");
         }
+        let is_listed = |transaction| {
+            self.participant
+                .transactions()
+                .get(&transaction)
+                .is_some_and(|staged| staged.queues.contains(&id))
+        };
+        require(
+            queue.staged_changes().all(|(transaction, _)| is_listed(transaction)),
+            "its transaction is not indexed",
+        )?;
         require(!self.closed_queues.contains(id), "it is both open and closed")?;
         require(
             !queue.has_parked() || self.parking_queues.contains(&id),

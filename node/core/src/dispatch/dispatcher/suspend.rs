@@ -1,11 +1,11 @@
-//! Lets a redrive take messages out of a queue, and put some in that only one group gets.
+//! Lets redrives and transactions settle messages without their consumers.
 
 use skein_proto::ids::QueueId;
 
 use super::Dispatcher;
 use crate::{
-    dispatch::{GroupKey, Stored},
-    offsets::OffsetRange,
+    dispatch::{ConsumerId, GroupKey, Stored, consumer::Consumer},
+    offsets::{OffsetRange, OffsetSet},
 };
 
 impl Dispatcher {
@@ -31,6 +31,18 @@ impl Dispatcher {
         group.skip(range);
         self.timers.set(key, group.sort(key.queue, stored), stored);
         self.work.insert(key);
+    }
+
+    /// Withholds messages whose return under an earlier leader waits for a transaction's decision.
+    pub fn await_returns(&mut self, key: GroupKey, messages: &OffsetSet, stored: &dyn Stored) {
+        let (Some(group), Some(end)) = (self.groups.get_mut(&key), messages.end()) else { return };
+        self.timers.set(key, group.sort_for(key.queue, end, stored), stored);
+        group.await_returns(key, messages, stored);
+    }
+
+    /// Returns the messages that a consumer holds.
+    pub fn leases_of(&self, id: ConsumerId) -> OffsetSet {
+        self.consumers.get(&id).into_iter().flat_map(Consumer::leases).collect()
     }
 
     /// Returns the messages that a group's connected consumers hold. Those under a lease token are not among them.
