@@ -6,6 +6,7 @@ mod catalog;
 mod clocks;
 mod coordination;
 mod holes;
+mod homes;
 mod invitations;
 mod kafka;
 mod limits;
@@ -16,6 +17,7 @@ mod ready;
 mod redrive;
 mod restore;
 mod scenarios;
+mod transactions;
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 

@@ -98,7 +98,7 @@ type Groups = BTreeMap<String, (Bytes, u64, BTreeMap<QueueId, CommittedOffset>)>
 fn apply_plainly(groups: &mut Groups, change: Coordination, at_ms: u64) {
     let new = (Bytes::new(), at_ms, BTreeMap::new());
     match change {
-        Coordination::Fence => {}
+        Coordination::Fence | Coordination::Transaction(_) => {}
         Coordination::Store { group, state } => {
             let known = groups.entry(group).or_insert(new);
             (known.0, known.1) = (state, at_ms);

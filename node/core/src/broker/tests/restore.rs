@@ -1,6 +1,7 @@
 //! Tests that a shard which is backed up and restored behaves as before, and that no piece can harm one.
 
 mod catalog;
+mod undecided;
 
 use proptest::sample::Index;
 use skein_proto::{features::FeatureLevel, ids::ShardId};
