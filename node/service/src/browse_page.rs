@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use futures::TryStreamExt as _;
 use prost::Message as _;
 use skein_node_env::tasks::boxed;
-use skein_node_service_base::{Error, ErrorKind, RequestContext};
+use skein_node_service_base::{Error, ErrorKind, RequestContext, forwarding::StableOffsetRequest};
 use skein_proto::{
     broker::{MessageBatch, ReceivedMessage},
+    features::FeatureLevel,
     limits::RESPONSE_BYTES_MAX,
+    names,
     node::{BrowsePageRequest, BrowseRequest, GetQueueRequest, Queue, Reason, position::Position as Choice},
     partitions,
 };
@@ -63,8 +65,8 @@ pub async fn read(
     // One after the other: open streams would each hold a response of the delivery budget.
     for (index, (partition, queue)) in parts.into_iter().enumerate() {
         let end = match partition {
-            Some(_) => end_of(&describe(service, context, &queue).await?)?,
-            None => end_of(&whole)?,
+            Some(_) => end_of(service, context, &describe(service, context, &queue).await?).await?,
+            None => end_of(service, context, &whole).await?,
         };
         let mut browse = BrowseRequest {
             queue,
@@ -108,12 +110,18 @@ pub(crate) fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
     }
 }
 
-/// Returns the offset that the next message of a queue without partitions gets.
-pub(crate) fn end_of(queue: &Queue) -> Result<u64, Error> {
-    queue.counts.as_ref().map(|counts| counts.next_offset).ok_or_else(|| {
+/// Returns the offset up to which a queue without partitions can be read. A cursor beyond it would skip the messages of
+/// an open transaction.
+pub(crate) async fn end_of(service: &Service, context: &RequestContext, queue: &Queue) -> Result<u64, Error> {
+    let next_offset = queue.counts.as_ref().map(|counts| counts.next_offset).ok_or_else(|| {
         let message = format!("no node that stores {:?} can be reached; try again", queue.name);
         Error::new(ErrorKind::Unavailable, Reason::NoLeader, message)
-    })
+    })?;
+    if service.handles.groups.catalog().feature_level() < FeatureLevel::EIGHTH {
+        return Ok(next_offset);
+    }
+    let request = StableOffsetRequest { queue: names::qualify(&context.namespace, &queue.name) };
+    Ok(service.consuming.stable_offset(context, request).await?.offset)
 }
 
 fn needs_partition(queue: &str) -> Error {

@@ -159,7 +159,8 @@ impl<'a> Scan<'a> {
 
 async fn stored_range(service: &Service, context: &RequestContext, name: &str) -> Result<Range<u64>, Error> {
     let queue = describe(service, context, name).await?;
-    Ok(queue.counts.as_ref().map_or(0, |counts| counts.first_offset)..end_of(&queue)?)
+    Ok(queue.counts.as_ref().map_or(0, |counts| counts.first_offset)
+        ..end_of(service, context, &queue).await?)
 }
 
 fn parse_cursor(text: &str, count_max: usize) -> Result<Vec<Range<u64>>, Error> {

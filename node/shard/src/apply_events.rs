@@ -3,9 +3,11 @@
 use skein_node_core::{
     broker::{Event, Queue, Shard},
     dispatch::{ConsumerId, Dispatcher, GroupKey},
+    offsets::OffsetRange,
 };
+use skein_proto::ids::QueueId;
 
-use super::stored::{StoredMessages, group_start, rules};
+use super::stored::{StoredMessages, group_start, held_acks, rules};
 
 /// The effects of an event outside the dispatcher.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -81,6 +83,15 @@ pub(super) fn apply_event(dispatcher: &mut Dispatcher, shard: &Shard, event: &Ev
     effects
 }
 
+/// Keeps each group of a queue from delivering the messages in a range that it has acked.
+pub(super) fn skip_acked(dispatcher: &mut Dispatcher, shard: &Shard, queue: QueueId, range: OffsetRange) {
+    for group in shard.queue(queue).into_iter().flat_map(Queue::groups) {
+        for acked in group.acked_in(range) {
+            dispatcher.skip(GroupKey { queue, group: group.id() }, acked, &StoredMessages(shard));
+        }
+    }
+}
+
 /// Gives the consumers of a queue a turn at its new messages, if these might otherwise expire before that.
 fn spare_arrivals(dispatcher: &mut Dispatcher, queue: &Queue) {
     for group in queue.groups() {
@@ -100,6 +111,9 @@ fn add_group(
 ) -> Option<GroupKey> {
     let start = group_start(shard, key, held_back_until_ms)?;
     dispatcher.add_group(key, start, &StoredMessages(shard));
-    let group = shard.queue(key.queue)?.group(key.group)?;
+    let queue = shard.queue(key.queue)?;
+    let deferred = held_acks(queue, key.group).flat_map(|held| &held.deferred).map(|back| back.range);
+    dispatcher.await_returns(key, &deferred.collect(), &StoredMessages(shard));
+    let group = queue.group(key.group)?;
     (group.dead_letter_count() > 0).then_some(key)
 }

@@ -58,7 +58,7 @@ use self::{
     tracking::{PendingConsumer, keys_of},
 };
 use super::{
-    apply_events::{Effects, add_all_groups, apply_event},
+    apply_events::{Effects, add_all_groups, apply_event, skip_acked},
     deletions::Deletions,
     departures::Departures,
     group_updates::GroupMembers,
@@ -326,7 +326,7 @@ impl Deliverer {
                 self.on_event(shard, &event);
             }
             for (queue, range) in shard.take_reserved() {
-                self.skip_acked(shard, queue, range);
+                skip_acked(&mut self.dispatcher, shard, queue, range);
             }
         });
     }
@@ -447,6 +447,7 @@ impl Deliverer {
             Request::Scanned { scanned, unmatched, reply } => {
                 self.on_scanned(&scanned, &unmatched, reply).await;
             }
+            Request::RunOfLeases { key, leases, reply } => _ = reply.send(self.run_of_leases(key, &leases)),
             Request::Inspect { key, reply } => _ = reply.send(self.inspect(key)),
             Request::ConsumerCounts { reply } => _ = reply.send(self.dispatcher.consumer_counts().collect()),
             Request::Counts { key, reply } => {

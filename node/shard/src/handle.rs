@@ -325,6 +325,11 @@ pub(super) enum Request {
         key: GroupKey,
         reply: oneshot::Sender<GroupCounts>,
     },
+    RunOfLeases {
+        key: GroupKey,
+        leases: Vec<(ConsumerId, Offset)>,
+        reply: oneshot::Sender<Option<GroupRun>>,
+    },
     Inspect {
         key: GroupKey,
         reply: oneshot::Sender<Inspection>,
@@ -525,6 +530,21 @@ impl DeliveryHandle {
             }
             answer.await.unwrap_or(Err(SettleError::OutcomeUnknown))
         }
+    }
+
+    /// Returns a group's run if each of these consumers holds its message in that group.
+    ///
+    /// # Errors
+    /// When this node no longer leads.
+    #[doc(hidden)]
+    pub async fn run_of_leases(
+        &self,
+        key: GroupKey,
+        leases: Vec<(ConsumerId, Offset)>,
+    ) -> Result<Option<GroupRun>, SettleError> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::RunOfLeases { key, leases, reply }).await;
+        answer.await.map_err(|_| SettleError::Ended)
     }
 
     /// Returns a group's counts that only the leader knows.

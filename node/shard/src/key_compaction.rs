@@ -166,7 +166,8 @@ impl Cleaner {
 /// Returns `None` for a queue that is not compacted.
 fn view_of(queue: &Queue, wall_ms: u64) -> Option<QueueView> {
     let compaction = queue.settings().compaction.as_ref().filter(|_| !queue.is_retired())?;
-    let (cleaned_below, next) = (queue.cleaned_below(), queue.next_offset());
+    // An undecided message must not replace a committed one.
+    let (cleaned_below, next) = (queue.cleaned_below(), queue.stable_offset());
     let uncleaned_from = cleaned_below.max(queue.first_offset());
     let segment = ActiveSegment::for_compaction(queue.settings());
     let (old_below, next_old_in_ms) = match uncleaned_from < next {
@@ -203,6 +204,9 @@ fn first_young(
         if active_from <= first {
             (first, lag_ms) = (active_from, min_lag_ms.max(segment.age_ms));
         }
+    }
+    if first >= queue.stable_offset() {
+        return (queue.stable_offset(), None);
     }
     let old_at_ms = queue.locate(first, 1).map(|young| young.published_at_ms.saturating_add(lag_ms));
     (first, old_at_ms.map(|at_ms| at_ms.saturating_sub(wall_ms)))

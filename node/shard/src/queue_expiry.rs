@@ -54,7 +54,8 @@ impl IdleQueues {
                 continue;
             };
             let (id, used_index, is_retired) = (queue.id(), queue.used_index(), queue.is_retired());
-            let known = self.0.get(&id).filter(|idle| idle.used_index == used_index && !is_in_use(id));
+            let is_used = is_in_use(id) || queue.staged_changes().next().is_some();
+            let known = self.0.get(&id).filter(|idle| idle.used_index == used_index && !is_used);
             let since_ms = known.map_or(now_ms, |idle| idle.since_ms);
             if is_retired || now_ms.saturating_sub(since_ms) >= expires_ms {
                 unused.push(UnusedQueue { name: queue.name().to_owned(), queue: id, used_index, is_retired });

@@ -1,11 +1,11 @@
 //! The dispatcher's view of the core: the stored messages, and the groups' positions.
 
 use skein_node_core::{
-    broker::{self, Queue, Settings, Shard},
+    broker::{self, HeldAcks, Queue, Settings, Shard},
     dispatch::{GroupKey, GroupStart, Ready, Rules, Stored, Waiting},
     offsets::{OffsetRange, OffsetRuns, OffsetSet},
 };
-use skein_proto::ids::{Offset, QueueId};
+use skein_proto::ids::{GroupId, Offset, QueueId};
 
 /// The messages of a shard. A block's messages are taken to be of one size: the bytes that a consumer holds are then
 /// right for whole blocks, and never off by more than a block.
@@ -56,6 +56,11 @@ pub(super) const fn rules(settings: &Settings) -> Rules {
     }
 }
 
+/// Returns the acks that open transactions hold for a group.
+pub(super) fn held_acks(queue: &Queue, group: GroupId) -> impl Iterator<Item = &HeldAcks> {
+    queue.staged_changes().filter_map(move |(_, changes)| changes.acks.get(&group))
+}
+
 /// Returns where a group stands by the replicated state.
 pub(super) fn group_start(shard: &Shard, key: GroupKey, held_back_until_ms: u64) -> Option<GroupStart> {
     let queue = shard.queue(key.queue)?;
@@ -64,7 +69,9 @@ pub(super) fn group_start(shard: &Shard, key: GroupKey, held_back_until_ms: u64)
     for (range, returned) in group.deliverable().iter() {
         ready.insert(range, Ready { attempts: returned.attempts, not_before_ms: returned.not_before_ms });
     }
-    let (fresh_from, next_offset) = (group.untouched_from(), queue.next_offset());
+    let next_offset = queue.stable_offset();
+    let fresh_from = group.untouched_from().min(next_offset);
+    ready.remove(OffsetRange::between(next_offset, queue.next_offset()));
     // Where leaders replicate how many streams there are, it is known whether any will come back.
     let awaits_consumers = match queue.consumer_summary(key.group) {
         Some(summary) => summary.streams > 0,

@@ -1,5 +1,6 @@
 //! The broker core and the dispatcher together, against a plain model of a queue: while messages expire, groups are
-//! moved and settings change, and while leaders follow each other, each with a part of what the last one had sent.
+//! moved, settings change and transactions end, and while leaders follow each other, each with a part of what the last
+//! one had sent.
 
 mod compacted;
 mod model;
@@ -37,6 +38,19 @@ enum Step {
     Purge,
     MoveDeadLetters(usize),
     Deliver,
+    /// One of two open transactions publishes.
+    Stage(usize, Vec<BatchRun>),
+    /// It acks up to this many of the messages that a consumer has, whether or not their leases have ended.
+    Hold {
+        transaction: usize,
+        slot: usize,
+        count_max: usize,
+    },
+    /// It ends, and another takes its place.
+    Resolve {
+        transaction: usize,
+        is_commit: bool,
+    },
 }
 
 /// How a consumer settles a message.
@@ -105,6 +119,25 @@ fn step(retention: Retention) -> impl Strategy<Value = Step> {
     ]
 }
 
+fn transaction_step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        (0..2_usize, runs()).prop_map(|(transaction, runs)| Step::Stage(transaction, runs)),
+        (0..2_usize, 0..4_usize, 1..5_usize).prop_map(|(transaction, slot, count_max)| Step::Hold {
+            transaction,
+            slot,
+            count_max
+        }),
+        (0..2_usize, any::<bool>())
+            .prop_map(|(transaction, is_commit)| Step::Resolve { transaction, is_commit }),
+    ]
+}
+
+fn run_with_transactions() -> impl Strategy<Value = (Settings, Vec<Step>)> {
+    prop_oneof![Just(Retention::UntilAcked), Just(Retention::Limits)].prop_flat_map(|retention| {
+        (settings(retention), vec(prop_oneof![4 => step(retention), 1 => transaction_step()], 1..150))
+    })
+}
+
 fn run() -> impl Strategy<Value = (Settings, Vec<Step>)> {
     prop_oneof![Just(Retention::UntilAcked), Just(Retention::Limits)]
         .prop_flat_map(|retention| (settings(retention), vec(step(retention), 1..120)))
@@ -117,6 +150,30 @@ proptest! {
         for step in steps {
             world.step(step);
         }
+        world.drain();
+    }
+
+    #[test]
+    fn queues_do_what_their_model_does_with_transactions((settings, steps) in run_with_transactions()) {
+        let mut world = World::new(settings);
+        steps.into_iter().for_each(|step| world.step(step));
+        world.drain();
+    }
+}
+
+#[test]
+fn a_new_leader_withholds_a_message_whose_return_waits_for_a_transaction() {
+    for (is_commit, order_by_key) in [(false, false), (false, true), (true, false), (true, true)] {
+        let properties = Properties { key_slot: 1, ..Properties::default() };
+        let run = BatchRun { count: 3, length: 30, properties, delay_ms: 0 };
+        let mut world = World::new(Settings { order_by_key, lease_ms: LEASE_MS, ..Settings::default() });
+        let steps = [
+            [Step::Publish(vec![run]), Step::Join(0), Step::Deliver],
+            [Step::Hold { transaction: 0, slot: 0, count_max: 1 }, Step::Go(0), Step::NewLeader(9)],
+            [Step::Wait(1_000), Step::Join(2), Step::Deliver],
+            [Step::Resolve { transaction: 0, is_commit }, Step::Replicate(9), Step::Deliver],
+        ];
+        steps.into_iter().flatten().for_each(|step| world.step(step));
         world.drain();
     }
 }

@@ -241,7 +241,7 @@ pub(super) const fn fingerprint(consumer: ConsumerId) -> u64 {
 /// those that are open.
 fn window_end(queue: &Queue, group: GroupId, window: u64) -> Offset {
     let Some(group) = queue.group(group).filter(|_| window > 0) else { return Offset::ZERO };
-    let (first, end) = (group.acked_floor(), queue.next_offset());
+    let (first, end) = (group.acked_floor(), queue.stable_offset());
     if !is_delivered_in_order(queue, first) {
         return end;
     }

@@ -32,7 +32,7 @@ use super::{
 /// The most blocks that are located at a time, with the shard's state locked.
 const BLOCKS_PER_TURN: usize = 512;
 
-/// Reads a queue whose shard this node leads, up to its current end or, if the caller follows, beyond it.
+/// Reads a queue whose shard this node leads, up to its stable offset or, if the caller follows, beyond it.
 pub(super) async fn open(
     node: &Arc<Subscriptions>,
     context: &RequestContext,
@@ -66,14 +66,14 @@ pub(super) async fn open(
         let start = match start {
             Position::First | Position::Time(_) => Offset::ZERO,
             Position::Last => stored.newest(),
-            Position::Next => stored.next_offset(),
+            Position::Next => stored.stable_offset(),
             Position::Offset(offset) => offset,
         };
-        Some((start.max(stored.published_from(from_time_ms)), stored.next_offset()))
+        Some((start.max(stored.published_from(from_time_ms)), stored.stable_offset(), stored.next_offset()))
     });
-    let (from, end) = bounds.ok_or_else(|| errors::queue_not_found(&queue.name))?;
-    if from > end {
-        return Err(errors::from_outcome(&Outcome::PositionAfterEnd { next_offset: end }, &queue.name));
+    let (from, end, next_offset) = bounds.ok_or_else(|| errors::queue_not_found(&queue.name))?;
+    if from > next_offset {
+        return Err(errors::from_outcome(&Outcome::PositionAfterEnd { next_offset }, &queue.name));
     }
     let (responder, responses) = Responder::new();
     let reading = BrowseSession {
@@ -149,13 +149,14 @@ impl BrowseSession {
             if !follow || self.left == 0 {
                 return Ok(());
             }
-            from = end;
+            // A call may begin behind an open transaction.
+            from = from.max(end);
             while end <= from {
                 // Fails when the node stops.
                 applied.changed().await.map_err(|_| errors::shutting_down())?;
                 let bounds = self.replica.with_messages(|shard| {
                     let stored = shard.queue(self.queue.id)?;
-                    Some((stored.published_from(self.from_time_ms), stored.next_offset()))
+                    Some((stored.published_from(self.from_time_ms), stored.stable_offset()))
                 });
                 let (published_from, next) =
                     bounds.ok_or_else(|| errors::queue_not_found(&self.queue.name))?;

@@ -21,9 +21,9 @@ use skein_node_service_admin::GroupAdmin;
 use skein_node_service_base::{
     Charged, DeliveryBudget, Error, NodeHandles, Origin, RequestContext, Requests, Responses, StreamLimit,
     connection_stats::{StreamUse, Use},
-    forwarding::{BROWSE, CONSUME},
+    forwarding::{BROWSE, CONSUME, StableOffsetRequest, StableOffsetResponse},
     partition::Expansion,
-    resolver::{self, Resolver},
+    resolver::{self, QueueRef, Resolver},
     router::{Route, Router},
     shards::LocalShards,
 };
@@ -127,6 +127,23 @@ impl ConsumeService {
             }
         };
         Ok(permit.hold_for(responses))
+    }
+
+    /// Returns the offset at which browsing a queue ends now.
+    #[boxed]
+    pub(super) async fn stable_offset(
+        &self,
+        context: &RequestContext,
+        request: StableOffsetRequest,
+    ) -> Result<StableOffsetResponse, Error> {
+        let Parts { router, local, .. } = &*self.0;
+        let read = |queue: QueueRef, _| async move {
+            let group = local.shards.group(queue.shard)?;
+            let offset =
+                group.replica().with_messages(|shard| Some(shard.queue(queue.id)?.stable_offset().get()));
+            Ok(StableOffsetResponse { offset: offset.unwrap_or_default() })
+        };
+        router.on_queue(context, request, read).await
     }
 
     /// Takes messages under lease tokens, waiting for some if the request says so.

@@ -132,7 +132,7 @@ impl Round {
     async fn run(mut self) -> Result<RedriveRoundResponse, Error> {
         let slot = Arc::clone(&self.rounds.slots).acquire_owned().await;
         self.rounds.shards.open(&self.source).await?;
-        let end = self.read(Queue::next_offset)?.min(Offset::new(self.request.end_offset));
+        let end = self.read(Queue::stable_offset)?.min(Offset::new(self.request.end_offset));
         let range = OffsetRange::between(Offset::new(self.request.from_offset), end);
         self.done.next_offset = end.get();
         let mut letters = Vec::new();

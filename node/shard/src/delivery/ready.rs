@@ -145,8 +145,8 @@ impl Deliverer {
                 }
                 // The group would begin at the first message.
                 None => {
-                    let counts = ReadyCounts { ready_messages: queue.listed_count(), consumers: 0 };
-                    DefaultGroupCounts { key: None, counts, end: queue.next_offset() }
+                    let counts = ReadyCounts { ready_messages: queue.stable_listed_count(), consumers: 0 };
+                    DefaultGroupCounts { key: None, counts, end: queue.stable_offset() }
                 }
             })
         })
@@ -230,7 +230,9 @@ pub(super) fn ready_count(dispatcher: &Dispatcher, shard: &Shard, key: GroupKey)
     });
     let open = queue.and_then(|queue| {
         let group = queue.group(key.group)?;
-        Some(group.backlog_count(queue.next_offset()) - group.dead_letter_count())
+        let unstable = group.open_in(OffsetRange::between(queue.stable_offset(), queue.next_offset()));
+        let unstable_count: u64 = unstable.map(|range| range.count).sum();
+        Some(group.backlog_count(queue.next_offset()) - group.dead_letter_count() - unstable_count)
     });
     open.map_or(counts.ready, |open| counts.ready.min(open.saturating_sub(counts.leased + counts.delayed)))
 }

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use futures::FutureExt as _;
 use skein_node_core::{
     broker::{Command, Outcome, QueueChange, Return, Shard},
-    dispatch::{Expired, GroupKey, Now, Refusal, Returned},
+    dispatch::{ConsumerId, Expired, GroupKey, GroupRun, Now, Refusal, Returned},
     offsets::OffsetRange,
 };
 use skein_node_env::{clock::millis, telemetry::TRACES};
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
+use skein_proto::ids::Offset;
 
 use super::{
     super::{
@@ -96,6 +97,15 @@ impl Deliverer {
             return;
         }
         self.replicate(key, ended, unsettled, Some(reply)).await;
+    }
+
+    pub(super) fn run_of_leases(&self, key: GroupKey, leases: &[(ConsumerId, Offset)]) -> Option<GroupRun> {
+        let mut held = BTreeMap::new();
+        let are_held = leases.iter().all(|&(id, offset)| {
+            self.dispatcher.group_of(id) == Some(key)
+                && held.entry(id).or_insert_with(|| self.dispatcher.leases_of(id)).contains(offset)
+        });
+        are_held.then(|| GroupRun { key, seek_count: self.dispatcher.seek_count(key) })
     }
 
     pub(super) async fn return_all(

@@ -1,9 +1,11 @@
 //! A queue as its users know it: what becomes of each message for each group.
 
+mod transactions;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use skein_node_core::{
-    broker::{BatchRun, Command, Position, Properties, Retention, Return, Settings},
+    broker::{BatchRun, Command, Coordination, Position, Properties, Retention, Return, Settings},
     dispatch::ConsumerId,
     offsets::OffsetRange,
 };
@@ -16,6 +18,10 @@ pub(super) struct Model {
     floor: usize,
     /// The parts of batches that are not kept any more, by their numbers.
     freed: BTreeSet<usize>,
+    /// The serials of the transactions that have staged something, and whether they end with a marker.
+    transactions: BTreeMap<u64, bool>,
+    /// The transaction of each undecided message.
+    staged: BTreeMap<usize, u64>,
 }
 
 pub(super) struct Message {
@@ -32,6 +38,12 @@ pub(super) struct Group {
     pub(super) delivery_states: BTreeMap<usize, DeliveryState>,
     pub(super) seek_count: u32,
     next_dead_letter: u64,
+    /// The transaction that acks each message.
+    held: BTreeMap<usize, u64>,
+    /// The returns of held messages, oldest first.
+    deferred: Vec<(usize, Return)>,
+    /// The messages that transactions have acked.
+    committed: BTreeSet<usize>,
 }
 
 /// A message's replicated state.
@@ -74,12 +86,16 @@ impl Message {
 impl Model {
     pub(super) fn new(settings: Settings) -> Self {
         let groups = [(); 2].map(|()| Group { next_dead_letter: 1, ..Group::default() });
-        Self { settings, messages: Vec::new(), groups, floor: 0, freed: BTreeSet::new() }
+        let (messages, freed, transactions, staged) = Default::default();
+        Self { settings, messages, groups, floor: 0, freed, transactions, staged }
     }
 
     pub(super) fn apply(&mut self, now_ms: u64, command: &Command) {
         match command {
-            Command::Publish { runs, .. } => self.publish(now_ms, runs),
+            Command::Publish { runs, .. } => self.publish(now_ms, runs, None),
+            Command::Coordinate { change: Coordination::Transaction(step), .. } => {
+                self.transact(now_ms, step);
+            }
             Command::OpenQueue { settings, .. } => {
                 self.settings.clone_from(settings);
                 if settings.dead_letter_queue.is_none() {
@@ -92,8 +108,12 @@ impl Model {
                 self.drop_oldest();
             }
             Command::PurgeQueue { .. } => {
-                self.floor = self.messages.len();
-                self.groups.iter_mut().for_each(|group| group.states.fill(MessageState::Gone));
+                self.floor = self.stable_offset();
+                for offset in 0..self.messages.len() {
+                    if !self.staged.contains_key(&offset) {
+                        self.discard(offset);
+                    }
+                }
             }
             Command::SeekGroup { group, to: Position::Offset(to), .. } => {
                 self.seek(group.get() as usize - 1, to.get() as usize);
@@ -122,6 +142,7 @@ impl Model {
             return false;
         };
         not_before_ms.max(self.messages[offset].properties.deliver_at_ms) <= now_ms
+            && offset < self.stable_offset()
             && !self.groups[group].delivery_states.contains_key(&offset)
     }
 
@@ -147,15 +168,17 @@ impl Model {
     pub(super) fn deliverable(&self, group: usize, now_ms: u64) -> Vec<usize> {
         let offsets = 0..self.messages.len();
         let due = offsets.filter(|offset| self.is_due(group, *offset, now_ms));
-        due.filter(|offset| !self.is_held_up(group, *offset, now_ms)).collect()
+        due.filter(|offset| !self.is_held_up(group, *offset, now_ms) && !self.may_await_lease(group, *offset))
+            .collect()
     }
 
-    fn publish(&mut self, now_ms: u64, runs: &[BatchRun]) {
+    fn publish(&mut self, now_ms: u64, runs: &[BatchRun], serial: Option<u64>) {
         for BatchRun { count, properties, delay_ms, .. } in runs {
             let deliver_at_ms = if *delay_ms > 0 { now_ms + delay_ms } else { 0 };
             let properties = Properties { deliver_at_ms, ..*properties };
             let part = self.messages.len();
             for _ in 0..*count {
+                self.staged.extend(serial.map(|serial| (self.messages.len(), serial)));
                 self.messages.push(Message { published_at_ms: now_ms, properties, part });
             }
         }
@@ -170,9 +193,14 @@ impl Model {
         let group = &mut self.groups[number];
         for offset in acks.iter().copied().flat_map(offsets) {
             group.states[offset] = MessageState::Gone;
+            group.delivery_states.remove(&offset);
         }
         for back in returns {
             for offset in offsets(back.range) {
+                if group.defer(offset, back.attempt, back.not_before_ms, back.rejected) {
+                    continue;
+                }
+                group.delivery_states.remove(&offset);
                 let MessageState::Open { attempts, not_before_ms } = group.states[offset] else { continue };
                 // An older return changes nothing.
                 let (attempts, not_before_ms) = match attempts > back.attempt {
@@ -186,11 +214,10 @@ impl Model {
             }
         }
         for offset in expired.iter().copied().flat_map(offsets) {
-            group.give_up(offset, has_dead_letter_queue);
-        }
-        let returned = returns.iter().map(|back| back.range);
-        for offset in acks.iter().copied().chain(returned).chain(expired.iter().copied()).flat_map(offsets) {
-            group.delivery_states.remove(&offset);
+            if !group.defer(offset, 0, 0, false) {
+                group.give_up(offset, has_dead_letter_queue);
+                group.delivery_states.remove(&offset);
+            }
         }
     }
 
@@ -201,9 +228,10 @@ impl Model {
             return;
         }
         group.seek_count += 1;
-        group.delivery_states.clear();
+        (group.delivery_states, group.held, group.deferred, group.committed) = Default::default();
         for (offset, message) in self.messages.iter().enumerate() {
-            let is_there = offset >= to.max(self.floor) && !self.freed.contains(&message.part);
+            let is_there = self.staged.contains_key(&offset)
+                || (offset >= to.max(self.floor) && !self.freed.contains(&message.part));
             let open = MessageState::Open { attempts: 0, not_before_ms: 0 };
             group.states[offset] = if is_there { open } else { MessageState::Gone };
         }
@@ -213,16 +241,19 @@ impl Model {
     fn drop_oldest(&mut self) {
         let Some(max) = self.settings.max_messages else { return };
         let keeps_acked = self.settings.retention == Retention::Limits;
+        let is_kept = |offset: &usize| !self.freed.contains(&self.messages[*offset].part);
         let counts = |offset: &usize| {
-            keeps_acked
+            (keeps_acked && is_kept(offset))
                 || self.groups.iter().any(|group| matches!(group.states[*offset], MessageState::Open { .. }))
         };
         let counting: Vec<_> = (self.floor..self.messages.len()).filter(counts).collect();
-        let Some(&last) = counting.len().checked_sub(max as usize + 1).and_then(|last| counting.get(last))
-        else {
+        // Messages from the stable offset on push no others out.
+        let max = max as usize + (self.stable_offset()..self.messages.len()).filter(is_kept).count();
+        let Some(&last) = counting.len().checked_sub(max + 1).and_then(|last| counting.get(last)) else {
             return;
         };
-        self.floor = last + 1;
+        let held = self.groups.iter().flat_map(|group| group.held.keys().copied());
+        self.floor = self.floor.max(held.fold(last + 1, usize::min));
         let has_dead_letter_queue = self.settings.dead_letter_queue.is_some();
         for group in &mut self.groups {
             for offset in 0..self.floor {
@@ -261,6 +292,10 @@ impl Group {
             self.states[offset] = MessageState::GivenUp { sequence: self.next_dead_letter };
             self.next_dead_letter += 1;
         }
+    }
+
+    pub(super) fn is_open(&self, offset: usize) -> bool {
+        matches!(self.states[offset], MessageState::Open { .. })
     }
 
     /// Whether every message has found its end.

@@ -1,6 +1,7 @@
 //! One queue with two groups: the real core and dispatcher, the consumers, and the model that both must agree with.
 
 mod checks;
+mod transactions;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +14,7 @@ use skein_proto::ids::{GroupId, Offset, QueueId, Sequence};
 
 use super::{
     super::{
-        apply_events::{add_all_groups, apply_event},
+        apply_events::{add_all_groups, apply_event, skip_acked},
         pending_settlements::{PendingSettlements, later},
         stored::StoredMessages,
     },
@@ -46,6 +47,8 @@ pub(super) struct World {
     renewed_until_ms: BTreeMap<ConsumerId, u64>,
     last_consumer: u64,
     revision: u64,
+    /// The serials of the open transactions.
+    serials: [u64; 2],
 }
 
 /// A consumer as it sees itself.
@@ -73,6 +76,12 @@ const fn key(group: usize) -> GroupKey {
     GroupKey { queue: QUEUE, group: GroupId::new(group as u32 + 1) }
 }
 
+fn publish(runs: Vec<BatchRun>) -> Command {
+    let count = runs.iter().map(|run| run.count).sum();
+    let block = BlockSpan { position: 0, length: runs.iter().map(|run| run.length).sum() };
+    Command::Publish { queue: QUEUE, producer: None, count, block, runs, partitions: 0 }
+}
+
 impl World {
     pub(super) fn new(settings: Settings) -> Self {
         let mut world = Self {
@@ -88,6 +97,7 @@ impl World {
             renewed_until_ms: BTreeMap::new(),
             last_consumer: 0,
             revision: 1,
+            serials: [0, 1],
         };
         let create = |name: &str| Command::CreateGroup {
             queue: QUEUE,
@@ -104,7 +114,7 @@ impl World {
 
     pub(super) fn step(&mut self, step: Step) {
         match step {
-            Step::Publish(runs) => self.publish(runs),
+            Step::Publish(runs) => self.send(publish(runs)),
             Step::Join(slot) => self.join(slot),
             Step::Go(slot) => self.go(slot),
             Step::Settle(slot, range, end) => self.settle(slot, range, end),
@@ -123,11 +133,15 @@ impl World {
             Step::Purge => self.send(Command::PurgeQueue { queue: QUEUE }),
             Step::MoveDeadLetters(group) => self.move_dead_letters(group),
             Step::Deliver => self.deliver(),
+            Step::Stage(transaction, runs) => self.stage(transaction, publish(runs)),
+            Step::Hold { transaction, slot, count_max } => self.hold(transaction, slot, count_max),
+            Step::Resolve { transaction, is_commit } => self.resolve(transaction, is_commit),
         }
     }
 
     /// Checks that everything finds its end once consumers ack what they get.
     pub(super) fn drain(&mut self) {
+        (0..2).for_each(|transaction| self.resolve(transaction, true));
         self.wait(2_000);
         // Of each key, there may be only one message at a time, and some may have to wait after they came back.
         for _ in 0..self.model.messages.len() + 20 {
@@ -157,12 +171,6 @@ impl World {
     fn wait(&mut self, ms: u64) {
         self.now.wall_ms += ms;
         self.now.steady_ms += ms;
-    }
-
-    fn publish(&mut self, runs: Vec<BatchRun>) {
-        let count = runs.iter().map(|run| run.count).sum();
-        let block = BlockSpan { position: 0, length: runs.iter().map(|run| run.length).sum() };
-        self.send(Command::Publish { queue: QUEUE, producer: None, count, block, runs, partitions: 0 });
     }
 
     fn move_dead_letters(&mut self, group: usize) {
@@ -218,13 +226,17 @@ impl World {
                 client.id = client.id.filter(|id| !ended.contains(id));
             }
         }
+        for (queue, range) in self.core.take_reserved() {
+            skip_acked(&mut self.dispatcher, &self.core, queue, range);
+        }
     }
 
     /// Lets another replica take over, which has only what the log says.
     fn new_leader(&mut self, count_max: usize) {
         let count = count_max.min(self.in_flight.len());
         let commands: Vec<_> = self.in_flight.drain(..count).map(|(command, _)| command).collect();
-        self.in_flight.clear();
+        // A home repeats its decisions until they are carried out.
+        self.in_flight.retain(|(command, _)| transactions::is_resolve(command));
         self.core.observe(false);
         self.write(&commands);
         commands.iter().for_each(|command| self.model.apply(self.now.wall_ms, command));
@@ -233,10 +245,11 @@ impl World {
         self.dispatcher = Dispatcher::with_short_key_queues();
         let until_ms = self.now.steady_ms + HOLD_BACK_MS;
         add_all_groups(&mut self.dispatcher, &self.core, until_ms);
+        let stable = self.model.stable_offset();
         for (hold, group) in self.holds.iter_mut().zip(&mut self.model.groups) {
-            group.delivery_states.clear();
+            group.change_leader();
             *hold = GracePeriod {
-                until_ms: if group.is_done() { 0 } else { until_ms },
+                until_ms: if (0..stable).any(|offset| group.is_open(offset)) { until_ms } else { 0 },
                 ..GracePeriod::default()
             };
         }

@@ -19,6 +19,7 @@ impl World {
         let queue = self.core.queue(QUEUE).unwrap();
         let all = OffsetRange::between(Offset::ZERO, queue.next_offset());
         assert_eq!(offsets(all), 0..self.model.messages.len());
+        assert_eq!(queue.stable_offset().get() as usize, self.model.stable_offset());
         for (number, expected) in self.model.groups.iter().enumerate() {
             let group = queue.group(key(number).group).unwrap();
             assert_eq!(group.seek_count(), expected.seek_count);
@@ -123,6 +124,8 @@ impl World {
             };
             let is_back = claim.returned.get(at).is_some_and(|(_, returned)| attempts >= *returned);
             let is_resumed = is_free && !is_back && left > 0;
+            let is_resumed =
+                is_resumed && (resumed.contains(at) || !self.model.may_await_lease(number, offset));
             assert_eq!(resumed.contains(at), is_resumed, "group {number}, message {offset}");
             if is_resumed {
                 left -= 1;
@@ -147,7 +150,7 @@ impl World {
                     && !group.delivery_states.contains_key(offset)
                     && expires_at_ms.is_some_and(|at_ms| at_ms <= now.wall_ms)
             };
-            let expected: Vec<_> = (0..self.model.messages.len()).filter(is_over).collect();
+            let expected: Vec<_> = (0..self.model.stable_offset()).filter(is_over).collect();
             assert_eq!(listed, expected, "group {number}");
             self.model.groups[number]
                 .delivery_states
@@ -187,8 +190,17 @@ impl World {
                 // Order by key decides alone where it matters.
                 let delivered = if self.model.settings.order_by_key { &[] } else { delivered.as_slice() };
                 self.check_left_over(number, delivered, &left);
+                self.check_waiting_count(number);
             }
         }
+    }
+
+    /// Checks that neither holes nor undecided messages count as ready or delayed.
+    fn check_waiting_count(&self, number: usize) {
+        let (group, counts) = (&self.model.groups[number], self.dispatcher.counts(key(number)));
+        let waits = |offset: &usize| group.is_open(*offset) && !group.delivery_states.contains_key(offset);
+        let expected = (0..self.model.stable_offset()).filter(waits).count();
+        assert_eq!(counts.ready + counts.delayed, expected as u64, "group {number}");
     }
 
     /// Checks that after a poll no consumer could take another message, and that what is left was not to go first.
