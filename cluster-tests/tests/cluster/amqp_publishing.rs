@@ -181,7 +181,7 @@ async fn check_transactions(connection: &Connection, client: &Client) -> Result<
     channel.tx_commit().await?;
     ensure!(stored_bodies(client, "ledger").await? == ["debit", "credit"]);
     send(&channel, ("", "x-max-length"), "too many").await?;
-    fails(channel.tx_commit().await, "partial tx completion")
+    fails(channel.tx_commit().await, "transaction rolled back")
 }
 
 async fn check_direct_replies(cluster: &Cluster, connection: &Connection) -> Result<()> {

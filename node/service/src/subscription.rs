@@ -15,6 +15,7 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use skein_node_core::offsets::{OffsetRange, OffsetSet};
 use skein_node_service_base::{Charged, Error, RequestContext, Responses};
 use skein_proto::{
+    ids::Offset,
     limits::{CREDIT_MESSAGES_MAX, RESUME_RANGES_MAX, SETTLE_RANGES_MAX},
     node::{
         self, Cancel, ConsumeResponse, Credit, GroupRun, Leave, StreamExtend, StreamNack, StreamSettle,
@@ -103,6 +104,10 @@ pub struct Subscription {
     delivered: OffsetSet,
     /// How many of those the client has not settled.
     unacked_count: u64,
+    /// The offset after the highest one that has come.
+    received_end: Offset,
+    /// Below this offset, another consumer may have had a message too.
+    contested_below: Offset,
     unsent: Vec<(OffsetRange, Settle)>,
     sent_settlements: u64,
     answered_settlements: u64,
@@ -147,6 +152,8 @@ impl Subscription {
             backlog: Backlog::default(),
             delivered: OffsetSet::new(),
             unacked_count: 0,
+            received_end: Offset::ZERO,
+            contested_below: Offset::ZERO,
             unsent: Vec::new(),
             sent_settlements: 0,
             answered_settlements: 0,
@@ -203,6 +210,10 @@ impl Subscription {
         if lease_ms > 0 {
             self.lease_ms = lease_ms;
         }
+        // A resumed stream repeats its lease time, and does not tell which leases it has lost.
+        if lease_ms > 0 || settled.iter().any(|answer| !answer.failures.is_empty()) {
+            self.contested_below = self.received_end;
+        }
         self.answered_settlements += settled.len() as u64;
         self.is_open = true;
         self.is_asking &= !cancelled && polled.is_none();
@@ -212,6 +223,11 @@ impl Subscription {
             let bytes = self.message_bytes * AVERAGE_WEIGHT + delivery.batch.len() as u64;
             self.message_bytes = bytes / (AVERAGE_WEIGHT + u64::from(delivery.count));
             self.received_count += u64::from(delivery.count);
+            let end = offsets_of(&delivery).end();
+            self.received_end = self.received_end.max(end);
+            if History::of(&delivery).is_redelivered {
+                self.contested_below = self.contested_below.max(end);
+            }
             self.backlog.push(delivery, &charge, &self.delivered);
         }
         if has_new_leases && !self.has_no_leases() {
@@ -302,14 +318,24 @@ impl Subscription {
         if self.renew_at? > now + interval / 2 {
             return self.renew_at;
         }
+        self.renew_at = self.extend_leases().then_some(now + interval);
+        self.renew_at
+    }
+
+    /// Renews the leases at once. Returns whether there are any.
+    pub fn extend_leases(&mut self) -> bool {
         let lease_ms = self.lease_ms.max(RENEWED_LEASE_MS_MIN);
         let extend = |range| StreamExtend { offsets: Some(on_wire(range)), lease_ms };
         let extends: Vec<_> = self.delivered.iter().chain(self.backlog.offsets()).map(extend).collect();
         for chunk in extends.chunks(SETTLE_RANGES_MAX) {
             self.send_settlement(StreamSettle { extends: chunk.to_vec(), ..StreamSettle::default() });
         }
-        self.renew_at = (!extends.is_empty()).then_some(now + interval);
-        self.renew_at
+        !extends.is_empty()
+    }
+
+    /// Whether no other consumer had been delivered these messages when the last renewal was answered.
+    pub fn is_sole_holder(&self, offsets: OffsetRange) -> bool {
+        offsets.first >= self.contested_below
     }
 
     /// Asks the leader for one message.

@@ -10,15 +10,20 @@ use skein_amqp::{
     protocol::{access, basic, channel, confirm, tx},
 };
 use skein_node_service::subscription::Settle;
+use skein_proto::node::Reason;
 use tokio::task::consume_budget;
 
 use super::{
     consumers::Consumers,
     context::ChannelContext,
     declarations::{Answer, Declarations, unimplemented_method},
+    exceptions::failed_commit,
     inbox::{Burst, Inbox, Request},
     publishes::Publishes,
 };
+
+/// A commit whose acks are refused is repeated after a check of its leases. The end of a stream can lag one check.
+const LEASE_CHECKS_MAX: u32 = 2;
 
 pub(super) struct Channel {
     context: ChannelContext,
@@ -118,9 +123,7 @@ impl Channel {
                 let call = Box::pin(self.declarations.queue(method));
                 alongside(pin!(call), keep_delivering(&mut self.consumers)).await
             }
-            AMQPClass::Tx(method) => {
-                Box::pin(self.tx(method)).await.map(|answer| Some(AMQPClass::Tx(answer)))
-            }
+            AMQPClass::Tx(method) => Box::pin(self.tx(method)).await.map(|answer| answer.map(AMQPClass::Tx)),
             AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
                 self.publishes.select_confirms()?;
                 let answer = AMQPClass::Confirm(confirm::AMQPMethod::SelectOk(confirm::SelectOk {}));
@@ -186,26 +189,64 @@ impl Channel {
         alongside(pin!(call), keep_confirming(publishes)).await
     }
 
-    async fn tx(&mut self, method: tx::AMQPMethod) -> Result<tx::AMQPMethod, Exception> {
+    async fn tx(&mut self, method: tx::AMQPMethod) -> Result<Option<tx::AMQPMethod>, Exception> {
         match method {
             tx::AMQPMethod::Select(_) => {
                 self.publishes.select_tx()?;
                 self.consumers.select_tx();
-                Ok(tx::AMQPMethod::SelectOk(tx::SelectOk {}))
+                Ok(Some(tx::AMQPMethod::SelectOk(tx::SelectOk {})))
             }
             tx::AMQPMethod::Commit(_) => {
+                if self.publishes.can_commit_atomically() && self.commit_atomically().await? {
+                    return Ok(None);
+                }
                 // In this order, a failure in between repeats a message and loses none.
                 alongside(pin!(self.publishes.commit()), keep_delivering(&mut self.consumers)).await?;
                 self.consumers.commit().await?;
-                Ok(tx::AMQPMethod::CommitOk(tx::CommitOk {}))
+                Ok(Some(tx::AMQPMethod::CommitOk(tx::CommitOk {})))
             }
             tx::AMQPMethod::Rollback(_) => {
                 self.publishes.rollback()?;
                 self.consumers.rollback();
-                Ok(tx::AMQPMethod::RollbackOk(tx::RollbackOk {}))
+                Ok(Some(tx::AMQPMethod::RollbackOk(tx::RollbackOk {})))
             }
             _ => Err(unimplemented_method()),
         }
+    }
+
+    /// Commits the messages and acks together, and answers. Returns false, with no effect, for a single ack, which
+    /// needs no transaction, and for more than a transaction can hold.
+    async fn commit_atomically(&mut self) -> Result<bool, Exception> {
+        // The transaction bypasses the shared producers, and must not overtake the channel's messages in them.
+        self.drain_publishes().await?;
+        let mut check_count = 0;
+        let interruption = loop {
+            let (acks, publisher) =
+                (self.consumers.uncommitted_acks(check_count > 0)?, self.publishes.publisher());
+            if matches!(&acks[..], [(_, messages, _)] if messages.len() == 1) && !publisher.has_uncommitted()
+            {
+                return Ok(false);
+            }
+            let (committed, interruption) =
+                complete(pin!(publisher.commit_with(acks)), keep_delivering(&mut self.consumers)).await;
+            let Err(error) = committed else { break interruption };
+            match error.reason().filter(|_| interruption.is_none()) {
+                Some(Reason::LeaseLost | Reason::GroupMoved) if check_count < LEASE_CHECKS_MAX => {
+                    check_count += 1;
+                    self.consumers.check_leases().await?;
+                }
+                Some(Reason::BatchTooLarge | Reason::FeatureLevelTooLow) if publisher.has_uncommitted() => {
+                    return Ok(false);
+                }
+                _ => return Err(failed_commit(&error)),
+            }
+        };
+        self.publishes.send_returns()?;
+        let settled = self.consumers.on_committed().await;
+        // The answer precedes any exception, which the client would take for a rollback.
+        let answer = AMQPClass::Tx(tx::AMQPMethod::CommitOk(tx::CommitOk {}));
+        self.context.output.append(|out| encode::method(out, self.context.number, &answer));
+        interruption.map_or(settled, Err).map(|()| true)
     }
 
     /// Waits until the channel's publishes and settlements have taken effect, so that its next call sees them.
@@ -231,6 +272,18 @@ async fn alongside<T>(
     };
     drop(call.await);
     Err(exception)
+}
+
+/// Like [`alongside`], but also returns the call's outcome if the rest of the channel has failed.
+async fn complete<T>(
+    mut call: Pin<&mut impl Future<Output = T>>,
+    rest: impl Future<Output = Exception>,
+) -> (T, Option<Exception>) {
+    tokio::select! {
+        biased;
+        outcome = &mut call => (outcome, None),
+        exception = rest => (call.await, Some(exception)),
+    }
 }
 
 async fn keep_confirming(publishes: &mut Publishes) -> Exception {

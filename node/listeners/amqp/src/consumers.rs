@@ -24,6 +24,7 @@ use skein_amqp::{
     protocol::basic::{self, AMQPMethod},
     types::ShortString,
 };
+use skein_node_core::offsets::OffsetSet;
 use skein_node_service::{
     Error, ErrorKind,
     subscription::{Settle, Subscription},
@@ -31,7 +32,7 @@ use skein_node_service::{
 use skein_proto::{
     limits::CREDIT_MESSAGES_MAX,
     names::{DEFAULT_GROUP, DIRECT_REPLY_TO},
-    node::{Reason, Subscribe},
+    node::{GroupRun, Reason, Subscribe},
 };
 use tokio::time::Instant;
 
@@ -40,11 +41,11 @@ use self::{
     consumer::{Consumer, ConsumerSettings, State},
     delivery_writer::DeliveryWriter,
     streams::{Event, Failure, Streams},
-    tags::{Tags, UnknownTag},
+    tags::{LOST, Tags, UnknownTag},
 };
 use super::{
     context::ChannelContext,
-    exceptions::{Subject, refusal},
+    exceptions::{Subject, refusal, rolled_back},
     replies::DirectReplies,
 };
 
@@ -243,6 +244,48 @@ impl Consumers {
         self.drain().await
     }
 
+    /// Returns the transaction's acks for each queue, and whether those of messages that have left it may be skipped.
+    /// That needs [`Self::check_leases`]: a message that no other consumer has had was purged or dropped.
+    pub(super) fn uncommitted_acks(
+        &self,
+        are_leases_checked: bool,
+    ) -> Result<Vec<(GroupRun, OffsetSet, bool)>, Exception> {
+        let mut acks = BTreeMap::new();
+        for acked in self.tags.uncommitted_acks() {
+            if acked.source == LOST {
+                return Err(rolled_back("it acks a message that was requeued when its consumer failed"));
+            }
+            // Without its stream, the queue or group was deleted or moved, and nothing is left to ack.
+            let consumer =
+                self.streams.get(acked.source.consumer).filter(|found| found.state != State::Released);
+            let Some(subscription) = consumer.map(|found| &found.subscriptions[acked.source.partition])
+            else {
+                continue;
+            };
+            let Some(run) = subscription.run else { continue };
+            let (_, messages, may_skip) = acks
+                .entry((run.queue_id, run.group_id, run.seek_count))
+                .or_insert((run, OffsetSet::new(), are_leases_checked));
+            messages.insert(acked.offsets);
+            *may_skip &= subscription.is_sole_holder(acked.offsets);
+        }
+        Ok(acks.into_values().collect())
+    }
+
+    /// Learns from the leaders which leases and streams have ended.
+    pub(super) async fn check_leases(&mut self) -> Result<(), Exception> {
+        for subscription in self.streams.all_mut().flat_map(|consumer| &mut consumer.subscriptions) {
+            subscription.extend_leases();
+        }
+        self.drain().await
+    }
+
+    /// Carries out the nacks and rejects of a transaction that has committed. Its acks only end their leases.
+    pub(super) async fn on_committed(&mut self) -> Result<(), Exception> {
+        self.tags.commit().into_iter().for_each(|(_, run, how)| self.streams.settle(run, how));
+        self.drain_until(|consumer| consumer.subscriptions.iter().all(Subscription::has_returned_all)).await
+    }
+
     pub(super) fn rollback(&mut self) {
         self.tags.rollback();
     }
@@ -417,7 +460,13 @@ impl Consumers {
     fn on_event(&mut self, event: Event) -> Result<Option<Failure>, Exception> {
         match event {
             Event::Response(feed, response) => self.streams.on_response(feed, *response, &mut self.tags),
-            Event::End(source, error) => return Ok(self.streams.on_end(source, error)),
+            Event::End(source, error) => {
+                let failure = self.streams.on_end(source, error);
+                if failure.as_ref().is_some_and(|failure| !voids_deliveries(&failure.error)) {
+                    self.tags.mark_lost(source.consumer);
+                }
+                return Ok(failure);
+            }
             Event::Tick => {
                 let now = Instant::now();
                 self.streams.on_tick(now);
@@ -432,8 +481,7 @@ impl Consumers {
         let Failure { terms, was_active, error, .. } = failure;
         let Some(consumer_tag) = terms.tag.filter(|_| was_active) else { return Ok(()) };
         self.by_tag.remove(&consumer_tag);
-        let is_cancelled = error.kind() == ErrorKind::NotFound
-            || matches!(error.reason(), Some(Reason::GroupMoved | Reason::ConsumerExclusive));
+        let is_cancelled = voids_deliveries(&error) || error.reason() == Some(Reason::ConsumerExclusive);
         if !is_cancelled {
             return Err(refusal(&error, &self.context, Subject::Queue(&terms.subscribe.queue)));
         }
@@ -504,6 +552,11 @@ impl Consumers {
         self.watch(next);
         Ok(())
     }
+}
+
+/// Whether a stream has ended because its queue or group was deleted, or its group was moved.
+fn voids_deliveries(error: &Error) -> bool {
+    error.kind() == ErrorKind::NotFound || error.reason() == Some(Reason::GroupMoved)
 }
 
 fn subscribe_to(queue: &str) -> Subscribe {

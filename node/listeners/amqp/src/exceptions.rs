@@ -1,7 +1,7 @@
 //! Maps the service's errors to reply codes, with the texts that RabbitMQ's clients know.
 
 use skein_amqp::{Code, Exception};
-use skein_node_service::{Error, ErrorKind};
+use skein_node_service::{Effect, Error, ErrorKind};
 use skein_proto::node::Reason;
 
 use super::context::ChannelContext;
@@ -40,6 +40,19 @@ pub(super) fn refusal(error: &Error, context: &ChannelContext, subject: Subject<
         _ => return Exception::new(code, error),
     };
     Exception::new(code, explanation)
+}
+
+/// Maps the error of an atomic commit. An unknown outcome closes the connection, so that 406 always means no effect.
+pub(super) fn failed_commit(error: &Error) -> Exception {
+    match code_of(error) {
+        _ if error.effect() == Effect::Unknown => Exception::new(Code::ConnectionForced, error),
+        Code::PreconditionFailed | Code::NotFound => rolled_back(error.message()),
+        code => Exception::new(code, error),
+    }
+}
+
+pub(super) fn rolled_back(why: &str) -> Exception {
+    Exception::new(Code::PreconditionFailed, format_args!("transaction rolled back: {why}"))
 }
 
 /// Returns the exception that sends a client to another node.

@@ -119,12 +119,22 @@ impl Publishes {
         Ok(())
     }
 
-    /// Publishes the transaction's messages, and waits until they are stored.
-    pub(super) async fn commit(&mut self) -> Result<(), Exception> {
+    pub(super) fn can_commit_atomically(&mut self) -> bool {
+        matches!(self.mode, Mode::Transactions { .. }) && self.publisher().can_commit_atomically()
+    }
+
+    /// Returns the transaction's unroutable messages to the client.
+    pub(super) fn send_returns(&mut self) -> Result<(), Exception> {
         let returns = self.end_transaction()?;
         if !returns.is_empty() {
             self.context.output.append(|out| out.extend_from_slice(&returns));
         }
+        Ok(())
+    }
+
+    /// Publishes the transaction's messages to each queue independently, and waits until they are stored.
+    pub(super) async fn commit(&mut self) -> Result<(), Exception> {
+        self.send_returns()?;
         self.publisher().commit();
         self.drain().await?;
         match self.mode {
@@ -149,7 +159,7 @@ impl Publishes {
         }
     }
 
-    fn publisher(&mut self) -> &mut Publisher {
+    pub(super) fn publisher(&mut self) -> &mut Publisher {
         publisher(&mut self.publisher, &self.context)
     }
 
@@ -183,7 +193,11 @@ impl Publishes {
 
     fn end_transaction(&mut self) -> Result<BytesMut, Exception> {
         match &mut self.mode {
-            Mode::Transactions { returns, .. } => Ok(std::mem::take(returns)),
+            Mode::Transactions { returns, has_failed } => {
+                // Refusals so far were of messages from before `tx.select`.
+                *has_failed = false;
+                Ok(std::mem::take(returns))
+            }
             Mode::Plain | Mode::Confirms(_) => Err(precondition_failed("channel is not transactional")),
         }
     }

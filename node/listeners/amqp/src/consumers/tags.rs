@@ -9,6 +9,9 @@ use tokio::time::Instant;
 /// Deliveries whose deadlines are this close share a run, and the later deadline.
 const DEADLINE_SLACK: Duration = Duration::from_millis(500);
 
+/// The source of messages that went back to their queue when their stream failed. No consumer has this number.
+pub(super) const LOST: Source = Source { consumer: 0, partition: 0 };
+
 /// When a consumer timeout ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Deadline {
@@ -135,6 +138,18 @@ impl Tags {
 
     pub(super) fn select_tx(&mut self) {
         self.uncommitted.get_or_insert_default();
+    }
+
+    /// Returns the messages that the transaction acks.
+    pub(super) fn uncommitted_acks(&self) -> impl Iterator<Item = Run> {
+        self.uncommitted.iter().flatten().filter(|(.., how)| *how == Settle::Ack).map(|(_, run, _)| *run)
+    }
+
+    /// Gives a consumer's messages the source [`LOST`].
+    pub(super) fn mark_lost(&mut self, consumer: u64) {
+        let runs =
+            self.unacked.values_mut().chain(self.uncommitted.iter_mut().flatten().map(|(_, run, _)| run));
+        runs.filter(|run| run.source.consumer == consumer).for_each(|run| run.source = LOST);
     }
 
     /// Takes the transaction's settlements.

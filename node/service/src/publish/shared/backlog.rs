@@ -17,7 +17,7 @@ use super::pending_confirms::{PendingConfirms, Run};
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 /// No run is added to a batch that would then be larger. A large message travels alone.
-const BATCH_BYTES_MAX: usize = 2 * BATCH_BYTES;
+pub(super) const BATCH_BYTES_MAX: usize = 2 * BATCH_BYTES;
 
 /// With so many bytes in flight, nothing more is sent: one queue must not take the node's whole budget.
 const SENT_BYTES_MAX: usize = 8 << 20;

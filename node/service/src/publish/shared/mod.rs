@@ -8,6 +8,7 @@ mod producer;
 mod publisher;
 mod routes;
 mod staging;
+mod uncommitted;
 
 use std::{
     collections::BTreeMap,

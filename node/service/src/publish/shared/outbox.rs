@@ -9,15 +9,19 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use skein_node_service_base::{Error, ErrorKind};
+use skein_node_service_base::{Error, ErrorKind, RequestContext};
 use skein_proto::node::Reason;
 
 use super::{
     Target,
     pending_confirms::{PendingConfirms, Refusal},
     staging::{Chunk, Staging},
+    uncommitted::Uncommitted,
 };
-use crate::{meter::Charge, publish::PublishService};
+use crate::{
+    meter::Charge,
+    publish::{PublishService, RunAcks},
+};
 
 /// The most unconfirmed bytes per publisher: enough for 100 MB/s while a slow fsync takes 80 ms.
 const WINDOW_BYTES: usize = 8 << 20;
@@ -42,18 +46,12 @@ pub(super) struct Outbox {
     in_flight: VecDeque<InFlightChunk>,
     in_flight_cost: usize,
     finished_number: u64,
-    transaction: Option<Transaction>,
+    transaction: Option<Uncommitted>,
 }
 
 struct InFlightChunk {
     confirms: Arc<PendingConfirms>,
     last_number: u64,
-    cost: usize,
-}
-
-#[derive(Default)]
-struct Transaction {
-    chunks: Vec<(Chunk, Charge)>,
     cost: usize,
 }
 
@@ -107,7 +105,7 @@ impl Outbox {
     pub(super) fn begin(&mut self) {
         if self.transaction.is_none() {
             self.hand_over();
-            self.transaction = Some(Transaction::default());
+            self.transaction = Some(Uncommitted::default());
         }
     }
 
@@ -115,6 +113,34 @@ impl Outbox {
         for (chunk, _charge) in self.end_transaction() {
             self.launch(chunk);
         }
+    }
+
+    /// Commits the messages together with acks, and then sends the direct replies. Nothing may be in flight.
+    pub(super) async fn commit_with(
+        &mut self,
+        context: &RequestContext,
+        acks: Vec<RunAcks>,
+    ) -> Result<(), Error> {
+        if acks.is_empty() && self.uncommitted_count() <= 1 {
+            self.commit();
+            return self.drain().await;
+        }
+        self.hand_over();
+        let batches = self.transaction.as_ref().map(Uncommitted::batches).unwrap_or_default();
+        if !batches.is_empty() || !acks.is_empty() {
+            Box::pin(self.publishing.commit_routed(context, batches, acks)).await?;
+        }
+        for (mut chunk, _charge) in self.end_transaction() {
+            if chunk.retain_replies() {
+                self.launch(chunk);
+            }
+        }
+        self.drain().await
+    }
+
+    pub(super) fn uncommitted_count(&mut self) -> usize {
+        self.hand_over();
+        self.transaction.as_ref().map_or(0, Uncommitted::copy_count)
     }
 
     pub(super) fn rollback(&mut self) {
@@ -162,6 +188,16 @@ impl Outbox {
             finished.refusals.append(&mut oldest.confirms.take_refusals());
         }
         finished
+    }
+
+    /// Waits until nothing is in flight, or a message is refused.
+    async fn drain(&mut self) -> Result<(), Error> {
+        while self.is_in_flight() {
+            if let Some(refusal) = self.wait().await.refusals.pop() {
+                return Err(Arc::unwrap_or_clone(refusal.error));
+            }
+        }
+        Ok(())
     }
 
     fn end_transaction(&mut self) -> Vec<(Chunk, Charge)> {

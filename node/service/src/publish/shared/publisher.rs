@@ -7,16 +7,19 @@ use std::{
 };
 
 use bytes::BytesMut;
-use skein_node_core::batch::{self, Allowances, MessageLimits};
+use skein_node_core::{
+    batch::{self, Allowances, MessageLimits},
+    offsets::OffsetSet,
+};
 use skein_node_service_base::{Error, RequestContext, errors, guard::Guard};
-use skein_proto::features::FeatureLevel;
+use skein_proto::{features::FeatureLevel, node::GroupRun};
 
 use super::{
     Target,
     outbox::{Outbox, PublishOutcomes},
     routes::{Keys, Routes},
 };
-use crate::publish::PublishService;
+use crate::publish::{PublishService, RunAcks};
 
 /// A client whose input is never drained has its messages counted for its connection after this many.
 const UNCOUNTED_MAX: u64 = 256;
@@ -159,6 +162,31 @@ impl Publisher {
     /// Sends the messages since the last commit or rollback. Queues store them independently: this is not atomic.
     pub fn commit(&mut self) {
         self.outbox.commit();
+    }
+
+    /// Whether the cluster's feature level allows [`Self::commit_with`].
+    #[doc(hidden)]
+    pub fn can_commit_atomically(&self) -> bool {
+        self.publishing.0.handles.groups.catalog().feature_level() >= FeatureLevel::EIGHTH
+    }
+
+    /// Whether any message of the open transaction has a target.
+    #[doc(hidden)]
+    pub fn has_uncommitted(&mut self) -> bool {
+        self.outbox.uncommitted_count() > 0
+    }
+
+    /// Stores the open transaction's messages and acks others, all or nothing. Nothing may be in flight. The acks come
+    /// from the client's own subscriptions, each with whether messages that have left their queue may be skipped.
+    ///
+    /// # Errors
+    /// When the outcome is unknown, or the commit is refused. If that is for its acks or its size, it stays open.
+    #[doc(hidden)]
+    pub async fn commit_with(&mut self, acks: Vec<(GroupRun, OffsetSet, bool)>) -> Result<(), Error> {
+        let acks =
+            acks.into_iter().map(|(run, messages, skips_settled)| RunAcks { run, messages, skips_settled });
+        let acks = acks.collect();
+        self.outbox.commit_with(&self.context, acks).await
     }
 
     /// Discards the messages since the last commit or rollback.

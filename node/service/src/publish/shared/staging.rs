@@ -132,6 +132,19 @@ impl Staging {
 }
 
 impl Chunk {
+    /// Returns each target's runs, in order, with their message counts.
+    pub(super) fn runs(&self) -> impl Iterator<Item = (&Target, Bytes, usize)> {
+        self.spans.iter().flat_map(move |(target, spans)| {
+            spans.iter().map(move |span| (target, self.bytes.slice(span.bytes.clone()), span.count))
+        })
+    }
+
+    /// Removes the runs for queues. Returns whether direct replies are left.
+    pub(super) fn retain_replies(&mut self) -> bool {
+        self.spans.retain(|target, _| matches!(target, Target::Reply(_)));
+        !self.spans.is_empty()
+    }
+
     /// Gives each target its runs, in order, and returns their pending confirms.
     pub(super) fn launch(
         self,
