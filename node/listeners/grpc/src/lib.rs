@@ -11,6 +11,7 @@ mod login;
 mod on_call;
 mod request;
 mod status;
+mod transactions;
 
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_peer::Identity;
@@ -25,8 +26,9 @@ use skein_proto::{
         definitions_server::DefinitionsServer, enrollment_server::EnrollmentServer,
         health_server::HealthServer, history_server::HistoryServer, invitations_server::InvitationsServer,
         jwt_subjects_server::JwtSubjectsServer, kafka_groups_server::KafkaGroupsServer,
-        namespaces_server::NamespacesServer, queues_server::QueuesServer, search_server::SearchServer,
-        topics_server::TopicsServer,
+        namespaces_server::NamespacesServer, open_transactions_server::OpenTransactionsServer,
+        queues_server::QueuesServer, search_server::SearchServer, topics_server::TopicsServer,
+        transactions_server::TransactionsServer,
     },
 };
 use tokio::sync::watch;
@@ -45,6 +47,7 @@ use self::{
     delivery_body::WithDeliveryBodies,
     login::WithLogin,
     on_call::OnCallService,
+    transactions::TransactionsService,
 };
 pub use self::{
     admin::{ClusterService, QueuesService, TopicsService},
@@ -63,6 +66,8 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
     let backups = BackupsServer::new(BackupsService(slot.clone()))
+        .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
+    let transactions = TransactionsServer::new(TransactionsService(slot.clone()))
         .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
     let same_cluster = SameCluster(identity);
     macro_rules! checked {
@@ -85,8 +90,10 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(NamespacesServer::new(NamespacesService(slot.clone()))))
         .add_service(checked!(ConnectionsServer::new(OnCallService(slot.clone()))))
         .add_service(checked!(BacklogsServer::new(OnCallService(slot.clone()))))
+        .add_service(checked!(OpenTransactionsServer::new(OnCallService(slot.clone()))))
         .add_service(checked!(HistoryServer::new(OnCallService(slot.clone()))))
         .add_service(checked!(WithDeliveryBodies(SearchServer::new(OnCallService(slot.clone())))))
+        .add_service(checked!(transactions))
         .add_service(checked!(backups))
         .add_service(EnrollmentServer::new(EnrollmentService(slot.clone())))
 }

@@ -88,7 +88,7 @@ impl Call<'_> {
                 let Charged { response, charge } = searching.await?;
                 (response.encode_to_vec().into(), charge)
             }
-            Action::Call(_) | Action::Publish | Action::PublishToTopic => {
+            Action::Call(_) | Action::Publish | Action::PublishToTopic | Action::Commit => {
                 let rpc = route.rpc().expect("these actions are one call");
                 let method = format!("{}/{}", rpc.parent_service().full_name(), rpc.name());
                 (api.grpc.call(context, headers, &method, request).await?, Charge::default())

@@ -3,7 +3,7 @@
 use axum::http::{HeaderMap, header::CONTENT_TYPE};
 use bytes::Bytes;
 use serde_json::{Map, Value as Json};
-use skein_proto::broker::{Message, SendRequest};
+use skein_proto::broker::{CommitRequest, Message, SendRequest};
 
 use super::{
     body, failure::Failure, from_json::must_be, messages::PLAIN_KEYS, request::RequestInput, routes::Action,
@@ -56,6 +56,14 @@ pub(super) fn request(mut given: RequestInput) -> Result<SendRequest, Failure> {
         message.body = given.body;
     }
     let batches = request.batch.iter_mut().chain(request.also.iter_mut().flat_map(|also| &mut also.batch));
+    continue_trace(batches.flat_map(|batch| &mut batch.messages), &given.headers);
+    Ok(request)
+}
+
+/// Returns a transaction whose messages continue the request's trace.
+pub(super) fn transaction(given: &RequestInput, fields: Map<String, Json>) -> Result<CommitRequest, Failure> {
+    let mut request: CommitRequest = given.with_fields(fields)?.transcode_to()?;
+    let batches = request.batches.iter_mut().flat_map(|named| &mut named.batch);
     continue_trace(batches.flat_map(|batch| &mut batch.messages), &given.headers);
     Ok(request)
 }

@@ -13,7 +13,7 @@ use super::{
     body,
     failure::Failure,
     from_json, publish,
-    routes::{PathFields, Route},
+    routes::{Action, PathFields, Route},
     schema,
 };
 
@@ -44,6 +44,9 @@ impl RequestInput {
             return Err(Failure::invalid(
                 "the request names nothing to change; send the new values as a JSON object",
             ));
+        }
+        if self.route.action == Action::Commit {
+            return Ok(publish::transaction(&self, fields)?.encode_to_vec());
         }
         Ok(self.with_fields(fields)?.encode_to_vec())
     }

@@ -26,6 +26,7 @@ pub(super) enum Action {
     Call(&'static str),
     Publish,
     PublishToTopic,
+    Commit,
     Receive,
     Browse,
     Search,
@@ -42,6 +43,7 @@ pub(super) const ROUTES: &[Route] = &[
     Route { method: "GET", path: "/queues/{queue}/search", action: Action::Search },
     Route { method: "POST", path: "/queues/{queue}/groups/{group}/receive", action: Action::Receive },
     Route { method: "POST", path: "/queues/{queue}/redrive", action: Action::Redrive },
+    Route { method: "POST", path: "/transactions", action: Action::Commit },
     call("POST", "/queues/{queue}/groups/{group}/settle", "Broker/Settle"),
     call("POST", "/queues/{queue}/unpark", "Queues/Unpark"),
     call("GET", "/queues", "Queues/ListQueues"),
@@ -86,6 +88,8 @@ pub(super) const ROUTES: &[Route] = &[
     call("POST", "/connections/{id}/close", "Connections/CloseConnection"),
     call("GET", "/backlogs", "Backlogs/ListBacklogs"),
     call("POST", "/kafka-groups/{name}/seek", "Backlogs/ResetKafkaGroup"),
+    call("GET", "/transactions", "OpenTransactions/ListOpenTransactions"),
+    call("POST", "/transactions/{id}/abort", "OpenTransactions/AbortTransaction"),
     call("GET", "/history", "History/GetHistory"),
     call("GET", "/cluster/events", "History/ListEvents"),
     call("POST", "/nodes", "Cluster/AddNode"),
@@ -149,6 +153,7 @@ impl Route {
         match self.action {
             Action::Call(rpc) => Some(schema::method(rpc)),
             Action::Publish | Action::PublishToTopic => Some(schema::method("Broker/Send")),
+            Action::Commit => Some(schema::method("Transactions/Commit")),
             Action::Receive => Some(schema::method("Broker/Receive")),
             Action::Search => Some(schema::method("Search/SearchMessages")),
             Action::Browse | Action::Redrive => None,
@@ -176,7 +181,11 @@ impl Route {
 
     /// The largest message fits in hex. Other requests may be as large as in gRPC.
     pub(super) const fn body_bytes_max(&self) -> usize {
-        if self.publishes() { 2 * LARGE_BATCH_BYTES_MAX } else { BATCH_BYTES_MAX }
+        if self.publishes() || matches!(self.action, Action::Commit) {
+            2 * LARGE_BATCH_BYTES_MAX
+        } else {
+            BATCH_BYTES_MAX
+        }
     }
 
     fn has_path(&self, path: &str) -> bool {

@@ -100,8 +100,8 @@ async fn queues_of(
         }
         if queue.shard != first.shard {
             let message = format!(
-                "queue {:?} is in shard {}, and {:?} in shard {}: they cannot be published to at once. Queues that \
-                     can are created so (skein queue create --colocated-with={})",
+                "queue {:?} is in shard {}, and {:?} in shard {}: Send needs them in one. Use a transaction \
+                 (Transactions.Commit), or create them together (skein queue create --colocated-with={})",
                 first.name,
                 first.shard,
                 queue.name,

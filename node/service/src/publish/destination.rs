@@ -8,7 +8,7 @@ use skein_node_service_base::{
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
-    node::{PublishOpen, Reason, SendRequest},
+    node::{PublishOpen, Reason, SendRequest, TransactionBatch},
     partitions,
 };
 
@@ -38,6 +38,10 @@ impl DestinationQuery {
 
     pub(super) const fn of_send(request: &SendRequest) -> Self {
         Self { to_topic: request.to_topic, queue_id: request.queue_id, is_partial: false }
+    }
+
+    pub(super) const fn of_transaction(batch: &TransactionBatch) -> Self {
+        Self { to_topic: batch.to_topic, queue_id: 0, is_partial: false }
     }
 
     /// Looks up the destination, which must exist.

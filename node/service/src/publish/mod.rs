@@ -10,6 +10,7 @@ mod session;
 mod shared;
 mod topic;
 mod traffic;
+mod transaction;
 
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ use skein_node_service_base::{
     quota::Quotas,
     resolver::{QueueRef, Resolver},
     router::{Route, Router},
+    transactions::Transactions,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -35,6 +37,7 @@ use skein_proto::{
     },
 };
 
+pub(crate) use self::transaction::{RoutedMessages, RunAcks, check_commit};
 use self::{
     destination::{DestinationQuery, ResolvedDestination, internal_topic},
     partitioned::PartitionSender,
@@ -43,6 +46,7 @@ use self::{
     session::Session,
     shared::SharedProducers,
     topic::TopicPublisher,
+    transaction::ProducerPool,
 };
 pub use self::{
     replies::ReplyMailbox,
@@ -66,6 +70,8 @@ struct Parts {
     retained: Admission,
     shared: SharedProducers,
     replies: Arc<Replies>,
+    transactions: Transactions,
+    producers: ProducerPool,
 }
 
 impl PublishService {
@@ -75,6 +81,7 @@ impl PublishService {
         expansion: &Expansion,
         streams: &StreamLimit,
         quotas: &Arc<Quotas>,
+        transactions: &Transactions,
     ) -> Self {
         let writer = Arc::new(QueueWriter::new(handles, expansion, quotas));
         Self(Arc::new(Parts {
@@ -92,6 +99,8 @@ impl PublishService {
             retained: Admission::new(handles.admission.budget_bytes(), WriteBacklog::default()),
             shared: SharedProducers::new(handles),
             replies: Replies::new(handles, router),
+            transactions: transactions.clone(),
+            producers: ProducerPool::default(),
         }))
     }
 

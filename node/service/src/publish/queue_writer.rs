@@ -177,6 +177,16 @@ impl QueueWriter {
         group: &RaftGroup,
         submissions: Vec<(Arc<QueueRef>, Submission)>,
     ) -> Result<oneshot::Receiver<Result<Vec<CommandOutcome>, ProposeError>>, Error> {
+        let (commands, permit) = self.admit_all(group, submissions).await?;
+        Ok(group.propose_all(commands, permit).await)
+    }
+
+    /// Checks and admits batches. Returns their commands and traces, to be proposed at once with the permit.
+    pub(super) async fn admit_all(
+        &self,
+        group: &RaftGroup,
+        submissions: Vec<(Arc<QueueRef>, Submission)>,
+    ) -> Result<(Vec<(ProposedCommand, Option<TraceId>)>, OwnedSemaphorePermit), Error> {
         let mut bytes = 0;
         for (queue, submission) in &submissions {
             self.admit_to_quota(queue, submission.source)?;
@@ -194,7 +204,7 @@ impl QueueWriter {
                 }
             }
         }
-        Ok(group.propose_all(commands, permit).await)
+        Ok((commands, permit))
     }
 
     fn admit_to_quota(&self, queue: &QueueRef, source: Source) -> Result<(), Error> {

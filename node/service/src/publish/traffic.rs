@@ -7,7 +7,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     names,
-    node::{Confirm, PublishOpen, PublishResponse, SendRequest, UseKind},
+    node::{CommitRequest, Confirm, PublishOpen, PublishResponse, SendRequest, UseKind},
 };
 
 use super::replies::ReplyAddress;
@@ -22,6 +22,12 @@ pub(super) fn note_send(context: &RequestContext, request: &SendRequest) {
     let Some(stats) = &context.stats else { return };
     stats.note(destination(&request.queue, request.to_topic));
     request.also.iter().for_each(|also| stats.note(destination(&also.queue, false)));
+}
+
+/// Lists the destinations of a transaction with its connection.
+pub(super) fn note_commit(context: &RequestContext, request: &CommitRequest) {
+    let Some(stats) = &context.stats else { return };
+    request.batches.iter().for_each(|batch| stats.note(destination(&batch.queue, batch.to_topic)));
 }
 
 pub(super) fn counted(

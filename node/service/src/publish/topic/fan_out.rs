@@ -8,19 +8,19 @@ use skein_proto::ids::QueueId;
 
 /// A batch, divided among queues.
 #[derive(Debug)]
-pub(super) struct FanOut {
+pub(in crate::publish) struct FanOut {
     batch: Bytes,
     /// Where each message lies in the batch.
     messages: Vec<Range<usize>>,
     /// The indexes of the messages that each queue gets, in rising order.
-    pub(super) indexes: BTreeMap<QueueId, Vec<u32>>,
+    pub(in crate::publish) indexes: BTreeMap<QueueId, Vec<u32>>,
     /// How many messages no queue gets.
-    pub(super) unrouted: u32,
+    pub(in crate::publish) unrouted: u32,
 }
 
 impl FanOut {
     /// Divides a checked batch among the queues of a topic. `route` sets the queues that get an encoded message.
-    pub(super) fn of(batch: Bytes, mut route: impl FnMut(&[u8], &mut Vec<QueueId>)) -> Self {
+    pub(in crate::publish) fn of(batch: Bytes, mut route: impl FnMut(&[u8], &mut Vec<QueueId>)) -> Self {
         let mut fan_out = Self { messages: Vec::new(), indexes: BTreeMap::new(), unrouted: 0, batch };
         let mut queues = Vec::new();
         let mut end = 0;
@@ -36,6 +36,19 @@ impl FanOut {
         fan_out
     }
 
+    /// Gives all messages of a checked batch to one queue.
+    pub(in crate::publish) fn for_queue(batch: Bytes, queue: QueueId) -> Self {
+        Self::of(batch, |_, queues| {
+            queues.clear();
+            queues.push(queue);
+        })
+    }
+
+    /// Returns the size of the messages at these indexes.
+    pub(in crate::publish) fn share_bytes(&self, indexes: &[u32]) -> usize {
+        indexes.iter().map(|&index| self.messages[index as usize].len()).sum()
+    }
+
     /// Returns the fields by which the message at an index is routed.
     pub(super) fn fields(&self, index: u32) -> Fields<'_> {
         let whole = &self.batch[self.messages[index as usize].clone()];
@@ -44,7 +57,7 @@ impl FanOut {
     }
 
     /// Returns a batch of just the messages at these indexes. For all indexes, that is the batch itself, uncopied.
-    pub(super) fn share(&self, indexes: &[u32]) -> Bytes {
+    pub(in crate::publish) fn share(&self, indexes: &[u32]) -> Bytes {
         if indexes.len() == self.messages.len() {
             return self.batch.clone();
         }

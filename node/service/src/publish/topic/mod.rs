@@ -10,5 +10,11 @@ mod target;
 mod unconfirmed;
 mod unrouted;
 
-pub(super) use self::publish::TopicPublisher;
 pub use self::unrouted::UNROUTED;
+pub(super) use self::{
+    fan_out::FanOut,
+    partitioner::Partitioner,
+    publish::{TopicPublisher, not_routed},
+    queue_sink::known_partitions,
+    target::is_not_found,
+};

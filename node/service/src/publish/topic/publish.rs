@@ -227,7 +227,7 @@ impl TopicSession {
         let mut fan_out = self.fan_out(batch)?;
         let unrouted = fan_out.unrouted;
         if self.mandatory && unrouted > 0 {
-            return Err(self.not_routed(unrouted));
+            return Err(not_routed(&self.topic, unrouted));
         }
         let plan = self.plan(&mut fan_out)?;
         let mut sent = SentShares::default();
@@ -308,10 +308,7 @@ impl TopicSession {
     /// Divides a batch as the topic routes now. Drops the sinks of queues that can get nothing any more.
     fn fan_out(&mut self, batch: Bytes) -> Result<FanOut, Error> {
         if let Some(queue) = self.only {
-            return Ok(FanOut::of(batch, |_, queues| {
-                queues.clear();
-                queues.push(queue);
-            }));
+            return Ok(FanOut::for_queue(batch, queue));
         }
         let (catalog, tables) = (self.handles.groups.catalog().replica(), &self.handles.routing_tables);
         let only_filters = catalog.with_catalog(|catalog| {
@@ -368,17 +365,16 @@ impl TopicSession {
         }
         Ok(plan)
     }
+}
 
-    fn not_routed(&self, unrouted: u32) -> Error {
-        let message = format!(
-            "topic {:?} has no binding and no alternate queue for {unrouted} of the messages, and the publisher asked \
-             to be told; nothing of the batch was stored. Bind a queue ({}), name an alternate \
-             queue, or publish without mandatory",
-            self.topic,
-            errors::command("topic bind", &self.topic, "QUEUE")
-        );
-        Error::new(ErrorKind::FailedPrecondition, Reason::NotRouted, message)
-    }
+pub(in crate::publish) fn not_routed(topic: &str, unrouted: u32) -> Error {
+    let message = format!(
+        "topic {topic:?} has no binding and no alternate queue for {unrouted} of the messages, and the publisher asked \
+         to be told; nothing of the batch was stored. Bind a queue ({}), name an alternate \
+         queue, or publish without mandatory",
+        errors::command("topic bind", topic, "QUEUE")
+    );
+    Error::new(ErrorKind::FailedPrecondition, Reason::NotRouted, message)
 }
 
 /// Returns the producer id to use with a topic's queues. It is different for each topic, so that a producer that

@@ -52,7 +52,7 @@ impl QueueSink {
         queue: QueueId,
         producer: u64,
     ) -> Result<Option<Self>, Error> {
-        let Some((queues, partitioner)) = known(groups, queue) else { return Ok(None) };
+        let Some((queues, partitioner)) = known_partitions(groups, queue) else { return Ok(None) };
         let mut sink = Self {
             connector: Arc::clone(connector),
             producer,
@@ -148,7 +148,10 @@ impl Channel {
 }
 
 /// Returns a queue, or its partitions and how messages are spread over them, as far as this node knows.
-fn known(groups: &RaftGroups, queue: QueueId) -> Option<(Vec<QueueRef>, Option<Partitioner>)> {
+pub(in crate::publish) fn known_partitions(
+    groups: &RaftGroups,
+    queue: QueueId,
+) -> Option<(Vec<QueueRef>, Option<Partitioner>)> {
     groups.catalog().replica().with_catalog(|catalog| {
         let name = catalog.target_name(queue)?;
         let queue = |name: &str| Some(QueueRef::new(name, catalog.queue(name)?));

@@ -178,7 +178,7 @@ impl<Q> Upstream<Q> {
 }
 
 /// Whether a queue was deleted a moment ago, with its bindings. Its share is dropped then.
-pub(super) fn is_not_found(error: &Error) -> bool {
+pub(in crate::publish) fn is_not_found(error: &Error) -> bool {
     error.reason() == Some(Reason::QueueNotFound)
 }
 
