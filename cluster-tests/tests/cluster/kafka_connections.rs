@@ -38,8 +38,8 @@ async fn bad_requests_end_only_their_connection_and_a_node_without_quorum_ends_a
 
     let header = |key: u8, version: u8| vec![0, key, 0, version, 0, 0, 0, 9, 0xff, 0xff];
     let countless_topics = [header(3, 1), vec![0x7f, 0xff, 0xff, 0xff]].concat();
-    let end_transaction = header(26, 1);
-    for frame in [countless_topics, end_transaction, header(3, 99), vec![0, 3]] {
+    let share_fetch = header(78, 1);
+    for frame in [countless_topics, share_fetch, header(3, 99), vec![0, 3]] {
         let mut bad = kafka::connect(&cluster, leader).await?;
         bad.send_frame(&frame).await?;
         assert!(is_closed(&mut bad).await, "{frame:?}");

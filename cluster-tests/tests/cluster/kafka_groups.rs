@@ -39,9 +39,9 @@ const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x01\0\x06orders\xff\xff\xff\xff";
 
 /// A member with its generation or epoch, or a client that commits without being one.
 pub(crate) struct Member {
-    group: &'static str,
-    id: String,
-    epoch: i32,
+    pub(crate) group: &'static str,
+    pub(crate) id: String,
+    pub(crate) epoch: i32,
 }
 
 #[tokio::test]
@@ -132,10 +132,10 @@ async fn offsets_are_kept_for_their_topic_and_show_as_lag_through_every_node() {
         ensure!(listed == ["c", "mail"], "{listed:?}");
 
         let request =
-            FindCoordinatorRequest::default().with_key_type(1).with_coordinator_keys(vec![text("t")]);
+            FindCoordinatorRequest::default().with_key_type(2).with_coordinator_keys(vec![text("t")]);
         let found = at.call(4, &request).await?.coordinators.pop().context("no answer")?;
         ensure!(found.error_code == ResponseError::ClusterAuthorizationFailed.code(), "{found:?}");
-        ensure!(found.error_message.unwrap_or_default().contains("transactions"));
+        ensure!(found.error_message.unwrap_or_default().contains("share groups"));
         Ok(())
     })
     .await;
@@ -301,7 +301,7 @@ impl Member {
     }
 
     /// Joins as the only member, and assigns itself [`ASSIGNMENT`].
-    async fn join_classic(at: &mut Connection, group: &'static str) -> Result<Self> {
+    pub(crate) async fn join_classic(at: &mut Connection, group: &'static str) -> Result<Self> {
         let protocol = JoinGroupRequestProtocol::default().with_name(text("range"));
         let join = JoinGroupRequest::default()
             .with_group_id(id(group))

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use skein_kafka::{
-    Request, decode_request,
+    AnyRequest, Request, decode_any_request,
     records::{self, Builder},
 };
 use skein_node_core::batch;
@@ -16,8 +16,8 @@ const CRC: std::ops::Range<usize> = 17..21;
 pub(super) fn request(bytes: &[u8]) -> bool {
     // Stored messages are read without a check of their own.
     Builder::new().push(0, 0, bytes);
-    match decode_request(Bytes::copy_from_slice(bytes)) {
-        Ok((_, Request::Produce(request))) => {
+    match decode_any_request(Bytes::copy_from_slice(bytes)) {
+        Ok((_, AnyRequest::Basic(Request::Produce(request)))) => {
             let partitions = request.topic_data.iter().flat_map(|topic| &topic.partition_data);
             partitions.filter_map(|partition| partition.records.as_deref()).all(record_batch)
         }

@@ -17,13 +17,25 @@ pub(crate) struct Api {
     pub(crate) versions: RangeInclusive<i16>,
     pub(crate) shape: &'static [Field],
     /// Decodes a body. Only for one whose shape has been checked.
-    pub(crate) decode: fn(&mut Bytes, i16) -> Result<Request, String>,
+    pub(crate) decode: fn(&mut Bytes, i16) -> Result<AnyRequest, String>,
+    /// Whether [`Request`] has it.
+    pub(crate) is_basic: bool,
 }
 
-/// Returns the answer to ApiVersions.
+/// Returns the answer to ApiVersions, with the APIs of [`Request`].
 #[must_use]
 pub fn api_versions(error: Option<ResponseError>) -> ApiVersionsResponse {
-    let advertised = APIS.iter().map(|api| {
+    advertise(APIS.iter().filter(|api| api.is_basic), error)
+}
+
+/// Returns the answer to ApiVersions, with the APIs of [`AnyRequest`].
+#[must_use]
+pub fn all_api_versions(error: Option<ResponseError>) -> ApiVersionsResponse {
+    advertise(APIS.iter(), error)
+}
+
+fn advertise(apis: impl Iterator<Item = &'static Api>, error: Option<ResponseError>) -> ApiVersionsResponse {
+    let advertised = apis.map(|api| {
         // Older versions of librdkafka compress only if Produce 0 is advertised. They never send it.
         let min_version = if api.key == ApiKey::Produce { 0 } else { *api.versions.start() };
         ApiVersion::default()
@@ -46,15 +58,76 @@ fn encode_body(body: &impl Encodable, version: i16, out: &mut BytesMut) -> Resul
 }
 
 macro_rules! apis {
-    ($($key:ident $versions:expr, $shape:ident, $request:ident, $response:ident;)*) => {
+    (
+        $($key:ident $versions:expr, $shape:ident, $request:ident, $response:ident;)*
+        @added
+        $($added:ident $added_versions:expr, $added_shape:ident, $added_request:ident, $added_response:ident;)*
+    ) => {
         pub(crate) static APIS: &[Api] = &[$(Api {
             key: ApiKey::$key,
             versions: $versions,
             shape: requests::$shape,
             decode: |body, version| {
-                messages::$request::decode(body, version).map(Request::$key).map_err(|error| error.to_string())
+                let body = messages::$request::decode(body, version).map_err(|error| error.to_string())?;
+                Ok(AnyRequest::Basic(Request::$key(body)))
             },
-        }),*];
+            is_basic: true,
+        },)* $(Api {
+            key: ApiKey::$added,
+            versions: $added_versions,
+            shape: requests::$added_shape,
+            decode: |body, version| {
+                let body = messages::$added_request::decode(body, version).map_err(|error| error.to_string())?;
+                Ok(AnyRequest::$added(body))
+            },
+            is_basic: false,
+        },)*];
+
+        /// The body of a request of any API. [`Request`] is exhaustive, so new APIs are added here.
+        #[derive(Debug, Clone, PartialEq)]
+        #[non_exhaustive]
+        pub enum AnyRequest {
+            /// A request about connections, records, topics or groups.
+            Basic(Request),
+            $(#[doc = concat!("A request of ", stringify!($added), ".")] $added(messages::$added_request),)*
+        }
+
+        /// The body of the response to an [`AnyRequest`].
+        #[derive(Debug, Clone, PartialEq)]
+        #[non_exhaustive]
+        pub enum AnyResponse {
+            /// The response to a [`Request`].
+            Basic(Response),
+            $(#[doc = concat!("A response of ", stringify!($added), ".")] $added(messages::$added_response),)*
+        }
+
+        impl AnyResponse {
+            pub(crate) fn api(&self) -> ApiKey {
+                match self {
+                    Self::Basic(basic) => basic.api(),
+                    $(Self::$added(_) => ApiKey::$added,)*
+                }
+            }
+
+            pub(crate) fn encode(&self, version: i16, out: &mut BytesMut) -> Result<(), String> {
+                match self {
+                    Self::Basic(basic) => basic.encode(version, out),
+                    $(Self::$added(body) => encode_body(body, version, out),)*
+                }
+            }
+        }
+
+        $(impl From<messages::$response> for AnyResponse {
+            fn from(body: messages::$response) -> Self {
+                Self::Basic(body.into())
+            }
+        })*
+
+        $(impl From<messages::$added_response> for AnyResponse {
+            fn from(body: messages::$added_response) -> Self {
+                Self::$added(body)
+            }
+        })*
 
         /// The body of a request. Its strings and bytes share the memory of the frame: copy what is kept for long.
         #[derive(Debug, Clone, PartialEq)]
@@ -93,7 +166,7 @@ macro_rules! apis {
 }
 
 apis! {
-    Produce 3..=11, PRODUCE, ProduceRequest, ProduceResponse;
+    Produce 3..=12, PRODUCE, ProduceRequest, ProduceResponse;
     Fetch 4..=16, FETCH, FetchRequest, FetchResponse;
     ListOffsets 1..=8, LIST_OFFSETS, ListOffsetsRequest, ListOffsetsResponse;
     Metadata 0..=13, METADATA, MetadataRequest, MetadataResponse;
@@ -127,4 +200,13 @@ apis! {
         ConsumerGroupHeartbeatResponse;
     ConsumerGroupDescribe 0..=1, CONSUMER_GROUP_DESCRIBE, ConsumerGroupDescribeRequest,
         ConsumerGroupDescribeResponse;
+    @added
+    AddPartitionsToTxn 0..=3, ADD_PARTITIONS_TO_TXN, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse;
+    AddOffsetsToTxn 0..=4, ADD_OFFSETS_TO_TXN, AddOffsetsToTxnRequest, AddOffsetsToTxnResponse;
+    EndTxn 0..=5, END_TXN, EndTxnRequest, EndTxnResponse;
+    WriteTxnMarkers 1..=1, WRITE_TXN_MARKERS, WriteTxnMarkersRequest, WriteTxnMarkersResponse;
+    TxnOffsetCommit 0..=5, TXN_OFFSET_COMMIT, TxnOffsetCommitRequest, TxnOffsetCommitResponse;
+    DescribeProducers 0..=0, DESCRIBE_PRODUCERS, DescribeProducersRequest, DescribeProducersResponse;
+    DescribeTransactions 0..=0, DESCRIBE_TRANSACTIONS, DescribeTransactionsRequest, DescribeTransactionsResponse;
+    ListTransactions 0..=2, LIST_TRANSACTIONS, ListTransactionsRequest, ListTransactionsResponse;
 }

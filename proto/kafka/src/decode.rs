@@ -3,7 +3,7 @@
 use bytes::{Buf as _, Bytes};
 
 use crate::{
-    ELEMENTS_MAX, Request, StrBytes, apis,
+    AnyRequest, ELEMENTS_MAX, Request, StrBytes, apis,
     messages::ApiKey,
     shape::{STRING_BYTES_MAX, Walker},
 };
@@ -64,11 +64,22 @@ pub enum Malformed {
     Field(String),
 }
 
+/// Like [`decode_any_request`], for the APIs of [`Request`] only.
+///
+/// # Errors
+/// See [`DecodeError`].
+pub fn decode_request(frame: Bytes) -> Result<(Header, Request), DecodeError> {
+    match decode_any_request(frame)? {
+        (header, AnyRequest::Basic(request)) => Ok((header, request)),
+        (header, _) => Err(DecodeError::Unsupported { key: header.api as i16, version: header.version }),
+    }
+}
+
 /// Decodes a frame without its length. Allocates only for elements that are there, and at most [`ELEMENTS_MAX`].
 ///
 /// # Errors
 /// See [`DecodeError`].
-pub fn decode_request(mut frame: Bytes) -> Result<(Header, Request), DecodeError> {
+pub fn decode_any_request(mut frame: Bytes) -> Result<(Header, AnyRequest), DecodeError> {
     let (mut fixed, rest) = frame.split_at_checked(8).ok_or(Malformed::Truncated)?;
     let (key, version, correlation_id) = (fixed.get_i16(), fixed.get_i16(), fixed.get_i32());
     let api = match apis::find(key) {
@@ -95,7 +106,7 @@ fn explain_unsupported(key: i16, version: i16) -> String {
     let Ok(name) = ApiKey::try_from(key) else {
         return format!("API {key} is not known; check that the client speaks Kafka's protocol");
     };
-    if let Some(api) = apis::find(key) {
+    if let Some(api) = apis::find(key).filter(|api| !api.versions.contains(&version)) {
         let (min, max) = (api.versions.start(), api.versions.end());
         return format!(
             "version {version} of {name:?} is not supported, only {min} to {max}; let the client negotiate \
@@ -103,9 +114,6 @@ fn explain_unsupported(key: i16, version: i16) -> String {
         );
     }
     match key {
-        24..=28 | 61 | 65 | 66 => {
-            format!("transactions are not supported ({name:?}); use a producer without transactional.id")
-        }
         76..=79 | 83..=87 | 90..=92 => format!(
             "share groups are not supported ({name:?}); use a consumer group, or consume the queue by AMQP or gRPC"
         ),

@@ -3,7 +3,7 @@
 use bytes::{BufMut as _, BytesMut};
 
 use crate::{
-    Header, Response, StrBytes,
+    AnyResponse, Header, Response, StrBytes,
     messages::{
         ApiKey, FetchResponse, FindCoordinatorResponse, MetadataResponse, ProduceResponse, fetch_response,
         produce_response,
@@ -22,24 +22,36 @@ pub struct EncodeError {
     reason: String,
 }
 
+/// Like [`encode_any_response`], for the APIs of [`Response`] only.
+///
+/// # Errors
+/// See [`EncodeError`]. `out` is then as it was.
+pub fn encode_response(header: &Header, response: Response, out: &mut BytesMut) -> Result<(), EncodeError> {
+    encode_any_response(header, AnyResponse::Basic(response), out)
+}
+
 /// Appends a response with its length and header. Fields that the version lacks are left out.
 ///
 /// # Errors
 /// See [`EncodeError`]. `out` is then as it was.
-pub fn encode_response(
+pub fn encode_any_response(
     header: &Header,
-    mut response: Response,
+    mut response: AnyResponse,
     out: &mut BytesMut,
 ) -> Result<(), EncodeError> {
     let start = out.len();
-    fit(&mut response, header.version);
+    match &mut response {
+        AnyResponse::Basic(basic) => fit(basic, header.version),
+        AnyResponse::AddPartitionsToTxn(body) => body.results_by_transaction.clear(),
+        _ => {}
+    }
     write_frame(header, &response, out).map_err(|reason| {
         out.truncate(start);
         EncodeError { api: header.api, version: header.version, reason }
     })
 }
 
-fn write_frame(header: &Header, response: &Response, out: &mut BytesMut) -> Result<(), String> {
+fn write_frame(header: &Header, response: &AnyResponse, out: &mut BytesMut) -> Result<(), String> {
     if response.api() != header.api {
         return Err(format!("it belongs to {:?}", response.api()));
     }

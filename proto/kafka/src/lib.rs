@@ -15,8 +15,8 @@ pub use kafka_protocol::{ResponseError, messages, protocol::StrBytes};
 pub use uuid::Uuid;
 
 pub use self::{
-    apis::{Request, Response, api_versions},
-    decode::{DecodeError, Header, Malformed, decode_request},
-    encode::{EncodeError, encode_response},
+    apis::{AnyRequest, AnyResponse, Request, Response, all_api_versions, api_versions},
+    decode::{DecodeError, Header, Malformed, decode_any_request, decode_request},
+    encode::{EncodeError, encode_any_response, encode_response},
     shape::ELEMENTS_MAX,
 };

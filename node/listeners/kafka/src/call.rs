@@ -8,11 +8,14 @@ use skein_node_service::{Effect, Error, ErrorKind, RequestContext, Service};
 use skein_proto::node::Reason;
 use tokio::sync::watch;
 
+use super::ranks::Rank;
+
 /// One request of a client that has logged in.
 pub(super) struct Call<'a> {
     pub(super) service: &'a Arc<Service>,
     pub(super) context: &'a RequestContext,
     pub(super) config: &'a KafkaConfig,
+    pub(super) rank: &'a Rank<'a>,
     /// The version of the request, and of its response.
     pub(super) version: i16,
     pub(super) client_id: StrBytes,

@@ -30,6 +30,8 @@ pub(super) enum Closing {
     Refused(String),
     #[error("a Produce with acks=0 has failed with the error code {0}")]
     Unacknowledged(i16),
+    #[error("an EndTxn has arrived after its producer moved to a newer connection")]
+    Superseded,
     #[error("the client takes too long to log in, to send a request or to read a response")]
     Stalled,
     #[error("the node has no memory left for large requests and responses")]

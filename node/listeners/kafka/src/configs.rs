@@ -19,7 +19,8 @@ use skein_node_service::{
     ErrorKind, RequestContext,
     kafka::{
         ConfigChange, ConfigDefinition, ConfigOperation, ConfigOverrides, ConfigType, TOPIC_CONFIGS,
-        TOPICS_AT_ONCE, TopicError, kafka_group_config,
+        TOPICS_AT_ONCE, TRANSACTION_TIMEOUT_MAX_MS, TRANSACTIONAL_ID_EXPIRATION_MS, TopicError,
+        kafka_group_config,
     },
 };
 
@@ -234,6 +235,8 @@ fn broker_config(call: &Call<'_>, name: &str) -> Result<Vec<FixedConfig>, TopicE
         ("delete.topic.enable", true.to_string(), ConfigType::Boolean),
         ("node.id", this, ConfigType::Int),
         ("num.partitions", call.config.default_partitions.to_string(), ConfigType::Int),
+        ("transaction.max.timeout.ms", TRANSACTION_TIMEOUT_MAX_MS.to_string(), ConfigType::Int),
+        ("transactional.id.expiration.ms", TRANSACTIONAL_ID_EXPIRATION_MS.to_string(), ConfigType::Int),
     ];
     let own = own.map(|(name, value, config_type)| FixedConfig {
         name,

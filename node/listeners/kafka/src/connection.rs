@@ -5,14 +5,14 @@ use std::{
     pin::pin,
     sync::{
         Arc, Once,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use futures::future::{self, BoxFuture};
 use skein_kafka::{
-    ELEMENTS_MAX, Header, Request, Response,
+    AnyRequest, AnyResponse, ELEMENTS_MAX, Header, Request,
     messages::{ApiKey, ProduceResponse},
 };
 use skein_node_config::KafkaConfig;
@@ -30,6 +30,8 @@ use super::{
     dispatch::{self, DecodedFrame},
     frames::{Frame, IDLE_MAX, Reader, SMALL_BYTES_MAX, Writer},
     produce,
+    ranks::Rank,
+    transactions::BUMPS_EPOCH_SINCE,
 };
 
 /// The most requests that wait for their answer, before backpressure sets in. An idempotent producer sends five.
@@ -43,6 +45,9 @@ pub(super) struct Connection<'a> {
     service: &'a Arc<Service>,
     context: &'a RequestContext,
     config: &'a KafkaConfig,
+    rank: &'a Rank<'a>,
+    /// Set once nothing more is read from the client.
+    is_lingering: AtomicBool,
     /// In bytes, for the requests that wait to be served.
     backlog: Semaphore,
     /// For the topics and partitions of unanswered Produce requests: each costs far more memory than it takes to name.
@@ -70,13 +75,14 @@ enum PendingRequest<'a> {
     },
 }
 
-type Answer = (Header, Response, Vec<Charge>);
+type Answer = (Header, AnyResponse, Vec<Charge>);
 
 impl<'a> Connection<'a> {
     pub(super) fn new(
         service: &'a Arc<Service>,
         context: &'a RequestContext,
         config: &'a KafkaConfig,
+        rank: &'a Rank<'a>,
         is_tls: bool,
     ) -> Self {
         let (backlog, hurry) = (Semaphore::new(SMALL_BYTES_MAX), watch::Sender::new(false));
@@ -86,6 +92,8 @@ impl<'a> Connection<'a> {
             service,
             context,
             config,
+            rank,
+            is_lingering: AtomicBool::new(false),
             backlog,
             elements,
             urgent_count: AtomicUsize::new(0),
@@ -108,6 +116,7 @@ impl<'a> Connection<'a> {
             Err(closing) = &mut answering => return closing,
         };
         self.count_urgent(true);
+        self.is_lingering.store(true, Relaxed);
         // However that ends, the connection is over.
         let _ = time::timeout(LINGER, answering).await;
         closing
@@ -197,15 +206,37 @@ impl<'a> Connection<'a> {
             }
             PendingRequest::Unserved { frame: Frame { bytes, memory: _memory }, _backlog: backlog } => {
                 drop(backlog);
-                let (header, request) = match dispatch::decode(bytes)? {
+                let (header, request) = match dispatch::decode(self.service, bytes)? {
                     DecodedFrame::Request(header, request) => (header, request),
                     DecodedFrame::Answered(header, response) => {
                         return Ok(Some((header, response, Vec::new())));
                     }
                 };
+                self.refuse_delayed(&request, header.version)?;
                 let (response, charges) = dispatch::serve(&self.call(&header), request).await;
                 Ok(Some((header, response, charges)))
             }
+        }
+    }
+
+    /// Refuses a request that its producer may have repeated elsewhere, and that would hit a later transaction.
+    fn refuse_delayed(&self, request: &AnyRequest, version: i16) -> Result<(), Closing> {
+        match request {
+            AnyRequest::EndTxn(end)
+                if version < BUMPS_EPOCH_SINCE && self.rank.is_superseded(end.producer_id.0) =>
+            {
+                Err(Closing::Superseded)
+            }
+            AnyRequest::Basic(Request::InitProducerId(_))
+            | AnyRequest::AddPartitionsToTxn(_)
+            | AnyRequest::AddOffsetsToTxn(_)
+            | AnyRequest::TxnOffsetCommit(_)
+            | AnyRequest::EndTxn(_)
+                if self.is_lingering.load(Relaxed) =>
+            {
+                Err(Closing::Ended)
+            }
+            _ => Ok(()),
         }
     }
 
@@ -219,7 +250,15 @@ impl<'a> Connection<'a> {
 
     fn call(&self, header: &Header) -> Call<'_> {
         self.named.call_once(|| self.listed.set_client_name(&header.client_id));
-        let Self { service, context, config, hurry, .. } = self;
-        Call { service, context, config, version: header.version, client_id: header.client_id.clone(), hurry }
+        let Self { service, context, config, rank, hurry, .. } = self;
+        Call {
+            service,
+            context,
+            config,
+            rank,
+            version: header.version,
+            client_id: header.client_id.clone(),
+            hurry,
+        }
     }
 }

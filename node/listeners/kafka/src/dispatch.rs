@@ -3,24 +3,29 @@
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use skein_kafka::{
-    DecodeError, Header, Request, Response, ResponseError, StrBytes,
-    messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
+    AnyRequest, AnyResponse, DecodeError, Header, Request, ResponseError, StrBytes,
+    messages::{
+        ApiKey, ApiVersionsResponse, SaslAuthenticateResponse, SaslHandshakeResponse,
+        api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey},
+    },
 };
-use skein_node_service::Charge;
+use skein_node_service::{Charge, Service};
 
-use super::{call::Call, configs, fetch, groups, metadata, offsets, produce, topics};
+use super::{call::Call, configs, fetch, groups, metadata, offsets, produce, topics, transactions};
+
+type Serving<'a> = BoxFuture<'a, (AnyResponse, Vec<Charge>)>;
 
 /// A frame that was decoded.
 pub(super) enum DecodedFrame {
-    Request(Header, Request),
+    Request(Header, AnyRequest),
     /// It has asked for the versions of the APIs, which needs no login.
-    Answered(Header, Response),
+    Answered(Header, AnyResponse),
 }
 
-pub(super) fn decode(frame: Bytes) -> Result<DecodedFrame, DecodeError> {
-    match skein_kafka::decode_request(frame) {
-        Ok((header, Request::ApiVersions(_))) => {
-            Ok(DecodedFrame::Answered(header, skein_kafka::api_versions(None).into()))
+pub(super) fn decode(service: &Service, frame: Bytes) -> Result<DecodedFrame, DecodeError> {
+    match skein_kafka::decode_any_request(frame) {
+        Ok((header, AnyRequest::Basic(Request::ApiVersions(_)))) => {
+            Ok(DecodedFrame::Answered(header, api_versions(service).into()))
         }
         Ok((header, request)) => Ok(DecodedFrame::Request(header, request)),
         // Every client reads version 0, and then asks again in one that it finds there.
@@ -29,28 +34,63 @@ pub(super) fn decode(frame: Bytes) -> Result<DecodedFrame, DecodeError> {
                 Header { api: ApiKey::ApiVersions, version: 0, correlation_id, client_id: StrBytes::new() };
             Ok(DecodedFrame::Answered(
                 header,
-                skein_kafka::api_versions(Some(ResponseError::UnsupportedVersion)).into(),
+                skein_kafka::all_api_versions(Some(ResponseError::UnsupportedVersion)).into(),
             ))
         }
         Err(error) => Err(error),
     }
 }
 
+/// Clients ask once for each connection, so the APIs are the same at every feature level. Only the feature that
+/// selects the new protocol of transactions follows it: a client that has missed the feature uses the old protocol.
+fn api_versions(service: &Service) -> ApiVersionsResponse {
+    let response = skein_kafka::all_api_versions(None);
+    if !service.kafka().has_transactions() {
+        return response;
+    }
+    let name = StrBytes::from_static_str("transaction.version");
+    let supported = SupportedFeatureKey::default().with_name(name.clone());
+    let finalized = FinalizedFeatureKey::default().with_name(name);
+    response
+        .with_supported_features(vec![supported.with_min_version(1).with_max_version(2)])
+        .with_finalized_features(vec![finalized.with_min_version_level(2).with_max_version_level(2)])
+        .with_finalized_features_epoch(1)
+}
+
 /// Serves a request of a client that has logged in. Each handler is boxed, so that a connection is not as large as the
 /// largest.
-pub(super) fn serve<'a>(call: &'a Call<'_>, request: Request) -> BoxFuture<'a, (Response, Vec<Charge>)> {
-    fn boxed<'a, R: Into<Response>>(
-        handler: impl Future<Output = R> + Send + 'a,
-    ) -> BoxFuture<'a, (Response, Vec<Charge>)> {
-        handler.map(|response| (response.into(), Vec::new())).boxed()
+pub(super) fn serve<'a>(call: &'a Call<'_>, request: AnyRequest) -> Serving<'a> {
+    match request {
+        AnyRequest::Basic(request) => serve_basic(call, request),
+        AnyRequest::AddPartitionsToTxn(request) => boxed(transactions::add_partitions(call, request)),
+        AnyRequest::AddOffsetsToTxn(request) => boxed(transactions::add_offsets(call, request)),
+        AnyRequest::TxnOffsetCommit(request) => boxed(groups::txn_offset_commit(call, request)),
+        AnyRequest::EndTxn(request) => boxed(transactions::end(call, request)),
+        AnyRequest::DescribeTransactions(request) => boxed(transactions::describe(call, request)),
+        AnyRequest::ListTransactions(request) => boxed(transactions::list(call, request)),
+        AnyRequest::DescribeProducers(request) => boxed(transactions::describe_producers(call, request)),
+        AnyRequest::WriteTxnMarkers(request) => boxed(transactions::write_markers(call, request)),
+        _ => unreachable!("every advertised API has a handler"),
     }
+}
+
+fn boxed<'a, R: Into<AnyResponse>>(handler: impl Future<Output = R> + Send + 'a) -> Serving<'a> {
+    handler.map(|response| (response.into(), Vec::new())).boxed()
+}
+
+fn serve_basic<'a>(call: &'a Call<'_>, request: Request) -> Serving<'a> {
     let too_late = ResponseError::IllegalSaslState.code();
     match request {
         Request::Fetch(request) => {
             fetch::fetch(call, request).map(|(response, charges)| (response.into(), charges)).boxed()
         }
         Request::Produce(request) => boxed(produce::produce(call, request).flatten()),
-        Request::InitProducerId(request) => boxed(produce::init_producer_id(call, request)),
+        Request::InitProducerId(request)
+            if request.transactional_id.as_ref().is_some_and(|id| !id.is_empty()) =>
+        {
+            boxed(transactions::init_producer_id(call, request))
+        }
+        Request::InitProducerId(_) => boxed(produce::init_producer_id(call)),
         Request::ListOffsets(request) => boxed(offsets::list_offsets(call, request)),
         Request::OffsetForLeaderEpoch(request) => boxed(offsets::offset_for_leader_epoch(call, request)),
         Request::DeleteRecords(request) => boxed(offsets::delete_records(call, request)),
@@ -75,7 +115,7 @@ pub(super) fn serve<'a>(call: &'a Call<'_>, request: Request) -> BoxFuture<'a, (
         Request::DeleteGroups(request) => boxed(groups::delete_groups(call, request)),
         Request::ConsumerGroupHeartbeat(request) => boxed(groups::consumer_group_heartbeat(call, request)),
         Request::ConsumerGroupDescribe(request) => boxed(groups::consumer_group_describe(call, request)),
-        Request::ApiVersions(_) => boxed(async { skein_kafka::api_versions(None) }),
+        Request::ApiVersions(_) => boxed(async { api_versions(call.service) }),
         Request::SaslHandshake(_) => {
             boxed(async move { SaslHandshakeResponse::default().with_error_code(too_late) })
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use skein_kafka::{Header, Response, messages::ApiKey};
+use skein_kafka::{AnyResponse, Header, messages::ApiKey};
 use skein_node_service::Charge;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -167,10 +167,10 @@ impl<'a, W: AsyncWrite + Unpin> Writer<'a, W> {
     pub(super) async fn push(
         &mut self,
         header: &Header,
-        response: Response,
+        response: AnyResponse,
         charges: Vec<Charge>,
     ) -> Result<(), Closing> {
-        skein_kafka::encode_response(header, response, &mut self.buffer)?;
+        skein_kafka::encode_any_response(header, response, &mut self.buffer)?;
         let is_charged = !charges.is_empty();
         self.charges.extend(charges);
         if self.buffer.len() <= SMALL_BYTES_MAX {

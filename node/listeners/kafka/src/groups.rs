@@ -11,9 +11,9 @@ pub(super) use self::{
     membership::{
         consumer_group_heartbeat, find_coordinator, heartbeat, join_group, leave_group, sync_group,
     },
-    offsets::{offset_commit, offset_delete, offset_fetch},
+    offsets::{offset_commit, offset_delete, offset_fetch, txn_offset_commit},
 };
 
-fn code_of<T>(result: &Result<T, ResponseError>) -> i16 {
+pub(super) fn code_of<T>(result: &Result<T, ResponseError>) -> i16 {
     result.as_ref().err().map_or(0, ResponseError::code)
 }

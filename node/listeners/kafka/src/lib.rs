@@ -18,9 +18,11 @@ mod metadata;
 mod offsets;
 mod partitions;
 mod produce;
+mod ranks;
 mod sasl;
 mod topics;
 mod traffic;
+mod transactions;
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,6 +44,7 @@ use self::{
     connection::Connection,
     frames::{FrameMemory, Reader, Writer},
     login::{Login, Session},
+    ranks::Ranks,
 };
 
 /// How long a node may reach no quorum before it closes its connections. Clients would keep asking it for leaders.
@@ -56,6 +59,7 @@ pub struct KafkaListener {
     config: KafkaConfig,
     slot: ServiceSlot,
     memory: FrameMemory,
+    ranks: Ranks,
     shedding: ShedWatch,
     connections: Gauge,
     errors: Counter,
@@ -74,6 +78,7 @@ impl KafkaListener {
             config: config.clone(),
             slot: slot.clone(),
             memory: FrameMemory::default(),
+            ranks: Ranks::default(),
             shedding: ShedWatch::default(),
             connections,
             errors,
@@ -118,6 +123,7 @@ impl KafkaListener {
         if lacks_tls {
             return Closing::LacksTls;
         }
+        let rank = self.ranks.newest();
         let (read, write) = io::split(socket);
         let (mut reader, mut writer) = (Reader::new(read, &self.memory), Writer::new(write, &self.memory));
         // Boxed, so that an open connection does not keep the memory of its login.
@@ -128,7 +134,7 @@ impl KafkaListener {
             Err(closing) => return closing,
         };
         context.stats = Some(Arc::clone(&stats));
-        let connection = Connection::new(&service, &context, &self.config, is_tls);
+        let connection = Connection::new(&service, &context, &self.config, &rank, is_tls);
         tokio::select! {
             biased;
             closing = connection.run(reader, writer) => closing,

@@ -4,7 +4,7 @@ use std::{future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use skein_kafka::{
-    Header, Request, Response, ResponseError, StrBytes,
+    AnyRequest, AnyResponse, Header, Request, ResponseError, StrBytes,
     messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
 };
 use skein_node_auth::Credentials;
@@ -125,9 +125,9 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
                     "the cluster requires a login; set security.protocol to SASL_SSL, with a mechanism";
                 return implicit.take().unwrap_or_else(|| Err(Failure::Denied(missing.to_owned())));
             }
-            match dispatch::decode(frame.bytes).map_err(Closing::from)? {
+            match dispatch::decode(&self.service, frame.bytes).map_err(Closing::from)? {
                 DecodedFrame::Answered(header, response) => self.respond(&header, response).await?,
-                DecodedFrame::Request(header, Request::SaslHandshake(request)) => {
+                DecodedFrame::Request(header, AnyRequest::Basic(Request::SaslHandshake(request))) => {
                     drop(implicit);
                     let exchange =
                         time::timeout(EXCHANGE_WAIT_MAX, self.exchange(&header, &request.mechanism));
@@ -215,7 +215,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
             .await
     }
 
-    async fn respond(&mut self, header: &Header, response: Response) -> Result<(), Closing> {
+    async fn respond(&mut self, header: &Header, response: AnyResponse) -> Result<(), Closing> {
         self.writer.push(header, response, Vec::new()).await?;
         self.writer.flush().await
     }

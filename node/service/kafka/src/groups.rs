@@ -16,6 +16,7 @@ mod view;
 
 use std::sync::Arc;
 
+use skein_coordinator::RegexToMatch;
 use skein_kafka::ResponseError;
 use skein_node_env::tasks::{TaskGroup, boxed};
 use skein_node_service_base::{
@@ -28,6 +29,9 @@ pub(crate) use self::coordinators::Coordinators;
 pub use self::offsets::{FetchedOffset, GroupQuery, OffsetToCommit};
 use self::term::Term;
 use crate::{KafkaService, cluster::Broker};
+
+/// The longest regular expression, as for a subscription.
+const PATTERN_BYTES_MAX: usize = 1_024;
 
 impl KafkaService {
     /// Coordinates the groups of each shard while this node leads it. Never returns.
@@ -74,13 +78,38 @@ impl KafkaService {
         action: Action,
         group: &str,
     ) -> Result<(String, Arc<Term>), ResponseError> {
+        let qualified = self.allow_group(context, call, action, group).await?;
+        let term = self.groups.serving(self.shard_of_group(&qualified)).await?;
+        Ok((qualified, term))
+    }
+
+    /// Allows an action on a group, and returns its qualified name.
+    pub(crate) async fn allow_group(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        action: Action,
+        group: &str,
+    ) -> Result<String, ResponseError> {
         if !limits::is_valid_name(group) {
             return Err(ResponseError::InvalidGroupId);
         }
         Box::pin(self.allow(context, call, action, group)).await.map_err(|error| group_refusal(&error))?;
-        let qualified = names::qualify(&context.namespace, group);
-        let term = self.groups.serving(self.shard_of_group(&qualified)).await?;
-        Ok((qualified, term))
+        Ok(names::qualify(&context.namespace, group))
+    }
+
+    /// Returns the names that a regular expression matches, with the syntax and the limits of a subscription.
+    pub(crate) async fn names_matching(
+        &self,
+        pattern: &str,
+        names: Vec<String>,
+    ) -> Result<Vec<String>, ResponseError> {
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(ResponseError::InvalidRegularExpression);
+        }
+        let mut query = RegexToMatch::default();
+        query.regex = pattern.to_owned();
+        self.groups.matcher.matching(query, names).await?.map_err(|_| ResponseError::InvalidRegularExpression)
     }
 
     /// Serves an administrative change if it is allowed, and audits it. `serve` gets the group's qualified name.
@@ -115,7 +144,7 @@ impl KafkaService {
         allowed.map_err(|error| refusal(&error, ResponseError::TopicAuthorizationFailed))
     }
 
-    fn shard_of_group(&self, qualified: &str) -> ShardId {
+    pub(crate) fn shard_of_group(&self, qualified: &str) -> ShardId {
         shard_of(qualified, self.handles.shard_count)
     }
 }

@@ -7,6 +7,7 @@ mod groups;
 mod native;
 mod records;
 mod topics;
+mod transactions;
 
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ use skein_node_service_base::{
     guard::{Action, Guard, Requirement},
     quota::Quotas,
     router::Router,
+    transactions::Transactions,
 };
 
 use self::{
@@ -29,6 +31,8 @@ pub use self::{groups::shard_of as coordinator_shard, native::NativeCalls};
 
 /// The part of this crate that listeners may use.
 pub mod api {
+    pub use skein_node_core::broker::OWNER_IDLE_MAX_MS as TRANSACTIONAL_ID_EXPIRATION_MS;
+
     pub use crate::{
         KafkaService,
         admin::*,
@@ -37,6 +41,7 @@ pub mod api {
         groups::{FetchedOffset, GroupQuery, OffsetToCommit},
         records::*,
         topics::TopicKey,
+        transactions::{TRANSACTION_TIMEOUT_MAX_MS, TransactionalProducer},
     };
 }
 
@@ -48,6 +53,7 @@ pub struct KafkaService {
     quotas: Arc<Quotas>,
     deliveries: DeliveryBudget,
     queues: QueueAdmin,
+    transactions: Transactions,
     tag: ClusterTag,
     catch_up: SharedCatchUp,
     leaders: LeaderProbes,
@@ -64,6 +70,7 @@ impl KafkaService {
         quotas: &Arc<Quotas>,
         deliveries: &DeliveryBudget,
         queues: &QueueAdmin,
+        transactions: &Transactions,
     ) -> Self {
         Self {
             handles: Arc::clone(handles),
@@ -72,6 +79,7 @@ impl KafkaService {
             quotas: Arc::clone(quotas),
             deliveries: deliveries.clone(),
             queues: queues.clone(),
+            transactions: transactions.clone(),
             tag: ClusterTag::of(&handles.cluster_id),
             catch_up: SharedCatchUp::new(handles),
             leaders: LeaderProbes::new(handles),
@@ -91,7 +99,7 @@ impl KafkaService {
         self.catch_up.catch_up().await
     }
 
-    /// Allows an action on a topic or a consumer group, given by its name in the caller's namespace.
+    /// Allows an action on a topic, a group or a transactional id, given by its name in the caller's namespace.
     async fn allow(
         &self,
         context: &RequestContext,

@@ -323,6 +323,80 @@ pub(crate) const CONSUMER_GROUP_DESCRIBE: &[Field] = &[
     BOOL, // include_authorized_operations
 ];
 
+pub(crate) const ADD_PARTITIONS_TO_TXN: &[Field] = &[
+    STRING, // transactional_id
+    INT64, // producer_id
+    INT16, // producer_epoch
+    structures(&[ // topics
+        STRING, // name
+        values(&INT32), // partitions
+    ]),
+];
+
+pub(crate) const ADD_OFFSETS_TO_TXN: &[Field] = &[
+    STRING, // transactional_id
+    INT64, // producer_id
+    INT16, // producer_epoch
+    STRING, // group_id
+];
+
+pub(crate) const END_TXN: &[Field] = &[
+    STRING, // transactional_id
+    INT64, // producer_id
+    INT16, // producer_epoch
+    BOOL, // committed
+];
+
+pub(crate) const WRITE_TXN_MARKERS: &[Field] = &[
+    structures(&[ // markers
+        INT64, // producer_id
+        INT16, // producer_epoch
+        BOOL, // transaction_result
+        structures(&[ // topics
+            STRING, // name
+            values(&INT32), // partition_indexes
+        ]),
+        INT32, // coordinator_epoch
+    ]),
+];
+
+pub(crate) const TXN_OFFSET_COMMIT: &[Field] = &[
+    STRING, // transactional_id
+    STRING, // group_id
+    INT64, // producer_id
+    INT16, // producer_epoch
+    INT32.since(3), // generation_id
+    STRING.since(3), // member_id
+    STRING.since(3), // group_instance_id
+    structures(&[ // topics
+        STRING, // name
+        structures(&[ // partitions
+            INT32, // partition_index
+            INT64, // committed_offset
+            INT32.since(2), // committed_leader_epoch
+            STRING, // committed_metadata
+        ]),
+    ]),
+];
+
+pub(crate) const DESCRIBE_PRODUCERS: &[Field] = &[
+    structures(&[ // topics
+        STRING, // name
+        values(&INT32), // partition_indexes
+    ]),
+];
+
+pub(crate) const DESCRIBE_TRANSACTIONS: &[Field] = &[
+    values(&STRING), // transactional_ids
+];
+
+pub(crate) const LIST_TRANSACTIONS: &[Field] = &[
+    values(&STRING), // state_filters
+    values(&INT64), // producer_id_filters
+    INT64.since(1), // duration_filter
+    STRING.since(2), // transactional_id_pattern
+];
+
 const BOOL: Field = field(Kind::Fixed(1));
 const INT8: Field = field(Kind::Fixed(1));
 const INT16: Field = field(Kind::Fixed(2));

@@ -6,9 +6,10 @@ use proptest::prelude::*;
 
 use super::{allocations, seeded};
 use crate::{
-    DecodeError, ELEMENTS_MAX, Header, Malformed, Request, StrBytes, api_versions,
+    AnyRequest, DecodeError, ELEMENTS_MAX, Header, Malformed, Request, StrBytes, all_api_versions,
+    api_versions,
     apis::{APIS, Api},
-    decode_request,
+    decode_any_request, decode_request,
     messages::{self, ApiKey, RequestHeader},
     shape::{Field, Kind},
 };
@@ -95,11 +96,14 @@ fn served() -> impl Iterator<Item = (&'static Api, i16)> {
     APIS.iter().flat_map(|api| api.versions.clone().map(move |version| (api, version)))
 }
 
-fn encode(request: &Request, version: i16) -> BytesMut {
+fn encode(request: &AnyRequest, version: i16) -> BytesMut {
     let mut bytes = BytesMut::new();
     macro_rules! encode {
-        ($($key:ident)*) => {
-            match request { $(Request::$key(body) => body.encode(&mut bytes, version).unwrap(),)* }
+        ($($key:ident)*; $($added:ident)*) => {
+            match request {
+                $(AnyRequest::Basic(Request::$key(body)) => body.encode(&mut bytes, version).unwrap(),)*
+                $(AnyRequest::$added(body) => body.encode(&mut bytes, version).unwrap(),)*
+            }
         };
     }
     encode!(
@@ -107,13 +111,15 @@ fn encode(request: &Request, version: i16) -> BytesMut {
         SyncGroup DescribeGroups ListGroups SaslHandshake ApiVersions CreateTopics DeleteTopics DeleteRecords
         InitProducerId OffsetForLeaderEpoch DescribeConfigs AlterConfigs SaslAuthenticate CreatePartitions
         DeleteGroups IncrementalAlterConfigs OffsetDelete DescribeCluster ConsumerGroupHeartbeat
-        ConsumerGroupDescribe
+        ConsumerGroupDescribe;
+        AddPartitionsToTxn AddOffsetsToTxn EndTxn WriteTxnMarkers TxnOffsetCommit DescribeProducers
+        DescribeTransactions ListTransactions
     );
     bytes
 }
 
-fn decode(frame: &[u8]) -> Result<Request, DecodeError> {
-    decode_request(Bytes::copy_from_slice(frame)).map(|(_, request)| request)
+fn decode(frame: &[u8]) -> Result<AnyRequest, DecodeError> {
+    decode_any_request(Bytes::copy_from_slice(frame)).map(|(_, request)| request)
 }
 
 #[test]
@@ -121,7 +127,7 @@ fn every_table_describes_what_the_encoder_writes() {
     for (api, version) in served() {
         for stray_tag in [0, 1, 2, 3, 100] {
             let frame = Populated::of(api, version, stray_tag);
-            let (header, request) = match decode_request(frame.bytes.clone().into()) {
+            let (header, request) = match decode_any_request(frame.bytes.clone().into()) {
                 // Later versions of Fetch define these two tags.
                 Err(DecodeError::Malformed(Malformed::Field(reason)))
                     if api.key == ApiKey::Fetch
@@ -162,7 +168,7 @@ fn false_counts_and_cut_frames_are_refused_before_any_allocation() {
             false_count_cases += counts.len();
         }
         for bytes in bad.into_iter().map(Bytes::from) {
-            let (decoded, allocated) = allocations::largest(|| decode_request(bytes));
+            let (decoded, allocated) = allocations::largest(|| decode_any_request(bytes));
             assert!(
                 matches!(decoded, Err(DecodeError::Malformed(_))),
                 "{:?} {version}: {decoded:?}",
@@ -181,7 +187,7 @@ fn true_counts_have_a_budget() {
         frame.put_u32(count as u32);
         frame.put_bytes(0, 2 * count);
         let frame = Bytes::from(frame);
-        allocations::largest(|| decode_request(frame).map(drop))
+        allocations::largest(|| decode_any_request(frame).map(drop))
     };
     assert!(matches!(metadata(ELEMENTS_MAX), (Ok(()), 1..=0x80_0000)));
     assert_eq!(metadata(ELEMENTS_MAX + 1), (Err(Malformed::TooManyElements.into()), 0));
@@ -201,7 +207,8 @@ fn true_counts_have_a_budget() {
 #[test]
 fn a_known_tagged_field_has_exactly_its_stated_size() {
     let request = messages::FetchRequest::default().with_cluster_id(Some("abc".into()));
-    let mut frame = [&header(ApiKey::Fetch, 12), &encode(&Request::Fetch(request), 12)[..]].concat();
+    let mut frame =
+        [&header(ApiKey::Fetch, 12), &encode(&AnyRequest::Basic(Request::Fetch(request)), 12)[..]].concat();
     let size_at = frame.len() - 5;
     frame.push(0);
     for (size, error) in [(3, Some(Malformed::Truncated)), (4, None), (5, Some(Malformed::Length))] {
@@ -226,12 +233,16 @@ fn what_is_not_served_is_not_advertised_and_is_explained() {
         decode(&[&key.to_be_bytes()[..], &version.to_be_bytes(), &[0, 0, 0, 9]].concat()).unwrap_err()
     };
     assert_eq!(refusal(18, 5), DecodeError::ApiVersionsTooNew { correlation_id: 9 });
-    assert!(refusal(0, 2).to_string().contains("only 3 to 11"));
-    assert!(refusal(ApiKey::EndTxn as i16, 1).to_string().contains("transactional.id"));
+    assert!(refusal(0, 2).to_string().contains("only 3 to 12"));
     assert!(refusal(ApiKey::ShareFetch as i16, 1).to_string().contains("share groups"));
     assert!(refusal(0x4745, 0x5420).to_string().contains("not known"));
 
-    let advertised = api_versions(None).api_keys;
+    let basic = api_versions(None).api_keys;
+    for (api, version) in served() {
+        let is_decoded = decode_request(Populated::of(api, version, 100).bytes.into()).is_ok();
+        assert_eq!(is_decoded, basic.iter().any(|listed| listed.api_key == api.key as i16));
+    }
+    let advertised = all_api_versions(None).api_keys;
     for key in ApiKey::iter().map(|key| key as i16) {
         let listed = advertised.iter().find(|api| api.api_key == key);
         for version in -1..20 {

@@ -4,17 +4,18 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use kafka_protocol::protocol::Decodable;
 
 use crate::{
-    Header, Response, StrBytes,
+    AnyResponse, Header, Response, StrBytes,
     apis::APIS,
-    encode_response,
+    encode_any_response, encode_response,
     messages::{self, ApiKey, ResponseHeader, fetch_response, offset_delete_response, produce_response},
 };
 
-fn decode(api: ApiKey, bytes: &mut Bytes, version: i16) -> Response {
+fn decode(api: ApiKey, bytes: &mut Bytes, version: i16) -> AnyResponse {
     macro_rules! decode {
-        ($($key:ident)*) => {
+        ($($key:ident)*; $($added:ident)*) => {
             match api {
-                $(ApiKey::$key => Response::$key(Decodable::decode(bytes, version).unwrap()),)*
+                $(ApiKey::$key => AnyResponse::Basic(Response::$key(Decodable::decode(bytes, version).unwrap())),)*
+                $(ApiKey::$added => AnyResponse::$added(Decodable::decode(bytes, version).unwrap()),)*
                 _ => panic!("{api:?} is missing here"),
             }
         };
@@ -24,12 +25,14 @@ fn decode(api: ApiKey, bytes: &mut Bytes, version: i16) -> Response {
         SyncGroup DescribeGroups ListGroups SaslHandshake ApiVersions CreateTopics DeleteTopics DeleteRecords
         InitProducerId OffsetForLeaderEpoch DescribeConfigs AlterConfigs SaslAuthenticate CreatePartitions
         DeleteGroups IncrementalAlterConfigs OffsetDelete DescribeCluster ConsumerGroupHeartbeat
-        ConsumerGroupDescribe
+        ConsumerGroupDescribe;
+        AddPartitionsToTxn AddOffsetsToTxn EndTxn WriteTxnMarkers TxnOffsetCommit DescribeProducers
+        DescribeTransactions ListTransactions
     )
 }
 
 /// Returns responses that together have a value in every field of every version that `kafka-protocol` knows.
-fn filled(api: ApiKey) -> Vec<Response> {
+fn filled(api: ApiKey) -> Vec<AnyResponse> {
     match api {
         ApiKey::SaslHandshake => {
             let body = messages::SaslHandshakeResponse::default().with_mechanisms(vec!["PLAIN".into()]);
@@ -45,7 +48,7 @@ fn filled(api: ApiKey) -> Vec<Response> {
             vec![body.with_topics(vec![topic]).into()]
         }
         // In a flexible version, a stream of twos reads as arrays of one element, strings of one byte, and so on.
-        _ => (0..=api.valid_versions().max)
+        _ => (api.valid_versions().min..=api.valid_versions().max)
             .filter(|&version| api.request_header_version(version) == 2)
             .map(|version| with_tagged_fields(decode(api, &mut vec![2; 1_024].into(), version)))
             .collect(),
@@ -53,8 +56,9 @@ fn filled(api: ApiKey) -> Vec<Response> {
 }
 
 /// Fills the tagged fields, which a stream of twos does not reach.
-fn with_tagged_fields(mut response: Response) -> Response {
-    match &mut response {
+fn with_tagged_fields(mut response: AnyResponse) -> AnyResponse {
+    let AnyResponse::Basic(basic) = &mut response else { return response };
+    match basic {
         Response::Produce(body) => {
             body.node_endpoints = vec![produce_response::NodeEndpoint::default().with_port(1)];
             body.responses[0].partition_responses[0].current_leader.leader_epoch = 1;
@@ -79,9 +83,9 @@ fn header(api: ApiKey, version: i16) -> Header {
 }
 
 /// Returns what a client reads.
-fn send(response: Response, version: i16) -> Response {
+fn send(response: AnyResponse, version: i16) -> AnyResponse {
     let (api, mut out) = (response.api(), BytesMut::from("earlier"));
-    encode_response(&header(api, version), response, &mut out).unwrap();
+    encode_any_response(&header(api, version), response, &mut out).unwrap();
     let mut frame = out.freeze().split_off("earlier".len());
     assert_eq!(frame.get_u32() as usize, frame.len());
     assert_eq!(
@@ -117,8 +121,9 @@ fn null_names_become_empty_where_clients_refuse_null() {
     assert_eq!(send(join.clone().into(), 7), join.into());
 
     let topic = messages::metadata_response::MetadataResponseTopic::default().with_name(None);
-    let metadata = Response::from(messages::MetadataResponse::default().with_topics(vec![topic]));
-    assert!(matches!(send(metadata.clone(), 11), Response::Metadata(body) if body.topics[0].name.is_some()));
+    let metadata = AnyResponse::from(messages::MetadataResponse::default().with_topics(vec![topic]));
+    let old = send(metadata.clone(), 11);
+    assert!(matches!(old, AnyResponse::Basic(Response::Metadata(body)) if body.topics[0].name.is_some()));
     assert_eq!(send(metadata.clone(), 12), metadata);
 }
 

@@ -29,28 +29,27 @@ pub(crate) async fn find_coordinator(
 ) -> FindCoordinatorResponse {
     let is_batched = call.version >= BATCHED_SINCE;
     let keys = if is_batched { request.coordinator_keys } else { vec![request.key] };
-    let mut coordinators = Vec::with_capacity(keys.len());
-    if request.key_type == GROUP {
-        let groups: Vec<&str> = keys.iter().map(StrBytes::as_str).collect();
-        for found in call.service.kafka().find_coordinators(call.context, &groups).await {
-            coordinators.push(match found {
-                Ok(broker) => Coordinator::default()
-                    .with_node_id(BrokerId(broker.id))
-                    .with_host(StrBytes::from_string(broker.host))
-                    .with_port(broker.port.into())
-                    .with_error_message(None),
-                Err(error) => refused(error, None),
-            });
-        }
-    } else {
-        coordinators.resize(keys.len(), unsupported(request.key_type));
-    }
+    let names: Vec<&str> = keys.iter().map(StrBytes::as_str).collect();
+    let found = match request.key_type {
+        GROUP => call.service.kafka().find_coordinators(call.context, &names).await,
+        TRANSACTION => call.service.kafka().find_transaction_coordinators(call.context, &names).await,
+        _ => vec![Err(ResponseError::UnsupportedVersion); names.len()],
+    };
+    let mut coordinators = found.into_iter().map(|found| match found {
+        Ok(broker) => Coordinator::default()
+            .with_node_id(BrokerId(broker.id))
+            .with_host(StrBytes::from_string(broker.host))
+            .with_port(broker.port.into())
+            .with_error_message(None),
+        Err(ResponseError::UnsupportedVersion) => unsupported(request.key_type),
+        Err(error) => refused(error, None),
+    });
     let response = FindCoordinatorResponse::default();
     if is_batched {
-        let keyed = coordinators.into_iter().zip(keys).map(|(coordinator, key)| coordinator.with_key(key));
+        let keyed = coordinators.zip(keys).map(|(coordinator, key)| coordinator.with_key(key));
         return response.with_coordinators(keyed.collect());
     }
-    let only = coordinators.pop().unwrap_or_default();
+    let only = coordinators.next().unwrap_or_default();
     response
         .with_error_code(only.error_code)
         .with_error_message(only.error_message)
@@ -107,9 +106,7 @@ coordinated! {
 /// one. With this one, both fail at once and show the message.
 fn unsupported(key_type: i8) -> Coordinator {
     let message = match key_type {
-        TRANSACTION => {
-            "Skein does not support transactions; remove transactional.id, and use an idempotent producer"
-        }
+        TRANSACTION => "transactions need feature level 8; raise the level, or remove transactional.id",
         SHARE => "Skein does not support share groups; use a consumer group, or consume over AMQP or gRPC",
         _ => return refused(ResponseError::InvalidRequest, Some("the type of the key is unknown")),
     };

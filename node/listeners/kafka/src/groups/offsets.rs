@@ -1,4 +1,4 @@
-//! OffsetCommit, OffsetFetch and OffsetDelete.
+//! OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete.
 
 use std::collections::BTreeSet;
 
@@ -7,16 +7,17 @@ use skein_kafka::{
     ResponseError, StrBytes,
     messages::{
         OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
-        OffsetFetchRequest, OffsetFetchResponse, TopicName,
+        OffsetFetchRequest, OffsetFetchResponse, TopicName, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
         offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic},
         offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
         offset_fetch_response::{
             OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
             OffsetFetchResponseTopic, OffsetFetchResponseTopics,
         },
+        txn_offset_commit_response::{TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic},
     },
 };
-use skein_node_service::kafka::{FetchedOffset, GroupQuery, OffsetToCommit};
+use skein_node_service::kafka::{FetchedOffset, GroupQuery, OffsetToCommit, TransactionalProducer};
 
 use super::code_of;
 use crate::call::Call;
@@ -41,8 +42,11 @@ pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest)
             metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
         }));
     }
-    let committed =
-        call.service.kafka().commit_offsets(call.context, &request.group_id, &committer, &offsets).await;
+    let committed = call
+        .service
+        .kafka()
+        .commit_offsets(call.context, &request.group_id, &committer, None, &offsets)
+        .await;
     let of_group = code_of(&committed);
     let mut verdicts = committed.unwrap_or_default().into_iter();
     let topics = request.topics.iter().map(|topic| {
@@ -58,9 +62,46 @@ pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest)
     OffsetCommitResponse::default().with_topics(topics.collect())
 }
 
+pub(crate) async fn txn_offset_commit(
+    call: &Call<'_>,
+    request: TxnOffsetCommitRequest,
+) -> TxnOffsetCommitResponse {
+    let (name, group) = (&request.transactional_id, &request.group_id);
+    let producer = TransactionalProducer { name, id: request.producer_id.0, epoch: request.producer_epoch };
+    let committer = Committer {
+        version: call.version,
+        member_id: &request.member_id,
+        instance_id: request.group_instance_id.as_deref(),
+        generation_or_epoch: request.generation_id,
+    };
+    let mut offsets = Vec::new();
+    for topic in &request.topics {
+        offsets.extend(topic.partitions.iter().map(|partition| OffsetToCommit {
+            partition: (topic.name.as_str(), partition.partition_index),
+            offset: partition.committed_offset,
+            leader_epoch: partition.committed_leader_epoch,
+            metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
+        }));
+    }
+    let staged =
+        call.service.kafka().commit_offsets(call.context, group, &committer, Some(producer), &offsets).await;
+    let mut verdicts = staged.unwrap_or_else(|error| vec![Err(error); offsets.len()]).into_iter();
+    let topics = request.topics.iter().map(|topic| {
+        let partitions = topic.partitions.iter().zip(&mut verdicts).map(|(partition, verdict)| {
+            TxnOffsetCommitResponsePartition::default()
+                .with_partition_index(partition.partition_index)
+                .with_error_code(code_of(&verdict))
+        });
+        TxnOffsetCommitResponseTopic::default()
+            .with_name(topic.name.clone())
+            .with_partitions(partitions.collect())
+    });
+    TxnOffsetCommitResponse::default().with_topics(topics.collect())
+}
+
 pub(crate) async fn offset_fetch(call: &Call<'_>, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let queries = queries_of(&request, call.version);
-    let answers = call.service.kafka().fetch_offsets(call.context, &queries).await;
+    let answers = call.service.kafka().fetch_offsets(call.context, &queries, request.require_stable).await;
     let mut groups: Vec<_> = queries
         .iter()
         .zip(answers)

@@ -89,7 +89,7 @@ impl Coordinators {
     }
 
     /// Returns the shards that this node leads.
-    pub(super) fn leader_shards(&self) -> Vec<ShardId> {
+    pub(crate) fn leader_shards(&self) -> Vec<ShardId> {
         self.slots
             .iter()
             .filter(|(_, slot)| slot.server.group().is_leader())

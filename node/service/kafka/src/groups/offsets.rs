@@ -5,9 +5,9 @@ use std::{
     sync::Arc,
 };
 
-use skein_coordinator::Committer;
+use skein_coordinator::{Committer, Coordinator};
 use skein_kafka::ResponseError;
-use skein_node_core::broker::{CommittedOffset, Coordination};
+use skein_node_core::broker::{CommittedOffset, Coordination, Ticket};
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     RequestContext,
@@ -18,13 +18,19 @@ use skein_node_service_base::{
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::{pending::size_of_offset, term::Term};
-use crate::KafkaService;
+use crate::{KafkaService, transactions::TransactionalProducer};
 
 /// Kafka's default of `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4_096;
 
 /// The most bytes of one commit, which is one command: 16,384 offsets without metadata.
 const COMMIT_BYTES_MAX: usize = 1 << 20;
+
+/// The first version of TxnOffsetCommit that needs no AddOffsetsToTxn before it.
+const ENLISTS_SINCE: i16 = 5;
+
+/// The version of OffsetCommit that members of both protocols may send.
+const ANY_MEMBER_VERSION: i16 = 9;
 
 /// A topic's name, and the number of a partition.
 type Partition<'a> = (&'a str, i32);
@@ -72,18 +78,24 @@ pub struct FetchedOffset {
 }
 
 impl KafkaService {
-    /// Commits offsets, and returns how each has fared.
+    /// Commits offsets, in the transaction of `producer` if there is one. Returns how each has fared.
     #[boxed]
     pub async fn commit_offsets(
         &self,
         context: &RequestContext,
         group: &str,
         committer: &Committer<'_>,
+        producer: Option<TransactionalProducer<'_>>,
         offsets: &[OffsetToCommit<'_>],
     ) -> Result<Vec<Verdict>, ResponseError> {
-        let (group, term) = self.enter_group(context, "OffsetCommit", Action::Consume, group).await?;
+        let call = if producer.is_some() { "TxnOffsetCommit" } else { "OffsetCommit" };
+        let (group, term) = self.enter_group(context, call, Action::Consume, group).await?;
+        let ticket = match producer {
+            Some(producer) => Some(self.offsets_ticket(context, producer, &group, committer.version).await?),
+            None => None,
+        };
         let partitions: Vec<_> = offsets.iter().map(|offset| offset.partition).collect();
-        let mut queues = self.queues_to_consume(context, "OffsetCommit", &partitions).await?;
+        let mut queues = self.allowed_queues(context, call, Action::Consume, &partitions).await?;
         let mut accepted = Vec::new();
         for (queue, &OffsetToCommit { offset, leader_epoch, metadata, .. }) in queues.iter_mut().zip(offsets)
         {
@@ -91,30 +103,36 @@ impl KafkaService {
                 Ok(_) if metadata.len() > METADATA_BYTES_MAX => {
                     *queue = Err(ResponseError::OffsetMetadataTooLarge);
                 }
-                Ok(queue) => {
+                Ok((_, queue)) => {
                     let metadata = (!metadata.is_empty()).then(|| metadata.to_owned());
                     accepted.push((queue, CommittedOffset { offset, leader_epoch, metadata, at_ms: 0 }));
                 }
                 Err(_) => {}
             }
         }
-        let verdict =
-            if accepted.is_empty() { Ok(()) } else { commit(&term, &group, committer, accepted).await };
+        let verdict = if accepted.is_empty() {
+            Ok(())
+        } else {
+            commit(&term, &group, committer, ticket, accepted).await
+        };
         Ok(queues.into_iter().map(|queue| queue.and(verdict)).collect())
     }
 
-    /// Returns offsets with every commit that was answered before the call, by any coordinator.
+    /// Returns offsets with every commit that was answered before the call, by any coordinator. With
+    /// `requires_stable`, it refuses those that an unresolved transaction may replace.
     #[boxed]
     pub async fn fetch_offsets(
         &self,
         context: &RequestContext,
         queries: &[GroupQuery<'_>],
+        requires_stable: bool,
     ) -> Vec<Result<Vec<FetchedOffset>, ResponseError>> {
         // A topic may have been replaced. If the catalog stays behind, `read_offsets` sees whether that matters.
         self.catch_up_topics().await;
         let (mut confirmed, mut answers) = (BTreeMap::new(), Vec::new());
         for query in queries {
-            answers.push(Box::pin(self.fetch_of_group(context, query, &mut confirmed)).await);
+            answers
+                .push(Box::pin(self.fetch_of_group(context, query, requires_stable, &mut confirmed)).await);
         }
         answers
     }
@@ -135,6 +153,23 @@ impl KafkaService {
         Box::pin(self.change_group(context, "OffsetDelete", request, serve)).await
     }
 
+    async fn offsets_ticket(
+        &self,
+        context: &RequestContext,
+        producer: TransactionalProducer<'_>,
+        group: &str,
+        version: i16,
+    ) -> Result<Ticket, ResponseError> {
+        let name =
+            self.allow_transactional(context, "TxnOffsetCommit", Action::Publish, producer.name).await?;
+        let (scope, enlists) = (self.scope_of_group(group), version >= ENLISTS_SINCE);
+        match self.ticket_from_home(context, &name, producer.instance()?, scope, enlists).await {
+            // Not all clients expect this error from a group's coordinator.
+            Err(ResponseError::ConcurrentTransactions) => Err(ResponseError::CoordinatorLoadInProgress),
+            other => other,
+        }
+    }
+
     async fn remove_offsets(
         &self,
         context: &RequestContext,
@@ -142,7 +177,7 @@ impl KafkaService {
         partitions: &[Partition<'_>],
     ) -> Result<Vec<Verdict>, ResponseError> {
         let term = self.groups.serving(self.shard_of_group(group)).await?;
-        let mut queues = self.queues_to_consume(context, "OffsetDelete", partitions).await?;
+        let mut queues = self.allowed_queues(context, "OffsetDelete", Action::Consume, partitions).await?;
         let receipt = term.with(|groups| {
             groups.pending.admit()?;
             let subscribed = groups.coordinator.subscribed_topics(group)?;
@@ -151,7 +186,8 @@ impl KafkaService {
                     *queue = Err(ResponseError::GroupSubscribedToTopic);
                 }
             }
-            let queues = queues.iter().flatten().copied().collect::<BTreeSet<_>>().into_iter().collect();
+            let queues =
+                queues.iter().flatten().map(|(_, id)| *id).collect::<BTreeSet<_>>().into_iter().collect();
             Ok(groups.pending.push(group, Coordination::DeleteOffsets { group: group.to_owned(), queues }))
         })?;
         receipt.replicated().await?;
@@ -163,6 +199,7 @@ impl KafkaService {
         &self,
         context: &RequestContext,
         query: &GroupQuery<'_>,
+        requires_stable: bool,
         confirmed: &mut BTreeMap<ShardId, bool>,
     ) -> Result<Vec<FetchedOffset>, ResponseError> {
         let (group, term) = self.enter_group(context, "OffsetFetch", Action::Describe, query.group).await?;
@@ -175,8 +212,13 @@ impl KafkaService {
             return Err(ResponseError::NotCoordinator);
         }
         term.with(|groups| groups.coordinator.check_fetch(&group, query.member_id, query.member_epoch))?;
+        // Read before the offsets, or a transaction that is resolved in between would be missing from both.
+        let unstable = match requires_stable {
+            true => term.raft.replica().with_messages(|shard| shard.participant().unstable_offsets(&group)),
+            false => BTreeSet::new(),
+        };
         let Some(partitions) = &query.partitions else {
-            return Ok(self.all_offsets(context, &self.read_offsets(&term, &group)?));
+            return Ok(self.all_offsets(context, &self.read_offsets(&term, &group)?, &unstable));
         };
         let allowed = self.allow_each(context, "OffsetFetch", Action::Describe, partitions).await;
         let offsets = self.read_offsets(&term, &group)?;
@@ -187,8 +229,9 @@ impl KafkaService {
                     topic = Arc::from(*name);
                 }
                 let error = allowed.get(name).and_then(|verdict| verdict.err());
-                let offset = queue.filter(|_| error.is_none()).and_then(|queue| offsets.get(&queue));
-                FetchedOffset { error, ..FetchedOffset::new(Arc::clone(&topic), *partition, offset) }
+                let error = error.or_else(|| refusal_if_unstable(&unstable, queue?.1));
+                let offset = queue.and_then(|(_, queue)| offsets.get(&queue));
+                FetchedOffset::new(Arc::clone(&topic), *partition, offset, error)
             });
         Ok(fetched.collect())
     }
@@ -216,11 +259,13 @@ impl KafkaService {
         &self,
         context: &RequestContext,
         offsets: &BTreeMap<QueueId, CommittedOffset>,
+        unstable: &BTreeSet<QueueId>,
     ) -> Vec<FetchedOffset> {
         let mut fetched: Vec<_> = self.with_topics(context, |topics| {
             let fetched = offsets.iter().filter_map(|(queue, offset)| {
                 let (topic, partition) = topics.topic_partition_of(*queue)?;
-                Some(FetchedOffset::new(topic.into(), i32::try_from(partition).ok()?, Some(offset)))
+                let error = refusal_if_unstable(unstable, *queue);
+                Some(FetchedOffset::new(topic.into(), i32::try_from(partition).ok()?, Some(offset), error))
             });
             fetched.collect()
         });
@@ -231,14 +276,15 @@ impl KafkaService {
         fetched
     }
 
-    /// Returns the queue of each partition, if it exists and the caller may consume it.
-    async fn queues_to_consume(
+    /// Returns the shard and queue of each partition, if it exists and the caller may act on it.
+    pub(crate) async fn allowed_queues(
         &self,
         context: &RequestContext,
         call: &'static str,
+        action: Action,
         partitions: &[Partition<'_>],
-    ) -> Result<Vec<Result<QueueId, ResponseError>>, ResponseError> {
-        let allowed = self.allow_each(context, call, Action::Consume, partitions).await;
+    ) -> Result<Vec<Result<(ShardId, QueueId), ResponseError>>, ResponseError> {
+        let allowed = self.allow_each(context, call, action, partitions).await;
         let look_up = || -> Vec<_> {
             let found =
                 partitions.iter().zip(self.queues_of(context, partitions)).map(|((topic, _), queue)| {
@@ -275,27 +321,64 @@ impl KafkaService {
     }
 
     /// Omits queues that their shards have closed, which only a lagging catalog still lists.
-    fn queues_of(&self, context: &RequestContext, partitions: &[Partition<'_>]) -> Vec<Option<QueueId>> {
+    fn queues_of(
+        &self,
+        context: &RequestContext,
+        partitions: &[Partition<'_>],
+    ) -> Vec<Option<(ShardId, QueueId)>> {
         let queues: Vec<Option<QueueRef>> = self.with_topics(context, |topics| {
             let find =
                 |(topic, partition): &Partition<'_>| topics.partition(topic, u32::try_from(*partition).ok()?);
             partitions.iter().map(find).collect()
         });
         let shards = LocalShards::new(&self.handles);
-        queues.into_iter().map(|queue| Some(queue.filter(|queue| !shards.has_closed(queue))?.id)).collect()
+        let open = |queue: QueueRef| (!shards.has_closed(&queue)).then_some((queue.shard, queue.id));
+        queues.into_iter().map(|queue| queue.and_then(open)).collect()
     }
 }
 
 impl FetchedOffset {
-    fn new(topic: Arc<str>, partition: i32, committed: Option<&CommittedOffset>) -> Self {
+    fn new(
+        topic: Arc<str>,
+        partition: i32,
+        committed: Option<&CommittedOffset>,
+        error: Option<ResponseError>,
+    ) -> Self {
+        let committed = committed.filter(|_| error.is_none());
         Self {
             topic,
             partition,
             offset: committed.map_or(-1, |committed| committed.offset),
             leader_epoch: committed.map_or(-1, |committed| committed.leader_epoch),
             metadata: committed.and_then(|committed| committed.metadata.clone()).unwrap_or_default(),
-            error: None,
+            error,
         }
+    }
+}
+
+fn refusal_if_unstable(unstable: &BTreeSet<QueueId>, queue: QueueId) -> Option<ResponseError> {
+    unstable.contains(&queue).then_some(ResponseError::UnstableOffsetCommit)
+}
+
+/// Checks the member for which a producer commits (KIP-447). Older producers name none.
+fn check_transactional(
+    coordinator: &mut Coordinator,
+    group: &str,
+    committer: &Committer<'_>,
+    now_ms: u64,
+) -> Verdict {
+    if committer.generation_or_epoch < 0 && committer.member_id.is_empty() && committer.instance_id.is_none()
+    {
+        return Ok(());
+    }
+    match coordinator.check_commit(group, &Committer { version: ANY_MEMBER_VERSION, ..*committer }, now_ms) {
+        // The member and its generation are current. Only the assignment is outstanding.
+        Err(ResponseError::RebalanceInProgress) => Ok(()),
+        // These would be fatal to Java's producer.
+        Err(ResponseError::StaleMemberEpoch | ResponseError::GroupIdNotFound) => {
+            Err(ResponseError::IllegalGeneration)
+        }
+        verdict => verdict,
     }
 }
 
@@ -304,6 +387,7 @@ async fn commit(
     term: &Term,
     group: &str,
     committer: &Committer<'_>,
+    ticket: Option<Ticket>,
     offsets: Vec<(QueueId, CommittedOffset)>,
 ) -> Verdict {
     if offsets.iter().map(|(_, offset)| size_of_offset(offset)).sum::<usize>() > COMMIT_BYTES_MAX {
@@ -311,9 +395,12 @@ async fn commit(
     }
     let receipt = term.with(|groups| {
         groups.pending.admit()?;
-        groups.coordinator.check_commit(group, committer, term.now_ms())?;
+        match ticket {
+            Some(_) => check_transactional(&mut groups.coordinator, group, committer, term.now_ms())?,
+            None => groups.coordinator.check_commit(group, committer, term.now_ms())?,
+        }
         groups.coordinator.keep(group)?;
-        Ok(groups.pending.push(group, Coordination::Commit { group: group.to_owned(), offsets }))
+        Ok(groups.pending.push_in(ticket, group, Coordination::Commit { group: group.to_owned(), offsets }))
     })?;
     receipt.replicated().await.map_err(|error| match error {
         ResponseError::GroupMaxSizeReached => ResponseError::InvalidCommitOffsetSize,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use skein_kafka::ResponseError;
-use skein_node_core::broker::{CommittedOffset, Coordination};
+use skein_node_core::broker::{CommittedOffset, Coordination, Ticket};
 use tokio::sync::watch;
 
 /// No more changes are proposed while this many bytes of them are in flight: an entry's worth. The states that wait
@@ -48,6 +48,8 @@ struct Change {
     group: String,
     /// Taken when it is proposed.
     content: Option<Coordination>,
+    /// The transaction that stages it.
+    ticket: Option<Ticket>,
     bytes: usize,
     verdict: watch::Sender<Option<ChangeResult>>,
 }
@@ -57,6 +59,8 @@ struct GroupChanges {
     count: usize,
     /// The number of the newest change that stores its state or deletes it.
     last_state: Option<u64>,
+    /// The number of its newest staged commit. No state passes it, or a partition's next owner could miss it.
+    last_staged: Option<u64>,
 }
 
 impl PendingChanges {
@@ -66,9 +70,15 @@ impl PendingChanges {
     }
 
     pub(super) fn push(&mut self, group: &str, content: Coordination) -> Receipt {
+        self.push_in(None, group, content)
+    }
+
+    /// Adds a change, which belongs to a transaction if there is a ticket.
+    pub(super) fn push_in(&mut self, ticket: Option<Ticket>, group: &str, content: Coordination) -> Receipt {
         let (bytes, is_store) = (size_of_change(&content), matches!(content, Coordination::Store { .. }));
         self.bytes += bytes;
         if let Some(index) = self.last_state(group).filter(|_| is_store)
+            && self.groups.get(group).is_some_and(|known| known.last_staged < known.last_state)
             && let change = &mut self.changes[index]
             && matches!(change.content, Some(Coordination::Store { .. }))
         {
@@ -78,11 +88,20 @@ impl PendingChanges {
         }
         let of_group = self.groups.entry(group.to_owned()).or_default();
         of_group.count += 1;
-        if is_store || matches!(content, Coordination::DeleteGroup { .. }) {
-            of_group.last_state = Some(self.first + self.changes.len() as u64);
+        let number = Some(self.first + self.changes.len() as u64);
+        if ticket.is_some() {
+            of_group.last_staged = number;
+        } else if is_store || matches!(content, Coordination::DeleteGroup { .. }) {
+            of_group.last_state = number;
         }
         let (verdict, receipt) = watch::channel(None);
-        self.changes.push_back(Change { group: group.to_owned(), content: Some(content), bytes, verdict });
+        self.changes.push_back(Change {
+            group: group.to_owned(),
+            content: Some(content),
+            ticket,
+            bytes,
+            verdict,
+        });
         Receipt(receipt)
     }
 
@@ -100,11 +119,11 @@ impl PendingChanges {
     }
 
     /// Takes the changes to propose now.
-    pub(super) fn take_due(&mut self) -> Vec<Coordination> {
+    pub(super) fn take_due(&mut self) -> Vec<(Coordination, Option<Ticket>)> {
         let mut due = Vec::new();
         while self.has_due() {
             let change = &mut self.changes[self.in_flight];
-            due.extend(change.content.take());
+            due.extend(change.content.take().map(|content| (content, change.ticket)));
             self.in_flight += 1;
             self.in_flight_bytes += change.bytes;
         }
@@ -161,6 +180,8 @@ fn size_of_change(change: &Coordination) -> usize {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use skein_node_core::broker::TransactionId;
+    use skein_proto::ids::ShardId;
 
     use super::*;
 
@@ -193,13 +214,17 @@ mod tests {
     }
 
     #[test]
-    fn states_that_wait_replace_each_other_but_never_pass_a_deletion() {
+    fn states_that_wait_replace_each_other_but_never_pass_a_deletion_or_a_staged_commit() {
         let mut pending = PendingChanges::default();
         let delete = || Coordination::DeleteGroup { group: "a".to_owned() };
         for change in [store("a", 1), commit("a"), store("a", 2), delete(), store("a", 3), store("a", 4)] {
             pending.push("a", change);
         }
-        assert_eq!(pending.take_due(), [store("a", 2), commit("a"), delete(), store("a", 4)]);
+        let id = TransactionId { home: ShardId::new(1), serial: 1 };
+        pending.push_in(Some(Ticket { id, open_at: 1, producer: None }), "a", commit("a"));
+        pending.push("a", store("a", 5));
+        let due: Vec<_> = pending.take_due().into_iter().map(|(change, _)| change).collect();
+        assert_eq!(due, [store("a", 2), commit("a"), delete(), store("a", 4), commit("a"), store("a", 5)]);
     }
 
     #[test]

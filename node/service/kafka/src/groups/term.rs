@@ -12,7 +12,7 @@ use futures::{StreamExt as _, stream::FuturesOrdered};
 use prometheus_client::metrics::counter::Counter;
 use skein_coordinator::{Coordinator, Effect, Response, Settings, Ticket};
 use skein_kafka::{ResponseError, messages::ListGroupsRequest};
-use skein_node_core::broker::{Command, CoordinatedGroup, Coordination, Outcome};
+use skein_node_core::broker::{self, Command, CoordinatedGroup, Coordination, Outcome, TransactionOutcome};
 use skein_node_env::clock::millis;
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_node_service_base::NodeHandles;
@@ -146,13 +146,14 @@ impl Term {
         sweeps.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
             let (due, wake_at_ms) = self.with(|groups| Ok(groups.advance(self.now_ms()))).ok()?;
-            for change in due {
+            for (change, ticket) in due {
                 // Consumers commit often, and do not mind sharing an entry.
                 let can_wait = matches!(change, Coordination::Commit { .. });
                 let proposed = ProposedCommand::shard(&Command::Coordinate { term: self.number, change });
-                outcomes.push_back(match can_wait {
-                    true => self.raft.propose_patiently(proposed).await,
-                    false => self.raft.propose_later(proposed, None).await,
+                outcomes.push_back(match ticket {
+                    Some(ticket) => self.raft.propose_later(proposed.staged(ticket), None).await,
+                    None if can_wait => self.raft.propose_patiently(proposed).await,
+                    None => self.raft.propose_later(proposed, None).await,
                 });
             }
             let rest = Duration::from_millis(wake_at_ms.saturating_sub(self.now_ms()));
@@ -215,7 +216,7 @@ impl Groups {
     }
 
     /// Runs the timers. Returns the changes to propose, and when to come again.
-    fn advance(&mut self, now_ms: u64) -> (Vec<Coordination>, u64) {
+    fn advance(&mut self, now_ms: u64) -> (Vec<(Coordination, Option<broker::Ticket>)>, u64) {
         self.coordinator.tick(now_ms);
         self.carry_out_effects();
         self.wake_at_ms = self.coordinator.next_deadline().unwrap_or(u64::MAX);
@@ -253,6 +254,11 @@ fn verdict_of(outcome: &Result<CommandOutcome, ProposeError>) -> Option<Result<(
     match outcome {
         Ok(CommandOutcome::Shard(Outcome::Coordinated)) => Some(Ok(())),
         Ok(CommandOutcome::Shard(Outcome::TooManyGroups)) => Some(Err(ResponseError::GroupMaxSizeReached)),
+        Ok(CommandOutcome::Shard(outcome)) => Some(Err(match outcome.of_transaction()? {
+            TransactionOutcome::TooLarge => ResponseError::InvalidCommitOffsetSize,
+            // The shard is full, or the ticket is stale. The client's retry asks the home again.
+            _ => ResponseError::CoordinatorLoadInProgress,
+        })),
         _ => None,
     }
 }

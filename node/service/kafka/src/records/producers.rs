@@ -1,0 +1,125 @@
+//! Describes the producers of partitions, and aborts their transactions for an administrator.
+
+use std::collections::BTreeMap;
+
+use skein_kafka::{ResponseError, messages::describe_producers_response::ProducerState};
+use skein_node_core::broker::{Ending, HomeCommand, ProducerEpoch, Shard, TransactionId, TransactionOutcome};
+use skein_node_env::tasks::boxed;
+use skein_node_service_base::{RequestContext, guard::Action};
+use skein_proto::ids::{Offset, QueueId};
+
+use super::{
+    PartitionError, PartitionKey,
+    partitions::{LeaderPartition, confirm_partitions, refuse_repeated},
+};
+use crate::KafkaService;
+
+impl KafkaService {
+    /// Returns the idempotent and transactional producers that each partition remembers.
+    #[boxed]
+    pub async fn describe_producers(
+        &self,
+        context: &RequestContext,
+        keys: &[PartitionKey<'_>],
+    ) -> Vec<Result<Vec<ProducerState>, PartitionError>> {
+        self.read_partitions(context, ("DescribeProducers", Action::Consume), keys, producers_of).await
+    }
+
+    /// Aborts a producer's transaction that is open in these partitions, as a whole, and fences the producer.
+    #[boxed]
+    pub async fn abort_transaction(
+        &self,
+        context: &RequestContext,
+        instance: (i64, i16),
+        keys: &[PartitionKey<'_>],
+    ) -> Result<Vec<Result<(), PartitionError>>, ResponseError> {
+        let (producer_id, epoch) = instance;
+        if !self.is_cluster_admin(context) {
+            return Err(ResponseError::ClusterAuthorizationFailed);
+        }
+        let newest = |shard: &Shard, queue| {
+            open_in(shard, queue).filter(|(_, producer, _)| producer.id.cast_signed() == producer_id).last()
+        };
+        let (mut aborted, mut verdicts) = (None, Vec::new());
+        for found in self.read_partitions(context, ("WriteTxnMarkers", Action::Configure), keys, newest).await
+        {
+            verdicts.push(match found {
+                Ok(Some((id, ..))) if aborted == Some(id) => Ok(()),
+                Ok(Some((id, producer, _))) if producer.epoch.cast_signed() == epoch => {
+                    self.abort_at_home(context, id, producer).await.inspect(|()| aborted = Some(id))
+                }
+                Ok(Some(_)) => Err(PartitionError::ProducerFenced),
+                Ok(None) => Err(not_open()),
+                Err(error) => Err(error),
+            });
+        }
+        Ok(verdicts)
+    }
+
+    #[boxed]
+    async fn abort_at_home(
+        &self,
+        context: &RequestContext,
+        id: TransactionId,
+        producer: ProducerEpoch,
+    ) -> Result<(), PartitionError> {
+        let abort = HomeCommand::Decide { serial: id.serial, ending: Ending::Abort };
+        let aborting = context.until_deadline(self.transactions.execute(context, id.home, abort));
+        let change = format!("producer: {}, epoch: {}", producer.id, producer.epoch);
+        match self.guard.audited(context, "WriteTxnMarkers", change, aborting).await? {
+            TransactionOutcome::Done => Ok(()),
+            _ => Err(not_open()),
+        }
+    }
+
+    async fn read_partitions<T>(
+        &self,
+        context: &RequestContext,
+        need: (&'static str, Action),
+        keys: &[PartitionKey<'_>],
+        read: impl Fn(&Shard, QueueId) -> T,
+    ) -> Vec<Result<T, PartitionError>> {
+        let mut found = self.open_partitions(context, need, keys).await;
+        refuse_repeated(&mut found);
+        confirm_partitions(&mut found).await;
+        let read = |local: LeaderPartition<'_>| {
+            local.server.group().replica().with_messages(|shard| read(shard, local.queue.id))
+        };
+        found.into_iter().map(|found| found.map(read)).collect()
+    }
+}
+
+fn producers_of(shard: &Shard, queue: QueueId) -> Vec<ProducerState> {
+    let new = |id: u64, epoch: u16| {
+        ProducerState::default().with_producer_id(id.cast_signed().into()).with_producer_epoch(epoch.into())
+    };
+    let mut states = BTreeMap::new();
+    for (id, known) in shard.queue(queue).into_iter().flat_map(|queue| queue.kafka_producers()) {
+        let idle_ms = shard.elapsed_ms().saturating_sub(known.used_at_ms);
+        let state = new(id, known.epoch)
+            .with_last_sequence(known.next_sequence.wrapping_sub(1).cast_signed() & i32::MAX)
+            .with_last_timestamp(shard.time_ms().saturating_sub(idle_ms).cast_signed());
+        states.insert(id, state);
+    }
+    for (_, ProducerEpoch { id, epoch }, first) in open_in(shard, queue) {
+        states.entry(id).or_insert_with(|| new(id, epoch)).current_txn_start_offset =
+            first.get().cast_signed();
+    }
+    states.into_values().collect()
+}
+
+/// Returns Kafka's unresolved transactions in a queue with their first offsets, each producer's oldest first.
+fn open_in(shard: &Shard, queue: QueueId) -> impl Iterator<Item = (TransactionId, ProducerEpoch, Offset)> {
+    shard.queue(queue).into_iter().flat_map(|queue| queue.staged_changes()).filter_map(|(id, changes)| {
+        Some((
+            id,
+            shard.participant().transactions().get(&id)?.producer?,
+            changes.messages.iter().next()?.first,
+        ))
+    })
+}
+
+fn not_open() -> PartitionError {
+    let message = "the producer has no undecided transaction in the partition".to_owned();
+    PartitionError::BadBatch { code: ResponseError::InvalidTxnState, message }
+}
