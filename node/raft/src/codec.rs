@@ -11,12 +11,15 @@ mod kafka;
 mod level;
 pub(super) mod metadata;
 mod nodes;
+mod page;
 mod record;
 mod restore;
 mod settings;
 #[cfg(test)]
 mod tests;
 mod topology;
+mod transaction;
+mod transaction_record;
 
 pub use access::{decode_access_command, encode_access_command};
 pub use backup::PieceEncoder;
@@ -25,7 +28,7 @@ pub use entry::{Commands, DecodedEntry, EntryHead, ProposedCommand, decode_entry
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};
 pub use restore::decode_piece;
 use skein_node_core::{
-    broker::{BlockSpan, IdHash},
+    broker::{BlockSpan, CommittedOffset, IdHash, Return},
     offsets::OffsetRange,
 };
 use skein_proto::{features::FeatureLevel, ids::Offset, storage::current as wire};
@@ -100,4 +103,28 @@ fn span_in(payload: &Bytes, batch: &Bytes) -> Result<BlockSpan, DecodeError> {
     let position = position.expect("decoding bytes out of `Bytes` slices them");
     let as_u32 = |bytes: usize| u32::try_from(bytes).map_err(|_| DecodeError::TooLarge);
     Ok(BlockSpan { position: as_u32(position)?, length: as_u32(batch.len())? })
+}
+
+fn return_to_wire(back: Return) -> wire::Return {
+    let Return { range, attempt, not_before_ms, rejected } = back;
+    wire::Return { range: Some(range_to_wire(range)), attempt, not_before_ms, rejected }
+}
+
+fn return_from_wire(back: wire::Return) -> Result<Return, DecodeError> {
+    let wire::Return { range, attempt, not_before_ms, rejected } = back;
+    Ok(Return { range: required_range(range)?, attempt, not_before_ms, rejected })
+}
+
+fn offset_to_wire(committed: &CommittedOffset) -> wire::CommittedOffset {
+    let CommittedOffset { offset, leader_epoch, metadata, at_ms } = committed.clone();
+    wire::CommittedOffset { offset, leader_epoch, metadata, at_ms }
+}
+
+fn offset_from_wire(committed: wire::CommittedOffset) -> CommittedOffset {
+    let wire::CommittedOffset { offset, leader_epoch, metadata, at_ms } = committed;
+    CommittedOffset { offset, leader_epoch, metadata, at_ms }
+}
+
+fn epoch_from_wire(epoch: u32) -> Result<u16, DecodeError> {
+    u16::try_from(epoch).map_err(|_| DecodeError::Unknown { field: "epoch", value: epoch.into() })
 }

@@ -52,7 +52,9 @@ fn snapshots() {
 
 #[test]
 fn checkpoints() {
-    use raft::fuzz::seeds::{catalog_entries, checkpoint as saved, shard_ends, shard_entries};
+    use raft::fuzz::seeds::{
+        catalog_entries, checkpoint as saved, shard_ends, shard_entries, transaction_entries,
+    };
     let of = |name: &str, shard: u8, entries: &[bytes::Bytes]| {
         let (position, records) = saved(ShardId::new(shard.into()), entries);
         let mut parts = vec![vec![shard], position];
@@ -63,13 +65,14 @@ fn checkpoints() {
         of("catalog", 0, &catalog_entries()),
         of("shard", 1, &shard_entries()),
         of("end", 1, &shard_ends()),
+        of("transactions", 1, &transaction_entries()),
     ];
     replay("checkpoint", checkpoint, &seeds);
 }
 
 #[test]
 fn entries() {
-    use raft::fuzz::seeds::{catalog_entries, shard_ends, shard_entries};
+    use raft::fuzz::seeds::{catalog_entries, shard_ends, shard_entries, transaction_entries};
     let of = |name: &str, first: Vec<u8>, entries: Vec<bytes::Bytes>| {
         let entries = entries.into_iter().map(|entry| entry.to_vec());
         (name.to_owned(), join(&[first].into_iter().chain(entries).collect::<Vec<_>>()))
@@ -78,6 +81,7 @@ fn entries() {
         of("catalog", vec![0], catalog_entries()),
         of("shard", vec![1], shard_entries()),
         of("end", vec![1], shard_ends()),
+        of("transactions", vec![1], transaction_entries()),
         of("messages", vec![], messages()),
     ];
     replay("entry", entry, &seeds);

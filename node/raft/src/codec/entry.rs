@@ -9,8 +9,9 @@ use prost::{
 };
 use skein_node_core::{
     broker::{
-        BackupPiece, BatchRun, CatalogCommand, Command, EntryMeta, FittedPublish, IdHash, MessageMeta,
-        Position, PublishPart, QueueChange, RecordProducer, RecordsPublish, Return, Routed, Unpark,
+        BackupPiece, BatchRun, CatalogCommand, Command, Coordination, EntryMeta, FittedPublish, IdHash,
+        MessageMeta, Position, PublishPart, QueueChange, RecordProducer, RecordsPublish, Return, Routed,
+        Ticket, TransactionCommand, Unpark,
     },
     offsets::OffsetRange,
 };
@@ -22,8 +23,9 @@ use skein_proto::{
 
 use super::{
     DecodeError, catalog, change, kafka, level, range_from_wire, range_to_wire, required_range, restore,
+    return_from_wire, return_to_wire,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
-    span_in,
+    span_in, transaction,
 };
 
 /// The tags of `EntryBody`'s fields. An entry is written field by field, since its commands are encoded one by one.
@@ -88,6 +90,8 @@ impl ProposedCommand {
                     | WireCommand::Trim(_)
                     | WireCommand::ChangeQueue(_)
                     | WireCommand::Coordinate(_)
+                    | WireCommand::Home(_)
+                    | WireCommand::Resolve(_)
             )
         )
     }
@@ -207,6 +211,17 @@ impl ProposedCommand {
         Self::of(WireCommand::PublishTogether(wire::PublishTogether { parts: parts.collect() }))
     }
 
+    /// Makes the command count only if a transaction commits. Needs the eighth feature level.
+    ///
+    /// # Panics
+    /// Unless it publishes to all groups of one queue, settles messages, or commits a Kafka group's offsets.
+    #[must_use]
+    pub fn staged(mut self, ticket: Ticket) -> Self {
+        assert!(self.0.command.as_ref().is_some_and(transaction::can_stage), "the command cannot be staged");
+        self.0.ticket = Some(Box::new(transaction::ticket_to_wire(ticket)));
+        self
+    }
+
     /// Makes a command that stores a piece of a backup, whose blocks lie in `payload`.
     pub fn restore(attempt: u64, piece: &BackupPiece, payload: &Bytes) -> Self {
         Self::of(WireCommand::Restore(restore::command_to_wire(attempt, piece, payload)))
@@ -220,6 +235,7 @@ impl ProposedCommand {
     /// Reads a step of a restore from [`Self::to_bytes`], and makes sure that this shard's replicas can decode it.
     pub fn restore_from_bytes(shard: ShardId, bytes: &Bytes) -> Result<Self, DecodeError> {
         let command = wire::Command::decode(bytes.clone())?;
+        transaction::ticket_of(&command)?;
         match (&command.command, shard) {
             (Some(WireCommand::CatalogRestore(step)), ShardId::CATALOG) => {
                 drop(restore::step_from_wire(step)?);
@@ -230,6 +246,19 @@ impl ProposedCommand {
             _ => return Err(DecodeError::MixedCommands),
         }
         Ok(Self(command))
+    }
+
+    /// Reads a step of a transaction from [`Self::to_bytes`]. The position of a batch counts from the start of `bytes`.
+    pub fn transaction_from_bytes(bytes: &Bytes) -> Result<(Self, TransactionCommand), DecodeError> {
+        let encoded = wire::Command::decode(bytes.clone())?;
+        let command = encoded.command.clone().ok_or(DecodeError::Missing("command"))?;
+        match (transaction::ticket_of(&encoded)?, shard_command_from_wire(command, bytes)?) {
+            (Some(ticket), command) => Ok((Self(encoded), TransactionCommand::Stage { ticket, command })),
+            (None, Command::Coordinate { change: Coordination::Transaction(step), .. }) => {
+                Ok((Self(encoded), *step))
+            }
+            (None, _) => Err(DecodeError::Missing("ticket")),
+        }
     }
 
     /// Makes any other command for a message shard.
@@ -297,6 +326,9 @@ impl ProposedCommand {
             Command::Change { queue, change } => {
                 WireCommand::ChangeQueue(change::command_to_wire(*queue, change))
             }
+            Command::Coordinate { change: Coordination::Transaction(step), .. } => {
+                return Self::of_step(step);
+            }
             Command::Coordinate { term, change } => {
                 WireCommand::Coordinate(kafka::command_to_wire(*term, change))
             }
@@ -318,7 +350,7 @@ impl ProposedCommand {
     /// The feature level that a node must support to apply the command.
     #[must_use]
     pub fn feature_level(&self) -> FeatureLevel {
-        self.0.command.as_ref().map_or(FeatureLevel::FIRST, level::needed_by)
+        level::needed_by(&self.0)
     }
 
     /// The feature level that the cluster must have before the command is proposed.
@@ -328,8 +360,20 @@ impl ProposedCommand {
         if raises { FeatureLevel::FIRST } else { self.feature_level() }
     }
 
+    fn of_step(step: &TransactionCommand) -> Self {
+        match *step {
+            TransactionCommand::Home { home, ref command } => {
+                Self::of(WireCommand::Home(transaction::home_to_wire(home, command)))
+            }
+            TransactionCommand::Stage { ticket, ref command } => Self::shard(command).staged(ticket),
+            TransactionCommand::Resolve { id, decision } => {
+                Self::of(WireCommand::Resolve(transaction::resolve_to_wire(id, decision)))
+            }
+        }
+    }
+
     const fn of(command: WireCommand) -> Self {
-        Self(wire::Command { command: Some(command) })
+        Self(wire::Command { command: Some(command), ticket: None })
     }
 }
 
@@ -373,10 +417,15 @@ pub fn decode_entry(payload: &Bytes) -> Result<DecodedEntry, DecodeError> {
     let mut rest = payload.clone();
     // One at a time: a list of them all would be large, since each is as large as the largest kind.
     while let Some(command) = next_command(&mut rest)? {
+        let ticket = transaction::ticket_of(&command)?;
         let command = command.command.ok_or(DecodeError::Missing("command"))?;
-        match catalog::command_from_wire(&command)? {
-            Some(command) => of_catalog.push(command),
-            None => shard.push(shard_command_from_wire(command, payload)?),
+        match (catalog::command_from_wire(&command)?, ticket) {
+            (Some(command), _) => of_catalog.push(command),
+            (None, None) => shard.push(shard_command_from_wire(command, payload)?),
+            (None, Some(ticket)) => {
+                let command = shard_command_from_wire(command, payload)?;
+                shard.push(TransactionCommand::Stage { ticket, command }.into());
+            }
         }
     }
     let commands = match (shard.is_empty(), of_catalog.is_empty()) {
@@ -475,6 +524,8 @@ fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Comm
         WireCommand::PublishRecords(command) => records_from_wire(&command, payload)?,
         WireCommand::Coordinate(command) => kafka::command_from_wire(command)?,
         WireCommand::Restore(command) => restore::command_from_wire(&command, payload)?,
+        WireCommand::Home(command) => transaction::home_from_wire(command)?,
+        WireCommand::Resolve(command) => transaction::resolve_from_wire(command)?,
         _ => return Err(DecodeError::MixedCommands),
     })
 }
@@ -653,14 +704,4 @@ fn messages_from_wire(messages: &[wire::EachMessage], batch: &[u8]) -> Result<Ve
     let length: u64 = messages.iter().map(|message| u64::from(message.length)).sum();
     let rises = messages.is_sorted_by(|before, after| before.place < after.place);
     if rises && length == batch.len() as u64 { Ok(messages) } else { Err(DecodeError::BatchRuns) }
-}
-
-fn return_to_wire(back: Return) -> wire::Return {
-    let Return { range, attempt, not_before_ms, rejected } = back;
-    wire::Return { range: Some(range_to_wire(range)), attempt, not_before_ms, rejected }
-}
-
-fn return_from_wire(back: wire::Return) -> Result<Return, DecodeError> {
-    let wire::Return { range, attempt, not_before_ms, rejected } = back;
-    Ok(Return { range: required_range(range)?, attempt, not_before_ms, rejected })
 }

@@ -3,15 +3,18 @@
 use bytes::Bytes;
 use prost::Message;
 use skein_node_core::broker::{
-    Command, CommittedOffset, Coordination, KafkaKey, KafkaProducerRecord, KafkaQueueRecord,
-    KafkaStateRecord, PublishedBatch, RecordProducer, TimeSpan,
+    Command, Coordination, KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord, PublishedBatch,
+    RecordProducer, TimeSpan,
 };
 use skein_proto::{
     ids::{Offset, QueueId},
     storage::current::{self as wire, coordinate::Change},
 };
 
-use super::{DecodeError, range_from_wire, range_to_wire};
+use super::{
+    DecodeError, epoch_from_wire, offset_from_wire, offset_to_wire, range_from_wire, range_to_wire,
+    transaction_record,
+};
 
 pub(super) fn producer_to_wire(producer: RecordProducer) -> wire::RecordProducer {
     let RecordProducer { id, epoch, first_sequence } = producer;
@@ -39,6 +42,7 @@ pub(super) fn command_to_wire(term: u64, change: &Coordination) -> wire::Coordin
             (group, Change::DeleteOffsets(wire::DeleteOffsets { queue_ids }))
         }
         Coordination::DeleteGroup { group } => (group, Change::DeleteGroup(true)),
+        Coordination::Transaction(_) => unreachable!("a step of a transaction has its own commands"),
     };
     wire::Coordinate { term, group: group.clone(), change: Some(change) }
 }
@@ -67,6 +71,7 @@ pub(super) fn command_from_wire(command: wire::Coordinate) -> Result<Command, De
 
 pub(super) fn encode_record(record: &KafkaStateRecord) -> Vec<u8> {
     match *record {
+        KafkaStateRecord::Transaction(ref record) => transaction_record::encode(record),
         KafkaStateRecord::Queue(ref queue) => queue_to_wire(queue).encode_to_vec(),
         KafkaStateRecord::Producer(ref producer) => remembered_to_wire(producer).encode_to_vec(),
         KafkaStateRecord::Coordinator { term, next_number } => {
@@ -85,6 +90,7 @@ pub(super) fn encode_record(record: &KafkaStateRecord) -> Vec<u8> {
 
 pub(super) fn decode_record(key: KafkaKey, value: Bytes) -> Result<KafkaStateRecord, DecodeError> {
     Ok(match key {
+        KafkaKey::Transaction(key) => KafkaStateRecord::Transaction(transaction_record::decode(key, value)?),
         KafkaKey::Queue { producer: None, .. } => {
             KafkaStateRecord::Queue(queue_from_wire(Message::decode(value)?))
         }
@@ -150,18 +156,4 @@ fn remembered_from_wire(record: wire::KafkaProducerRecord) -> Result<KafkaProduc
     };
     let (epoch, recent) = (epoch_from_wire(epoch)?, recent.into_iter().map(batch).collect());
     Ok(KafkaProducerRecord { epoch, next_sequence, stored_count, used_at_ms, recent })
-}
-
-fn offset_to_wire(committed: &CommittedOffset) -> wire::CommittedOffset {
-    let CommittedOffset { offset, leader_epoch, metadata, at_ms } = committed.clone();
-    wire::CommittedOffset { offset, leader_epoch, metadata, at_ms }
-}
-
-fn offset_from_wire(committed: wire::CommittedOffset) -> CommittedOffset {
-    let wire::CommittedOffset { offset, leader_epoch, metadata, at_ms } = committed;
-    CommittedOffset { offset, leader_epoch, metadata, at_ms }
-}
-
-fn epoch_from_wire(epoch: u32) -> Result<u16, DecodeError> {
-    u16::try_from(epoch).map_err(|_| DecodeError::Unknown { field: "epoch", value: epoch.into() })
 }

@@ -9,25 +9,30 @@ use skein_proto::{
     limits::PARTITIONS_MAX,
     names, partitions,
     storage::current::{
-        BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings, backup_item::Item,
-        catalog_access::Command as AccessCommand, catalog_restore::Step, change_queue::Change,
-        command::Command,
+        self as wire, BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings,
+        backup_item::Item, catalog_access::Command as AccessCommand, catalog_restore::Step,
+        change_queue::Change, command::Command,
     },
 };
 
 use super::record;
 
 /// Returns the lowest level at which every replica applies this command in the same way.
-pub(super) fn needed_by(command: &Command) -> FeatureLevel {
+pub(super) fn needed_by(command: &wire::Command) -> FeatureLevel {
+    let level = command.command.as_ref().map_or(FeatureLevel::FIRST, needed_by_kind);
+    if command.ticket.is_some() { level.max(FeatureLevel::EIGHTH) } else { level }
+}
+
+fn needed_by_kind(command: &Command) -> FeatureLevel {
     match command {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
+        Command::Home(_) | Command::Resolve(_) => FeatureLevel::EIGHTH,
         Command::CatalogRestore(restore) => needed_by_definitions(restore),
         Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::SEVENTH,
-        Command::Restore(Restore { piece: Some(piece), .. }) => {
-            FeatureLevel::new(piece.feature_level).max(FeatureLevel::SIXTH)
+        Command::Restore(Restore { piece, .. }) => {
+            FeatureLevel::new(piece.as_ref().map_or(0, |piece| piece.feature_level)).max(FeatureLevel::SIXTH)
         }
-        Command::Restore(_) => FeatureLevel::SIXTH,
         Command::Unpark(_) => FeatureLevel::SECOND,
         Command::PublishRecords(_)
         | Command::Coordinate(_)

@@ -5,10 +5,10 @@ mod restore;
 use bytes::Bytes;
 use prost::Message;
 use skein_node_core::broker::{
-    AccessKey, Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord,
-    DeadLetterInfo, DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, KafkaKey,
-    LogTime, PageRecord, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned,
-    RoutedBatch, ShardRecord, TopologyKey,
+    AccessKey, Binding, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterInfo,
+    DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, KafkaKey, LogTime,
+    ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned, RoutedBatch,
+    ShardRecord, TopologyKey,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -19,9 +19,11 @@ use skein_proto::{
 
 pub(super) use self::restore::{keyed_from_wire, keyed_to_wire};
 use super::{
-    DecodeError, access, change, id_from_wire, kafka, nodes, range_from_wire, range_to_wire, required_range,
-    settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
-    topology,
+    DecodeError, access, change, id_from_wire, kafka, nodes,
+    page::{page_from_wire, page_to_wire},
+    range_from_wire, range_to_wire, required_range,
+    settings::{settings_from_wire, settings_to_wire},
+    topology, transaction_record,
 };
 
 /// The version that values begin with. A change that old readers would misread needs a new version.
@@ -50,6 +52,8 @@ mod kind {
     pub(super) const COORDINATOR: u8 = 16;
     pub(super) const COORDINATED_GROUP: u8 = 17;
     pub(super) const PRODUCER_IDS: u8 = 18;
+    /// The keys of transactions must sort between 18 and 19. They are longer than the one key of [`PRODUCER_IDS`].
+    pub(super) const TRANSACTIONS: u8 = PRODUCER_IDS;
     pub(super) const RESTORE: u8 = 19;
 }
 
@@ -170,6 +174,10 @@ fn encode_kafka_key(key: KafkaKey, bytes: &mut Vec<u8>) {
             (kind::COORDINATED_GROUP, [Some(number), queue.map(QueueId::get)])
         }
         KafkaKey::ProducerIds => (kind::PRODUCER_IDS, [None; 2]),
+        KafkaKey::Transaction(key) => {
+            bytes.push(kind::TRANSACTIONS);
+            return transaction_record::encode_key(key, bytes);
+        }
     };
     bytes.push(kind);
     bytes.extend(ids.into_iter().flatten().flat_map(u64::to_be_bytes));
@@ -315,6 +323,7 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
         kind::RESTORE => Ok(RecordKey::Restore(restore::decode_part(rest)?)),
         kind::COORDINATOR if rest.is_empty() => Ok(RecordKey::Kafka(KafkaKey::Coordinator)),
         kind::PRODUCER_IDS if rest.is_empty() => Ok(RecordKey::Kafka(KafkaKey::ProducerIds)),
+        kind::TRANSACTIONS => transaction_record::decode_key(rest).map(RecordKey::from).ok_or_else(length),
         kind::KAFKA_QUEUE | kind::COORDINATED_GROUP => {
             let (id, part) = match rest.as_chunks::<8>() {
                 (&[id], []) => (u64::from_be_bytes(id), None),
@@ -346,7 +355,7 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
             };
             Ok(RecordKey::Queue { queue: QueueId::new(u64::from_be_bytes(queue)), part })
         }
-        kind::SHARD | kind::CATALOG | kind::COORDINATOR | kind::PRODUCER_IDS => Err(length()),
+        kind::SHARD | kind::CATALOG | kind::COORDINATOR => Err(length()),
         unknown => Err(DecodeError::Unknown { field: "key kind", value: unknown.into() }),
     }
 }
@@ -532,42 +541,6 @@ fn group_from_wire(record: wire::GroupRecord) -> Result<GroupRecord, DecodeError
         filter: record.filter.into(),
         name: record.name,
     })
-}
-
-fn page_to_wire(record: &PageRecord) -> wire::PageRecord {
-    let first_offset = record.blocks.first().map_or(0, |block| block.first.get());
-    let mut next = first_offset;
-    let blocks = record.blocks.iter().map(|block| {
-        let offsets_skipped = block.first.get().saturating_sub(next);
-        next = block.end().get();
-        wire::Block {
-            index: block.index,
-            position: block.span.position,
-            length: block.span.length,
-            count: block.count,
-            published_at_ms: block.published_at_ms,
-            offsets_skipped,
-            properties: properties_to_wire(block.properties),
-        }
-    });
-    wire::PageRecord { first_offset, blocks: blocks.collect() }
-}
-
-fn page_from_wire(record: wire::PageRecord) -> Result<PageRecord, DecodeError> {
-    let mut next = record.first_offset;
-    let blocks = record.blocks.into_iter().map(|block| {
-        let first = next.checked_add(block.offsets_skipped).ok_or(DecodeError::OffsetOverflow)?;
-        next = first.checked_add(block.count.into()).ok_or(DecodeError::OffsetOverflow)?;
-        Ok(Block {
-            index: block.index,
-            first: Offset::new(first),
-            published_at_ms: block.published_at_ms,
-            span: BlockSpan { position: block.position, length: block.length },
-            count: block.count,
-            properties: properties_from_wire(block.properties)?,
-        })
-    });
-    Ok(PageRecord { blocks: blocks.collect::<Result<_, DecodeError>>()? })
 }
 
 fn producer_to_wire(record: &ProducerRecord) -> wire::ProducerRecord {

@@ -6,6 +6,7 @@ mod change;
 mod kafka;
 mod logins;
 mod restore;
+mod transactions;
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use skein_node_core::broker::{Command, Outcome};
+use skein_node_core::broker::{Command, Coordination, Outcome, Shard, TransactionCommand};
 use skein_proto::ids::QueueId;
 use tokio::sync::Notify;
 
@@ -30,12 +30,12 @@ impl AppendWaiters {
         AppendWatch { waiters: self, waiter }
     }
 
-    /// Wakes the readers of the queues that these commands have appended to.
-    pub(super) fn wake(&self, commands: &[Command], outcomes: &[Outcome]) {
+    /// Wakes the readers of the queues that these commands have appended to, and those of [`resolved_by`].
+    pub(super) fn wake(&self, commands: &[Command], outcomes: &[Outcome], resolved: QueueBits) {
         let grown = commands
             .iter()
             .zip(outcomes)
-            .fold(0, |bits, (command, outcome)| bits | grown_by(command, outcome));
+            .fold(resolved, |bits, (command, outcome)| bits | grown_by(command, outcome));
         if grown != 0 {
             self.lock()
                 .iter()
@@ -62,6 +62,25 @@ impl Drop for AppendWatch<'_> {
     }
 }
 
+/// Returns the queues whose stable offsets these commands may move. Must be called before they are applied, since the
+/// shard then forgets the queues of a resolved transaction.
+pub(super) fn resolved_by(shard: &Shard, commands: &[Command]) -> QueueBits {
+    let open = shard.participant().transactions();
+    if open.is_empty() {
+        return 0;
+    }
+    let resolved = commands.iter().filter_map(|command| match step_of(command)? {
+        TransactionCommand::Resolve { id, .. } => open.get(id),
+        _ => None,
+    });
+    resolved.flat_map(|staged| &staged.queues).fold(0, |bits, queue| bits | bit_of(*queue))
+}
+
+fn step_of(command: &Command) -> Option<&TransactionCommand> {
+    let Command::Coordinate { change: Coordination::Transaction(step), .. } = command else { return None };
+    Some(step)
+}
+
 fn grown_by(command: &Command, outcome: &Outcome) -> QueueBits {
     if !matches!(
         outcome,
@@ -76,7 +95,10 @@ fn grown_by(command: &Command, outcome: &Outcome) -> QueueBits {
         Command::PublishTogether { parts, .. } => {
             parts.iter().fold(0, |bits, part| bits | bit_of(part.queue))
         }
-        _ => QueueBits::MAX,
+        _ => match step_of(command) {
+            Some(TransactionCommand::Stage { command, .. }) => grown_by(command, outcome),
+            _ => QueueBits::MAX,
+        },
     }
 }
 
@@ -92,6 +114,27 @@ mod tests {
     use skein_proto::ids::Offset;
 
     use super::*;
+    use crate::{
+        codec::{Commands, decode_entry},
+        testing::fuzz::seeds,
+    };
+
+    #[test]
+    fn transactions_wake_the_readers_of_their_queues_when_they_stage_and_resolve() {
+        let (waiters, mut shard) = (AppendWaiters::default(), Shard::new());
+        let (own, other) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let _watches = [(1, &own), (2, &other)]
+            .map(|(queue, woken)| waiters.watch([QueueId::new(queue)].into_iter(), woken));
+        let wakes = (1..).zip(seeds::transaction_entries()).map(|(index, payload)| {
+            let entry = decode_entry(&payload).unwrap();
+            let Commands::Shard(commands) = entry.commands else { panic!("the entry is for the catalog") };
+            let resolved = resolved_by(&shard, &commands);
+            waiters.wake(&commands, &shard.apply(entry.head.at(index), &commands), resolved);
+            own.notified().now_or_never().is_some()
+        });
+        assert_eq!(wakes.collect::<Vec<_>>(), [true, false, true, true, true]);
+        assert!(other.notified().now_or_never().is_none());
+    }
 
     #[test]
     fn a_reader_is_woken_for_what_is_stored_in_its_queues_while_it_watches() {
@@ -100,7 +143,7 @@ mod tests {
             let (queue, block) = (QueueId::new(queue), BlockSpan { position: 0, length: 1 });
             let publish =
                 Command::Publish { queue, producer: None, count: 1, block, runs: Vec::new(), partitions: 0 };
-            waiters.wake(&[publish], std::slice::from_ref(outcome));
+            waiters.wake(&[publish], std::slice::from_ref(outcome), 0);
             woken.notified().now_or_never().is_some()
         };
         let stored = Outcome::Published { first_offset: Offset::ZERO, count: 1, duplicate: false };

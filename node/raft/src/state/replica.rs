@@ -18,7 +18,7 @@ use skein_proto::{
 };
 use tokio::sync::{Notify, watch};
 
-use super::appends::{AppendWaiters, AppendWatch};
+use super::appends::{self, AppendWaiters, AppendWatch};
 use crate::{
     codec::{self, Commands, DecodeError, digest::Digest, metadata::Position},
     types::{Membership, Outcomes, StoredMembership},
@@ -417,8 +417,10 @@ impl Replica {
             self.advance(state, EntryId { term: entry.term, index });
             return Ok(Outcomes::None);
         }
+        let mut resolved = 0;
         let outcomes = match (&mut state.machine, &decoded.commands) {
             (Machine::Messages(shard), Commands::Shard(commands)) => {
+                resolved = appends::resolved_by(shard, commands);
                 Outcomes::Shard(shard.apply(meta, commands))
             }
             (Machine::Catalog(catalog), Commands::Catalog(commands)) => {
@@ -437,7 +439,7 @@ impl Replica {
         state.bytes_since_checkpoint += entry.payload.len() as u64;
         self.advance(state, EntryId { term: entry.term, index });
         if let (Commands::Shard(commands), Outcomes::Shard(outcomes)) = (&decoded.commands, &outcomes) {
-            self.appends.wake(commands, outcomes);
+            self.appends.wake(commands, outcomes, resolved);
         }
         Ok(outcomes)
     }

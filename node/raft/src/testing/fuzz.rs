@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skein_node_core::broker::{
-    BackupItem, Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey, RecordsPublish,
-    Shard,
+    BackupItem, Catalog, Command, Coordination, FittedPublish, PublishPart, QueueChange, Record, RecordKey,
+    RecordsPublish, Shard, TransactionCommand,
 };
 use skein_node_storage::log::{self, Entry};
 use skein_proto::ids::{Offset, ShardId};
@@ -97,6 +97,10 @@ fn propose(command: &Command, payload: &Bytes) -> ProposedCommand {
             ProposedCommand::publish_records(*queue, *producer, *count, *max_timestamp_ms, batch, messages)
         }
         Command::Restore { attempt, piece } => ProposedCommand::restore(*attempt, piece, payload),
+        Command::Coordinate { change: Coordination::Transaction(step), .. } => match &**step {
+            TransactionCommand::Stage { ticket, command } => propose(command, payload).staged(*ticket),
+            _ => ProposedCommand::shard(command),
+        },
         _ => ProposedCommand::shard(command),
     }
 }
@@ -105,33 +109,34 @@ fn propose(command: &Command, payload: &Bytes) -> ProposedCommand {
 /// to write the same protobuf message.
 fn without_places(mut entry: DecodedEntry) -> DecodedEntry {
     if let Commands::Shard(commands) = &mut entry.commands {
-        for command in commands {
-            if let Command::Publish { block, .. } | Command::PublishEach { block, .. } = command {
-                block.position = 0;
-            }
-            if let Command::Restore { piece, .. } = command {
-                for item in &mut piece.items {
-                    if let BackupItem::Block(_, block) = item {
-                        block.span.position = 0;
-                    }
-                }
-            }
-            if let Command::Change {
-                change: QueueChange::Publish(publish) | QueueChange::PublishToGroup { publish, .. },
-                ..
-            } = command
-            {
-                publish.block.position = 0;
-            }
-            if let Command::Change { change: QueueChange::PublishRecords(records), .. } = command {
-                records.block.position = 0;
-            }
-            if let Command::PublishTogether { parts, .. } = command {
-                parts.iter_mut().for_each(|part| part.block.position = 0);
-            }
-        }
+        commands.iter_mut().for_each(clear_places);
     }
     entry
+}
+
+fn clear_places(command: &mut Command) {
+    match command {
+        Command::Publish { block, .. } | Command::PublishEach { block, .. } => block.position = 0,
+        Command::PublishTogether { parts, .. } => parts.iter_mut().for_each(|part| part.block.position = 0),
+        Command::Change {
+            change: QueueChange::Publish(publish) | QueueChange::PublishToGroup { publish, .. },
+            ..
+        } => publish.block.position = 0,
+        Command::Change { change: QueueChange::PublishRecords(records), .. } => records.block.position = 0,
+        Command::Restore { piece, .. } => {
+            for item in &mut piece.items {
+                if let BackupItem::Block(_, block) = item {
+                    block.span.position = 0;
+                }
+            }
+        }
+        Command::Coordinate { change: Coordination::Transaction(step), .. } => {
+            if let TransactionCommand::Stage { command, .. } = &mut **step {
+                clear_places(command);
+            }
+        }
+        _ => {}
+    }
 }
 
 /// Loads a checkpoint. Returns whether it was valid.

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use openraft::{BasicNode, EntryPayload, entry::RaftEntry as _};
 use skein_node_core::{
     broker::{
-        AccessCommand, ApiToken, BatchRun, Catalog, CatalogCommand, Command, Overflow, PasswordVerifier,
-        Permission, Position as ReadFrom, Properties, Quota, Retention, Return, ScramVerifier, SecretBytes,
-        Settings, Shard,
+        AccessCommand, ApiToken, BatchRun, Catalog, CatalogCommand, Command, CommittedOffset, Coordination,
+        Decision, HomeCommand, IdHash, MessageMeta, Overflow, Owner, PasswordVerifier, Permission,
+        Position as ReadFrom, ProducerEpoch, Properties, Quota, Retention, Return, Scope, ScramVerifier,
+        SecretBytes, Settings, Shard, Ticket, TransactionCommand, TransactionId,
     },
     offsets::OffsetRange,
 };
@@ -95,6 +96,53 @@ pub fn shard_ends() -> Vec<Bytes> {
     entries.push(entry(7, &[ProposedCommand::shard(&Command::DeleteGroup { queue: QUEUE, group })]));
     entries.push(entry(8, &[ProposedCommand::shard(&Command::PurgeQueue { queue: QUEUE })]));
     entries
+}
+
+/// Entries for a message shard in which a Kafka transaction aborts, and a native one stays open.
+pub fn transaction_entries() -> Vec<Bytes> {
+    let propose = |command: Command| ProposedCommand::shard(&command);
+    let home = |command| propose(TransactionCommand::Home { home: SHARD, command }.into());
+    let ticket =
+        |serial, producer| Ticket { id: TransactionId { home: SHARD, serial }, open_at: serial, producer };
+    let (queue, name, producer) = (QUEUE, || "orders".to_owned(), ProducerEpoch { id: 7, epoch: 0 });
+    let (kafka, native) = (ticket(2, Some(producer)), ticket(3, None));
+    let scope = || Scope { shards: [SHARD].into(), queues: [queue].into() };
+    let owner = Owner::Native { namespace: name(), producer: ProducerId::new(77) };
+    let settings = Settings { dedup_window_ms: Some(60_000), ..Settings::default() };
+    let offset = CommittedOffset { offset: 1, leader_epoch: 2, metadata: None, at_ms: 0 };
+    let commit = Coordination::Commit { group: name(), offsets: vec![(queue, offset)] };
+    let id = Some(IdHash::from_halves(1, 2));
+    let message = MessageMeta { place: 0, length: 4, properties: Properties::default(), delay_ms: 0, id };
+    let (group, range) = (GroupId::new(1), OffsetRange::new(Offset::ZERO, 2));
+    let settle = |acks, returns| {
+        propose(Command::Settle { queue, group, acks, returns, expired: vec![], seek_count: 0 })
+    };
+    let end =
+        HomeCommand::End { name: name(), producer, is_commit: false, bumps_epoch: true, fresh_id: None };
+    let decision = Decision { is_commit: false, at: 5 };
+    let entries = [
+        vec![
+            propose(Command::OpenQueue { queue, name: name(), settings, revision: 1 }),
+            propose(Command::CreateGroup { queue, name: name(), start: ReadFrom::First, filter: vec![] }),
+            ProposedCommand::publish(queue, None, 3, batch(3), &[], 0),
+        ],
+        vec![
+            home(HomeCommand::Init { name: name(), producer: None, timeout_ms: 9_000, fresh_id: Some(7) }),
+            home(HomeCommand::Enlist { name: name(), producer, scope: scope() }),
+            home(HomeCommand::Begin { owner, sequence: Sequence::new(1), scope: scope(), timeout_ms: 8_000 }),
+        ],
+        vec![
+            ProposedCommand::publish_records(queue, None, 2, 1_000, "aborted".into(), &[]).staged(kafka),
+            propose(Command::Coordinate { term: 1, change: commit }).staged(kafka),
+        ],
+        vec![
+            ProposedCommand::publish_each(queue, None, "open".into(), &[message], None, 0).staged(native),
+            settle(vec![range], vec![]).staged(native),
+            settle(vec![], vec![Return { range, attempt: 1, not_before_ms: 500, rejected: false }]),
+        ],
+        vec![home(end), propose(TransactionCommand::Resolve { id: kafka.id, decision }.into())],
+    ];
+    (1..).zip(entries).map(|(index, commands)| entry(index, &commands)).collect()
 }
 
 /// Entries for the catalog.
