@@ -19,6 +19,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use skein_client::Message;
 use tokio::{process::Command, time};
 
 use self::script::{Script, Step};
@@ -192,6 +193,10 @@ impl<'a> LoneNode<'a> {
             let ran = time::timeout(COMMAND_LIMIT, Box::pin(kafka::run(&self.cluster, command))).await;
             return ran.context("it does not end")?.with_context(|| format!("`@kafka {command}`"));
         }
+        if let Some(queues) = command.strip_prefix("@move ") {
+            let ran = time::timeout(COMMAND_LIMIT, Box::pin(self.move_message(queues))).await;
+            return ran.context("it does not end")?.map(|()| String::new());
+        }
         let folder = self.programs.command_line.parent().context("the command line lies nowhere")?;
         let path = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths([folder.to_owned()].into_iter().chain(env::split_paths(&path)))?;
@@ -201,6 +206,17 @@ impl<'a> LoneNode<'a> {
             .env("PATH", path)
             .env("SKEIN_SERVERS", self.cluster.addresses().join(","));
         output(&mut shell).await.with_context(|| format!("`{command}`"))
+    }
+
+    /// Acks a message of one queue and publishes to another, in a native transaction.
+    async fn move_message(&self, queues: &str) -> Result<()> {
+        let (from, to) = queues.split_once(' ').context("expected two queues")?;
+        let client = self.cluster.client_builder().servers(self.cluster.addresses()).connect().await?;
+        let mut consumer = client.consumer(from, "movers").credit_messages(1).build().await?;
+        let delivery = consumer.next().await.context("the consumer has ended")??;
+        client.transaction().ack(&delivery).publish(to, Message::new("moved")).commit().await?;
+        consumer.close().await;
+        Ok(())
     }
 
     /// Returns what `dump` says of the stopped node. It fails if anything is damaged.

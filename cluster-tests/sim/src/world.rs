@@ -65,6 +65,8 @@ pub(crate) enum Work {
     Redrive,
     Backup,
     Reads,
+    KafkaTransactions,
+    Transactions,
 }
 
 /// Choices that replace those of the seed.
@@ -82,6 +84,9 @@ pub(crate) struct Overrides {
     /// Start with this many nodes.
     #[arg(long, value_parser = clap::value_parser!(Host).range(1..=7))]
     nodes: Option<Host>,
+    /// Start with this many shards.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=8))]
+    shards: Option<u32>,
     /// Whether to start at feature level 1 and raise it later, if the workloads allow that.
     #[arg(long)]
     raise: Option<bool>,
@@ -97,6 +102,7 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         faults.sort_by_key(|fault| fault.during.start);
         return (overrides.apply(World::default(), false, random).fit_segments(&faults), faults);
     }
+    let (basic_work, added_work) = Work::value_variants().split_at(Work::KafkaTransactions as usize);
     let nodes = match random.random_range(0..100) {
         0..12 => 1,
         12..88 => 3,
@@ -109,7 +115,7 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         latency: Duration::from_millis(pick(random, &[1, 1, 3, 10])),
         sync_time: Duration::from_millis(pick(random, &[1, 3, 10])),
         rules: Rule::ALL.into_iter().filter(|_| random.random_ratio(1, 7)).collect(),
-        work: Work::value_variants().iter().copied().filter(|_| random.random_ratio(1, 6)).collect(),
+        work: basic_work.iter().copied().filter(|_| random.random_ratio(1, 6)).collect(),
         raise_at: None,
         checkpoint_every: Duration::from_secs(pick(random, &[2, 7, 3_600])),
         scrub_every: Duration::from_secs(pick(random, &[5, 3_600])),
@@ -119,7 +125,12 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         page_memory_bytes: pick(random, &[4 << 10, 128 << 20]),
         direct_io: random.random(),
     };
-    let world = overrides.apply(world, random.random(), random);
+    let mut world = overrides.apply(world, random.random(), random);
+    if overrides.work.is_none() && world.raise_at.is_none() {
+        // These workloads have their own generator, so that adding one changes no seed's settings and faults.
+        let mut random = SmallRng::seed_from_u64(!seed);
+        world.work.extend(added_work.iter().filter(|_| random.random_ratio(1, 5)));
+    }
     let mut schedule = Schedule::new(random, world.nodes);
     schedule.add_some(&overrides.kinds);
     if world.work.contains(&Work::Reads) {
@@ -138,6 +149,7 @@ impl Overrides {
         let raises = self.raise.unwrap_or(raises) && work.iter().all(fits_level_1);
         World {
             nodes: self.nodes.unwrap_or(world.nodes),
+            shards: self.shards.unwrap_or(world.shards),
             rules: self.rules.clone().unwrap_or(world.rules),
             work,
             raise_at: raises.then_some(Duration::from_millis(random.random_range(FAULTS_MS))),

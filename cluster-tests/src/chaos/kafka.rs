@@ -105,7 +105,9 @@ impl Notes {
     /// Whether an error code means success. No fault is a reason for an error that clients do not retry.
     fn is_success(&self, request: &str, code: i16) -> Result<bool> {
         let Some(error) = crate::kafka::ResponseError::try_from_code(code) else { return Ok(true) };
-        ensure!(error.is_retriable(), "{request} was answered with {error:?}");
+        // Clients retry this error too, although the codec does not say so.
+        let is_busy = error == crate::kafka::ResponseError::ConcurrentTransactions;
+        ensure!(error.is_retriable() || is_busy, "{request} was answered with {error:?}");
         self.lock().last_failure = format!("{request}: {error:?}");
         Ok(false)
     }

@@ -48,10 +48,20 @@ impl Connection {
     /// # Errors
     /// When the connection ends.
     pub async fn committed(&mut self, group: &str, name: &str, partition: i32) -> Result<(i16, i64)> {
+        self.fetch_offset(group, name, partition, false).await
+    }
+
+    pub(super) async fn fetch_offset(
+        &mut self,
+        group: &str,
+        name: &str,
+        partition: i32,
+        require_stable: bool,
+    ) -> Result<(i16, i64)> {
         let requested = OffsetFetchRequestTopic::default().with_name(topic(name));
         let request = OffsetFetchRequest::default().with_group_id(GroupId(text(group)));
         let request = request.with_topics(Some(vec![requested.with_partition_indexes(vec![partition])]));
-        let answer = self.call(7, &request).await?;
+        let answer = self.call(7, &request.with_require_stable(require_stable)).await?;
         if answer.error_code != 0 {
             return Ok((answer.error_code, -1));
         }

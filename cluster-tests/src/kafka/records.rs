@@ -15,7 +15,7 @@ use kafka_protocol::{
     },
 };
 
-use super::{Connection, topic};
+use super::{Connection, text, topic};
 
 /// The place of a batch among those of an idempotent producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,11 +88,23 @@ impl Connection {
         partition: i32,
         batch: Bytes,
     ) -> Result<PartitionProduceResponse> {
+        self.produce_as(10, None, name, partition, batch).await
+    }
+
+    pub(super) async fn produce_as(
+        &mut self,
+        version: i16,
+        transactional_id: Option<&str>,
+        name: &str,
+        partition: i32,
+        batch: Bytes,
+    ) -> Result<PartitionProduceResponse> {
         let data = PartitionProduceData::default().with_index(partition).with_records(Some(batch));
         let data = TopicProduceData::default().with_name(topic(name)).with_partition_data(vec![data]);
         let request =
             ProduceRequest::default().with_acks(-1).with_timeout_ms(30_000).with_topic_data(vec![data]);
-        let answered = self.call(10, &request).await?.responses.pop();
+        let request = request.with_transactional_id(transactional_id.map(|id| text(id).into()));
+        let answered = self.call(version, &request).await?.responses.pop();
         answered.and_then(|mut topic| topic.partition_responses.pop()).context("the partition has no answer")
     }
 
@@ -119,11 +131,32 @@ impl Connection {
         offset: i64,
         wait_ms: i32,
     ) -> Result<PartitionData> {
+        self.fetch_with(FetchRequest::default().with_max_wait_ms(wait_ms), name, partition, epoch, offset)
+            .await
+    }
+
+    /// Like [`Self::fetch`] with `read_committed`, and without waiting.
+    pub async fn fetch_committed(
+        &mut self,
+        name: &str,
+        partition: i32,
+        offset: i64,
+    ) -> Result<PartitionData> {
+        self.fetch_with(FetchRequest::default().with_isolation_level(1), name, partition, -1, offset).await
+    }
+
+    async fn fetch_with(
+        &mut self,
+        request: FetchRequest,
+        name: &str,
+        partition: i32,
+        epoch: i32,
+        offset: i64,
+    ) -> Result<PartitionData> {
         let requested = FetchPartition::default().with_partition(partition).with_fetch_offset(offset);
         let requested = vec![requested.with_current_leader_epoch(epoch).with_partition_max_bytes(1 << 20)];
         let requested = vec![FetchTopic::default().with_topic(topic(name)).with_partitions(requested)];
-        let request =
-            FetchRequest::default().with_max_wait_ms(wait_ms).with_min_bytes(1).with_topics(requested);
+        let request = request.with_min_bytes(1).with_topics(requested);
         let answered = self.call(12, &request).await?.responses.pop();
         answered.and_then(|mut topic| topic.partitions.pop()).context("the partition has no answer")
     }

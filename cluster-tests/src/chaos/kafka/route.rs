@@ -32,6 +32,8 @@ pub struct Route {
     pub(super) notes: Notes,
     pub(super) topic: &'static str,
     partition: i32,
+    /// The kind of coordinator to find: 0 for a group, 1 for a transactional id.
+    key_type: i8,
     /// Replaces TCP.
     connector: Option<Arc<dyn connector::Connector>>,
     /// The nodes to ask, in turn. Those that join later are learned from answers.
@@ -52,7 +54,16 @@ impl Route {
         }
         let known = cluster.node_ids().into_iter().map(|node_id| cluster.kafka_address(node_id));
         let (notes, known) = (Notes::default(), known.collect::<Result<_>>()?);
-        Ok(Self { notes, topic: TOPIC, partition: 0, connector: None, known, tls, leader_epoch: -1 })
+        Ok(Self {
+            notes,
+            topic: TOPIC,
+            partition: 0,
+            key_type: 0,
+            connector: None,
+            known,
+            tls,
+            leader_epoch: -1,
+        })
     }
 
     /// Returns a route to a topic's first partition, on a cluster without logins.
@@ -63,13 +74,19 @@ impl Route {
         topic: &'static str,
     ) -> Self {
         let (notes, connector, known) = (Notes::default(), Some(connector), nodes.into());
-        Self { notes, topic, partition: 0, connector, known, tls: None, leader_epoch: -1 }
+        Self { notes, topic, partition: 0, key_type: 0, connector, known, tls: None, leader_epoch: -1 }
     }
 
     /// Returns a route to another partition of the topic.
     #[must_use]
     pub fn to_partition(&self, partition: i32) -> Self {
         Self { partition, leader_epoch: -1, ..self.clone() }
+    }
+
+    /// Returns a route on which [`Self::connect`] takes a transactional id in place of a group.
+    #[must_use]
+    pub fn to_transactions(&self) -> Self {
+        Self { key_type: 1, ..self.clone() }
     }
 
     /// Returns why this route, or one that was made from it, last had to try again.
@@ -114,7 +131,7 @@ impl Route {
         let asked = self.known[0];
         let mut connection = self.open(asked).await?;
         let named = match group {
-            Some(group) => coordinator(&mut connection, group).await?,
+            Some(group) => coordinator(&mut connection, self.key_type, group).await?,
             None => self.leader(&mut connection).await?,
         };
         if !self.known.contains(&named) {
@@ -153,8 +170,9 @@ impl Route {
     }
 }
 
-async fn coordinator(connection: &mut Connection, group: &str) -> Result<SocketAddr> {
-    let found = connection.call(3, &FindCoordinatorRequest::default().with_key(text(group))).await?;
+async fn coordinator(connection: &mut Connection, key_type: i8, key: &str) -> Result<SocketAddr> {
+    let request = FindCoordinatorRequest::default().with_key_type(key_type).with_key(text(key));
+    let found = connection.call(3, &request).await?;
     ensure!(found.error_code == 0, "{found:?}");
     address(&found.host, found.port)
 }

@@ -74,6 +74,10 @@ impl<'a> Topic<'a> {
         Link { retry_count: 0, route: self.route.clone(), group: Some(group), connection: None }
     }
 
+    pub(crate) fn transaction_coordinator(&self, id: &'static str) -> Link {
+        Link { route: self.route.to_transactions(), ..self.coordinator(id) }
+    }
+
     /// Fails unless the work ends within [`STEP_LIMIT`] after the faults.
     pub(crate) async fn in_time<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let limit = async {
