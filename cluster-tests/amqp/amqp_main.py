@@ -13,6 +13,7 @@ import bench
 import differential
 import frozen_amqp
 import suites
+import tx_commits
 from harness import ISOLATED, Certificates, Skein, isolate, peer_program
 from rabbitmq import RabbitMq
 
@@ -39,6 +40,7 @@ def parse() -> argparse.Namespace:
     commands.add_parser("celery", help="a Celery application, while leaders are killed")
     commands.add_parser("spring", help="a Spring AMQP application, while leaders are killed; needs Java 17 and Maven")
     commands.add_parser("frozen", help="pika with short timeouts, whose node freezes")
+    commands.add_parser("transactions", help="tx.commit with pika, also while leaders are killed")
     measured = commands.add_parser("bench", help="Skein's release build beside RabbitMQ's quorum queues")
     measured.add_argument("--seconds", type=int, default=8, help="for each load")
     return parser.parse_args()
@@ -85,13 +87,16 @@ def run_suites(options: argparse.Namespace, scratch: Path) -> bool:
 def run_command(options: argparse.Namespace, scratch: Path) -> bool:
     if options.command == "suites":
         return run_suites(options, scratch)
-    skein = Skein(options.node, scratch / "skein")
+    sections = "[http]\napi = true" if options.command == "transactions" else ""
+    skein = Skein(options.node, scratch / "skein", sections=sections)
     if options.command == "bench":
         rabbitmq = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS)
         return bench.run(skein, rabbitmq, options.programs / "amqp-load", options.seconds)
     with skein:
         if options.command == "frozen":
             return frozen_amqp.run(skein)
+        if options.command == "transactions":
+            return tx_commits.run(skein, options.programs / "skein")
         if options.command == "celery":
             return applications.celery(skein, options.programs / "skein")
         if options.command == "spring":
