@@ -1,6 +1,10 @@
 //! The handle to a cluster: makes calls with retries.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use skein_proto::{
     broker::{self, GetQueueRequest, Reason, cluster_client::ClusterClient, queues_client::QueuesClient},
@@ -47,6 +51,7 @@ struct Inner {
     timeouts: Timeouts,
     watchers: Vec<JoinHandle<()>>,
     long_polls: LongPolls,
+    idle_producers: Mutex<Vec<(u64, u64)>>,
 }
 
 /// Whether a call may be repeated if it is unknown whether it took effect.
@@ -124,7 +129,8 @@ impl Client {
         let router = Arc::new(Router::connect(servers, timeouts, Arc::new(security)).await?);
         let watchers = (0..WATCHED_NODES).map(|_| tokio::spawn(Arc::clone(&router).watch()));
         let watchers = watchers.chain([tokio::spawn(monitor(Arc::clone(&router)))]).collect();
-        Ok(Self { inner: Arc::new(Inner { router, timeouts, watchers, long_polls: LongPolls::default() }) })
+        let (long_polls, idle_producers) = Default::default();
+        Ok(Self { inner: Arc::new(Inner { router, timeouts, watchers, long_polls, idle_producers }) })
     }
 
     pub(crate) fn router(&self) -> &Router {
@@ -133,6 +139,12 @@ impl Client {
 
     pub(crate) fn long_polls(&self) -> &LongPolls {
         &self.inner.long_polls
+    }
+
+    /// The ids and last sequences of the producers that have no transaction under way: at most as many as ever ran at
+    /// once. They are reused because a shard remembers a limited number.
+    pub(crate) fn idle_producers(&self) -> MutexGuard<'_, Vec<(u64, u64)>> {
+        self.inner.idle_producers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How long the cluster has to answer a request, whichever nodes are asked.

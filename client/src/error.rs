@@ -202,6 +202,42 @@ impl SettleError {
     }
 }
 
+/// A transaction was not committed, or may not have been.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TransactionError {
+    /// It had no effect: it was refused, or the cluster could not be reached.
+    #[error("{0}")]
+    NotAccepted(Cause),
+    /// It had no effect, because a message that it acks is acked already, given up or deleted.
+    #[error("{0}")]
+    AlreadyProcessed(Cause),
+    /// All of it or none of it takes effect. Repeating it is safe if it acks a message.
+    #[error("it is unknown whether the transaction is committed: {0}")]
+    OutcomeUnknown(Cause),
+}
+
+impl TransactionError {
+    /// Returns the error from the node or the connection.
+    #[must_use]
+    pub fn cause(&self) -> &Cause {
+        match self {
+            Self::NotAccepted(cause) | Self::AlreadyProcessed(cause) | Self::OutcomeUnknown(cause) => cause,
+        }
+    }
+
+    /// Returns the reason, for programs to decide by.
+    #[must_use]
+    pub fn reason(&self) -> Reason {
+        self.cause().reason
+    }
+
+    /// Whether the same transaction may succeed a moment later.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        self.cause().is_retryable()
+    }
+}
+
 /// A consumer cannot go on. It retries internally whatever can be retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -329,7 +365,7 @@ impl RequestError {
     }
 }
 
-/// The server stopped answering requests.
+/// A server stopped answering requests, or a worker stopped processing messages.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServeError {

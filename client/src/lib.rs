@@ -77,6 +77,7 @@ mod settings;
 mod tls;
 mod topics;
 mod topology;
+mod transaction;
 mod unary;
 mod waits;
 mod wire_time;
@@ -112,7 +113,7 @@ pub use crate::{
     },
     error::{
         Cause, ConfirmError, ConnectError, ConsumeError, Error, MalformedMessage, RedriveError, RequestError,
-        SendError, ServeError, SettleError,
+        SendError, ServeError, SettleError, TransactionError,
     },
     filter::{Filter, ParseFilterError},
     health::{ClusterHealth, LinkHealth, LinkState, NodeHealth, Symptom, Verdict},
@@ -133,6 +134,7 @@ pub use crate::{
     tls::{Tls, TlsError},
     topics::{Binding, Topic, TopicPublishResult},
     topology::{MemberState, Node, Shard, Topology},
+    transaction::Transaction,
     unary::{LeaseToken, NotSettled, Received, Settlement},
     waits::{GroupWait, WaitReason},
 };
@@ -198,4 +200,6 @@ mod guide {
     struct ChangingSettings;
     #[doc = include_str!("../../docs/guide/compaction.md")]
     struct Compaction;
+    #[doc = include_str!("../../docs/guide/transactions.md")]
+    struct Transactions;
 }

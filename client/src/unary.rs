@@ -109,7 +109,7 @@ impl Client {
 
     /// Publishes a batch to each of several queues, all or none, and returns the offset of the first message in each.
     /// The queues must be in the same shard: see [`Client::create_colocated_queue`]. Internal retries do not publish
-    /// the batches twice.
+    /// the batches twice. A [`Client::transaction`] publishes atomically to any queues and topics, at a higher cost.
     ///
     /// # Errors
     /// When there are no batches or more than 16; when a queue does not exist, is named twice, is in another shard than

@@ -45,7 +45,9 @@ use crate::{
     rules::Rule,
     scenario::{self, Scenario},
     scopes::Scope,
-    security, wait,
+    security,
+    transactions::TransactionWorkload,
+    wait,
     workload::Plan,
 };
 
@@ -156,6 +158,7 @@ async fn run_on(base: Setup, plan: &FaultPlan, gray: &[GrayFault]) -> Result<Rep
         let amqp =
             AmqpWorkload::start(&scenario.cluster, client.clone(), &scenario.recorder, plan.seed).await?;
         let kafka = KafkaWorkload::start(&scenario.cluster, &scenario.recorder, plan.seed).await?;
+        let transactions = TransactionWorkload::start(client.clone(), &[]).await?;
         let keyed = KeyedWorkload::start(client).await?;
         let mut chaos = Chaos::new(&setup, keyed, probes);
         let injected = chaos.run_faults(scenario, plan, &mut report.events).await;
@@ -170,12 +173,13 @@ async fn run_on(base: Setup, plan: &FaultPlan, gray: &[GrayFault]) -> Result<Rep
             // Everything that was published should be delivered from here on, so it is judged even if another check
             // fails.
             let keyed = chaos.keyed.finish().await.context("the queue with partitions");
+            let transacted = transactions.finish(DELIVERY_TIMEOUT / 2).await.context("the transactions");
             amqp.finish(&scenario.cluster).await.context("the AMQP clients")?;
             let observed = kafka.finish().await.context("the Kafka clients")?;
             is_judged = true;
             scenario.finish(work).await?;
             scenario.recorder.with(|history| observed.check(history)).context("the Kafka consumer")?;
-            keyed
+            transacted.and(keyed)
         };
         let finished = finished.await;
         report.take_counts(&scenario.recorder, is_judged);

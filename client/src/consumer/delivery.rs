@@ -11,7 +11,9 @@ use tonic::Code;
 use super::{
     acks::{Settle, Settled},
     inbox::lease_lost,
+    offset_set::OffsetSet,
     partition_stream::{Shared, wake},
+    ranges::offsets_of,
 };
 use crate::{
     error::{Cause, MalformedMessage, SettleError},
@@ -208,6 +210,53 @@ impl Lease {
         };
         wake(waker);
         settled
+    }
+}
+
+/// The deliveries that a transaction acks, by stream.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PendingAcks(Vec<(Lease, Vec<node::OffsetRange>)>);
+
+impl PendingAcks {
+    pub(crate) fn add(&mut self, delivery: &Delivery) {
+        self.push(&delivery.lease, node::OffsetRange { first: delivery.offset.get(), count: 1 });
+    }
+
+    pub(crate) fn add_batch(&mut self, batch: &DeliveryBatch) {
+        self.push(&batch.lease, offsets_of(&batch.batch));
+    }
+
+    fn push(&mut self, lease: &Lease, range: node::OffsetRange) {
+        let is_same =
+            |other: &Lease| Arc::ptr_eq(&other.shared, &lease.shared) && other.losses == lease.losses;
+        match self.0.iter_mut().find(|(other, _)| is_same(other)) {
+            Some((_, ranges)) => ranges.push(range),
+            None => self.0.push((lease.clone(), vec![range])),
+        }
+    }
+
+    pub(crate) fn to_wire(&self) -> Result<Vec<node::TransactionAcks>, Cause> {
+        let acks = self.0.iter().map(|(Lease { shared, losses }, ranges)| {
+            let run = shared.lock().run();
+            // Checked afterwards, so that the run cannot be a later one.
+            if shared.losses.load(Ordering::Relaxed) != *losses {
+                let sentence = "the message's consumer has ended, or its group was moved";
+                return Err(Cause::new(Code::FailedPrecondition, Reason::LeaseLost, sentence));
+            }
+            let (queue, group) = (shared.queue.clone(), shared.group.clone());
+            let ranges = OffsetSet::of(ranges).ranges();
+            Ok(node::TransactionAcks { queue, group, run, ranges, ..Default::default() })
+        });
+        acks.collect()
+    }
+
+    /// Frees the credit after a commit, which leaves leases alone. It does no harm if these acks fail.
+    pub(crate) fn end_leases(self) {
+        for (lease, ranges) in self.0 {
+            for range in ranges {
+                drop(lease.settle(Settle::Ack, Offset::new(range.first), range.count));
+            }
+        }
     }
 }
 

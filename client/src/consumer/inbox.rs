@@ -86,6 +86,11 @@ impl Inbox {
         Poll::Pending
     }
 
+    /// Returns the run of the group in which messages are delivered.
+    pub(super) fn run(&self) -> Option<node::GroupRun> {
+        self.membership.run
+    }
+
     /// Takes back the rest of the last taken batch, without what was lost of it. It is read next.
     pub(super) fn put_back(&mut self, rest: node::DeliveryBatch) {
         for part in self.taken.parts_of(rest).into_iter().rev() {

@@ -18,6 +18,7 @@ use std::{
 use futures::{Stream, future};
 use skein_proto::{ids::ShardId, limits, partitions};
 
+pub(crate) use self::delivery::PendingAcks;
 use self::partition_stream::PartitionStream;
 pub use self::{
     acks::Settled,

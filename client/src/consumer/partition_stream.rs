@@ -51,11 +51,15 @@ pub(super) struct Shared {
     pub(super) partitions: AtomicU32,
     /// The number of this partition; `None` if this is not a partition.
     pub(super) partition: Option<u32>,
+    /// The name of the queue or partition.
+    pub(super) queue: String,
+    pub(super) group: String,
 }
 
 impl PartitionStream {
     pub(super) fn start(settings: ConsumerBuilder, partition: Option<u32>, shard: ShardId) -> Self {
-        let shared = Arc::new(Shared { partition, ..Shared::default() });
+        let (queue, group) = (settings.queue.clone(), settings.group.clone());
+        let shared = Arc::new(Shared { partition, queue, group, ..Shared::default() });
         let session = Session::new(settings, shard, Arc::clone(&shared));
         Self { shared, current: None, current_epoch: 0, session: Some(tokio::spawn(session.run())) }
     }

@@ -1,13 +1,14 @@
 """The client of Skein, a replicated message queue. This is the blocking API; `skein.aio` has the same for asyncio."""
 
 from . import aio, filters
-from ._blocking import Client, Consumer, Delivery, Pending, Producer, Requester, connect
-from ._errors import ErrorReply, LeaseLost, OutcomeUnknown, Refused, RequestTimeout, SkeinError
+from ._blocking import Client, Consumer, Delivery, Pending, Producer, Requester, Transaction, connect
+from ._errors import AlreadyProcessed, ErrorReply, LeaseLost, OutcomeUnknown, Refused, RequestTimeout, SkeinError
 from ._message import Message, Stored
 from .broker.v1.queues_pb2 import Filter, Group, Queue, QueueSettings
 from .broker.v1.topics_pb2 import Topic
 
 __all__ = [
+    "AlreadyProcessed",
     "Client",
     "Consumer",
     "Delivery",
@@ -27,6 +28,7 @@ __all__ = [
     "SkeinError",
     "Stored",
     "Topic",
+    "Transaction",
     "aio",
     "connect",
     "filters",

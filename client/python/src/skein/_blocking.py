@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import functools
+import inspect
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -161,6 +162,34 @@ class Requester(_Blocking[aio.Requester]):
         return self._twin.reply_queue
 
 
+class Transaction:
+    """Acks and messages that take effect together, for one thread. See `skein.aio.Transaction`."""
+
+    def __init__(self, twin: aio.Transaction) -> None:
+        self._twin = twin
+
+    def ack(self, *deliveries: Delivery) -> Self:
+        """Acks messages. Only one transaction can ever ack a message for a group, whoever holds the lease."""
+        self._twin.ack(*deliveries)
+        return self
+
+    def publish(self, queue: str, *messages: Sendable) -> Self:
+        """Publishes to a queue or a topic. Messages with the same destination keep their order."""
+        self._twin.publish(queue, *messages)
+        return self
+
+    def commit(self) -> None:
+        """Commits, or raises `Refused`, `AlreadyProcessed` or `OutcomeUnknown`."""
+        loop_thread().run(self._twin.commit())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:
+            self.commit()
+
+
 class Client(_Blocking[aio.Client]):
     """A connection to a cluster. Closing it closes its producers, consumers and requesters."""
 
@@ -204,6 +233,24 @@ class Client(_Blocking[aio.Client]):
                 return await asyncio.get_running_loop().run_in_executor(threads, handler, request)
 
             self._thread.run(self._twin.serve(queue, handle, concurrency=concurrency))
+
+    def transaction(self) -> Transaction:
+        """Returns an empty transaction, for acks and messages that take effect together or not at all."""
+        return Transaction(self._twin.transaction())
+
+    def process(
+        self, queue: str, group: str, handler: Callable[[Message, Transaction], object], *, concurrency: int = 1
+    ) -> None:
+        """Commits a transaction for each message, on `concurrency` threads. See `skein.aio.Client.process`."""
+        if inspect.iscoroutinefunction(handler):
+            # It would never run, and its messages would be acked all the same.
+            raise TypeError("an async handler needs a client of skein.aio")
+        with ThreadPoolExecutor(concurrency, "skein-handler") as threads:
+
+            async def handle(message: Message, twin: aio.Transaction) -> None:
+                await asyncio.get_running_loop().run_in_executor(threads, handler, message, Transaction(twin))
+
+            self._thread.run(self._twin.process(queue, group, handle, concurrency=concurrency))
 
 
 def _connecting(twin: Callable[P, aio.Opening[aio.Client]]) -> Callable[P, Client]:

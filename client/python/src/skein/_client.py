@@ -14,6 +14,7 @@ from ._producer import Producer, ProducerSettings
 from ._request import SERVER_GROUP, Handler, Requester, serve
 from ._resource import Resources
 from ._router import Router
+from ._transaction import Committer, Processor, Transaction, process
 
 
 def connect(
@@ -49,6 +50,7 @@ class Client(Admin):
     def __init__(self, router: Router) -> None:
         super().__init__(Lookup(router))
         self._resources: Resources = {}
+        self._committer = Committer(self._lookup)
 
     @classmethod
     async def _open(cls, config: Config) -> Self:
@@ -112,7 +114,22 @@ class Client(Admin):
         delivered again.
         """
         async with self.consumer(queue, SERVER_GROUP, credit_messages=concurrency, auto_extend=True) as requests:
-            await serve(self._lookup, requests, handler, concurrency)
+            await requests._handle_each(lambda request: serve(self._lookup, request, handler), concurrency)
+
+    def transaction(self) -> Transaction:
+        """Returns an empty transaction, for acks and messages that take effect together or not at all."""
+        return Transaction(self._committer)
+
+    async def process(self, queue: str, group: str, handler: Processor, *, concurrency: int = 64) -> None:
+        """Commits a transaction for each message, until the client is closed.
+
+        The handler gets a message and a transaction that acks it, and adds its results. It may run more than once for
+        a message, but only one run's results are published. If it raises, or the transaction is refused, the message
+        is nacked. While a destination is full or unavailable, the worker waits and keeps the message.
+        """
+        self._committer.require_level()
+        async with self.consumer(queue, group, credit_messages=concurrency, auto_extend=True) as consumer:
+            await consumer._handle_each(lambda delivery: process(self._committer, delivery, handler), concurrency)
 
     async def _close(self) -> None:
         async with AsyncExitStack() as stack:

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Self
@@ -14,7 +14,7 @@ from ._errors import Cause, Refused
 from ._inbox import Action, Received, Settlement
 from ._lookup import Lookup
 from ._message import Duration, from_wire, seconds, wall_time, whole_ms
-from ._outcome import Pending, Signal
+from ._outcome import Pending, Signal, stop
 from ._resource import Resource, Resources
 from .broker.v1 import broker_pb2, message_pb2, queues_pb2
 
@@ -162,6 +162,19 @@ class Consumer(Resource):
     async def receive_many(self, count_max: int, timeout: Duration | None = None) -> list[Delivery]:
         """Waits for one message like `receive`, and adds those that have arrived, up to `count_max` in all."""
         return [Delivery(*taken) for taken in await self._take(count_max, timeout)]
+
+    async def _handle_each(self, handle: Callable[[Delivery], Coroutine[None, None, None]], concurrency: int) -> None:
+        """The credit alone would not bound the handlers: each partition has some, and a lost lease frees it."""
+        handling: set[asyncio.Task[None]] = set()
+        try:
+            async for delivery in self:
+                task = asyncio.create_task(handle(delivery))
+                handling.add(task)
+                task.add_done_callback(handling.discard)
+                while len(handling) >= concurrency:
+                    await asyncio.wait(handling, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await stop(*handling)
 
     async def _take(self, count_max: int, timeout: Duration | None) -> list[tuple[ConsumeStream, Received]]:
         if count_max < 1:

@@ -32,6 +32,7 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
     ) -> None:
         """`shard` is 0 if it has to be looked up. `on_news` is called after each response, and after a failure."""
         super().__init__(lookup.router, subscribe.queue, shard, broker_pb2.ConsumeResponse)
+        self.group = subscribe.group
         self.partition = partition
         self.inbox = Inbox()
         # The number of partitions of the queue, as last reported.

@@ -91,6 +91,10 @@ class LeaseLost(Refused):
     """The consumer no longer holds the message."""
 
 
+class AlreadyProcessed(Refused):
+    """A message that the transaction acks is acked already, given up or deleted."""
+
+
 class OutcomeUnknown(SkeinError):
     """The operation may or may not have taken effect."""
 

@@ -90,6 +90,12 @@ class Inbox:
             self.waiting.pop(received.offset, None)
         self._unsent.append(settlement)
 
+    def run_of(self, messages: Iterable[Received]) -> broker_pb2.GroupRun:
+        """The run of the group in which these were delivered."""
+        if self._membership is None or any(received.epoch != self._epoch for received in messages):
+            raise LeaseLost(Cause("ABORTED", "LEASE_LOST", "the message's consumer has ended, or its group was moved"))
+        return self._membership.run
+
     def extend_leases(self, of_all: bool) -> None:
         """Extends the leases of the messages that the application has not seen, or of all."""
         if self._last_extension is None or self._last_extension.done():

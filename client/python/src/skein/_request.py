@@ -11,7 +11,7 @@ from ._consumer import Consumer, ConsumerSettings, Delivery
 from ._errors import Cause, ErrorReply, OutcomeUnknown, Refused, RequestTimeout, SkeinError, closed
 from ._lookup import Lookup
 from ._message import Duration, Message, Sendable, as_message, from_wire, seconds, to_wire
-from ._outcome import Pending, stop
+from ._outcome import Pending
 from ._resource import Resource, Resources
 from ._router import log
 from .broker.v1 import queues_pb2
@@ -107,21 +107,7 @@ def _checked(reply: Message) -> Message:
     return reply
 
 
-async def serve(lookup: Lookup, requests: Consumer, handler: Handler, concurrency: int) -> None:
-    """The credit alone would not bound the handlers: each partition has some, and a lost lease frees it."""
-    handling: set[asyncio.Task[None]] = set()
-    try:
-        async for request in requests:
-            task = asyncio.create_task(_handle(lookup, request, handler))
-            handling.add(task)
-            task.add_done_callback(handling.discard)
-            while len(handling) >= concurrency:
-                await asyncio.wait(handling, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        await stop(*handling)
-
-
-async def _handle(lookup: Lookup, request: Delivery, handler: Handler) -> None:
+async def serve(lookup: Lookup, request: Delivery, handler: Handler) -> None:
     try:
         # The handler gets a copy, which it may change and return.
         reply = to_wire(await _answer(handler, from_wire(request._received.message)))

@@ -16,7 +16,7 @@ from ._connection import Connection
 from ._errors import Cause, OutcomeUnknown, Refused, closed, unavailable
 from ._outcome import Signal, stop
 from ._wire import cause_of, method_of, serialize
-from .broker.v1 import broker_pb2, cluster_pb2
+from .broker.v1 import broker_pb2, cluster_pb2, transactions_pb2
 
 Response = TypeVar("Response", bound=Proto)
 T = TypeVar("T")
@@ -133,8 +133,9 @@ class Router:
         unknown: Cause | None = None
         told: Cause | None = None
         attempt = 0
-        # A Send has a sequence. Any other change that arrives late could undo a later one.
-        is_idempotent = reads or repeats and isinstance(request, broker_pb2.SendRequest)
+        is_commit = isinstance(request, transactions_pb2.CommitRequest)
+        # Send and Commit have a sequence. Any other change that arrives late could undo a later one.
+        is_idempotent = reads or repeats and (is_commit or isinstance(request, broker_pb2.SendRequest))
         while True:
             authorization, leadership = self.authorization(), self.leadership(shard)
             route = self.route(shard, attempt)
@@ -145,6 +146,9 @@ class Router:
             if not isinstance(answer, Cause):
                 self.note_accepted()
                 return answer
+            if is_commit and answer.code == "ABORTED":
+                # The sequence is used up, so no earlier attempt can commit either.
+                raise Refused(answer)
             is_harmless = reads or answer.had_no_effect
             unknown = unknown if is_harmless else answer
             told, pause = answer.or_rather(told), backoff(attempt)

@@ -5,5 +5,6 @@ from ._consumer import Consumer, Delivery
 from ._outcome import Opening, Pending
 from ._producer import Producer
 from ._request import Requester
+from ._transaction import Transaction
 
-__all__ = ["Client", "Consumer", "Delivery", "Opening", "Pending", "Producer", "Requester", "connect"]
+__all__ = ["Client", "Consumer", "Delivery", "Opening", "Pending", "Producer", "Requester", "Transaction", "connect"]
