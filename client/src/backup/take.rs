@@ -5,7 +5,10 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -89,10 +92,18 @@ impl Client {
             let cluster_id = topology.cluster_id.clone();
             let head = BackupHead { backup_id, cluster_id, time_ms, shard_count, stopped_node_id: 0 };
             // These calls wait for leaders by themselves.
-            try_join_all((0..=shard_count).map(|shard_id| self.prepare(shard_id, ticket))).await?;
+            let call_counts =
+                try_join_all((0..=shard_count).map(|shard_id| self.prepare(shard_id, ticket))).await?;
             let restart_count = backoff.attempt();
             let mut report = |progress| on_progress(BackupProgress { restart_count, ..progress });
-            match Box::pin(self.read_shards(head, ticket, &output, &mut report)).await {
+            // A lost call may yet arrive between two freezes, and let a commit into only the later one.
+            let read = match call_counts.iter().all(|count| *count == 1) {
+                true => Box::pin(self.read_shards(head, ticket, &output, &mut report)).await,
+                false => {
+                    Err(failed(Cause::unavailable("a shard was not prepared at the first attempt")).into())
+                }
+            };
+            match read {
                 Ok(()) => return output.finish(self).await,
                 Err(BackupError::Cluster(error)) if may_pass(&error) && restart_count < RESTARTS_MAX => {
                     tracing::debug!(%error, "the backup starts over");
@@ -103,15 +114,20 @@ impl Client {
         }
     }
 
-    async fn prepare(&self, shard_id: u32, ticket: u64) -> Result<(), Error> {
+    /// Returns how many calls it took.
+    async fn prepare(&self, shard_id: u32, ticket: u64) -> Result<u32, Error> {
         let request = PrepareBackupRequest { shard_id, ticket };
-        let call = |channel| async move { BackupsClient::new(channel).prepare_backup(request).await };
+        let call_count = AtomicU32::new(0);
+        let call = |channel| {
+            call_count.fetch_add(1, Ordering::Relaxed);
+            async move { BackupsClient::new(channel).prepare_backup(request).await }
+        };
         match self.call(Repeat::Reads, Some(ShardId::new(shard_id)), call).await {
             Err(error) if error.cause().code == Code::Unimplemented => {
                 let sentence = "a node is too old to take part in a backup; upgrade every node";
                 Err(Error::NotAccepted(Cause::new(Code::Unimplemented, Reason::Unspecified, sentence)))
             }
-            prepared => prepared.map(drop),
+            prepared => prepared.map(|_| call_count.load(Ordering::Relaxed)),
         }
     }
 

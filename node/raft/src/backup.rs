@@ -3,6 +3,10 @@
 //! A dead letter is stored in its new queue before it is removed from its old one. A backup that froze the new queue's
 //! shard before both steps, and the old one's after both, would lose it. So a backup first prepares every shard, which
 //! pauses the removals, and only then freezes any.
+//!
+//! The same pause keeps transactions whole. A home is prepared only once its commits so far are resolved everywhere,
+//! so all frozen states have those. It holds later commits back until it is frozen. By then every participant is
+//! prepared, and refuses them until it is frozen too, so no frozen state has those.
 
 use std::{sync::Arc, time::Duration};
 
@@ -60,7 +64,7 @@ pub struct Freezer {
     turn: Arc<Semaphore>,
 }
 
-/// A pause of the removals of dead letters.
+/// A pause of the removals of dead letters, and of resolving commits.
 #[derive(Clone, Copy)]
 struct Pause {
     ticket: u64,
@@ -89,6 +93,11 @@ impl Freezer {
             until: Instant::now() + PAUSE_MAX,
         }));
         Ok(())
+    }
+
+    /// Returns the ticket of the backup for which the shard pauses now.
+    pub fn prepared_for(&self) -> Option<u64> {
+        self.pause.current().filter(|pause| Instant::now() < pause.until).map(|pause| pause.ticket)
     }
 
     /// Waits until dead letters that are stored in their new queues may be removed here.

@@ -14,6 +14,7 @@ use skein_node_service_base::{
     router::{Route, Router},
     shards::LocalShards,
     stream::Responder,
+    transactions::Transactions,
 };
 use skein_proto::{
     ids::ShardId,
@@ -42,6 +43,7 @@ pub(super) struct BackupReads {
     router: Router,
     shards: LocalShards,
     streams: StreamLimit,
+    transactions: Transactions,
     reads: Arc<Semaphore>,
 }
 
@@ -55,12 +57,18 @@ struct ShardBackupSender {
 }
 
 impl BackupReads {
-    pub(super) fn new(handles: &Arc<NodeHandles>, router: &Router, streams: &StreamLimit) -> Self {
+    pub(super) fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        streams: &StreamLimit,
+        transactions: &Transactions,
+    ) -> Self {
         Self {
             handles: Arc::clone(handles),
             router: router.clone(),
             shards: LocalShards::new(handles),
             streams: streams.clone(),
+            transactions: transactions.clone(),
             reads: Arc::new(Semaphore::new(READS_AT_ONCE)),
         }
     }
@@ -74,7 +82,9 @@ impl BackupReads {
             let shard = self.find(request.shard_id)?;
             let local = |request: PrepareBackupRequest| async move {
                 let prepared = self.shards.group(shard)?.freezer().prepare(request.ticket);
-                prepared.map(|()| PrepareBackupResponse {}).map_err(|error| refusal(shard, error))
+                prepared.map_err(|error| refusal(shard, error))?;
+                self.transactions.drain_for_backup(shard, request.ticket).await?;
+                Ok(PrepareBackupResponse {})
             };
             self.router.on_shard(context, shard, request, local).await
         })

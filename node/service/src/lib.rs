@@ -33,14 +33,16 @@ pub use skein_node_service_admin::ListedConnection;
 use skein_node_service_admin::{
     AccessAdmin, BacklogAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin,
     HealthAdmin, HistoryAdmin, InvitationAdmin, NodeAdmin, OverviewAdmin, PolicyAdmin, QueueAdmin,
-    QueueDeclarations, SecurityAdmin, TopicAdmin,
+    QueueDeclarations, SecurityAdmin, TopicAdmin, TransactionAdmin,
 };
 pub use skein_node_service_base::{
     Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, GroupStats,
     NodeHandles, Origin, OverBudget, Principal, QueueStats, QueueTraffic, RequestContext, Requests,
     Responses, RoutingTables, StreamLimit, WriteBacklog, connection_stats, regex,
 };
-use skein_node_service_base::{guard::Guard, partition::Expansion, quota::Quotas, router::Router};
+use skein_node_service_base::{
+    guard::Guard, partition::Expansion, quota::Quotas, router::Router, transactions::Transactions,
+};
 pub use skein_node_service_kafka::api as kafka;
 use skein_node_service_kafka::{KafkaService, NativeCalls};
 
@@ -61,6 +63,7 @@ pub use self::{
 pub struct Service {
     guard: Arc<Guard>,
     quotas: Arc<Quotas>,
+    transactions: Transactions,
     publishing: PublishService,
     consuming: ConsumeService,
     redriver: Redriver,
@@ -73,6 +76,7 @@ pub struct Service {
     health: HealthAdmin,
     overview: OverviewAdmin,
     backlogs: BacklogAdmin,
+    open_transactions: TransactionAdmin,
     history: HistoryAdmin,
     clients: ConnectionAdmin,
     nodes: NodeAdmin,
@@ -110,8 +114,9 @@ impl Service {
         let streams = StreamLimit::new(limits.streams_max);
         let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
         let quotas = Arc::new(Quotas::new(&handles, &router));
+        let transactions = Transactions::new(&handles, &router);
         let groups = GroupAdmin::new(&handles, &router, &expansion);
-        let publishing = PublishService::new(&handles, &router, &expansion, &streams, &quotas);
+        let publishing = PublishService::new(&handles, &router, &expansion, &streams, &quotas, &transactions);
         let queues = QueueAdmin::new(&handles, &router, &expansion);
         let declarations = Arc::new(QueueDeclarations::new(&handles, &router));
         let access = AccessAdmin::new(&handles, &router, auth, authenticator.passwords());
@@ -124,6 +129,7 @@ impl Service {
             &quotas,
             &deliveries,
             &queues,
+            &transactions,
         )));
         Self {
             redriver: Redriver {
@@ -142,12 +148,13 @@ impl Service {
             health: HealthAdmin::new(&handles),
             overview: OverviewAdmin::new(&handles, &router, Arc::new(kafka.clone())),
             backlogs: BacklogAdmin::new(&handles, &router, Arc::new(kafka.clone())),
+            open_transactions: TransactionAdmin::new(&handles, &router, &transactions),
             history: history(&handles, &router, Arc::clone(&kafka.0)),
             clients: ConnectionAdmin::new(&handles, &router),
             nodes: NodeAdmin::new(&handles, &router),
             invitations: InvitationAdmin::new(&handles, &router),
             enrollment: EnrollmentAdmin::new(&handles, &router, auth),
-            backups: BackupReads::new(&handles, &router, &streams),
+            backups: BackupReads::new(&handles, &router, &streams, &transactions),
             restorer: Restorer { handles: Arc::clone(&handles), router, kafka: kafka.clone() },
             dry_runs: DryRuns::new(&handles, &guard, &declarations),
             queues,
@@ -157,6 +164,7 @@ impl Service {
             kafka,
             guard,
             quotas,
+            transactions,
             streams,
             deliveries,
             handles,
@@ -172,6 +180,7 @@ impl Service {
             Box::pin(self.declarations.run()),
             Box::pin(self.policies.run()),
             self.kafka.run(),
+            self.transactions.run(),
             self.history.run(),
             self.clients.run(),
             Box::pin(self.access.reconcile(data_dir)),
@@ -189,10 +198,11 @@ impl Service {
         self.security.announce(listeners);
     }
 
-    /// Adds the counters of refusals.
+    /// Adds the counters of refusals and of transactions.
     pub fn register_metrics(&self, metrics: &Metrics) {
         self.guard.register_metrics(metrics);
         self.quotas.register_metrics(metrics);
+        self.transactions.register_metrics(metrics);
     }
 
     /// Counts the open streams.

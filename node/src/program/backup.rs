@@ -26,7 +26,8 @@ const CAVEATS: &str = "\
 What may differ from the cluster:
 - Whatever other nodes confirmed after a shard's last entry here is lost: messages, acks and definitions.
 - Entries that were not known to be committed are included, so messages may appear that were never confirmed.
-- Shards end at different moments, so a dead letter on its way between two of them may be in both, or in neither.";
+- Shards end at different moments, so a dead letter on its way between two of them may be in both, or in neither.
+- Open transactions are left out. One that was committing may be in only some of its shards.";
 
 /// What `skein-node backup` takes.
 #[derive(clap::Args)]

@@ -13,7 +13,7 @@ use skein_client::{Message, Provenance};
 use skein_kafka::records;
 use skein_node_core::{
     batch,
-    broker::{Block, GroupRecord, QueuePart, Record, RecordKey},
+    broker::{Block, GroupRecord, QueuePart, Record, RecordKey, SavedRecords as _},
 };
 use skein_node_raft::FrozenState;
 use skein_proto::{
@@ -103,6 +103,7 @@ impl Export<'_> {
         let mut key = RecordKey::Queue { queue: self.queue, part: QueuePart::Head };
         // A queue that was created a moment before the end is not in its shard yet.
         let Some(Record::Queue(head)) = self.state.record(key)? else { return Ok(0) };
+        let undecided = self.state.undecided(self.queue)?;
         let (mut reader, mut damaged_count) = (None, 0);
         while let Some((next @ RecordKey::Queue { queue, .. }, record)) =
             self.state.record_after(Some(key))?
@@ -115,6 +116,7 @@ impl Export<'_> {
                 Record::Page(page) if reader.is_some() == self.group.is_some() => {
                     let is_wanted = |offset| {
                         offset >= head.first_offset
+                            && !undecided.contains(offset)
                             && !reader.as_ref().is_some_and(|group| has_acked(group, offset))
                     };
                     for block in &page.blocks {

@@ -1,15 +1,16 @@
-//! Takes backups while messages are published, acked and dead-lettered. [`restore_all`] checks them afterwards,
-//! because a restore needs an empty cluster.
+//! Takes backups while messages are published, acked, transferred and dead-lettered. [`restore_all`] checks them
+//! afterwards, because a restore needs an empty cluster.
 
 mod ledger;
 mod restore;
+mod transfers;
 
 use std::{cell::RefCell, time::Duration};
 
 use anyhow::{Context as _, Result};
 use rand::seq::SliceRandom as _;
 use skein_client::{BackupWriter, Message, Position, QueueSettings};
-use tokio::time;
+use tokio::{sync::watch, time};
 
 use self::ledger::{ARCHIVE, BATCH, Backup, DEAD, GROUP, Ledger, QUEUE, is_rejected};
 use crate::{
@@ -31,6 +32,8 @@ struct Workload<'a> {
     cx: &'a Clients,
     ledger: RefCell<Ledger>,
     body_bytes: usize,
+    /// Set from just before each backup until its end.
+    is_transferring: watch::Sender<bool>,
 }
 
 pub(super) async fn run(cx: &Clients) -> Result<()> {
@@ -43,6 +46,7 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     cx.retry("creating queues", async || {
         cx.client.create_queue(DEAD, QueueSettings::default()).await?;
         cx.client.create_queue(QUEUE, settings.clone()).await?;
+        transfers::create_accounts(cx).await?;
         if has_archive {
             cx.client.create_group(QUEUE, ARCHIVE, Position::First).await?;
         }
@@ -51,11 +55,16 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     .await?;
     // With large bodies, a shard has several pieces and fills the network's window.
     let body_bytes = if rand::random_ratio(1, 4) { 20_000 } else { 20 };
-    let workload =
-        Workload { cx, ledger: RefCell::new(Ledger { has_archive, ..Ledger::default() }), body_bytes };
+    let workload = Workload {
+        cx,
+        ledger: RefCell::new(Ledger { has_archive, ..Ledger::default() }),
+        body_bytes,
+        is_transferring: watch::Sender::new(false),
+    };
     tokio::select! {
         biased;
         failed = workload.consume() => failed,
+        failed = transfers::run(cx, &workload.ledger, &workload.is_transferring) => failed,
         ended = Box::pin(workload.back_up_repeatedly()) => ended,
         () = async { cx.until_healed().await; time::sleep(STEP_LIMIT * 2).await } => anyhow::bail!("a backup hangs"),
     }
@@ -87,6 +96,7 @@ impl Workload<'_> {
             let aimed =
                 cx.faults.iter().filter_map(|fault| fault.during.start.checked_sub(system::now() + flight));
             _ = time::timeout(aimed.fold(up_to(PAUSE_MAX), Duration::min), cx.until_healed()).await;
+            self.is_transferring.send_replace(true);
             let backing_up = async {
                 time::sleep(up_to(flight)).await;
                 self.back_up().await
@@ -95,6 +105,7 @@ impl Workload<'_> {
                 trace::note(format_args!("a backup failed: {error:#}"));
                 trace::count("failed backups", 1);
             }
+            self.is_transferring.send_replace(false);
         }
         cx.retry("a backup after the faults", async || self.back_up().await).await
     }

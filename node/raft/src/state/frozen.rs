@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use skein_node_core::broker::{BlockSpan, Record, RecordKey};
+use skein_node_core::broker::{BlockSpan, Record, RecordKey, SavedRecords};
 use skein_node_storage::{
     checkpoint::{Checkpoint, CheckpointError},
     log::{EntryId, LogReader, Part, ReadError, RetainedEntry},
@@ -148,5 +148,17 @@ impl FrozenState {
     fn decode(&self, key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), FrozenError> {
         Ok(codec::decode_record(key, value)
             .map_err(|source| LoadError::Record { shard: self.shard, source })?)
+    }
+}
+
+impl SavedRecords for FrozenState {
+    type Error = FrozenError;
+
+    fn at(&self, key: RecordKey) -> Result<Option<Record>, FrozenError> {
+        self.record(key)
+    }
+
+    fn after(&self, key: RecordKey) -> Result<Option<(RecordKey, Record)>, FrozenError> {
+        self.record_after(Some(key))
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use skein_node_core::broker::{Block, RecordKey};
+use skein_node_core::broker::{Block, RecordKey, UndecidedFilter};
 use skein_proto::{
     broker::{Message, MessageBatch, ShardSummary},
     dead_letter::HEADER_DAMAGED,
@@ -25,6 +25,7 @@ pub enum Remedy {
 /// The pieces of one shard.
 pub struct Section {
     state: FrozenState,
+    filter: UndecidedFilter,
     encoder: PieceEncoder,
     /// The last record that the encoder has; `None` before the first.
     key: Option<RecordKey>,
@@ -34,20 +35,22 @@ pub struct Section {
 impl Section {
     /// Creates a section that starts at the first piece of a frozen state.
     pub fn new(state: FrozenState) -> Self {
-        Self { encoder: PieceEncoder::new(state.shard()), state, key: None, damaged_count: 0 }
+        let (filter, encoder) = (UndecidedFilter::default(), PieceEncoder::new(state.shard()));
+        Self { state, filter, encoder, key: None, damaged_count: 0 }
     }
 
     /// Returns the next piece; `None` after the last. Blocks. `remedy` gets the index of an entry that cannot be read.
     pub fn next_piece(&mut self, remedy: &dyn Fn(u64) -> Remedy) -> Result<Option<Bytes>, FrozenError> {
-        let Self { state, encoder, key, damaged_count } = self;
+        let Self { state, filter, encoder, key, damaged_count } = self;
         let state = &*state;
         if key.is_none() {
             state.verify()?;
         }
         let mut next_record = || -> Result<_, FrozenError> {
-            let record = state.record_after(*key)?;
-            *key = record.as_ref().map(|(key, _)| *key).or(*key);
-            Ok(record)
+            let Some((next, mut record)) = state.record_after(*key)? else { return Ok(None) };
+            *key = Some(next);
+            filter.apply(state, next, &mut record)?;
+            Ok(Some((next, record)))
         };
         let mut read = |block: &Block| {
             state.body(block.index, block.span).or_else(|error| match remedy(block.index) {

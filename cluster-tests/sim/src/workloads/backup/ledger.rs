@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use skein_client::BackupSummary;
 
@@ -16,6 +16,7 @@ use crate::trace;
 /// The names of the workload's other queues begin with this one.
 pub(super) const QUEUE: &str = "backup";
 pub(super) const DEAD: &str = "backup.dead";
+pub(super) const ACCOUNTS: [&str; 3] = ["backup.account-0", "backup.account-1", "backup.account-2"];
 pub(super) const GROUP: &str = "workers";
 
 /// A group without consumers, for which the queue keeps every message.
@@ -33,6 +34,8 @@ pub(super) struct Ledger {
     pub(super) delivered: BTreeSet<u64>,
     /// The offsets whose ack or reject was answered.
     pub(super) settled: BTreeSet<u64>,
+    /// How many transfers of each token were confirmed.
+    pub(super) hops: BTreeMap<u64, u64>,
 }
 
 pub(super) struct Backup {
@@ -52,14 +55,37 @@ pub(super) struct Contents {
     pub(super) unsettled: BTreeMap<u64, Bytes>,
     /// The dead letters, once all have been moved.
     pub(super) dead: BTreeMap<u64, Bytes>,
+    /// The unacked messages of all [`ACCOUNTS`].
+    pub(super) tokens: Vec<Bytes>,
 }
 
 pub(super) fn is_rejected(offset: u64) -> bool {
     !offset.is_multiple_of(3)
 }
 
+/// Returns a token's id, and how often it was transferred.
+pub(super) fn read_token(body: &[u8]) -> Result<(u64, u64)> {
+    let (token, hops) = str::from_utf8(body)?.split_once(' ').context("a token is malformed")?;
+    Ok((token.parse()?, hops.parse()?))
+}
+
 impl Backup {
-    pub(super) fn check(&self, Contents { queues, end, stored, unsettled, dead }: &Contents) -> Result<()> {
+    fn check_transfers(&self, tokens: &[Bytes]) -> Result<()> {
+        let restored: BTreeMap<_, _> = tokens.iter().map(|body| read_token(body)).collect::<Result<_>>()?;
+        ensure!(restored.len() == tokens.len(), "a transfer has its message without its ack: {tokens:?}");
+        for (token, hops) in &self.before.hops {
+            let found = restored.get(token).with_context(|| format!("token {token} is in no account"))?;
+            ensure!(found >= hops, "token {token} has {found} of its {hops} confirmed transfers");
+        }
+        trace::count("restored tokens judged", self.before.hops.len());
+        Ok(())
+    }
+
+    pub(super) fn check(
+        &self,
+        Contents { queues, end, stored, unsettled, dead, tokens }: &Contents,
+    ) -> Result<()> {
+        self.check_transfers(tokens)?;
         let Self { before, after, summary, .. } = self;
         ensure!(summary.damaged_count() == 0, "messages were saved without content: {summary:?}");
         ensure!(before.queues.iter().all(|name| queues.contains(name)), "{queues:?} of {:?}", before.queues);

@@ -10,14 +10,17 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures::{TryStreamExt as _, future::join_all};
+use futures::{
+    TryStreamExt as _,
+    future::{join_all, try_join_all},
+};
 use rand::seq::IteratorRandom as _;
 use skein_client::{BackupFile, Offset};
 use skein_cluster_tests::recorder::Recorder;
 use skein_proto::broker::{GetQueueRequest, ListQueuesRequest, queues_client::QueuesClient};
 use tokio::time;
 
-use super::ledger::{Backup, Contents, DEAD, GROUP, QUEUE};
+use super::ledger::{ACCOUNTS, Backup, Contents, DEAD, GROUP, QUEUE};
 use crate::{
     clients::{Clients, STEP_LIMIT},
     cluster::{Cluster, roster},
@@ -153,11 +156,12 @@ async fn watch(cx: &Clients, node: Host, shown: &RefCell<Shown>) {
     }
 }
 
-async fn read(cx: &Clients) -> Result<Contents> {
-    let (stored, mut unsettled) = (browse(cx, QUEUE).await?, BTreeMap::new());
-    let mut consumer = cx.client.consumer(QUEUE, GROUP).build().await?;
+/// Returns the end of a queue, and the messages that [`GROUP`] still gets.
+async fn drain(cx: &Clients, queue: &str) -> Result<(u64, BTreeMap<u64, Bytes>)> {
+    let mut unsettled = BTreeMap::new();
+    let mut consumer = cx.client.consumer(queue, GROUP).build().await?;
     let mut draining = Box::pin(cx.retry("draining", async || {
-        let queue = cx.client.get_queue(QUEUE).await?;
+        let queue = cx.client.get_queue(queue).await?;
         let group = queue.groups.iter().find(|group| group.name == GROUP).context("the group is lost")?;
         ensure!(group.unacked_count + group.dead_letters_waiting_count == 0, "{group:?}");
         Ok(queue.next_offset.get())
@@ -171,13 +175,21 @@ async fn read(cx: &Clients) -> Result<Contents> {
         unsettled.insert(delivery.offset.get(), delivery.message.body.clone());
         drop(delivery.ack());
     };
+    Ok((end, unsettled))
+}
+
+async fn read(cx: &Clients) -> Result<Contents> {
+    let stored = browse(cx, QUEUE).await?;
+    let (end, unsettled) = drain(cx, QUEUE).await?;
+    let accounts = try_join_all(ACCOUNTS.map(|account| drain(cx, account))).await?;
+    let tokens = accounts.into_iter().flat_map(|(_, tokens)| tokens.into_values()).collect();
     // A node that has just returned may still list nothing.
     let listing = cx.retry("listing", async || {
         let queues = cx.client.list_queues_with_prefix(QUEUE).await?;
         ensure!(!queues.is_empty(), "there are no queues");
         Ok(queues.into_iter().map(|queue| queue.name).collect())
     });
-    Ok(Contents { queues: listing.await?, end, stored, unsettled, dead: browse(cx, DEAD).await? })
+    Ok(Contents { queues: listing.await?, end, stored, unsettled, dead: browse(cx, DEAD).await?, tokens })
 }
 
 async fn browse(cx: &Clients, queue: &str) -> Result<BTreeMap<u64, Bytes>> {

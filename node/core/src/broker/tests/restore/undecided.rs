@@ -43,6 +43,10 @@ proptest! {
         for piece in pieces(SOURCE, &export(records), 9) {
             prop_assert_eq!(stage(&mut target.shard, 100 + piece.number, time_ms, 1, &piece), reached(&piece));
         }
+        let starts = |shard: &Shard| -> BTreeMap<_, _> {
+            shard.stored_queues().map(|queue| (queue.id(), queue.first_offset())).collect()
+        };
+        let restored_starts = starts(&target.shard);
         let abort = TransactionCommand::Resolve { id: TICKET.id, decision: Decision { is_commit: false, at: 2 } };
         apply_one(&mut source.shard, 999, time_ms, abort.into());
         let revive = (1..4).map(|id| Command::ReviveQueue { queue: QueueId::new(id) });
@@ -50,8 +54,15 @@ proptest! {
         source.shard.apply(meta(1_000, time_ms), &commands);
         target.shard.apply(meta(1_000, time_ms), &commands);
         target.restart();
-        let mut expected = behaviour(&source.shard);
-        expected.records.retain(|(key, _)| !matches!(key, RecordKey::Kafka(KafkaKey::Transaction(_))));
-        prop_assert_eq!(behaviour(&target.shard), expected);
+        let [expected, restored] = [&source.shard, &target.shard].map(|shard| {
+            let mut found = behaviour(shard);
+            found.records.retain(|(key, _)| match key {
+                // Limits keep a hole at the start of the log only in a queue that has seen transactions.
+                RecordKey::Kafka(KafkaKey::Queue { queue, .. }) => starts(shard)[queue] == restored_starts[queue],
+                key => !matches!(key, RecordKey::Kafka(KafkaKey::Transaction(_))),
+            });
+            found
+        });
+        prop_assert_eq!(restored, expected);
     }
 }
