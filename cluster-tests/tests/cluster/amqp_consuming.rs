@@ -257,6 +257,23 @@ async fn consumers_are_exclusive_prioritised_and_told_of_a_deletion(connection: 
     expect_refusal(fixture.consume().await, "NOT_FOUND - no queue 'ranked' in vhost '/'")
 }
 
+async fn the_next_active_consumer_begins_with_what_a_closed_channel_held(
+    connection: &Connection,
+) -> Result<()> {
+    let single = table("x-single-active-consumer", AMQPValue::Boolean(true));
+    let first = TestQueue::filled(connection, "handed-over", single, 6).await?;
+    first.qos(2, false).await?;
+    let mut active = first.consume().await?;
+    expect(&mut active, 1, 0..2).await?;
+    let second = TestQueue::open(connection, first.queue).await?;
+    let mut successor = second.consume().await?;
+    first.close().await?;
+    for number in 0..6 {
+        assert_eq!(next(&mut successor).await?, (number + 1, number, number < 2));
+    }
+    Ok(())
+}
+
 async fn an_unknown_tag_closes_the_channel_and_no_ack_needs_no_tags(connection: &Connection) -> Result<()> {
     // More than the first window.
     let fixture = TestQueue::filled(connection, "no-ack", FieldTable::default(), 1_000).await?;
@@ -323,9 +340,10 @@ async fn consumers_behave_as_with_rabbitmq_on_a_node_that_does_not_lead() {
         client.create_queue("anchor", QueueSettings::default()).await?;
         let home = scenario.cluster.follower_of("anchor").await?;
         let connection = &amqp::connect(&scenario.cluster, home).await?;
-        let checks: [future::LocalBoxFuture<'_, Result<()>>; 8] = [
+        let checks: [future::LocalBoxFuture<'_, Result<()>>; 9] = [
             Box::pin(prefetch_bounds_what_is_unacked_and_a_requeued_message_comes_first(connection)),
             Box::pin(a_global_prefetch_is_shared_and_hoards_nothing_after_a_cancel(connection)),
+            Box::pin(the_next_active_consumer_begins_with_what_a_closed_channel_held(connection)),
             Box::pin(gets_are_counted_recovered_and_rejected(connection)),
             Box::pin(acks_in_a_transaction_count_from_its_commit(connection)),
             Box::pin(consumers_are_exclusive_prioritised_and_told_of_a_deletion(connection)),

@@ -360,13 +360,21 @@ impl Subscription {
         self.send_settlement(StreamSettle::default());
     }
 
-    /// Requeues all that the client has not settled, and ends the stream. It must get no more deliveries by itself.
-    pub fn release(&mut self) {
+    /// Requeues all that the client has not settled, and ends the stream. A consumer is cancelled only after that:
+    /// the next single active consumer would get later messages first.
+    pub fn release(&mut self, is_consuming: bool) {
+        if is_consuming {
+            self.send(Request::Credit(credit_for(0)));
+        }
         self.send_settlements();
         self.unsent.extend(self.delivered.iter().map(|range| (range, Settle::Requeue)));
         self.send_settlements();
         (self.backlog, self.has_left, self.unacked_count) = (Backlog::default(), true, 0);
         self.send(Request::Leave(Leave::default()));
+        if is_consuming {
+            // Until this is answered, the stream is carried to a new leader, which then learns of the leave too.
+            self.cancel();
+        }
         self.requests = None;
     }
 

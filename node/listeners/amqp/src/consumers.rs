@@ -151,6 +151,7 @@ impl Consumers {
         let basic::Cancel { consumer_tag, nowait } = cancel;
         self.replies.cancel(consumer_tag.as_str());
         if let Some(id) = self.by_tag.remove(&consumer_tag) {
+            self.deliver();
             self.streams.get_mut(id).into_iter().for_each(Consumer::cancel);
             loop {
                 self.deliver();

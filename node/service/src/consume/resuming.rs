@@ -129,7 +129,8 @@ impl Subscriber {
     fn repeated(&self) -> impl Iterator<Item = Request> {
         let polls = iter::repeat_n(Request::Poll(Poll {}), self.unanswered_polls);
         let cancels = iter::repeat_n(Request::Cancel(Cancel {}), self.unanswered_cancels);
-        polls.chain(cancels).chain(self.leave.clone().map(Request::Leave))
+        // A cancel activates the next single active consumer, which must find the messages that a leave gives back.
+        polls.chain(self.leave.clone().map(Request::Leave)).chain(cancels)
     }
 
     /// Resolves once this node knows of another leader than now. The stream would tell only a client that reads.

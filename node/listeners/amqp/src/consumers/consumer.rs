@@ -185,6 +185,8 @@ impl Consumer {
     pub(super) fn cancel(&mut self) {
         if self.state == State::Active && self.terms.tag.is_some() {
             self.state = State::Cancelling;
+            // The cancel activates the next single active consumer, which must find these messages.
+            self.leave_backlog();
             self.subscriptions.iter_mut().for_each(Subscription::cancel);
         }
     }
@@ -197,9 +199,8 @@ impl Consumer {
 
     /// Requeues all that the client has not settled, and ends the streams.
     pub(super) fn release(&mut self) {
-        // Cancel first, or the requeued messages would be redelivered to this consumer.
-        self.cancel();
+        let is_consuming = self.state == State::Active && self.terms.tag.is_some();
         self.state = State::Released;
-        self.subscriptions.iter_mut().for_each(Subscription::release);
+        self.subscriptions.iter_mut().for_each(|subscription| subscription.release(is_consuming));
     }
 }
