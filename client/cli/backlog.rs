@@ -32,17 +32,25 @@ pub(crate) async fn list_groups(
         groups.extend(others);
     }
     let value = |(queue, group): &(&String, &GroupBacklog)| {
-        json!({
+        let mut value = json!({
             "queue": queue,
             name_key(group): group.name,
             "backlog_count": group.backlog_messages,
             "consumer_count": group.consumers,
             "stuck": stuck_word(group),
-        })
+        });
+        if !group.transaction_id.is_empty() {
+            value["transaction_id"] = group.transaction_id.as_str().into();
+        }
+        value
     };
     let rows = groups.iter().map(|&(queue, group)| {
         let (backlog, consumers) = (group.backlog_messages.to_string(), group.consumers.to_string());
-        vec![queue.clone(), label(&group.name, group.kafka), backlog, consumers, or_dash(stuck_text(group))]
+        let stuck = match group.stuck() {
+            StuckReason::Transaction => format!("it waits for transaction {}", group.transaction_id),
+            _ => or_dash(stuck_text(group)),
+        };
+        vec![queue.clone(), label(&group.name, group.kafka), backlog, consumers, stuck]
     });
     output.list(&groups, value, || titled(&["QUEUE", "GROUP", "BACKLOG", "CONSUMERS", "STUCK"], rows))?;
     for shard in missing_shards {
@@ -90,6 +98,7 @@ pub(crate) fn stuck_text(group: &GroupBacklog) -> Option<&'static str> {
         StuckReason::DeadLetters => "its dead letters are not accepted",
         StuckReason::NotCommitting => "its members do not commit",
         StuckReason::Rebalancing => "it is rebalancing",
+        StuckReason::Transaction => "it waits for an open transaction",
         StuckReason::Unspecified => "for a reason that only a newer skein can name",
     })
 }

@@ -14,6 +14,7 @@ use crate::{
     policy::{self, PolicyCommand},
     queue::{QueueCommand, deletion},
     topic::TopicCommand,
+    transaction::TransactionCommand,
     user::{JwtCommand, TokenCommand, UserCommand},
 };
 
@@ -25,14 +26,7 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         Command::Queue(command) => about_queue(client, command).await?,
         Command::Cluster(command) => about_cluster(client, command).await?,
         Command::Group(GroupCommand::Delete { queue, group, .. }) => {
-            let unacked = match client.get_group(queue, group).await {
-                Ok(group) => format!(", which has {} unacked messages", group.unacked_count),
-                Err(error) if matches!(error.reason(), Reason::GroupNotFound | Reason::QueueNotFound) => {
-                    return None;
-                }
-                Err(_) => String::new(),
-            };
-            format!("Delete group {group:?} of {queue:?}{unacked}?")
+            about_deletion(client, queue, group).await?
         }
         Command::Group(GroupCommand::Seek { queue, group, to, place, kafka }) => {
             about_seek(client, queue, group, place.position_or(*to), *kafka).await
@@ -58,6 +52,9 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         }
         Command::KafkaGroup(KafkaGroupCommand::Delete { group }) => {
             format!("Delete Kafka group {group:?} with its committed offsets?")
+        }
+        Command::Transaction(TransactionCommand::Abort { id }) => {
+            format!("Abort transaction {id:?}, and discard its messages?")
         }
         Command::Topic(TopicCommand::Delete { topic }) => {
             format!("Delete topic {topic:?} with its bindings?")
@@ -111,6 +108,17 @@ async fn about_seek(
         format!(" Its lag there will be {lag}.")
     });
     format!("Replace the offsets of Kafka group {group:?} in {queue:?}?{}", outcome.unwrap_or_default())
+}
+
+async fn about_deletion(client: &Client, queue: &str, group: &str) -> Option<String> {
+    let unacked = match client.get_group(queue, group).await {
+        Ok(group) => format!(", which has {} unacked messages", group.unacked_count),
+        Err(error) if matches!(error.reason(), Reason::GroupNotFound | Reason::QueueNotFound) => {
+            return None;
+        }
+        Err(_) => String::new(),
+    };
+    Some(format!("Delete group {group:?} of {queue:?}{unacked}?"))
 }
 
 async fn about_queue(client: &Client, command: &QueueCommand) -> Option<String> {

@@ -37,6 +37,7 @@ mod text;
 mod times;
 mod top;
 mod topic;
+mod transaction;
 mod user;
 mod waits;
 
@@ -121,6 +122,9 @@ enum Command {
     Top(top::TopArgs),
     /// List the connections of clients with their traffic, the busiest first, or close one.
     Connections(connections::ConnectionsArgs),
+    /// List open transactions, or abort one.
+    #[command(subcommand)]
+    Transaction(transaction::TransactionCommand),
     /// Show the last hour's rates and backlog of the namespace, a queue or a group.
     History(history::HistoryArgs),
     /// Show what has happened to nodes, links and leaders in the last hour.
@@ -255,6 +259,7 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Browse(args) => browse::run(&client, args, output).await,
         Command::Cluster(command) => cluster::run(&client, command, timeout, output).await,
         Command::Connections(args) => connections::run(&client, args, output).await,
+        Command::Transaction(command) => transaction::run(&client, command, output).await,
         Command::Search(args) => search::run(&client, args, output).await,
         Command::History(args) => history::run(&client, args, output).await,
         Command::Events => history::events(&client, output).await,

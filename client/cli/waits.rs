@@ -35,6 +35,7 @@ fn sentence(reason: WaitReason, count: u64, due_in: Option<Duration>) -> String 
         WaitReason::Failover => "for consumers to come back after a change of leader",
         WaitReason::Isolation => "while messages that lost consumers held are retried in small batches",
         WaitReason::OlderPartitions => "until the group has finished the older partitions",
+        WaitReason::Transaction => "for an open transaction: see skein transaction list",
         _ => "for a reason that only a newer skein can name",
     };
     let subject = if count == 1 { "message waits" } else { "messages wait" };

@@ -3,7 +3,8 @@
 use skein_proto::{
     broker::{
         self, Reason, backlogs_client::BacklogsClient, connections_client::ConnectionsClient,
-        history_client::HistoryClient, search_client::SearchClient,
+        history_client::HistoryClient, open_transactions_client::OpenTransactionsClient,
+        search_client::SearchClient,
     },
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
 };
@@ -41,6 +42,10 @@ calls! {
     BacklogsClient.list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse, Reads;
     /// Sets the committed offsets of a Kafka group that has no members.
     BacklogsClient.reset_kafka_group(ResetKafkaGroupRequest) -> ResetKafkaGroupResponse, IfNotDone;
+    /// Lists the namespace's unfinished transactions, the oldest first.
+    OpenTransactionsClient.list_open_transactions(ListOpenTransactionsRequest) -> ListOpenTransactionsResponse, Reads;
+    /// Aborts an undecided transaction, as its timeout would. Needs the role admin.
+    OpenTransactionsClient.abort_transaction(AbortTransactionRequest) -> AbortTransactionResponse, IfNotDone;
     /// Scans the next part of a queue. Repeat the call with the response's cursor while `more` is true.
     SearchClient.search_messages(SearchMessagesRequest) -> SearchMessagesResponse, Reads;
     /// Returns the last hour's rates and depths of the namespace, a queue or a group.

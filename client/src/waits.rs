@@ -44,6 +44,8 @@ pub enum WaitReason {
     OlderPartitions,
     /// A reason that this release does not know.
     Other,
+    /// An unfinished transaction publishes or acks them, or has published an earlier message.
+    Transaction,
 }
 
 impl WaitReason {
@@ -61,6 +63,7 @@ impl WaitReason {
             Self::Failover => "failover",
             Self::Isolation => "isolation",
             Self::OlderPartitions => "older-partitions",
+            Self::Transaction => "transaction",
             Self::Other => "other",
         }
     }
@@ -79,6 +82,7 @@ impl From<broker::GroupWait> for GroupWait {
             broker::WaitReason::Failover => WaitReason::Failover,
             broker::WaitReason::Isolation => WaitReason::Isolation,
             broker::WaitReason::OlderPartitions => WaitReason::OlderPartitions,
+            _ if wire.reason == broker::ExtraWaitReason::Transaction as i32 => WaitReason::Transaction,
             broker::WaitReason::Unspecified => WaitReason::Other,
         };
         let next_due_at = (wire.next_due_at_ms != 0).then(|| wall_time(wire.next_due_at_ms));

@@ -170,6 +170,24 @@ test("a Kafka group shows its lag, and is reset after a preview", async () => {
   await tab.sees("Message 0 of clicks/0");
 });
 
+test("a waiting group leads to the open transaction, which is aborted", async () => {
+  await api("POST", "/queues", { name: "ledger" });
+  await api("POST", "/queues/ledger/groups", { group: "books" });
+  await eventually(() => cluster.openKafkaTransaction(MARKUP, "ledger"));
+  // The transaction has no records, so the wait is made up.
+  const json = { ...await api("GET", "/queues/ledger/groups/books"), waits: [{ reason: "11", messages: 2 }] };
+  await page.route(/\/ledger\/groups\/books/, (route) => route.fulfill({ json }));
+  await tab.open("/queues/ledger/books", "books");
+  await tab.sees("Open transaction: 2 messages wait");
+  await tab.press("Show transactions");
+  assert.deepEqual((await tab.cells(MARKUP)).slice(2, 4), ["open", "ledger"]);
+  await tab.screenshot("transactions");
+  await tab.press("Abort");
+  await tab.submit();
+  await tab.sees("No open transaction was found");
+  await api("DELETE", "/queues/ledger");
+});
+
 test("a search finds messages, and can be stopped and continued", async () => {
   await api("POST", "/queues", { name: "invoices" });
   await publish("invoices", ...Array.from({ length: 60 }, (_, at) => ({ body: `A-${at}`, message_id: `m-${at}` })));
@@ -510,7 +528,7 @@ test("a user with few permissions gets what it may use", async () => {
   await tab.titled("Overview");
   assert.equal(await page.evaluate(() => sessionStorage.length), 0);
   const sections = await page.getByRole("navigation", { name: "Main" }).getByRole("link").allInnerTexts();
-  assert.deepEqual(sections, ["Overview", "Queues", "Topics", "Groups", "Cluster", "Policies"]);
+  assert.deepEqual(sections, ["Overview", "Queues", "Topics", "Groups", "Transactions", "Cluster", "Policies"]);
   for (const section of sections) {
     await tab.press(section);
     await tab.titled(section === "Groups" ? "Consumer groups" : section);

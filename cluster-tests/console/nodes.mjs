@@ -96,23 +96,32 @@ export class Cluster {
     return this.#spawn(SKEIN_BIN, this.#withServers(args), ["ignore", "pipe", "ignore"]);
   }
 
-  /** Sends Kafka's OffsetCommit, version 2, to every node, so that the group's coordinator gets it. */
+  /** Sends Kafka's OffsetCommit, version 2. */
   async commitKafkaOffset(group, queue, offset) {
-    const int = (bytes, value) => Buffer.from(BigInt.asUintN(8 * bytes, BigInt(value)).toString(16)
-      .padStart(2 * bytes, "0"), "hex");
-    const text = (value) => [int(2, Buffer.byteLength(value)), Buffer.from(value)];
-    const header = [int(2, 8), int(2, 2), int(4, 1), text("test")];
     const withoutMember = [text(group), int(4, -1), text(""), int(8, -1)];
     const partitionZero = [int(4, 1), text(queue), int(4, 1), int(4, 0), int(8, offset), text("")];
-    const request = Buffer.concat([header, withoutMember, partitionZero].flat(2));
-    const codes = await Promise.all(this.nodes.map(async ({ kafka }) => {
+    await this.#callKafka(8, 2, [withoutMember, partitionZero]);
+  }
+
+  /** Sends Kafka's InitProducerId and AddPartitionsToTxn, both in version 1. */
+  async openKafkaTransaction(id, queue) {
+    const producerAndEpoch = await this.#callKafka(22, 1, [text(id), int(4, 600_000)], 10);
+    await this.#callKafka(24, 1, [text(id), producerAndEpoch, int(4, 1), text(queue), int(4, 1), int(4, 0)]);
+  }
+
+  /** Tries each node until the coordinator accepts. Returns the last bytes of its answer, after the error code. */
+  async #callKafka(key, version, fields, tailBytes = 0) {
+    const request = Buffer.concat([int(2, key), int(2, version), int(4, 1), text("test"), fields].flat(3));
+    const codes = [];
+    for (const { kafka } of this.nodes) {
       const socket = connect(Number(kafka.split(":")[1]), "127.0.0.1");
       socket.write(Buffer.concat([int(4, request.length), request]));
       const [answer] = await once(socket, "data", { signal: AbortSignal.timeout(WAIT_MS_MAX) });
       socket.destroy();
-      return answer.readInt16BE(answer.length - 2);
-    }));
-    assert.ok(codes.includes(0), `Kafka's error codes: ${codes}`);
+      codes.push(answer.readInt16BE(answer.length - tailBytes - 2));
+      if (codes.includes(0)) return answer.subarray(answer.length - tailBytes);
+    }
+    throw new Error(`Kafka's error codes: ${codes}`);
   }
 
   #withServers(args) {
@@ -127,3 +136,8 @@ export class Cluster {
     return child;
   }
 }
+
+/** Kafka's encodings of an integer and a string. */
+const int = (bytes, value) =>
+  Buffer.from(BigInt.asUintN(8 * bytes, BigInt(value)).toString(16).padStart(2 * bytes, "0"), "hex");
+const text = (value) => [int(2, Buffer.byteLength(value)), Buffer.from(value)];

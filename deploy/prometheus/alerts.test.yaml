@@ -156,6 +156,21 @@ tests:
           - exp_labels: {job: skein, instance: "1", node: "2", severity: warning}
             exp_annotations: {summary: "The link from node 1 to node 2 is down or loses packets."}
 
+  - name: an old transaction alerts across a change of leader
+    interval: 1m
+    input_series:
+      - series: skein_transactions_oldest_age_seconds{job="skein", instance="1", queue_namespace="shop"}
+        values: 0+60x6 stale
+      - series: skein_transactions_oldest_age_seconds{job="skein", instance="2", queue_namespace="shop"}
+        values: _x7 420+60x3
+    alert_rule_test:
+      - {alertname: SkeinTransactionOld, eval_time: 6m, exp_alerts: []}
+      - alertname: SkeinTransactionOld
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: skein, queue_namespace: shop, severity: warning}
+            exp_annotations: {summary: "A transaction in shop has been unfinished for 8m 0s, and holds back the readers of its queues."}
+
   - name: a dead replica counts as missing
     interval: 15s
     input_series:

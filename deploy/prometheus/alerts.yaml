@@ -243,6 +243,14 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} of queue {{ $labels.queue }}{{ with $labels.queue_namespace }} in {{ . }}{{ end }} has a message that waits for {{ $value }} s."
 
+      - alert: SkeinTransactionOld
+        # Five of Kafka's default timeouts. A Flink job with rarer checkpoints needs a higher threshold.
+        expr: max by (job, queue_namespace) (last_over_time(skein_transactions_oldest_age_seconds[1m])) > 300
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A transaction{{ with $labels.queue_namespace }} in {{ . }}{{ end }} has been unfinished for {{ $value | humanizeDuration }}, and holds back the readers of its queues."
+
       - alert: SkeinDeadLettersWait
         expr: max by (job, queue_namespace, queue, group) (last_over_time(skein_group_dead_letters_waiting[1m])) > 0
         for: 5m

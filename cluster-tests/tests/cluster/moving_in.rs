@@ -443,7 +443,7 @@ async fn import(cluster: &Cluster, definitions: &Value, is_dry_run: bool) -> Res
 }
 
 /// Runs the command line as the administrator. Returns whether it has succeeded, and all that it has written.
-async fn skein(cluster: &Cluster, arguments: &[&str], input: &str) -> Result<(bool, String)> {
+pub(crate) async fn skein(cluster: &Cluster, arguments: &[&str], input: &str) -> Result<(bool, String)> {
     let mut command = Command::new(&*SKEIN);
     command.envs(cluster.security().into_iter().flat_map(Security::admin_variables));
     command.args(["--servers", &cluster.addresses().join(",")]).args(arguments);

@@ -1,16 +1,16 @@
-//! The gRPC services for incidents: connections, backlogs, search and history.
+//! The gRPC services for incidents: connections, backlogs, open transactions, search and history.
 
 use futures::{StreamExt as _, stream};
 use skein_node_service::ServiceSlot;
 use skein_proto::node::{
     self, backlogs_server::Backlogs, connections_server::Connections, history_server::History,
-    search_server::Search,
+    open_transactions_server::OpenTransactions, search_server::Search,
 };
 use tonic::{Request, Response, Status};
 
 use super::{admin::unary_calls, delivery_body::BodySlot, request::context_of};
 
-/// Implements all four services.
+/// Implements all five services.
 pub(super) struct OnCallService(pub ServiceSlot);
 
 unary_calls! {
@@ -31,6 +31,13 @@ unary_calls! {
     Backlogs for OnCallService {
         list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse;
         reset_kafka_group(ResetKafkaGroupRequest) -> ResetKafkaGroupResponse;
+    }
+}
+
+unary_calls! {
+    OpenTransactions for OnCallService {
+        list_open_transactions(ListOpenTransactionsRequest) -> ListOpenTransactionsResponse;
+        abort_transaction(AbortTransactionRequest) -> AbortTransactionResponse;
     }
 }
 

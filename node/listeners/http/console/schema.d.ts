@@ -96,6 +96,15 @@ interface GroupBacklog extends Counts<"backlog_messages" | "consumers"> {
   name: string;
   kafka: boolean;
   stuck: string;
+  transaction_id: string;
+}
+
+interface OpenTransaction extends Counts<"age_ms" | "timeout_ms"> {
+  id: string;
+  owner: string;
+  kafka: boolean;
+  state: string;
+  queues: string[];
 }
 
 interface QueueSettings extends Record<string, unknown> {

@@ -58,6 +58,7 @@ pub(super) const ASSETS: &[(&str, &[u8])] = assets![
     "topic.js",
     "topics.js",
     "topology.js",
+    "transactions.js",
     "user.js",
     "users.js",
     "waits.js",

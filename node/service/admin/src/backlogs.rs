@@ -11,12 +11,12 @@ use std::{
 
 use futures::future;
 use skein_node_core::{
-    broker::{Catalog, Shard},
+    broker::{Catalog, Queue, Shard},
     dispatch::GroupKey,
 };
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{
-    NativeGroupBacklog, PartitionBacklog, ShardBacklogsRequest, ShardBacklogsResponse,
+    BlockingTransaction, NativeGroupBacklog, PartitionBacklog, ShardBacklogsRequest, ShardBacklogsResponse,
 };
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, errors,
@@ -25,16 +25,21 @@ use skein_node_service_base::{
     response_size::{self, ITEMS_BYTES_MAX, item_bytes},
     router::Router,
     shards::LocalShards,
+    stats::message_end,
 };
 use skein_proto::{
-    ids::{QueueId, ShardId},
+    ids::{Offset, QueueId, ShardId},
     names,
     node::{ListBacklogsRequest, ListBacklogsResponse},
     partitions,
 };
 
 use self::stuck::StoredGroup;
-use crate::kafka_readers::{self, KafkaReaders};
+use crate::{
+    group_waits::TransactionWait,
+    kafka_readers::{self, KafkaReaders},
+    open_transactions::id_text,
+};
 
 /// A page ends with the queue that brings it to this many partitions: the size of a page of `ListQueues`.
 const PAGE_MAX: usize = 1_000;
@@ -157,6 +162,7 @@ impl BacklogAdmin {
             for group in groups {
                 let inspection =
                     delivery.inspect(GroupKey { queue: QueueId::new(id), group: group.id }).await;
+                let awaited = stuck::awaited_by_native(&group, &inspection.waits);
                 partition.groups.push(NativeGroupBacklog {
                     stuck: stuck::of_native(&group, &inspection.waits, recent_ms).into(),
                     consumers: inspection
@@ -164,6 +170,7 @@ impl BacklogAdmin {
                         .iter()
                         .map(|(name, _)| crc32c::crc32c(name.as_bytes()))
                         .collect(),
+                    transaction_id: awaited.map(|wait| id_text(wait.id)).unwrap_or_default(),
                     name: group.name,
                     backlog_messages: group.backlog_count,
                 });
@@ -239,13 +246,32 @@ fn read_stored(shard: &Shard, queue_id: u64, recent_ms: u64) -> (PartitionBacklo
             dead_letter_count: group.dead_letter_count(),
             waiting_since_ms: oldest_ms.max(shard.traffic().started_at_ms()),
             has_progressed: shard.traffic().progress_at_ms(queue.id(), group.id()) >= recent_ms,
+            transaction: TransactionWait::of(shard, GroupKey { queue: queue.id(), group: group.id() }),
         }
     });
     let partition = PartitionBacklog {
-        next_offset: queue.next_offset().get(),
+        next_offset: message_end(queue),
         messages: queue.listed_count(),
-        recent_offset: queue.published_from(recent_ms).get(),
+        recent_offset: end_before(queue, queue.published_from(recent_ms)),
+        blocking: queue.blocking_transaction().map(|id| BlockingTransaction {
+            id: id_text(id),
+            stable_offset: queue.stable_offset().get(),
+            readable_end: end_before(queue, queue.stable_offset()),
+        }),
         ..empty
     };
     (partition, groups.collect())
+}
+
+/// Returns the offset after the last message before `offset`, or 0. It gallops, since most holes are single markers.
+fn end_before(queue: &Queue, offset: Offset) -> u64 {
+    let is_in_hole = |at: &u64| queue.next_kept(Offset::new(*at)).is_none_or(|kept| kept >= offset);
+    let (mut end, mut step) = (offset.get(), 1);
+    while step > 0 {
+        match end.checked_sub(step).filter(is_in_hole) {
+            Some(earlier) => (end, step) = (earlier, step.saturating_mul(2)),
+            None => step /= 2,
+        }
+    }
+    end
 }

@@ -338,8 +338,10 @@ impl GroupAdmin {
         // Its consumers join only once it is done with the older partitions.
         let is_behind =
             lacks_consumer && Box::pin(self.expansion.is_behind_older(queue, &request.group)).await;
+        let replica = self.shards.group(queue.shard)?.replica();
+        let transaction = replica.with_messages(|shard| group_waits::TransactionWait::of(shard, key));
         Ok(GetGroupResponse {
-            waits: group_waits::describe_waits(&waits, is_behind, group.dead_letters_waiting),
+            waits: group_waits::describe_waits(&waits, is_behind, group.dead_letters_waiting, transaction),
             group: Some(group),
             consumers: consumers.into_iter().map(group_waits::describe_consumer).collect(),
         })

@@ -48,6 +48,6 @@ pub(crate) fn by_queue(shards: &ReadersByShard) -> ReadersByQueue<'_> {
 }
 
 /// Returns how many messages follow a commit. Unlike Kafka's lag, this never exceeds the number of stored messages.
-pub(crate) fn unread(commit: &KafkaCommit, next_offset: u64, stored_count: u64) -> u64 {
-    next_offset.saturating_sub(commit.offset).min(stored_count)
+pub(crate) fn unread(commit: &KafkaCommit, message_end: u64, stored_count: u64) -> u64 {
+    message_end.saturating_sub(commit.offset).min(stored_count)
 }

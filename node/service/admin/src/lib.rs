@@ -24,6 +24,7 @@ mod kafka_readers;
 mod member_hosts;
 mod node_refusals;
 mod nodes;
+mod open_transactions;
 mod overview;
 pub(crate) mod policies;
 pub(crate) mod queues;
@@ -47,6 +48,7 @@ pub use self::{
     invitations::InvitationAdmin,
     kafka_readers::KafkaReaders,
     nodes::NodeAdmin,
+    open_transactions::TransactionAdmin,
     overview::OverviewAdmin,
     policies::PolicyAdmin,
     queues::QueueAdmin,

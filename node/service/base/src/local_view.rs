@@ -5,6 +5,7 @@ use std::sync::Arc;
 use skein_node_core::{
     broker::{Group, Queue},
     dispatch::GroupKey,
+    offsets::OffsetRange,
 };
 use skein_node_env::tasks::boxed;
 use skein_node_raft::RaftGroups;
@@ -53,7 +54,7 @@ impl LocalView {
                     (group.ready_messages, group.delivered_total) =
                         tokio::join!(delivery.ready_messages(key), delivery.delivered_total(key));
                     group.leased_messages = leased_messages;
-                    group.delayed_messages = delayed_messages;
+                    group.delayed_messages += delayed_messages;
                     group.consumers = consumers;
                     group.acked_total = self.acked_in_term(queue, id);
                 }
@@ -122,6 +123,14 @@ impl LocalView {
     }
 }
 
+/// Returns how many of a group's messages are undecided, or lie behind an undecided one.
+pub fn unstable_count(queue: &Queue, group: &Group) -> u64 {
+    group
+        .open_in(OffsetRange::between(queue.stable_offset(), queue.next_offset()))
+        .map(|range| range.count)
+        .sum()
+}
+
 fn counts(queue: &Queue) -> QueueCounts {
     QueueCounts {
         first_offset: queue.first_offset().get(),
@@ -152,7 +161,7 @@ fn describe_group(queue: &Queue, group: &Group) -> GroupInfo {
         filter: group.filter().and_then(|stored_filter| filter::decode(stored_filter)),
         filter_omitted: false,
         leased_messages: 0,
-        delayed_messages: 0,
+        delayed_messages: unstable_count(queue, group),
         consumers: 0,
         ready_messages: 0,
         delivered_total: 0,

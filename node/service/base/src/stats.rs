@@ -1,11 +1,12 @@
 //! Stats of queues and groups, reported by the node that leads their shard.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use skein_node_core::broker::{self, DropCounts, GroupTraffic, Traffic};
+use skein_node_core::broker::{self, DropCounts, GroupTraffic, Owner, Traffic};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::ShardId,
+    names,
     node::{Group, Overflow, Queue, QueueSettings},
 };
 
@@ -44,7 +45,7 @@ pub struct GroupStats {
     pub oldest_unacked_age: Option<Duration>,
     /// Messages that consumers hold.
     pub leased_messages: u64,
-    /// Messages that are not due yet.
+    /// Messages that are not due yet, or lie in or behind an unfinished transaction.
     pub delayed_messages: u64,
     /// Messages that came back and are not acked.
     pub returned_messages: u64,
@@ -124,6 +125,26 @@ impl NodeHandles {
         })
     }
 
+    /// Returns the number of unfinished transactions and the age of the oldest, by namespace, for the homes that this
+    /// node leads. The default namespace is always included.
+    #[doc(hidden)]
+    pub fn open_transactions(&self) -> BTreeMap<String, (u64, Duration)> {
+        let mut sums = BTreeMap::from([(names::DEFAULT_NAMESPACE.to_owned(), (0, Duration::ZERO))]);
+        let now_ms = self.clock.wall_ms();
+        for group in self.groups.iter().skip(1).filter(|group| group.is_leader()) {
+            group.replica().with_messages(|shard| {
+                for transaction in shard.home().transactions().values() {
+                    let (count, oldest) =
+                        sums.entry(namespace_of(&transaction.owner).to_owned()).or_default();
+                    *count += 1;
+                    *oldest =
+                        Duration::from_millis(now_ms.saturating_sub(transaction.began_at_ms)).max(*oldest);
+                }
+            });
+        }
+        sums
+    }
+
     /// Returns the drop counts of each shard that this node leads.
     #[must_use]
     pub fn drops_by_shard(&self) -> Vec<(ShardId, DropCounts)> {
@@ -182,6 +203,24 @@ impl GroupStats {
 pub fn backlog(queue: &broker::Queue) -> u64 {
     let unacked = queue.groups().map(|group| group.backlog_count(queue.next_offset()));
     unacked.max().unwrap_or_else(|| queue.listed_count())
+}
+
+/// Returns the offset up to which a Kafka group must commit to have no lag. Many clients never commit past the markers
+/// and aborted records that follow the last message.
+pub fn message_end(queue: &broker::Queue) -> u64 {
+    match queue.message_count() {
+        0 if queue.hidden_batches().is_some() => 0,
+        0 => queue.next_offset().get(),
+        _ => queue.newest().get() + 1,
+    }
+}
+
+/// Returns the namespace of an owner's transactions.
+pub fn namespace_of(owner: &Owner) -> &str {
+    match owner {
+        Owner::Kafka(qualified) => names::split(qualified).0,
+        Owner::Native { namespace, .. } => namespace,
+    }
 }
 
 #[cfg(test)]

@@ -57,6 +57,9 @@ export const listBacklogs = (query) => read("/backlogs", query);
 /** @type {(of: Query) => Promise<{ connections: ConnectionTraffic[], total: number, missing_node_ids: number[] }>} */
 export const listConnections = (of) => read("/connections/traffic", of);
 
+/** @type {(of: Query) => Promise<{ transactions: OpenTransaction[], total: number, missing_shard_ids: number[] }>} */
+export const listTransactions = (of) => read("/transactions", of);
+
 /** @type {(query: Query) => Promise<{ points: HistoryPoint[], now_ms: number }>} */
 export const getHistory = (query) => read("/history", query);
 

@@ -4,7 +4,8 @@ import { listBacklogs } from "./api.js";
 import { words } from "./format.js";
 import { optional } from "./http.js";
 import { PAGE_SIZE } from "./paging.js";
-import { badge } from "./widgets.js";
+import { href } from "./router.js";
+import { badge, link } from "./widgets.js";
 
 /** @import { Query } from "./http.js" */
 
@@ -52,6 +53,9 @@ export const isStuck = ({ stuck }) => stuck !== "STUCK_REASON_UNSPECIFIED";
 export function groupState(group) {
   if (!group) return badge("unknown");
   if (group.stuck === "STUCK_REASON_NO_CONSUMER") return badge("no consumer", "warn");
+  if (group.stuck === "STUCK_REASON_TRANSACTION") {
+    return link(href(["transactions"], { id: group.transaction_id }), badge("stuck: transaction", "bad"));
+  }
   if (isStuck(group)) return badge(`stuck: ${words(group.stuck, "STUCK_REASON_")}`, "bad");
   if (group.backlog_messages === 0) return group.consumers > 0 ? badge("caught up", "good") : badge("idle");
   return group.consumers > 0 ? badge("consuming", "accent") : badge("waiting");

@@ -55,7 +55,7 @@ export async function groupView(page, queue, name) {
         series(gauge, "Unacked", group.unacked_messages),
         series(gauge, "In flight", group.leased_messages),
       ])),
-    waits.map(waitNotice),
+    waits.map((wait) => waitNotice(wait, queue)),
     group.parked_messages > 0 && may("consume", queue) &&
       notice("accent", "Parked messages wait for you to ", link(parkedTab, "inspect and redrive them"), "."),
     consumerTable(queue, name, consumers),

@@ -7,6 +7,7 @@ const PATHS = {
   queue: "M3 7h18v10H3zM11 7v10M16 7v10",
   topic: "M3 12h6c4 0 4-7 8-7h4M9 12h12M9 12c4 0 4 7 8 7h4",
   groups: "M4 6h16M4 12h10M4 18h6M17 15l3 3-3 3",
+  transaction: "M7 4H4v16h3M17 4h3v16h-3M8.5 12l2.5 3 4.5-6",
   connection: "M9 3v5M15 3v5M6 8h12v4a6 6 0 0 1-12 0zM12 18v3",
   cluster: "M4 4h16v6H4zM4 14h16v6H4zM8 7h.1M8 17h.1",
   user: "M12 4a4 4 0 1 0 .01 0zM4 21c0-7 16-7 16 0",

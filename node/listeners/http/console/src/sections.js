@@ -14,6 +14,7 @@ import { queuesView } from "./queues.js";
 import { isAdmin, isMonitor, session } from "./session.js";
 import { topicView } from "./topic.js";
 import { topicsView } from "./topics.js";
+import { transactionsView } from "./transactions.js";
 import { userView } from "./user.js";
 import { usersView } from "./users.js";
 
@@ -42,6 +43,7 @@ export const SECTIONS = [
   },
   { name: "kafka", views: [kafkaGroupsView, kafkaGroupView] },
   { name: "stuck", views: [stuckGroupsView] },
+  { name: "transactions", label: "Transactions", icon: "transaction", views: [transactionsView], isOffered: hasAccess },
   {
     name: "connections", label: "Connections", icon: "connection", views: [connectionsView, connectionView],
     isOffered: isMonitor,

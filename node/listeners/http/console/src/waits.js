@@ -2,9 +2,13 @@
 
 import { h } from "./dom.js";
 import { plural, roughly, words } from "./format.js";
-import { notice } from "./widgets.js";
+import { href } from "./router.js";
+import { link, notice } from "./widgets.js";
 
 /** @import { Tone } from "./widgets.js" */
+
+/** `EXTRA_WAIT_REASON_TRANSACTION`, which JSON has as its number. */
+const TRANSACTION = "11";
 
 /** @type {Record<string, [tone: Tone, title: string, explanation: string] | undefined>} */
 const REASONS = {
@@ -27,14 +31,16 @@ const REASONS = {
     "Consumers were lost while they held messages. Those are delivered one at a time, to find a poison message.",
   ],
   OLDER_PARTITIONS: ["accent", "Older partitions", "Partitions were added. The group first finishes what came before."],
+  [TRANSACTION]: ["accent", "Open transaction", "Its messages, and all later ones, are held back until it ends."],
 };
 
-/** @type {(wait: Wait) => HTMLElement} */
-export function waitNotice({ reason, messages, next_due_at_ms: dueMs }) {
+/** @type {(wait: Wait, queue: string) => HTMLElement} */
+export function waitNotice({ reason, messages, next_due_at_ms: dueMs }, queue) {
   const [tone, title, explanation] =
     REASONS[String(reason).replace("WAIT_REASON_", "")] ?? ["warn", words(reason, "WAIT_REASON_"), ""];
   return notice(tone,
     h("strong", {}, `${title}: ${plural(messages, "message waits", "messages wait")}. `),
     explanation,
+    reason === TRANSACTION && [" ", link(href(["transactions"], { queue }), "Show transactions")],
     dueMs > 0 && ` The next is due in ${roughly(dueMs - Date.now())}.`);
 }

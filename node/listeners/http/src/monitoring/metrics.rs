@@ -10,7 +10,7 @@ use axum::{
 use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
 use skein_node_peer::Symptom;
 use skein_node_raft::{FollowerLag, RaftGroup};
-use skein_proto::ids::ShardId;
+use skein_proto::{ids::ShardId, names::DEFAULT_NAMESPACE};
 use tokio::time;
 
 use super::{
@@ -47,6 +47,7 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
     };
     let adding = Box::pin(async {
         queues::add_queues(&mut scrape, &state.api, queues_max).await;
+        add_transactions(&mut scrape, &state);
         if let Some(service) = state.clients.as_ref().and_then(|clients| clients.service().ok()) {
             kafka_groups::add_kafka_groups(&mut scrape, service, queues_max).await;
         }
@@ -58,6 +59,25 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
         adding.await;
     }
     ([(CONTENT_TYPE, Metrics::CONTENT_TYPE)], scrape.into_text() + &state.metrics.to_text())
+}
+
+/// Only the leader of its home reports a transaction, so that each counts once.
+fn add_transactions(scrape: &mut Scrape, state: &HttpState) {
+    let open = state.api.open_transactions();
+    let labels = |namespace: &str| match namespace {
+        DEFAULT_NAMESPACE => Vec::new(),
+        other => vec![("queue_namespace", other.to_owned())],
+    };
+    let counts = open.iter().map(|(namespace, (count, _))| (labels(namespace), *count));
+    scrape.family(
+        "skein_transactions_open",
+        Gauge,
+        "Unfinished transactions that this node decides.",
+        counts,
+    );
+    let ages = open.iter().map(|(namespace, (_, age))| (labels(namespace), age.as_secs_f64()));
+    let help = "Age of the oldest unfinished transaction that this node decides; 0 without any.";
+    scrape.family("skein_transactions_oldest_age_seconds", Gauge, help, ages);
 }
 
 type ScalarMetric = (&'static str, Kind, &'static str, u64);

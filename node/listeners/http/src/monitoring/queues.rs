@@ -55,9 +55,12 @@ fn add_groups(scrape: &mut Scrape, queues: &[QueueStats]) {
     by_group("skein_group_leased_messages", Gauge, "Messages that consumers hold.", |group| {
         group.leased_messages
     });
-    by_group("skein_group_delayed_messages", Gauge, "Messages that are not due yet.", |group| {
-        group.delayed_messages
-    });
+    by_group(
+        "skein_group_delayed_messages",
+        Gauge,
+        "Messages that are not due yet, or wait for a transaction.",
+        |group| group.delayed_messages,
+    );
     by_group("skein_group_returned_messages", Gauge, "Messages that came back and are not acked.", |group| {
         group.returned_messages
     });

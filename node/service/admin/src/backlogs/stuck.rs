@@ -2,10 +2,10 @@
 //! is whether it has made progress since `recent_ms`.
 
 use skein_node_core::dispatch::{BlockReason, Waits};
-use skein_node_peer::forward::{KafkaCommit, KafkaReader, PartitionBacklog};
+use skein_node_peer::forward::{BlockingTransaction, KafkaCommit, KafkaReader, PartitionBacklog};
 use skein_proto::{ids::GroupId, node::StuckReason};
 
-use crate::kafka_readers::unread;
+use crate::{group_waits::TransactionWait, kafka_readers::unread};
 
 /// A group's backlog and progress, from the shard's state.
 pub(super) struct StoredGroup {
@@ -16,9 +16,27 @@ pub(super) struct StoredGroup {
     /// The time of its oldest unacked message, or of this leader's start: progress before that is unknown.
     pub waiting_since_ms: u64,
     pub has_progressed: bool,
+    pub transaction: Option<TransactionWait>,
+}
+
+/// Returns the transaction that a group waits for, if it has nothing else to do.
+pub(super) fn awaited_by_native(group: &StoredGroup, waits: &Waits) -> Option<TransactionWait> {
+    group.transaction.filter(|wait| group.backlog_count <= wait.message_count + waits.scheduled.count)
+}
+
+/// Like [`awaited_by_native`]. A group that has passed the stable offset reads uncommitted records, and never waits.
+pub(super) fn awaited_by_kafka<'a>(
+    commit: &KafkaCommit,
+    partition: &'a PartitionBacklog,
+) -> Option<&'a BlockingTransaction> {
+    let blocking = partition.blocking.as_ref()?;
+    (blocking.readable_end..=blocking.stable_offset).contains(&commit.offset).then_some(blocking)
 }
 
 pub(super) fn of_native(group: &StoredGroup, waits: &Waits, recent_ms: u64) -> StuckReason {
+    if let Some(wait) = awaited_by_native(group, waits) {
+        return if wait.since_ms < recent_ms { StuckReason::Transaction } else { StuckReason::Unspecified };
+    }
     let is_due = group.backlog_count > waits.scheduled.count;
     match waits.ready {
         _ if group.has_progressed => StuckReason::Unspecified,
@@ -38,6 +56,10 @@ pub(super) fn of_kafka(
     partition: &PartitionBacklog,
     recent_ms: u64,
 ) -> StuckReason {
+    if let Some(blocking) = awaited_by_kafka(commit, partition) {
+        let is_old = blocking.stable_offset < partition.recent_offset;
+        return if is_old { StuckReason::Transaction } else { StuckReason::Unspecified };
+    }
     let unread_count = unread(commit, partition.next_offset, partition.messages);
     let are_all_recent = partition.next_offset - unread_count >= partition.recent_offset;
     let has_progressed = commit.at_ms >= recent_ms;
@@ -69,6 +91,7 @@ mod tests {
                 dead_letter_count,
                 waiting_since_ms,
                 has_progressed: false,
+                transaction: None,
             }
         };
         let verdict = |waits, since_ms, dead_count| of_native(&group(since_ms, dead_count), &waits, 100);

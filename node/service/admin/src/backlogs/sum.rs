@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skein_node_peer::forward::PartitionBacklog;
 use skein_node_service_base::partition::DistinctConsumers;
-use skein_proto::node::{GroupBacklog, QueueBacklog};
+use skein_proto::node::{GroupBacklog, QueueBacklog, StuckReason};
 
 use super::stuck;
 use crate::kafka_readers::{ReadersByQueue, unread};
@@ -20,22 +20,28 @@ pub(super) fn of_queue<'a>(
     let mut backlog_messages = 0;
     for partition in partitions {
         let mut slowest = None;
-        let mut add = |sum: &mut GroupBacklog, count: u64, stuck: i32| {
+        let mut add = |sum: &mut GroupBacklog, count: u64, stuck: i32, transaction_id: &str| {
             slowest = slowest.max(Some(count));
             sum.backlog_messages += count;
-            // "No consumer" is the lowest reason, so one that explains more replaces it.
-            sum.stuck = sum.stuck.max(stuck);
+            let is_graver = rank(stuck) > rank(sum.stuck);
+            if is_graver {
+                sum.stuck = stuck;
+            }
+            if !transaction_id.is_empty() && (is_graver || sum.transaction_id.is_empty()) {
+                transaction_id.clone_into(&mut sum.transaction_id);
+            }
         };
         for group in &partition.groups {
             let (sum, consumers) = native.entry(&group.name).or_default();
             consumers.add_partition(group.consumers.iter().copied());
-            add(sum, group.backlog_messages, group.stuck);
+            add(sum, group.backlog_messages, group.stuck, &group.transaction_id);
         }
         for (reader, commit) in readers.get(&partition.queue_id).into_iter().flatten() {
             let sum = kafka.entry(&reader.group).or_default();
             sum.consumers = reader.members;
             let stuck = stuck::of_kafka(reader, commit, partition, recent_ms);
-            add(sum, unread(commit, partition.next_offset, partition.messages), stuck.into());
+            let awaited = stuck::awaited_by_kafka(commit, partition).map_or("", |blocking| &blocking.id);
+            add(sum, unread(commit, partition.next_offset, partition.messages), stuck.into(), awaited);
         }
         backlog_messages += slowest.unwrap_or(partition.messages);
     }
@@ -53,4 +59,10 @@ pub(super) fn of_queue<'a>(
         consumers: groups.iter().map(|group| group.consumers).sum(),
         groups,
     }
+}
+
+/// A transaction must not hide a fault of the consumers in another partition. Of those faults, "no consumer" is the
+/// lowest, so one that explains more replaces it.
+const fn rank(stuck: i32) -> (bool, i32) {
+    (stuck != 0 && stuck != StuckReason::Transaction as i32, stuck)
 }

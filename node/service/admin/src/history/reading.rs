@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap, mem, sync::Arc, time::Duration};
 use skein_node_core::broker::{Shard, Traffic};
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_peer::forward::{NodeReadingResponse, SeriesName, SeriesReading, ShardReading};
-use skein_node_service_base::{NodeHandles, shards::LocalShards};
+use skein_node_service_base::{NodeHandles, shards::LocalShards, stats::message_end};
 use skein_proto::{
     ids::{GroupId, QueueId, ShardId},
     names, partitions,
@@ -181,7 +181,7 @@ impl ShardReader {
                 series.push(Candidate { group: group.name(), numbers, ..of_queue });
             }
             for (_, commit) in commits.get(&queue.id().get()).into_iter().flatten() {
-                of_queue.numbers.add(&[], &[0, unread(commit, queue.next_offset().get(), stored)]);
+                of_queue.numbers.add(&[], &[0, unread(commit, message_end(queue), stored)]);
             }
             sums.entry(namespace).or_default().add(&of_queue.numbers.rates, &of_queue.numbers.depths);
             series.push(of_queue);

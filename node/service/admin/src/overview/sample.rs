@@ -5,7 +5,11 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 use futures::future;
 use skein_node_core::broker::{self, Group, Queue};
 use skein_node_env::tasks::boxed;
-use skein_node_service_base::{NodeHandles, shards::LocalShards, stats::backlog};
+use skein_node_service_base::{
+    NodeHandles,
+    shards::LocalShards,
+    stats::{backlog, message_end},
+};
 use skein_proto::{
     ids::{QueueId, ShardId},
     names,
@@ -43,7 +47,7 @@ struct Row {
     groups: u64,
     consumers: u64,
     messages: u64,
-    next_offset: u64,
+    message_end: u64,
     bytes: u64,
     backlog: u64,
     unacked: u64,
@@ -143,7 +147,7 @@ impl Row {
             groups: queue.groups().len() as u64,
             consumers: 0,
             messages: queue.listed_count(),
-            next_offset: queue.next_offset().get(),
+            message_end: message_end(queue),
             bytes: queue.kept_bytes(),
             backlog: backlog(queue),
             unacked: queue.groups().map(|group| group.backlog_count(queue.next_offset())).sum(),
@@ -155,7 +159,7 @@ impl Row {
 
     fn add_kafka_groups(&mut self, readers: &ReadersByQueue<'_>) {
         for (reader, commit) in readers.get(&self.id.get()).into_iter().flatten() {
-            let count = unread(commit, self.next_offset, self.messages);
+            let count = unread(commit, self.message_end, self.messages);
             self.backlog = if self.groups == 0 { count } else { self.backlog.max(count) };
             self.unacked += count;
             self.groups += 1;
@@ -256,7 +260,7 @@ mod tests {
             groups: 1,
             consumers: 0,
             messages: published,
-            next_offset: published,
+            message_end: published,
             bytes: 0,
             backlog: published,
             unacked: published,

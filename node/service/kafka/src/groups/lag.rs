@@ -10,7 +10,9 @@ use futures::future::join_all;
 use skein_coordinator::Summary;
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::QueueBoundsResponse;
-use skein_node_service_base::{Error, Principal, RequestContext, guard::Rights, shards::LocalShards};
+use skein_node_service_base::{
+    Error, Principal, RequestContext, guard::Rights, shards::LocalShards, stats::message_end,
+};
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
     node::{KafkaGroup, QueueEndsRequest},
@@ -22,8 +24,16 @@ use crate::KafkaService;
 /// How long to wait for the leader of a queue's shard. A replica here answers in its place.
 const ENDS_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// For each queue, its first offset, which older nodes do not tell, and the offset that its next message gets.
-pub(super) type EndOffsets = BTreeMap<QueueId, (Option<u64>, u64)>;
+pub(super) type EndOffsets = BTreeMap<QueueId, Bounds>;
+
+/// The offsets at both ends of a queue.
+pub(super) struct Bounds {
+    /// Older nodes do not tell it.
+    first: Option<u64>,
+    /// See [`message_end`].
+    message_end: u64,
+    pub next: u64,
+}
 
 /// A group at one moment.
 pub(super) struct Progress {
@@ -116,11 +126,13 @@ impl KafkaService {
             asking.push(self.ends_in_shard(QueueEndsRequest { shard_id, queue_ids }, ask));
         }
         let mut ends = EndOffsets::new();
-        for QueueBoundsResponse { next_offsets, first_offsets } in
+        for QueueBoundsResponse { next_offsets, first_offsets, message_ends } in
             join_all(asking).await.into_iter().flatten()
         {
-            for (queue, end) in next_offsets {
-                ends.insert(QueueId::new(queue), (first_offsets.get(&queue).copied(), end));
+            for (queue, next) in next_offsets {
+                let first = first_offsets.get(&queue).copied();
+                let message_end = message_ends.get(&queue).copied().unwrap_or(next);
+                ends.insert(QueueId::new(queue), Bounds { first, message_end, next });
             }
         }
         ends
@@ -148,6 +160,9 @@ impl KafkaService {
             for queue in request.queue_ids.iter().filter_map(|id| shard.whole_queue(QueueId::new(*id))) {
                 bounds.first_offsets.insert(queue.id().get(), queue.first_offset().get());
                 bounds.next_offsets.insert(queue.id().get(), queue.next_offset().get());
+                if message_end(queue) < queue.next_offset().get() {
+                    bounds.message_ends.insert(queue.id().get(), message_end(queue));
+                }
             }
         });
         Some(bounds)
@@ -186,7 +201,7 @@ impl Progress {
 
     /// Without a commit, all that the partition has is unread.
     pub(super) fn lag_in(&self, queue: QueueId, ends: &EndOffsets) -> Option<u64> {
-        let (first, end) = *ends.get(&queue)?;
+        let Bounds { first, message_end: end, .. } = *ends.get(&queue)?;
         Some(end.saturating_sub(self.offsets.get(&queue).map(|(offset, _)| *offset).or(first)?))
     }
 

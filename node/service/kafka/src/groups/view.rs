@@ -157,7 +157,7 @@ impl KafkaService {
             partition: *partition,
             committed_offset: progress.offsets.get(queue).map(|(offset, _)| *offset),
             committed_at_ms: progress.offsets.get(queue).map_or(0, |(_, at_ms)| *at_ms),
-            end_offset: ends.get(queue).map(|(_, end)| *end),
+            end_offset: ends.get(queue).map(|bounds| bounds.next),
             lag: progress.lag_in(*queue, &ends),
         });
         let mut group = progress.describe(&ends, self.handles.node);
