@@ -16,7 +16,7 @@ CODECS = ("gzip", "snappy", "lz4", "zstd")
 class Connect:
     """A distributed worker. One connector counts into a topic, and another writes that topic to a file."""
 
-    def __init__(self, cluster: Skein, java: Java) -> None:
+    def __init__(self, cluster: Skein, java: Java, overrides: dict[str, str] | None = None) -> None:
         self.file = cluster.directory / "numbers"
         self.file.touch()
         settings = {
@@ -27,6 +27,7 @@ class Connect:
             "offset.flush.interval.ms": 500,
             **{f"{part}.converter": "org.apache.kafka.connect.storage.StringConverter" for part in ("key", "value")},
             **{f"{part}.storage.topic": f"connect-{part}" for part in ("config", "offset", "status")},
+            **(overrides or {}),
         }
         config = cluster.directory / "connect.properties"
         config.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))

@@ -14,6 +14,9 @@ LOADS = {
     "100 B, default batches": (100, []),
     "1 KiB, batches of 512 KiB": (1024, ["batch.size=524288"]),
 }
+TRANSACTION_LOADS = {
+    f"1 KiB, transactions of {ms} ms": (1024, ["--transaction-duration-ms", str(ms)]) for ms in (100, 1)
+}
 BROKER_WARM_UP_S = 90
 MEMORY = "memory of three nodes, MiB"
 PAUSE = "pause after kill -9 of the leader, ms"
@@ -21,7 +24,7 @@ PAUSE = "pause after kill -9 of the leader, ms"
 
 def produce(java: Java, topic: str, load: str, seconds: int) -> list[float]:
     """Returns the records per second that kafka-producer-perf-test reports, for each second."""
-    size, settings = LOADS[load]
+    size, settings = (LOADS | TRANSACTION_LOADS)[load]
     command = java.command("org.apache.kafka.tools.ProducerPerformance", ("-Xmx512m",))
     command += ["--bootstrap-server", SERVERS, "--topic", topic, "--record-size", str(size), "--throughput", "-1"]
     command += ["--num-records", str(2**40), "--reporting-interval", "1000"]
@@ -51,6 +54,35 @@ def rates(java: Java, broker: Skein | Kafka, configs: list[str], warm_up: int, s
         java.tool("TopicCommand", "--delete", "--topic", topic)
     print(f"{broker.name} {configs}: {figures}", flush=True)
     return figures | {MEMORY: memory / 1024}
+
+
+def transaction_rates(java: Java, name: str, warm_up: int, seconds: int) -> dict[str, float]:
+    figures = {}
+    for number, load in enumerate(TRANSACTION_LOADS):
+        topic = f"{name}-{number}"
+        java.tool("TopicCommand", "--create", "--topic", topic, "--replication-factor", "3")
+        os.sync()
+        figures[f"{load}, records/s"] = statistics.mean(produce(java, topic, load, warm_up + seconds)[warm_up:])
+        java.tool("TopicCommand", "--delete", "--topic", topic)
+    java.tool("TopicCommand", "--create", "--topic", name, "--replication-factor", "3")
+    os.sync()
+    command = [*java.command("proof.Commits", ("-Xmx512m",)), SERVERS, name, str(warm_up), str(seconds)]
+    rate, median = map(float, subprocess.check_output(command, timeout=warm_up + seconds + 180).split()[-2:])
+    return figures | {"one record each, transactions/s": rate, "one record each, median commit, µs": median}
+
+
+def run_transactions(skein: Skein, kafka: Kafka | None, java: Java, warm_up: int, seconds: int) -> bool:
+    with skein:
+        ours = transaction_rates(java, "measured", warm_up, seconds)
+    print(ours, flush=True)
+    if kafka:
+        with kafka:
+            transaction_rates(java, "warm-up", 0, BROKER_WARM_UP_S // (len(TRANSACTION_LOADS) + 1))
+            theirs = transaction_rates(java, "measured", warm_up, seconds)
+        print(f"{'':42}{'Skein':>9}{'Kafka':>9}{'ratio':>7}")
+        for name, figure in ours.items():
+            print(f"{name:42}{figure:>9.0f}{theirs[name]:>9.0f}{figure / theirs[name]:>7.3f}")
+    return True
 
 
 def pause_ms(java: Java, broker: Skein | Kafka) -> float:

@@ -7,6 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import exactly_once
 import frozen_kafka
 import kafka_applications
 import kafka_bench
@@ -29,6 +30,8 @@ def parse() -> argparse.Namespace:
     suite.add_argument("--protocol", choices=("classic", "consumer"), default="classic", help="of consumer groups")
     suite.add_argument("--jobs", type=int, default=10, help="how many tests run at once")
     commands.add_parser("applications", help="the Java client and tools, kcat, Streams and Connect, under kills")
+    commands.add_parser("exactly-once", help="Streams and a Connect source with transactions, under kills")
+    commands.add_parser("flink", help="a Flink job with transactions, under kills, and restored from a checkpoint")
     changes = commands.add_parser("changes", help="running clients whose topics grow, are created again and restored")
     changes.add_argument("--kafka", action="store_true", help="against Kafka, with the same expectations")
     commands.add_parser("mirror", help="MirrorMaker 2, from a Kafka broker into Skein")
@@ -37,6 +40,7 @@ def parse() -> argparse.Namespace:
     measured.add_argument("--seconds", type=int, default=10, help="for each load, after its warm-up")
     measured.add_argument("--warm-up", type=int, default=20, help="seconds for each client; Kafka's brokers get 90")
     measured.add_argument("--only-skein", action="store_true", help="leave Kafka out")
+    measured.add_argument("--transactions", action="store_true", help="measure transactions instead")
     return parser.parse_args()
 
 
@@ -47,6 +51,12 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
     if options.command == "applications":
         with Skein(options.node, scratch / "skein") as skein:
             return kafka_applications.run(skein, options.programs / "skein", java)
+    if options.command == "exactly-once":
+        with Skein(options.node, scratch / "skein") as skein:
+            return exactly_once.run(skein, options.programs / "skein", java)
+    if options.command == "flink":
+        with Skein(options.node, scratch / "skein") as skein:
+            return exactly_once.run_flink(skein, options.programs / "skein", Java(options.tools, "flink"))
     if options.command == "changes" and options.kafka:
         with SingleKafka(java, scratch / "kafka", topic_changes.KAFKA_SETTINGS) as single:
             return topic_changes.run(topic_changes.KafkaBrokers(single), java, scratch)
@@ -59,7 +69,8 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
             return kafka_mirror.run(skein, java, Java(options.tools, "mirror"))
     if options.command == "bench":
         kafka = None if options.only_skein else Kafka(java, scratch / "kafka")
-        return kafka_bench.run(Skein(options.node, scratch / "skein"), kafka, java, options.warm_up, options.seconds)
+        measure = kafka_bench.run_transactions if options.transactions else kafka_bench.run
+        return measure(Skein(options.node, scratch / "skein"), kafka, java, options.warm_up, options.seconds)
     # The suite expects topics with four partitions.
     broker: Skein | Kafka
     if options.kafka:
@@ -81,8 +92,8 @@ def main() -> None:
             java.build()
         if options.command == "librdkafka":
             librdkafka.build(options.tools)
-        if options.command == "mirror":
-            Java(options.tools, "mirror").build()
+        if options.command in ("mirror", "flink"):
+            Java(options.tools, options.command).build()
         isolate()
     scratch = Path(tempfile.mkdtemp(prefix="skein-kafka-"))
     print(f"logs are in {scratch}, which stays after a failure", flush=True)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from apache import SERVERS, Java
+from apache import QUICK, SERVERS, Java
 from harness import Processes
 
 HERE = Path(__file__).parent
@@ -23,14 +23,11 @@ CRATE_VERSION = "4.11.1"
 PART = (
     *("0001", "0002", "0003", "0005", "0008", "0012", "0013", "0015", "0017", "0018", "0019", "0029", "0031"),
     *("0034", "0040", "0052", "0054", "0057", "0059", "0060", "0063", "0067", "0070", "0073", "0085", "0090"),
-    *("0099", "0112", "0118", "0130", "0132", "0140"),
+    *("0099", "0112", "0118", "0129", "0130", "0132", "0140"),
 )
 
-# These need transactions, the last three in one of their parts. From 0170 on, tests need share groups or a person.
-LATER_WORK = ("0098", "0103", "0129", "0055", "0061", "0137")
-
 # These take minutes, so they begin first.
-SLOW = ("0113", "0150", "0077", "0139", "0081", "0102", "0030", "0045", "0089", "0091", "0026", "0084")
+SLOW = ("0113", "0098", "0150", "0077", "0139", "0081", "0102", "0030", "0045", "0089", "0091", "0026", "0084")
 
 TEST_LIMIT_S = 1200
 
@@ -41,7 +38,11 @@ def source(tools: Path) -> Path:
 
 def build(tools: Path) -> None:
     if (source(tools) / "tests" / "test-runner").exists():
-        return
+        # Without RapidJSON, some tests are skipped. It may have been installed since.
+        probe = subprocess.run(["g++", "-E", "-xc++", "-include", "rapidjson/fwd.h", os.devnull], capture_output=True)
+        if probe.returncode != 0 or "WITH_RAPIDJSON 1" in (source(tools) / "config.h").read_text():
+            return
+        shutil.rmtree(source(tools))
     # Cargo unpacks a crate in order to describe it.
     cargo = [os.environ.get("CARGO", "cargo"), "info", "--quiet", f"rdkafka-sys@{CRATE_VERSION}"]
     subprocess.run(cargo, cwd=tools.anchor, check=True, stdout=subprocess.DEVNULL)
@@ -64,21 +65,30 @@ class Suite:
         self.protocol = protocol
 
     def numbers(self) -> list[str]:
-        """Returns the numbers of the tests that need a broker."""
+        """Returns the numbers of the tests that need a broker. From 0170 on, they need share groups or a person."""
         listed = re.findall(r"_TEST\((\d{4})_\w+,\s*([^,)]*)", (source(self.tools) / "tests" / "test.c").read_text())
         numbers = {number for number, flags in listed if "LOCAL" not in flags and number < "0170"}
-        return sorted(numbers - set(LATER_WORK), key=lambda number: (SLOW + (number,)).index(number))
+        return sorted(numbers, key=lambda number: (SLOW + (number,)).index(number))
 
     def run(self, numbers: Sequence[str], broker: Processes, jobs: int) -> dict[str, str]:
         """Runs each test in a process of its own, and returns the outcomes by name."""
         directory, root = broker.directory / "tests", source(self.tools)
         (directory / "bin").mkdir(parents=True)
         (directory / "fixtures").symlink_to(root / "tests" / "fixtures")
+        (broker.directory / "src").symlink_to(root / "src")
         (directory / "test.conf").write_text(f"bootstrap.servers={SERVERS}\ntest.timeout.multiplier=3\n")
         for script, main in {"kafka-topics.sh": "TopicCommand", "kafka-acls.sh": "AclCommand"}.items():
             command = shlex.join(self.java.command(f"org.apache.kafka.tools.{main}"))
             (directory / "bin" / script).write_text(f'#!/bin/sh\nexec {command} "$@"\n')
             (directory / "bin" / script).chmod(0o755)
+        # Test 0098 runs a Java program that comes with it.
+        classes, libraries = directory / "java", f"{self.java.out}/dependency/*"
+        program = root / "tests" / "java" / "TransactionProducerCli.java"
+        if "0098" in numbers:
+            subprocess.run(["javac", "-proc:none", "-cp", libraries, "-d", classes, program], check=True)
+            command = shlex.join(["java", *QUICK, "-cp", f"{classes}:{libraries}"])
+            (classes / "run-class.sh").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+            (classes / "run-class.sh").chmod(0o755)
         variables = {name: value for name, value in os.environ.items() if name != "CI"} | {
             "LD_LIBRARY_PATH": f"{root / 'src'}:{root / 'src-cpp'}",
             "TEST_KAFKA_VERSION": "4.4.0",

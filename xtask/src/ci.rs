@@ -134,6 +134,7 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         xtask("suites", "amqp suites")?,
         xtask("rabbitmq", &format!("amqp differential --seed {seed}"))?,
         xtask("librdkafka", "kafka librdkafka")?,
+        xtask("flink", "kafka flink")?,
     ];
     run(root, steps)
 }

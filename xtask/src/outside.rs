@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 16] = [
+const JOBS: [(&str, &str); 18] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -51,8 +51,10 @@ const JOBS: [(&str, &str); 16] = [
     ("amqp/celery", "amqp celery"),
     ("amqp/frozen", "amqp frozen"),
     ("amqp/spring", "amqp spring"),
+    ("amqp/transactions", "amqp transactions"),
     ("kafka/applications", "kafka applications"),
     ("kafka/changes", "kafka changes"),
+    ("kafka/exactly-once", "kafka exactly-once"),
     ("kafka/frozen", "kafka frozen"),
     ("kafka/librdkafka", "kafka librdkafka --part"),
     ("kafka/mirror", "kafka mirror"),
@@ -161,7 +163,8 @@ fn is_skipped(command: &str) -> Result<bool> {
         (
             "Maven",
             &["mvn", "--version"],
-            ["spring", "applications", "changes", "mirror", "librdkafka", "java"].contains(&command),
+            ["spring", "applications", "changes", "exactly-once", "mirror", "librdkafka", "java"]
+                .contains(&command),
         ),
         // From this version on, Go fetches the toolchain that go.mod names.
         ("Go 1.21", &["sh", "-c", "go env GOTOOLCHAIN | grep -q ."], command == "go"),

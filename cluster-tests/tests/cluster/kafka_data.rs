@@ -11,7 +11,7 @@ use skein_cluster_tests::{
         self, Connection, Record, ResponseError, Sequenced, batch,
         messages::{
             DeleteRecordsRequest, FetchRequest, InitProducerIdRequest, ListOffsetsRequest,
-            OffsetForLeaderEpochRequest, ProduceRequest, TransactionalId,
+            OffsetForLeaderEpochRequest, ProduceRequest,
             delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
             fetch_request::{FetchPartition, FetchTopic},
             list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
@@ -163,25 +163,17 @@ async fn bad_requests_store_nothing(cluster: &Cluster) -> Result<()> {
     let mut damaged = good.to_vec();
     *damaged.last_mut().context("the batch is empty")? ^= 1;
     let large = batch(&[record(Some(b"key"), Some(&[0; 1_000]))], None)?;
-    let transactional = Some(TransactionalId(text("transfers")));
     for (request, error) in [
         (produce_request(name, -1, vec![damaged.into()]), ResponseError::CorruptMessage),
         (produce_request(name, -1, vec![large]), ResponseError::MessageTooLarge),
         (produce_request(name, 2, vec![good.clone()]), ResponseError::InvalidRequiredAcks),
         (produce_request(name, 1, vec![good.clone(); 2]), ResponseError::InvalidRequest),
         (produce_request("missing", 1, vec![good.clone()]), ResponseError::UnknownTopicOrPartition),
-        (
-            produce_request(name, -1, vec![good.clone()]).with_transactional_id(transactional.clone()),
-            ResponseError::TransactionalIdAuthorizationFailed,
-        ),
     ] {
         let answer = &connection.call(10, &request).await?.responses[0].partition_responses[0];
         expect(answer.error_code, error)?;
         ensure!(answer.base_offset == -1 && answer.error_message.is_some(), "{answer:?}");
     }
-    let init =
-        connection.call(4, &InitProducerIdRequest::default().with_transactional_id(transactional)).await?;
-    expect(init.error_code, ResponseError::TransactionalIdAuthorizationFailed)?;
     let keyless = connection.produce(name, 0, batch(&[timed(1), record(None, None)], None)?).await?;
     expect(keyless.error_code, ResponseError::InvalidRecord)?;
     ensure!(keyless.record_errors.iter().map(|error| error.batch_index).eq([1]), "{keyless:?}");
@@ -282,40 +274,54 @@ async fn new_topic(cluster: &Cluster, name: &str, configs: &[(&str, &str)]) -> R
     kafka::leader(cluster, name, 0).await
 }
 
-fn timed(timestamp: i64) -> Record {
+pub(crate) fn timed(timestamp: i64) -> Record {
     Record { timestamp, ..record(Some(b"key"), Some(b"value")) }
 }
 
-fn expect(code: i16, error: ResponseError) -> Result<()> {
+pub(crate) fn expect(code: i16, error: ResponseError) -> Result<()> {
     ensure!(code == error.code(), "expected {error:?}, got {:?}", ResponseError::try_from_code(code));
     Ok(())
 }
 
 /// All batches are for partition 0.
-fn produce_request(name: &str, acks: i16, batches: Vec<Bytes>) -> ProduceRequest {
+pub(crate) fn produce_request(name: &str, acks: i16, batches: Vec<Bytes>) -> ProduceRequest {
     let partitions =
         batches.into_iter().map(|batch| PartitionProduceData::default().with_records(Some(batch)));
     let data = TopicProduceData::default().with_name(topic(name)).with_partition_data(partitions.collect());
     ProduceRequest::default().with_acks(acks).with_timeout_ms(30_000).with_topic_data(vec![data])
 }
 
-fn fetch_request(name: &str, partition: FetchPartition, wait_ms: i32) -> FetchRequest {
+pub(crate) fn fetch_request(name: &str, partition: FetchPartition, wait_ms: i32) -> FetchRequest {
     let topics = vec![FetchTopic::default().with_topic(topic(name)).with_partitions(vec![partition])];
     FetchRequest::default().with_max_wait_ms(wait_ms).with_min_bytes(1).with_topics(topics)
 }
 
 /// Returns the offset and the timestamp.
 async fn list_offset(connection: &mut Connection, name: &str, timestamp: i64) -> Result<(i64, i64)> {
+    list_isolated(connection, name, timestamp, 0).await
+}
+
+pub(crate) async fn list_isolated(
+    connection: &mut Connection,
+    name: &str,
+    timestamp: i64,
+    level: i8,
+) -> Result<(i64, i64)> {
     let partitions = vec![ListOffsetsPartition::default().with_timestamp(timestamp)];
     let topics = vec![ListOffsetsTopic::default().with_name(topic(name)).with_partitions(partitions)];
-    let answer = connection.call(8, &ListOffsetsRequest::default().with_topics(topics)).await?;
+    let request = ListOffsetsRequest::default().with_topics(topics).with_isolation_level(level);
+    let answer = connection.call(8, &request).await?;
     let listed = &answer.topics[0].partitions[0];
     ensure!(listed.error_code == 0, "{listed:?}");
     Ok((listed.offset, listed.timestamp))
 }
 
 /// Returns the error code and the new start.
-async fn delete_records(connection: &mut Connection, name: &str, offset: i64) -> Result<(i16, i64)> {
+pub(crate) async fn delete_records(
+    connection: &mut Connection,
+    name: &str,
+    offset: i64,
+) -> Result<(i16, i64)> {
     let partitions = vec![DeleteRecordsPartition::default().with_offset(offset)];
     let topics = vec![DeleteRecordsTopic::default().with_name(topic(name)).with_partitions(partitions)];
     let answer = connection.call(2, &DeleteRecordsRequest::default().with_topics(topics)).await?;

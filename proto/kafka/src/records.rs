@@ -12,8 +12,8 @@ use bytes::{Bytes, BytesMut};
 
 use self::head::Head;
 pub use self::{
-    builder::{Builder, write_empty, write_marker},
-    check::{Checked, Producer, check},
+    builder::{Builder, TransactionEnd, write_empty, write_marker},
+    check::{Checked, Producer, check, check_transactional},
     inflate::Compression,
     native::view_message,
     to_messages::to_messages,
@@ -64,8 +64,8 @@ pub enum BatchError {
     /// The CRC is wrong.
     #[error("the batch does not match its checksum; send it again")]
     Checksum,
-    /// The batch is part of a transaction.
-    #[error("transactions are not supported; use a producer without transactional.id")]
+    /// The batch is part of a transaction, where none is expected.
+    #[error("the batch is transactional, but its request names no transactional id; check the producer")]
     Transactional,
     /// The batch is a control batch.
     #[error("only brokers may write control batches; send ordinary records")]
@@ -140,6 +140,12 @@ pub fn is_compressed(batch: &[u8]) -> bool {
     Head::split(batch).is_ok_and(|(head, _)| head.compression() != Ok(Compression::None))
 }
 
+/// Whether a batch, checked or not, says that it is part of a transaction.
+#[must_use]
+pub fn is_transactional(batch: &[u8]) -> bool {
+    Head::split(batch).is_ok_and(|(head, _)| head.has(head::TRANSACTIONAL))
+}
+
 /// Returns the greatest timestamp in a checked batch.
 #[must_use]
 pub fn max_timestamp_ms(batch: &[u8]) -> i64 {
@@ -163,7 +169,7 @@ pub fn count_stored(batch: Bytes) -> Result<u32, BatchError> {
         true => Head { attributes: head.attributes & !head::APPEND_TIME, ..head }.join(records),
         false => batch,
     };
-    Ok(check(as_sent)?.count)
+    Ok(check_transactional(as_sent)?.count)
 }
 
 /// Appends a checked batch for a consumer, with its offset and without a leader epoch. The CRC covers neither.

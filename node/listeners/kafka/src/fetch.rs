@@ -11,7 +11,7 @@ use skein_kafka::{
 };
 use skein_node_service::{
     Charge,
-    kafka::{FetchFrom, FetchLimits, FetchedRecords, PartitionError, PartitionKey},
+    kafka::{FetchFrom, FetchLimits, FetchedRecords, Isolation, PartitionError, PartitionKey},
 };
 
 use super::{
@@ -56,6 +56,7 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
         bytes_min: size(request.min_bytes),
         bytes_max: size(request.max_bytes),
         is_old_client: call.version <= OLD_CLIENTS_UNTIL,
+        isolation: isolation_of(request.isolation_level),
     };
     let fetching =
         call.service.kafka().fetch(call.context, (keys.as_slice(), froms.as_slice()), limits, call.hurried());
@@ -94,9 +95,9 @@ fn partition_data(
 ) -> PartitionData {
     let mut data = PartitionData::default().with_partition_index(index).with_high_watermark(-1);
     match result {
-        Ok(FetchedRecords { start, end, batches }) => {
-            // Without transactions every record is stable. Clients that read only committed ones stop at this offset.
-            (data.high_watermark, data.last_stable_offset) = (end.cast_signed(), end.cast_signed());
+        Ok(FetchedRecords { start, stable, end, batches }) => {
+            // The list of aborted transactions stays empty: a reader of committed records is never sent others.
+            (data.high_watermark, data.last_stable_offset) = (end.cast_signed(), stable.cast_signed());
             (data.log_start_offset, data.records) = (start.cast_signed(), Some(batches));
         }
         Err(error) => {
@@ -108,6 +109,10 @@ fn partition_data(
         }
     }
     data
+}
+
+pub(super) const fn isolation_of(level: i8) -> Isolation {
+    if level == 0 { Isolation::Uncommitted } else { Isolation::Committed }
 }
 
 fn size(bytes: i32) -> usize {

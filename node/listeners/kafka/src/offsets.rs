@@ -11,6 +11,7 @@ use skein_node_service::kafka::{ListedOffset, OffsetQuery, PartitionKey, TopicKe
 
 use super::{
     call::Call,
+    fetch::isolation_of,
     partitions::{code_of, read_code_of, timeout_of},
 };
 
@@ -24,7 +25,9 @@ pub(super) async fn list_offsets(call: &Call<'_>, request: ListOffsetsRequest) -
             queries.push(query_of(partition.timestamp));
         }
     }
-    let mut results = call.service.kafka().list_offsets(call.context, &keys, queries).await.into_iter();
+    let isolation = isolation_of(request.isolation_level);
+    let mut results =
+        call.service.kafka().list_offsets(call.context, &keys, queries, isolation).await.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             let answer =

@@ -9,7 +9,7 @@ use futures::{
 use skein_kafka::{
     ResponseError, StrBytes,
     messages::{
-        InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, TransactionalId,
+        InitProducerIdResponse, ProduceRequest, ProduceResponse,
         produce_response::{
             BatchIndexAndErrorMessage, NodeEndpoint, PartitionProduceResponse, TopicProduceResponse,
         },
@@ -17,7 +17,7 @@ use skein_kafka::{
 };
 use skein_node_service::{
     ErrorKind,
-    kafka::{PartitionError, PartitionKey, StoredBatch},
+    kafka::{PartitionError, PartitionKey, ProduceTransaction, StoredBatch},
 };
 
 use super::{
@@ -30,11 +30,12 @@ use super::{
 const HINTS_FROM: i16 = 10;
 const TOPIC_IDS_FROM: i16 = 13;
 
+/// The first versions that know `TRANSACTION_ABORTABLE`, and that add their partitions to a transaction (KIP-890).
+const ABORTABLE_FROM: i16 = 11;
+const ENLISTS_FROM: i16 = 12;
+
 /// The most faulty records that one response names.
 const RECORD_ERRORS_MAX: usize = 10_000;
-
-/// The only error about a transactional id that neither Java nor librdkafka retries.
-const NO_TRANSACTIONS: ResponseError = ResponseError::TransactionalIdAuthorizationFailed;
 
 /// Proposes the batches of a request, in their order. The returned future gives the response.
 pub(super) async fn produce(
@@ -42,10 +43,10 @@ pub(super) async fn produce(
     mut request: ProduceRequest,
 ) -> BoxFuture<'static, ProduceResponse> {
     let mut response = blank_response(&request);
-    if let Some((error, message)) = refusal(&request) {
+    if !(-1..=1).contains(&request.acks) {
         for partition in partitions_of(&mut response) {
-            (partition.error_code, partition.error_message) =
-                (error.code(), Some(StrBytes::from_static_str(message)));
+            partition.error_code = ResponseError::InvalidRequiredAcks.code();
+            partition.error_message = Some(StrBytes::from_static_str("acks must be -1, 0 or 1"));
         }
         return future::ready(response).boxed();
     }
@@ -53,8 +54,8 @@ pub(super) async fn produce(
     let batches: Vec<_> = partitions.map(|partition| partition.records.take().unwrap_or_default()).collect();
     call.context.count_inbound(batches.iter().map(|batch| record_count(batch)).sum());
     let keys = keys_of(&request, call.version);
-    let proposed =
-        call.service.kafka().produce(call.context, &keys, batches, timeout_of(request.timeout_ms)).await;
+    let (transaction, timeout) = (transaction_of(&request, call.version), timeout_of(request.timeout_ms));
+    let proposed = call.service.kafka().produce(call.context, &keys, batches, transaction, timeout).await;
     response.throttle_time_ms = i32::try_from(proposed.throttle.as_millis()).unwrap_or(i32::MAX);
     let (service, has_hints) = (Arc::clone(call.service), call.version >= HINTS_FROM && request.acks != 0);
     async move {
@@ -67,16 +68,10 @@ pub(super) async fn produce(
 }
 
 /// Gives a producer a new id, also one that has one: only a transactional id would keep it.
-pub(super) async fn init_producer_id(
-    call: &Call<'_>,
-    request: InitProducerIdRequest,
-) -> InitProducerIdResponse {
+pub(super) async fn init_producer_id(call: &Call<'_>) -> InitProducerIdResponse {
     let refused = |error: ResponseError| {
         InitProducerIdResponse::default().with_error_code(error.code()).with_producer_epoch(-1)
     };
-    if is_transactional(request.transactional_id.as_ref()) {
-        return refused(NO_TRANSACTIONS);
-    }
     match call.service.kafka().producer_id(call.context).await {
         Ok(id) => InitProducerIdResponse::default().with_producer_id(id.cast_signed().into()),
         Err(error) => refused(match error.kind() {
@@ -88,17 +83,13 @@ pub(super) async fn init_producer_id(
     }
 }
 
-/// Returns why none of a request's batches is stored.
-fn refusal(request: &ProduceRequest) -> Option<(ResponseError, &'static str)> {
-    if is_transactional(request.transactional_id.as_ref()) {
-        return Some((NO_TRANSACTIONS, "Skein does not support transactions; remove transactional.id"));
-    }
-    (!(-1..=1).contains(&request.acks))
-        .then_some((ResponseError::InvalidRequiredAcks, "acks must be -1, 0 or 1"))
-}
-
-fn is_transactional(id: Option<&TransactionalId>) -> bool {
-    id.is_some_and(|id| !id.is_empty())
+fn transaction_of(request: &ProduceRequest, version: i16) -> Option<ProduceTransaction<'_>> {
+    let id = request.transactional_id.as_ref().filter(|id| !id.is_empty())?.as_str();
+    Some(ProduceTransaction {
+        id,
+        enlists: version >= ENLISTS_FROM,
+        knows_abortable: version >= ABORTABLE_FROM,
+    })
 }
 
 fn keys_of(request: &ProduceRequest, version: i16) -> Vec<PartitionKey<'_>> {

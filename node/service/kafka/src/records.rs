@@ -8,10 +8,12 @@ mod partitions;
 mod plan;
 mod produce;
 mod producer_ids;
+mod producers;
 mod resumption;
 mod search;
 #[cfg(test)]
 mod tests;
+mod tickets;
 mod writer;
 
 use std::sync::Arc;
@@ -24,9 +26,10 @@ pub use self::{
     error::{PartitionError, RecordFault},
     fetch::{FetchLimits, FetchedRecords},
     offsets::{ListedOffset, OffsetQuery},
-    partitions::PartitionKey,
+    partitions::{Isolation, PartitionKey},
     plan::FetchFrom,
     produce::StoredBatch,
+    tickets::ProduceTransaction,
 };
 use self::{fetch::FetchState, producer_ids::ProducerIds, resumption::Resumptions};
 

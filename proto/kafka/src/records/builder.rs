@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 
 use super::{
-    head::{APPEND_TIME, CONTROL, HEAD_BYTES, Head},
+    head::{APPEND_TIME, CONTROL, HEAD_BYTES, Head, TRANSACTIONAL},
     native::Native,
     record,
 };
@@ -11,9 +11,10 @@ use super::{
 /// The most by which two offsets of one batch can differ.
 const OFFSET_DELTA_MAX: u64 = i32::MAX as u64;
 
-/// The key and the value of a control record that commits: its version and type; its version and a coordinator's epoch.
+/// The keys and the value of a control record: its version and type; its version and a coordinator's epoch.
 const COMMIT_KEY: &[u8] = &[0, 0, 0, 1];
-const COMMIT_VALUE: &[u8] = &[0; 6];
+const ABORT_KEY: &[u8] = &[0; 4];
+const CONTROL_VALUE: &[u8] = &[0; 6];
 
 /// Collects messages in an uncompressed batch. Where one batch cannot express them, it begins another.
 #[derive(Debug, Default)]
@@ -110,6 +111,40 @@ impl OpenBatch {
     }
 }
 
+/// The control batch that ends a transaction in a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TransactionEnd {
+    /// Its offset.
+    pub offset: u64,
+    /// The id of the transaction's producer.
+    pub producer_id: u64,
+    /// The epoch of that producer.
+    pub producer_epoch: u16,
+    /// Whether the transaction committed. Otherwise it aborted.
+    pub is_commit: bool,
+    /// When it ended.
+    pub at_ms: u64,
+}
+
+impl TransactionEnd {
+    /// Appends the batch.
+    pub fn write(&self, out: &mut BytesMut) {
+        let (mut batch, key) = (vec![0; HEAD_BYTES], if self.is_commit { COMMIT_KEY } else { ABORT_KEY });
+        record::write(&mut batch, (0, 0), (Some(key), Some(CONTROL_VALUE)), &[]);
+        let head = Head {
+            attributes: CONTROL | TRANSACTIONAL,
+            base_timestamp_ms: self.at_ms.cast_signed(),
+            max_timestamp_ms: self.at_ms.cast_signed(),
+            producer_id: self.producer_id.cast_signed(),
+            producer_epoch: self.producer_epoch.cast_signed(),
+            count: 1,
+            ..Head::EMPTY
+        };
+        head.write(&mut batch, self.offset);
+        out.extend_from_slice(&batch);
+    }
+}
+
 /// Appends a batch without records, which moves its consumer past the offsets from `first` to `last`.
 pub fn write_empty(out: &mut BytesMut, first: u64, last: u64) {
     let delta = last.saturating_sub(first).min(OFFSET_DELTA_MAX);
@@ -123,7 +158,7 @@ pub fn write_empty(out: &mut BytesMut, first: u64, last: u64) {
 pub fn write_marker(out: &mut BytesMut, offset: u64, last: u64) {
     let last_offset_delta = last.saturating_sub(offset).min(OFFSET_DELTA_MAX) as i32;
     let mut batch = vec![0; HEAD_BYTES];
-    record::write(&mut batch, (0, 0), (Some(COMMIT_KEY), Some(COMMIT_VALUE)), &[]);
+    record::write(&mut batch, (0, 0), (Some(COMMIT_KEY), Some(CONTROL_VALUE)), &[]);
     Head { attributes: CONTROL, last_offset_delta, count: 1, ..Head::EMPTY }.write(&mut batch, offset);
     out.extend_from_slice(&batch);
 }

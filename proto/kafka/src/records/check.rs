@@ -49,11 +49,24 @@ pub struct Checked {
 /// # Errors
 /// See [`BatchError`].
 pub fn check(batch: Bytes) -> Result<Checked, BatchError> {
+    check_batch(batch, false)
+}
+
+/// Like [`check()`], but the batch may be part of a transaction.
+///
+/// # Errors
+/// See [`BatchError`].
+pub fn check_transactional(batch: Bytes) -> Result<Checked, BatchError> {
+    check_batch(batch, true)
+}
+
+fn check_batch(batch: Bytes, allows_transaction: bool) -> Result<Checked, BatchError> {
     let (head, sent_records) = Head::split(&batch)?;
     if !head::matches_crc(&batch) {
         return Err(BatchError::Checksum);
     }
-    let (count, producer, compression) = (check_head(&head)?, producer(&head)?, head.compression()?);
+    let count = check_head(&head, allows_transaction)?;
+    let (producer, compression) = (producer(&head)?, head.compression()?);
     let records = inflate(compression, sent_records)?;
     let (mut position, mut largest_record_bytes, mut has_null_key) = (0, 0, false);
     let (mut min_timestamp_ms, mut max_timestamp_ms) = (None, i64::MIN);
@@ -93,11 +106,11 @@ pub fn check(batch: Bytes) -> Result<Checked, BatchError> {
 }
 
 /// Returns the number of records that the head claims.
-fn check_head(head: &Head) -> Result<u32, BatchError> {
+fn check_head(head: &Head, allows_transaction: bool) -> Result<u32, BatchError> {
     if head.has(head::CONTROL) {
         return Err(BatchError::Control);
     }
-    if head.has(head::TRANSACTIONAL) {
+    if head.has(head::TRANSACTIONAL) && !allows_transaction {
         return Err(BatchError::Transactional);
     }
     if head.has(head::APPEND_TIME) {

@@ -36,7 +36,7 @@ pub enum PartitionError {
     /// The topic's `cleanup.policy` does not allow deleting records.
     #[error("the topic's cleanup.policy does not allow deleting records; add delete to it")]
     KeepsRecords,
-    /// The record batch is invalid.
+    /// The record batch is invalid, or its transaction did not take it.
     #[error("{message}")]
     BadBatch {
         /// The Kafka error code.

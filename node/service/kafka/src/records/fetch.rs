@@ -11,20 +11,19 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
-use skein_node_core::broker::{BlockSlice, Queue};
+use skein_node_core::broker::Queue;
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_node_service_base::{Charge, RequestContext, errors, guard::Action};
 use skein_node_shard::BodyError;
-use skein_proto::ids::Offset;
 use tokio::{
     sync::Notify,
     time::{self, Instant},
 };
 
 use super::{
-    FetchFrom, PartitionError, PartitionKey,
+    FetchFrom, Isolation, PartitionError, PartitionKey,
     partitions::{Bounds, LeaderPartition, deposed_among},
-    plan::{Plan, Share},
+    plan::{Part, Plan, Share, parts_of},
     writer::RecordWriter,
 };
 use crate::KafkaService;
@@ -53,13 +52,17 @@ pub struct FetchLimits {
     pub bytes_max: usize,
     /// Whether the client may be one that does not get past a batch without records.
     pub is_old_client: bool,
+    /// Which records of transactions it reads.
+    pub isolation: Isolation,
 }
 
 /// The records that a Fetch has read from one partition.
 #[derive(Debug, Clone, Default)]
 pub struct FetchedRecords {
-    /// The first offset of the partition, and the one after its last.
+    /// The first offset of the partition.
     pub start: u64,
+    /// The offset of the first undecided record, or else the end.
+    pub stable: u64,
     /// The offset after the partition's last record.
     pub end: u64,
     /// Whole batches.
@@ -87,6 +90,7 @@ struct Cursor<'a> {
     request_index: usize,
     local: LeaderPartition<'a>,
     from: FetchFrom,
+    isolation: Isolation,
     /// As of the last round; `None` if its shard has closed the queue.
     bounds: Option<Bounds>,
     share: Share,
@@ -110,14 +114,7 @@ impl KafkaService {
         for (request_index, (found, &from)) in found.into_iter().zip(froms).enumerate() {
             results.push(found.map(|local| {
                 wait = wait.min(renew(&local));
-                cursors.push(Cursor {
-                    request_index,
-                    local,
-                    from,
-                    bounds: None,
-                    share: Share::Nothing,
-                    failure: None,
-                });
+                cursors.push(Cursor::new(request_index, local, from, limits.isolation));
                 FetchedRecords::default()
             }));
         }
@@ -151,13 +148,15 @@ impl KafkaService {
             if reservation.is_some() && cursor.failure.is_none() && cursor.share != Share::Nothing {
                 let bytes_left = bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
                 let writer = RecordWriter::new(&mut out, bytes_left, bytes == 0);
-                cursor.failure = cursor.write(&plan.blocks, writer, limits.is_old_client).await.err();
+                cursor.failure = cursor.write(&plan.parts, writer, limits.is_old_client).await.err();
             }
-            let (Bounds { start, end }, batches) = (cursor.bounds.unwrap_or_default(), out.split().freeze());
+            let (Bounds { start, stable, end }, batches) =
+                (cursor.bounds.unwrap_or_default(), out.split().freeze());
             bytes += batches.len();
             // Return the batches read before a damaged block. The next Fetch begins with that block.
             let failure = cursor.failure.take().filter(|_| batches.is_empty());
-            results[cursor.request_index] = failure.map_or(Ok(FetchedRecords { start, end, batches }), Err);
+            results[cursor.request_index] =
+                failure.map_or(Ok(FetchedRecords { start, stable, end, batches }), Err);
         }
         (results, reservation.map(|reserved| reserved.hand_over(bytes, context)).unwrap_or_default())
     }
@@ -228,14 +227,23 @@ impl KafkaService {
     }
 }
 
-impl Cursor<'_> {
+impl<'a> Cursor<'a> {
+    const fn new(
+        request_index: usize,
+        local: LeaderPartition<'a>,
+        from: FetchFrom,
+        isolation: Isolation,
+    ) -> Self {
+        Self { request_index, local, from, isolation, bounds: None, share: Share::Nothing, failure: None }
+    }
+
     fn shares_shard(&self, other: &Self) -> bool {
         self.local.queue.shard == other.local.queue.shard
     }
 
     /// Returns the offset to read from, if the partition has it.
     fn offset(&self) -> Option<u64> {
-        let Bounds { start, end } = self.bounds.unwrap_or_default();
+        let Bounds { start, end, .. } = self.bounds.unwrap_or_default();
         u64::try_from(self.from.offset).ok().filter(|offset| (start..=end).contains(offset))
     }
 
@@ -245,31 +253,51 @@ impl Cursor<'_> {
 
     fn locate(&mut self, queue: Option<&Queue>, plan: &mut Plan) {
         (self.bounds, self.share) = (queue.map(Bounds::of), Share::Nothing);
+        let end = self.bounds.unwrap_or_default().end_for(self.isolation);
         if let (Some(queue), Some(offset)) = (queue, self.offset())
-            && offset < queue.next_offset().get()
+            && offset < end
         {
-            let requested = offset..queue.next_offset().get();
-            self.share = plan.add(queue.blocks_from(Offset::new(offset)), requested, self.from.bytes_max);
+            let parts = parts_of(queue, offset..end, self.isolation);
+            self.share = plan.add(parts, offset..end, self.from.bytes_max);
         }
     }
 
     async fn write(
         &self,
-        blocks: &[BlockSlice],
+        parts: &[Part],
         mut writer: RecordWriter<'_>,
         is_old_client: bool,
     ) -> Result<(), PartitionError> {
-        let mut result = Ok(());
+        let (mut result, settings) = (Ok(()), &*self.local.queue.settings);
         match &self.share {
             Share::Nothing => {}
-            Share::Hole(hole) => writer.cover(hole, is_old_client, &self.local.queue.settings),
-            Share::Blocks(range) => {
-                let (mut reader, settings) =
-                    (self.local.server.bodies().reader(), &*self.local.queue.settings);
-                for slice in &blocks[range.clone()] {
+            Share::Hole(hole) => {
+                let has_transactions =
+                    self.local.read(|queue| queue.hidden_batches().is_some())? == Some(true);
+                writer.cover(hole, is_old_client, has_transactions, settings);
+            }
+            Share::Parts(range) => {
+                let mut reader = self.local.server.bodies().reader();
+                for (place, part) in parts[range.clone()].iter().enumerate() {
+                    let slice = match part {
+                        Part::Block(slice) | Part::Aborted(slice) => slice,
+                        Part::End(end) if writer.push_end(end) => continue,
+                        Part::End(_) => break,
+                    };
                     match reader.read_stored(self.local.queue.id, slice).await {
                         Ok(block) if writer.push(slice, &block, settings) => {
                             tokio::task::consume_budget().await;
+                        }
+                        // An aborted block that cannot be read must not hold its reader up.
+                        Err(_) if place == 0 && matches!(part, Part::Aborted(_)) => {
+                            let first = slice.block_first.get() + u64::from(slice.skip);
+                            writer.cover(
+                                &(first..first + u64::from(slice.take)),
+                                is_old_client,
+                                true,
+                                settings,
+                            );
+                            break;
                         }
                         // The next Fetch tells whether retention or compaction has taken a block that is gone.
                         Ok(_) | Err(BodyError::Gone { .. }) => break,

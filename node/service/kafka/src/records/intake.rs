@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_kafka::records::{self, Checked, NO_TIMESTAMP, RecordView};
 use skein_node_core::{
     batch,
-    broker::{MessageMeta, RecordProducer, Settings},
+    broker::{MessageMeta, RecordProducer, Settings, Ticket},
 };
 use skein_node_env::telemetry::{TRACES, TraceParent};
 use skein_node_raft::ProposedCommand;
@@ -40,12 +40,15 @@ pub(super) struct BatchRules {
     /// Whether the queue treats messages one by one, which it can only do with native ones.
     converts: bool,
     by_key: bool,
+    /// Set if the batch is part of a transaction.
+    pub(super) ticket: Option<Ticket>,
 }
 
 /// A batch that is ready to be proposed.
 #[derive(Debug)]
 pub(super) struct AcceptedBatch {
     producer: Option<RecordProducer>,
+    ticket: Option<Ticket>,
     count: u32,
     max_timestamp_ms: i64,
     pub(super) batch: Bytes,
@@ -69,6 +72,7 @@ impl BatchRules {
             needs_keys,
             converts: needs_keys || settings.order_by_key || settings.dedup_window_ms.is_some(),
             by_key: settings.order_by_key,
+            ticket: None,
         }
     }
 
@@ -81,7 +85,8 @@ impl BatchRules {
 
     pub(super) fn accept(&self, batch: Bytes) -> Result<AcceptedBatch, PartitionError> {
         check_size(batch.len(), self.bytes_max)?;
-        let checked = records::check(batch)?;
+        let checked =
+            if self.ticket.is_some() { records::check_transactional(batch)? } else { records::check(batch)? };
         self.check_records(&checked)?;
         let (mut batch, max_timestamp_ms) = match self.append_time_ms {
             Some(time_ms) => (records::with_append_time(&checked.batch, time_ms), time_ms),
@@ -115,6 +120,7 @@ impl BatchRules {
         let cost_bytes = batch.len().max(checked.inflated_bytes) + size_of_val(messages.as_slice());
         Ok(AcceptedBatch {
             producer,
+            ticket: self.ticket,
             count: checked.count,
             max_timestamp_ms,
             batch,
@@ -142,8 +148,13 @@ impl BatchRules {
 
 impl AcceptedBatch {
     pub(super) fn into_command(self, queue: QueueId) -> ProposedCommand {
-        let Self { producer, count, max_timestamp_ms, batch, messages, .. } = self;
-        ProposedCommand::publish_records(queue, producer, count, max_timestamp_ms, batch, &messages)
+        let Self { producer, ticket, count, max_timestamp_ms, batch, messages, .. } = self;
+        let command =
+            ProposedCommand::publish_records(queue, producer, count, max_timestamp_ms, batch, &messages);
+        match ticket {
+            Some(ticket) => command.staged(ticket),
+            None => command,
+        }
     }
 }
 

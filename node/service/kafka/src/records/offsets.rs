@@ -14,7 +14,7 @@ use skein_proto::{ids::Offset, names};
 use tokio::time::{self, Instant};
 
 use super::{
-    PartitionError, PartitionKey,
+    Isolation, PartitionError, PartitionKey,
     partitions::{LeaderPartition, PartitionLookup, confirm_partitions, deposed_among, refuse_repeated},
     search::Hit,
 };
@@ -28,7 +28,7 @@ const SEARCH_TIME_MAX: Duration = Duration::from_secs(20);
 pub enum OffsetQuery {
     /// The first offset of the partition.
     Start,
-    /// The offset after the partition's last record.
+    /// The offset after the last record that the reader may see.
     End,
     /// That of the first record with this timestamp or a later one.
     Time(i64),
@@ -55,13 +55,15 @@ impl KafkaService {
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
         queries: Vec<OffsetQuery>,
+        isolation: Isolation,
     ) -> Vec<Result<Option<ListedOffset>, PartitionError>> {
         let mut found = self.open_partitions(context, ("ListOffsets", Action::Describe), keys).await;
         refuse_repeated(&mut found);
         confirm_partitions(&mut found).await;
         let (mut listed, deadline) = (Vec::with_capacity(found.len()), Instant::now() + SEARCH_TIME_MAX);
         for (found, query) in found.into_iter().zip(queries) {
-            let answer = time::timeout_at(deadline, Box::pin(self.list_offset(found, query))).await;
+            let answer =
+                time::timeout_at(deadline, Box::pin(self.list_offset(found, query, isolation))).await;
             listed.push(answer.unwrap_or_else(|_| Err(errors::deadline_passed().into())));
         }
         listed
@@ -83,7 +85,8 @@ impl KafkaService {
             .collect()
     }
 
-    /// Deletes the records before an offset of each key's partition; all of them for -1. Returns the new starts.
+    /// Deletes the records before an offset of each key's partition; all of them for -1. Returns the new starts,
+    /// which are lower than requested where a transaction is undecided.
     #[boxed]
     pub async fn delete_records(
         &self,
@@ -147,16 +150,19 @@ impl KafkaService {
         &self,
         found: PartitionLookup<'_>,
         query: OffsetQuery,
+        isolation: Isolation,
     ) -> Result<Option<ListedOffset>, PartitionError> {
         let local = found?;
         let (records, bounds) = (&self.records, local.bounds()?);
+        let end = bounds.end_for(isolation);
         let hit = match query {
             OffsetQuery::Start => return Ok(Some(ListedOffset { offset: bounds.start, timestamp_ms: None })),
-            OffsetQuery::End => return Ok(Some(ListedOffset { offset: bounds.end, timestamp_ms: None })),
+            OffsetQuery::End => return Ok(Some(ListedOffset { offset: end, timestamp_ms: None })),
             OffsetQuery::Time(timestamp_ms) => records.first_from(&local, timestamp_ms).await?,
             OffsetQuery::GreatestTime => records.greatest(&local).await?,
             OffsetQuery::Unknown => return Err(PartitionError::UnknownQuery),
         };
+        let hit = hit.filter(|hit| isolation == Isolation::Uncommitted || hit.offset < end);
         Ok(hit.map(|Hit { offset, timestamp_ms }| ListedOffset { offset, timestamp_ms: Some(timestamp_ms) }))
     }
 

@@ -47,10 +47,20 @@ pub(super) struct LeaderPartition<'a> {
 
 pub(super) type PartitionLookup<'a> = Result<LeaderPartition<'a>, PartitionError>;
 
+/// Which records of transactions a reader sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Isolation {
+    /// Also undecided ones, and those that were aborted recently.
+    Uncommitted,
+    /// Only committed ones, and no record behind an undecided one.
+    Committed,
+}
+
 /// The offsets that a partition has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub(super) start: u64,
+    pub(super) stable: u64,
     pub(super) end: u64,
 }
 
@@ -64,7 +74,19 @@ struct SharedWaits {
 
 impl Bounds {
     pub(super) fn of(queue: &Queue) -> Self {
-        Self { start: queue.log_start_offset().get(), end: queue.next_offset().get() }
+        Self {
+            start: queue.log_start_offset().get(),
+            stable: queue.stable_offset().get(),
+            end: queue.next_offset().get(),
+        }
+    }
+
+    /// Returns the offset at which a reader stops.
+    pub(super) const fn end_for(self, isolation: Isolation) -> u64 {
+        match isolation {
+            Isolation::Uncommitted => self.end,
+            Isolation::Committed => self.stable,
+        }
     }
 }
 

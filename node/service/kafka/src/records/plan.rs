@@ -1,15 +1,18 @@
 //! Chooses the blocks that a Fetch returns, within its limits.
 
-use std::ops::Range;
+use std::{iter, ops::Range};
 
-use skein_node_core::broker::{Block, BlockSlice};
+use skein_kafka::records::TransactionEnd;
+use skein_node_core::broker::{Block, BlockSlice, HiddenBatch, Queue};
 use skein_proto::ids::Offset;
+
+use super::Isolation;
 
 /// The most blocks of one response. They are located with their shard's state locked, in well under a millisecond.
 const BLOCKS_MAX: usize = 16_384;
 
-/// The most bytes of a batch that covers a hole.
-const COVER_BYTES: usize = 78;
+/// The most bytes of a batch that covers a hole, or ends a transaction.
+pub(super) const COVER_BYTES: usize = 78;
 
 /// A Fetch's start offset and byte limit for one partition.
 #[derive(Debug, Clone, Copy)]
@@ -20,10 +23,18 @@ pub struct FetchFrom {
     pub bytes_max: usize,
 }
 
-/// The blocks of all partitions of a response.
+/// A piece of a partition that a Fetch returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    Block(BlockSlice),
+    Aborted(BlockSlice),
+    End(TransactionEnd),
+}
+
+/// The parts of all partitions of a response.
 #[derive(Debug)]
 pub(super) struct Plan {
-    pub(super) blocks: Vec<BlockSlice>,
+    pub(super) parts: Vec<Part>,
     /// Their size as they are stored.
     pub(super) bytes: usize,
     /// Whether the limits of the whole response have left a block out.
@@ -38,19 +49,19 @@ pub(super) struct Plan {
 pub(super) enum Share {
     #[default]
     Nothing,
-    /// These of the plan's blocks.
-    Blocks(Range<usize>),
-    /// Offsets up to the end that have no messages. A client gets past them only through a batch that covers them.
+    /// These of the plan's parts.
+    Parts(Range<usize>),
+    /// Offsets without messages, up to the reader's end. A client gets past them only through a covering batch.
     Hole(Range<u64>),
 }
 
 impl Plan {
     pub(super) const fn new(bytes_max: usize) -> Self {
-        Self { blocks: Vec::new(), bytes: 0, is_full: false, unused_bytes: 0, bytes_max }
+        Self { parts: Vec::new(), bytes: 0, is_full: false, unused_bytes: 0, bytes_max }
     }
 
     pub(super) fn clear(&mut self) {
-        self.blocks.clear();
+        self.parts.clear();
         (self.bytes, self.is_full, self.unused_bytes) = (0, false, 0);
     }
 
@@ -60,11 +71,11 @@ impl Plan {
         self.is_full || self.bytes.saturating_add(self.unused_bytes) >= bytes_min
     }
 
-    /// Adds as many of a partition's `blocks` as fit. `blocks` yields every block with messages in `requested`. The
-    /// first block of a response always fits, or its consumer would be stuck.
+    /// Adds as many of a partition's `parts` as fit. `parts` yields all that lie in `requested`. The first part of a
+    /// response always fits, or its consumer would be stuck.
     pub(super) fn add(
         &mut self,
-        blocks: impl Iterator<Item = Block>,
+        parts: impl Iterator<Item = Part>,
         requested: Range<u64>,
         bytes_max: usize,
     ) -> Share {
@@ -72,19 +83,19 @@ impl Plan {
         if self.is_full {
             return Share::Nothing;
         }
-        let (first, before_bytes) = (self.blocks.len(), self.bytes);
+        let (first, before_bytes) = (self.parts.len(), self.bytes);
         let mut is_hole = true;
-        for block in blocks {
+        for part in parts {
             is_hole = false;
-            let bytes = self.bytes + block.span.length as usize;
-            let is_over = bytes > self.bytes_max || self.blocks.len() == BLOCKS_MAX;
+            let bytes = self.bytes + part.bytes();
+            let is_over = bytes > self.bytes_max || self.parts.len() == BLOCKS_MAX;
             self.is_full |= is_over;
             if self.bytes > 0 && (is_over || bytes - before_bytes > bytes_max) {
                 let unused_bytes = bytes_max.saturating_sub(self.bytes - before_bytes);
                 self.unused_bytes = self.unused_bytes.saturating_add(unused_bytes);
                 break;
             }
-            self.blocks.push(slice_from(&block, Offset::new(requested.start)));
+            self.parts.push(part);
             self.bytes = bytes;
         }
         if is_hole && !requested.is_empty() && (self.bytes == 0 || self.bytes + COVER_BYTES <= self.bytes_max)
@@ -92,8 +103,54 @@ impl Plan {
             self.bytes += COVER_BYTES;
             return Share::Hole(requested);
         }
-        if self.blocks.len() == first { Share::Nothing } else { Share::Blocks(first..self.blocks.len()) }
+        if self.parts.len() == first { Share::Nothing } else { Share::Parts(first..self.parts.len()) }
     }
+}
+
+impl Part {
+    const fn first(&self) -> u64 {
+        match self {
+            Self::Block(slice) | Self::Aborted(slice) => slice.block_first.get(),
+            Self::End(end) => end.offset,
+        }
+    }
+
+    const fn bytes(&self) -> usize {
+        match self {
+            Self::Block(slice) | Self::Aborted(slice) => slice.length as usize,
+            Self::End(_) => COVER_BYTES,
+        }
+    }
+}
+
+/// Returns the parts of a queue that a reader sees at these offsets, in order.
+pub(super) fn parts_of(
+    queue: &Queue,
+    requested: Range<u64>,
+    isolation: Isolation,
+) -> impl Iterator<Item = Part> {
+    let from = Offset::new(requested.start);
+    // The last batch that begins before the offset may contain it.
+    let hidden = queue.hidden_batches().into_iter();
+    let hidden =
+        hidden.flat_map(move |all| all.range(..from).next_back().into_iter().chain(all.range(from..)));
+    let hidden = hidden.filter_map(move |(&first, batch)| match *batch {
+        HiddenBatch::Aborted(block) if isolation == Isolation::Uncommitted && block.end() > from => {
+            Some(Part::Aborted(slice_from(&block, from)))
+        }
+        HiddenBatch::Marker { producer, is_commit, at_ms } if first >= from => {
+            let (offset, producer_id, producer_epoch) = (first.get(), producer.id, producer.epoch);
+            Some(Part::End(TransactionEnd { offset, producer_id, producer_epoch, is_commit, at_ms }))
+        }
+        _ => None,
+    });
+    let kept = queue.blocks_from(from).map(move |block| Part::Block(slice_from(&block, from)));
+    let (mut kept, mut hidden) = (kept.peekable(), hidden.peekable());
+    let merged = iter::from_fn(move || {
+        let is_next = |part: &Part| kept.peek().is_none_or(|block| part.first() < block.first());
+        hidden.next_if(is_next).or_else(|| kept.next())
+    });
+    merged.take_while(move |part| part.first() < requested.end)
 }
 
 /// Returns the messages of a block from an offset on, which must lie before its end.

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use skein_kafka::records::RECORDS_MAX;
-use skein_node_core::broker::{Command, Outcome, Queue, QueueChange};
+use skein_node_core::broker::{Command, Outcome, Queue, QueueChange, Ticket};
 use skein_node_env::{tasks::boxed, telemetry::TRACES};
 use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
 use skein_node_service_base::{
@@ -24,6 +24,7 @@ use super::{
     intake::BatchRules,
     partitions::{LeaderPartition, refuse_repeated},
     resumption::SequencedBatch,
+    tickets::{ProduceTransaction, staging_error},
 };
 use crate::{KafkaService, epochs::Placement};
 
@@ -84,6 +85,7 @@ impl KafkaService {
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
         batches: Vec<Bytes>,
+        transaction: Option<ProduceTransaction<'_>>,
         timeout: Duration,
     ) -> ProposedBatches {
         let mut found = self.find_partitions(context, ("Produce", Action::Publish), keys).await;
@@ -97,10 +99,15 @@ impl KafkaService {
             throttle = Box::pin(self.pace_records(context, count, bytes)).await;
         }
         let (mut proposed, deadline) = (Vec::with_capacity(found.len()), Instant::now() + timeout);
+        let tickets = match transaction {
+            Some(named) => Box::pin(self.tickets(context, named, &mut found, &batches, deadline)).await,
+            None => Vec::new(),
+        };
+        let mut tickets = tickets.into_iter();
         for ((found, batch), key) in found.into_iter().zip(batches).zip(keys) {
-            let sequenced = SequencedBatch::of(&batch);
+            let (sequenced, ticket) = (SequencedBatch::of(&batch), tickets.next().flatten());
             let in_flight = match found {
-                Ok(local) => time::timeout_at(deadline, self.propose_records(local, key, batch))
+                Ok(local) => time::timeout_at(deadline, self.propose_records(local, key, batch, ticket))
                     .await
                     .unwrap_or_else(|_| Err(errors::deadline_passed().into())),
                 Err(error) => Err(error),
@@ -125,13 +132,15 @@ impl KafkaService {
         local: LeaderPartition<'_>,
         key: &PartitionKey<'_>,
         batch: Bytes,
+        ticket: Option<Ticket>,
     ) -> Result<InFlight, PartitionError> {
         let (records, group) = (&self.records, local.server.group());
         self.quotas.admit_bytes(&local.queue)?;
-        let ProduceContext { intake, start, ahead } = match self.prepare_batch(&local, &batch, false)? {
+        let ProduceContext { mut intake, start, ahead } = match self.prepare_batch(&local, &batch, false)? {
             Some(prepared) => prepared,
             None => Box::pin(self.open_for_records(&local, &batch)).await?,
         };
+        intake.ticket = ticket;
         let append_time_ms = intake.append_time_ms;
         let (mut accepted, slot) = if intake.is_heavy(&batch) {
             let (accepted, slot) = records.inflating(move || intake.accept(batch)).await;
@@ -251,7 +260,9 @@ impl InFlight {
             Outcome::SequenceTooOld => Err(PartitionError::SequenceTooOld),
             Outcome::ProducerForgotten => Err(PartitionError::ProducerUnknown { start }),
             Outcome::ProducerFenced => Err(PartitionError::ProducerFenced),
-            refused => Err(errors::from_outcome(&refused, &queue).into()),
+            refused => Err(refused
+                .of_transaction()
+                .map_or_else(|| errors::from_outcome(&refused, &queue).into(), staging_error)),
         }
     }
 }

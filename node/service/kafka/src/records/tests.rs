@@ -19,7 +19,7 @@ use super::{
     PartitionError, RecordFault,
     intake::BatchRules,
     partitions::check_epoch,
-    plan::{Plan, Share, slice_from},
+    plan::{Part, Plan, Share, slice_from},
     search::{SearchMode, find_in},
     writer::RecordWriter,
 };
@@ -48,6 +48,10 @@ fn native_batch(count: usize) -> Vec<u8> {
 fn block(first: u64, count: u32, length: u32) -> Block {
     let (span, properties) = (BlockSpan { position: 0, length }, Properties::default());
     Block { index: 1, first: Offset::new(first), published_at_ms: NOW_MS, span, count, properties }
+}
+
+fn part(first: u64, count: u32, length: u32) -> Part {
+    Part::Block(slice_from(&block(first, count, length), Offset::ZERO))
 }
 
 fn slice(first: u64, count: u32, from: u64) -> BlockSlice {
@@ -122,43 +126,38 @@ fn append_time_replaces_the_timestamps_of_the_producer() {
 
 #[test]
 fn only_the_first_block_of_a_response_exceeds_its_limits() {
-    let blocks = || (0..10).map(|number| block(number * 5, 5, 100));
+    let blocks = || (0..10).map(|number| part(number * 5, 5, 100));
     let mut plan = Plan::new(450);
-    assert_eq!(plan.add(blocks(), 3..50, 10), Share::Blocks(0..1));
-    assert_eq!((plan.blocks[0].skip, plan.blocks[0].take), (3, 2));
+    assert_eq!(plan.add(blocks(), 3..50, 10), Share::Parts(0..1));
     assert_eq!(plan.add(blocks(), 0..50, 10), Share::Nothing);
-    assert_eq!((plan.add(blocks(), 0..50, 250), plan.is_full), (Share::Blocks(1..3), false));
-    assert_eq!(
-        (plan.add(blocks(), 0..50, 1_000), plan.is_full, plan.bytes),
-        (Share::Blocks(3..4), true, 400)
-    );
-    assert_eq!(Plan::new(0).add(blocks(), 0..50, 0), Share::Blocks(0..1));
+    assert_eq!((plan.add(blocks(), 0..50, 250), plan.is_full), (Share::Parts(1..3), false));
+    assert_eq!((plan.add(blocks(), 0..50, 1_000), plan.is_full, plan.bytes), (Share::Parts(3..4), true, 400));
+    assert_eq!(Plan::new(0).add(blocks(), 0..50, 0), Share::Parts(0..1));
 }
 
 #[test]
 fn a_partition_with_more_than_its_limit_counts_with_that_limit() {
-    let blocks = |count: u64| (0..count).map(|number| block(number * 5, 5, 100));
+    let blocks = |count: u64| (0..count).map(|number| part(number * 5, 5, 100));
     let mut plan = Plan::new(10_000);
-    assert_eq!(plan.add(blocks(3), 0..15, 250), Share::Blocks(0..2));
+    assert_eq!(plan.add(blocks(3), 0..15, 250), Share::Parts(0..2));
     assert!(plan.reaches(250) && !plan.reaches(251));
     plan.clear();
-    assert_eq!(plan.add(blocks(2), 0..10, 250), Share::Blocks(0..2));
+    assert_eq!(plan.add(blocks(2), 0..10, 250), Share::Parts(0..2));
     assert!(plan.reaches(200) && !plan.reaches(201));
 }
 
 #[test]
 fn a_full_response_looks_for_no_more_blocks() {
     let mut plan = Plan::new(50);
-    assert_eq!(plan.add([block(0, 1, 100)].into_iter(), 0..1, 1_000), Share::Blocks(0..1));
-    let unread = std::iter::from_fn(|| -> Option<Block> { panic!("a block was looked for") });
+    assert_eq!(plan.add([part(0, 1, 100)].into_iter(), 0..1, 1_000), Share::Parts(0..1));
+    let unread = std::iter::from_fn(|| -> Option<Part> { panic!("a block was looked for") });
     assert_eq!(plan.add(unread, 0..1, 1_000), Share::Nothing);
 }
 
 #[test]
 fn a_hole_is_covered_only_where_no_block_follows() {
     let mut plan = Plan::new(1_000);
-    assert_eq!(plan.add([block(20, 1, 100)].into_iter(), 3..30, 1_000), Share::Blocks(0..1));
-    assert_eq!(plan.blocks[0].skip, 0);
+    assert_eq!(plan.add([part(20, 1, 100)].into_iter(), 3..30, 1_000), Share::Parts(0..1));
     assert_eq!(plan.add(std::iter::empty(), 21..30, 1_000), Share::Hole(21..30));
     assert_eq!(plan.add(std::iter::empty(), 30..30, 1_000), Share::Nothing);
 }

@@ -3,12 +3,13 @@
 use std::ops::Range;
 
 use bytes::BytesMut;
-use skein_kafka::records::{self, Builder};
+use skein_kafka::records::{self, Builder, TransactionEnd};
 use skein_node_core::{
     batch,
     broker::{BlockSlice, Settings},
 };
 
+use super::plan::COVER_BYTES;
 use crate::admin::TopicConfig;
 
 /// How much a message may grow as a record, in bytes: by the head of a batch, and by the names of headers for its
@@ -65,9 +66,25 @@ impl<'a> RecordWriter<'a> {
         true
     }
 
+    /// Writes the end of a transaction. Returns whether it fitted.
+    pub(super) fn push_end(&mut self, end: &TransactionEnd) -> bool {
+        let fits = self.has_capacity(COVER_BYTES);
+        if fits {
+            self.finish();
+            end.write(self.out);
+        }
+        fits
+    }
+
     /// Writes a batch that takes a client past these offsets, which end its partition. Kafka's partitions hardly ever
     /// end in a hole, so not every client copes with a batch without records.
-    pub(super) fn cover(&mut self, hole: &Range<u64>, is_old_client: bool, settings: &Settings) {
+    pub(super) fn cover(
+        &mut self,
+        hole: &Range<u64>,
+        is_old_client: bool,
+        has_transactions: bool,
+        settings: &Settings,
+    ) {
         let (last, is_compacted) = (hole.end - 1, settings.compaction.is_some());
         let is_short = hole.end - hole.start <= SHORT_HOLE_OFFSETS_MAX;
         match hole.start.checked_sub(1) {
@@ -76,8 +93,11 @@ impl<'a> RecordWriter<'a> {
             Some(before) if is_old_client && (is_compacted || is_short) => {
                 records::write_marker(self.out, before, last);
             }
-            // A reader of a changelog waits for its position to reach the end. In librdkafka, only records move that.
-            _ if !is_old_client && is_compacted => records::write_marker(self.out, last, last),
+            // A reader of a changelog or of transactions waits for its position to reach the end. In librdkafka, only
+            // records move that.
+            _ if !is_old_client && (is_compacted || has_transactions) => {
+                records::write_marker(self.out, last, last);
+            }
             _ => records::write_empty(self.out, hole.start, last),
         }
     }
