@@ -170,6 +170,19 @@ impl Blocks {
         sums
     }
 
+    /// Like [`Blocks::sums_from`], for an offset near the end. Looks at each page after it.
+    pub(super) fn sums_of_tail(&self, offset: Offset) -> Sums {
+        let mut sums = Sums::default();
+        for page in self.pages.iter().rev().take_while(|page| page.last_place().end > offset) {
+            if page.first_place().end > offset {
+                sums += page.sums();
+            } else {
+                page.blocks_after(|place| place.end <= offset).for_each(|block| sums += Sums::of(&block));
+            }
+        }
+        sums
+    }
+
     /// Returns the bytes of the kept messages in `range`. A block's messages are taken to be of one size.
     pub(super) fn bytes_in(&self, range: OffsetRange) -> u64 {
         let first = self.pages.partition_point(|page| page.last_place().end <= range.first);

@@ -106,8 +106,8 @@ impl Queue {
             // There may be a hole here: begin at the next message that is kept.
             self.first_offset = self.next_listed(floor).map_or(self.next_offset, |listed| listed.first);
             self.length_floor = self.first_offset;
-            // A reader in a hole that compaction left behind the dropped messages has missed nothing.
-            if self.settings.compaction.is_some() {
+            // A reader in a hole that compaction or an abort left behind the dropped messages has missed nothing.
+            if self.settings.compaction.is_some() || self.feature_level >= FeatureLevel::EIGHTH {
                 self.start_log_at(self.blocks.end_before(floor).unwrap_or(floor));
             }
             self.blocks.drop_below(self.first_offset);
@@ -237,7 +237,7 @@ impl Queue {
             let expires_at_ms = block.properties.expires_at_ms(block.published_at_ms, Some(ttl_ms));
             expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
         };
-        let expired = self.blocks.ending_after(self.length_floor).take_while(is_expired);
+        let expired = self.droppable_blocks().take_while(is_expired);
         expired.last().map_or(self.length_floor, |block| block.end())
     }
 
@@ -266,7 +266,7 @@ impl Queue {
             return floor;
         }
         let newest_end = self.stable_blocks_end();
-        for block in self.blocks.ending_after(floor) {
+        for block in self.droppable_blocks() {
             let rest = OffsetRange::between(block.first.max(floor), block.end());
             let counting =
                 if exact_count.is_some() { self.counting_in(rest) } else { [rest].into_iter().collect() };
@@ -308,11 +308,17 @@ impl Queue {
         is_due: impl Fn(&Block, u64) -> bool,
     ) -> Offset {
         let mut later_bytes = self.counted().bytes - self.unstable_sums().bytes;
-        let due = self.blocks.ending_after(self.length_floor).take_while(|block| {
-            later_bytes = later_bytes.saturating_sub(block.span.length.into());
+        let due = self.droppable_blocks().take_while(|block| {
+            later_bytes -= u64::from(block.span.length);
             is_due(block, later_bytes) && !segment.contains(block, later_bytes, now_ms)
         });
         due.last().map_or(self.length_floor, |block| block.end())
+    }
+
+    /// Returns the blocks that limits may drop, oldest first. Any number may be overdue behind an open transaction.
+    fn droppable_blocks(&self) -> impl Iterator<Item = Block> {
+        let end = self.droppable_end();
+        self.blocks.ending_after(self.length_floor).take_while(move |block| block.first < end)
     }
 
     fn segment_for_max_bytes(&self) -> Option<ActiveSegment> {

@@ -22,7 +22,7 @@ use crate::{
 const HIDDEN_BATCHES_MAX: usize = 256;
 const HIDDEN_BYTES_MAX: u64 = 4 << 20;
 
-/// With so many offsets without messages, transactions end without a marker: a group that lags lists every hole.
+/// With so many offsets without messages, transactions end without a marker: a lagging group stores a range for each.
 const MARKER_HOLES_MAX: u64 = 10_000;
 
 /// The state behind a [`QueueTransactions`].
@@ -83,7 +83,7 @@ impl Queue {
     /// Returns the sums of the messages from the stable offset on. They push no others out of the queue.
     pub(super) fn unstable_sums(&self) -> Sums {
         let stable = self.stable_offset();
-        if stable < self.next_offset { self.sums_from(stable) } else { Sums::default() }
+        if stable < self.next_offset { self.blocks.sums_of_tail(stable) } else { Sums::default() }
     }
 
     /// Returns the end of the last block before the stable offset.

@@ -15,7 +15,7 @@ use crate::broker::{
 
 const SOURCE: ShardId = ShardId::new(2);
 const QUEUE: QueueId = QueueId::new(1);
-const RAISE: Command = Command::RaiseFeatureLevel { level: FeatureLevel::SIXTH };
+const RAISE: Command = Command::RaiseFeatureLevel { level: FeatureLevel::NEWEST };
 
 /// The revision at which the catalog gets the restored queues. Later settings have this one or a higher one.
 const REVISION: u64 = 10;

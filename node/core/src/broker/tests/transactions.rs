@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use skein_proto::ids::ShardId;
+use skein_proto::{features::FeatureLevel, ids::ShardId};
 
 use super::*;
 use crate::{
     broker::{
         CommittedOffset, Compaction, Coordination, Decision, Event, HiddenBatch, ProducerEpoch, Queue,
-        QueueChange, SHARD_TRANSACTIONS_MAX, Ticket, TransactionCommand, TransactionId, TransactionOutcome,
+        QueueChange, RecordsPublish, SHARD_TRANSACTIONS_MAX, Ticket, TransactionCommand, TransactionId,
+        TransactionOutcome,
     },
     offsets::OffsetSet,
 };
@@ -61,6 +62,7 @@ impl Fixture {
     fn new(settings: Settings) -> Self {
         let mut fixture = Self(CheckpointedShard::default(), 0);
         fixture.run([
+            Command::RaiseFeatureLevel { level: FeatureLevel::EIGHTH },
             Command::OpenQueue { queue: QUEUE, name: "a".into(), settings, revision: 0 },
             Command::CreateGroup {
                 queue: QUEUE,
@@ -119,6 +121,18 @@ fn later_messages_wait_and_only_kafka_keeps_aborted_ones_and_markers() {
 }
 
 #[test]
+fn retention_leaves_a_reader_at_an_aborted_offset_in_range() {
+    let (retention, overflow) = (Retention::Limits, Overflow::DropOldest);
+    let mut fixture =
+        Fixture::new(Settings { retention, overflow, max_messages: Some(1), ..Settings::default() });
+    let block = BlockSpan { position: 0, length: 10 };
+    let records = RecordsPublish { producer: None, count: 1, max_timestamp_ms: 0, block, messages: vec![] };
+    let produce = Command::Change { queue: QUEUE, change: QueueChange::PublishRecords(records) };
+    fixture.run([produce, stage(2, message(1)), resolve(2, false), message(3)]);
+    assert_eq!([fixture.queue().log_start_offset(), fixture.queue().first_offset()].map(Offset::get), [1, 3]);
+}
+
+#[test]
 fn ids_count_from_the_commit() {
     let mut fixture = Fixture::new(Settings { dedup_window_ms: Some(9_000), ..Settings::default() });
     fixture.run([1, 3, 5].map(|serial| stage(serial, message(7))));
@@ -168,11 +182,16 @@ fn the_offset_that_was_sent_last_wins() {
         let offsets = vec![(QUEUE, CommittedOffset { offset, leader_epoch: -1, metadata: None, at_ms: 0 })];
         Command::Coordinate { term: 1, change: Coordination::Commit { group: "g".into(), offsets } }
     };
+    let next_epoch = |serial, command| {
+        let producer = Some(ProducerEpoch { id: serial - 1, epoch: 1 });
+        TransactionCommand::Stage { ticket: Ticket { producer, ..ticket(serial) }, command }.into()
+    };
     let mut fixture = Fixture::new(Settings::default());
     for (commands, expected) in [
         (vec![commit(1), stage(2, commit(2))], (1, 1)),
         (vec![resolve(2, false)], (1, 0)),
         (vec![stage(4, commit(4)), stage(6, commit(6)), resolve(6, true), resolve(4, true)], (6, 0)),
+        (vec![next_epoch(11, commit(7)), stage(10, commit(5)), resolve(10, true), resolve(11, true)], (7, 0)),
         (vec![stage(8, commit(8)), commit(3), resolve(8, true)], (3, 0)),
     ] {
         fixture.run(commands);

@@ -56,7 +56,8 @@ impl Participant {
     /// Checks that a transaction may stage so many more items.
     pub(in crate::broker) fn admit(&self, ticket: Ticket, item_count: u64) -> Result<(), TransactionOutcome> {
         let known = self.staged.get(&ticket.id);
-        if known.is_none() && self.may_have_resolved(ticket) && !ExtraBug::LateStageAccepted.is_planted() {
+        let is_late = (known.is_none() && self.may_have_resolved(ticket)) || self.has_successor(ticket);
+        if is_late && !ExtraBug::LateStageAccepted.is_planted() {
             return Err(TransactionOutcome::NotOpen);
         }
         if known.map_or(0, |known| known.item_count) + item_count > TRANSACTION_ITEMS_MAX {
@@ -65,6 +66,14 @@ impl Participant {
         let is_full = (known.is_none() && self.staged.len() >= SHARD_TRANSACTIONS_MAX)
             || self.item_count + item_count > SHARD_ITEMS_MAX;
         if is_full { Err(TransactionOutcome::TooMany) } else { Ok(()) }
+    }
+
+    /// Whether a later transaction of the same Kafka producer has staged here. Its offsets must stay the newest.
+    fn has_successor(&self, Ticket { id, producer, .. }: Ticket) -> bool {
+        producer.is_some_and(|producer| {
+            let mut later = self.by_producer.range((producer, id)..).filter(|(_, other)| *other != id);
+            later.next().is_some_and(|(other, _)| other.id == producer.id)
+        })
     }
 
     fn may_have_resolved(&self, Ticket { id, open_at, .. }: Ticket) -> bool {

@@ -91,16 +91,23 @@ impl Dispatcher {
         let expected = usize::try_from(claim.group_consumers).unwrap_or(usize::MAX).min(GROUP_CONSUMERS_MAX);
         group.back_expected = group.back_expected.max(expected);
         let are_all_back = (1..=group.back.len()).contains(&group.back_expected);
-        // After two quick failovers, the summary may name the active consumer by an id that it never learned.
-        let holds_all = !resumed.held.is_empty() && resumed.held.len() == group.leased.len();
-        let is_active_absent = group.preferred.is_none() || group.preferred != group.active;
-        if consumer.options.counts_prefetched && group.grace_until_ms > 0 && holds_all && is_active_absent {
-            group.preferred = Some(id);
-            self.choose_active(key);
+        if consumer.options.counts_prefetched && resumed.held.len() == group.leased.len().max(1) {
+            self.keep_active(key, id);
         }
         self.shorten_grace(key, if are_all_back { now.steady_ms } else { others_until_ms });
         self.offer_turn(id);
         resumed
+    }
+
+    /// Prefers the consumer that holds all leases, unless the summary's active one is back. After two quick failovers,
+    /// the summary may name a consumer by an id that it never learned.
+    fn keep_active(&mut self, key: GroupKey, id: ConsumerId) {
+        if let Some(group) = self.groups.get_mut(&key).filter(|group| group.grace_until_ms > 0)
+            && (group.preferred.is_none() || group.preferred != group.active)
+        {
+            group.preferred = Some(id);
+            self.choose_active(key);
+        }
     }
 
     /// Lets a group's grace period, if it is in one, end by this time of the steady clock.

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, convert::Infallible};
 
 use super::*;
 use crate::broker::{
-    Decision, KafkaKey, SavedRecords, Ticket, TransactionCommand, TransactionId, UndecidedFilter,
+    Decision, KafkaKey, KafkaStateRecord, SavedRecords, Ticket, TransactionCommand, TransactionId,
+    UndecidedFilter,
 };
 
 const TICKET: Ticket = Ticket { id: TransactionId { home: SOURCE, serial: 1 }, open_at: 1, producer: None };
@@ -43,10 +44,6 @@ proptest! {
         for piece in pieces(SOURCE, &export(records), 9) {
             prop_assert_eq!(stage(&mut target.shard, 100 + piece.number, time_ms, 1, &piece), reached(&piece));
         }
-        let starts = |shard: &Shard| -> BTreeMap<_, _> {
-            shard.stored_queues().map(|queue| (queue.id(), queue.first_offset())).collect()
-        };
-        let restored_starts = starts(&target.shard);
         let abort = TransactionCommand::Resolve { id: TICKET.id, decision: Decision { is_commit: false, at: 2 } };
         apply_one(&mut source.shard, 999, time_ms, abort.into());
         let revive = (1..4).map(|id| Command::ReviveQueue { queue: QueueId::new(id) });
@@ -56,13 +53,18 @@ proptest! {
         target.restart();
         let [expected, restored] = [&source.shard, &target.shard].map(|shard| {
             let mut found = behaviour(shard);
-            found.records.retain(|(key, _)| match key {
-                // Limits keep a hole at the start of the log only in a queue that has seen transactions.
-                RecordKey::Kafka(KafkaKey::Queue { queue, .. }) => starts(shard)[queue] == restored_starts[queue],
-                key => !matches!(key, RecordKey::Kafka(KafkaKey::Transaction(_))),
-            });
+            found.records.retain(|(key, _)| !matches!(key, RecordKey::Kafka(KafkaKey::Transaction(_))));
+            for (_, record) in &mut found.records {
+                if let Record::Kafka(KafkaStateRecord::Queue(kafka)) = record {
+                    kafka.leading_hole = None;
+                }
+            }
             found
         });
+        // A hole at the start may be longer, which only keeps more of Kafka's committed offsets in range.
+        for (original, restored) in source.shard.stored_queues().zip(target.shard.stored_queues()) {
+            prop_assert!(restored.log_start_offset() <= original.log_start_offset());
+        }
         prop_assert_eq!(restored, expected);
     }
 }
