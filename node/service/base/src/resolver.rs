@@ -8,11 +8,12 @@ use skein_node_raft::{self as raft, RaftGroups, Transport};
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
     limits, names,
+    node::Reason,
     partitions::{self, KeyHash},
 };
 use tokio::sync::watch;
 
-use super::{Error, NodeHandles, errors, health::Health};
+use super::{Error, ErrorKind, NodeHandles, errors, health::Health};
 
 /// How long a lookup waits for this node's catalog to catch up with its leader's.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
@@ -102,6 +103,25 @@ impl Resolver {
                 _ => errors::catalog_behind(name),
             }
         })
+    }
+
+    /// Checks a shard's answer that it has no such queue. This node's catalog may lag, and the name may belong to a new
+    /// queue or topic by now: the refusal then becomes one that clients retry.
+    pub async fn recheck<T>(&self, name: &str, id: QueueId, answer: Result<T, Error>) -> Result<T, Error> {
+        let is_missing = answer.as_ref().is_err_and(|error| error.reason() == Some(Reason::QueueNotFound));
+        let is_reused = |catalog: &Catalog| {
+            catalog.queue(name).map_or_else(
+                || catalog.means_topic(name) || catalog.partitions(name).is_some(),
+                |known| known.queue != id,
+            )
+        };
+        if is_missing && (!Box::pin(self.catch_up_catalog()).await || self.with_catalog(is_reused)) {
+            let message = format!(
+                "queue {name:?} was deleted, and may have been replaced; nothing was done, try again"
+            );
+            return Err(Error::new(ErrorKind::Unavailable, Reason::NoLeader, message));
+        }
+        answer
     }
 
     /// Looks up a queue that must exist, and must have this id unless that is 0.

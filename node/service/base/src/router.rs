@@ -215,7 +215,9 @@ impl Router {
         local: impl FnOnce(QueueRef, R) -> F,
     ) -> Result<R::Response, Error> {
         let queue = self.resolver.find_queue(request.queue()).await?;
-        self.on_shard(context, queue.shard, request, |request| local(queue, request)).await
+        let (name, id) = (queue.name.clone(), queue.id);
+        let answer = self.on_shard(context, queue.shard, request, |request| local(queue, request)).await;
+        self.resolver.recheck(&name, id, answer).await
     }
 
     /// Calls `serve` for a queue, or for each of its partitions in order, and merges the answers.

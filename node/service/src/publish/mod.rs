@@ -266,9 +266,11 @@ impl PublishService {
         queue: QueueRef,
         request: SendRequest,
     ) -> Result<SendResponse, Error> {
-        let Parts { router, writer, .. } = &*self.0;
+        let Parts { resolver, router, writer, .. } = &*self.0;
+        let is_by_name = request.queue_id == 0 && request.routed.is_none();
         let local = |request| writer.send(&queue, request, Source::Publisher, None);
-        router.on_shard(context, queue.shard, request, local).await
+        let sent = router.on_shard(context, queue.shard, request, local).await;
+        if is_by_name { resolver.recheck(&queue.name, queue.id, sent).await } else { sent }
     }
 
     async fn open(
