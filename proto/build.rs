@@ -10,7 +10,7 @@ use prost_types::{
 use tonic_prost_build::{Builder, configure};
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 28] = [
+const FILES: [&str; 34] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
@@ -28,6 +28,8 @@ const FILES: [&str; 28] = [
     "skein/broker/v1/history.proto",
     "skein/broker/v1/backlog.proto",
     "skein/broker/v1/search.proto",
+    "skein/broker/v1/open_transactions.proto",
+    "skein/broker/v1/transactions.proto",
     "skein/peer/v1/peer.proto",
     "skein/peer/v1/forwarding.proto",
     "skein/peer/v1/declarations.proto",
@@ -35,10 +37,14 @@ const FILES: [&str; 28] = [
     "skein/peer/v1/links.proto",
     "skein/peer/v1/traffic.proto",
     "skein/peer/v1/backlog.proto",
+    "skein/peer/v1/transactions.proto",
+    "skein/peer/v1/staging.proto",
     "skein/storage/v1/consensus.proto",
     "skein/storage/v1/storage.proto",
     "skein/storage/v1/topology.proto",
     "skein/storage/v1/restore.proto",
+    "skein/storage/v1/transactions.proto",
+    "skein/storage/v1/transaction_records.proto",
 ];
 
 /// Message types that a node carries without looking inside. An embedded message and a `bytes` field are the same
@@ -115,7 +121,8 @@ fn for_extended_storage(descriptors: &FileDescriptorSet) -> Builder {
         messages.chain(file.enum_type.iter().map(EnumDescriptorProto::name))
     });
     let shared = names.filter(|name| EXTENDED.iter().all(|(extended, _)| extended != name));
-    shared.fold(configure(), |builder, name| {
+    // The ticket is boxed, so that commands outside transactions stay small.
+    shared.fold(configure().boxed(format!(".{STORAGE}.Command.ticket")), |builder, name| {
         builder.extern_path(format!(".{STORAGE}.{name}"), format!("crate::storage::{name}"))
     })
 }

@@ -204,6 +204,7 @@ impl SettleError {
 
 /// A transaction was not committed, or may not have been.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TransactionError {
     /// It had no effect: it was refused, or the cluster could not be reached.
     #[error("{0}")]

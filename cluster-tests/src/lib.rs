@@ -33,5 +33,7 @@ pub mod scopes;
 pub mod security;
 pub mod stamp;
 pub mod tls;
+#[doc(hidden)]
+pub mod transactions;
 pub mod wait;
 pub mod workload;

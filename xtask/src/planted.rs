@@ -20,7 +20,7 @@ struct Plant {
     is_sampled: bool,
 }
 
-const PLANTS: [Plant; 31] = [
+const PLANTS: [Plant; 37] = [
     plant("never-synced", "power_loss::all_nodes_lose_their_power_at_once"),
     plant("vote-forgotten", "failover::all_three_die_at_once_and_return"),
     plant("followers-not-waited-for", "failover::nodes_die_again_and_again"),
@@ -58,6 +58,12 @@ const PLANTS: [Plant; 31] = [
     ),
     plant("new-partition-forgets", "queue_partitions::a_group_that_is_away_misses_nothing_of_new_partitions"),
     plant("older-not-asked", "growing::new_groups_get_keys_in_order_from_a_node_that_has_not_heard_of_them"),
+    plant("commit-torn", "exactly_once::each_input_has_one_output_although_workers_lose_their_leases"),
+    plant("commit-lost", "exactly_once::transfers_add_up_while_leaders_die"),
+    plant("acked-twice", "exactly_once::each_input_has_one_output_although_workers_lose_their_leases"),
+    plant("aborted-delivered", "kafka_transactions::transfers_are_atomic_however_they_end"),
+    plant("delayed-end-accepted", "kafka_transactions::transfers_are_atomic_however_they_end"),
+    plant("late-stage-accepted", "kafka_transactions::transfers_are_atomic_however_they_end"),
 ];
 
 const fn plant(bug: &'static str, test: &'static str) -> Plant {

@@ -25,7 +25,7 @@ pub(crate) const RARE_PATHS: [(&str, &str); 11] = [
 ];
 
 /// The paths that workloads and faults count themselves.
-const COUNTED_PATHS: [&str; 35] = [
+const COUNTED_PATHS: [&str; 42] = [
     "NotAfterExpiry judged",
     "MostUrgentFirst judged",
     "SeeksHonoured judged",
@@ -47,6 +47,9 @@ const COUNTED_PATHS: [&str; 35] = [
     "AMQP dead letters",
     "AMQP redeliveries",
     "Kafka resends",
+    "Kafka transactions timed out",
+    "Kafka records refused after an abort",
+    "delayed Kafka commits",
     "Kafka commits of replaced members refused",
     "Kafka reconnects without a rebalance",
     "records dropped by key compaction",
@@ -57,9 +60,13 @@ const COUNTED_PATHS: [&str; 35] = [
     "active consumers that left with messages",
     "refusals by full queues",
     "interrupted redrives",
+    "transfers across shards",
+    "refused transfers",
+    "late commits refused",
     "lookups judged",
     "lookups refused",
     "resumed restores",
+    "restored tokens judged",
     "backups that started over",
 ];
 

@@ -6,12 +6,14 @@ mod compaction;
 mod groups;
 mod kafka;
 mod kafka_groups;
+mod kafka_transactions;
 mod limits;
 mod partitions;
 mod queues;
 mod reads;
 mod redrive;
 mod topics;
+mod transactions;
 
 use anyhow::{Context as _, Result};
 use futures::{FutureExt as _, TryStreamExt as _, stream::FuturesUnordered};
@@ -25,6 +27,7 @@ pub(crate) async fn run(cx: &Clients) -> Result<()> {
             Work::Amqp => amqp::run(cx).boxed_local(),
             Work::Kafka => kafka::run(cx).boxed_local(),
             Work::KafkaGroups => kafka_groups::run(cx).boxed_local(),
+            Work::KafkaTransactions => kafka_transactions::run(cx).boxed_local(),
             Work::Compaction => compaction::run(cx).boxed_local(),
             Work::Topics => topics::run(cx).boxed_local(),
             Work::Partitions => partitions::run(cx).boxed_local(),
@@ -33,6 +36,7 @@ pub(crate) async fn run(cx: &Clients) -> Result<()> {
             Work::Redrive => redrive::run(cx).boxed_local(),
             Work::Backup => backup::run(cx).boxed_local(),
             Work::Reads => reads::run(cx).boxed_local(),
+            Work::Transactions => transactions::run(cx).boxed_local(),
         };
         workload.map(move |outcome| outcome.with_context(|| format!("{work:?}"))).boxed_local()
     });

@@ -57,6 +57,13 @@ fn message_rows() -> Vec<Row> {
         })
     };
     let also = |queue: &str| vec![QueueBatch { queue: queue.into(), batch: Some(batch("m")) }];
+    let to = |queue: &str| {
+        vec![TransactionBatch { queue: queue.into(), batch: Some(batch("m")), ..Default::default() }]
+    };
+    let from = |queue: &str| {
+        let lease_tokens = vec!["0.0.0".to_owned()];
+        vec![TransactionAcks { queue: queue.into(), group: "g".into(), lease_tokens, ..Default::default() }]
+    };
     rows! {
         "Broker/Publish" PublishRequest { request: open("q") } => PUBLISHERS;
         "Broker/Publish" PublishRequest { request: open("topic") } => PUBLISHERS;
@@ -72,6 +79,10 @@ fn message_rows() -> Vec<Row> {
         "Broker/Receive" ReceiveRequest { queue: "q", group: "g" } => CONSUMERS;
         "Broker/Settle" SettleRequest { queue: "q", group: "g" } => CONSUMERS;
         "Broker/Browse" BrowseRequest { queue: "q" } => CONSUMERS;
+        "Transactions/Commit" CommitRequest { batches: to("topic") } => PUBLISHERS;
+        "Transactions/Commit" CommitRequest { batches: [to("q"), to("other")].concat() } => ADMIN;
+        "Transactions/Commit" CommitRequest { acks: from("q") } => CONSUMERS, LeaseLost;
+        "Transactions/Commit" CommitRequest { batches: to("parts"), acks: from("q") } => MOVERS, LeaseLost;
     }
 }
 
@@ -261,6 +272,9 @@ fn on_call_rows() -> Vec<Row> {
             => CONSUMERS, GroupNotFound;
         "Backlogs/ResetKafkaGroup" ResetKafkaGroupRequest { name: "gone", queue: "other", position: first }
             => ADMIN, GroupNotFound;
+        "OpenTransactions/ListOpenTransactions" ListOpenTransactionsRequest {} => IN_NAMESPACE;
+        "OpenTransactions/ListOpenTransactions" ListOpenTransactionsRequest { queue: "parts" } => DESCRIBERS;
+        "OpenTransactions/AbortTransaction" AbortTransactionRequest { id: "1-0" } => ADMIN, Unspecified;
         "Search/SearchMessages" SearchMessagesRequest { queue: "parts", text: "m" } => CONSUMERS;
         "History/GetHistory" GetHistoryRequest {} => IN_NAMESPACE;
         "History/ListEvents" ListEventsRequest {} => USERS;

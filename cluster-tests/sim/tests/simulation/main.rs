@@ -1,6 +1,8 @@
 //! Runs the simulator's program on fixed seeds and on scripted faults. Every run has all of its checks.
 #![cfg(target_os = "linux")]
 
+mod exactly_once;
+mod kafka_transactions;
 mod rules;
 mod scenarios;
 mod seeds;

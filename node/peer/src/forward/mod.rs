@@ -14,15 +14,17 @@ mod window;
 
 use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
 pub use skein_proto::peer::{
-    AllocateProducerIdsRequest, AllocateProducerIdsResponse, ChangeQueuesRequest, ChangeQueuesResponse,
-    CheckCaKeyRequest, CheckCaKeyResponse, FindOffsetRequest, FindOffsetResponse, KafkaCommit, KafkaReader,
+    AcksToStage, AllocateProducerIdsRequest, AllocateProducerIdsResponse, BlockingTransaction,
+    ChangeQueuesRequest, ChangeQueuesResponse, CheckCaKeyRequest, CheckCaKeyResponse, FindOffsetRequest,
+    FindOffsetResponse, HomeStepRequest, HomeTransactionsRequest, KafkaCommit, KafkaReader,
     KafkaReadersRequest, KafkaReadersResponse, NativeGroupBacklog, NewQueue, NodeConnectionsRequest,
     NodeHistoryRequest, NodeOverviewRequest, NodeReadingRequest, NodeReadingResponse, PartitionBacklog,
     ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest, ProposeRestoreResponse,
     PublishSharesRequest, QueueBoundsResponse, QueueShare, QueueToDelete, QueueUse, RecordEnrollmentRequest,
-    RecordEnrollmentResponse, RedriveRoundRequest, RedriveRoundResponse, SendToGroupRequest, SeriesName,
-    SeriesReading, ShardBacklogsRequest, ShardBacklogsResponse, ShardReading, UseQueueRequest,
-    UseQueueResponse,
+    RecordEnrollmentResponse, RedriveRoundRequest, RedriveRoundResponse, ResolveRequest, ResolveResponse,
+    SendToGroupRequest, SeriesName, SeriesReading, ShardBacklogsRequest, ShardBacklogsResponse, ShardReading,
+    ShareToStage, StageSharesRequest, StageSharesResponse, StagedShare, StepOutcome, UseQueueRequest,
+    UseQueueResponse, home_step_request::Mode as HomeStepMode, step_outcome::Kind as StepKind,
 };
 
 pub use self::{

@@ -42,6 +42,7 @@ mod status;
 pub mod stream;
 pub mod topic_routing;
 pub mod trace_parents;
+pub mod transactions;
 mod wildcards;
 
 pub use self::{

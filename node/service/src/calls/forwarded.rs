@@ -11,7 +11,10 @@ use skein_node_peer::forward::{
 };
 use skein_node_service_base::{
     Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, errors,
-    forwarding::{BROWSE, CONSUME, Call, CatalogRevisionRequest, PUBLISH, PUBLISH_SHARES, READ_SHARD},
+    forwarding::{
+        BROWSE, CONSUME, Call, CatalogRevisionRequest, PUBLISH, PUBLISH_SHARES, READ_SHARD,
+        StableOffsetRequest,
+    },
 };
 use skein_proto::node::{
     self, ConsumeRequest, PublishRequest, consume_request::Request::Subscribe, publish_request::Request::Open,
@@ -144,7 +147,9 @@ impl<'a> ForwardedCall<'a> {
         dispatch! {
             node::QueueEndsRequest => kafka.queue_ends,
             node::ShardKafkaGroupsRequest => kafka.groups_of_shard,
+            StableOffsetRequest => consuming.stable_offset,
             node::SendRequest => publishing.send,
+            forward::StageSharesRequest => publishing.stage_shares,
             node::ListQueuesRequest => queues.list,
             node::DeclareTopicRequest => topics.declare,
             node::RemoveTopicRequest => topics.remove,
@@ -157,6 +162,9 @@ impl<'a> ForwardedCall<'a> {
             forward::FindOffsetRequest => kafka.find_offset,
             forward::KafkaReadersRequest => kafka.readers,
             forward::ShardBacklogsRequest => backlogs.of_shard,
+            forward::HomeTransactionsRequest => open_transactions.of_home,
+            forward::HomeStepRequest => transactions.serve_home,
+            forward::ResolveRequest => transactions.serve_resolve,
         }
     }
 

@@ -63,6 +63,8 @@ unary_calls! {
     get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
     get_history(GetHistoryRequest) -> GetHistoryResponse = history.get;
     list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse = backlogs.list;
+    list_open_transactions(ListOpenTransactionsRequest) -> ListOpenTransactionsResponse = open_transactions.list;
+    abort_transaction(AbortTransactionRequest) -> AbortTransactionResponse = open_transactions.abort;
     list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse = clients.list_traffic;
     list_invitations(ListInvitationsRequest) -> ListInvitationsResponse = invitations.list;
     get_user(GetUserRequest) -> GetUserResponse = access.get_user;

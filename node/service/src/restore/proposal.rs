@@ -82,6 +82,7 @@ fn answer(outcome: RestoreOutcome) -> Result<ProposeRestoreResponse, Error> {
             Err(out_of_order("it has not begun, was discarded, or lacks pieces of the catalog"))
         }
         RestoreOutcome::Invalid(what) => Err(invalid(&what)),
+        RestoreOutcome::Transaction(_) => unreachable!("a restore proposes no step of a transaction"),
     }
 }
 

@@ -34,6 +34,19 @@ pub struct CatalogRevisionResponse {
     pub revision: u64,
 }
 
+/// Asks a queue's leader for its stable offset. Nodes know this call from the eighth feature level on.
+#[derive(Clone, Message)]
+pub struct StableOffsetRequest {
+    #[prost(string, tag = "1")]
+    pub queue: String,
+}
+
+#[derive(Clone, Copy, Message)]
+pub struct StableOffsetResponse {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+}
+
 macro_rules! calls {
     ($($method:literal: $request:ident => $response:ident $(by $queue:ident)?;)*) => {$(
         impl Call for $request {
@@ -120,6 +133,7 @@ calls! {
 
     // Only nodes make these calls.
     "Cluster/CatalogRevision": CatalogRevisionRequest => CatalogRevisionResponse;
+    "Broker/StableOffset": StableOffsetRequest => StableOffsetResponse by queue;
     "Access/Propose": ProposeAccessRequest => ProposeAccessResponse;
     "DeadLetters/SendToGroup": SendToGroupRequest => SendResponse;
     "Enrollment/Record": RecordEnrollmentRequest => RecordEnrollmentResponse;
@@ -131,9 +145,13 @@ calls! {
     "Backlogs/FindOffset": FindOffsetRequest => FindOffsetResponse by queue;
     "Backlogs/KafkaReaders": KafkaReadersRequest => KafkaReadersResponse;
     "Backlogs/ShardBacklogs": ShardBacklogsRequest => ShardBacklogsResponse;
+    "OpenTransactions/OfShard": HomeTransactionsRequest => ListOpenTransactionsResponse;
     "Declarations/UseQueue": UseQueueRequest => UseQueueResponse;
     "Declarations/ChangeQueues": ChangeQueuesRequest => ChangeQueuesResponse;
     "DeadLetters/Round": RedriveRoundRequest => RedriveRoundResponse;
     "Kafka/AllocateProducerIds": AllocateProducerIdsRequest => AllocateProducerIdsResponse;
+    "Transactions/StageShares": StageSharesRequest => StageSharesResponse;
     "Backups/Propose": ProposeRestoreRequest => ProposeRestoreResponse;
+    "Transactions/Home": HomeStepRequest => StepOutcome;
+    "Transactions/Resolve": ResolveRequest => ResolveResponse;
 }

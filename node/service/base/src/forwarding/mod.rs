@@ -7,7 +7,7 @@ pub(crate) use self::calls::QueueCall;
 pub use self::{
     calls::{
         BROWSE, CONSUME, Call, CatalogRevisionRequest, CatalogRevisionResponse, PUBLISH, PUBLISH_SHARES,
-        READ_SHARD,
+        READ_SHARD, StableOffsetRequest, StableOffsetResponse,
     },
     remote::Remote,
 };

@@ -69,6 +69,10 @@ rules! {
         let also = send.also.iter_mut().map(|also| &mut also.queue);
         [&mut send.queue].into_iter().chain(also).map(|queue| Use::Queue(&[Publish], queue))
     };
+    CommitRequest |commit| {
+        let published = commit.batches.iter_mut().map(|batch| Use::Queue(&[Publish], &mut batch.queue));
+        published.chain(commit.acks.iter_mut().map(|acks| Use::Queue(&[Consume], &mut acks.queue)))
+    };
     Subscribe |subscribe| [Use::Queue(&[Consume], &mut subscribe.queue)];
     ReceiveRequest |receive| [Use::Queue(&[Consume], &mut receive.queue)];
     SettleRequest |settle| [Use::Queue(&[Consume], &mut settle.queue)];
@@ -115,6 +119,10 @@ rules! {
     GetOverviewRequest |_get| [Use::Other(Requirement::Namespace)];
     // Its handler qualifies the names, and has no points for those that the caller may not describe.
     GetHistoryRequest |_get| [Use::Other(Requirement::Namespace)];
+    ListOpenTransactionsRequest |list| {
+        optional(&[Describe], &mut list.queue).or(Some(Use::Other(Requirement::Namespace)))
+    };
+    AbortTransactionRequest changes |_abort| [ADMIN, Use::Other(Requirement::Namespace)];
     CloseConnectionRequest changes |_close| [ADMIN];
     TransferLeaderRequest changes |_transfer| [ADMIN];
     AddNodeRequest changes |_add| [ADMIN];
