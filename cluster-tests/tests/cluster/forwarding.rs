@@ -3,20 +3,23 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use skein_client::QueueSettings;
+use skein_client::{NodeId, QueueSettings, ShardId};
 use skein_cluster_tests::{
     cluster::Setup,
+    faults::links,
     scenario::{self, Scenario},
+    wait,
 };
 use skein_proto::broker::{
-    BrowseRequest, ConsumeRequest, ConsumeResponse, CreateQueueRequest, Credit, GetGroupRequest, Message,
-    MessageBatch, OffsetRange, PublishBatch, PublishOpen, PublishRequest, ReceiveRequest, SendRequest,
-    SettleRequest, StreamSettle, Subscribe, broker_client::BrokerClient, consume_request, publish_request,
-    queues_client::QueuesClient,
+    BrowseRequest, ConsumeRequest, ConsumeResponse, CreateQueueRequest, CreateTopicRequest, Credit,
+    DeleteQueueRequest, GetGroupRequest, Message, MessageBatch, OffsetRange, PublishBatch, PublishOpen,
+    PublishRequest, ReceiveRequest, SendRequest, SettleRequest, StreamSettle, Subscribe,
+    broker_client::BrokerClient, consume_request, publish_request, queues_client::QueuesClient,
+    topics_client::TopicsClient,
 };
 use tokio::{sync::mpsc, time};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Streaming, transport::Channel};
+use tonic::{Code, Streaming, transport::Channel};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -112,6 +115,31 @@ async fn a_queue_that_is_created_again_has_what_any_node_confirms() {
             ensure!(queue.message_count == 1, "round {round}: {queue:?}");
             client.delete_queue(QUEUE).await?;
         }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_whose_catalog_lags_does_not_deny_a_topic_that_replaced_a_queue() {
+    let setup = Setup { shards: 1, links: true, ..Setup::patient() }.without_failure_timeout();
+    scenario::run_with(&setup, LIMIT, async |scenario| {
+        let (client, cluster) = (scenario.client().await?, &scenario.cluster);
+        client.create_queue(QUEUE, QueueSettings::default()).await?;
+        cluster.make_leader(QUEUE, 3).await?;
+        let transfer = async || Ok(client.transfer_leader(ShardId::new(0), NodeId::new(2)).await?);
+        wait::until("node 2 to lead the catalog", LIMIT, transfer).await?;
+        let request = SendRequest { queue: QUEUE.into(), batch: Some(batch(&["a"])), ..Default::default() };
+        let send = async || Ok(BrokerClient::new(cluster.channel(1)?).send(request.clone()).await?);
+        wait::until("node 1 to reach the queue", LIMIT, send).await?;
+
+        links::cut_pair(cluster, &scenario.recorder, 1, 2)?;
+        let deletion = DeleteQueueRequest { name: QUEUE.into(), queue_id: 0 };
+        QueuesClient::new(cluster.channel(2)?).delete_queue(deletion).await?;
+        let creation = CreateTopicRequest { name: QUEUE.into(), ..Default::default() };
+        TopicsClient::new(cluster.channel(2)?).create_topic(creation).await?;
+        let sent = BrokerClient::new(cluster.channel(1)?).send(request).await;
+        ensure!(sent.as_ref().err().is_none_or(|status| status.code() == Code::Unavailable), "{sent:?}");
         Ok(())
     })
     .await;
