@@ -3,7 +3,7 @@
 use crate::Run;
 
 fn transact(shards: u32, faults: &str) -> Run {
-    let run = Run::of(&format!("--shards {shards} --work transactions --script {faults}"));
+    let run = Run::of(&format!("--timeline --shards {shards} --work transactions --script {faults}"));
     assert!(run.count("transfers across shards") >= 10 && run.count("refused transfers") > 0, "{}", run.0);
     run
 }
