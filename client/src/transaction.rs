@@ -58,7 +58,7 @@ impl Client {
 }
 
 impl Transaction {
-    /// Acks a message. Only one transaction can ever do that for a group, whoever holds the lease. The consumer must
+    /// Acks a message. Only one transaction can ever do that for a group, regardless of leases. The consumer must
     /// stay open until the commit.
     pub fn ack(mut self, delivery: &Delivery) -> Self {
         self.acks.add(delivery);

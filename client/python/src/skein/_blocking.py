@@ -169,7 +169,7 @@ class Transaction:
         self._twin = twin
 
     def ack(self, *deliveries: Delivery) -> Self:
-        """Acks messages. Only one transaction can ever ack a message for a group, whoever holds the lease."""
+        """Acks messages. Only one transaction can ever ack a message for a group, regardless of leases."""
         self._twin.ack(*deliveries)
         return self
 

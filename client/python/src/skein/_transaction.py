@@ -94,7 +94,7 @@ class Transaction:
         self._messages: dict[str, list[message_pb2.Message]] = {}
 
     def ack(self, *deliveries: DeliveryBase) -> Self:
-        """Acks messages. Only one transaction can ever ack a message for a group, whoever holds the lease."""
+        """Acks messages. Only one transaction can ever ack a message for a group, regardless of leases."""
         if not all(isinstance(delivery, DeliveryBase) for delivery in deliveries):
             raise TypeError("ack takes deliveries, as in ack(delivery) or ack(*deliveries)")
         self._deliveries.extend(deliveries)

@@ -226,7 +226,7 @@ fn describe(
             let (namespace, name) = names::split(qualified);
             rights.may(Action::Describe, namespace, name).then(|| name.to_owned())
         }
-        // Whoever knows a producer id can use its sequences up.
+        // A caller that knows a producer id can use up its sequence numbers.
         Owner::Native { producer, .. } => rights.has(Role::Monitor).then(|| producer.to_string()),
     };
     let state = match transaction.decision {
