@@ -10,7 +10,7 @@ use prost_types::{
 use tonic_prost_build::{Builder, configure};
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 34] = [
+const FILES: &[&str] = &[
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
@@ -42,6 +42,7 @@ const FILES: [&str; 34] = [
     "skein/storage/v1/consensus.proto",
     "skein/storage/v1/storage.proto",
     "skein/storage/v1/topology.proto",
+    "skein/storage/v1/layout.proto",
     "skein/storage/v1/restore.proto",
     "skein/storage/v1/transactions.proto",
     "skein/storage/v1/transaction_records.proto",

@@ -26,8 +26,10 @@ impl FeatureLevel {
     pub const SEVENTH: Self = Self(7);
     /// Has transactions.
     pub const EIGHTH: Self = Self(8);
+    /// Stores the placement of replicas, adds shards, and allows more nodes and partitions.
+    pub const NINTH: Self = Self(9);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::EIGHTH;
+    pub const NEWEST: Self = Self::NINTH;
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]

@@ -123,8 +123,15 @@ pub const TOGETHER_QUEUES_MAX: usize = ATOMIC_QUEUES_MAX;
 /// The most partitions of a queue. Each partition is a queue; a few times the number of processors is enough.
 pub const PARTITIONS_MAX: u32 = 256;
 
-/// The most nodes of one cluster: every write waits for a quorum of them.
+/// The most voters of a shard: every write waits for a quorum of them. So it is also the most nodes that form a
+/// cluster, and the most members below feature level 9, where all of them vote in the catalog.
 pub const CLUSTER_NODES_MAX: usize = 7;
+
+/// The most members of a cluster, from feature level 9 on. Every member monitors every other.
+pub const CLUSTER_MEMBERS_MAX: usize = 64;
+
+/// The most message shards of a cluster. Every node runs a Raft instance for each.
+pub const SHARDS_MAX: u32 = 256;
 
 /// The number of replicas of a shard, if the cluster has that many nodes. Clusters can change it. The catalog has a
 /// replica on each node.

@@ -7,6 +7,7 @@ mod change;
 pub(super) mod digest;
 mod entry;
 mod invitations;
+mod layout;
 mod kafka;
 mod level;
 pub(super) mod metadata;

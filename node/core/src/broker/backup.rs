@@ -132,7 +132,10 @@ impl Exporter {
                 RecordKey::Catalog
                 | RecordKey::CatalogNode { .. }
                 | RecordKey::Access(
-                    AccessKey::DecoySecret | AccessKey::FormerPasswords(_) | AccessKey::Invitation(_),
+                    AccessKey::DecoySecret
+                    | AccessKey::FormerPasswords(_)
+                    | AccessKey::Invitation(_)
+                    | AccessKey::Layout,
                 )
                 | RecordKey::Kafka(KafkaKey::Coordinator | KafkaKey::Transaction(_))
                 | RecordKey::Restore(_),

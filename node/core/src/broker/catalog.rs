@@ -23,8 +23,8 @@ use skein_proto::{
 use self::{recent::RecentChanges, restoration::Restoration, usage::Usage};
 use super::{
     Access, AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, CatalogQueueRecord, ClusterNode,
-    ConnectionId, Destination, EntryMeta, Invitation, InvitationCommand, InvitationOutcome, NodeCommand,
-    NodeOutcome, RestoreOutcome, Settings, Topic, access::AccessStore, invitations::Invitations,
+    ConnectionId, Destination, EntryMeta, Invitation, InvitationCommand, InvitationOutcome, Layout,
+    NodeCommand, NodeOutcome, RestoreOutcome, Settings, Topic, access::AccessStore, invitations::Invitations,
     nodes::Nodes, settings::CommonSettings, topics::Topics, topology::Topology,
 };
 
@@ -155,6 +155,7 @@ impl Catalog {
                 CatalogCommand::Access(AccessCommand::Invitation(command)) => {
                     self.change_invitation(command, entry.leader_time_ms)
                 }
+                CatalogCommand::Access(AccessCommand::SetLayout(layout)) => self.set_layout(layout),
                 CatalogCommand::Access(command) => {
                     CatalogOutcome::Access(self.change_access(command, entry.leader_time_ms))
                 }
@@ -255,6 +256,18 @@ impl Catalog {
     /// formed the cluster are noted.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &ClusterNode)> {
         self.nodes.iter()
+    }
+
+    /// Returns a node of the cluster.
+    #[must_use]
+    pub fn node(&self, id: NodeId) -> Option<&ClusterNode> {
+        self.nodes.get(id)
+    }
+
+    /// Returns the stored placement. There is none below the ninth feature level, or before the planner has run.
+    #[must_use]
+    pub const fn layout(&self) -> Option<&Layout> {
+        self.nodes.layout()
     }
 
     /// Returns the terms of a node's join token. `None` for a founder, and below the seventh feature level.
@@ -493,6 +506,12 @@ impl Catalog {
             self.invitations.reconcile(&self.nodes, now_ms);
         }
         CatalogOutcome::Node(outcome)
+    }
+
+    fn set_layout(&mut self, layout: &Layout) -> CatalogOutcome {
+        let is_set = self.nodes.set_layout(layout);
+        self.revision += u64::from(is_set);
+        CatalogOutcome::Access(if is_set { AccessOutcome::Changed } else { AccessOutcome::Unchanged })
     }
 
     fn change_invitation(&mut self, command: &InvitationCommand, now_ms: u64) -> CatalogOutcome {

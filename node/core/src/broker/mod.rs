@@ -17,6 +17,7 @@ mod drops;
 mod event;
 mod group;
 mod invitations;
+mod layout;
 mod kafka_producers;
 mod kafka_record;
 mod live;
@@ -71,6 +72,7 @@ pub use group::{
     DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun, Group, PARKED_RANGES_MAX, Returned,
 };
 pub use invitations::{Enrollment, Invitation, InvitationChange, InvitationCommand, InvitationOutcome};
+pub use layout::{Assignment, Layout, MoveReason, PlacedNode};
 pub use kafka_producers::RecordProducer;
 pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};
 pub use live::{LivePart, LiveSize};

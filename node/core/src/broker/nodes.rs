@@ -8,8 +8,10 @@ use std::{
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
-    limits::{CLUSTER_NODES_MAX, SHARD_REPLICAS_DEFAULT},
+    limits::{CLUSTER_MEMBERS_MAX, CLUSTER_NODES_MAX, SHARD_REPLICAS_DEFAULT},
 };
+
+use super::Layout;
 
 /// A node as the catalog knows it.
 #[derive(Clone, PartialEq, Eq)]
@@ -160,6 +162,8 @@ pub(super) struct Nodes {
     feature_level: FeatureLevel,
     /// The nodes that were added, changed or removed since the last checkpoint.
     changed: BTreeSet<NodeId>,
+    layout: Option<Layout>,
+    layout_changed: bool,
 }
 
 impl ClusterNode {
@@ -177,6 +181,8 @@ impl Nodes {
             shard_replicas: SHARD_REPLICAS_DEFAULT,
             feature_level: FeatureLevel::FIRST,
             changed: BTreeSet::new(),
+            layout: None,
+            layout_changed: false,
         }
     }
 
@@ -203,6 +209,19 @@ impl Nodes {
 
     pub(super) const fn feature_level(&self) -> FeatureLevel {
         self.feature_level
+    }
+
+    pub(super) const fn layout(&self) -> Option<&Layout> {
+        self.layout.as_ref()
+    }
+
+    /// Returns whether the layout was accepted.
+    pub(super) fn set_layout(&mut self, layout: &Layout) -> bool {
+        let is_accepted = layout.may_follow(self.layout(), self);
+        if is_accepted {
+            (self.layout, self.layout_changed) = (Some(layout.clone()), true);
+        }
+        is_accepted
     }
 
     pub(super) fn apply(&mut self, command: &NodeCommand) -> NodeOutcome {
@@ -263,7 +282,7 @@ impl Nodes {
         }
         // The place of a node that is leaving anyway is not free.
         let takes_place = replaces.is_some_and(|replaced| self.is_member(replaced));
-        if !takes_place && self.count() >= CLUSTER_NODES_MAX {
+        if !takes_place && self.is_full() {
             return NodeOutcome::TooMany;
         }
         let id = self.next;
@@ -334,7 +353,7 @@ impl Nodes {
                 Some((_, MemberState::Invited)) => {
                     self.change(id, |node| node.standing = MemberState::Member)
                 }
-                _ if self.count() >= CLUSTER_NODES_MAX => NodeOutcome::TooMany,
+                _ if self.is_full() => NodeOutcome::TooMany,
                 _ => self.change(id, |node| node.standing = MemberState::Member),
             },
         }
@@ -351,7 +370,9 @@ impl Nodes {
 
     fn forget(&mut self, id: NodeId) -> NodeOutcome {
         match self.nodes.get(&id).map(|node| node.standing) {
-            Some(MemberState::Leaving) => self.delete(id),
+            Some(MemberState::Leaving) if !self.layout().is_some_and(|layout| layout.uses(id)) => {
+                self.delete(id)
+            }
             Some(_) => NodeOutcome::Unchanged,
             None => NodeOutcome::NotFound,
         }
@@ -368,6 +389,11 @@ impl Nodes {
     /// Returns the node that replaces this one, or will do so.
     fn replacement(&self, replaced: NodeId) -> Option<NodeId> {
         self.iter().find(|(_, node)| node.replaces == Some(replaced)).map(|(id, _)| id)
+    }
+
+    fn is_full(&self) -> bool {
+        self.count()
+            >= if self.feature_level >= FeatureLevel::NINTH { CLUSTER_MEMBERS_MAX } else { CLUSTER_NODES_MAX }
     }
 
     /// Returns how many nodes the cluster has, counting those that were invited and not those that are leaving.
@@ -411,6 +437,14 @@ impl Nodes {
     pub(super) fn take_changes(&mut self) -> Vec<(NodeId, Option<ClusterNode>)> {
         let changed = std::mem::take(&mut self.changed).into_iter();
         changed.map(|id| (id, self.nodes.get(&id).cloned())).collect()
+    }
+
+    pub(super) fn take_changed_layout(&mut self) -> Option<Layout> {
+        std::mem::take(&mut self.layout_changed).then(|| self.layout.clone())?
+    }
+
+    pub(super) fn restore_layout(&mut self, layout: Layout) {
+        self.layout = Some(layout);
     }
 
     pub(super) const fn restore_shard_replicas(&mut self, replicas: u32) {

@@ -1,7 +1,7 @@
-//! Decides which nodes should have a replica of which shard: the catalog is on all of them, every other shard on a few.
-//! This follows from the list of nodes alone, so that every node comes to the same answer and nothing has to be kept.
+//! Says which nodes should have a replica of which shard: the catalog is on all of them, every other shard on a few.
+//! The answer is the stored [`Layout`](super::Layout). Until a cluster has one, it follows from the list of nodes.
 //!
-//! Each shard takes the nodes that it ranks highest, as long as they have no more than their share: rendezvous hashing
+//! Each shard then takes the nodes that it ranks highest, while they have no more than their share: rendezvous hashing
 //! with bounded loads. When a node joins or leaves, little more moves than the replicas that it gets or had. (Thaler
 //! and Ravishankar, "Using name-based mappings to increase hit rates", 1998; Mirrokni, Thorup and Zadimoghaddam,
 //! "Consistent hashing with bounded loads", 2018.)
@@ -11,7 +11,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use skein_proto::ids::{NodeId, ShardId};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{NodeId, ShardId},
+};
 
 use super::{Catalog, MemberState};
 
@@ -19,11 +22,41 @@ use super::{Catalog, MemberState};
 pub type Placement = BTreeMap<ShardId, BTreeSet<NodeId>>;
 
 impl Catalog {
-    /// Returns which nodes should have a replica of each shard.
+    /// Returns which nodes should have a replica of each shard. `shard_count` counts only while there is no layout.
     #[must_use]
     pub fn placement(&self, shard_count: u32) -> Placement {
-        let members = self.nodes().filter(|(_, node)| node.standing == MemberState::Member);
-        place(&members.map(|(id, node)| (node.seat, id)).collect(), shard_count, self.shard_replicas())
+        let Some(layout) = self.layout() else {
+            let members = self.nodes().filter(|(_, node)| node.standing == MemberState::Member);
+            return place(
+                &members.map(|(id, node)| (node.seat, id)).collect(),
+                shard_count,
+                self.shard_replicas(),
+            );
+        };
+        let mut placement: Placement =
+            layout.shards.iter().map(|(shard, assignment)| (*shard, assignment.voters.clone())).collect();
+        placement.entry(ShardId::CATALOG).or_default().extend(self.members());
+        placement
+    }
+
+    /// Returns the nodes that should vote in the catalog. The other members have learners.
+    #[must_use]
+    pub fn desired_voters(&self) -> BTreeSet<NodeId> {
+        let stored = self.layout().and_then(|layout| layout.shards.get(&ShardId::CATALOG));
+        stored.map_or_else(|| self.members().collect(), |catalog| catalog.voters.clone())
+    }
+
+    /// Returns the nodes that have joined and are not leaving.
+    pub fn members(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes().filter(|(_, node)| node.standing == MemberState::Member).map(|(id, _)| id)
+    }
+
+    /// Whether the layout does not yet reflect the members or the replica count, so that more moves may follow.
+    #[must_use]
+    pub fn awaits_plan(&self) -> bool {
+        self.layout().map_or(self.feature_level() >= FeatureLevel::NINTH, |layout| {
+            layout.replica_count != self.shard_replicas() || !self.members().eq(layout.nodes.keys().copied())
+        })
     }
 }
 

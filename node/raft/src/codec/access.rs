@@ -13,7 +13,7 @@ use skein_proto::{
     storage::current::{self as wire, catalog_access::Command as WireCommand},
 };
 
-use super::{DecodeError, invitations};
+use super::{DecodeError, invitations, layout};
 
 /// Encodes a command by itself, for a node that asks the catalog's leader to propose it.
 #[must_use]
@@ -86,6 +86,7 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
         AccessCommand::RequireAuthentication { is_required } => {
             WireCommand::RequireAuthentication(is_required)
         }
+        AccessCommand::SetLayout(new) => WireCommand::SetLayout(layout::to_wire(&new)),
         AccessCommand::Invitation(command) => WireCommand::Invitation(invitations::command_to_wire(command)),
     };
     wire::CatalogAccess { command: Some(command) }
@@ -149,6 +150,7 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
         WireCommand::RequireAuthentication(is_required) => {
             AccessCommand::RequireAuthentication { is_required }
         }
+        WireCommand::SetLayout(new) => AccessCommand::SetLayout(layout::from_wire(new)?),
         WireCommand::Invitation(command) => {
             AccessCommand::Invitation(invitations::command_from_wire(command)?)
         }
@@ -183,6 +185,7 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
             wire::StoredNamespace { name, quota, defaults_to_quorum: true }.encode_to_vec()
         }
         AccessRecord::Owner(user) => wire::OwnerRecord { user_id: user.get() }.encode_to_vec(),
+        AccessRecord::Layout(stored) => layout::to_wire(stored).encode_to_vec(),
         AccessRecord::Invitation(invitation) => {
             invitations::record_to_wire(invitation.clone()).encode_to_vec()
         }
@@ -223,6 +226,7 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
             }
         }
         AccessKey::Owner(_) => AccessRecord::Owner(UserId::new(wire::OwnerRecord::decode(value)?.user_id)),
+        AccessKey::Layout => AccessRecord::Layout(layout::from_wire(Message::decode(value)?)?),
         AccessKey::Invitation(_) => {
             AccessRecord::Invitation(invitations::record_from_wire(Message::decode(value)?))
         }

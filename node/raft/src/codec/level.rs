@@ -117,6 +117,7 @@ fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
 
 fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
     let password = match &access.command {
+        Some(AccessCommand::SetLayout(_)) => return FeatureLevel::NINTH,
         Some(AccessCommand::SetDefaultQueueType(_)) => return FeatureLevel::SEVENTH,
         Some(AccessCommand::SetPermission(set)) if set.permission.as_ref().is_some_and(|new| new.regex) => {
             return FeatureLevel::FOURTH;

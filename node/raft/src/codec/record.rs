@@ -66,12 +66,13 @@ mod part {
     pub(super) const IDS: u8 = 5;
 }
 
-/// The byte after [`kind::ACCESS`] in the keys of the records for user logins and node joins.
+/// The byte after [`kind::ACCESS`] in the keys of the records for user logins, node joins and the layout.
 mod login {
     pub(super) const DECOY_SECRET: u8 = 1;
     pub(super) const JWT_SUBJECTS: u8 = 2;
     pub(super) const FORMER_PASSWORDS: u8 = 3;
     pub(super) const INVITATION: u8 = 4;
+    pub(super) const LAYOUT: u8 = 5;
 }
 
 /// Encodes a key. The bytes sort as the keys do.
@@ -142,6 +143,7 @@ fn encode_access_key(key: AccessKey, bytes: &mut Vec<u8>) {
         AccessKey::JwtSubjects(user) => (kind::ACCESS, Some(login::JWT_SUBJECTS), Some(user.get())),
         AccessKey::FormerPasswords(user) => (kind::ACCESS, Some(login::FORMER_PASSWORDS), Some(user.get())),
         AccessKey::Invitation(node) => (kind::ACCESS, Some(login::INVITATION), Some(node.get())),
+        AccessKey::Layout => (kind::ACCESS, Some(login::LAYOUT), None),
         AccessKey::User(user) => (kind::USER, None, Some(user.get())),
         AccessKey::Namespace(namespace) => (kind::NAMESPACE, None, Some(namespace.get())),
         AccessKey::Owner(queue) => (kind::OWNER, None, Some(queue.get())),
@@ -159,6 +161,7 @@ fn decode_access_key(rest: &[u8]) -> Option<AccessKey> {
         [login::DECOY_SECRET] => Some(AccessKey::DecoySecret),
         [login::JWT_SUBJECTS, id @ ..] => user(id).map(AccessKey::JwtSubjects),
         [login::FORMER_PASSWORDS, id @ ..] => user(id).map(AccessKey::FormerPasswords),
+        [login::LAYOUT] => Some(AccessKey::Layout),
         [login::INVITATION, id @ ..] => {
             Some(AccessKey::Invitation(NodeId::new(u64::from_be_bytes(id.try_into().ok()?))))
         }

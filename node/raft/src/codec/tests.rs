@@ -4,6 +4,7 @@ mod access;
 mod catalog;
 mod change;
 mod kafka;
+mod layout;
 mod logins;
 mod restore;
 mod transactions;

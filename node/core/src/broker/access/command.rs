@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skein_proto::ids::UserId;
 
 use super::{ApiToken, PasswordVerifier, Permission, QueueType, Quota, Role, SecretBytes};
-use crate::broker::{InvitationCommand, InvitationOutcome};
+use crate::broker::{InvitationCommand, InvitationOutcome, Layout};
 
 /// One change of the users or namespaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,6 +126,9 @@ pub enum AccessCommand {
     },
     /// Changes the invitation of a node.
     Invitation(InvitationCommand),
+    /// Replaces the layout. The outcome is `Unchanged` if it does not follow the stored one. The command is here
+    /// because the released `NodeCommand` cannot gain a variant.
+    SetLayout(Layout),
 }
 
 /// The outcome of an [`AccessCommand`], or why a namespace or a quota does not allow a queue or a topic.

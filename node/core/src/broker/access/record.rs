@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use skein_proto::ids::{NamespaceId, NodeId, QueueId, UserId};
 
 use super::{FormerPassword, Quota, SecretBytes, User};
-use crate::broker::Invitation;
+use crate::broker::{Invitation, Layout};
 
 /// The name of an [`AccessRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,6 +20,8 @@ pub enum AccessKey {
     FormerPasswords(UserId),
     /// The [`AccessRecord::Invitation`] of a node.
     Invitation(NodeId),
+    /// The [`AccessRecord::Layout`].
+    Layout,
     /// An [`AccessRecord::User`].
     User(UserId),
     /// An [`AccessRecord::Namespace`] or an [`AccessRecord::QuorumNamespace`].
@@ -66,4 +68,6 @@ pub enum AccessRecord {
     Owner(UserId),
     /// The terms of a node's join token. Needs the seventh feature level.
     Invitation(Invitation),
+    /// Where the replicas of all shards belong.
+    Layout(Layout),
 }

@@ -103,7 +103,7 @@ impl AccessStore {
             AccessCommand::DeleteNamespace { name } => self.delete_namespace(name),
             AccessCommand::RequireAuthentication { is_required } => self.require_authentication(*is_required),
             // The catalog applies these to its nodes.
-            AccessCommand::Invitation(_) => Ok(AccessOutcome::Unchanged),
+            AccessCommand::Invitation(_) | AccessCommand::SetLayout(_) => Ok(AccessOutcome::Unchanged),
         };
         if self.head() != head {
             self.changed.insert(AccessKey::Head, self.head());

@@ -28,7 +28,8 @@ impl Catalog {
         let invitations = self.invitations.iter().map(|(node, invitation)| {
             (AccessKey::Invitation(node), AccessRecord::Invitation(invitation.clone()))
         });
-        let access = self.access.records().chain(owners).chain(invitations);
+        let layout = self.layout().map(|layout| (AccessKey::Layout, AccessRecord::Layout(layout.clone())));
+        let access = self.access.records().chain(owners).chain(invitations).chain(layout);
         let access = access.map(|(key, record)| (RecordKey::Access(key), Record::Access(record)));
         let topology = self.topology.records();
         let topology = topology.map(|(key, record)| (RecordKey::Topology(key), Record::Topology(record)));
@@ -60,6 +61,9 @@ impl Catalog {
         let mut access = self.access.take_changes();
         for (node, invitation) in self.invitations.take_changes() {
             access.insert(AccessKey::Invitation(node), invitation.map(AccessRecord::Invitation));
+        }
+        if let Some(layout) = self.nodes.take_changed_layout() {
+            access.insert(AccessKey::Layout, Some(AccessRecord::Layout(layout)));
         }
         let access = access.into_iter().chain(owners);
         let access = access.map(|(key, record)| (RecordKey::Access(key), record.map(Record::Access)));
@@ -124,6 +128,9 @@ impl Catalog {
                     RecordKey::Access(AccessKey::Invitation(node)),
                     Record::Access(AccessRecord::Invitation(invitation)),
                 ) => catalog.invitations.restore(node, invitation),
+                (RecordKey::Access(AccessKey::Layout), Record::Access(AccessRecord::Layout(layout))) => {
+                    catalog.nodes.restore_layout(layout);
+                }
                 (RecordKey::Access(part), Record::Access(record)) => {
                     let restored = catalog.access.restore(part, record);
                     restored.map_err(|what| RestoreError::Contradiction { key, what })?;

@@ -40,10 +40,11 @@ fn the_records_round_trip_sort_as_their_keys_and_are_not_restored_below_the_seve
         (AccessKey::JwtSubjects(UserId::new(256)), AccessRecord::JwtSubjects(["a:b".into()].into())),
         (AccessKey::FormerPasswords(UserId::new(1)), AccessRecord::FormerPasswords(vec![former])),
     ];
-    let keys = records
-        .iter()
-        .map(|(key, _)| *key)
-        .chain([AccessKey::Invitation(NodeId::new(1)), AccessKey::User(UserId::new(1))]);
+    let keys = records.iter().map(|(key, _)| *key).chain([
+        AccessKey::Invitation(NodeId::new(1)),
+        AccessKey::Layout,
+        AccessKey::User(UserId::new(1)),
+    ]);
     let keys: Vec<_> = [AccessKey::Head].into_iter().chain(keys).map(RecordKey::Access).collect();
     assert!(keys.is_sorted() && keys.is_sorted_by_key(|key| encode_key(*key)));
     for (key, record) in records {
