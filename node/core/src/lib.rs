@@ -8,3 +8,4 @@ pub mod broker;
 pub mod dispatch;
 mod invariants;
 pub mod offsets;
+pub mod planner;

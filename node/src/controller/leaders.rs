@@ -2,6 +2,7 @@
 //!
 //! A node that should lead nothing gives its shards away at once. The others even out once the cluster has been quiet
 //! for a while: each node gives away the shards that it leads too many of, beginning with the node that leads most.
+//! A busy shard goes to the leader that the planner prefers for it, and stays there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +11,7 @@ use std::{
 };
 
 use futures::future;
-use skein_node_core::broker::{MemberState, Placement};
+use skein_node_core::broker::{Catalog, MemberState, Placement};
 use skein_node_env::{
     clock::Clock,
     free_space::DiskState,
@@ -134,7 +135,7 @@ impl LeaderBalance {
     /// Transfers all shards at the same time: a sick node may take long for each.
     async fn give_all(&self, candidates: &Candidates, avoided: &BTreeSet<NodeId>, why: &str) {
         let (mut known_leaders, mut transfers) = (self.known_leaders(), Vec::new());
-        let placement = self.groups.placement();
+        let placement = self.desired_voters();
         for group in self.groups.iter().filter(|group| group.is_leader()) {
             let takers = candidates.takers(self.node, &group.replica_set().voters);
             let rank = |node: &NodeId| {
@@ -157,9 +158,17 @@ impl LeaderBalance {
 
     async fn even_out(&self, may_lead: &BTreeSet<NodeId>) {
         let may_lead = &self.steady.for_at_least(QUIET_FOR) & may_lead;
+        let placement = self.placement_with_preferences(&may_lead);
+        for group in self.groups.iter().filter(|group| group.is_leader()) {
+            if self.preferred_leader(group.shard()).is_some_and(|preferred| may_lead.contains(&preferred))
+                && let Some(to) = self.successors(group, &placement, &may_lead, QUIET_FOR).first()
+            {
+                self.give(group, *to, "it has less traffic").await;
+            }
+        }
         // Each move makes the difference smaller; there are no more moves than shards.
         for _ in 0..self.groups.iter().count() {
-            let placement = self.groups.placement();
+            let placement = self.placement_with_preferences(&may_lead);
             let Some(leaders) =
                 self.leaders(&placement, &may_lead).filter(|leaders| !is_balanced(leaders, &may_lead))
             else {
@@ -177,6 +186,31 @@ impl LeaderBalance {
                 return;
             }
         }
+    }
+
+    fn desired_voters(&self) -> Placement {
+        let mut placement = self.groups.placement();
+        placement
+            .insert(ShardId::CATALOG, self.groups.catalog().replica().with_catalog(Catalog::desired_voters));
+        placement
+    }
+
+    /// Returns the nodes that each shard may be given to: its preferred leader if that may lead, or else any voter.
+    fn placement_with_preferences(&self, may_lead: &BTreeSet<NodeId>) -> Placement {
+        let mut placement = self.desired_voters();
+        for (shard, nodes) in &mut placement {
+            if let Some(preferred) = self.preferred_leader(*shard).filter(|node| may_lead.contains(node)) {
+                *nodes = [preferred].into();
+            }
+        }
+        placement
+    }
+
+    fn preferred_leader(&self, shard: ShardId) -> Option<NodeId> {
+        self.groups
+            .catalog()
+            .replica()
+            .with_catalog(|catalog| catalog.layout()?.shards.get(&shard)?.preferred_leader)
     }
 
     /// Returns the leader of each shard and the nodes that could succeed it, as all nodes know them. `None` while a

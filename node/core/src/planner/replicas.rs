@@ -1,0 +1,145 @@
+//! The rules that keep each message shard safe: enough replicas, on live members, in different zones.
+
+use std::collections::BTreeMap;
+
+use skein_proto::{
+    ids::{NodeId, ShardId},
+    limits::SHARDS_MAX,
+};
+
+use super::{Obstacle, draft::Draft};
+use crate::broker::{Assignment, MoveReason};
+
+/// Gives every shard the right number of replicas, all on members. An operator has asked for these moves, so they are
+/// planned even if no node is well suited.
+pub(super) fn follow_membership(draft: &mut Draft<'_>) {
+    for shard in draft.message_shards() {
+        for leaving in draft.voters(shard) - &draft.members {
+            let seat = |node| draft.catalog.node(node).map(|node| node.seat);
+            let replacement = draft.spare_nodes(shard).find(|node| seat(*node) == seat(leaving));
+            draft.reassign(shard, Some(leaving), replacement, MoveReason::Membership);
+        }
+    }
+    for shard in draft.message_shards() {
+        for _ in draft.replica_count()..draft.voters(shard).len() {
+            draft.reassign(shard, worst_voter(draft, shard), None, MoveReason::Membership);
+        }
+        for _ in draft.voters(shard).len()..draft.replica_count() {
+            let node = draft.spare_nodes(shard).min_by_key(|node| rank(draft, shard, *node));
+            draft.reassign(shard, None, node, MoveReason::Membership);
+        }
+    }
+}
+
+/// Cancels the unfinished repairs for nodes that have just returned: catching up costs less than a whole copy.
+pub(super) fn cancel_repairs(draft: &mut Draft<'_>) {
+    let was_dead = |node| draft.catalog.layout().is_some_and(|stored| stored.is_dead(node));
+    let returned: Vec<_> =
+        draft.members.iter().copied().filter(|node| was_dead(*node) && draft.is_up(*node)).collect();
+    for node in returned {
+        for shard in draft.message_shards() {
+            let mut unfinished = draft.voters(shard).iter().copied().filter(|to| !draft.holds(*to, shard));
+            let substitute = unfinished.find(|to| draft.crowding_change(shard, *to, node) <= 0);
+            if substitute.is_some() && draft.holds(node, shard) && !draft.voters(shard).contains(&node) {
+                draft.reassign(shard, substitute, Some(node), MoveReason::Repair);
+            }
+        }
+    }
+}
+
+/// Moves replicas off dead nodes. Returns those that have to stay.
+pub(super) fn repair(draft: &mut Draft<'_>) -> BTreeMap<(ShardId, NodeId), Obstacle> {
+    let mut blocked = BTreeMap::new();
+    for shard in draft.message_shards() {
+        for node in draft.voters(shard).clone() {
+            if draft.is_up(node) || !(draft.layout.is_dead(node) || draft.observed.overdue.contains(&node)) {
+                continue;
+            }
+            match repair_target(draft, shard, node) {
+                Ok(to) => draft.reassign(shard, Some(node), Some(to), MoveReason::Repair),
+                Err(obstacle) => drop(blocked.insert((shard, node), obstacle)),
+            }
+        }
+    }
+    blocked
+}
+
+/// Moves replicas out of zones that have more of a shard than they need to.
+pub(super) fn spread_over_zones(draft: &mut Draft<'_>) {
+    for shard in draft.message_shards() {
+        while let Some((from, to)) = spreading_move(draft, shard) {
+            draft.reassign(shard, Some(from), Some(to), MoveReason::Zones);
+        }
+    }
+}
+
+/// Adds the missing shards. Their founders can never change, so all of them must be up.
+pub(super) fn add_shards(draft: &mut Draft<'_>) {
+    if draft.members.iter().filter(|node| draft.is_up(**node)).count() < draft.replica_count() {
+        return;
+    }
+    let last = draft.layout.desired_shard_count.min(SHARDS_MAX);
+    for shard in (draft.layout.shard_count() + 1..=last).map(ShardId::new) {
+        draft.layout.shards.insert(shard, Assignment::default());
+        for _ in 0..draft.replica_count() {
+            let up = draft.spare_nodes(shard).filter(|node| draft.is_up(*node));
+            let node = up.min_by_key(|node| rank(draft, shard, *node));
+            draft.reassign(shard, None, node, MoveReason::Membership);
+        }
+        draft.layout.shards.entry(shard).and_modify(|added| added.founders = added.voters.clone());
+    }
+}
+
+fn repair_target(draft: &Draft<'_>, shard: ShardId, dead: NodeId) -> Result<NodeId, Obstacle> {
+    if draft.is_paused() || draft.is_drained(dead) {
+        return Err(Obstacle::Maintenance);
+    }
+    if !draft.has_leader(shard) {
+        return Err(Obstacle::NoLeader);
+    }
+    let mut spare: Vec<_> = draft.spare_nodes(shard).filter(|node| draft.is_usable(*node)).collect();
+    if spare.is_empty() {
+        return Err(Obstacle::NoSpareNode);
+    }
+    spare.retain(|node| draft.crowding_change(shard, dead, *node) <= 0);
+    if spare.is_empty() {
+        return Err(Obstacle::Zones);
+    }
+    let with_space = spare.into_iter().filter(|node| draft.has_space(*node, shard));
+    with_space
+        .min_by_key(|node| (draft.crowding_change(shard, dead, *node), cost(draft, shard, *node)))
+        .ok_or(Obstacle::NoSpace)
+}
+
+fn spreading_move(draft: &Draft<'_>, shard: ShardId) -> Option<(NodeId, NodeId)> {
+    let voters = draft.voters(shard);
+    let crowded = voters.iter().copied().filter(|node| draft.zone_peers(*node, voters) > 0);
+    let from = crowded.max_by_key(|node| rank(draft, shard, *node)).filter(|_| draft.has_leader(shard))?;
+    // While zones are being rolled out, a node without one may turn out to be in the crowded zone.
+    let targets = draft.spare_nodes(shard).filter(|node| {
+        draft.layout.zone(*node).is_some()
+            && draft.crowding_change(shard, from, *node) < 0
+            && draft.is_usable(*node)
+            && draft.has_space(*node, shard)
+    });
+    Some((from, targets.min_by_key(|node| rank(draft, shard, *node))?))
+}
+
+fn worst_voter(draft: &Draft<'_>, shard: ShardId) -> Option<NodeId> {
+    draft.voters(shard).iter().copied().max_by_key(|node| rank(draft, shard, *node))
+}
+
+/// Ranks a node as a place for a shard's replica. Lower is better.
+fn rank(draft: &Draft<'_>, shard: ShardId, node: NodeId) -> impl Ord + use<> {
+    let zone_peers = draft.zone_peers(node, draft.voters(shard));
+    let unfitness = (!draft.is_up(node), !draft.has_space(node, shard), !draft.is_usable(node));
+    (draft.layout.is_dead(node), zone_peers, unfitness, cost(draft, shard, node))
+}
+
+/// Ranks nodes that are equally safe. Lower is better.
+fn cost(draft: &Draft<'_>, shard: ShardId, node: NodeId) -> impl Ord + use<> {
+    // With varied partners, a failed node's leaderships and repairs spread over many nodes.
+    let partners =
+        draft.shards_of(node).flat_map(|other| draft.voters(other).intersection(draft.voters(shard)));
+    (!draft.holds(node, shard), draft.load(node) + draft.disk_share(node, shard), partners.count())
+}
