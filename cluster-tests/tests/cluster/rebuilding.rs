@@ -23,6 +23,9 @@ const QUEUE: &str = "orders";
 const GROUP: &str = "mail";
 const BODIES: [&str; 3] = ["one", "two", "three"];
 
+/// So many pages that a start reads only their heads.
+const BACKLOG_BATCHES: usize = 130 * 256;
+
 const CATALOG: u32 = 0;
 const SHARD: u32 = 1;
 const VICTIM: u64 = 2;
@@ -30,6 +33,7 @@ const VICTIM: u64 = 2;
 // The keys of checkpoint records, as `docs/log-format.md` describes them.
 const POSITION_KEY: &[u8] = b"";
 const GROUP_KEY: &[u8] = &[2, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 1];
+const PAGE_KEY: &[u8] = &[2, 0, 0, 0, 0, 0, 0, 0, 2, 3, 0, 0, 0, 0, 0, 0, 0, 100];
 const CATALOG_QUEUE_KEY: &[u8] = &[4, 0, 0, 0, 0, 0, 0, 0, 1];
 
 fn one_shard() -> Setup {
@@ -122,6 +126,34 @@ async fn a_checkpoint_that_has_silently_lost_a_record_is_rebuilt_from_peers() {
         ensure!(cluster.metric(VICTIM, "skein_checkpoints_damaged").await? == 1, "it raises no alert");
         ensure!(cluster.metric(VICTIM, "skein_snapshots_installed_total").await? >= 2, "it was not rebuilt");
         ensure!(dir.join("checkpoint.damaged/db").exists(), "the evidence is gone");
+        the_victim_is_right(scenario).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_lost_page_that_a_start_does_not_read_is_found_by_scrubbing_and_rebuilt() {
+    scenario::run_with(&one_shard(), LIMIT, async |scenario| {
+        fill(scenario).await?;
+        let client = scenario.client().await?;
+        client.create_queue("backlog", QueueSettings::default()).await?;
+        let producer = client.producer("backlog").batch_messages(1).build().await?;
+        for _ in 0..BACKLOG_BATCHES {
+            drop(producer.send("message").await?);
+        }
+        producer.close().await?;
+        let cluster = &mut scenario.cluster;
+        checkpoints::purge(cluster, SHARD).await?;
+        cluster.terminate(VICTIM).await?;
+        tamper(&cluster.data_dir(VICTIM)?, SHARD, |tree| {
+            tree.remove(PAGE_KEY)?.map(drop).context("there is no page")
+        })?;
+        cluster.restart(VICTIM)?;
+        cluster.wait_ended(VICTIM, READY_LIMIT).await?;
+        let said = cluster.log_text(VICTIM)?;
+        ensure!(said.contains("a page in the checkpoint of shard 1 is damaged"), "{said}");
+        cluster.heal().await?;
+        ensure!(cluster.metric(VICTIM, "skein_checkpoints_damaged").await? == 1, "it raises no alert");
         the_victim_is_right(scenario).await
     })
     .await;

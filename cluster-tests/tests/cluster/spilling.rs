@@ -22,8 +22,8 @@ const GROUP: &str = "late";
 /// The messages are published one by one: each takes some bytes of a page, and all of them take many pages.
 const MESSAGES: u64 = 20_000;
 
-/// More than the newest page takes, and much less than all pages.
-const PAGE_BYTES_MAX: u64 = 16 << 10;
+/// More than the heads of the pages take, and much less than all pages.
+const PAGE_BYTES_MAX: u64 = 32 << 10;
 
 /// Within this time, a node saves its state and discards the pages.
 const SAVED_LIMIT: Duration = Duration::from_secs(60);

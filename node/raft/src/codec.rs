@@ -7,8 +7,8 @@ mod change;
 pub(super) mod digest;
 mod entry;
 mod invitations;
-mod layout;
 mod kafka;
+mod layout;
 mod level;
 pub(super) mod metadata;
 mod nodes;
@@ -26,6 +26,7 @@ pub use access::{decode_access_command, encode_access_command};
 pub use backup::PieceEncoder;
 use bytes::Bytes;
 pub use entry::{Commands, DecodedEntry, EntryHead, ProposedCommand, decode_entry, encode_entry};
+pub(crate) use record::decode_key;
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};
 pub use restore::decode_piece;
 use skein_node_core::{

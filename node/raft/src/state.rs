@@ -3,6 +3,7 @@
 mod appends;
 pub(super) mod damage;
 pub(super) mod frozen;
+pub(super) mod heads;
 pub(super) mod load;
 pub(super) mod offline;
 pub(super) mod pages;

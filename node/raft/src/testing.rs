@@ -1,6 +1,7 @@
 //! Support for tests and fuzz targets. No ordinary build has any of it.
 #![allow(clippy::unwrap_used, reason = "only tests run this")]
 
+pub mod bodiless;
 #[cfg(test)]
 pub(super) mod damaged;
 pub mod fuzz;

@@ -2,16 +2,16 @@
 
 mod invariants;
 
-use std::{collections::VecDeque, ops::Range, sync::Arc};
+use std::{cell::RefCell, collections::VecDeque, ops::Range, sync::Arc};
 
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
-    BlockSpan, PageRecord, Properties, SavedPages, Spill,
+    BlockSpan, Packed, PageHead, PageRecord, Properties, SavedPages, Spill,
     live::LiveTally,
-    page::{BlockPosition, Page, Sums},
+    page::{BlockPosition, HEAD_BYTES, Page, Sums},
 };
-use crate::offsets::OffsetRange;
+use crate::offsets::{OffsetRange, OffsetSet};
 
 /// How many blocks are saved together: 256 of about 20 bytes are a record of some 5 KiB, small enough to write again
 /// whenever its end grows and large enough that a million blocks are only 4,000 records.
@@ -78,6 +78,10 @@ pub(super) struct Blocks {
     sums: Sums,
     /// Pages in the newest checkpoint that have no blocks any more.
     gone_pages: Vec<u64>,
+    /// The numbers of the pages whose rows may be in memory. Checkpoints look at no others.
+    resident: RefCell<OffsetSet>,
+    /// Contains the raft indexes of all blocks that were dropped since compaction last asked.
+    freed: Option<Range<u64>>,
 }
 
 impl Blocks {
@@ -121,20 +125,37 @@ impl Blocks {
     /// Returns the blocks that hold messages from `offset` on.
     pub(super) fn ending_after(&self, offset: Offset) -> impl Iterator<Item = Block> {
         let page = self.pages.partition_point(|page| page.last_place().end <= offset);
-        self.pages.range(page..).flat_map(move |page| page.blocks_from(offset))
+        self.pages.range(page..).flat_map(move |page| self.load(page).blocks_from(offset))
+    }
+
+    /// Returns the first kept message from `offset` on.
+    pub(super) fn next_kept(&self, offset: Offset) -> Option<Offset> {
+        let page = self.pages.get(self.pages.partition_point(|page| page.last_place().end <= offset))?;
+        if offset < page.first_place().end || page.unbroken().is_some() {
+            return Some(page.first_place().first.max(offset));
+        }
+        Some(self.load(page).blocks_from(offset).next()?.first.max(offset))
     }
 
     /// Returns the offset after the last kept message before `offset`.
     pub(super) fn end_before(&self, offset: Offset) -> Option<Offset> {
         let page = self.pages.partition_point(|page| page.first_place().first < offset).checked_sub(1)?;
-        let last = self.pages[page].blocks().take_while(|block| block.first < offset).last()?;
+        let page = &self.pages[page];
+        if page.last_place().first < offset {
+            return Some(page.last_place().end.min(offset));
+        }
+        let last = self.load(page).blocks().take_while(|block| block.first < offset).last()?;
         Some(last.end().min(offset))
     }
 
-    /// Returns the first block that was published at this time or later.
-    pub(super) fn first_published_from(&self, time_ms: u64) -> Option<Block> {
+    /// Returns the first message that was published at this time or later.
+    pub(super) fn first_published_from(&self, time_ms: u64) -> Option<Offset> {
         let page = self.pages.partition_point(|page| page.last_place().published_at_ms < time_ms);
-        self.pages.get(page)?.blocks_after(|place| place.published_at_ms < time_ms).next()
+        let page = self.pages.get(page)?;
+        if page.first_place().published_at_ms >= time_ms {
+            return Some(page.first_place().first);
+        }
+        Some(self.load(page).blocks_after(|place| place.published_at_ms < time_ms).next()?.first)
     }
 
     /// Returns the offset from which the blocks have at most so many bytes. Looks at each page after it.
@@ -147,22 +168,26 @@ impl Blocks {
             bytes += page.sums().bytes;
             bytes > bytes_max
         });
-        let last_older = page.into_iter().flat_map(Page::blocks).find(|block| {
+        let last_older = page.into_iter().flat_map(|page| self.load(page).blocks()).find(|block| {
             bytes -= u64::from(block.span.length);
             bytes <= bytes_max
         });
         last_older.map_or(Offset::ZERO, |block| block.end())
     }
 
-    /// Returns the sums of the blocks that hold messages from `offset` on. Looks at each page before them.
+    /// Returns the sums of the blocks that hold messages from `offset` on. Counts from the nearer end.
     pub(super) fn sums_from(&self, offset: Offset) -> Sums {
+        if self.pages.get(self.pages.len() / 2).is_some_and(|middle| middle.last_place().end <= offset) {
+            return self.sums_of_tail(offset);
+        }
         let mut sums = self.sums;
-        for page in &self.pages {
+        for page in self.pages.iter().take_while(|page| page.first_place().end <= offset) {
             if page.last_place().end <= offset {
                 sums -= page.sums();
                 continue;
             }
-            page.blocks()
+            self.load(page)
+                .blocks()
                 .take_while(|block| block.end() <= offset)
                 .for_each(|block| sums -= Sums::of(&block));
             break;
@@ -177,7 +202,9 @@ impl Blocks {
             if page.first_place().end > offset {
                 sums += page.sums();
             } else {
-                page.blocks_after(|place| place.end <= offset).for_each(|block| sums += Sums::of(&block));
+                self.load(page)
+                    .blocks_after(|place| place.end <= offset)
+                    .for_each(|block| sums += Sums::of(&block));
             }
         }
         sums
@@ -195,7 +222,11 @@ impl Blocks {
             if page.first_place().first >= range.first && page.last_place().end <= range.end() {
                 return page.sums().bytes;
             }
-            page.blocks_from(range.first).take_while(|block| block.first < range.end()).map(share).sum()
+            self.load(page)
+                .blocks_from(range.first)
+                .take_while(|block| block.first < range.end())
+                .map(share)
+                .sum()
         };
         pages.map(in_page).sum()
     }
@@ -203,7 +234,7 @@ impl Blocks {
     /// Returns the parts of `range` that are in no block.
     pub(super) fn gaps(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
         let end = OffsetRange::new(range.end(), 0);
-        self.covered()
+        self.covered(range)
             .chain([end])
             .scan(range.first, move |reached, run| {
                 let gap = OffsetRange::between(*reached, run.first).intersect(range);
@@ -219,12 +250,13 @@ impl Blocks {
         self.sums += Sums::of(&block);
         // The page may be gone, if it has lost all of its blocks.
         if self.pages.back().is_none_or(|page| page.number() != number) {
-            self.pages.push_back(Page::new(number));
+            self.push_page(Page::new(number));
         }
+        self.load(&self.pages[self.pages.len() - 1]);
         let page = self.pages.back_mut().expect("one was put there if there was none");
         page.push(block);
         if self.next.is_multiple_of(PAGE_BLOCKS) {
-            page.close();
+            page.pack();
         }
     }
 
@@ -233,7 +265,9 @@ impl Blocks {
         while let Some(page) = self.pages.front()
             && page.first_place().end <= first_offset
         {
-            self.change_page(0, |page| page.drop_below(first_offset));
+            let (first, last) = (page.first_place().index, page.last_place().index);
+            let is_left = self.change_page(0, |page| page.drop_below(first_offset));
+            self.note_freed(first, if is_left { self.pages[0].first_place().index } else { last });
         }
     }
 
@@ -243,6 +277,7 @@ impl Blocks {
         while let Some(page) = self.pages.get(place)
             && page.first_place().first < range.end()
         {
+            self.note_freed(page.first_place().index, page.last_place().index);
             // If not, the next page has taken its place.
             if self.change_page(place, |page| page.drop_inside(range)) {
                 place += 1;
@@ -256,20 +291,47 @@ impl Blocks {
         let page = self.pages.partition_point(|page| page.last_place().index < start);
         self.pages
             .range(page..)
+            .take_while(move |page| page.first_place().index < end)
             .flat_map(move |page| page.scan_after(move |place| place.index < start))
             .take_while(move |block| block.index < end)
     }
 
-    /// Adds all blocks to the tally. Looks only into pages that a border divides.
-    pub(super) fn tally_live(&self, tally: &mut LiveTally) {
-        for page in &self.pages {
-            let (first, last) = (page.first_place().index, page.last_place().index);
-            if tally.is_one_slot(first, last) {
-                tally.add(first, page.sums().live());
+    /// Returns the lowest raft index from `from` on that has a block.
+    pub(super) fn next_index(&self, from: u64) -> Option<u64> {
+        let page = self.pages.get(self.pages.partition_point(|page| page.last_place().index < from))?;
+        if page.first_place().index >= from {
+            return Some(page.first_place().index);
+        }
+        Some(page.scan_after(|place| place.index < from).next()?.index)
+    }
+
+    /// Adds the pages from the number `from` on that lie in the tally's ranges. If the tally's step ends before they
+    /// do, returns the number to go on with.
+    pub(super) fn tally_live(&self, from: u64, tally: &mut LiveTally) -> Option<u64> {
+        let mut place = self.pages.partition_point(|page| page.number() < from);
+        while let Some(page) = self.pages.get(place) {
+            if !tally.take_turn() {
+                return Some(page.number());
+            }
+            let asked = tally.next_asked(page.first_place().index)?;
+            if asked <= page.last_place().index {
+                tally.add_page(page);
+                place += 1;
             } else {
-                page.scan().for_each(|block| tally.add(block.index, Sums::of(&block).live()));
+                place = self.pages.partition_point(|page| page.last_place().index < asked);
             }
         }
+        None
+    }
+
+    /// Notes that something in the entries from `first` to `last` is no longer needed.
+    pub(super) fn note_freed(&mut self, first: u64, last: u64) {
+        let freed = self.freed.get_or_insert(first..first);
+        *freed = freed.start.min(first)..freed.end.max(last.saturating_add(1));
+    }
+
+    pub(super) const fn take_freed(&mut self) -> Option<Range<u64>> {
+        self.freed.take()
     }
 
     /// Restores a saved page. Pages come in order.
@@ -293,13 +355,19 @@ impl Blocks {
             }
             previous = Some((index, end));
         }
-        let mut page = Page::restore(number, record);
-        if begun == PAGE_BLOCKS {
-            page.close();
-        }
-        self.sums += page.sums();
-        self.pages.push_back(page);
+        self.push_page(Page::restore(number, record));
         Ok(())
+    }
+
+    /// Like [`Blocks::restore_page`], for a page that was checked when its head was made.
+    pub(super) fn restore_spilled(
+        &mut self,
+        queue: QueueId,
+        heads: &[(u64, PageHead)],
+        pages: &Arc<dyn SavedPages>,
+    ) {
+        self.pages.reserve_exact(heads.len() + usize::from(!heads.is_empty()));
+        heads.iter().for_each(|&(number, head)| self.push_page(Page::of_head(queue, number, head, pages)));
     }
 
     #[cfg(test)]
@@ -314,9 +382,12 @@ impl Blocks {
 
     /// Takes the pages to delete from a checkpoint, and then the pages to write to it. A page that was emptied and then
     /// appended to is among both.
-    pub(super) fn take_changes(&mut self) -> (Vec<u64>, Vec<(u64, PageRecord)>) {
+    pub(super) fn take_changes(&mut self) -> (Vec<u64>, Vec<(u64, Packed)>) {
         let gone = std::mem::take(&mut self.gone_pages);
-        let changed = self.pages.iter_mut().filter_map(|page| Some((page.number(), page.take_change()?)));
+        let changed = self.resident_places().into_iter().filter_map(|place| {
+            let page = &mut self.pages[place];
+            Some((page.number(), page.take_change()?))
+        });
         (gone, changed.collect())
     }
 
@@ -328,29 +399,32 @@ impl Blocks {
 
     /// Returns the memory of the pages' rows, in bytes.
     pub(super) fn row_bytes(&self) -> u64 {
-        self.pages.iter().map(|page| page.heap_bytes() as u64).sum()
+        self.resident_places().into_iter().map(|place| self.pages[place].heap_bytes() as u64).sum()
+    }
+
+    /// Returns the memory that the pages take besides their rows, in bytes.
+    pub(super) fn head_bytes(&self) -> u64 {
+        (self.pages.len() * HEAD_BYTES) as u64
     }
 
     /// Drops saved pages, all of which take `bytes`, from memory until no more than `spill.keep_bytes` are left. Begins
-    /// at the end, since the first pages are needed next, but keeps the last page. Returns the bytes that are left.
+    /// at the end, since the front is needed next, but the last page goes last. Returns the bytes that are left.
     pub(super) fn spill(&mut self, queue: QueueId, mut bytes: u64, spill: &Spill) -> u64 {
-        for page in self.pages.iter_mut().rev().skip(1) {
+        let mut places = self.resident_places();
+        let last = places.pop_if(|place| *place + 1 == self.pages.len());
+        for place in places.into_iter().rev().chain(last) {
             if bytes <= spill.keep_bytes {
                 break;
             }
-            bytes -= page.heap_bytes() as u64;
-            page.spill(queue, &spill.pages);
-            bytes += page.heap_bytes() as u64;
+            bytes -= self.pages[place].heap_bytes() as u64;
+            bytes += self.spill_page(queue, place, &spill.pages);
         }
         bytes
     }
 
     /// Drops the page that was restored last from memory. Returns the bytes that it still takes.
     pub(super) fn spill_last(&mut self, queue: QueueId, pages: &Arc<dyn SavedPages>) -> u64 {
-        self.pages.back_mut().map_or(0, |page| {
-            page.spill(queue, pages);
-            page.heap_bytes() as u64
-        })
+        self.pages.len().checked_sub(1).map_or(0, |last| self.spill_page(queue, last, pages))
     }
 
     /// Returns the memory of the page that was restored last, in bytes.
@@ -365,8 +439,45 @@ impl Blocks {
         pages + self.pages.capacity() * size_of::<Page>() + self.gone_pages.capacity() * size_of::<u64>()
     }
 
+    /// Returns the places of the pages whose rows may be in memory.
+    pub(super) fn resident_places(&self) -> Vec<usize> {
+        let place = |number: Offset| self.pages.partition_point(|page| page.number() < number.get());
+        self.resident.borrow().iter().flat_map(|numbers| place(numbers.first)..place(numbers.end())).collect()
+    }
+
+    /// Returns a page whose rows are about to be used, and then stay in memory.
+    fn load<'a>(&self, page: &'a Page) -> &'a Page {
+        if !page.is_resident() {
+            self.resident.borrow_mut().insert(number_of(page));
+        }
+        page
+    }
+
+    /// Returns the bytes that the page still takes.
+    fn spill_page(&mut self, queue: QueueId, place: usize, pages: &Arc<dyn SavedPages>) -> u64 {
+        let page = &mut self.pages[place];
+        page.spill(queue, pages);
+        if !page.is_resident() {
+            self.resident.get_mut().remove(number_of(page));
+        }
+        page.heap_bytes() as u64
+    }
+
+    fn push_page(&mut self, page: Page) {
+        if page.is_resident() {
+            self.resident.get_mut().insert(number_of(&page));
+        }
+        if self.pages.is_empty() {
+            // Most queues never have a second page.
+            self.pages.reserve_exact(1);
+        }
+        self.sums += page.sums();
+        self.pages.push_back(page);
+    }
+
     /// Changes the page at `place`, and removes it if it has lost its last block. Returns whether it is still there.
     fn change_page(&mut self, place: usize, change: impl FnOnce(&mut Page)) -> bool {
+        self.load(&self.pages[place]);
         let page = &mut self.pages[place];
         self.sums -= page.sums();
         change(page);
@@ -377,6 +488,7 @@ impl Blocks {
         if page.is_saved() {
             self.gone_pages.push(page.number());
         }
+        self.resident.get_mut().remove(number_of(page));
         self.pages.remove(place);
         if self.pages.capacity() > SPARE_PAGES_MAX + 4 * self.pages.len() {
             self.pages.shrink_to(SPARE_PAGES_MAX + self.pages.len());
@@ -384,13 +496,21 @@ impl Blocks {
         false
     }
 
-    /// Returns ranges that together are the kept messages; only a few if nothing is missing.
-    fn covered(&self) -> impl Iterator<Item = OffsetRange> {
-        self.pages.iter().flat_map(|page| {
-            let unbroken = page.unbroken();
-            let broken = unbroken.is_none().then(|| page.scan());
-            let blocks = broken.into_iter().flatten();
-            unbroken.into_iter().chain(blocks.map(|block| OffsetRange::between(block.first, block.end())))
-        })
+    /// Returns ranges that together are the kept messages of the pages in `range`; few if nothing is missing.
+    fn covered(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
+        let first = self.pages.partition_point(|page| page.last_place().end <= range.first);
+        self.pages.range(first..).take_while(move |page| page.first_place().first < range.end()).flat_map(
+            |page| {
+                let unbroken = page.unbroken();
+                let broken = unbroken.is_none().then(|| page.scan());
+                let blocks = broken.into_iter().flatten();
+                unbroken.into_iter().chain(blocks.map(|block| OffsetRange::between(block.first, block.end())))
+            },
+        )
     }
+}
+
+/// Returns a page's number as a member of [`Blocks::resident`].
+fn number_of(page: &Page) -> OffsetRange {
+    OffsetRange::new(Offset::new(page.number()), 1)
 }

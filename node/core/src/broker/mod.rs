@@ -17,9 +17,9 @@ mod drops;
 mod event;
 mod group;
 mod invitations;
-mod layout;
 mod kafka_producers;
 mod kafka_record;
+mod layout;
 mod live;
 mod log_time;
 mod nodes;
@@ -72,15 +72,17 @@ pub use group::{
     DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun, Group, PARKED_RANGES_MAX, Returned,
 };
 pub use invitations::{Enrollment, Invitation, InvitationChange, InvitationCommand, InvitationOutcome};
-pub use layout::{Assignment, Layout, MoveReason, PlacedNode};
 pub use kafka_producers::RecordProducer;
 pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};
-pub use live::{LivePart, LiveSize};
+pub use layout::{Assignment, Layout, MoveReason, PlacedNode};
+pub use live::{LivePart, LiveSize, LiveTally, Precision};
 pub use log_time::LogTime;
 /// Deprecated name of [`MemberState`].
 pub use nodes::MemberState as Standing;
 pub use nodes::{ClusterNode, MemberState, NodeAddresses, NodeCommand, NodeOutcome};
 pub use outcome::{CatalogOutcome, Outcome};
+pub use packed::Packed;
+pub use page::PageHead;
 pub use placement::{Placement, place};
 pub use producers::{PRODUCER_IDLE_MAX_MS, PublishedBatch, QUEUE_PRODUCERS_MAX};
 pub use properties::{BatchRun, Properties};

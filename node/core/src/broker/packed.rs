@@ -4,14 +4,14 @@
 
 use skein_proto::ids::Offset;
 
-use super::{Block, BlockSpan, Properties, page::BlockPosition};
+use super::{Block, BlockSpan, PageRecord, Properties, page::BlockPosition};
 
 /// The number of fields of a [`Block`].
 const FIELDS: usize = 10;
 
-/// Blocks in rising order, which can only be read.
-#[derive(Debug)]
-pub(super) struct Packed {
+/// Blocks in rising order, as the rows of a page.
+#[derive(Debug, Clone)]
+pub struct Packed {
     /// The lowest value of each field, and then the rows without a bit between them. A row says how far each field lies
     /// above its lowest value.
     words: Box<[u64]>,
@@ -40,15 +40,34 @@ impl Packed {
         let bit_count = FIELDS * 64 + blocks.len() * packed.row_bits();
         let mut words = vec![0; bit_count.div_ceil(64)];
         words[..FIELDS].copy_from_slice(&lows);
-        let mut at = FIELDS * 64;
-        for values in blocks.iter().map(fields) {
-            for field in 0..FIELDS {
-                write(&mut words, at, widths[field], values[field] - lows[field]);
-                at += usize::from(widths[field]);
-            }
-        }
         packed.words = words.into();
+        blocks.iter().fold(FIELDS * 64, |at, block| packed.put(at, fields(block)));
         packed
+    }
+
+    /// Unpacks all rows.
+    pub fn record(&self) -> PageRecord {
+        PageRecord { blocks: (0..self.len()).map(|row| self.get(row)).collect() }
+    }
+
+    /// Appends a row. The others are packed again only if a field needs more bits, or has a new lowest value.
+    pub(super) fn push(&mut self, block: Block) {
+        let values = fields(&block);
+        let fits = |field: usize| {
+            let above = values[field].checked_sub(self.words[field]);
+            above.is_some_and(|above| u64::BITS - above.leading_zeros() <= self.widths[field].into())
+        };
+        if !(0..FIELDS).all(fits) {
+            let mut blocks = self.record().blocks;
+            blocks.push(block);
+            *self = Self::new(&blocks);
+            return;
+        }
+        let mut words = vec![0; (FIELDS * 64 + (self.len() + 1) * self.row_bits()).div_ceil(64)];
+        words[..self.words.len()].copy_from_slice(&self.words);
+        self.words = words.into();
+        self.put(FIELDS * 64 + self.len() * self.row_bits(), values);
+        self.row_count += 1;
     }
 
     pub(super) fn len(&self) -> usize {
@@ -83,6 +102,16 @@ impl Packed {
     /// Returns the heap memory that it takes, in bytes.
     pub(super) fn heap_bytes(&self) -> usize {
         size_of_val(&*self.words)
+    }
+
+    /// Writes a row from bit `at` on, and returns where it ends.
+    fn put(&mut self, mut at: usize, values: [u64; FIELDS]) -> usize {
+        for (field, width) in self.widths.into_iter().enumerate() {
+            let above = values[field] - self.words[field];
+            write(&mut self.words, at, width, above);
+            at += usize::from(width);
+        }
+        at
     }
 
     fn row_bits(&self) -> usize {

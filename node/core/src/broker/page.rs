@@ -13,6 +13,9 @@ use crate::offsets::OffsetRange;
 /// The number of words in a [`RowSet`].
 const ROW_WORDS: usize = PAGE_BLOCKS as usize / 64;
 
+/// The memory that a page takes even when its rows are spilled.
+pub(super) const HEAD_BYTES: usize = size_of::<Page>() + size_of::<Spilled>();
+
 /// The sums of some blocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Sums {
@@ -36,6 +39,22 @@ pub(super) struct Page {
     saved: CheckpointState,
 }
 
+/// All that is known of a page without its rows: its first and last block, and its sums.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PageHead(pub [[u64; 4]; 3]);
+
+impl PageHead {
+    /// Returns the head of a saved page; `None` if it has no blocks.
+    pub fn of(record: &PageRecord) -> Option<Self> {
+        let place =
+            |block: &Block| [block.index, block.first.get(), block.end().get(), block.published_at_ms];
+        let mut sums = Sums::default();
+        record.blocks.iter().for_each(|block| sums += Sums::of(block));
+        let sums = [sums.blocks, sums.messages, sums.bytes, sums.special_blocks];
+        Some(Self([place(record.blocks.first()?), place(record.blocks.last()?), sums]))
+    }
+}
+
 /// The state of a page in the newest checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CheckpointState {
@@ -57,7 +76,7 @@ pub(super) struct BlockPosition {
 
 #[derive(Debug)]
 enum Rows {
-    /// Blocks may be appended.
+    /// The fastest to append to, until the page is full or saved.
     Open(Vec<Block>),
     Packed(Packed),
     /// The kept rows, which are read from the newest checkpoint when needed.
@@ -83,8 +102,35 @@ impl Page {
         for &block in &record.blocks {
             page.push(block);
         }
+        page.pack();
         page.saved = CheckpointState::Current;
         page
+    }
+
+    /// Restores a page as spilled, without reading it.
+    pub(super) fn of_head(queue: QueueId, number: u64, head: PageHead, pages: &Arc<dyn SavedPages>) -> Self {
+        let PageHead([first, last, [blocks, messages, bytes, special_blocks]]) = head;
+        let [first, last] = [first, last].map(|[index, first, end, published_at_ms]| BlockPosition {
+            index,
+            first: Offset::new(first),
+            end: Offset::new(end),
+            published_at_ms,
+        });
+        let row_count = blocks.min(PAGE_BLOCKS) as usize;
+        Self {
+            number,
+            rows: Rows::Spilled(Box::new(Spilled::new(
+                Arc::clone(pages),
+                queue,
+                number,
+                first.first,
+                row_count,
+            ))),
+            retained: RowSet::first(row_count),
+            ends: Some((first, last)),
+            sums: Sums { blocks, messages, bytes, special_blocks },
+            saved: CheckpointState::Current,
+        }
     }
 
     pub(super) const fn number(&self) -> u64 {
@@ -155,21 +201,27 @@ impl Page {
         self.blocks_from_row(self.rows.first_ending_after(offset))
     }
 
-    /// Appends a block to a page that was never closed.
     pub(super) fn push(&mut self, block: Block) {
-        let Rows::Open(rows) = &mut self.rows else {
-            unreachable!("the last page is closed when it has its last block");
-        };
-        self.retained.insert(rows.len());
-        rows.push(block);
+        if self.is_spilled() {
+            self.pack();
+        }
+        self.retained.insert(self.rows.len());
+        match &mut self.rows {
+            Rows::Open(rows) => rows.push(block),
+            Rows::Packed(packed) => packed.push(block),
+            Rows::Spilled(_) => unreachable!("it was packed"),
+        }
         let place = BlockPosition::of(&block);
         self.ends = Some((self.ends.map_or(place, |(first, _)| first), place));
         self.sums += Sums::of(&block);
         self.touch();
     }
 
-    /// Packs the page, to which nothing will be appended any more.
-    pub(super) fn close(&mut self) {
+    /// Packs the kept rows.
+    pub(super) fn pack(&mut self) {
+        if matches!(&self.rows, Rows::Packed(packed) if packed.len() == self.retained.len()) {
+            return;
+        }
         self.rows = Rows::Packed(Packed::new(&self.blocks().collect::<Vec<_>>()));
         self.retained = RowSet::first(self.rows.len());
     }
@@ -199,10 +251,7 @@ impl Page {
 
     /// Drops the rows from memory, if the newest checkpoint, which `pages` reads, has all of them.
     pub(super) fn spill(&mut self, queue: QueueId, pages: &Arc<dyn SavedPages>) {
-        if self.saved != CheckpointState::Current
-            || matches!(self.rows, Rows::Open(_))
-            || self.heap_bytes() == 0
-        {
+        if self.saved != CheckpointState::Current || !self.is_resident() {
             return;
         }
         let (first, row_count) = (self.first_place().first, self.retained.len());
@@ -216,20 +265,28 @@ impl Page {
         matches!(self.rows, Rows::Spilled(_))
     }
 
+    /// Whether its rows are in memory.
+    pub(super) fn is_resident(&self) -> bool {
+        !matches!(&self.rows, Rows::Spilled(spilled) if !spilled.is_read())
+    }
+
     /// Whether a checkpoint has something under this page's number.
     pub(super) fn is_saved(&self) -> bool {
         self.saved != CheckpointState::Nothing
     }
 
-    /// Returns the record that a checkpoint needs to write, if any, and assumes that it is written.
-    pub(super) fn take_change(&mut self) -> Option<PageRecord> {
-        let is_changed = self.saved != CheckpointState::Current;
-        self.saved = CheckpointState::Current;
-        is_changed.then(|| self.record())
+    /// Returns the rows that a checkpoint needs to write, if any, and assumes that they are written.
+    pub(super) fn take_change(&mut self) -> Option<Packed> {
+        if std::mem::replace(&mut self.saved, CheckpointState::Current) == CheckpointState::Current {
+            return None;
+        }
+        self.pack();
+        let Rows::Packed(packed) = &self.rows else { unreachable!("it was packed") };
+        Some(packed.clone())
     }
 
     pub(super) fn record(&self) -> PageRecord {
-        PageRecord { blocks: self.blocks().collect() }
+        PageRecord { blocks: self.scan().collect() }
     }
 
     /// Returns the memory of its rows, in bytes.
@@ -287,7 +344,7 @@ impl Page {
                 self.rows = Rows::Open(self.blocks().collect());
                 self.retained = RowSet::first(self.rows.len());
             }
-            Rows::Packed(_) | Rows::Spilled(_) => self.close(),
+            Rows::Packed(_) | Rows::Spilled(_) => self.pack(),
         }
     }
 
@@ -399,9 +456,10 @@ struct RowSet([u64; ROW_WORDS]);
 impl RowSet {
     /// Returns the set of the first `count` rows.
     fn first(count: usize) -> Self {
-        let mut rows = Self::default();
-        (0..count).for_each(|row| rows.insert(row));
-        rows
+        Self(std::array::from_fn(|word| match count.saturating_sub(word * 64) {
+            64.. => u64::MAX,
+            bits => (1 << bits) - 1,
+        }))
     }
 
     const fn insert(&mut self, row: usize) {

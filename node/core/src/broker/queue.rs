@@ -36,7 +36,7 @@ use self::{kafka::KafkaState, ready::ReadyState, transactions::TransactionState}
 use super::{
     Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LogTime, Outcome, Position,
     Properties, Return, Settings, blocks::Blocks, dedup_window::DedupWindow, group::ReturnOutcome,
-    live::LiveTally, page::Sums, producers::Producers,
+    live::LiveTally, producers::Producers,
 };
 use crate::offsets::{OffsetRange, OffsetSet};
 
@@ -262,8 +262,7 @@ impl Queue {
     /// Returns the offset of the first kept message from `from` on.
     #[must_use]
     pub fn next_kept(&self, from: Offset) -> Option<Offset> {
-        let from = from.max(self.first_offset);
-        Some(self.blocks.first_ending_after(from)?.first.max(from))
+        self.blocks.next_kept(from.max(self.first_offset))
     }
 
     /// Whether all kept messages may be delivered at once, in order, and at any later time.
@@ -315,7 +314,11 @@ impl Queue {
     /// Returns when the oldest message that the group has neither acked nor parked was published.
     #[must_use]
     pub fn oldest_unacked_at_ms(&self, group: &Group) -> Option<u64> {
-        Some(self.blocks.first_ending_after(group.backlog_start())?.published_at_ms)
+        let start = group.backlog_start();
+        match self.blocks.front()? {
+            front if start < front.end => Some(front.published_at_ms),
+            _ => Some(self.blocks.first_ending_after(start)?.published_at_ms),
+        }
     }
 
     /// Returns how many messages it has dropped.
@@ -359,7 +362,7 @@ impl Queue {
     /// Returns the lowest raft index from `from` on whose entry holds kept messages.
     pub(super) fn next_live_index(&self, from: u64) -> Option<u64> {
         let aborted = self.aborted_blocks().find(|block| block.index >= from);
-        self.blocks.in_entries(from..u64::MAX).take(1).chain(aborted).map(|block| block.index).min()
+        self.blocks.next_index(from).into_iter().chain(aborted.map(|block| block.index)).min()
     }
 
     /// Returns how much memory the blocks take, in bytes.
@@ -368,10 +371,28 @@ impl Queue {
         self.blocks.memory_bytes()
     }
 
-    /// Adds everything that is kept to the tally.
-    pub(super) fn tally_live(&self, tally: &mut LiveTally) {
-        self.blocks.tally_live(tally);
-        self.aborted_blocks().for_each(|block| tally.add(block.index, Sums::of(&block).live()));
+    /// See [`Blocks::tally_live`].
+    pub(super) fn tally_live(&self, from_page: u64, tally: &mut LiveTally) -> Option<u64> {
+        let next_page = self.blocks.tally_live(from_page, tally);
+        if next_page.is_none() {
+            // Last, since a block may be aborted between two steps.
+            self.aborted_blocks().for_each(|block| tally.add(&block));
+        }
+        next_page
+    }
+
+    /// Takes a range of entries that contains all that the queue has freed since the last call.
+    pub(super) const fn take_freed(&mut self) -> Option<Range<u64>> {
+        self.blocks.take_freed()
+    }
+
+    /// Like [`Queue::take_freed`], for a queue that is deleted.
+    pub(super) fn into_freed(mut self) -> Option<Range<u64>> {
+        let ends = [self.blocks.front(), self.blocks.back()].into_iter().flatten().map(|end| end.index);
+        for index in ends.chain(self.aborted_blocks().map(|block| block.index)).collect::<Vec<_>>() {
+            self.blocks.note_freed(index, index);
+        }
+        self.take_freed()
     }
 
     /// Applies a name and settings, unless they are older than the current ones. Returns the resulting drops.
@@ -505,7 +526,7 @@ impl Queue {
     /// the next message.
     #[must_use]
     pub fn published_from(&self, time_ms: u64) -> Offset {
-        self.blocks.first_published_from(time_ms).map_or(self.next_offset, |block| block.first)
+        self.blocks.first_published_from(time_ms).unwrap_or(self.next_offset)
     }
 
     /// Returns the offset of the first kept message from which the blocks have at most so many bytes or, if there is

@@ -27,12 +27,15 @@ use super::{
     closed_queues::ClosedQueues,
     coordination::CoordinatedGroups,
     group::ReturnOutcome,
-    live::LiveTally,
+    live::{LiveTally, Precision, union},
     queue::{Batch, PerMessageBatch, Settlement},
     settings::CommonSettings,
     traffic::ShardTraffic,
 };
 use crate::{invariants::Pacer, offsets::OffsetRange};
+
+/// If more queues with messages are deleted between two passes of compaction, the next one looks at all entries.
+const FREED_RANGES_MAX: usize = 1 << 16;
 
 /// The queues, groups and producers that result from the entries of one log.
 #[derive(Debug, Default)]
@@ -66,6 +69,8 @@ pub struct Shard {
     changed_queues: BTreeSet<QueueId>,
     /// Records of queues that were closed since the last checkpoint.
     gone: BTreeSet<RecordKey>,
+    /// The entries in which deleted queues had messages, since [`Shard::take_freed`]; `None` stands for all.
+    freed: Option<Vec<Range<u64>>>,
     head_changed: bool,
     checks: Pacer,
 }
@@ -171,14 +176,35 @@ impl Shard {
     }
 
     /// Returns how much of each of these ranges of entries some group may still need, in their order. The ranges may
-    /// overlap. Looks at every page of blocks, but only into those that lie on a range's border.
+    /// overlap. Looks at every page in them, but only into those that lie on a range's border.
     #[must_use]
     pub fn live_in(&self, ranges: &[Range<u64>]) -> Vec<LiveSize> {
-        let mut tally = LiveTally::new(ranges);
-        for queue in self.queues.values() {
-            queue.tally_live(&mut tally);
-        }
+        let mut tally = LiveTally::new(ranges, Precision::Exact);
+        while self.tally_step(&mut tally) {}
         tally.answer(ranges)
+    }
+
+    /// Adds a bounded number of pages to the tally, and returns whether more follow. Entries may be applied between
+    /// steps; blocks that they free may still be counted.
+    pub fn tally_step(&self, tally: &mut LiveTally) -> bool {
+        let (first_queue, first_page) = tally.cursor;
+        for (&id, queue) in self.queues.range(first_queue..) {
+            if let Some(page) = queue.tally_live(if id == first_queue { first_page } else { 0 }, tally) {
+                tally.cursor = (id, page);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Takes ranges of entries outside of which nothing was freed since the last call. The first call gets all entries.
+    pub fn take_freed(&mut self) -> Vec<Range<u64>> {
+        let mut freed: Vec<_> = self.queues.values_mut().filter_map(|queue| queue.take_freed()).collect();
+        match self.freed.replace(Vec::new()) {
+            Some(of_deleted) => freed.extend(of_deleted),
+            None => freed.push(0..u64::MAX),
+        }
+        union(freed)
     }
 
     /// Returns the lowest raft index from `from` on whose entry some group may still need. Asks every queue.
@@ -212,6 +238,14 @@ impl Shard {
     /// Returns the shard's traffic counters for updating.
     pub const fn traffic_mut(&mut self) -> &mut ShardTraffic {
         &mut self.traffic
+    }
+
+    /// Counts the bytes of `count` delivered messages, which are taken to have their queue's mean size.
+    #[doc(hidden)]
+    pub fn count_delivered_bytes(&mut self, queue: QueueId, count: u64) {
+        let mean_bytes =
+            self.queue(queue).and_then(|queue| queue.kept_bytes().checked_div(queue.message_count()));
+        self.traffic.count_bytes(count.saturating_mul(mean_bytes.unwrap_or_default()));
     }
 
     /// Starts or stops collecting events. Events that were collected before are dropped.
@@ -331,14 +365,23 @@ impl Shard {
         let Some(queue) = self.queues.remove(&id) else {
             return Outcome::QueueNotFound;
         };
-        self.gone.extend(queue.saved_keys());
         self.staging.remove(id);
         self.traffic.forget_queue(id, queue.groups().map(super::Group::id));
         self.changed_queues.remove(&id);
         self.aging_queues.remove(&id);
         self.parking_queues.remove(&id);
+        self.note_deleted(*queue);
         self.note(Event::QueueClosed { queue: id });
         Outcome::Closed
+    }
+
+    /// Leaves a queue's records to the next checkpoint, and its messages to compaction.
+    fn note_deleted(&mut self, queue: Queue) {
+        self.gone.extend(queue.saved_keys());
+        self.freed.take_if(|freed| freed.len() >= FREED_RANGES_MAX);
+        if let Some(freed) = &mut self.freed {
+            freed.extend(queue.into_freed());
+        }
     }
 
     fn purge_queue(&mut self, id: QueueId) -> Outcome {
@@ -425,6 +468,7 @@ impl Shard {
             let (stable_offset, stored) =
                 (queue.stable_offset(), if queue.is_staging() { 0 } else { stored });
             self.traffic.count_published(id, stored);
+            self.traffic.count_bytes(batch.span.length.into());
             self.note_dropped(id, taken);
             if let Some(observer) = &mut self.observer {
                 observer.appended.insert(id, stable_offset);

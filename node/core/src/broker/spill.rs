@@ -58,6 +58,10 @@ impl Spilled {
         self.rows.get_or_init(|| Packed::new(&self.read()))
     }
 
+    pub(super) fn is_read(&self) -> bool {
+        self.rows.get().is_some()
+    }
+
     /// Reads all rows, and does not keep them in memory; `None` if they are there already.
     pub(super) fn read_past(&self) -> Option<Vec<Block>> {
         self.rows.get().is_none().then(|| self.read())

@@ -122,7 +122,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Checkpointer {
     async fn build_snapshot(&mut self) -> Result<alias::SnapshotOf<TypeConfig, SnapshotData>, io::Error> {
         let mut changes = self.store.replica.take_changes();
         if is_planted(Bug::CheckpointLacks) {
-            changes.records.pop();
+            changes.records.pop_last();
         }
         self.store.wait_durable().await?;
         let position = changes.position.clone();

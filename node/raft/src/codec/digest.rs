@@ -31,8 +31,12 @@ pub(crate) struct Tally {
 
 impl Tally {
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
+        self.add_hash(hash(key, value));
+    }
+
+    pub(crate) const fn add_hash(&mut self, hash: u64) {
         self.count = self.count.wrapping_add(1);
-        self.sum = self.sum.wrapping_add(hash(key, value));
+        self.sum = self.sum.wrapping_add(hash);
     }
 
     fn remove(&mut self, key: &[u8], value: &[u8]) {
@@ -76,12 +80,10 @@ impl Digest {
 }
 
 pub(crate) fn encode_changes(
-    changes: impl IntoIterator<Item = (RecordKey, Option<Record>)>,
+    changes: impl IntoIterator<Item = (RecordKey, Option<impl Into<Record>>)>,
 ) -> EncodedChanges {
-    let encode = |(key, record): (RecordKey, Option<Record>)| {
-        (codec::encode_key(key), record.as_ref().map(codec::encode_record))
-    };
-    changes.into_iter().map(encode).collect()
+    let records = changes.into_iter().map(|(key, record)| (key, record.map(Into::into)));
+    records.map(|(key, record)| (codec::encode_key(key), record.as_ref().map(codec::encode_record))).collect()
 }
 
 /// Pages of blocks and of ids are not saved again when their first rows go. How many such rows they still have depends
@@ -102,7 +104,7 @@ fn replicated_hash(key: &[u8], value: &[u8]) -> u64 {
     hash(key, &codec::encode_record(&last_row))
 }
 
-fn hash(key: &[u8], value: &[u8]) -> u64 {
+pub(crate) fn hash(key: &[u8], value: &[u8]) -> u64 {
     let hasher = Sha256::new().chain_update((key.len() as u64).to_le_bytes()).chain_update(key);
     let hash = hasher.chain_update(value).finalize();
     u64::from_le_bytes(*hash.first_chunk().expect("SHA-256 has 32 bytes"))

@@ -305,7 +305,7 @@ pub(super) const fn is_login_key(key: &[u8]) -> bool {
     matches!(key, [kind::ACCESS, _, ..])
 }
 
-fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
+pub(crate) fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
     let length = || DecodeError::KeyLength(key.len());
     let (&kind, rest) = key.split_first().ok_or_else(length)?;
     let id = || rest.try_into().map(u64::from_be_bytes).map_err(|_| length());

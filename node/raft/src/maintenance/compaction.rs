@@ -4,6 +4,8 @@
 //! No segment is retired that a saved checkpoint refers to. A pass first finds the live parts, then checkpoints every
 //! shard, and only then retires segments. The next pass finds parts that have lost their last reader in between.
 
+mod usage;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -11,9 +13,10 @@ use std::{
 
 use skein_node_core::broker::LivePart;
 use skein_node_env::tasks;
-use skein_node_storage::log::{Log, LogFailure, Part, RewriteError, SegmentId, SegmentSurvey};
+use skein_node_storage::log::{Log, LogFailure, Part, RewriteError, SegmentId};
 use skein_proto::ids::ShardId;
 
+use self::usage::Usage;
 use super::pace::pace;
 use crate::{
     error::GroupFailure,
@@ -23,10 +26,6 @@ use crate::{
 
 /// The approximate number of bytes that a part takes in a segment besides its own.
 const PART_OVERHEAD_BYTES: u64 = 48;
-
-/// How many ranges of entries a state is asked about at once. Each may take a read of a spilled page, and applying and
-/// delivering wait for that.
-const RANGES_AT_ONCE: usize = 16;
 
 /// A segment is rewritten if less than one part in this many is needed. That writes at most as many bytes as it frees.
 const NEEDED_PART: u64 = 2;
@@ -72,6 +71,7 @@ pub(crate) struct Compactor {
     has_more: bool,
     /// Segments that could not be rewritten. Others go first, since these may never be.
     failed: BTreeSet<SegmentId>,
+    usage: Usage,
 }
 
 /// The findings of a pass, which it will act on.
@@ -88,7 +88,7 @@ struct Plan {
 
 impl Compactor {
     pub(crate) fn new(log: Log, repairs: Repairs) -> Self {
-        Self { log, repairs, plan: None, has_more: false, failed: BTreeSet::new() }
+        Self { log, repairs, plan: None, has_more: false, failed: BTreeSet::new(), usage: Usage::default() }
     }
 
     /// Whether another pass has work to do now.
@@ -105,9 +105,12 @@ impl Compactor {
         let snapshots_begun =
             groups.iter().map(|group| (group.shard(), group.receiver.begun_count())).collect();
         let (log, groups_of_plan) = (self.log.clone(), groups.to_vec());
+        let mut usage = std::mem::take(&mut self.usage);
         // On a blocking thread, because this reads spilled pages of the states again.
-        let planned = tasks::spawn_blocking(move || plan_pass(&log, &groups_of_plan, pressure)).await;
-        let mut plan = planned.expect("judging segments does not panic");
+        let planned =
+            tasks::spawn_blocking(move || (plan_pass(&log, &groups_of_plan, pressure, &mut usage), usage));
+        let (mut plan, usage) = planned.await.expect("judging segments does not panic");
+        self.usage = usage;
         self.failed.retain(|failed| plan.rewrite.iter().any(|(segment, _)| segment == failed));
         if self.failed.len() == plan.rewrite.len() {
             // All have failed, and each gets another turn: some may have been repaired since.
@@ -205,66 +208,40 @@ impl Plan {
     }
 }
 
-fn plan_pass(log: &Log, groups: &[Arc<RaftGroup>], pressure: Pressure) -> Plan {
+fn plan_pass(log: &Log, groups: &[Arc<RaftGroup>], pressure: Pressure, usage: &mut Usage) -> Plan {
     let needed_part = if pressure == Pressure::Writes { NEEDED_PART_WHEN_BUSY } else { NEEDED_PART };
-    let segments = log.survey();
-    let mut live_bytes = vec![0; segments.len()];
-    for group in groups {
-        add_live_bytes(log, group, &segments, &mut live_bytes);
-        // Without its state a replica cannot tell which of its messages are needed, and they may be the last copies.
-        // They give way only to the disk space that its snapshot needs.
-        if group.is_rebuilding() && pressure != Pressure::Disk {
-            for (segment, live_bytes) in segments.iter().zip(&mut live_bytes) {
-                if segment.shards.iter().any(|share| share.shard == group.shard()) {
-                    *live_bytes += segment.file_bytes;
-                }
-            }
-        }
-    }
+    let newest = log.oldest_within(0);
+    // Before and after, since a state may be installed or discarded while it is counted.
+    let mut pinned: BTreeSet<_> = groups.iter().flat_map(|group| pinned_by(log, group, pressure)).collect();
+    let counted = usage.update(log, groups, pressure);
+    pinned.extend(groups.iter().flat_map(|group| pinned_by(log, group, pressure)));
+    tracing::debug!(counted, pinned = pinned.len(), "compaction has counted the live bytes of segments");
     let mut plan = Plan::default();
-    for (segment, live_bytes) in segments.iter().zip(live_bytes) {
-        match verdict(segment, live_bytes, needed_part) {
+    // Segments that were sealed meanwhile may be missing from those pinned before.
+    for (&id, used) in usage.segments.range(..newest).filter(|(id, _)| !pinned.contains(id)) {
+        match verdict(used.file_bytes, used.live_bytes, needed_part) {
             Verdict::Keep => {}
-            Verdict::Rewrite => plan.rewrite.push((segment.id, live_bytes)),
-            Verdict::Retire => plan.retire.push(segment.id),
+            Verdict::Rewrite => plan.rewrite.push((id, used.live_bytes)),
+            Verdict::Retire => plan.retire.push(id),
         }
     }
     plan
 }
 
-/// Adds a group's live bytes in each segment. Segments that may hold entries from a snapshot, to which no state refers
-/// yet, count as entirely live.
-fn add_live_bytes(log: &Log, group: &RaftGroup, segments: &[SegmentSurvey], live_bytes: &mut [u64]) {
-    let staged = match group.receiver.has_staged() {
-        true => log.segments_with_kept(group.shard()),
-        false => BTreeSet::new(),
-    };
-    let (mut places, mut ranges) = (Vec::new(), Vec::new());
-    for (place, segment) in segments.iter().enumerate() {
-        if staged.contains(&segment.id) {
-            live_bytes[place] += segment.file_bytes;
-            continue;
-        }
-        let shares = segment.shards.iter().filter(|share| share.shard == group.shard());
-        for range in shares.flat_map(|share| &share.entries) {
-            places.push(place);
-            ranges.push(range.clone());
-        }
+/// Returns the segments that a group may need although its state does not refer to them.
+fn pinned_by(log: &Log, group: &RaftGroup, pressure: Pressure) -> BTreeSet<SegmentId> {
+    // Without its state a replica cannot tell which of its messages are needed, and they may be the last copies. They
+    // give way only to the disk space that its snapshot needs.
+    if group.is_rebuilding() && pressure != Pressure::Disk {
+        return log.segments_with(group.shard(), &(0..u64::MAX)).into_iter().collect();
     }
-    // Asked about a few ranges at a time, so that nothing has to wait for all of them. Parts that are not needed now
-    // will not be needed later.
-    let live = ranges.chunks(RANGES_AT_ONCE).flat_map(|ranges| group.replica().live_in(ranges));
-    for (place, live) in places.into_iter().zip(live) {
-        live_bytes[place] += live.bytes + live.parts * PART_OVERHEAD_BYTES;
-    }
+    if group.receiver.has_staged() { log.segments_with_kept(group.shard()) } else { BTreeSet::new() }
 }
 
-fn verdict(segment: &SegmentSurvey, live_bytes: u64, needed_part: u64) -> Verdict {
-    if !segment.is_sealed || segment.has_raft_entries {
-        Verdict::Keep
-    } else if live_bytes == 0 {
+fn verdict(file_bytes: u64, live_bytes: u64, needed_part: u64) -> Verdict {
+    if live_bytes == 0 {
         Verdict::Retire
-    } else if live_bytes * needed_part < segment.file_bytes {
+    } else if live_bytes * needed_part < file_bytes {
         Verdict::Rewrite
     } else {
         Verdict::Keep
@@ -345,7 +322,7 @@ mod tests {
         let mut broken_off = snapshot();
         broken_off.truncate(2);
         send(node.group(), broken_off).await.unwrap_err();
-        fill_segment(&node.log, ShardId::new(99));
+        fill_segment(&node.log, ShardId::CATALOG);
         let segments: Vec<_> = node.log.survey().iter().map(|segment| segment.id).collect();
         let mut compactor = Compactor::new(node.log.clone(), Repairs::default());
         compactor.begin(&groups, Pressure::None).await;
@@ -360,6 +337,18 @@ mod tests {
         compactor.finish(&groups).await.unwrap();
         assert_eq!(node.log.survey()[0].id, segments[1]);
         assert_eq!(node.log.read_kept(SHARD, 2, 0).unwrap(), [stored()]);
+    }
+
+    #[tokio::test]
+    async fn a_pass_keeps_the_segments_of_a_shard_that_was_added_after_it_began() {
+        let node = IsolatedNode::start(None).await;
+        let groups: Vec<_> = node.groups.iter().cloned().collect();
+        fill_segment(&node.log, SHARD);
+        let mut compactor = Compactor::new(node.log.clone(), Repairs::default());
+        for (known, retired_count) in [(&groups[..1], 0), (&groups[..], 1)] {
+            compactor.begin(known, Pressure::None).await;
+            assert_eq!(compactor.plan.take().unwrap().retire.len(), retired_count);
+        }
     }
 
     /// What compaction by key leaves of a segment.
@@ -378,14 +367,13 @@ mod tests {
         };
         let parts = live(share.entries[0].clone());
         let counted = parts.len() as u64 * (u64::from(PART_BYTES) + PART_OVERHEAD_BYTES);
-        let purged = SegmentSurvey { has_raft_entries: false, shards: Vec::new(), ..segment };
-        assert_eq!(verdict(&purged, counted, NEEDED_PART), Verdict::Rewrite);
+        assert_eq!(verdict(segment.file_bytes, counted, NEEDED_PART), Verdict::Rewrite);
 
         let before = node.log.stats().bytes_written;
         let mut asked = |asked: ShardId, entries| if asked == shard { live(entries) } else { Vec::new() };
-        node.log.rewrite(purged.id, &mut asked, &mut |_| std::ops::ControlFlow::Continue(())).unwrap();
+        node.log.rewrite(segment.id, &mut asked, &mut |_| std::ops::ControlFlow::Continue(())).unwrap();
         assert!(node.log.stats().bytes_written - before <= counted);
-        assert_eq!(node.log.retire(&[purged.id]).unwrap(), [purged.id]);
+        assert_eq!(node.log.retire(&[segment.id]).unwrap(), [segment.id]);
         for part in parts.into_iter().step_by(97) {
             assert_eq!(node.log.read_part(shard, part).unwrap().len(), PART_BYTES as usize);
         }

@@ -4,12 +4,19 @@ use skein_node_core::broker::{Catalog, Record, RecordKey, RestoreError, Shard, S
 use skein_node_storage::checkpoint::{Checkpoint, CheckpointError, StoredRecord};
 use skein_proto::ids::ShardId;
 
-use super::{pages::PageMemory, replica::Machine};
+use super::{
+    heads::{HeadChanges, Heads},
+    pages::PageMemory,
+    replica::Machine,
+};
 use crate::codec::{
     self,
     digest::{Digest, Tally},
     metadata::{self, Position},
 };
+
+/// A start verifies a shard with fewer full pages than this whole, which takes a few milliseconds.
+const HEADS_MIN: u64 = 128;
 
 /// Why no state can be loaded from a checkpoint.
 #[derive(Debug, thiserror::Error)]
@@ -82,29 +89,85 @@ pub(crate) fn machine(
     checkpoint: &Checkpoint,
     memory: &PageMemory,
 ) -> Result<(Machine, Option<Position>), LoadError> {
+    checkpoint.summaries().clear()?;
+    machine_with(shard, checkpoint, memory, &Heads::default())
+}
+
+/// Like [`machine`], but reads only the heads of full pages, if those match the digest.
+pub(crate) fn machine_from_heads(
+    shard: ShardId,
+    checkpoint: &Checkpoint,
+    memory: &PageMemory,
+) -> Result<(Machine, Option<Position>), LoadError> {
+    let heads = Heads::read(&checkpoint.summaries())?;
+    let position = checkpoint.position()?.and_then(|position| metadata::decode_position(&position).ok());
+    if heads.tally.count >= HEADS_MIN && position.is_some_and(|position| position.digest.is_some()) {
+        match machine_with(shard, checkpoint, memory, &heads) {
+            Ok(loaded) => return Ok(loaded),
+            Err(_) => {
+                tracing::info!(%shard, "the heads of the pages are outdated; the whole checkpoint is read")
+            }
+        }
+    }
+    machine(shard, checkpoint, memory)
+}
+
+fn machine_with(
+    shard: ShardId,
+    checkpoint: &Checkpoint,
+    memory: &PageMemory,
+    heads: &Heads,
+) -> Result<(Machine, Option<Position>), LoadError> {
     let spill = memory.spill_loading(shard, checkpoint);
     let position = checkpoint.position()?;
     let saved = match position.as_deref().map(metadata::decode_position) {
         Some(decoded) => decoded.map_err(|source| LoadError::Position { shard, source })?.digest,
         None => Some(Digest::default()),
     };
-    let mut found = Digest::default();
-    let mut records = checkpoint.records().inspect(|record| match (record, saved) {
+    let mut found = Digest { stored: heads.tally, ..Digest::default() };
+    let mut stored = records_without(checkpoint, heads);
+    let mut records = stored.by_ref().inspect(|record| match (record, saved) {
         (Ok((key, value)), Some(_)) => found.stored.add(key, value),
         (Ok((key, value)), None) => found.add(key, value),
         (Err(_), _) => {}
     });
-    let loaded = machine_of(shard, position.as_deref(), &mut records, Some(&spill));
+    if !heads.queues.is_empty() {
+        // First, because restoring may read pages, and would take outdated heads for damage.
+        let mut tally = heads.tally;
+        records_without(checkpoint, heads)
+            .try_for_each(|record| record.map(|(key, value)| tally.add(&key, &value)))?;
+        verify(shard, tally, saved)?;
+    }
+    let mut new_heads = HeadChanges::default();
+    let loaded = restore(shard, position.as_deref(), &mut records, Some(&spill), heads, &mut new_heads);
     if !matches!(loaded, Err(LoadError::Checkpoint(_))) {
         // Only all records together tell whether one that cannot be used is damaged.
         records.try_for_each(|record| record.map(drop))?;
         verify(shard, found.stored, saved)?;
     }
     let (machine, position) = loaded?;
+    new_heads.write(&checkpoint.summaries())?;
     if let Machine::Messages(messages) = &machine {
-        memory.note(shard, messages.page_bytes());
+        memory.note(shard, messages.page_bytes(), messages.page_head_bytes());
     }
     Ok((machine, position.map(|position| Position { digest: saved.or(Some(found)), ..position })))
+}
+
+/// Returns the records of a checkpoint, except the pages that have heads.
+fn records_without(
+    checkpoint: &Checkpoint,
+    heads: &Heads,
+) -> impl Iterator<Item = Result<StoredRecord, CheckpointError>> {
+    let mut records = checkpoint.records_after(&[]);
+    std::iter::from_fn(move || {
+        loop {
+            let record = records.next()?;
+            match record.as_ref().ok().and_then(|(key, _)| heads.skip(key)) {
+                Some(last) => records = checkpoint.records_after(&last),
+                None => return Some(record),
+            }
+        }
+    })
 }
 
 /// Checks records against the digest that was saved with them, if there is one.
@@ -122,10 +185,21 @@ pub(crate) fn machine_of(
     records: impl Iterator<Item = Result<StoredRecord, CheckpointError>>,
     spill: Option<&Spill>,
 ) -> Result<(Machine, Option<Position>), LoadError> {
+    restore(shard, position, records, spill, &Heads::default(), &mut HeadChanges::default())
+}
+
+fn restore(
+    shard: ShardId,
+    position: Option<&[u8]>,
+    records: impl Iterator<Item = Result<StoredRecord, CheckpointError>>,
+    spill: Option<&Spill>,
+    heads: &Heads,
+    new_heads: &mut HeadChanges,
+) -> Result<(Machine, Option<Position>), LoadError> {
     let position = position.map(metadata::decode_position).transpose();
     let position = position.map_err(|source| LoadError::Position { shard, source })?;
     let mut unread = None;
-    let records = records.map_while(|stored| match decode(shard, stored) {
+    let records = records.map_while(|stored| match decode(shard, stored, new_heads) {
         Ok(record) => Some(record),
         Err(error) => {
             unread = Some(error);
@@ -135,7 +209,7 @@ pub(crate) fn machine_of(
     let machine = if shard == ShardId::CATALOG {
         Catalog::restore(records).map(Machine::Catalog)
     } else {
-        Shard::restore_within(spill, records).map(Machine::Messages)
+        Shard::restore_with_heads(spill, &heads.queues, records).map(Machine::Messages)
     };
     // A state made only from the records before the error is not what was saved.
     match unread {
@@ -147,7 +221,10 @@ pub(crate) fn machine_of(
 fn decode(
     shard: ShardId,
     stored: Result<StoredRecord, CheckpointError>,
+    new_heads: &mut HeadChanges,
 ) -> Result<(RecordKey, Record), LoadError> {
     let (key, value) = stored?;
-    codec::decode_record(&key, &value).map_err(|source| LoadError::Record { shard, source })
+    codec::decode_record(&key, &value)
+        .inspect(|record| new_heads.note(record, &value))
+        .map_err(|source| LoadError::Record { shard, source })
 }

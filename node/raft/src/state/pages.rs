@@ -7,22 +7,29 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use skein_node_core::broker::{PageRecord, QueuePart, Record, RecordKey, SavedPages, Spill};
-use skein_node_storage::checkpoint::{Checkpoint, CheckpointReader};
+use skein_node_core::broker::{PageRecord, Record, SavedPages, Spill};
+use skein_node_storage::checkpoint::{Checkpoint, CheckpointReader, Summaries};
 use skein_proto::ids::{QueueId, ShardId};
 
-use super::replica::Replica;
+use super::{heads, replica::Replica};
 use crate::codec;
 
 /// The memory for pages that all shards of a node share.
 #[derive(Debug)]
 pub struct PageMemory {
     bytes_max: u64,
-    taken_bytes: Mutex<BTreeMap<ShardId, u64>>,
+    taken_bytes: Mutex<BTreeMap<ShardId, Taken>>,
+}
+
+/// The memory of one shard's pages.
+#[derive(Debug)]
+struct Taken {
+    row_bytes: u64,
+    head_bytes: u64,
 }
 
 impl PageMemory {
-    /// Allows pages this many bytes. Each queue's newest page stays in memory even beyond that.
+    /// Allows pages this many bytes. Their heads count, but stay in memory even beyond that.
     #[must_use]
     pub fn new(bytes_max: u64) -> Arc<Self> {
         Arc::new(Self { bytes_max, taken_bytes: Mutex::default() })
@@ -31,60 +38,66 @@ impl PageMemory {
     /// How many bytes the pages of all shards took when each shard last had a checkpoint.
     #[must_use]
     pub fn taken_bytes(&self) -> u64 {
-        self.lock().values().sum()
+        self.lock().values().map(|taken| taken.row_bytes + taken.head_bytes).sum()
     }
 
     /// Returns how a shard that is being loaded spills the pages that the others leave no memory for.
     pub(crate) fn spill_loading(&self, shard: ShardId, checkpoint: &Checkpoint) -> Spill {
         let taken = self.lock();
-        let others_bytes = taken.iter().filter(|(other, _)| **other != shard).map(|(_, bytes)| bytes).sum();
+        let others_bytes = taken
+            .iter()
+            .filter(|(other, _)| **other != shard)
+            .map(|(_, taken)| taken.row_bytes + taken.head_bytes)
+            .sum();
         let keep_bytes = self.bytes_max.saturating_sub(others_bytes);
         Spill { pages: pages_of(shard, checkpoint), keep_bytes }
     }
 
     /// Notes how many bytes a shard's pages take.
-    pub(crate) fn note(&self, shard: ShardId, bytes: u64) {
-        self.lock().insert(shard, bytes);
+    pub(crate) fn note(&self, shard: ShardId, row_bytes: u64, head_bytes: u64) {
+        self.lock().insert(shard, Taken { row_bytes, head_bytes });
     }
 
     /// Spills a shard's pages down to its share if all shards take too much. The shard's checkpoint was just saved.
     pub(crate) fn spill(&self, replica: &Replica, checkpoint: &Checkpoint) {
         let shard = replica.shard();
         replica.with_saved_messages(|messages| {
-            let bytes = messages.page_bytes();
-            let keep_bytes = self.share(shard, bytes);
+            let (bytes, head_bytes) = (messages.page_bytes(), messages.page_head_bytes());
+            let keep_bytes = self.share(shard, bytes, head_bytes);
             if bytes > keep_bytes {
                 let left = messages.spill(&Spill { pages: pages_of(shard, checkpoint), keep_bytes });
-                self.note(shard, left);
+                self.note(shard, left, head_bytes);
             }
         });
     }
 
-    /// Notes how many bytes a shard's pages take, and returns how many of them may stay.
-    fn share(&self, shard: ShardId, bytes: u64) -> u64 {
+    /// Notes how many bytes a shard's pages take, and returns how many bytes of rows may stay.
+    fn share(&self, shard: ShardId, bytes: u64, head_bytes: u64) -> u64 {
         let mut taken = self.lock();
-        taken.insert(shard, bytes);
-        let all_bytes: u64 = taken.values().sum();
-        if all_bytes <= self.bytes_max {
+        taken.insert(shard, Taken { row_bytes: bytes, head_bytes });
+        let all_bytes: u64 = taken.values().map(|taken| taken.row_bytes).sum();
+        let bytes_max = self.bytes_max.saturating_sub(taken.values().map(|taken| taken.head_bytes).sum());
+        if all_bytes <= bytes_max {
             return bytes;
         }
-        let share = u128::from(bytes) * u128::from(self.bytes_max) / u128::from(all_bytes);
+        let share = u128::from(bytes) * u128::from(bytes_max) / u128::from(all_bytes);
         u64::try_from(share).expect("no more than the most that there may be")
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, u64>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, Taken>> {
         self.taken_bytes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn pages_of(shard: ShardId, checkpoint: &Checkpoint) -> Arc<dyn SavedPages> {
-    Arc::new(CheckpointPages { shard, reader: checkpoint.reader() })
+    Arc::new(CheckpointPages { shard, reader: checkpoint.reader(), summaries: checkpoint.summaries() })
 }
 
 /// Reads pages from a shard's checkpoint.
 struct CheckpointPages {
     shard: ShardId,
     reader: CheckpointReader,
+    summaries: Summaries,
 }
 
 impl fmt::Debug for CheckpointPages {
@@ -95,16 +108,23 @@ impl fmt::Debug for CheckpointPages {
 
 impl SavedPages for CheckpointPages {
     fn read(&self, queue: QueueId, page: u64) -> PageRecord {
-        let shard = self.shard;
-        let key = codec::encode_key(RecordKey::Queue { queue, part: QueuePart::Page(page) });
-        let what = || format!("page {page} of queue {queue} in the checkpoint of shard {shard}");
-        let stored =
-            self.reader.get(&key).unwrap_or_else(|error| panic!("{} is unreadable: {error}", what()));
-        let stored = stored.unwrap_or_else(|| panic!("{} is missing", what()));
-        match codec::decode_record(&key, &stored) {
-            Ok((_, Record::Page(page))) => page,
-            other => panic!("{} is {other:?}", what()),
-        }
+        let read = || -> Result<_, Box<dyn std::error::Error>> {
+            let key = heads::page_key(queue, page);
+            let stored = self.reader.get(&key)?.ok_or("it is missing")?;
+            match codec::decode_record(&key, &stored)? {
+                (_, Record::Page(record)) if heads::is_intact(&self.summaries, queue, page, &stored)? => {
+                    Ok(record)
+                }
+                _ => Err("it does not match its hash".into()),
+            }
+        };
+        read().unwrap_or_else(|error| {
+            self.summaries.suspect_damage();
+            panic!(
+                "page {page} of queue {queue} in the checkpoint of shard {} is damaged: {error}",
+                self.shard
+            )
+        })
     }
 }
 
@@ -116,9 +136,10 @@ mod tests {
     fn what_all_shards_take_is_shared_out_once_it_is_too_much() {
         let memory = PageMemory::new(100);
         let [one, two, three] = [1, 2, 3].map(ShardId::new);
-        assert_eq!(memory.share(one, 60), 60);
-        assert_eq!(memory.share(two, 30), 30);
-        assert_eq!(memory.share(two, 140), 70, "of 200");
+        assert_eq!(memory.share(one, 60, 0), 60);
+        assert_eq!(memory.share(two, 30, 0), 30);
+        assert_eq!(memory.share(two, 30, 55), 15, "heads leave 45 for 90");
+        assert_eq!(memory.share(two, 140, 0), 70, "of 200");
         assert_eq!(memory.taken_bytes(), 200);
         let dir = tempfile::tempdir().unwrap();
         let checkpoints = skein_node_storage::checkpoint::Checkpoints::open(dir.path()).unwrap();

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use skein_node_core::broker::{Catalog, LivePart, LiveSize, Queue, Record, RecordKey, Shard};
+use skein_node_core::broker::{Catalog, LivePart, LiveSize, Packed, Queue, Record, RecordKey, Shard};
 use skein_node_env::watches;
 use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{
@@ -42,10 +42,13 @@ impl Machine {
         if shard == ShardId::CATALOG { Self::Catalog(Catalog::new()) } else { Self::Messages(Shard::new()) }
     }
 
-    fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
+    fn take_changes(&mut self) -> BTreeMap<RecordKey, Option<Unsaved>> {
+        let boxed = |record| Unsaved::Record(Box::new(record));
         match self {
-            Self::Catalog(catalog) => catalog.take_changes(),
-            Self::Messages(shard) => shard.take_changes(),
+            Self::Catalog(catalog) => {
+                catalog.take_changes().into_iter().map(|(key, record)| (key, record.map(boxed))).collect()
+            }
+            Self::Messages(shard) => shard.take_changes_as(boxed, Unsaved::Page),
         }
     }
 
@@ -100,7 +103,22 @@ struct State {
 #[derive(Default)]
 pub(crate) struct MarkChanges {
     pub index: u64,
-    pub records: BTreeMap<RecordKey, Option<Record>>,
+    pub records: BTreeMap<RecordKey, Option<Unsaved>>,
+}
+
+/// A record that waits for a checkpoint. All active queues of a node may have a page waiting at once.
+pub(crate) enum Unsaved {
+    Record(Box<Record>),
+    Page(Packed),
+}
+
+impl From<Unsaved> for Record {
+    fn from(unsaved: Unsaved) -> Self {
+        match unsaved {
+            Unsaved::Record(record) => *record,
+            Unsaved::Page(rows) => Self::Page(rows.record()),
+        }
+    }
 }
 
 impl State {
@@ -170,7 +188,7 @@ pub(crate) struct Changes {
     pub saved_digest: Digest,
     /// Changes that come before `records`.
     pub marked: Option<MarkChanges>,
-    pub records: Vec<(RecordKey, Option<Record>)>,
+    pub records: BTreeMap<RecordKey, Option<Unsaved>>,
     pub position: Position,
 }
 
@@ -202,6 +220,7 @@ impl Replica {
         self.is_hollow.store(is_hollow, Ordering::Release);
         drop(state);
         self.applied_index.send_replace(index);
+        self.appends.wake_all();
     }
 
     /// Discards the state, which is wrong. Entries are skipped from now on, until a snapshot replaces the state.
@@ -288,6 +307,14 @@ impl Replica {
         FeatureLevel::new(self.feature_level.load(Ordering::Acquire))
     }
 
+    /// The level whose rules this shard applies. The cluster's is no lower.
+    pub(crate) fn own_feature_level(&self) -> FeatureLevel {
+        match &self.lock().machine {
+            Machine::Catalog(catalog) => catalog.feature_level(),
+            Machine::Messages(shard) => shard.feature_level(),
+        }
+    }
+
     /// Reads the catalog.
     ///
     /// # Panics
@@ -316,7 +343,13 @@ impl Replica {
         self.applied_index.subscribe()
     }
 
-    /// Notifies `woken` whenever one of these queues has grown, and now and then for another, while the watch lives.
+    /// Returns the queues of the appends after the first `seen_count`, and advances that. `None` if they are forgotten.
+    #[doc(hidden)]
+    pub fn appends_since(&self, seen_count: &mut u64) -> Option<Vec<QueueId>> {
+        self.appends.since(seen_count)
+    }
+
+    /// While the watch lives, notifies `woken` whenever one of these queues has grown, or any if none is given.
     pub fn watch_appends(
         &self,
         queues: impl Iterator<Item = QueueId>,
@@ -417,7 +450,7 @@ impl Replica {
             self.advance(state, EntryId { term: entry.term, index });
             return Ok(Outcomes::None);
         }
-        let mut resolved = 0;
+        let mut resolved = Vec::new();
         let outcomes = match (&mut state.machine, &decoded.commands) {
             (Machine::Messages(shard), Commands::Shard(commands)) => {
                 resolved = appends::resolved_by(shard, commands);

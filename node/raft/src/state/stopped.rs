@@ -11,6 +11,7 @@ use skein_proto::ids::ShardId;
 
 use super::{
     frozen::{FrozenError, FrozenState},
+    heads::HeadChanges,
     load::{self, LoadError},
     pages::PageMemory,
     replica::{Changes, Replica},
@@ -124,6 +125,7 @@ impl Replay {
     fn save(&self) -> Result<(), CheckpointError> {
         let Changes { marked, records, position, .. } = self.replica.take_changes();
         let changes = encode_changes(marked.unwrap_or_default().records.into_iter().chain(records));
+        HeadChanges::of(&changes).write(&self.checkpoint.summaries())?;
         self.checkpoint.save(&metadata::encode_position(&position), changes.into_iter().collect())?;
         if self.replica.shard() != ShardId::CATALOG {
             self.memory.spill(&self.replica, &self.checkpoint);

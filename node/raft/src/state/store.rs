@@ -6,11 +6,12 @@ use skein_node_storage::{
     checkpoint::{ChangeGuard, Checkpoint, CheckpointError, Staged},
     log::Log,
 };
-use skein_proto::ids::ShardId;
+use skein_proto::{features::FeatureLevel, ids::ShardId};
 use tokio::sync::oneshot;
 
 use super::{
     damage::Repairs,
+    heads::HeadChanges,
     load,
     pages::PageMemory,
     replica::{Changes, Replica},
@@ -49,6 +50,10 @@ impl ShardStore {
         let digest = at_mark.after(&reader, &all, &records)?;
         all.append(&mut records);
         let position = metadata::encode_position(&Position { digest: Some(digest), ..position });
+        if self.replica.own_feature_level() >= FeatureLevel::NINTH {
+            self.checkpoint.allow_appends();
+        }
+        HeadChanges::of(&all).write(&self.checkpoint.summaries())?;
         self.checkpoint.save(&position, all.into_iter().collect())?;
         self.replica.note_saved(digest, mark_index.map(|index| (index, at_mark.replicated)));
         self.spill();

@@ -1,19 +1,21 @@
 //! Keeps each shard's checkpoint in a file of its own, in builds in which sled is not [durable](super::durable).
 //!
-//! Each save rewrites the shard's file and fsyncs it. A start discards sled's files, and loads these instead.
+//! Each save extends or rewrites the shard's file and fsyncs it. A start discards sled's files, and loads these instead.
 #![expect(clippy::disallowed_methods, reason = "sled's files are beside the disk that the log is on")]
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, BufReader, Read as _, Write as _},
     ops::Bound,
     path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use skein_proto::ids::ShardId;
 
 use super::{
+    POSITION_KEY,
     durable::Store,
     engine::{Change, Engine, Tree},
     hooks::unless_gone,
@@ -30,15 +32,18 @@ const FOLDER: &str = "copies";
 
 /// The copies of one store.
 ///
-/// A copy is a sequence of blocks, of which the last one is empty. A block is its length, its CRC32C, and its records.
+/// A copy is blocks with all records, an empty block, and one block for each later save. A block is its length, its
+/// CRC32C, and its records.
 #[derive(Clone)]
 pub(super) struct Copies {
     store_dir: PathBuf,
+    /// How many bytes may still be appended to each copy: as many as it had when this process wrote it whole.
+    appendable_bytes: Arc<Mutex<BTreeMap<ShardId, u64>>>,
 }
 
 impl Copies {
     pub(super) fn new(store_dir: &Path) -> Self {
-        Self { store_dir: store_dir.to_owned() }
+        Self { store_dir: store_dir.to_owned(), appendable_bytes: Arc::default() }
     }
 
     /// Whether the copies, and not sled's files, are the checkpoints.
@@ -72,17 +77,33 @@ impl Copies {
             .map(|record| record.map(|(key, value)| (key.to_vec(), Some(value.to_vec()))));
         loop {
             let block: Vec<Change> = records.by_ref().take(BATCH_RECORDS_MAX).collect::<sled::Result<_>>()?;
-            let bytes = steps::encode(&block);
-            file.write_all(&(bytes.len() as u64).to_be_bytes())?;
-            file.write_all(&crc32c::crc32c(&bytes).to_be_bytes())?;
-            file.write_all(&bytes)?;
+            write_block(&mut file, &steps::encode(&block))?;
             if block.is_empty() {
                 break;
             }
         }
         file.sync_all()?;
         fs::rename(unfinished, path)?;
+        let bytes = file.metadata()?.len();
+        self.appendable_bytes().entry(shard).and_modify(|left| *left = bytes);
         Ok(sync_dir(&self.folder())?)
+    }
+
+    pub(super) fn allow_appends(&self, shard: ShardId) {
+        self.appendable_bytes().entry(shard).or_default();
+    }
+
+    /// Appends a save to a shard's copy, and waits until it is on disk. `false` if the copy must be replaced instead.
+    pub(super) fn append(&self, shard: ShardId, changes: &[Change], position: &[u8]) -> io::Result<bool> {
+        let mut bytes = steps::encode(changes);
+        bytes.extend(steps::encode(&[(POSITION_KEY.to_vec(), Some(position.to_vec()))]));
+        match self.appendable_bytes().get_mut(&shard) {
+            Some(left) if *left >= bytes.len() as u64 => *left -= bytes.len() as u64,
+            _ => return Ok(false),
+        }
+        let mut file = File::options().append(true).open(self.folder().join(shard.to_string()))?;
+        write_block(&mut file, &bytes)?;
+        file.sync_all().map(|()| true)
     }
 
     /// Deletes sled's files, unless a copy is damaged or the store is open.
@@ -111,7 +132,7 @@ impl Copies {
     pub(super) fn load_into(&self, db: &dyn Engine) -> sled::Result<()> {
         for (shard, path) in self.files()? {
             let tree = db.open_tree(&Slot::A.tree_name(shard))?;
-            read(&path, |block| tree.apply(block))?;
+            read(&path, |block| block.chunks(BATCH_RECORDS_MAX).try_for_each(|batch| tree.apply(batch)))?;
         }
         db.flush()
     }
@@ -135,6 +156,10 @@ impl Copies {
         Ok(files)
     }
 
+    fn appendable_bytes(&self) -> MutexGuard<'_, BTreeMap<ShardId, u64>> {
+        self.appendable_bytes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn folder(&self) -> PathBuf {
         self.store_dir.join(FOLDER)
     }
@@ -144,20 +169,39 @@ impl Copies {
 fn read(path: &Path, mut each: impl FnMut(&[Change]) -> sled::Result<()>) -> sled::Result<()> {
     let mut file = BufReader::new(File::open(path)?);
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display()));
-    loop {
-        let (mut length, mut checksum, mut bytes) = ([0; 8], [0; 4], Vec::new());
-        file.read_exact(&mut length)?;
-        file.read_exact(&mut checksum)?;
-        file.by_ref().take(u64::from_be_bytes(length)).read_to_end(&mut bytes)?;
-        if crc32c::crc32c(&bytes).to_be_bytes() != checksum {
-            return Err(damaged().into());
-        }
-        if bytes.is_empty() {
-            // Zeroed bytes look like the last block.
-            return if file.read(&mut [0])? == 0 { Ok(()) } else { Err(damaged().into()) };
-        }
+    let mut is_empty = true;
+    while let bytes = read_block(&mut file)?.ok_or_else(damaged)?
+        && !bytes.is_empty()
+    {
+        is_empty = false;
         each(&steps::decode(&bytes)?)?;
     }
+    // Zeroed bytes look like an empty block. The checkpoint's digest shows them after the first block.
+    if is_empty && file.read(&mut [0])? > 0 {
+        return Err(damaged().into());
+    }
+    // A torn or damaged save leaves an older checkpoint, which is refused if the log no longer continues it.
+    while let Some(bytes) = read_block(&mut file)?.filter(|bytes| !bytes.is_empty()) {
+        each(&steps::decode(&bytes)?)?;
+    }
+    Ok(())
+}
+
+fn write_block(file: &mut File, bytes: &[u8]) -> io::Result<()> {
+    file.write_all(&(bytes.len() as u64).to_be_bytes())?;
+    file.write_all(&crc32c::crc32c(bytes).to_be_bytes())?;
+    file.write_all(bytes)
+}
+
+/// Returns `None` unless an intact block follows.
+fn read_block(file: &mut BufReader<File>) -> io::Result<Option<Vec<u8>>> {
+    let (mut length, mut checksum, mut bytes) = ([0; 8], [0; 4], Vec::new());
+    match file.read_exact(&mut length).and_then(|()| file.read_exact(&mut checksum)) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        read => read?,
+    }
+    file.by_ref().take(u64::from_be_bytes(length)).read_to_end(&mut bytes)?;
+    Ok((crc32c::crc32c(&bytes).to_be_bytes() == checksum).then_some(bytes))
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
@@ -242,6 +286,25 @@ mod tests {
         fs::write(dir.path().join("copies/3"), outdated).unwrap();
         fs::remove_file(dir.path().join(MARKER)).unwrap();
         assert!(has(&open(dir.path(), false).unwrap().0, 9));
+    }
+
+    #[test]
+    fn small_saves_are_appended_once_that_is_allowed_and_a_torn_one_is_dropped() {
+        let (store, dir) = open(tempfile::tempdir().unwrap().path(), false).unwrap();
+        let (checkpoint, path) = (store.shard(SHARD).unwrap(), dir.path().join("copies/3"));
+        for is_allowed in [false, true] {
+            save(&store, 1);
+            let whole = fs::read(&path).unwrap();
+            checkpoint.save(&[2], vec![(vec![1], None)]).unwrap();
+            assert_eq!(fs::read(&path).unwrap().starts_with(&whole), is_allowed);
+            checkpoint.allow_appends();
+        }
+        assert_eq!(open(dir.path(), false).unwrap().0.shard(SHARD).unwrap().load(), checkpoint.load());
+        let appended = fs::read(&path).unwrap();
+        fs::write(&path, &appended[..appended.len() - 1]).unwrap();
+        assert!(has(&open(dir.path(), false).unwrap().0, 1));
+        (3..6).for_each(|value| save(&store, value));
+        assert!(fs::read(&path).unwrap().len() < 2 * appended.len());
     }
 
     #[test]

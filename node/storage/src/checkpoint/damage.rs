@@ -9,13 +9,13 @@ use std::{
     thread,
 };
 
-use super::{CheckpointError, Checkpoints};
+use super::{CheckpointError, Checkpoints, durable::Store};
 
 /// How many stores are being read for the first time.
 static OPENING: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    static IS_OPENING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    static IS_CATCHING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
 impl Checkpoints {
@@ -25,9 +25,7 @@ impl Checkpoints {
     /// When the code panics.
     pub fn catch_panics<T>(path: &Path, read: impl FnOnce() -> T) -> Result<T, CheckpointError> {
         OPENING.fetch_add(1, Ordering::SeqCst);
-        IS_OPENING.set(true);
-        let read = panic::catch_unwind(AssertUnwindSafe(read));
-        IS_OPENING.set(false);
+        let read = catch(read);
         OPENING.fetch_sub(1, Ordering::SeqCst);
         read.map_err(|_| CheckpointError::Panicked { path: path.to_owned() })
     }
@@ -36,7 +34,7 @@ impl Checkpoints {
     #[must_use]
     pub fn is_panic_caught() -> bool {
         let is_sled = thread::current().name().is_some_and(|name| name.starts_with("sled-"));
-        IS_OPENING.get() || (is_sled && OPENING.load(Ordering::SeqCst) > 0)
+        IS_CATCHING.get() || (is_sled && OPENING.load(Ordering::SeqCst) > 0)
     }
 
     /// Moves a store out of the way, in place of the one that was set aside before. Returns where it is now.
@@ -56,6 +54,22 @@ impl Checkpoints {
         set_aside().map_err(|error| CheckpointError::Open { path: path.to_owned(), source: error.into() })?;
         Ok(aside)
     }
+}
+
+impl Store {
+    /// Runs code that may be the first to read some part of the store. If it fails or panics, damage is suspected.
+    pub(super) fn watch<T>(&self, access: impl FnOnce() -> sled::Result<T>) -> sled::Result<T> {
+        let result =
+            catch(access).unwrap_or_else(|_| Err(sled::Error::ReportableBug("sled panicked".into())));
+        result.inspect_err(|_| self.suspect_damage())
+    }
+}
+
+fn catch<T>(run: impl FnOnce() -> T) -> thread::Result<T> {
+    let was_catching = IS_CATCHING.replace(true);
+    let result = panic::catch_unwind(AssertUnwindSafe(run));
+    IS_CATCHING.set(was_catching);
+    result
 }
 
 impl CheckpointError {

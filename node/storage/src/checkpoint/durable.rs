@@ -25,6 +25,7 @@ use super::{
     copies::{self, Copies},
     engine::{Engine, Tree},
     hooks::{self, LargeValues},
+    summaries,
 };
 
 /// sled stores larger values as separate files. The limit is a quarter of sled's segments of 512 KiB, less some room
@@ -37,8 +38,9 @@ pub(super) struct Store {
     pub(super) db: Arc<dyn Engine>,
     dir: PathBuf,
     /// Present unless the hooks make sled durable.
-    copies: Option<Copies>,
-    _large_values: Option<Arc<LargeValues>>,
+    pub(super) copies: Option<Copies>,
+    /// Present if the store is in `dir`, and not on another engine.
+    large_values: Option<Arc<LargeValues>>,
 }
 
 impl Store {
@@ -61,7 +63,8 @@ impl Store {
         if has_copies {
             copies.load_into(&db)?;
         }
-        let mut store = Self { _large_values: Some(large_values), ..Self::on(Arc::new(db.clone()), dir) };
+        summaries::clear_if_suspect(&db, dir)?;
+        let mut store = Self { large_values: Some(large_values), ..Self::on(Arc::new(db.clone()), dir) };
         if hooks::probe(&db)? && may_use_hooks {
             // Also makes the names of sled's files durable.
             copies.remove()?;
@@ -71,7 +74,7 @@ impl Store {
             copies.create(&store, &db.tree_names())?;
         }
         tracing::warn!(
-            "sled's flushes are not durable in this build, so each checkpoint is also written whole, which is slower"
+            "sled's flushes are not durable in this build, so each checkpoint is written twice, which is slower"
         );
         store.copies = Some(copies);
         Ok(store)
@@ -79,7 +82,13 @@ impl Store {
 
     /// Returns a store on an engine whose flushes are durable.
     pub(super) fn on(db: Arc<dyn Engine>, dir: &Path) -> Self {
-        Self { db, dir: dir.to_owned(), copies: None, _large_values: None }
+        Self { db, dir: dir.to_owned(), copies: None, large_values: None }
+    }
+
+    pub(super) fn suspect_damage(&self) {
+        if self.large_values.is_some() {
+            summaries::mark_suspect(&self.dir);
+        }
     }
 
     /// Waits until sled has written everything so far.

@@ -7,6 +7,10 @@ use std::{ops::Bound, sync::Arc};
 
 use sled::IVec;
 
+/// A value counts as one access to sled's cache for so many bytes, and as at most so many accesses.
+const ACCESS_BYTES: usize = 1 << 10;
+const ACCESSES_MAX: usize = 8;
+
 /// The key of a changed record, and its new value; `None` deletes it.
 pub type Change = (Vec<u8>, Option<Vec<u8>>);
 
@@ -50,11 +54,16 @@ impl Engine for sled::Db {
 
 impl SortedMap for sled::Tree {
     fn get(&self, key: &[u8]) -> sled::Result<Option<IVec>> {
-        Self::get(self, key)
+        let value = Self::get(self, key)?;
+        charge_cache(self, key, value.as_deref())?;
+        Ok(value)
     }
 
     fn range_from(&self, start: Bound<&[u8]>) -> Entries {
-        Box::new(self.range::<&[u8], _>((start, Bound::Unbounded)))
+        let tree = self.clone();
+        Box::new(self.range::<&[u8], _>((start, Bound::Unbounded)).map(move |entry| {
+            entry.and_then(|(key, value)| charge_cache(&tree, &key, Some(&value)).map(|()| (key, value)))
+        }))
     }
 
     fn insert(&self, key: &[u8], value: &[u8]) -> sled::Result<()> {
@@ -69,10 +78,18 @@ impl SortedMap for sled::Tree {
                 None => batch.remove(&key[..]),
             }
         }
-        self.apply_batch(batch)
+        self.apply_batch(batch)?;
+        changes.iter().try_for_each(|(key, value)| charge_cache(self, key, value.as_deref()))
     }
 
     fn clear(&self) -> sled::Result<()> {
         Self::clear(self)
     }
+}
+
+/// Reads a large value a few more times. Whatever its cache size, sled keeps the leaves of up to 16,384 recent accesses
+/// (sled 0.34, `lru.rs`), and a leaf of pages has some 50 KiB.
+fn charge_cache(tree: &sled::Tree, key: &[u8], value: Option<&[u8]>) -> sled::Result<()> {
+    let count = value.map_or(0, |value| value.len() / ACCESS_BYTES).min(ACCESSES_MAX);
+    (0..count).try_for_each(|_| tree.get(key).map(drop))
 }

@@ -15,6 +15,7 @@ pub mod hooks;
 mod overrides;
 mod staged;
 mod steps;
+mod summaries;
 #[cfg(test)]
 mod testing;
 
@@ -29,6 +30,7 @@ use engine::{Engine, Tree};
 use skein_proto::ids::ShardId;
 use staged::Slot;
 pub use staged::Staged;
+pub use summaries::Summaries;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
 /// The size of sled's page cache. Records are written once and read at the start, so it needs hardly any.
@@ -116,6 +118,7 @@ pub struct Checkpoint {
 
 /// Reads single records of a checkpoint. Sees later saves, but not a state that [replaces it](Checkpoint::adopt).
 pub struct CheckpointReader {
+    store: Store,
     tree: Tree,
     shard: ShardId,
 }
@@ -126,8 +129,10 @@ impl CheckpointReader {
     /// # Errors
     /// When sled cannot read it.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, CheckpointError> {
-        let value =
-            self.tree.get(key).map_err(|source| CheckpointError::Read { shard: self.shard, source })?;
+        let value = self
+            .store
+            .watch(|| self.tree.get(key))
+            .map_err(|source| CheckpointError::Read { shard: self.shard, source })?;
         Ok(value.map(|bytes| bytes.to_vec()))
     }
 }
@@ -146,12 +151,15 @@ impl Checkpoints {
     /// # Errors
     /// When sled cannot open it.
     pub fn open(path: &Path) -> Result<Self, CheckpointError> {
-        let config = sled::Config::new()
+        Self::new(path, Store::open(path, Self::config()))
+    }
+
+    pub(crate) fn config() -> sled::Config {
+        sled::Config::new()
             .cache_capacity(CACHE_BYTES)
             .mode(sled::Mode::LowSpace)
             // We flush when necessary; a timer would only add writes.
-            .flush_every_ms(None);
-        Self::new(path, Store::open(path, config))
+            .flush_every_ms(None)
     }
 
     /// Opens a store on another engine than sled. The path only names it in errors.
@@ -214,8 +222,17 @@ impl Checkpoint {
     /// Returns the state's records in the order of their keys. Each is read only when it is needed, because all of them
     /// together are larger than the state that they describe.
     pub fn records(&self) -> impl Iterator<Item = Result<StoredRecord, CheckpointError>> + use<> {
-        let shard = self.shard;
-        self.tree().range_from(Bound::Excluded(POSITION_KEY)).map(move |item| {
+        self.records_after(POSITION_KEY)
+    }
+
+    /// Like [`records`](Self::records), from after a key on.
+    pub fn records_after(
+        &self,
+        key: &[u8],
+    ) -> impl Iterator<Item = Result<StoredRecord, CheckpointError>> + use<> {
+        let (shard, store) = (self.shard, self.store.clone());
+        let mut entries = self.tree().range_from(Bound::Excluded(key));
+        std::iter::from_fn(move || store.watch(|| entries.next().transpose()).transpose()).map(move |item| {
             let (key, value) = item.map_err(|source| CheckpointError::Read { shard, source })?;
             Ok((key.to_vec(), value.to_vec()))
         })
@@ -234,7 +251,7 @@ impl Checkpoint {
     /// Returns a reader of single records.
     #[must_use]
     pub fn reader(&self) -> CheckpointReader {
-        CheckpointReader { tree: self.tree(), shard: self.shard }
+        CheckpointReader { store: self.store.clone(), tree: self.tree(), shard: self.shard }
     }
 
     /// Reads records in the order of their keys, starting after the key `after`: up to `bytes_max` of them, but at
@@ -247,16 +264,15 @@ impl Checkpoint {
         after: Option<&[u8]>,
         bytes_max: usize,
     ) -> Result<Vec<StoredRecord>, CheckpointError> {
-        let after = Bound::Excluded(after.unwrap_or(POSITION_KEY));
         let mut records = Vec::new();
         let mut bytes = 0;
-        for item in self.tree().range_from(after) {
-            let (key, value) = item.map_err(|source| CheckpointError::Read { shard: self.shard, source })?;
+        for item in self.records_after(after.unwrap_or(POSITION_KEY)) {
+            let (key, value) = item?;
             bytes += key.len() + value.len();
             if bytes > bytes_max && !records.is_empty() {
                 break;
             }
-            records.push((key.to_vec(), value.to_vec()));
+            records.push((key, value));
         }
         Ok(records)
     }
@@ -293,9 +309,19 @@ impl Checkpoint {
     ) -> Result<(), CheckpointError> {
         assert!(records.iter().all(|(key, _)| key != POSITION_KEY), "a record's key is never empty");
         let tree = self.tree();
-        steps::change(&self.store, &tree, self.shard, records, position)
-            .and_then(|()| self.store.copy_if_needed(self.shard, &tree))
-            .map_err(self.store.save_error(self.shard))
+        let save = || {
+            let copies = self.store.copies.as_ref();
+            let is_copied =
+                copies.map_or(Ok(false), |copies| copies.append(self.shard, &records, position))?;
+            steps::change(&self.store, &tree, self.shard, records, position)?;
+            if is_copied { Ok(()) } else { self.store.copy_if_needed(self.shard, &tree) }
+        };
+        self.store.watch(save).map_err(self.store.save_error(self.shard))
+    }
+
+    /// Lets a store that keeps copies append saves to them, which versions below feature level 9 cannot read.
+    pub fn allow_appends(&self) {
+        self.store.copies.iter().for_each(|copies| copies.allow_appends(self.shard));
     }
 
     /// Reads the position of the state, and all records.

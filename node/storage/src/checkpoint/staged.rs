@@ -94,6 +94,7 @@ impl Checkpoint {
     /// When sled fails.
     pub fn stage(&self) -> Result<Staged, CheckpointError> {
         let slot = self.current().0.other();
+        self.summaries_in(slot).clear()?;
         let stage = || {
             let tree = self.store.db.open_tree(&slot.tree_name(self.shard))?;
             tree.clear()?;

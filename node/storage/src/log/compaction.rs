@@ -1,7 +1,7 @@
 //! The log's side of compaction: surveys segments, rewrites their live parts, and retires segments.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fmt,
     ops::{ControlFlow, Range},
     sync::{Arc, atomic::Ordering, mpsc},
@@ -91,25 +91,44 @@ impl Log {
     /// Returns all segments, oldest first.
     #[must_use]
     pub fn survey(&self) -> Vec<SegmentSurvey> {
+        self.segment_ids().into_iter().filter_map(|id| self.survey_segment(id)).collect()
+    }
+
+    /// Returns the numbers of all segments, oldest first.
+    pub fn segment_ids(&self) -> Vec<SegmentId> {
+        let segments = self.shared.lock().index.segments().clone();
+        segments.iter().map(SegmentId).collect()
+    }
+
+    /// Returns one segment, unless it is retired.
+    pub fn survey_segment(&self, id: SegmentId) -> Option<SegmentSurvey> {
         let state = self.shared.lock();
-        let mut surveys: BTreeMap<_, _> = state
-            .slots
-            .iter()
-            .map(|(number, slot)| {
-                let survey = SegmentSurvey {
-                    id: SegmentId(*number),
-                    file_bytes: slot.segment.bytes,
-                    is_sealed: !matches!(slot.index, IndexLocation::Active),
-                    has_raft_entries: false,
-                    shards: Vec::new(),
-                };
-                (*number, survey)
-            })
-            .collect();
+        let slot = state.slots.get(&id.0)?;
+        let (mut has_raft_entries, mut shards) = (false, Vec::new());
         for (shard, indexed) in state.index.shards() {
-            survey_shard(shard, indexed, &mut surveys);
+            let mut entries: Vec<_> = indexed.appended_to(id.0).collect();
+            has_raft_entries |= entries.iter().any(|range| range.end > indexed.metadata().live().start);
+            entries.extend(indexed.retained_by(id.0));
+            if !entries.is_empty() {
+                shards.push(ShardShare { shard, entries });
+            }
         }
-        surveys.into_values().collect()
+        let is_sealed = !matches!(slot.index, IndexLocation::Active);
+        Some(SegmentSurvey { id, file_bytes: slot.segment.bytes, is_sealed, has_raft_entries, shards })
+    }
+
+    /// Returns the segments that may hold something of these entries of a shard.
+    pub fn segments_with(&self, shard: ShardId, entries: &Range<u64>) -> Vec<SegmentId> {
+        let state = self.shared.lock();
+        let indexed = state.index.shard(shard).into_iter();
+        indexed.flat_map(|indexed| indexed.segments_with(entries)).map(SegmentId).collect()
+    }
+
+    /// Returns a number that changes whenever a snapshot voids entries of a shard, which surveys then leave out.
+    pub fn void_mark(&self, shard: ShardId) -> u64 {
+        let state = self.shared.lock();
+        let metadata = state.index.shard(shard).map(IndexedShard::metadata);
+        metadata.map_or(0, |metadata| metadata.gaps.last().map_or(metadata.void_below, |gap| gap.end))
     }
 
     /// Returns about how many bytes a shard's entries after `index` take in the log.
@@ -196,9 +215,8 @@ impl Log {
     /// # Errors
     /// When the log can no longer be written.
     pub fn retire(&self, segments: &[SegmentId]) -> Result<Vec<SegmentId>, LogFailure> {
-        let surveyed = self.survey();
         let may_go = |id: &SegmentId| {
-            surveyed.iter().any(|survey| survey.id == *id && survey.is_sealed && !survey.has_raft_entries)
+            self.survey_segment(*id).is_some_and(|survey| survey.is_sealed && !survey.has_raft_entries)
         };
         // A segment that can be retired stays so: nothing is added to it, and purge points only rise.
         let retired: Vec<_> = segments.iter().copied().filter(may_go).collect();
@@ -245,29 +263,6 @@ impl Log {
     }
 }
 
-fn survey_shard(
-    shard: ShardId,
-    indexed: &IndexedShard,
-    surveys: &mut BTreeMap<SegmentNumber, SegmentSurvey>,
-) {
-    let live_start = indexed.metadata().live().start;
-    let mut shares: BTreeMap<SegmentNumber, Vec<Range<u64>>> = BTreeMap::new();
-    for span in indexed.spans() {
-        shares.entry(span.segment).or_default().push(span.first..span.end);
-        if let Some(survey) = surveys.get_mut(&span.segment) {
-            survey.has_raft_entries |= span.end > live_start;
-        }
-    }
-    for (number, ranges) in indexed.retained() {
-        shares.entry(number).or_default().extend(ranges.iter());
-    }
-    for (number, entries) in shares {
-        if let Some(survey) = surveys.get_mut(&number) {
-            survey.shards.push(ShardShare { shard, entries });
-        }
-    }
-}
-
 /// The rewriting of one segment.
 struct Rewrite<'a> {
     log: &'a Log,
@@ -296,7 +291,7 @@ impl Rewrite<'_> {
         live: &mut dyn FnMut(ShardId, Range<u64>) -> Vec<Part>,
     ) -> Result<(), RewriteError> {
         let id = SegmentId(self.segment.number);
-        let survey = self.log.survey().into_iter().find(|survey| survey.id == id);
+        let survey = self.log.survey_segment(id);
         for ShardShare { shard, entries } in survey.into_iter().flat_map(|survey| survey.shards) {
             for range in entries {
                 let firsts = range.clone().step_by(ASKED_ENTRIES_MAX as usize);

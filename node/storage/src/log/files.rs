@@ -20,7 +20,9 @@ use skein_node_env::{
 use super::{
     Log,
     error::{LogFailure, Operation},
-    format::{NUMBER_MAX, SegmentNumber},
+    format::{NUMBER_MAX, Seed, SegmentNumber},
+    index::summary,
+    segment::{OpenFiles, Segment},
 };
 
 const SEGMENT_SUFFIX: &str = ".seg";
@@ -37,6 +39,7 @@ const SHRINK_EVERY: Duration = Duration::from_millis(10);
 /// The files of one log.
 pub(super) struct SegmentFiles {
     pub(super) disk: Arc<dyn Disk>,
+    pub(super) open: Arc<OpenFiles>,
     pub(super) dir: PathBuf,
     pub(super) segment_bytes: u64,
     /// More spares than this are removed.
@@ -54,6 +57,7 @@ pub(super) struct SegmentFiles {
 pub(super) struct PreparedSegment {
     pub(super) number: SegmentNumber,
     pub(super) path: PathBuf,
+    pub(super) files: Arc<OpenFiles>,
     pub(super) reader: Arc<dyn DiskFile>,
     pub(super) writer: Arc<dyn DiskFile>,
     pub(super) bytes: u64,
@@ -63,6 +67,7 @@ impl SegmentFiles {
     /// The files of a log that is only read.
     pub(super) fn to_read(disk: Arc<dyn Disk>, dir: &Path) -> Self {
         Self {
+            open: OpenFiles::new(Arc::clone(&disk)),
             disk,
             dir: dir.to_owned(),
             segment_bytes: 0,
@@ -76,6 +81,11 @@ impl SegmentFiles {
 
     pub(super) fn segment_path(&self, number: SegmentNumber) -> PathBuf {
         self.dir.join(format!("{number}{SEGMENT_SUFFIX}"))
+    }
+
+    pub(super) fn segment(&self, log_id: u64, number: SegmentNumber, bytes: u64) -> Segment {
+        let (path, files) = (self.segment_path(number), Arc::clone(&self.open));
+        Segment { number, path, files, seed: Seed::new(log_id, number), bytes }
     }
 
     fn spare_path(&self, number: SegmentNumber) -> PathBuf {
@@ -124,7 +134,7 @@ impl SegmentFiles {
         // The file would be in the way of the next attempt.
         let opened = opened.inspect_err(|_| drop(self.disk.remove(&path)));
         let (reader, writer) = opened.map_err(failed(Operation::Prepare))?;
-        Ok(PreparedSegment { number, path, reader, writer, bytes })
+        Ok(PreparedSegment { number, path, files: Arc::clone(&self.open), reader, writer, bytes })
     }
 
     fn name_file(&mut self, path: &Path) -> io::Result<()> {
@@ -173,6 +183,7 @@ impl SegmentFiles {
                     result => drop(prepared.send(result)),
                 },
                 Ok(Job::Enlarge(number, bytes)) => drop(prepared.send(self.prepare_again(number, bytes))),
+                Ok(Job::SaveSummary(bytes)) => summary::save(self, &bytes),
                 Ok(Job::Retire(number)) => self.retire(number)?,
                 Ok(Job::LimitSpares(count_max)) => self.spare_segments_max = count_max,
                 Err(RecvTimeoutError::Timeout) => self.shrink_file(SHRINK_STEP_BYTES)?,
@@ -240,7 +251,7 @@ fn parse_name(name: &str, suffix: &str) -> Option<SegmentNumber> {
 
 /// The handle to the thread that owns the directory while the log is open.
 pub(super) struct SegmentAllocator {
-    /// Bounded by the number of segments: one preparation, and one retirement for each. Limits are rare.
+    /// Bounded by the number of segments: one preparation, and one retirement for each. Other jobs are rare.
     jobs: Option<Sender<Job>>,
     prepared: Receiver<Result<PreparedSegment, LogFailure>>,
     thread: Option<Thread>,
@@ -251,6 +262,7 @@ enum Job {
     Enlarge(SegmentNumber, u64),
     Retire(SegmentNumber),
     LimitSpares(usize),
+    SaveSummary(Vec<u8>),
 }
 
 impl SegmentAllocator {
@@ -316,6 +328,10 @@ impl SegmentAllocator {
     /// Keeps at most `count_max` spares from now on.
     pub(super) fn limit_spares(&self, count_max: usize) {
         self.send(Job::LimitSpares(count_max));
+    }
+
+    pub(super) fn save_summary(&self, bytes: Vec<u8>) {
+        self.send(Job::SaveSummary(bytes));
     }
 
     fn receive(&self, number: SegmentNumber) -> Result<PreparedSegment, LogFailure> {

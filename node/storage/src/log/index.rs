@@ -1,15 +1,21 @@
 //! The index of the records on disk. It follows the records in the order in which they were written, so the writer and
 //! recovery arrive at the same index.
 
-use std::collections::{BTreeMap, VecDeque};
+pub(super) mod summary;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+};
 
 use skein_proto::ids::ShardId;
 
 use super::{
-    EntryId,
+    EntryId, Staging,
     format::{Kind, Record, SegmentNumber, record_bytes},
-    index_block::{IndexBlock, decode_metadata, encode_metadata},
+    index_block::{IndexBlock, decode_metadata, encode_metadata, take_gaps},
     positions::{Position, RetainedRanges, SegmentPositions, ShardPositions},
+    retained_segments::RetainedSegments,
     segment_set::{SegmentSet, decode_numbers},
     shard_metadata::{Gap, ShardMetadata},
 };
@@ -32,8 +38,7 @@ pub(super) struct IndexedShard {
     /// Which segment has which entries: by rising index and rising segment, and without gaps where the entries are
     /// live. Entries below the purge point stay here for as long as their segment is part of the log.
     spans: VecDeque<Span>,
-    /// Which segments may have kept parts of which entries.
-    retained: BTreeMap<SegmentNumber, RetainedRanges>,
+    retained: RetainedSegments,
 }
 
 /// The entries of one shard in one segment.
@@ -79,6 +84,11 @@ impl Index {
         &self.positions
     }
 
+    /// Whether the active segment has entries of a shard.
+    pub(super) fn has_active_entries(&self, shard: ShardId) -> bool {
+        self.positions.shards.get(&shard).is_some_and(|positions| !positions.entries.list.is_empty())
+    }
+
     pub(super) fn all_metadata(&self) -> impl Iterator<Item = (ShardId, &ShardMetadata)> {
         self.shards.iter().map(|(shard, indexed)| (*shard, &indexed.metadata))
     }
@@ -110,6 +120,8 @@ impl Index {
             Kind::Retire => return self.apply_retire(payload).ok_or(inconsistent),
             Kind::Index => return Err(inconsistent),
             Kind::Entry | Kind::Vote | Kind::Committed | Kind::Truncate | Kind::Purge | Kind::Kept => {}
+            Kind::Skip if self.has_active_entries(*shard) => return Err(inconsistent),
+            Kind::Staged | Kind::Skip => {}
         }
         let active = self.active;
         let indexed = self.shards.entry(*shard).or_default();
@@ -124,7 +136,7 @@ impl Index {
                 self.positions.shards.entry(*shard).or_default().entries.push(*index, position);
             }
             Kind::Kept => {
-                indexed.retained.entry(active).or_default().insert(*index);
+                indexed.retained.newest(active).insert(*index);
                 self.positions.shards.entry(*shard).or_default().retained.insert(*index, position);
             }
             Kind::Truncate => {
@@ -143,6 +155,12 @@ impl Index {
                 {
                     positions.entries.clear();
                 }
+            }
+            Kind::Staged => indexed.metadata.staging = Staging { base_index: *term, staged_index: *index },
+            Kind::Skip => {
+                let gaps = take_gaps(&mut &payload[..]).ok_or(inconsistent)?;
+                indexed.metadata.skip(EntryId { term: *term, index: *index }, gaps).ok_or(inconsistent)?;
+                indexed.cut_void();
             }
             Kind::State | Kind::Segments | Kind::Retire | Kind::Index => unreachable!("returned above"),
         }
@@ -190,7 +208,7 @@ impl Index {
             self.segments.remove(*number);
         }
         for indexed in self.shards.values_mut() {
-            indexed.retain_segments(|number| !numbers.contains(&number));
+            indexed.retain_segments(|number| self.segments.contains(number));
         }
         Some(())
     }
@@ -231,7 +249,7 @@ impl Index {
             indexed.spans.push_back(Span { segment: self.active, first: entries.first, end, bytes });
         }
         if retained.len() > 0 {
-            indexed.retained.insert(self.active, RetainedRanges::of(retained));
+            *indexed.retained.newest(self.active) = RetainedRanges::of(retained);
         }
         Ok(())
     }
@@ -262,22 +280,49 @@ impl IndexedShard {
     }
 
     pub(super) fn retained(&self) -> impl Iterator<Item = (SegmentNumber, &RetainedRanges)> {
-        self.retained.iter().map(|(number, ranges)| (*number, ranges))
+        self.retained.all().iter().map(|(number, ranges)| (*number, ranges))
     }
 
     /// Returns the segments that may have kept parts of this entry, newest first.
     pub(super) fn retained_in(&self, index: u64) -> impl Iterator<Item = SegmentNumber> {
-        self.retained
-            .iter()
-            .rev()
-            .filter(move |(_, ranges)| ranges.contains(index))
-            .map(|(number, _)| *number)
+        self.retained.overlapping(&(index..index.saturating_add(1))).into_iter().rev()
+    }
+
+    /// Returns the segments that may have anything of these entries.
+    pub(super) fn segments_with(&self, entries: &Range<u64>) -> impl Iterator<Item = SegmentNumber> {
+        let spans = self.spans.range(self.spans.partition_point(|span| span.end <= entries.start)..);
+        let appended = spans.take_while(|span| span.first < entries.end).map(|span| span.segment);
+        appended.chain(self.retained.overlapping(entries))
+    }
+
+    /// Returns the entries that were appended to a segment.
+    pub(super) fn appended_to(&self, segment: SegmentNumber) -> impl Iterator<Item = Range<u64>> {
+        let spans = self.spans.range(self.spans.partition_point(|span| span.segment < segment)..);
+        spans.take_while(move |span| span.segment == segment).map(|span| span.first..span.end)
+    }
+
+    /// Returns the entries of which a segment may have kept parts.
+    pub(super) fn retained_by(&self, segment: SegmentNumber) -> impl Iterator<Item = Range<u64>> {
+        self.retained.all().get(&segment).into_iter().flat_map(RetainedRanges::iter)
     }
 
     /// Returns the span that contains the entry, if it is on disk.
     pub(super) fn span(&self, index: u64) -> Option<&Span> {
         let span = self.spans.get(self.spans.partition_point(|span| span.end <= index))?;
         (span.first <= index).then_some(span)
+    }
+
+    /// Returns where a read of a span that starts at `index` must end: before the next purged entry that may be kept.
+    /// The span's own may have been truncated, which a start cannot see once the segment that said so is retired.
+    pub(super) fn read_ahead_end(&self, span: &Span, index: u64) -> u64 {
+        if index >= self.metadata.live().start {
+            return span.end;
+        }
+        let later = self.retained.overlapping(&(index + 1..span.end)).split_off(&span.segment.next());
+        let kept = later.into_iter().flat_map(|segment| self.retained_by(segment));
+        kept.filter(|kept| kept.end > index + 1)
+            .map(|kept| kept.start.max(index + 1))
+            .fold(span.end, u64::min)
     }
 
     fn add_entry(&mut self, segment: SegmentNumber, index: u64, bytes: u64) {
@@ -307,11 +352,23 @@ impl IndexedShard {
             span.bytes = span.bytes_of(span.end - start);
             span.first = start;
         }
+        // The entries after a gap start a span of their own.
+        for gap in &self.metadata.gaps {
+            let mut at = self.spans.partition_point(|span| span.end <= gap.start);
+            if let Some(span) = self.spans.get_mut(at).filter(|span| span.first < gap.start) {
+                span.bytes = span.bytes_of(gap.start - span.first);
+                span.end = gap.start;
+                at += 1;
+            }
+            while self.spans.get(at).is_some_and(|span| span.first < gap.end) {
+                self.spans.remove(at);
+            }
+        }
     }
 
     fn retain_segments(&mut self, is_part: impl Fn(SegmentNumber) -> bool) {
         self.spans.retain(|span| is_part(span.segment));
-        self.retained.retain(|number, _| is_part(*number));
+        self.retained.retain(is_part);
     }
 
     fn first_missing(&self) -> Option<u64> {

@@ -8,6 +8,8 @@
 //! `docs/log-format.md` describes the bytes on disk.
 
 mod batch;
+#[cfg(feature = "testing")]
+pub mod bodiless;
 mod cache;
 mod compaction;
 mod error;
@@ -21,12 +23,15 @@ mod inspect;
 mod positions;
 mod read_only;
 mod reader;
+mod recent;
 mod recovery;
 mod retained;
+mod retained_segments;
 mod segment;
 mod segment_scan;
 mod segment_set;
 mod shard_metadata;
+mod staging;
 mod state;
 mod verify;
 mod witness;
@@ -57,6 +62,7 @@ pub use retained::{Part, Parts, RetainedEntry};
 use segment::{IndexLocation, Slot};
 use skein_node_env::{blocking::Thread, clock::Clock, disk::Disk, random::Random, telemetry::Histogram};
 use skein_proto::ids::ShardId;
+pub use staging::Staging;
 use state::{Shared, State, Urgency};
 pub use verify::DamagedRecord;
 use witness::{DurableMarker, LostFile};
@@ -299,6 +305,13 @@ impl Log {
         self.lost.as_ref().map_or(Ok(()), |file| file.remove())
     }
 
+    /// Returns the highest shard that the log knows.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_shard(&self) -> Option<ShardId> {
+        self.shared.lock().all_metadata.keys().next_back().copied()
+    }
+
     /// Returns a shard's state, including changes not durable yet; the default for a shard that was never written to.
     #[must_use]
     pub fn shard_state(&self, shard: ShardId) -> ShardState {
@@ -418,7 +431,7 @@ impl Log {
 
     /// Purges a shard's entries up to and including `upto`. If that lies past the end, the log continues after it. The
     /// purge point never moves down. Purged entries can still be read with [`read_kept`](Self::read_kept) until their
-    /// segment is [retired](Self::retire).
+    /// segment is [retired](Self::retire): after a purge past the end, those up to the [base](Staging::base_index).
     pub fn purge(&self, shard: ShardId, upto: EntryId) {
         let mut state = self.shared.lock();
         if !state.is_writable() {
@@ -428,9 +441,9 @@ impl Log {
         if metadata.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
         }
-        metadata.purge(upto);
+        let record = state.purge(shard, upto);
         state.cache.purge(shard, upto.index);
-        self.enqueue(state, [Record::purge(shard, upto.index, upto.term)], None);
+        self.enqueue(state, [record], None);
     }
 
     /// Reads a shard's entries from the start of `range` up to its end, the end of the log, or `bytes_max` of payload,
@@ -457,6 +470,11 @@ impl Log {
     /// # Panics
     /// When the parts of an entry are larger than a payload may be; see [`append`](Self::append).
     pub fn keep(&self, shard: ShardId, entries: &[RetainedEntry], done: Done) {
+        let records = self.kept_records(shard, entries);
+        self.enqueue(self.shared.lock(), records, Some(done));
+    }
+
+    fn kept_records(&self, shard: ShardId, entries: &[RetainedEntry]) -> Vec<Record> {
         let records = entries.iter().map(|RetainedEntry { index, term, parts }| {
             assert!(
                 parts.bytes() <= self.shared.payload_bytes_max,
@@ -464,8 +482,7 @@ impl Log {
             );
             Record::retained(shard, *index, *term, parts.encode())
         });
-        let records: Vec<_> = records.collect();
-        self.enqueue(self.shared.lock(), records, Some(done));
+        records.collect()
     }
 
     /// Reads the retained parts of a committed entry, purged or not, and of some entries after it, up to `bytes_max` of

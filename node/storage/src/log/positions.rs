@@ -41,6 +41,16 @@ pub(super) struct Positions {
     pub(super) list: VecDeque<Position>,
 }
 
+impl SegmentPositions {
+    pub(super) fn memory_bytes(&self) -> usize {
+        let bytes = |ShardPositions { entries, retained }: &ShardPositions| {
+            entries.list.capacity() * size_of::<Position>()
+                + retained.list.capacity() * size_of::<(u64, Position)>()
+        };
+        self.shards.values().map(bytes).sum()
+    }
+}
+
 impl Position {
     /// Where no record is: for one that is missing.
     pub(super) const NONE: Self = Self { offset: 0, payload_bytes: 0 };
@@ -122,7 +132,7 @@ impl RetainedPositions {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct RetainedRanges {
     /// In rising order; the ranges do not touch.
-    list: Vec<Range<u64>>,
+    pub(super) list: Vec<Range<u64>>,
 }
 
 impl RetainedRanges {
@@ -132,7 +142,8 @@ impl RetainedRanges {
         ranges
     }
 
-    pub(super) fn contains(&self, index: u64) -> bool {
+    #[cfg(test)]
+    fn contains(&self, index: u64) -> bool {
         let at = self.list.partition_point(|range| range.end <= index);
         self.list.get(at).is_some_and(|range| range.start <= index)
     }

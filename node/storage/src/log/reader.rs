@@ -289,7 +289,7 @@ impl Shared {
         match positions {
             Ok(positions) => {
                 let positions = Arc::new(positions);
-                state.recent_indexes.insert(candidate.segment, Arc::clone(&positions));
+                state.cache_index(candidate.segment, Arc::clone(&positions));
                 drop(state);
                 Ok(candidate.lookup(segment, shard, index, &positions))
             }
@@ -357,7 +357,7 @@ impl State {
         let appended = indexed.span(index).map(|span| CandidateSegment {
             segment: span.segment,
             kind: Kind::Entry,
-            limits: Limits { end: limits.end.min(span.end), ..limits },
+            limits: Limits { end: limits.end.min(indexed.read_ahead_end(span, index)), ..limits },
         });
         retained.chain(appended).collect()
     }

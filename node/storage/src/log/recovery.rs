@@ -15,7 +15,7 @@ use super::{
         BLOCK_BYTES, Kind, PlacedRecord, RECORD_HEADER_BYTES, Record, RecordHeader, SegmentHeader,
         SegmentNumber,
     },
-    index::{Inconsistent, Index},
+    index::{Inconsistent, Index, summary},
     segment::{BatchRead, IndexLocation, Segment, Slot},
     segment_scan::{
         NewestSegment, ScannedSegment, check_none_later, damaged, find_batch, has_later, has_whole_before,
@@ -69,7 +69,17 @@ impl ExaminedLog {
 
 /// Reads the log and prepares it for new writes; `None` if there is none yet. Refusing a damaged log changes nothing.
 pub(super) fn recover(files: &mut SegmentFiles) -> Result<Option<RecoveredLog>, OpenError> {
-    let Some(ExaminedLog { mut recovered, newest_batch, prepared }) = examine(files)? else {
+    let examined = match summary::load(files).map(|summary| examine_after(files, Some(summary))) {
+        None => examine(files)?,
+        Some(Ok(Some(examined))) => Some(examined),
+        Some(_) => {
+            let examined = examine(files)?;
+            // It might seem to fit once the log has grown.
+            summary::remove(files).map_err(io_error(&files.dir, "clear"))?;
+            examined
+        }
+    };
+    let Some(ExaminedLog { mut recovered, newest_batch, prepared }) = examined else {
         if let Some(number) = files.scan_dir().map_err(io_error(&files.dir, "list"))?.first() {
             files.disk.remove(&files.segment_path(*number)).map_err(io_error(&files.dir, "clear"))?;
         }
@@ -91,7 +101,23 @@ pub(super) fn recover(files: &mut SegmentFiles) -> Result<Option<RecoveredLog>, 
 
 /// Reads the log without changing it. `None` if there is none, or one whose only segment was never started.
 pub(super) fn examine(files: &mut SegmentFiles) -> Result<Option<ExaminedLog>, OpenError> {
-    let numbers = files.scan_dir().map_err(io_error(&files.dir, "list"))?;
+    examine_after(files, None)
+}
+
+/// Like [`examine`], but of the segments that a summary covers, only checks that they exist. Finds no log, or damage,
+/// if the summary does not fit.
+fn examine_after(
+    files: &mut SegmentFiles,
+    mut summary: Option<RecoveredLog>,
+) -> Result<Option<ExaminedLog>, OpenError> {
+    let mut numbers = files.scan_dir().map_err(io_error(&files.dir, "list"))?;
+    if let Some(RecoveredLog { index, slots, .. }) = &mut summary {
+        let covered: Vec<_> = numbers.extract_if(.., |number| *number <= index.active()).collect();
+        slots.retain(|number, _| covered.binary_search(number).is_ok());
+        if slots.len() != covered.len() {
+            return Ok(None);
+        }
+    }
     let Some((&newest, older)) = numbers.split_last() else {
         return Ok(None);
     };
@@ -113,8 +139,12 @@ pub(super) fn examine(files: &mut SegmentFiles) -> Result<Option<ExaminedLog>, O
         }
         return Ok(None);
     };
-    let Recovery { recovered, newest_batch } =
-        Recovery::new(log_id, found[0].header.first_batch).run(found)?;
+    let recovery = match summary {
+        None => Recovery::new(log_id, found[0].header.first_batch),
+        Some(recovered) if recovered.log_id == log_id => Recovery { recovered, newest_batch: 0 },
+        Some(_) => return Ok(None),
+    };
+    let Recovery { recovered, newest_batch } = recovery.run(found)?;
     check_none_missing(files, &recovered, prepared)?;
     if let Some((shard, index)) = recovered.index.first_missing() {
         let path = files.segment_path(recovered.index.active());
@@ -363,7 +393,7 @@ pub(super) fn read_record(header: &RecordHeader, bytes: &Bytes, at: usize) -> Re
     let payload = match header.kind {
         // These payloads stay in memory and must not keep the buffer of the whole batch alive.
         Kind::Vote | Kind::Committed => Bytes::copy_from_slice(&payload),
-        Kind::Entry | Kind::Truncate | Kind::Purge | Kind::Kept => payload,
+        Kind::Entry | Kind::Truncate | Kind::Purge | Kind::Kept | Kind::Staged | Kind::Skip => payload,
         Kind::Index | Kind::State | Kind::Retire | Kind::Segments => payload,
     };
     let RecordHeader { kind, shard, index, term, .. } = *header;
@@ -378,7 +408,7 @@ fn make_durable(files: &SegmentFiles, segment: &Segment, batch: u64, end: u64) -
     let file = files.open_to_write(&segment.path).map_err(io_error(&segment.path, "open"))?;
     let mut buffer = AlignedBuffer::default();
     let bytes = buffer.take(usize::try_from(end - start).expect("a batch fits in memory: it was read"));
-    segment.file.read_at(bytes, start).map_err(io_error(&segment.path, "read"))?;
+    segment.read_all(bytes, start).map_err(io_error(&segment.path, "read"))?;
     write_durably(&*file, &segment.path, bytes, start)?;
     files.disk.sync_dir(&files.dir).map_err(io_error(&files.dir, "sync"))
 }

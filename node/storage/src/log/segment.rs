@@ -1,10 +1,14 @@
-//! One segment file, open for reading, and where its index is.
+//! One segment file, which is opened when it is read, and where its index is.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{
+    io,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 use bytes::Bytes;
 use rustix::io::Errno;
-use skein_node_env::disk::DiskFile;
+use skein_node_env::disk::{Access, Disk, DiskFile};
 
 use super::{
     format::{
@@ -13,14 +17,38 @@ use super::{
     },
     index_block::{self, IndexBlock},
     positions::{Position, SegmentPositions},
+    recent::Recent,
 };
 
+/// How many segments stay open after a read. Opening one costs far less than reading from it.
+pub(super) const OPEN_FILES_MAX: usize = 32;
+
+/// The files of a log that are open for reading.
+pub(super) struct OpenFiles {
+    disk: Arc<dyn Disk>,
+    files: Mutex<Recent<Arc<dyn DiskFile>, OPEN_FILES_MAX>>,
+}
+
+impl OpenFiles {
+    pub(super) fn new(disk: Arc<dyn Disk>) -> Arc<Self> {
+        Arc::new(Self { disk, files: Mutex::new(Recent::new()) })
+    }
+
+    pub(super) fn insert(&self, segment: SegmentNumber, file: Arc<dyn DiskFile>) {
+        self.lock().insert(segment, 1, file);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Recent<Arc<dyn DiskFile>, OPEN_FILES_MAX>> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// A segment that entries are read from. It may outlive its place in the log: a reader whose file was recycled in the
-/// meantime finds checksums that do not match.
+/// meantime finds no file, or checksums that do not match.
 pub(super) struct Segment {
     pub(super) number: SegmentNumber,
     pub(super) path: PathBuf,
-    pub(super) file: Arc<dyn DiskFile>,
+    pub(super) files: Arc<OpenFiles>,
     pub(super) seed: Seed,
     /// The length of the file, a multiple of a block.
     pub(super) bytes: u64,
@@ -65,11 +93,28 @@ pub(super) fn read_header(file: &dyn DiskFile) -> io::Result<Result<SegmentHeade
     Ok(SegmentHeader::decode(&block))
 }
 
+impl Drop for Segment {
+    fn drop(&mut self) {
+        self.files.lock().remove(self.number);
+    }
+}
+
 impl Segment {
+    /// Fills the buffer from `offset`, or fails.
+    pub(super) fn read_all(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let open = self.files.lock().get(self.number);
+        if let Some(file) = open {
+            return file.read_at(buffer, offset);
+        }
+        let file = self.files.disk.open(&self.path, Access::Read)?;
+        self.files.insert(self.number, Arc::clone(&file));
+        file.read_at(buffer, offset)
+    }
+
     /// Fills the buffer from `offset`. Unreadable ranges are left as zeros, which match no checksum: they count as
     /// ordinary damage, and the surrounding data stays usable.
     pub(super) fn read_readable(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        match self.file.read_at(buffer, offset) {
+        match self.read_all(buffer, offset) {
             Err(error) if is_unreadable(&error) => {}
             read => return read,
         }
@@ -77,7 +122,7 @@ impl Segment {
         while !rest.is_empty() {
             let to_block_end = BLOCK_BYTES - usize::try_from(at % BLOCK_BYTES as u64).unwrap_or_default();
             let (part, later) = rest.split_at_mut(to_block_end.min(rest.len()));
-            match self.file.read_at(part, at) {
+            match self.read_all(part, at) {
                 Err(error) if is_unreadable(&error) => part.fill(0),
                 read => read?,
             }
@@ -179,7 +224,7 @@ impl Segment {
     }
 }
 
-/// Whether the disk works, but cannot read this position.
+/// Whether the disk works, but cannot read this position, or the file has lost its end.
 fn is_unreadable(error: &io::Error) -> bool {
-    Errno::from_io_error(error) == Some(Errno::IO)
+    Errno::from_io_error(error) == Some(Errno::IO) || error.kind() == io::ErrorKind::UnexpectedEof
 }

@@ -8,7 +8,7 @@ use super::{
     error::{Damage, OpenError},
     files::SegmentFiles,
     format::{
-        BLOCK_BYTES, BatchHeader, FORMAT_VERSION, HeaderProblem, Seed, SegmentHeader, SegmentNumber,
+        BLOCK_BYTES, BatchHeader, FORMAT_VERSION, HeaderProblem, SegmentHeader, SegmentNumber,
         has_batch_magic,
     },
     segment::{BatchRead, Segment, read_header},
@@ -123,7 +123,8 @@ pub(super) fn open_segment(
     let (bytes, file) = opened.map_err(io_error(&path, "open"))?;
     // The log did not write anything after the last whole block.
     let bytes = bytes - bytes % BLOCK_BYTES as u64;
-    Ok(Segment { number, path, file, seed: Seed::new(log_id, number), bytes })
+    files.open.insert(number, file);
+    Ok(files.segment(log_id, number, bytes))
 }
 
 /// Checks that no batch at or after `from` has a number above `expected`. A batch is written only once the one before
@@ -168,11 +169,6 @@ pub(super) fn has_whole_before(segment: &Segment, offset: u64, number: u64) -> R
 }
 
 impl Segment {
-    /// Fills the buffer from `offset`, or fails.
-    fn read_all(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_at(buffer, offset)
-    }
-
     /// Returns the offset of the first block at or after `from` that `is_match` accepts.
     fn find_block(
         &self,

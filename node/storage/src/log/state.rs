@@ -25,6 +25,7 @@ use super::{
     format::{Record, SegmentNumber},
     index::Index,
     positions::SegmentPositions,
+    recent::Recent,
     segment::Slot,
     shard_metadata::ShardMetadata,
 };
@@ -36,9 +37,10 @@ const NODE_SEGMENT_BYTES_MIN: u64 = 16 << 20;
 /// follower has to take whatever its leader has accepted.
 const LARGE_PAYLOAD_BYTES_MAX: usize = 32 << 20;
 
-/// How many indexes of sealed segments stay in memory after use. Readers of old entries move forward one segment at a
-/// time. This is room for two indexes per shard of a default cluster, one of which may turn out not to be needed.
-pub(super) const RECENT_INDEXES_MAX: usize = 16;
+/// The memory for indexes of sealed segments. Each reader of old entries needs one at a time, of 8 bytes per entry.
+const RECENT_INDEXES_BYTES_MAX: usize = 16 << 20;
+/// The most indexes in memory, however small they are.
+const RECENT_INDEXES_MAX: usize = 512;
 
 /// Once so many bytes wait, the writer is woken at once: the write then costs more than its fsync.
 const WORTHWHILE_BYTES: u64 = 256 << 10;
@@ -82,7 +84,7 @@ pub(super) struct State {
     pub(super) index: Index,
     pub(super) cache: TailCache,
     pub(super) slots: BTreeMap<SegmentNumber, Slot>,
-    pub(super) recent_indexes: RecentIndexes,
+    pub(super) recent_indexes: Recent<Arc<SegmentPositions>, RECENT_INDEXES_BYTES_MAX>,
     /// Bounded by backpressure on the callers that append: leaders take no more publishes while much is
     /// [waiting](Log::waiting_bytes), and send a follower no more than 64 requests of 1 MiB per shard before the first
     /// is on disk there.
@@ -129,7 +131,7 @@ impl State {
             index,
             cache: TailCache::new(cache_bytes),
             slots,
-            recent_indexes: RecentIndexes::default(),
+            recent_indexes: Recent::new(),
             queue: VecDeque::new(),
             committed_unsaved: BTreeSet::new(),
             writer_waits: false,
@@ -145,6 +147,11 @@ impl State {
         !self.closing && self.failure.is_none()
     }
 
+    pub(super) fn cache_index(&mut self, segment: SegmentNumber, positions: Arc<SegmentPositions>) {
+        let bytes = positions.memory_bytes().max(RECENT_INDEXES_BYTES_MAX / RECENT_INDEXES_MAX);
+        self.recent_indexes.insert(segment, bytes, positions);
+    }
+
     /// Forgets the retired segments, and returns their numbers.
     pub(super) fn remove_retired_segments(&mut self) -> Vec<SegmentNumber> {
         let segments = self.index.segments();
@@ -153,7 +160,7 @@ impl State {
             .extract_if(.., |number, _| !segments.contains(*number))
             .map(|(number, _)| number)
             .collect();
-        self.recent_indexes.remove(&retired);
+        retired.iter().for_each(|number| self.recent_indexes.remove(*number));
         retired
     }
 
@@ -353,31 +360,5 @@ impl Wake for Shared {
         if !state.queue.is_empty() {
             self.wake_writer(state);
         }
-    }
-}
-
-/// Indexes of sealed segments, the most recently used first.
-#[derive(Default)]
-pub(super) struct RecentIndexes {
-    indexes: VecDeque<(SegmentNumber, Arc<SegmentPositions>)>,
-}
-
-impl RecentIndexes {
-    pub(super) fn get(&mut self, segment: SegmentNumber) -> Option<Arc<SegmentPositions>> {
-        let at = self.indexes.iter().position(|(number, _)| *number == segment)?;
-        let found = self.indexes.remove(at)?;
-        let positions = found.1.clone();
-        self.indexes.push_front(found);
-        Some(positions)
-    }
-
-    pub(super) fn insert(&mut self, segment: SegmentNumber, positions: Arc<SegmentPositions>) {
-        self.remove(&[segment]);
-        self.indexes.push_front((segment, positions));
-        self.indexes.truncate(RECENT_INDEXES_MAX);
-    }
-
-    fn remove(&mut self, segments: &[SegmentNumber]) {
-        self.indexes.retain(|(number, _)| !segments.contains(number));
     }
 }

@@ -2,7 +2,9 @@
 
 mod damage;
 mod failure;
+mod gaps;
 mod inspect;
+mod large;
 mod model;
 mod space;
 

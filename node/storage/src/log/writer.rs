@@ -22,8 +22,10 @@ use super::{
         BATCH_HEADER_BYTES, BLOCK_BYTES, Kind, Record, Seed, SegmentHeader, SegmentNumber, encode_batch,
         pad_to_block,
     },
-    index::Index,
-    index_block::{self, POSITION_BYTES, RETAINED_POSITION_BYTES, SHARD_BYTES, TERM_RUN_BYTES},
+    index::{Index, summary},
+    index_block::{
+        self, POSITION_BYTES, RETAINED_POSITION_BYTES, SHARD_BYTES, STAGING_BYTES, TERM_RUN_BYTES,
+    },
     segment::{IndexLocation, Segment, Slot},
     segment_set::RUN_BYTES,
     state::{Item, Shared},
@@ -148,6 +150,12 @@ impl Writer {
                 if (plan.record_count > 0 && is_full) || !self.active.has_capacity(bytes, record) {
                     break;
                 }
+                // A shard's entries in one segment are consecutive, so those before a gap end the segment.
+                if record.kind == Kind::Skip
+                    && (plan.record_count > 0 || self.shared.lock().index.has_active_entries(record.shard))
+                {
+                    break;
+                }
                 self.active.reserve.add(record);
                 plan.record_count += 1;
                 plan.bytes = bytes;
@@ -220,10 +228,16 @@ impl Writer {
         let mut state = self.shared.lock();
         state.bytes_written += batch.len() as u64 + started.tail;
         state.sync_count += 2;
-        let positions = state.index.begin_segment(started.segment.number);
-        state.recent_indexes.insert(segment.number, Arc::new(positions));
+        let number = segment.number;
         let sealed = Slot { segment, index: IndexLocation::OnDisk { offset: index_offset } };
-        state.slots.insert(sealed.segment.number, sealed);
+        state.slots.insert(number, sealed);
+        if let Some(summary) =
+            summary::encode_if_due(self.log_id, self.next_batch - 1, &state.index, &state.slots)
+        {
+            self.allocator.save_summary(summary);
+        }
+        let positions = state.index.begin_segment(started.segment.number);
+        state.cache_index(number, Arc::new(positions));
         let slot = Slot { segment: started.segment.clone(), index: IndexLocation::Active };
         state.slots.insert(slot.segment.number, slot);
         drop(state);
@@ -268,7 +282,7 @@ impl SegmentStart {
         prepared: PreparedSegment,
         buffer: &mut AlignedBuffer,
     ) -> Result<ActiveSegment, LogFailure> {
-        let PreparedSegment { number, path, reader, writer, bytes } = prepared;
+        let PreparedSegment { number, path, files, reader, writer, bytes } = prepared;
         let Self { log_id, first_batch, records, reserve } = self;
         let seed = Seed::new(log_id, number);
         let batch_bytes = BATCH_HEADER_BYTES + records.iter().map(Record::encoded_bytes).sum::<usize>();
@@ -278,7 +292,8 @@ impl SegmentStart {
         encode_batch(&mut out[BLOCK_BYTES..], seed, first_batch, records.iter());
         write_durably(&*writer, &path, out, 0)?;
         let tail = out.len() as u64;
-        let segment = Arc::new(Segment { number, path, file: reader, seed, bytes });
+        files.insert(number, reader);
+        let segment = Arc::new(Segment { number, path, files, seed, bytes });
         Ok(ActiveSegment { segment, file: writer, tail, reserve })
     }
 }
@@ -339,7 +354,8 @@ impl SealReserve {
             Kind::Entry if known == Some(&Some(record.term)) => POSITION_BYTES,
             Kind::Entry => POSITION_BYTES + TERM_RUN_BYTES,
             Kind::Kept => RETAINED_POSITION_BYTES,
-            Kind::Vote | Kind::Committed => record.payload.len(),
+            Kind::Vote | Kind::Committed | Kind::Skip => record.payload.len(),
+            Kind::Staged => STAGING_BYTES,
             // Each retired segment may leave a gap. The payload has 8 bytes for each segment.
             Kind::Retire => record.payload.len() / 8 * RUN_BYTES,
             Kind::Truncate | Kind::Purge | Kind::Index | Kind::State | Kind::Segments => 0,
@@ -353,8 +369,8 @@ impl SealReserve {
         match record.kind {
             Kind::Entry => *term = Some(record.term),
             // The term of the newest entry is not tracked any further: the next entry counts as a change of term.
-            Kind::Truncate | Kind::Purge => *term = None,
-            Kind::Vote | Kind::Committed | Kind::Kept | Kind::Retire => {}
+            Kind::Truncate | Kind::Purge | Kind::Skip => *term = None,
+            Kind::Vote | Kind::Committed | Kind::Kept | Kind::Retire | Kind::Staged => {}
             Kind::Index | Kind::State | Kind::Segments => {}
         }
     }

@@ -1,6 +1,6 @@
 //! The invariants of a queue's blocks: they are in order, and the sums and bounds of their pages are right.
 
-use super::{BlockPosition, Blocks, PAGE_BLOCKS, Page, Sums};
+use super::{BlockPosition, Blocks, PAGE_BLOCKS, Page, Sums, number_of};
 use crate::{
     invariants::{Verdict, require},
     offsets::{OffsetRange, OffsetSet},
@@ -20,6 +20,8 @@ impl Blocks {
         for page in &self.pages {
             require(!page.is_empty(), "a page is empty")?;
             require(page.number() * PAGE_BLOCKS < self.next, "a page lies after the next block")?;
+            let is_listed = !page.is_resident() || self.resident.borrow().intersects(number_of(page));
+            require(is_listed, "checkpoints overlook a page that is in memory")?;
             sums += page.sums();
             stored.insert(OffsetRange::between(page.first_place().first, page.last_place().end));
             if self.looks_into(page) {

@@ -6,8 +6,8 @@ use skein_proto::{features::FeatureLevel, ids::GroupId};
 
 use super::{
     super::{
-        QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, Retention, Settings, Spill,
-        TransactionKey, TransactionRecord,
+        Packed, PageHead, QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, Retention,
+        Settings, Spill, TransactionKey, TransactionRecord,
     },
     Blocks, DedupWindow, Group, OffsetRange, Queue, QueueId, REDRIVEN_RECORD, ReadyState,
 };
@@ -35,18 +35,22 @@ impl Queue {
         self.ready = Some(Box::new(ReadyState::restore(record)));
     }
 
-    /// Takes the records that changed since the last call; `None` for those that are gone.
+    /// Takes the pages that changed since the last call. Those that are gone come first: they may be written again.
+    pub(in crate::broker) fn take_changed_pages(
+        &mut self,
+    ) -> impl Iterator<Item = (RecordKey, Option<Packed>)> {
+        let (gone, written) = self.blocks.take_changes();
+        let written = written.into_iter().map(|(number, rows)| (number, Some(rows)));
+        let pages = gone.into_iter().map(|number| (number, None)).chain(written);
+        pages.map(|(number, rows)| (self.key(QueuePart::Page(number)), rows))
+    }
+
+    /// Takes the other records that changed since the last call; `None` for those that are gone.
     pub(in crate::broker) fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
         let mut parts = vec![(QueuePart::Head, Some(self.head()))];
         for id in std::mem::take(&mut self.changed_groups) {
             parts.push((QueuePart::Group(id), self.group_record(id)));
         }
-        let (gone, written) = self.blocks.take_changes();
-        // These come first: a page that is gone may have been written again.
-        parts.extend(gone.into_iter().map(|number| (QueuePart::Page(number), None)));
-        parts.extend(
-            written.into_iter().map(|(number, page)| (QueuePart::Page(number), Some(Record::Page(page)))),
-        );
         let producers = self.producers.take_changes();
         parts.extend(producers.map(|(id, record)| (QueuePart::Producer(id), record.map(Record::Producer))));
         let ids = self.ids.take_changes().into_iter();
@@ -142,6 +146,14 @@ impl Queue {
         Ok(())
     }
 
+    pub(in crate::broker) fn restore_spilled(&mut self, heads: &[(u64, PageHead)], spill: &Spill) {
+        self.blocks.restore_spilled(self.id, heads, &spill.pages);
+    }
+
+    pub(in crate::broker) fn page_head_bytes(&self) -> u64 {
+        self.blocks.head_bytes()
+    }
+
     /// Returns the memory of the pages, in bytes, which could be spilled.
     pub(in crate::broker) fn page_bytes(&self) -> u64 {
         self.blocks.row_bytes()
@@ -183,7 +195,8 @@ impl Queue {
         {
             return Err("the queue does not begin at the lowest floor of its groups");
         }
-        let mut holes = self.blocks.gaps(OffsetRange::between(self.first_offset, self.next_offset));
+        let needed_from = lowest_floor.unwrap_or(self.next_offset).max(self.first_offset);
+        let mut holes = self.blocks.gaps(OffsetRange::between(needed_from, self.next_offset));
         let is_needed = |hole: OffsetRange| self.groups.values().any(|group| !group.has_acked(hole));
         if holes.any(is_needed) {
             return Err("a group needs a block that is missing");

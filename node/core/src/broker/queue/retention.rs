@@ -163,7 +163,9 @@ impl Queue {
     /// Returns the kept messages from `from` on, and the bytes of their blocks.
     pub(super) fn sums_from(&self, from: Offset) -> Sums {
         let mut sums = self.blocks.sums_from(from);
-        if let Some(block) = self.blocks.find(from) {
+        if self.blocks.front().is_some_and(|front| front.first < from)
+            && let Some(block) = self.blocks.find(from)
+        {
             sums.messages -= from.since(block.first);
         }
         sums
@@ -218,6 +220,10 @@ impl Queue {
             // However long messages may wait for a consumer, only their age counts here.
             let Some(max_age_ms) = self.settings.max_age_ms else { return self.length_floor };
             let oldest_ms = now_ms.saturating_sub(max_age_ms).saturating_add(1);
+            // The usual case, in which no page is read.
+            if let Some(front) = self.blocks.front().filter(|front| front.published_at_ms >= oldest_ms) {
+                return front.first;
+            }
             // As in Kafka, the active segment expires as a whole, with its newest message.
             let has_young = self.blocks.back().is_some_and(|newest| newest.published_at_ms >= oldest_ms);
             return match ActiveSegment::for_max_age(&self.settings)

@@ -270,7 +270,13 @@ impl Queue {
             bytes <= HIDDEN_BYTES_MAX
         });
         for _ in fitting.count()..hidden.len() {
-            hidden.pop_first();
+            self.drop_oldest_hidden();
+        }
+    }
+
+    fn drop_oldest_hidden(&mut self) {
+        if let Some((_, HiddenBatch::Aborted(block))) = self.change_transactions().stored.hidden.pop_first() {
+            self.blocks.note_freed(block.index, block.index);
         }
     }
 
@@ -289,7 +295,7 @@ impl Queue {
 
     pub(super) fn drop_expired_hidden(&mut self, now_ms: u64) {
         while self.has_expired_hidden(now_ms) {
-            self.change_transactions().stored.hidden.pop_first();
+            self.drop_oldest_hidden();
         }
     }
 

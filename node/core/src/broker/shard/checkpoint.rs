@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::{
     super::{
-        KafkaKey, KafkaStateRecord, QueuePart, Record, RecordKey, RestoreError, ShardRecord, Spill,
-        TransactionKey,
+        KafkaKey, KafkaStateRecord, Packed, PageHead, QueuePart, Record, RecordKey, RestoreError,
+        ShardRecord, Spill, TransactionKey,
     },
-    ClosedQueues, Queue, Shard,
+    ClosedQueues, Queue, QueueId, Shard,
 };
 
 impl Shard {
@@ -27,20 +27,37 @@ impl Shard {
     /// Takes the records that changed since the last call, or since the state was restored, in key order; `None` for
     /// those that are gone.
     pub fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
+        self.take_changes_as(|record| record, |rows| Record::Page(rows.record())).into_iter().collect()
+    }
+
+    /// Like [`Shard::take_changes`], and leaves pages packed, which takes a sixth of the memory.
+    pub fn take_changes_as<T>(
+        &mut self,
+        of_record: impl Fn(Record) -> T,
+        of_page: impl Fn(Packed) -> T,
+    ) -> BTreeMap<RecordKey, Option<T>> {
+        let convert = |(key, record): (RecordKey, Option<Record>)| (key, record.map(&of_record));
         let mut changes: BTreeMap<_, _> =
             std::mem::take(&mut self.gone).into_iter().map(|key| (key, None)).collect();
         if std::mem::take(&mut self.head_changed) {
-            changes.insert(RecordKey::Shard, Some(self.head()));
+            changes.insert(RecordKey::Shard, Some(of_record(self.head())));
         }
         for id in std::mem::take(&mut self.changed_queues) {
             if let Some(queue) = self.queues.get_mut(&id) {
-                changes.extend(queue.take_changes());
+                changes.extend(queue.take_changes().into_iter().map(convert));
+                changes.extend(queue.take_changed_pages().map(|(key, rows)| (key, rows.map(&of_page))));
             }
         }
-        changes.extend(self.coordinated.take_changes());
-        changes.extend(self.take_transaction_changes());
-        changes.extend(self.staging.take_changes());
-        changes.into_iter().collect()
+        let mut others = Vec::from_iter(self.coordinated.take_changes());
+        others.extend(self.take_transaction_changes());
+        others.extend(self.staging.take_changes());
+        changes.extend(others.into_iter().map(convert));
+        changes
+    }
+
+    /// Returns the memory that the pages of all queues take even when they are spilled, in bytes.
+    pub fn page_head_bytes(&self) -> u64 {
+        self.queues.values().map(|queue| queue.page_head_bytes()).sum()
     }
 
     /// Returns the memory of the pages of all queues, in bytes, which could be spilled.
@@ -57,10 +74,14 @@ impl Shard {
         if all_bytes <= spill.keep_bytes {
             return all_bytes;
         }
+        // Pages go whole. Unless each queue passed on what it leaves of its share, those with one page would keep none.
+        let mut unused_bytes = 0;
         let left = self.queues.values_mut().zip(bytes).map(|(queue, bytes)| {
             let share = u128::from(bytes) * u128::from(spill.keep_bytes) / u128::from(all_bytes);
-            let keep_bytes = u64::try_from(share).expect("a part of what all may keep");
-            queue.spill(bytes, &Spill { keep_bytes, ..spill.clone() })
+            let keep_bytes = u64::try_from(share).expect("a part of what all may keep") + unused_bytes;
+            let left = queue.spill(bytes, &Spill { keep_bytes, ..spill.clone() });
+            unused_bytes = keep_bytes.saturating_sub(left);
+            left
         });
         left.sum()
     }
@@ -81,6 +102,16 @@ impl Shard {
         spill: Option<&Spill>,
         records: impl Iterator<Item = (RecordKey, Record)>,
     ) -> Result<Self, RestoreError> {
+        Self::restore_with_heads(spill, &BTreeMap::new(), records)
+    }
+
+    /// Like [`Shard::restore_within`]. The first pages of a queue may be given by their numbers and heads instead of
+    /// their records, and begin spilled.
+    pub fn restore_with_heads(
+        spill: Option<&Spill>,
+        heads: &BTreeMap<QueueId, Vec<(u64, PageHead)>>,
+        records: impl Iterator<Item = (RecordKey, Record)>,
+    ) -> Result<Self, RestoreError> {
         let mut page_bytes = 0;
         let mut shard = Self::new();
         let mut message_counts = BTreeMap::new();
@@ -97,7 +128,10 @@ impl Shard {
                 (RecordKey::Queue { queue, part: QueuePart::Head }, Record::Queue(record)) => {
                     message_counts.insert(queue, record.message_count);
                     let settings = shard.common_settings.share(&record.settings);
-                    let head = Queue::restore_head(queue, record, settings, shard.feature_level())?;
+                    let mut head = Queue::restore_head(queue, record, settings, shard.feature_level())?;
+                    if let Some((heads, spill)) = heads.get(&queue).zip(spill) {
+                        head.restore_spilled(heads, spill);
+                    }
                     shard.queues.insert(queue, Box::new(head));
                     shard.note_aging(queue);
                 }
@@ -124,6 +158,14 @@ impl Shard {
                 _ => return Err(RestoreError::Misplaced(key)),
             }
         }
+        Self::finish_restore(shard, message_counts, spill)
+    }
+
+    fn finish_restore(
+        mut shard: Self,
+        message_counts: BTreeMap<QueueId, u64>,
+        spill: Option<&Spill>,
+    ) -> Result<Self, RestoreError> {
         for (queue, message_count) in shard.queues.values_mut().zip(message_counts.into_values()) {
             if !shard.staging.is_partial(queue.id()) {
                 queue.finish_restore(message_count)?;

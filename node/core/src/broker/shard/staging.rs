@@ -103,7 +103,9 @@ impl Shard {
     pub(super) fn unstage(&mut self, id: QueueId, settings: &Settings) -> bool {
         let Some(staged) = self.staging.remove(id) else { return false };
         if !staged.is_whole {
-            self.gone.extend(self.queues.remove(&id).iter().flat_map(|queue| queue.saved_keys()));
+            if let Some(queue) = self.queues.remove(&id) {
+                self.note_deleted(*queue);
+            }
             return false;
         }
         let Some(queue) = self.change_queue(id) else { return false };

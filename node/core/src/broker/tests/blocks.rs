@@ -15,8 +15,8 @@ use skein_proto::ids::{Offset, QueueId};
 use super::range_of;
 use crate::{
     broker::{
-        Block, BlockSpan, LiveSize, PAGE_BLOCKS, PageRecord, Properties, SavedPages, Spill, blocks::Blocks,
-        live::LiveTally, packed::Packed, page::Sums,
+        Block, BlockSpan, LiveSize, PAGE_BLOCKS, PageHead, PageRecord, Precision, Properties, SavedPages,
+        Spill, blocks::Blocks, live::LiveTally, packed::Packed, page::Sums,
     },
     offsets::{OffsetRange, OffsetSet},
 };
@@ -132,7 +132,13 @@ impl CheckedBlocks {
                 let first_offset = self.list.first().map_or(self.last.end(), |block| block.first);
                 self.blocks = Blocks::starting_at(self.blocks.next_number());
                 let pages = self.saved.pages.lock().unwrap().clone();
-                for (&number, page) in &pages {
+                let head_count = keep_bytes as usize % 3;
+                let heads = pages
+                    .iter()
+                    .take(head_count)
+                    .map(|(number, page)| (*number, PageHead::of(page).unwrap()));
+                self.blocks.restore_spilled(QUEUE, &heads.collect::<Vec<_>>(), &self.saved.spill(0).pages);
+                for (&number, page) in pages.iter().skip(head_count) {
                     self.blocks.restore_page(number, page).unwrap();
                     if self.blocks.row_bytes() > keep_bytes {
                         self.blocks.spill_last(QUEUE, &self.saved.spill(0).pages);
@@ -158,10 +164,17 @@ impl CheckedBlocks {
         let (gone, written) = self.blocks.take_changes();
         let mut saved = self.saved.pages.lock().unwrap();
         saved.retain(|number, _| !gone.contains(number));
-        saved.extend(written);
+        saved.extend(written.into_iter().map(|(number, rows)| (number, rows.record())));
         let numbers: Vec<_> = self.blocks.page_numbers().collect();
         assert_eq!(saved.keys().copied().collect::<Vec<_>>(), numbers);
         assert_eq!(self.blocks.saved_pages().collect::<Vec<_>>(), numbers);
+    }
+
+    /// Also returns the number of steps.
+    fn tally(&self, entries: &[Range<u64>], precision: Precision) -> (Vec<LiveSize>, usize) {
+        let mut tally = LiveTally::new(entries, precision);
+        let steps = std::iter::successors(Some(0), |page| self.blocks.tally_live(*page, &mut tally)).count();
+        (tally.answer(entries), steps)
     }
 
     fn check(&self, offsets: OffsetRange, entries: &[Range<u64>]) {
@@ -174,10 +187,11 @@ impl CheckedBlocks {
             sums
         };
         assert_eq!(self.blocks.sums(), live(&(0..u64::MAX)));
-        let mut tally = LiveTally::new(entries);
-        self.blocks.tally_live(&mut tally);
         let expected: Vec<LiveSize> = entries.iter().map(|range| live(range).live()).collect();
-        assert_eq!(tally.answer(entries), expected);
+        assert_eq!(self.tally(entries, Precision::Exact).0, expected);
+        let border = offsets.first.get() % 3_000;
+        let halves = self.tally(&[0..border, border..u64::MAX], Precision::Estimate).0;
+        assert_eq!(halves[0].bytes + halves[1].bytes, self.blocks.sums().bytes);
         for range in entries {
             let inside: Vec<_> =
                 self.list.iter().filter(|block| range.contains(&block.index)).copied().collect();
@@ -185,6 +199,9 @@ impl CheckedBlocks {
         }
         for offset in [offsets.first, offsets.end()] {
             let next = self.list.iter().find(|block| block.end() > offset).copied();
+            assert_eq!(self.blocks.next_kept(offset), next.map(|block| block.first.max(offset)));
+            let later = self.list.iter().filter(|block| block.end() > offset);
+            assert_eq!(self.blocks.sums_from(offset).blocks, later.count() as u64);
             assert_eq!(self.blocks.first_ending_after(offset), next);
             assert_eq!(self.blocks.find(offset), next.filter(|block| block.first <= offset));
         }
@@ -192,6 +209,7 @@ impl CheckedBlocks {
         self.list.iter().for_each(|block| gaps.remove(OffsetRange::between(block.first, block.end())));
         let found = self.blocks.gaps(offsets).collect::<OffsetSet>();
         assert_eq!(found, gaps);
+        self.blocks.verify().unwrap();
     }
 }
 
@@ -205,7 +223,12 @@ proptest! {
         let entries: Vec<_> = entries.into_iter().map(|(first, count)| first..first + count).collect();
         let mut checked = CheckedBlocks::new();
         for step in &steps {
+            let mut untouched = checked.list.clone();
             checked.run(step);
+            let freed = checked.blocks.take_freed().unwrap_or_default();
+            untouched.retain(|block| !freed.contains(&block.index));
+            let is_kept = |block: &Block| checked.list.binary_search_by_key(&block.first, |kept| kept.first).is_ok();
+            prop_assert!(untouched.iter().all(is_kept));
             checked.check(range_of(offsets.0, offsets.1), &entries);
         }
     }
@@ -228,7 +251,9 @@ proptest! {
                 },
             })
             .collect();
-        let packed = Packed::new(&blocks);
+        let (first, pushed) = blocks.split_at(blocks.len() / 2);
+        let mut packed = Packed::new(first);
+        pushed.iter().for_each(|block| packed.push(*block));
         prop_assert_eq!((0..packed.len()).map(|row| packed.get(row)).collect::<Vec<_>>(), &blocks[..]);
         for (row, block) in blocks.iter().enumerate() {
             let place = packed.place(row);
@@ -296,6 +321,37 @@ fn spilled_pages_take_next_to_nothing_and_are_read_when_they_are_needed() {
     checked.blocks.spill(QUEUE, checked.blocks.row_bytes(), &spill);
     assert_eq!(checked.blocks.find(offset), Some(busy(700 * PAGE_BLOCKS + 9, 1)));
     assert_eq!(reads(), 2);
+}
+
+#[test]
+fn tallies_and_checkpoints_skip_the_pages_that_they_are_not_about() {
+    const BLOCKS: u64 = 100 * PAGE_BLOCKS;
+    let mut checked = CheckedBlocks::new();
+    (0..BLOCKS).for_each(|n| checked.blocks.push(busy(n, 1)));
+    checked.run(&Step::Spill(0));
+    let reads = || checked.saved.reads.swap(0, Ordering::Relaxed);
+    let ranges: Vec<_> = (0..BLOCKS).step_by(100).map(|n| busy(n, 1).index..busy(n + 100, 1).index).collect();
+    let (estimates, _) = checked.tally(&ranges, Precision::Estimate);
+    assert!(estimates.iter().all(|live| live.parts.abs_diff(100) <= 1), "{estimates:?}");
+    assert_eq!(reads(), 0);
+    assert_eq!((checked.tally(&ranges, Precision::Exact).1, reads()), (7, 100));
+    checked.tally(&[ranges[0].clone(), ranges[255].clone()], Precision::Exact);
+    assert_eq!(reads(), 2);
+
+    checked.blocks.find(busy(50 * PAGE_BLOCKS, 1).first);
+    checked.blocks.push(busy(BLOCKS, 1));
+    assert_eq!(checked.blocks.resident_places(), [50, 100]);
+}
+
+#[test]
+fn the_newest_page_stays_packed_once_it_is_saved_and_can_be_spilled() {
+    let mut checked = CheckedBlocks::new();
+    (0..200).for_each(|n| checked.blocks.push(busy(n, 1)));
+    checked.run(&Step::Spill(0));
+    assert_eq!(checked.blocks.row_bytes(), 0);
+    checked.blocks.push(busy(200, 1));
+    assert!(checked.blocks.memory_bytes() < 200 * 12, "{}", checked.blocks.memory_bytes());
+    assert!(checked.blocks.iter().eq((0..=200).map(|n| busy(n, 1))));
 }
 
 #[test]

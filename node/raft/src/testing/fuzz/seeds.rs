@@ -212,7 +212,7 @@ pub fn checkpoint(shard: ShardId, payloads: &[Bytes]) -> (Vec<u8>, Vec<StoredRec
     }
     let changes = replica.take_changes().records.into_iter();
     let records = changes
-        .filter_map(|(key, record)| Some((codec::encode_key(key), codec::encode_record(&record?))))
+        .filter_map(|(key, record)| Some((codec::encode_key(key), codec::encode_record(&record?.into()))))
         .collect();
     (metadata::encode_position(&Position { applied, ..position }), records)
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::ControlFlow};
 use skein_node_env::disk::faulty::Fault;
 
 use super::{
-    super::{format::BLOCK_BYTES, state::RECENT_INDEXES_MAX},
+    super::{format::BLOCK_BYTES, segment::OPEN_FILES_MAX},
     *,
 };
 
@@ -402,7 +402,7 @@ fn retained_parts_are_distinguished_from_missing_ones() {
 
 /// A snapshot that breaks off again and again leaves the same entry in more and more segments.
 #[test]
-fn an_entry_may_be_kept_in_more_segments_than_there_are_indexes_in_memory() {
+fn an_entry_may_be_kept_in_more_segments_than_there_are_open_files() {
     let disk = FaultyDisk::new(1);
     let log = purged(&disk);
     let whole = |index| {
@@ -410,7 +410,7 @@ fn an_entry_may_be_kept_in_more_segments_than_there_are_indexes_in_memory() {
         RetainedEntry { index, term: 1, parts: Parts::whole(payload) }
     };
     let first = log.stats().segment_count;
-    while log.stats().segment_count < first + RECENT_INDEXES_MAX + 4 {
+    while log.stats().segment_count < first + OPEN_FILES_MAX + 4 {
         keep(&log, A, whole(7));
     }
     check(&log, &BTreeSet::from([7]));
