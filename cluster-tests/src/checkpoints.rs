@@ -63,7 +63,8 @@ pub async fn compare(cluster: &Cluster) -> Result<()> {
                 ask_for_mark(cluster, shard_id).await?;
             }
             let mut newest = BTreeSet::new();
-            for node_id in &shard.replica_node_ids {
+            // The topology leaves out the catalog's learners.
+            for node_id in &if shard_id == 0 { cluster.running() } else { shard.replica_node_ids.clone() } {
                 let request = DigestsRequest { shard_ids: vec![shard_id] };
                 let mut digests = PeerClient::new(cluster.peer_channel(*node_id)?)
                     .digests(request)

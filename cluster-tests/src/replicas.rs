@@ -100,8 +100,12 @@ async fn wait_applied(cluster: &Cluster) -> Result<()> {
         let mut applied: BTreeMap<u32, BTreeMap<u64, u64>> = BTreeMap::new();
         for topology in &topologies {
             let node_id = topology.answering_node_id;
-            for shard in topology.shards.iter().filter(|shard| shard.wanted_node_ids.contains(&node_id)) {
-                applied.entry(shard.shard_id).or_default().insert(node_id, shard.applied_index);
+            for shard in &topology.shards {
+                let is_planned = !shard.wanted_node_ids.is_empty();
+                let nodes = if is_planned { &shard.wanted_node_ids } else { &shard.replica_node_ids };
+                if shard.shard_id == 0 || nodes.contains(&node_id) {
+                    applied.entry(shard.shard_id).or_default().insert(node_id, shard.applied_index);
+                }
             }
         }
         let is_same = |by_node: &BTreeMap<u64, u64>| by_node.values().collect::<BTreeSet<_>>().len() == 1;

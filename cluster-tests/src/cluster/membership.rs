@@ -6,12 +6,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use skein_proto::{
     REASON_TRAILER,
     broker::{AddNodeRequest, NodeStanding, RemoveNodeRequest, Topology, cluster_client::ClusterClient},
+    features::FeatureLevel,
     limits::SHARD_REPLICAS_DEFAULT,
 };
 use tonic::Status;
 
 use super::{Cluster, DATA_DIR, Node, addresses::free_addresses, channels::Channels, data_dir};
-use crate::wait;
+use crate::{machine::Machine, wait};
 
 /// An invitation is given within this time: the catalog may have to find a leader first.
 const INVITE_LIMIT: Duration = Duration::from_secs(15);
@@ -94,6 +95,7 @@ impl Cluster {
         );
         fs::write(&config, text).context("cannot configure")?;
         let channels = Channels::new(node_id, grpc, self.security())?;
+        let has_machines = self.nodes.values().any(|node| node.machine.is_some());
         let node = Node {
             grpc,
             http,
@@ -105,7 +107,7 @@ impl Cluster {
             channels,
             process: None,
             host: None,
-            machine: None,
+            machine: has_machines.then(|| Machine::new(&node_dir)).transpose()?,
             variables: Vec::new(),
             program: None,
             mount: None,
@@ -208,7 +210,12 @@ impl Cluster {
         let members = self.running();
         wait::until(&format!("replicas on the nodes {members:?}"), limit, async || {
             for node_id in &members {
-                is_settled(&self.topology(*node_id).await?, &members, replicas)?;
+                is_settled(
+                    &self.topology(*node_id).await?,
+                    &members,
+                    replicas,
+                    self.zone(*node_id).is_some(),
+                )?;
             }
             Ok(())
         })
@@ -228,7 +235,7 @@ fn is_not_done(refused: &Status) -> bool {
     reason.is_some_and(|reason| ["BUSY", "NO_LEADER", "NOT_LEADER"].contains(&reason))
 }
 
-fn is_settled(topology: &Topology, members: &[u64], replicas: u32) -> Result<()> {
+fn is_settled(topology: &Topology, members: &[u64], replicas: u32, has_zones: bool) -> Result<()> {
     let node_ids: Vec<_> = topology.nodes.iter().map(|node| node.node_id).collect();
     ensure!(node_ids == members, "node {} knows the nodes {node_ids:?}", topology.answering_node_id);
     if let Some(node) = topology.nodes.iter().find(|node| node.standing() != NodeStanding::Member) {
@@ -237,10 +244,22 @@ fn is_settled(topology: &Topology, members: &[u64], replicas: u32) -> Result<()>
     for shard in &topology.shards {
         let (voters, learners) = (&shard.replica_node_ids, &shard.learner_node_ids);
         let wanted = &shard.wanted_node_ids;
-        let is_catalog = shard.shard_id == 0;
-        let count = if is_catalog { members.len() } else { members.len().min(replicas as usize) };
+        let counts: &[u32] = match (shard.shard_id, members.len()) {
+            (0, _) if topology.feature_level < FeatureLevel::NINTH.get() => &[u32::MAX],
+            (0, ..5) => &[3],
+            // Three voters may survive the loss of a zone where five would not.
+            (0, _) if has_zones => &[3, 5],
+            (0, _) => &[5],
+            _ => &[replicas],
+        };
+        let has_count = |count: &u32| wanted.len() == members.len().min(replicas.max(*count) as usize);
         ensure!(
-            wanted.len() == count && wanted.iter().all(|node| members.contains(node)),
+            shard.shard_id != 0 || shard.applied_index > 0,
+            "node {} has no catalog",
+            topology.answering_node_id
+        );
+        ensure!(
+            counts.iter().any(has_count) && wanted.iter().all(|node| members.contains(node)),
             "shard {} is to have replicas on {wanted:?}",
             shard.shard_id
         );

@@ -3,7 +3,7 @@
 use std::{fs, process::ExitStatus, time::Duration};
 
 use anyhow::{Result, ensure};
-use skein_client::NodeId;
+use skein_client::{NodeId, Shard};
 use skein_cluster_tests::{
     cluster::{Cluster, Setup},
     faults::kill::{kill, kill_leader},
@@ -87,6 +87,52 @@ async fn a_cluster_grows_from_one_to_five_and_shrinks_to_three_under_load() {
             scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         }
         kill_leader(&mut scenario.cluster, &scenario.recorder, "orders").await?;
+        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
+        scenario.finish(load).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_node_returns_with_a_torn_write_to_members_that_it_never_knew() {
+    let setup = Setup { shards: 4, settings: "dead_node_after_s = 5\n".to_owned(), ..Setup::default() };
+    scenario::run_with(&setup, LIMIT, async |scenario| {
+        scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
+        kill(&mut scenario.cluster, &scenario.recorder, 3)?;
+        for replaces in [Some(1), Some(2), None] {
+            let invitation = scenario.cluster.invite(replaces).await?;
+            scenario.cluster.join(&invitation, &setup.settings)?;
+        }
+        for node_id in [1, 2] {
+            scenario.cluster.wait_removed(node_id, SETTLE_LIMIT).await?;
+        }
+        let client = scenario.client().await?;
+        wait::until("the cluster to settle despite a dead learner", SETTLE_LIMIT, async || {
+            let topology = client.topology_of_leaders().await?;
+            let is_repaired =
+                |shard: &Shard| shard.replicas == [4, 5, 6].map(NodeId::new) && shard.activity.is_empty();
+            ensure!(topology.is_settled() && topology.shards.iter().all(is_repaired), "{topology:?}");
+            Ok(())
+        })
+        .await?;
+
+        let marker = scenario.cluster.data_dir(3)?.join("log/lost-write.json");
+        fs::write(marker, r#"{"was_durable": false, "shards": null}"#)?;
+        scenario.cluster.restart(3)?;
+        wait::until("node 3 to discard replicas, and get its share", SETTLE_LIMIT, async || {
+            ensure!(scenario.cluster.log_text(3)?.contains("garbage-collected a removed replica"));
+            let shards = scenario.cluster.topology(4).await?.shards;
+            ensure!(
+                shards.iter().filter(|shard| shard.replica_node_ids.contains(&3)).count() == 3,
+                "{shards:?}"
+            );
+            Ok(())
+        })
+        .await?;
+        scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
+        scenario.cluster.wait_ready().await?;
+        let load = scenario.start(&Plan::default()).await?;
+        kill(&mut scenario.cluster, &scenario.recorder, 4)?;
         scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         scenario.finish(load).await
     })

@@ -232,14 +232,16 @@ async fn there_are_as_many_replicas_as_are_asked_for_and_five_survive_the_loss_o
         }
         for replicas in [5, 3, 5] {
             client.set_replicas(replicas).await?;
-            wait::until("as many replicas as were asked for", PROMPT_LIMIT, async || {
+            let settled = wait::until("the cluster to be settled", PROMPT_LIMIT, async || {
                 let topology = client.topology_of_leaders().await?;
-                let counts: Vec<_> =
-                    topology.shards.iter().skip(1).map(|shard| shard.replicas.len()).collect();
-                ensure!(topology.is_settled() && counts.iter().all(|count| *count == replicas as usize));
-                Ok(())
-            })
-            .await?;
+                ensure!(topology.is_settled(), "{topology:?}");
+                Ok(topology)
+            });
+            let shards = settled.await?.shards;
+            ensure!(
+                shards[1..].iter().all(|shard| shard.replicas.len() == replicas as usize),
+                "too early: {shards:?}"
+            );
             scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         }
         for node_id in [2, 4] {

@@ -21,7 +21,7 @@ use skein_node_env::{
 use skein_node_raft::RaftGroups;
 use skein_proto::{
     features::FeatureLevel,
-    ids::NodeId,
+    ids::{NodeId, ShardId},
     peer::{AttendRequest, AttendResponse, HelloRequest},
 };
 use tokio::sync::{mpsc, watch};
@@ -227,6 +227,8 @@ impl FailureDetector {
         };
         *probe_timeout = self.measure_probe_timeout(node).await;
         let mut was_there = false;
+        // An earlier stream may have announced any shard.
+        let mut led = self.groups.iter().map(|group| group.shard()).collect();
         loop {
             let received = tokio::select! {
                 biased;
@@ -237,7 +239,7 @@ impl FailureDetector {
                 Ok(Some(heartbeat)) if heartbeat.leaving => return StreamEnd::Left,
                 Ok(Some(heartbeat)) => {
                     was_there = true;
-                    self.on_heartbeat(node, heartbeat);
+                    self.on_heartbeat(node, heartbeat, &mut led);
                 }
                 Ok(None) | Err(_) if was_there => return StreamEnd::Broken,
                 Ok(None) | Err(_) => return StreamEnd::Unreachable,
@@ -245,7 +247,8 @@ impl FailureDetector {
         }
     }
 
-    fn on_heartbeat(&self, node: NodeId, heartbeat: AttendResponse) {
+    /// `led` holds the shards that the node last announced.
+    fn on_heartbeat(&self, node: NodeId, heartbeat: AttendResponse, led: &mut BTreeSet<ShardId>) {
         let level = FeatureLevel::new(heartbeat.cluster_feature_level);
         if level > FeatureLevel::NEWEST {
             return self.dismiss(RemovalNotice::TooOld { by: node, level });
@@ -256,8 +259,12 @@ impl FailureDetector {
             tracing::info!(%node, "heartbeats from the node have resumed");
         }
         self.connections.record_heartbeat(node, self.clock.monotonic());
-        let led: Vec<_> = heartbeat.led.into_iter().map(convert::announcement_from_proto).collect();
-        self.groups.note_announcements(node, &led);
+        let announced = heartbeat.led.into_iter().map(convert::announcement_from_proto);
+        let announced: BTreeMap<_, _> = announced.map(|announced| (announced.shard, announced)).collect();
+        let before = std::mem::replace(led, announced.keys().copied().collect());
+        for group in before.union(led).filter_map(|shard| self.groups.get(*shard)) {
+            group.note_announcement(node, announced.get(&group.shard()));
+        }
         self.record(node, Some((heartbeat.low_on_disk, NodeVersion::from_proto(heartbeat.version))));
     }
 
@@ -330,8 +337,12 @@ impl FailureDetector {
     /// Records that a node is reachable, whether its disk is nearly full, and its version; or, with `None`, that it is
     /// not reachable.
     fn record(&self, node: NodeId, report: Option<(bool, NodeVersion)>) {
+        let state = |known: &PeerHealth| {
+            let sets = [&known.reachable, &known.low_on_disk, &known.silent];
+            (sets.map(|set| set.contains(&node)), known.versions.get(&node).cloned())
+        };
         self.sightings.send_if_modified(|known| {
-            let before = known.clone();
+            let before = state(known);
             known.reachable.remove(&node);
             known.low_on_disk.remove(&node);
             known.versions.remove(&node);
@@ -347,7 +358,7 @@ impl FailureDetector {
                     known.low_on_disk.insert(node);
                 }
             }
-            *known != before
+            state(known) != before
         });
     }
 }

@@ -10,6 +10,7 @@
 //! | [`shared`] | shares the model among tasks |
 //! | [`model`] | combines all measurements into verdicts and routes |
 //! | [`diagnosis`] | this node's symptoms, and whether it is sick |
+//! | [`pace`] | which links have frequent heartbeats |
 //! | [`link`] | the adaptive failure detector of one link |
 //! | [`history`] | decaying statistics, and probation |
 //! | [`view`] | the results, for the rest of the node |
@@ -18,6 +19,7 @@ mod diagnosis;
 mod history;
 mod link;
 pub(crate) mod model;
+mod pace;
 pub(crate) mod shared;
 #[cfg(test)]
 mod tests;

@@ -13,7 +13,7 @@ use skein_node_env::{
 };
 use skein_node_raft::RaftGroups;
 use skein_node_storage::log::Log;
-use skein_proto::{ids::NodeId, peer::WatchLinkRequest};
+use skein_proto::{ids::NodeId, limits::CLUSTER_MEMBERS_MAX, peer::WatchLinkRequest};
 use tokio::{sync::mpsc, time};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 use crate::{
     connections::Connections,
     health::{
-        model::{Model, Sample},
+        model::{Model, Roles, Sample},
         view::{ClusterHealth, NodeHealth, Shedding, Verdict},
     },
 };
@@ -36,7 +36,7 @@ const REDIAL_EVERY: Duration = Duration::from_secs(1);
 /// How long a new connection may take to be answered, unless the network refuses it sooner.
 const OPEN_WITHIN: Duration = Duration::from_secs(5);
 
-/// How often to check the lag of this node's replicas.
+/// How often to check the lag of this node's replicas, and its catalog.
 const LAG_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Keeps [`Connections::health`] and the routes to peers up to date.
@@ -74,12 +74,15 @@ impl HealthMonitor {
                 health.with(|model| model.set_members(now, ids.clone()));
                 receivers.retain(|node, _| ids.contains(node));
                 for node in ids.into_iter().filter(|node| *node != self.node) {
-                    let start = || tasks::spawn(receive_from(Arc::clone(&self.connections), node));
+                    let start = || tasks::spawn(receive_from(Arc::clone(&self.connections), self.node, node));
                     receivers.entry(node).or_insert_with(|| AbortOnDropHandle::new(start()));
                 }
             }
             if now >= lag_check_at {
                 (is_lagging, lag_check_at) = (self.is_lagging(), now + LAG_CHECK_EVERY);
+                let roles = self.roles();
+                health.with(|model| model.set_roles(roles));
+                self.discover_members();
             }
             self.tick(Sample {
                 now,
@@ -88,6 +91,41 @@ impl HealthMonitor {
                 is_lagging,
             });
             next_tick.await;
+        }
+    }
+
+    fn roles(&self) -> Roles {
+        let group = self.groups.catalog();
+        let voters = group.known_replicas().voters;
+        group.replica().with_catalog(|catalog| {
+            let Some(layout) = catalog.layout().filter(|_| !voters.is_empty()) else {
+                return Roles::default();
+            };
+            Roles {
+                learners: catalog
+                    .nodes()
+                    .map(|(node, _)| node)
+                    .filter(|node| !voters.contains(node))
+                    .collect(),
+                dead: catalog.members().filter(|node| layout.is_dead(*node)).collect(),
+            }
+        })
+    }
+
+    /// A damaged catalog must ask its leader before it takes entries, and the leader may have joined while this node
+    /// was away. So callers count as members until the catalog has caught up.
+    fn discover_members(&self) {
+        let catalog = self.groups.catalog();
+        if !catalog.is_recovering() && !catalog.is_rebuilding() {
+            return;
+        }
+        let (mut callers, mut members) =
+            (self.connections.health.callers(), self.connections.members().current().clone());
+        let identity = self.connections.identity();
+        callers.retain(|node, _| !members.contains_key(node) && !identity.has_removed(*node));
+        if !callers.is_empty() && members.len() + callers.len() <= 2 * CLUSTER_MEMBERS_MAX {
+            members.extend(callers);
+            self.connections.set_members(members);
         }
     }
 
@@ -101,7 +139,7 @@ impl HealthMonitor {
     fn tick(&self, sample: Sample) {
         let health = &self.connections.health;
         let Some((failed, view)) = health.with(|model| (model.tick(sample), model.view())) else { return };
-        health.ticks.send_replace(());
+        health.send_heartbeats();
         let mut has_changed = false;
         for node in view.nodes.keys().copied() {
             let route = health.with(|model| model.route(node)).unwrap_or_default();
@@ -123,9 +161,9 @@ impl HealthMonitor {
 }
 
 /// Feeds a peer's heartbeats to the model, until the task is aborted.
-async fn receive_from(connections: Arc<Connections>, node: NodeId) {
+async fn receive_from(connections: Arc<Connections>, this: NodeId, node: NodeId) {
     loop {
-        let pause = match receive_stream(&connections, node).await {
+        let pause = match receive_stream(&connections, this, node).await {
             Err(status) if status.code() == Code::Unimplemented => {
                 connections.health.with(|model| model.on_unsupported(node));
                 RETRY_UNSUPPORTED_AFTER
@@ -142,9 +180,12 @@ async fn receive_from(connections: Arc<Connections>, node: NodeId) {
 }
 
 /// Receives heartbeats on a new connection, until they end or the link is lost.
-async fn receive_stream(connections: &Connections, node: NodeId) -> Result<(), Status> {
+async fn receive_stream(connections: &Connections, this: NodeId, node: NodeId) -> Result<(), Status> {
     let Some((mut client, _reset_on_drop)) = connections.direct_link(node) else { return Ok(()) };
-    let Ok(opened) = time::timeout(OPEN_WITHIN, client.watch_link(WatchLinkRequest {})).await else {
+    let own = connections.members().current().get(&this).cloned().unwrap_or_default();
+    let request =
+        WatchLinkRequest { peer_address: own.grpc, http_address: own.http, client_address: own.clients };
+    let Ok(opened) = time::timeout(OPEN_WITHIN, client.watch_link(request)).await else {
         return Ok(());
     };
     let mut heartbeats = opened?.into_inner();

@@ -23,6 +23,7 @@ mod probe;
 mod queues;
 mod service;
 mod snapshots;
+mod status_reports;
 mod transport;
 mod tunnel;
 mod versions;

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use futures::{StreamExt as _, stream, stream::BoxStream};
+use skein_node_core::broker::NodeAddresses;
 use skein_node_env::tasks;
 use skein_proto::{
     ids::NodeId,
+    limits::{CLUSTER_MEMBERS_MAX, NODE_TEXT_BYTES_MAX},
     peer::{LinkHeartbeat, RelayChunk, WatchLinkRequest, links_server::Links},
 };
 use tokio::{sync::Semaphore, time};
@@ -13,12 +15,12 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    connections::{CONNECT_TIMEOUT, Connections},
+    connections::{CONNECT_TIMEOUT, Connections, is_host_and_port},
     identity_check, tunnel,
 };
 
-/// The most connections that a node relays: more than all other nodes of the largest cluster have among them.
-const TUNNELS_MAX: usize = 128;
+/// The most connections that a node relays: all that one member of the largest cluster has, three each way per peer.
+const TUNNELS_MAX: usize = 6 * CLUSTER_MEMBERS_MAX;
 
 /// The gRPC service `Links`.
 pub struct LinkService {
@@ -47,8 +49,12 @@ impl Links for LinkService {
         let to = identity_check::source(&request)
             .ok_or_else(|| Status::invalid_argument("the call has no sender"))?;
         self.connections.health.with(|_| ()).ok_or_else(|| Status::unavailable("the node is starting"))?;
-        let mut ticks = self.connections.health.ticks.subscribe();
-        ticks.mark_changed();
+        let WatchLinkRequest { peer_address: grpc, http_address: http, client_address: clients } =
+            request.into_inner();
+        let is_valid = |address: &String| address.len() <= NODE_TEXT_BYTES_MAX && is_host_and_port(address);
+        let is_valid = [&grpc, &http, &clients].into_iter().all(is_valid);
+        let ticks =
+            self.connections.health.subscribe(to, is_valid.then_some(NodeAddresses { grpc, http, clients }));
         let state = (Arc::clone(&self.connections), ticks);
         let heartbeats = stream::unfold(state, move |(connections, mut ticks)| async move {
             ticks.changed().await.ok()?;

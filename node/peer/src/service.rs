@@ -6,12 +6,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream, stream::BoxStream};
-use skein_node_env::{
-    clock::Clock,
-    free_space::DiskState,
-    tasks,
-    watches::{ReadWatch as _, UpdateWatch as _},
-};
+use skein_node_env::{clock::Clock, free_space::DiskState, tasks, watches::ReadWatch as _};
 use skein_node_raft::{
     NeedsSnapshot, RaftGroup, RaftGroups, ReceiveError, RepairSource,
     wire::{AppendResult, LeaderStatus, SnapshotPiece},
@@ -30,7 +25,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Identity, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats, identity_check, snapshots};
+use super::{Identity, convert, heartbeats, identity_check, snapshots, status_reports::StatusReports};
 
 /// The peer service. It answers `hello` from the start, `fetch_entry` once the log is open, and raft's calls once the
 /// groups are open.
@@ -42,6 +37,7 @@ pub struct PeerService {
     disk: watch::Receiver<DiskState>,
     closed: CancellationToken,
     clock: Clock,
+    reports: Arc<OnceLock<StatusReports>>,
 }
 
 impl PeerService {
@@ -56,7 +52,7 @@ impl PeerService {
         closed: CancellationToken,
         clock: Clock,
     ) -> Self {
-        Self { identity, repair_source, groups, disk, closed, clock }
+        Self { identity, repair_source, groups, disk, closed, clock, reports: Arc::default() }
     }
 
     /// Like [`with_token`](Self::with_token), until `closed` turns true. Must run within a tokio runtime.
@@ -96,7 +92,7 @@ impl PeerService {
         let groups = self.groups.get().ok_or_else(starting)?;
         groups
             .get(ShardId::new(shard_id))
-            .ok_or_else(|| Status::not_found(format!("shard {shard_id} is not on this node")))
+            .ok_or_else(|| Status::unavailable(format!("shard {shard_id} is not open on this node yet")))
     }
 }
 
@@ -138,24 +134,8 @@ impl Peer for PeerService {
         // A node that cannot answer for its replicas yet must not be counted on.
         let groups = self.groups.get().ok_or_else(starting)?;
         let source = identity_check::source(&request);
-        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (groups, leaders) = (Arc::clone(groups), groups.leader_changes());
-        let listening = (ticks, self.disk.clone(), leaders);
-        let heartbeats =
-            stream::unfold((groups, listening), |(groups, (mut ticks, mut disk, mut leaders))| async {
-                tokio::select! {
-                    _ = ticks.tick() => {}
-                    // An error means that the node is stopping.
-                    changed = leaders.changed() => changed.ok()?,
-                    // An error means that the disk is no longer watched: the node is stopping.
-                    changed = disk.changed() => changed.ok()?,
-                }
-                let low_on_disk = disk.current_and_update().is_low;
-                let led = groups.announcements().into_iter().map(convert::announcement_to_proto).collect();
-                let heartbeat = AttendResponse { low_on_disk, led, ..AttendResponse::default() };
-                Some((heartbeat, (groups, (ticks, disk, leaders))))
-            });
+        let start = || StatusReports::start(Arc::clone(groups), self.disk.clone(), &self.closed);
+        let heartbeats = self.reports.get_or_init(start).subscribe();
         let identity = self.identity.clone();
         let heartbeats = heartbeats.map(move |heartbeat| {
             let identity = identity.current();
@@ -185,7 +165,7 @@ impl Peer for PeerService {
     ) -> Result<Response<StandingsResponse>, Status> {
         let mut standings = Vec::new();
         for shard_id in request.into_inner().shard_ids {
-            let group = self.group(shard_id)?;
+            let Ok(group) = self.group(shard_id) else { continue };
             if let Some(standing) = group.replica_status().await {
                 standings.push(convert::replica_status_to_proto(group.shard(), standing));
             }
@@ -347,7 +327,8 @@ impl Peer for PeerService {
     ) -> Result<Response<peer::DigestsResponse>, Status> {
         let mut digests = Vec::new();
         for shard_id in BTreeSet::from_iter(request.into_inner().shard_ids) {
-            let of_shard = self.group(shard_id)?.replica().digests().into_iter();
+            let Ok(group) = self.group(shard_id) else { continue };
+            let of_shard = group.replica().digests().into_iter();
             digests.extend(of_shard.map(|of| peer::StateDigest {
                 shard_id,
                 index: of.index,

@@ -32,7 +32,7 @@ use super::{
     codec::ProposedCommand,
     election::{
         eligibility::Eligibility,
-        leader_hints::LeaderHints,
+        leader_hints::{LeaderAnnouncement, LeaderHints},
         leadership::LeadershipWatch,
         recovery::Recovery,
         ticker::Ticker,
@@ -49,7 +49,7 @@ use super::{
         proposer::{CommandOutcome, MAILBOX_MAX, Proposal, ProposeError, Proposer, Reply},
         purge::Purger,
     },
-    snapshot::{ReceiveError, SnapshotReceiver, Throttle},
+    snapshot::{OutgoingSnapshots, ReceiveError, SnapshotProgress, SnapshotReceiver, Throttle},
     state::{damage::Repairs, replica::Replica, store::ShardStore},
     timers::Timers,
     topology::{LeaderChanges, Leadership, ReplicaSet},
@@ -91,6 +91,7 @@ pub struct RaftGroup {
     pub(super) progress: Progress,
     pub(super) purger: Purger,
     pub(super) receiver: Arc<SnapshotReceiver>,
+    snapshots: Arc<OutgoingSnapshots>,
     pub(super) hints: LeaderHints,
     pub(super) ticker: Ticker,
     pub(super) eligibility: Arc<Eligibility>,
@@ -108,9 +109,16 @@ impl RaftGroup {
         let (quiet, quiet_watch) = watch::channel(false);
         let (abandoned, abandoned_watch) = watch::channel(BTreeSet::new());
         let self_vote = SelfVote::new(clock.clone(), timers.beyond_lease_min());
-        let throttle = Arc::clone(&deps.throttle);
-        let network =
-            Network::new(Arc::clone(transport), shard, throttle, quiet_watch, abandoned_watch, self_vote);
+        let snapshots =
+            OutgoingSnapshots::new(Arc::clone(&deps.throttle), Arc::clone(&deps.catalog), deps.disk.clone());
+        let network = Network::new(
+            Arc::clone(transport),
+            shard,
+            Arc::clone(&snapshots),
+            quiet_watch,
+            abandoned_watch,
+            self_vote,
+        );
         let raft = opening::open(node, *timers, store, &network).await?;
 
         let (leadership_sender, leadership) = watch::channel(Leadership { term: 0, leader: None });
@@ -126,7 +134,7 @@ impl RaftGroup {
             heartbeat_acks: network.heartbeat_acks(),
             failures: failures.clone(),
         };
-        let group = Self::assemble(Arc::new(handle), abandoned, network.pacer(), &deps);
+        let group = Self::assemble(Arc::new(handle), abandoned, network.pacer(), snapshots, &deps);
         let watch = LeadershipWatch {
             handle: Arc::clone(&group.handle),
             quiet,
@@ -143,10 +151,10 @@ impl RaftGroup {
         shared: Arc<RaftHandle>,
         abandoned: watch::Sender<BTreeSet<NodeId>>,
         pacer: Pacer,
+        snapshots: Arc<OutgoingSnapshots>,
         deps: &GroupDeps,
     ) -> Self {
         let handle = || Arc::clone(&shared);
-        let RaftHandle { raft, store, clock, failures, .. } = &*shared;
         let progress = Progress::new(handle());
         let (proposals, mailbox) = mpsc::channel(MAILBOX_MAX);
         let (pause, pause_watch) = pause();
@@ -159,13 +167,7 @@ impl RaftGroup {
         );
         tasks::spawn(proposer.run(mailbox));
 
-        let receiver = SnapshotReceiver::new(
-            store.clone(),
-            raft.clone(),
-            clock.clone(),
-            deps.disk.clone(),
-            failures.clone(),
-        );
+        let receiver = SnapshotReceiver::new(&shared, Arc::clone(&deps.catalog), deps.disk.clone());
         let hints = LeaderHints::new(handle());
         let eligibility = Arc::new(Eligibility::new(handle()));
         let transfer = Arc::new(LeadershipTransfer {
@@ -175,7 +177,7 @@ impl RaftGroup {
             pause,
             pacer,
         });
-        let leader_contact = LeaderContact::new(clock.clone());
+        let leader_contact = LeaderContact::new(shared.clock.clone());
         let is_being_removed = Arc::<AtomicBool>::default();
         Self {
             catalog: Arc::clone(&deps.catalog),
@@ -199,6 +201,7 @@ impl RaftGroup {
             freezer: Arc::new(Freezer::new(handle())),
             progress,
             receiver,
+            snapshots,
             hints,
             eligibility,
             transfer,
@@ -441,8 +444,14 @@ impl RaftGroup {
     ) -> impl Stream<Item = Result<SnapshotAnswer, ReceiveError>> + Send + use<> {
         match self.eligibility.may_have_lost_vote() {
             true => stream::iter([Err(ReceiveError::Recovering)]).left_stream(),
-            false => self.receiver.receive(begin, pieces).right_stream(),
+            false => self.receiver.receive(begin, pieces, self.is_recovering()).right_stream(),
         }
+    }
+
+    /// How far the snapshot has come that this node is sending to another one, if there is one.
+    #[must_use]
+    pub fn snapshot_progress(&self, to: NodeId) -> Option<SnapshotProgress> {
+        self.snapshots.progress(to)
     }
 
     /// How far each other replica is behind, as far as this node knows. Empty if this node does not lead.
@@ -456,6 +465,15 @@ impl RaftGroup {
     #[must_use]
     pub fn caught_up(&self) -> BTreeSet<NodeId> {
         self.progress.caught_up()
+    }
+
+    /// The leader, and the followers that have [caught up](Self::caught_up) according to it.
+    #[doc(hidden)]
+    pub fn known_caught_up(&self) -> BTreeSet<NodeId> {
+        match self.is_leader() {
+            true => self.caught_up().into_iter().chain([self.node()]).collect(),
+            false => self.hints.caught_up(),
+        }
     }
 
     /// Whether this node's replica counts, and has nearly all of the log, as the shard's leader says.
@@ -492,6 +510,12 @@ impl RaftGroup {
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.handle.is_leader()
+    }
+
+    /// Notes a node's announcement that it leads the shard, or that it does not.
+    #[doc(hidden)]
+    pub fn note_announcement(&self, from: NodeId, announced: Option<&LeaderAnnouncement>) {
+        self.hints.note(from, announced);
     }
 
     /// Answers a candidate. `None` if the group has failed, or if this replica's log is damaged.

@@ -68,7 +68,7 @@ impl MembershipChanges {
     }
 
     /// Makes these nodes the voters, and no others. Previous voters that are not among them lose their replicas, except
-    /// that of the catalog: a node that leaves learns from it what becomes of its other replicas.
+    /// that of the catalog, in which they become learners.
     pub(crate) async fn set_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), MembershipError> {
         let voters = voters.iter().map(|node| node.get()).collect();
         let keeps_replicas = self.handle.shard == ShardId::CATALOG;

@@ -21,7 +21,7 @@ pub type LeaderChanges = BTreeMap<ShardId, u64>;
 pub struct ReplicaSet {
     /// The nodes that elect the leader, and of which a quorum is counted.
     pub voters: BTreeSet<NodeId>,
-    /// The learners: nodes that are being brought up to date, and have no vote.
+    /// The learners: nodes that get the log, and have no vote. Only those of the catalog are permanent.
     pub learners: BTreeSet<NodeId>,
     /// The previous voters, while the voters are being changed.
     pub old_voters: BTreeSet<NodeId>,

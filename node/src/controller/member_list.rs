@@ -130,7 +130,8 @@ impl MemberListReconciler {
     /// Whether no shard has a replica on a node, according to the latest membership agreed by each shard's quorum. This
     /// node's leader hints may be stale or missing, and all other nodes refuse a node that is forgotten.
     async fn has_left(&self, node: NodeId) -> bool {
-        for group in self.groups.iter() {
+        for shard in self.groups.placement().into_keys() {
+            let Some(group) = self.groups.get(shard) else { return false };
             let agreed = group.agreed_replicas(self.transport.as_ref()).await;
             if agreed.is_none_or(|agreed| agreed.is_empty() || agreed.contains(&node)) {
                 return false;

@@ -1,15 +1,16 @@
 //! Moves the replicas of the shards that this node leads to where the catalog wants them, step by step. [`plan`]
-//! decides the steps.
+//! decides the steps, and [`copies`] throttles them.
 
+mod copies;
 mod plan;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
-use skein_node_core::broker::{ClusterNode, MemberState, Placement, place};
+use skein_node_core::broker::{ClusterNode, MemberState, MoveReason, Placement, place};
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_peer::PeerHealth;
 use skein_node_raft::{MembershipError, RaftGroup, RaftGroups, Transport};
@@ -19,7 +20,10 @@ use skein_proto::{
 };
 use tokio::sync::watch;
 
-use self::plan::{PlanInputs, Reason, Step};
+use self::{
+    copies::ShardCopy,
+    plan::{PlanInputs, Reason, Step},
+};
 use super::reachable_since::ReachableSince;
 
 /// How often to reconcile the shards.
@@ -52,7 +56,11 @@ pub struct ReplicaReconciler {
 /// Which nodes should have replicas.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct DesiredState {
+    /// The voters of each shard.
     desired_nodes: Placement,
+    /// The nodes that should have the catalog.
+    members: BTreeSet<NodeId>,
+    reasons: BTreeMap<ShardId, MoveReason>,
     /// Leaving nodes, each with the node that takes its place.
     replaced: Vec<(NodeId, NodeId)>,
     /// Nodes that should lead nothing.
@@ -64,41 +72,69 @@ impl ReplicaReconciler {
     pub async fn run(self) {
         let mut ticks = tokio::time::interval(RECONCILE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let applied = self.groups.catalog().replica().applied_index();
+        let (mut desired, mut read_at) = (None, None);
         loop {
             ticks.tick().await;
-            let Some(desired) = self.desired() else { continue };
-            let led = self.groups.iter().filter(|group| group.is_leader());
-            let steps: Vec<_> = led
-                .map(|group| (group, self.next(group, &desired)))
-                .filter(|(_, step)| *step != Step::Settled)
-                .collect();
-            let describe = |(group, step): &(&Arc<RaftGroup>, Step)| (group.shard(), step.describe());
-            self.report(steps.iter().map(describe).collect());
-            // Shards are copied one after the other, so that a new node is not flooded.
-            let mut is_copying = steps.iter().any(|(_, step)| self.is_copied_now(step));
-            for (group, step) in steps {
-                if matches!(step, Step::Wait(Reason::CatchesUp(_)))
-                    && let Err(error) = group.renew_snapshot().await
-                {
-                    tracing::debug!(shard = %group.shard(), %error, "a new replica has to wait");
-                }
-                // The catalog is small, and a node serves no clients before it has it.
-                let is_large = group.shard() != ShardId::CATALOG;
-                let is_put_off =
-                    is_large && matches!(step, Step::Add(_)) && std::mem::replace(&mut is_copying, true);
-                if !is_put_off && self.is_still_right(group, &step).await && self.take(group, step).await {
-                    // This step is done; the next one is reported when it is known.
-                    self.activities.send_if_modified(|reported| reported.remove(&group.shard()).is_some());
-                }
+            let index = *applied.current();
+            if read_at.replace(index) != Some(index) || desired.is_none() {
+                desired = self.desired();
+            }
+            if let Some(desired) = &desired {
+                self.reconcile(desired).await;
             }
         }
     }
 
-    /// Whether a shard is being copied. A node without disk space for it may not take it for long, and holds up no
-    /// others.
-    fn is_copied_now(&self, step: &Step) -> bool {
-        let Step::Wait(Reason::CatchesUp(node)) = step else { return false };
-        !self.sightings.current().low_on_disk.contains(node)
+    async fn reconcile(&self, desired: &DesiredState) {
+        let deferred = LazyLock::new(|| self.deferred_copies(desired));
+        let led = self.groups.iter().filter(|group| group.is_leader());
+        let steps: Vec<_> = led
+            .filter_map(|group| match self.next(group, desired) {
+                Step::Settled => None,
+                Step::Add(node) if deferred.contains(&group.shard()) => {
+                    Some((group, Step::Wait(Reason::OtherCopies(node))))
+                }
+                step => Some((group, step)),
+            })
+            .collect();
+        self.report(steps.iter().map(|(group, step)| (group.shard(), step.describe())).collect());
+        for (group, step) in steps {
+            if matches!(step, Step::Wait(Reason::CatchesUp(_)))
+                && let Err(error) = group.renew_snapshot().await
+            {
+                tracing::debug!(shard = %group.shard(), %error, "a new replica has to wait");
+            }
+            if self.is_still_right(group, &step).await && self.take(group, step).await {
+                // This step is done; the next one is reported when it is known.
+                self.activities.send_if_modified(|reported| reported.remove(&group.shard()).is_some());
+            }
+        }
+    }
+
+    /// Returns the shards whose next copy has to wait for others. The catalog never does: it is small, and a node
+    /// serves no clients before it has it.
+    fn deferred_copies(&self, desired: &DesiredState) -> BTreeSet<ShardId> {
+        let steady = self.steady.for_at_least(STEADY_AFTER);
+        let low_on_disk = self.sightings.current().low_on_disk.clone();
+        let copy = |(&shard, voters): (&ShardId, &BTreeSet<NodeId>)| {
+            let group = self.groups.get(shard).filter(|_| shard != ShardId::CATALOG)?;
+            let from = group
+                .leadership()
+                .current()
+                .leader
+                .filter(|leader| *leader == self.node || steady.contains(leader))?;
+            let replicas = group.known_replicas();
+            let lacking = &(&(voters & &steady) - &replicas.voters) - &group.known_caught_up();
+            let running = lacking.intersection(&replicas.learners).next();
+            let to = *running.or(lacking.first())?;
+            // A copy to a full or stalled disk may never end, and must not hold up its sender.
+            let is_stuck =
+                running.is_some() && (low_on_disk.contains(&to) || self.transport.condition(to).is_stalled);
+            let reason = desired.reasons.get(&shard).copied().unwrap_or(MoveReason::Membership);
+            (!is_stuck).then_some(ShardCopy { is_waiting: running.is_none(), reason, shard, from, to })
+        };
+        copies::deferred(desired.desired_nodes.iter().filter_map(copy).collect())
     }
 
     fn report(&self, activities: Activities) {
@@ -112,7 +148,14 @@ impl ReplicaReconciler {
     /// Returns the desired state. `None` while this node's catalog does not know the cluster's nodes.
     fn desired(&self) -> Option<DesiredState> {
         let desired = self.groups.catalog().replica().with_catalog(|catalog| {
-            DesiredState::of(&catalog.nodes().collect(), catalog.placement(self.shard_count))
+            let mut desired =
+                DesiredState::of(&catalog.nodes().collect(), catalog.placement(self.shard_count));
+            desired.desired_nodes.insert(ShardId::CATALOG, catalog.desired_voters());
+            let assignments = catalog.layout().into_iter().flat_map(|layout| &layout.shards);
+            desired
+                .reasons
+                .extend(assignments.filter_map(|(shard, assignment)| Some((*shard, assignment.reason?))));
+            desired
         });
         desired.desired_nodes.values().any(|nodes| !nodes.is_empty()).then_some(desired)
     }
@@ -127,11 +170,11 @@ impl ReplicaReconciler {
         group.is_leader() && self.desired().is_some_and(is_same)
     }
 
-    /// Returns the nodes that have a replica of any shard other than the catalog, as far as this node knows. While it
+    /// Returns the nodes that have, or should have, a replica of a message shard, as far as this node knows. While it
     /// has no leader hint for some shard, returns all nodes of the catalog. Nodes learn the desired state from the
     /// catalog, so they leave it last.
-    fn used_by_others(&self) -> BTreeSet<NodeId> {
-        let mut used = BTreeSet::new();
+    fn used_by_others(&self, desired: &DesiredState) -> BTreeSet<NodeId> {
+        let mut used: BTreeSet<_> = desired.desired_nodes.values().flatten().copied().collect();
         for group in self.groups.iter().filter(|group| group.shard() != ShardId::CATALOG) {
             let replicas = group.known_replicas();
             if replicas.voters.is_empty() {
@@ -145,11 +188,14 @@ impl ReplicaReconciler {
     fn next(&self, group: &RaftGroup, desired: &DesiredState) -> Step {
         let replicas = group.replica_set();
         let Some(desired_nodes) = desired.desired_nodes.get(&group.shard()) else { return Step::Settled };
-        if !replicas.is_changing && replicas.learners.is_empty() && replicas.voters == *desired_nodes {
+        let (is_catalog, none) = (group.shard() == ShardId::CATALOG, BTreeSet::new());
+        let members = if is_catalog { &desired.members } else { &none };
+        let has_learners = members.difference(desired_nodes).eq(&replicas.learners);
+        if !replicas.is_changing && has_learners && replicas.voters == *desired_nodes {
             return Step::Settled;
         }
         let steady = self.steady.for_at_least(STEADY_AFTER);
-        let pinned = if group.shard() == ShardId::CATALOG { self.used_by_others() } else { BTreeSet::new() };
+        let pinned = if is_catalog { self.used_by_others(desired) } else { BTreeSet::new() };
         let fit: BTreeSet<_> = group.caught_up().intersection(&steady).copied().chain([self.node]).collect();
         let replaced = desired.replaced.iter().filter(|(_, by)| desired_nodes.contains(by));
         let replaced: Vec<_> = replaced.copied().collect();
@@ -158,6 +204,7 @@ impl ReplicaReconciler {
             leader: self.node,
             replicas: &replicas,
             desired_nodes,
+            members,
             replaced: &replaced,
             pinned: &pinned,
             drained: &desired.drained,
@@ -207,9 +254,11 @@ impl ReplicaReconciler {
 
     /// Returns the address for raft's records. Only people read it there: nodes are reached where the catalog says.
     fn address(&self, node: NodeId) -> String {
-        let address = self.groups.catalog().replica().with_catalog(|catalog| {
-            catalog.nodes().find(|(id, _)| *id == node).map(|(_, known)| known.addresses.grpc.clone())
-        });
+        let address = self
+            .groups
+            .catalog()
+            .replica()
+            .with_catalog(|catalog| catalog.node(node).map(|known| known.addresses.grpc.clone()));
         address.unwrap_or_default()
     }
 }
@@ -225,6 +274,7 @@ impl DesiredState {
         let mut desired = Self { desired_nodes, ..Self::default() };
         for (id, node) in nodes {
             if node.standing == MemberState::Member {
+                desired.members.insert(*id);
                 // A node that replaces a lost replacement also takes the place of the node before that.
                 let mut replaced = node.replaces;
                 while let Some(gone) = replaced.filter(|gone| !desired.replaced.contains(&(*gone, *id))) {

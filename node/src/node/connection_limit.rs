@@ -79,6 +79,10 @@ impl ConnectionLimit {
         Self(Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS))))
     }
 
+    pub(super) fn raise_by(&self, count: usize) {
+        self.0.add_permits(count);
+    }
+
     fn try_take(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0).try_acquire_owned().ok()
     }
@@ -94,9 +98,9 @@ impl Slots {
         Self { shedding: Some(Arc::clone(shedding)), ..self }
     }
 
-    /// Adds slots for `count` connections of peers.
-    pub(super) fn with_peer_reserve(self, count: usize) -> Self {
-        Self { peers: Some(ConnectionLimit::new(count)), ..self }
+    /// Adds slots for connections of peers.
+    pub(super) fn with_peer_reserve(self, reserve: ConnectionLimit) -> Self {
+        Self { peers: Some(reserve), ..self }
     }
 
     pub(super) const fn has_peer_reserve(&self) -> bool {

@@ -6,6 +6,7 @@ use skein_node_env::{free_space::DiskState, tasks::TaskGroup, watches::ReadWatch
 use skein_node_peer::{Connections, FailureDetector, HealthMonitor, Identity, PeerHealth, RemovalNotice};
 use skein_node_raft::{FastFailover, RaftGroups, Transport};
 use skein_node_storage::log::Log;
+use skein_proto::limits::CLUSTER_MEMBERS_MAX;
 use tokio::sync::{mpsc, watch};
 
 use super::{NodeFailure, local::LocalNode};
@@ -17,8 +18,8 @@ use crate::{
     datadir::NodeIdentity,
 };
 
-/// The most dead nodes whose shards wait for new leaders.
-const DEATHS_MAX: usize = 16;
+/// The most dead nodes whose shards wait for new leaders. Two detectors report each.
+const DEATHS_MAX: usize = 2 * CLUSTER_MEMBERS_MAX;
 
 /// The controllers' dependencies, besides the groups and the connections.
 pub(super) struct Controllers<'a> {

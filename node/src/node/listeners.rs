@@ -10,13 +10,14 @@ use skein_node_env::{
     net::{Listener, ListenerRole},
     tasks::{self, TaskGroup},
     telemetry::Metrics,
+    watches::UpdateWatch as _,
 };
 use skein_node_http::{
     HttpApi,
     monitoring::{self, HttpState},
 };
 use skein_node_kafka::KafkaListener;
-use skein_node_peer::Identity;
+use skein_node_peer::{Identity, Members};
 use skein_node_service::{
     ServiceSlot,
     listener::{IncomingConnection, ShedPolicy, ShedWatch},
@@ -55,6 +56,10 @@ const PEER_CONNECTIONS_MIN: usize = 18;
 
 /// Enough also for probes, for nodes that join, and for connections of restarted peers that have yet to time out.
 const PEER_CONNECTIONS_MAX: usize = 64;
+
+/// In a large cluster the reserve grows to this many for each member, up to this part of the files.
+const CONNECTIONS_PER_MEMBER: usize = 6;
+const GROWN_RESERVE_PART: usize = 4;
 
 /// The most connections to the HTTP listener, beside those of the API, which count as clients. Probes and monitoring
 /// need few, and get through however many clients there are.
@@ -149,6 +154,19 @@ fn pending_limits(files: usize) -> PendingLimits {
     PendingLimits { silent, handshakes: talking, speaking: talking }
 }
 
+/// Adds slots to the peers' reserve, which has `count` at first, as members join.
+async fn grow_reserve(reserve: ConnectionLimit, mut count: usize, mut members: watch::Receiver<Members>) {
+    loop {
+        let needed = members.current_and_update().len() * CONNECTIONS_PER_MEMBER;
+        let missing = needed.min(files_max() / GROWN_RESERVE_PART).saturating_sub(count);
+        reserve.raise_by(missing);
+        count += missing;
+        if members.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 impl Listeners {
     pub(super) fn new(tls: Option<NodeTls>, connections_max: Option<usize>) -> Self {
         let clients_max = connections_max.unwrap_or(usize::MAX).min(files_max() / CLIENTS_PART);
@@ -179,12 +197,15 @@ impl Listeners {
         &self,
         ports: GrpcPorts,
         services: &Services,
+        members: watch::Receiver<Members>,
         requires_authentication: impl Fn() -> bool + Send + Sync + 'static,
     ) {
         let requires_authentication: Arc<dyn Fn() -> bool + Send + Sync> = Arc::new(requires_authentication);
         let files = files_max();
         let clients = self.clients.clone();
         let peers_max = (files / PEERS_PART).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
+        let reserve = ConnectionLimit::new(peers_max);
+        self.tasks.spawn(grow_reserve(reserve.clone(), peers_max, members));
         let serve = |listener, role, slots: Slots| {
             let slots = slots.with_shedding(&self.shedding);
             let requires_authentication = Arc::clone(&requires_authentication);
@@ -198,12 +219,12 @@ impl Listeners {
             return serve(
                 ports.clients,
                 ListenerRole::Shared,
-                Slots::new([clients]).with_peer_reserve(peers_max),
+                Slots::new([clients]).with_peer_reserve(reserve),
             );
         };
         serve(ports.clients, ListenerRole::Clients, Slots::new([clients.clone()]));
         // While a cluster moves from one port to two, its clients still come here, and count against their limit.
-        let slots = Slots::new([ConnectionLimit::new(peers_max), clients]).with_peer_reserve(peers_max);
+        let slots = Slots::new([ConnectionLimit::new(peers_max), clients]).with_peer_reserve(reserve);
         serve(peer_port, ListenerRole::Peers, slots);
     }
 

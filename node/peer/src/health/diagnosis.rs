@@ -83,6 +83,12 @@ impl Diagnosis {
         self.write_age >= self.interval * STOPPED_WRITE_INTERVALS
     }
 
+    /// Whether the node has, or is about to have, a symptom that can make it sick.
+    pub(super) fn may_be_sick(&self) -> bool {
+        self.write_age >= self.interval * SLOW_WRITE_INTERVALS / 2
+            || self.symptoms.keys().any(|symptom| *symptom != ReportedSymptom::Lagging)
+    }
+
     /// Compares this node with the others, and returns its report without links. `links` are those that work, with
     /// the delays of both directions.
     pub(super) fn diagnose(
@@ -123,7 +129,8 @@ impl Diagnosis {
         };
         let own = network(links);
         let is_poor = own >= self.threshold(PoorNetwork, 1.0);
-        let packets = self.note(PoorNetwork, is_poor, is_outlier(own, &|other| network(&other.links)));
+        let packets =
+            self.note(PoorNetwork, is_poor, is_poor && is_outlier(own, &|other| network(&other.links)));
 
         let is_lagging = self.lagging.reaches(now, self.previous.is_lagging, LAGGING_AFTER);
         self.note(Lagging, is_lagging, false);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skein_proto::{
     ids::NodeId,
-    peer::{HealthReport, HeartbeatEcho, LinkContact, LinkHeartbeat, LinkReport},
+    peer::{HealthReport, HeartbeatEcho, LinkContact, LinkHeartbeat, LinkPace, LinkReport},
 };
 
 use super::history::{Peak, micros};
@@ -12,6 +12,9 @@ use super::history::{Peak, micros};
 /// The shortest timeout, in heartbeat intervals. TCP resends a lost heartbeat once the next one is acknowledged, so
 /// this survives two losses in a row.
 pub(super) const TIMEOUT_INTERVALS: u32 = 4;
+
+/// A relaxed link has one heartbeat in this many intervals.
+pub(super) const RELAXED_INTERVALS: u32 = 10;
 
 /// A delay without precedent counts for at most this many intervals.
 pub(super) const FIRST_DELAY_INTERVALS: u32 = 2;
@@ -38,6 +41,8 @@ pub(super) struct Link {
     period: Duration,
     /// When the link last worked in both directions, moved forward by this node's pauses since.
     contact_at: Duration,
+    /// The part of the silence since then that is expected, because the link is or was relaxed.
+    slack: Duration,
     /// When the last heartbeat arrived, and when it was sent by the peer's clock.
     last: Option<(Duration, Duration)>,
     /// False before the first contact, and once the peer closes or refuses the stream: it is then not silent.
@@ -52,6 +57,14 @@ pub(super) struct Link {
     pub is_pausing: bool,
     /// The peer's last report.
     pub report: HealthReport,
+    /// The paces that the two ends want.
+    pub pace: LinkPace,
+    pub peer_pace: LinkPace,
+    is_relaxed: bool,
+    /// Whether expected heartbeats are missing, and the timeout has yet to pass.
+    pub is_late: bool,
+    /// Whether a heartbeat goes out at this tick.
+    pub is_due: bool,
 }
 
 impl Link {
@@ -64,6 +77,7 @@ impl Link {
     pub(super) fn on_heartbeat(&mut self, now: Duration, own_pause: Duration, heartbeat: LinkHeartbeat) {
         let sent_at = Duration::from_micros(heartbeat.sent_at_us);
         self.period = self.interval.max(Duration::from_micros(heartbeat.interval_us));
+        self.peer_pace = heartbeat.pace();
         self.report = heartbeat.report.unwrap_or_default();
         // A busy node delays heartbeats too, which is not the network's fault.
         let pause = own_pause.max(Duration::from_micros(self.report.pause_us));
@@ -83,14 +97,15 @@ impl Link {
     fn on_echo(&mut self, now: Duration, pause: Duration, echo: HeartbeatEcho) {
         let age = Duration::from_micros(echo.age_us);
         // An old echo shows that this node's heartbeats do not arrive.
-        if age > self.period * 3 / 2 + pause * 2 {
+        let slack = if self.is_relaxed { self.slack } else { Duration::ZERO };
+        if age > self.period * 3 / 2 + pause * 2 + slack {
             return;
         }
-        let silence = now.saturating_sub(self.contact_at);
+        let silence = self.silence(now);
         if self.is_open && (self.contact != LinkContact::Lost || silence < OUTAGE_MIN) {
             self.delays.record(silence.saturating_sub(self.period), self.period * FIRST_DELAY_INTERVALS);
         }
-        (self.contact_at, self.is_open) = (now, true);
+        (self.contact_at, self.slack, self.is_open) = (now, slack, true);
         self.heartbeat_count = (self.heartbeat_count + 1) % WINDOW;
         if self.heartbeat_count == 0 {
             self.round_trips = [self.round_trips[1], None];
@@ -109,8 +124,8 @@ impl Link {
     pub(super) fn tick(&mut self, now: Duration, pause: Duration, own_pauses: Duration) {
         self.delays.decay(self.interval + pause);
         self.contact_at = self.contact_at.max((self.contact_at + pause).min(now));
-        let silence = now.saturating_sub(self.contact_at);
-        self.contact = if self.is_open && silence < self.period * 5 / 2 {
+        let silence = self.silence(now);
+        self.contact = if self.is_open && silence < self.overdue_after() {
             LinkContact::Fresh
         } else if self.contact == LinkContact::Lost || silence >= self.timeout(own_pauses) {
             LinkContact::Lost
@@ -119,6 +134,35 @@ impl Link {
         };
         let long = (self.period * TIMEOUT_INTERVALS * 2).max(own_pauses * GRACE_FACTOR);
         self.is_pausing = self.is_open && self.contact == LinkContact::Overdue && silence >= long;
+        self.is_late = self.contact == LinkContact::Overdue && silence >= self.overdue_after();
+    }
+
+    /// Sets the pace that this node wants. Follows each [`tick`](Self::tick).
+    pub(super) fn set_pace(&mut self, now: Duration, pace: LinkPace, is_round: bool) {
+        let was_relaxed = self.is_relaxed;
+        (self.pace, self.is_relaxed) = (pace, [pace, self.peer_pace] == [LinkPace::Relaxed; 2]);
+        // The peer must hear that the link relaxes.
+        self.is_due = is_round || !(self.is_relaxed && was_relaxed);
+        if self.is_relaxed {
+            self.slack = self.period * RELAXED_INTERVALS;
+            return;
+        }
+        // A woken link has its whole timeout, but vouches for the peer only once that has answered.
+        let since_contact = now.saturating_sub(self.contact_at);
+        if was_relaxed {
+            self.slack = self.slack.min(since_contact) + self.round_trip();
+        }
+        if since_contact >= self.overdue_after() {
+            self.contact = self.contact.min(LinkContact::Overdue);
+        }
+    }
+
+    fn silence(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.contact_at + self.slack)
+    }
+
+    fn overdue_after(&self) -> Duration {
+        self.period * 5 / 2
     }
 
     /// How much longer than usual to wait for the peer.

@@ -8,6 +8,7 @@ use std::{
 use skein_node_raft::PeerCondition;
 use skein_proto::{
     ids::NodeId,
+    limits::CLUSTER_NODES_MAX,
     peer::{HealthReport, LinkContact, LinkHeartbeat, LinkReport, ReportedSymptom},
 };
 
@@ -16,6 +17,7 @@ use super::{
     diagnosis::{Diagnosis, LOSSY_SHARE},
     history::{Peak, Probation, Streak, micros},
     link::{CONNECT_WITHIN, FIRST_DELAY_INTERVALS, GRACE_MAX, Link, TIMEOUT_INTERVALS},
+    pace::Pacer,
     view::{ClusterHealth, LinkHealth, LinkState, NodeHealth, Shedding, Symptom, Verdict},
 };
 
@@ -49,6 +51,8 @@ pub(crate) struct Model {
     node: NodeId,
     interval: Duration,
     members: BTreeSet<NodeId>,
+    roles: Roles,
+    pacer: Pacer,
     /// The other members, except those that are too old to send heartbeats.
     peers: BTreeMap<NodeId, Peer>,
     ticked_at: Duration,
@@ -60,6 +64,15 @@ pub(crate) struct Model {
     probation: Probation,
     report: HealthReport,
     shedding: Shedding,
+}
+
+/// What the catalog says about the members.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Roles {
+    /// The members without a vote in the catalog.
+    pub learners: BTreeSet<NodeId>,
+    /// The members that the planner has declared dead.
+    pub dead: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +96,8 @@ impl Model {
             node,
             interval,
             members: BTreeSet::from([node]),
+            roles: Roles::default(),
+            pacer: Pacer::new(node, interval),
             peers: BTreeMap::new(),
             ticked_at: now,
             pauses: Peak::default(),
@@ -106,6 +121,10 @@ impl Model {
         self.peers
             .extend(members.difference(&self.members).map(|node| (*node, Peer::new(now, self.interval))));
         self.members = members;
+    }
+
+    pub(crate) fn set_roles(&mut self, roles: Roles) {
+        self.roles = roles;
     }
 
     pub(crate) fn on_heartbeat(&mut self, now: Duration, from: NodeId, heartbeat: LinkHeartbeat) {
@@ -139,6 +158,8 @@ impl Model {
         self.pauses.record(pause.min(GRACE_MAX), self.interval * FIRST_DELAY_INTERVALS);
         self.diagnosis.measure(sample, pause);
         self.peers.values_mut().for_each(|peer| peer.link.tick(now, pause, self.pauses.get()));
+        let links = self.peers.iter_mut().map(|(node, peer)| (*node, &mut peer.link)).collect();
+        self.pacer.tick(now, links, self.diagnosis.may_be_sick());
 
         let down: Vec<_> = self.peers.iter().map(|(node, peer)| self.is_down(*node, peer)).collect();
         self.peers.values_mut().zip(down).for_each(|(peer, is_down)| peer.is_down = is_down);
@@ -152,8 +173,10 @@ impl Model {
 
 /// Decisions.
 impl Model {
+    /// A majority of the members. Dead ones do not count: a cluster can repair itself until most are dead.
     fn quorum(&self) -> usize {
-        self.members.len() / 2 + 1
+        let dead = self.roles.dead.iter().filter(|node| self.peers.get(node).is_some_and(Peer::is_lost));
+        (self.members.len() - dead.count()) / 2 + 1
     }
 
     fn lateness(&self, now: Duration) -> Duration {
@@ -169,6 +192,9 @@ impl Model {
     /// A node is down once a quorum misses its heartbeats, one of them beyond its timeout, and until any node has
     /// contact again. So a node that is patient because of its own pauses does not delay the others.
     fn is_down(&self, node: NodeId, peer: &Peer) -> bool {
+        if peer.link.contact == LinkContact::Fresh {
+            return false;
+        }
         let witnesses = self.peers.values().filter(|witness| witness.link.contact == LinkContact::Fresh);
         let links: Vec<_> = witnesses
             .filter_map(|witness| witness.link.onward(node).copied())
@@ -181,13 +207,16 @@ impl Model {
             && (peer.is_down || links.len() >= self.quorum() && links.iter().any(has_timed_out))
     }
 
-    /// Chooses the route to each peer. Returns whether this node is isolated.
+    /// Chooses the route to each peer. Returns whether this node is isolated from a quorum of the catalog's voters:
+    /// their side of a partition must keep its clients, even if it is the smaller one.
     fn update_routes(&mut self, now: Duration) -> bool {
         let relays: Vec<_> = self.peers.iter().map(|(node, peer)| self.relay(now, *node, peer)).collect();
-        let may_serve_alone = |(peer, relay): &(&Peer, &Option<NodeId>)| {
-            peer.is_lost() && peer.link.is_silent() && !peer.is_down && relay.is_none()
+        let may_serve_alone = |((node, peer), relay): &((&NodeId, &Peer), &Option<NodeId>)| {
+            let is_cut_off = peer.is_lost() && peer.link.is_silent() && !peer.is_down && relay.is_none();
+            is_cut_off && !self.roles.learners.contains(node)
         };
-        let is_isolated = self.peers.values().zip(&relays).filter(may_serve_alone).count() >= self.quorum();
+        let voter_count = self.members.difference(&self.roles.learners).count();
+        let is_isolated = self.peers.iter().zip(&relays).filter(may_serve_alone).count() > voter_count / 2;
         for (peer, relay) in self.peers.values_mut().zip(relays) {
             let is_unreachable = peer.is_down || is_isolated && peer.is_lost() && relay.is_none();
             peer.route = match relay {
@@ -226,9 +255,14 @@ impl Model {
             let is_poor =
                 third.link.report.sick || third.delayed_share(self.node) + onward.delayed_share >= share_max;
             let works = third.link.contact.min(onward.contact()) >= contact_min;
-            (works && (peer.is_lost() || !is_poor)).then_some((is_poor, is_new, *id))
+            // One node could not relay all links between two large zones.
+            let spread = (self.members.len() > CLUSTER_NODES_MAX).then(|| {
+                let ends = self.node.get().wrapping_add(node.get());
+                crc32c::crc32c(&ends.wrapping_mul(id.get()).to_le_bytes())
+            });
+            (works && (peer.is_lost() || !is_poor)).then_some((is_poor, is_new, spread, *id))
         };
-        self.peers.iter().filter_map(rank).min().map(|(_, _, id)| id)
+        self.peers.iter().filter_map(rank).min().map(|(.., id)| id)
     }
 
     fn diagnose(&mut self, now: Duration, pause: Duration, is_isolated: bool) {
@@ -283,7 +317,13 @@ impl Model {
             interval_us: micros(self.interval),
             echo: self.peers.get(&to).and_then(|peer| peer.link.echo(now)),
             report: Some(self.report.clone()),
+            pace: self.peers.get(&to).map(|peer| peer.link.pace).unwrap_or_default().into(),
         }
+    }
+
+    /// Whether a node is sent a heartbeat at this tick.
+    pub(crate) fn is_due(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_none_or(|peer| peer.link.is_due)
     }
 
     pub(crate) fn route(&self, node: NodeId) -> Route {

@@ -1,5 +1,6 @@
 //! Tests of the model under each kind of failure. Times are simulated.
 
+mod large;
 mod world;
 
 use std::time::Duration;

@@ -19,7 +19,7 @@ pub enum Symptom {
     PoorNetwork,
     /// A replica has been far behind its leader for a while. This alone does not make a node sick.
     Lagging,
-    /// A quorum of the others has fallen silent, and may be serving without it.
+    /// A quorum of the catalog's voters has fallen silent, and may be serving without it.
     Isolated,
 }
 

@@ -85,13 +85,18 @@ impl LeaderHints {
         if self.has_replica() { self.handle.replica_set() } else { hinted().unwrap_or_default() }
     }
 
+    /// The nodes that have nearly all of the log, according to the hint.
+    pub(crate) fn caught_up(&self) -> BTreeSet<NodeId> {
+        self.newest.current().as_ref().map(|hint| hint.announced.caught_up.clone()).unwrap_or_default()
+    }
+
     /// Whether this node's replica counts, and has nearly all of the log according to the hint.
     pub(crate) fn has_caught_up(&self) -> bool {
         let RaftHandle { node, shard, .. } = &*self.handle;
         let has_caught_up = |hint: &LeaderHint| {
             hint.announced.caught_up.is_empty() || hint.announced.caught_up.contains(node)
         };
-        // A node that leaves keeps its replica of the catalog, as a learner.
+        // The catalog's learners are permanent.
         let is_meant_to_last = *shard == ShardId::CATALOG || self.handle.replica_set().voters.contains(node);
         let counts = self.has_replica() && is_meant_to_last;
         counts && (self.handle.is_leader() || self.newest.current().as_ref().is_some_and(has_caught_up))

@@ -9,7 +9,7 @@ use std::{
 };
 
 use openraft::{Instant as _, RaftMetrics};
-use skein_proto::ids::NodeId;
+use skein_proto::ids::{NodeId, ShardId};
 
 use crate::{
     adapter::handle::RaftHandle,
@@ -99,8 +99,14 @@ impl Progress {
         let metrics = self.handle.metrics();
         let Some(followers) = &metrics.replication else { return };
         let committed = metrics.local_committed.as_ref().map_or(0, |id| id.index());
+        // A learner of the catalog may stay dead for good, and would pin the log that all shards share.
+        let ignored = match self.handle.shard == ShardId::CATALOG {
+            true => &self.handle.replica_set().learners - &self.caught_up(),
+            false => BTreeSet::new(),
+        };
         let everywhere = self
             .other_replicas(&metrics)
+            .filter(|replica| !ignored.contains(&NodeId::new(*replica)))
             .map(|replica| followers.get(&replica).and_then(Option::as_ref).map_or(0, |id| id.index()))
             .fold(committed, u64::min);
         self.replicated_index.fetch_max(everywhere, Ordering::Relaxed);

@@ -1,15 +1,11 @@
 //! Describes the cluster as this node sees it, and moves the leadership of shards.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{StreamExt as _, stream};
-use skein_node_core::broker::{MemberState, Placement};
+use skein_node_core::broker::MemberState;
 use skein_node_env::{tasks, tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::Verdict;
-use skein_node_raft::{RaftGroup, ReplicaSet};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, disk_watermark::DiskWatermark,
     errors, router::Router, shards::LocalShards,
@@ -17,12 +13,14 @@ use skein_node_service_base::{
 use skein_proto::{
     ids::{NodeId, ShardId},
     node::{
-        GetClusterRequest, GetClusterResponse, Node, NodeStanding, Reason, Shard, Topology,
-        TransferLeaderRequest, TransferLeaderResponse, WatchClusterResponse,
+        GetClusterRequest, GetClusterResponse, Node, NodeStanding, Reason, Topology, TransferLeaderRequest,
+        TransferLeaderResponse, WatchClusterResponse,
     },
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
+
+use crate::shard_topology;
 
 /// The most topologies queued for a client that has not read them yet.
 const RESPONSES_MAX: usize = 2;
@@ -97,22 +95,18 @@ impl ClusterAdmin {
         context: &RequestContext,
         request: TransferLeaderRequest,
     ) -> Result<TransferLeaderResponse, Error> {
-        let shard = ShardId::new(request.shard_id);
-        if self.handles.groups.get(shard).is_none() {
-            return Err(errors::shard_not_found(request.shard_id, self.handles.shard_count));
-        }
+        let shard = self.router.find_shard(request.shard_id).await?;
         self.router.on_shard(context, shard, request, |request| self.transfer_leadership(request)).await
     }
 
     /// Returns the cluster as this node sees it.
     fn topology(&self) -> Topology {
-        let placement = self.handles.groups.placement();
         let survey = self.handles.level_survey();
         Topology {
             cluster_id: self.handles.cluster_id.clone(),
             answering_node_id: self.handles.node.get(),
             nodes: self.nodes(),
-            shards: self.handles.groups.iter().map(|group| self.shard(group, &placement)).collect(),
+            shards: shard_topology::shards(&self.handles),
             shard_replicas: self.handles.shard_replicas(),
             feature_level: survey.current.get(),
             feature_level_waits_for: survey.waits_for().unwrap_or_default(),
@@ -155,42 +149,6 @@ impl ClusterAdmin {
             }
         });
         nodes.into_values().collect()
-    }
-
-    fn shard(&self, group: &RaftGroup, placement: &Placement) -> Shard {
-        let leadership = *group.leadership().current();
-        let ReplicaSet { voters, learners, old_voters, is_changing } = group.known_replicas();
-        // Until a membership change has ended, the old voters still count, and the new ones do not count on their own.
-        let (counting, others) = match is_changing {
-            true => (
-                old_voters.clone(),
-                learners.into_iter().chain(voters.difference(&old_voters).copied()).collect(),
-            ),
-            false => (voters, learners),
-        };
-        let ids = |nodes: BTreeSet<NodeId>| nodes.into_iter().map(NodeId::get).collect();
-        let behind = match leadership.leader == Some(self.handles.node) {
-            true => {
-                let caught_up = group.caught_up();
-                counting
-                    .iter()
-                    .copied()
-                    .filter(|node| *node != self.handles.node && !caught_up.contains(node))
-                    .collect()
-            }
-            false => BTreeSet::new(),
-        };
-        Shard {
-            shard_id: group.shard().get(),
-            leader_node_id: leadership.leader.map_or(0, NodeId::get),
-            term: leadership.term,
-            replica_node_ids: ids(counting),
-            applied_index: if group.is_here() { *group.replica().applied_index().current() } else { 0 },
-            learner_node_ids: ids(others),
-            behind_node_ids: ids(behind),
-            wanted_node_ids: ids(placement.get(&group.shard()).cloned().unwrap_or_default()),
-            activity: self.handles.activities.current().get(&group.shard()).cloned().unwrap_or_default(),
-        }
     }
 
     /// Moves the leadership of a shard that this node leads to another replica.

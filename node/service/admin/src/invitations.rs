@@ -17,6 +17,7 @@ use skein_node_tls::pki::{Certificate, JoinToken, PkiError};
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
+    limits::CLUSTER_NODES_MAX,
     node::{
         self, AddNodeRequest, AddNodeResponse, CaKeyHolders, InvitationState, InviteNodeRequest,
         ListInvitationsRequest, ListInvitationsResponse, Reason, RenewInvitationRequest,
@@ -270,7 +271,8 @@ fn draft_token(
     let versions = handles.sightings.current().versions.clone();
     members
         .sort_by_key(|(id, _)| versions.get(id).is_none_or(|report| report.supports < FeatureLevel::SEVENTH));
-    let members = members.into_iter().map(|(_, member)| member.grpc).collect();
+    // A token is pasted by hand, so it names only a few. Unreachable nodes have no version, and come last.
+    let members = members.into_iter().take(CLUSTER_NODES_MAX).map(|(_, member)| member.grpc).collect();
     Ok(Some(JoinToken { secret: secret.to_owned(), ca: ca.fingerprint(), name: tls.name().clone(), members }))
 }
 

@@ -2,7 +2,10 @@
 
 use skein_node_core::broker::NodeOutcome;
 use skein_node_service_base::{Error, ErrorKind};
-use skein_proto::{limits::CLUSTER_NODES_MAX, node::Reason};
+use skein_proto::{
+    limits::{CLUSTER_MEMBERS_MAX, CLUSTER_NODES_MAX},
+    node::Reason,
+};
 
 pub(crate) fn refused(outcome: NodeOutcome, node_id: u64) -> Error {
     let (kind, reason, message) = match outcome {
@@ -28,8 +31,8 @@ pub(crate) fn refused(outcome: NodeOutcome, node_id: u64) -> Error {
             ErrorKind::ResourceExhausted,
             Reason::TooMany,
             format!(
-                "the cluster has {CLUSTER_NODES_MAX} nodes, as many as it may: every write waits for a quorum; \
-                 replace one, or remove one first"
+                "the cluster has as many nodes as it may, counting invited ones: {CLUSTER_MEMBERS_MAX}, or \
+                 {CLUSTER_NODES_MAX} below feature level 9; replace one, or remove one first"
             ),
         ),
         NodeOutcome::LastNode => (

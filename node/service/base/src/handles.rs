@@ -5,10 +5,11 @@ use std::{
     sync::Arc,
 };
 
+use skein_node_core::broker::MemberState;
 use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
 use skein_node_peer::{Connections, LevelSurvey, PeerHealth};
 use skein_node_raft::{RaftGroups, Transport};
-use skein_node_shard::ShardServers;
+use skein_node_shard::{ShardServer, ShardServers};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::watch;
 
@@ -23,7 +24,8 @@ pub struct NodeHandles {
     pub node: NodeId,
     /// The id of its cluster.
     pub cluster_id: String,
-    /// The number of message shards in the cluster.
+    /// The number of message shards that the cluster was formed with. Hashes that locate state use it, since it never
+    /// changes. Queues are also in the shards that were added since.
     pub shard_count: u32,
     /// The raft groups on this node.
     pub groups: Arc<RaftGroups>,
@@ -58,12 +60,22 @@ pub struct NodeHandles {
 
 impl NodeHandles {
     /// Whether this node has a replica of a shard, or should have one, as far as it knows. Before it knows the
-    /// cluster's nodes, that is every shard.
+    /// cluster's nodes, or has been given its share, that is every shard.
     #[must_use]
     pub fn is_wanted_here(&self, shard: ShardId) -> bool {
-        let is_wanted = |nodes: &BTreeSet<NodeId>| nodes.is_empty() || nodes.contains(&self.node);
+        let awaits_share = self.groups.catalog().replica().with_catalog(|catalog| {
+            catalog.layout().is_some_and(|layout| !layout.nodes.contains_key(&self.node))
+                && catalog.node(self.node).is_none_or(|node| node.standing != MemberState::Leaving)
+        });
+        let is_wanted = |nodes: BTreeSet<NodeId>| nodes.is_empty() || nodes.contains(&self.node);
         let is_here = self.groups.get(shard).is_some_and(|group| group.is_here());
-        is_here || self.groups.placement().get(&shard).is_none_or(is_wanted)
+        is_here || awaits_share || shard == ShardId::CATALOG || is_wanted(self.groups.placement_of(shard))
+    }
+
+    /// Returns the shards that the cluster was formed with: only they coordinate Kafka's groups and transactions.
+    #[doc(hidden)]
+    pub fn initial_shards(&self) -> impl Iterator<Item = &Arc<ShardServer>> {
+        self.shards.iter().take(self.shard_count as usize)
     }
 
     /// Returns the cluster's feature level, and the versions that its nodes report to this one.
@@ -79,7 +91,7 @@ impl NodeHandles {
         self.groups.catalog().replica().with_catalog(|catalog| catalog.shard_replicas())
     }
 
-    /// Whether this node reaches no quorum of the cluster's nodes.
+    /// Whether this node reaches no quorum of the catalog's voters.
     #[doc(hidden)]
     pub fn is_cut_off(&self) -> bool {
         let voters = self.groups.catalog().voters();

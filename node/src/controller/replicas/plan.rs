@@ -16,8 +16,10 @@ pub(super) struct PlanInputs<'a> {
     pub leader: NodeId,
     /// The nodes that have a replica.
     pub replicas: &'a ReplicaSet,
-    /// The nodes that should have a replica.
+    /// The nodes that should vote.
     pub desired_nodes: &'a BTreeSet<NodeId>,
+    /// The nodes that should have a replica even without a vote: for the catalog, all members. None is waited for.
+    pub members: &'a BTreeSet<NodeId>,
     /// Leaving nodes, each with the node that takes its place.
     pub replaced: &'a [(NodeId, NodeId)],
     /// Leaving nodes that must keep their replica of this shard for now, even if it no longer counts: other shards
@@ -46,7 +48,7 @@ pub(super) enum Step {
     SetVoters(BTreeSet<NodeId>),
     /// Remove a learner.
     Drop(NodeId),
-    /// Transfer leadership to another node, since this one should have no replica.
+    /// Transfer leadership to another node, since this one should have no vote.
     TransferLeadership(NodeId),
 }
 
@@ -55,6 +57,8 @@ pub(super) enum Step {
 pub(super) enum Reason {
     /// A replica is being brought up to date.
     CatchesUp(NodeId),
+    /// Other shards are copied first.
+    OtherCopies(NodeId),
     /// A node that should have a replica is not reachable, or has not been for long.
     NotThere(NodeId),
     /// A node cannot leave before the node that takes its place is a voter.
@@ -88,6 +92,7 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::CatchesUp(node) => write!(f, "brings node {node} up to date"),
+            Self::OtherCopies(node) => write!(f, "gives node {node} a replica after other shards are copied"),
             Self::NotThere(node) => write!(f, "waits for node {node} to be there"),
             Self::BeforeReplacement { leaving, by } => {
                 write!(f, "keeps the replica of node {leaving} until node {by} has one")
@@ -112,10 +117,12 @@ impl PlanInputs<'_> {
         if *is_changing {
             return Step::SetVoters(voters.clone());
         }
-        let is_left =
-            |learner: &&NodeId| !self.desired_nodes.contains(learner) && !self.pinned.contains(learner);
-        if let Some(learner) = learners.iter().find(is_left) {
-            return Step::Drop(*learner);
+        if let Some(learner) = self.surplus_learners().find(|learner| !self.pinned.contains(learner)) {
+            return Step::Drop(learner);
+        }
+        let lacks_replica = |node: &&NodeId| !voters.contains(node) && !learners.contains(node);
+        if let Some(member) = self.members.intersection(self.steady).find(lacks_replica) {
+            return Step::Add(*member);
         }
         let steps = [self.promote(), self.remove(), self.add(), self.hold()];
         let mut waits = Vec::new();
@@ -128,7 +135,7 @@ impl PlanInputs<'_> {
         waits.first().map_or(Step::Settled, |reason| Step::Wait(*reason))
     }
 
-    /// Makes a learner that has caught up a voter, in the place of the node that it replaces.
+    /// Makes a learner that has caught up a voter, in the place of the node that it replaces, or of a dead one.
     fn promote(&self) -> Option<Step> {
         let ReplicaSet { voters, learners, .. } = self.replicas;
         let mut wait = None;
@@ -146,6 +153,15 @@ impl PlanInputs<'_> {
             let gives_way =
                 |voter: &NodeId| *voter != self.leader && self.replaced.contains(&(*voter, learner));
             target.retain(|voter| !gives_way(voter));
+            // Otherwise the dead voter would raise the quorum, until a second step removes it.
+            let is_dead = |voter: &&NodeId| {
+                !self.fit.contains(voter) && self.replaced.iter().all(|(gone, _)| gone != *voter)
+            };
+            if target.len() > voters.len().max(self.desired_nodes.len())
+                && let Some(dead) = voters.difference(self.desired_nodes).find(is_dead)
+            {
+                target.remove(dead);
+            }
             if self.carry(&target) {
                 return Some(Step::SetVoters(target));
             }
@@ -194,8 +210,15 @@ impl PlanInputs<'_> {
 
     /// Says which node keeps a replica that does not count.
     fn hold(&self) -> Option<Step> {
-        let pinned = self.replicas.learners.difference(self.desired_nodes).next()?;
-        Some(Step::Wait(Reason::LastOfAll(*pinned)))
+        Some(Step::Wait(Reason::LastOfAll(self.surplus_learners().next()?)))
+    }
+
+    fn surplus_learners(&self) -> impl Iterator<Item = NodeId> {
+        self.replicas
+            .learners
+            .difference(self.desired_nodes)
+            .copied()
+            .filter(|node| !self.members.contains(node))
     }
 
     /// Gives a replica to a node that lacks one. One node at a time, so that a shard is copied only once at a time.

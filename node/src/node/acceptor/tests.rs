@@ -100,7 +100,7 @@ async fn connections_beyond_the_limit_are_closed_until_others_are() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_keeps_its_connection_however_many_clients_come() {
-    let mut port = Port::new(grpc(one_slot().with_peer_reserve(1), false), None).await;
+    let mut port = Port::new(grpc(one_slot().with_peer_reserve(ConnectionLimit::new(1)), false), None).await;
     let client = port.serve(PREFACE).await;
     let (peer, second_peer) = (port.serve(PREFACE).await, port.serve(PREFACE).await);
     peer.accepted.admission.admit_peer();

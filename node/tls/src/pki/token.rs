@@ -12,7 +12,7 @@ use super::{Fingerprint, NodeName, PkiError};
 /// Tells such a token from that of a cluster without TLS, which is only the secret, in hexadecimal digits.
 const PREFIX: &str = "skein1_";
 
-/// The longest token: more than the addresses of the largest cluster take.
+/// The longest token: more than the addresses of seven members take.
 const BYTES_MAX: usize = 8_192;
 
 /// The content of a join token.

@@ -29,6 +29,7 @@ pub(super) struct World {
     /// Links on which every tenth heartbeat is resent with the next one.
     pub lossy: BTreeSet<(u64, u64)>,
     pub latency_ms: u64,
+    pub sent_count: u64,
     /// Who has begun a failover, and from whom.
     pub failovers: Vec<(u64, u64)>,
 }
@@ -37,6 +38,7 @@ struct Node {
     model: Model,
     due_ms: u64,
     cpu_ms: u64,
+    sent_counts: BTreeMap<u64, u64>,
 }
 
 impl World {
@@ -45,7 +47,7 @@ impl World {
         let node = |id| {
             let mut model = Model::new(NodeId::new(id), Duration::from_millis(200), Duration::ZERO);
             model.set_members(Duration::ZERO, (1..=count).map(NodeId::new).collect());
-            (id, Node { model, due_ms: id * 15 % INTERVAL_MS, cpu_ms: 0 })
+            (id, Node { model, due_ms: id * 15 % INTERVAL_MS, cpu_ms: 0, sent_counts: BTreeMap::new() })
         };
         let mut world = Self { nodes: (1..=count).map(node).collect(), ..Self::default() };
         world.run(3_000);
@@ -79,9 +81,14 @@ impl World {
             let sample =
                 Sample { now, cpu_time: Duration::from_millis(node.cpu_ms), write, is_lagging: false };
             self.failovers.extend(node.model.tick(sample).into_iter().map(|failed| (id, failed.get())));
-            for to in others.clone().filter(|to| !self.cut.contains(&(id, *to))) {
-                let is_lost =
-                    self.lossy.contains(&(id, to)) && (self.now_ms / INTERVAL_MS + to).is_multiple_of(10);
+            for to in others
+                .clone()
+                .filter(|to| node.model.is_due(NodeId::new(*to)) && !self.cut.contains(&(id, *to)))
+            {
+                self.sent_count += 1;
+                let number = node.sent_counts.entry(to).or_insert(to);
+                *number += 1;
+                let is_lost = self.lossy.contains(&(id, to)) && number.is_multiple_of(10);
                 let at = self.now_ms + self.latency_ms + INTERVAL_MS * u64::from(is_lost);
                 self.in_flight
                     .entry((id, to))

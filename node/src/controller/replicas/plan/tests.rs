@@ -31,6 +31,7 @@ fn next(
         leader,
         replicas: &replicas,
         desired_nodes: &desired_nodes,
+        members: &BTreeSet::new(),
         replaced: &replaced,
         pinned,
         drained,
@@ -59,6 +60,14 @@ fn a_node_joins_once_it_has_caught_up() {
     assert_eq!(next(&[1], &[4], &[1, 4, 9], &[], &[1]), Step::Add(node(9)));
     // Nor does one that has caught up, but may not count yet.
     assert_eq!(next(&[1, 2, 3, 5], &[4], &[1, 4, 9], &[], &[1, 4]), Step::Add(node(9)));
+}
+
+#[test]
+fn a_repair_swaps_the_dead_voter_in_one_step() {
+    let step = |desired: &[u64], fit: &[u64]| next(&[1, 2, 3], &[9], desired, &[], fit);
+    assert_eq!(step(&[1, 2, 9], &[1, 2, 9]), Step::SetVoters(set(&[1, 2, 9])));
+    assert_eq!(step(&[1, 8, 9], &[1, 2, 9]), Step::SetVoters(set(&[1, 2, 9])), "the live one goes later");
+    assert_eq!(step(&[1, 2, 9], &[1, 2, 3, 9]), Step::SetVoters(set(&[1, 2, 3, 9])));
 }
 
 #[test]
@@ -111,6 +120,7 @@ fn a_pinned_node_keeps_its_replica() {
         leader: NodeId::new(1),
         replicas: &replicas,
         desired_nodes: &desired_nodes,
+        members: &none,
         replaced: &[],
         pinned: &both,
         drained: &none,
@@ -147,6 +157,7 @@ struct World {
     behind: BTreeMap<NodeId, u8>,
     /// Whether the shard is the catalog: nodes that no longer vote keep their replica at first.
     is_catalog: bool,
+    members: BTreeSet<NodeId>,
 }
 
 impl World {
@@ -179,6 +190,7 @@ impl World {
             leader: self.leader,
             replicas: &self.replicas,
             desired_nodes,
+            members: &self.members,
             replaced,
             pinned,
             drained: none,
@@ -190,11 +202,12 @@ impl World {
             Step::Settled => return false,
             Step::Wait(_) => return !self.behind.is_empty(),
             Step::Add(node) => {
-                assert!(desired_nodes.contains(&node) && self.replicas.learners.insert(node));
+                assert!(desired_nodes.contains(&node) || self.members.contains(&node));
+                assert!(self.replicas.learners.insert(node));
                 self.behind.insert(node, 3);
             }
             Step::Drop(node) => {
-                assert!(self.replicas.learners.remove(&node));
+                assert!(self.replicas.learners.remove(&node) && !self.members.contains(&node));
                 self.behind.remove(&node);
             }
             Step::TransferLeadership(node) => {
@@ -240,6 +253,7 @@ proptest! {
         start in btree_set(1..8_u64, 1..5),
         rounds in vec((btree_set(1..8_u64, 1..6), btree_set(1..8_u64, 0..7), any::<[bool; 8]>()), 1..5),
         is_catalog in any::<bool>(),
+        members in btree_set(1..8_u64, 0..6),
     ) {
         let as_set = |ids: &BTreeSet<u64>| ids.iter().copied().map(NodeId::new).collect::<BTreeSet<_>>();
         let mut world = World {
@@ -248,6 +262,7 @@ proptest! {
             up: BTreeSet::new(),
             behind: BTreeMap::new(),
             is_catalog,
+            members: if is_catalog { as_set(&members) } else { BTreeSet::new() },
         };
         let last = rounds.len() - 1;
         for (place, (desired_nodes, up, choices)) in rounds.iter().enumerate() {
@@ -281,7 +296,8 @@ proptest! {
             }
             if place == last {
                 prop_assert_eq!(&world.replicas.voters, &desired_nodes);
-                prop_assert!(world.replicas.learners.is_empty() && !world.replicas.is_changing);
+                prop_assert!(world.replicas.learners.is_subset(&world.members) && !world.replicas.is_changing);
+                prop_assert!((&world.members & &world.up).is_subset(&world.replicas.nodes().collect()));
             }
         }
     }
