@@ -51,7 +51,7 @@ const LOST_NODES_FROM: u32 = 8;
 const PREFERRED_ATTEMPTS: u32 = 3;
 
 /// The most queues whose shard is remembered. Beyond that all are forgotten; a lookup costs one round trip.
-const QUEUES_REMEMBERED_MAX: usize = 4_096;
+const QUEUES_REMEMBERED_MAX: usize = 32_768;
 
 /// The most consume streams of one shard that wait for their first response. Thousands that open at once, as after a
 /// failover, would all be [overdue](Route::overdue) and start over together.

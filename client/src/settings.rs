@@ -72,7 +72,7 @@ pub struct QueueSettings {
     pub dedup_window: Option<Duration>,
     /// The number of partitions that messages are spread over by their keys. Each partition is a queue, named after
     /// this one with a slash and its number. Default: no partitions. Can only be raised, and not on a queue without
-    /// partitions: use 1 for a queue that may have to grow. At most 256.
+    /// partitions: use 1 for a queue that may have to grow. At most 4,096.
     pub partitions: Option<u32>,
 }
 

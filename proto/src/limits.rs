@@ -121,7 +121,12 @@ pub const ATOMIC_QUEUES_MAX: usize = 16;
 pub const TOGETHER_QUEUES_MAX: usize = ATOMIC_QUEUES_MAX;
 
 /// The most partitions of a queue. Each partition is a queue; a few times the number of processors is enough.
-pub const PARTITIONS_MAX: u32 = 256;
+pub const PARTITIONS_MAX: u32 = 4_096;
+
+/// A partitioned queue reserves the names of this many partitions, even if it has fewer. Stored logs depend on the
+/// number. It is also the most partitions below feature level 9.
+#[doc(hidden)]
+pub const PARTITIONS_RESERVED: u32 = 256;
 
 /// The most voters of a shard: every write waits for a quorum of them. So it is also the most nodes that form a
 /// cluster, and the most members below feature level 9, where all of them vote in the catalog.

@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(name("orders", 12), "orders/12");
         assert_eq!(parse("orders/12"), Some(("orders", 12)));
         assert_eq!(parse("a/b/0"), Some(("a/b", 0)));
-        for other in ["orders", "orders/", "orders/x", "orders/01", "orders/+1", "orders/-1", "orders/256"] {
+        for other in ["orders", "orders/", "orders/x", "orders/01", "orders/+1", "orders/-1", "orders/4096"] {
             assert_eq!(parse(other), None, "{other}");
         }
     }

@@ -169,7 +169,7 @@ async fn wrong_topics_are_refused(connection: &mut Connection, client: &Client) 
         (new_topic("a/0", 1, &[]), InvalidTopicException),
         (new_topic("exchange", 1, &[]), TopicAlreadyExists),
         (new_topic("wrong", 0, &[]), InvalidPartitions),
-        (new_topic("wrong", 257, &[]), InvalidPartitions),
+        (new_topic("wrong", 4_097, &[]), InvalidPartitions),
         (new_topic("wrong", 1, &[]).with_replication_factor(4), InvalidReplicationFactor),
         (new_topic("wrong", 1, &[("colour", "red")]), InvalidConfig),
         (new_topic("wrong", 1, &[("retention.ms", "soon")]), InvalidConfig),

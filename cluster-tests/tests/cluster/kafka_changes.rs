@@ -22,10 +22,7 @@ use skein_cluster_tests::{
     links::Flow,
     wait,
 };
-use skein_proto::{
-    broker::{TransferLeaderRequest, cluster_client::ClusterClient},
-    limits::PARTITIONS_MAX,
-};
+use skein_proto::broker::{TransferLeaderRequest, cluster_client::ClusterClient};
 use tokio::sync::Notify;
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -115,7 +112,7 @@ async fn clients_that_run_through_a_restore_see_nothing_or_everything_and_go_on(
     let mut at = kafka::connect(&source, 1).await?;
     let (behind, ahead) = (new_producer(&mut at).await?, new_producer(&mut at).await?);
     for name in BULK {
-        kafka::create_topic(&source, name, PARTITIONS_MAX.try_into()?, &[]).await?;
+        kafka::create_topic(&source, name, 256, &[]).await?;
     }
     for name in WATCHED {
         kafka::create_topic(&source, name, 1, &[]).await?;

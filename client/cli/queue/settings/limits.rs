@@ -106,7 +106,7 @@ mod tests {
         for (line, refusal) in [
             ("--lease 50ms", "--lease is 50ms; give 100ms to 1d"),
             ("--dedup-window 2h", "--dedup-window is 2h; give at most 1h"),
-            ("--partitions 257", "--partitions is 257; give at most 256"),
+            ("--partitions 4097", "--partitions is 4097; give at most 4096"),
             ("--compaction", "--compaction needs --retention limits"),
             ("--retention limits --max-age 400d", "--max-age is 400d; give at most 366d"),
         ] {

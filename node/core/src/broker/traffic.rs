@@ -15,6 +15,8 @@ pub struct ShardTraffic {
     started_at_ms: u64,
     /// Includes the queues that are deleted.
     total: Traffic,
+    /// Published and delivered.
+    bytes: u64,
     /// Only the queues and groups that have had traffic.
     queues: BTreeMap<QueueId, Traffic>,
     groups: BTreeMap<(QueueId, GroupId), (GroupTraffic, Progress)>,
@@ -68,6 +70,10 @@ impl ShardTraffic {
         self.total
     }
 
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     pub fn of_queue(&self, queue: QueueId) -> Traffic {
         self.queues.get(&queue).copied().unwrap_or_default()
     }
@@ -95,9 +101,17 @@ impl ShardTraffic {
         }
     }
 
-    /// Counts records that a Kafka client has fetched as delivered. A Fetch names no group.
+    /// Counts records that a Kafka client has fetched as delivered. A Fetch names no group. A follower counts too,
+    /// since its leader never sees these Fetches.
     pub fn count_fetched(&mut self, queue: QueueId, count: u64) {
-        self.add(queue, count, |traffic| &mut traffic.delivered);
+        self.total.delivered += count;
+        self.queues.entry(queue).or_default().delivered += count;
+    }
+
+    pub(super) const fn count_bytes(&mut self, bytes: u64) {
+        if self.is_counting {
+            self.bytes = self.bytes.saturating_add(bytes);
+        }
     }
 
     pub(super) fn count_published(&mut self, queue: QueueId, count: u64) {

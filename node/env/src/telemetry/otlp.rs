@@ -11,7 +11,7 @@ use opentelemetry_proto::tonic::{
 };
 use prometheus_client::metrics::counter::Counter;
 use prost::Message as _;
-use skein_proto::{names, partitions};
+use skein_proto::{limits::PARTITIONS_RESERVED, names, partitions};
 use tokio::{sync::mpsc, time::sleep};
 
 use super::{
@@ -93,8 +93,9 @@ fn encode(span: &EndedSpan, epoch: Duration) -> Span {
         Stage::Hold => ("hold", SpanKind::Internal),
     };
     let (namespace, name) = names::split(&span.queue);
-    let (queue, partition) =
-        partitions::parse(name).map_or((name, None), |(queue, partition)| (queue, Some(partition)));
+    // Only the name is known here, and one such as `logs/2026` is more likely an ordinary queue.
+    let parsed = partitions::parse(name).filter(|(_, number)| *number < PARTITIONS_RESERVED);
+    let (queue, partition) = parsed.map_or((name, None), |(queue, partition)| (queue, Some(partition)));
     let mut attributes = vec![
         text("messaging.system", "skein"),
         text("messaging.operation.name", operation),

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use skein_kafka::{ResponseError, StrBytes};
 use skein_node_config::KafkaConfig;
-use skein_node_service::{Effect, Error, ErrorKind, RequestContext, Service};
+use skein_node_service::{Effect, Error, ErrorKind, RequestContext, Service, kafka::Fetcher};
 use skein_proto::node::Reason;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 use super::ranks::Rank;
 
@@ -15,6 +15,7 @@ pub(super) struct Call<'a> {
     pub(super) service: &'a Arc<Service>,
     pub(super) context: &'a RequestContext,
     pub(super) config: &'a KafkaConfig,
+    pub(super) fetcher: &'a Mutex<Fetcher>,
     pub(super) rank: &'a Rank<'a>,
     /// The version of the request, and of its response.
     pub(super) version: i16,

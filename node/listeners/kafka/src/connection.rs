@@ -16,11 +16,11 @@ use skein_kafka::{
     messages::{ApiKey, ProduceResponse},
 };
 use skein_node_config::KafkaConfig;
-use skein_node_service::{Charge, ListedConnection, RequestContext, Service};
+use skein_node_service::{Charge, ListedConnection, RequestContext, Service, kafka::Fetcher};
 use skein_proto::node::ClientProtocol;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    sync::{Semaphore, SemaphorePermit, mpsc, watch},
+    sync::{Mutex, Semaphore, SemaphorePermit, mpsc, watch},
     time,
 };
 
@@ -46,6 +46,7 @@ pub(super) struct Connection<'a> {
     context: &'a RequestContext,
     config: &'a KafkaConfig,
     rank: &'a Rank<'a>,
+    fetcher: Mutex<Fetcher>,
     /// Set once nothing more is read from the client.
     is_lingering: AtomicBool,
     /// In bytes, for the requests that wait to be served.
@@ -93,6 +94,7 @@ impl<'a> Connection<'a> {
             context,
             config,
             rank,
+            fetcher: Mutex::default(),
             is_lingering: AtomicBool::new(false),
             backlog,
             elements,
@@ -256,6 +258,7 @@ impl<'a> Connection<'a> {
             context,
             config,
             rank,
+            fetcher: &self.fetcher,
             version: header.version,
             client_id: header.client_id.clone(),
             hurry,

@@ -1,17 +1,20 @@
-//! Fetch. Sessions are declined, so each request names all of its partitions.
+//! Answers `Fetch`, with or without a session.
 
 use std::time::Duration;
 
 use skein_kafka::{
-    ResponseError, StrBytes,
+    StrBytes,
     messages::{
-        FetchRequest, FetchResponse,
+        FetchRequest, FetchResponse, TopicName,
         fetch_response::{FetchableTopicResponse, NodeEndpoint, PartitionData},
     },
 };
 use skein_node_service::{
     Charge,
-    kafka::{FetchFrom, FetchLimits, FetchedRecords, Isolation, PartitionError, PartitionKey},
+    kafka::{
+        FetchFrom, FetchLimits, FetchedRecords, Isolation, PartitionError, PartitionKey, SessionPartition,
+        TopicKey,
+    },
 };
 
 use super::{
@@ -29,16 +32,11 @@ const OLD_CLIENTS_UNTIL: i16 = 11;
 
 /// Returns the response, and its charges to the delivery budget, which last until it is written.
 pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchResponse, Vec<Charge>) {
-    if request.session_epoch > 0 {
-        return (
-            FetchResponse::default().with_error_code(ResponseError::FetchSessionIdNotFound.code()),
-            Vec::new(),
-        );
-    }
+    let is_by_id = call.version >= TOPIC_IDS_FROM;
     let count = request.topics.iter().map(|topic| topic.partitions.len()).sum();
     let (mut keys, mut froms) = (Vec::with_capacity(count), Vec::with_capacity(count));
     for requested in &request.topics {
-        let topic = topic_key(&requested.topic, requested.topic_id, call.version >= TOPIC_IDS_FROM);
+        let topic = topic_key(&requested.topic, requested.topic_id, is_by_id);
         for partition in &requested.partitions {
             keys.push(PartitionKey {
                 topic,
@@ -57,31 +55,49 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
         bytes_max: size(request.max_bytes),
         is_old_client: call.version <= OLD_CLIENTS_UNTIL,
         isolation: isolation_of(request.isolation_level),
+        rack: &request.rack_id,
     };
-    let fetching =
-        call.service.kafka().fetch(call.context, (keys.as_slice(), froms.as_slice()), limits, call.hurried());
-    let (results, charge) = fetching.await;
-    call.context.count_outbound(results.iter().flatten().map(|read| record_count(&read.batches)).sum());
-    let hints = Hints::new(call.service, call.version >= HINTS_FROM, &results).await;
-    (response(&request, results, hints), vec![charge])
+    let forgotten = request.forgotten_topics_data.iter();
+    let forgotten: Vec<_> = forgotten
+        .map(|gone| (topic_key(&gone.topic, gone.topic_id, is_by_id), &gone.partitions[..]))
+        .collect();
+    let (kafka, fetcher, named) =
+        (call.service.kafka(), &mut *call.fetcher.lock().await, (&keys[..], &froms[..]));
+    match kafka.update_session(fetcher, (request.session_id, request.session_epoch), named, &forgotten) {
+        Ok(0) => {
+            let (results, charge) = kafka.fetch(call.context, fetcher, named, limits, call.hurried()).await;
+            let partitions = keys.iter().map(|key| (key.topic, key.index)).collect();
+            (response(call, partitions, results).await, vec![charge])
+        }
+        Ok(id) => {
+            let fetching = kafka.fetch_in_session(call.context, fetcher, limits, call.hurried());
+            let ((changed, results), charge) = Box::pin(fetching).await;
+            let partitions = changed.iter().map(SessionPartition::key).collect();
+            (response(call, partitions, results).await.with_session_id(id), vec![charge])
+        }
+        Err(error) => (FetchResponse::default().with_error_code(error.code()), Vec::new()),
+    }
 }
 
-fn response(
-    request: &FetchRequest,
+async fn response(
+    call: &Call<'_>,
+    partitions: Vec<(TopicKey<'_>, i32)>,
     results: Vec<Result<FetchedRecords, PartitionError>>,
-    mut hints: Hints,
 ) -> FetchResponse {
-    let (mut results, mut topics) = (results.into_iter(), Vec::with_capacity(request.topics.len()));
-    for topic in &request.topics {
-        let partitions = topic.partitions.iter().zip(&mut results);
-        let partitions =
-            partitions.map(|(requested, result)| partition_data(requested.partition, result, &mut hints));
-        let answer =
-            FetchableTopicResponse::default().with_topic(topic.topic.clone()).with_topic_id(topic.topic_id);
-        topics.push(answer.with_partitions(partitions.collect()));
+    call.context.count_outbound(results.iter().flatten().map(|read| record_count(&read.batches)).sum());
+    let mut hints = Hints::new(call.service, call.version >= HINTS_FROM, &results).await;
+    let (mut results, mut topics) = (results.into_iter(), Vec::new());
+    for of_topic in partitions.chunk_by(|left, right| left.0 == right.0) {
+        let data = of_topic.iter().zip(&mut results);
+        let data = data.map(|((_, index), result)| partition_data(*index, result, &mut hints));
+        let answer = FetchableTopicResponse::default().with_partitions(data.collect());
+        topics.push(match of_topic[0].0 {
+            TopicKey::Name(name) => answer.with_topic(TopicName(StrBytes::from_string(name.to_owned()))),
+            TopicKey::Id(id) => answer.with_topic_id(id),
+        });
     }
-    let endpoint = |(id, host, port): (i32, StrBytes, i32)| {
-        NodeEndpoint::default().with_node_id(id.into()).with_host(host).with_port(port)
+    let endpoint = |(id, host, port, rack): (i32, _, _, _)| {
+        NodeEndpoint::default().with_node_id(id.into()).with_host(host).with_port(port).with_rack(rack)
     };
     FetchResponse::default()
         .with_responses(topics)
@@ -95,10 +111,11 @@ fn partition_data(
 ) -> PartitionData {
     let mut data = PartitionData::default().with_partition_index(index).with_high_watermark(-1);
     match result {
-        Ok(FetchedRecords { start, stable, end, batches }) => {
+        Ok(FetchedRecords { start, stable, end, batches, follower }) => {
             // The list of aborted transactions stays empty: a reader of committed records is never sent others.
             (data.high_watermark, data.last_stable_offset) = (end.cast_signed(), stable.cast_signed());
             (data.log_start_offset, data.records) = (start.cast_signed(), Some(batches));
+            data.preferred_read_replica = follower.unwrap_or(-1).into();
         }
         Err(error) => {
             data.error_code = read_code_of(&error);

@@ -1,6 +1,6 @@
 //! Answers `Metadata` and `DescribeCluster`: the brokers, and who leads each partition.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use skein_kafka::{
     ResponseError, StrBytes,
@@ -14,12 +14,8 @@ use skein_kafka::{
 };
 use skein_node_service::kafka::{ClusterView, Placement, TopicError, TopicKey, TopicView};
 use skein_proto::ids::ShardId;
-use tokio::time::Instant;
 
 use super::{call::Call, topics::status_of};
-
-/// After a lookup that takes longer, such as one that creates a topic, the leaders are determined again.
-const VIEW_AGE_MAX: Duration = Duration::from_millis(20);
 
 /// The endpoint type of brokers, as opposed to controllers.
 const BROKERS: i8 = 1;
@@ -41,10 +37,7 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
     // In version 0, an empty list stands for all topics.
     let asked = request.topics.as_deref().filter(|topics| call.version > 0 || !topics.is_empty());
     let keys = asked.map(distinct_keys);
-    let refreshing =
-        async { keys.as_ref().is_some_and(Vec::is_empty) || service.kafka().refresh_topics().await };
-    let (is_current, mut cluster) = tokio::join!(refreshing, service.kafka().settled_cluster());
-    let viewed_at = Instant::now();
+    let is_current = keys.as_ref().is_some_and(Vec::is_empty) || service.kafka().refresh_topics().await;
     let found = match &keys {
         Some(keys) => {
             let creates = request.allow_auto_topic_creation && config.auto_create_topics;
@@ -54,9 +47,9 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
         // A caller that may not enter its namespace sees no topics.
         None => service.kafka().list_topics(context).await.into_iter().flatten().map(Ok).collect(),
     };
-    if viewed_at.elapsed() > VIEW_AGE_MAX {
-        cluster = service.kafka().settled_cluster().await;
-    }
+    let shards =
+        found.iter().flatten().flat_map(|topic| &topic.partitions).map(|placement| placement.shard).collect();
+    let cluster = service.kafka().settled_cluster(shards).await;
 
     let mut response = MetadataResponse::default();
     let mut keys = keys.into_iter().flatten();
@@ -75,6 +68,7 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
             .with_node_id(BrokerId(broker.id))
             .with_host(StrBytes::from_string(broker.host.clone()))
             .with_port(broker.port.into())
+            .with_rack(broker.rack.clone().map(StrBytes::from_string))
     });
     response.brokers = brokers.collect();
     response.cluster_id = Some(StrBytes::from_string(cluster.cluster_id.clone()));
@@ -102,12 +96,13 @@ pub(super) async fn describe_cluster(
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_static_str(message)));
     }
-    let cluster = call.service.kafka().settled_cluster().await;
+    let cluster = call.service.kafka().settled_cluster(BTreeSet::new()).await;
     let brokers = cluster.brokers.iter().map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(BrokerId(broker.id))
             .with_host(StrBytes::from_string(broker.host.clone()))
             .with_port(broker.port.into())
+            .with_rack(broker.rack.clone().map(StrBytes::from_string))
     });
     response.brokers = brokers.collect();
     response.cluster_id = StrBytes::from_string(cluster.cluster_id.clone());

@@ -1,6 +1,6 @@
 //! Common parts of the responses about partitions: error codes, and the hints at new leaders (KIP-951).
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use skein_kafka::{ResponseError, StrBytes, Uuid, messages::TopicName};
 use skein_node_service::{
@@ -30,10 +30,10 @@ impl Hints {
         supports_hints: bool,
         results: &[Result<T, PartitionError>],
     ) -> Self {
-        let has_moved =
-            results.iter().any(|result| result.as_ref().is_err_and(|error| error.moved().is_some()));
-        let cluster =
-            if supports_hints && has_moved { Some(service.kafka().settled_cluster().await) } else { None };
+        let moved: BTreeSet<_> =
+            results.iter().filter_map(|result| Some(result.as_ref().err()?.moved()?.shard)).collect();
+        let is_needed = supports_hints && !moved.is_empty();
+        let cluster = if is_needed { Some(service.kafka().settled_cluster(moved).await) } else { None };
         Self { cluster, named: Vec::new() }
     }
 
@@ -46,10 +46,13 @@ impl Hints {
         Some(leader)
     }
 
-    /// Returns the id, host and port of each leader that was named.
-    pub(super) fn endpoints(&self) -> impl Iterator<Item = (i32, StrBytes, i32)> {
+    /// Returns the id, host, port and rack of each leader that was named.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = (i32, StrBytes, i32, Option<StrBytes>)> {
         let brokers = self.named.iter().filter_map(|id| self.cluster.as_ref()?.broker(*id));
-        brokers.map(|broker| (broker.id, StrBytes::from_string(broker.host.clone()), i32::from(broker.port)))
+        let text = StrBytes::from_string;
+        brokers
+            .cloned()
+            .map(move |broker| (broker.id, text(broker.host), broker.port.into(), broker.rack.map(text)))
     }
 }
 

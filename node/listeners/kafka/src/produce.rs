@@ -156,8 +156,8 @@ fn fill(
             _ => {}
         }
     }
-    let endpoint = |(id, host, port): (i32, StrBytes, i32)| {
-        NodeEndpoint::default().with_node_id(id.into()).with_host(host).with_port(port)
+    let endpoint = |(id, host, port, rack): (i32, _, _, _)| {
+        NodeEndpoint::default().with_node_id(id.into()).with_host(host).with_port(port).with_rack(rack)
     };
     response.node_endpoints = hints.endpoints().map(endpoint).collect();
 }

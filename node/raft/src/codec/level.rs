@@ -6,7 +6,7 @@
 use skein_node_core::broker::{AccessRecord, Record};
 use skein_proto::{
     features::FeatureLevel,
-    limits::PARTITIONS_MAX,
+    limits::PARTITIONS_RESERVED,
     names, partitions,
     storage::current::{
         self as wire, BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings,
@@ -110,6 +110,9 @@ fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
         return FeatureLevel::SEVENTH;
     }
     match record::keyed_from_wire(keyed) {
+        Ok((_, Record::CatalogQueue(queue))) if queue.settings.partitions > PARTITIONS_RESERVED => {
+            FeatureLevel::NINTH
+        }
         Ok((_, Record::Access(AccessRecord::QuorumNamespace { .. }))) => FeatureLevel::SEVENTH,
         _ => FeatureLevel::SIXTH,
     }
@@ -145,13 +148,16 @@ fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
 fn needed_by_queue(name: &str, settings: Option<&Settings>) -> FeatureLevel {
     let longest = match settings.map_or(0, |settings| settings.partitions) {
         0 => name.to_owned(),
-        _ => partitions::name(name, PARTITIONS_MAX - 1),
+        _ => partitions::name(name, PARTITIONS_RESERVED - 1),
     };
     needed_by_names([&longest]).max(needed_by_settings(settings))
 }
 
 fn needed_by_settings(settings: Option<&Settings>) -> FeatureLevel {
     let Some(settings) = settings else { return FeatureLevel::FIRST };
+    if settings.partitions > PARTITIONS_RESERVED {
+        return FeatureLevel::NINTH;
+    }
     if settings.compaction.is_some() || settings.murmur2 || !settings.kafka_config.is_empty() {
         return FeatureLevel::FIFTH;
     }

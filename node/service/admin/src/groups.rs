@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future;
 use skein_node_core::{
     broker::{Command, Outcome, Unpark},
     dispatch::{BlockReason, GroupKey},
@@ -150,16 +151,19 @@ impl GroupAdmin {
     ) -> Result<DeleteGroupResponse, Error> {
         let mut not_found = None;
         let (mut found, mut reached) = (false, 0);
-        while let Some(queue) = partitions.get(reached).cloned() {
-            reached += 1;
-            let of_partition = DeleteGroupRequest { queue: queue.clone(), ..request.clone() };
-            match self.delete_in_one(context, of_partition).await {
-                Ok(_) => found = true,
-                Err(error) if error.reason() == Some(Reason::GroupNotFound) => {
-                    not_found = Some(error);
+        let delete = |queue| self.delete_in_one(context, DeleteGroupRequest { queue, ..request.clone() });
+        while reached < partitions.len() {
+            let next = self.resolver.next_partitions(&partitions, reached);
+            let answers = future::join_all(next.iter().cloned().map(delete)).await;
+            reached += next.len();
+            found |= answers.iter().any(Result::is_ok);
+            for (queue, answer) in next.iter().zip(answers) {
+                match answer {
+                    Ok(_) => {}
+                    Err(error) if error.reason() == Some(Reason::GroupNotFound) => not_found = Some(error),
+                    Err(refused) if found => return Err(errors::partly_done(queue, refused)),
+                    Err(refused) => return Err(refused),
                 }
-                Err(refused) if found => return Err(errors::partly_done(&queue, refused)),
-                Err(refused) => return Err(refused),
             }
             if reached == partitions.len() {
                 // Partitions may have been added meanwhile. They started with the groups that the others had then.

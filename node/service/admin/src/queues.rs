@@ -222,8 +222,10 @@ impl QueueAdmin {
         self.catalog.propagate().await;
         // A queue of the same name may be created next, in another shard. Until this one is closed, publishers that do
         // not know that would still publish here.
-        let closed = future::join_all(parts.iter().map(|part| self.catalog.wait_closed(part)));
-        time::timeout(OPEN_WAIT_MAX, closed).await.map_err(|_| still_open(&request.name))?;
+        for parts in parts.chunks(resolver::PARTITIONS_AT_ONCE) {
+            let closed = future::join_all(parts.iter().map(|part| self.catalog.wait_closed(part)));
+            time::timeout(OPEN_WAIT_MAX, closed).await.map_err(|_| still_open(&request.name))?;
+        }
         Ok(DeleteQueueResponse {})
     }
 
@@ -250,7 +252,9 @@ impl QueueAdmin {
     /// Fails if the queue has been deleted since.
     async fn wait_all_open(&self, context: &RequestContext, name: &str) -> Result<QueueInfo, Error> {
         let parts = known_parts(&self.resolver, name);
-        future::try_join_all(parts.iter().map(|part| self.wait_open(part))).await?;
+        for parts in parts.chunks(resolver::PARTITIONS_AT_ONCE) {
+            future::try_join_all(parts.iter().map(|part| self.wait_open(part))).await?;
+        }
         let described = match &parts[..] {
             [queue] if queue.name == name => Some(self.view.describe(context, queue).await),
             parts => {

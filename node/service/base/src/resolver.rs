@@ -21,6 +21,9 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 /// How long a list waits for this node's replicas to catch up. Clients and peers wait longer for its answer.
 const REPLICAS_CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
+/// The most partitions that one call works on at once. They share their shards' fsyncs.
+pub const PARTITIONS_AT_ONCE: usize = 256;
+
 /// A queue as the catalog knows it.
 #[derive(Debug, Clone)]
 pub struct QueueRef {
@@ -219,6 +222,17 @@ impl Resolver {
         }
         let count = self.known_partitions(queue)?;
         Some((0..count).map(|partition| partitions::name(queue, partition)).collect())
+    }
+
+    /// Returns the partitions that a call works on next, all at once. The first goes alone, since it refuses what all
+    /// would, and added ones inherit its groups. Older partitions go before those that wait for them.
+    pub fn next_partitions<'a>(&self, all: &'a [String], done_count: usize) -> &'a [String] {
+        let (rest, count_max) = (&all[done_count..], if done_count == 0 { 1 } else { PARTITIONS_AT_ONCE });
+        self.with_catalog(|catalog| {
+            let age = |name: &String| catalog.queue(name).map(|queue| queue.partitions_before);
+            let first = rest.first().and_then(age);
+            &rest[..rest.iter().take(count_max).take_while(|name| age(name) == first).count()]
+        })
     }
 
     /// Returns how many partitions a queue has, as far as this node knows; `None` if it has none.

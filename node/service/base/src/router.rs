@@ -1,7 +1,8 @@
 //! Decides where a call is served: on this node if it leads the shard, otherwise on the node that does.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+use futures::future;
 use skein_node_core::broker::Catalog;
 use skein_node_env::{
     tasks::boxed,
@@ -67,6 +68,16 @@ impl Router {
         }
     }
 
+    /// Checks a shard's id from a client, which may have learned of the shard before this node.
+    #[boxed]
+    pub async fn find_shard(&self, shard_id: u32) -> Result<ShardId, Error> {
+        let is_unknown = || shard_id > self.groups.formed_shard_count();
+        if is_unknown() && self.resolver.catch_up_catalog().await && is_unknown() {
+            return Err(errors::shard_not_found(shard_id, self.groups.formed_shard_count()));
+        }
+        Ok(ShardId::new(shard_id))
+    }
+
     /// Finds the shard's leader, waiting a while for one.
     pub async fn route(&self, context: &RequestContext, shard: ShardId) -> Result<Route, Error> {
         let leader = match self.shards.leader_of(shard) {
@@ -90,8 +101,8 @@ impl Router {
     /// Waits for an election, unless this node is isolated and would not learn its result.
     #[boxed]
     async fn wait_for_leader(&self, shard: ShardId) -> Result<NodeId, Error> {
-        let mut leadership = self.groups.get(shard).ok_or_else(|| errors::no_leader(shard))?.leadership();
         let elected = async {
+            let mut leadership = self.groups.table().wait_for(shard).await.leadership();
             loop {
                 let leader = leadership.current_and_update().leader;
                 if let Some(leader) = leader.filter(|leader| !self.health.is_down(*leader)) {
@@ -119,7 +130,7 @@ impl Router {
         let leader = self.shards.leader_of(shard);
         let reachable = self.peers.current().reachable.clone();
         let is_there = |node: &NodeId| *node != self.node && reachable.contains(node);
-        let placed: BTreeSet<NodeId> = self.groups.placement().get(&shard).cloned().unwrap_or_default();
+        let placed = self.groups.placement_of(shard);
         leader.into_iter().chain(placed).filter(is_there).min_by_key(|node| self.health.is_sick(*node))
     }
 
@@ -220,7 +231,7 @@ impl Router {
         self.resolver.recheck(&name, id, answer).await
     }
 
-    /// Calls `serve` for a queue, or for each of its partitions in order, and merges the answers.
+    /// Calls `serve` for a queue, or for each of its partitions, and merges the answers.
     pub async fn on_partitions<
         R: QueueCall<Response: Merge>,
         F: Future<Output = Result<R::Response, Error>>,
@@ -233,9 +244,13 @@ impl Router {
             return serve(request).await;
         };
         let mut answers = Vec::with_capacity(partitions.len());
-        while let Some(partition) = partitions.get(answers.len()) {
-            let answer = serve(request.for_queue(partition.clone())).await;
-            answers.push(answer.map_err(|refused| Merge::refused(partition, refused, &answers))?);
+        while answers.len() < partitions.len() {
+            let next = self.resolver.next_partitions(&partitions, answers.len());
+            let calls: Vec<_> =
+                next.iter().map(|partition| serve(request.for_queue(partition.clone()))).collect();
+            for (partition, answer) in next.iter().zip(future::join_all(calls).await) {
+                answers.push(answer.map_err(|refused| Merge::refused(partition, refused, &answers))?);
+            }
             if answers.len() == partitions.len() {
                 // Partitions may have been added meanwhile. They started with the others' state at that time.
                 partitions = self.resolver.current_partition_names(request.queue()).await;

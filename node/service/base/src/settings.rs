@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_node_core::broker::{Backoff, Compaction, DeadLetterRoute, Overflow, Retention, Settings};
 use skein_proto::{
     features::FeatureLevel,
-    limits::{self, LOWER_PRIORITY_PERCENT_MAX, NAME_BYTES_MAX, PARTITIONS_MAX},
+    limits::{self, LOWER_PRIORITY_PERCENT_MAX, NAME_BYTES_MAX, PARTITIONS_MAX, PARTITIONS_RESERVED},
     names,
     node::{
         Compaction as CompactionTimes, DeadLetterRoute as Route, Overflow as OverflowChoice, Partitioner,
@@ -128,6 +128,7 @@ pub fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error> {
 /// Names the given setting that needs the highest feature level, if one needs level 4 or more.
 pub fn newest_given(given: &QueueSettings) -> Option<(&'static str, FeatureLevel)> {
     let settings = [
+        ("this number of partitions", FeatureLevel::NINTH, given.partitions > PARTITIONS_RESERVED),
         ("these entries of kafka_config", FeatureLevel::SEVENTH, needs_seventh_level(&given.kafka_config)),
         ("compaction", FeatureLevel::FIFTH, given.compaction.is_some()),
         ("partitioner", FeatureLevel::FIFTH, given.partitioner != 0),
@@ -395,9 +396,10 @@ fn check_partitions(queue: &str, given: &QueueSettings) -> Result<u32, Error> {
                        it; take one of them away";
         return Err(errors::invalid_setting(message));
     }
-    if partitions > 0 && partitions::name(names::local(queue), PARTITIONS_MAX - 1).len() > NAME_BYTES_MAX {
+    let longest = partitions::name(names::local(queue), partitions.max(PARTITIONS_RESERVED) - 1);
+    if partitions > 0 && longest.len() > NAME_BYTES_MAX {
         let message =
-            format!("partitions of {queue:?} would have names that are too long; shorten it by four letters");
+            format!("partitions of {queue:?} would have names that are too long; shorten it by five letters");
         return Err(errors::invalid_setting(message));
     }
     Ok(partitions)
@@ -624,7 +626,7 @@ mod tests {
             ("expires_ms", QueueSettings { expires_ms: 4_999, ..default() }),
             ("lower_priority_percent", QueueSettings { lower_priority_percent: 51, ..default() }),
             ("dedup_window_ms", QueueSettings { dedup_window_ms: 3_600_001, ..default() }),
-            ("partitions", QueueSettings { partitions: 257, ..default() }),
+            ("partitions", QueueSettings { partitions: 4_097, ..default() }),
             ("partitions", QueueSettings { partitions: 2, expires_ms: 5_000, ..default() }),
             ("park_ms", QueueSettings { park_ms: 999, ..default() }),
             ("park_ms", QueueSettings { park_ms: u64::MAX, ..default() }),

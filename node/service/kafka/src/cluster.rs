@@ -36,6 +36,8 @@ pub struct Broker {
     pub host: String,
     /// The advertised Kafka port.
     pub port: u16,
+    /// The node's zone.
+    pub rack: Option<String>,
 }
 
 /// The leader of a partition.
@@ -70,10 +72,12 @@ struct ShardView {
 /// Finds out which leaders are dead, with few probes for many callers.
 pub(crate) struct LeaderProbes {
     handles: Arc<NodeHandles>,
-    /// When the last round of probes began, and the nodes that refused it.
-    last_round: Mutex<Option<(Instant, BTreeSet<NodeId>)>>,
+    last_probes: Mutex<BTreeMap<NodeId, Arc<LastProbe>>>,
     changes: watch::Sender<u64>,
 }
+
+/// When a node's last probe began, and whether the node refused it.
+type LastProbe = Mutex<Option<(Instant, bool)>>;
 
 impl KafkaService {
     /// Returns the cluster as this node knows it now.
@@ -81,11 +85,11 @@ impl KafkaService {
         ClusterView::of(&self.handles, &BTreeSet::new())
     }
 
-    /// Returns the cluster once every message shard has a leader that is alive, or after a second.
+    /// Returns the cluster once each of these shards has a leader that is alive, or after a second.
     /// An isolated node does not answer: clients would forget the brokers that serve. It closes their connections.
     #[boxed]
-    pub async fn settled_cluster(&self) -> ClusterView {
-        let dead = Box::pin(self.leaders.settle()).await;
+    pub async fn settled_cluster(&self, shards: BTreeSet<ShardId>) -> ClusterView {
+        let dead = Box::pin(self.leaders.settle(&shards)).await;
         ClusterView::of(&self.handles, &dead)
     }
 
@@ -112,14 +116,18 @@ impl KafkaService {
 
 impl ClusterView {
     fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>) -> Self {
-        let mut brokers: Vec<_> = {
+        let addresses: Vec<_> = {
             let health = handles.sightings.current();
             let live = health
                 .versions
                 .iter()
                 .filter(|(node, _)| health.reachable.contains(node) && !dead.contains(node));
-            live.filter_map(|(node, report)| Broker::at(*node, report.kafka_address.as_deref()?)).collect()
+            live.filter_map(|(node, report)| Some((*node, report.kafka_address.clone()?))).collect()
         };
+        let mut brokers: Vec<_> = handles.groups.catalog().replica().with_catalog(|catalog| {
+            let zone = |node| catalog.layout()?.zone(node);
+            addresses.iter().filter_map(|(node, address)| Broker::at(*node, address, zone(*node))).collect()
+        });
         let shards = handles.groups.iter().map(|group| {
             let leadership = *group.leadership().current();
             let broker =
@@ -162,12 +170,13 @@ impl ClusterView {
 }
 
 impl Broker {
-    fn at(node: NodeId, address: &str) -> Option<Self> {
+    fn at(node: NodeId, address: &str, rack: Option<&str>) -> Option<Self> {
         let (host, port) = address.rsplit_once(':')?;
         Some(Self {
             id: broker_id(node),
             host: host.trim_matches(['[', ']']).to_owned(),
             port: port.parse().ok()?,
+            rack: rack.map(str::to_owned),
         })
     }
 }
@@ -183,24 +192,27 @@ fn leave_out_sick(brokers: &mut Vec<Broker>, sick: &BTreeSet<NodeId>, shards: &B
     }
 }
 
-fn broker_id(node: NodeId) -> i32 {
+pub(crate) fn broker_id(node: NodeId) -> i32 {
     i32::try_from(node.get()).unwrap_or(i32::MAX)
 }
 
 impl LeaderProbes {
     pub(crate) fn new(handles: &Arc<NodeHandles>) -> Self {
-        Self { handles: Arc::clone(handles), last_round: Mutex::default(), changes: watch::Sender::new(0) }
+        Self { handles: Arc::clone(handles), last_probes: Mutex::default(), changes: watch::Sender::new(0) }
     }
 
-    /// Waits a while for every message shard to have a live leader. Returns the leaders that were found dead.
-    async fn settle(&self) -> BTreeSet<NodeId> {
+    /// Waits a while for these shards to have a live leader. Returns the leaders that were found dead.
+    async fn settle(&self, shards: &BTreeSet<ShardId>) -> BTreeSet<NodeId> {
         let (deadline, mut changes) = (Instant::now() + LEADER_WAIT_MAX, self.changes.subscribe());
         loop {
-            let dead = self.probe().await;
+            let dead = self.probe(shards).await;
             changes.mark_unchanged();
             let is_alive =
                 |node| !dead.contains(&node) && self.handles.sightings.current().reachable.contains(&node);
-            let is_settled = self.leaders().all(|leader| leader.is_some_and(is_alive));
+            // A node that is cut off may not know that yet, and would list too few brokers.
+            let voters = self.handles.groups.catalog().voters();
+            let has_quorum = 2 * voters.iter().filter(|node| is_alive(**node)).count() > voters.len();
+            let is_settled = has_quorum && self.leaders(shards).all(|leader| leader.is_some_and(is_alive));
             if (is_settled || Instant::now() >= deadline) && !Health::new(&self.handles).is_isolated() {
                 return dead;
             }
@@ -209,26 +221,30 @@ impl LeaderProbes {
         }
     }
 
-    /// Returns the leaders that refuse a call. Callers that arrive during one round share the next round.
-    async fn probe(&self) -> BTreeSet<NodeId> {
-        let asked_at = Instant::now();
-        let mut last = self.last_round.lock().await;
-        if let Some((_, dead)) = last.as_ref().filter(|(began_at, _)| *began_at > asked_at) {
-            return dead.clone();
-        }
-        let (began_at, NodeHandles { node: this, connections, .. }) = (Instant::now(), &*self.handles);
+    /// Returns the leaders that refuse a call.
+    async fn probe(&self, shards: &BTreeSet<ShardId>) -> BTreeSet<NodeId> {
         // Probing a sick or silent node would only use up the time.
         let (health, silent) = (Health::new(&self.handles), self.handles.sightings.current().silent.clone());
-        let mut others: BTreeSet<_> = self.leaders().flatten().collect();
-        others.retain(|node| node != this && !health.is_sick(*node) && !silent.contains(node));
-        let probe = async |node| connections.refuses_calls(node, PROBE_WAIT_MAX).await.then_some(node);
-        let dead = future::join_all(others.into_iter().map(probe)).await.into_iter().flatten().collect();
-        last.insert((began_at, dead)).1.clone()
+        let mut others: BTreeSet<_> = self.leaders(shards).flatten().collect();
+        others.retain(|node| *node != self.handles.node && !health.is_sick(*node) && !silent.contains(node));
+        let probe = async |node| self.refuses_calls(node).await.then_some(node);
+        future::join_all(others.into_iter().map(probe)).await.into_iter().flatten().collect()
     }
 
-    fn leaders(&self) -> impl Iterator<Item = Option<NodeId>> {
-        let shards = self.handles.groups.iter().filter(|group| group.shard() != ShardId::CATALOG);
-        shards.map(|group| group.leadership().current().leader)
+    /// Callers that arrive during one probe share the next.
+    async fn refuses_calls(&self, node: NodeId) -> bool {
+        let asked_at = Instant::now();
+        let last = Arc::clone(self.last_probes.lock().await.entry(node).or_default());
+        let mut last = last.lock().await;
+        if let Some((_, refuses)) = last.filter(|(began_at, _)| *began_at > asked_at) {
+            return refuses;
+        }
+        let began_at = Instant::now();
+        last.insert((began_at, self.handles.connections.refuses_calls(node, PROBE_WAIT_MAX).await)).1
+    }
+
+    fn leaders(&self, shards: &BTreeSet<ShardId>) -> impl Iterator<Item = Option<NodeId>> {
+        shards.iter().map(|shard| self.handles.groups.get(*shard)?.leadership().current().leader)
     }
 }
 
@@ -240,7 +256,7 @@ mod tests {
     fn a_sick_broker_is_listed_only_while_clients_need_it() {
         let listed = |sick: &[u64], leader| {
             let mut brokers: Vec<_> =
-                (1..=3).filter_map(|id| Broker::at(NodeId::new(id), "host:1")).collect();
+                (1..=3).filter_map(|id| Broker::at(NodeId::new(id), "host:1", None)).collect();
             let shards = [(ShardId::new(1), ShardView { leader, term: 1, replicas: Vec::new() })].into();
             leave_out_sick(&mut brokers, &sick.iter().copied().map(NodeId::new).collect(), &shards);
             brokers.iter().map(|broker| broker.id).collect::<Vec<_>>()

@@ -56,11 +56,12 @@ impl KafkaService {
         context: &RequestContext,
         groups: &[&str],
     ) -> Vec<Result<Broker, ResponseError>> {
-        let cluster = self.settled_cluster().await;
+        let shard_of = |group: &&str| self.shard_of_group(&names::qualify(&context.namespace, group));
+        let cluster = self.settled_cluster(groups.iter().map(shard_of).collect()).await;
         let mut found = Vec::with_capacity(groups.len());
         for group in groups {
             let allowed = Box::pin(self.allow(context, "FindCoordinator", Action::Describe, group)).await;
-            let leader = cluster.leader(self.shard_of_group(&names::qualify(&context.namespace, group)));
+            let leader = cluster.leader(shard_of(group));
             let broker = leader.and_then(|leader| cluster.broker(leader)).cloned();
             found.push(match allowed {
                 Ok(()) => broker.ok_or(ResponseError::CoordinatorNotAvailable),

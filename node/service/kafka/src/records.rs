@@ -1,7 +1,8 @@
-//! Stores and reads the records of Kafka clients, for the partitions that this node leads.
+//! Stores and reads the records of Kafka clients, for the partitions on this node.
 
 mod error;
 mod fetch;
+mod followers;
 mod intake;
 mod offsets;
 mod partitions;
@@ -11,6 +12,7 @@ mod producer_ids;
 mod producers;
 mod resumption;
 mod search;
+mod sessions;
 #[cfg(test)]
 mod tests;
 mod tickets;
@@ -29,9 +31,13 @@ pub use self::{
     partitions::{Isolation, PartitionKey},
     plan::FetchFrom,
     produce::StoredBatch,
+    sessions::{Fetcher, SessionChanges, SessionPartition},
     tickets::ProduceTransaction,
 };
-use self::{fetch::FetchState, producer_ids::ProducerIds, resumption::Resumptions};
+use self::{
+    fetch::FetchState, followers::FollowerChecks, producer_ids::ProducerIds, resumption::Resumptions,
+    sessions::Sessions,
+};
 
 /// The most batches that are inflated or converted at once. Each takes a thread, and up to some 50 MiB.
 const INFLATIONS_MAX: usize = 4;
@@ -46,6 +52,8 @@ pub(crate) struct Records {
     inflations: Arc<Semaphore>,
     searches: Semaphore,
     fetches: FetchState,
+    followers: FollowerChecks,
+    sessions: Sessions,
     producer_ids: ProducerIds,
     resumptions: Resumptions,
 }
@@ -58,6 +66,8 @@ impl Records {
             inflations: Arc::new(Semaphore::new(INFLATIONS_MAX)),
             searches: Semaphore::new(SEARCHES_MAX),
             fetches: FetchState::default(),
+            followers: FollowerChecks::default(),
+            sessions: Sessions::new(),
             producer_ids: ProducerIds::default(),
             resumptions: Resumptions::default(),
         }

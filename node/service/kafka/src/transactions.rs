@@ -58,10 +58,11 @@ impl KafkaService {
         if let Err(error) = self.require_level(ResponseError::UnsupportedVersion).await {
             return vec![Err(retriable(error)); ids.len()];
         }
-        let cluster = self.settled_cluster().await;
+        let shard_of = |id: &&str| self.home_of(&names::qualify(&context.namespace, id));
+        let cluster = self.settled_cluster(ids.iter().map(shard_of).collect()).await;
         let mut found = Vec::with_capacity(ids.len());
         for id in ids {
-            let leader = cluster.leader(self.home_of(&names::qualify(&context.namespace, id)));
+            let leader = cluster.leader(shard_of(id));
             let broker = leader.and_then(|leader| cluster.broker(leader)).cloned();
             found.push(
                 match self.allow_transactional(context, "FindCoordinator", Action::Describe, id).await {

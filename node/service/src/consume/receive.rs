@@ -58,7 +58,7 @@ impl Subscriptions {
         let skip_until = deadline.max(Instant::now() + SKIP_MIN);
         let older_done = || Box::pin(self.expansion.wait_for_older_partitions(queue, &request.group));
         let until = deadline.max(Instant::now() + OLDER_WAIT_MIN);
-        let came_later = !queue.older_partitions().is_empty();
+        let came_later = queue.partitions_before > 0;
         if came_later && tokio::time::timeout_at(until, older_done()).await.is_err() {
             return Ok(Charged::free(ReceiveResponse::default()));
         }

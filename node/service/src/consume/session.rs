@@ -49,7 +49,7 @@ impl Session {
         let (mut responder, responses) = Responder::new();
         // A consumer learns of the group's run when it begins. If the group was moved since, it is refused.
         let has_begun = self.subscribe.resume.as_ref().is_some_and(|resume| resume.run.is_some());
-        if has_begun || self.queue.older_partitions().is_empty() {
+        if has_begun || self.queue.partitions_before == 0 {
             tasks::spawn(self.join().await?.run(responder));
             return Ok(responses);
         }

@@ -1,7 +1,13 @@
 //! Partitioned queues in the catalog. Such a queue exists only as its partitions, which are queues themselves, all with
 //! the same settings.
 
-use skein_proto::{ids::UserId, partitions};
+use std::collections::BTreeMap;
+
+use skein_proto::{
+    ids::{ShardId, UserId},
+    limits::PARTITIONS_RESERVED,
+    partitions,
+};
 
 use super::{Catalog, CatalogOutcome, CatalogQueue, Settings};
 
@@ -21,12 +27,14 @@ impl Catalog {
         self.queue(&partitions::name(name, 0)).filter(|first| first.settings.partitions > 0)
     }
 
-    /// Returns the partitioned queue that has a partition of this name, or would have it with more partitions. `None`
-    /// if an ordinary queue had the name first.
+    /// Returns the partitioned queue that has a partition of this name, or reserves the name for one. `None` if an
+    /// ordinary queue had the name first.
     pub fn partitioned_queue_of<'a>(&self, name: &'a str) -> Option<&'a str> {
-        let (queue, _) = partitions::parse(name)?;
+        let (queue, number) = partitions::parse(name)?;
         let is_ordinary = self.queue(name).is_some_and(|own| own.settings.partitions == 0);
-        self.partitions(queue).filter(|_| !is_ordinary).map(|_| queue)
+        self.partitions(queue)
+            .filter(|count| !is_ordinary && number < PARTITIONS_RESERVED.max(*count))
+            .map(|_| queue)
     }
 
     pub(super) fn create_partitions(
@@ -72,7 +80,8 @@ impl Catalog {
         }
     }
 
-    /// Adds partitions, each in the shard with the fewest queues, so that they spread over the shards.
+    /// Adds partitions, each in the shard with the fewest queues. With a layout, the queue's own partitions count
+    /// first: otherwise all would go to the shards that were just added.
     fn add_partitions(
         &mut self,
         name: &str,
@@ -81,8 +90,16 @@ impl Catalog {
         shard_count: u32,
         owner: Option<UserId>,
     ) {
+        let mut own: BTreeMap<_, u32> =
+            (1..=self.formed_shard_count(shard_count)).map(|shard| (ShardId::new(shard), 0)).collect();
+        let weight = u32::from(self.layout().is_some());
+        for older in (0..existing).filter_map(|partition| self.queue(&partitions::name(name, partition))) {
+            own.entry(older.shard).and_modify(|count| *count += weight);
+        }
         for partition in existing..settings.partitions {
-            let shard = self.place(shard_count);
+            let least = own.iter().min_by_key(|(shard, count)| (**count, self.shard_load(**shard)));
+            let shard = least.map_or(ShardId::new(1), |(shard, _)| *shard);
+            own.entry(shard).and_modify(|count| *count += weight);
             self.add_queue(&partitions::name(name, partition), settings, shard, existing, owner);
         }
     }

@@ -3,9 +3,8 @@
 import { listQueues } from "./api.js";
 import { PAGE_SIZE } from "./paging.js";
 
-/** Enough to get through any queue's partitions, of which there are at most 256. */
 const FURTHER_PAGE_SIZE = 500;
-/** Bounds what one refresh costs. A page of queues with many partitions is shorter. */
+/** Bounds what one refresh costs. A page of queues with many partitions is shorter, but has one whole. */
 const CALLS_MAX = 3;
 
 /** @type {(queue: Queue) => boolean} */
@@ -25,7 +24,7 @@ export async function listWholeQueues(contains, after) {
   /** @type {Map<string, Queue>} */
   const found = new Map();
   let beforeLast = after;
-  for (let calls = 0; calls < CALLS_MAX; calls++) {
+  for (let calls = 0; calls < CALLS_MAX || found.size === 1; calls++) {
     const page_size = calls === 0 ? PAGE_SIZE + 1 : FURTHER_PAGE_SIZE;
     const { queues, more } = await listQueues({ contains, after, page_size });
     for (const queue of queues) {

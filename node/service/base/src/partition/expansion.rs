@@ -9,9 +9,10 @@ use skein_node_core::{
     dispatch::GroupKey,
 };
 use skein_node_planted::{Bug, is_planted};
-use skein_proto::ids::Offset;
+use skein_proto::{ids::Offset, partitions};
 use tokio::time;
 
+use super::shared_checks::{Question, SharedChecks};
 use crate::{
     Error, NodeHandles, errors,
     resolver::{QueueRef, Resolver},
@@ -37,6 +38,7 @@ pub struct Expansion {
     handles: Arc<NodeHandles>,
     resolver: Resolver,
     shards: LocalShards,
+    checks: Arc<SharedChecks>,
 }
 
 impl Expansion {
@@ -45,6 +47,7 @@ impl Expansion {
             handles: Arc::clone(handles),
             resolver: Resolver::new(handles),
             shards: LocalShards::new(handles),
+            checks: Arc::default(),
         }
     }
 
@@ -100,11 +103,8 @@ impl Expansion {
     /// Makes sure that a partition which was added later, and which this node leads, has the groups of the older ones,
     /// so that consumers of all partitions miss none of its messages. From then on, groups are created in all of them.
     async fn ensure_groups_of_older(&self, queue: &QueueRef) -> Result<(), Error> {
-        let Some((_, newer)) = queue.as_partition() else { return Ok(()) };
-        let older = queue.older_partitions();
-        let Some(first) = older.first().and_then(|first| self.resolver.known_queue(first)) else {
-            return Ok(());
-        };
+        let Some((whole, newer)) = queue.as_partition() else { return Ok(()) };
+        let Some(first) = self.resolver.known_queue(&partitions::name(whole, 0)) else { return Ok(()) };
         if is_planted(Bug::NewPartitionForgets) {
             return Ok(());
         }
@@ -120,21 +120,30 @@ impl Expansion {
         }
         // An older partition that does not know of this one still takes messages whose keys now belong here. They would
         // come after newer ones that are taken here.
-        if !self.all_older(queue, "", |older| older.knows_partition(newer)).await {
+        if !self.shared(queue, None, self.all_older(queue, "", |older| older.knows_partition(newer))).await {
             return Err(errors::partition_count_pending(&queue.name));
         }
         // One call at a time: a call that deletes a group either finds it here, or no call is about to create it.
         let _creating = self.handles.creating_groups_of_older.lock().await;
-        if has_messages() || self.groups_lacking(queue, &first, newer).await?.is_empty() {
+        if has_messages() || self.creations(queue, &self.groups_of(&first, queue, newer).await?)?.is_empty() {
             return Ok(());
         }
         // The groups may have been deleted without this node knowing.
         if !self.catch_up_older(queue).await {
             return Err(errors::partition_count_pending(&queue.name));
         }
-        for (name, filter) in self.groups_lacking(queue, &first, newer).await? {
-            let create = Command::CreateGroup { queue: queue.id, name, start: Position::First, filter };
-            match self.shards.propose(queue, create).await? {
+        let groups = self.groups_of(&first, queue, newer).await?;
+        // Also in the shard's other partitions that were added with this one: each would wait for the lock in turn.
+        let added = (queue.partitions_before..queue.settings.partitions)
+            .filter_map(|number| self.resolver.known_queue(&partitions::name(whole, number)))
+            .filter(|other| (other.shard, other.partitions_before) == (queue.shard, queue.partitions_before));
+        let creating: Vec<_> = added.map(|partition| self.create_groups(partition, &groups)).collect();
+        future::join_all(creating).await.into_iter().collect()
+    }
+
+    async fn create_groups(&self, queue: QueueRef, groups: &[(String, Vec<u8>)]) -> Result<(), Error> {
+        for create in self.creations(&queue, groups)? {
+            match self.shards.propose(&queue, create).await? {
                 Outcome::GroupCreated { .. } => {}
                 outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
             }
@@ -142,22 +151,42 @@ impl Expansion {
         Ok(())
     }
 
-    /// Returns the groups that the first partition has and this one lacks, with names and filters. This one was added
-    /// later, and is led here.
-    async fn groups_lacking(
+    /// Returns the groups that a newer partition inherits from the first, with names and filters.
+    async fn groups_of(
         &self,
-        queue: &QueueRef,
         first: &QueueRef,
+        queue: &QueueRef,
         newer: u32,
     ) -> Result<Vec<(String, Vec<u8>)>, Error> {
         let first = self.progress(first, newer, "").await;
         let first = first.ok_or_else(|| errors::partition_count_pending(&queue.name))?;
-        let groups = if first.has_grown { first.groups } else { Vec::new() };
+        Ok(if first.has_grown { first.groups } else { Vec::new() })
+    }
+
+    /// Returns the commands that create the missing groups of a partition, if it is open and has never had a message.
+    fn creations(&self, queue: &QueueRef, groups: &[(String, Vec<u8>)]) -> Result<Vec<Command>, Error> {
+        let create =
+            |(name, filter)| Command::CreateGroup { queue: queue.id, name, start: Position::First, filter };
         Ok(self.shards.group(queue.shard)?.replica().with_messages(|shard| {
-            let here = shard.queue(queue.id);
-            let is_missing = |name: &str| here.is_none_or(|queue| queue.group_by_name(name).is_none());
-            groups.into_iter().filter(|(name, _)| is_missing(name)).collect()
+            let here = shard.queue(queue.id).filter(|queue| queue.next_offset() == Offset::ZERO);
+            let is_missing = |name: &str| here.is_some_and(|queue| queue.group_by_name(name).is_none());
+            groups.iter().filter(|(name, _)| is_missing(name)).cloned().map(create).collect()
         }))
+    }
+
+    /// Shares a check of the older partitions with those that were added together with this one.
+    async fn shared(&self, queue: &QueueRef, group: Option<&str>, check: impl Future<Output = bool>) -> bool {
+        let first = queue
+            .as_partition()
+            .and_then(|(whole, _)| self.resolver.known_queue(&partitions::name(whole, 0)));
+        // The name may have passed to a newer queue.
+        let Some(first) = first.filter(|first| first.id < queue.id) else { return check.await };
+        let question = Question {
+            first: first.id,
+            older_count: queue.partitions_before,
+            group: group.map(str::to_owned),
+        };
+        self.checks.ask(question, Box::pin(check)).await
     }
 
     /// Waits until a group is done with the messages in older partitions whose keys now belong to this one. Without the
@@ -170,11 +199,7 @@ impl Expansion {
         }
         loop {
             let begun = self.handles.clock.monotonic();
-            // Asking the leaders costs more than looking at the replicas here, and helps only if all looks done here.
-            if self.are_older_partitions_done(queue, group).await
-                && self.catch_up_older(queue).await
-                && self.are_older_partitions_done(queue, group).await
-            {
+            if self.is_done_with_older(queue, group).await {
                 return;
             }
             let took = self.handles.clock.monotonic().saturating_sub(begun);
@@ -186,7 +211,17 @@ impl Expansion {
     pub async fn is_behind_older(&self, queue: &QueueRef, group: &str) -> bool {
         queue.partitions_before > 0
             && !self.has_begun(queue, group).await
-            && !self.are_older_partitions_done(queue, group).await
+            && !self.is_done_with_older(queue, group).await
+    }
+
+    async fn is_done_with_older(&self, queue: &QueueRef, group: &str) -> bool {
+        // Asking the leaders costs more than looking at the replicas here, and helps only if all looks done here.
+        let check = async {
+            self.are_older_partitions_done(queue, group).await
+                && self.catch_up_older(queue).await
+                && self.are_older_partitions_done(queue, group).await
+        };
+        self.shared(queue, Some(group), check).await
     }
 
     /// Whether a group has had consumers in this partition since this node leads it and the group was last moved.

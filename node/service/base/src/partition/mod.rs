@@ -4,6 +4,7 @@ mod consumers;
 mod count;
 mod expansion;
 mod merge;
+mod shared_checks;
 
 pub(crate) use self::merge::Merge;
 pub use self::{

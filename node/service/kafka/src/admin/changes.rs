@@ -11,8 +11,9 @@ use skein_node_service_base::{
     Effect, Error, RequestContext, errors, guard::Action, retry::across_leaders, settings,
 };
 use skein_proto::{
+    features::FeatureLevel,
     ids::ShardId,
-    limits::{PARTITIONS_MAX, SHARD_REPLICAS_DEFAULT},
+    limits::{PARTITIONS_MAX, PARTITIONS_RESERVED, SHARD_REPLICAS_DEFAULT},
     names,
     node::{CreateQueueRequest, DeleteQueueRequest, QueueSettings, Reason, UpdateQueueRequest},
 };
@@ -56,6 +57,7 @@ impl KafkaService {
         }
         let overrides = ConfigOverrides::default().changed(&new.config)?;
         let partitions = check_partitions(new.partitions, 0)?;
+        self.check_level(partitions)?;
         check_replicas(new.replication_factor, &new.assignments, &self.node_ids())?;
         if validate_only {
             return Ok((Uuid::nil(), overrides));
@@ -114,6 +116,7 @@ impl KafkaService {
             return Err(TopicError::refused(ResponseError::InvalidPartitions, message));
         }
         let partitions = check_partitions(partitions, topic.partitions)?;
+        self.check_level(partitions)?;
         let added = partitions - topic.partitions;
         if !assignments.is_empty() && assignments.len() != added as usize {
             let message = format!("{added} partitions are added; give an assignment for each, or none");
@@ -227,6 +230,18 @@ impl KafkaService {
         Ok(topic)
     }
 
+    /// The catalog must have caught up.
+    fn check_level(&self, partitions: u32) -> Result<(), TopicError> {
+        if partitions <= PARTITIONS_RESERVED
+            || self.handles.groups.catalog().feature_level() >= FeatureLevel::NINTH
+        {
+            return Ok(());
+        }
+        let message =
+            format!("more than {PARTITIONS_RESERVED} partitions need feature level 9; finish the upgrade");
+        Err(TopicError::refused(ResponseError::InvalidPartitions, message))
+    }
+
     fn node_ids(&self) -> BTreeSet<i32> {
         let catalog = self.handles.groups.catalog().replica();
         catalog.with_catalog(|catalog| {
@@ -286,8 +301,8 @@ mod tests {
 
     #[test]
     fn partitions_only_rise_and_not_without_end() {
-        assert_eq!((check_partitions(1, 0), check_partitions(256, 255)), (Ok(1), Ok(256)));
-        for (requested, existing) in [(0, 0), (-2, 0), (257, 0), (4, 4), (3, 4)] {
+        assert_eq!((check_partitions(1, 0), check_partitions(4_096, 255)), (Ok(1), Ok(4_096)));
+        for (requested, existing) in [(0, 0), (-2, 0), (4_097, 0), (4, 4), (3, 4)] {
             assert_eq!(code(check_partitions(requested, existing)), Some(ResponseError::InvalidPartitions));
         }
     }

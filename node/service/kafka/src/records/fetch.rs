@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use futures::FutureExt as _;
+use futures::{FutureExt as _, future};
 use skein_node_core::broker::Queue;
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_node_service_base::{Charge, RequestContext, errors, guard::Action};
@@ -21,8 +21,9 @@ use tokio::{
 };
 
 use super::{
-    FetchFrom, Isolation, PartitionError, PartitionKey,
-    partitions::{Bounds, LeaderPartition, deposed_among},
+    FetchFrom, Fetcher, Isolation, PartitionError, PartitionKey,
+    followers::{CHECK_EVERY, Redirects},
+    partitions::{Bounds, LocalPartition, deposed},
     plan::{Part, Plan, Share, parts_of},
     writer::RecordWriter,
 };
@@ -43,7 +44,7 @@ const UNSETTLED_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// The limits of a whole Fetch.
 #[derive(Debug, Clone, Copy)]
-pub struct FetchLimits {
+pub struct FetchLimits<'a> {
     /// How long to wait for `bytes_min`.
     pub wait: Duration,
     /// The amount of record data to wait for, in bytes.
@@ -54,6 +55,8 @@ pub struct FetchLimits {
     pub is_old_client: bool,
     /// Which records of transactions it reads.
     pub isolation: Isolation,
+    /// The client's rack; empty if it names none.
+    pub rack: &'a str,
 }
 
 /// The records that a Fetch has read from one partition.
@@ -67,6 +70,18 @@ pub struct FetchedRecords {
     pub end: u64,
     /// Whole batches.
     pub batches: Bytes,
+    /// The broker that the client should fetch from instead. There are no batches then.
+    pub follower: Option<i32>,
+}
+
+/// A Fetch that has waited and chosen its blocks.
+pub(super) struct PlannedFetch<'a> {
+    /// In the order of the request. Those with a cursor are still empty.
+    results: Vec<Result<FetchedRecords, PartitionError>>,
+    cursors: Vec<Cursor<'a>>,
+    plan: Plan,
+    may_read: bool,
+    is_old_client: bool,
 }
 
 /// State shared by all Fetches on one node.
@@ -88,12 +103,14 @@ struct LeaderChangeTracker {
 struct Cursor<'a> {
     /// Its index in the request.
     request_index: usize,
-    local: LeaderPartition<'a>,
+    local: LocalPartition<'a>,
     from: FetchFrom,
     isolation: Isolation,
     /// As of the last round; `None` if its shard has closed the queue.
     bounds: Option<Bounds>,
     share: Share,
+    /// The follower that the client is redirected to.
+    redirect: Option<i32>,
     failure: Option<PartitionError>,
 }
 
@@ -102,14 +119,33 @@ impl KafkaService {
     pub async fn fetch(
         &self,
         context: &RequestContext,
-        (keys, froms): (&[PartitionKey<'_>], &[FetchFrom]),
-        limits: FetchLimits,
+        fetcher: &mut Fetcher,
+        named: (&[PartitionKey<'_>], &[FetchFrom]),
+        limits: FetchLimits<'_>,
         hurried: impl Future<Output = ()> + Send,
     ) -> (Vec<Result<FetchedRecords, PartitionError>>, Charge) {
+        if named.0.is_empty() {
+            return Default::default();
+        }
+        let planned = self.plan_fetch(context, &mut fetcher.redirects, named, limits, hurried).await;
+        self.read_planned(context, planned).await
+    }
+
+    /// Cancel-safe. Returns in the same poll in which it last looks at the partitions.
+    pub(super) async fn plan_fetch(
+        &self,
+        context: &RequestContext,
+        redirects: &mut Redirects,
+        (keys, froms): (&[PartitionKey<'_>], &[FetchFrom]),
+        limits: FetchLimits<'_>,
+        hurried: impl Future<Output = ()> + Send,
+    ) -> PlannedFetch<'_> {
         let (state, access, mut changes) =
             (&self.records.fetches, self.guard.access(), self.leader_changes());
         let mut wait = limits.wait.min(state.wait_max(*changes.current_and_update(), false));
-        let found = self.open_partitions(context, ("Fetch", Action::Consume), keys).await;
+        let is_near = self.is_in_rack(self.handles.node, limits.rack);
+        let found = self.find_partitions(context, ("Fetch", Action::Consume), keys, is_near).await;
+        let found = self.open_found(found).await;
         let (mut results, mut cursors) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
         for (request_index, (found, &from)) in found.into_iter().zip(froms).enumerate() {
             results.push(found.map(|local| {
@@ -119,11 +155,17 @@ impl KafkaService {
             }));
         }
         cursors.sort_by_key(|cursor| cursor.local.queue.shard);
+        if cursors.iter().any(|cursor| cursor.local.is_follower) {
+            wait = wait.min(CHECK_EVERY);
+            Box::pin(self.check_followed(&mut cursors)).await;
+        } else if !is_near && !limits.rack.is_empty() && self.redirect(&mut cursors, limits.rack, redirects) {
+            wait = Duration::ZERO;
+        }
         // Each partition is sometimes the first, so none starves behind others that fill the response.
         let first = state.first_of(cursors.len());
         cursors.rotate_left(first);
 
-        let is_urgent = wait.is_zero() || cursors.is_empty() || cursors.len() < results.len();
+        let is_urgent = wait.is_zero() || cursors.len() < results.len();
         let ended = pin!(async {
             tokio::select! {
                 () = time::sleep(wait) => {}
@@ -136,33 +178,92 @@ impl KafkaService {
         let bytes_max =
             limits.bytes_max.min(RESPONSE_BYTES_MAX).min(self.deliveries.bytes_max() / BUDGET_PARTS);
         let mut plan = Plan::new(bytes_max);
-        Self::await_records(&mut cursors, &mut plan, if is_urgent { 0 } else { limits.bytes_min }, ended)
+        self.await_records(&mut cursors, &mut plan, if is_urgent { 0 } else { limits.bytes_min }, ended)
             .await;
         // The caller may have lost its rights meanwhile. It asks again at once.
         let may_read = plan.bytes > 0 && Arc::ptr_eq(&access, &self.guard.access());
+        PlannedFetch { results, cursors, plan, may_read, is_old_client: limits.is_old_client }
+    }
+
+    pub(super) async fn read_planned(
+        &self,
+        context: &RequestContext,
+        planned: PlannedFetch<'_>,
+    ) -> (Vec<Result<FetchedRecords, PartitionError>>, Charge) {
+        let PlannedFetch { mut results, mut cursors, plan, may_read, is_old_client } = planned;
         let reservation = if may_read { self.deliveries.reserve(plan.bytes).await.ok() } else { None };
 
         let mut out = BytesMut::with_capacity(reservation.as_ref().map_or(0, |_| plan.bytes));
         let mut bytes = 0;
         for cursor in &mut cursors {
             if reservation.is_some() && cursor.failure.is_none() && cursor.share != Share::Nothing {
-                let bytes_left = bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
+                let bytes_left = plan.bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
                 let writer = RecordWriter::new(&mut out, bytes_left, bytes == 0);
-                cursor.failure = cursor.write(&plan.parts, writer, limits.is_old_client).await.err();
+                cursor.failure = cursor.write(&plan.parts, writer, is_old_client).await.err();
             }
             let (Bounds { start, stable, end }, batches) =
                 (cursor.bounds.unwrap_or_default(), out.split().freeze());
             bytes += batches.len();
             // Return the batches read before a damaged block. The next Fetch begins with that block.
             let failure = cursor.failure.take().filter(|_| batches.is_empty());
-            results[cursor.request_index] =
-                failure.map_or(Ok(FetchedRecords { start, stable, end, batches }), Err);
+            results[cursor.request_index] = match failure {
+                None => Ok(FetchedRecords { start, stable, end, batches, follower: cursor.redirect }),
+                Some(_) if cursor.local.is_follower => Err(PartitionError::NotLeader(cursor.local.placement)),
+                Some(failure) => Err(failure),
+            };
         }
         (results, reservation.map(|reserved| reserved.hand_over(bytes, context)).unwrap_or_default())
     }
 
+    /// Names a follower in the client's rack for the partitions that have one. Returns whether any has.
+    fn redirect(&self, cursors: &mut [Cursor<'_>], rack: &str, redirects: &mut Redirects) -> bool {
+        for of_shard in cursors.chunk_by_mut(Cursor::shares_shard) {
+            let group = of_shard[0].local.server.group();
+            let follower =
+                self.follower_in(rack, group).filter(|_| redirects.allows(group.shard(), Instant::now()));
+            of_shard
+                .iter_mut()
+                .filter(|cursor| !cursor.expires())
+                .for_each(|cursor| cursor.redirect = follower);
+        }
+        cursors.iter().any(|cursor| cursor.redirect.is_some())
+    }
+
+    /// Refuses the partitions that this node follows and may not serve.
+    async fn check_followed(&self, cursors: &mut [Cursor<'_>]) {
+        let mut checks = Vec::new();
+        for of_shard in cursors.chunk_by_mut(Cursor::shares_shard).filter(|all| all[0].local.is_follower) {
+            checks.push(async move {
+                let may_serve = self.may_serve(of_shard[0].local.server.group()).await;
+                of_shard.iter_mut().filter(|cursor| !may_serve || cursor.expires()).for_each(Cursor::refuse);
+            });
+        }
+        future::join_all(checks).await;
+    }
+
+    /// Brings each shard with an offset out of range up to date, or else refuses its partitions.
+    async fn confirm_out_of_range(&self, cursors: &mut [Cursor<'_>]) {
+        let mut checks = Vec::new();
+        for of_shard in
+            cursors.chunk_by_mut(Cursor::shares_shard).filter(|all| all.iter().any(Cursor::is_out_of_range))
+        {
+            checks.push(async move {
+                let LocalPartition { server, is_follower, .. } = of_shard[0].local;
+                let is_current = match is_follower {
+                    true => self.catch_up_follower(server.group()).await,
+                    false => deposed(server).await.is_none(),
+                };
+                if !is_current {
+                    of_shard.iter_mut().for_each(Cursor::refuse);
+                }
+            });
+        }
+        future::join_all(checks).await;
+    }
+
     /// Plans again whenever a partition has grown, until the plan is large enough, one fails, or the wait has `ended`.
     async fn await_records(
+        &self,
         cursors: &mut [Cursor<'_>],
         plan: &mut Plan,
         bytes_min: usize,
@@ -175,7 +276,7 @@ impl KafkaService {
             if cursors.iter().any(Cursor::is_out_of_range) {
                 if !is_confirmed {
                     // A client takes this error for lost records, so a leader that is behind must not give it.
-                    Box::pin(confirm_out_of_range(cursors)).await;
+                    Box::pin(self.confirm_out_of_range(cursors)).await;
                     is_confirmed = true;
                     continue;
                 }
@@ -215,10 +316,11 @@ impl KafkaService {
                     cursor.locate(shard.queue(cursor.local.queue.id), plan);
                 }
             });
-            let is_deposed = !group.is_leader() || group.replica().is_hollow();
+            let is_deposed =
+                !(of_shard[0].local.is_follower || group.is_leader()) || group.replica().is_hollow();
             for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
                 if is_deposed {
-                    cursor.failure = Some(PartitionError::NotLeader(cursor.local.placement));
+                    cursor.refuse();
                 } else if cursor.bounds.is_none() {
                     cursor.failure = Some(PartitionError::UnknownPartition);
                 }
@@ -227,18 +329,50 @@ impl KafkaService {
     }
 }
 
+impl PlannedFetch<'_> {
+    /// Returns the partitions that need no look until their next append, each with its index in the request.
+    pub(super) fn idle(&self) -> impl Iterator<Item = (usize, &LocalPartition<'_>)> {
+        let is_idle = |cursor: &&Cursor<'_>| {
+            let is_at_end = |Bounds { stable, end, .. }| stable == end && cursor.offset() == Some(end);
+            cursor.bounds.is_some_and(is_at_end)
+                && cursor.failure.is_none()
+                && cursor.redirect.is_none()
+                && !cursor.expires()
+        };
+        self.cursors.iter().filter(is_idle).map(|cursor| (cursor.request_index, &cursor.local))
+    }
+}
+
 impl<'a> Cursor<'a> {
     const fn new(
         request_index: usize,
-        local: LeaderPartition<'a>,
+        local: LocalPartition<'a>,
         from: FetchFrom,
         isolation: Isolation,
     ) -> Self {
-        Self { request_index, local, from, isolation, bounds: None, share: Share::Nothing, failure: None }
+        Self {
+            request_index,
+            local,
+            from,
+            isolation,
+            bounds: None,
+            share: Share::Nothing,
+            redirect: None,
+            failure: None,
+        }
     }
 
     fn shares_shard(&self, other: &Self) -> bool {
-        self.local.queue.shard == other.local.queue.shard
+        self.local.queue.shard == other.local.queue.shard && self.local.is_follower == other.local.is_follower
+    }
+
+    /// Whether its queue is deleted unless its leader sees Fetches.
+    fn expires(&self) -> bool {
+        self.local.queue.settings.expires_ms.is_some()
+    }
+
+    fn refuse(&mut self) {
+        self.failure = Some(PartitionError::NotLeader(self.local.placement));
     }
 
     /// Returns the offset to read from, if the partition has it.
@@ -256,6 +390,7 @@ impl<'a> Cursor<'a> {
         let end = self.bounds.unwrap_or_default().end_for(self.isolation);
         if let (Some(queue), Some(offset)) = (queue, self.offset())
             && offset < end
+            && self.redirect.is_none()
         {
             let parts = parts_of(queue, offset..end, self.isolation);
             self.share = plan.add(parts, offset..end, self.from.bytes_max);
@@ -315,6 +450,7 @@ impl<'a> Cursor<'a> {
             // The counts of a queue that was closed meanwhile would never be forgotten.
             if shard.queue(queue).is_some() {
                 shard.traffic_mut().count_fetched(queue, writer.record_count);
+                shard.count_delivered_bytes(queue, writer.record_count);
             }
         });
         result
@@ -340,17 +476,8 @@ impl FetchState {
     }
 }
 
-async fn confirm_out_of_range(cursors: &mut [Cursor<'_>]) {
-    let servers =
-        cursors.iter().filter(|cursor| cursor.is_out_of_range()).map(|cursor| cursor.local.server).collect();
-    let deposed = deposed_among(servers).await;
-    for cursor in cursors.iter_mut().filter(|cursor| deposed.contains(&cursor.local.queue.shard)) {
-        cursor.failure = Some(PartitionError::NotLeader(cursor.local.placement));
-    }
-}
-
 /// Counts a Fetch as a use of a queue that expires. Returns how long it may wait before the queue needs the next.
-fn renew(local: &LeaderPartition<'_>) -> Duration {
+fn renew(local: &LocalPartition<'_>) -> Duration {
     let Some(expires_ms) = local.queue.settings.expires_ms else { return Duration::MAX };
     let delivery = local.server.delivery().current().clone();
     if let Some(delivery) = delivery {

@@ -15,7 +15,7 @@ use tokio::time::{self, Instant};
 
 use super::{
     Isolation, PartitionError, PartitionKey,
-    partitions::{LeaderPartition, PartitionLookup, confirm_partitions, deposed_among, refuse_repeated},
+    partitions::{LocalPartition, PartitionLookup, confirm_partitions, deposed_among, refuse_repeated},
     search::Hit,
 };
 use crate::{KafkaService, admin::TopicConfig, epochs::Placement};
@@ -137,7 +137,7 @@ impl KafkaService {
         if !deposed_among(vec![server]).await.is_empty() {
             return Err(PartitionError::NotLeader(placement));
         }
-        let local = LeaderPartition { queue, placement, server, term };
+        let local = LocalPartition { queue, placement, server, term, is_follower: false };
         let bounds = local.bounds()?;
         let found_offset = match timestamp_ms {
             Some(timestamp_ms) => self.records.first_from(&local, timestamp_ms).await?.map(|hit| hit.offset),

@@ -14,7 +14,7 @@ use skein_node_service_base::{
 };
 use skein_node_shard::{DeliveryHandle, ShardServer};
 use skein_proto::{
-    ids::ShardId,
+    ids::{NodeId, ShardId},
     node::{Reason, UseKind},
 };
 use tokio::time::{self, Instant};
@@ -37,15 +37,16 @@ pub struct PartitionKey<'a> {
     pub leader_epoch: i32,
 }
 
-/// A partition that this node leads.
-pub(super) struct LeaderPartition<'a> {
+/// A partition that this node leads or, for a Fetch from its rack, follows.
+pub(super) struct LocalPartition<'a> {
     pub(super) queue: QueueRef,
     pub(super) placement: Placement,
     pub(super) server: &'a ShardServer,
     pub(super) term: u64,
+    pub(super) is_follower: bool,
 }
 
-pub(super) type PartitionLookup<'a> = Result<LeaderPartition<'a>, PartitionError>;
+pub(super) type PartitionLookup<'a> = Result<LocalPartition<'a>, PartitionError>;
 
 /// Which records of transactions a reader sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +91,7 @@ impl Bounds {
     }
 }
 
-impl LeaderPartition<'_> {
+impl LocalPartition<'_> {
     /// Reads the queue; `None` if its shard has not opened it yet, or has closed it.
     pub(super) fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> Result<Option<T>, PartitionError> {
         let replica = self.server.group().replica();
@@ -112,6 +113,7 @@ impl KafkaService {
         context: &RequestContext,
         need: (&'static str, Action),
         keys: &[PartitionKey<'_>],
+        may_follow: bool,
     ) -> Vec<PartitionLookup<'_>> {
         let (mut found, mut waits, mut rest) = (Vec::with_capacity(keys.len()), SharedWaits::default(), keys);
         while let Some(first) = rest.first() {
@@ -121,7 +123,7 @@ impl KafkaService {
             match self.allowed_topic(context, need, first.topic, &mut waits).await {
                 Ok(topic) => {
                     for key in of_topic {
-                        found.push(self.find_partition(context, &topic, key, &mut waits).await);
+                        found.push(self.find_partition(context, &topic, key, may_follow, &mut waits).await);
                     }
                     // The name may have passed to a new topic meanwhile.
                     if let TopicKey::Id(id) = first.topic
@@ -148,10 +150,16 @@ impl KafkaService {
         need: (&'static str, Action),
         keys: &[PartitionKey<'_>],
     ) -> Vec<PartitionLookup<'_>> {
-        let mut found = self.find_partitions(context, need, keys).await;
+        self.open_found(self.find_partitions(context, need, keys, false).await).await
+    }
+
+    pub(super) async fn open_found<'a>(
+        &self,
+        mut found: Vec<PartitionLookup<'a>>,
+    ) -> Vec<PartitionLookup<'a>> {
         let mut opening = Vec::new();
         for partition in &mut found {
-            if partition.as_ref().is_ok_and(|local| local.read(|_| ()) == Ok(None)) {
+            if partition.as_ref().is_ok_and(|local| !local.is_follower && local.read(|_| ()) == Ok(None)) {
                 opening.push(Box::pin(self.open_partition(partition)));
             }
         }
@@ -204,6 +212,7 @@ impl KafkaService {
         context: &RequestContext,
         topic: &str,
         key: &PartitionKey<'_>,
+        may_follow: bool,
         waits: &mut SharedWaits,
     ) -> PartitionLookup<'_> {
         let index = u32::try_from(key.index).map_err(|_| PartitionError::UnknownPartition)?;
@@ -215,7 +224,10 @@ impl KafkaService {
         let (placement, queue) = found.ok_or(PartitionError::UnknownPartition)?;
         let server = self.handles.shards.get(queue.shard).ok_or(PartitionError::NotLeader(placement))?;
         let epoch = key.leader_epoch;
-        let term = match serving_term(server) {
+        let followed = may_follow.then(|| *server.group().leadership().current());
+        let followed = followed
+            .filter(|known| self.is_led_elsewhere(known.leader) && epoch <= placement.epoch(known.term));
+        let term = match followed.map(|known| known.term).or_else(|| serving_term(server)) {
             Some(term) if epoch <= placement.epoch(term) => term,
             _ => {
                 let deadline = *waits.leader_deadline.get_or_insert_with(|| Instant::now() + LEADER_WAIT_MAX);
@@ -223,7 +235,13 @@ impl KafkaService {
             }
         };
         check_epoch(placement, epoch, term)?;
-        Ok(LeaderPartition { queue, placement, server, term })
+        Ok(LocalPartition { queue, placement, server, term, is_follower: followed.is_some() })
+    }
+
+    fn is_led_elsewhere(&self, leader: Option<NodeId>) -> bool {
+        leader.is_some_and(|leader| {
+            leader != self.handles.node && self.handles.sightings.current().reachable.contains(&leader)
+        })
     }
 
     /// Looks something up, and again after a catch-up if the catalog lacks it: another node may just have created it.
@@ -260,10 +278,7 @@ impl KafkaService {
             if let Some(serving) = serving_term(server).filter(|serving| epoch <= placement.epoch(*serving)) {
                 return Ok(serving);
             }
-            let is_led_elsewhere = leader.is_some_and(|leader| {
-                leader != self.handles.node && self.handles.sightings.current().reachable.contains(&leader)
-            });
-            let is_settled = is_led_elsewhere && epoch <= placement.epoch(term);
+            let is_settled = self.is_led_elsewhere(leader) && epoch <= placement.epoch(term);
             let has_changed = !is_settled
                 && tokio::select! {
                     changed = leadership.changed() => changed.is_ok(),
@@ -298,7 +313,7 @@ pub(super) async fn deposed_among(servers: Vec<&ShardServer>) -> Vec<ShardId> {
     future::join_all(confirming).await.into_iter().flatten().collect()
 }
 
-async fn deposed(server: &ShardServer) -> Option<ShardId> {
+pub(super) async fn deposed(server: &ShardServer) -> Option<ShardId> {
     let confirmed = time::timeout(LEADER_WAIT_MAX, server.group().confirm_leadership()).await;
     (confirmed != Ok(true)).then(|| server.group().shard())
 }

@@ -41,7 +41,7 @@ pub(super) struct Plan {
     pub(super) is_full: bool,
     /// The bytes of per-partition limits left unused because the next block did not fit.
     unused_bytes: usize,
-    bytes_max: usize,
+    pub(super) bytes_max: usize,
 }
 
 /// One partition's part of a response.

@@ -22,7 +22,7 @@ use tokio::{
 use super::{
     PartitionError, PartitionKey,
     intake::BatchRules,
-    partitions::{LeaderPartition, refuse_repeated},
+    partitions::{LocalPartition, refuse_repeated},
     resumption::SequencedBatch,
     tickets::{ProduceTransaction, staging_error},
 };
@@ -88,7 +88,7 @@ impl KafkaService {
         transaction: Option<ProduceTransaction<'_>>,
         timeout: Duration,
     ) -> ProposedBatches {
-        let mut found = self.find_partitions(context, ("Produce", Action::Publish), keys).await;
+        let mut found = self.find_partitions(context, ("Produce", Action::Publish), keys, false).await;
         refuse_repeated(&mut found);
         let mut throttle = Duration::ZERO;
         if Quotas::limits_rate(context, &self.guard.access()) {
@@ -129,7 +129,7 @@ impl KafkaService {
 
     async fn propose_records(
         &self,
-        local: LeaderPartition<'_>,
+        local: LocalPartition<'_>,
         key: &PartitionKey<'_>,
         batch: Bytes,
         ticket: Option<Ticket>,
@@ -156,7 +156,7 @@ impl KafkaService {
         if let Some(ahead) = ahead {
             Box::pin(self.resume_producer(&local, key, ahead)).await?;
         }
-        let LeaderPartition { queue, placement, term, .. } = local;
+        let LocalPartition { queue, placement, term, .. } = local;
         let (bytes, parents) = (accepted.batch.len(), std::mem::take(&mut accepted.parents));
         let trace = TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), bytes, parents);
         let outcome = group.propose_followed(accepted.into_command(queue.id), permit, trace).await;
@@ -168,7 +168,7 @@ impl KafkaService {
     /// case: the earlier one may be just ahead of it in the log.
     async fn resume_producer(
         &self,
-        local: &LeaderPartition<'_>,
+        local: &LocalPartition<'_>,
         key: &PartitionKey<'_>,
         batch: SequencedBatch,
     ) -> Result<(), PartitionError> {
@@ -185,7 +185,7 @@ impl KafkaService {
     /// `None` if the queue has to be opened first.
     fn prepare_batch(
         &self,
-        local: &LeaderPartition<'_>,
+        local: &LocalPartition<'_>,
         batch: &[u8],
         is_opened: bool,
     ) -> Result<Option<ProduceContext>, PartitionError> {
@@ -207,7 +207,7 @@ impl KafkaService {
 
     async fn open_for_records(
         &self,
-        local: &LeaderPartition<'_>,
+        local: &LocalPartition<'_>,
         batch: &[u8],
     ) -> Result<ProduceContext, PartitionError> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;

@@ -10,7 +10,7 @@ use skein_proto::ids::{Offset, QueueId};
 
 use super::{
     PartitionError, PartitionKey,
-    partitions::{LeaderPartition, confirm_partitions, refuse_repeated},
+    partitions::{LocalPartition, confirm_partitions, refuse_repeated},
 };
 use crate::KafkaService;
 
@@ -82,7 +82,7 @@ impl KafkaService {
         let mut found = self.open_partitions(context, need, keys).await;
         refuse_repeated(&mut found);
         confirm_partitions(&mut found).await;
-        let read = |local: LeaderPartition<'_>| {
+        let read = |local: LocalPartition<'_>| {
             local.server.group().replica().with_messages(|shard| read(shard, local.queue.id))
         };
         found.into_iter().map(|found| found.map(read)).collect()

@@ -10,7 +10,7 @@ use skein_node_service_base::{Error, ErrorKind, errors};
 use skein_node_shard::BodyError;
 use skein_proto::{ids::Offset, node::Reason};
 
-use super::{PartitionError, Records, partitions::LeaderPartition, plan::slice_from};
+use super::{PartitionError, Records, partitions::LocalPartition, plan::slice_from};
 
 /// The most blocks that are located at a time, with the shard's state locked.
 const BLOCKS_PER_TURN: usize = 256;
@@ -34,14 +34,14 @@ impl Records {
     /// Returns the first record with this timestamp or a later one.
     pub(super) async fn first_from(
         &self,
-        local: &LeaderPartition<'_>,
+        local: &LocalPartition<'_>,
         timestamp_ms: i64,
     ) -> Result<Option<Hit>, PartitionError> {
         self.search(local, Offset::ZERO, timestamp_ms, SearchMode::First).await
     }
 
     /// Returns the first record with the greatest timestamp.
-    pub(super) async fn greatest(&self, local: &LeaderPartition<'_>) -> Result<Option<Hit>, PartitionError> {
+    pub(super) async fn greatest(&self, local: &LocalPartition<'_>) -> Result<Option<Hit>, PartitionError> {
         let floor = local.read(Queue::max_timestamp_floor)?.unwrap_or(Offset::ZERO);
         let Some(near) = self.search(local, floor, 0, SearchMode::Greatest).await? else { return Ok(None) };
         self.search(local, Offset::new(near.offset), near.timestamp_ms, SearchMode::First).await
@@ -49,7 +49,7 @@ impl Records {
 
     async fn search(
         &self,
-        local: &LeaderPartition<'_>,
+        local: &LocalPartition<'_>,
         mut from: Offset,
         mut least_ms: i64,
         goal: SearchMode,

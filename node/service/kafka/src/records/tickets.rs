@@ -9,7 +9,7 @@ use tokio::time::{self, Instant};
 
 use super::{
     PartitionError,
-    partitions::{LeaderPartition, PartitionLookup},
+    partitions::{LocalPartition, PartitionLookup},
     resumption::SequencedBatch,
 };
 use crate::{KafkaService, transactions::refusal_of};
@@ -121,7 +121,7 @@ fn producer_of(batch: &[u8]) -> Option<ProducerEpoch> {
 }
 
 /// Returns a ticket if the producer's open transaction has staged in this partition before.
-fn staged_ticket(local: &LeaderPartition<'_>, producer: ProducerEpoch) -> Option<Ticket> {
+fn staged_ticket(local: &LocalPartition<'_>, producer: ProducerEpoch) -> Option<Ticket> {
     local.server.group().replica().with_messages(|shard| {
         let ticket = shard.participant().ticket_of(producer)?;
         shard.participant().transactions().get(&ticket.id)?.queues.contains(&local.queue.id).then_some(ticket)
