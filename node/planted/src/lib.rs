@@ -88,6 +88,8 @@ pub enum ExtraBug {
     DelayedEndAccepted,
     /// A batch is staged after its transaction was resolved, and holds the stable offset for ever.
     LateStageAccepted,
+    /// Installing a snapshot voids the entries that were not sent because the replica had them.
+    SnapshotVoidsBase,
 }
 
 #[cfg(not(feature = "planted-bugs"))]

@@ -106,7 +106,7 @@ mod tests {
     use crate::{
         adapter::log_store::LogStore,
         replication::network::Network,
-        snapshot::Throttle,
+        snapshot::OutgoingSnapshots,
         state::damage::Repairs,
         testing::peers::FakePeers,
         types::RaftEntry,
@@ -134,8 +134,8 @@ mod tests {
         let peers = Arc::new(FakePeers { vote: Some(answer), ..FakePeers::default() });
         let (_quiet, quiet) = watch::channel(false);
         let (_abandoned, abandoned) = watch::channel(BTreeSet::new());
-        let throttle = Arc::new(Throttle::new(0, Clock::real()));
-        let mut network = Network::new(peers, SHARD, throttle, quiet, abandoned, self_vote.clone());
+        let snapshots = OutgoingSnapshots::unthrottled();
+        let mut network = Network::new(peers, SHARD, snapshots, quiet, abandoned, self_vote.clone());
         let mut peer = network.new_heartbeat_client(2, &BasicNode::default()).await;
         let mut answers = |is_saved: bool| {
             let option = || RPCOption::new(Duration::from_secs(1));

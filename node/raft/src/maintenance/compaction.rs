@@ -264,7 +264,9 @@ mod tests {
     use skein_proto::ids::NodeId;
 
     use super::*;
-    use crate::testing::{BATCH_BYTES, IsolatedNode, SHARD, send, snapshot, stored};
+    use crate::testing::{
+        BATCH_BYTES, IsolatedNode, SHARD, send, snapshot, snapshot_without_entries, stored,
+    };
 
     /// Appends entries that nothing needs to a shard's log, until a segment is full.
     fn fill_segment(log: &Log, shard: ShardId) {
@@ -332,7 +334,7 @@ mod tests {
         node.time.set(Duration::from_secs(600));
         compactor.begin(&groups, Pressure::None).await;
         assert_eq!(compactor.plan.as_ref().unwrap().retire, segments[..2]);
-        send(node.group(), snapshot()).await.unwrap();
+        send(node.group(), snapshot_without_entries()).await.unwrap();
         compactor.checkpoint(&groups).await.unwrap();
         compactor.finish(&groups).await.unwrap();
         assert_eq!(node.log.survey()[0].id, segments[1]);

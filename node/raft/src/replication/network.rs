@@ -32,7 +32,7 @@ use super::{match_index_hint::MatchIndexHints, pacing::Pacer};
 use crate::transport::AppendResults;
 use crate::{
     adapter::{heartbeat_acks::HeartbeatAcks, self_vote::SelfVote},
-    snapshot::{SnapshotSender, Throttle},
+    snapshot::{OutgoingSnapshots, SnapshotSender},
     state::store::SnapshotData,
     transport::{
         AppendRequests, Transport, TransportError,
@@ -50,14 +50,13 @@ const QUIET_PAUSE: Duration = Duration::from_millis(100);
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// How long to wait before sending a snapshot again to a peer whose disk was too full for it. Space is not freed within
-/// seconds, and each time the peer scans the part of the snapshot that it already has.
+/// How long to wait before sending a snapshot again if the disk of either side was too full for it. Space is not freed
+/// within seconds.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 
-/// How long sending a snapshot's entries may pin the sender's checkpoint, and with it the log after that. The state,
-/// which comes last and is small, always pins it. After the timeout, the remaining entries are sent, and the next
-/// snapshot brings a newer state and the entries added meanwhile. Its timeout is longer by this factor, so that even a
-/// receiver that hardly keeps up finishes eventually.
+/// How long sending a snapshot's entries may pin the sender's checkpoint, and with it the log after that. After the
+/// timeout, the remaining entries are sent, and the next snapshot brings a newer state and the entries added meanwhile.
+/// Its timeout is longer by this factor, so that even a receiver that hardly keeps up finishes eventually.
 const SNAPSHOT_PIN_FIRST: Duration = Duration::from_secs(30);
 const SNAPSHOT_PIN_FACTOR: u32 = 4;
 
@@ -69,7 +68,7 @@ const STOPPED_WRITE_AGE: Duration = Duration::from_secs(2);
 pub(crate) struct Network {
     transport: Arc<dyn Transport>,
     shard: ShardId,
-    throttle: Arc<Throttle>,
+    snapshots: Arc<OutgoingSnapshots>,
     quiet: watch::Receiver<bool>,
     abandoned: watch::Receiver<BTreeSet<NodeId>>,
     self_vote: SelfVote,
@@ -84,13 +83,13 @@ impl Network {
     pub(crate) fn new(
         transport: Arc<dyn Transport>,
         shard: ShardId,
-        throttle: Arc<Throttle>,
+        snapshots: Arc<OutgoingSnapshots>,
         quiet: watch::Receiver<bool>,
         abandoned: watch::Receiver<BTreeSet<NodeId>>,
         self_vote: SelfVote,
     ) -> Self {
         let (hints, pacer, heartbeat_acks) = Default::default();
-        Self { transport, shard, throttle, quiet, abandoned, self_vote, hints, pacer, heartbeat_acks }
+        Self { transport, shard, snapshots, quiet, abandoned, self_vote, hints, pacer, heartbeat_acks }
     }
 
     /// The answers to this network's heartbeats.
@@ -128,7 +127,7 @@ impl Network {
             shard: self.shard,
             target: NodeId::new(target),
             append_mode,
-            throttle: Arc::clone(&self.throttle),
+            snapshots: Arc::clone(&self.snapshots),
             quiet: self.quiet.clone(),
             abandoned: self.abandoned.clone(),
             self_vote: self.self_vote.clone(),
@@ -155,7 +154,7 @@ pub(crate) struct PeerClient {
     shard: ShardId,
     target: NodeId,
     append_mode: AppendMode,
-    throttle: Arc<Throttle>,
+    snapshots: Arc<OutgoingSnapshots>,
     quiet: watch::Receiver<bool>,
     abandoned: watch::Receiver<BTreeSet<NodeId>>,
     self_vote: SelfVote,
@@ -367,10 +366,9 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let pin_max = SNAPSHOT_PIN_FIRST * SNAPSHOT_PIN_FACTOR.saturating_pow(self.snapshots_outdated);
-        let pin_expired = time::sleep(pin_max);
-        let sender = SnapshotSender::new(snapshot.snapshot, Arc::clone(&self.throttle));
+        let sender = SnapshotSender::new(snapshot.snapshot, Arc::clone(&self.snapshots));
         let (transport, target) = (self.transport.as_ref(), self.target);
-        let sent = async move { sender?.send(transport, target, vote.into(), pin_expired).await };
+        let sent = async move { sender?.send(transport, target, vote.into(), pin_max).await };
         let mut cancel = pin!(cancel);
         let sent = tokio::select! {
             biased;

@@ -5,6 +5,7 @@
 mod tests;
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -14,36 +15,37 @@ use std::{
 
 use futures::{Stream, StreamExt as _, stream::BoxStream};
 use openraft::{async_runtime::watch::WatchReceiver as _, storage::Snapshot};
-use skein_node_env::{
-    clock::{Clock, millis},
-    free_space::DiskState,
-    tasks,
-    watches::ReadWatch as _,
-};
+use skein_node_env::{free_space::DiskState, tasks, watches::ReadWatch as _};
 use skein_node_storage::{
     checkpoint::{CheckpointError, Staged, StoredRecord},
-    log::{LogFailure, RetainedEntry},
+    log::{LogFailure, RetainedEntry, Staging},
 };
-use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
+use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::{offer, record_bytes, resume::ResumePoint};
 use crate::{
-    adapter::state_machine::{Raft, snapshot_meta},
+    adapter::{
+        handle::RaftHandle,
+        state_machine::{Raft, snapshot_meta},
+    },
     codec::{
         digest::Tally,
         metadata::{self, Position, RecordError},
     },
     error::GroupFailure,
-    state::store::{ShardStore, SnapshotData},
+    state::{
+        replica::Replica,
+        store::{ShardStore, SnapshotData},
+    },
     wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
 };
 
 /// How many answers may wait for the sender to take them.
 const ANSWERS_MAX: usize = 16;
 
-/// How long the entries from a stream that broke off are kept after the last of them came, so that another stream can
-/// continue where it ended.
-const RESUME_WITHIN: Duration = Duration::from_secs(300);
+/// How often the sender is told that its snapshot is still being installed, which takes as long as the state is large.
+const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
 
 /// The largest value of a record that comes in parts. If a million messages were returned, each to be delivered at a
 /// time of its own, the record of their group has twenty million bytes.
@@ -96,42 +98,35 @@ pub enum ReceiveError {
     Stopped,
 }
 
+type Answers = mpsc::Sender<Result<SnapshotAnswer, ReceiveError>>;
+
 /// Receives a shard's snapshots, one at a time.
 pub(crate) struct SnapshotReceiver {
     store: ShardStore,
     raft: Raft,
-    clock: Clock,
     disk: watch::Receiver<DiskState>,
     failures: mpsc::UnboundedSender<GroupFailure>,
     /// Held by the stream that is being received, until its snapshot is installed: before that, the state does not know
     /// the entries that came with it. A new stream waits for the end of the old one, which its sender has abandoned.
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// The index up to which an unfinished stream has written the entries' live parts to the log; 0 for none.
-    staged_index: AtomicU64,
-    /// When such a stream last brought some, in milliseconds of the monotonic clock; 0 for never. Entries that were
-    /// here already count: the next stream must be able to continue after them too.
-    brought_at_ms: AtomicU64,
+    resume: ResumePoint,
     begun_count: AtomicU64,
     installed_count: AtomicU64,
 }
 
 impl SnapshotReceiver {
     pub(crate) fn new(
-        store: ShardStore,
-        raft: Raft,
-        clock: Clock,
+        handle: &RaftHandle,
+        catalog: Arc<Replica>,
         disk: watch::Receiver<DiskState>,
-        failures: mpsc::UnboundedSender<GroupFailure>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            store,
-            raft,
-            clock,
+            store: handle.store.clone(),
+            raft: handle.raft.clone(),
             disk,
-            failures,
+            failures: handle.failures.clone(),
             turn: Arc::default(),
-            staged_index: AtomicU64::new(0),
-            brought_at_ms: AtomicU64::new(0),
+            resume: ResumePoint::new(handle.store.clone(), catalog, handle.clock.clone()),
             begun_count: AtomicU64::new(0),
             installed_count: AtomicU64::new(0),
         })
@@ -145,7 +140,7 @@ impl SnapshotReceiver {
     /// Whether the log holds entries of a snapshot that may yet be installed. They must be kept, although the state
     /// does not know them.
     pub(crate) fn has_staged(&self) -> bool {
-        self.turn.try_lock().is_err() || self.can_be_resumed()
+        self.turn.try_lock().is_err() || self.resume.is_protected()
     }
 
     /// The number of snapshots that have begun to arrive since the node started.
@@ -154,10 +149,14 @@ impl SnapshotReceiver {
     }
 
     /// Keeps snapshots from beginning while the guard lives. `None` if one is staged, or if another one has begun since
-    /// [`begun_count`](Self::begun_count) returned `begun_count`.
+    /// [`begun_count`](Self::begun_count) returned `begun_count`. Otherwise the entries of earlier streams may go.
     pub(crate) fn hold_off(&self, begun_count: u64) -> Option<OwnedMutexGuard<()>> {
         let turn = Arc::clone(&self.turn).try_lock_owned().ok()?;
-        (self.begun_count() == begun_count && !self.can_be_resumed()).then_some(turn)
+        if self.begun_count() != begun_count || self.resume.is_protected() {
+            return None;
+        }
+        self.resume.forget();
+        Some(turn)
     }
 
     /// Receives a snapshot, and answers its pieces.
@@ -165,12 +164,13 @@ impl SnapshotReceiver {
         self: &Arc<Self>,
         begin: SnapshotBegin,
         pieces: BoxStream<'static, Result<SnapshotPiece, String>>,
+        may_have_lost_write: bool,
     ) -> impl Stream<Item = Result<SnapshotAnswer, ReceiveError>> + Send + use<> {
         let (answers, answered) = mpsc::channel(ANSWERS_MAX);
         let receiver = Arc::clone(self);
         tasks::spawn(async move {
             let shard = begin.shard;
-            if let Err(error) = receiver.run(begin, pieces, &answers).await {
+            if let Err(error) = receiver.run(begin, pieces, may_have_lost_write, &answers).await {
                 if matches!(error, ReceiveError::Unfinished) {
                     tracing::info!(%shard, "a snapshot brought entries; the state is still to come");
                 } else {
@@ -187,7 +187,8 @@ impl SnapshotReceiver {
         &self,
         begin: SnapshotBegin,
         pieces: BoxStream<'static, Result<SnapshotPiece, String>>,
-        answers: &mpsc::Sender<Result<SnapshotAnswer, ReceiveError>>,
+        may_have_lost_write: bool,
+        answers: &Answers,
     ) -> Result<(), ReceiveError> {
         if let Some(vote) = self.higher_vote(begin.vote) {
             // This tells the sender that it no longer leads.
@@ -195,14 +196,10 @@ impl SnapshotReceiver {
             return Ok(());
         }
         let turn = Arc::clone(&self.turn).lock_owned().await;
-        if !self.can_be_resumed() {
-            let disk = *self.disk.current();
-            if self.resume_index() > 0 && !disk.takes_snapshots() {
-                // Entries staged before must first be compacted away, which they are while no snapshot is received.
-                return Err(ReceiveError::NoRoom { free_bytes: disk.free_bytes });
-            }
-            // Entries staged before are no longer protected, and may be gone.
-            self.staged_index.store(0, Ordering::Release);
+        let disk = *self.disk.current();
+        if self.resume.has_entries() && !self.resume.is_protected() && !disk.takes_snapshots() {
+            // Entries staged before must first be compacted away, which they are while no snapshot is received.
+            return Err(ReceiveError::NoRoom { free_bytes: disk.free_bytes });
         }
         self.begun_count.fetch_add(1, Ordering::AcqRel);
         let position = metadata::decode_position(&begin.position)?;
@@ -212,18 +209,36 @@ impl SnapshotReceiver {
         {
             return Err(ReceiveError::Older);
         }
-        let _ = answers.send(Ok(SnapshotAnswer::Staged { index: self.resume_index() })).await;
+        let Staging { base_index, staged_index } = self.resume.begin(may_have_lost_write);
+        if staged_index > base_index {
+            tracing::info!(shard = %begin.shard, staged_index, "an interrupted snapshot resumes");
+        }
+        let _ = answers.send(Ok(SnapshotAnswer::Staged { index: staged_index })).await;
         let staged = match self.receive_pieces(pieces, &position, answers).await {
             Ok(staged) => staged,
             // sled is not used again after a failure: it might wait forever.
             Err(error @ ReceiveError::Checkpoint(_)) => return Err(error),
             Err(error) => {
                 self.clear_other_state().await?;
+                if !matches!(error, ReceiveError::NoRoom { .. }) {
+                    // The records may have taken longer than the entries were protected.
+                    self.resume.protect();
+                }
                 return Err(error);
             }
         };
         tracing::info!(shard = %begin.shard, "a snapshot has arrived; installing it");
-        let vote = self.install(staged, &position, begin.vote, turn).await?;
+        let alive = SnapshotAnswer::Staged { index: self.resume_index() };
+        let mut installing = pin!(self.install(staged, &position, begin.vote, turn));
+        let vote = loop {
+            match tokio::time::timeout(KEEPALIVE_EVERY, &mut installing).await {
+                Ok(installed) => break installed?,
+                Err(_) => drop(answers.try_send(Ok(alive))),
+            }
+        };
+        if base_index > 0 {
+            tracing::info!(shard = %begin.shard, base_index, "the snapshot was incremental");
+        }
         tracing::info!(shard = %begin.shard, "the snapshot has been installed here");
         self.installed_count.fetch_add(1, Ordering::Relaxed);
         let _ = answers.send(Ok(SnapshotAnswer::Installed(vote))).await;
@@ -297,6 +312,8 @@ impl SnapshotReceiver {
     ) -> Result<Vote, ReceiveError> {
         let encoded = metadata::encode_position(position);
         let staged = self.write(move || staged.finish(&encoded).map(|()| staged)).await?;
+        // Written once more, so that the new state does not depend on the log's last write, which may be lost.
+        self.resume.advance(&[], self.resume_index()).await?;
         self.wait_applied().await;
         // The right to change the checkpoint is awaited here, and not by the worker that installs the snapshot: a
         // checkpoint that is being saved waits for that same worker.
@@ -309,11 +326,18 @@ impl SnapshotReceiver {
             std::mem::forget(turn);
             return Err(ReceiveError::Stopped);
         };
+        // openraft may answer before it purges, and a purge past the end must still find the base.
+        let ShardStore { log, replica, .. } = &self.store;
+        if let Some(last) = position.applied.filter(|last| replica.applied().0 == Some(*last))
+            && log.shard_state(replica.shard()).live.end <= last.index
+        {
+            log.purge(replica.shard(), last);
+        }
         // openraft answers at once if it has no use for the snapshot, although the entries that it has instead may not
         // be on disk yet.
         self.store.wait_durable().await.map_err(|_| ReceiveError::Stopped)?;
         self.clear_other_state().await?;
-        self.forget_staged(turn);
+        self.resume.forget();
         Ok(response.vote.into())
     }
 
@@ -321,7 +345,7 @@ impl SnapshotReceiver {
         &self,
         mut pieces: BoxStream<'static, Result<SnapshotPiece, String>>,
         position: &Position,
-        answers: &mpsc::Sender<Result<SnapshotAnswer, ReceiveError>>,
+        answers: &Answers,
     ) -> Result<Staged, ReceiveError> {
         let mut staged = self.stage().await?;
         let (mut entries_seen, mut records_seen) = (0, 0);
@@ -340,12 +364,14 @@ impl SnapshotReceiver {
                 }
                 SnapshotPiece::ValuePart(_) => return Err(ReceiveError::NotWhole("a record is too large")),
                 SnapshotPiece::Records(records) => {
+                    let records = match offer::is_offer(&records) {
+                        true => self.answer_offer(records, answers).await?,
+                        false => whole(std::mem::take(&mut begun), records),
+                    };
                     records_seen += records.len() as u64;
-                    let records = whole(std::mem::take(&mut begun), records);
                     records.iter().for_each(|(key, value)| tally.add(key, value));
-                    let bytes = records.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
                     let spare_bytes = self.store.log.stats().spare_bytes;
-                    budget.take(bytes as u64, *self.disk.current(), spare_bytes)?;
+                    budget.take(record_bytes(&records) as u64, *self.disk.current(), spare_bytes)?;
                     staged = self.write(move || staged.add(&records).map(|()| staged)).await?;
                 }
                 SnapshotPiece::End { entry_count, record_count }
@@ -372,38 +398,31 @@ impl SnapshotReceiver {
         let (log, shard) = (self.store.log.clone(), self.store.replica.shard());
         let lacking = tasks::spawn_blocking(move || log.not_kept(shard, entries)).await;
         let lacking = lacking.expect("reading the log does not panic");
-        if !lacking.is_empty() {
-            let disk = *self.disk.current();
-            if !disk.takes_snapshots() {
-                return Err(ReceiveError::NoRoom { free_bytes: disk.free_bytes });
-            }
-            let (done, durable) = oneshot::channel();
-            self.store.log.keep(shard, &lacking, Box::new(move |result| drop(done.send(result))));
-            durable.await.map_err(|_| ReceiveError::Stopped)??;
+        let disk = *self.disk.current();
+        if !lacking.is_empty() && !disk.takes_snapshots() {
+            return Err(ReceiveError::NoRoom { free_bytes: disk.free_bytes });
         }
-        self.brought_at_ms.store(self.now_ms().max(1), Ordering::Release);
-        self.staged_index.store(last, Ordering::Release);
+        self.resume.advance(&lacking, last).await?;
         Ok(last)
+    }
+
+    /// Asks for the offered records that this replica's checkpoint lacks, and returns the others.
+    async fn answer_offer(
+        &self,
+        offer: Vec<StoredRecord>,
+        answers: &Answers,
+    ) -> Result<Vec<StoredRecord>, ReceiveError> {
+        let checkpoint = self.store.checkpoint.clone();
+        let compared = tasks::spawn_blocking(move || offer::compare(&offer, &checkpoint)).await;
+        let compared = compared.expect("reading the checkpoint does not panic");
+        let (found, mask) = compared.ok_or(ReceiveError::NotWhole("an offer of records is malformed"))?;
+        let _ = answers.send(Ok(SnapshotAnswer::Staged { index: mask })).await;
+        Ok(found)
     }
 
     /// Returns the index of the last staged entry, after which a sender may continue.
     fn resume_index(&self) -> u64 {
-        self.staged_index.load(Ordering::Acquire)
-    }
-
-    fn forget_staged(&self, _: OwnedMutexGuard<()>) {
-        self.staged_index.store(0, Ordering::Release);
-        self.brought_at_ms.store(0, Ordering::Release);
-    }
-
-    /// Whether the entries from a stream that broke off are still protected.
-    fn can_be_resumed(&self) -> bool {
-        let brought_at_ms = self.brought_at_ms.load(Ordering::Acquire);
-        brought_at_ms > 0 && self.now_ms().saturating_sub(brought_at_ms) < millis(RESUME_WITHIN)
-    }
-
-    fn now_ms(&self) -> u64 {
-        millis(self.clock.monotonic())
+        self.resume.staging().staged_index
     }
 
     /// This node's vote, if it is for a later term than the sender's.

@@ -1,6 +1,13 @@
 //! Sends a snapshot: live entries first, then the checkpoint.
 
-use std::{cmp::Ordering, collections::BTreeMap, ops::Range, pin::pin, sync::Arc, time::Duration};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -8,16 +15,20 @@ use skein_node_core::broker::LivePart;
 use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
 use skein_node_storage::{
-    checkpoint::CheckpointError,
+    checkpoint::{CheckpointError, StoredRecord},
     log::{Part, Parts, ReadError, RetainedEntry},
 };
 use skein_proto::{
+    features::FeatureLevel,
     ids::{NodeId, ShardId},
     limits::BATCH_BYTES_MAX,
 };
 use tokio::sync::mpsc;
 
-use super::{PIECE_BYTES, Throttle};
+use super::{
+    OutgoingSnapshots, PIECE_BYTES, SnapshotProgress, Throttle, offer::Offer, outgoing::Meter,
+    pin::PinLimits, record_bytes,
+};
 use crate::{
     codec::{
         digest::{Digest, Tally},
@@ -31,7 +42,7 @@ use crate::{
     wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
 };
 
-/// How many pieces with entries may be on their way, and not on the receiver's disk yet.
+/// How many pieces with entries or offers may be unanswered.
 const PIECES_IN_FLIGHT_MAX: usize = 8;
 
 /// How many entries the state is asked about at a time, while its lock is held.
@@ -40,7 +51,7 @@ const LIVE_ENTRIES_MAX: u64 = 4_096;
 /// How long to wait for an answer before the stream is abandoned.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// How long the receiver may take to install the snapshot, for which it reads the whole state.
+/// How long the receiver may be silent while it installs the snapshot. Earlier versions say nothing until the end.
 const INSTALL_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Why a snapshot did not arrive.
@@ -69,6 +80,9 @@ pub(crate) enum SendError {
     /// Sending the entries took so long that the checkpoint was released.
     #[error("the state has changed while its entries were sent")]
     Outdated,
+    /// The checkpoint had to be released before all of it was sent.
+    #[error("this node has no disk space to retain its log until the state is sent")]
+    PinLimit,
     /// The receiver ended the stream early.
     #[error("node {node} ended the stream early")]
     Ended {
@@ -85,12 +99,12 @@ impl SendError {
 
     /// Whether everything went well, but the state is still to come, with another snapshot.
     pub(crate) fn is_outdated(&self) -> bool {
-        matches!(self, Self::Outdated)
+        matches!(self, Self::Outdated | Self::PinLimit)
     }
 
-    /// Whether the receiver's disk is nearly full.
+    /// Whether the disk of either side is nearly full.
     pub(crate) fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Transport(TransportError::NoRoom { .. }))
+        matches!(self, Self::Transport(TransportError::NoRoom { .. }) | Self::PinLimit)
     }
 }
 
@@ -103,14 +117,14 @@ impl From<RecordError> for SendError {
 /// Sends a shard's snapshot to one replica.
 pub(crate) struct SnapshotSender {
     pub store: ShardStore,
-    pub throttle: Arc<Throttle>,
+    pub shared: Arc<OutgoingSnapshots>,
 }
 
 impl SnapshotSender {
     /// Makes a sender for the snapshot that openraft wants sent.
-    pub(crate) fn new(snapshot: SnapshotData, throttle: Arc<Throttle>) -> Result<Self, SendError> {
+    pub(crate) fn new(snapshot: SnapshotData, shared: Arc<OutgoingSnapshots>) -> Result<Self, SendError> {
         match snapshot {
-            SnapshotData::Local(store) => Ok(Self { store, throttle }),
+            SnapshotData::Local(store) => Ok(Self { store, shared }),
             SnapshotData::Received(..) => {
                 Err(SendError::NoCheckpoint("it was received and is not installed yet".to_owned()))
             }
@@ -119,18 +133,19 @@ impl SnapshotSender {
 
     /// Sends the checkpoint as it is now. It may be newer than when the snapshot was made. Returns the receiver's vote.
     ///
-    /// If entries are still being sent when `pin_expired` is done, only they are sent, and the checkpoint is released.
+    /// If entries are still being sent after `pin_max`, only they are sent, and the checkpoint is released.
     /// The next snapshot goes on after them.
     pub(crate) async fn send(
         self,
         transport: &dyn Transport,
         to: NodeId,
         vote: Vote,
-        pin_expired: impl Future<Output = ()> + Send,
+        pin_max: Duration,
     ) -> Result<Vote, SendError> {
         let store = &self.store;
         // While this is held, no checkpoint is saved, so no later entries are purged: the receiver will need them next.
-        let guard = store.checkpoint.hold().await;
+        let mut guard = Some(store.checkpoint.hold().await);
+        let limits = PinLimits::new(store.log.clone(), self.shared.disk.clone(), pin_max);
         let position = store.checkpoint.position()?;
         let position = position.ok_or_else(|| SendError::NoCheckpoint("none was saved yet".to_owned()))?;
         let Position { applied, digest, is_rebuilding, .. } = metadata::decode_position(&position)?;
@@ -143,31 +158,34 @@ impl SnapshotSender {
         // Cannot fail: the channel is empty, and its receiver is here.
         let _ = pieces.try_send(SnapshotPiece::Begin(begin));
         let answers = transport.snapshot(to, SnapshotPieces::new(outgoing)).await?;
-        let throttle = Arc::clone(&self.throttle);
-        let mut call = Call { to, throttle, pieces, answers, unanswered: 0, entry_count: 0, record_count: 0 };
+        let (throttle, meter) = (Arc::clone(&self.shared.throttle), Meter::default());
+        let mut call =
+            Call { to, throttle, meter, pieces, answers, unanswered: 0, entry_count: 0, record_count: 0 };
         let staged = match call.answer(ANSWER_WAIT_MAX).await? {
-            SnapshotAnswer::Staged { index } => index,
+            SnapshotAnswer::Staged { index } => index.min(last),
             SnapshotAnswer::Installed(vote) => return Ok(vote),
         };
         tracing::info!(shard = %store.replica.shard(), %to, last, from = staged + 1, "sending a snapshot");
-        let is_outdated = {
-            let mut entries = pin!(self.send_entries(&mut call, staged + 1..last + 1));
-            tokio::select! {
-                biased;
-                () = pin_expired => {
-                    drop(guard);
-                    entries.await?;
-                    true
-                }
-                sent = &mut entries => sent.map(|()| false)?,
-            }
-        };
-        if is_outdated {
+        call.meter = self.shared.meter(to, self.progress(staged, last).await);
+        release_at(limits.soft(), &mut guard, self.send_entries(&mut call, staged + 1..last + 1)).await?;
+        if guard.is_none() {
             call.leave_off().await;
             return Err(SendError::Outdated);
         }
-        self.send_records(&mut call, digest).await?;
-        call.finish().await
+        tokio::select! {
+            biased;
+            () = limits.hard() => return Err(SendError::PinLimit),
+            sent = self.send_records(&mut call, digest) => sent?,
+        }
+        release_at(limits.hard(), &mut guard, call.finish()).await
+    }
+
+    async fn progress(&self, staged: u64, last: u64) -> SnapshotProgress {
+        let replica = Arc::clone(&self.store.replica);
+        let live =
+            tasks::spawn_blocking(move || replica.live_in(&[0..staged + 1, staged + 1..last + 1])).await;
+        let live = live.expect("reading the state does not panic");
+        SnapshotProgress { done_bytes: live[0].bytes, total_bytes: live[0].bytes + live[1].bytes }
     }
 
     async fn send_entries(&self, call: &mut Call, entries: Range<u64>) -> Result<(), SendError> {
@@ -251,32 +269,53 @@ impl SnapshotSender {
     /// Sends the records. If they are not those that were saved, this replica is rebuilt instead.
     async fn send_records(&self, call: &mut Call, digest: Option<Digest>) -> Result<(), SendError> {
         let mut tally = Tally::default();
-        let mut after: Option<Vec<u8>> = None;
+        let makes_offers = self.shared.catalog.feature_level() >= FeatureLevel::NINTH;
+        let (mut after, mut offers) = (Vec::new(), VecDeque::new());
         loop {
-            let checkpoint = self.store.checkpoint.clone();
-            let read = tasks::spawn_blocking(move || checkpoint.read_after(after.as_deref(), PIECE_BYTES));
-            let mut records = read.await.expect("reading the checkpoint does not panic")?;
-            let Some((key, _)) = records.last() else {
-                return load::verify(self.store.replica.shard(), tally, digest).map_err(|damage| {
-                    tracing::error!(%damage, "this replica stops serving and is rebuilt");
-                    self.store.replica.declare_wrong();
-                    SendError::NoCheckpoint(damage.to_string())
-                });
-            };
+            let (checkpoint, key) = (self.store.checkpoint.clone(), after.clone());
+            let read = tasks::spawn_blocking(move || checkpoint.read_after(Some(&key), PIECE_BYTES));
+            let records = read.await.expect("reading the checkpoint does not panic")?;
+            let Some((key, _)) = records.last() else { break };
+            let before = std::mem::replace(&mut after, key.clone());
             records.iter().for_each(|(key, value)| tally.add(key, value));
-            after = Some(key.clone());
             call.record_count += records.len() as u64;
-            // A record that is larger than a piece comes alone.
-            if let [(_, value)] = &mut records[..] {
-                let mut rest = Bytes::from(std::mem::take(value));
-                while rest.len() > PIECE_BYTES {
-                    call.send(SnapshotPiece::ValuePart(rest.split_to(PIECE_BYTES))).await?;
-                }
-                *value = rest.into();
+            if !makes_offers {
+                call.send_records(records).await?;
+                continue;
             }
-            call.send(SnapshotPiece::Records(records)).await?;
+            // No more than one record that is larger than a piece waits in memory.
+            let waiting_max = if record_bytes(&records) > PIECE_BYTES { 0 } else { PIECES_IN_FLIGHT_MAX - 1 };
+            let offer = Offer::new(records);
+            call.send(SnapshotPiece::Records(offer.encode(&before))).await?;
+            offers.push_back(offer);
+            for offer in offers.drain(..offers.len().saturating_sub(waiting_max)) {
+                call.send_lacking(offer).await?;
+            }
         }
+        for offer in offers {
+            call.send_lacking(offer).await?;
+        }
+        load::verify(self.store.replica.shard(), tally, digest).map_err(|damage| {
+            tracing::error!(%damage, "this replica stops serving and is rebuilt");
+            self.store.replica.declare_wrong();
+            SendError::NoCheckpoint(damage.to_string())
+        })
     }
+}
+
+/// Completes `work`, and drops the guard meanwhile if the limit is reached first.
+async fn release_at<G, T>(
+    limit: impl Future<Output = ()>,
+    guard: &mut Option<G>,
+    work: impl Future<Output = T>,
+) -> T {
+    let mut work = pin!(work);
+    tokio::select! {
+        biased;
+        () = limit => *guard = None,
+        done = &mut work => return done,
+    }
+    work.await
 }
 
 fn by_entry(parts: Vec<LivePart>) -> BTreeMap<u64, Vec<LivePart>> {
@@ -332,7 +371,7 @@ fn read_live(
 fn bytes_of(piece: &SnapshotPiece) -> usize {
     match piece {
         SnapshotPiece::Entries(entries) => entries.iter().map(|entry| entry.parts.bytes()).sum(),
-        SnapshotPiece::Records(records) => records.iter().map(|(key, value)| key.len() + value.len()).sum(),
+        SnapshotPiece::Records(records) => record_bytes(records),
         SnapshotPiece::ValuePart(bytes) => bytes.len(),
         SnapshotPiece::Begin(_) | SnapshotPiece::End { .. } => 0,
     }
@@ -342,8 +381,10 @@ fn bytes_of(piece: &SnapshotPiece) -> usize {
 struct Call {
     to: NodeId,
     throttle: Arc<Throttle>,
+    meter: Meter,
     pieces: mpsc::Sender<SnapshotPiece>,
     answers: SnapshotAnswers,
+    /// Counts pieces with entries.
     unanswered: usize,
     entry_count: u64,
     record_count: u64,
@@ -359,7 +400,33 @@ impl Call {
         }
         self.entry_count += entries.len() as u64;
         self.unanswered += 1;
-        self.send(SnapshotPiece::Entries(entries)).await
+        let piece = SnapshotPiece::Entries(entries);
+        self.meter.add(bytes_of(&piece));
+        self.send(piece).await
+    }
+
+    /// Sends the records that the receiver asks for in its answer to the oldest offer.
+    async fn send_lacking(&mut self, offer: Offer) -> Result<(), SendError> {
+        for _ in 0..std::mem::take(&mut self.unanswered) {
+            self.answer(ANSWER_WAIT_MAX).await?;
+        }
+        match self.answer(ANSWER_WAIT_MAX).await? {
+            SnapshotAnswer::Staged { index: 0 } => Ok(()),
+            SnapshotAnswer::Staged { index: mask } => self.send_records(offer.select(mask)).await,
+            SnapshotAnswer::Installed(_) => Err(SendError::Ended { node: self.to }),
+        }
+    }
+
+    async fn send_records(&mut self, mut records: Vec<StoredRecord>) -> Result<(), SendError> {
+        // A record that is larger than a piece comes alone.
+        if let [(_, value)] = &mut records[..] {
+            let mut rest = Bytes::from(std::mem::take(value));
+            while rest.len() > PIECE_BYTES {
+                self.send(SnapshotPiece::ValuePart(rest.split_to(PIECE_BYTES))).await?;
+            }
+            *value = rest.into();
+        }
+        self.send(SnapshotPiece::Records(records)).await
     }
 
     async fn send(&mut self, piece: SnapshotPiece) -> Result<(), SendError> {
@@ -435,7 +502,7 @@ mod tests {
         tasks::spawn(Arc::new(repairer).run());
         let checkpoint = Checkpoints::open(dir.path()).unwrap().shard(SHARD).unwrap();
         let store = ShardStore { checkpoint, replica, log, memory: PageMemory::new(0), repairs };
-        let sender = SnapshotSender { store, throttle: Arc::new(Throttle::new(0, Clock::real())) };
+        let sender = SnapshotSender { store, shared: OutgoingSnapshots::unthrottled() };
 
         let mut remaining = by_entry(sender.store.replica.live_parts(0..9));
         assert_eq!(remaining.keys().copied().collect::<Vec<_>>(), [2, 3]);

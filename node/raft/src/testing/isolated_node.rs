@@ -149,7 +149,8 @@ pub fn snapshot_without_entries() -> Vec<SnapshotPiece> {
     pieces
 }
 
-fn payloads() -> Vec<Bytes> {
+/// Returns the entries 1 and 2 of a [`snapshot`].
+pub(crate) fn payloads() -> Vec<Bytes> {
     let settings = Settings::default();
     let open = Command::OpenQueue { queue: QUEUE, name: "orders".into(), settings, revision: 1 };
     let batch = vec![7; BATCH_BYTES].into();

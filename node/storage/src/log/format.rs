@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_node_env::disk::WRITE_ALIGNMENT_BYTES;
 use skein_proto::ids::ShardId;
 
-use super::Entry;
+use super::{Entry, EntryId, Staging};
 
 /// The version of the format that this program writes, and the newest that it reads.
 pub(super) const FORMAT_VERSION: u32 = 1;
@@ -206,6 +206,10 @@ pub(super) enum Kind {
     Retire = 9,
     /// These segments, and no others before this one, are part of the log.
     Segments = 10,
+    /// How far a snapshot has come: `index` is its staged index, and `term` its base index.
+    Staged = 11,
+    /// A purge past the end that voids only the entries in the gaps which the payload lists.
+    Skip = 12,
 }
 
 impl Kind {
@@ -222,12 +226,16 @@ impl Kind {
             Self::State => "state",
             Self::Retire => "retire",
             Self::Segments => "segments",
+            Self::Staged => "staged",
+            Self::Skip => "skip",
         }
     }
 
     fn from_raw(raw: u8) -> Option<Self> {
-        use Kind::{Committed, Entry, Index, Kept, Purge, Retire, Segments, State, Truncate, Vote};
-        [Entry, Vote, Committed, Truncate, Purge, Kept, Index, State, Retire, Segments]
+        use Kind::{
+            Committed, Entry, Index, Kept, Purge, Retire, Segments, Skip, Staged, State, Truncate, Vote,
+        };
+        [Entry, Vote, Committed, Truncate, Purge, Kept, Index, State, Retire, Segments, Staged, Skip]
             .into_iter()
             .find(|kind| *kind as u8 == raw)
     }
@@ -263,6 +271,14 @@ impl Record {
 
     pub(super) fn purge(shard: ShardId, index: u64, term: u64) -> Self {
         Self { kind: Kind::Purge, shard, index, term, payload: Bytes::new() }
+    }
+
+    pub(super) fn staged(shard: ShardId, Staging { base_index, staged_index }: Staging) -> Self {
+        Self { kind: Kind::Staged, shard, index: staged_index, term: base_index, payload: Bytes::new() }
+    }
+
+    pub(super) fn skip(shard: ShardId, EntryId { term, index }: EntryId, gaps: Bytes) -> Self {
+        Self { kind: Kind::Skip, shard, index, term, payload: gaps }
     }
 
     pub(super) fn state(shard: ShardId, metadata: Bytes) -> Self {

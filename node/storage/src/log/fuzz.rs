@@ -73,7 +73,7 @@ fn payload(record: &Record) {
             }
         }
         Kind::Entry | Kind::Vote | Kind::Committed | Kind::Truncate | Kind::Purge => {}
-        Kind::Retire | Kind::Segments => {}
+        Kind::Retire | Kind::Segments | Kind::Staged | Kind::Skip => {}
     }
 }
 

@@ -1,13 +1,13 @@
 //! The encoding of the index at the end of a sealed segment (every shard's metadata, and where the segment's own
 //! records lie), and of the metadata at the start of a segment.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
 use skein_proto::ids::ShardId;
 
 use super::{
-    EntryId,
+    EntryId, Staging,
     format::{BATCH_HEADER_BYTES, Record, TRAILER_BYTES, Trailer, encode_batch, pad_to_block, record_bytes},
     index::Index,
     positions::{Position, Positions, RetainedPositions, SegmentPositions, ShardPositions},
@@ -25,11 +25,15 @@ pub(super) const TERM_RUN_BYTES: usize = 16;
 pub(super) const POSITION_BYTES: usize = 8;
 /// The size of every kept record of an older entry.
 pub(super) const RETAINED_POSITION_BYTES: usize = 8 + POSITION_BYTES;
+/// The size of a snapshot's progress.
+pub(super) const STAGING_BYTES: usize = 16;
 const SHARD_COUNT_BYTES: usize = 4;
 
 const HAS_VOTE: u32 = 1;
 const HAS_COMMITTED: u32 = 2;
 const HAS_PURGED: u32 = 4;
+const HAS_STAGING: u32 = 8;
+const HAS_GAPS: u32 = 16;
 
 /// The index of a sealed segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,7 +83,9 @@ fn metadata_bytes(index: &Index) -> usize {
     let shards = index.all_metadata().map(|(_, metadata)| {
         let state_bytes =
             [&metadata.vote, &metadata.committed].into_iter().flatten().map(Bytes::len).sum::<usize>();
-        SHARD_BYTES + state_bytes + TERM_RUN_BYTES * metadata.terms().len()
+        let staging_bytes = if metadata.staging == Staging::default() { 0 } else { STAGING_BYTES };
+        let gap_bytes = if metadata.gaps.is_empty() { 0 } else { encode_gaps(&metadata.gaps).len() };
+        SHARD_BYTES + state_bytes + staging_bytes + gap_bytes + TERM_RUN_BYTES * metadata.terms().len()
     });
     let set_bytes = RUN_COUNT_BYTES + RUN_BYTES * index.segments().run_count();
     set_bytes + SHARD_COUNT_BYTES + shards.sum::<usize>()
@@ -142,11 +148,14 @@ pub(super) fn encode_metadata(metadata: &ShardMetadata) -> Bytes {
 }
 
 fn put_metadata(out: &mut Vec<u8>, metadata: &ShardMetadata) {
+    let (has_staging, has_gaps) = (metadata.staging != Staging::default(), !metadata.gaps.is_empty());
     let flag = |set: bool, flag: u32| if set { flag } else { 0 };
     out.put_u32_le(
         flag(metadata.vote.is_some(), HAS_VOTE)
             | flag(metadata.committed.is_some(), HAS_COMMITTED)
-            | flag(metadata.purged.is_some(), HAS_PURGED),
+            | flag(metadata.purged.is_some(), HAS_PURGED)
+            | flag(has_staging, HAS_STAGING)
+            | flag(has_gaps, HAS_GAPS),
     );
     for state in [&metadata.vote, &metadata.committed] {
         let state = state.as_deref().unwrap_or_default();
@@ -163,6 +172,25 @@ fn put_metadata(out: &mut Vec<u8>, metadata: &ShardMetadata) {
         out.put_u64_le(run.first);
         out.put_u64_le(run.term);
     }
+    if has_staging {
+        out.put_u64_le(metadata.staging.base_index);
+        out.put_u64_le(metadata.staging.staged_index);
+    }
+    if has_gaps {
+        out.put(encode_gaps(&metadata.gaps));
+    }
+}
+
+pub(super) fn encode_gaps(gaps: &[Range<u64>]) -> Bytes {
+    let mut out = Vec::new();
+    out.put_u32_le(count(gaps.len()));
+    gaps.iter().flat_map(|gap| [gap.start, gap.end]).for_each(|bound| out.put_u64_le(bound));
+    out.into()
+}
+
+pub(super) fn take_gaps(bytes: &mut &[u8]) -> Option<Vec<Range<u64>>> {
+    let count = bytes.try_get_u32_le().ok()?;
+    (0..count).map(|_| Some(bytes.try_get_u64_le().ok()?..bytes.try_get_u64_le().ok()?)).collect()
 }
 
 /// Decodes an index block; `None` if the bytes are not a valid one.
@@ -213,13 +241,21 @@ fn take_metadata(bytes: &mut &[u8]) -> Option<ShardMetadata> {
         let first = bytes.try_get_u64_le().ok()?;
         terms.push_back(TermRun { first, term: bytes.try_get_u64_le().ok()? });
     }
-    ShardMetadata::restored(
+    let mut metadata = ShardMetadata::restored(
         (flags & HAS_VOTE != 0).then_some(vote),
         (flags & HAS_COMMITTED != 0).then_some(committed),
         (flags & HAS_PURGED != 0).then_some(purged),
         void_below,
         (terms, end),
-    )
+    )?;
+    if flags & HAS_STAGING != 0 {
+        let base_index = bytes.try_get_u64_le().ok()?;
+        metadata.staging = Staging { base_index, staged_index: bytes.try_get_u64_le().ok()? };
+    }
+    if flags & HAS_GAPS != 0 {
+        metadata.set_gaps(take_gaps(bytes)?)?;
+    }
+    Some(metadata)
 }
 
 fn decode_state(bytes: &mut &[u8]) -> Option<Bytes> {

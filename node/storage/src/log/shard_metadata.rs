@@ -4,7 +4,7 @@ use std::{collections::VecDeque, ops::Range};
 
 use bytes::Bytes;
 
-use super::{EntryId, ShardState};
+use super::{EntryId, ShardState, Staging};
 
 /// The metadata of a shard's log. The default is that of a shard that was never written to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -15,6 +15,9 @@ pub(super) struct ShardMetadata {
     /// Entries below this index that were written earlier do not belong to the shard's log. The log continued past its
     /// end, from another replica's snapshot, and those entries may never have been committed.
     pub(super) void_below: u64,
+    /// The same for these rising ranges, where a snapshot continued the committed entries before them.
+    pub(super) gaps: Vec<Range<u64>>,
+    pub(super) staging: Staging,
     /// Runs of entries of one term, by rising index; the first starts at the first live entry. Terms change with
     /// leaders, so there are few runs however many entries there are.
     terms: VecDeque<TermRun>,
@@ -59,7 +62,15 @@ impl ShardMetadata {
             void_below,
             terms,
             end,
+            ..Self::default()
         })
+    }
+
+    /// Replaces the gaps; `None` unless they rise and are purged.
+    pub(super) fn set_gaps(&mut self, gaps: Vec<Range<u64>>) -> Option<()> {
+        let purged_end = self.purged.map_or(0, |purged| purged.index.saturating_add(1));
+        let bounds = gaps.iter().flat_map(|gap| [gap.start, gap.end]).chain([purged_end]);
+        bounds.is_sorted().then(|| self.gaps = gaps)
     }
 
     pub(super) fn terms(&self) -> impl ExactSizeIterator<Item = TermRun> {
@@ -130,7 +141,7 @@ impl ShardMetadata {
         }
         let start = upto.index.saturating_add(1);
         if self.next_index().is_none_or(|next| next < start) {
-            self.void_below = start;
+            (self.void_below, self.gaps, self.staging) = (start, Vec::new(), Staging::default());
         }
         self.purged = Some(upto);
         if start >= self.end {
@@ -143,6 +154,14 @@ impl ShardMetadata {
         if let Some(run) = self.terms.front_mut() {
             run.first = run.first.max(start);
         }
+    }
+
+    /// Purges past the end, and voids only the entries in `gaps`; `None` if they are not valid.
+    pub(super) fn skip(&mut self, upto: EntryId, gaps: Vec<Range<u64>>) -> Option<()> {
+        let void_below = self.void_below;
+        self.purge(upto);
+        self.void_below = void_below;
+        self.set_gaps(gaps)
     }
 
     pub(super) fn state(&self) -> ShardState {

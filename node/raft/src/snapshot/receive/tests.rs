@@ -1,8 +1,10 @@
 //! Tests receiving snapshots: one after the other, on a disk that fills up, and on nodes that are slow.
 
-use std::{future, path::Path};
+mod incremental;
 
-use futures::{FutureExt as _, future::BoxFuture, stream};
+use std::path::Path;
+
+use futures::stream;
 use skein_node_env::disk::faulty::{Fault, FaultyDisk};
 use skein_node_storage::{
     checkpoint::Checkpoint,
@@ -13,7 +15,7 @@ use skein_proto::ids::NodeId;
 use super::*;
 use crate::{
     RaftGroup, RaftGroups,
-    snapshot::{SnapshotSender, Throttle, send::SendError},
+    snapshot::{OutgoingSnapshots, SnapshotSender, resume::RESUME_WITHIN, send::SendError},
     testing::{
         BATCH_BYTES, IsolatedNode, QUEUE, SHARD, fuzz::seeds, parts, peers::FakePeers, send, snapshot, stored,
     },
@@ -47,19 +49,18 @@ async fn entries_that_take_long_hold_no_checkpoint_and_the_state_follows() {
     send(from.group(), snapshot()).await.unwrap();
     let store = from.group().receiver.store.clone();
     let peers = passing_on(to.group(), store.checkpoint.clone());
-    let pass_on = async |pin_expired: BoxFuture<'static, ()>| {
-        let snapshot =
-            SnapshotSender { store: store.clone(), throttle: Arc::new(Throttle::new(0, Clock::real())) };
-        snapshot.send(&peers, NodeId::new(2), seeds::vote(), pin_expired).await
+    let pass_on = async |pin_max: Duration| {
+        let snapshot = SnapshotSender { store: store.clone(), shared: OutgoingSnapshots::unthrottled() };
+        snapshot.send(&peers, NodeId::new(2), seeds::vote(), pin_max).await
     };
     // The second time, the entries are there already. They must count all the same, or the state would never follow.
     for round in 1..3 {
-        let outdated = pass_on(future::ready(()).boxed()).await.unwrap_err();
+        let outdated = pass_on(Duration::ZERO).await.unwrap_err();
         assert!(matches!(outdated, SendError::Outdated), "{outdated}");
         assert_eq!(to.group().receiver.resume_index(), 2);
         assert_eq!(to.group().snapshots_installed(), round - 1);
         let before = to.log.stats().bytes_written;
-        pass_on(future::pending().boxed()).await.unwrap();
+        pass_on(Duration::MAX).await.unwrap();
         assert!(to.log.stats().bytes_written - before < BATCH_BYTES as u64);
         assert_eq!(to.group().snapshots_installed(), round);
     }
@@ -114,7 +115,7 @@ async fn what_is_being_installed_is_protected_however_long_that_takes() {
     let held = group.receiver.store.checkpoint.hold().await;
     let receiver = Arc::clone(&group.receiver);
     let sent = tasks::spawn(async move { send(&group, snapshot()).await });
-    while !receiver.can_be_resumed() {
+    while !receiver.resume.is_protected() {
         tokio::task::yield_now().await;
     }
     node.time.set(RESUME_WITHIN * 2);
@@ -127,7 +128,7 @@ async fn what_is_being_installed_is_protected_however_long_that_takes() {
 
 /// Runs a node on what a disk and a checkpoint store hold, until `life` is over or the log fails. Nothing of the node
 /// is left then.
-fn live(disk: &FaultyDisk, store: &Path, life: impl AsyncFnOnce(&Log, &RaftGroup)) {
+fn live(disk: &FaultyDisk, store: &Path, life: impl AsyncFnOnce(&Log, &RaftGroups, &RaftGroup)) {
     let (failure, mut failed) = mpsc::unbounded_channel();
     let options = LogOptions { segment_bytes: 1 << 20, direct_io: false, ..LogOptions::default() };
     let log =
@@ -137,30 +138,34 @@ fn live(disk: &FaultyDisk, store: &Path, life: impl AsyncFnOnce(&Log, &RaftGroup
     runtime.block_on(async {
         let groups = RaftGroups::open(parts(&log, FakePeers::default()), store).await.unwrap();
         tokio::select! {
-            () = life(&log, groups.get(SHARD).unwrap()) => {}
+            () = life(&log, &groups, groups.get(SHARD).unwrap()) => {}
             _ = failed.recv() => {}
         }
     });
     log.close();
 }
 
-#[test]
 #[expect(clippy::disallowed_methods, reason = "sled's files are beside the disk that the log is on")]
+fn restart(disk: &FaultyDisk, store: &Path) {
+    disk.restart();
+    // sled's own threads may hold the store's lock for a moment longer.
+    std::fs::File::open(store.join("db")).unwrap().lock().unwrap();
+}
+
+#[test]
 fn whichever_call_to_the_disk_fails_a_snapshot_is_installed_whole_or_not_at_all() {
     let has_state = |group: &RaftGroup| group.replica().with_messages(|shard| shard.queue(QUEUE).is_some());
     for fault in [Fault::PowerLoss, Fault::Io, Fault::NoSpace] {
         for later in 0.. {
             let (disk, store) = (FaultyDisk::new(later), tempfile::tempdir().unwrap());
             let mut was_installed = false;
-            live(&disk, store.path(), async |_, group| {
+            live(&disk, store.path(), async |_, _, group| {
                 disk.inject(later, fault);
                 was_installed = send(group, snapshot()).await.is_ok();
             });
             let has_failed = disk.fired_count() > 0;
-            disk.restart();
-            // sled's own threads may hold the store's lock for a moment longer.
-            std::fs::File::open(store.path().join("db")).unwrap().lock().unwrap();
-            live(&disk, store.path(), async |log, group| {
+            restart(&disk, store.path());
+            live(&disk, store.path(), async |log, _, group| {
                 if !has_state(group) {
                     assert!(!was_installed, "{fault:?} at call {later}");
                     send(group, snapshot()).await.unwrap();

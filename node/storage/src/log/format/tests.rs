@@ -88,12 +88,12 @@ fn a_batch_of_another_segment_is_rejected() {
 fn an_unknown_kind_is_not_damage() {
     let mut bytes = batch(&[record(Kind::Entry, 0)]);
     let at = BATCH_HEADER_BYTES;
-    bytes[at + 8] = 11;
+    bytes[at + 8] = 13;
     let check = header_check(&bytes[at..], SEED);
     put(&mut bytes, at + 9, check);
     let checksum = SEED.checksum(&bytes[at + 4..at + RECORD_HEADER_BYTES]);
     put(&mut bytes, at, checksum.to_le_bytes());
-    assert_eq!(decode_record(&bytes[at..], SEED), Err(Corruption::UnknownKind(11)));
+    assert_eq!(decode_record(&bytes[at..], SEED), Err(Corruption::UnknownKind(13)));
 }
 
 proptest! {

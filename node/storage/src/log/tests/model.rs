@@ -30,6 +30,12 @@ enum Step {
         shard: u32,
         forward: u64,
     },
+    /// A snapshot begins that continues the entries up to one near the end, and is perhaps installed.
+    Snapshot {
+        shard: u32,
+        back: u64,
+        is_installed: bool,
+    },
     /// Waits until everything is durable.
     Flush,
     Read {
@@ -63,6 +69,8 @@ fn step() -> impl Strategy<Value = Step> {
         2 => shard.clone().prop_map(|shard| Step::Committed { shard }),
         2 => (shard.clone(), 0u64..12).prop_map(|(shard, back)| Step::Truncate { shard, back }),
         3 => (shard.clone(), 0u64..30).prop_map(|(shard, forward)| Step::Purge { shard, forward }),
+        3 => (shard.clone(), 1u64..6, any::<bool>())
+            .prop_map(|(shard, back, is_installed)| Step::Snapshot { shard, back, is_installed }),
         4 => Just(Step::Flush),
         5 => (shard.clone(), 0u64..20, 0usize..20_000)
             .prop_map(|(shard, skip, bytes_max)| Step::Read { shard, skip, bytes_max }),
@@ -80,6 +88,7 @@ enum Change {
     Vote(Bytes),
     Truncate { first_removed: u64 },
     Purge(EntryId),
+    Stage(Staging),
 }
 
 /// The expected state of a shard, without its commit position.
@@ -88,6 +97,7 @@ struct ModelShard {
     vote: Option<Bytes>,
     purged: Option<EntryId>,
     entries: Vec<Entry>,
+    staging: Staging,
 }
 
 impl ModelShard {
@@ -101,7 +111,11 @@ impl ModelShard {
             Change::Entry(entry) => self.entries.push(entry.clone()),
             Change::Vote(vote) => self.vote = Some(vote.clone()),
             Change::Truncate { first_removed } => self.entries.retain(|entry| entry.index < *first_removed),
+            Change::Stage(staging) => self.staging = *staging,
             Change::Purge(id) => {
+                if id.index >= self.next_index() {
+                    self.staging = Staging::default();
+                }
                 if self.purged.is_none_or(|purged| purged.index < id.index) {
                     self.purged = Some(*id);
                     self.entries.retain(|entry| entry.index > id.index);
@@ -131,6 +145,8 @@ struct Run {
     is_armed: bool,
     /// The purged entries that are still needed.
     needed: BTreeMap<ShardId, BTreeMap<u64, Entry>>,
+    /// The indexes that a purge past the end has voided.
+    void: Vec<(ShardId, u64)>,
 }
 
 /// Returns all of a payload except its first byte; `None` if that leaves nothing.
@@ -154,6 +170,7 @@ impl Run {
             counter: 0,
             is_armed: false,
             needed: BTreeMap::new(),
+            void: Vec::new(),
         };
         run.log = run.open().ok();
         run
@@ -215,6 +232,9 @@ impl Run {
             }
             Step::Truncate { shard, back } => self.on_truncate(ShardId::new(shard), back),
             Step::Purge { shard, forward } => self.on_purge(ShardId::new(shard), forward),
+            Step::Snapshot { shard, back, is_installed } => {
+                self.on_snapshot(ShardId::new(shard), back, is_installed)
+            }
             Step::Flush => self.on_flush(),
             Step::Read { shard, skip, bytes_max } => self.on_read(ShardId::new(shard), skip, bytes_max),
             Step::Forget { shard, every } => {
@@ -243,6 +263,17 @@ impl Run {
         self.log().truncate_after(shard, last_retained);
     }
 
+    fn on_snapshot(&mut self, shard: ShardId, back: u64, is_installed: bool) {
+        let model = self.shards.entry(shard).or_default();
+        let (next, count) = (model.next_index(), model.entries.len() as u64);
+        let staging = Staging { base_index: next.saturating_sub(back), staged_index: next };
+        self.change(shard, Change::Stage(staging));
+        self.log().stage(shard, &[], staging, self.done(shard));
+        if is_installed {
+            self.on_purge(shard, count + back - 1);
+        }
+    }
+
     fn on_purge(&mut self, shard: ShardId, forward: u64) {
         let model = self.shards.entry(shard).or_default();
         let first = model.entries.first().map_or(model.next_index(), |entry| entry.index);
@@ -250,11 +281,15 @@ impl Run {
         let term =
             model.entries.iter().find(|entry| entry.index == index).map_or(self.term, |entry| entry.term);
         let needed = self.needed.entry(shard).or_default();
-        if index < model.next_index() {
-            let purged = model.entries.iter().filter(|entry| entry.index <= index && part(entry).is_some());
+        // Past the end: as if a snapshot replaced the log after its base.
+        let valid = if index < model.next_index() { index } else { model.staging.base_index };
+        let void = first.max(valid + 1)..index + 1;
+        needed.retain(|index, _| !void.contains(index));
+        self.void.extend(void.map(|index| (shard, index)));
+        if valid > 0 {
+            let purged = model.entries.iter().filter(|entry| entry.index <= valid && part(entry).is_some());
             needed.extend(purged.map(|entry| (entry.index, entry.clone())));
         } else {
-            // Past the end: as if a snapshot replaced the log.
             needed.clear();
         }
         self.change(shard, Change::Purge(id(term, index)));
@@ -281,6 +316,12 @@ impl Run {
     }
 
     fn check_needed(&self) {
+        for (shard, index) in &self.void {
+            assert!(
+                self.log().read_kept(*shard, *index, 0).is_err(),
+                "entry {index} of shard {shard} is void"
+            );
+        }
         for (shard, entries) in &self.needed {
             for entry in entries.values() {
                 let part = part(entry).unwrap();
@@ -294,6 +335,7 @@ impl Run {
 
     /// Forgets needed entries that were lost, or replaced by others: they were never committed.
     fn forget_lost_entries(&mut self, found: &ModelShards) {
+        self.void.retain(|(shard, index)| found[shard].purged.is_some_and(|purged| *index <= purged.index));
         for (shard, needed) in &mut self.needed {
             let found = found.get(shard).cloned().unwrap_or_default();
             let purged = found.purged.map_or(0, |purged| purged.index);
@@ -420,7 +462,8 @@ impl Run {
                 state.last.map(|last| last.index),
                 entries.last().map(|entry| entry.index).or(state.purged.map(|id| id.index))
             );
-            found.insert(shard, ModelShard { vote: state.vote, purged: state.purged, entries });
+            let staging = self.log().staging(shard);
+            found.insert(shard, ModelShard { vote: state.vote, purged: state.purged, entries, staging });
         }
         found
     }
@@ -436,9 +479,9 @@ fn read_from_first(log: &Log, shard: ShardId, state: &ShardState) -> Vec<Entry> 
     }
 }
 
-fn summary(ModelShard { vote, purged, entries }: &ModelShard) -> String {
+fn summary(ModelShard { vote, purged, entries, staging }: &ModelShard) -> String {
     let ids: Vec<_> = entries.iter().map(|entry| (entry.index, entry.term)).collect();
-    format!("vote {vote:?}, purged {purged:?}, entries {ids:?}")
+    format!("vote {vote:?}, purged {purged:?}, entries {ids:?}, {staging:?}")
 }
 
 proptest! {

@@ -1,0 +1,76 @@
+//! What the snapshots that one group sends have in common, and how far each has come.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+};
+
+use skein_node_env::free_space::DiskState;
+use skein_proto::ids::NodeId;
+use tokio::sync::watch;
+
+use super::Throttle;
+use crate::state::replica::Replica;
+
+/// How far a snapshot has come, in bytes of messages.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SnapshotProgress {
+    /// What the receiver had, and what was sent since.
+    pub done_bytes: u64,
+    /// What the state referred to when the stream began.
+    pub total_bytes: u64,
+}
+
+/// The snapshots that one group sends.
+pub(crate) struct OutgoingSnapshots {
+    pub(super) throttle: Arc<Throttle>,
+    pub(super) catalog: Arc<Replica>,
+    pub(super) disk: watch::Receiver<DiskState>,
+    meters: Mutex<BTreeMap<NodeId, Weak<Mutex<SnapshotProgress>>>>,
+}
+
+/// Reports a snapshot's progress for as long as it lives.
+#[derive(Default)]
+pub(super) struct Meter(Arc<Mutex<SnapshotProgress>>);
+
+impl OutgoingSnapshots {
+    pub(crate) fn new(
+        throttle: Arc<Throttle>,
+        catalog: Arc<Replica>,
+        disk: watch::Receiver<DiskState>,
+    ) -> Arc<Self> {
+        Arc::new(Self { throttle, catalog, disk, meters: Mutex::default() })
+    }
+
+    /// Without a throttle, at the first feature level, on a disk without free space.
+    #[cfg(test)]
+    pub(crate) fn unthrottled() -> Arc<Self> {
+        let machine = crate::state::replica::Machine::Catalog(skein_node_core::broker::Catalog::new());
+        let catalog = Replica::new(skein_proto::ids::ShardId::CATALOG, machine, None);
+        let throttle = Throttle::new(0, skein_node_env::clock::Clock::real());
+        Self::new(Arc::new(throttle), Arc::new(catalog), watch::channel(DiskState::default()).1)
+    }
+
+    pub(crate) fn progress(&self, to: NodeId) -> Option<SnapshotProgress> {
+        lock(&self.meters).get(&to)?.upgrade().map(|progress| *lock(&progress))
+    }
+
+    pub(super) fn meter(&self, to: NodeId, progress: SnapshotProgress) -> Meter {
+        let progress = Arc::new(Mutex::new(progress));
+        let mut meters = lock(&self.meters);
+        meters.retain(|_, meter| meter.strong_count() > 0);
+        meters.insert(to, Arc::downgrade(&progress));
+        Meter(progress)
+    }
+}
+
+impl Meter {
+    pub(super) fn add(&self, bytes: usize) {
+        let mut progress = lock(&self.0);
+        progress.done_bytes = progress.total_bytes.min(progress.done_bytes + bytes as u64);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
