@@ -93,7 +93,7 @@ pub struct NodeIdentity {
     removed: bool,
     /// The cluster's id.
     pub cluster_id: String,
-    /// The number of message shards in the cluster.
+    /// The number of message shards that the cluster was formed with.
     pub shards: u32,
     /// Whether every node has joined; see [`crate::bootstrap`].
     pub formed: bool,
@@ -198,7 +198,7 @@ pub enum DataDirError {
     /// The cluster has another number of shards.
     #[error(
         "data_dir {dir} belongs to a cluster of {found} shards, and the configuration says {configured}; \
-         write cluster.shards = {found}"
+         write cluster.shards = {found}, and add shards with `skein cluster shards`"
     )]
     OtherShards {
         /// The directory.

@@ -82,14 +82,14 @@ impl Client {
         writer: BackupWriter,
         mut on_progress: impl FnMut(BackupProgress) + Send,
     ) -> Result<BackupSummary, BackupError> {
-        let topology = self.topology().await?;
-        let shards: Vec<_> = topology.shards.iter().map(|shard| shard.id).collect();
-        let shard_count = shards.iter().map(|shard| shard.get()).max().unwrap_or(0);
         let (output, mut backoff) = (Output(Arc::new(Mutex::new(Some(writer)))), Backoff::default());
         loop {
+            // The cluster refuses an attempt that lacks a shard which was added meanwhile.
+            let topology = self.topology().await?;
+            let shard_count = topology.shards.iter().map(|shard| shard.id.get()).max().unwrap_or(0);
             let (ticket, time_ms) = (rand::random(), unix_ms(SystemTime::now()));
             let backup_id = format!("{time_ms}-{ticket:016x}");
-            let cluster_id = topology.cluster_id.clone();
+            let cluster_id = topology.cluster_id;
             let head = BackupHead { backup_id, cluster_id, time_ms, shard_count, stopped_node_id: 0 };
             // These calls wait for leaders by themselves.
             let call_counts =

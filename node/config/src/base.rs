@@ -22,7 +22,7 @@ pub struct Config {
     pub listen_grpc: SocketAddr,
     /// Where HTTP listens.
     pub listen_http: SocketAddr,
-    /// The number of message shards in the cluster.
+    /// The number of message shards that the cluster is formed with.
     pub shard_count: u32,
     /// The nodes that form the cluster; for a node that joins a running cluster, the nodes that it asks first.
     pub members: Members,

@@ -62,6 +62,7 @@ pub struct Freezer {
     handle: Arc<RaftHandle>,
     pause: watch::Sender<Option<Pause>>,
     turn: Arc<Semaphore>,
+    last_ticket: watch::Sender<Option<u64>>,
 }
 
 /// A pause of the removals of dead letters, and of resolving commits.
@@ -75,7 +76,8 @@ struct Pause {
 
 impl Freezer {
     pub(super) fn new(handle: Arc<RaftHandle>) -> Self {
-        Self { handle, pause: watch::Sender::new(None), turn: Arc::new(Semaphore::new(1)) }
+        let (pause, last_ticket) = Default::default();
+        Self { handle, pause, turn: Arc::new(Semaphore::new(1)), last_ticket }
     }
 
     /// Pauses the removals of dead letters until the shard is frozen for this backup.
@@ -87,6 +89,7 @@ impl Freezer {
         if self.turn.available_permits() == 0 {
             return Err(FreezeError::InUse);
         }
+        self.last_ticket.send_replace(Some(ticket));
         self.pause.send_replace(Some(Pause {
             ticket,
             term: leadership.term,
@@ -98,6 +101,11 @@ impl Freezer {
     /// Returns the ticket of the backup for which the shard pauses now.
     pub fn prepared_for(&self) -> Option<u64> {
         self.pause.current().filter(|pause| Instant::now() < pause.until).map(|pause| pause.ticket)
+    }
+
+    /// Whether this backup is the last one for which this node has prepared the shard, even if its pause has ended.
+    pub fn was_prepared_for(&self, ticket: u64) -> bool {
+        *self.last_ticket.current() == Some(ticket)
     }
 
     /// Waits until dead letters that are stored in their new queues may be removed here.

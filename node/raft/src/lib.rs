@@ -22,7 +22,7 @@
 //! | [`state`] | a replica's state, in memory and in its checkpoint |
 //! | [`codec`] | entries and records as bytes |
 //! | [`transport`], [`wire`] | calls to peers, and their messages |
-//! | [`error`], [`timers`], [`topology`], [`types`] | plain types |
+//! | [`error`], [`shard_table`], [`timers`], [`topology`], [`types`] | plain types |
 //!
 //! openraft's types do not leave this module, and nothing here knows protobuf services or sockets.
 
@@ -37,6 +37,7 @@ mod maintenance;
 mod membership;
 mod registry;
 mod replication;
+mod shard_table;
 mod snapshot;
 mod state;
 #[cfg(any(test, feature = "testing"))]
@@ -68,7 +69,8 @@ pub use replication::{
     progress::FollowerLag,
     proposer::{CommandOutcome, ProposeError},
 };
-pub use snapshot::ReceiveError;
+pub use shard_table::ShardTable;
+pub use snapshot::{ReceiveError, SnapshotProgress};
 pub use state::{
     damage::Repairs,
     frozen::{FrozenError, FrozenState},

@@ -21,7 +21,7 @@ use skein_node_storage::log::{Log, LogFailure};
 use tokio::sync::watch;
 
 use self::compaction::{Compactor, Pressure};
-use super::{error::GroupFailure, group::RaftGroup, state::damage::Repairs};
+use super::{error::GroupFailure, group::RaftGroup, shard_table::ShardTable, state::damage::Repairs};
 
 /// A checkpoint is saved after this many bytes of applied entries. A restart replays at most about that many.
 const CHECKPOINT_EVERY_BYTES: u64 = 64 << 20;
@@ -54,7 +54,7 @@ pub enum MaintenanceError {
 
 /// Schedules checkpoints, digest marks and compaction.
 pub(super) struct Scheduler {
-    groups: Vec<Arc<RaftGroup>>,
+    groups: ShardTable<Arc<RaftGroup>>,
     log: Log,
     lag_bytes_max: u64,
     clock: Clock,
@@ -75,7 +75,7 @@ struct LogGrowth {
 
 impl Scheduler {
     pub(super) fn new(
-        groups: Vec<Arc<RaftGroup>>,
+        groups: ShardTable<Arc<RaftGroup>>,
         log: Log,
         repairs: Repairs,
         lag_bytes_max: u64,
@@ -111,7 +111,7 @@ impl Scheduler {
     }
 
     async fn checkpoint_if_due(&self) -> Result<(), GroupFailure> {
-        for group in &self.groups {
+        for group in self.groups.iter() {
             group.update_replicated_index();
             let replica = group.replica();
             if replica.bytes_since_checkpoint() >= CHECKPOINT_EVERY_BYTES || replica.has_unsaved_mark() {
@@ -148,10 +148,11 @@ impl Scheduler {
             (false, true) => Pressure::Writes,
             (false, false) => Pressure::None,
         };
-        self.compactor.begin(&self.groups, pressure).await;
-        self.compactor.checkpoint(&self.groups).await?;
+        let groups: Vec<_> = self.groups.iter().cloned().collect();
+        self.compactor.begin(&groups, pressure).await;
+        self.compactor.checkpoint(&groups).await?;
         self.purge().await?;
-        Ok(self.compactor.finish(&self.groups).await?)
+        Ok(self.compactor.finish(&groups).await?)
     }
 
     /// Purges the log, but keeps entries for lagging followers, as long as those entries lie in the newest part of the
@@ -163,7 +164,7 @@ impl Scheduler {
     async fn purge(&self) -> Result<(), GroupFailure> {
         let lag_bytes = if self.disk.current().is_low { 0 } else { self.lag_bytes_max };
         let oldest_retained = self.log.oldest_within(lag_bytes);
-        for group in &self.groups {
+        for group in self.groups.iter() {
             group.purger.purge(oldest_retained).await?;
         }
         Ok(())

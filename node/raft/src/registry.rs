@@ -1,10 +1,11 @@
 //! The registry of this node's raft groups: opens them from the data directory, starts their background work, and
 //! closes them together.
 
+mod opener;
 mod startup;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     path::{Path, PathBuf},
     pin::pin,
     sync::Arc,
@@ -13,7 +14,11 @@ use std::{
 
 use skein_node_core::broker::{Catalog, MemberState, Placement};
 use skein_node_env::{
-    clock::Clock, free_space::DiskState, tasks, tasks::boxed, telemetry::Histogram, watches::ReadWatch as _,
+    clock::Clock,
+    free_space::DiskState,
+    tasks::{self, TaskGroup, boxed},
+    telemetry::Histogram,
+    watches::ReadWatch as _,
 };
 use skein_node_storage::{
     checkpoint::{CheckpointError, Checkpoints, OpenStore},
@@ -26,10 +31,11 @@ use tokio::{
     time::Instant,
 };
 
+use self::opener::Opener;
 use super::{
     election::{leader_hints::LeaderAnnouncement, recovery::recover_all},
     error::{GroupError, GroupFailure},
-    group::{GroupDeps, RaftGroup},
+    group::RaftGroup,
     maintenance::{
         MaintenanceError, Scheduler,
         cache_release::CacheReleaser,
@@ -38,8 +44,9 @@ use super::{
         repair::Repairer,
         scrub::{ScrubOptions, scrub},
     },
+    shard_table::ShardTable,
     snapshot::Throttle,
-    state::{damage::Repairs, load::LoadError, pages::PageMemory, store::ShardStore},
+    state::{damage::Repairs, load::LoadError, pages::PageMemory},
     timers::Timers,
     topology::LeaderChanges,
     transport::Transport,
@@ -53,7 +60,7 @@ const START_ALONE_MAX: Duration = Duration::from_secs(30);
 pub struct RegistryDeps {
     /// This node.
     pub node: NodeId,
-    /// The number of message shards. The catalog's shard comes on top.
+    /// The number of message shards that the cluster was formed with. The catalog's shard comes on top.
     pub shard_count: u32,
     /// Timers of every group.
     pub timers: Timers,
@@ -110,16 +117,10 @@ pub enum OpenGroupsError {
 
 /// All raft groups of this node.
 pub struct RaftGroups {
-    groups: BTreeMap<ShardId, Arc<RaftGroup>>,
-    log: Log,
-    lag_bytes_max: u64,
-    clock: Clock,
-    repairs: Repairs,
-    confirm_times: Arc<Histogram>,
-    memory: Arc<PageMemory>,
-    throttle: Arc<Throttle>,
-    leader_changes: watch::Receiver<LeaderChanges>,
-    disk: watch::Receiver<DiskState>,
+    groups: ShardTable<Arc<RaftGroup>>,
+    opener: Arc<Opener>,
+    /// The task that opens added shards.
+    adding: TaskGroup,
     comparisons: Arc<Comparisons>,
     was_store_damaged: bool,
 }
@@ -144,9 +145,8 @@ impl RaftGroups {
     ) -> Result<Self, OpenGroupsError> {
         let repairs = deps.repairs.clone();
         let memory = PageMemory::new(deps.page_memory_bytes);
-        let (loaded, was_store_damaged) = startup::load_all(&deps, dir, open, &memory)?;
+        let (loaded, checkpoints, was_store_damaged) = startup::load_all(&deps, dir, open, &memory)?;
         let throttle = Arc::new(Throttle::new(deps.snapshot_bytes_per_s, deps.clock.clone()));
-        let confirm_times = Arc::new(Histogram::default());
         for (shard, index) in deps.log.damaged() {
             repairs.report(shard, index);
         }
@@ -155,61 +155,40 @@ impl RaftGroups {
             Repairer::new(repairs.clone(), log.clone(), Arc::clone(transport), *node, clock.clone());
         let repairer = Arc::new(repairer);
         tasks::spawn(Arc::clone(&repairer).run());
-        let leader_changes = watch::Sender::new(LeaderChanges::new());
-        let mut groups = BTreeMap::new();
-        let mut catalog = None;
-        let alone_until = Instant::now() + START_ALONE_MAX;
-        for (replica, checkpoint) in loaded {
-            repairer.add_replica(&replica);
-            let starting = RaftGroup::start(GroupDeps {
-                node: deps.node,
-                timers: deps.timers,
-                catalog: Arc::clone(catalog.get_or_insert_with(|| Arc::clone(&replica))),
-                store: ShardStore {
-                    checkpoint,
-                    replica,
-                    log: log.clone(),
-                    memory: Arc::clone(&memory),
-                    repairs: repairs.clone(),
-                },
-                throttle: Arc::clone(&throttle),
-                transport: Arc::clone(&deps.transport),
-                clock: deps.clock.clone(),
-                disk: deps.disk.clone(),
-                confirm_times: Arc::clone(&confirm_times),
-                leader_changes: leader_changes.clone(),
-                failures: deps.failures.clone(),
-            });
-            let group = Arc::new(started(starting, alone_until, &groups).await?);
-            repairer.add_group(&group);
-            if group.shard() == ShardId::CATALOG {
-                group.replica().with_catalog(&deps.on_catalog);
-            }
-            groups.insert(group.shard(), group);
-        }
-        allow_elections(&groups);
-        let comparisons = start_background(&deps, groups.values().cloned().collect());
-        let RegistryDeps { log, lag_bytes_max, clock, disk, .. } = deps;
-        Ok(Self {
-            groups,
-            log,
-            lag_bytes_max,
-            clock,
-            repairs,
-            confirm_times,
+        let groups = ShardTable::starting_at(ShardId::CATALOG);
+        let opener = Arc::new(Opener {
+            deps,
+            groups: groups.clone(),
+            checkpoints: Arc::new(checkpoints),
             memory,
             throttle,
-            leader_changes: leader_changes.subscribe(),
-            disk,
-            comparisons,
-            was_store_damaged,
-        })
+            confirm_times: Arc::default(),
+            repairer,
+            leader_changes: watch::Sender::new(LeaderChanges::new()),
+        });
+        let alone_until = Instant::now() + START_ALONE_MAX;
+        for shard in loaded {
+            let group = started(opener.start(shard), alone_until, &groups).await?;
+            if group.shard() == ShardId::CATALOG {
+                group.replica().with_catalog(&opener.deps.on_catalog);
+            }
+            groups.push(group);
+        }
+        allow_elections(&groups);
+        let comparisons = start_background(&opener.deps, groups.clone());
+        let (adding, follower) = (TaskGroup::default(), Arc::clone(&opener));
+        adding.spawn(async move {
+            let Err(failure) = follower.follow_catalog().await;
+            // Nobody listens once the node is stopping.
+            let _ = follower.deps.failures.send(failure);
+        });
+        Ok(Self { groups, opener, adding, comparisons, was_store_damaged })
     }
 
-    /// One shard's group, if this node hosts it.
+    /// One shard's group, once this node has opened it.
     #[must_use]
     pub fn get(&self, shard: ShardId) -> Option<&Arc<RaftGroup>> {
-        self.groups.get(&shard)
+        self.groups.get(shard)
     }
 
     /// The catalog's group.
@@ -225,8 +204,16 @@ impl RaftGroups {
     /// knows the cluster's nodes.
     #[must_use]
     pub fn placement(&self) -> Placement {
-        let shard_count = self.groups.keys().next_back().map_or(0, |last| last.get());
+        let shard_count = self.opener.deps.shard_count;
         self.catalog().replica().with_catalog(|catalog| catalog.placement(shard_count))
+    }
+
+    /// Returns one message shard's part of the [placement](Self::placement).
+    #[doc(hidden)]
+    pub fn placement_of(&self, shard: ShardId) -> BTreeSet<NodeId> {
+        let stored = |catalog: &Catalog| Some(catalog.layout()?.shards.get(&shard)?.voters.clone());
+        let stored = self.catalog().replica().with_catalog(stored);
+        stored.or_else(|| self.placement().remove(&shard)).unwrap_or_default()
     }
 
     /// Returns the nodes that are drained or leaving, as far as this node knows.
@@ -241,37 +228,59 @@ impl RaftGroups {
 
     /// All groups, the catalog first.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<RaftGroup>> {
-        self.groups.values()
+        self.groups.iter()
     }
 
-    /// Changes whenever any shard's leader changes, as far as this node knows.
+    /// Like [`iter`](Self::iter), without added shards that are still being formed. Locks the catalog.
+    #[doc(hidden)]
+    pub fn formed(&self) -> impl Iterator<Item = &Arc<RaftGroup>> {
+        self.iter().take(1 + self.formed_shard_count() as usize)
+    }
+
+    /// The number of message shards that may have queues, as far as this node knows. Locks the catalog.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn formed_shard_count(&self) -> u32 {
+        self.catalog()
+            .replica()
+            .with_catalog(|catalog| catalog.formed_shard_count(self.opener.deps.shard_count))
+    }
+
+    /// The table of all groups, for parts that follow its growth.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn table(&self) -> &ShardTable<Arc<RaftGroup>> {
+        &self.groups
+    }
+
+    /// Changes whenever any shard's leader changes or a shard is formed, as far as this node knows.
     #[must_use]
     pub fn leader_changes(&self) -> watch::Receiver<LeaderChanges> {
-        self.leader_changes.clone()
+        self.opener.leader_changes.subscribe()
     }
 
     /// The memory that pages of queues' blocks take.
     #[must_use]
     pub fn page_memory(&self) -> &PageMemory {
-        &self.memory
+        &self.opener.memory
     }
 
     /// The number of bytes of snapshots sent to other nodes since the node started.
     #[must_use]
     pub fn snapshot_bytes_sent(&self) -> u64 {
-        self.throttle.passed_bytes()
+        self.opener.throttle.passed_bytes()
     }
 
     /// How long entries took from being proposed here to being applied here. They are then on disk on a quorum.
     #[must_use]
     pub fn confirm_times(&self) -> &Histogram {
-        &self.confirm_times
+        &self.opener.confirm_times
     }
 
     /// The damaged entries of this node.
     #[must_use]
     pub fn repairs(&self) -> &Repairs {
-        &self.repairs
+        &self.opener.deps.repairs
     }
 
     /// The results of comparing this node's replicas with the others.
@@ -292,7 +301,7 @@ impl RaftGroups {
         let led = self.iter().filter(|group| group.is_leader());
         led.map(|group| {
             let term = group.leadership().current().term;
-            let caught_up = group.caught_up().into_iter().chain([group.node()]).collect();
+            let caught_up = group.known_caught_up();
             LeaderAnnouncement { shard: group.shard(), term, replicas: group.replica_set(), caught_up }
         })
         .collect()
@@ -308,11 +317,11 @@ impl RaftGroups {
     /// Checkpoints every group and compacts the log for as long as it is polled; returns only on failure.
     #[boxed]
     pub async fn maintain(&self) -> MaintenanceError {
-        let Self { log, repairs, lag_bytes_max, clock, disk, .. } = self;
-        let groups = self.iter().cloned().collect();
+        let RegistryDeps { log, repairs, lag_bytes_max, clock, disk, .. } = &self.opener.deps;
+        let groups = self.groups.clone();
         let scheduler =
             Scheduler::new(groups, log.clone(), repairs.clone(), *lag_bytes_max, clock.clone(), disk.clone());
-        let releaser = CacheReleaser::new(self.iter().cloned(), log.clone());
+        let releaser = CacheReleaser::new(self.groups.clone(), log.clone());
         tokio::select! {
             biased;
             Err(error) = scheduler.run() => error,
@@ -342,18 +351,26 @@ impl RaftGroups {
     /// Stops every group.
     #[boxed]
     pub async fn shutdown(&self) {
-        for group in self.groups.values() {
+        self.adding.shutdown().await;
+        for group in self.iter() {
             group.shutdown().await;
         }
     }
 }
 
 /// Starts the node's permanent tasks: heartbeats, scrubbing, recovery, rebuilding and the comparison of digests.
-fn start_background(deps: &RegistryDeps, groups: Vec<Arc<RaftGroup>>) -> Arc<Comparisons> {
+fn start_background(deps: &RegistryDeps, groups: ShardTable<Arc<RaftGroup>>) -> Arc<Comparisons> {
     let RegistryDeps { log, transport, .. } = deps;
     // Otherwise tokio would interrupt it after some number of groups.
     tasks::spawn(unconstrained(tick_all(groups.clone(), deps.timers.heartbeat)));
-    tasks::spawn(scrub(log.clone(), deps.repairs.clone(), deps.scrubbing, deps.clock.clone()));
+    let scrubbed = groups.clone();
+    tasks::spawn(scrub(
+        move || scrubbed.iter().cloned().collect(),
+        log.clone(),
+        deps.repairs.clone(),
+        deps.scrubbing,
+        deps.clock.clone(),
+    ));
     if let Some(lost) = log.lost_write() {
         tracing::warn!(
             ?lost,
@@ -363,7 +380,7 @@ fn start_background(deps: &RegistryDeps, groups: Vec<Arc<RaftGroup>>) -> Arc<Com
         let replicas = groups.iter().map(|group| group.recovery()).collect();
         tasks::spawn(recover_all(replicas, log.clone(), Arc::clone(transport)));
     }
-    for group in &groups {
+    for group in groups.iter() {
         tasks::spawn(keep_intact(Arc::clone(group), Arc::clone(transport)));
     }
     let comparisons = Arc::<Comparisons>::default();
@@ -375,7 +392,7 @@ fn start_background(deps: &RegistryDeps, groups: Vec<Arc<RaftGroup>>) -> Arc<Com
 
 /// Sends the heartbeats of all shards that this node leads at the same moments, so that those to one peer travel
 /// together.
-async fn tick_all(groups: Vec<Arc<RaftGroup>>, every: Duration) {
+async fn tick_all(groups: ShardTable<Arc<RaftGroup>>, every: Duration) {
     let mut ticks = tokio::time::interval(every);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -387,10 +404,10 @@ async fn tick_all(groups: Vec<Arc<RaftGroup>>, every: Duration) {
 /// Waits until a group has started. If that takes too long, lets the replicas that have started before stand for
 /// election.
 async fn started(
-    starting: impl Future<Output = Result<RaftGroup, GroupError>>,
+    starting: impl Future<Output = Result<Arc<RaftGroup>, GroupError>>,
     alone_until: Instant,
-    others: &BTreeMap<ShardId, Arc<RaftGroup>>,
-) -> Result<RaftGroup, GroupError> {
+    others: &ShardTable<Arc<RaftGroup>>,
+) -> Result<Arc<RaftGroup>, GroupError> {
     let mut starting = pin!(starting);
     if let Ok(started) = tokio::time::timeout_at(alone_until, &mut starting).await {
         return started;
@@ -400,7 +417,7 @@ async fn started(
 }
 
 /// Lets replicas stand for election, unless their log is damaged.
-fn allow_elections(groups: &BTreeMap<ShardId, Arc<RaftGroup>>) {
-    let fit = groups.values().filter(|group| !group.repairs().is_unfit(group.shard()));
+fn allow_elections(groups: &ShardTable<Arc<RaftGroup>>) {
+    let fit = groups.iter().filter(|group| !group.repairs().is_unfit(group.shard()));
     fit.for_each(|group| group.eligibility.allow());
 }

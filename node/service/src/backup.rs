@@ -6,11 +6,11 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
-use skein_node_env::{blocking, tasks};
+use skein_node_env::{blocking, tasks, tasks::boxed};
 use skein_node_raft::{FreezeError, FrozenError, Remedy, Repairs, Section};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, errors,
-    forwarding::READ_SHARD,
+    forwarding::{ConfirmPreparedRequest, ConfirmPreparedResponse, READ_SHARD},
     router::{Route, Router},
     shards::LocalShards,
     stream::Responder,
@@ -33,6 +33,9 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// How long a backup may keep a node whose disk is low from freeing space. A small one is done by then.
 const LOW_DISK_HOLD_MAX: Duration = Duration::from_secs(60);
+
+/// How long the frozen catalog waits for the leader of an added shard: enough for a failover.
+const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The most pieces that a node reads from its disk at once.
 const READS_AT_ONCE: usize = 2;
@@ -79,7 +82,7 @@ impl BackupReads {
         request: PrepareBackupRequest,
     ) -> BoxFuture<'a, Result<PrepareBackupResponse, Error>> {
         Box::pin(async move {
-            let shard = self.find(request.shard_id)?;
+            let shard = self.router.find_shard(request.shard_id).await?;
             let local = |request: PrepareBackupRequest| async move {
                 let prepared = self.shards.group(shard)?.freezer().prepare(request.ticket);
                 prepared.map_err(|error| refusal(shard, error))?;
@@ -95,13 +98,16 @@ impl BackupReads {
         context: &RequestContext,
         request: ReadShardRequest,
     ) -> Result<Responses<ReadShardResponse>, Error> {
-        let (shard, permit) = (self.find(request.shard_id)?, self.streams.admit(context)?);
+        let (shard, permit) = (self.router.find_shard(request.shard_id).await?, self.streams.admit(context)?);
         if let Route::Remote(leader) = self.router.route(context, shard).await? {
             let responses = leader.stream(context, READ_SHARD, (request, stream::empty().boxed())).await?;
             return Ok(permit.hold_for(responses));
         }
         let group = self.shards.group(shard)?;
         let state = group.freezer().freeze(request.ticket).await.map_err(|error| refusal(shard, error))?;
+        if shard == ShardId::CATALOG {
+            self.check_added_shards(context, request.ticket).await?;
+        }
         tracing::info!(%shard, index = state.last().index, "a backup reads the shard");
         let (responder, responses) = Responder::new();
         let (handles, reads) = (Arc::clone(&self.handles), Arc::clone(&self.reads));
@@ -111,11 +117,35 @@ impl BackupReads {
         Ok(permit.hold_for(responses))
     }
 
-    fn find(&self, shard_id: u32) -> Result<ShardId, Error> {
-        match shard_id <= self.handles.shard_count {
-            true => Ok(ShardId::new(shard_id)),
-            false => Err(errors::shard_not_found(shard_id, self.handles.shard_count)),
-        }
+    /// Refuses a backup that lacks an added shard with queues. Clients prepare the shards that they know, without gaps,
+    /// so only the last one is asked.
+    async fn check_added_shards(&self, context: &RequestContext, ticket: u64) -> Result<(), Error> {
+        let initial = self.handles.shard_count;
+        let last = self.handles.groups.catalog().replica().with_catalog(|catalog| {
+            (initial + 1..=catalog.formed_shard_count(initial))
+                .rfind(|id| catalog.shard_load(ShardId::new(*id)) > 0)
+        });
+        let Some(shard_id) = last else { return Ok(()) };
+        let context = context.delegated().with_timeout(Some(CONFIRM_WAIT_MAX));
+        self.confirm_prepared(&context, ConfirmPreparedRequest { shard_id, ticket }).await.map(drop)
+    }
+
+    #[boxed]
+    pub(super) async fn confirm_prepared(
+        &self,
+        context: &RequestContext,
+        request: ConfirmPreparedRequest,
+    ) -> Result<ConfirmPreparedResponse, Error> {
+        let shard = ShardId::new(request.shard_id);
+        let local = |request: ConfirmPreparedRequest| async move {
+            if self.shards.group(shard)?.freezer().was_prepared_for(request.ticket) {
+                return Ok(ConfirmPreparedResponse {});
+            }
+            let message =
+                format!("shard {shard} was added or changed its leader since the backup began; try again");
+            Err(Error::new(ErrorKind::Unavailable, Reason::Busy, message))
+        };
+        self.router.on_shard(context, shard, request, local).await
     }
 }
 
@@ -142,7 +172,7 @@ impl ShardBackupSender {
     }
 
     async fn send(&mut self, mut section: Section) -> Result<(), Error> {
-        let stall_max = STALL_MAX + Duration::from_secs(self.handles.shard_count.into());
+        let stall_max = STALL_MAX + Duration::from_secs(self.handles.groups.formed_shard_count().into());
         loop {
             let demand = time::timeout(stall_max, self.responder.demand()).await;
             demand.map_err(|_| stalled(stall_max))?;

@@ -1,10 +1,12 @@
 //! Serves message shards on this node for as long as it leads them.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Command, Outcome, Position, Shard};
 use skein_node_env::{clock::Clock, random::Random, tasks, tasks::boxed, watches::UpdateWatch as _};
-use skein_node_raft::{CommandOutcome, Leadership, ProposeError, ProposedCommand, RaftGroup, RaftGroups};
+use skein_node_raft::{
+    CommandOutcome, Leadership, ProposeError, ProposedCommand, RaftGroup, RaftGroups, ShardTable,
+};
 use skein_node_storage::log::Log;
 use skein_proto::ids::{QueueId, ShardId};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -192,8 +194,12 @@ pub fn raise_of(group: &RaftGroup) -> Option<Command> {
 
 /// All message shards on this node.
 pub struct ShardServers {
-    servers: BTreeMap<ShardId, Arc<ShardServer>>,
+    groups: ShardTable<Arc<RaftGroup>>,
+    servers: ShardTable<Arc<ShardServer>>,
+    create: Arc<CreateServer>,
 }
+
+type CreateServer = dyn Fn(&Arc<RaftGroup>) -> Arc<ShardServer> + Send + Sync;
 
 impl ShardServers {
     /// Creates a server for each message shard. They serve once [`Self::start`] was called. A new leader waits up to
@@ -207,36 +213,40 @@ impl ShardServers {
     #[must_use]
     pub fn new_in(groups: &RaftGroups, log: &Log, clock: &Clock, random: &Random, grace: Duration) -> Self {
         let env = DeliveryEnv { clock: clock.clone(), random: random.clone(), grace };
-        let conversions = Conversions::new();
+        let (log, conversions) = (log.clone(), Conversions::new());
         let pass_slots = Arc::new(Semaphore::new(key_compaction::CONCURRENT_PASSES_MAX));
-        let servers = groups
-            .iter()
-            .filter(|group| group.shard() != ShardId::CATALOG)
-            .map(|group| {
-                let bodies = Bodies::new(log.clone(), Arc::clone(group), Arc::clone(&conversions));
-                let server =
-                    ShardServer::new(Arc::clone(group), bodies, env.clone(), Arc::clone(&pass_slots));
-                (group.shard(), Arc::new(server))
-            })
-            .collect();
-        Self { servers }
+        let create = move |group: &Arc<RaftGroup>| {
+            let bodies = Bodies::new(log.clone(), Arc::clone(group), Arc::clone(&conversions));
+            Arc::new(ShardServer::new(Arc::clone(group), bodies, env.clone(), Arc::clone(&pass_slots)))
+        };
+        let servers = ShardTable::starting_at(ShardId::new(1));
+        groups.iter().skip(1).for_each(|group| servers.push(create(group)));
+        Self { groups: groups.table().clone(), servers, create: Arc::new(create) }
     }
 
-    /// Starts to serve the shards that this node leads. `client` publishes dead letters and deletes unused queues.
+    /// Starts to serve the shards that this node leads, including those that are added later. `client` publishes dead
+    /// letters and deletes unused queues.
     pub fn start(&self, client: &Arc<dyn InternalClient>) {
-        for server in self.servers.values() {
-            tasks::spawn(Arc::clone(server).run(Arc::clone(client)));
-        }
+        let (groups, servers) = (self.groups.clone(), self.servers.clone());
+        let (create, client) = (Arc::clone(&self.create), Arc::clone(client));
+        tasks::spawn(async move {
+            for shard in (1..).map(ShardId::new) {
+                if servers.get(shard).is_none() {
+                    servers.push(create(groups.wait_for(shard).await));
+                }
+                tasks::spawn(Arc::clone(servers.wait_for(shard).await).run(Arc::clone(&client)));
+            }
+        });
     }
 
     /// Returns the server of a shard, if this node hosts it.
     #[must_use]
     pub fn get(&self, shard: ShardId) -> Option<&Arc<ShardServer>> {
-        self.servers.get(&shard)
+        self.servers.get(shard)
     }
 
     /// Returns all servers.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<ShardServer>> {
-        self.servers.values()
+        self.servers.iter()
     }
 }

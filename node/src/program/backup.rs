@@ -78,16 +78,18 @@ pub fn backup(options: &BackupOptions) -> anyhow::Result<()> {
 fn write(dir: &StoppedDir, mut writer: BackupWriter) -> anyhow::Result<(BackupSummary, Vec<Outcome>)> {
     let catalog = dir.catalog()?;
     let queues = stopped::queues(&catalog.state)?;
+    // Added shards hold nothing but queues.
+    let shard_count = queues.iter().map(|(_, queue)| queue.shard.get()).fold(dir.identity.shards, u32::max);
     let time_ms = Clock::real().wall_ms();
     writer.begin(BackupHead {
         backup_id: format!("{time_ms}-{:016x}", Random::real().u64()),
         cluster_id: dir.identity.cluster_id.clone(),
         time_ms,
-        shard_count: dir.identity.shards,
+        shard_count,
         stopped_node_id: dir.identity.node().get(),
     })?;
     let mut outcomes = vec![write_shard(&mut writer, catalog)?];
-    for shard in (1..=dir.identity.shards).map(ShardId::new) {
+    for shard in (1..=shard_count).map(ShardId::new) {
         let missing = |why: String| {
             let queues = queues.iter().filter(|(_, queue)| queue.shard == shard);
             Outcome::Missing { why, queues: queues.map(|(_, queue)| queue.name.clone()).collect() }

@@ -611,9 +611,16 @@ impl Catalog {
         self.queues.insert(name, Box::new(queue));
     }
 
+    /// Returns the number of message shards that can take queues, in a cluster that was formed with `initial_count`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn formed_shard_count(&self, initial_count: u32) -> u32 {
+        self.layout().map_or(initial_count, Layout::formed_shard_count)
+    }
+
     /// Returns the shard with the fewest queues; of several, the one with the lowest id.
     fn place(&self, shard_count: u32) -> ShardId {
-        let shards = (1..=shard_count).map(ShardId::new);
+        let shards = (1..=self.formed_shard_count(shard_count)).map(ShardId::new);
         shards.min_by_key(|shard| self.shard_load(*shard)).unwrap_or(ShardId::new(1))
     }
 }

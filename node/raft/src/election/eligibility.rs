@@ -33,6 +33,11 @@ impl Eligibility {
         self.lost.subscribe()
     }
 
+    /// For a shard that was added after the write was lost.
+    pub(crate) fn clear_loss(&self) {
+        self.lost.send_replace(None);
+    }
+
     pub(crate) fn is_recovering(&self) -> bool {
         self.lost.current().is_some()
     }

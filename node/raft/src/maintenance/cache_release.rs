@@ -6,7 +6,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use skein_node_storage::log::Log;
 
-use crate::group::RaftGroup;
+use crate::{group::RaftGroup, shard_table::ShardTable};
 
 /// How soon a pass is repeated while the log does not grow, if entries had to stay.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -20,6 +20,7 @@ const BACKOFF_PASSES_MAX: usize = 16;
 /// Makes a pass over all shards whenever the log has grown by about 1 MiB.
 pub(crate) struct CacheReleaser {
     log: Log,
+    groups: ShardTable<Arc<RaftGroup>>,
     shards: Vec<ShardTurn>,
 }
 
@@ -32,9 +33,8 @@ struct ShardTurn {
 }
 
 impl CacheReleaser {
-    pub(crate) fn new(groups: impl Iterator<Item = Arc<RaftGroup>>, log: Log) -> Self {
-        let shards = groups.map(|group| ShardTurn { group, passes_to_skip: 0, backoff_passes: 0 });
-        Self { log, shards: shards.collect() }
+    pub(crate) fn new(groups: ShardTable<Arc<RaftGroup>>, log: Log) -> Self {
+        Self { log, groups, shards: Vec::new() }
     }
 
     /// Runs for as long as it is polled.
@@ -50,6 +50,8 @@ impl CacheReleaser {
 
     /// Returns whether entries are left that a later pass may release.
     fn pass(&mut self) -> bool {
+        let added = self.groups.iter().skip(self.shards.len()).cloned();
+        self.shards.extend(added.map(|group| ShardTurn { group, passes_to_skip: 0, backoff_passes: 0 }));
         let mut are_left = false;
         for turn in &mut self.shards {
             // The next entry carries it to all replicas, in time for their next pass.
@@ -106,7 +108,7 @@ mod tests {
         let settings = Settings::default();
         let open = Command::OpenQueue { queue: QUEUE, name: "orders".into(), settings, revision: 1 };
         group.propose(ProposedCommand::shard(&open)).await.unwrap();
-        let mut releaser = CacheReleaser::new(node.groups.iter().cloned(), node.log.clone());
+        let mut releaser = CacheReleaser::new(node.groups.table().clone(), node.log.clone());
         for _ in 0..BATCH_COUNT {
             let batch = vec![7; BATCH_BYTES].into();
             group.propose(ProposedCommand::publish(QUEUE, None, 1, batch, &[], 0)).await.unwrap();

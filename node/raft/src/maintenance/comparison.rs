@@ -15,7 +15,7 @@ use std::{
 use futures::future::join_all;
 use skein_proto::ids::{NodeId, ShardId};
 
-use crate::{group::RaftGroup, transport::Transport, wire::StateDigest};
+use crate::{group::RaftGroup, shard_table::ShardTable, transport::Transport, wire::StateDigest};
 
 /// How often digests are asked for, while some are not compared yet.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ enum Verdict {
 
 /// Compares the replicas of this node with the others.
 pub(crate) struct Comparer {
-    pub groups: Vec<Arc<RaftGroup>>,
+    pub groups: ShardTable<Arc<RaftGroup>>,
     pub transport: Arc<dyn Transport>,
     pub comparisons: Arc<Comparisons>,
 }
@@ -74,9 +74,10 @@ impl Comparisons {
 impl Comparer {
     /// Runs for the node's life.
     pub(crate) async fn run(self) {
-        let mut progress: Vec<_> = self.groups.iter().map(|_| Progress::default()).collect();
+        let mut progress = Vec::new();
         loop {
             tokio::time::sleep(ASK_EVERY).await;
+            progress.resize_with(self.groups.iter().count(), Progress::default);
             let is_due = |(group, progress): &(&Arc<RaftGroup>, &mut Progress)| {
                 group.replica().digests().last().is_some_and(|newest| newest.index > progress.decided_index)
             };

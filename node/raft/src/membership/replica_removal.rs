@@ -93,9 +93,10 @@ impl ReplicaRemoval {
 
     /// Whether this node still has data of a shard although the shard's leader says that this node has no replica.
     pub(crate) fn is_garbage(&self) -> bool {
-        self.hints.excludes_this_node()
-            && self.handle.replica().applied().0.is_some()
-            && !self.handle.replica().is_hollow()
+        let RaftHandle { store, shard, .. } = &*self.handle;
+        // A founder that was replaced before it heard from a leader has applied nothing, but its entry pins a segment.
+        let has_data = || store.replica.applied().0.or(store.log.shard_state(*shard).last).is_some();
+        self.hints.excludes_this_node() && !store.replica.is_hollow() && has_data()
     }
 
     /// Discards this node's data for the shard, if the shard's leader says that this node has no replica. Returns false

@@ -7,7 +7,10 @@
 use std::{path::Path, sync::Arc};
 
 use skein_node_storage::checkpoint::{Checkpoint, Checkpoints, OpenStore};
-use skein_proto::ids::{NodeId, ShardId};
+use skein_proto::{
+    ids::{NodeId, ShardId},
+    limits::SHARDS_MAX,
+};
 
 use super::{OpenGroupsError, RegistryDeps};
 use crate::{
@@ -23,15 +26,19 @@ use crate::{
 /// The state of a shard, and the checkpoint that it came from.
 pub(crate) type LoadedShard = (Arc<Replica>, Checkpoint);
 
-/// Loads every shard, the catalog first. Also returns whether the store was damaged.
+/// Loads every shard, the catalog first. Also returns the store, and whether it was damaged.
 pub(crate) fn load_all(
     deps: &RegistryDeps,
     dir: &Path,
     provider: &OpenStore,
     memory: &PageMemory,
-) -> Result<(Vec<LoadedShard>, bool), OpenGroupsError> {
-    let damage = match Checkpoints::catch_panics(dir, || load_from(deps, &provider.open(dir)?, memory)) {
-        Ok(Ok(loaded)) => return Ok((loaded, false)),
+) -> Result<(Vec<LoadedShard>, Checkpoints, bool), OpenGroupsError> {
+    let load = || {
+        let checkpoints = provider.open(dir)?;
+        load_from(deps, &checkpoints, memory).map(|loaded| (loaded, checkpoints, false))
+    };
+    let damage = match Checkpoints::catch_panics(dir, load) {
+        Ok(Ok(loaded)) => return Ok(loaded),
         Ok(Err(error)) if !error.is_damage() => return Err(error.into()),
         Ok(Err(damage)) => damage,
         Err(panic) => panic.into(),
@@ -55,7 +62,7 @@ pub(crate) fn load_all(
             checkpoints.shard(shard)?.save(&metadata::encode_position(&position), Vec::new())?;
         }
     }
-    Ok((load_from(deps, &checkpoints, memory)?, true))
+    Ok((load_from(deps, &checkpoints, memory)?, checkpoints, true))
 }
 
 fn load_from(
@@ -64,9 +71,7 @@ fn load_from(
     memory: &PageMemory,
 ) -> Result<Vec<LoadedShard>, LoadError> {
     let load = |shard| {
-        let checkpoint = store.shard(shard)?;
-        let (machine, position) = load::machine(shard, &checkpoint, memory)?;
-        let replica = Replica::new(shard, machine, position);
+        let (replica, checkpoint) = load_shard(shard, store, memory)?;
         let purged = deps.log.shard_state(shard).purged;
         if purged.map(|id| id.index) > replica.applied().0.map(|id| id.index) {
             return Err(LoadError::Outdated { shard });
@@ -74,13 +79,25 @@ fn load_from(
         if shard == ShardId::CATALOG {
             replica.with_catalog(&deps.on_catalog);
         }
-        Ok((Arc::new(replica), checkpoint))
+        Ok((replica, checkpoint))
     };
     shards(deps).map(load).collect()
 }
 
+pub(super) fn load_shard(
+    shard: ShardId,
+    store: &Checkpoints,
+    memory: &PageMemory,
+) -> Result<LoadedShard, LoadError> {
+    let checkpoint = store.shard(shard)?;
+    let (machine, position) = load::machine_from_heads(shard, &checkpoint, memory)?;
+    Ok((Arc::new(Replica::new(shard, machine, position)), checkpoint))
+}
+
+/// Returns the shards that this node has had. The log names the added ones: the catalog may be behind, or lost.
 fn shards(deps: &RegistryDeps) -> impl Iterator<Item = ShardId> + use<> {
-    (0..=deps.shard_count).map(ShardId::new)
+    let last = deps.log.last_shard().map_or(0, ShardId::get).max(deps.shard_count);
+    (0..=last.min(SHARDS_MAX)).map(ShardId::new)
 }
 
 /// Whether nothing says that there are other nodes. Without its catalog, a founder knows of those that joined later

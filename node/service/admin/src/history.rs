@@ -156,7 +156,8 @@ impl HistoryAdmin {
             let (own, mut readings) =
                 tokio::join!(self.reading(&context, request), self.ask(&context, &request));
             readings.extend(own);
-            lock(&self.frames).record(at_ms, self.handles.shard_count, &readings);
+            let shard_count = self.handles.groups.formed_shard_count();
+            lock(&self.frames).record(at_ms, shard_count, &readings);
         }
     }
 

@@ -84,7 +84,7 @@ impl OverviewAdmin {
             self.handles.groups.catalog().replica().with_catalog(|catalog| Arc::clone(catalog.access()));
         let rights = Rights::of(&context.principal, &access);
         let may_list = |name: &str| rights.may(Action::Describe, &key.0, name);
-        let sum = sample.sum(&key.0, self.handles.shard_count, &may_list).await;
+        let sum = sample.sum(&key.0, self.handles.groups.formed_shard_count(), &may_list).await;
         let mut latest = self.latest.lock().await;
         if latest.sample.as_ref().is_some_and(|newest| Arc::ptr_eq(newest, &sample))
             && latest.sums.len() < SUMS_MAX

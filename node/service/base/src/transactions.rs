@@ -45,7 +45,7 @@ impl Transactions {
         Self(Arc::new(Parts {
             handles: Arc::clone(handles),
             router: router.clone(),
-            homes: handles.shards.iter().map(|server| (server.group().shard(), home(server))).collect(),
+            homes: handles.initial_shards().map(|server| (server.group().shard(), home(server))).collect(),
             participants: Participants::new(handles, router),
             counts: Counts::default(),
         }))

@@ -113,8 +113,8 @@ impl Service {
             return false;
         }
         let shards = LocalShards::new(&self.handles);
-        let mut leaders =
-            (1..=self.handles.shard_count).filter_map(|shard| shards.leader_of(ShardId::new(shard)));
+        let mut leaders = (1..=self.handles.groups.formed_shard_count())
+            .filter_map(|shard| shards.leader_of(ShardId::new(shard)));
         2 * low.len() >= Pauses::new(&self.handles).present().len()
             || leaders.any(|leader| low.contains(&leader))
     }

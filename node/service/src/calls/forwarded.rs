@@ -12,8 +12,8 @@ use skein_node_peer::forward::{
 use skein_node_service_base::{
     Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, errors,
     forwarding::{
-        BROWSE, CONSUME, Call, CatalogRevisionRequest, PUBLISH, PUBLISH_SHARES, READ_SHARD,
-        StableOffsetRequest,
+        BROWSE, CONSUME, Call, CatalogRevisionRequest, ConfirmPreparedRequest, PUBLISH, PUBLISH_SHARES,
+        READ_SHARD, StableOffsetRequest,
     },
 };
 use skein_proto::node::{
@@ -148,6 +148,7 @@ impl<'a> ForwardedCall<'a> {
             node::QueueEndsRequest => kafka.queue_ends,
             node::ShardKafkaGroupsRequest => kafka.groups_of_shard,
             StableOffsetRequest => consuming.stable_offset,
+            ConfirmPreparedRequest => backups.confirm_prepared,
             node::SendRequest => publishing.send,
             forward::StageSharesRequest => publishing.stage_shares,
             node::ListQueuesRequest => queues.list,
@@ -159,6 +160,7 @@ impl<'a> ForwardedCall<'a> {
             forward::NodeConnectionsRequest => clients.traffic_of_node,
             forward::NodeHistoryRequest => history.of_node,
             forward::NodeReadingRequest => history.reading,
+            forward::NodeReportRequest => placement.report,
             forward::FindOffsetRequest => kafka.find_offset,
             forward::KafkaReadersRequest => kafka.readers,
             forward::ShardBacklogsRequest => backlogs.of_shard,

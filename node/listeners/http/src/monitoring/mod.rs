@@ -130,7 +130,7 @@ fn why_not_serving(HttpState { api, clients, has_caught_up, .. }: &HttpState) ->
     let silent = api.sightings.current().silent.clone();
     let is_responsive = |leader| !silent.contains(&leader);
     let all_but = |is_well: &dyn Fn(&RaftGroup) -> bool| {
-        let ill = api.groups.iter().filter(|group| !is_well(group));
+        let ill = api.groups.formed().filter(|group| !is_well(group));
         let ill = ill.map(|group| group.shard()).filter(|shard| api.is_wanted_here(*shard));
         let ill: Vec<_> = ill.map(|shard| shard.to_string()).collect();
         (!ill.is_empty()).then(|| ill.join(", "))

@@ -38,7 +38,7 @@ impl Locality {
             return None;
         }
         let permit = self.placing.try_acquire().ok()?;
-        let shard_count = self.handles.shard_count;
+        let shard_count = self.handles.groups.formed_shard_count();
         let leading: Vec<_> =
             all(shard_count).filter(|shard| self.shards.leader_of(*shard) == Some(node)).collect();
         let catalog = self.handles.groups.catalog().replica();

@@ -59,7 +59,7 @@ impl Frames {
             .flat_map(|node| &node.kafka_groups)
             .map(|group| (self.key(group.name.as_ref()), group))
             .collect();
-        let has_all_shards = shards.len() == shard_count as usize;
+        let has_all_shards = (1..=shard_count).all(|shard| shards.contains_key(&shard));
         let has_whole_sums = has_all_shards && shards.values().all(|shard| !shard.lacks_namespaces);
         let mut series: BTreeMap<u64, Vec<&SeriesReading>> = BTreeMap::new();
         for share in shards.values().flat_map(|shard| &shard.series).chain(kafka_groups.into_values()) {

@@ -68,16 +68,10 @@ impl Reader {
         kafka: Arc<dyn KafkaReaders>,
         kafka_groups: KafkaGroups,
     ) -> Self {
-        let (count, read_at) = (handles.shard_count as usize, handles.clock.monotonic());
-        let shard =
-            |_| ShardReader { series_max: SERIES_MAX.div_ceil(count), read_at, ..ShardReader::default() };
-        Self {
-            kafka,
-            commits: ReadersByShard::new(),
-            kafka_groups,
-            shards: (0..count).map(shard).collect(),
-            latest: None,
-        }
+        let mut reader =
+            Self { kafka, commits: ReadersByShard::new(), kafka_groups, shards: Vec::new(), latest: None };
+        reader.add_shards(handles);
+        reader
     }
 
     pub(super) async fn current(&mut self, handles: &NodeHandles) -> NodeReadingResponse {
@@ -89,6 +83,7 @@ impl Reader {
         // First, because these wait: a caller that gives up meanwhile must not use up the shards' traffic.
         let groups = (self.kafka_groups)(KAFKA_GROUPS_MAX);
         let (groups, ()) = tokio::join!(groups, self.refresh_commits(handles.shard_count));
+        self.add_shards(handles);
         let commits = kafka_readers::by_queue(&self.commits);
         for group in groups {
             let numbers = Numbers { depths: [0, group.lag, 0], ..Numbers::default() };
@@ -111,6 +106,15 @@ impl Reader {
         }
         self.latest = Some((step, reading.clone()));
         reading
+    }
+
+    /// Adds a reader for each new shard, and divides the series among all.
+    fn add_shards(&mut self, handles: &NodeHandles) {
+        let count = handles.shards.iter().count();
+        // Their traffic is at most as old as the last reading.
+        let read_at = self.shards.last().map_or_else(|| handles.clock.monotonic(), |last| last.read_at);
+        self.shards.resize_with(count, || ShardReader { read_at, ..ShardReader::default() });
+        self.shards.iter_mut().for_each(|shard| shard.series_max = SERIES_MAX.div_ceil(count));
     }
 
     async fn refresh_commits(&mut self, shard_count: u32) {

@@ -60,7 +60,7 @@ struct Row {
 impl Sample {
     pub(super) async fn take(handles: &NodeHandles, kafka: &dyn KafkaReaders, before: Option<&Self>) -> Self {
         let local = LocalShards::new(handles);
-        let ids: Vec<_> = (1..=handles.shard_count).map(ShardId::new).collect();
+        let ids: Vec<_> = (1..=handles.groups.formed_shard_count()).map(ShardId::new).collect();
         let asked: Vec<_> = ids.iter().map(|shard| count_consumers(&local, *shard)).collect();
         let readers = kafka_readers::ask_shards(kafka, handles.shard_count, &[], CONSUMERS_WAIT_MAX);
         let (consumers, mut readers) = tokio::join!(future::join_all(asked), readers);

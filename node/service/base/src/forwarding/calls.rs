@@ -47,6 +47,18 @@ pub struct StableOffsetResponse {
     pub offset: u64,
 }
 
+/// Asks the leader of an added shard to confirm that it has prepared the shard for a backup.
+#[derive(Clone, Copy, Message)]
+pub struct ConfirmPreparedRequest {
+    #[prost(uint32, tag = "1")]
+    pub shard_id: u32,
+    #[prost(uint64, tag = "2")]
+    pub ticket: u64,
+}
+
+#[derive(Clone, Copy, Message)]
+pub struct ConfirmPreparedResponse {}
+
 macro_rules! calls {
     ($($method:literal: $request:ident => $response:ident $(by $queue:ident)?;)*) => {$(
         impl Call for $request {
@@ -116,6 +128,10 @@ calls! {
     "Cluster/SetReplicas": SetReplicasRequest => SetReplicasResponse;
     "Cluster/RaiseFeatureLevel": RaiseFeatureLevelRequest => RaiseFeatureLevelResponse;
     "Cluster/TransferLeader": TransferLeaderRequest => TransferLeaderResponse;
+    "Placement/SetShardCount": SetShardCountRequest => SetShardCountResponse;
+    "Placement/PausePlanner": PausePlannerRequest => PausePlannerResponse;
+    "Placement/ResumePlanner": ResumePlannerRequest => ResumePlannerResponse;
+    "Placement/BalanceReplicas": BalanceReplicasRequest => BalanceReplicasResponse;
     "Access/RequireAuthentication": RequireAuthenticationRequest => RequireAuthenticationResponse;
     "Access/CreateUser": CreateUserRequest => CreateUserResponse;
     "Access/UpdateUser": UpdateUserRequest => UpdateUserResponse;
@@ -142,6 +158,7 @@ calls! {
     "Connections/NodeConnections": NodeConnectionsRequest => ListConnectionTrafficResponse;
     "History/NodeHistory": NodeHistoryRequest => GetHistoryResponse;
     "History/NodeReading": NodeReadingRequest => NodeReadingResponse;
+    "Placement/NodeReport": NodeReportRequest => NodeReport;
     "Backlogs/FindOffset": FindOffsetRequest => FindOffsetResponse by queue;
     "Backlogs/KafkaReaders": KafkaReadersRequest => KafkaReadersResponse;
     "Backlogs/ShardBacklogs": ShardBacklogsRequest => ShardBacklogsResponse;
@@ -151,6 +168,7 @@ calls! {
     "DeadLetters/Round": RedriveRoundRequest => RedriveRoundResponse;
     "Kafka/AllocateProducerIds": AllocateProducerIdsRequest => AllocateProducerIdsResponse;
     "Transactions/StageShares": StageSharesRequest => StageSharesResponse;
+    "Backups/ConfirmPrepared": ConfirmPreparedRequest => ConfirmPreparedResponse;
     "Backups/Propose": ProposeRestoreRequest => ProposeRestoreResponse;
     "Transactions/Home": HomeStepRequest => StepOutcome;
     "Transactions/Resolve": ResolveRequest => ResolveResponse;

@@ -6,8 +6,9 @@ mod remote;
 pub(crate) use self::calls::QueueCall;
 pub use self::{
     calls::{
-        BROWSE, CONSUME, Call, CatalogRevisionRequest, CatalogRevisionResponse, PUBLISH, PUBLISH_SHARES,
-        READ_SHARD, StableOffsetRequest, StableOffsetResponse,
+        BROWSE, CONSUME, Call, CatalogRevisionRequest, CatalogRevisionResponse, ConfirmPreparedRequest,
+        ConfirmPreparedResponse, PUBLISH, PUBLISH_SHARES, READ_SHARD, StableOffsetRequest,
+        StableOffsetResponse,
     },
     remote::Remote,
 };

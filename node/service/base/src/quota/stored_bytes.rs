@@ -1,7 +1,7 @@
 //! Sums the stored bytes of each namespace and of each user's queues over all shards.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, PoisonError, RwLock},
     time::Duration,
 };
@@ -24,7 +24,6 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(super) struct StoredBytes {
     groups: Arc<RaftGroups>,
     router: Router,
-    shard_count: u32,
     /// Last reported usage per shard; reused while the shard is unreachable.
     usages: Mutex<BTreeMap<ShardId, ShardUsageResponse>>,
     full: RwLock<ExceededQuotas>,
@@ -48,7 +47,6 @@ impl StoredBytes {
         Self {
             groups: Arc::clone(&handles.groups),
             router: router.clone(),
-            shard_count: handles.shard_count,
             usages: Mutex::default(),
             full: RwLock::default(),
         }
@@ -70,9 +68,13 @@ impl StoredBytes {
         let users: Vec<_> = access.users().filter(|user| user.quota.stored_bytes > 0).collect();
         let namespaces: Vec<_> =
             access.namespaces().filter(|namespace| namespace.quota.stored_bytes > 0).collect();
-        let shard_count = if users.is_empty() && namespaces.is_empty() { 0 } else { self.shard_count };
-        let answers = future::join_all((1..=shard_count).map(|shard| self.usage(ShardId::new(shard)))).await;
+        let shards = self.shards_of(
+            &namespaces.iter().map(|namespace| namespace.name.as_str()).collect(),
+            &users.iter().map(|user| user.id).collect(),
+        );
+        let answers = future::join_all(shards.iter().map(|shard| self.usage(*shard))).await;
         let mut usages = self.usages.lock().unwrap_or_else(PoisonError::into_inner);
+        usages.retain(|shard, _| shards.contains(shard));
         usages.extend(answers.into_iter().flatten());
         let mut full = ExceededQuotas::default();
         for namespace in namespaces {
@@ -111,6 +113,24 @@ impl StoredBytes {
             }
         });
         Ok(usage)
+    }
+
+    /// Returns the shards with queues of these namespaces or users. No other shard needs to be asked.
+    fn shards_of(&self, namespaces: &BTreeSet<&str>, users: &BTreeSet<UserId>) -> BTreeSet<ShardId> {
+        let mut shards = BTreeSet::new();
+        if namespaces.is_empty() && users.is_empty() {
+            return shards;
+        }
+        self.groups.catalog().replica().with_catalog(|catalog| {
+            for (name, queue) in catalog.queues() {
+                let is_owned = || catalog.owner_of(queue.queue).is_some_and(|owner| users.contains(&owner));
+                if !shards.contains(&queue.shard) && (namespaces.contains(names::split(name).0) || is_owned())
+                {
+                    shards.insert(queue.shard);
+                }
+            }
+        });
+        shards
     }
 
     async fn usage(&self, shard: ShardId) -> Option<(ShardId, ShardUsageResponse)> {

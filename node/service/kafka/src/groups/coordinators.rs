@@ -40,7 +40,7 @@ struct TermGuard<'a>(&'a Slot);
 
 impl Coordinators {
     pub(crate) fn new(handles: &Arc<NodeHandles>) -> Self {
-        let slots = handles.shards.iter().map(|server| {
+        let slots = handles.initial_shards().map(|server| {
             let slot = Slot {
                 handles: Arc::clone(handles),
                 server: Arc::clone(server),
