@@ -73,7 +73,7 @@ pub mod clock {
 pub mod config {
     pub use skein_node_config::{
         AmqpConfig, AuthConfig, Config, ConfigError, Guest, HttpConfig, JwtConfig, KafkaConfig, Limits,
-        LogConfig, NodeConfig, PeerPortError, ServiceLimits, TlsConfig, TlsMode,
+        LogConfig, NodeConfig, PeerPortError, PlacementConfig, ServiceLimits, TlsConfig, TlsMode,
     };
 }
 

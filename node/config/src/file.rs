@@ -20,6 +20,7 @@ use super::{
     amqp::AmqpFile,
     http::HttpFile,
     kafka::KafkaFile,
+    placement::{NodeFile, PlacementConfig},
     raft::RaftFile,
     security::{AuthFile, Paths, TlsFile},
     values::{Contradiction, NODE_ID, refuse, unwritten},
@@ -33,6 +34,8 @@ const SHARDS_MAX: u32 = 256;
 pub(super) struct File {
     node_id: Option<Spanned<u64>>,
     data_dir: Spanned<PathBuf>,
+    #[serde(default)]
+    node: NodeFile,
     listen: ListenFile,
     advertise: Option<Spanned<AdvertiseFile>>,
     #[serde(default)]
@@ -76,6 +79,8 @@ struct ClusterFile {
     shards: Spanned<u32>,
     members: Spanned<Vec<Spanned<MemberFile>>>,
     auto_raise_feature_level: Option<bool>,
+    dead_node_after_s: Option<Spanned<u64>>,
+    shards_per_node: Option<Spanned<u32>>,
 }
 
 #[derive(Deserialize)]
@@ -124,7 +129,13 @@ const SNAPSHOT_BYTES_PER_S_MIN: u64 = 1 << 20;
 impl Default for ClusterFile {
     fn default() -> Self {
         // Enough shards to spread the work over the cores of a few nodes, few enough that an idle cluster is quiet.
-        Self { shards: unwritten(8), members: unwritten(Vec::new()), auto_raise_feature_level: None }
+        Self {
+            shards: unwritten(8),
+            members: unwritten(Vec::new()),
+            auto_raise_feature_level: None,
+            dead_node_after_s: None,
+            shards_per_node: None,
+        }
     }
 }
 
@@ -204,7 +215,11 @@ impl File {
         let (listen_amqp, amqp) = (self.listen.amqp.take(), self.amqp.take());
         let (listen_kafka, kafka) = (self.listen.kafka.take(), self.kafka.take());
         let http = self.http.take();
+        let ClusterFile { dead_node_after_s, shards_per_node, .. } = &self.cluster;
+        let placement =
+            PlacementConfig::check(&self.node, dead_node_after_s.as_ref(), shards_per_node.as_ref())?;
         let mut config = NodeConfig::from(self.check_base(given)?);
+        config.placement = placement;
         config.http = http.map(|http| http.into_inner().check()).transpose()?.unwrap_or_default();
         let paths = Paths { dir, node: config.base.node.or(given) };
         config.tls = tls.map(|tls| tls.get_ref().check(&paths)).transpose()?;
@@ -256,6 +271,15 @@ impl File {
         }
         if let Some(http) = &self.http {
             return refuse(http, message("[http]"));
+        }
+        if let Some(zone) = &self.node.zone {
+            return refuse(zone, message("node.zone"));
+        }
+        if let Some(seconds) = &self.cluster.dead_node_after_s {
+            return refuse(seconds, message("cluster.dead_node_after_s"));
+        }
+        if let Some(count) = &self.cluster.shards_per_node {
+            return refuse(count, message("cluster.shards_per_node"));
         }
         if let Some(timeout) = &self.raft.failure_timeout_ms {
             return refuse(timeout, message("raft.failure_timeout_ms"));
@@ -445,7 +469,7 @@ impl ClusterFile {
         if members.len() > limits::CLUSTER_NODES_MAX {
             return refuse(
                 &self.members,
-                "cluster.members lists more than 7 nodes, which every write would wait for",
+                "cluster.members lists more than 7 nodes; start with fewer, and add the others (skein cluster add)",
             );
         }
         Ok(())

@@ -6,6 +6,7 @@ mod file;
 mod http;
 mod kafka;
 mod node_config;
+mod placement;
 mod raft;
 mod security;
 mod values;
@@ -22,6 +23,7 @@ pub use self::{
     http::HttpConfig,
     kafka::KafkaConfig,
     node_config::{NodeConfig, PeerPortError, ServiceLimits},
+    placement::PlacementConfig,
     security::{AuthConfig, JwtConfig},
 };
 use self::{file::File, values::Contradiction};
@@ -187,6 +189,31 @@ members = [
         assert!(with_defaults.auto_raise_feature_level);
         let held = GOOD.replace("[cluster]", "[cluster]\nauto_raise_feature_level = false");
         assert!(!parse(&held).unwrap().auto_raise_feature_level);
+    }
+
+    #[test]
+    fn the_settings_for_placement_are_checked() {
+        let placement = |lines: &str| {
+            let text = GOOD.replace("[cluster]", lines);
+            assert_eq!(parse(&text).is_ok(), text == GOOD, "Config must not lose {lines}");
+            NodeConfig::parse(Path::new("node.toml"), &text, None).map(|config| config.placement)
+        };
+        let default = placement("[cluster]").unwrap();
+        assert_eq!(default.dead_node_after().unwrap().as_secs(), 600);
+        assert_eq!([7, 8].map(|initial| default.shards_per_node(initial)), [0, 2]);
+        let set =
+            placement("[node]\nzone = 'eu-1.A_b'\n[cluster]\ndead_node_after_s = 0\nshards_per_node = 3")
+                .unwrap();
+        assert_eq!((set.zone(), set.dead_node_after(), set.shards_per_node(1)), (Some("eu-1.A_b"), None, 3));
+        for (lines, expected) in [
+            ("[node]\nzone = ''\n[cluster]", ":8: node.zone is"),
+            ("[node]\nzone = 'a b'\n[cluster]", ":8: node.zone is"),
+            ("[cluster]\ndead_node_after_s = 2", ":8: cluster.dead_node_after_s is 2"),
+            ("[cluster]\nshards_per_node = 257", ":8: cluster.shards_per_node is 257"),
+        ] {
+            let refused = placement(lines).unwrap_err().to_string();
+            assert!(refused.contains(expected), "{refused}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use super::{AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, TlsConfig, raft};
+use super::{AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, PlacementConfig, TlsConfig, raft};
 
 /// A [`Config`], and the settings that it has no field for. Callers may build a `Config` field by field, so new
 /// settings go here.
@@ -24,6 +24,8 @@ pub struct NodeConfig {
     pub kafka: KafkaConfig,
     /// Whether and for whom the node serves its HTTP API and console.
     pub http: HttpConfig,
+    /// The node's zone, and the planner's settings.
+    pub placement: PlacementConfig,
     pub(super) failure_timeout: Option<Duration>,
     listen_peer: Option<SocketAddr>,
 }
@@ -61,6 +63,7 @@ impl From<Config> for NodeConfig {
             amqp: AmqpConfig::default(),
             kafka: KafkaConfig::default(),
             http: HttpConfig::default(),
+            placement: PlacementConfig::default(),
             failure_timeout: None,
             listen_peer: None,
         }

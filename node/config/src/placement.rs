@@ -1,0 +1,113 @@
+//! The settings for placing replicas: the node's zone, and when the planner repairs and adds shards.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use skein_proto::limits::SHARDS_MAX;
+use toml::Spanned;
+
+use super::values::{Contradiction, refuse};
+
+/// The length of a Kubernetes label's value.
+const ZONE_BYTES_MAX: usize = 63;
+
+/// A restart and an election must fit into this.
+const DEAD_NODE_AFTER_S_MIN: u64 = 3;
+
+/// `node.zone`, `cluster.dead_node_after_s` and `cluster.shards_per_node`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PlacementConfig {
+    zone: Option<String>,
+    dead_node_after_s: u64,
+    shards_per_node: Option<u32>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NodeFile {
+    pub(super) zone: Option<Spanned<String>>,
+}
+
+impl Default for PlacementConfig {
+    fn default() -> Self {
+        Self { zone: None, dead_node_after_s: 600, shards_per_node: None }
+    }
+}
+
+impl PlacementConfig {
+    /// Returns the node's zone.
+    #[must_use]
+    pub fn zone(&self) -> Option<&str> {
+        self.zone.as_deref()
+    }
+
+    /// Returns how long a node may be away before its replicas are rebuilt elsewhere; `None` for no limit.
+    #[must_use]
+    pub fn dead_node_after(&self) -> Option<Duration> {
+        (self.dead_node_after_s > 0).then(|| Duration::from_secs(self.dead_node_after_s))
+    }
+
+    /// Returns how many shards a growing cluster gets for each node. By default, one that was formed with unusually
+    /// few shards gets no more.
+    #[must_use]
+    pub fn shards_per_node(&self, initial_shard_count: u32) -> u32 {
+        self.shards_per_node.unwrap_or(if initial_shard_count < 8 { 0 } else { 2 })
+    }
+
+    /// Sets the node's zone.
+    ///
+    /// # Errors
+    /// When the name is malformed. As for all setters here, the message follows the name of the setting.
+    pub fn set_zone(&mut self, zone: &str) -> Result<(), String> {
+        let is_plain = zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        if !is_plain || !(1..=ZONE_BYTES_MAX).contains(&zone.len()) {
+            return Err(format!("is {zone:?}; write 1 to {ZONE_BYTES_MAX} letters, digits, '-', '_' or '.'"));
+        }
+        self.zone = Some(zone.to_owned());
+        Ok(())
+    }
+
+    /// Sets [`dead_node_after`](Self::dead_node_after); 0 for no limit.
+    ///
+    /// # Errors
+    /// When the time is too short.
+    pub fn set_dead_node_after_s(&mut self, seconds: u64) -> Result<(), String> {
+        if (1..DEAD_NODE_AFTER_S_MIN).contains(&seconds) {
+            return Err(format!("is {seconds}; write at least {DEAD_NODE_AFTER_S_MIN}, or 0 for never"));
+        }
+        self.dead_node_after_s = seconds;
+        Ok(())
+    }
+
+    /// Sets [`shards_per_node`](Self::shards_per_node).
+    ///
+    /// # Errors
+    /// When no cluster can have that many.
+    pub fn set_shards_per_node(&mut self, count: u32) -> Result<(), String> {
+        if count > SHARDS_MAX {
+            return Err(format!("is {count}; write at most {SHARDS_MAX}, or 0 to add no shards"));
+        }
+        self.shards_per_node = Some(count);
+        Ok(())
+    }
+
+    pub(super) fn check(
+        node: &NodeFile,
+        dead_node_after_s: Option<&Spanned<u64>>,
+        shards_per_node: Option<&Spanned<u32>>,
+    ) -> Result<Self, Contradiction> {
+        let mut config = Self::default();
+        if let Some(zone) = &node.zone {
+            config.set_zone(zone.get_ref()).or_else(|why| refuse(zone, format!("node.zone {why}")))?;
+        }
+        if let Some(seconds) = dead_node_after_s {
+            let set = config.set_dead_node_after_s(*seconds.get_ref());
+            set.or_else(|why| refuse(seconds, format!("cluster.dead_node_after_s {why}")))?;
+        }
+        if let Some(count) = shards_per_node {
+            let set = config.set_shards_per_node(*count.get_ref());
+            set.or_else(|why| refuse(count, format!("cluster.shards_per_node {why}")))?;
+        }
+        Ok(config)
+    }
+}
