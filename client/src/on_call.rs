@@ -1,10 +1,10 @@
-//! The calls for incidents. Few programs need them, so they take and return the messages of the schema.
+//! The calls for operators. Few programs need them, so they take and return the messages of the schema.
 
 use skein_proto::{
     broker::{
         self, Reason, backlogs_client::BacklogsClient, connections_client::ConnectionsClient,
         history_client::HistoryClient, open_transactions_client::OpenTransactionsClient,
-        search_client::SearchClient,
+        placement_client::PlacementClient, search_client::SearchClient,
     },
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
 };
@@ -52,6 +52,16 @@ calls! {
     HistoryClient.get_history(GetHistoryRequest) -> GetHistoryResponse, Reads;
     /// Lists what has happened to nodes, links and leaders in the last hour.
     HistoryClient.list_events(ListEventsRequest) -> ListEventsResponse, Reads;
+    /// Describes zones, disk use, moves of replicas and fault tolerance. Needs the role monitor or admin.
+    PlacementClient.get_placement(GetPlacementRequest) -> GetPlacementResponse, Reads;
+    /// Adds message shards, which are formed in the background. Needs the role admin.
+    PlacementClient.set_shard_count(SetShardCountRequest) -> SetShardCountResponse, Always;
+    /// Stops planning repairs, balancing and new shards for a time. Needs the role admin.
+    PlacementClient.pause_planner(PausePlannerRequest) -> PausePlannerResponse, Always;
+    /// Ends a pause of the planner. Needs the role admin.
+    PlacementClient.resume_planner(ResumePlannerRequest) -> ResumePlannerResponse, Always;
+    /// Has the planner balance the replicas by disk use and count. Needs the role admin.
+    PlacementClient.balance_replicas(BalanceReplicasRequest) -> BalanceReplicasResponse, Always;
 }
 
 fn explain_unimplemented(error: Error) -> Error {

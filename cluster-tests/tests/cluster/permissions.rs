@@ -223,6 +223,11 @@ fn cluster_rows() -> Vec<Row> {
         "Cluster/DrainNode" DrainNodeRequest { node_id: 1_u64 } => ADMIN;
         "Cluster/SetReplicas" SetReplicasRequest { replicas: 3_u32 } => ADMIN;
         "Cluster/RaiseFeatureLevel" RaiseFeatureLevelRequest {} => ADMIN;
+        "Placement/GetPlacement" GetPlacementRequest {} => "monitor admin";
+        "Placement/SetShardCount" SetShardCountRequest {} => ADMIN, InvalidSetting;
+        "Placement/PausePlanner" PausePlannerRequest {} => ADMIN;
+        "Placement/ResumePlanner" ResumePlannerRequest {} => ADMIN;
+        "Placement/BalanceReplicas" BalanceReplicasRequest {} => ADMIN;
         "Cluster/JoinNode" JoinNodeRequest {
             join_token: "wrong", feature_level: 99_u32, directory: "d",
             grpc_address: "127.0.0.1:1", http_address: "127.0.0.1:1", client_address: "127.0.0.1:1"

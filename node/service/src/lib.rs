@@ -25,15 +25,15 @@ pub mod subscription;
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use skein_node_auth::Authenticator;
-use skein_node_config::AuthConfig;
 pub use skein_node_config::ServiceLimits;
+use skein_node_config::{AuthConfig, PlacementConfig};
 pub use skein_node_core::broker::Traffic;
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
 pub use skein_node_service_admin::ListedConnection;
 use skein_node_service_admin::{
     AccessAdmin, BacklogAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin,
-    HealthAdmin, HistoryAdmin, InvitationAdmin, NodeAdmin, OverviewAdmin, PolicyAdmin, QueueAdmin,
-    QueueDeclarations, SecurityAdmin, TopicAdmin, TransactionAdmin,
+    HealthAdmin, HistoryAdmin, InvitationAdmin, LogSize, NodeAdmin, OverviewAdmin, PlacementAdmin,
+    PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin, TransactionAdmin,
 };
 pub use skein_node_service_base::{
     Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, GroupStats,
@@ -80,6 +80,7 @@ pub struct Service {
     history: HistoryAdmin,
     clients: ConnectionAdmin,
     nodes: NodeAdmin,
+    placement: PlacementAdmin,
     invitations: InvitationAdmin,
     enrollment: EnrollmentAdmin,
     access: AccessAdmin,
@@ -152,6 +153,7 @@ impl Service {
             history: history(&handles, &router, Arc::clone(&kafka.0)),
             clients: ConnectionAdmin::new(&handles, &router),
             nodes: NodeAdmin::new(&handles, &router),
+            placement: PlacementAdmin::new(&handles, &router),
             invitations: InvitationAdmin::new(&handles, &router),
             enrollment: EnrollmentAdmin::new(&handles, &router, auth),
             backups: BackupReads::new(&handles, &router, &streams, &transactions),
@@ -171,6 +173,12 @@ impl Service {
         }
     }
 
+    /// Sets the node's zone, the planner's settings, and how the log is measured.
+    #[doc(hidden)]
+    pub fn configure_placement(&mut self, config: PlacementConfig, log_size: LogSize) {
+        self.placement.configure(config, log_size);
+    }
+
     /// Ends streams that have lost their rights, keeps quotas and policies, and resets passwords. Never returns.
     pub async fn run(self: Arc<Self>, data_dir: PathBuf) {
         tokio::join!(
@@ -182,6 +190,7 @@ impl Service {
             self.kafka.run(),
             self.transactions.run(),
             self.history.run(),
+            self.placement.run(),
             self.clients.run(),
             Box::pin(self.access.reconcile(data_dir)),
         );
@@ -198,10 +207,11 @@ impl Service {
         self.security.announce(listeners);
     }
 
-    /// Adds the counters of refusals and of transactions.
+    /// Adds the metrics of refusals, transactions and placement.
     pub fn register_metrics(&self, metrics: &Metrics) {
         self.guard.register_metrics(metrics);
         self.quotas.register_metrics(metrics);
+        self.placement.register_metrics(metrics);
         self.transactions.register_metrics(metrics);
     }
 

@@ -698,6 +698,7 @@ impl Deliverer {
         for of_group in deliveries.chunk_by(|one, next| one.key == next.key) {
             let (key, count) = (of_group[0].key, of_group.iter().map(|each| u64::from(each.count)).sum());
             shard.traffic_mut().count_delivered(key.queue, key.group, count, now_ms);
+            shard.count_delivered_bytes(key.queue, count);
         }
         let handed_out_at = Instant::now();
         let mut last: Option<OutboxItem> = None;

@@ -40,8 +40,11 @@ impl ServiceDeps<'_> {
     ) -> HttpState {
         let Self { authenticator, slot, health, is_founding, owner } = self;
         let (handles, has_joined) = (Arc::clone(handles), owner.has_joined());
-        let service =
+        let mut service =
             Service::with_auth(Arc::clone(&handles), config.service_limits, &config.auth, authenticator);
+        let (measured, segment_bytes) = (log.clone(), config.base.log.segment_bytes);
+        let log_size = move || measured.stats().segment_count as u64 * segment_bytes;
+        service.configure_placement(config.placement.clone(), Box::new(log_size));
         let service = Arc::new(service);
         service.register_metrics(&metrics);
         let open_amqp = config.amqp.listen.filter(|_| config.amqp.guest == Guest::Anywhere);

@@ -27,8 +27,8 @@ use skein_proto::{
         health_server::HealthServer, history_server::HistoryServer, invitations_server::InvitationsServer,
         jwt_subjects_server::JwtSubjectsServer, kafka_groups_server::KafkaGroupsServer,
         namespaces_server::NamespacesServer, open_transactions_server::OpenTransactionsServer,
-        queues_server::QueuesServer, search_server::SearchServer, topics_server::TopicsServer,
-        transactions_server::TransactionsServer,
+        placement_server::PlacementServer, queues_server::QueuesServer, search_server::SearchServer,
+        topics_server::TopicsServer, transactions_server::TransactionsServer,
     },
 };
 use tokio::sync::watch;
@@ -91,6 +91,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(ConnectionsServer::new(OnCallService(slot.clone()))))
         .add_service(checked!(BacklogsServer::new(OnCallService(slot.clone()))))
         .add_service(checked!(OpenTransactionsServer::new(OnCallService(slot.clone()))))
+        .add_service(checked!(PlacementServer::new(OnCallService(slot.clone()))))
         .add_service(checked!(HistoryServer::new(OnCallService(slot.clone()))))
         .add_service(checked!(WithDeliveryBodies(SearchServer::new(OnCallService(slot.clone())))))
         .add_service(checked!(transactions))

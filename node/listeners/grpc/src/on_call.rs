@@ -1,16 +1,16 @@
-//! The gRPC services for incidents: connections, backlogs, open transactions, search and history.
+//! The gRPC services for operators: connections, backlogs, open transactions, placement, search and history.
 
 use futures::{StreamExt as _, stream};
 use skein_node_service::ServiceSlot;
 use skein_proto::node::{
     self, backlogs_server::Backlogs, connections_server::Connections, history_server::History,
-    open_transactions_server::OpenTransactions, search_server::Search,
+    open_transactions_server::OpenTransactions, placement_server::Placement, search_server::Search,
 };
 use tonic::{Request, Response, Status};
 
 use super::{admin::unary_calls, delivery_body::BodySlot, request::context_of};
 
-/// Implements all five services.
+/// Implements all these services.
 pub(super) struct OnCallService(pub ServiceSlot);
 
 unary_calls! {
@@ -45,6 +45,16 @@ unary_calls! {
     History for OnCallService {
         get_history(GetHistoryRequest) -> GetHistoryResponse;
         list_events(ListEventsRequest) -> ListEventsResponse;
+    }
+}
+
+unary_calls! {
+    Placement for OnCallService {
+        get_placement(GetPlacementRequest) -> GetPlacementResponse;
+        set_shard_count(SetShardCountRequest) -> SetShardCountResponse;
+        pause_planner(PausePlannerRequest) -> PausePlannerResponse;
+        resume_planner(ResumePlannerRequest) -> ResumePlannerResponse;
+        balance_replicas(BalanceReplicasRequest) -> BalanceReplicasResponse;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
-use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
+use skein_node_core::broker::{AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, Layout};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_raft::{CommandOutcome, ProposedCommand};
 use skein_node_service_base::{
@@ -45,6 +45,12 @@ impl CatalogWriter {
             CommandOutcome::Catalog(outcome) => Ok(outcome),
             CommandOutcome::Shard(outcome) => unreachable!("the catalog answered {outcome:?}"),
         }
+    }
+
+    /// Returns false if the catalog has changed since the layout was planned.
+    pub(crate) async fn set_layout(&self, layout: Layout) -> Result<bool, Error> {
+        let outcome = self.propose(&CatalogCommand::Access(AccessCommand::SetLayout(layout))).await?;
+        Ok(matches!(outcome, CatalogOutcome::Access(AccessOutcome::Changed)))
     }
 
     /// Waits, with a timeout, until every reachable node has reached this node's applied index of the catalog.

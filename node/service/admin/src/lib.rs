@@ -26,10 +26,12 @@ mod node_refusals;
 mod nodes;
 mod open_transactions;
 mod overview;
+mod placement;
 pub(crate) mod policies;
 pub(crate) mod queues;
 mod scratch_catalog;
 mod security;
+mod shard_topology;
 mod tls_files;
 pub(crate) mod topics;
 
@@ -50,6 +52,7 @@ pub use self::{
     nodes::NodeAdmin,
     open_transactions::TransactionAdmin,
     overview::OverviewAdmin,
+    placement::{LogSize, PlacementAdmin},
     policies::PolicyAdmin,
     queues::QueueAdmin,
     security::SecurityAdmin,

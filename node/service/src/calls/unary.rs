@@ -60,6 +60,7 @@ unary_calls! {
     discard_ready(DiscardReadyRequest) -> DiscardReadyResponse = declarations.discard_ready;
     list_policies(ListPoliciesRequest) -> ListPoliciesResponse = policies.list;
     get_health(GetHealthRequest) -> GetHealthResponse = health.get;
+    get_placement(GetPlacementRequest) -> GetPlacementResponse = placement.get;
     get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
     get_history(GetHistoryRequest) -> GetHistoryResponse = history.get;
     list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse = backlogs.list;
@@ -115,6 +116,10 @@ forwarded_calls! {
     drain_node(DrainNodeRequest) -> DrainNodeResponse = nodes.drain;
     set_replicas(SetReplicasRequest) -> SetReplicasResponse = nodes.set_replicas;
     raise_feature_level(RaiseFeatureLevelRequest) -> RaiseFeatureLevelResponse = nodes.raise_feature_level;
+    set_shard_count(SetShardCountRequest) -> SetShardCountResponse = placement.set_shard_count;
+    pause_planner(PausePlannerRequest) -> PausePlannerResponse = placement.pause;
+    resume_planner(ResumePlannerRequest) -> ResumePlannerResponse = placement.resume;
+    balance_replicas(BalanceReplicasRequest) -> BalanceReplicasResponse = placement.balance;
     enroll_node(EnrollNodeRequest) -> EnrollNodeResponse = enrollment.enroll;
 
     get_security(GetSecurityRequest) -> GetSecurityResponse = security.get;

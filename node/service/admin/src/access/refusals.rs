@@ -40,7 +40,8 @@ impl<'a> Subject<'a> {
             AccessCommand::SetDefaultQueueType { namespace, .. } => Self { namespace, ..none },
             AccessCommand::RequireAuthentication { .. }
             | AccessCommand::SetDecoySecret { .. }
-            | AccessCommand::Invitation(_) => none,
+            | AccessCommand::Invitation(_)
+            | AccessCommand::SetLayout(_) => none,
         }
     }
 }

@@ -132,6 +132,10 @@ rules! {
     DrainNodeRequest changes |_drain| [ADMIN];
     SetReplicasRequest changes |_set| [ADMIN];
     RaiseFeatureLevelRequest changes |_raise| [ADMIN];
+    SetShardCountRequest changes |_set| [ADMIN];
+    PausePlannerRequest changes |_pause| [ADMIN];
+    ResumePlannerRequest changes |_resume| [ADMIN];
+    BalanceReplicasRequest changes |_balance| [ADMIN];
 
     PrepareBackupRequest changes |_prepare| [ADMIN];
     ReadShardRequest |_read| [ADMIN];
@@ -201,6 +205,7 @@ diagnostics! {
     node::ListConnectionsRequest => Monitor;
     node::ListConnectionTrafficRequest => Monitor;
     node::ListInvitationsRequest => Monitor;
+    node::GetPlacementRequest => Monitor;
     Scrape => Monitor;
 }
 

@@ -1,0 +1,59 @@
+//! The metrics of placement and fault tolerance.
+
+use std::time::Duration;
+
+use prometheus_client::metrics::gauge::Gauge;
+use skein_node_env::telemetry::Metrics;
+use skein_node_service_base::NodeHandles;
+
+use super::tolerance;
+
+const UPDATE_EVERY: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct Gauges {
+    pub repairs_blocked: Gauge,
+    dead_nodes: Gauge,
+    shards_moving: Gauge,
+    paused: Gauge,
+    node_failures: Gauge,
+    zones: Gauge,
+    zoneless: Gauge,
+    survives_zone: Gauge,
+}
+
+impl Gauges {
+    pub(super) fn register(&self, metrics: &Metrics) {
+        let add = |name, gauge: &Gauge, help| metrics.register(name, help, gauge.clone());
+        let help = "Replicas of absent nodes that are not being rebuilt, counted by the catalog's leader.";
+        add("skein_repairs_blocked", &self.repairs_blocked, help);
+        add("skein_dead_nodes", &self.dead_nodes, "Members that count as dead.");
+        add("skein_shards_moving", &self.shards_moving, "Shards that do not have their planned voters yet.");
+        add("skein_planner_paused", &self.paused, "1 while repair and balancing are paused.");
+        add("skein_node_failures_tolerated", &self.node_failures, "How many more nodes may fail at once.");
+        add("skein_zones", &self.zones, "Zones that members are in.");
+        add("skein_nodes_without_zone", &self.zoneless, "Members without a zone, if others have one.");
+        add("skein_survives_zone_loss", &self.survives_zone, "1 if any one zone may fail.");
+    }
+
+    pub(super) async fn follow(&self, handles: &NodeHandles) {
+        let set = |gauge: &Gauge, count: usize| gauge.set(count.try_into().unwrap_or(i64::MAX));
+        loop {
+            let tolerance = tolerance::current(handles, &tolerance::stored_zones(handles));
+            self.node_failures.set(tolerance.node_failures.into());
+            self.zones.set(tolerance.zone_count.into());
+            self.survives_zone.set(tolerance.survives_zone_loss.into());
+            set(&self.zoneless, tolerance.zoneless_node_ids.len());
+            handles.groups.catalog().replica().with_catalog(|catalog| {
+                let Some(layout) = catalog.layout() else { return };
+                set(&self.dead_nodes, layout.nodes.values().filter(|node| node.is_dead).count());
+                set(
+                    &self.shards_moving,
+                    layout.shards.values().filter(|shard| shard.reason.is_some()).count(),
+                );
+                self.paused.set((handles.clock.wall_ms() < layout.paused_until_ms).into());
+            });
+            tokio::time::sleep(UPDATE_EVERY).await;
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Measures a shard's size and average traffic on its leader.
+
+use std::time::Duration;
+
+use skein_node_core::broker::{Queue, Shard};
+
+/// The time constant of the moving average.
+const TRAFFIC_WINDOW: Duration = Duration::from_secs(120);
+
+/// A shard's size is reused for this long for each of its queues, so summing visits a thousand queues a second.
+const SIZE_AGE_PER_QUEUE: Duration = Duration::from_millis(1);
+
+/// One shard's load, as far as this node knows it.
+#[derive(Debug, Default)]
+pub(super) struct Load {
+    bytes_per_s: f64,
+    /// When the shard's counter of bytes was last read, and its value. `None` unless this node leads.
+    counted: Option<(Duration, u64)>,
+    stored_bytes: u64,
+    size_due_at: Duration,
+}
+
+impl Load {
+    pub(super) const fn traffic_bytes_per_s(&self) -> u64 {
+        self.bytes_per_s as u64
+    }
+
+    /// Updates the average. `total_bytes` is `None` unless this node leads.
+    pub(super) fn count(&mut self, now: Duration, total_bytes: Option<u64>) {
+        if let Some(((at, before), total)) = self.counted.zip(total_bytes) {
+            // The counter starts anew when a snapshot is installed.
+            let bytes = self.bytes_per_s * TRAFFIC_WINDOW.as_secs_f64() + total.saturating_sub(before) as f64;
+            self.bytes_per_s = bytes / (TRAFFIC_WINDOW + now.saturating_sub(at)).as_secs_f64();
+        }
+        self.counted = total_bytes.map(|total| (now, total));
+    }
+
+    /// Takes another leader's average, to continue from it.
+    pub(super) const fn adopt(&mut self, bytes_per_s: u64) {
+        if self.counted.is_none() {
+            self.bytes_per_s = bytes_per_s as f64;
+        }
+    }
+
+    pub(super) fn stored_bytes(&mut self, now: Duration, shard: &Shard) -> u64 {
+        if now >= self.size_due_at {
+            let add = |(sum, due_at), bytes| (sum + bytes, due_at + SIZE_AGE_PER_QUEUE);
+            (self.stored_bytes, self.size_due_at) =
+                shard.stored_queues().map(Queue::kept_bytes).fold((0, now), add);
+        }
+        self.stored_bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn traffic_is_averaged_over_minutes_and_across_leaders() {
+        let lead = |load: &mut Load, seconds: u64, rate: u64| {
+            (0..=seconds)
+                .for_each(|second| load.count(Duration::from_secs(second), Some(7_000_000 + second * rate)));
+            load.traffic_bytes_per_s()
+        };
+        assert!(lead(&mut Load::default(), 10, 1_000) < 100, "a burst counts little");
+        let mut next = Load::default();
+        next.adopt(lead(&mut Load::default(), 600, 1_000));
+        assert!((990..=1_000).contains(&lead(&mut next, 1, 1_000)));
+        assert!(lead(&mut next, 600, 0) < 10);
+        next.adopt(1_000);
+        assert!(next.traffic_bytes_per_s() < 10, "a leader keeps its own average");
+    }
+}
