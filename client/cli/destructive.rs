@@ -186,6 +186,9 @@ async fn about_cluster(client: &Client, command: &ClusterCommand) -> Option<Stri
             let now = client.topology().await.map_or(u32::MAX, |topology| topology.shard_replicas);
             (count < now).then(|| format!("Delete replicas, so that {}?", tolerance(count as usize)))
         }
+        ClusterCommand::Shards { count } => {
+            Some(format!("Grow to {count} shards? Shards cannot be removed."))
+        }
         ClusterCommand::RaiseLevel => {
             Some("Raise the feature level? Older versions cannot run in the cluster afterwards.".to_owned())
         }

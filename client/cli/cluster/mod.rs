@@ -1,8 +1,10 @@
-//! `skein cluster`: shows the cluster, moves its leaders, and adds and removes nodes.
+//! `skein cluster`: shows the cluster, moves its leaders and replicas, and adds and removes nodes.
 
 mod health;
 mod invitations;
 mod nodes;
+mod placement;
+mod planner;
 mod status;
 mod survey;
 
@@ -78,7 +80,7 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show nodes with health and version, shards and leaders, what is being done, invitations and security warnings.
+    /// Show nodes with health and zone, shards and leaders, what the cluster can survive, invitations and warnings.
     #[command(after_help = "Example:\n  skein cluster status --json")]
     Status {
         /// End with an error if a node is down, sick or low on disk, a disk is stalled, a link is down, or a shard has
@@ -120,7 +122,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         undo: bool,
     },
-    /// Move all leaders off a node, for example before maintenance.
+    /// Move all leaders off a node before maintenance. While it is away, its replicas are not rebuilt elsewhere.
     #[command(
         after_help = "Examples:\n  skein cluster drain 2\n  skein cluster drain 2 --undo     it may lead again"
     )]
@@ -167,8 +169,34 @@ pub(crate) enum ClusterCommand {
         undo: bool,
     },
     /// Spread leaders evenly now, rather than once the cluster has been quiet for a while.
-    #[command(after_help = "Example:\n  skein cluster rebalance")]
-    Rebalance,
+    #[command(after_help = "Examples:\n  skein cluster rebalance\n  skein cluster rebalance --replicas")]
+    Rebalance {
+        /// Balance replicas by disk use and count instead, and wait until they have moved.
+        #[arg(long)]
+        replicas: bool,
+    },
+    /// Show zones and disk use, which replicas move and why, and which repairs are blocked.
+    #[command(
+        after_help = "Example:\n  skein cluster plan --json     also has each shard's size and traffic"
+    )]
+    Plan,
+    /// Add shards for new queues and partitions. Cannot be undone.
+    #[command(after_help = "Example:\n  skein cluster shards 16")]
+    Shards {
+        /// The new number of shards, without the catalog; at most 256.
+        #[arg(value_name = "COUNT")]
+        count: u32,
+    },
+    /// Pause repair and balancing, for example during maintenance. Moves that are planned already go on.
+    #[command(after_help = "Example:\n  skein cluster pause --for 4h")]
+    Pause {
+        /// The length of the pause; at most 30d.
+        #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = args::duration)]
+        duration: Duration,
+    },
+    /// End a pause of repair and balancing.
+    #[command(after_help = "Example:\n  skein cluster resume")]
+    Resume,
     /// Let another replica lead a shard.
     #[command(after_help = "Example:\n  skein cluster transfer 3 2     node 2 leads shard 3")]
     Transfer {
@@ -185,6 +213,7 @@ impl ClusterCommand {
     /// Whether it waits for the cluster to change.
     pub(crate) fn waits(&self) -> bool {
         matches!(self, Self::Remove { .. } | Self::Drain { .. } | Self::Wait { .. } | Self::Replicas { .. })
+            || matches!(self, Self::Shards { .. } | Self::Rebalance { replicas: true })
     }
 }
 
@@ -231,7 +260,12 @@ pub(crate) async fn run(
                 format!("the cluster has feature level {level}")
             })?;
         }
-        ClusterCommand::Rebalance => nodes::rebalance(client, output).await?,
+        ClusterCommand::Rebalance { replicas: false } => nodes::rebalance(client, output).await?,
+        ClusterCommand::Rebalance { replicas: true } => planner::balance(client, limit, output).await?,
+        ClusterCommand::Plan => placement::show(client, output).await?,
+        ClusterCommand::Shards { count } => planner::add_shards(client, count, limit, output).await?,
+        ClusterCommand::Pause { duration } => planner::pause(client, duration, output).await?,
+        ClusterCommand::Resume => planner::resume(client, output).await?,
         ClusterCommand::Transfer { shard, node } => {
             let term = client.transfer_leader(ShardId::new(shard), NodeId::new(node)).await?;
             let value = json!({ "shard_id": shard, "leader_node_id": node, "term": term });
@@ -253,7 +287,9 @@ pub(crate) async fn run(
 async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::Result<()> {
     let survey =
         async { if check { Survey::take_for_check(client).await } else { Survey::take(client).await } };
-    let (survey, security, invited) = tokio::join!(Box::pin(survey), client.security(), client.invitations());
+    let placed = Box::pin(placement::if_available(client));
+    let (survey, placed, security, invited) =
+        tokio::join!(Box::pin(survey), placed, client.security(), client.invitations());
     let survey = survey?;
     // Old nodes do not have these calls, and not every user may make them. The rest is worth showing all the same.
     let is_expected = |error: &Error| matches!(error.reason(), Reason::NodeTooOld | Reason::AccessDenied);
@@ -263,7 +299,10 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
     if let Some(error) = invited.as_ref().err().filter(|error| !is_expected(error)) {
         output.note(&format!("invitations are left out: {error}"));
     }
-    let (security, invited) = (security.ok(), invited.ok());
+    if let Err(error) = &placed {
+        output.note(&format!("zones and fault tolerance are left out: {error}"));
+    }
+    let (security, invited, placed) = (security.ok(), invited.ok(), placed.ok().flatten());
     let warnings = security.as_ref().map_or(&[][..], |security| &security.warnings);
     let mut value = status::value(&survey);
     value["authentication_required"] =
@@ -273,13 +312,16 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
         .map(|warning| json!({ "node_id": warning.node.get(), "text": warning.text }))
         .collect();
     invitations::add_to_status(&mut value, invited.as_ref());
+    value["placement"] = placed.as_ref().map(placement::value).into();
     let faults = survey.faults();
     value["healthy"] = faults.is_none().into();
     // Scripts count columns.
     let with_peers = output.terminal_size().is_some();
     let shown = output.result(&value, || {
         let invited = invited.as_ref().map(invitations::text).unwrap_or_default();
-        status::text(&survey, with_peers) + &invited + &status::warnings_text(warnings)
+        status::text(&survey, &placed.unwrap_or_default(), with_peers)
+            + &invited
+            + &status::warnings_text(warnings)
     });
     if let Some(faults) = faults.filter(|_| check) {
         bail!("the cluster is not healthy: {faults}");

@@ -9,10 +9,13 @@ use anyhow::bail;
 use indicatif::ProgressBar;
 use serde_json::json;
 use skein_client::{Client, MemberState, Node, NodeId, Shard, ShardId, Topology, Verdict};
-use skein_proto::leaders::{Leaders, Move, ShardLeader, is_balanced, next_move};
+use skein_proto::{
+    broker::ShardPlacement,
+    leaders::{Leaders, Move, ShardLeader, is_balanced, next_move},
+};
 
 use super::{
-    WaitLimit, health, invitations,
+    WaitLimit, health, invitations, placement,
     status::few_nodes_text,
     survey::{POLL_INTERVAL, Survey},
 };
@@ -192,6 +195,7 @@ fn refusal(survey: &Survey, node: Option<NodeId>) -> String {
 
 pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Result<()> {
     let mut moved = 0;
+    let placed = placement::if_available(client).await?.unwrap_or_default();
     let survey = Survey::take(client).await?;
     let topology = &survey.topology;
     if let Some(leaderless) = topology.leaderless() {
@@ -200,7 +204,7 @@ pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Resul
     let may_lead = takers(&survey);
     let progress = output::shards_bar();
     progress.set_length(topology.shards.len() as u64);
-    let mut leaders = leaders(topology, &may_lead);
+    let mut leaders = leaders(topology, &placed.shards, &may_lead);
     // The moves end by themselves: each makes the differences smaller, or prepares one that does.
     while let Some(Move { shard, from, to }) = next_move(&leaders, &may_lead) {
         progress.set_message(format!("shard {shard} moves to node {to}"));
@@ -223,13 +227,26 @@ pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Resul
     Ok(())
 }
 
-/// Returns each shard's leader, and its possible successors among these nodes.
-pub(super) fn leaders(topology: &Topology, may_lead: &BTreeSet<NodeId>) -> Leaders {
+/// Returns each shard's leader, and its possible successors among these nodes. A shard has none while its preferred
+/// leader may lead: the nodes would move it back.
+pub(super) fn leaders(
+    topology: &Topology,
+    placed: &[ShardPlacement],
+    may_lead: &BTreeSet<NodeId>,
+) -> Leaders {
+    let pinned =
+        placed.iter().filter(|shard| may_lead.contains(&NodeId::new(shard.preferred_leader_node_id)));
+    let pinned: BTreeSet<_> = pinned.map(|shard| ShardId::new(shard.shard_id)).collect();
     let led = |shard: &Shard| {
         let leader = shard.leader?;
         let could =
             |node: &NodeId| *node != leader && may_lead.contains(node) && !shard.behind.contains(node);
-        let successors = shard.replicas.iter().copied().filter(could).collect();
+        let successors = shard
+            .replicas
+            .iter()
+            .copied()
+            .filter(|node| could(node) && !pinned.contains(&shard.id))
+            .collect();
         Some((shard.id, ShardLeader { leader, successors }))
     };
     topology.shards.iter().filter_map(led).collect()

@@ -4,16 +4,54 @@ use serde_json::{Value, json};
 use skein_client::{
     LinkHealth, MemberState, Node, NodeHealth, NodeId, SecurityWarning, Shard, Topology, Verdict,
 };
-use skein_proto::leaders::next_move;
+use skein_proto::{broker::GetPlacementResponse, leaders::next_move};
 
 use super::{
     nodes::{leaders, leads, takers},
+    placement,
     survey::Survey,
 };
-use crate::output::{table, wide_table};
+use crate::output::{or_dash, table, wide_table};
 
-pub(super) fn text(survey: &Survey, with_peers: bool) -> String {
+/// The most remarks of one kind: a cut between two large zones breaks a hundred links.
+const LINES_SHOWN_MAX: usize = 12;
+
+pub(super) fn text(survey: &Survey, placed: &GetPlacementResponse, with_peers: bool) -> String {
     let topology = &survey.topology;
+    let mut shards = vec![["SHARD", "LEADER", "TERM", "REPLICAS", "APPLIED"].map(str::to_owned).to_vec()];
+    for shard in &topology.shards {
+        let replicas: Vec<_> = shard.replicas.iter().map(NodeId::to_string).collect();
+        let learners: String = shard.learners.iter().map(|node| format!(" (+{node})")).collect();
+        shards.push(vec![
+            shard.id.to_string(),
+            shard.leader.map_or_else(|| "none".to_owned(), |node| node.to_string()),
+            shard.term.to_string(),
+            replicas.join(",") + &learners,
+            shard.applied_index.to_string(),
+        ]);
+    }
+    let busy = topology.shards.iter().filter(|shard| !shard.activity.is_empty());
+    let activities = first_lines(busy.map(|shard| format!("shard {}: {}", shard.id, shard.activity)));
+    let findings = first_lines(survey.findings().map(|finding| finding.text));
+    let remarks = findings
+        + &stranded_text(topology)
+        + &placement::remarks(placed)
+        + &few_nodes_text(topology)
+        + &activities
+        + &leaders_text(survey, placed)
+        + &level_text(topology);
+    let remarks = if remarks.is_empty() { remarks } else { format!("\n{remarks}") };
+    let Topology { cluster_id, feature_level, .. } = topology;
+    format!(
+        "cluster {cluster_id}\nfeature level {feature_level}\n\n{}\n\n{}{remarks}",
+        wide_table(&node_rows(survey, placed, with_peers)),
+        table(&shards)
+    )
+}
+
+fn node_rows(survey: &Survey, placed: &GetPlacementResponse, with_peers: bool) -> Vec<Vec<String>> {
+    let topology = &survey.topology;
+    let place = |node: &Node| placed.nodes.iter().find(|place| place.node_id == node.id.get());
     let mut nodes = vec![
         ["NODE", "ADDRESS", "STATE", "REPLICAS", "LEADS", "VERSION", "LEVEL"].map(str::to_owned).to_vec(),
     ];
@@ -23,7 +61,12 @@ pub(super) fn text(survey: &Survey, with_peers: bool) -> String {
         nodes.push(vec![
             node.id.to_string(),
             if node.grpc_address.is_empty() { "-".to_owned() } else { node.grpc_address.clone() },
-            state(node, survey.verdict(node.id), topology.feature_level),
+            state(
+                node,
+                survey.verdict(node.id),
+                place(node).is_some_and(|place| place.dead),
+                topology.feature_level,
+            ),
             replicas.to_string(),
             format!("{leads} of {} shards", topology.shards.len()),
             node.version.clone().unwrap_or_else(|| "-".to_owned()),
@@ -39,38 +82,22 @@ pub(super) fn text(survey: &Survey, with_peers: bool) -> String {
             .zip(["PEER ADDRESS".to_owned()].into_iter().chain(peers))
             .for_each(|(row, peer)| row.insert(2, peer));
     }
-    let mut shards = vec![["SHARD", "LEADER", "TERM", "REPLICAS", "APPLIED"].map(str::to_owned).to_vec()];
-    for shard in &topology.shards {
-        let replicas: Vec<_> = shard.replicas.iter().map(NodeId::to_string).collect();
-        let learners: String = shard.learners.iter().map(|node| format!(" (+{node})")).collect();
-        shards.push(vec![
-            shard.id.to_string(),
-            shard.leader.map_or_else(|| "none".to_owned(), |node| node.to_string()),
-            shard.term.to_string(),
-            replicas.join(",") + &learners,
-            shard.applied_index.to_string(),
-        ]);
+    if placed.nodes.iter().any(|node| !node.zone.is_empty()) {
+        let zones = topology.nodes.iter().map(|node| or_dash(place(node).and_then(placement::zone)));
+        nodes
+            .iter_mut()
+            .zip(["ZONE".to_owned()].into_iter().chain(zones))
+            .for_each(|(row, zone)| row.push(zone));
     }
-    let activities: String = topology
-        .shards
-        .iter()
-        .filter(|shard| !shard.activity.is_empty())
-        .map(|shard| format!("\nshard {}: {}", shard.id, shard.activity))
-        .collect();
-    let findings: String = survey.findings().map(|finding| format!("\n{}", finding.text)).collect();
-    let remarks = findings
-        + &stranded_text(topology)
-        + &few_nodes_text(topology)
-        + &activities
-        + &leaders_text(survey)
-        + &level_text(topology);
-    let remarks = if remarks.is_empty() { remarks } else { format!("\n{remarks}") };
-    let Topology { cluster_id, feature_level, .. } = topology;
-    format!(
-        "cluster {cluster_id}\nfeature level {feature_level}\n\n{}\n\n{}{remarks}",
-        wide_table(&nodes),
-        table(&shards)
-    )
+    nodes
+}
+
+fn first_lines(mut lines: impl Iterator<Item = String>) -> String {
+    let shown: String = lines.by_ref().take(LINES_SHOWN_MAX).map(|line| format!("\n{line}")).collect();
+    match lines.count() {
+        0 => shown,
+        more => format!("{shown}\nand {more} more; --json has all"),
+    }
 }
 
 /// Formats one line for each warning, behind an empty line; nothing if there are none.
@@ -125,7 +152,7 @@ pub(super) fn few_nodes_text(topology: &Topology) -> String {
 }
 
 /// Returns remarks on leaders that are yet to move, and what they wait for.
-fn leaders_text(survey: &Survey) -> String {
+fn leaders_text(survey: &Survey, placed: &GetPlacementResponse) -> String {
     let topology = &survey.topology;
     let spared = topology.nodes.iter().filter(|node| node.drained || node.low_on_disk);
     let leading = spared.filter(|node| !leads(topology, node.id).is_empty());
@@ -134,7 +161,7 @@ fn leaders_text(survey: &Survey) -> String {
     let takers = takers(survey);
     if text.is_empty()
         && topology.leaderless().is_none()
-        && next_move(&leaders(topology, &takers), &takers).is_some()
+        && next_move(&leaders(topology, &placed.shards, &takers), &takers).is_some()
     {
         text += "\nleaders are spread unevenly: they move once the cluster has been quiet for a while, or at once \
                  with skein cluster rebalance";
@@ -142,7 +169,7 @@ fn leaders_text(survey: &Survey) -> String {
     text
 }
 
-fn state(node: &Node, verdict: Option<Verdict>, cluster_level: u32) -> String {
+fn state(node: &Node, verdict: Option<Verdict>, is_dead: bool, cluster_level: u32) -> String {
     let mut state = match (node.standing, node.reachable) {
         (MemberState::Invited, _) => "invited",
         _ if node.feature_level.is_some_and(|level| level < cluster_level) => "too old",
@@ -151,6 +178,7 @@ fn state(node: &Node, verdict: Option<Verdict>, cluster_level: u32) -> String {
     }
     .to_owned();
     let notes = [
+        (is_dead, "dead"),
         (verdict == Some(Verdict::Sick), "sick"),
         (verdict == Some(Verdict::Recovering), "recovering"),
         (node.low_on_disk, "low on disk"),

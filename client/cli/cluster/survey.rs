@@ -159,7 +159,7 @@ mod tests {
     use skein_proto::broker;
 
     use super::*;
-    use crate::cluster::nodes::takers;
+    use crate::cluster::nodes::{leaders, takers};
 
     /// Three healthy nodes, and a shard that node 1 leads. Each node's links are sorted by peer.
     fn healthy() -> Survey {
@@ -229,6 +229,18 @@ mod tests {
         assert_eq!(survey.stoppable_faulty_nodes(), [2, 3].map(NodeId::new));
         survey.topology.nodes[2].reachable = false;
         assert_eq!((survey.findings().count(), stoppable(&survey)), (0, vec![3]), "a dead node has no links");
+    }
+
+    #[test]
+    fn a_shard_is_left_to_its_preferred_leader_while_that_may_lead() {
+        let placed = [broker::ShardPlacement { preferred_leader_node_id: 2, ..Default::default() }];
+        let is_movable = |survey: &Survey| {
+            leaders(&survey.topology, &placed, &takers(survey)).values().any(|led| !led.successors.is_empty())
+        };
+        let mut survey = healthy();
+        assert!(!is_movable(&survey));
+        survey.topology.nodes[1].drained = true;
+        assert!(is_movable(&survey));
     }
 
     #[test]
