@@ -38,15 +38,17 @@ for plain in kubernetes kubernetes-secure; do
 done
 
 step "install the chart"
-add_volumes a b c d
+add_volumes a b c d e
+kubectl label node machine topology.kubernetes.io/zone=east
 skein-node init --shared --name skein --hosts 'skein-{node_id}.skein-nodes.skein.svc' \
   --san "skein.skein.svc,$MACHINE" >/dev/null
 kubectl create secret generic skein --from-file skein-cluster/shared
-helm install skein "$chart" --wait --set oneNodePerMachine=false,resources.requests.cpu=300m \
+helm install skein "$chart" --wait --set oneNodePerMachine=false,resources.requests.cpu=300m,zoneFrom=machine \
   --set "externalKafka.type=NodePort,externalKafka.address=$MACHINE:3009{ordinal},monitoring.dashboard=true"
 SKEIN_PASSWORD=$(<skein-cluster/admin-password)
 export SKEIN_SERVERS=skein.skein.svc:7101 SKEIN_CA=skein-cluster/ca.crt SKEIN_USER=admin SKEIN_PASSWORD
 settle
+[[ $(skein cluster status) == *east* ]] || fail "the nodes have no zone"
 [[ $(upgrade --set initialNodes=5 2>&1) == *"cannot change initialNodes"* ]] || fail "initialNodes was changed"
 
 step "start the load"
@@ -85,11 +87,14 @@ done
 settle
 kubectl wait --for 'jsonpath={.status.updatedReplicas}=3' statefulset/skein
 
-step "add a node"
+step "add a node with a token, and one that invites itself"
 token=$(skein cluster add --json | sed -E 's/.*"join_token":"([^"]*)".*/\1/')
 kubectl create secret generic skein-join --from-literal "token=$token"
 upgrade --set replicas=4
 eventually kubectl wait --for condition=Ready pod/skein-4
+kubectl delete secret skein-join
+upgrade --set replicas=5
+eventually kubectl wait --for condition=Ready pod/skein-5
 skein cluster wait
 [[ $(helm upgrade skein "$chart" --reset-values 2>&1) == *"would stop the nodes"* ]] ||
   fail "an upgrade dropped the added node"
@@ -105,7 +110,7 @@ settle
 step "read everything, with Kafka's protocol through the node ports and with gRPC"
 kafka=(kcat -b "$MACHINE:30091" -m 60 -X security.protocol=SASL_SSL -X "ssl.ca.location=$SKEIN_CA"
   -X sasl.mechanism=PLAIN -X sasl.username=admin -X "sasl.password=$SKEIN_PASSWORD")
-[ "$("${kafka[@]}" -L | grep -c "broker \(.\) at $MACHINE:3009\1")" = 4 ] || fail "nodes advertise other addresses"
+[ "$("${kafka[@]}" -L | grep -c "broker \(.\) at $MACHINE:3009\1")" = 5 ] || fail "nodes advertise other addresses"
 "${kafka[@]}" -C -t orders -e -q | sort -n | cmp - sent
 skein consume orders | sort -n | cmp - sent
 step "all $(wc -l <sent) confirmed messages were read exactly once"

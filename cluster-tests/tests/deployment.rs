@@ -490,7 +490,7 @@ fn the_kustomizations_build_the_pods_of_the_chart_and_keep_the_released_immutabl
 
 #[test]
 fn the_values_of_the_chart_reach_the_nodes_and_mistakes_are_refused() {
-    let values = r#"initialNodes=5 replicas=6 security.mode="cert-manager" monitoring.prometheus=true
+    let values = r#"initialNodes=5 replicas=32 security.mode="cert-manager" monitoring.prometheus=true
         resources.requests.cpu="2500m" externalKafka.address="k{ordinal}.example.com:9094"
         settings={"log":{"cache_bytes":67108864},"tls":{"ca_key":null},"auth":{"jwt":{"audience":"mq"}}}"#;
     let Some(manifests) = chart("mq", values).transpose().unwrap() else { return };
@@ -514,9 +514,41 @@ fn the_values_of_the_chart_reach_the_nodes_and_mistakes_are_refused() {
     assert_eq!(spec("ScrapeConfig", "mq")["staticConfigs"][0]["targets"][5], "mq-6.mq-nodes.mq.svc:7201");
     assert_eq!(spec("PrometheusRule", "mq")["groups"][0]["rules"][0]["expr"], r#"up{job="mq"} == 0"#);
 
-    for mistake in ["initialNodes=2", "replicaCount=3", r#"externalKafka.address="k.example.com:9092""#] {
+    for mistake in [
+        "initialNodes=2",
+        "initialNodes=9",
+        "replicas=65",
+        "replicaCount=3",
+        r#"externalKafka.address="k.example.com:9092""#,
+    ] {
         let refusal = chart("mq", mistake).unwrap().unwrap_err();
         assert!(refusal.contains(mistake.split_once('=').unwrap().0), "{refusal}");
+    }
+}
+
+#[test]
+fn pods_learn_their_zone_and_get_api_access_only_on_request() {
+    // Null stands for the values of an older release.
+    let Some(old) = chart("mq", "zoneFrom=null joinAs=null requireZoneSpread=null") else { return };
+    let render = |values| chart("mq", values).unwrap().unwrap();
+    let default = render("");
+    assert_eq!(old.unwrap(), default);
+    assert_eq!(pod(&default)["automountServiceAccountToken"], false);
+    assert!(default.iter().all(|object| object["kind"] != "ClusterRole"));
+    let zone = named(&pod(&default)["containers"][0]["env"], "SKEIN_ZONE");
+    assert_eq!(zone["valueFrom"]["fieldRef"]["fieldPath"], "metadata.labels['topology.kubernetes.io/zone']");
+    let template = |all: &[Value]| object(all, "StatefulSet", "mq")["spec"]["template"].clone();
+    assert_eq!(template(&render("replicas=32")), template(&default), "scaling restarts the pods");
+
+    let asking = render(r#"zoneFrom="machine" requireZoneSpread=true"#);
+    let (pod, binding) = (pod(&asking), object(&asking, "ClusterRoleBinding", "skein:mq:mq"));
+    assert_eq!(binding["subjects"][0]["name"], string(&pod["serviceAccountName"]));
+    assert_eq!(pod["topologySpreadConstraints"][0]["whenUnsatisfiable"], "DoNotSchedule");
+    // A node ignores a variable that it does not know.
+    let help = Command::new(node_binary().unwrap()).args(["run", "--help"]).output().unwrap().stdout;
+    let names = sequence(&pod["containers"][0]["env"]).iter().map(|variable| string(&variable["name"]));
+    for name in names.filter(|name| !["MACHINE", "SKEIN_LOG_FORMAT"].contains(name)) {
+        assert!(String::from_utf8_lossy(&help).contains(name), "{name}");
     }
 }
 

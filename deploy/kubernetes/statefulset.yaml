@@ -63,6 +63,13 @@ spec:
             - name: SKEIN_JOIN_TOKEN
               valueFrom:
                 secretKeyRef: {name: skein-join, key: token, optional: true}
+            # An added pod without a token invites itself, as this administrator.
+            - {name: SKEIN_JOIN_AS, value: "admin"}
+            # Kubernetes copies this label from the machine since 1.35. Without it, the variable is empty.
+            - name: SKEIN_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
             - {name: SKEIN_LOG_FORMAT, value: json}
             - {name: SKEIN_LISTEN_AMQP, value: "0.0.0.0:5672"}
             - {name: SKEIN_LISTEN_KAFKA, value: "0.0.0.0:9092"}

@@ -402,6 +402,48 @@ async fn nodes_that_share_a_file_join_with_their_own_certificate_or_get_one() ->
 }
 
 #[tokio::test]
+async fn nodes_invite_themselves_in_order_but_never_replace_a_member() -> Result<()> {
+    let work_dir = WorkDir::new()?;
+    let test = async {
+        let ([_, second, third, _], data) = (own_host(0).octets(), work_dir.path("data"));
+        let hosts = format!("127.{second}.{third}.10{{node_id}}");
+        work_dir.node(&format!(
+            "init --shared --nodes 1 --hosts {hosts} --out c --data-dir {}",
+            data.display()
+        ))?;
+        let start = |id: u8| {
+            let (config, ip, dir) =
+                (format!("c/shared/{id}.toml"), own_host(100 + id).to_string(), format!("/data-{id}\""));
+            let changes = [("0.0.0.0", &*ip), ("/data\"", &*dir), ("[cluster]", "[cluster]\nshards = 1")];
+            work_dir.edit("c/shared/node.toml", &config, &changes)?;
+            work_dir.start(&id.to_string(), &format!("run --config {config} --node-id {id} --join-as admin"))
+        };
+        let (three, two, _one) = (start(3)?, start(2)?, start(1)?);
+        let file = work_dir.cluster_file("c")?;
+        let admin = file.wait_admin(&file.nodes[0].grpc).await?;
+        let address = wait_joined(&admin, NodeId::new(3)).await?;
+        assert_eq!(address, format!("{}:7101", own_host(103)));
+
+        // As after a crash between an invitation and its use.
+        let pending = admin.add_node(None).await?.node;
+        fs::create_dir(work_dir.path("data-4"))?;
+        fs::write(work_dir.path("data-4/invited-id"), pending.to_string())?;
+        three.kill()?;
+        let _nodes = (start(3)?, start(4)?);
+        file.wait_admin(&address).await?;
+
+        two.kill()?;
+        fs::remove_dir_all(work_dir.path("data-2"))?;
+        let mut two = start(2)?;
+        wait::until("the refusal", LIMIT, async || two.ended()?.context("it still runs")).await?;
+        ensure!(fs::read_to_string(work_dir.path("2.log"))?.contains("skein cluster replace 2"));
+        ensure!(admin.topology().await?.nodes.len() == 4, "an invitation is left over");
+        Ok(())
+    };
+    work_dir.explain(Box::pin(test).await)
+}
+
+#[tokio::test]
 async fn dev_secure_is_ready_when_the_admin_can_log_in_and_continues_in_its_directory() -> Result<()> {
     let work_dir = WorkDir::new()?;
     for round in ["first", "second"] {

@@ -10,8 +10,19 @@ image:
 
 # The nodes that form the cluster: 1, 3, 5 or 7. Fixed at installation.
 initialNodes: 3
-# The number of pods, once you have added or removed nodes with `skein cluster`. Default: initialNodes.
+# The number of pods, up to 64. Those above initialNodes join. Before you lower it, run `skein cluster remove`.
+# Default: initialNodes.
 replicas: null
+# The administrator as which an added pod invites itself. With "", each needs a token in the Secret RELEASE-join.
+joinAs: admin
+
+# Where a node finds its topology.kubernetes.io/zone. Each shard's replicas are spread over zones.
+# pod:     in its pod's labels, which have it since Kubernetes 1.35.
+# machine: also in its machine's labels, with any version. Adds a ClusterRole that may get nodes.
+# none:    nodes have no zone.
+zoneFrom: pod
+# With true, a pod stays pending if it would leave the zones uneven. Every machine then needs that label.
+requireZoneSpread: false
 
 # Each node's volume. Kubernetes refuses later changes here; to grow a volume, edit its claim.
 storage:

@@ -39,9 +39,13 @@ pub struct InitOptions {
     /// ports. A single one with {node_id} in it stands for all. Default: this machine's loopback.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     hosts: Vec<String>,
-    /// The number of nodes, if --hosts does not list each. Default: 3.
+    /// The number of nodes, if --hosts does not list each. Default: 3. Nodes beyond 7 join the running cluster.
     #[arg(long, value_name = "COUNT")]
     nodes: Option<usize>,
+    /// The nodes' zones, in the order of --hosts; a shorter list repeats. Nodes that share a configuration get theirs
+    /// from SKEIN_ZONE instead.
+    #[arg(long, value_name = "ZONE,...", value_delimiter = ',', conflicts_with_all = ["shared", "existing"])]
+    zones: Vec<String>,
     /// Where clients reach the nodes, if not at their hosts: one for each node, or one for all, which may have
     /// {node_id} in it.
     #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',')]

@@ -3,7 +3,9 @@
 mod check;
 mod client_ports;
 mod collector;
+mod machine_zone;
 mod runtime;
+mod self_invitation;
 mod trace_export;
 
 use std::{
@@ -20,7 +22,9 @@ use skein_node_storage::checkpoint::Checkpoints;
 use skein_proto::ids::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::{client_ports::ClientPort, runtime::NodeRuntime, trace_export::TraceExport};
+use self::{
+    client_ports::ClientPort, machine_zone::MachineZone, runtime::NodeRuntime, trace_export::TraceExport,
+};
 use super::unconfigured::UnconfiguredOptions;
 use crate::node::{Node, NodeFailure, StartError};
 
@@ -55,6 +59,10 @@ pub struct RunOptions {
     /// prints one, which is valid for an hour. Ignored if the node has a data directory already.
     #[arg(long, value_name = "TOKEN", env = "SKEIN_JOIN_TOKEN", hide_env_values = true)]
     join_token: Option<String>,
+    /// Without a token, a new node that cluster.members does not list invites itself, as this administrator. With TLS,
+    /// it logs in with a certificate that it signs with tls.ca_key.
+    #[arg(long, value_name = "USER", env = "SKEIN_JOIN_AS")]
+    join_as: Option<String>,
     /// Overrides cluster.auto_raise_feature_level. With false, the cluster keeps its feature level after an upgrade,
     /// and can be downgraded, until skein cluster raise-level is run.
     #[arg(long, value_name = "BOOL", env = "SKEIN_AUTO_RAISE_FEATURE_LEVEL")]
@@ -82,10 +90,21 @@ pub struct RunOptions {
     #[arg(long, value_name = "BOOL", env = "SKEIN_HTTP_API")]
     #[arg(value_parser = ["true", "false", ""], hide_possible_values = true)]
     http_api: Option<String>,
+    /// Overrides node.zone: the rack or availability zone of this node. An empty name overrides nothing.
+    #[arg(long, value_name = "NAME", env = "SKEIN_ZONE")]
+    zone: Option<String>,
+    /// Overrides cluster.dead_node_after_s: how long a node may be away before its replicas are rebuilt elsewhere.
+    #[arg(long, value_name = "SECONDS", env = "SKEIN_DEAD_NODE_AFTER_S")]
+    dead_node_after_s: Option<u64>,
+    /// Overrides cluster.shards_per_node: how many shards a growing cluster gets for each node.
+    #[arg(long, value_name = "COUNT", env = "SKEIN_SHARDS_PER_NODE")]
+    shards_per_node: Option<u32>,
     /// Check the configuration with these options, the files that it names, and the join token.
     /// Start and write nothing.
     #[arg(long, requires = "config")]
     check: bool,
+    #[command(flatten)]
+    machine_zone: MachineZone,
     #[command(flatten)]
     unconfigured: UnconfiguredOptions,
 }
@@ -116,7 +135,7 @@ pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     let _traces = TraceExport::start(&config.base.advertised.grpc)
         .inspect_err(|error| tracing::warn!("traces are not exported: {error:#}"));
     let runtime = NodeRuntime::start(config.base.threads).context("the async runtime does not start")?;
-    runtime.run(run_node(config, join_token))
+    runtime.run(run_node(options, config, join_token))
 }
 
 /// Only a shell expands `~`. A node that has made a directory of that name keeps it.
@@ -157,6 +176,17 @@ fn configure(options: &RunOptions) -> anyhow::Result<NodeConfig> {
     if let Some(given) = options.kafka_advertise.as_deref().filter(|given| !given.is_empty()) {
         let refused = |why| anyhow::anyhow!("--kafka-advertise or SKEIN_KAFKA_ADVERTISE {why}");
         config.kafka.set_advertise(given).map_err(refused)?;
+    }
+    if let Some(given) = options.zone.as_deref().filter(|given| !given.is_empty()) {
+        config.placement.set_zone(given).map_err(|why| anyhow::anyhow!("--zone or SKEIN_ZONE {why}"))?;
+    }
+    if let Some(given) = options.dead_node_after_s {
+        let refused = |why| anyhow::anyhow!("--dead-node-after-s or SKEIN_DEAD_NODE_AFTER_S {why}");
+        config.placement.set_dead_node_after_s(given).map_err(refused)?;
+    }
+    if let Some(given) = options.shards_per_node {
+        let refused = |why| anyhow::anyhow!("--shards-per-node or SKEIN_SHARDS_PER_NODE {why}");
+        config.placement.set_shards_per_node(given).map_err(refused)?;
     }
     config.check_protocol_ports().map_err(anyhow::Error::msg)?;
     Ok(config)
@@ -208,7 +238,7 @@ fn abort_on_panic() {
     }));
 }
 
-async fn run_node(config: NodeConfig, join_token: Option<&str>) -> anyhow::Result<()> {
+async fn run_node(options: &RunOptions, config: NodeConfig, join_token: Option<&str>) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("SIGTERM cannot be handled")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT cannot be handled")?;
     let mut stop_signal = async move || {
@@ -218,7 +248,7 @@ async fn run_node(config: NodeConfig, join_token: Option<&str>) -> anyhow::Resul
         }
     };
     let mut node = tokio::select! {
-        started = Node::start_in(Env::real(), config, join_token) => started?,
+        started = Box::pin(start_node(options, config, join_token)) => started?,
         () = stop_signal() => return Ok(()),
     };
     tokio::select! {
@@ -231,6 +261,26 @@ async fn run_node(config: NodeConfig, join_token: Option<&str>) -> anyhow::Resul
         stopped = stopping => stopped.context("stopping went wrong"),
         () = stop_signal() => bail!("told to stop twice; stopped at once"),
     }
+}
+
+async fn start_node(
+    options: &RunOptions,
+    mut config: NodeConfig,
+    join_token: Option<&str>,
+) -> anyhow::Result<Node> {
+    let env = Env::real();
+    if config.placement.zone().is_none()
+        && let Some(zone) = options.machine_zone.read(&env, &config.base.data_dir).await?
+    {
+        config.placement.set_zone(&zone).map_err(|why| anyhow::anyhow!("the machine's zone {why}"))?;
+    }
+    let own_token = match options.join_as.as_deref().filter(|user| !user.is_empty() && join_token.is_none()) {
+        Some(user) => {
+            self_invitation::join_token(&env, &config, user, options.node_id).await.context("--join-as")?
+        }
+        None => None,
+    };
+    Ok(Node::start_in(env, config, join_token.or(own_token.as_deref())).await?)
 }
 
 /// Ends the process at once, without another write: the state in memory may be ahead of the disk, and the other nodes

@@ -20,3 +20,12 @@
 {{- $suffix := eq .Values.security.mode "cert-manager" | ternary "-admin" "" -}}
 {{ .Values.security.secretName | default (print .Release.Name $suffix) }}
 {{- end }}
+
+{{/* With --reuse-values, the release of an older chart lacks these values. */}}
+{{- define "skein.zoneFrom" -}}
+{{ .Values.zoneFrom | default "pod" }}
+{{- end }}
+
+{{- define "skein.joinAs" -}}
+{{ hasKey .Values "joinAs" | ternary .Values.joinAs "admin" }}
+{{- end }}

@@ -1,4 +1,5 @@
-{{- $secure := ne .Values.security.mode "open" -}}
+{{- $secure := ne .Values.security.mode "open" }}
+{{- $zoneFrom := include "skein.zoneFrom" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -46,7 +47,10 @@ spec:
       # A node that is told to stop hands its leadership over by itself, so no preStop hook is needed. That takes up to
       # raft.drain_ms, 5 s; then connections close and the log is flushed.
       terminationGracePeriodSeconds: 30
-      automountServiceAccountToken: false
+      automountServiceAccountToken: {{ eq $zoneFrom "machine" }}
+      {{- if eq $zoneFrom "machine" }}
+      serviceAccountName: {{ .Release.Name }}
+      {{- end }}
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -68,7 +72,7 @@ spec:
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: {{ if .Values.requireZoneSpread }}DoNotSchedule{{ else }}ScheduleAnyway{{ end }}
           labelSelector:
             matchLabels: {{ include "skein.labels" . }}
       containers:
@@ -83,6 +87,22 @@ spec:
             - name: SKEIN_JOIN_TOKEN
               valueFrom:
                 secretKeyRef: {name: {{ .Release.Name }}-join, key: token, optional: true}
+            {{- with include "skein.joinAs" . }}
+            # An added pod without a token invites itself, as this administrator.
+            - {name: SKEIN_JOIN_AS, value: {{ quote . }}}
+            {{- end }}
+            {{- if ne $zoneFrom "none" }}
+            # Kubernetes copies this label from the machine since 1.35. Without it, the variable is empty.
+            - name: SKEIN_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            {{- end }}
+            {{- if eq $zoneFrom "machine" }}
+            - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: SKEIN_KUBERNETES_NODE, value: "https://kubernetes.default.svc/api/v1/nodes/$(MACHINE)"}
+            - {name: SKEIN_KUBERNETES_ACCOUNT, value: /var/run/secrets/kubernetes.io/serviceaccount}
+            {{- end }}
             - {name: SKEIN_LOG_FORMAT, value: json}
             - {name: SKEIN_LISTEN_AMQP, value: "0.0.0.0:5672"}
             - {name: SKEIN_LISTEN_KAFKA, value: "0.0.0.0:9092"}

@@ -10,7 +10,10 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use skein_node_config::NodeConfig;
 use skein_node_tls::pki::Host;
-use skein_proto::{ids::NodeId, limits::CLUSTER_NODES_MAX};
+use skein_proto::{
+    ids::NodeId,
+    limits::{CLUSTER_MEMBERS_MAX, CLUSTER_NODES_MAX},
+};
 
 use super::{AMQP_PORT, GRPC_PORT, InitOptions, KAFKA_PORT};
 use crate::program::credentials::sections;
@@ -45,6 +48,7 @@ pub(super) struct PlannedNode {
     /// The same for Kafka clients.
     pub kafka: Option<String>,
     pub kafka_port: Option<u16>,
+    zone: Option<String>,
     /// The ports for clients, HTTP and peers.
     ports: [u16; 3],
     /// The text of its file.
@@ -104,12 +108,14 @@ impl Plan {
             [("amqp", node.amqp_port), ("kafka", node.kafka_port)].into_iter().filter_map(listens).collect();
         let members: String = self.nodes.iter().map(PlannedNode::member).collect();
         let advertise = advertise(options).unwrap_or_default();
+        let zone = node.zone.clone().map(|zone| format!("[node]\nzone = {}\n\n", toml::Value::String(zone)));
+        let zone = zone.unwrap_or_default();
         let text = format!(
             r#"# Written by skein-node init. deploy/node.example.toml describes every setting.
 
 {id}data_dir = {data_dir}
 
-[listen]
+{zone}[listen]
 grpc = "{grpc}"
 http = "{http}"
 peer = "{peer}"
@@ -185,6 +191,7 @@ impl PlannedNode {
             amqp_port,
             kafka,
             kafka_port,
+            zone: options.zones.iter().cycle().nth(index).map(|zone| zone.trim().to_owned()),
             ports,
             config: String::new(),
         })
@@ -207,8 +214,15 @@ fn ids(options: &InitOptions) -> anyhow::Result<Vec<u64>> {
     if let Some((flag, length)) = lists.into_iter().find(|(_, length)| *length > 1 && *length != count) {
         bail!("{flag} lists {length} nodes, and the cluster has {count}");
     }
-    let is_possible = (1..=CLUSTER_NODES_MAX).contains(&count) && (options.existing || count % 2 == 1);
+    ensure!(count <= CLUSTER_MEMBERS_MAX, "a cluster has at most {CLUSTER_MEMBERS_MAX} nodes, not {count}");
+    ensure!(
+        options.existing || count <= CLUSTER_NODES_MAX,
+        "at most {CLUSTER_NODES_MAX} nodes form a cluster, not {count}: start with 3, 5 or 7, and let each other node \
+         join with `skein cluster add`"
+    );
+    let is_possible = count > 0 && (options.existing || count % 2 == 1);
     ensure!(is_possible, "a cluster has 1, 3, 5 or 7 nodes, not {count}");
+    ensure!(options.zones.len() <= count, "--zones lists more zones than the cluster has nodes");
     if with_ids.is_none() {
         return Ok((1..=count as u64).collect());
     }
@@ -339,6 +353,14 @@ mod tests {
     }
 
     #[test]
+    fn nodes_take_the_zones_in_turn() {
+        let plan = plan("--nodes 5 --zones a,b,c").unwrap();
+        for (node, zone) in plan.nodes.iter().zip(["a", "b", "c", "a", "b"]) {
+            assert!(node.config.contains(&format!("[node]\nzone = \"{zone}\"\n")), "{}", node.config);
+        }
+    }
+
+    #[test]
     fn a_shared_file_serves_every_node_and_those_that_join() {
         let plan = plan("--shared --hosts skein-{node_id} --clients 127.0.0.1:710{node_id}").unwrap();
         assert!(plan.nodes.iter().all(|node| node.config == plan.nodes[0].config));
@@ -361,7 +383,11 @@ mod tests {
     fn each_mistake_is_refused_with_its_flag() {
         let cases = [
             ("--hosts a,b", "1, 3, 5 or 7 nodes, not 2"),
-            ("--nodes 9", "not 9"),
+            ("--nodes 9", "not 9: start with 3, 5 or 7"),
+            ("--existing --nodes 65", "at most 64 nodes"),
+            ("--zones a,b,c,d", "more zones than"),
+            ("--zones a,,c", "node.zone"),
+            ("--zones a --shared", "cannot be used with"),
             ("--hosts a,b,c --nodes 5", "--hosts lists 3 nodes"),
             ("--hosts a:7101", "it takes no ports"),
             ("--hosts a,,c", "--hosts is refused"),

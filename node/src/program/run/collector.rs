@@ -83,7 +83,7 @@ fn pairs(list: Option<String>) -> Option<Vec<(String, String)>> {
 }
 
 /// Trusts the CAs in a file, or else those of the system.
-fn trusting(file: Option<String>) -> anyhow::Result<Arc<ClientConfig>> {
+pub(super) fn trusting(file: Option<String>) -> anyhow::Result<Arc<ClientConfig>> {
     let cas = match file {
         Some(file) => {
             let text =
