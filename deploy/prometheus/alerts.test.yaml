@@ -187,3 +187,35 @@ tests:
         exp_alerts:
           - exp_labels: {job: skein, severity: warning}
             exp_annotations: {summary: "Some shards have only 2 live replicas, fewer than they are to have: fewer nodes may be lost than was meant."}
+
+  - name: a pause silences blocked repairs, and two zones promise no tolerance
+    interval: 1m
+    input_series:
+      - {series: 'skein_dead_nodes{job="skein", instance="1"}', values: 3x60}
+      - {series: 'skein_repairs_blocked{job="skein", instance="1"}', values: 8x30 0x30}
+      - {series: 'skein_repairs_blocked{job="skein", instance="2"}', values: 0x31 8x30}
+      - {series: 'skein_planner_paused{job="skein", instance="1"}', values: 1x20 0x40}
+      - {series: 'skein_survives_zone_loss{job="skein", instance="1"}', values: 0x60}
+      - {series: 'skein_zones{job="skein", instance="1"}', values: 3x40 2x20}
+    promql_expr_test:
+      - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [&dead {labels: '{alertname="SkeinNodeDead"}', value: 1}]
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - *dead
+          - &blocked {labels: '{alertname="SkeinRepairBlocked"}', value: 1}
+          - {labels: '{alertname="SkeinZoneToleranceLost"}', value: 1}
+      - {expr: *firing, eval_time: 50m, exp_samples: [*dead, *blocked]}
+
+  - name: half of the nodes may be down while the catalog has a quorum
+    interval: 1m
+    input_series:
+      - {series: 'up{job="skein", instance="1"}', values: 1x10}
+      - {series: 'up{job="skein", instance="2"}', values: 0x10}
+      - {series: 'skein_shard_replicas{job="skein", instance="1", shard="0"}', values: 3x10}
+      - {series: 'skein_shard_replicas_up{job="skein", instance="1", shard="0"}', values: 2x5 1x5}
+    promql_expr_test:
+      - {expr: &lost 'count(ALERTS{alertname="SkeinMajorityLost"})', eval_time: 5m, exp_samples: []}
+      - {expr: *lost, eval_time: 9m, exp_samples: [{labels: '{}', value: 1}]}

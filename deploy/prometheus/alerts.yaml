@@ -8,7 +8,32 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} does not answer. Two of three nodes carry on; losing one more stops publishing."
+          summary: "Node {{ $labels.instance }} does not answer. The others carry on; losing one more may stop queues."
+
+      - alert: SkeinNodeDead
+        expr: max by (job) (skein_dead_nodes) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nodes that count as dead: {{ $value }}. Their replicas are rebuilt elsewhere if possible."
+
+      - alert: SkeinRepairBlocked
+        # Only the catalog's leader reports this, and a new leader needs a moment.
+        expr: >-
+          max by (job) (max_over_time(skein_repairs_blocked[2m])) > 0
+          unless max by (job) (skein_planner_paused) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} replicas of absent nodes are not being rebuilt."
+
+      - alert: SkeinZoneToleranceLost
+        # No quorum can survive the loss of either of two zones.
+        expr: max by (job) (skein_survives_zone_loss) == 0 and max by (job) (skein_zones) >= 3
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The loss of one zone could stop queues."
 
       - alert: SkeinNodeRestarts
         # This counter begins at 0 with each process.
@@ -44,7 +69,10 @@ groups:
           summary: "The link from node {{ $labels.instance }} to node {{ $labels.node }} is down or loses packets."
 
       - alert: SkeinMajorityLost
-        expr: sum by (job) (up{job="skein"}) <= count by (job) (up{job="skein"}) / 2
+        # Dead nodes give their votes up, so the catalog may have a quorum without them.
+        expr: >-
+          sum by (job) (up{job="skein"}) <= count by (job) (up{job="skein"}) / 2
+          unless max by (job) (skein_shard_replicas_up{shard="0"} > skein_shard_replicas / 2)
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -70,7 +98,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "Replicas of {{ $value }} shards are not where they belong: a node that joins or leaves is waited for."
+          summary: "Replicas of {{ $value }} shards are not where they belong: a copy is slow, or a node is waited for."
 
       - alert: SkeinTooFewReplicas
         # Older releases have only the second metric, which counts dead replicas too.
