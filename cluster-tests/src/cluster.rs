@@ -76,6 +76,7 @@ pub struct Cluster {
     /// Decides how many threads each node has.
     seed: u64,
     has_default_timers: bool,
+    zones: Vec<&'static str>,
     _permit: SemaphorePermit<'static>,
 }
 
@@ -205,6 +206,7 @@ impl Cluster {
             dir,
             seed,
             has_default_timers,
+            zones: setup.zones(),
             _permit: permit,
         };
         for node_id in cluster.node_ids() {
@@ -227,6 +229,12 @@ impl Cluster {
     #[must_use]
     pub fn running(&self) -> Vec<u64> {
         self.nodes.iter().filter(|(_, node)| node.process.is_some()).map(|(node_id, _)| *node_id).collect()
+    }
+
+    /// Returns the zone that [`Setup::in_zones`] gives a node.
+    #[must_use]
+    pub fn zone(&self, node_id: u64) -> Option<&'static str> {
+        self.zones.iter().copied().cycle().nth(usize::try_from(node_id).ok()?.checked_sub(1)?)
     }
 
     /// Returns the gRPC addresses of all nodes, as clients take them.
@@ -573,7 +581,8 @@ impl Cluster {
     /// Returns a test's settings with those that the harness adds.
     fn settings_of(&self, node_id: u64, settings: &str) -> String {
         let settings = if self.has_default_timers { settings } else { &timers::configure(settings) };
-        threads::configure(settings, self.seed, node_id)
+        let zone = self.zone(node_id).map(|zone| format!("\n[node]\nzone = {zone:?}\n"));
+        threads::configure(settings, self.seed, node_id) + &zone.unwrap_or_default()
     }
 
     fn take_process(&mut self, node_id: u64) -> Result<Process> {

@@ -22,6 +22,9 @@ const SECURE: (&str, &str) = ("SKEIN_TEST_SECURE", "1");
 /// Among a setup's variables, this keeps the harness from setting `raft.failure_timeout_ms`.
 const DEFAULT_TIMERS: (&str, &str) = ("SKEIN_TEST_DEFAULT_TIMERS", "1");
 
+/// Among a setup's variables, this lists the zones of its nodes.
+const ZONES: &str = "SKEIN_TEST_ZONES";
+
 /// Longer than any test lets a link be silent.
 const NEVER_MS: u64 = 120_000;
 
@@ -32,7 +35,7 @@ pub struct Setup {
     pub node_count: u64,
     /// Message shards.
     pub shards: u32,
-    /// More lines for every node's configuration: whole sections other than `listen` and `cluster`.
+    /// More lines for every node's configuration: keys of `cluster`, then whole sections other than `listen`.
     pub settings: String,
     /// The kind of disk that each node's data directory lies on.
     pub disk: DiskKind,
@@ -103,6 +106,19 @@ impl Setup {
     #[must_use]
     pub fn without_failure_timeout(self) -> Self {
         Self { settings: super::timers::with_timeout(&self.settings, NEVER_MS), ..self }
+    }
+
+    /// Returns this setup with zones, such as `"a,b,c"`, which nodes take in turn by their ids, also those that join.
+    /// Set `variables` first: it is noted there.
+    #[must_use]
+    pub fn in_zones(mut self, zones: &'static str) -> Self {
+        self.variables.push((ZONES, zones));
+        self
+    }
+
+    pub(super) fn zones(&self) -> Vec<&'static str> {
+        let lists = self.variables.iter().filter(|(name, _)| *name == ZONES);
+        lists.flat_map(|(_, zones)| zones.split(',')).collect()
     }
 
     pub(super) fn has_default_timers(&self) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! Every test has a cluster of its own. `docs/testing.md` says how they are scheduled, and how to repeat one.
 
+mod added_shards;
 mod administering;
 mod amqp_connections;
 mod amqp_consuming;
@@ -29,6 +30,7 @@ mod gray_failures;
 mod growing;
 mod health_signals;
 mod http_api;
+mod incremental;
 mod init;
 mod insight;
 mod isolation;
@@ -39,6 +41,7 @@ mod kafka_bridge;
 mod kafka_changes;
 mod kafka_connections;
 mod kafka_data;
+mod kafka_fetching;
 mod kafka_groups;
 mod kafka_isolation;
 mod kafka_segment;
@@ -63,6 +66,7 @@ mod partitions;
 mod permissions;
 mod pipes;
 mod placement;
+mod planner;
 mod ports;
 mod power_loss;
 mod queue_partitions;
@@ -79,6 +83,7 @@ mod requests;
 mod scram_logins;
 mod secure_clients;
 mod securing;
+mod self_repair;
 mod shop;
 mod space;
 mod spilling;
