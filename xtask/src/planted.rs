@@ -20,7 +20,7 @@ struct Plant {
     is_sampled: bool,
 }
 
-const PLANTS: [Plant; 37] = [
+const PLANTS: [Plant; 38] = [
     plant("never-synced", "power_loss::all_nodes_lose_their_power_at_once"),
     plant("vote-forgotten", "failover::all_three_die_at_once_and_return"),
     plant("followers-not-waited-for", "failover::nodes_die_again_and_again"),
@@ -30,6 +30,7 @@ const PLANTS: [Plant; 37] = [
     plant("rewrite-loses", "space::one_old_message_does_not_hold_the_log_back"),
     plant("checkpoint-lacks", "catch_up::a_follower_that_was_away_for_too_long_gets_a_snapshot"),
     plant("snapshot-lacks", "catch_up::the_only_node_is_replaced_and_nothing_is_left_behind_with_it"),
+    plant("snapshot-voids-base", "incremental::a_follower_that_was_away_gets_only_what_it_missed"),
     plant("hollow-takes-entries", "placement::a_deleted_replica_returns_by_snapshot_also_after_restarts"),
     sampled("removed-node-heard", "membership::a_node_that_was_removed_while_it_was_away_stays_out"),
     sampled("empty-directory-taken", "damage::a_node_whose_directory_was_emptied_refuses_to_start"),

@@ -10,13 +10,14 @@ pub(crate) const LARGE_RUN: u64 = 300;
 const JUDGED_PERCENT_MIN: usize = 95;
 
 /// The paths that a large run must reach, each with a part of its log message.
-pub(crate) const RARE_PATHS: [(&str, &str); 11] = [
+pub(crate) const RARE_PATHS: [(&str, &str); 12] = [
     ("elections", ": serving as leader "),
     ("step-downs", "steps down as leader"),
     ("fast failovers", "failing over a dead node's shards"),
     ("relays", "another node relays the calls"),
     ("sick nodes", "the node is sick"),
     ("snapshots", "the snapshot has been installed here"),
+    ("incremental snapshots", "the snapshot was incremental"),
     ("rewritten segments", "a segment was rewritten"),
     ("repaired entries", "a damaged entry was repaired"),
     ("lost writes", "recovered from the lost write"),
@@ -25,7 +26,7 @@ pub(crate) const RARE_PATHS: [(&str, &str); 11] = [
 ];
 
 /// The paths that workloads and faults count themselves.
-const COUNTED_PATHS: [&str; 42] = [
+const COUNTED_PATHS: [&str; 46] = [
     "NotAfterExpiry judged",
     "MostUrgentFirst judged",
     "SeeksHonoured judged",
@@ -38,6 +39,10 @@ const COUNTED_PATHS: [&str; 42] = [
     "crashes with unflushed checkpoints",
     "nodes added",
     "nodes replaced",
+    "added shards with confirms",
+    "shards spread over zones",
+    "dead nodes left without replicas",
+    "returned nodes used again",
     "restarts of removed nodes refused",
     "empty directories refused",
     "feature levels raised",

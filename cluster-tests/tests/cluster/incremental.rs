@@ -19,6 +19,8 @@ const STEP_LIMIT: Duration = Duration::from_secs(90);
 const QUEUE: &str = "orders";
 const BODY_BYTES: u64 = 1_000_000;
 const SEGMENT_BYTES: u64 = 16 << 20;
+/// These messages fill more than the four segments after which a compaction pass starts, and one of allowed lag.
+const COUNT: u64 = 96;
 
 const SENT: &str = "skein_snapshot_sent_bytes_total";
 const WRITTEN: &str = "skein_log_written_bytes_total";
@@ -55,6 +57,14 @@ async fn wait_metric(cluster: &Cluster, node_id: u64, name: &str, wanted: Range<
     .await
 }
 
+/// Waits until every running node has purged some of the last [`COUNT`] entries.
+async fn wait_purged(cluster: &Cluster) -> Result<()> {
+    for node_id in cluster.running() {
+        wait_metric(cluster, node_id, "skein_log_entries", 0..COUNT).await?;
+    }
+    Ok(())
+}
+
 async fn sent_bytes(cluster: &Cluster) -> Result<u64> {
     let mut bytes = 0;
     for node_id in cluster.running() {
@@ -88,17 +98,13 @@ async fn read_all_from(scenario: &mut Scenario, node_id: u64, count: u64) -> Res
 
 #[tokio::test]
 async fn a_follower_that_was_away_gets_only_what_it_missed() {
-    /// More than the four segments after which a compaction pass starts, and one of allowed lag.
-    const COUNT: u64 = 96;
     scenario::run_with(&setup(0), LIMIT, async |scenario| {
         publish(scenario, 0..COUNT).await?;
         checkpoints::compare(&scenario.cluster).await?;
         let away = scenario.cluster.follower_of(QUEUE).await?;
         scenario.cluster.kill(away)?;
         publish(scenario, COUNT..2 * COUNT).await?;
-        for node_id in scenario.cluster.running() {
-            wait_metric(&scenario.cluster, node_id, "skein_log_entries", 0..COUNT).await?;
-        }
+        wait_purged(&scenario.cluster).await?;
         scenario.cluster.heal().await?;
         let cluster = &scenario.cluster;
         checkpoints::compare(cluster).await?;
@@ -111,7 +117,7 @@ async fn a_follower_that_was_away_gets_only_what_it_missed() {
         // A purge shows that a compaction pass has seen the new state.
         publish(scenario, 2 * COUNT..3 * COUNT).await?;
         checkpoints::compare(cluster).await?;
-        wait_metric(cluster, away, "skein_log_entries", 0..COUNT).await?;
+        wait_purged(cluster).await?;
         let rewritten = cluster.metric(away, "skein_log_rewritten_bytes_total").await?;
         ensure!(rewritten < SEGMENT_BYTES, "compaction rewrote {rewritten} bytes");
         read_all_from(scenario, away, 3 * COUNT).await
@@ -121,12 +127,13 @@ async fn a_follower_that_was_away_gets_only_what_it_missed() {
 
 #[tokio::test]
 async fn a_new_replica_resumes_after_its_restart_and_under_another_leader() {
-    const COUNT: u64 = 48;
     const BYTES: u64 = COUNT * BODY_BYTES;
     scenario::run_with(&setup(BYTES / 12), LIMIT, async |scenario| {
         publish(scenario, 0..COUNT).await?;
         let cluster = &mut scenario.cluster;
         checkpoints::compare(cluster).await?;
+        // A leader that has purged nothing sends its log instead.
+        wait_purged(cluster).await?;
         let gone = cluster.follower_of(QUEUE).await?;
         cluster.kill(gone)?;
         let senders = cluster.running();
@@ -147,7 +154,7 @@ async fn a_new_replica_resumes_after_its_restart_and_under_another_leader() {
             format!("{sent} bytes were sent for {BYTES}, {sent_by_first} before the leader changed");
         println!("{figures}");
         ensure!(
-            (BYTES..BYTES * 4 / 3).contains(&sent) && cluster.metric(second, SENT).await? > BODY_BYTES,
+            (BYTES..BYTES * 5 / 4).contains(&sent) && cluster.metric(second, SENT).await? > BODY_BYTES,
             "{figures}"
         );
         read_all_from(scenario, joins, COUNT).await

@@ -76,3 +76,12 @@ fn a_damaged_node_whose_peers_were_all_replaced_ends_its_start() {
     let script = format!("replace:2:1000..6000 replace:3:8000..14000 {damage}");
     meet_damage(&script, "an entry in this node's log is damaged");
 }
+
+/// The other nodes' low disks make them purge at once. The power fails ever later, until it meets the snapshot.
+#[test]
+fn an_incremental_snapshot_resumes_after_a_power_loss() {
+    let away = "crash:3:6000..20000 low-disk:1,2:13000..26000 slow-disk=200:3:20000..23000";
+    let mut runs =
+        (20_550..21_550).step_by(50).map(|at| Run::script(&format!("{away} power-loss:3:{at}..22000")));
+    assert!(runs.any(|run| run.0.contains("snapshot resumes") && run.count("incremental snapshots") > 0));
+}
