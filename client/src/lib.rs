@@ -184,6 +184,8 @@ mod guide {
     struct RequestReply;
     #[doc = include_str!("../../docs/guide/nodes.md")]
     struct Nodes;
+    #[doc = include_str!("../../docs/guide/placement.md")]
+    struct Placement;
     #[doc = include_str!("../../docs/guide/order-by-key.md")]
     struct OrderByKey;
     #[doc = include_str!("../../docs/guide/partitions.md")]

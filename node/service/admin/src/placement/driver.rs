@@ -93,7 +93,13 @@ impl Driver<'_> {
         if let Some(layout) = plan.layout {
             match (CatalogWriter::new(self.handles).set_layout(layout.clone()).await, stored) {
                 (Ok(true), Some(stored)) => log_changes(&stored, &layout),
-                (Ok(true), None) => tracing::info!("the placement of replicas is stored"),
+                (Ok(true), None) => {
+                    let moving = layout
+                        .shards
+                        .iter()
+                        .filter_map(|(shard, placed)| Some((shard.get(), placed.reason?)));
+                    tracing::info!(moving = ?BTreeMap::from_iter(moving), "the placement of replicas is stored");
+                }
                 (outcome, _) => tracing::debug!(?outcome, "a layout was not stored, and is planned again"),
             }
         }

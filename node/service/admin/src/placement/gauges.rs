@@ -14,7 +14,6 @@ const UPDATE_EVERY: Duration = Duration::from_secs(2);
 pub(super) struct Gauges {
     pub repairs_blocked: Gauge,
     dead_nodes: Gauge,
-    shards_moving: Gauge,
     paused: Gauge,
     node_failures: Gauge,
     zones: Gauge,
@@ -28,7 +27,6 @@ impl Gauges {
         let help = "Replicas of absent nodes that are not being rebuilt, counted by the catalog's leader.";
         add("skein_repairs_blocked", &self.repairs_blocked, help);
         add("skein_dead_nodes", &self.dead_nodes, "Members that count as dead.");
-        add("skein_shards_moving", &self.shards_moving, "Shards that do not have their planned voters yet.");
         add("skein_planner_paused", &self.paused, "1 while repair and balancing are paused.");
         add("skein_node_failures_tolerated", &self.node_failures, "How many more nodes may fail at once.");
         add("skein_zones", &self.zones, "Zones that members are in.");
@@ -47,10 +45,6 @@ impl Gauges {
             handles.groups.catalog().replica().with_catalog(|catalog| {
                 let Some(layout) = catalog.layout() else { return };
                 set(&self.dead_nodes, layout.nodes.values().filter(|node| node.is_dead).count());
-                set(
-                    &self.shards_moving,
-                    layout.shards.values().filter(|shard| shard.reason.is_some()).count(),
-                );
                 self.paused.set((handles.clock.wall_ms() < layout.paused_until_ms).into());
             });
             tokio::time::sleep(UPDATE_EVERY).await;

@@ -14,8 +14,10 @@ const SIZE_AGE_PER_QUEUE: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub(super) struct Load {
     bytes_per_s: f64,
-    /// When the shard's counter of bytes was last read, and its value. `None` unless this node leads.
-    counted: Option<(Duration, u64)>,
+    /// The shard's counter at the last reading. It grows only while this node leads.
+    total_bytes: u64,
+    /// The time of that reading. `None` unless this node leads.
+    counted_at: Option<Duration>,
     stored_bytes: u64,
     size_due_at: Duration,
 }
@@ -27,17 +29,19 @@ impl Load {
 
     /// Updates the average. `total_bytes` is `None` unless this node leads.
     pub(super) fn count(&mut self, now: Duration, total_bytes: Option<u64>) {
-        if let Some(((at, before), total)) = self.counted.zip(total_bytes) {
+        if let Some(total) = total_bytes {
             // The counter starts anew when a snapshot is installed.
-            let bytes = self.bytes_per_s * TRAFFIC_WINDOW.as_secs_f64() + total.saturating_sub(before) as f64;
-            self.bytes_per_s = bytes / (TRAFFIC_WINDOW + now.saturating_sub(at)).as_secs_f64();
+            let added = total.saturating_sub(std::mem::replace(&mut self.total_bytes, total));
+            let span = TRAFFIC_WINDOW + now.saturating_sub(self.counted_at.unwrap_or(now));
+            self.bytes_per_s =
+                (self.bytes_per_s * TRAFFIC_WINDOW.as_secs_f64() + added as f64) / span.as_secs_f64();
         }
-        self.counted = total_bytes.map(|total| (now, total));
+        self.counted_at = total_bytes.map(|_| now);
     }
 
     /// Takes another leader's average, to continue from it.
     pub(super) const fn adopt(&mut self, bytes_per_s: u64) {
-        if self.counted.is_none() {
+        if self.counted_at.is_none() {
             self.bytes_per_s = bytes_per_s as f64;
         }
     }
@@ -59,8 +63,7 @@ mod tests {
     #[test]
     fn traffic_is_averaged_over_minutes_and_across_leaders() {
         let lead = |load: &mut Load, seconds: u64, rate: u64| {
-            (0..=seconds)
-                .for_each(|second| load.count(Duration::from_secs(second), Some(7_000_000 + second * rate)));
+            (0..=seconds).for_each(|second| load.count(Duration::from_secs(second), Some(second * rate)));
             load.traffic_bytes_per_s()
         };
         assert!(lead(&mut Load::default(), 10, 1_000) < 100, "a burst counts little");
