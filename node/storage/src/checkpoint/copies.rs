@@ -1,6 +1,6 @@
 //! Keeps each shard's checkpoint in a file of its own, in builds in which sled is not [durable](super::durable).
 //!
-//! Each save extends or rewrites the shard's file and fsyncs it. A start discards sled's files, and loads these instead.
+//! Each save extends or rewrites the shard's file and fsyncs it. A start discards sled's files, and loads these.
 #![expect(clippy::disallowed_methods, reason = "sled's files are beside the disk that the log is on")]
 
 use std::{
