@@ -419,6 +419,41 @@ test("the cluster's page says why a node is sick, and who cannot reach whom", as
   await notice("Nodes 2 and 3 cannot reach each other").waitFor({ state: "detached" });
 });
 
+test("the cluster's page shows zones and what may fail, and pauses the planner", async () => {
+  await tab.open("/cluster", "Cluster");
+  await tab.sees("or any one of 3 zones");
+  assert.deepEqual(await page.locator(".map .zone").allInnerTexts(), ["Zone a", "Zone b", "Zone c"]);
+  await tab.press("Pause");
+  await tab.submit({ Hours: { option: "4" } });
+  await tab.sees(/paused for [34] ?h/);
+  await tab.press("Resume");
+  await tab.submit();
+  await page.getByText("paused for").waitFor({ state: "detached" });
+});
+
+test("32 nodes and 64 shards fit on the screen, and running copies come first in the plan", async () => {
+  // The real answers, multiplied: so many processes would take too long.
+  const [{ topology }, placement] = [await api("GET", "/cluster"), await api("GET", "/cluster/placement")];
+  const times = (length, first, change) => Array.from({ length }, (_, at) => ({ ...first, ...change(at) }));
+  topology.nodes = times(32, topology.nodes[0], (at) => ({ node_id: at + 1, reachable: at !== 30 }));
+  topology.shards = times(65, topology.shards[1], (at) => (
+    { shard_id: at, leader_node_id: at % 30 + 1, replica_node_ids: [0, 7, 14].map((by) => (at % 30 + by) % 32 + 1) }));
+  placement.nodes = times(32, placement.nodes[0], (at) => ({ node_id: at + 1, zone: "abc"[at % 3], dead: at === 30 }));
+  const move = { reason: "MOVE_REASON_REPAIR", from_node_ids: [31], to_node_ids: [4], copied_bytes: 1024 };
+  placement.moves = times(20, move, (at) => ({ shard_id: at + 1, activity: MARKUP, total_bytes: at < 19 ? 0 : 4096 }));
+  await page.route("**/v1/cluster", (route) => route.fulfill({ json: { topology } }));
+  await page.route("**/cluster/placement", (route) => route.fulfill({ json: placement }));
+  await page.getByLabel("Node 5 leads shard 64 ").waitFor();
+  await tab.sees("and 12 more moves");
+  await tab.sees(MARKUP);
+  await tab.screenshot("large");
+  await tab.hasRow("repair", ["20", "repair", "Node 31", "Node 4", "1 KiB of 4 KiB"]);
+  assert.deepEqual((await page.locator(".map strong").allInnerTexts()).slice(10, 12), ["Node 31", "Node 2"]);
+  const [map, screen] = [await page.locator(".map").boundingBox(), page.viewportSize()];
+  assert.ok(map.x + map.width < screen.width && map.height < screen.height, JSON.stringify(map));
+  await page.unrouteAll({ behavior: "wait" });
+});
+
 test("a chart starts with what the nodes have recorded", async () => {
   const history = await eventually(async () => {
     const answer = await api("GET", "/history?queue=invoices");
@@ -452,6 +487,9 @@ test("the map shows a failover, and the console outlives its node", async () => 
   await tab.sees("Node 3 became unreachable");
   await page.getByLabel(new RegExp(`^Node [12] leads shard ${shard} `)).waitFor();
   await tab.sees(/The lead of shards? [\d, ]+ moved from node 3 to node [12]/);
+  await tab.sees("Not rebuilding 8 replicas of node 3: ");
+  await tab.sees("Losing zone a would stop 9 shards");
+  await tab.main.getByText("dead", { exact: true }).first().waitFor();
   await tab.screenshot("failover");
   cluster.revive(3);
   await tab.sees("Node 3 is back");

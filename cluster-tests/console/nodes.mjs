@@ -48,7 +48,8 @@ export class Cluster {
       writeFileSync(config, [
         `node_id = ${id}\ndata_dir = ${JSON.stringify(join(this.#dir, `node-${id}`))}`,
         `[listen]\ngrpc = "${grpc}"\nhttp = "${http}"\nkafka = "${kafka}"`,
-        `[cluster]\nmembers = [${members.join(", ")}]`,
+        `[node]\nzone = "${"abc"[id - 1]}"`,
+        `[cluster]\ndead_node_after_s = 3\nmembers = [${members.join(", ")}]`,
         "[http]\napi = true",
       ].join("\n"));
       this.revive(id);

@@ -13,6 +13,32 @@ interface ClusterNode extends Counts<"node_id" | "feature_level"> {
   version: string;
 }
 
+interface NodePlacement extends Counts<"node_id" | "stored_bytes" | "free_bytes" | "replica_count"> {
+  zone: string;
+  dead: boolean;
+  reporting: boolean;
+}
+
+interface ReplicaMove extends Counts<"shard_id" | "copied_bytes" | "total_bytes"> {
+  reason: string;
+  from_node_ids: number[];
+  to_node_ids: number[];
+  activity: string;
+}
+
+interface Placement extends Counts<"layout_version" | "formed_shard_count" | "desired_shard_count" | "pause_left_ms"> {
+  nodes: NodePlacement[];
+  moves: ReplicaMove[];
+  blocked_repairs: { node_id: number; description: string }[];
+  tolerance: Counts<"node_failures" | "zone_count"> & {
+    survives_zone_loss: boolean;
+    unavailable_shard_ids: number[];
+    critical_zones: { zone: string; shard_ids: number[] }[];
+    zoneless_node_ids: number[];
+  };
+  planning: boolean;
+}
+
 interface Shard extends Counts<"shard_id" | "leader_node_id" | "term"> {
   replica_node_ids: number[];
   learner_node_ids: number[];

@@ -40,6 +40,7 @@ pub(super) const ASSETS: &[(&str, &[u8])] = assets![
     "page.js",
     "paging.js",
     "partitions.js",
+    "placement.js",
     "policies.js",
     "position.js",
     "publish.js",

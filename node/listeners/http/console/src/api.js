@@ -66,6 +66,9 @@ export const getHistory = (query) => read("/history", query);
 /** @type {() => Promise<ClusterEvents>} */
 export const listEvents = () => call("GET", "/cluster/events");
 
+/** @type {() => Promise<Placement>} */
+export const getPlacement = () => call("GET", "/cluster/placement");
+
 /** @type {() => Promise<Invitations>} */
 export const listInvitations = () => call("GET", "/invitations");
 

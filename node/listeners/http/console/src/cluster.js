@@ -4,32 +4,38 @@ import { change, getSecurity, listInvitations } from "./api.js";
 import { ask, confirm } from "./dialog.js";
 import { h } from "./dom.js";
 import { select } from "./fields.js";
-import { plural } from "./format.js";
+import { plural, size } from "./format.js";
 import { findings } from "./health.js";
 import { ApiError, attempt, path } from "./http.js";
 import { addNode, invitationCards, lastHolderWarning } from "./invitations.js";
 import { clusterMap, nodeBadges } from "./map.js";
+import { placed, placementNotices, planCard, readPlacement, toleranceStats } from "./placement.js";
 import { eventLog, readEvents } from "./recorded.js";
 import { isAdmin, isMonitor } from "./session.js";
 import { cluster, health, members } from "./topology.js";
-import { badge, button, card, code, heading, muted, notice, row, stats, table } from "./widgets.js";
+import { amount, badge, button, card, code, heading, muted, notice, row, stats, table } from "./widgets.js";
 
 /** @import { Child } from "./dom.js" */
 /** @import { KeyHolders } from "./invitations.js" */
 
+/** A fault between two zones gives a finding for each pair of their nodes. */
+const FINDINGS_SHOWN_MAX = 6;
+
 /** @type {import("./page.js").View} */
 export async function clusterView(page) {
   void readEvents(page);
+  void readPlacement(page);
   const security = isMonitor() ? await page.once(() => attempt(getSecurity())) : undefined;
   const warnings = security instanceof ApiError ? [] : (security?.warnings ?? []);
   // The nodes are shown even if this call fails.
   const invitations = isMonitor() ? await listInvitations().catch(() => undefined) : undefined;
   const holders = invitations?.ca_key;
   return () => {
-    const { topology } = cluster;
+    const { topology, placement } = cluster;
     if (!topology) return [heading("Cluster"), clusterMap()];
     const nodes = members(topology);
     const [state, tone] = health();
+    const found = findings(cluster.running);
     const busy = topology.shards.filter((shard) => shard.activity);
     return [
       heading("Cluster", {
@@ -44,11 +50,15 @@ export async function clusterView(page) {
         ["Nodes", `${nodes.filter((node) => node.reachable).length} of ${nodes.length}`, state, tone],
         ["Shards", topology.shards.length - 1, "and the catalog"],
         ["Replicas", Math.min(topology.shard_replicas, nodes.length), "of each shard"],
+        ...toleranceStats(placement),
         ["Feature level", topology.feature_level || 1, topology.feature_level_waits_for],
       ]),
       clusterMap(true),
-      findings(cluster.running).map((finding) => notice(finding.tone, finding.text)),
-      busy.map((shard) => notice("accent", `Shard ${shard.shard_id}: ${shard.activity}`)),
+      found.slice(0, FINDINGS_SHOWN_MAX).map((finding) => notice(finding.tone, finding.text)),
+      found.length > FINDINGS_SHOWN_MAX && muted(`and ${found.length - FINDINGS_SHOWN_MAX} more`),
+      placement
+        ? [placementNotices(placement), planCard(placement)]
+        : busy.map((shard) => notice("accent", `Shard ${shard.shard_id}: ${shard.activity}`)),
       nodeTable(topology, holders),
       invitations && invitationCards(invitations),
       eventLog(),
@@ -66,6 +76,9 @@ const nodeTable = (topology, holders) =>
     ["Node", (node) => h("strong", {}, `Node ${node.node_id}`)],
     ["State", (node) => row(node.reachable && badge("up", "good"), nodeBadges(node),
       holders?.node_ids.includes(node.node_id) && badge("CA's key"))],
+    ["Zone", (node) => placed(node)?.zone || muted("–")],
+    ["#Replicas", (node) => amount(placed(node)?.replica_count)],
+    ["#Stored / free", (node) => diskUse(placed(node))],
     ["Clients", (node) => code(node.grpc_address)],
     ["HTTP", (node) => code(node.http_address)],
     ["Version", (node) => node.version || muted("–")],
@@ -75,6 +88,9 @@ const nodeTable = (topology, holders) =>
         ? button("Keep", () => keep(node.node_id))
         : button("Remove", () => remove(topology, node, holders), "danger"))],
   ]));
+
+/** @type {(node?: NodePlacement) => Child} */
+const diskUse = (node) => (node?.reporting ? `${size(node.stored_bytes)} / ${size(node.free_bytes)}` : muted("–"));
 
 /** @type {(node: ClusterNode) => void} */
 function drain({ node_id: id, drained }) {

@@ -1,4 +1,4 @@
-// Draws the cluster: a row for each node, a column for each shard, and a mark for each replica.
+// Draws the cluster: a row for each node, by zone, a column for each shard, and a mark for each replica.
 
 import { change } from "./api.js";
 import { ask } from "./dialog.js";
@@ -6,6 +6,7 @@ import { h } from "./dom.js";
 import { plural, words } from "./format.js";
 import { path } from "./http.js";
 import { icon } from "./icons.js";
+import { placed } from "./placement.js";
 import { isAdmin } from "./session.js";
 import { cluster, leaderOf } from "./topology.js";
 import { badge, card, empty } from "./widgets.js";
@@ -15,35 +16,44 @@ import { badge, card, empty } from "./widgets.js";
 /** How long a new leader is marked: as long as its animation in drawings.css. */
 const MOVED_MS = 4200;
 
+/** With more nodes or shards, marks are drawn small. */
+const ROOMY_NODES_MAX = 7;
+const ROOMY_SHARDS_MAX = 17;
+
 /**
  * With `canMove`, an administrator can make a follower the leader.
  * @type {(canMove?: boolean) => HTMLElement}
  */
 export function clusterMap(canMove = false) {
-  const { topology } = cluster;
-  if (!topology) return card("Cluster map", false, empty("Loading…"));
+  if (!cluster.topology) return card("Cluster map", false, empty("Loading…"));
+  const nodes = cluster.topology.nodes.toSorted((one, other) => zoneOf(one).localeCompare(zoneOf(other)));
+  const topology = { ...cluster.topology, nodes };
+  const isDense = nodes.length > ROOMY_NODES_MAX || topology.shards.length > ROOMY_SHARDS_MAX;
   const kinds = [["leader", "Leader"], ["", "Follower"], ["learner warn", "Catching up"], ["bad", "Unreachable"]];
   const legend = kinds.map(([kind, label]) => h("span", {}, h("span", { class: `replica ${kind}` }), label));
   const shards = topology.shards.map((shard) => {
     const isLed = leaderOf(topology, shard) !== 0;
     return h("th", { scope: "col", class: !isLed && "bad" },
-      shard.shard_id === 0 ? "Catalog" : [topology.shards.length <= 13 && "Shard ", shard.shard_id],
+      h("span", {}, shard.shard_id === 0 ? "Catalog" : [topology.shards.length <= 13 && "Shard ", shard.shard_id]),
       !isLed && h("span", { class: "unseen" }, " has no leader"));
   });
-  const rows = topology.nodes.map((node, at) =>
+  const rows = nodes.map((node, at) => [
+    zoneOf(node) !== zoneOf(nodes[at - 1]) && h("tr", { "data-key": `zone ${zoneOf(node)}`, class: "zone" },
+      h("th", { colspan: shards.length + 1 }, `Zone ${zoneOf(node)}`)),
     h("tr", { "data-key": node.node_id, class: isDown(node) && "down" },
       nodeHeader(topology, node),
-      topology.shards.map((shard) => cell(topology, shard, at, canMove && isAdmin()))));
+      topology.shards.map((shard) => cell(topology, shard, at, canMove && isAdmin()))),
+  ]);
   return card("Cluster map", h("div", { class: "legend" }, legend),
     h("div", { class: "scroll" },
-      h("table", { class: "map" },
+      h("table", { class: isDense ? "map dense" : "map" },
         h("thead", {}, h("tr", {}, h("th", { scope: "col" }, h("span", { class: "unseen" }, "Node")), shards)),
         h("tbody", {}, rows))));
 }
 
 /** @type {(node: ClusterNode) => Child} */
 export const nodeBadges = (node) => [
-  isDown(node) && badge("unreachable", "bad"),
+  isDown(node) && badge(placed(node)?.dead ? "dead" : "unreachable", "bad"),
   verdict(node) === "VERDICT_SICK" && badge("sick", "bad"),
   verdict(node) === "VERDICT_RECOVERING" && badge("recovering", "warn"),
   node.low_on_disk && badge("low on disk", "bad"),
@@ -53,6 +63,9 @@ export const nodeBadges = (node) => [
 
 /** @type {(node: ClusterNode) => string | undefined} */
 const verdict = ({ node_id: id }) => cluster.running.find((node) => node.node_id === id)?.verdict;
+
+/** @type {(node?: ClusterNode) => string} */
+const zoneOf = (node) => (node && placed(node)?.zone) ?? "";
 
 /** @type {(node: ClusterNode) => boolean} */
 const isDown = (node) => !node.reachable && node.standing !== "NODE_STANDING_INVITED";

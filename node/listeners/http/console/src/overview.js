@@ -9,6 +9,7 @@ import { gauge } from "./history.js";
 import { ApiError, attempt, optional } from "./http.js";
 import { clusterMap } from "./map.js";
 import { hasPartitions } from "./partitions.js";
+import { readPlacement } from "./placement.js";
 import { eventLog, readEvents, readHistory } from "./recorded.js";
 import { href, namespace } from "./router.js";
 import { session } from "./session.js";
@@ -19,6 +20,7 @@ import { amount, badge, card, columns, heading, link, notice, stats, table } fro
 
 /** @type {import("./page.js").View} */
 export async function overviewView(page) {
+  void readPlacement(page);
   const title = () => heading("Overview", { actions: badge(...health()) });
   if (session.namespaces.length === 0) {
     const text = "You have no permission in any namespace yet. An administrator can give you one.";

@@ -98,6 +98,7 @@ function silence() {
   if (!silentSinceMs) return false;
   const others = (topology ? members(topology) : [])
     .filter((node) => node.reachable && node.node_id !== topology?.answering_node_id)
+    .slice(0, 6)
     .map((node) => [" ", link(`//${node.http_address}/${location.hash}`, `node ${node.node_id}`)]);
   return notice("bad",
     h("strong", {}, `${topology ? `Node ${topology.answering_node_id}` : "The node"} does not answer. `),

@@ -16,6 +16,8 @@ export const cluster = {
   topology: undefined,
   /** @type {NodeHealth[]} The health of the reachable nodes. */
   running: [],
+  /** @type {Placement | undefined} Read by the pages that show it, with the role monitor. */
+  placement: undefined,
   /** When the node stopped answering. 0 while it answers. */
   silentSinceMs: 0,
   /** @type {Map<number, { node: number, before: number, atMs: number }>} The last leader of each shard. */
