@@ -44,8 +44,8 @@ usage: cargo xtask <command>
   kubernetes
            does the same, then runs the chart under load on a Kubernetes cluster of its own; needs root
   planted  plants every bug, or those that are named, and sees whether a test notices
-  upgrade  rolls a loaded cluster from the first release to this tree, back, and up again;
-           with --old DIR, takes that release's skein-node and skein from there instead of building them
+  upgrade  rolls a loaded cluster from each release to this tree, back, and up again, and grows it;
+           with --old DIR, only from the skein-node and skein in that directory
   fixture  writes the data directory that is named, such as format-2, into cluster-tests/fixtures: format-1 with the
            first release, any other with this tree, or with the skein-node and skein of --programs DIR";
 

@@ -1,4 +1,4 @@
-//! Builds the first release beside this tree, for a rolling upgrade, its fixture, or the benchmark.
+//! Builds releases beside this tree, for a rolling upgrade, a fixture, or the benchmark.
 
 use std::{
     env, fs,
@@ -10,13 +10,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::suite;
 
-/// The commit of the first release.
-const FIRST_RELEASE: &str = "13f3d92259a48ff2765a55f13d9cc68cfca55804";
-
-/// Its version, and the one that it is built with here. Cargo would otherwise take its crates for those of this tree,
-/// with which they share a target directory so that dependencies are compiled once.
-const VERSION: &str = "version = \"0.1.0\"";
-const VERSION_APART: &str = "version = \"0.1.0+13f3d92\"";
+/// The commits of the releases, the oldest first.
+const RELEASES: [&str; 2] =
+    ["13f3d92259a48ff2765a55f13d9cc68cfca55804", "fd72d0242198f829a1bfe1e070e13a0a8da1d50b"];
 
 /// The fixture that the first release writes.
 const FIRST_FIXTURE: &str = "format-1";
@@ -30,11 +26,17 @@ pub(crate) enum Profile {
     Release,
 }
 
-/// Rolls a loaded cluster from the first release to this tree. `old` may hold that release's programs.
+/// Rolls a loaded cluster from each release to this tree, or only from the programs in `old`.
 pub(crate) fn roll(root: &Path, old: Option<&str>) -> Result<ExitCode> {
-    let old = old.map_or_else(|| first_release(root, Profile::Dev), |old| Ok(PathBuf::from(old)))?;
+    let olds = match old {
+        Some(old) => vec![PathBuf::from(old)],
+        None => RELEASES.iter().map(|commit| release(root, commit, Profile::Dev)).collect::<Result<_>>()?,
+    };
     let new = build(root, Profile::Dev, &["upgrade", PROGRAMS[0], PROGRAMS[1]])?;
-    exit_code(Command::new(new.join("upgrade")).arg("roll").args([&old, &new]))
+    for old in olds {
+        succeed(Command::new(new.join("upgrade")).arg("roll").args([&old, &new]))?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Writes a fixture: the first one with the first release, any other with this tree, unless `programs` names others.
@@ -48,27 +50,33 @@ pub(crate) fn fixture(root: &Path, name: &str, programs: Option<&str>) -> Result
     exit_code(Command::new(built.join("upgrade")).args(["fixture", name]).arg(programs))
 }
 
-/// Returns the directory with the first release's programs, which are built if they are not there yet.
 pub(crate) fn first_release(root: &Path, profile: Profile) -> Result<PathBuf> {
+    release(root, RELEASES[0], profile)
+}
+
+/// Returns the directory with a release's programs, which are built if they are not there yet.
+fn release(root: &Path, commit: &str, profile: Profile) -> Result<PathBuf> {
     let purpose = match profile {
         Profile::Dev => "upgrade",
         Profile::Release => "bench",
     };
-    let dir = target_dir()?.join(purpose).join(FIRST_RELEASE);
+    let dir = target_dir()?.join(purpose).join(commit);
     if PROGRAMS.iter().all(|program| dir.join(program).is_file()) {
         return Ok(dir);
     }
     let (archive, source) = (dir.join("source.tar"), dir.join("source"));
     fs::create_dir_all(&source)?;
-    succeed(Command::new("git").args(["archive", FIRST_RELEASE, "--output"]).arg(&archive).current_dir(root))
-        .context(
-            "the first release is not in this clone; fetch its history (git fetch --unshallow), or use --old",
-        )?;
+    succeed(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root))
+        .context("a release is not in this clone; fetch its history (git fetch --unshallow), or use --old")?;
     succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(&source))?;
     let manifest = source.join("Cargo.toml");
     let text = fs::read_to_string(&manifest)?;
-    ensure!(text.contains(VERSION), "the first release has another version than expected");
-    fs::write(&manifest, text.replacen(VERSION, VERSION_APART, 1))?;
+    // The target directory is shared, so that dependencies are compiled once. With the same version, cargo would take
+    // the release's crates for those of this tree.
+    let version =
+        text.lines().find(|line| line.starts_with("version = ")).context("a release has no version")?;
+    let apart = format!("\n{}+{}\"", version.trim_end_matches('"'), &commit[..7]);
+    fs::write(&manifest, text.replacen(&format!("\n{version}"), &apart, 1))?;
     let built = build(&source, profile, &PROGRAMS)?;
     for program in PROGRAMS {
         // Removed from there, so that nobody takes it for this tree's.

@@ -1,4 +1,4 @@
-//! Rolls a loaded cluster from the first release to this version, or writes a fixture. `cargo xtask upgrade` and
+//! Rolls a loaded cluster from a release to this version, or writes a fixture. `cargo xtask upgrade` and
 //! `cargo xtask fixture` build the programs and run this.
 #![expect(clippy::print_stdout, reason = "a command line program talks to its terminal")]
 

@@ -1,4 +1,4 @@
-//! Rolls a loaded cluster from an earlier version to a new version, back, and up again for good.
+//! Rolls a loaded cluster from an earlier version to a new version, back, and up again for good. Then grows it.
 
 use std::{
     fs,
@@ -14,11 +14,12 @@ use skein_cluster_tests::{
     process::Programs,
     wait,
 };
-use skein_proto::features::FeatureLevel;
+use skein_proto::{features::FeatureLevel, limits::CLUSTER_NODES_MAX};
 
 use crate::load::{CommandLine, KEPT, Load};
 
 const NODES: [u64; 3] = [1, 2, 3];
+const SHARDS: u32 = 4;
 const FIRST: u32 = FeatureLevel::FIRST.get();
 const NEWEST: u32 = FeatureLevel::NEWEST.get();
 
@@ -47,7 +48,7 @@ struct Roll {
 }
 
 pub(crate) async fn run(old: Programs, new: Programs) -> Result<()> {
-    let cluster = Cluster::prepare(&Setup { shards: 4, ..Setup::default() }).await?;
+    let cluster = Cluster::prepare(&Setup { shards: SHARDS, ..Setup::default() }).await?;
     let mut roll = Roll { cluster, old, new, old_level: FIRST, begun: Instant::now() };
     match roll.run().await {
         Ok(()) => {
@@ -104,6 +105,7 @@ impl Roll {
         load.wait_progress().await?;
 
         self.check_old_refused(&backup, &mut load).await?;
+        self.grow(&mut load).await?;
         let published = load.finish().await?;
         self.compare_replicas(published).await
     }
@@ -147,6 +149,27 @@ impl Roll {
         self.choose(invitation.node_id, version)?;
         self.cluster.start_with_token(invitation.node_id, &invitation.token)?;
         Ok(invitation.node_id)
+    }
+
+    /// Adds more nodes and shards than old versions allow, and uses them with the old command line.
+    async fn grow(&mut self, load: &mut Load) -> Result<()> {
+        while self.cluster.running().len() <= CLUSTER_NODES_MAX {
+            self.join(Version::New).await?;
+        }
+        self.cluster.wait_ready().await?;
+        self.skein(&self.new).run("cluster shards 8").await?;
+        let old = self.skein(&self.old);
+        old.run("cluster wait").await?;
+        self.cluster.wait_settled(LIMIT).await?;
+        old.run("queue create grown").await?;
+        ensure!(self.cluster.shard_of("grown").await? > SHARDS, "the queue is not on an added shard");
+        for command in
+            ["publish grown goose", "consume grown --count 1 --follow", "cluster rolling-check --wait 60s"]
+        {
+            old.run(command).await?;
+        }
+        self.say("the cluster has grown to 8 nodes and 8 shards");
+        load.wait_progress().await
     }
 
     /// Tries the old version in the raised cluster: on its node's directory, on a backup, and as a new node.
@@ -222,10 +245,10 @@ impl Roll {
         Ok(())
     }
 
-    /// Lets each node lead the queue that keeps its messages, and show all of them.
+    /// Lets each replica lead the queue that keeps its messages, and show all of them.
     async fn compare_replicas(&self, published: u64) -> Result<()> {
         let mut first = None;
-        for node_id in NODES {
+        for node_id in self.cluster.replicas_of(KEPT).await? {
             self.cluster.make_leader(KEPT, node_id).await?;
             let messages = self.skein(&self.old).run(&format!("browse {KEPT}")).await?;
             let bodies =
@@ -236,7 +259,7 @@ impl Roll {
             );
             ensure!(
                 *first.get_or_insert_with(|| messages.clone()) == messages,
-                "node {node_id} differs from node 1"
+                "node {node_id} differs from the first replica"
             );
         }
         Ok(())
