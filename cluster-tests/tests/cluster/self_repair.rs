@@ -33,9 +33,9 @@ fn setup(node_count: u64) -> Setup {
     Setup { node_count, shards: SHARDS, settings: SETTINGS.to_owned(), ..Setup::default() }
 }
 
-/// Returns a light load with a queue for each shard.
-fn plan() -> Plan {
-    let queues = (1..=SHARDS).map(|number| format!("queue-{number}")).collect();
+/// Returns a light load on the first so many shards.
+fn plan(queue_count: u32) -> Plan {
+    let queues = (1..=queue_count).map(|number| format!("queue-{number}")).collect();
     let groups = vec!["mail".to_owned()];
     Plan { queues, groups, producers: 1, consumers: 1, burst_messages: 1, ..Plan::default() }
 }
@@ -104,7 +104,7 @@ async fn nine_nodes_serve_on_without_a_zone_and_keep_its_replicas_there() {
             scenario.cluster.join(&invitation, SETTINGS)?;
         }
         scenario.cluster.wait_ready().await?;
-        let (client, load) = (scenario.client().await?, scenario.start(&plan()).await?);
+        let (client, load) = (scenario.client().await?, scenario.start(&plan(SHARDS)).await?);
         let is_safe = |now: &_| is_planned(now) && survives_zone_loss(now) && now.nodes.len() == 9;
         let before = wait_stable(&client, "the spread over zones", is_safe).await?;
         for shard in &before.shards {
@@ -134,7 +134,7 @@ async fn nine_nodes_serve_on_without_a_zone_and_keep_its_replicas_there() {
 #[tokio::test(flavor = "multi_thread")]
 async fn five_nodes_repair_two_deaths_and_use_the_nodes_that_return() {
     scenario::run_with(&setup(5), LIMIT, async |scenario| {
-        let (client, load) = (scenario.client().await?, scenario.start(&plan()).await?);
+        let (client, load) = (scenario.client().await?, scenario.start(&plan(1)).await?);
         let before = wait_stable(&client, "a layout", is_planned).await?;
         wait_served(scenario).await?;
         // Without a repair in between, this shard would lose its quorum.
@@ -162,7 +162,7 @@ async fn five_nodes_repair_two_deaths_and_use_the_nodes_that_return() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_repaired_while_a_node_is_drained_or_the_planner_is_paused() {
     scenario::run_with(&setup(5), LIMIT, async |scenario| {
-        let (client, load) = (scenario.client().await?, scenario.start(&plan()).await?);
+        let (client, load) = (scenario.client().await?, scenario.start(&plan(1)).await?);
         let before = wait_stable(&client, "a layout", is_planned).await?;
         let (drained, other) = (replicas(&before)[0][0], replicas(&before)[0][1]);
         client.drain_node(NodeId::new(drained)).await?;
@@ -189,7 +189,7 @@ async fn nothing_is_repaired_while_a_node_is_drained_or_the_planner_is_paused() 
 async fn raising_the_feature_level_moves_no_replica_and_adds_no_shard() {
     let setup = Setup { node_count: 5, variables: vec![HOLD_LEVEL], ..Setup::default() };
     scenario::run_with(&setup, LIMIT, async |scenario| {
-        let (client, load) = (scenario.client().await?, scenario.start(&plan()).await?);
+        let (client, load) = (scenario.client().await?, scenario.start(&plan(1)).await?);
         let invitation = scenario.cluster.invite(None).await?;
         scenario.cluster.join(&invitation, "")?;
         scenario.cluster.wait_settled(STEP_LIMIT).await?;
