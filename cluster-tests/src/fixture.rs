@@ -24,7 +24,7 @@ use tokio::{process::Command, time};
 
 use self::script::{Script, Step};
 use crate::{
-    cluster::{Cluster, HOLD_LEVEL, Setup},
+    cluster::{Cluster, HOLD_LEVEL, Setup, membership::Invitation},
     process::Programs,
 };
 
@@ -42,6 +42,9 @@ const CHECKPOINT_WAIT: Duration = Duration::from_secs(34);
 
 /// Limit for one command.
 const COMMAND_LIMIT: Duration = Duration::from_secs(30);
+
+/// Limit for adding or removing a node's replicas.
+const MOVE_LIMIT: Duration = Duration::from_secs(90);
 
 /// Longer strings are recorded by their length and checksum.
 const STRING_BYTES_MAX: usize = 200;
@@ -114,6 +117,7 @@ pub async fn write(fixture: &Path, programs: &Programs) -> Result<()> {
     for step in steps {
         match step {
             Step::Run(command) => drop(node.run(&command).await?),
+            Step::Away(command) => node.miss(&command).await.with_context(|| node.cluster.log_tails())?,
             Step::Checkpoint => time::sleep(CHECKPOINT_WAIT).await,
         }
     }
@@ -141,15 +145,18 @@ pub async fn write(fixture: &Path, programs: &Programs) -> Result<()> {
 struct LoneNode<'a> {
     cluster: Cluster,
     programs: &'a Programs,
+    clock_ahead_ms: i64,
 }
 
 impl<'a> LoneNode<'a> {
     async fn prepare(programs: &'a Programs) -> Result<Self> {
         let settings = "[log]\nsegment_bytes = 16777216\n".to_owned();
-        let setup = Setup { node_count: 1, shards: 2, settings, machines: true, ..Setup::default() };
+        let mut setup = Setup { node_count: 1, shards: 2, settings, machines: true, ..Setup::default() };
+        // Older versions would refuse the setting.
+        setup.variables.push(("SKEIN_ZONE", "north"));
         let mut cluster = Cluster::prepare(&setup).await?;
         cluster.set_program(NODE, Some(&programs.node))?;
-        Ok(Self { cluster, programs })
+        Ok(Self { cluster, programs, clock_ahead_ms: 0 })
     }
 
     async fn on_archive(archive: &Path, programs: &'a Programs) -> Result<Self> {
@@ -162,8 +169,37 @@ impl<'a> LoneNode<'a> {
 
     async fn start(&mut self, after_s: i64) -> Result<()> {
         let now_ms = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
-        self.cluster.machine(NODE)?.set_clock(WRITTEN_AT_MS + after_s * 1_000 - now_ms)?;
+        self.clock_ahead_ms = WRITTEN_AT_MS + after_s * 1_000 - now_ms;
+        self.cluster.machine(NODE)?.set_clock(self.clock_ahead_ms)?;
         self.cluster.heal().await.with_context(|| self.cluster.log_tails())
+    }
+
+    /// Runs a command on two added nodes while the node is down, so that it needs a snapshot. Then removes them.
+    async fn miss(&mut self, command: &str) -> Result<()> {
+        for _ in 0..2 {
+            let Invitation { node_id, token } = self.cluster.invite(None).await?;
+            self.cluster
+                .prepare_to_join(node_id, "[log]\nsegment_bytes = 16777216\nlag_bytes_max = 16777216\n")?;
+            self.cluster.set_program(node_id, Some(&self.programs.node))?;
+            self.cluster.machine(node_id)?.set_clock(self.clock_ahead_ms)?;
+            self.cluster.start_with_token(node_id, &token)?;
+        }
+        self.cluster.wait_settled(MOVE_LIMIT).await?;
+        self.cluster.terminate(NODE).await?;
+        let added = self.cluster.running();
+        self.run(command).await?;
+        // A checkpoint, and the purge after it.
+        time::sleep(2 * CHECKPOINT_WAIT).await;
+        self.cluster.heal().await?;
+        for node_id in added {
+            self.cluster.remove(node_id).await?;
+            self.cluster.wait_removed(node_id, MOVE_LIMIT).await?;
+        }
+        ensure!(
+            self.cluster.log_text(NODE)?.contains("the snapshot was incremental"),
+            "the node missed too little"
+        );
+        Ok(())
     }
 
     /// Starts the node, asks all questions at once, and stops it.
