@@ -141,6 +141,11 @@ impl Workload {
         Self { schedule: Some(bursts.into()), ..Self::new(client, recorder) }
     }
 
+    /// Replaces the schedule for the plans that are added from now on.
+    pub fn reschedule(&mut self, bursts: &[Moment]) {
+        self.schedule = Some(bursts.into());
+    }
+
     fn new(client: Client, recorder: &Recorder) -> Self {
         Self {
             client,

@@ -24,6 +24,10 @@ const CLIPPY: &str = "clippy --locked --workspace --all-targets -- -D warnings";
 /// With an example, dependencies get the features that they have for tests, and are not compiled again.
 const CHAOS_BUILD: &str = "build --locked --workspace --bin chaos --example publish";
 
+/// Grows a simulated cluster from 3 to 32 nodes, takes one of its zones away for a while, and shrinks it again.
+const GROWTH: &str = "--keep-going --zones 3 --shards-per-node 2 --work kafka,amqp,transactions --script \
+    resize=32::2000..22000 power-loss:3,6,9,12,15,18,21,24,27,30:22000..28000 resize=3::31000..55000";
+
 struct Step {
     name: &'static str,
     command: Command,
@@ -128,6 +132,8 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         chaos("chaos-5", "--minutes 15 --nodes 5 --secure")?,
         chaos("chaos-gray", "gray --rounds 3")?,
         xtask("sim", &format!("sim --optimised --seed {seed} --seeds 3000"))?,
+        xtask("sim-growth", &format!("sim --optimised --seed {seed} {GROWTH}"))?,
+        xtask("sim-scale", "sim --optimised --scale 4,8,16,32")?,
         xtask("upgrade", "upgrade")?,
         xtask("install", "install")?,
         xtask("kubernetes", "kubernetes")?,
@@ -135,6 +141,8 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         xtask("rabbitmq", &format!("amqp differential --seed {seed}"))?,
         xtask("librdkafka", "kafka librdkafka")?,
         xtask("flink", "kafka flink")?,
+        xtask("followers", "kafka followers")?,
+        xtask("widest", "kafka widest")?,
     ];
     run(root, steps)
 }

@@ -34,12 +34,19 @@ const OUTAGE_MIN: Duration = Duration::from_millis(1_500);
 /// A node counts as healthy this long after its fault: it has to start, connect and catch up.
 const RECOVERY: Duration = Duration::from_secs(2);
 
+/// From the moment that a node counts as dead, until its few and small replicas vote elsewhere.
+const REPAIR_LIMIT: Duration = Duration::from_secs(6);
+
+/// By then, a new cluster without faults has spread its replicas over the zones.
+const SPREAD_BY: Duration = Duration::from_secs(12);
+
 struct Conditions<'a> {
     world: &'a World,
     faults: &'a [Fault],
 }
 
 pub(crate) fn check(world: &World, faults: &[Fault], history: &History, tenures: &[Tenure]) -> Result<()> {
+    let faults = &end_at_repair(world, faults);
     let conditions = Conditions { world, faults };
     tenures.iter().try_for_each(|tenure| conditions.check_step_down(tenure))?;
     // In reverse, so that the first delivery stays.
@@ -72,6 +79,27 @@ pub(crate) fn check(world: &World, faults: &[Fault], history: &History, tenures:
         let wait = settlement.invoked..settlement.returned.unwrap_or_else(system::now);
         conditions.check_wait("settlements", wait, ANSWER_LIMIT, settlement)
     })
+}
+
+/// Ends each of the first outages when its node's replicas must have been rebuilt, if no other fault comes between.
+fn end_at_repair(world: &World, faults: &[Fault]) -> Vec<Fault> {
+    let (mut live, mut ended) = ((1..=world.nodes).collect(), faults.to_vec());
+    for (number, fault) in ended.iter_mut().enumerate() {
+        if matches!(fault.kind, Kind::AddShards(_)) {
+            continue;
+        }
+        let (Kind::Death | Kind::PowerLoss, &[node]) = (fault.kind, &fault.nodes[..]) else { break };
+        let due = fault.during.start + world.dead_after + REPAIR_LIMIT;
+        let is_alone =
+            world.raise_at.is_none() && faults.get(number + 1).is_none_or(|next| due <= next.during.start);
+        if !(is_alone && fault.unhealthy().is_some_and(|time| due < time.end) && world.has_spare(node, &live))
+        {
+            break;
+        }
+        live.remove(&node);
+        (fault.kind, fault.during.end) = (Kind::PowerLoss, due);
+    }
+    ended
 }
 
 impl Conditions<'_> {
@@ -117,10 +145,24 @@ impl Conditions<'_> {
         Ok(())
     }
 
-    /// Shards have three replicas, so each has a healthy quorum while at most one node has faults.
+    /// Shards have three replicas, so each has a healthy quorum while at most one node or zone has faults.
     fn has_quorum(&self, period: &Range<Duration>) -> bool {
         let faulty: BTreeSet<_> = self.during(period).flat_map(|fault| &fault.nodes).collect();
-        faulty.len() <= usize::from(self.world.nodes >= 3)
+        faulty.len() <= usize::from(self.world.nodes >= 3) || self.has_only_one_zone_failed(period.end)
+    }
+
+    /// Whether all faults so far have hit one of at least three zones, after the replicas were spread over them.
+    fn has_only_one_zone_failed(&self, now: Duration) -> bool {
+        let begun = || self.faults.iter().filter(|fault| fault.during.start <= now);
+        let faults = || begun().filter(|fault| fault.kind.names_nodes());
+        let zones: BTreeSet<_> =
+            faults().flat_map(|fault| &fault.nodes).map(|node| self.world.zone(*node)).collect();
+        let resizes = begun().filter(|fault| matches!(fault.kind, Kind::Resize(_)));
+        let spread_at = resizes.map(|fault| fault.during.end).fold(SPREAD_BY, Duration::max);
+        self.world.zones.min(self.world.nodes) >= 3
+            && self.world.raise_at.is_none()
+            && zones.len() == 1
+            && faults().all(|fault| spread_at <= fault.during.start && !fault.kind.removes())
     }
 
     /// A leader without room refuses publishes until it has handed over.

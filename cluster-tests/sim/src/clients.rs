@@ -1,18 +1,19 @@
 //! The clients' host, which all workloads share.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use skein_client::Client;
 use skein_cluster_tests::{recorder::Recorder, wait};
 use skein_node_env::net::Network;
-use tokio::time;
+use tokio::{sync::watch, time};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{
     network::{Host, Interface, address},
+    placement::SeenLayout,
     system,
-    world::{FAULTS_MS, Fault, GRPC_PORT, World},
+    world::{Fault, GRPC_PORT, World},
 };
 
 /// For each step after the last fault. Leases of 30 s may have to run out.
@@ -29,7 +30,7 @@ pub(crate) struct Clients {
     pub(crate) client: Client,
     pub(crate) network: Interface,
     pub(crate) recorder: Recorder,
-    healed_at: Duration,
+    pub(crate) layout: watch::Sender<SeenLayout>,
 }
 
 impl Clients {
@@ -41,14 +42,13 @@ impl Clients {
     ) -> Result<Self> {
         let builder = Client::builder().servers(addresses(world, GRPC_PORT)).request_timeout(STEP_LIMIT);
         let client = builder.connector(Arc::new(network.clone())).connect().await?;
-        let healed_at = Duration::from_millis(FAULTS_MS.end);
         Ok(Self {
             world: world.clone(),
             faults: faults.to_vec(),
             client,
             network,
             recorder: recorder.clone(),
-            healed_at,
+            layout: watch::Sender::default(),
         })
     }
 
@@ -64,13 +64,18 @@ impl Clients {
         skein_node_peer::dial(&network, &endpoint.expect("an address is a valid URI"), CONNECT_TIMEOUT)
     }
 
+    /// Returns the catalog, and the shards that have been formed so far.
+    pub(crate) fn shards(&self) -> RangeInclusive<u32> {
+        0..=self.world.shards.max(self.layout.borrow().shards)
+    }
+
     /// Whether faults may still happen.
     pub(crate) fn is_running(&self) -> bool {
-        system::now() < self.healed_at
+        system::now() < self.world.healed_at
     }
 
     pub(crate) async fn until_healed(&self) {
-        time::sleep(self.healed_at.saturating_sub(system::now())).await;
+        time::sleep(self.world.healed_at.saturating_sub(system::now())).await;
     }
 
     /// Repeats an attempt until it succeeds, for at most [`STEP_LIMIT`] after the faults.
@@ -80,7 +85,7 @@ impl Clients {
         mut attempt: impl AsyncFnMut() -> Result<T>,
     ) -> Result<T> {
         let mut pause = Duration::ZERO;
-        wait::until(what, self.healed_at.saturating_sub(system::now()) + STEP_LIMIT, async || {
+        wait::until(what, self.world.healed_at.saturating_sub(system::now()) + STEP_LIMIT, async || {
             time::sleep(std::mem::replace(&mut pause, RETRY_PAUSE)).await;
             attempt().await
         })

@@ -22,7 +22,12 @@ use skein_node_storage::checkpoint::{
 };
 
 use self::damage::LogDamage;
-use crate::{lock, network::Host, process, system, trace};
+use crate::{
+    lock,
+    meter::{self, Measure},
+    network::Host,
+    process, system, trace,
+};
 
 const TOTAL_BYTES: u64 = 1 << 40;
 
@@ -270,6 +275,7 @@ impl DiskFile for File {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         trace::hash((offset, bytes));
+        meter::add(Measure::DiskWrites, 1);
         if self.storage.is_copy_on_write {
             self.storage.refuse_if_full()?;
         }

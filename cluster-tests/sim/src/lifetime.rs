@@ -1,6 +1,6 @@
 //! Runs one cluster from its start, through its faults, to the verdict.
 
-use std::{mem::ManuallyDrop, time::Duration};
+use std::{collections::BTreeSet, mem::ManuallyDrop, time::Duration};
 
 use anyhow::{Result, bail, ensure};
 use skein_cluster_tests::{
@@ -22,7 +22,8 @@ use crate::{
     world::{Fault, World},
 };
 
-const LIFETIME_MAX: Duration = Duration::from_secs(300);
+/// For all that follows the faults.
+const ENDING_MAX: Duration = Duration::from_secs(270);
 
 pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
     let (network, recorder) = (Interface::default(), Recorder::start());
@@ -35,7 +36,7 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
     while !trace::has_failed() {
         system::tick();
         let now = system::now();
-        ensure!(now < LIFETIME_MAX, "the clients hang");
+        ensure!(now < world.healed_at + ENDING_MAX, "the clients hang");
         let mut has_changed = false;
         for fault in faults.iter().filter(|fault| [fault.during.start, fault.during.end].contains(&now)) {
             let what = format!("{}: {fault}", if fault.during.start == now { "FAULT" } else { "HEALED" });
@@ -77,6 +78,11 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     }
     recorder.with(|history| {
         trace::count("confirms", history.confirmed_count());
+        let confirmed = history.publishes.iter().filter(|publish| publish.outcome.is_ok());
+        let added = confirmed
+            .map(|publish| &publish.identity.queue)
+            .filter(|queue| queue.starts_with(workloads::ADDED));
+        trace::count("added shards with confirms", added.collect::<BTreeSet<_>>().len());
         durability::check(world, history)?;
         if crate::cluster::roster::with(|roster| roster.has_given_up_write) {
             return Ok(());
@@ -89,7 +95,7 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
 fn record_disturbances(faults: &[Fault], tenures: &[Tenure], recorder: &Recorder) {
     for fault in faults {
         // After a clock was ahead, timestamps stand still until the right time has caught up.
-        let end = LIFETIME_MAX.min(fault.during.end + fault.clock_error());
+        let end = system::now().min(fault.during.end + fault.clock_error());
         let steps = (0..u32::MAX).map(|step| fault.during.start + DISTURBANCE_LASTS * step);
         for at in steps.take_while(|at| *at < end).chain([end]) {
             if fault.clock_error().is_zero() {

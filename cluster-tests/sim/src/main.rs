@@ -1,8 +1,5 @@
 //! The program behind `cargo xtask sim`. The code is in the library, which test builds optimise.
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> anyhow::Result<()> {
     #[cfg(not(target_os = "linux"))]
     anyhow::bail!("the simulator needs Linux");

@@ -1,8 +1,8 @@
 //! TCP between simulated hosts. A cut link holds data back, as retransmissions do, and loses none.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
-    fmt, io,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    fmt, io, mem,
     net::SocketAddr,
     pin::Pin,
     sync::{Arc, Mutex},
@@ -20,7 +20,11 @@ use tokio::{
     time,
 };
 
-use crate::{lock, system, trace};
+use crate::{
+    lock,
+    meter::{self, Measure},
+    system, trace,
+};
 
 /// A node's id, or [`CLIENTS`].
 pub(crate) type Host = u8;
@@ -49,6 +53,8 @@ struct State {
     listeners: BTreeMap<SocketAddr, mpsc::UnboundedSender<Accepted>>,
     /// The ids of a connection's two ends differ in their lowest bit.
     ends: BTreeMap<u64, End>,
+    /// The ends that may have segments in flight. A large cluster has thousands of idle ones.
+    busy: BTreeSet<u64>,
     next_id: u64,
 }
 
@@ -107,9 +113,11 @@ impl Interface {
 
     /// Drops what this host's connections have in flight. Each end finds out once a reset can reach it.
     pub(crate) fn reset_connections(&self) {
-        for end in
-            lock(&self.state).ends.values_mut().filter(|end| [end.link.0, end.link.1].contains(&self.host))
+        let state = &mut *lock(&self.state);
+        for (id, end) in
+            state.ends.iter_mut().filter(|(_, end)| [end.link.0, end.link.1].contains(&self.host))
         {
+            state.busy.insert(*id);
             end.in_flight = [(system::now(), Segment::Reset)].into();
         }
     }
@@ -126,7 +134,8 @@ impl Interface {
     /// Delivers the segments that are due, on all links.
     pub(crate) fn deliver(&self) {
         let (state, now, mut refused) = (&mut *lock(&self.state), system::now(), Vec::new());
-        for (id, end) in &mut state.ends {
+        for id in mem::take(&mut state.busy) {
+            let Some(end) = state.ends.get_mut(&id) else { continue };
             while let Some((_, segment)) =
                 end.in_flight.pop_front_if(|(due, _)| *due <= now && state.links.contains_key(&end.link))
             {
@@ -134,7 +143,7 @@ impl Interface {
                 match segment {
                     Segment::Data(bytes) if end.is_dropped => {
                         end.unread_bytes -= bytes.len();
-                        refused.push(*id);
+                        refused.push(id);
                     }
                     Segment::Data(_) if end.is_reset => {}
                     Segment::Data(bytes) => end.received.extend_from_slice(&bytes),
@@ -143,6 +152,7 @@ impl Interface {
                 }
                 [end.reader.take(), end.writer.take()].into_iter().flatten().for_each(Waker::wake);
             }
+            state.busy.extend(end.in_flight.front().map(|_| id));
         }
         refused.into_iter().for_each(|id| state.send(id, Segment::Reset));
     }
@@ -190,6 +200,7 @@ impl State {
         let delay = self.delays.get(&link).copied().unwrap_or_default();
         let due = system::now() + self.latency(link).unwrap_or_default() + delay;
         self.end(from ^ 1).in_flight.push_back((due, segment));
+        self.busy.insert(from ^ 1);
     }
 }
 
@@ -283,6 +294,8 @@ impl AsyncWrite for Stream {
         }
         let count = bytes.len().min(WINDOW_BYTES - *unread_bytes);
         *unread_bytes += count;
+        meter::add(Measure::Sends, 1);
+        meter::add(Measure::SentBytes, count);
         state.send(self.id, Segment::Data(Bytes::copy_from_slice(&bytes[..count])));
         Poll::Ready(Ok(count))
     }
@@ -307,7 +320,8 @@ impl Drop for Stream {
         end.received.clear();
         state.send(self.id, last);
         if state.end(self.id ^ 1).is_dropped {
-            state.ends.retain(|id, _| id | 1 != self.id | 1);
+            state.ends.remove(&self.id);
+            state.ends.remove(&(self.id ^ 1));
         }
     }
 }

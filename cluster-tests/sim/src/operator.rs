@@ -1,11 +1,11 @@
-//! Changes the membership, transfers leadership and raises the feature level, whatever other faults are in effect.
+//! Changes the members, the shards, the leaders and the feature level, whatever other faults are in effect.
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use futures::future;
 use skein_client::{MemberState, NodeId, ShardId};
-use skein_proto::features::FeatureLevel;
+use skein_proto::{broker::SetShardCountRequest, features::FeatureLevel};
 use tokio::time;
 use tonic::Code;
 
@@ -13,23 +13,21 @@ use crate::{
     clients::Clients,
     cluster::roster,
     network::Host,
-    system, trace,
-    world::{Fault, Kind},
+    placement, system, trace,
+    world::{Fault, Kind, REPLICAS},
 };
-
-/// With fewer nodes, shards would lose replicas.
-const MEMBERS_MIN: usize = 3;
 
 pub(super) async fn run(cx: &Clients) -> Result<()> {
     let transfers = cx.faults.iter().filter(|fault| fault.kind == Kind::Transfer);
-    let transfers =
-        transfers.flat_map(|fault| (0..=cx.world.shards).map(move |shard| transfer(cx, fault, shard)));
-    let changes = future::try_join(change_members(cx), raise_level(cx));
+    let transfers = transfers.map(async |fault| {
+        time::sleep(time_until(fault.during.start)).await;
+        future::join_all(cx.shards().map(|shard| transfer(cx, fault, shard))).await
+    });
+    let changes = future::try_join3(change_members(cx), add_shards(cx), raise_level(cx));
     future::join(changes, future::join_all(transfers)).await.0.map(drop)
 }
 
 async fn transfer(cx: &Clients, fault: &Fault, shard: u32) {
-    time::sleep(time_until(fault.during.start)).await;
     let call = cx.client.transfer_leader(ShardId::new(shard), id(fault.nodes[0]));
     // The node may be down, or have no replica.
     if let Ok(Ok(_)) = time::timeout(time_until(fault.during.end), call).await {
@@ -50,12 +48,30 @@ async fn raise_level(cx: &Clients) -> Result<()> {
     Ok(())
 }
 
+async fn add_shards(cx: &Clients) -> Result<()> {
+    for fault in &cx.faults {
+        let Kind::AddShards(count) = fault.kind else { continue };
+        time::sleep(time_until(fault.during.start)).await;
+        cx.retry("shards to be added", async || {
+            // The cluster may have added more by itself.
+            if !cx.shards().contains(&count) {
+                cx.client.set_shard_count(&SetShardCountRequest { shard_count: count }).await?;
+                bail!("the shards are {:?}", cx.shards());
+            }
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
 /// A change may begin while the replicas of the previous one still move.
 async fn change_members(cx: &Clients) -> Result<()> {
     for fault in cx.faults.iter().filter(|fault| fault.kind.changes_members()) {
         time::sleep(time_until(fault.during.start)).await;
         match fault.kind {
             Kind::Remove | Kind::RemoveDown => remove(cx, fault.nodes[0]).await?,
+            Kind::Resize(count) => resize(cx, count.into(), fault.during.end).await?,
             _ => add(cx, fault.nodes.first().copied()).await?,
         }
     }
@@ -71,6 +87,19 @@ async fn change_members(cx: &Clients) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+async fn resize(cx: &Clients, count: usize, due: Duration) -> Result<()> {
+    let members = roster::members(cx.world.nodes);
+    for _ in members.len()..count {
+        add(cx, None).await?;
+    }
+    for host in members.iter().skip(count) {
+        remove(cx, *host).await?;
+    }
+    placement::until_balanced(cx, time_until(due)).await?;
+    trace::note(format!("operator: the replicas are balanced over {count} nodes"));
+    Ok(())
 }
 
 async fn add(cx: &Clients, replaces: Option<Host>) -> Result<()> {
@@ -100,7 +129,7 @@ async fn add(cx: &Clients, replaces: Option<Host>) -> Result<()> {
 }
 
 async fn remove(cx: &Clients, host: Host) -> Result<()> {
-    if roster::members(cx.world.nodes).len() <= MEMBERS_MIN {
+    if roster::members(cx.world.nodes).len() <= REPLICAS {
         add(cx, None).await?;
     }
     trace::note(format!("operator: removes node {host}"));

@@ -1,6 +1,6 @@
 //! Asks for checkpoints during a lifetime, and compares the replicas at its end.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, iter, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future;
@@ -17,7 +17,6 @@ use crate::{
     cluster::roster,
     network::Host,
     trace,
-    world::World,
 };
 
 /// Nodes look for a checkpoint to save twice in this time.
@@ -27,17 +26,16 @@ const SAVE_TIME: Duration = Duration::from_secs(1);
 type Channels = BTreeMap<u64, Channel>;
 
 pub(crate) async fn ask_for_checkpoints(cx: &Clients) -> Result<()> {
-    let hosts =
-        cx.world.nodes + cx.faults.iter().filter(|fault| fault.kind.changes_members()).count() as Host;
-    let _asking: JoinSet<_> = (1..=hosts).map(|node| ask_node(cx.channel(node), cx.world.clone())).collect();
+    let _asking: JoinSet<_> =
+        (1..=cx.world.last_node(&cx.faults)).map(|node| ask_node(cx.clone(), node)).collect();
     cx.until_healed().await;
     Ok(())
 }
 
-async fn ask_node(channel: Channel, world: World) {
-    let mut node = PeerClient::new(channel);
-    for shard_id in (0..=world.shards).cycle() {
-        time::sleep(world.checkpoint_every / (world.shards + 1)).await;
+async fn ask_node(cx: Clients, node: Host) {
+    let mut node = PeerClient::new(cx.channel(node));
+    for shard_id in iter::repeat_with(|| cx.shards()).flatten() {
+        time::sleep(cx.world.checkpoint_every / (cx.shards().end() + 1)).await;
         // The first call purges the log's first entry, and the second writes a mark. A node with a fault may refuse.
         for after_index in [0, u64::MAX] {
             _ = node.renew_snapshot(RenewSnapshotRequest { shard_id, after_index }).await;
@@ -48,10 +46,10 @@ async fn ask_node(channel: Channel, world: World) {
 /// Compares the replicas' digests. Records each node's queue counts, and each replica's messages while it leads.
 pub(crate) async fn compare(cx: &Clients) -> Result<()> {
     let Clients { client, recorder, .. } = cx;
-    let members = roster::members(cx.world.nodes);
-    let channels: &Channels = &members.into_iter().map(|node| (node.into(), cx.channel(node))).collect();
+    let live = roster::live(cx.world.nodes);
+    let channels: &Channels = &live.into_iter().map(|node| (node.into(), cx.channel(node))).collect();
     let shards =
-        wait::until("every replica to catch up", STEP_LIMIT, async || caught_up(channels).await).await?;
+        wait::until("every replica to catch up", STEP_LIMIT, async || caught_up(cx, channels).await).await?;
     future::try_join_all(shards.values().map(async |shard| {
         compare_digests(shard, channels).await.with_context(|| format!("shard {}", shard.shard_id))
     }))
@@ -85,7 +83,8 @@ pub(crate) async fn compare(cx: &Clients) -> Result<()> {
 /// Makes the leader write a mark, and compares the digests of the replicas' states there.
 async fn compare_digests(shard: &Shard, channels: &Channels) -> Result<()> {
     let shard_id = shard.shard_id;
-    let replicas = || shard.wanted_node_ids.iter().map(|node| PeerClient::new(channels[node].clone()));
+    let holders = || channels.iter().filter(|(node, _)| has_replica(**node, shard));
+    let replicas = || holders().map(|(_, channel)| PeerClient::new(channel.clone()));
     let digests = wait::until("a new digest of every replica, at one index", STEP_LIMIT, async || {
         for mut replica in replicas() {
             replica.renew_snapshot(RenewSnapshotRequest { shard_id, after_index: u64::MAX }).await?;
@@ -106,14 +105,15 @@ async fn compare_digests(shard: &Shard, channels: &Channels) -> Result<()> {
 }
 
 /// Returns the shards, if their replicas are where they belong and have applied the same.
-async fn caught_up(channels: &Channels) -> Result<BTreeMap<u32, Shard>> {
+async fn caught_up(cx: &Clients, channels: &Channels) -> Result<BTreeMap<u32, Shard>> {
     let mut shards = BTreeMap::new();
     for (node, channel) in channels {
         let answer = ClusterClient::new(channel.clone()).get_cluster(GetClusterRequest {}).await?;
         let topology = answer.into_inner().topology.unwrap_or_default();
         let members = topology.nodes.iter().filter(|node| node.standing() != NodeStanding::Invited);
-        ensure!(members.map(|node| &node.node_id).eq(channels.keys()), "other members: {topology:?}");
-        for own in topology.shards.iter().filter(|shard| shard.wanted_node_ids.contains(node)) {
+        let expected = roster::members(cx.world.nodes).into_iter().map(u64::from);
+        ensure!(members.map(|node| node.node_id).eq(expected), "other members: {topology:?}");
+        for own in topology.shards.iter().filter(|shard| has_replica(*node, shard)) {
             let is_placed = own.replica_node_ids == own.wanted_node_ids && own.learner_node_ids.is_empty();
             ensure!(is_placed, "node {node}: replicas still move: {own:?}");
             let first = shards.entry(own.shard_id).or_insert_with(|| own.clone());
@@ -123,5 +123,11 @@ async fn caught_up(channels: &Channels) -> Result<BTreeMap<u32, Shard>> {
             );
         }
     }
+    ensure!(shards.keys().copied().eq(cx.shards()), "some shards have no replica: {shards:?}");
     Ok(shards)
+}
+
+/// Every member has the catalog, as a voter or a learner.
+fn has_replica(node: u64, shard: &Shard) -> bool {
+    shard.shard_id == 0 || shard.wanted_node_ids.contains(&node)
 }

@@ -15,13 +15,13 @@ use clap::{Args as _, Parser};
 use futures::{StreamExt as _, stream};
 
 use crate::{
-    coverage, lifetime, system,
+    coverage, lifetime, scale, system,
     trace::{self, Report},
     world,
 };
 
 /// In real time. It ends a task that spins, or a deadlock, in which simulated time stands still.
-const SEED_LIMIT: Duration = Duration::from_secs(300);
+const TICK_LIMIT: Duration = Duration::from_secs(150);
 
 const STACK_BYTES: usize = 64 << 20;
 
@@ -49,6 +49,9 @@ struct Options {
     /// List all seeds that fail, instead of shrinking the first.
     #[arg(long)]
     keep_going: bool,
+    /// Count the work per node in clusters of these sizes, and fail if it grows with them.
+    #[arg(long, value_delimiter = ',', value_name = "NODES", conflicts_with_all = ["Overrides", "seeds", "faults"])]
+    scale: Vec<u8>,
     #[arg(long, hide = true)]
     child: bool,
 }
@@ -61,8 +64,10 @@ pub fn main() -> Result<()> {
     let options = Options::parse();
     if options.child {
         thread::Builder::new().stack_size(STACK_BYTES).spawn(move || simulate(&options))?;
-        thread::sleep(SEED_LIMIT);
-        bail!("the simulation stands still");
+        loop {
+            thread::sleep(TICK_LIMIT);
+            ensure!(system::has_ticked(), "the simulation stands still");
+        }
     }
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run_all(&options))
 }
@@ -94,14 +99,14 @@ fn report_and_exit() {
 }
 
 async fn run_all(options: &Options) -> Result<()> {
+    if !options.scale.is_empty() {
+        return compare_sizes(options).await;
+    }
     // A scripted fault of a node that never exists would pass without testing anything.
     let (world, faults) = world::draw(options.seed, &options.overrides);
-    let last = usize::from(world.nodes) + faults.iter().filter(|fault| fault.kind.changes_members()).count();
+    let last = world.last_node(&faults);
     for node in faults.iter().flat_map(|fault| &fault.nodes) {
-        ensure!(
-            (1..=last).contains(&usize::from(*node)),
-            "there is no node {node}; the nodes are 1 to {last}"
-        );
+        ensure!((1..=last).contains(node), "there is no node {node}; the nodes are 1 to {last}");
     }
     let seeds =
         options.seed..options.seed.checked_add(options.seeds).context("the last seed is too large")?;
@@ -142,6 +147,30 @@ async fn run_all(options: &Options) -> Result<()> {
         coverage::check(&counts)?;
     }
     Ok(())
+}
+
+async fn compare_sizes(options: &Options) -> Result<()> {
+    let mut sizes = scale::Sizes::default();
+    for nodes in &options.scale {
+        let arguments = format!("--seed {} {}", options.seed, scale::arguments(*nodes));
+        eprintln!("cargo xtask sim {arguments}");
+        let report = run_child(arguments.split(' ').map(str::to_owned)).await?;
+        report.failure.map_or(Ok(()), |failure| bail!(failure))?;
+        sizes.insert(*nodes, report.work);
+    }
+    println!("{}", scale::table(&sizes));
+    scale::check(&sizes)
+}
+
+async fn run_child(arguments: impl Iterator<Item = String>) -> Result<Report> {
+    let mut child = tokio::process::Command::new(env::current_exe()?);
+    // Backtraces would get into errors, and so into the hash.
+    let output =
+        child.arg("--child").args(arguments).env("RUST_BACKTRACE", "0").kill_on_drop(true).output().await?;
+    Ok(serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Report {
+        failure: Some(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr))),
+        ..Report::default()
+    }))
 }
 
 /// Leaves out each fault without which the seed still fails in the same way, and returns that failure.
@@ -194,16 +223,7 @@ impl Options {
     }
 
     async fn run(&self) -> Result<Report> {
-        let mut child = tokio::process::Command::new(env::current_exe()?);
-        child
-            .arg("--child")
-            .args(self.arguments())
-            .args(self.timeline.iter().map(|filter| format!("--timeline={filter}")));
-        // Backtraces would get into errors, and so into the hash.
-        let output = child.env("RUST_BACKTRACE", "0").kill_on_drop(true).output().await?;
-        Ok(serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Report {
-            failure: Some(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr))),
-            ..Report::default()
-        }))
+        let timeline = self.timeline.iter().map(|filter| format!("--timeline={filter}"));
+        run_child(self.arguments().into_iter().chain(timeline)).await
     }
 }

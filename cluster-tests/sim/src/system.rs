@@ -5,6 +5,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
@@ -15,6 +16,8 @@ pub(crate) const TICK: Duration = Duration::from_millis(1);
 
 /// The Unix time at which a simulation starts.
 pub(crate) const EPOCH: Duration = Duration::from_secs(1_800_000_000);
+
+static HAS_TICKED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     static NOW: Cell<Option<Duration>> = const { Cell::new(None) };
@@ -34,6 +37,12 @@ pub(crate) fn now() -> Duration {
 
 pub(crate) fn tick() {
     NOW.set(Some(now() + TICK));
+    HAS_TICKED.store(true, Ordering::Relaxed);
+}
+
+/// Whether simulated time has advanced since the last call. Any thread may ask.
+pub(crate) fn has_ticked() -> bool {
+    HAS_TICKED.swap(false, Ordering::Relaxed)
 }
 
 #[unsafe(no_mangle)]

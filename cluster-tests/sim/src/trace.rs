@@ -13,6 +13,7 @@ use tracing_subscriber::{Layer, filter::Targets, layer::Context, prelude::*};
 
 use crate::{
     coverage::RARE_PATHS,
+    meter,
     network::{CLIENTS, Host},
     system,
 };
@@ -31,6 +32,7 @@ pub(crate) struct Report {
     pub(crate) counts: BTreeMap<String, usize>,
     pub(crate) timeline: Vec<String>,
     pub(crate) failure: Option<String>,
+    pub(crate) work: meter::Work,
 }
 
 #[derive(Default)]
@@ -55,6 +57,7 @@ pub(crate) fn capture_logs(filter: &str) -> anyhow::Result<()> {
 /// Attributes what follows to a host.
 pub(crate) fn enter(host: Host) {
     TRACE.with_borrow_mut(|trace| trace.host = host);
+    meter::enter(host);
 }
 
 pub(crate) fn hash(event: impl Hash) {
@@ -68,6 +71,10 @@ pub(crate) fn note(line: impl fmt::Display) {
 
 pub(crate) fn count(name: &str, more: usize) {
     TRACE.with_borrow_mut(|trace| *trace.report.counts.entry(name.to_owned()).or_default() += more);
+}
+
+pub(crate) fn set_work(work: meter::Work) {
+    TRACE.with_borrow_mut(|trace| trace.report.work = work);
 }
 
 /// Fails the seed. The first reason counts.

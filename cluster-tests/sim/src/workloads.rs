@@ -18,10 +18,27 @@ mod transactions;
 use anyhow::{Context as _, Result};
 use futures::{FutureExt as _, TryStreamExt as _, stream::FuturesUnordered};
 
-pub(crate) use self::backup::restore_all;
-use crate::{clients::Clients, operator, replicas, world::Work};
+pub(crate) use self::{backup::restore_all, queues::ADDED};
+use crate::{
+    clients::Clients,
+    meter, operator, placement, replicas,
+    world::{FAULTS_MS, Kind, Work},
+};
 
 pub(crate) async fn run(cx: &Clients) -> Result<()> {
+    let working = Box::pin(async {
+        run_until_healed(cx).await?;
+        placement::check(cx).await?;
+        replicas::compare(cx).await.context("comparing replicas")
+    });
+    tokio::select! {
+        biased;
+        outcome = working => outcome,
+        never = placement::watch(cx) => match never {},
+    }
+}
+
+async fn run_until_healed(cx: &Clients) -> Result<()> {
     let drawn = cx.world.work.iter().map(|work| {
         let workload = match work {
             Work::Amqp => amqp::run(cx).boxed_local(),
@@ -38,14 +55,29 @@ pub(crate) async fn run(cx: &Clients) -> Result<()> {
             Work::Reads => reads::run(cx).boxed_local(),
             Work::Transactions => transactions::run(cx).boxed_local(),
         };
-        workload.map(move |outcome| outcome.with_context(|| format!("{work:?}"))).boxed_local()
+        early_shards(cx)
+            .then(|()| workload)
+            .map(move |outcome| outcome.with_context(|| format!("{work:?}")))
+            .boxed_local()
     });
     let always = [
         queues::run(cx).boxed_local(),
         operator::run(cx).boxed_local(),
-        replicas::ask_for_checkpoints(cx).boxed_local(),
+        if cx.world.is_metered {
+            meter::run(cx).boxed_local()
+        } else {
+            replicas::ask_for_checkpoints(cx).boxed_local()
+        },
     ];
     // Unlike `try_join`, this polls only the workloads that were woken.
-    drawn.chain(always).collect::<FuturesUnordered<_>>().try_collect::<()>().await?;
-    replicas::compare(cx).await.context("comparing replicas")
+    drawn.chain(always).collect::<FuturesUnordered<_>>().try_collect::<()>().await
+}
+
+/// Waits for the shards that are added before the faults, so that every workload's queues may lie on them.
+async fn early_shards(cx: &Clients) {
+    for fault in cx.faults.iter().filter(|fault| fault.during.start.as_millis() < FAULTS_MS.start.into()) {
+        if let Kind::AddShards(count) = fault.kind {
+            _ = cx.layout.subscribe().wait_for(|layout| layout.shards >= count).await;
+        }
+    }
 }

@@ -10,6 +10,7 @@ use clap::{ValueEnum as _, builder::PossibleValuesParser};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use skein_cluster_tests::rules::Rule;
 use skein_node_config::NodeConfig;
+use skein_proto::limits::CLUSTER_MEMBERS_MAX;
 
 use self::schedule::{Schedule, named_kinds, pick};
 pub(crate) use self::{
@@ -24,8 +25,14 @@ pub(crate) const KAFKA_PORT: u16 = 9092;
 
 pub(crate) const DATA_DIR: &str = "/simulated";
 
+/// Of each message shard, if there are enough nodes.
+pub(crate) const REPLICAS: usize = 3;
+
 /// Holds the largest entry that a proposer gathers.
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
+
+/// A lifetime's history and disks are in memory.
+const SCRIPT_MS_MAX: u64 = 600_000;
 
 /// More than the workloads publish in a second.
 const BACKLOG_BYTES_PER_S: u64 = 16 << 10;
@@ -35,6 +42,14 @@ pub(crate) struct World {
     /// The number of founders. A node's id is its host, also if it joins later.
     pub(crate) nodes: Host,
     pub(crate) shards: u32,
+    /// Nodes take turns in this many zones. With 0, they name none.
+    pub(crate) zones: u8,
+    pub(crate) shards_per_node: u32,
+    pub(crate) dead_after: Duration,
+    /// The end of the faults and of the workloads.
+    pub(crate) healed_at: Duration,
+    /// Whether the nodes' work is counted just before that: see [`crate::meter`].
+    pub(crate) is_metered: bool,
     pub(crate) latency: Duration,
     pub(crate) sync_time: Duration,
     pub(crate) rules: Vec<Rule>,
@@ -87,10 +102,22 @@ pub(crate) struct Overrides {
     /// Start with this many shards.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=8))]
     shards: Option<u32>,
+    /// Spread the nodes over this many zones, in turns.
+    #[arg(long)]
+    zones: Option<u8>,
+    /// Let the cluster add this many shards for each node as it grows.
+    #[arg(long)]
+    shards_per_node: Option<u32>,
+    /// Let the cluster rebuild the replicas of a node that is away for this long.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(3..=600))]
+    dead_after_s: Option<u64>,
+    #[arg(long, hide = true)]
+    metered: bool,
     /// Whether to start at feature level 1 and raise it later, if the workloads allow that.
     #[arg(long)]
     raise: Option<bool>,
     /// Inject exactly these faults, with default settings. Each is `KIND[=MS or NODE]:NODES:FROM_MS..TO_MS`.
+    /// Further kinds are `death`, which needs --dead-after-s, and without nodes `add-shards=TOTAL` and `resize=TOTAL`.
     #[arg(long, num_args = 0.., value_parser = parse_fault, conflicts_with = "kinds")]
     script: Option<Vec<Fault>>,
 }
@@ -100,7 +127,9 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     let random = &mut SmallRng::seed_from_u64(seed);
     if let Some(mut faults) = overrides.script.clone() {
         faults.sort_by_key(|fault| fault.during.start);
-        return (overrides.apply(World::default(), false, random).fit_segments(&faults), faults);
+        let mut world = overrides.apply(World::default(), false, random);
+        world.healed_at = faults.iter().map(|fault| fault.during.end).fold(world.healed_at, Duration::max);
+        return (world.fit_segments(&faults), faults);
     }
     let (basic_work, added_work) = Work::value_variants().split_at(Work::KafkaTransactions as usize);
     let nodes = match random.random_range(0..100) {
@@ -109,14 +138,13 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         88..98 => 5,
         _ => 7,
     };
-    let world = World {
+    let mut world = World {
         nodes,
         shards: pick(random, &[1, 1, 2, 3]),
         latency: Duration::from_millis(pick(random, &[1, 1, 3, 10])),
         sync_time: Duration::from_millis(pick(random, &[1, 3, 10])),
         rules: Rule::ALL.into_iter().filter(|_| random.random_ratio(1, 7)).collect(),
         work: basic_work.iter().copied().filter(|_| random.random_ratio(1, 6)).collect(),
-        raise_at: None,
         checkpoint_every: Duration::from_secs(pick(random, &[2, 7, 3_600])),
         scrub_every: Duration::from_secs(pick(random, &[5, 3_600])),
         segment_bytes: pick(random, &[512 << 10, 1 << 20, SEGMENT_BYTES_MAX]),
@@ -124,7 +152,16 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         lag_bytes_max: pick(random, &[16 << 10, 1 << 30]),
         page_memory_bytes: pick(random, &[4 << 10, 128 << 20]),
         direct_io: random.random(),
+        ..World::default()
     };
+    // With a generator of its own, this leaves the other seeds as they are.
+    let placement = &mut SmallRng::seed_from_u64(seed.rotate_left(32));
+    let moves_replicas = placement.random_ratio(1, 6);
+    if moves_replicas {
+        (world.nodes, world.zones) = pick(placement, &[(3, 3), (5, 0), (5, 2), (5, 3), (7, 3)]);
+        world.dead_after = Duration::from_secs(pick(placement, &[3, 8]));
+        world.shards_per_node = pick(placement, &[0, 1]);
+    }
     let mut world = overrides.apply(world, random.random(), random);
     if overrides.work.is_none() && world.raise_at.is_none() {
         // These workloads have their own generator, so that adding one changes no seed's settings and faults.
@@ -132,10 +169,22 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         world.work.extend(added_work.iter().filter(|_| random.random_ratio(1, 5)));
     }
     let mut schedule = Schedule::new(random, world.nodes);
+    if moves_replicas && overrides.kinds.is_empty() {
+        // The feature level rises only while every member answers.
+        if placement.random() && world.raise_at.is_none() && world.dead_after < world.healed_at {
+            schedule.add_death(&world);
+        }
+        if placement.random() {
+            schedule.add_zone_loss(&world);
+        }
+    }
     schedule.add_some(&overrides.kinds);
     if world.work.contains(&Work::Reads) {
         // Few other faults can make a read stale.
         (0..3).for_each(|_| schedule.add(Kind::Migration));
+    }
+    if placement.random_ratio(1, 6) && overrides.kinds.is_empty() && world.raise_at.is_none() {
+        schedule.add_shards(&world);
     }
     let faults = schedule.finish();
     (world.fit_segments(&faults), faults)
@@ -150,6 +199,10 @@ impl Overrides {
         World {
             nodes: self.nodes.unwrap_or(world.nodes),
             shards: self.shards.unwrap_or(world.shards),
+            zones: self.zones.unwrap_or(world.zones),
+            shards_per_node: self.shards_per_node.unwrap_or(world.shards_per_node),
+            dead_after: self.dead_after_s.map_or(world.dead_after, Duration::from_secs),
+            is_metered: self.metered,
             rules: self.rules.clone().unwrap_or(world.rules),
             work,
             raise_at: raises.then_some(Duration::from_millis(random.random_range(FAULTS_MS))),
@@ -159,6 +212,25 @@ impl Overrides {
 }
 
 impl World {
+    /// Without zones, each node counts as one.
+    pub(crate) fn zone(&self, node: Host) -> u8 {
+        node.checked_rem(self.zones).unwrap_or(node)
+    }
+
+    /// Whether the other live nodes can certainly take all of a node's replicas, and keep them spread over zones.
+    pub(crate) fn has_spare(&self, node: Host, live: &BTreeSet<Host>) -> bool {
+        let others = || live.iter().filter(|other| **other != node).map(|other| self.zone(*other));
+        others().count() >= REPLICAS && (self.zones == 0 || others().any(|zone| zone == self.zone(node)))
+    }
+
+    /// Returns an upper bound of the nodes' ids, unless invitations get lost.
+    pub(crate) fn last_node(&self, faults: &[Fault]) -> Host {
+        faults.iter().fold(self.nodes, |last, fault| match fault.kind {
+            Kind::Resize(count) => last.saturating_add(count.saturating_sub(self.nodes)),
+            kind => last.saturating_add(kind.changes_members().into()),
+        })
+    }
+
     /// Returns about the time from a publish to the answer to its ack.
     pub(crate) fn flight_time(&self) -> Duration {
         8 * self.latency + 2 * self.sync_time
@@ -179,7 +251,8 @@ impl World {
             active.flat_map(|fault| &fault.nodes).collect::<BTreeSet<_>>().len()
                 > usize::from(self.nodes >= 3)
         };
-        let backlog_bytes = (0..FAULTS_MS.end / 1_000).filter(is_outage).count() as u64 * BACKLOG_BYTES_PER_S;
+        let backlog_bytes =
+            (0..self.healed_at.as_secs()).filter(is_outage).count() as u64 * BACKLOG_BYTES_PER_S;
         Self { segment_bytes: SEGMENT_BYTES_MAX.min(self.segment_bytes + 2 * backlog_bytes), ..self }
     }
 
@@ -191,10 +264,14 @@ impl World {
         let (own, members, shards) = (ports(node), members.join(", "), self.shards);
         let identity =
             if node <= self.nodes { format!("node_id = {node}") } else { format!("advertise = {{ {own} }}") };
+        let zone =
+            if self.zones == 0 { String::new() } else { format!("node.zone = 'z{}'", self.zone(node)) };
+        let (per_node, dead_after_s) = (self.shards_per_node, self.dead_after.as_secs());
         let text = format!(
-            "{identity}\ndata_dir = '{DATA_DIR}'\nruntime.threads = 1\namqp.guest = 'anywhere'\n\
+            "{identity}\n{zone}\ndata_dir = '{DATA_DIR}'\nruntime.threads = 1\namqp.guest = 'anywhere'\n\
              listen = {{ {own}, amqp = '{amqp}', kafka = '{kafka}' }}\n\
-             cluster = {{ shards = {shards}, members = [{members}] }}"
+             [cluster]\nshards = {shards}\nmembers = [{members}]\n\
+             shards_per_node = {per_node}\ndead_node_after_s = {dead_after_s}"
         );
         let mut config = NodeConfig::parse(Path::new("node.toml"), &text, None)?;
         config.base.auto_raise_feature_level = self.raise_at.is_none();
@@ -213,6 +290,11 @@ impl Default for World {
         Self {
             nodes: 3,
             shards: 1,
+            zones: 0,
+            shards_per_node: 0,
+            dead_after: Duration::from_mins(10),
+            healed_at: Duration::from_millis(FAULTS_MS.end),
+            is_metered: false,
             latency: Duration::from_millis(1),
             sync_time: Duration::from_millis(3),
             rules: Vec::new(),
@@ -239,20 +321,31 @@ fn parse_fault(text: &str) -> Result<Fault> {
     };
     let (name, argument) = kind.split_once('=').unwrap_or((kind, "0"));
     let with = |argument: u64| {
-        let kinds = named_kinds(argument, argument, argument as Host);
-        kinds.into_iter().find_map(|(known, kind)| (known == name).then_some(kind))
+        let number = Host::try_from(argument).unwrap_or(Host::MAX);
+        let more = [
+            ("death", Kind::Death),
+            ("add-shards", Kind::AddShards(number.into())),
+            ("resize", Kind::Resize(number)),
+        ];
+        named_kinds(argument, argument, number)
+            .into_iter()
+            .chain(more)
+            .find_map(|(known, kind)| (known == name).then_some(kind))
     };
     ensure!(argument != "0" || with(0) == with(1), "{name} needs a number after =");
     let kind = with(argument.parse()?).context("unknown kind; --help lists them")?;
     let nodes = nodes.split_terminator(',').map(str::parse).collect::<Result<Vec<Host>, _>>()?;
-    ensure!(nodes.is_empty() == (kind == Kind::Add), "add takes no nodes, and every other kind needs one");
+    ensure!(
+        nodes.is_empty() != kind.names_nodes(),
+        "add, add-shards and resize take no nodes; the others need one"
+    );
+    if let Kind::Resize(count) = kind {
+        let sizes = REPLICAS..=CLUSTER_MEMBERS_MAX;
+        ensure!(sizes.contains(&count.into()), "expected a size within {sizes:?}");
+    }
     let (start, end) = during.split_once("..").context("expected FROM_MS..TO_MS")?;
     let (start, end): (u64, u64) = (start.parse()?, end.parse()?);
-    ensure!(
-        0 < start && start < end && end <= FAULTS_MS.end,
-        "expected a period within 1..{}",
-        FAULTS_MS.end
-    );
+    ensure!(0 < start && start < end && end <= SCRIPT_MS_MAX, "expected a period within 1..{SCRIPT_MS_MAX}");
     Ok(Fault::new(kind, &nodes, start..end))
 }
 

@@ -34,9 +34,9 @@ use crate::{
 /// The pause after an exit with an error.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
-/// A torn write stalls a shard for good if the only other replica that may have it has lost its state. At this
-/// time, long after the last fault, the operator gives the write up.
-const GIVE_UP_TORN_WRITE_AT: Duration = Duration::from_secs(50);
+/// A torn write stalls a shard for good if the only other replica that may have it has lost its state. This long
+/// after the last fault, the operator gives the write up.
+const GIVE_UP_TORN_WRITE_AFTER: Duration = Duration::from_secs(20);
 
 /// The file by which a node claims its directory.
 const IDENTITY_FILE: &str = "node.json";
@@ -111,7 +111,7 @@ impl Machine {
                 self.storage.lose_power();
                 self.network.lose_outgoing();
             }
-            Kind::ReplaceDead => {
+            Kind::ReplaceDead | Kind::Death => {
                 self.begin(Kind::PowerLoss);
                 self.retire();
                 roster::with(|roster| roster.has_lost_state = true);
@@ -134,7 +134,7 @@ impl Machine {
         if self.faults.iter().any(|fault| fault.freezes_at(now)) {
             return Ok(());
         }
-        if now == GIVE_UP_TORN_WRITE_AT
+        if now == world.healed_at + GIVE_UP_TORN_WRITE_AFTER
             && roster::with(|roster| roster.has_lost_state)
             && self.storage.give_up_torn_write(DATA_DIR)
         {

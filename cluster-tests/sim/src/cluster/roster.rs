@@ -36,3 +36,8 @@ pub(crate) fn members(founders: Host) -> Vec<Host> {
             .collect()
     })
 }
+
+/// Returns the members that have not died for good.
+pub(crate) fn live(founders: Host) -> BTreeSet<Host> {
+    members(founders).into_iter().filter(|node| !with(|roster| roster.ended.contains(node))).collect()
+}

@@ -2,9 +2,9 @@
 //!
 //! Raft entries cost CPU time and messages hardly any, so bursts are few and large, and timed to meet the faults.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use skein_client::{Message, QueueSettings, Retention};
 use skein_cluster_tests::{
     rules::Rule,
@@ -14,8 +14,14 @@ use tokio::time;
 
 use crate::{
     clients::{Clients, STEP_LIMIT},
-    world::FAULTS_MS,
+    meter,
 };
+
+/// The prefix of the queues that load the added shards, one each.
+pub(crate) const ADDED: &str = "added-";
+
+/// More than a lifetime has shards, and other queues on one shard.
+const ADDED_QUEUES_MAX: u32 = 400;
 
 /// Each period of this length has a burst, with or without faults.
 const BURST_EVERY_MS: u64 = 600;
@@ -59,15 +65,37 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
             )
             .await?;
     }
-    if cx.world.segment_bytes <= FILLED_SEGMENT_BYTES_MAX {
-        fill_segments(cx).await?;
-    }
-    cx.until_healed().await;
+    futures::try_join!(fill_segments(cx), load_added_shards(cx, &mut workload, &plain))?;
     workload.end(STEP_LIMIT).await.context("after the last fault")
+}
+
+/// Until the faults end, creates queues until each added shard has one, and runs the plan on that.
+async fn load_added_shards(cx: &Clients, workload: &mut Workload, plan: &Plan) -> Result<()> {
+    let (mut loaded, mut layout): (BTreeSet<_>, _) = ((1..=cx.world.shards).collect(), cx.layout.subscribe());
+    for queue in (1..=ADDED_QUEUES_MAX).map(|number| format!("{ADDED}{number}")) {
+        tokio::select! {
+            biased;
+            _ = layout.wait_for(|layout| layout.shards as usize > loaded.len()) => {}
+            () = cx.until_healed() => return Ok(()),
+        }
+        let create = async || {
+            cx.client.create_queue(&queue, QueueSettings::default()).await?;
+            Ok(cx.client.get_queue(&queue).await?.shard.get())
+        };
+        if loaded.insert(cx.retry("a queue for an added shard", create).await?) {
+            let plan = Plan { queues: vec![queue], ..plan.clone() };
+            workload.reschedule(&draw_bursts(cx));
+            cx.retry("its clients", async || workload.add(&plan, rand::random()).await).await?;
+        }
+    }
+    bail!("new queues use only the shards {loaded:?}")
 }
 
 /// Writes data that is soon dropped, until the faults end. So segments are rewritten, and replicas need snapshots.
 async fn fill_segments(cx: &Clients) -> Result<()> {
+    if cx.world.is_metered || cx.world.segment_bytes > FILLED_SEGMENT_BYTES_MAX {
+        return Ok(());
+    }
     let settings =
         QueueSettings { retention: Retention::Limits, max_messages: Some(1), ..QueueSettings::default() };
     cx.retry("the filler's queue", async || Ok(cx.client.create_queue("filler", settings.clone()).await?))
@@ -82,8 +110,11 @@ async fn fill_segments(cx: &Clients) -> Result<()> {
 }
 
 fn draw_bursts(cx: &Clients) -> Vec<Duration> {
+    if cx.world.is_metered {
+        return meter::draw_bursts(&cx.world);
+    }
     let up_to = |time| rand::random_range(Duration::ZERO..time);
-    let steady = (0..FAULTS_MS.end / BURST_EVERY_MS)
+    let steady = (0..cx.world.healed_at.as_millis() as u64 / BURST_EVERY_MS)
         .map(|period| Duration::from_millis(period * BURST_EVERY_MS + rand::random_range(0..BURST_EVERY_MS)));
     let flight = cx.world.flight_time();
     let aimed = cx.faults.iter().map(|fault| &fault.during).flat_map(|during| {

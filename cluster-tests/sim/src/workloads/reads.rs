@@ -33,7 +33,7 @@ use crate::{
     clients::Clients,
     network::{Host, address},
     system, trace,
-    world::{FAULTS_MS, KAFKA_PORT, Kind},
+    world::{KAFKA_PORT, Kind},
 };
 
 /// Gets the messages and the groups. All other names begin with this one.
@@ -83,7 +83,8 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
         (1..=cx.world.nodes).filter(|node| !nodes.contains(node)).choose(&mut rand::rng()).unwrap_or(1)
     };
     let steps = FuturesUnordered::new();
-    for time in (0..FAULTS_MS.end).step_by(WRITE_EVERY_MS).map(Duration::from_millis) {
+    for time in (0..cx.world.healed_at.as_millis() as u64).step_by(WRITE_EVERY_MS).map(Duration::from_millis)
+    {
         steps.push(at(time, workload.write_and_read(any_but(&[]))).boxed_local());
     }
     // A node has entries in flight when its fault begins, misses a write, and finds reads waiting when it returns.
@@ -127,7 +128,7 @@ impl Workload<'_> {
     /// Tries to make a node lead the catalog and every shard.
     async fn make_leader(&self, node: Host) {
         let transfer = |shard| self.cx.client.transfer_leader(ShardId::new(shard), NodeId::new(node.into()));
-        _ = time::timeout(HANDOVER, join_all((0..=self.cx.world.shards).map(transfer))).await;
+        _ = time::timeout(HANDOVER, join_all(self.cx.shards().map(transfer))).await;
     }
 
     async fn write(&self, node: Host) {
@@ -189,9 +190,7 @@ impl Workload<'_> {
         let since = system::now().saturating_sub(RECOVERY);
         let is_calm = || {
             let mut begun = self.cx.faults.iter().filter(|fault| fault.during.start <= system::now());
-            begun.all(|fault| {
-                fault.during.end < since && !fault.kind.changes_members() && !fault.kind.is_damage()
-            })
+            begun.all(|fault| fault.during.end < since && !fault.may_last())
         };
         let terms = async || {
             anyhow::Ok(

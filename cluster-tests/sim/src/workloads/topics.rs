@@ -186,10 +186,7 @@ async fn timed(cx: &Clients, what: &str, attempt: impl AsyncFnMut() -> Result<bo
 /// Whether no fault can have affected a call.
 fn is_calm(cx: &Clients, span: &Span) -> bool {
     cx.faults.iter().all(|fault| {
-        // A change of members or a repair may outlast its fault.
-        let may_last =
-            fault.kind.changes_members() || fault.unhealthy().is_some_and(|time| time != fault.during);
-        span.end < fault.during.start || (!may_last && fault.during.end + RECOVERY < span.start)
+        span.end < fault.during.start || (!fault.may_last() && fault.during.end + RECOVERY < span.start)
     })
 }
 

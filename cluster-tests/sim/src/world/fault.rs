@@ -58,6 +58,12 @@ pub(crate) enum Kind {
     Replace,
     /// Of a node that loses power and never returns.
     ReplaceDead,
+    /// Like `ReplaceDead`, but no operator acts.
+    Death,
+    /// Up to this number.
+    AddShards(u32),
+    /// Adds nodes, or removes the newest, to reach this number. The replicas must be balanced when the fault ends.
+    Resize(Host),
 }
 
 impl Kind {
@@ -66,7 +72,11 @@ impl Kind {
     }
 
     pub(crate) fn changes_members(self) -> bool {
-        self == Self::Add || self.removes()
+        matches!(self, Self::Add | Self::Resize(_)) || self.removes()
+    }
+
+    pub(crate) fn names_nodes(self) -> bool {
+        !matches!(self, Self::Add | Self::AddShards(_) | Self::Resize(_))
     }
 
     pub(crate) fn keeps_down(self) -> bool {
@@ -88,10 +98,18 @@ impl Fault {
     /// Returns when its nodes are unhealthy, without the time to recover. Damage may be noticed at any later time.
     pub(crate) fn unhealthy(&self) -> Option<Range<Duration>> {
         match self.kind {
-            Kind::ClockAhead(_) | Kind::ClockBehind(_) | Kind::Transfer | Kind::Add => None,
-            kind if kind.removes() || kind.is_damage() => Some(self.during.start..NEVER),
+            Kind::ClockAhead(_) | Kind::ClockBehind(_) | Kind::Transfer => None,
+            kind if !kind.names_nodes() => None,
+            kind if kind == Kind::Death || kind.removes() || kind.is_damage() => {
+                Some(self.during.start..NEVER)
+            }
             _ => Some(self.during.clone()),
         }
+    }
+
+    /// Whether a change of members or a repair may outlast the fault.
+    pub(crate) fn may_last(&self) -> bool {
+        self.kind.changes_members() || self.unhealthy().is_some_and(|time| time != self.during)
     }
 
     /// Returns how wrong its nodes' wall clocks are, in either direction.
@@ -119,7 +137,7 @@ impl Fault {
         let is_between_sides = is_outbound != is_inbound && from != CLIENTS && to != CLIENTS;
         let is_cut = match self.kind {
             Kind::SlowLinks(delay) if is_outbound || is_inbound => return Some(latency.max(delay)),
-            Kind::PowerLoss | Kind::ReplaceDead => is_outbound || is_inbound,
+            Kind::PowerLoss | Kind::ReplaceDead | Kind::Death => is_outbound || is_inbound,
             Kind::CutOff => is_between_sides,
             Kind::CutInbound => is_between_sides && is_inbound,
             Kind::CutOutbound => is_between_sides && is_outbound,

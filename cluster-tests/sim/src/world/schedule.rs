@@ -5,7 +5,10 @@ use std::{ops::Range, time::Duration};
 use rand::{RngExt as _, rngs::SmallRng, seq::IteratorRandom as _};
 use skein_proto::limits::CLUSTER_NODES_MAX;
 
-use super::fault::{Fault, Kind};
+use super::{
+    World,
+    fault::{Fault, Kind},
+};
 use crate::{
     disk::DiskFault,
     network::{CLIENTS, Host},
@@ -34,6 +37,37 @@ impl<'a> Schedule<'a> {
         // Node 1 bootstraps differently from the others.
         let victim = random.random_range(0..=founders).max(1);
         Self { random, founders, victim, faults: Vec::new() }
+    }
+
+    /// Makes a node die for good, if another one can take its replicas. Call it first: it rules other faults out.
+    pub(super) fn add_death(&mut self, world: &World) {
+        let live = (1..=self.founders).collect();
+        if let Some(node) =
+            (1..=self.founders).filter(|node| world.has_spare(*node, &live)).choose(self.random)
+        {
+            let during = self.draw_time(Kind::Death);
+            self.faults.push(Fault::new(Kind::Death, &[node], during));
+        }
+    }
+
+    /// Makes a whole zone fail, often for long enough that its nodes count as dead. Without zones, that is one node.
+    pub(super) fn add_zone_loss(&mut self, world: &World) {
+        let zone = world.zone(self.random.random_range(1..=self.founders));
+        let nodes: Vec<_> = (1..=self.founders).filter(|node| world.zone(*node) == zone).collect();
+        let kind = pick(self.random, &[Kind::PowerLoss, Kind::CutOff]);
+        let start = self.random.random_range(FAULTS_MS);
+        self.faults.push(Fault::new(
+            kind,
+            &nodes,
+            start..self.random.random_range(start + 1..=FAULTS_MS.end),
+        ));
+    }
+
+    /// Adds shards, either among the other faults or before the workloads begin.
+    pub(super) fn add_shards(&mut self, world: &World) {
+        let kind = Kind::AddShards(world.shards + self.random.random_range(1..=2));
+        let during = if self.random.random() { self.draw_time(kind) } else { 1..FAULTS_MS.start };
+        self.faults.push(Fault::new(kind, &[], during));
     }
 
     /// Adds faults of the named kinds. Without names it draws a few kinds, which meet more often than all would.
@@ -77,9 +111,13 @@ impl<'a> Schedule<'a> {
         let is_redundant = self.founders >= 3;
         let may_lose_data = is_redundant && self.count(|other| other == Kind::ReplaceDead) == 0;
         match kind {
+            _ if (kind.removes() || kind.is_damage()) && self.count(|other| other == Kind::Death) > 0 => {
+                false
+            }
             _ if kind.changes_members() && self.count(Kind::changes_members) == MEMBERSHIP_CHANGES_MAX => {
                 false
             }
+            // The limit of feature level 1.
             Kind::Add => usize::from(self.founders) < CLUSTER_NODES_MAX,
             Kind::ReplaceDead => may_lose_data && self.count(Kind::is_damage) == 0,
             _ if kind.is_damage() => may_lose_data,
@@ -123,7 +161,7 @@ impl<'a> Schedule<'a> {
     }
 }
 
-/// Returns every kind, with its name on the command line.
+/// Returns the kinds that any world can draw, each with its name on the command line.
 pub(super) fn named_kinds(delay_ms: u64, clock_error_ms: u64, other: Host) -> Vec<(&'static str, Kind)> {
     let [delay, error] = [delay_ms, clock_error_ms].map(Duration::from_millis);
     vec![

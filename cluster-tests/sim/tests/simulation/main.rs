@@ -2,6 +2,7 @@
 #![cfg(target_os = "linux")]
 
 mod exactly_once;
+mod growth;
 mod kafka_transactions;
 mod rules;
 mod scenarios;
