@@ -1,7 +1,7 @@
 //! Throttles the copying of shards. Each leader computes the whole cluster's schedule from the catalog and the leaders'
 //! announcements, and starts only its own part. Announcements lag a little, so a receiver's limit is approximate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use skein_node_core::broker::MoveReason;
 use skein_proto::ids::{NodeId, ShardId};
@@ -19,16 +19,19 @@ pub(super) struct ShardCopy {
     pub to: NodeId,
 }
 
-/// Returns the waiting copies that must go on waiting. A node sends one at a time.
+/// Returns the waiting copies that must go on waiting. A node sends one at a time. A repair waits only for other
+/// repairs, since a running copy may take hours.
 pub(super) fn deferred(copies: BTreeSet<ShardCopy>) -> BTreeSet<ShardId> {
-    let (mut senders, mut incoming, mut deferred) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
+    let (mut active, mut deferred) = (Vec::<ShardCopy>::new(), BTreeSet::new());
     for copy in copies {
-        let incoming_count = incoming.entry(copy.to).or_insert(0);
-        if copy.is_waiting && (senders.contains(&copy.from) || *incoming_count >= INCOMING_MAX) {
+        let rivals =
+            || active.iter().filter(|other| copy.reason != MoveReason::Repair || other.reason == copy.reason);
+        let is_busy = rivals().any(|other| other.from == copy.from)
+            || rivals().filter(|other| other.to == copy.to).count() >= INCOMING_MAX;
+        if copy.is_waiting && is_busy {
             deferred.insert(copy.shard);
         } else {
-            senders.insert(copy.from);
-            *incoming_count += 1;
+            active.push(copy);
         }
     }
     deferred
@@ -52,7 +55,7 @@ mod tests {
     #[test]
     fn a_node_sends_one_copy_and_receives_two_with_repairs_first() {
         assert_eq!(deferred_of(0, &[(Balance, 1, 8), (Repair, 1, 9)]), [1]);
-        assert_eq!(deferred_of(1, &[(Balance, 1, 8), (Repair, 1, 9)]), [2]);
+        assert_eq!(deferred_of(1, &[(Balance, 1, 8), (Repair, 1, 9), (Repair, 1, 7)]), [3]);
         assert_eq!(deferred_of(1, &[(Balance, 1, 9), (Balance, 2, 9), (Repair, 3, 9)]), [2]);
         // A sender does not idle because the receiver of its first copy is busy.
         assert_eq!(deferred_of(0, &[(Repair, 1, 9), (Repair, 2, 9), (Repair, 3, 9), (Balance, 3, 8)]), [3]);

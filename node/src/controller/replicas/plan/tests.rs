@@ -166,6 +166,13 @@ impl World {
         has_one.copied().filter(|node| self.up.contains(node) && !self.behind.contains_key(node)).collect()
     }
 
+    fn catch_up(&mut self) {
+        self.behind.retain(|node, looks| {
+            *looks -= u8::from(self.up.contains(node));
+            *looks > 0
+        });
+    }
+
     fn keep(&mut self, gone: &BTreeSet<NodeId>) {
         self.replicas.learners.extend(gone.iter().filter(|_| self.is_catalog));
     }
@@ -178,10 +185,7 @@ impl World {
         stops_half: bool,
         is_pinned: bool,
     ) -> bool {
-        self.behind.retain(|node, looks| {
-            *looks -= u8::from(self.up.contains(node));
-            *looks > 0
-        });
+        self.catch_up();
         let fit = self.fit();
         let carries = |voters: &BTreeSet<NodeId>| voters.intersection(&fit).count() > voters.len() / 2;
         let none = &BTreeSet::new();
