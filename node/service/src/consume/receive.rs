@@ -161,8 +161,9 @@ impl Subscriptions {
         request: SettleRequest,
     ) -> Result<SettleResponse, Error> {
         self.shards.open_if_absent(queue).await?;
-        let group = self.shards.find_group(queue, &request.group)?;
+        // Until a new leader serves, it may not have applied the group's creation.
         let delivery = self.shards.delivery(queue.shard).await?;
+        let group = self.shards.find_group(queue, &request.group)?;
         wire::check_settle_count(request.acks.len() + request.nacks.len() + request.extends.len())?;
         let mut settlement = TokenSettlement::new(delivery.term());
         // Extensions come first: a message may be extended and acked by one call.
