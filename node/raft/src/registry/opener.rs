@@ -1,6 +1,6 @@
 //! Starts this node's groups: those that it had before, and those that the catalog adds while it runs.
 
-use std::{collections::BTreeSet, convert::Infallible, error::Error, sync::Arc};
+use std::{collections::BTreeSet, convert::Infallible, error::Error, sync::Arc, time::Duration};
 
 use openraft::{EntryPayload, entry::RaftEntry as _};
 use skein_node_core::broker::Layout;
@@ -100,7 +100,11 @@ impl Opener {
         let loaded = tasks::spawn_blocking(move || load_shard(shard, &checkpoints, &memory)).await??;
         let group = self.start(loaded).await?;
         group.eligibility.clear_loss();
-        group.eligibility.allow();
+        // Founders open the shard at the same moment, and would split the vote. They take turns to go first.
+        let order = founders.iter().cycle().skip(shard.get() as usize).take(founders.len());
+        let turn =
+            (0..).zip(order).find(|(_, founder)| **founder == self.deps.node).map_or(0, |(turn, _)| turn);
+        tasks::spawn(allow_election(Arc::clone(&group), self.deps.timers.election_max * turn));
         tasks::spawn(keep_intact(Arc::clone(&group), Arc::clone(&self.deps.transport)));
         self.groups.push(group);
         tracing::info!(%shard, "opened an added shard");
@@ -129,6 +133,14 @@ impl Opener {
             );
         }
         Ok(durable.await??)
+    }
+}
+
+/// Lets a replica stand for election after a delay, or once its shard has had a leader.
+async fn allow_election(group: Arc<RaftGroup>, delay: Duration) {
+    let _ = tokio::time::timeout(delay, group.leadership().wait_for(|now| now.leader.is_some())).await;
+    if !group.repairs().is_unfit(group.shard()) {
+        group.eligibility.allow();
     }
 }
 

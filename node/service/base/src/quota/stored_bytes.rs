@@ -24,9 +24,19 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(super) struct StoredBytes {
     groups: Arc<RaftGroups>,
     router: Router,
+    limited: Mutex<LimitedShards>,
     /// Last reported usage per shard; reused while the shard is unreachable.
     usages: Mutex<BTreeMap<ShardId, ShardUsageResponse>>,
     full: RwLock<ExceededQuotas>,
+}
+
+/// The shards with queues of some quota holders, at one revision of the catalog.
+#[derive(Default)]
+struct LimitedShards {
+    revision: u64,
+    namespaces: BTreeSet<String>,
+    users: BTreeSet<UserId>,
+    shards: BTreeSet<ShardId>,
 }
 
 #[derive(Default)]
@@ -47,6 +57,7 @@ impl StoredBytes {
         Self {
             groups: Arc::clone(&handles.groups),
             router: router.clone(),
+            limited: Mutex::default(),
             usages: Mutex::default(),
             full: RwLock::default(),
         }
@@ -69,8 +80,8 @@ impl StoredBytes {
         let namespaces: Vec<_> =
             access.namespaces().filter(|namespace| namespace.quota.stored_bytes > 0).collect();
         let shards = self.shards_of(
-            &namespaces.iter().map(|namespace| namespace.name.as_str()).collect(),
-            &users.iter().map(|user| user.id).collect(),
+            namespaces.iter().map(|namespace| namespace.name.clone()).collect(),
+            users.iter().map(|user| user.id).collect(),
         );
         let answers = future::join_all(shards.iter().map(|shard| self.usage(*shard))).await;
         let mut usages = self.usages.lock().unwrap_or_else(PoisonError::into_inner);
@@ -116,12 +127,17 @@ impl StoredBytes {
     }
 
     /// Returns the shards with queues of these namespaces or users. No other shard needs to be asked.
-    fn shards_of(&self, namespaces: &BTreeSet<&str>, users: &BTreeSet<UserId>) -> BTreeSet<ShardId> {
-        let mut shards = BTreeSet::new();
+    fn shards_of(&self, namespaces: BTreeSet<String>, users: BTreeSet<UserId>) -> BTreeSet<ShardId> {
         if namespaces.is_empty() && users.is_empty() {
-            return shards;
+            return BTreeSet::new();
         }
+        let mut known = self.limited.lock().unwrap_or_else(PoisonError::into_inner);
         self.groups.catalog().replica().with_catalog(|catalog| {
+            let revision = catalog.revision();
+            if (known.revision, &known.namespaces, &known.users) == (revision, &namespaces, &users) {
+                return;
+            }
+            let mut shards = BTreeSet::new();
             for (name, queue) in catalog.queues() {
                 let is_owned = || catalog.owner_of(queue.queue).is_some_and(|owner| users.contains(&owner));
                 if !shards.contains(&queue.shard) && (namespaces.contains(names::split(name).0) || is_owned())
@@ -129,8 +145,9 @@ impl StoredBytes {
                     shards.insert(queue.shard);
                 }
             }
+            *known = LimitedShards { revision, namespaces, users, shards };
         });
-        shards
+        known.shards.clone()
     }
 
     async fn usage(&self, shard: ShardId) -> Option<(ShardId, ShardUsageResponse)> {
