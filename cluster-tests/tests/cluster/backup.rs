@@ -72,11 +72,11 @@ const KAFKA_OFFSETS: (&str, &str) =
     (r#"skein --json kafka-group show readers | grep -o 'committed_offset":[0-9]*' | cut -d: -f2"#, "5 2");
 
 /// Runs commands in a directory of its own.
-struct Shell(TempDir);
+pub(crate) struct Shell(pub TempDir);
 
 impl Shell {
     /// Runs a script, with `skein` pointed at the cluster and on the clock of its first node. Returns what it prints.
-    async fn run(&self, cluster: &Cluster, script: &str) -> Result<String> {
+    pub(crate) async fn run(&self, cluster: &Cluster, script: &str) -> Result<String> {
         let Programs { node, command_line } = Programs::of_this_build()?;
         let folders =
             [node, command_line].into_iter().filter_map(|program| Some(program.parent()?.to_owned()));
@@ -99,7 +99,7 @@ impl Shell {
         Ok(serde_json::from_str(&self.run(cluster, script).await?)?)
     }
 
-    async fn expect(&self, cluster: &Cluster, checks: &[(&str, &str)]) -> Result<()> {
+    pub(crate) async fn expect(&self, cluster: &Cluster, checks: &[(&str, &str)]) -> Result<()> {
         for (script, words) in checks {
             let printed = self.run(cluster, script).await?;
             ensure!(printed.split_whitespace().eq(words.split_whitespace()), "`{script}` prints {printed}");
