@@ -17,7 +17,7 @@ use skein_node_http::{
     monitoring::{self, HttpState},
 };
 use skein_node_kafka::KafkaListener;
-use skein_node_peer::{Identity, Members};
+use skein_node_peer::{Connections, Identity, Members};
 use skein_node_service::{
     ServiceSlot,
     listener::{IncomingConnection, ShedPolicy, ShedWatch},
@@ -197,7 +197,7 @@ impl Listeners {
         &self,
         ports: GrpcPorts,
         services: &Services,
-        members: watch::Receiver<Members>,
+        connections: &Connections,
         requires_authentication: impl Fn() -> bool + Send + Sync + 'static,
     ) {
         let requires_authentication: Arc<dyn Fn() -> bool + Send + Sync> = Arc::new(requires_authentication);
@@ -205,7 +205,7 @@ impl Listeners {
         let clients = self.clients.clone();
         let peers_max = (files / PEERS_PART).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
         let reserve = ConnectionLimit::new(peers_max);
-        self.tasks.spawn(grow_reserve(reserve.clone(), peers_max, members));
+        self.tasks.spawn(grow_reserve(reserve.clone(), peers_max, connections.members()));
         let serve = |listener, role, slots: Slots| {
             let slots = slots.with_shedding(&self.shedding);
             let requires_authentication = Arc::clone(&requires_authentication);
