@@ -238,8 +238,7 @@ impl Node {
         let (limits, slot) = (node_config.service_limits, late.service.clone());
         let (services, health) =
             services(peers, &connections, &identity_watch, &late.service, limits, listeners.closed()).await;
-        listeners
-            .serve_grpc(grpc_ports, &services, connections.members(), move || slot.requires_authentication());
+        listeners.serve_grpc(grpc_ports, &services, &connections, move || slot.requires_authentication());
 
         let mut owner = match local.owner.clone() {
             Some(owner) if owner.has_joined() => owner,
