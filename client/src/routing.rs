@@ -53,6 +53,9 @@ const PREFERRED_ATTEMPTS: u32 = 3;
 /// The most queues whose shard is remembered. Beyond that all are forgotten; a lookup costs one round trip.
 const QUEUES_REMEMBERED_MAX: usize = 32_768;
 
+/// The most partitions that are looked up at once. Thousands of calls would time out together.
+pub(crate) const LOOKUPS_MAX: usize = 64;
+
 /// The most consume streams of one shard that wait for their first response. Thousands that open at once, as after a
 /// failover, would all be [overdue](Route::overdue) and start over together.
 const OPENING_STREAMS_MAX: usize = 512;

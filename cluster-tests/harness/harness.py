@@ -66,12 +66,18 @@ def answers(url: str) -> bool:
         return False
 
 
-def wait_until(what: str, is_so: Callable[[], bool], limit_s: float = START_LIMIT_S) -> None:
+def http(node: int, path: str, body: str | None = None) -> str:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://127.0.0.1:{7200 + node}{path}", body.encode() if body else None, 120) as response:
+        return str(response.read(), "utf-8")
+
+
+def wait_until(what: str, is_so: Callable[[], bool], limit_s: float = START_LIMIT_S, pause_s: float = 0.05) -> None:
     deadline = time.monotonic() + limit_s
     while not is_so():
         if time.monotonic() > deadline:
             raise TimeoutError(f"waited {limit_s:.0f} s for {what}")
-        time.sleep(0.05)
+        time.sleep(pause_s)
 
 
 def is_listening(port: int) -> bool:
@@ -154,12 +160,14 @@ class Skein(Processes):
         certificates: Certificates | None = None,
         sections: str = "",
         is_grpc_only: bool = False,
+        has_zones: bool = False,
     ) -> None:
         super().__init__(directory)
         self.program = program
         self.certificates = certificates
         self.sections = sections
         self.is_grpc_only = is_grpc_only
+        self.has_zones = has_zones
 
     def __enter__(self) -> Self:
         for node in (1, 2, 3):
@@ -183,6 +191,8 @@ http = "127.0.0.1:{7200 + node}"
 members = [{members}]
 {self.sections}
 """
+        if self.has_zones:
+            text += f'[node]\nzone = "zone-{node}"\n'
         if self.certificates:
             files = {
                 "cert": f"node-{node}/node.crt",

@@ -8,12 +8,15 @@ import tempfile
 from pathlib import Path
 
 import exactly_once
+import followers
 import frozen_kafka
 import kafka_applications
 import kafka_bench
 import kafka_mirror
 import librdkafka
+import many_partitions
 import topic_changes
+import widest_topic
 from apache import Java, Kafka, SingleKafka
 from harness import ISOLATED, Skein, isolate
 
@@ -36,11 +39,16 @@ def parse() -> argparse.Namespace:
     changes.add_argument("--kafka", action="store_true", help="against Kafka, with the same expectations")
     commands.add_parser("mirror", help="MirrorMaker 2, from a Kafka broker into Skein")
     commands.add_parser("frozen", help="librdkafka with short timeouts, whose leader freezes")
+    commands.add_parser("followers", help="consumers that fetch from a follower, which fails in several ways")
+    commands.add_parser("widest", help="clients of every protocol on a topic with the most partitions")
     measured = commands.add_parser("bench", help="Skein's release build beside Kafka, with Kafka's own tools")
     measured.add_argument("--seconds", type=int, default=10, help="for each load, after its warm-up")
     measured.add_argument("--warm-up", type=int, default=20, help="seconds for each client; Kafka's brokers get 90")
     measured.add_argument("--only-skein", action="store_true", help="leave Kafka out")
     measured.add_argument("--transactions", action="store_true", help="measure transactions instead")
+    measured.add_argument("--partitions", type=int, help="measure the memory of so many partitions instead")
+    measured.add_argument("--batches", type=int, default=10, help="in each of those partitions")
+    measured.add_argument("--idle", type=int, help="measure Fetches over so many idle partitions instead")
     return parser.parse_args()
 
 
@@ -67,6 +75,18 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
         source = SingleKafka(java, scratch / "kafka", kafka_mirror.SOURCE_SETTINGS, kafka_mirror.SOURCE_PORT)
         with source, Skein(options.node, scratch / "skein") as skein:
             return kafka_mirror.run(skein, java, Java(options.tools, "mirror"))
+    if options.command == "followers":
+        with Skein(options.node, scratch / "skein", sections=followers.SKEIN_SETTINGS, has_zones=True) as skein:
+            return followers.run(skein, options.programs / "skein", java)
+    if options.command == "widest":
+        with Skein(options.node, scratch / "skein", sections="[http]\napi = true") as skein:
+            return widest_topic.run(skein, options.programs / "skein")
+    if options.command == "bench" and options.partitions:
+        with Skein(options.node, scratch / "skein") as skein:
+            return many_partitions.run_memory(skein, options.partitions, options.batches)
+    if options.command == "bench" and options.idle:
+        with Skein(options.node, scratch / "skein") as skein:
+            return many_partitions.run_fetches(skein, java, options.idle)
     if options.command == "bench":
         kafka = None if options.only_skein else Kafka(java, scratch / "kafka")
         measure = kafka_bench.run_transactions if options.transactions else kafka_bench.run

@@ -55,10 +55,11 @@ class Library(Protocol):
 class JavaClients:
     """Drives `proof.Clients`."""
 
-    def __init__(self, history: History, java: Java, log: Path) -> None:
+    def __init__(self, history: History, java: Java, log: Path, extra: dict[str, Any] | None = None) -> None:
         self.history = history
         self.lock = threading.Lock()
-        command, pipe = [*java.command("proof.Clients"), SERVERS], subprocess.PIPE
+        settings = [f"{key}={value}" for key, value in (extra or {}).items()]
+        command, pipe = [*java.command("proof.Clients"), SERVERS, *settings], subprocess.PIPE
         with log.open("w") as errors:
             self.process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors, text=True)
         threading.Thread(target=self.read_events, daemon=True).start()
@@ -89,7 +90,8 @@ class JavaClients:
 class LibrdkafkaClients:
     """Each client is polled by a thread of its own."""
 
-    def __init__(self, history: History, log: Path) -> None:
+    def __init__(self, history: History, log: Path, extra: dict[str, Any] | None = None) -> None:
+        self.extra = extra or {}
         self.history = history
         self.producers: dict[str, Producer] = {}
         self.threads: list[threading.Thread] = []
@@ -140,6 +142,7 @@ class LibrdkafkaClients:
             "reconnect.backoff.max.ms": 1_000,
             "error_cb": lambda error: self.note_error(topic, role, error),
             "logger": self.logger,
+            **self.extra,
         }
 
     def keep_polling(self, topic: str, role: str, client: Producer | Consumer) -> None:

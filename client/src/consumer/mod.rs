@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{Stream, future};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use skein_proto::{ids::ShardId, limits, partitions};
 
 pub(crate) use self::delivery::PendingAcks;
@@ -28,6 +28,7 @@ use crate::{
     client::Client,
     error::{ConsumeError, Error},
     position::Position,
+    routing::LOOKUPS_MAX,
 };
 
 /// The default limit of unsettled messages. Enough for 100k messages a second at 10 ms from delivery to ack.
@@ -151,7 +152,8 @@ impl ConsumerBuilder {
             credit_bytes: (self.credit_bytes / u64::from(partitions)).max(1),
             ..self
         };
-        let streams = future::try_join_all((0..partitions).map(|partition| whole.stream(partition))).await?;
+        let starting = stream::iter(0..partitions).map(|partition| whole.stream(partition));
+        let streams = starting.buffered(LOOKUPS_MAX).try_collect().await?;
         Ok(Consumer { streams, turn: 0, whole: Some(whole) })
     }
 

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future;
+use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use skein_proto::partitions::{self, KeyHash};
 use tokio::{runtime::Handle, sync::Notify};
 
@@ -24,6 +24,7 @@ use crate::{
     client::Client,
     error::{ConfirmError, Error, SendError},
     message::{BatchReader, EncodableMessage},
+    routing::LOOKUPS_MAX,
 };
 
 /// This many messages without a key go to one partition before it is the next one's turn, so that they form batches.
@@ -107,7 +108,7 @@ impl Partitioner {
             );
             Ok(Partition { stream: Arc::new(stream), partitions })
         });
-        future::try_join_all(streams).await
+        stream::iter(streams).buffered(LOOKUPS_MAX).try_collect().await
     }
 
     /// Takes a message if its partition has room.

@@ -127,7 +127,7 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
         deadline, attempt = asyncio.get_running_loop().time() + self.router.config.timeout, 0
         while not self.shard:
             try:
-                self.shard = (await self._lookup.queue(self.name)).shard_id
+                self.shard = (await self._lookup.partition(self.name)).shard_id
             except SkeinError as error:
                 may_come = error.reason == "QUEUE_NOT_FOUND" and asyncio.get_running_loop().time() < deadline
                 if not (error.is_retryable or may_come):

@@ -18,6 +18,9 @@ _REMEMBERED_MAX = 4_096
 # The largest batch that any node takes: one with a large message.
 _BATCH_BYTES_MAX = 18 << 20
 
+# Thousands of calls at once would time out together.
+_PARTITION_LOOKUPS_MAX = 64
+
 
 @dataclass(frozen=True, slots=True)
 class Destination:
@@ -31,10 +34,15 @@ class Lookup:
     def __init__(self, router: Router) -> None:
         self.router = router
         self._remembered: dict[str, Destination] = {}
+        self._slots = asyncio.Semaphore(_PARTITION_LOOKUPS_MAX)
 
     async def queue(self, name: str) -> queues_pb2.Queue:
         request = queues_pb2.GetQueueRequest(name=name)
         return (await self.router.call(request, queues_pb2.GetQueueResponse, self.shard(name), reads=True)).queue
+
+    async def partition(self, name: str) -> queues_pb2.Queue:
+        async with self._slots:
+            return await self.queue(name)
 
     async def destination(self, name: str) -> Destination:
         """Asks the cluster for the queue of this name, or else the topic."""

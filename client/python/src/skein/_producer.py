@@ -177,7 +177,7 @@ class Producer(Resource):
 
     async def _add_partitions(self, count: int) -> None:
         missing = range(len(self._streams), count)
-        queues = await asyncio.gather(*(self._lookup.queue(f"{self._name}/{partition}") for partition in missing))
+        queues = await asyncio.gather(*(self._lookup.partition(f"{self._name}/{partition}") for partition in missing))
         for partition, queue in zip(missing, queues, strict=True):
             # Another partition may have reported the same new ones meanwhile.
             if partition == len(self._streams):

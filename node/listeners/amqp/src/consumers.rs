@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::maybe_done;
+use futures::{FutureExt as _, future::maybe_done};
 use skein_amqp::{
     Code, Exception, Outgoing,
     protocol::basic::{self, AMQPMethod},
@@ -458,7 +458,24 @@ impl Consumers {
         Ok(None)
     }
 
+    /// Handles an event and, for a consumer of many partitions, further ones that are ready.
     fn on_event(&mut self, event: Event) -> Result<Option<Failure>, Exception> {
+        let consumer = match &event {
+            Event::Response(feed, _) => self.streams.get(feed.source.consumer),
+            _ => None,
+        };
+        let mut further = 1..consumer.map_or(1, Consumer::partitions_at_once);
+        let mut failure = self.on_one_event(event)?;
+        while failure.is_none()
+            && further.next().is_some()
+            && let Some(event) = self.streams.next().now_or_never()
+        {
+            failure = self.on_one_event(event)?;
+        }
+        Ok(failure)
+    }
+
+    fn on_one_event(&mut self, event: Event) -> Result<Option<Failure>, Exception> {
         match event {
             Event::Response(feed, response) => self.streams.on_response(feed, *response, &mut self.tags),
             Event::End(source, error) => {
@@ -503,14 +520,22 @@ impl Consumers {
             let Some(consumer) = self.streams.get_mut(id) else { continue };
             let allowance = consumer.allowance(channel_allowance).min(consumer.backlog_count());
             let Some(consumer_tag) = consumer.terms.tag.clone().filter(|_| allowance > 0) else { continue };
-            let deadline = consumer.write(
-                &mut self.writer,
-                &mut self.tags,
-                allowance,
-                |message, out, framing, tag, again| {
-                    message.encode_deliver(out, framing, consumer_tag.as_str(), tag, again);
-                },
-            );
+            let (end_tag, mut deadline) = (self.tags.next() + allowance, None);
+            for _ in 0..consumer.partitions_at_once() {
+                let left = end_tag - self.tags.next();
+                let timeout_at = consumer.write(
+                    &mut self.writer,
+                    &mut self.tags,
+                    left,
+                    |message, out, framing, tag, again| {
+                        message.encode_deliver(out, framing, consumer_tag.as_str(), tag, again);
+                    },
+                );
+                deadline = deadline.or(timeout_at);
+                if self.tags.next() >= end_tag || !self.writer.is_ready() {
+                    break;
+                }
+            }
             if consumer.backlog_count() > 0 {
                 self.turns.insert(id);
             }

@@ -259,7 +259,8 @@ impl QueueAdmin {
             [queue] if queue.name == name => Some(self.view.describe(context, queue).await),
             parts => {
                 let described =
-                    future::join_all(parts.iter().map(|part| self.view.describe(context, part))).await;
+                    partition::ask_each(parts.iter().map(|part| self.view.describe(context, part)).collect())
+                        .await;
                 partition::describe(name, described.into_iter())
             }
         };

@@ -2,8 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures::future;
-use skein_node_service_base::{Charged, Error, RequestContext, partition::pause_after, response_size};
+use skein_node_service_base::{
+    Charged, Error, RequestContext,
+    partition::{ask_each, pause_after},
+    response_size,
+};
 use skein_proto::{
     node::{
         CreateGroupRequest, Reason, ReceiveRequest, ReceiveResponse, SettleRequest, SettleResponse,
@@ -157,7 +160,7 @@ impl AllPartitions<'_> {
         let names = (0..partitions).map(|partition| partitions::name(queue, partition));
         let known: Vec<_> = names.filter_map(|name| self.node.resolver.known_queue(&name)).collect();
         let progress =
-            future::join_all(known.iter().map(|queue| self.node.expansion.progress(queue, 0, group))).await;
+            ask_each(known.iter().map(|queue| self.node.expansion.progress(queue, 0, group)).collect()).await;
         // A partition that cannot be asked counts neither way.
         let mut known = progress.iter().flatten();
         progress.iter().all(Option::is_none) || known.any(|progress| !progress.has_group)
@@ -181,7 +184,7 @@ impl AllPartitions<'_> {
             let progress = self.node.expansion.leader_progress(&queue, 0, group).await;
             progress.is_none_or(|progress| progress.has_unacked).then_some(partition)
         });
-        future::join_all(asked).await.into_iter().flatten().collect()
+        ask_each(asked.collect()).await.into_iter().flatten().collect()
     }
 }
 

@@ -246,6 +246,21 @@ fn a_queue_named_like_a_partition_stays_independent() {
 }
 
 #[test]
+fn a_name_beyond_the_reserved_ones_is_a_partition_only_if_the_queue_has_so_many() {
+    let is_partition = |of: &str| CatalogOutcome::IsPartition { of: of.into() };
+    let steps = [
+        (partitioned("a", 2), created(1, 1)),
+        (create("a/255", None), is_partition("a")),
+        (create("a/256", None), created(3, 1)),
+        (grow("a", 2, 300), CatalogOutcome::PartitionNameTaken { name: "a/256".into() }),
+        (partitioned("b", 300), created(4, 2)),
+        (delete("b/299"), is_partition("b")),
+        (delete("b/300"), CatalogOutcome::NotFound),
+    ];
+    check(&mut Catalog::new(), steps);
+}
+
+#[test]
 fn partitions_come_and_go_together_and_only_become_more() {
     let mut catalog = Catalog::new();
     let is_partition = || CatalogOutcome::IsPartition { of: "a".into() };

@@ -72,14 +72,13 @@ impl Consumer {
     }
 
     /// Subscribes to the next partition, or to the queue if it has none.
-    pub(super) fn subscribe(&mut self, context: &ChannelContext, channel_allowance: u64) -> Feed {
+    pub(super) fn subscribe(&mut self, context: &ChannelContext, allowance: u64) -> Feed {
         let (mut subscribe, partition) = (self.terms.subscribe.clone(), self.subscriptions.len());
         if self.is_partitioned {
             subscribe.queue =
                 partitions::name(&subscribe.queue, u32::try_from(partition).unwrap_or(u32::MAX));
         }
-        let (source, allowance) =
-            (Source { consumer: self.id, partition }, self.allowance(channel_allowance));
+        let source = Source { consumer: self.id, partition };
         let (subscription, feed) =
             Subscription::open(&context.service, &context.request, source, subscribe, allowance);
         self.subscriptions.push(subscription);
@@ -101,6 +100,11 @@ impl Consumer {
 
     pub(super) fn is_answered(&self) -> bool {
         self.subscriptions.iter().all(Subscription::is_answered)
+    }
+
+    /// Returns how many partitions to serve between two sums over all, so that the work stays linear.
+    pub(super) fn partitions_at_once(&self) -> usize {
+        self.subscriptions.len().div_ceil(16)
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -66,8 +66,8 @@ impl Streams {
     pub(super) fn add(&mut self, terms: ConsumerSettings) -> u64 {
         self.last_id += 1;
         let partitions = self.context.service.partition_count(&self.context.request, &terms.subscribe.queue);
-        let (mut consumer, allowance) =
-            (Consumer::new(self.last_id, terms, partitions.is_some()), self.allowance());
+        let mut consumer = Consumer::new(self.last_id, terms, partitions.is_some());
+        let allowance = consumer.allowance(self.allowance());
         for _ in 0..partitions.unwrap_or(1) {
             self.feeds.push(consumer.subscribe(&self.context, allowance).into_future());
         }

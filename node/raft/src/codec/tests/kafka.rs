@@ -21,6 +21,16 @@ fn committed(metadata: Option<&str>) -> CommittedOffset {
 }
 
 #[test]
+fn more_than_256_partitions_need_the_ninth_level() {
+    for (partitions, level) in [(256, FeatureLevel::FIRST), (257, FeatureLevel::NINTH)] {
+        let settings = Settings { partitions, ..Settings::default() };
+        let create =
+            CatalogCommand::CreateQueue { name: "a".into(), settings, shard_count: 1, colocated_with: None };
+        assert_eq!(ProposedCommand::catalog(&create).cluster_level_needed(), level);
+    }
+}
+
+#[test]
 fn resuming_a_producer_round_trips_at_the_seventh_level() {
     let change = QueueChange::ResumeProducer(RecordProducer { id: 1 << 62, epoch: 2, first_sequence: 3 });
     let command = Command::Change { queue: QUEUE, change };

@@ -274,7 +274,8 @@ impl Expansion {
         let older = queue.older_partitions();
         let older: Option<Vec<_>> = older.iter().map(|name| self.resolver.known_queue(name)).collect();
         let Some(older) = older else { return false };
-        let looks = future::join_all(older.iter().map(|older| self.progress(older, newer, group))).await;
+        let looks =
+            super::ask_each(older.iter().map(|older| self.progress(older, newer, group)).collect()).await;
         looks.iter().all(|look| look.as_ref().is_some_and(&holds))
     }
 }

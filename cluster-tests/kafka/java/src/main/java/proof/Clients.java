@@ -19,7 +19,8 @@ public final class Clients {
   private Clients() {}
 
   public static void main(String[] arguments) throws IOException {
-    Map<String, Object> common = Map.of("bootstrap.servers", arguments[0], "metadata.max.age.ms", 1000);
+    Map<String, Object> common = new HashMap<>(Map.of("bootstrap.servers", arguments[0], "metadata.max.age.ms", 1000));
+    List.of(arguments).stream().skip(1).map(pair -> pair.split("=")).forEach(pair -> common.put(pair[0], pair[1]));
     Map<String, KafkaProducer<String, String>> producers = new HashMap<>();
     var commands = new BufferedReader(new InputStreamReader(System.in));
     for (String line = commands.readLine(); line != null; line = commands.readLine()) {

@@ -29,7 +29,7 @@ import org.apache.kafka.common.serialization.StringSerializer;
 
 /** Fills a source cluster, and checks what MirrorMaker makes of its records, configuration and offsets in a target. */
 public final class Mirror {
-  private static final TopicPartition ORDERS = new TopicPartition("orders", 1);
+  private static final TopicPartition ORDERS = new TopicPartition("orders", 299);
   private static final ConfigResource CONFIG = new ConfigResource(ConfigResource.Type.TOPIC, ORDERS.topic());
   private static final String GROUP = "mail";
   private static final Duration LIMIT = Duration.ofSeconds(120);
@@ -67,7 +67,7 @@ public final class Mirror {
   }
 
   private static void fill(Admin source, Map<String, Object> settings) throws Exception {
-    var topic = new NewTopic(ORDERS.topic(), 2, (short) 1);
+    var topic = new NewTopic(ORDERS.topic(), ORDERS.partition() + 1, (short) 1);
     topic.configs(Map.of("retention.ms", "259200000", "segment.ms", "3600000"));
     source.createTopics(List.of(topic)).all().get();
     // The target has no ACLs, which must not stop the mirror.
