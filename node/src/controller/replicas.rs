@@ -61,6 +61,7 @@ struct DesiredState {
     /// The nodes that should have the catalog.
     members: BTreeSet<NodeId>,
     reasons: BTreeMap<ShardId, MoveReason>,
+    zones: BTreeMap<NodeId, String>,
     /// Leaving nodes, each with the node that takes its place.
     replaced: Vec<(NodeId, NodeId)>,
     /// Nodes that should lead nothing.
@@ -151,6 +152,8 @@ impl ReplicaReconciler {
             let mut desired =
                 DesiredState::of(&catalog.nodes().collect(), catalog.placement(self.shard_count));
             desired.desired_nodes.insert(ShardId::CATALOG, catalog.desired_voters());
+            let placed = catalog.layout().into_iter().flat_map(|layout| &layout.nodes);
+            desired.zones.extend(placed.filter_map(|(id, node)| Some((*id, node.zone.clone()?))));
             let assignments = catalog.layout().into_iter().flat_map(|layout| &layout.shards);
             desired
                 .reasons
@@ -207,6 +210,7 @@ impl ReplicaReconciler {
             members,
             replaced: &replaced,
             pinned: &pinned,
+            zones: &desired.zones,
             drained: &desired.drained,
             low_on_disk: &low_on_disk,
             steady: &steady,

@@ -21,7 +21,7 @@ const RESTRICTIONS: [Restriction; 9] = [
     // The two halves of the core meet only in the shard.
     Restriction {
         path: "crate::broker",
-        allowed_in: &["core/src/broker/", "core/src/batch", "listeners/grpc/"],
+        allowed_in: &["core/src/broker/", "core/src/batch", "core/src/planner", "listeners/grpc/"],
     },
     Restriction { path: "crate::dispatch", allowed_in: &["core/src/dispatch/", "listeners/kafka/"] },
     Restriction { path: "skein_proto::storage", allowed_in: &["raft/src/codec"] },

@@ -25,7 +25,8 @@ pub(super) fn run(draft: &mut Draft<'_>, have_members_changed: bool) {
         watch_disks(draft);
     }
     // A new node gets replicas at once. With reports missing, the balancing is repeated when all are there.
-    if !have_members_changed && !(is_complete && draft.layout.needs_balance) {
+    let is_due = have_members_changed || (is_complete && draft.layout.needs_balance);
+    if !is_due {
         return;
     }
     while let Some((shard, from, to)) = next_move(draft) {

@@ -60,6 +60,7 @@ pub(super) fn repair(draft: &mut Draft<'_>) -> BTreeMap<(ShardId, NodeId), Obsta
                 Err(obstacle) => drop(blocked.insert((shard, node), obstacle)),
             }
         }
+        blocked.extend(review_move(draft, shard).map(|node| ((shard, node), Obstacle::NoSpace)));
     }
     blocked
 }
@@ -73,21 +74,38 @@ pub(super) fn spread_over_zones(draft: &mut Draft<'_>) {
     }
 }
 
-/// Adds the missing shards. Their founders can never change, so all of them must be up.
+/// Adds the missing shards. Their founders can never change, so all of them must be up and not sick.
 pub(super) fn add_shards(draft: &mut Draft<'_>) {
-    if draft.members.iter().filter(|node| draft.is_up(**node)).count() < draft.replica_count() {
+    let observed = draft.observed;
+    let is_healthy = |node: &NodeId| observed.nodes.get(node).is_some_and(|node| !node.is_sick);
+    if draft.members.iter().copied().filter(is_healthy).count() < draft.replica_count() {
         return;
     }
     let last = draft.layout.desired_shard_count.min(SHARDS_MAX);
     for shard in (draft.layout.shard_count() + 1..=last).map(ShardId::new) {
         draft.layout.shards.insert(shard, Assignment::default());
         for _ in 0..draft.replica_count() {
-            let up = draft.spare_nodes(shard).filter(|node| draft.is_up(*node));
-            let node = up.min_by_key(|node| rank(draft, shard, *node));
+            let node =
+                draft.spare_nodes(shard).filter(is_healthy).min_by_key(|node| rank(draft, shard, *node));
             draft.reassign(shard, None, node, MoveReason::Membership);
         }
         draft.layout.shards.entry(shard).and_modify(|added| added.founders = added.voters.clone());
     }
+}
+
+/// Makes a move from a dead node urgent, and finds another target if its own has filled up. Returns the dead node if
+/// there is none.
+fn review_move(draft: &mut Draft<'_>, shard: ShardId) -> Option<NodeId> {
+    let observed = draft.observed;
+    let mut sources = observed.shards.get(&shard)?.voters.difference(draft.voters(shard)).copied();
+    let dead = sources.find(|node| draft.layout.is_dead(*node))?;
+    draft.reassign(shard, None, None, MoveReason::Repair);
+    let is_full = |node: &NodeId| observed.nodes.get(node).is_some_and(|node| node.free_bytes == 0);
+    let full =
+        draft.voters(shard).iter().copied().find(|node| !draft.holds(*node, shard) && is_full(node))?;
+    let Ok(to) = repair_target(draft, shard, full) else { return Some(dead) };
+    draft.reassign(shard, Some(full), Some(to), MoveReason::Repair);
+    None
 }
 
 fn repair_target(draft: &Draft<'_>, shard: ShardId, dead: NodeId) -> Result<NodeId, Obstacle> {

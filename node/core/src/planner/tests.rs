@@ -5,8 +5,8 @@ use skein_proto::features::FeatureLevel;
 
 use super::*;
 use crate::broker::{
-    AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, EntryMeta, NodeAddresses, NodeCommand,
-    NodeOutcome,
+    AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, EntryMeta, MoveReason, NodeAddresses,
+    NodeCommand, NodeOutcome,
 };
 
 const GIB: u64 = 1 << 30;
@@ -237,12 +237,28 @@ fn a_blocked_repair_names_its_obstacle() {
     check(Obstacle::Zones, |cluster| cluster.lose(4));
     check(Obstacle::NoLeader, |cluster| cluster.observed.shards.clear());
     check(Obstacle::NoSpace, |cluster| {
-        cluster.observed.nodes.values_mut().for_each(|node| node.free_bytes = 0)
+        cluster.observed.nodes.values_mut().for_each(|node| node.free_bytes = 0);
     });
     check(Obstacle::Maintenance, |cluster| assert!(cluster.edit(|layout| layout.paused_until_ms = u64::MAX)));
     check(Obstacle::Maintenance, |cluster| {
         cluster.change(NodeCommand::Drain { node: NodeId::new(1), is_drained: true });
     });
+}
+
+#[test]
+fn a_move_becomes_a_repair_when_its_source_dies_and_leaves_a_target_that_fills_up() {
+    let mut cluster = Cluster::new("abc");
+    let replan = |cluster: &mut Cluster| assert!(cluster.store(cluster.plan().layout.unwrap()));
+    cluster.join('a', None);
+    replan(&mut cluster);
+    cluster.lose(1);
+    replan(&mut cluster);
+    assert!(cluster.layout().shards.values().all(|shard| shard.reason == Some(MoveReason::Repair)));
+    cluster.observed.nodes.get_mut(&NodeId::new(4)).unwrap().free_bytes = 0;
+    assert_eq!(cluster.obstacles(), [Obstacle::NoSpace]);
+    cluster.join('a', None);
+    cluster.settle();
+    assert!(cluster.shards_of(4).is_empty());
 }
 
 #[test]

@@ -4,7 +4,11 @@
 //! A replica is added as a learner, becomes a voter once it has caught up, and is removed when those that stay can
 //! carry the shard without it. No step leaves the shard without a quorum that is reachable and up to date.
 
-use std::{collections::BTreeSet, fmt};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use skein_node_raft::ReplicaSet;
 use skein_proto::ids::NodeId;
@@ -25,6 +29,8 @@ pub(super) struct PlanInputs<'a> {
     /// Leaving nodes that must keep their replica of this shard for now, even if it no longer counts: other shards
     /// still have replicas on them, and these nodes must learn the desired state from this shard.
     pub pinned: &'a BTreeSet<NodeId>,
+    /// The zones of the members that have one.
+    pub zones: &'a BTreeMap<NodeId, String>,
     /// Nodes that should lead nothing.
     pub drained: &'a BTreeSet<NodeId>,
     /// Nodes whose disks are nearly full. They transfer their leaderships as long as others have free disk space.
@@ -174,9 +180,13 @@ impl PlanInputs<'_> {
     fn remove(&self) -> Option<Step> {
         let voters = &self.replicas.voters;
         let mut wait = None;
-        // Remove voters that are down first: otherwise one more failure could cost the quorum.
+        // Remove voters that are down first: otherwise one more failure could cost the quorum. Then those in
+        // crowded zones, so that the spread holds between two moves.
         let mut surplus: Vec<_> = voters.difference(self.desired_nodes).copied().collect();
-        surplus.sort_by_key(|voter| self.fit.contains(voter));
+        let in_zone = |zone| voters.iter().filter(|voter| self.zones.get(voter) == Some(zone)).count();
+        surplus.sort_by_key(|voter| {
+            (self.fit.contains(voter), Reverse(self.zones.get(voter).map_or(1, in_zone)))
+        });
         for leaving in surplus {
             let by = self.replaced.iter().find(|(gone, _)| *gone == leaving).map(|(_, by)| *by);
             if let Some(by) = by.filter(|by| !voters.contains(by)) {

@@ -127,14 +127,11 @@ fn describe_shard(
     (placed, moving)
 }
 
-/// Plans as the catalog's leader would, but only if a node needs repair.
+/// Plans as the catalog's leader would, but only if a node is dead or overdue.
 fn blocked_repairs(catalog: &Catalog, survey: &Survey, now_ms: u64) -> Vec<BlockedRepair> {
     let needs_repair = |layout: &Layout| {
         let is_lost = |node: &NodeId| layout.is_dead(*node) || survey.is_overdue(*node);
-        catalog
-            .members()
-            .filter(is_lost)
-            .any(|node| layout.shards.values().any(|shard| shard.voters.contains(&node)))
+        catalog.members().any(|node| is_lost(&node))
     };
     if !catalog.layout().is_some_and(needs_repair) {
         return Vec::new();

@@ -36,10 +36,30 @@ fn next(
         pinned,
         drained,
         low_on_disk,
+        zones: &BTreeMap::new(),
         steady: &steady,
         fit: &fit,
     }
     .next()
+}
+
+#[test]
+fn the_spread_over_zones_holds_between_two_moves() {
+    let (all, none) = (&set(&[1, 2, 3, 4]), &BTreeSet::new());
+    let known = PlanInputs {
+        leader: NodeId::new(3),
+        replicas: &ReplicaSet { voters: all.clone(), ..ReplicaSet::default() },
+        desired_nodes: &set(&[3, 4, 5]),
+        members: none,
+        replaced: &[],
+        pinned: none,
+        zones: &(1..).map(NodeId::new).zip("abcba".chars().map(String::from)).collect(),
+        drained: none,
+        low_on_disk: none,
+        steady: all,
+        fit: all,
+    };
+    assert_eq!(known.next(), Step::SetVoters(set(&[1, 3, 4])));
 }
 
 #[test]
@@ -125,6 +145,7 @@ fn a_pinned_node_keeps_its_replica() {
         pinned: &both,
         drained: &none,
         low_on_disk: &none,
+        zones: &BTreeMap::new(),
         steady: &both,
         fit: &both,
     };
@@ -199,6 +220,7 @@ impl World {
             pinned,
             drained: none,
             low_on_disk: none,
+            zones: &BTreeMap::new(),
             steady: &self.up,
             fit: &fit,
         };
