@@ -22,6 +22,7 @@ use skein_node_raft::{RaftGroup, RaftGroups, Transport};
 use skein_proto::{
     ids::{NodeId, ShardId},
     leaders::{self, Leaders, Move, is_balanced, next_move},
+    limits::CLUSTER_NODES_MAX,
 };
 use tokio::sync::watch;
 
@@ -94,9 +95,14 @@ impl LeaderBalance {
             }
             let health = health.current_and_update().clone();
             let seen = (self.known_leaders(), self.candidates(&health));
-            if seen != known {
-                (known, quiet_since) = (seen, self.clock.monotonic());
+            // In a large cluster, nodes that share no shard do not wait for each other.
+            let is_small = seen.1.may_lead.len() <= CLUSTER_NODES_MAX;
+            let mut watched =
+                self.groups.iter().filter(|group| is_small || group.is_here()).map(|group| group.shard());
+            if seen.1 != known.1 || watched.any(|shard| seen.0.get(&shard) != known.0.get(&shard)) {
+                quiet_since = self.clock.monotonic();
             }
+            known = seen;
             let (known_leaders, candidates) = &known;
             if let Some(why) = candidates.why_none(self.node) {
                 self.give_all(candidates, &avoided(&health), why).await;
