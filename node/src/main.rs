@@ -31,7 +31,7 @@ enum Command {
     /// Issue or renew the certificate of a node or a user.
     Certificate(program::CertificateOptions),
     /// Run one node as its configuration says, until SIGTERM or SIGINT; a second one ends it at once.
-    Run(program::RunOptions),
+    Run(Box<program::RunOptions>),
     /// Ask a running node whether it is well. Ends with an error when it is not, or does not answer.
     Health(program::HealthOptions),
     /// Run a local cluster of real processes until Ctrl-C, to try things out.

@@ -245,9 +245,8 @@ impl Node {
             owner => bootstrap::join(config, local.node, owner, &dir, &connections, &identity).await?,
         };
         let (failed, failures) = mpsc::unbounded_channel();
-        let is_founding = !owner.has_log && !owner.has_joined();
+        let (is_founding, repairs) = (!owner.has_log && !owner.has_joined(), Repairs::default());
         let log = open_log(&env, config, &dir, &mut owner, failed.clone())?;
-        let repairs = Repairs::default();
         // Peers may need it to open their groups. Each part is set only here, so that cannot fail.
         let _ = late.repair_source.set(RepairSource::new(&log, &repairs));
         background.spawn(watch_disk(&env, config, &log, disk_state));

@@ -1,5 +1,6 @@
 //! Measures three real nodes with some retained data, and then with ten times as much. It is no simulation, and is in
 //! this package because it needs the node's test support.
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program's output")]
 
 use std::{fs, thread, time::Duration};
 

@@ -105,7 +105,7 @@ pub(crate) fn machine_from_heads(
         match machine_with(shard, checkpoint, memory, &heads) {
             Ok(loaded) => return Ok(loaded),
             Err(_) => {
-                tracing::info!(%shard, "the heads of the pages are outdated; the whole checkpoint is read")
+                tracing::info!(%shard, "the heads of the pages are outdated; the whole checkpoint is read");
             }
         }
     }
