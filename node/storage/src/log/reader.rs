@@ -144,6 +144,9 @@ impl Shared {
             }
             let mut miss = None;
             let entries = self.visit(shard, index, limits, |found| {
+                if miss.is_some() && self.may_be_replaced(shard, index, &found) {
+                    return None;
+                }
                 found.read(shard).map_err(|problem| miss = Some((found.segment, problem))).ok()
             })?;
             if let Some(entries) = entries {
@@ -165,6 +168,9 @@ impl Shared {
             }
             let mut miss = None;
             let bytes = self.visit(shard, index, Limits::only(index), |found| {
+                if miss.is_some() && self.may_be_replaced(shard, index, &found) {
+                    return None;
+                }
                 match found.read(shard) {
                     Ok(entries) => return entries.first()?.parts.get(position, length),
                     Err(problem) => miss = Some((found.segment, problem)),
@@ -178,6 +184,12 @@ impl Shared {
                 return Err(error);
             }
         }
+    }
+
+    /// A purged entry is no substitute for a damaged kept record: it may have been truncated, which a start cannot see
+    /// once the segment that said so is retired.
+    fn may_be_replaced(&self, shard: ShardId, index: u64, found: &RecordLocation) -> bool {
+        found.kind == Kind::Entry && self.lock().check_live(shard, index).is_err()
     }
 
     /// See [`Log::not_kept`](super::Log::not_kept).

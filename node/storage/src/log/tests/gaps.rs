@@ -58,7 +58,7 @@ fn gaps_are_limited_and_join_when_the_entries_between_them_are_gone() {
 }
 
 #[test]
-fn truncated_entries_are_not_read_ahead_after_the_segment_with_the_truncation_is_retired() {
+fn truncated_entries_are_not_read_after_the_segment_with_the_truncation_is_retired() {
     let disk = FaultyDisk::new(1);
     let log = open(&disk);
     append(&log, A, entries(1..5, 1, 100));
@@ -75,4 +75,14 @@ fn truncated_entries_are_not_read_ahead_after_the_segment_with_the_truncation_is
     drop(log);
     let read = open(&disk).read_kept(A, 1, usize::MAX).unwrap();
     assert_eq!(read.iter().map(|entry| (entry.index, entry.term)).collect::<Vec<_>>(), [(1, 1), (2, 1)]);
+
+    // Nor in place of a damaged kept record.
+    let log = open(&disk);
+    let (mut bytes, kept) = (disk.contents(&segment(3)), entry(3, 2, 100).payload.slice(1..));
+    let at = bytes.windows(kept.len()).rposition(|window| window == kept).unwrap();
+    bytes[at] ^= 1;
+    disk.overwrite(&segment(3), bytes);
+    assert!(matches!(log.read_kept(A, 3, 0), Err(ReadError::Damaged { .. })));
+    let part = log.read_part(A, Part { index: 3, position: 1, length: 99 });
+    assert!(matches!(part, Err(ReadError::Damaged { .. })));
 }

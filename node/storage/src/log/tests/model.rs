@@ -233,7 +233,7 @@ impl Run {
             Step::Truncate { shard, back } => self.on_truncate(ShardId::new(shard), back),
             Step::Purge { shard, forward } => self.on_purge(ShardId::new(shard), forward),
             Step::Snapshot { shard, back, is_installed } => {
-                self.on_snapshot(ShardId::new(shard), back, is_installed)
+                self.on_snapshot(ShardId::new(shard), back, is_installed);
             }
             Step::Flush => self.on_flush(),
             Step::Read { shard, skip, bytes_max } => self.on_read(ShardId::new(shard), skip, bytes_max),
