@@ -26,7 +26,7 @@ const CHAOS_BUILD: &str = "build --locked --workspace --bin chaos --example publ
 
 /// Grows a simulated cluster from 3 to 32 nodes, takes one of its zones away for a while, and shrinks it again.
 const GROWTH: &str = "--keep-going --zones 3 --shards-per-node 2 --work kafka,amqp,transactions --script \
-    resize=32::2000..22000 power-loss:3,6,9,12,15,18,21,24,27,30:22000..28000 resize=3::31000..55000";
+    resize=32::2000..22000 power-loss:3,6,9,12,15,18,21,24,27,30:22000..28000 resize=3::31000..70000";
 
 struct Step {
     name: &'static str,

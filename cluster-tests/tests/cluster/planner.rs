@@ -91,7 +91,8 @@ async fn traffic_and_absence_survive_changes_of_leaders() -> Result<()> {
     cluster.kill(1)?;
     cluster.restart(1)?;
     let after: Value = wait::until("both reports at the restarted node", WAIT, async || {
-        let now: Value = cluster.get(1, "/api/v1/cluster/placement").await?.1.parse()?;
+        let (_, answer) = cluster.get(1, "/api/v1/cluster/placement").await?;
+        let now: Value = answer.split_once("\r\n\r\n").unwrap_or_default().1.parse()?;
         ensure!(now["nodes"][1]["reporting"] == true, "{now}");
         Ok(now)
     })
