@@ -44,7 +44,7 @@ pub(super) async fn if_available(client: &Client) -> Result<Option<GetPlacementR
     }
 }
 
-/// Says what the cluster can survive, and what the planner waits for. Each line follows a line break.
+/// Describes the fault tolerance, blocked repairs, pending shards and any pause. Each line follows a line break.
 pub(super) fn remarks(placement: &GetPlacementResponse) -> String {
     let mut lines = placement.tolerance.as_ref().map(tolerance_lines).unwrap_or_default();
     let mut blocked = BTreeMap::<_, Vec<_>>::new();

@@ -24,7 +24,7 @@ const QUIET: Duration = Duration::from_secs(5);
 
 type Nodes = BTreeSet<Host>;
 
-/// What the clients have seen of the layout.
+/// The newest layout that the clients have observed.
 #[derive(Default)]
 pub(crate) struct SeenLayout {
     /// The number of formed message shards.

@@ -66,7 +66,7 @@ pub(crate) struct Model {
     shedding: Shedding,
 }
 
-/// What the catalog says about the members.
+/// The members' roles, from the catalog.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Roles {
     /// The members without a vote in the catalog.

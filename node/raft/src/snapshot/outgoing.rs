@@ -1,4 +1,4 @@
-//! What the snapshots that one group sends have in common, and how far each has come.
+//! The shared state and the progress of one group's outgoing snapshots.
 
 use std::{
     collections::BTreeMap,
@@ -15,9 +15,9 @@ use crate::state::replica::Replica;
 /// How far a snapshot has come, in bytes of messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SnapshotProgress {
-    /// What the receiver had, and what was sent since.
+    /// The bytes that the receiver already had, plus those sent since.
     pub done_bytes: u64,
-    /// What the state referred to when the stream began.
+    /// The shard's live bytes when the stream began.
     pub total_bytes: u64,
 }
 
