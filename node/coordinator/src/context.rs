@@ -2,13 +2,15 @@
 
 use skein_kafka::{StrBytes, Uuid};
 
-use crate::{Response, Settings, Ticket};
+use crate::{GroupOptions, Response, Settings, Ticket};
 
 /// Client ids and hosts are only shown, so longer ones are cut rather than refused.
 const LABEL_BYTES_MAX: usize = 255;
 
 pub(crate) struct Context<'a> {
     pub settings: &'a Settings,
+    /// Those of the request, if the step serves one.
+    pub options: GroupOptions,
     pub now_ms: u64,
     pub random: &'a mut Random,
     /// The most that the group may weigh after this step.

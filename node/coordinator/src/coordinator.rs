@@ -15,8 +15,8 @@ use skein_kafka::{
 };
 
 use crate::{
-    Caller, Committer, Effect, GROUP_BYTES_MAX, MemberSummary, NAME_BYTES_MAX, RegexToMatch, Request,
-    RestoreError, Settings, Subscribed, Summary,
+    Caller, Committer, Effect, GROUP_BYTES_MAX, GroupOptions, MemberSummary, NAME_BYTES_MAX, RegexToMatch,
+    Request, RestoreError, Settings, Subscribed, Summary,
     consumer::ConsumerGroup,
     context::{Context, Random, text},
     group::Group,
@@ -94,11 +94,17 @@ impl Coordinator {
     }
 
     /// Takes a request. The reply to JoinGroup or SyncGroup may come with a later call.
+    pub fn handle(&mut self, group: &str, caller: &Caller<'_>, request: Request) {
+        self.handle_with(group, caller, request, GroupOptions::default());
+    }
+
+    /// Like [`Self::handle`], with options.
     #[allow(
         clippy::needless_pass_by_value,
         reason = "the request is used up, and its frame must not outlive it"
     )]
-    pub fn handle(&mut self, group: &str, caller: &Caller<'_>, request: Request) {
+    pub fn handle_with(&mut self, group: &str, caller: &Caller<'_>, request: Request, options: GroupOptions) {
+        let is_new = !self.groups.contains_key(group);
         let (id, may_create) = match &request {
             Request::JoinGroup(join) => (&join.group_id, join.member_id.is_empty()),
             Request::SyncGroup(sync) => (&sync.group_id, false),
@@ -110,9 +116,21 @@ impl Coordinator {
             (ResponseError::InvalidGroupId, "the group id is empty or too long")
         } else if may_create && !self.has_capacity_for(group) {
             (ResponseError::GroupMaxSizeReached, "the coordinator has too many groups; delete some")
+        } else if !is_new && options.is_share != self.is_share_group(group) {
+            let error = match request {
+                Request::ConsumerGroupHeartbeat(_) => ResponseError::GroupIdNotFound,
+                Request::JoinGroup(_) => ResponseError::InconsistentGroupProtocol,
+                _ => ResponseError::UnknownMemberId,
+            };
+            (
+                error,
+                "a share group and a consumer group cannot have the same id; use another, or delete the group",
+            )
         } else {
-            return self
-                .step(group, caller.now_ms, |slot, context| slot.group.handle(context, caller, &request));
+            return self.step(group, caller.now_ms, |slot, context| {
+                context.options = options;
+                slot.group.handle(context, caller, &request);
+            });
         };
         let response = match (&request, error) {
             (Request::ConsumerGroupHeartbeat(_), ResponseError::InvalidGroupId) => {
@@ -171,11 +189,51 @@ impl Coordinator {
         if group.len() > NAME_BYTES_MAX {
             return Err(ResponseError::InvalidGroupId);
         }
+        if self.is_share_group(group) {
+            return Err(ResponseError::GroupIdNotFound);
+        }
         if !self.has_capacity_for(group) {
             return Err(ResponseError::GroupMaxSizeReached);
         }
         self.groups.entry(group.to_owned()).or_default().is_retained = true;
         Ok(())
+    }
+
+    /// Returns the topics that a share group has been assigned or given, also after its members have left.
+    pub fn share_topics(&self, group: &str) -> Option<Vec<String>> {
+        match self.group(group)? {
+            Group::Consumer(group) if group.is_share() => Some(group.share_topics()),
+            _ => None,
+        }
+    }
+
+    /// Changes those topics while the group has no members. Creates the group if there is none.
+    pub fn change_share_topics(
+        &mut self,
+        group: &str,
+        added: &[String],
+        removed: &[String],
+    ) -> Result<(), ResponseError> {
+        if !self.has_capacity_for(group) {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        let is_new = !self.groups.contains_key(group);
+        self.step(group, 0, |slot, context| {
+            if is_new {
+                slot.group = Group::Consumer(ConsumerGroup::new(true));
+            }
+            match &mut slot.group {
+                Group::Consumer(group) if group.is_share() => {
+                    group.change_share_topics(context, added, removed)
+                }
+                _ => Err(ResponseError::GroupIdNotFound),
+            }
+        })
+    }
+
+    /// Whether the group exists, and is a share group.
+    pub fn is_share_group(&self, group: &str) -> bool {
+        matches!(self.group(group), Some(Group::Consumer(group)) if group.is_share())
     }
 
     /// Checks whether offsets may be fetched. Only KIP-848 members say who they are.
@@ -230,9 +288,19 @@ impl Coordinator {
 
     /// Answers ConsumerGroupDescribe likewise. GROUP_ID_NOT_FOUND makes clients try DescribeGroups.
     pub fn describe_consumer(&self, group: &str) -> consumer_group_describe_response::DescribedGroup {
+        self.describe_as(group, false)
+    }
+
+    /// Describes a share group in the same form.
+    pub fn describe_share(&self, group: &str) -> consumer_group_describe_response::DescribedGroup {
+        self.describe_as(group, true)
+    }
+
+    fn describe_as(&self, group: &str, is_share: bool) -> consumer_group_describe_response::DescribedGroup {
         let message = match self.group(group) {
-            Some(Group::Consumer(group)) => return group.describe(),
-            Some(Group::Classic(_)) => "the group is not a consumer group",
+            Some(Group::Consumer(group)) if group.is_share() == is_share => return group.describe(),
+            Some(_) if is_share => "the group is not a share group",
+            Some(_) => "the group is not a consumer group",
             None => "the group does not exist",
         };
         consumer_group_describe_response::DescribedGroup::default()
@@ -294,6 +362,7 @@ impl Coordinator {
         let free = self.settings.bytes_max.saturating_sub(self.weight);
         let mut context = Context {
             settings: &self.settings,
+            options: GroupOptions::default(),
             now_ms,
             random: &mut self.random,
             bytes_max: slot.weight.saturating_add(free).min(GROUP_BYTES_MAX - UNWEIGHED_BYTES_MAX),

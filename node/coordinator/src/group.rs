@@ -1,10 +1,16 @@
 //! A group of either type, and which requests each type takes.
 
 use bytes::Bytes;
-use skein_kafka::ResponseError;
+use skein_kafka::{
+    ResponseError,
+    messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, HeartbeatResponse},
+};
 
 use crate::{
-    Caller, Request, RestoreError, Summary, classic::ClassicGroup, consumer::ConsumerGroup, context::Context,
+    Caller, Request, Response, RestoreError, Summary,
+    classic::ClassicGroup,
+    consumer::{ConsumerGroup, Refusal},
+    context::Context,
     refusal, stored,
 };
 
@@ -42,7 +48,8 @@ impl Group {
     }
 
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, caller: &Caller<'_>, request: &Request) {
-        let is_empty = !self.has_members();
+        let (is_empty, may_mix) = (!self.has_members(), context.options.may_mix_protocols);
+        let refuse = |error| request.refusal(error);
         let response = match (&mut *self, request) {
             (Self::Classic(group), Request::JoinGroup(join)) => return group.join(context, caller, join),
             (Self::Classic(group), Request::SyncGroup(sync)) => {
@@ -54,22 +61,52 @@ impl Group {
                 group.leave(context, caller.version, leave)
             }
             (Self::Consumer(group), Request::ConsumerGroupHeartbeat(heartbeat)) => {
-                group.heartbeat(context, caller, heartbeat)
+                match group.heartbeat(context, caller, heartbeat) {
+                    Ok(response) => Response::ConsumerGroupHeartbeat(response),
+                    Err((error, message)) => refusal::consumer_heartbeat(error, &message),
+                }
             }
             (Self::Classic(_), Request::ConsumerGroupHeartbeat(_)) if is_empty => {
-                return self.change_type(Self::Consumer(ConsumerGroup::default()), context, caller, request);
+                let other = Self::Consumer(ConsumerGroup::new(context.options.is_share));
+                return self.change_type(other, context, caller, request);
             }
             (Self::Consumer(_), Request::JoinGroup(_)) if is_empty => {
                 return self.change_type(Self::default(), context, caller, request);
             }
-            (Self::Classic(_), Request::ConsumerGroupHeartbeat(_)) => refusal::consumer_heartbeat(
-                ResponseError::GroupIdNotFound,
-                "the group has members that use the classic protocol; stop them all, or set group.protocol=classic",
-            ),
-            (Self::Consumer(_), Request::JoinGroup(_)) => {
+            (Self::Classic(_), Request::ConsumerGroupHeartbeat(_)) if !may_mix => {
+                refusal::consumer_heartbeat(
+                    ResponseError::GroupIdNotFound,
+                    "the group has members that use the classic protocol; stop them all, or raise the feature level to 10",
+                )
+            }
+            (Self::Consumer(_), Request::JoinGroup(join)) if !may_mix && join.member_id.is_empty() => {
                 request.refusal(ResponseError::InconsistentGroupProtocol)
             }
-            (Self::Consumer(_), _) => request.refusal(ResponseError::UnknownMemberId),
+            (Self::Classic(group), Request::ConsumerGroupHeartbeat(heartbeat)) => {
+                match upgrade(group, context, caller, heartbeat) {
+                    Ok((upgraded, response)) => {
+                        *self = Self::Consumer(upgraded);
+                        Response::ConsumerGroupHeartbeat(response)
+                    }
+                    Err((error, message)) => refusal::consumer_heartbeat(error, &message),
+                }
+            }
+            (Self::Consumer(group), Request::JoinGroup(join)) => {
+                group.classic_join(context, caller, join).map_or_else(refuse, Response::JoinGroup)
+            }
+            (Self::Consumer(group), Request::SyncGroup(sync)) => {
+                group.classic_sync(context, sync).map_or_else(refuse, Response::SyncGroup)
+            }
+            (Self::Consumer(group), Request::Heartbeat(heartbeat)) => {
+                let result = group.classic_heartbeat(context, heartbeat);
+                if let Some(Ok(classic)) =
+                    group.to_classic().map(|stored| ClassicGroup::restore(stored, context))
+                {
+                    *self = Self::Classic(classic);
+                    context.must_store = true;
+                }
+                result.map_or_else(refuse, |()| Response::Heartbeat(HeartbeatResponse::default()))
+            }
         };
         context.reply(caller.ticket, response);
     }
@@ -98,7 +135,7 @@ impl Group {
     /// Answers the requests that wait, before the group is dropped.
     pub(crate) fn abandon(&mut self, context: &mut Context<'_>) {
         if let Self::Classic(group) = self {
-            group.abandon(context);
+            group.abandon(context, ResponseError::CoordinatorNotAvailable);
         }
     }
 
@@ -135,4 +172,20 @@ impl Group {
             Self::Consumer(group) => group.summary(),
         }
     }
+}
+
+/// Returns the KIP-848 group that a classic one becomes as a member joins it. A refusal changes nothing.
+fn upgrade(
+    classic: &mut ClassicGroup,
+    context: &mut Context<'_>,
+    caller: &Caller<'_>,
+    request: &ConsumerGroupHeartbeatRequest,
+) -> Result<(ConsumerGroup, ConsumerGroupHeartbeatResponse), Refusal> {
+    if request.member_epoch != 0 {
+        return Err((ResponseError::UnknownMemberId, "the group has no such member; join again".into()));
+    }
+    let mut group = ConsumerGroup::from_classic(&classic.to_stored(), context, caller.topics)?;
+    let response = group.heartbeat(context, caller, request)?;
+    classic.abandon(context, ResponseError::RebalanceInProgress);
+    Ok((group, response))
 }

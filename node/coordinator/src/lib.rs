@@ -1,4 +1,4 @@
-//! The membership of Kafka's consumer groups, classic and KIP-848, as a pure state machine.
+//! The membership of Kafka's groups (classic, KIP-848 and share groups), as a pure state machine.
 //!
 //! One [`Coordinator`] serves the groups of a shard for as long as a node leads it. Its caller passes in requests and
 //! the time, and carries out the [`Effect`]s in order. It must hold back a reply until all earlier stores of the same
@@ -6,6 +6,7 @@
 
 mod classic;
 mod consumer;
+mod consumer_protocol;
 mod context;
 mod coordinator;
 mod group;
@@ -23,7 +24,7 @@ use skein_kafka::{Uuid, messages};
 
 pub use self::{
     coordinator::Coordinator,
-    settings::{GROUP_BYTES_MAX, NAME_BYTES_MAX, Settings},
+    settings::{GROUP_BYTES_MAX, GroupOptions, NAME_BYTES_MAX, Settings},
 };
 
 /// Pairs a request with its reply. The caller chooses it.
@@ -41,7 +42,7 @@ pub struct Caller<'a> {
     pub client_id: &'a str,
     /// As it is to be described. Kafka writes `/127.0.0.1`.
     pub client_host: &'a str,
-    /// The topics of the group's namespace. Only ConsumerGroupHeartbeat looks at them.
+    /// The topics of the group's namespace. A classic group does not look at them.
     pub topics: &'a dyn Topics,
     /// Any clock that does not go backwards. No time is stored.
     pub now_ms: u64,
@@ -139,7 +140,7 @@ pub struct Committer<'a> {
 /// A group in brief.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
-    /// `classic` or `consumer`.
+    /// `classic`, `consumer` or `share`.
     pub group_type: &'static str,
     /// Kafka's name for it, such as `Stable`.
     pub state: &'static str,

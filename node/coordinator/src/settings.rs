@@ -34,6 +34,20 @@ pub struct Settings {
     pub bytes_max: usize,
 }
 
+/// What applies to one request and its group, beyond the [`Settings`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupOptions {
+    /// The ConsumerGroupHeartbeat stands for a ShareGroupHeartbeat, whose fields are a subset of its own.
+    pub is_share: bool,
+    /// Classic and KIP-848 members may be in the group together. Like `is_share`, this needs feature level 10.
+    pub may_mix_protocols: bool,
+    /// Replaces [`Settings::consumer_session_timeout_ms`].
+    pub session_timeout_ms: Option<u64>,
+    /// Replaces [`Settings::consumer_heartbeat_interval_ms`].
+    pub heartbeat_interval_ms: Option<u64>,
+}
+
 impl Default for Settings {
     fn default() -> Self {
         Self {

@@ -8,6 +8,12 @@ use crate::RestoreError;
 /// Rises only for a change that an older release must not ignore.
 const FORMAT: u32 = 1;
 
+/// Of share groups, and of KIP-848 groups with classic members. They need feature level 10.
+const EXTENDED_FORMAT: u32 = 10;
+
+/// Covers the tags and lengths of a [`Protocol`].
+const PROTOCOL_BYTES: usize = 16;
+
 /// Has at most one of `classic` and `consumer`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Group {
@@ -89,6 +95,12 @@ pub(crate) struct ConsumerGroup {
     pub regexes: Vec<Regex>,
     #[prost(message, repeated, tag = "5")]
     pub members: Vec<ConsumerMember>,
+    #[prost(bool, tag = "6")]
+    pub is_share: bool,
+    #[prost(uint64, optional, tag = "7")]
+    pub session_timeout_ms: Option<u64>,
+    #[prost(string, repeated, tag = "8")]
+    pub share_topics: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -149,6 +161,17 @@ pub(crate) struct Profile {
     pub regex: Option<String>,
     #[prost(string, optional, tag = "8")]
     pub assignor: Option<String>,
+    #[prost(message, optional, tag = "9")]
+    pub classic: Option<ClassicProfile>,
+}
+
+/// What only a classic member of a KIP-848 group has.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ClassicProfile {
+    #[prost(uint64, tag = "1")]
+    pub session_timeout_ms: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub protocols: Vec<Protocol>,
 }
 
 /// Reads only the format, since a later one may use the other tags differently.
@@ -158,15 +181,26 @@ struct Preamble {
     format: u32,
 }
 
+impl Protocol {
+    pub(crate) const fn weight(&self) -> usize {
+        PROTOCOL_BYTES + self.name.len() + self.metadata.len()
+    }
+}
+
 impl Group {
     pub(crate) fn write(classic: Option<ClassicGroup>, consumer: Option<ConsumerGroup>) -> Bytes {
-        Self { format: FORMAT, classic, consumer }.encode_to_vec().into()
+        let is_extended = consumer.as_ref().is_some_and(|group| {
+            let mut profiles = group.members.iter().filter_map(|member| member.profile.as_ref());
+            group.is_share || profiles.any(|profile| profile.classic.is_some())
+        });
+        let format = if is_extended { EXTENDED_FORMAT } else { FORMAT };
+        Self { format, classic, consumer }.encode_to_vec().into()
     }
 
     pub(crate) fn read(state: &[u8]) -> Result<Self, RestoreError> {
         match Preamble::decode(state).map_err(|_| RestoreError::Damaged)?.format {
             0 => Err(RestoreError::Damaged),
-            FORMAT => Self::decode(state).map_err(|_| RestoreError::Damaged),
+            FORMAT | EXTENDED_FORMAT => Self::decode(state).map_err(|_| RestoreError::Damaged),
             later => Err(RestoreError::TooNew(later)),
         }
     }

@@ -22,6 +22,12 @@ impl<K: Ord + Clone> Timers<K> {
         self.by_time.insert((at_ms, key));
     }
 
+    pub(crate) fn set_unless_running(&mut self, key: K, at_ms: u64) {
+        if !self.by_key.contains_key(&key) {
+            self.set(key, at_ms);
+        }
+    }
+
     pub(crate) fn cancel(&mut self, key: &K) {
         if let Some((key, at_ms)) = self.by_key.remove_entry(key) {
             self.by_time.remove(&(at_ms, key));

@@ -12,9 +12,8 @@ use crate::{
 /// Clients offer one to three. Choosing among them takes quadratic time.
 const PROTOCOLS_MAX: usize = 32;
 
-/// Cover the tags, lengths and numbers of the stored form.
+/// Covers the tags, lengths and numbers of the stored form.
 const MEMBER_BYTES: usize = 64;
-const PROTOCOL_BYTES: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Member {
@@ -95,13 +94,26 @@ impl Member {
 
     pub(super) fn weight(&self) -> usize {
         let member = &self.stored;
-        let protocols =
-            member.protocols.iter().map(|each| PROTOCOL_BYTES + each.name.len() + each.metadata.len());
+        let protocols = member.protocols.iter().map(stored::Protocol::weight);
         let names =
             [&member.id, &member.client_id, &member.client_host].into_iter().chain(&member.instance_id);
         MEMBER_BYTES
             + names.map(String::len).sum::<usize>()
             + protocols.sum::<usize>()
             + member.assignment.len()
+    }
+}
+
+/// Checks a request to join a KIP-848 group, and returns the member that it describes.
+pub(crate) fn joiner(
+    context: &Context<'_>,
+    caller: &Caller<'_>,
+    request: &JoinGroupRequest,
+) -> Result<stored::ClassicMember, ResponseError> {
+    let joiner = Member::joining(context, caller, request)?;
+    if joiner.weight() > context.bytes_max {
+        Err(ResponseError::GroupMaxSizeReached)
+    } else {
+        Ok(joiner.stored)
     }
 }

@@ -4,7 +4,6 @@
 //! twice with different members or assignments. A member is stored from its first generation on: before that it may
 //! not know its id, and the next coordinator would wait for it in vain.
 
-mod consumer_protocol;
 mod member;
 mod view;
 
@@ -20,6 +19,7 @@ use skein_kafka::{
 };
 
 use self::member::Member;
+pub(crate) use self::member::joiner;
 use crate::{
     Caller, Committer, Response, RestoreError, Ticket,
     context::{Context, next_epoch, text},
@@ -404,9 +404,9 @@ impl ClassicGroup {
         }
     }
 
-    pub(crate) fn abandon(&mut self, context: &mut Context<'_>) {
+    pub(crate) fn abandon(&mut self, context: &mut Context<'_>, error: ResponseError) {
         for member in self.members.values_mut() {
-            member.refuse_waiting(context, ResponseError::CoordinatorNotAvailable);
+            member.refuse_waiting(context, error);
         }
     }
 

@@ -7,8 +7,8 @@ use skein_kafka::{
     messages::describe_groups_response::{DescribedGroup, DescribedGroupMember},
 };
 
-use super::{ClassicGroup, consumer_protocol};
-use crate::{MemberSummary, Subscribed, Summary, context::text, stored::Phase};
+use super::ClassicGroup;
+use crate::{MemberSummary, Subscribed, Summary, consumer_protocol, context::text, stored::Phase};
 
 impl ClassicGroup {
     pub(crate) fn summary(&self) -> Summary {

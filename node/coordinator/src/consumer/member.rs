@@ -8,7 +8,7 @@ use super::{Partitions, Refusal, assignors::Assignor};
 use crate::{
     Caller, NAME_BYTES_MAX,
     context::{Context, label},
-    stored::Profile,
+    stored::{Profile, Protocol},
 };
 
 /// The epoch with which a member leaves.
@@ -32,15 +32,21 @@ pub(super) struct Member {
     pub assigned: Partitions,
     /// The partitions that it was told to revoke, and may still own.
     pub revoking: Partitions,
+    /// The epoch in which a classic member has sent a heartbeat since it last joined. It is not stored.
+    pub confirmed_epoch: Option<i32>,
 }
 
 impl Member {
+    pub(super) const fn is_classic(&self) -> bool {
+        self.profile.classic.is_some()
+    }
+
     pub(super) fn check_epoch(&self, epoch: i32, owned: Option<&Partitions>) -> Result<(), Refusal> {
         let is_its_own = |partition| self.assigned.contains(partition) || self.revoking.contains(partition);
         let has_missed_reply = self.epoch != AWAY_EPOCH
             && epoch == self.previous_epoch
             && owned.is_some_and(|owned| owned.iter().all(is_its_own));
-        if epoch == self.epoch || has_missed_reply {
+        if !self.is_classic() && (epoch == self.epoch || has_missed_reply) {
             return Ok(());
         }
         let message = format!(
@@ -162,5 +168,10 @@ pub(super) fn weight(id: &str, profile: &Profile) -> usize {
     let optional =
         [&profile.instance_id, &profile.rack_id, &profile.regex, &profile.assignor].into_iter().flatten();
     let names = optional.chain([&profile.client_id, &profile.client_host]).chain(&profile.topics);
-    MEMBER_BYTES + id.len() + names.map(|name| NAME_OVERHEAD_BYTES + name.len()).sum::<usize>()
+    let protocols = profile.classic.iter().flat_map(|classic| &classic.protocols);
+    MEMBER_BYTES + id.len() + protocols.map(Protocol::weight).sum::<usize>() + weight_of_names(names)
+}
+
+pub(super) fn weight_of_names<'a>(names: impl Iterator<Item = &'a String>) -> usize {
+    names.map(|name| NAME_OVERHEAD_BYTES + name.len()).sum()
 }

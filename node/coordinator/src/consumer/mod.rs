@@ -2,14 +2,21 @@
 //!
 //! Whatever changes a member's epoch or partitions is stored before the member is notified. A partition is assigned
 //! only when nobody holds it, so it has one owner at most under every coordinator.
+//!
+//! A share group is such a group without targets or claims: each member gets all partitions of its topics.
 
 mod assignors;
+mod classic_members;
+mod conversion;
 mod member;
 mod storage;
 mod subscriptions;
 mod view;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use skein_kafka::{
     ResponseError, Uuid,
@@ -42,15 +49,23 @@ const COMMIT_EPOCH_VERSION: i16 = 9;
 /// The weight of a partition that a member holds of a topic that the group no longer has, with that topic's id.
 const LEFTOVER_BYTES: usize = 32;
 
+/// The most members times partitions of a share group. Its description takes 4 bytes for each.
+const SHARED_PARTITIONS_MAX: usize = 1 << 20;
+
 /// A topic's id and a partition's index.
 type Partition = (Uuid, u32);
 type Partitions = BTreeSet<Partition>;
 
 /// An error with its message.
-type Refusal = (ResponseError, String);
+pub(crate) type Refusal = (ResponseError, String);
 
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerGroup {
+    is_share: bool,
+    /// The topics in which a share group may have state.
+    share_topics: BTreeSet<String>,
+    /// From the group's configuration. It is stored, since the next coordinator starts the sessions without a request.
+    session_timeout_ms: Option<u64>,
     /// Also the epoch of the members' targets, which are computed at once.
     epoch: i32,
     members: BTreeMap<String, Member>,
@@ -69,6 +84,38 @@ enum Timer {
 }
 
 impl ConsumerGroup {
+    pub(crate) fn new(is_share: bool) -> Self {
+        Self { is_share, ..Self::default() }
+    }
+
+    pub(crate) const fn is_share(&self) -> bool {
+        self.is_share
+    }
+
+    pub(crate) fn share_topics(&self) -> Vec<String> {
+        self.share_topics.iter().cloned().collect()
+    }
+
+    pub(crate) fn change_share_topics(
+        &mut self,
+        context: &mut Context<'_>,
+        added: &[String],
+        removed: &[String],
+    ) -> Result<(), ResponseError> {
+        if self.has_members() {
+            return Err(ResponseError::NonEmptyGroup);
+        }
+        if self.weight() + member::weight_of_names(added.iter()) > context.bytes_max {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        self.share_topics.extend(added.iter().cloned());
+        for topic in removed {
+            self.share_topics.remove(topic);
+        }
+        context.must_store = true;
+        Ok(())
+    }
+
     pub(crate) fn has_members(&self) -> bool {
         !self.members.is_empty()
     }
@@ -85,7 +132,10 @@ impl ConsumerGroup {
         let ids: BTreeSet<Uuid> = subscriptions.topics.values().map(|topic| topic.id).collect();
         let leftovers = self.claimed.iter().filter(|(topic, _)| !ids.contains(topic)).count();
         let members = self.members.iter().map(|(id, member)| member::weight(id, &member.profile));
-        members.sum::<usize>() + subscriptions.weight() + leftovers * LEFTOVER_BYTES
+        let added =
+            subscriptions.topics.keys().filter(|name| self.is_share && !self.share_topics.contains(*name));
+        let share_topics = member::weight_of_names(added.chain(&self.share_topics));
+        members.sum::<usize>() + share_topics + subscriptions.weight() + leftovers * LEFTOVER_BYTES
     }
 
     pub(crate) fn regex_to_match(
@@ -112,15 +162,11 @@ impl ConsumerGroup {
         context: &mut Context<'_>,
         caller: &Caller<'_>,
         request: &ConsumerGroupHeartbeatRequest,
-    ) -> Response {
-        let result =
-            member::check_request(request, caller.version).and_then(|()| match request.member_epoch {
-                LEAVE_EPOCH | AWAY_EPOCH => self.depart(context, request),
-                _ => self.stay(context, caller, request),
-            });
-        match result {
-            Ok(response) => Response::ConsumerGroupHeartbeat(response),
-            Err((error, message)) => refusal::consumer_heartbeat(error, &message),
+    ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+        member::check_request(request, caller.version)?;
+        match request.member_epoch {
+            LEAVE_EPOCH | AWAY_EPOCH => self.depart(context, request),
+            _ => self.stay(context, caller, request),
         }
     }
 
@@ -139,26 +185,34 @@ impl ConsumerGroup {
         let place = if is_joining {
             self.place_of_joiner(context, &id, instance)?
         } else {
-            self.member(&id, instance)?.check_epoch(request.member_epoch, owned.as_ref())?;
+            let member = self.member(&id, instance)?;
+            // A member of a share group owns nothing, so any earlier epoch only shows that it needs its assignment.
+            if !self.is_share || request.member_epoch > self.epoch {
+                member.check_epoch(request.member_epoch, owned.as_ref())?;
+            }
             Some(id.clone())
         };
-        self.update(context, caller, request, &id, place.as_deref())?;
+        let earlier = place.as_ref().and_then(|place| self.members.get(place)).map(|member| &member.profile);
+        let said = member::profile(context, caller, request, earlier);
+        self.update(context, caller, said.as_ref(), &id, place.as_deref())?;
+        context.must_store |= self.session_timeout_ms != context.options.session_timeout_ms;
+        self.session_timeout_ms = context.options.session_timeout_ms;
         let has_changed = self.reconcile(context, &id, request.member_epoch, owned.as_ref());
         self.renew_session(context, &id);
 
         let member = self.member(&id, None)?;
         // After any failure a client sends all fields, and may have missed an assignment.
-        let is_full = request.rebalance_timeout_ms >= 0 && owned.is_some();
+        let is_full = request.rebalance_timeout_ms >= 0 && (self.is_share || owned.is_some());
         let is_behind =
             request.member_epoch != member.epoch || owned.is_some_and(|owned| owned != member.assigned);
         let assignment = (has_changed || is_full || is_behind).then(|| {
-            let topics = by_topic(&member.assigned).into_iter();
+            let topics = by_topic(&self.assignment(member)).into_iter();
             let topics =
                 topics.map(|(id, list)| TopicPartitions::default().with_topic_id(id).with_partitions(list));
             Assignment::default().with_topic_partitions(topics.collect())
         });
         let interval_ms = if self.is_settled(member) {
-            context.settings.consumer_heartbeat_interval_ms
+            context.options.heartbeat_interval_ms.unwrap_or(context.settings.consumer_heartbeat_interval_ms)
         } else {
             context.settings.reconciling_heartbeat_interval_ms
         };
@@ -187,6 +241,8 @@ impl ConsumerGroup {
         }
         match instance.and_then(|instance| self.instances.get(instance)) {
             Some(holder) if self.member(holder, None)?.epoch == AWAY_EPOCH => Ok(Some(holder.clone())),
+            // A classic static member does not say that it stops.
+            Some(holder) if self.member(holder, None)?.is_classic() => Ok(Some(holder.clone())),
             Some(_) => Err((
                 ResponseError::UnreleasedInstanceId,
                 "another member has this instance id; stop it, or wait until its session ends".into(),
@@ -204,13 +260,12 @@ impl ConsumerGroup {
         &mut self,
         context: &mut Context<'_>,
         caller: &Caller<'_>,
-        request: &ConsumerGroupHeartbeatRequest,
+        said: Option<&Profile>,
         id: &str,
         place: Option<&str>,
     ) -> Result<(), Refusal> {
         let earlier = place.and_then(|place| self.members.get(place)).map(|member| &member.profile);
-        let said = member::profile(context, caller, request, earlier);
-        let Some(profile) = said.as_ref().or(earlier) else { return Ok(()) };
+        let Some(profile) = said.or(earlier) else { return Ok(()) };
         let is_same = place == Some(id) && earlier == Some(profile);
         if is_same && !self.subscriptions.is_stale(caller.topics.version(), profile) {
             return Ok(());
@@ -219,7 +274,12 @@ impl ConsumerGroup {
         let others = others.map(|(_, member)| &member.profile);
         let subscriptions = self.subscriptions.look_up(caller.topics, profile, others)?;
         let freed = place.zip(earlier).map_or(0, |(place, earlier)| member::weight(place, earlier));
-        if self.weight_with(&subscriptions) - freed + member::weight(id, profile) > context.bytes_max {
+        let partitions: usize = subscriptions.topics.values().map(|topic| topic.partitions as usize).sum();
+        let is_too_wide =
+            self.is_share && !is_same && self.members.len() * partitions > SHARED_PARTITIONS_MAX;
+        if is_too_wide
+            || self.weight_with(&subscriptions) - freed + member::weight(id, profile) > context.bytes_max
+        {
             let message =
                 "the group has too many members and partitions, or the coordinator has no room for it";
             return Err((ResponseError::GroupMaxSizeReached, message.into()));
@@ -233,6 +293,8 @@ impl ConsumerGroup {
             context.must_store = true;
         }
         if needs_targets {
+            let is_behind = caller.topics.version() < self.subscriptions.newest_version;
+            self.share_topics.retain(|name| is_behind || caller.topics.find(name).is_some());
             self.start_epoch(context);
         }
         Ok(())
@@ -242,6 +304,7 @@ impl ConsumerGroup {
         let mut member = place.and_then(|place| self.members.remove(place)).unwrap_or_default();
         if let Some(place) = place.filter(|place| *place != id) {
             self.timers.cancel(&Timer::Session(place.to_owned()));
+            self.timers.cancel(&Timer::Revocation(place.to_owned()));
         }
         if let Some(instance) = &profile.instance_id {
             self.instances.insert(instance.clone(), id.to_owned());
@@ -259,15 +322,19 @@ impl ConsumerGroup {
         known_epoch: i32,
         owned: Option<&Partitions>,
     ) -> bool {
-        let must_follow = self.members.len() <= FOLLOWING_MEMBERS_MAX;
+        let is_small = self.members.len() <= FOLLOWING_MEMBERS_MAX;
         let Some(member) = self.members.get_mut(id) else { return false };
+        if self.is_share {
+            member.epoch = self.epoch;
+            return false;
+        }
+        let must_follow = is_small || member.is_classic();
         let has_released = |partitions: &Partitions| owned.is_some_and(|owned| owned.is_disjoint(partitions));
         let mut has_revoked = false;
         if !member.revoking.is_empty() {
             if !has_released(&member.revoking) {
                 return false;
             }
-            member.release_revoked(&mut self.claimed);
             self.timers.cancel(&Timer::Revocation(id.to_owned()));
             has_revoked = true;
         }
@@ -278,6 +345,7 @@ impl ConsumerGroup {
             context.must_store = true;
             return true;
         }
+        // Only together with a new epoch, which fences the member's delayed commits of these partitions.
         member.release_revoked(&mut self.claimed);
         let free: Vec<Partition> =
             member.target.iter().filter(|desired| !self.claimed.contains(desired)).copied().collect();
@@ -316,7 +384,7 @@ impl ConsumerGroup {
         Ok(response.with_member_id(Some(text(id))))
     }
 
-    /// Removes members for an administrator.
+    /// Removes classic members that leave, or any for an administrator.
     pub(crate) fn leave(
         &mut self,
         context: &mut Context<'_>,
@@ -349,8 +417,15 @@ impl ConsumerGroup {
     }
 
     pub(crate) fn check_commit(&self, committer: &Committer<'_>) -> Result<(), ResponseError> {
+        if self.is_share {
+            return Err(ResponseError::GroupIdNotFound);
+        }
         if committer.generation_or_epoch < 0 && !self.has_members() {
             return Ok(());
+        }
+        if self.members.get(committer.member_id).is_some_and(Member::is_classic) {
+            let Committer { member_id, instance_id, generation_or_epoch, .. } = *committer;
+            return self.check_generation(member_id, instance_id, generation_or_epoch).map(drop);
         }
         if committer.version < COMMIT_EPOCH_VERSION && self.members.contains_key(committer.member_id) {
             return Err(ResponseError::UnsupportedVersion);
@@ -372,6 +447,9 @@ impl ConsumerGroup {
         self.epoch = next_epoch(self.epoch);
         context.must_store = true;
         self.subscriptions.retain_used(self.members.values().map(|member| &member.profile));
+        if self.is_share {
+            return self.share_topics.extend(self.subscriptions.topics.keys().cloned());
+        }
         let candidates = self.members.iter().map(|(id, member)| Candidate {
             id,
             profile: &member.profile,
@@ -386,12 +464,23 @@ impl ConsumerGroup {
         }
     }
 
+    fn assignment<'a>(&self, member: &'a Member) -> Cow<'a, Partitions> {
+        if !self.is_share {
+            return Cow::Borrowed(&member.assigned);
+        }
+        let topics = member.profile.topics.iter().filter_map(|name| self.subscriptions.topics.get(name));
+        Cow::Owned(topics.flat_map(|topic| (0..topic.partitions).map(|index| (topic.id, index))).collect())
+    }
+
     fn assignor(&self) -> Assignor {
         Assignor::elect(self.members.values().filter_map(|member| member.profile.assignor.as_deref()))
     }
 
     fn is_settled(&self, member: &Member) -> bool {
-        let may_lag = member.epoch == AWAY_EPOCH || self.members.len() > FOLLOWING_MEMBERS_MAX;
+        let may_lag = self.is_share
+            || member.is_classic()
+            || member.epoch == AWAY_EPOCH
+            || self.members.len() > FOLLOWING_MEMBERS_MAX;
         (may_lag || member.epoch == self.epoch)
             && member.revoking.is_empty()
             && member.assigned == member.target
@@ -423,8 +512,10 @@ impl ConsumerGroup {
     }
 
     fn renew_session(&mut self, context: &Context<'_>, id: &str) {
-        self.timers
-            .set(Timer::Session(id.to_owned()), context.after(context.settings.consumer_session_timeout_ms));
+        let classic = self.members.get(id).and_then(|member| member.profile.classic.as_ref());
+        let timeout_ms = classic.map(|classic| classic.session_timeout_ms).or(self.session_timeout_ms);
+        let timeout_ms = timeout_ms.unwrap_or(context.settings.consumer_session_timeout_ms);
+        self.timers.set(Timer::Session(id.to_owned()), context.after(timeout_ms));
     }
 }
 

@@ -33,7 +33,13 @@ impl ConsumerGroup {
                 .regexes
                 .insert(regex, Matches { topics: topics.into_iter().collect(), seen_version });
         }
-        let mut group = Self { epoch: stored.epoch, subscriptions, ..Self::default() };
+        let mut group = Self {
+            epoch: stored.epoch,
+            subscriptions,
+            session_timeout_ms: stored.session_timeout_ms,
+            share_topics: stored.share_topics.into_iter().collect(),
+            ..Self::new(stored.is_share)
+        };
         for stored in stored.members {
             let member = Member {
                 profile: stored.profile.ok_or(RestoreError::Damaged)?,
@@ -42,26 +48,28 @@ impl ConsumerGroup {
                 target: read_partitions(&stored.target, &ids)?,
                 assigned: read_partitions(&stored.assigned, &ids)?,
                 revoking: read_partitions(&stored.revoking, &ids)?,
+                confirmed_epoch: None,
             };
-            if !member
-                .assigned
-                .iter()
-                .chain(&member.revoking)
-                .all(|partition| group.claimed.insert(*partition))
-            {
-                return Err(RestoreError::Damaged);
-            }
-            if !member.revoking.is_empty() {
-                let at_ms = context.after(member.profile.rebalance_timeout_ms);
-                group.timers.set(Timer::Revocation(stored.id.clone()), at_ms);
-            }
-            if let Some(instance) = &member.profile.instance_id {
-                group.instances.insert(instance.clone(), stored.id.clone());
-            }
-            group.renew_session(context, &stored.id);
-            group.members.insert(stored.id, member);
+            group.adopt(context, &stored.id, member).ok_or(RestoreError::Damaged)?;
         }
         Ok(group)
+    }
+
+    /// Adds a member with its partitions, and starts its timers. `None` if another holds one of them.
+    pub(super) fn adopt(&mut self, context: &Context<'_>, id: &str, member: Member) -> Option<()> {
+        if !member.assigned.iter().chain(&member.revoking).all(|partition| self.claimed.insert(*partition)) {
+            return None;
+        }
+        if !member.revoking.is_empty() {
+            self.timers
+                .set(Timer::Revocation(id.to_owned()), context.after(member.profile.rebalance_timeout_ms));
+        }
+        if let Some(instance) = &member.profile.instance_id {
+            self.instances.insert(instance.clone(), id.to_owned());
+        }
+        self.members.insert(id.to_owned(), member);
+        self.renew_session(context, id);
+        Some(())
     }
 
     pub(crate) fn to_stored(&self) -> stored::ConsumerGroup {
@@ -89,6 +97,9 @@ impl ConsumerGroup {
             topics: table.topics,
             regexes: regexes.collect(),
             members,
+            is_share: self.is_share,
+            share_topics: self.share_topics(),
+            session_timeout_ms: self.session_timeout_ms,
         }
     }
 }

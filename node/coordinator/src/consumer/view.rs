@@ -1,4 +1,4 @@
-//! Shows a KIP-848 group to administrators.
+//! Shows a KIP-848 group or a share group to administrators.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,11 @@ use skein_kafka::{
     },
 };
 
-use super::{ConsumerGroup, Partitions, by_topic};
-use crate::{MemberSummary, Subscribed, Summary, context::text};
+use super::{ConsumerGroup, Partitions, by_topic, member};
+use crate::{MemberSummary, Subscribed, Summary, consumer_protocol::NamedPartitions, context::text};
 
-/// ConsumerGroupDescribe's code for a member that speaks KIP-848.
+/// ConsumerGroupDescribe's codes for the protocol that a member speaks.
+const CLASSIC_MEMBER_TYPE: i8 = 0;
 const CONSUMER_MEMBER_TYPE: i8 = 1;
 
 impl ConsumerGroup {
@@ -24,11 +25,13 @@ impl ConsumerGroup {
             (true, false) => "Reconciling",
             (true, true) => "Stable",
         };
+        let (group_type, assignor) =
+            if self.is_share { ("share", "simple") } else { ("consumer", self.assignor().name()) };
         Summary {
-            group_type: "consumer",
+            group_type,
             state,
-            protocol_type: "consumer".into(),
-            assignor: self.assignor().name().into(),
+            protocol_type: group_type.into(),
+            assignor: assignor.into(),
             epoch: self.epoch,
             members: self.members.len(),
         }
@@ -58,9 +61,13 @@ impl ConsumerGroup {
                     profile.topics.iter().map(|name| TopicName(text(name))).collect(),
                 )
                 .with_subscribed_topic_regex(profile.regex.as_deref().map(text))
-                .with_assignment(assignment(&member.assigned))
+                .with_assignment(assignment(&self.assignment(member)))
                 .with_target_assignment(assignment(&member.target))
-                .with_member_type(CONSUMER_MEMBER_TYPE)
+                .with_member_type(if member.is_classic() {
+                    CLASSIC_MEMBER_TYPE
+                } else {
+                    CONSUMER_MEMBER_TYPE
+                })
         });
         let summary = self.summary();
         DescribedGroup::default()
@@ -78,9 +85,7 @@ impl ConsumerGroup {
             instance_id: member.profile.instance_id.clone(),
             client_id: member.profile.client_id.clone(),
             client_host: member.profile.client_host.clone(),
-            assignment: named(&names, &member.assigned)
-                .map(|(_, name, list)| (name.to_owned(), list))
-                .collect(),
+            assignment: self.named_assignment(&names, member),
         });
         summaries.collect()
     }
@@ -90,7 +95,15 @@ impl ConsumerGroup {
         Subscribed::To(named.chain(self.subscriptions.topics.keys()).cloned().collect())
     }
 
-    fn topic_names(&self) -> BTreeMap<Uuid, &str> {
+    pub(super) fn named_assignment(
+        &self,
+        names: &BTreeMap<Uuid, &str>,
+        member: &member::Member,
+    ) -> NamedPartitions {
+        named(names, &self.assignment(member)).map(|(_, name, list)| (name.to_owned(), list)).collect()
+    }
+
+    pub(super) fn topic_names(&self) -> BTreeMap<Uuid, &str> {
         self.subscriptions.topics.iter().map(|(name, topic)| (topic.id, name.as_str())).collect()
     }
 }

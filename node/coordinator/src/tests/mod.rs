@@ -3,5 +3,7 @@
 mod classic;
 mod consumer;
 mod format;
+mod mixed;
 mod rig;
+mod share;
 mod simulation;

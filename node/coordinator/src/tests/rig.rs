@@ -15,8 +15,10 @@ use skein_kafka::{
 };
 
 use crate::{
-    Caller, Committer, Coordinator, Effect, GROUP_BYTES_MAX, Request, Response, Settings, Ticket, Topic,
-    Topics, context::text,
+    Caller, Committer, Coordinator, Effect, GROUP_BYTES_MAX, GroupOptions, Request, Response, Settings,
+    Ticket, Topic, Topics,
+    consumer_protocol::{self, NamedPartitions},
+    context::text,
 };
 
 pub(super) const GROUP: &str = "g";
@@ -68,6 +70,7 @@ pub(super) struct Rig {
     pub state: Bytes,
     pub stores: usize,
     pub version: i16,
+    pub options: GroupOptions,
     settings: Settings,
     now_ms: u64,
     tickets: u64,
@@ -86,6 +89,7 @@ impl Rig {
             state: Bytes::new(),
             stores: 0,
             version: 9,
+            options: GroupOptions::default(),
             settings,
             now_ms: 0,
             tickets: 0,
@@ -109,7 +113,12 @@ impl Rig {
     pub(super) fn send_to(&mut self, group: &str, request: Request) -> Ticket {
         self.tickets += 1;
         let ticket = Ticket(self.tickets);
-        self.coordinator.handle(group, &caller(ticket, self.version, &self.catalog, self.now_ms), request);
+        self.coordinator.handle_with(
+            group,
+            &caller(ticket, self.version, &self.catalog, self.now_ms),
+            request,
+            self.options,
+        );
         self.collect();
         ticket
     }
@@ -215,6 +224,19 @@ pub(super) fn join(id: &str, protocols: &[&str]) -> JoinGroupRequest {
         .with_rebalance_timeout_ms(REBALANCE_MS as i32)
         .with_protocol_type("consumer".into())
         .with_protocols(protocols.iter().map(|name| protocol.clone().with_name(text(name))).collect())
+}
+
+/// A join with a subscription of version 1.
+pub(super) fn join_owning(id: &str, topics: &[&str], owned: &NamedPartitions) -> JoinGroupRequest {
+    let mut metadata = vec![0, 1, 0, 0, 0, topics.len() as u8];
+    for topic in topics {
+        metadata.extend([0, topic.len() as u8].iter().chain(topic.as_bytes()));
+    }
+    let owned = consumer_protocol::write_assignment(owned);
+    metadata.extend([0xff; 4].iter().chain(&owned[2..owned.len() - 4]));
+    let mut request = join(id, &["range"]);
+    request.protocols[0].metadata = metadata.into();
+    request
 }
 
 pub(super) fn sync(id: &str, generation: i32, assignments: &[(&str, &[u8])]) -> Request {
