@@ -14,6 +14,7 @@ mod initial_groups;
 mod level;
 mod listeners;
 mod local;
+mod loopback;
 mod opening;
 mod pending;
 mod removal;

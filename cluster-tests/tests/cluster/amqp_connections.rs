@@ -428,6 +428,9 @@ async fn dev_gives_an_older_directory_an_amqp_port_and_keeps_it() -> Result<()> 
             let address = file["nodes"][0]["amqp"].as_str().context("cluster.json has no address")?;
             ensure!(printed.contains(&format!("amqp://guest:guest@{address}/%2F")), "{printed}");
             Raw::guest(address.parse()?).await?;
+            if std::net::TcpListener::bind("[::1]:0").is_ok() {
+                Raw::guest(address.replace("127.0.0.1", "[::1]").parse()?).await?;
+            }
             let kafka = file["nodes"][0]["kafka"].as_str().context("cluster.json has no Kafka address")?;
             ensure!(printed.contains(&format!("bootstrap.servers={kafka}")), "{printed}");
             let mut connection = kafka::Connection::open(kafka.parse()?, None).await?;

@@ -35,6 +35,8 @@ pub struct AmqpConfig {
     pub consumer_timeout: Option<Duration>,
     /// The `version` that clients are told. They take it for RabbitMQ's, and choose their features by it.
     pub version: String,
+    /// The `product` that clients are told.
+    pub product: String,
 }
 
 /// From where the user `guest` with the password `guest` may connect, as an anonymous client.
@@ -61,6 +63,7 @@ pub(super) struct AmqpFile {
     message_bytes_max: Option<Spanned<usize>>,
     consumer_timeout_s: Option<Spanned<u32>>,
     version: Option<Spanned<String>>,
+    product: Option<Spanned<String>>,
 }
 
 /// The defaults are RabbitMQ's.
@@ -75,6 +78,7 @@ impl Default for AmqpConfig {
             message_bytes_max: LARGE_BODY_BYTES_MAX,
             consumer_timeout: Some(Duration::from_mins(30)),
             version: "4.2.0".to_owned(),
+            product: "Skein".to_owned(),
         }
     }
 }
@@ -101,6 +105,13 @@ impl AmqpFile {
         {
             return refuse(version, "amqp.version is no version; write one of RabbitMQ's, such as \"4.2.0\"");
         }
+        if let Some(product) = self.product.as_ref().filter(|name| !(1..=64).contains(&name.get_ref().len()))
+        {
+            return refuse(
+                product,
+                "amqp.product must have 1 to 64 bytes; write a name, such as \"RabbitMQ\"",
+            );
+        }
         Ok(AmqpConfig {
             listen: None,
             guest: self.guest.unwrap_or(default.guest),
@@ -112,6 +123,7 @@ impl AmqpFile {
                 .unwrap_or(default.message_bytes_max),
             consumer_timeout: timeout_s.map_or(default.consumer_timeout, timeout),
             version: self.version.map_or(default.version, Spanned::into_inner),
+            product: self.product.map_or(default.product, Spanned::into_inner),
         })
     }
 }
@@ -159,7 +171,7 @@ amqp = "0.0.0.0:5672"
         let settings: Vec<_> = section.filter_map(|line| line.strip_prefix("# ")).collect();
         let settings: Vec<_> =
             settings.into_iter().filter(|line| line.split(' ').nth(1) == Some("=")).collect();
-        assert_eq!(settings.len(), 7);
+        assert_eq!(settings.len(), 8);
         let listen = "0.0.0.0:5672".parse().ok();
         let parsed = parse(&format!("{GOOD}{}", settings.join("\n")));
         assert_eq!(parsed, Ok(AmqpConfig { listen, ..AmqpConfig::default() }));
@@ -173,6 +185,7 @@ amqp = "0.0.0.0:5672"
             ("channel_max = 0", "node.toml:8: amqp.channel_max is 0"),
             ("message_bytes_max = 16777217", "write 1 to 16777216"),
             ("version = \"\"", "amqp.version is no version"),
+            ("product = \"\"", "amqp.product must have 1 to 64 bytes"),
             ("guest = \"always\"", "expected one of `loopback`, `anywhere`, `never`"),
         ];
         for (line, expected) in cases {

@@ -26,6 +26,9 @@ pub struct NodeConfig {
     pub http: HttpConfig,
     /// The node's zone, and the planner's settings.
     pub placement: PlacementConfig,
+    /// Whether ports on 127.0.0.1 are also opened on `::1`, as for `skein-node dev`.
+    #[doc(hidden)]
+    pub ipv6_loopback: bool,
     pub(super) failure_timeout: Option<Duration>,
     listen_peer: Option<SocketAddr>,
 }
@@ -64,6 +67,7 @@ impl From<Config> for NodeConfig {
             kafka: KafkaConfig::default(),
             http: HttpConfig::default(),
             placement: PlacementConfig::default(),
+            ipv6_loopback: false,
             failure_timeout: None,
             listen_peer: None,
         }

@@ -32,7 +32,7 @@ use super::{
     acceptor::{Acceptor, ListenerKind, PendingLimits},
     connection::{Connection, ConnectionContext},
     connection_limit::{ConnectionLimit, Slots},
-    http_api,
+    http_api, loopback,
     opening::Encryption,
     services::Services,
 };
@@ -107,18 +107,18 @@ pub(super) struct GrpcPorts {
 
 /// Binds all ports, so that one that is taken shows before the node does anything.
 pub(super) async fn bind(env: &Env, config: &NodeConfig) -> Result<(GrpcPorts, LatePorts), StartError> {
-    let clients = listen(env, "listen.grpc", config.base.listen_grpc).await?;
+    let clients = listen(env, config, "listen.grpc", config.base.listen_grpc).await?;
     let peers = match config.listen_peer() {
-        Some(address) => Some(listen(env, "listen.peer", address).await?),
+        Some(address) => Some(listen(env, config, "listen.peer", address).await?),
         None => None,
     };
-    let http = listen(env, "listen.http", config.base.listen_http).await?;
+    let http = listen(env, config, "listen.http", config.base.listen_http).await?;
     let amqp = match config.amqp.listen {
-        Some(address) => Some(listen(env, "listen.amqp", address).await?),
+        Some(address) => Some(listen(env, config, "listen.amqp", address).await?),
         None => None,
     };
     let kafka = match config.kafka.listen {
-        Some(address) => Some(listen(env, "listen.kafka", address).await?),
+        Some(address) => Some(listen(env, config, "listen.kafka", address).await?),
         None => None,
     };
     Ok((GrpcPorts { clients, peers }, LatePorts { http, amqp, kafka }))
@@ -126,10 +126,16 @@ pub(super) async fn bind(env: &Env, config: &NodeConfig) -> Result<(GrpcPorts, L
 
 async fn listen(
     env: &Env,
+    config: &NodeConfig,
     field: &'static str,
     address: SocketAddr,
 ) -> Result<Box<dyn Listener>, StartError> {
-    env.network().listen(address).await.map_err(|source| StartError::Listen { field, address, source })
+    let listener = env.network().listen(address).await.map_err(|source| StartError::Listen {
+        field,
+        address,
+        source,
+    })?;
+    Ok(if config.ipv6_loopback { loopback::with_ipv6(env, listener).await } else { listener })
 }
 
 fn incoming(connection: Connection) -> IncomingConnection {

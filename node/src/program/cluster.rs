@@ -421,6 +421,7 @@ impl LocalNode {
             .arg("run")
             .arg("--config")
             .arg(&self.config)
+            .arg("--ipv6-loopback")
             // Not in the configuration, which earlier releases would then refuse.
             .env("SKEIN_HTTP_API", std::env::var_os("SKEIN_HTTP_API").unwrap_or_else(|| "true".into()))
             .stdin(Stdio::null())

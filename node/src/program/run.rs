@@ -90,6 +90,9 @@ pub struct RunOptions {
     #[arg(long, value_name = "BOOL", env = "SKEIN_HTTP_API")]
     #[arg(value_parser = ["true", "false", ""], hide_possible_values = true)]
     http_api: Option<String>,
+    /// Also listens on ::1 with each port of 127.0.0.1. Set by skein-node dev.
+    #[arg(long, hide = true)]
+    ipv6_loopback: bool,
     /// Overrides node.zone: the rack or availability zone of this node. An empty name overrides nothing.
     #[arg(long, value_name = "NAME", env = "SKEIN_ZONE")]
     zone: Option<String>,
@@ -160,6 +163,7 @@ fn configure(options: &RunOptions) -> anyhow::Result<NodeConfig> {
     options.client_ports.iter().for_each(|port| port.apply(&mut config.base, options.node_id));
     let mut config = with_peer_port(config, options)?;
     config.http.api = options.http_api.as_deref().and_then(|given| given.parse().ok()).or(config.http.api);
+    config.ipv6_loopback = options.ipv6_loopback;
     config.amqp.guest = options.amqp_guest.unwrap_or(config.amqp.guest);
     if let Some(given) = options.listen_amqp.as_deref().filter(|given| !given.is_empty()) {
         let address = resolve(given).with_context(|| {

@@ -169,7 +169,7 @@ impl Handshake<'_> {
         self.send(Method::Start(connection::Start {
             version_major: 0,
             version_minor: 9,
-            server_properties: server_properties(&config.version),
+            server_properties: server_properties(&config.product, &config.version),
             mechanisms: sasl::mechanisms(certificate.as_ref()).into(),
             locales: "en_US".into(),
         }));
@@ -340,14 +340,14 @@ async fn enter(
     })
 }
 
-fn server_properties(version: &str) -> FieldTable {
+fn server_properties(product: &str, version: &str) -> FieldTable {
     let (mut properties, mut capabilities) = (FieldTable::default(), FieldTable::default());
     for name in CAPABILITIES {
         capabilities.insert(name.into(), AMQPValue::Boolean(true));
     }
     properties.insert("capabilities".into(), AMQPValue::FieldTable(capabilities));
     let texts = [
-        ("product", "Skein"),
+        ("product", product),
         ("version", version),
         ("skein_version", env!("CARGO_PKG_VERSION")),
         ("platform", "Rust"),
