@@ -17,7 +17,7 @@ const SET_EXAMPLES: &str = r#"Examples:
 Policies apply to declared queues and topics, not to those made with `create`."#;
 
 /// The possible targets of a policy.
-const APPLY_TO: [&str; 5] = ["all", "queues", "classic_queues", "quorum_queues", "exchanges"];
+const APPLY_TO: [&str; 6] = ["all", "queues", "classic_queues", "quorum_queues", "streams", "exchanges"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {

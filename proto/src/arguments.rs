@@ -1,16 +1,8 @@
 //! Which of RabbitMQ's queue arguments and policy keys nodes accept, so that a client can tell beforehand.
 
-/// The arguments of streams and of plugins that would change how a queue behaves. A queue that has one is refused. So
-/// is one whose `x-queue-type` is `stream`, or whose `x-overflow` is `reject-publish-dlx`.
-pub const UNSUPPORTED_QUEUE_ARGUMENTS: &[&str] = &[
-    "x-max-age",
-    "x-stream-max-segment-size-bytes",
-    "x-initial-cluster-size",
-    "x-message-deduplication",
-    "x-delayed-retry-type",
-    "x-delayed-retry-min",
-    "x-delayed-retry-max",
-];
+/// The arguments of plugins that would change how a queue behaves. A queue that has one is refused.
+pub const UNSUPPORTED_QUEUE_ARGUMENTS: &[&str] =
+    &["x-message-deduplication", "x-delayed-retry-type", "x-delayed-retry-min", "x-delayed-retry-max"];
 
 /// The policy keys that set something of a queue. Each stands for the queue argument of that name after `x-`.
 pub const QUEUE_POLICY_KEYS: &[&str] = &[
@@ -24,7 +16,11 @@ pub const QUEUE_POLICY_KEYS: &[&str] = &[
     "dead-letter-strategy",
     "delivery-limit",
     "consumer-timeout",
+    "max-age",
 ];
+
+/// The overflow of a queue that dead-letters the messages which it refuses. Needs feature level 10.
+pub const REJECT_PUBLISH_DLX: &str = "reject-publish-dlx";
 
 /// The policy key that names a topic's alternate topic.
 pub const ALTERNATE_EXCHANGE: &str = "alternate-exchange";
@@ -38,6 +34,9 @@ const TUNING_POLICY_KEYS: &[&str] = &[
     "max-in-memory-length",
     "max-in-memory-bytes",
     "target-group-size",
+    "initial-cluster-size",
+    "stream-max-segment-size-bytes",
+    "stream-filter-size-bytes",
     "ha-mode",
     "ha-params",
     "ha-sync-mode",
@@ -46,8 +45,27 @@ const TUNING_POLICY_KEYS: &[&str] = &[
     "ha-promote-on-failure",
 ];
 
-/// Whether a policy may have this key. One whose `overflow` is `reject-publish-dlx` is refused as well.
+/// Whether a policy may have this key.
 #[must_use]
 pub fn is_supported_policy_key(key: &str) -> bool {
     key == ALTERNATE_EXCHANGE || QUEUE_POLICY_KEYS.contains(&key) || TUNING_POLICY_KEYS.contains(&key)
+}
+
+/// Reads an age as `x-max-age` has it, such as `7D`, in milliseconds.
+#[doc(hidden)]
+#[must_use]
+pub fn age_ms(text: &[u8]) -> Option<u64> {
+    const DAY_S: i64 = 86_400;
+    let (unit, count) = text.split_last()?;
+    let unit_s = match unit {
+        b'Y' => 365 * DAY_S,
+        b'M' => 30 * DAY_S,
+        b'D' => DAY_S,
+        b'h' => 3_600,
+        b'm' => 60,
+        b's' => 1,
+        _ => return None,
+    };
+    let count: i64 = str::from_utf8(count).ok()?.parse().ok()?;
+    (count > 0).then(|| count.saturating_mul(unit_s * 1_000).unsigned_abs())
 }

@@ -13,7 +13,7 @@ use skein_proto::names::DEFAULT_GROUP;
 
 use super::{
     json::{self, Fields, short},
-    model::{Definition, Definitions, Key, Kind, Scope},
+    model::{Definition, Definitions, Key, Kind, QUEUE_TYPE, Scope},
     write::VERSION,
 };
 use crate::{arguments, import, namespace::NamespaceArgs, queue::CreateArgs, quota::QuotaArgs, topic};
@@ -108,7 +108,9 @@ impl Reader {
             fields.finish().context("the settings of a declared queue follow from its arguments")?;
             Ok((Definition::DeclaredQueue(queue_declaration(declared).context("declared")?), groups))
         })?;
-        if matches!(queue, Definition::DeclaredQueue(_)) {
+        if let Definition::DeclaredQueue(declared) = &queue
+            && declared.arguments.get(QUEUE_TYPE) != Some(&Argument::from("stream"))
+        {
             // A declaration creates it.
             groups.entry(DEFAULT_GROUP).or_insert_with(|| Map::new().into());
         }

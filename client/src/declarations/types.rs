@@ -1,7 +1,7 @@
 //! Declarations and policies, and their form on the wire.
 
 use bytes::Bytes;
-use skein_proto::broker;
+use skein_proto::{broker, routing::CONSISTENT_HASH};
 
 use super::arguments::{self, Argument, Arguments};
 
@@ -50,6 +50,9 @@ pub enum Routing {
     Fanout,
     /// The message's headers have the values of the binding's arguments: all, or any, as `x-match` says.
     Headers,
+    /// One binding matches, chosen by a hash of the message's key, or of what the topic's argument `hash-header` or
+    /// `hash-property` names. A binding's key is its weight.
+    ConsistentHash,
 }
 
 /// How a topic is declared.
@@ -104,7 +107,7 @@ pub struct Policy {
     pub name: String,
     /// A regular expression, which may match any part of a name.
     pub pattern: String,
-    /// `all`, `queues`, `classic_queues`, `quorum_queues` or `exchanges`.
+    /// `all`, `queues`, `classic_queues`, `quorum_queues`, `streams` or `exchanges`.
     pub apply_to: String,
     /// Of several policies that match, the one with the highest priority applies.
     pub priority: i32,
@@ -135,7 +138,7 @@ impl Default for QueueDeclaration {
 
 impl Routing {
     /// All kinds of routing.
-    pub const ALL: &[Self] = &[Self::Direct, Self::Fanout, Self::Topic, Self::Headers];
+    pub const ALL: &[Self] = &[Self::Direct, Self::Fanout, Self::Topic, Self::Headers, Self::ConsistentHash];
 
     /// Returns the name of the exchange type in AMQP, which is also used in JSON and on the command line.
     #[must_use]
@@ -145,6 +148,7 @@ impl Routing {
             Self::Direct => "direct",
             Self::Fanout => "fanout",
             Self::Headers => "headers",
+            Self::ConsistentHash => "x-consistent-hash",
         }
     }
 }
@@ -233,19 +237,21 @@ impl From<TopicDeclaration> for broker::TopicDeclaration {
     fn from(declaration: TopicDeclaration) -> Self {
         let TopicDeclaration { routing, durable, auto_delete, internal, delayed, arguments } = declaration;
         let routing = match routing {
-            Routing::Topic => broker::Routing::Topic,
-            Routing::Direct => broker::Routing::Direct,
-            Routing::Fanout => broker::Routing::Fanout,
-            Routing::Headers => broker::Routing::Headers,
+            Routing::Topic => broker::Routing::Topic.into(),
+            Routing::Direct => broker::Routing::Direct.into(),
+            Routing::Fanout => broker::Routing::Fanout.into(),
+            Routing::Headers => broker::Routing::Headers.into(),
+            Routing::ConsistentHash => CONSISTENT_HASH,
         };
         let arguments = Some(arguments::to_wire(arguments));
-        Self { routing: routing.into(), durable, auto_delete, internal, delayed, arguments }
+        Self { routing, durable, auto_delete, internal, delayed, arguments }
     }
 }
 
 impl From<broker::TopicDeclaration> for TopicDeclaration {
     fn from(wire: broker::TopicDeclaration) -> Self {
         let routing = match wire.routing() {
+            _ if wire.routing == CONSISTENT_HASH => Routing::ConsistentHash,
             broker::Routing::Topic => Routing::Topic,
             broker::Routing::Direct => Routing::Direct,
             broker::Routing::Fanout => Routing::Fanout,

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 pub use self::backlog::{Backlog, History, offsets_of};
 use self::mailbox::Mailbox;
+pub use crate::consume::StreamOptions;
 use crate::{FailoverBy, Service};
 
 /// The leader may run ahead of the socket by about this many bytes, within the bounds on messages. That covers a round
@@ -38,8 +39,9 @@ const WINDOW_MESSAGES_MAX: u64 = 4_096;
 const MESSAGE_BYTES_GUESS: u64 = 16 << 10;
 const AVERAGE_WEIGHT: u64 = 16;
 
-/// With this many bytes waiting for the client, further messages stay with the leader.
+/// With this much waiting for the client, further messages stay with the leader.
 const BACKLOG_BYTES_MAX: usize = 512 << 10;
+const STREAM_BACKLOG_MESSAGES_MAX: u64 = 32;
 
 /// Leases are renewed after a third of their time, or this. Renewals also tell the leader that a consumer whose client
 /// reads slowly has not stalled.
@@ -123,6 +125,8 @@ pub struct Subscription {
     pub received_count: u64,
     /// How many messages were ready after the last poll.
     pub ready_count: u64,
+    /// A stream consumer has no group, so its settlements only free its prefetch.
+    has_group: bool,
     is_open: bool,
     /// Whether a poll or a cancel has no answer yet.
     is_asking: bool,
@@ -139,13 +143,20 @@ impl Subscription {
         context: &Arc<RequestContext>,
         source: Source,
         mut subscribe: Subscribe,
+        as_stream: Option<StreamOptions>,
         allowance: u64,
     ) -> (Self, Feed) {
         let (mailbox, requests) = Mailbox::new();
         let credit = credit_for(allowance.min(WINDOW_BYTES / MESSAGE_BYTES_GUESS));
         subscribe.credit = Some(credit);
         let (service, request) = (Arc::clone(service), Arc::clone(context));
-        let opening = async move { service.consume(&request, subscribe, requests, FailoverBy::Node).await };
+        let has_group = as_stream.is_none();
+        let opening = async move {
+            match as_stream {
+                Some(options) => service.consume_stream(&request, subscribe, options, requests).await,
+                None => service.consume(&request, subscribe, requests, FailoverBy::Node).await,
+            }
+        };
         let subscription = Self {
             requests: Some(mailbox),
             paused: None,
@@ -165,6 +176,7 @@ impl Subscription {
             run: None,
             received_count: 0,
             ready_count: 0,
+            has_group,
             is_open: false,
             is_asking: false,
             has_left: false,
@@ -195,7 +207,9 @@ impl Subscription {
 
     /// Whether responses must wait until the client reads more.
     pub const fn is_full(&self) -> bool {
+        // Credit does not hold back the leader of a stream consumer.
         self.backlog.bytes() >= BACKLOG_BYTES_MAX
+            || (!self.has_group && self.backlog.count() >= STREAM_BACKLOG_MESSAGES_MAX)
     }
 
     /// Takes in a response, and returns when leases are to be renewed. A settlement that fails needs no answer to the
@@ -387,6 +401,9 @@ impl Subscription {
     }
 
     fn send_settlement(&mut self, settle: StreamSettle) {
+        if !self.has_group {
+            return;
+        }
         self.sent_settlements += 1;
         if !settle.nacks.is_empty() {
             self.last_return = self.sent_settlements;

@@ -17,6 +17,7 @@ use crate::{
 };
 
 const DELIVERY_COUNT: &[u8] = b"x-delivery-count";
+const STREAM_OFFSET: &[u8] = b"x-stream-offset";
 
 /// The fields of a native message that become short strings, and the headers that carry them if they do not fit one.
 const SHORT_FIELDS: [(u8, &[u8]); 6] = [
@@ -42,6 +43,7 @@ pub struct Outgoing<'a> {
     /// Whether the message has properties of AMQP that can be read.
     is_amqp: bool,
     delivery_count: u64,
+    stream_offset: Option<u64>,
     queue: &'a str,
 }
 
@@ -51,7 +53,7 @@ impl<'a> Outgoing<'a> {
     pub fn of(message: &'a [u8]) -> Self {
         let stored = Stored::of(message);
         let is_amqp = Properties::locate(stored.get(field::AMQP_PROPERTIES)).is_some();
-        Self { stored, is_amqp, delivery_count: 0, queue: "" }
+        Self { stored, is_amqp, delivery_count: 0, stream_offset: None, queue: "" }
     }
 
     /// Names the message's queue, which is the routing key of a native message that has neither a topic nor a key.
@@ -65,6 +67,13 @@ impl<'a> Outgoing<'a> {
     #[must_use]
     pub const fn with_delivery_count(mut self, count: u64) -> Self {
         self.delivery_count = count;
+        self
+    }
+
+    /// Sets the header `x-stream-offset` of streams.
+    #[must_use]
+    pub const fn with_stream_offset(mut self, offset: Option<u64>) -> Self {
+        self.stream_offset = offset;
         self
     }
 
@@ -125,7 +134,11 @@ impl<'a> Outgoing<'a> {
     #[must_use]
     pub fn properties(&self, framing: Framing) -> Cow<'a, [u8]> {
         let published = self.stored.get(field::AMQP_PROPERTIES);
-        if self.is_amqp && self.delivery_count == 0 && !self.stored.has_deaths() {
+        if self.is_amqp
+            && self.delivery_count == 0
+            && self.stream_offset.is_none()
+            && !self.stored.has_deaths()
+        {
             return Cow::Borrowed(published);
         }
         let mut added = Vec::new();
@@ -143,8 +156,12 @@ impl<'a> Outgoing<'a> {
                 i64::try_from(self.delivery_count).unwrap_or(i64::MAX),
             );
         }
+        if let Some(offset) = self.stream_offset {
+            put_number(&mut added, STREAM_OFFSET, b'l', offset.cast_signed());
+        }
         let is_replaced = |name: &[u8]| {
             (name == DELIVERY_COUNT && self.delivery_count > 0)
+                || (name == STREAM_OFFSET && self.stream_offset.is_some())
                 || (name == DEATH && !deaths.is_empty())
                 || summary_headers(&deaths).any(|(other, _)| other.as_bytes() == name)
         };

@@ -149,12 +149,12 @@ fn the_export_of_one_vhost_names_all_that_is_left_out() {
         "exchanges": [
             { "name": "amq.topic", "type": "topic" },
             { "name": "later", "type": "x-delayed-message", "arguments": { "x-delayed-type": "direct" } },
-            { "name": "hash", "type": "x-consistent-hash" },
+            { "name": "hash", "type": "x-modulus-hash" },
         ],
         "queues": [
             { "name": "q", "type": "quorum" }, { "name": "q", "type": "quorum" }, { "name": "q" },
             { "name": "log", "arguments": { "x-queue-type": "stream" } },
-            { "name": "odd", "arguments": { "x-overflow": "reject-publish-dlx" } },
+            { "name": "odd", "arguments": { "x-message-deduplication": true } },
         ],
         "bindings": [bind("amq.topic", "q"), bind("hash", "q"), bind("later", "log")],
     }));
@@ -170,11 +170,11 @@ fn the_export_of_one_vhost_names_all_that_is_left_out() {
         "skip exchange hash in home",
         "take queue q in home",
         "fail queue q in home",
-        "skip queue log in home",
+        "take queue log in home",
         "fail queue odd in home",
         r#"take binding "amq.topic" to queue "q" with key "" in home"#,
         r#"skip binding "hash" to queue "q" with key "" in home"#,
-        r#"skip binding "later" to queue "log" with key "" in home"#,
+        r#"take binding "later" to queue "log" with key "" in home"#,
         "skip shovel s in home",
     ];
     assert_eq!(summary(&steps), expected);

@@ -39,9 +39,6 @@ impl Planner<'_> {
     /// A policy keeps the keys that Skein supports: queues would otherwise lose these too.
     fn add_policy(&mut self, defined: &file::Policy) {
         let (vhost, name) = (defined.vhost.as_deref(), &defined.name);
-        if defined.apply_to.as_deref() == Some("streams") {
-            return self.add_in(vhost, "policy", name, skip("it applies to streams"));
-        }
         let (supported, others): (Map<String, Value>, Map<String, Value>) =
             defined.definition.clone().into_iter().partition(|(key, _)| is_supported_policy_key(key));
         if supported.is_empty() && !others.is_empty() {
@@ -117,25 +114,17 @@ fn queue(queue: &file::Queue) -> Action {
     // A queue without the argument gets the default of its virtual host, as when RabbitMQ imports it.
     let kind = [text("x-queue-type"), queue.kind.as_deref()].into_iter().flatten().find_map(queue_type);
     let kind = kind.unwrap_or("classic");
-    if kind == "stream" {
-        return skip(
-            "streams are not supported; skein queue create --retention limits makes a log for native clients",
-        );
-    }
-    if !["classic", "quorum"].contains(&kind) {
+    if !["classic", "quorum", "stream"].contains(&kind) {
         return Action::Skip(format!("queues of type {kind:?} are not supported"));
     }
     if let Some(name) = UNSUPPORTED_QUEUE_ARGUMENTS.iter().find(|name| queue.arguments.contains_key(**name)) {
         return Action::Fail(format!("the argument {name} is not supported"));
-    }
-    if text("x-overflow") == Some("reject-publish-dlx") {
-        return Action::Fail("x-overflow reject-publish-dlx is not supported".to_owned());
     }
     let mut declaration = QueueDeclaration::new();
     declaration.durable = queue.durable.unwrap_or(true);
     declaration.auto_delete = queue.auto_delete.unwrap_or(false);
     declaration.arguments = arguments::from_json(&queue.arguments);
     let must_be_classic = CLASSIC_ARGUMENTS.iter().any(|name| queue.arguments.contains_key(*name));
-    let needs_type = kind == "quorum" || must_be_classic;
+    let needs_type = kind != "classic" || must_be_classic;
     Action::Queue(if needs_type { declaration.argument("x-queue-type", kind) } else { declaration })
 }

@@ -1,6 +1,8 @@
 //! Access control: the users and namespaces of the catalog. Secrets are kept only as verifiers.
 
+mod acls;
 mod command;
+mod labels;
 mod logins;
 mod record;
 mod store;
@@ -14,14 +16,18 @@ use std::{
 use skein_proto::{
     ids::{NamespaceId, UserId},
     names::DEFAULT_NAMESPACE,
+    node::Acl,
 };
 
 use self::logins::Logins;
 pub(super) use self::store::AccessStore;
 pub use self::{
+    acls::Acls,
     command::{AccessCommand, AccessOutcome},
+    labels::{Labelled, Labels},
     logins::{FormerPassword, INITIAL_ADMIN},
     record::{AccessKey, AccessRecord},
+    store::GROUP_CONFIGS_MAX,
 };
 
 /// The users and namespaces at one moment. The catalog replaces it with each change, so readers hold no lock.
@@ -34,7 +40,11 @@ pub struct Access {
     /// The namespaces whose default queue type is quorum.
     quorum_namespaces: BTreeSet<String>,
     is_authentication_required: bool,
+    /// By namespace. None is empty.
+    acls: BTreeMap<String, Arc<Acls>>,
     logins: Arc<Logins>,
+    group_configs: Arc<store::GroupConfigs>,
+    labels: Arc<BTreeMap<Labelled, Labels>>,
 }
 
 /// A user.
@@ -98,6 +108,28 @@ impl PasswordVerifier {
         let hash = ScramVerifier { iterations: 0, salt, stored_key, server_key };
         Self { sha256: hash.clone(), sha512: hash }
     }
+
+    /// Returns the verifier for a password that is sent as it is.
+    #[must_use]
+    pub const fn for_plain(&self) -> &ScramVerifier {
+        if self.sha256.is_imported() { &self.sha512 } else { &self.sha256 }
+    }
+
+    /// Whether only one mechanism has a credential. The other has an empty imported hash, which nothing matches.
+    #[must_use]
+    pub const fn is_partial(&self) -> bool {
+        self.sha256.is_imported() != self.sha512.is_imported()
+    }
+
+    /// Replaces the credential of one mechanism, and drops an imported hash. `None` if no credential is left.
+    fn with_credential(current: Option<Self>, is_sha512: bool, new: Option<ScramVerifier>) -> Option<Self> {
+        let is_scram = |password: &Self| !password.for_plain().is_imported();
+        let empty = Self::imported(Vec::new(), Vec::new());
+        let mut password = current.filter(is_scram).unwrap_or_else(|| empty.clone());
+        let replaced = if is_sha512 { &mut password.sha512 } else { &mut password.sha256 };
+        *replaced = new.unwrap_or(empty.sha256);
+        Some(password).filter(is_scram)
+    }
 }
 
 impl ScramVerifier {
@@ -147,13 +179,15 @@ pub struct Namespace {
     pub quota: Quota,
 }
 
-/// The types of declared queue. Both are replicated; they differ in their arguments and defaults.
+/// The types of declared queue. All are replicated; they differ in their arguments and defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueueType {
     /// Like RabbitMQ's classic queue.
     Classic,
     /// Like RabbitMQ's quorum queue.
     Quorum,
+    /// Like RabbitMQ's stream. Never the default of a namespace.
+    Stream,
 }
 
 /// Limits of a user or a namespace. 0 means no limit.
@@ -212,6 +246,17 @@ impl Access {
         self.namespaces.values()
     }
 
+    /// Returns the ACLs of a namespace, if it has any.
+    #[must_use]
+    pub fn acls(&self, namespace: &str) -> Option<&Acls> {
+        self.acls.get(namespace).map(Arc::as_ref)
+    }
+
+    /// Returns every ACL with its namespace.
+    pub(super) fn all_acls(&self) -> impl Iterator<Item = (&str, &Acl)> {
+        self.acls.iter().flat_map(|(namespace, acls)| acls.after(None).map(|acl| (namespace.as_str(), acl)))
+    }
+
     /// Returns the type of the queues that are declared in a namespace without naming one.
     #[must_use]
     pub fn default_queue_type(&self, namespace: &str) -> QueueType {
@@ -244,7 +289,10 @@ impl Default for Access {
             namespaces: [(name, default)].into(),
             quorum_namespaces: BTreeSet::new(),
             is_authentication_required: false,
+            acls: BTreeMap::new(),
             logins: Arc::default(),
+            group_configs: Arc::default(),
+            labels: Arc::default(),
         }
     }
 }

@@ -3,7 +3,12 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use skein_proto::{ids::NodeId, limits::PARK_MS_DEFAULT};
+use prost::Message as _;
+use skein_proto::{
+    ids::NodeId,
+    limits::PARK_MS_DEFAULT,
+    node::{Arguments, value::Kind},
+};
 
 /// How a queue behaves.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +55,7 @@ pub struct Settings {
     pub priority_max: Option<u8>,
     /// Whether `max_messages` and `max_bytes` count only the messages that are ready for a group. They may then be 0.
     pub limits_spare_leased: bool,
-    /// How an application has declared the queue. Such a queue is opened with the default group.
+    /// How an application has declared the queue. Unless it is a stream, it is opened with the default group.
     pub declaration: Option<QueueDeclaration>,
     /// How messages are dropped that a newer one with the same key has replaced; `None` if they stay.
     pub compaction: Option<Compaction>,
@@ -83,6 +88,15 @@ impl Settings {
     #[must_use]
     pub const fn moves_dead_letters(&self) -> bool {
         self.dead_letter_queue.is_some() || self.dead_letter_route.is_some()
+    }
+
+    /// Whether it was declared as a stream, which is possible from the tenth feature level on, and still retains.
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        let declared = self.declaration.as_ref().filter(|_| self.retention == Retention::Limits);
+        let arguments = declared.and_then(|declared| Arguments::decode(declared.arguments.clone()).ok());
+        arguments.and_then(|mut arguments| arguments.values.remove("x-queue-type")?.kind)
+            == Some(Kind::Text("stream".into()))
     }
 
     /// Whether the queue is deleted when its last consumer has left.
@@ -121,7 +135,7 @@ pub struct QueueDeclaration {
     pub auto_delete: bool,
     /// The only connection that may use the queue, which is deleted when that ends.
     pub exclusive_to: Option<ConnectionId>,
-    /// Encoded arguments, which the core keeps and does not read.
+    /// Encoded arguments.
     pub arguments: Bytes,
     /// The encoded definition of the policy that the settings reflect. The only part that changes.
     pub policy: Bytes,

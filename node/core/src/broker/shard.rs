@@ -336,7 +336,7 @@ impl Shard {
         let is_restored = self.unstage(id, settings);
         let at = (index, self.time);
         let settings = self.common_settings.share(settings);
-        let needs_group = settings.declaration.is_some() && self.queue(id).is_none();
+        let needs_group = settings.declaration.is_some() && self.queue(id).is_none() && !settings.is_stream();
         match self.change_queue(id) {
             Some(queue) => {
                 let taken = queue.reopen(name, settings, revision, at);

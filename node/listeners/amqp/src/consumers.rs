@@ -26,13 +26,13 @@ use skein_amqp::{
 };
 use skein_node_core::offsets::OffsetSet;
 use skein_node_service::{
-    Error, ErrorKind,
+    DeadLetterSources, Error, ErrorKind,
     subscription::{Settle, Subscription},
 };
 use skein_proto::{
     limits::CREDIT_MESSAGES_MAX,
     names::{DEFAULT_GROUP, DIRECT_REPLY_TO},
-    node::{GroupRun, Reason, Subscribe},
+    node::{GroupRun, Reason, Subscribe, position::Position},
 };
 use tokio::time::Instant;
 
@@ -98,6 +98,7 @@ impl Consumers {
         self.streams.prefetch = if qos.global { qos.prefetch_count } else { 0 };
         if !qos.global {
             self.prefetch = qos.prefetch_count;
+            self.context.stats.lock().channel.prefetch = qos.prefetch_count.into();
         }
         let changes_running = !qos.global && self.context.client.product == CHANGES_RUNNING_CONSUMERS;
         for consumer in self.streams.all_mut() {
@@ -124,13 +125,18 @@ impl Consumers {
         if queue.as_str() == DIRECT_REPLY_TO {
             self.replies.consume(tag.as_str(), no_ack)?;
         } else {
-            let Arguments { priority, timeout } =
-                Arguments::parse(&arguments, queue.as_str(), self.context.vhost())?;
+            let Arguments { priority, timeout, as_stream } = Arguments::parse(
+                &arguments,
+                queue.as_str(),
+                self.context.vhost(),
+                self.context.env.clock().wall_ms(),
+            )?;
             let subscribe =
                 Subscribe { priority, exclusive, name: tag.to_string(), ..subscribe_to(queue.as_str()) };
             let terms = ConsumerSettings {
                 tag: Some(tag.clone()),
                 subscribe,
+                as_stream,
                 no_ack,
                 prefetch: self.prefetch,
                 timeout,
@@ -178,8 +184,12 @@ impl Consumers {
         Ok(())
     }
 
-    /// Sees the channel's earlier settlements. It does not wait for the acks of earlier gets, which the leader takes in
-    /// order: each get would take as long as a write.
+    pub(super) const fn dead_letter_sources(&mut self) -> &mut DeadLetterSources {
+        &mut self.streams.sources
+    }
+
+    /// Sees the channel's earlier settlements and dead letters. It does not wait for the acks of earlier gets, which
+    /// the leader takes in order: each get would take as long as a write.
     pub(super) async fn get(&mut self, get: basic::Get) -> Result<(), Exception> {
         self.drain_until(|consumer| match consumer.terms.tag {
             Some(_) => consumer.is_answered(),
@@ -194,7 +204,8 @@ impl Consumers {
         let mut id = self.poll_queue(queue).await?;
         if self.streams.get(id).is_none_or(|getter| getter.backlog_count() == 0) {
             publishes.as_mut().await;
-            if publishes.take_output() == Some(true) {
+            let sources = mem::take(&mut self.streams.sources);
+            if service.await_dead_letters(&request, sources).await || publishes.take_output() == Some(true) {
                 id = self.poll_queue(queue).await?;
             }
         }
@@ -360,7 +371,11 @@ impl Consumers {
     async fn open(&mut self, terms: ConsumerSettings) -> Result<u64, Exception> {
         let mut id = self.streams.add(terms.clone());
         let mut failure = self.run_until(id, Consumer::is_answered).await?;
-        if failure.as_ref().is_some_and(|failure| failure.error.reason() == Some(Reason::Partitioned)) {
+        let is_of_other_kind = |Failure { error, terms, .. }: &Failure| {
+            let is_stream = self.context.service.is_stream(&self.context.request, &terms.subscribe.queue);
+            error.reason() == Some(Reason::Partitioned) || (is_stream && terms.as_stream.is_none())
+        };
+        if failure.as_ref().is_some_and(is_of_other_kind) {
             // This node has learned of the queue only now.
             id = self.streams.add(terms.clone());
             failure = self.run_until(id, Consumer::is_answered).await?;
@@ -374,6 +389,12 @@ impl Consumers {
             let of_queue = || service.consumer_timeout(request, queue);
             consumer.terms.timeout = terms.timeout.or_else(of_queue).or(client.consumer_timeout);
             consumer.counts_deliveries = service.is_quorum_queue(request, queue);
+            // Only now, so that a client without permission learns nothing about the queue.
+            arguments::check_stream(consumer, self.context.vhost())?;
+            if let Some(options) = &mut consumer.terms.as_stream {
+                // For partitions that are added later.
+                options.start = Some(Position::Offset(0));
+            }
         }
         Ok(id)
     }
@@ -406,7 +427,14 @@ impl Consumers {
         }
         let subscribe = Subscribe { polls: true, name: "basic.get".to_owned(), ..subscribe_to(queue) };
         let id = self
-            .open(ConsumerSettings { tag: None, subscribe, no_ack: false, prefetch: 0, timeout: None })
+            .open(ConsumerSettings {
+                tag: None,
+                subscribe,
+                as_stream: None,
+                no_ack: false,
+                prefetch: 0,
+                timeout: None,
+            })
             .await?;
         self.getters.insert(queue.to_owned(), id);
         Ok(id)

@@ -3,15 +3,20 @@
 //! An older node stops at a command that it does not know, and silently skips a field that it does not know. So every
 //! command and field that was added after the first level must be named here.
 
-use skein_node_core::broker::{AccessRecord, Record};
+use prost::Message as _;
+use skein_node_core::broker::{AccessRecord, PasswordVerifier, Record, TopologyRecord};
 use skein_proto::{
+    arguments::REJECT_PUBLISH_DLX,
     features::FeatureLevel,
     limits::PARTITIONS_RESERVED,
-    names, partitions,
+    names,
+    node::{Arguments, value::Kind},
+    partitions,
+    routing::CONSISTENT_HASH_MARKER,
     storage::current::{
         self as wire, BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings,
         backup_item::Item, catalog_access::Command as AccessCommand, catalog_restore::Step,
-        change_queue::Change, command::Command,
+        catalog_topology::Command as TopologyCommand, change_queue::Change, command::Command,
     },
 };
 
@@ -33,6 +38,12 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
         Command::Restore(Restore { piece, .. }) => {
             FeatureLevel::new(piece.as_ref().map_or(0, |piece| piece.feature_level)).max(FeatureLevel::SIXTH)
         }
+        // See `Return::exhausted`.
+        Command::Settle(settle)
+            if settle.returns.iter().any(|back| back.rejected && back.not_before_ms == u64::MAX) =>
+        {
+            FeatureLevel::TENTH
+        }
         Command::Unpark(_) => FeatureLevel::SECOND,
         Command::PublishRecords(_)
         | Command::Coordinate(_)
@@ -53,7 +64,7 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
             let settings = declare.queue.as_ref().and_then(|queue| queue.settings.as_ref());
             needed_by_settings(settings).max(FeatureLevel::FOURTH)
         }
-        Command::CatalogTopology(_) => FeatureLevel::FOURTH,
+        Command::CatalogTopology(topology) => needed_by_topology(topology),
         // The name is that of one partition, if the queue has any.
         Command::OpenQueue(open) => {
             needed_by_names([&open.name]).max(needed_by_settings(open.settings.as_ref()))
@@ -106,20 +117,75 @@ fn needed_by_definitions(restore: &CatalogRestore) -> FeatureLevel {
 
 fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
     let Some(Item::Record(keyed)) = &item.item else { return FeatureLevel::SIXTH };
-    if record::is_login_key(&keyed.key) {
-        return FeatureLevel::SEVENTH;
-    }
     match record::keyed_from_wire(keyed) {
+        Ok((_, Record::Topology(TopologyRecord::Topic { declaration, .. })))
+            if hashes(&declaration.arguments) =>
+        {
+            FeatureLevel::TENTH
+        }
+        Ok((_, Record::Topology(TopologyRecord::Policy { policy, .. })))
+            if dead_letters_refused(&policy.definition, "overflow") =>
+        {
+            FeatureLevel::TENTH
+        }
+        Ok((_, Record::CatalogQueue(queue)))
+            if queue
+                .settings
+                .declaration
+                .iter()
+                .any(|it| dead_letters_refused(&it.arguments, "x-overflow")) =>
+        {
+            FeatureLevel::TENTH
+        }
+        Ok((_, Record::Access(AccessRecord::Labels(_) | AccessRecord::GroupConfig { .. }))) => {
+            FeatureLevel::TENTH
+        }
+        Ok((_, Record::CatalogQueue(queue))) if queue.settings.is_stream() => FeatureLevel::TENTH,
+        _ if record::is_login_key(&keyed.key) => FeatureLevel::SEVENTH,
         Ok((_, Record::CatalogQueue(queue))) if queue.settings.partitions > PARTITIONS_RESERVED => {
             FeatureLevel::NINTH
+        }
+        Ok((_, Record::Access(AccessRecord::Acl { .. }))) => FeatureLevel::TENTH,
+        Ok((_, Record::Access(AccessRecord::User(user))))
+            if user.password.as_ref().is_some_and(PasswordVerifier::is_partial) =>
+        {
+            FeatureLevel::TENTH
         }
         Ok((_, Record::Access(AccessRecord::QuorumNamespace { .. }))) => FeatureLevel::SEVENTH,
         _ => FeatureLevel::SIXTH,
     }
 }
 
+fn needed_by_topology(topology: &wire::CatalogTopology) -> FeatureLevel {
+    let needs_tenth = match &topology.command {
+        Some(TopologyCommand::DeclareTopic(declare)) => {
+            declare.declaration.as_ref().is_some_and(|it| hashes(&it.arguments))
+        }
+        Some(TopologyCommand::SetPolicy(policy)) => dead_letters_refused(&policy.definition, "overflow"),
+        _ => false,
+    };
+    if needs_tenth { FeatureLevel::TENTH } else { FeatureLevel::FOURTH }
+}
+
+/// An older node would take a topic with these arguments for a direct one.
+fn hashes(arguments: &[u8]) -> bool {
+    Arguments::decode(arguments).is_ok_and(|it| it.values.contains_key(CONSISTENT_HASH_MARKER))
+}
+
+/// An older node would take this overflow for `drop-head`.
+fn dead_letters_refused(arguments: &[u8], key: &str) -> bool {
+    let overflow = Arguments::decode(arguments).ok().and_then(|mut it| it.values.remove(key)?.kind);
+    overflow == Some(Kind::Text(REJECT_PUBLISH_DLX.into()))
+}
+
 fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
     let password = match &access.command {
+        Some(AccessCommand::SetLabels(_) | AccessCommand::ConfigureGroup(_)) => return FeatureLevel::TENTH,
+        Some(
+            AccessCommand::ChangeAcls(_)
+            | AccessCommand::SetScramCredential(_)
+            | AccessCommand::SetPublishRate(_),
+        ) => return FeatureLevel::TENTH,
         Some(AccessCommand::SetLayout(_)) => return FeatureLevel::NINTH,
         Some(AccessCommand::SetDefaultQueueType(_)) => return FeatureLevel::SEVENTH,
         Some(AccessCommand::SetPermission(set)) if set.permission.as_ref().is_some_and(|new| new.regex) => {
@@ -155,6 +221,9 @@ fn needed_by_queue(name: &str, settings: Option<&Settings>) -> FeatureLevel {
 
 fn needed_by_settings(settings: Option<&Settings>) -> FeatureLevel {
     let Some(settings) = settings else { return FeatureLevel::FIRST };
+    if settings.declaration.iter().any(|it| dead_letters_refused(&it.arguments, "x-overflow")) {
+        return FeatureLevel::TENTH;
+    }
     if settings.partitions > PARTITIONS_RESERVED {
         return FeatureLevel::NINTH;
     }

@@ -5,6 +5,7 @@
 
 mod catalog_calls;
 mod connections;
+mod dead_letter_sources;
 mod effective;
 mod exclusive;
 mod locality;
@@ -27,7 +28,7 @@ use skein_node_peer::forward::{
 };
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, arguments, errors,
-    feature_levels::require_declarations,
+    feature_levels::{require_declarations, require_level},
     health::Health,
     policy_matcher,
     policy_matcher::Matcher,
@@ -36,6 +37,8 @@ use skein_node_service_base::{
     router::Router,
 };
 use skein_proto::{
+    arguments::REJECT_PUBLISH_DLX,
+    features::FeatureLevel,
     names,
     names::RESERVED_PREFIX,
     node::{
@@ -49,6 +52,7 @@ use self::{
     exclusive::ExclusiveQueues,
     shard_calls::{ShardCalls, request},
 };
+pub use self::{dead_letter_sources::DeadLetterSources, effective::route_of_refused};
 pub(crate) use self::{
     effective::with_policy,
     queue_arguments::{check_policy_value, type_of},
@@ -173,6 +177,9 @@ impl QueueDeclarations {
     ) -> Result<DiscardReadyResponse, Error> {
         let found =
             self.find(context, &name, QueueUse::Count).await?.ok_or_else(|| refusals::not_found(&name))?;
+        if found.first().settings.is_stream() {
+            return Err(refusals::stream_purged(&name));
+        }
         let mut discarded_messages = 0;
         for (queue, counts) in found.0.iter().filter(|(_, counts)| counts.ready_messages > 0) {
             let discard = UseQueueRequest { before_offset: counts.next_offset, ..request(QueueUse::Discard) };
@@ -180,6 +187,14 @@ impl QueueDeclarations {
                 self.change(context, queue, discard).await?.unwrap_or(counts.ready_messages);
         }
         Ok(DiscardReadyResponse { discarded_messages })
+    }
+
+    /// Waits briefly until these queues have moved their dead letters. Returns whether any may have had some.
+    #[boxed]
+    pub async fn await_dead_letters(&self, context: &RequestContext, sources: DeadLetterSources) -> bool {
+        let queues = sources.resolve(&self.resolver, &context.namespace);
+        future::join_all(queues.iter().map(|queue| self.shards.await_dead_letters(context, queue))).await;
+        !queues.is_empty()
     }
 
     /// Refuses a queue that is exclusive to another connection, according to this node's catalog.
@@ -245,6 +260,14 @@ impl QueueDeclarations {
             }
         }
         queue_arguments::check(name, declaration)?;
+        // The catalog's leader may be older, and does not check arguments.
+        let overflow = declaration.arguments.as_ref().and_then(|given| given.values.get("x-overflow"));
+        if overflow.is_some_and(|overflow| arguments::shown(overflow) == REJECT_PUBLISH_DLX) {
+            require_level(&self.handles, FeatureLevel::TENTH, REJECT_PUBLISH_DLX).await?;
+        }
+        if declaration.arguments.as_ref().map(type_of) == Some(QueueType::Stream) {
+            require_level(&self.handles, FeatureLevel::TENTH, "a stream").await?;
+        }
         let stored = QueueDeclaration {
             durable: declaration.durable && !declaration.exclusive,
             auto_delete: declaration.auto_delete,
@@ -369,6 +392,10 @@ impl QueueDeclarations {
     pub fn policy_of(&self, queue: &str) -> Option<Policy> {
         let queue_type = self.type_of(queue)?;
         Matcher::beside(&self.handles.groups, queue).of_queue(queue, queue_type).map(policy_matcher::to_wire)
+    }
+
+    pub fn is_stream(&self, queue: &str) -> bool {
+        self.resolver.known_queue(queue).is_some_and(|queue| queue.settings.is_stream())
     }
 
     pub fn type_of(&self, queue: &str) -> Option<QueueType> {

@@ -9,11 +9,17 @@ use skein_node_core::broker::{
 };
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
-    Error, ErrorKind, NodeHandles, RequestContext, arguments, errors, feature_levels::require_declarations,
-    policy_matcher::to_wire, regex, resolver::Resolver, retry, router::Router,
+    Error, ErrorKind, NodeHandles, RequestContext, arguments, errors,
+    feature_levels::{require_declarations, require_level},
+    policy_matcher::{ONLY_FOR_STREAMS, to_wire},
+    regex,
+    resolver::Resolver,
+    retry,
+    router::Router,
 };
 use skein_proto::{
     arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS, is_supported_policy_key},
+    features::FeatureLevel,
     limits, names,
     node::{
         DeletePolicyRequest, DeletePolicyResponse, ListPoliciesRequest, ListPoliciesResponse,
@@ -26,7 +32,7 @@ use self::reconciler::PolicyReconciler;
 use super::{ScratchCatalog, access, catalog_writer::CatalogWriter, declarations::check_policy_value};
 
 /// The valid targets of a policy.
-const KINDS: [&str; 5] = ["all", "queues", "classic_queues", "quorum_queues", "exchanges"];
+const KINDS: [&str; 6] = ["all", "queues", "classic_queues", "quorum_queues", "streams", "exchanges"];
 
 /// The most bytes of a policy's pattern and definition. The most policies of a namespace then fit one response.
 const POLICY_BYTES_MAX: usize = 3 << 10;
@@ -59,6 +65,9 @@ impl PolicyAdmin {
         let command = &command;
         let local = |_| async move { self.change(name, command).await.map(|_| SetPolicyResponse {}) };
         let attempt = || async {
+            if request.policy.as_ref().is_some_and(is_for_streams) {
+                require_level(&self.handles, FeatureLevel::TENTH, "a policy for streams").await?;
+            }
             require_declarations(&self.handles).await?;
             self.router.on_catalog(context, request.clone(), local).await
         };
@@ -129,6 +138,11 @@ fn setting(request: &SetPolicyRequest) -> Result<(&str, TopologyCommand), Error>
         request.policy.as_ref().ok_or_else(|| errors::invalid_setting("the request has no policy"))?;
     let namespace = names::split(&given.name).0.to_owned();
     Ok((&given.name, TopologyCommand::SetPolicy { namespace, policy: check(given)? }))
+}
+
+fn is_for_streams(policy: &PolicyInfo) -> bool {
+    let mut keys = policy.definition.iter().flat_map(|definition| definition.values.keys());
+    policy.apply_to == "streams" || keys.any(|key| ONLY_FOR_STREAMS.contains(&key.as_str()))
 }
 
 fn deletion(request: &DeletePolicyRequest) -> TopologyCommand {
@@ -214,11 +228,11 @@ mod tests {
         assert!(check(&with("delivery-limit", Kind::Integer(-1))).is_ok());
         for (named, policy) in [
             ("'federation-upstream'", with("federation-upstream", text("up"))),
-            ("'reject-publish-dlx'", with("overflow", text("reject-publish-dlx"))),
+            ("invalid_overflow", with("overflow", text("spill"))),
             ("'expires'", with("expires", Kind::Integer(0))),
             ("'consumer-timeout'", with("consumer-timeout", text("1"))),
             ("'alternate-exchange'", with("alternate-exchange", text("\u{1f}shop\u{1f}e"))),
-            ("'streams'", PolicyInfo { apply_to: "streams".into(), ..mirrored.clone() }),
+            ("'heaps'", PolicyInfo { apply_to: "heaps".into(), ..mirrored.clone() }),
             ("regular expression", PolicyInfo { pattern: "(".into(), ..mirrored.clone() }),
             ("bytes", PolicyInfo { pattern: "a".repeat(POLICY_BYTES_MAX), ..mirrored.clone() }),
             ("empty definition", PolicyInfo { definition: None, ..mirrored }),

@@ -34,6 +34,12 @@ const NOT_FOR_QUORUM: [&str; 7] = [
     "ha-promote-on-shutdown",
     "ha-promote-on-failure",
 ];
+const NOT_FOR_STREAMS: [&str; 6] =
+    ["expires", "message-ttl", "dead-letter-exchange", "dead-letter-routing-key", "max-length", "overflow"];
+
+/// The policy keys of streams, which need the tenth feature level.
+pub const ONLY_FOR_STREAMS: [&str; 4] =
+    ["max-age", "initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"];
 
 /// The policies of one namespace, in the order in which they are tried.
 pub struct Matcher(Vec<Candidate>);
@@ -75,11 +81,12 @@ impl Matcher {
     }
 
     fn find_for_queue(&self, name: &str, queue_type: QueueType) -> Option<&Candidate> {
-        let (own_kind, unknown_keys) = match queue_type {
-            QueueType::Classic => ("classic_queues", NOT_FOR_CLASSIC.as_slice()),
-            QueueType::Quorum => ("quorum_queues", NOT_FOR_QUORUM.as_slice()),
+        let (own_kind, unknown_keys): (_, &[&[&str]]) = match queue_type {
+            QueueType::Classic => ("classic_queues", &[&NOT_FOR_CLASSIC, &ONLY_FOR_STREAMS]),
+            QueueType::Quorum => ("quorum_queues", &[&NOT_FOR_QUORUM, &ONLY_FOR_STREAMS]),
+            QueueType::Stream => ("streams", &[&NOT_FOR_CLASSIC, &NOT_FOR_QUORUM, &NOT_FOR_STREAMS]),
         };
-        let is_known = |key: &String| !unknown_keys.contains(&key.as_str());
+        let is_known = |key: &String| !unknown_keys.iter().any(|keys| keys.contains(&key.as_str()));
         self.matching(name, ["queues", own_kind])
             .find(|candidate| candidate.definition.values.keys().all(is_known))
     }

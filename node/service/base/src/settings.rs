@@ -19,7 +19,7 @@ use crate::{
     Error,
     durations::{DURATION_MS_MAX, check_duration},
     errors,
-    kafka_config::{check_kafka_config, needs_seventh_level},
+    kafka_config::{LISTED_REPLICAS, check_kafka_config, needs_seventh_level},
     resolver,
 };
 
@@ -128,6 +128,7 @@ pub fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error> {
 /// Names the given setting that needs the highest feature level, if one needs level 4 or more.
 pub fn newest_given(given: &QueueSettings) -> Option<(&'static str, FeatureLevel)> {
     let settings = [
+        (LISTED_REPLICAS, FeatureLevel::TENTH, given.kafka_config.contains_key(LISTED_REPLICAS)),
         ("this number of partitions", FeatureLevel::NINTH, given.partitions > PARTITIONS_RESERVED),
         ("these entries of kafka_config", FeatureLevel::SEVENTH, needs_seventh_level(&given.kafka_config)),
         ("compaction", FeatureLevel::FIFTH, given.compaction.is_some()),
@@ -166,6 +167,10 @@ pub fn update(
     let keeps_ttl = merged.message_ttl_ms == current.message_ttl_ms.unwrap_or_default();
     let keeps_expiry = merged.expires_ms == current.expires_ms.unwrap_or_default();
     let drops_oldest = merged.overflow() == OverflowChoice::DropOldest;
+    let keeps_age = merged.max_age_ms == current.max_age_ms.unwrap_or_default();
+    if keeps_age {
+        merged.max_age_ms = merged.max_age_ms.min(limits::DELAY_MS_MAX);
+    }
     if keeps_ttl {
         merged.message_ttl_ms = 0;
     }
@@ -186,6 +191,7 @@ pub fn update(
         max_messages: limit("max_messages", current.max_messages, checked.max_messages),
         max_bytes: limit("max_bytes", current.max_bytes, checked.max_bytes),
         message_ttl_ms: if keeps_ttl { current.message_ttl_ms } else { checked.message_ttl_ms },
+        max_age_ms: if keeps_age { current.max_age_ms } else { checked.max_age_ms },
         expires_ms: if keeps_expiry { current.expires_ms } else { checked.expires_ms },
         overflow: if drops_oldest { Overflow::DropOldest } else { checked.overflow },
         declaration: current.declaration.clone(),

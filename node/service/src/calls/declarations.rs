@@ -11,7 +11,7 @@ use skein_proto::{
     node,
 };
 
-use crate::Service;
+use crate::{DeadLetterSources, Service};
 
 impl Service {
     /// Serves a [`node::DeclareQueueRequest`].
@@ -160,10 +160,22 @@ impl Service {
         self.declarations.consumer_timeout(&names::qualify(&context.namespace, queue))
     }
 
+    /// Waits briefly for the dead letters that the caller has caused. Returns whether there may have been any.
+    #[doc(hidden)]
+    pub async fn await_dead_letters(&self, context: &RequestContext, sources: DeadLetterSources) -> bool {
+        self.declarations.await_dead_letters(context, sources).await
+    }
+
     /// Whether a queue was declared with the type `quorum`.
     #[must_use]
     pub fn is_quorum_queue(&self, context: &RequestContext, queue: &str) -> bool {
         self.declarations.type_of(&names::qualify(&context.namespace, queue)) == Some(QueueType::Quorum)
+    }
+
+    /// Whether a queue was declared with the type `stream`.
+    #[must_use]
+    pub fn is_stream(&self, context: &RequestContext, queue: &str) -> bool {
+        self.declarations.is_stream(&names::qualify(&context.namespace, queue))
     }
 
     /// Returns the policy that applies to the declared queue of this qualified name.

@@ -13,7 +13,7 @@ use skein_node_service_base::{
     Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, errors,
     forwarding::{
         BROWSE, CONSUME, Call, CatalogRevisionRequest, ConfirmPreparedRequest, PUBLISH, PUBLISH_SHARES,
-        READ_SHARD, StableOffsetRequest,
+        READ_SHARD, READ_STREAM, StableOffsetRequest,
     },
 };
 use skein_proto::node::{
@@ -96,6 +96,7 @@ impl<'a> ForwardedCall<'a> {
                 self.stream(service.consuming.consume(context, subscribe, decoded(rest)))
             }
             BROWSE => self.stream(service.consuming.browse(context, decode(first)?)),
+            READ_STREAM => self.stream(service.consuming.read_stream(context, decode(first)?)),
             READ_SHARD => {
                 let opened = service.backups.read(context, decode(first)?);
                 self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })

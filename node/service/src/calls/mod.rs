@@ -4,6 +4,7 @@ mod commit;
 mod connections;
 mod declarations;
 mod forwarded;
+mod kafka_users;
 mod unary;
 
 use futures::{StreamExt as _, stream};
@@ -11,16 +12,18 @@ use skein_node_auth::{Credentials, LoginError};
 use skein_node_env::tasks::boxed;
 use skein_node_service_admin::describe_user;
 use skein_node_service_base::{
-    Charged, Error, RequestContext, Requests, Responses,
+    Charged, Error, RequestContext, Requests, Responses, errors,
     guard::{Rights, Scrape},
 };
 use skein_proto::{
     ids::NodeId,
+    names::DEFAULT_GROUP,
     node::{self, publish_request::Request::Batch},
 };
 
 pub use self::connections::OpenConnection;
-use super::Service;
+pub use self::kafka_users::KafkaUser;
+use super::{Labelled, Labels, Service, consume::StreamOptions};
 
 /// The side that resumes a stream after a leader change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,11 +101,37 @@ impl Service {
         if let Err(locked) = self.declarations.refuse_locked(context, &subscribe.queue).await {
             return call.responses(Err(locked));
         }
+        // An AMQP consumer whose node has learned of the stream only now. It must not create a group.
+        if subscribe.counts_prefetched
+            && subscribe.group == DEFAULT_GROUP
+            && self.declarations.is_stream(&subscribe.queue)
+        {
+            return call
+                .responses(Err(errors::invalid_setting("a stream has no default group; name another")));
+        }
         let requests = call.requests(requests);
         call.responses(match failover {
             FailoverBy::Client => self.consuming.consume(context, subscribe, requests).await,
             FailoverBy::Node => self.consuming.consume_across_leaders(context, subscribe, requests).await,
         })
+    }
+
+    /// Like [`Self::consume`], for a consumer that reads a retained queue by itself.
+    #[boxed]
+    pub(crate) async fn consume_stream(
+        &self,
+        context: &RequestContext,
+        mut subscribe: node::Subscribe,
+        options: StreamOptions,
+        requests: Requests<node::ConsumeRequest>,
+    ) -> Result<Responses<Charged<node::ConsumeResponse>>, Error> {
+        let call = self.guard.open(context, "Consume", &mut subscribe).await?;
+        subscribe.group.clear();
+        let opening = async {
+            self.declarations.refuse_locked(context, &subscribe.queue).await?;
+            self.consuming.consume_stream(context, subscribe, options, requests).await
+        };
+        call.responses(opening.await)
     }
 
     /// Fetches messages from a position on, without consuming them.
@@ -186,6 +215,12 @@ impl Service {
         self.guard.unary(context, "WhoAmI", request, describe).await
     }
 
+    /// Returns the labels of a user or a namespace that the guard has let the caller see.
+    #[doc(hidden)]
+    pub fn labels_of(&self, of: &Labelled<String, String>) -> Labels {
+        self.guard.access().labels(of).unwrap_or_default()
+    }
+
     /// Lists the default queue types of the namespaces that the caller may know of.
     ///
     /// # Errors
@@ -199,9 +234,7 @@ impl Service {
         let serve = |request| self.access.list_default_queue_types(context, request);
         let mut listed = self.guard.unary(context, "ListDefaultQueueTypes", request, serve).await?;
         let access = self.guard.access();
-        listed
-            .namespaces
-            .retain(|namespace| Rights::of(&context.principal, &access).may_enter(&namespace.name));
+        listed.namespaces.retain(|namespace| Rights::of(context, &access).may_enter(&namespace.name));
         Ok(listed)
     }
 
@@ -218,9 +251,7 @@ impl Service {
         let serve = |request| self.access.list_namespaces(context, request);
         let mut listed = self.guard.unary(context, "ListNamespaces", request, serve).await?;
         let access = self.guard.access();
-        listed
-            .namespaces
-            .retain(|namespace| Rights::of(&context.principal, &access).may_enter(&namespace.name));
+        listed.namespaces.retain(|namespace| Rights::of(context, &access).may_enter(&namespace.name));
         Ok(listed)
     }
 

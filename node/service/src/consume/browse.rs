@@ -1,6 +1,6 @@
 //! Reading a queue without consuming from it.
 
-use std::{cell::Cell, sync::Arc};
+use std::{cell::Cell, iter, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use skein_node_core::{
@@ -13,6 +13,7 @@ use skein_node_raft::Replica;
 use skein_node_service_base::{
     Charged, Error, ErrorKind, RequestContext, Responses, errors,
     filter::{self, Filter},
+    forwarding::ReadStreamRequest,
     position,
     resolver::QueueRef,
     response_size::{self, MatchedMessages, Packer, STREAMED_BYTES},
@@ -23,6 +24,7 @@ use skein_proto::{
     ids::{GroupId, Offset},
     node::{BrowseRequest, BrowseResponse, BrowsedBatch, Reason, position::Position as Choice},
 };
+use tokio::{sync::Notify, time};
 
 use super::{
     budgeted_reader::{self, BudgetedReader},
@@ -31,6 +33,10 @@ use super::{
 
 /// The most blocks that are located at a time, with the shard's state locked.
 const BLOCKS_PER_TURN: usize = 512;
+
+/// A follower is woken by its queue's messages. The shard's other entries may delete the queue, and wake it only after
+/// this time, so that idle followers do not slow a busy shard down.
+const DELETION_CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Reads a queue whose shard this node leads, up to its stable offset or, if the caller follows, beyond it.
 pub(super) async fn open(
@@ -42,7 +48,10 @@ pub(super) async fn open(
     // Refuses the wildcards of other brokers, as in the filters of groups.
     filter::encode(request.filter.as_ref())?;
     let filter = request.filter.as_ref().map(Filter::new).transpose()?;
-    let (start, from_time_ms) = start(&request)?;
+    let (start, from_time_ms) = match request.position.and_then(|position| position.position) {
+        Some(position) => start_at(position)?,
+        None => (Position::Offset(Offset::new(request.from_offset)), request.from_time_ms),
+    };
     if position::is_future(&node.handles.clock, from_time_ms) && !request.follow {
         let message = "the time to begin at is in the future; give a time that is over, or follow";
         return Err(Error::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message));
@@ -60,8 +69,43 @@ pub(super) async fn open(
     node.expansion.ensure_open(&queue).await?;
     let parked_by =
         request.parked.then(|| node.shards.one_group_or_all(&queue, &request.parked_group)).transpose()?;
-    let replica = Arc::clone(node.shards.group(queue.shard)?.replica());
-    let bounds = replica.with_messages(|shard| {
+    let (from, end, next_offset) = bounds(node, &queue, (start, from_time_ms))?;
+    if from > next_offset {
+        return Err(errors::from_outcome(&Outcome::PositionAfterEnd { next_offset }, &queue.name));
+    }
+    let (session, responses) = BrowseSession::new(node, context, queue, filter)?;
+    let left = if request.messages_max == 0 { u64::MAX } else { request.messages_max };
+    tasks::spawn(BrowseSession { from_time_ms, parked_by, left, ..session }.run(from, end, request.follow));
+    Ok(responses)
+}
+
+/// Follows a queue for a stream consumer. As in RabbitMQ, an offset may be after the end, and a time in the future
+/// means the next message.
+pub(super) async fn open_stream(
+    node: &Arc<Subscriptions>,
+    context: &RequestContext,
+    queue: QueueRef,
+    request: ReadStreamRequest,
+) -> Result<Responses<Charged<BrowseResponse>>, Error> {
+    let filter = request.filter.as_ref().map(Filter::new).transpose()?;
+    let start = request.start.and_then(|start| start.position).map_or(Ok((Position::Next, 0)), start_at)?;
+    node.expansion.ensure_open(&queue).await?;
+    let (from, end, _) = bounds(node, &queue, start)?;
+    let (mut session, responses) = BrowseSession::new(node, context, queue, filter)?;
+    session.response_messages_max = request.response_messages_max.max(1).into();
+    let batches = vec![BrowsedBatch { first_offset: from.get(), ..BrowsedBatch::default() }];
+    session.responder.send(Charged::free(BrowseResponse { batches }));
+    tasks::spawn(session.run(from, end, true));
+    Ok(responses)
+}
+
+/// Returns the offset at which a call starts, the stable offset, and the next one.
+fn bounds(
+    node: &Subscriptions,
+    queue: &QueueRef,
+    (start, from_time_ms): (Position, u64),
+) -> Result<(Offset, Offset, Offset), Error> {
+    let bounds = node.shards.group(queue.shard)?.replica().with_messages(|shard| {
         let stored = shard.queue(queue.id)?;
         let start = match start {
             Position::First | Position::Time(_) => Offset::ZERO,
@@ -71,34 +115,15 @@ pub(super) async fn open(
         };
         Some((start.max(stored.published_from(from_time_ms)), stored.stable_offset(), stored.next_offset()))
     });
-    let (from, end, next_offset) = bounds.ok_or_else(|| errors::queue_not_found(&queue.name))?;
-    if from > next_offset {
-        return Err(errors::from_outcome(&Outcome::PositionAfterEnd { next_offset }, &queue.name));
-    }
-    let (responder, responses) = Responder::new();
-    let reading = BrowseSession {
-        reader: BudgetedReader::new(node.shards.server(queue.shard)?.bodies().reader(), node.budget.clone()),
-        node: Arc::clone(node),
-        context: context.clone(),
-        queue,
-        replica,
-        from_time_ms,
-        filter,
-        parked_by,
-        left: if request.messages_max == 0 { u64::MAX } else { request.messages_max },
-        responder,
-    };
-    tasks::spawn(reading.run(from, end, request.follow));
-    Ok(responses)
+    bounds.ok_or_else(|| errors::queue_not_found(&queue.name))
 }
 
 /// Returns where a call starts, and the time before which it skips messages.
-fn start(request: &BrowseRequest) -> Result<(Position, u64), Error> {
-    Ok(match request.position.and_then(|position| position.position) {
-        None => (Position::Offset(Offset::new(request.from_offset)), request.from_time_ms),
-        Some(Choice::Start(start)) => (position::check_start(start)?, 0),
-        Some(Choice::Offset(offset)) => (Position::Offset(Offset::new(offset)), 0),
-        Some(Choice::TimeMs(time_ms)) => (Position::First, time_ms),
+fn start_at(position: Choice) -> Result<(Position, u64), Error> {
+    Ok(match position {
+        Choice::Start(start) => (position::check_start(start)?, 0),
+        Choice::Offset(offset) => (Position::Offset(Offset::new(offset)), 0),
+        Choice::TimeMs(time_ms) => (Position::First, time_ms),
     })
 }
 
@@ -117,6 +142,7 @@ struct BrowseSession {
     parked_by: Option<Option<GroupId>>,
     /// How many messages are still wanted.
     left: u64,
+    response_messages_max: u64,
     responder: Responder<Charged<BrowseResponse>>,
 }
 
@@ -128,6 +154,32 @@ struct LocatedSlice {
 }
 
 impl BrowseSession {
+    fn new(
+        node: &Arc<Subscriptions>,
+        context: &RequestContext,
+        queue: QueueRef,
+        filter: Option<Filter>,
+    ) -> Result<(Self, Responses<Charged<BrowseResponse>>), Error> {
+        let (responder, responses) = Responder::new();
+        let session = Self {
+            reader: BudgetedReader::new(
+                node.shards.server(queue.shard)?.bodies().reader(),
+                node.budget.clone(),
+            ),
+            replica: Arc::clone(node.shards.group(queue.shard)?.replica()),
+            node: Arc::clone(node),
+            context: context.clone(),
+            queue,
+            from_time_ms: 0,
+            filter,
+            parked_by: None,
+            left: u64::MAX,
+            response_messages_max: u64::MAX,
+            responder,
+        };
+        Ok((session, responses))
+    }
+
     async fn run(mut self, from: Offset, end: Offset, follow: bool) {
         let gone = self.responder.closed();
         let must_end = self.must_end();
@@ -143,6 +195,10 @@ impl BrowseSession {
 
     async fn read(&mut self, from: Offset, end: Offset, follow: bool) -> Result<(), Error> {
         let mut applied = self.replica.applied_index();
+        let (replica, appended) = (Arc::clone(&self.replica), Arc::new(Notify::new()));
+        let _watch = follow.then(|| replica.watch_appends(iter::once(self.queue.id), &appended));
+        // The queue may have grown since `end` was read.
+        appended.notify_one();
         let (mut from, mut end) = (from, end);
         loop {
             self.read_range(OffsetRange::between(from, end)).await?;
@@ -152,8 +208,10 @@ impl BrowseSession {
             // A call may begin behind an open transaction.
             from = from.max(end);
             while end <= from {
-                // Fails when the node stops.
-                applied.changed().await.map_err(|_| errors::shutting_down())?;
+                if time::timeout(DELETION_CHECK_EVERY, appended.notified()).await.is_err() {
+                    // Fails when the node stops.
+                    applied.changed().await.map_err(|_| errors::shutting_down())?;
+                }
                 let bounds = self.replica.with_messages(|shard| {
                     let stored = shard.queue(self.queue.id)?;
                     Some((stored.published_from(self.from_time_ms), stored.stable_offset()))
@@ -213,7 +271,8 @@ impl BrowseSession {
     fn locate(&self, stored: &Queue, range: OffsetRange) -> (Vec<LocatedSlice>, usize) {
         let (mut blocks, mut bytes, mut from) = (Vec::new(), 0, range.first);
         // How many messages pass a filter is only known once they have been read.
-        let mut left = if self.filter.is_some() { u64::MAX } else { self.left };
+        let mut left =
+            if self.filter.is_some() { u64::MAX } else { self.left.min(self.response_messages_max) };
         let next = |from: Offset, left: u64| {
             let (next, parked_at_ms) = match self.parked_by {
                 Some(group) => stored.next_parked(group, from)?,

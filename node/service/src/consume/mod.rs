@@ -10,6 +10,7 @@ mod receive;
 mod resuming;
 mod sender;
 mod session;
+mod stream_reader;
 mod subscriptions;
 mod wire;
 
@@ -21,20 +22,21 @@ use skein_node_service_admin::GroupAdmin;
 use skein_node_service_base::{
     Charged, DeliveryBudget, Error, NodeHandles, Origin, RequestContext, Requests, Responses, StreamLimit,
     connection_stats::{StreamUse, Use},
-    forwarding::{BROWSE, CONSUME, StableOffsetRequest, StableOffsetResponse},
+    forwarding::{BROWSE, CONSUME, ReadStreamRequest, StableOffsetRequest, StableOffsetResponse},
     partition::Expansion,
     resolver::{self, QueueRef, Resolver},
     router::{Route, Router},
     shards::LocalShards,
 };
 use skein_proto::{
-    limits, names,
+    names,
     node::{
         BrowseRequest, BrowseResponse, ConsumeRequest, ConsumeResponse, ReceiveRequest, ReceiveResponse,
         SettleRequest, SettleResponse, Subscribe, UseKind, consume_request::Request as Inbound,
     },
 };
 
+pub use self::stream_reader::StreamOptions;
 use self::{partitioned::AllPartitions, session::Session, subscriptions::Subscriptions};
 
 /// The calls of consumers. Cheap to clone.
@@ -105,6 +107,32 @@ impl ConsumeService {
         let listed = list_consumer(context, &subscribe);
         let responses = Box::pin(resuming::start(self, context, subscribe, requests)).await?;
         Ok(permit.hold_for(counted(listed, responses)))
+    }
+
+    /// Delivers a retained queue from a position on, without a group, and across leader changes.
+    #[boxed]
+    pub(super) async fn consume_stream(
+        &self,
+        context: &RequestContext,
+        subscribe: Subscribe,
+        options: StreamOptions,
+        requests: Requests<ConsumeRequest>,
+    ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
+        let permit = self.0.streams.admit(context)?;
+        let listed = list_consumer(context, &subscribe);
+        let deliveries = stream_reader::start(self, context, subscribe, options).await?;
+        Ok(permit.hold_for(stream_reader::until_cancelled(counted(listed, deliveries), requests)))
+    }
+
+    /// Serves the stream consumer of another node.
+    #[boxed]
+    pub(super) async fn read_stream(
+        &self,
+        context: &RequestContext,
+        request: ReadStreamRequest,
+    ) -> Result<Responses<Charged<BrowseResponse>>, Error> {
+        let permit = self.0.streams.admit(context)?;
+        Ok(permit.hold_for(stream_reader::open(self, context, request).await?))
     }
 
     /// Fetches messages from a position on, without consuming them.
@@ -191,7 +219,7 @@ impl ConsumeService {
         let Parts { router, local, .. } = &*self.0;
         // A node that forwards the call has done this.
         if context.origin != Origin::Peer {
-            name_consumer(&mut subscribe.name, context);
+            subscribe.name = context.consumer_name(&subscribe.name);
         }
         resolver::check_group_name(&subscribe.group)?;
         if subscribe.exclusive || subscribe.polls || subscribe.counts_prefetched {
@@ -250,8 +278,7 @@ impl ConsumeService {
 
 /// Lists a consumer with its connection, under the name by which its group knows it on any leader.
 fn list_consumer(context: &RequestContext, subscribe: &Subscribe) -> Option<StreamUse> {
-    let (stats, mut consumer) = (context.stats.as_ref()?, subscribe.name.clone());
-    name_consumer(&mut consumer, context);
+    let (stats, consumer) = (context.stats.as_ref()?, context.consumer_name(&subscribe.name));
     let ((namespace, name), group) = (names::split(&subscribe.queue), &subscribe.group);
     Some(stats.open_stream(Use { kind: UseKind::Consume, namespace, name, group, consumer: &consumer }))
 }
@@ -267,13 +294,4 @@ fn counted(
         listed.stats().outbound.add_messages(counts.sum());
     };
     responses.inspect_ok(count).boxed()
-}
-
-/// Adds where a consumer connects from to its name, which people see in their terminals.
-fn name_consumer(name: &mut String, context: &RequestContext) {
-    name.retain(|c| !c.is_control());
-    name.truncate(name.floor_char_boundary(limits::NAME_BYTES_MAX));
-    if let Some(from) = context.remote_addr {
-        *name = if name.is_empty() { from.to_string() } else { format!("{name}@{}", from.ip()) };
-    }
 }

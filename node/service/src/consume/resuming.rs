@@ -4,10 +4,10 @@
 use std::{collections::VecDeque, iter};
 
 use futures::{
-    FutureExt as _, StreamExt as _, TryStreamExt as _,
-    future::{self, BoxFuture, OptionFuture},
+    StreamExt as _, TryStreamExt as _,
+    future::{BoxFuture, OptionFuture},
 };
-use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_env::tasks;
 use skein_node_service_base::{
     Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
     stream::Responder,
@@ -116,8 +116,11 @@ impl Subscriber {
                     let is_resuming = self.ledger.has_subscribed()
                         || !self.ledger.is_answered()
                         || self.repeated().next().is_some();
-                    let (requests, unsent, replaced) =
-                        (Some(requests), VecDeque::new(), self.leader_replaced());
+                    let (requests, unsent, replaced) = (
+                        Some(requests),
+                        VecDeque::new(),
+                        self.consuming.0.local.leader_replaced(&subscribe.queue),
+                    );
                     return Ok(Upstream { requests, unsent, responses, replaced, is_resuming });
                 }
                 Err(error) => self.failover.pause_after(error).await?,
@@ -131,18 +134,6 @@ impl Subscriber {
         let cancels = iter::repeat_n(Request::Cancel(Cancel {}), self.unanswered_cancels);
         // A cancel activates the next single active consumer, which must find the messages that a leave gives back.
         polls.chain(self.leave.clone().map(Request::Leave)).chain(cancels)
-    }
-
-    /// Resolves once this node knows of another leader than now. The stream would tell only a client that reads.
-    fn leader_replaced(&self) -> BoxFuture<'static, ()> {
-        let local = &self.consuming.0.local;
-        let queue = local.resolver.known_queue(&self.subscribe.queue);
-        let Some(group) = queue.and_then(|queue| local.shards.group(queue.shard).ok()) else {
-            return future::pending().boxed();
-        };
-        let mut leadership = group.leadership();
-        let then = *leadership.current();
-        async move { drop(leadership.wait_for(|now| now.leader.is_some() && *now != then).await) }.boxed()
     }
 
     /// Passes requests up and responses down until the stream ends. Requests flow also while the client does not read.

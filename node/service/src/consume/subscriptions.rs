@@ -2,10 +2,15 @@
 
 use std::sync::Arc;
 
+use futures::{
+    FutureExt as _,
+    future::{self, BoxFuture},
+};
 use skein_node_core::{
     broker::{Outcome, Position},
     dispatch::{Credit, GroupKey},
 };
+use skein_node_env::watches::ReadWatch as _;
 use skein_node_service_base::{
     DeliveryBudget, Error, NodeHandles, errors, feature_levels,
     partition::Expansion,
@@ -62,6 +67,17 @@ impl Subscriptions {
     /// Refuses a feature that a node of an older version would ignore if it became leader.
     pub(super) async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
         feature_levels::require_fourth_level(&self.handles, what).await
+    }
+
+    /// Resolves once this node knows of another leader than now. A stream would tell only a client that reads.
+    pub(super) fn leader_replaced(&self, queue: &str) -> BoxFuture<'static, ()> {
+        let queue = self.resolver.known_queue(queue);
+        let Some(group) = queue.and_then(|queue| self.shards.group(queue.shard).ok()) else {
+            return future::pending().boxed();
+        };
+        let mut leadership = group.leadership();
+        let then = *leadership.current();
+        async move { drop(leadership.wait_for(|now| now.leader.is_some() && *now != then).await) }.boxed()
     }
 
     /// Returns a reader for the messages of one consumer.

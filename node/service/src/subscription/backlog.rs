@@ -51,7 +51,8 @@ impl Backlog {
         self.bytes
     }
 
-    pub(super) fn offsets(&self) -> impl Iterator<Item = OffsetRange> {
+    /// Returns the offsets of each batch.
+    pub fn offsets(&self) -> impl Iterator<Item = OffsetRange> {
         self.batches.iter().map(|batch| batch.offsets)
     }
 

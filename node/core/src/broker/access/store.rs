@@ -1,5 +1,8 @@
 //! Applies changes to the users and namespaces, and notes them for the next checkpoint.
 
+mod acls;
+mod group_configs;
+mod labels;
 mod logins;
 mod merge;
 
@@ -11,9 +14,11 @@ use skein_proto::{
     names::DEFAULT_NAMESPACE,
 };
 
+pub use self::group_configs::GROUP_CONFIGS_MAX;
+pub(super) use self::group_configs::GroupConfigs;
 use super::{
-    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Namespace, PasswordVerifier,
-    Permission, QueueType, Quota, Role, User,
+    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Labelled, Namespace,
+    PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, User,
 };
 
 const FIRST_USER: UserId = UserId::new(1);
@@ -94,6 +99,11 @@ impl AccessStore {
                 user.tokens.remove(name).map(drop).ok_or(AccessOutcome::TokenNotFound)
             }),
             AccessCommand::SetJwtSubjects { user, subjects } => self.set_jwt_subjects(user, subjects, now_ms),
+            AccessCommand::ChangeAcls { namespace, add, remove } => self.change_acls(namespace, add, remove),
+            AccessCommand::SetScramCredential { user, is_sha512, verifier } => {
+                self.set_scram_credential(user, *is_sha512, verifier.as_ref(), now_ms)
+            }
+            AccessCommand::SetPublishRate { user, bytes_per_s } => self.set_publish_rate(user, *bytes_per_s),
             AccessCommand::SetDecoySecret { secret } => Ok(self.set_decoy_secret(secret)),
             AccessCommand::CreateNamespace { name, quota } => self.create_namespace(name, *quota),
             AccessCommand::UpdateNamespace { name, quota } => self.update_namespace(name, *quota),
@@ -102,6 +112,8 @@ impl AccessStore {
             }
             AccessCommand::DeleteNamespace { name } => self.delete_namespace(name),
             AccessCommand::RequireAuthentication { is_required } => self.require_authentication(*is_required),
+            AccessCommand::SetLabels(of, labels) => Ok(self.set_labels(of, labels)),
+            AccessCommand::ConfigureGroup { group, changes } => self.configure_group(group, changes),
             // The catalog applies these to its nodes.
             AccessCommand::Invitation(_) | AccessCommand::SetLayout(_) => Ok(AccessOutcome::Unchanged),
         };
@@ -119,7 +131,13 @@ impl AccessStore {
             Some((AccessKey::Namespace(namespace.id), self.namespace_record(namespace)?))
         });
         let head = self.head().map(|head| (AccessKey::Head, head));
-        head.into_iter().chain(self.login_records()).chain(users).chain(namespaces)
+        head.into_iter()
+            .chain(self.login_records())
+            .chain(self.acl_records())
+            .chain(self.label_records())
+            .chain(users)
+            .chain(namespaces)
+            .chain(self.group_config_records())
     }
 
     /// Takes the records that changed since the last call; `None` for those that are gone.
@@ -145,6 +163,12 @@ impl AccessStore {
                 (self.next_user, self.next_namespace) = (next_user, next_namespace);
                 access.is_authentication_required = is_authentication_required;
             }
+            (AccessKey::Labels(of), AccessRecord::Labels(labels)) => {
+                Arc::make_mut(&mut access.labels).insert(of, labels);
+            }
+            (AccessKey::GroupConfig(number), AccessRecord::GroupConfig { group, values }) => {
+                Arc::make_mut(&mut access.group_configs).insert(group, (number, Arc::new(values)));
+            }
             (AccessKey::User(id), AccessRecord::User(user)) if user.id == id => {
                 access.user_names.insert(id, user.name.clone());
                 if access.users.insert(user.name.clone(), user).is_some() {
@@ -159,6 +183,9 @@ impl AccessStore {
                 if replaced.is_some_and(|other| other.id != id) {
                     return Err("another namespace has the same name");
                 }
+            }
+            (AccessKey::Acl(number), AccessRecord::Acl { namespace, acl }) => {
+                self.insert_acl(namespace, acl, number)?
             }
             (key, record) => return self.restore_login(key, record),
         }
@@ -217,6 +244,37 @@ impl AccessStore {
         Ok(AccessOutcome::Changed)
     }
 
+    fn set_scram_credential(
+        &mut self,
+        name: &str,
+        is_sha512: bool,
+        verifier: Option<&ScramVerifier>,
+        now_ms: u64,
+    ) -> AccessResult {
+        if verifier.is_some() && self.access.user(name).is_none() {
+            self.create_user(name, Role::None, None, Quota::default())?;
+        }
+        self.change_user(name, now_ms, |user| {
+            user.password =
+                PasswordVerifier::with_credential(user.password.take(), is_sha512, verifier.cloned());
+            Ok(())
+        })
+    }
+
+    fn set_publish_rate(&mut self, name: &str, publish_bytes_per_s: u64) -> AccessResult {
+        let user = self.access.user(name);
+        let before = user.map(|user| user.quota).unwrap_or_default();
+        let quota = Quota { publish_bytes_per_s, ..before };
+        match user {
+            _ if quota == before => Ok(AccessOutcome::Unchanged),
+            None => self.create_user(name, Role::None, None, quota),
+            Some(user) => {
+                self.put_user(User { quota, ..user.clone() });
+                Ok(AccessOutcome::Changed)
+            }
+        }
+    }
+
     fn delete_user(&mut self, name: &str) -> AccessResult {
         let user = self.access.user(name).ok_or(AccessOutcome::UserNotFound)?;
         if self.is_indispensable(user) {
@@ -228,6 +286,8 @@ impl AccessStore {
         access.user_names.remove(&id);
         self.changed.insert(AccessKey::User(id), None);
         self.delete_logins(id);
+        self.remove_acls_allowing(name);
+        self.put_labels(Labelled::User(id), None);
         Ok(AccessOutcome::Changed)
     }
 
@@ -278,7 +338,7 @@ impl AccessStore {
         }
         let quorum_namespaces = &mut Arc::make_mut(&mut self.access).quorum_namespaces;
         match queue_type {
-            QueueType::Classic => quorum_namespaces.remove(name),
+            QueueType::Classic | QueueType::Stream => quorum_namespaces.remove(name),
             QueueType::Quorum => quorum_namespaces.insert(name.to_owned()),
         };
         self.put_namespace(namespace);
@@ -294,6 +354,9 @@ impl AccessStore {
         access.namespaces.remove(name);
         access.quorum_namespaces.remove(name);
         self.changed.insert(AccessKey::Namespace(id), None);
+        self.remove_acls(|namespace, _| namespace == name);
+        self.delete_group_configs(name);
+        self.put_labels(Labelled::Namespace(id), None);
         let permitted: Vec<_> =
             self.access.users().filter(|user| user.permissions.contains_key(name)).cloned().collect();
         for mut user in permitted {
@@ -313,7 +376,7 @@ impl AccessStore {
         let (name, quota) = (namespace.name.clone(), namespace.quota);
         match self.access.default_queue_type(&name) {
             QueueType::Classic if name == DEFAULT_NAMESPACE && quota == Quota::default() => None,
-            QueueType::Classic => Some(AccessRecord::Namespace { name, quota }),
+            QueueType::Classic | QueueType::Stream => Some(AccessRecord::Namespace { name, quota }),
             QueueType::Quorum => Some(AccessRecord::QuorumNamespace { name, quota }),
         }
     }

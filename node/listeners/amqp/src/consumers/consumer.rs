@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use skein_amqp::{Framing, Outgoing, types::ShortString};
-use skein_node_service::subscription::{Allowance, Feed, Settle, Source, Subscription};
+use skein_node_service::subscription::{Allowance, Feed, Settle, Source, StreamOptions, Subscription};
 use skein_proto::{limits::CREDIT_MESSAGES_MAX, node::Subscribe, partitions};
 use tokio::time::Instant;
 
@@ -24,6 +24,8 @@ pub(super) struct ConsumerSettings {
     pub(super) tag: Option<ShortString>,
     /// With the name of the whole queue.
     pub(super) subscribe: Subscribe,
+    /// Set for a stream consumer, which has no group.
+    pub(super) as_stream: Option<StreamOptions>,
     pub(super) no_ack: bool,
     /// 0: no limit.
     pub(super) prefetch: u16,
@@ -71,6 +73,21 @@ impl Consumer {
         }
     }
 
+    pub(super) fn record_stats(&self, context: &ChannelContext) {
+        let (terms, mut stats) = (&self.terms, context.stats.lock());
+        let listed = stats.consumers.entry(self.id).or_default();
+        if listed.queue.is_empty() {
+            listed.queue.clone_from(&terms.subscribe.queue);
+            listed.tag = terms.tag.as_ref().map(ToString::to_string).unwrap_or_default();
+            (listed.no_ack, listed.exclusive) = (terms.no_ack, terms.subscribe.exclusive);
+        }
+        if self.state != State::Active {
+            listed.tag.clear();
+        }
+        (listed.prefetch, listed.unacked_messages) = (terms.prefetch.into(), self.unacked_count());
+        listed.timeout_ms = terms.timeout.map_or(0, |timeout| timeout.as_millis() as u64);
+    }
+
     /// Subscribes to the next partition, or to the queue if it has none.
     pub(super) fn subscribe(&mut self, context: &ChannelContext, allowance: u64) -> Feed {
         let (mut subscribe, partition) = (self.terms.subscribe.clone(), self.subscriptions.len());
@@ -79,8 +96,9 @@ impl Consumer {
                 partitions::name(&subscribe.queue, u32::try_from(partition).unwrap_or(u32::MAX));
         }
         let source = Source { consumer: self.id, partition };
+        let as_stream = self.terms.as_stream.clone();
         let (subscription, feed) =
-            Subscription::open(&context.service, &context.request, source, subscribe, allowance);
+            Subscription::open(&context.service, &context.request, source, subscribe, as_stream, allowance);
         self.subscriptions.push(subscription);
         feed
     }
@@ -154,22 +172,24 @@ impl Consumer {
         self.next_partition = (partition + 1) % count;
         let (source, subscription) =
             (Source { consumer: self.id, partition }, &mut self.subscriptions[partition]);
-        let ConsumerSettings { subscribe, no_ack, timeout, .. } = &self.terms;
+        let ConsumerSettings { subscribe, as_stream, no_ack, timeout, .. } = &self.terms;
         let deadline = timeout.filter(|_| !no_ack).map(|timeout| Deadline { since: Instant::now(), timeout });
         let mut bytes_left = TURN_BYTES;
         while count_max > 0 && bytes_left > 0 && subscription.backlog.count() > 0 {
             writer.messages(|out, framing| {
                 out.reserve(subscription.backlog.bytes().min(bytes_left));
                 let mut tag = tags.next();
+                let mut offset = subscription.backlog.offsets().next()?.first.get();
                 let (offsets, bytes, charge) =
                     subscription.backlog.take(count_max, bytes_left, |message, history| {
                         let delivery_count =
                             if self.counts_deliveries { history.delivery_count.into() } else { 0 };
                         let message = Outgoing::of(message)
                             .in_queue(&subscribe.queue)
-                            .with_delivery_count(delivery_count);
+                            .with_delivery_count(delivery_count)
+                            .with_stream_offset(as_stream.is_some().then_some(offset));
                         encode(&message, out, framing, tag, history.is_redelivered);
-                        tag += 1;
+                        (tag, offset) = (tag + 1, offset + 1);
                     })?;
                 (count_max, bytes_left) = (count_max - offsets.count, bytes_left.saturating_sub(bytes));
                 subscription.hold(offsets);

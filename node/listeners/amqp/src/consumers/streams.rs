@@ -13,7 +13,7 @@ use futures::{
     stream::{FuturesUnordered, StreamFuture},
 };
 use skein_node_service::{
-    Charged, Error, ErrorKind,
+    Charged, DeadLetterSources, Error, ErrorKind,
     subscription::{Allowance, Feed, History, Settle, Source, Subscription, offsets_of},
 };
 use skein_proto::node::{ConsumeResponse, Reason};
@@ -54,16 +54,20 @@ pub(super) struct Streams {
     timer: Option<Pin<Box<Sleep>>>,
     /// The prefetch of all consumers together. 0: no limit.
     pub(super) prefetch: u16,
+    pub(super) sources: DeadLetterSources,
 }
 
 impl Streams {
     pub(super) fn new(context: ChannelContext) -> Self {
-        let (consumers, feeds, changed) = Default::default();
-        Self { context, consumers, last_id: 0, feeds, changed, timer: None, prefetch: 0 }
+        let (consumers, feeds, changed, sources) = Default::default();
+        Self { context, consumers, last_id: 0, feeds, changed, timer: None, prefetch: 0, sources }
     }
 
     /// Begins to open the streams of a new consumer.
-    pub(super) fn add(&mut self, terms: ConsumerSettings) -> u64 {
+    pub(super) fn add(&mut self, mut terms: ConsumerSettings) -> u64 {
+        if self.context.service.is_stream(&self.context.request, &terms.subscribe.queue) {
+            terms.as_stream.get_or_insert_default();
+        }
         self.last_id += 1;
         let partitions = self.context.service.partition_count(&self.context.request, &terms.subscribe.queue);
         let mut consumer = Consumer::new(self.last_id, terms, partitions.is_some());
@@ -103,6 +107,11 @@ impl Streams {
 
     /// Notes a settlement. The messages of a stream that has ended are not the client's any more.
     pub(super) fn settle(&mut self, run: Run, how: Settle) {
+        if how != Settle::Ack
+            && let Some(consumer) = self.consumers.get(&run.source.consumer)
+        {
+            self.sources.note_return(&consumer.terms.subscribe.queue);
+        }
         if let Some(consumer) =
             self.get_mut(run.source.consumer).filter(|found| found.state != State::Released)
         {
@@ -128,6 +137,7 @@ impl Streams {
                 self.feeds.extend(subscription.paused.take_if(|_| !is_full).map(Feed::into_future));
             }
             consumer.flush(Allowance { total: allowance, beyond_backlogs });
+            consumer.record_stats(&self.context);
             if consumer.terms.tag.is_some()
                 && consumer.backlog_count() > 0
                 && consumer.allowance(allowance) > 0
@@ -218,6 +228,7 @@ impl Streams {
         });
         if consumer.subscriptions.iter().all(|subscription| subscription.has_ended) {
             self.consumers.remove(&source.consumer);
+            self.context.stats.lock().consumers.remove(&source.consumer);
         }
         self.read_on(source.consumer);
         failure

@@ -8,7 +8,7 @@ import { path } from "./http.js";
 import { isAdmin } from "./session.js";
 import { button, code, heading, panel, row, table } from "./widgets.js";
 
-const TARGETS = [["all"], ["queues"], ["classic_queues"], ["quorum_queues"], ["exchanges"]];
+const TARGETS = [["all"], ["queues"], ["classic_queues"], ["quorum_queues"], ["streams"], ["exchanges"]];
 
 /** @type {import("./page.js").View} */
 export async function policiesView() {

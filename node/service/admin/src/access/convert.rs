@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use skein_node_core::broker::{
-    ApiToken, Catalog, Namespace, PasswordVerifier, Permission, QueueType, Quota, Role, User,
+    ApiToken, Catalog, Labelled, Labels, Namespace, PasswordVerifier, Permission, QueueType, Quota, Role,
+    User,
 };
 use skein_node_service_base::{Error, ErrorKind, errors, regex};
 use skein_proto::{
@@ -16,6 +17,10 @@ const SHOWN_CHARS_MAX: usize = 40;
 
 /// The longest salt of an imported hash. RabbitMQ's have four bytes.
 const SALT_BYTES_MAX: usize = 64;
+
+/// The most tags of a user or a namespace, and the most bytes of all its labels. Every node keeps them in memory.
+const TAGS_MAX: usize = 32;
+const LABELS_BYTES_MAX: usize = 2_048;
 
 pub(super) fn check_user_name(name: &str) -> Result<(), Error> {
     check_name("user", name)?;
@@ -57,6 +62,24 @@ pub(super) fn jwt_subjects(given: &[String]) -> Result<BTreeSet<String>, Error> 
         )));
     }
     Ok(given.iter().cloned().collect())
+}
+
+pub(super) fn labelled(kind: &str, name: &str) -> Result<Labelled<String, String>, Error> {
+    match kind {
+        "users" => check_user_name(name).map(|()| Labelled::User(name.to_owned())),
+        "namespaces" => check_name("namespace", name).map(|()| Labelled::Namespace(name.to_owned())),
+        _ => Err(errors::invalid_setting("kind must be users or namespaces")),
+    }
+}
+
+pub(super) fn labels(tags: &[String], description: &str) -> Result<Labels, Error> {
+    if tags.len() > TAGS_MAX || tags.concat().len() + description.len() > LABELS_BYTES_MAX {
+        return Err(errors::invalid_setting(format!(
+            "give at most {TAGS_MAX} tags, and at most {LABELS_BYTES_MAX} bytes of tags and description"
+        )));
+    }
+    tags.iter().try_for_each(|tag| check_name("tag", tag))?;
+    Ok(Labels { tags: tags.to_vec(), description: description.to_owned() })
 }
 
 pub(super) fn role(role: i32) -> Result<Role, Error> {
@@ -160,7 +183,7 @@ pub(super) fn describe_default_queue_type(
     namespace: &Namespace,
 ) -> node::DefaultQueueType {
     let default_queue_type = i32::from(match catalog.access().default_queue_type(&namespace.name) {
-        QueueType::Classic => node::QueueType::Classic,
+        QueueType::Classic | QueueType::Stream => node::QueueType::Classic,
         QueueType::Quorum => node::QueueType::Quorum,
     });
     node::DefaultQueueType { name: namespace.name.clone(), default_queue_type }

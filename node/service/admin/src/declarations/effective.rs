@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use skein_node_core::broker::{DeadLetterRoute, Overflow, QueueDeclaration, QueueType, Settings};
+use skein_node_core::broker::{DeadLetterRoute, Overflow, QueueDeclaration, QueueType, Retention, Settings};
 use skein_node_service_base::arguments;
 use skein_proto::{
+    arguments::REJECT_PUBLISH_DLX,
+    arguments::age_ms,
     limits::LONG_DELAY_MS_MAX,
     node::{Arguments, value::Kind},
 };
@@ -21,6 +23,9 @@ const QUORUM_PRIORITY_MAX: u8 = 31;
 /// Returns the settings of a new queue.
 pub(super) fn settings(declaration: QueueDeclaration) -> Settings {
     let sources = Sources::of(&declaration);
+    if sources.queue_type == QueueType::Stream {
+        return stream_settings(declaration, &sources);
+    }
     let is_quorum = sources.queue_type == QueueType::Quorum;
     let overflow = sources.overflow();
     let span_ms = |span_ms: u64| span_ms.clamp(1, LONG_DELAY_MS_MAX);
@@ -48,6 +53,21 @@ pub(super) fn settings(declaration: QueueDeclaration) -> Settings {
     }
 }
 
+/// A stream's policy overrides its arguments, even with a higher limit.
+fn stream_settings(declaration: QueueDeclaration, sources: &Sources) -> Settings {
+    let ([age, policy_age], [bytes, policy_bytes]) =
+        (sources.texts("max-age"), sources.counts("max-length-bytes"));
+    Settings {
+        retention: Retention::Limits,
+        max_age_ms: policy_age.or(age).and_then(age_ms),
+        max_bytes: policy_bytes.or(bytes).map(|bytes| bytes.max(1)),
+        overflow: Overflow::DropOldest,
+        priority_max: Some(0),
+        declaration: Some(declaration),
+        ..Settings::default()
+    }
+}
+
 /// Returns a queue's settings under another policy; `None` if the queue is not declared, or has that policy already.
 /// Only settings that differ between the two policies change, so an operator's other changes are preserved.
 pub(crate) fn with_policy(current: &Settings, policy: &Bytes) -> Option<Settings> {
@@ -69,6 +89,7 @@ pub(crate) fn with_policy(current: &Settings, policy: &Bytes) -> Option<Settings
         max_deliveries,
         message_ttl_ms,
         expires_ms,
+        max_age_ms,
         max_messages,
         max_bytes,
         overflow,
@@ -82,6 +103,12 @@ pub(crate) fn with_policy(current: &Settings, policy: &Bytes) -> Option<Settings
 /// Returns how long a consumer may hold a message; `None` if neither an argument nor the policy says.
 pub(super) fn consumer_timeout(declaration: &QueueDeclaration) -> Option<Duration> {
     Sources::of(declaration).least("consumer-timeout").map(Duration::from_millis)
+}
+
+/// Returns the route of the messages that a full queue refuses, if it dead-letters them.
+pub fn route_of_refused(settings: &Settings) -> Option<&DeadLetterRoute> {
+    let route = settings.dead_letter_route.as_ref()?;
+    Sources::of(settings.declaration.as_ref()?).dead_letters_refused().then_some(route)
 }
 
 /// A queue's arguments and its policy's definition. Keys are spelled as in policies: without `x-`.
@@ -102,11 +129,17 @@ impl Sources {
         let [argument, policy] = self.texts("overflow");
         let chosen =
             if self.queue_type == QueueType::Quorum { policy.or(argument) } else { argument.or(policy) };
-        if chosen == Some(b"reject-publish".as_slice()) {
+        if chosen == Some(b"reject-publish".as_slice()) || self.dead_letters_refused() {
             Overflow::RejectPublish
         } else {
             Overflow::DropOldest
         }
+    }
+
+    /// As in RabbitMQ, a quorum queue takes this overflow for `drop-head`.
+    fn dead_letters_refused(&self) -> bool {
+        let [argument, policy] = self.texts("overflow");
+        self.queue_type == QueueType::Classic && argument.or(policy) == Some(REJECT_PUBLISH_DLX.as_bytes())
     }
 
     /// The limit counts the deliveries after the first. A negative one is none, and yields to any other.

@@ -1,13 +1,13 @@
 //! RabbitMQ's queue arguments: which of them each type of queue takes, their values, and when two declarations agree.
 
-use skein_node_core::broker::{Overflow, QueueDeclaration, QueueType, Settings};
+use skein_node_core::broker::{Overflow, QueueDeclaration, QueueType, Retention, Settings};
 use skein_node_service_base::{
     Error,
     arguments::{self, shown, shown_text, type_name},
     errors,
 };
 use skein_proto::{
-    arguments::UNSUPPORTED_QUEUE_ARGUMENTS,
+    arguments::{UNSUPPORTED_QUEUE_ARGUMENTS, age_ms},
     limits::{self, NAME_BYTES_MAX},
     names,
     node::{Arguments, QueueDeclaration as Declaration, Value, value::Kind},
@@ -32,28 +32,38 @@ enum Values {
     /// The name of an exchange, or the empty one.
     Exchange,
     RoutingKey,
+    /// Such as `7D`.
+    Age,
 }
 
 const COUNT: Values = Values::Integer(0, i64::MAX, "");
-const CLASSIC: Option<QueueType> = Some(QueueType::Classic);
-const QUORUM: Option<QueueType> = Some(QueueType::Quorum);
+const CLASSIC: &[QueueType] = &[QueueType::Classic];
+const QUORUM: &[QueueType] = &[QueueType::Quorum];
+const STREAM: &[QueueType] = &[QueueType::Stream];
+const QUEUES: &[QueueType] = &[QueueType::Classic, QueueType::Quorum];
+const ALL: &[QueueType] = &[QueueType::Classic, QueueType::Quorum, QueueType::Stream];
 
-/// The arguments that are checked and compared, each with the only type of queue that takes it. Others are kept.
-const KNOWN: [(&str, Option<QueueType>, Values); 18] = [
-    ("x-expires", None, Values::Integer(1, SPAN_MS_MAX, "value_too_large")),
-    ("x-message-ttl", None, Values::Integer(0, SPAN_MS_MAX, "value_too_large")),
-    (EXCHANGE, None, Values::Exchange),
-    (ROUTING_KEY, None, Values::RoutingKey),
+/// The arguments that are checked and compared, each with the types of queue that take it. Others are kept.
+const KNOWN: [(&str, &[QueueType], Values); 21] = [
+    ("x-expires", QUEUES, Values::Integer(1, SPAN_MS_MAX, "value_too_large")),
+    ("x-message-ttl", QUEUES, Values::Integer(0, SPAN_MS_MAX, "value_too_large")),
+    (EXCHANGE, QUEUES, Values::Exchange),
+    (ROUTING_KEY, QUEUES, Values::RoutingKey),
     (
         "x-dead-letter-strategy",
         QUORUM,
         Values::OneOf(&["at-most-once", "at-least-once"], "invalid_dlx_strategy"),
     ),
-    ("x-max-length", None, COUNT),
-    ("x-max-length-bytes", None, COUNT),
+    ("x-max-length", QUEUES, COUNT),
+    ("x-max-length-bytes", ALL, COUNT),
+    ("x-max-age", STREAM, Values::Age),
     ("x-max-priority", CLASSIC, Values::Integer(0, 255, "max_value_exceeded")),
-    ("x-overflow", None, Values::OneOf(&["drop-head", "reject-publish"], "invalid_overflow")),
-    ("x-single-active-consumer", None, Values::Flag),
+    (
+        "x-overflow",
+        QUEUES,
+        Values::OneOf(&["drop-head", "reject-publish", "reject-publish-dlx"], "invalid_overflow"),
+    ),
+    ("x-single-active-consumer", QUEUES, Values::Flag),
     ("x-delivery-limit", QUORUM, Values::Integer(i64::MIN, i64::MAX, "")),
     // The rest only tune where and how RabbitMQ stores a queue.
     ("x-queue-mode", CLASSIC, Values::OneOf(&["default", "lazy"], "invalid_queue_mode")),
@@ -61,23 +71,26 @@ const KNOWN: [(&str, Option<QueueType>, Values); 18] = [
     ("x-queue-master-locator", CLASSIC, Values::Any),
     (
         "x-queue-leader-locator",
-        None,
+        ALL,
         Values::OneOf(&["client-local", "balanced", "random", "least-leaders"], "invalid_queue_locator_arg"),
     ),
     ("x-max-in-memory-length", QUORUM, COUNT),
     ("x-max-in-memory-bytes", QUORUM, COUNT),
+    ("x-initial-cluster-size", STREAM, Values::Integer(1, i64::MAX, "")),
+    ("x-stream-max-segment-size-bytes", STREAM, Values::Integer(0, 3_000_000_000, "max_value_exceeded")),
     ("x-quorum-initial-group-size", QUORUM, Values::Integer(1, i64::MAX, "")),
 ];
 
 /// Returns the type of a queue whose arguments have been checked.
 pub(crate) fn type_of(arguments: &Arguments) -> QueueType {
-    if type_named(arguments) == "quorum" { QueueType::Quorum } else { QueueType::Classic }
+    check_type(arguments).unwrap_or(QueueType::Classic)
 }
 
 const fn rabbitmq_module(queue_type: QueueType) -> &'static str {
     match queue_type {
         QueueType::Classic => "rabbit_classic_queue",
         QueueType::Quorum => "rabbit_quorum_queue",
+        QueueType::Stream => "rabbit_stream_queue",
     }
 }
 
@@ -104,9 +117,9 @@ pub(super) fn check(name: &str, declaration: &Declaration) -> Result<(), Error> 
     if let Some(key) = UNSUPPORTED_QUEUE_ARGUMENTS.iter().find(|key| given.values.contains_key(**key)) {
         return Err(invalid(key, &of_type()));
     }
-    for (key, only, values) in KNOWN {
+    for (key, types, values) in KNOWN {
         let Some(value) = given.values.get(key) else { continue };
-        if only.is_some_and(|only| only != queue_type) {
+        if !types.contains(&queue_type) {
             return Err(invalid(key, &of_type()));
         }
         if key == EXCHANGE && !matches!(value.kind, Some(Kind::Text(_))) {
@@ -118,7 +131,7 @@ pub(super) fn check(name: &str, declaration: &Declaration) -> Result<(), Error> 
     if given.values.contains_key(ROUTING_KEY) && !given.values.contains_key(EXCHANGE) {
         return Err(invalid(ROUTING_KEY, ": routing_key_but_no_dlx_defined"));
     }
-    if queue_type == QueueType::Quorum { check_quorum(name, declaration) } else { Ok(()) }
+    if queue_type == QueueType::Classic { Ok(()) } else { check_lasting(name, declaration, queue_type) }
 }
 
 /// Checks the value of a policy key that stands for a queue argument. Returns why it is refused.
@@ -146,7 +159,7 @@ pub(super) fn check_equivalent(name: &str, received: &Declaration, settings: &Se
     arguments::check_flag(&queue, "auto_delete", received.auto_delete, *auto_delete)?;
     let current = arguments::decode(current);
     let queue_type = type_of(&current);
-    let taken = KNOWN.iter().filter(|(_, only, _)| only.is_none_or(|only| only == queue_type));
+    let taken = KNOWN.iter().filter(|(_, types, _)| types.contains(&queue_type));
     let keys: Vec<_> = taken.map(|(key, ..)| *key).collect();
     arguments::check_equivalent(&queue, &keys, given, &current)?;
     let [given_type, current_type] = [given, &current].map(type_named);
@@ -158,11 +171,21 @@ pub(super) fn check_equivalent(name: &str, received: &Declaration, settings: &Se
             &format!("'{current_type}'"),
         ));
     }
-    check(name, received)
+    if queue_type == QueueType::Stream { Ok(()) } else { check(name, received) }
 }
 
 /// A natively created queue is compatible with any declaration whose arguments match its settings.
 fn check_against_settings(queue: &str, given: &Arguments, settings: &Settings) -> Result<(), Error> {
+    if type_of(given) == QueueType::Stream && settings.retention != Retention::Limits {
+        return Err(arguments::inequivalent(queue, TYPE, "'stream'", "'classic'"));
+    }
+    if let Some(age) = given.values.get("x-max-age").map(shown)
+        && age_ms(age.as_bytes()) != settings.max_age_ms
+    {
+        let current =
+            settings.max_age_ms.map_or_else(|| "none".to_owned(), |ms| format!("'{}s'", ms / 1_000));
+        return Err(arguments::inequivalent(queue, "x-max-age", &format!("'{age}'"), &current));
+    }
     let integer = |number: u64| Kind::Integer(i64::try_from(number).unwrap_or(i64::MAX));
     let text = |text: &str| Kind::Text(text.to_owned().into());
     let route = settings.dead_letter_route.as_ref();
@@ -211,22 +234,24 @@ fn check_type(given: &Arguments) -> Result<QueueType, String> {
     match type_named(given).as_str() {
         "classic" => Ok(QueueType::Classic),
         "quorum" => Ok(QueueType::Quorum),
+        "stream" => Ok(QueueType::Stream),
         other => Err(format!("\"unsupported queue type '{other}'\"")),
     }
 }
 
-fn check_quorum(name: &str, declaration: &Declaration) -> Result<(), Error> {
+fn check_lasting(name: &str, declaration: &Declaration, queue_type: QueueType) -> Result<(), Error> {
     if names::local(name).starts_with(names::RESERVED_PREFIX) {
-        return Err(errors::invalid_setting(
-            "Cannot declare a server-named queue for type rabbit_quorum_queue",
-        ));
+        return Err(errors::invalid_setting(format!(
+            "Cannot declare a server-named queue for type {}",
+            rabbitmq_module(queue_type)
+        )));
     }
     let Some(property) = classic_only_property(declaration) else { return Ok(()) };
     let queue = arguments::resource("queue", name);
     Err(errors::invalid_setting(format!("invalid property '{property}' for {queue}")))
 }
 
-/// Returns RabbitMQ's name of a property that a quorum queue cannot have.
+/// Returns RabbitMQ's name of a property that only a classic queue can have.
 const fn classic_only_property(declaration: &Declaration) -> Option<&'static str> {
     match declaration {
         Declaration { auto_delete: true, .. } => Some("auto-delete"),
@@ -248,9 +273,11 @@ fn check_value(value: &Value, values: Values) -> Result<(), String> {
         (Values::Integer(..), _) => Err(format!("\"expected integer, got {}\"", type_name(value))),
         (Values::OneOf(texts, other), Some(Kind::Text(text))) => match &text[..] {
             text if texts.iter().any(|known| known.as_bytes() == text) => Ok(()),
-            b"reject-publish-dlx" => Err("'reject-publish-dlx' is not supported".to_owned()),
             _ => Err(other.to_owned()),
         },
+        (Values::Age, Some(Kind::Text(age))) => {
+            age_ms(age).map(drop).ok_or_else(|| "invalid_max_age".to_owned())
+        }
         (Values::Exchange, Some(Kind::Text(name))) => match str::from_utf8(name) {
             Ok(name) if name.is_empty() || limits::is_valid_name(name) => Ok(()),
             _ => Err(format!("'{}' cannot name an exchange", shown_text(name))),

@@ -50,3 +50,8 @@ pub(super) fn changing(name: &str) -> Error {
 pub(super) fn no_connection() -> Error {
     errors::invalid_setting("an exclusive queue belongs to a connection, and this call has none that is open")
 }
+
+pub(super) fn stream_purged(name: &str) -> Error {
+    let message = format!("queue.purge not supported by stream queues {}", resource("queue", name));
+    Error::without_reason(ErrorKind::Unimplemented, message)
+}

@@ -8,6 +8,7 @@ pub const PUBLISH: &str = "Broker/Publish";
 pub const PUBLISH_SHARES: &str = "Topics/PublishShares";
 pub const CONSUME: &str = "Broker/Consume";
 pub const BROWSE: &str = "Broker/Browse";
+pub const READ_STREAM: &str = "Broker/ReadStream";
 pub const READ_SHARD: &str = "Backups/ReadShard";
 
 /// The request of a unary call.
@@ -32,6 +33,22 @@ pub struct CatalogRevisionRequest {}
 pub struct CatalogRevisionResponse {
     #[prost(uint64, tag = "1")]
     pub revision: u64,
+}
+
+/// Follows a queue for a stream consumer, from the tenth feature level on. The answers are those of [`BROWSE`]; the
+/// first has an empty batch, at the offset where the reading starts.
+#[derive(Clone, Message)]
+pub struct ReadStreamRequest {
+    #[prost(string, tag = "1")]
+    pub queue: String,
+    #[prost(uint64, tag = "2")]
+    pub queue_id: u64,
+    #[prost(message, optional, tag = "3")]
+    pub start: Option<Position>,
+    #[prost(message, optional, tag = "4")]
+    pub filter: Option<Filter>,
+    #[prost(uint32, tag = "5")]
+    pub response_messages_max: u32,
 }
 
 /// Asks a queue's leader for its stable offset. Nodes know this call from the eighth feature level on.
@@ -112,6 +129,7 @@ calls! {
     "KafkaGroups/ShardKafkaGroups": ShardKafkaGroupsRequest => ListKafkaGroupsResponse;
     "KafkaGroups/QueueEnds": QueueEndsRequest => QueueBoundsResponse;
     "Backlogs/ResetKafkaGroup": ResetKafkaGroupRequest => ResetKafkaGroupResponse;
+    "Connections/ListChannels": ListChannelsRequest => ListChannelsResponse;
     "Connections/CloseConnection": CloseConnectionRequest => CloseConnectionResponse;
     "History/ListEvents": ListEventsRequest => ListEventsResponse;
     "Backups/PrepareBackup": PrepareBackupRequest => PrepareBackupResponse;
@@ -140,6 +158,7 @@ calls! {
     "Access/SetPermission": SetPermissionRequest => SetPermissionResponse;
     "Access/CreateToken": CreateTokenRequest => CreateTokenResponse;
     "Access/RevokeToken": RevokeTokenRequest => RevokeTokenResponse;
+    "Labels/SetLabels": SetLabelsRequest => SetLabelsResponse;
     "JwtSubjects/SetJwtSubjects": SetJwtSubjectsRequest => SetJwtSubjectsResponse;
     "Access/CreateNamespace": CreateNamespaceRequest => CreateNamespaceResponse;
     "Access/UpdateNamespace": UpdateNamespaceRequest => UpdateNamespaceResponse;

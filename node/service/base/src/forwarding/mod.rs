@@ -7,8 +7,8 @@ pub(crate) use self::calls::QueueCall;
 pub use self::{
     calls::{
         BROWSE, CONSUME, Call, CatalogRevisionRequest, CatalogRevisionResponse, ConfirmPreparedRequest,
-        ConfirmPreparedResponse, PUBLISH, PUBLISH_SHARES, READ_SHARD, StableOffsetRequest,
-        StableOffsetResponse,
+        ConfirmPreparedResponse, PUBLISH, PUBLISH_SHARES, READ_SHARD, READ_STREAM, ReadStreamRequest,
+        StableOffsetRequest, StableOffsetResponse,
     },
     remote::Remote,
 };
