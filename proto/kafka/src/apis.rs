@@ -195,7 +195,7 @@ apis! {
     IncrementalAlterConfigs 0..=1, INCREMENTAL_ALTER_CONFIGS, IncrementalAlterConfigsRequest,
         IncrementalAlterConfigsResponse;
     OffsetDelete 0..=0, OFFSET_DELETE, OffsetDeleteRequest, OffsetDeleteResponse;
-    DescribeCluster 0..=1, DESCRIBE_CLUSTER, DescribeClusterRequest, DescribeClusterResponse;
+    DescribeCluster 0..=2, DESCRIBE_CLUSTER, DescribeClusterRequest, DescribeClusterResponse;
     ConsumerGroupHeartbeat 0..=1, CONSUMER_GROUP_HEARTBEAT, ConsumerGroupHeartbeatRequest,
         ConsumerGroupHeartbeatResponse;
     ConsumerGroupDescribe 0..=1, CONSUMER_GROUP_DESCRIBE, ConsumerGroupDescribeRequest,
@@ -209,4 +209,33 @@ apis! {
     DescribeProducers 0..=0, DESCRIBE_PRODUCERS, DescribeProducersRequest, DescribeProducersResponse;
     DescribeTransactions 0..=0, DESCRIBE_TRANSACTIONS, DescribeTransactionsRequest, DescribeTransactionsResponse;
     ListTransactions 0..=2, LIST_TRANSACTIONS, ListTransactionsRequest, ListTransactionsResponse;
+    ShareGroupHeartbeat 1..=1, SHARE_GROUP_HEARTBEAT, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse;
+    ShareGroupDescribe 1..=1, CONSUMER_GROUP_DESCRIBE, ShareGroupDescribeRequest, ShareGroupDescribeResponse;
+    ShareFetch 1..=2, SHARE_FETCH, ShareFetchRequest, ShareFetchResponse;
+    ShareAcknowledge 1..=2, SHARE_ACKNOWLEDGE, ShareAcknowledgeRequest, ShareAcknowledgeResponse;
+    DescribeShareGroupOffsets 0..=1, DESCRIBE_SHARE_GROUP_OFFSETS, DescribeShareGroupOffsetsRequest,
+        DescribeShareGroupOffsetsResponse;
+    AlterShareGroupOffsets 0..=0, ALTER_SHARE_GROUP_OFFSETS, AlterShareGroupOffsetsRequest,
+        AlterShareGroupOffsetsResponse;
+    DeleteShareGroupOffsets 0..=0, DELETE_SHARE_GROUP_OFFSETS, DeleteShareGroupOffsetsRequest,
+        DeleteShareGroupOffsetsResponse;
+    DescribeAcls 1..=3, DESCRIBE_ACLS, DescribeAclsRequest, DescribeAclsResponse;
+    CreateAcls 1..=3, CREATE_ACLS, CreateAclsRequest, CreateAclsResponse;
+    DeleteAcls 1..=3, DELETE_ACLS, DeleteAclsRequest, DeleteAclsResponse;
+    DescribeClientQuotas 0..=1, DESCRIBE_CLIENT_QUOTAS, DescribeClientQuotasRequest, DescribeClientQuotasResponse;
+    AlterClientQuotas 0..=1, ALTER_CLIENT_QUOTAS, AlterClientQuotasRequest, AlterClientQuotasResponse;
+    DescribeUserScramCredentials 0..=0, DESCRIBE_USER_SCRAM_CREDENTIALS, DescribeUserScramCredentialsRequest,
+        DescribeUserScramCredentialsResponse;
+    AlterUserScramCredentials 0..=0, ALTER_USER_SCRAM_CREDENTIALS, AlterUserScramCredentialsRequest,
+        AlterUserScramCredentialsResponse;
+    DescribeLogDirs 1..=4, DESCRIBE_LOG_DIRS, DescribeLogDirsRequest, DescribeLogDirsResponse;
+    AlterReplicaLogDirs 1..=2, ALTER_REPLICA_LOG_DIRS, AlterReplicaLogDirsRequest, AlterReplicaLogDirsResponse;
+    ElectLeaders 0..=2, ELECT_LEADERS, ElectLeadersRequest, ElectLeadersResponse;
+    AlterPartitionReassignments 0..=1, ALTER_PARTITION_REASSIGNMENTS, AlterPartitionReassignmentsRequest,
+        AlterPartitionReassignmentsResponse;
+    ListPartitionReassignments 0..=0, LIST_PARTITION_REASSIGNMENTS, ListPartitionReassignmentsRequest,
+        ListPartitionReassignmentsResponse;
+    DescribeQuorum 0..=2, DESCRIBE_QUORUM, DescribeQuorumRequest, DescribeQuorumResponse;
+    UpdateFeatures 0..=2, UPDATE_FEATURES, UpdateFeaturesRequest, UpdateFeaturesResponse;
+    ListConfigResources 0..=1, LIST_CONFIG_RESOURCES, ListConfigResourcesRequest, ListConfigResourcesResponse;
 }

@@ -5,6 +5,7 @@ use bytes::{Buf as _, Bytes};
 use crate::{
     AnyRequest, ELEMENTS_MAX, Request, StrBytes, apis,
     messages::ApiKey,
+    newer,
     shape::{STRING_BYTES_MAX, Walker},
 };
 
@@ -98,7 +99,9 @@ pub fn decode_any_request(mut frame: Bytes) -> Result<(Header, AnyRequest), Deco
         StrBytes::from_string(client_id.escape_ascii().take(255).map(char::from).collect())
     });
     frame.advance(header_bytes);
-    let request = (api.decode)(&mut frame, version).map_err(Malformed::Field)?;
+    let mut body = newer::downgrade(api, version, frame)?;
+    let request =
+        (api.decode)(&mut body, newer::known_version(api.key, version)).map_err(Malformed::Field)?;
     Ok((Header { api: api.key, version, correlation_id, client_id }, request))
 }
 
@@ -113,10 +116,5 @@ fn explain_unsupported(key: i16, version: i16) -> String {
              versions, or set it to Kafka 2.1 or later"
         );
     }
-    match key {
-        76..=79 | 83..=87 | 90..=92 => format!(
-            "share groups are not supported ({name:?}); use a consumer group, or consume the queue by AMQP or gRPC"
-        ),
-        _ => format!("{name:?} is not supported; use only the APIs that ApiVersions lists"),
-    }
+    format!("{name:?} is not supported; use only the APIs that ApiVersions lists")
 }

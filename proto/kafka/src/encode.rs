@@ -3,11 +3,12 @@
 use bytes::{BufMut as _, BytesMut};
 
 use crate::{
-    AnyResponse, Header, Response, StrBytes,
+    AnyResponse, Header, Response, StrBytes, Uuid,
     messages::{
-        ApiKey, FetchResponse, FindCoordinatorResponse, MetadataResponse, ProduceResponse, fetch_response,
-        produce_response,
+        ApiKey, DescribeQuorumResponse, FetchResponse, FindCoordinatorResponse, MetadataResponse,
+        ProduceResponse, fetch_response, produce_response,
     },
+    newer,
 };
 
 /// The value of `authorized_operations` if they were not requested.
@@ -43,15 +44,17 @@ pub fn encode_any_response(
     match &mut response {
         AnyResponse::Basic(basic) => fit(basic, header.version),
         AnyResponse::AddPartitionsToTxn(body) => body.results_by_transaction.clear(),
+        AnyResponse::ElectLeaders(body) if header.version < 1 => body.error_code = 0,
+        AnyResponse::DescribeQuorum(body) if header.version < 2 => fit_quorum(body),
         _ => {}
     }
-    write_frame(header, &response, out).map_err(|reason| {
+    write_frame(header, &mut response, out).map_err(|reason| {
         out.truncate(start);
         EncodeError { api: header.api, version: header.version, reason }
     })
 }
 
-fn write_frame(header: &Header, response: &AnyResponse, out: &mut BytesMut) -> Result<(), String> {
+fn write_frame(header: &Header, response: &mut AnyResponse, out: &mut BytesMut) -> Result<(), String> {
     if response.api() != header.api {
         return Err(format!("it belongs to {:?}", response.api()));
     }
@@ -61,7 +64,7 @@ fn write_frame(header: &Header, response: &AnyResponse, out: &mut BytesMut) -> R
     if header.api.response_header_version(header.version) >= 1 {
         out.put_u8(0); // No tagged fields.
     }
-    response.encode(header.version, out)?;
+    newer::encode(response, header.version, out)?;
     let length = i32::try_from(out.len() - start - 4).map_err(|_| "it has more than 2 GiB".to_owned())?;
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
     Ok(())
@@ -104,7 +107,7 @@ fn fit(response: &mut Response, version: i16) {
         Response::InitProducerId(body) => {
             (body.ongoing_txn_producer_id, body.ongoing_txn_producer_epoch) = ((-1).into(), -1);
         }
-        Response::DescribeCluster(body) => {
+        Response::DescribeCluster(body) if version < 2 => {
             for broker in &mut body.brokers {
                 broker.is_fenced = false;
             }
@@ -113,6 +116,15 @@ fn fit(response: &mut Response, version: i16) {
             }
         }
         _ => {}
+    }
+}
+
+fn fit_quorum(body: &mut DescribeQuorumResponse) {
+    body.nodes.clear();
+    for partition in body.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+        for replica in partition.current_voters.iter_mut().chain(&mut partition.observers) {
+            replica.replica_directory_id = Uuid::nil();
+        }
     }
 }
 

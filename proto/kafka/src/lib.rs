@@ -6,7 +6,9 @@
 mod apis;
 mod decode;
 mod encode;
+mod newer;
 pub mod records;
+mod refusals;
 mod shape;
 #[cfg(test)]
 mod tests;
@@ -18,5 +20,7 @@ pub use self::{
     apis::{AnyRequest, AnyResponse, Request, Response, all_api_versions, api_versions},
     decode::{DecodeError, Header, Malformed, decode_any_request, decode_request},
     encode::{EncodeError, encode_any_response, encode_response},
+    newer::ADDED_FIELD,
+    refusals::refusal,
     shape::ELEMENTS_MAX,
 };

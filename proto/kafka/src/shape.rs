@@ -70,6 +70,19 @@ impl<'a> Walker<'a> {
         Ok(client_id)
     }
 
+    /// Reads an array of strings, or of structures that have only a string.
+    pub(crate) fn names(&mut self, are_structures: bool) -> Result<Vec<&'a [u8]>, Malformed> {
+        let mut names = Vec::new();
+        for _ in 0..self.count()? {
+            let length = self.string_length()?;
+            names.push(self.take(length)?);
+            if are_structures {
+                self.tagged_fields(&[])?;
+            }
+        }
+        Ok(names)
+    }
+
     pub(crate) fn structure(&mut self, fields: &[Field]) -> Result<(), Malformed> {
         for field in fields {
             if field.tag.is_none() && field.is_in(self.version) {
@@ -79,7 +92,7 @@ impl<'a> Walker<'a> {
         self.tagged_fields(fields)
     }
 
-    fn value(&mut self, kind: Kind) -> Result<(), Malformed> {
+    pub(crate) fn value(&mut self, kind: Kind) -> Result<(), Malformed> {
         match kind {
             Kind::Fixed(bytes) => self.take(bytes).map(drop),
             Kind::String => match self.string_length()? {

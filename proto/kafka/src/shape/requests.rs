@@ -300,6 +300,7 @@ pub(crate) const OFFSET_DELETE: &[Field] = &[
 pub(crate) const DESCRIBE_CLUSTER: &[Field] = &[
     BOOL, // include_cluster_authorized_operations
     INT8.since(1), // endpoint_type
+    BOOL.since(2), // include_fenced_brokers
 ];
 
 pub(crate) const CONSUMER_GROUP_HEARTBEAT: &[Field] = &[
@@ -315,6 +316,80 @@ pub(crate) const CONSUMER_GROUP_HEARTBEAT: &[Field] = &[
     structures(&[ // topic_partitions
         UUID, // topic_id
         values(&INT32), // partitions
+    ]),
+];
+
+pub(crate) const SHARE_GROUP_HEARTBEAT: &[Field] = &[
+    STRING, // group_id
+    STRING, // member_id
+    INT32, // member_epoch
+    STRING, // rack_id
+    values(&STRING), // subscribed_topic_names
+];
+
+const ACKNOWLEDGED_TOPICS: Field = structures(&[
+    UUID, // topic_id
+    structures(&[ // partitions
+        INT32, // partition_index
+        structures(&[ // acknowledgement_batches
+            INT64, // first_offset
+            INT64, // last_offset
+            BYTES, // acknowledge_types: an array of single bytes
+        ]),
+    ]),
+]);
+
+pub(crate) const SHARE_FETCH: &[Field] = &[
+    STRING, // group_id
+    STRING, // member_id
+    INT32, // share_session_epoch
+    INT32, // max_wait_ms
+    INT32, // min_bytes
+    INT32, // max_bytes
+    INT32, // max_records
+    INT32, // batch_size
+    INT8.since(2), // share_acquire_mode
+    BOOL.since(2), // is_renew_ack
+    ACKNOWLEDGED_TOPICS,
+    structures(&[ // forgotten_topics_data
+        UUID, // topic_id
+        values(&INT32), // partitions
+    ]),
+];
+
+pub(crate) const SHARE_ACKNOWLEDGE: &[Field] = &[
+    STRING, // group_id
+    STRING, // member_id
+    INT32, // share_session_epoch
+    BOOL.since(2), // is_renew_ack
+    ACKNOWLEDGED_TOPICS,
+];
+
+pub(crate) const DESCRIBE_SHARE_GROUP_OFFSETS: &[Field] = &[
+    structures(&[ // groups
+        STRING, // group_id
+        structures(&[ // topics
+            STRING, // topic_name
+            values(&INT32), // partitions
+        ]),
+    ]),
+];
+
+pub(crate) const ALTER_SHARE_GROUP_OFFSETS: &[Field] = &[
+    STRING, // group_id
+    structures(&[ // topics
+        STRING, // topic_name
+        structures(&[ // partitions
+            INT32, // partition_index
+            INT64, // start_offset
+        ]),
+    ]),
+];
+
+pub(crate) const DELETE_SHARE_GROUP_OFFSETS: &[Field] = &[
+    STRING, // group_id
+    structures(&[ // topics
+        STRING, // topic_name
     ]),
 ];
 
@@ -397,11 +472,160 @@ pub(crate) const LIST_TRANSACTIONS: &[Field] = &[
     STRING.since(2), // transactional_id_pattern
 ];
 
+pub(crate) const DESCRIBE_ACLS: &[Field] = &[
+    INT8, // resource_type_filter
+    STRING, // resource_name_filter
+    INT8, // pattern_type_filter
+    STRING, // principal_filter
+    STRING, // host_filter
+    INT8, // operation
+    INT8, // permission_type
+];
+
+pub(crate) const CREATE_ACLS: &[Field] = &[
+    structures(&[ // creations
+        INT8, // resource_type
+        STRING, // resource_name
+        INT8, // resource_pattern_type
+        STRING, // principal
+        STRING, // host
+        INT8, // operation
+        INT8, // permission_type
+    ]),
+];
+
+pub(crate) const DELETE_ACLS: &[Field] = &[
+    structures(&[ // filters
+        INT8, // resource_type_filter
+        STRING, // resource_name_filter
+        INT8, // pattern_type_filter
+        STRING, // principal_filter
+        STRING, // host_filter
+        INT8, // operation
+        INT8, // permission_type
+    ]),
+];
+
+pub(crate) const DESCRIBE_CLIENT_QUOTAS: &[Field] = &[
+    structures(&[ // components
+        STRING, // entity_type
+        INT8, // match_type
+        STRING, // match
+    ]),
+    BOOL, // strict
+];
+
+pub(crate) const ALTER_CLIENT_QUOTAS: &[Field] = &[
+    structures(&[ // entries
+        structures(&[ // entity
+            STRING, // entity_type
+            STRING, // entity_name
+        ]),
+        structures(&[ // ops
+            STRING, // key
+            FLOAT64, // value
+            BOOL, // remove
+        ]),
+    ]),
+    BOOL, // validate_only
+];
+
+pub(crate) const DESCRIBE_USER_SCRAM_CREDENTIALS: &[Field] = &[
+    structures(&[ // users
+        STRING, // name
+    ]),
+];
+
+pub(crate) const ALTER_USER_SCRAM_CREDENTIALS: &[Field] = &[
+    structures(&[ // deletions
+        STRING, // name
+        INT8, // mechanism
+    ]),
+    structures(&[ // upsertions
+        STRING, // name
+        INT8, // mechanism
+        INT32, // iterations
+        BYTES, // salt
+        BYTES, // salted_password
+    ]),
+];
+
+pub(crate) const DESCRIBE_LOG_DIRS: &[Field] = &[
+    structures(&[ // topics
+        STRING, // topic
+        values(&INT32), // partitions
+    ]),
+];
+
+pub(crate) const ALTER_REPLICA_LOG_DIRS: &[Field] = &[
+    structures(&[ // dirs
+        STRING, // path
+        structures(&[ // topics
+            STRING, // name
+            values(&INT32), // partitions
+        ]),
+    ]),
+];
+
+pub(crate) const ELECT_LEADERS: &[Field] = &[
+    INT8.since(1), // election_type
+    structures(&[ // topic_partitions
+        STRING, // topic
+        values(&INT32), // partitions
+    ]),
+    INT32, // timeout_ms
+];
+
+pub(crate) const ALTER_PARTITION_REASSIGNMENTS: &[Field] = &[
+    INT32, // timeout_ms
+    BOOL.since(1), // allow_replication_factor_change
+    structures(&[ // topics
+        STRING, // name
+        structures(&[ // partitions
+            INT32, // partition_index
+            values(&INT32), // replicas
+        ]),
+    ]),
+];
+
+pub(crate) const LIST_PARTITION_REASSIGNMENTS: &[Field] = &[
+    INT32, // timeout_ms
+    structures(&[ // topics
+        STRING, // name
+        values(&INT32), // partition_indexes
+    ]),
+];
+
+pub(crate) const DESCRIBE_QUORUM: &[Field] = &[
+    structures(&[ // topics
+        STRING, // topic_name
+        structures(&[ // partitions
+            INT32, // partition_index
+        ]),
+    ]),
+];
+
+pub(crate) const UPDATE_FEATURES: &[Field] = &[
+    INT32, // timeout_ms
+    structures(&[ // feature_updates
+        STRING, // feature
+        INT16, // max_version_level
+        BOOL.until(0), // allow_downgrade
+        INT8.since(1), // upgrade_type
+    ]),
+    BOOL.since(1), // validate_only
+];
+
+pub(crate) const LIST_CONFIG_RESOURCES: &[Field] = &[
+    values(&INT8).since(1), // resource_types
+];
+
 const BOOL: Field = field(Kind::Fixed(1));
 const INT8: Field = field(Kind::Fixed(1));
 const INT16: Field = field(Kind::Fixed(2));
 const INT32: Field = field(Kind::Fixed(4));
 const INT64: Field = field(Kind::Fixed(8));
+const FLOAT64: Field = field(Kind::Fixed(8));
 const UUID: Field = field(Kind::Fixed(16));
 const STRING: Field = field(Kind::String);
 const BYTES: Field = field(Kind::Bytes);

@@ -112,6 +112,11 @@ fn encode(request: &AnyRequest, version: i16) -> BytesMut {
         InitProducerId OffsetForLeaderEpoch DescribeConfigs AlterConfigs SaslAuthenticate CreatePartitions
         DeleteGroups IncrementalAlterConfigs OffsetDelete DescribeCluster ConsumerGroupHeartbeat
         ConsumerGroupDescribe;
+        DescribeAcls CreateAcls DeleteAcls DescribeClientQuotas AlterClientQuotas DescribeUserScramCredentials
+        AlterUserScramCredentials DescribeLogDirs AlterReplicaLogDirs ElectLeaders AlterPartitionReassignments
+        ListPartitionReassignments DescribeQuorum UpdateFeatures ListConfigResources
+        ShareGroupHeartbeat ShareGroupDescribe ShareFetch ShareAcknowledge DescribeShareGroupOffsets
+        AlterShareGroupOffsets DeleteShareGroupOffsets
         AddPartitionsToTxn AddOffsetsToTxn EndTxn WriteTxnMarkers TxnOffsetCommit DescribeProducers
         DescribeTransactions ListTransactions
     );
@@ -142,6 +147,8 @@ fn every_table_describes_what_the_encoder_writes() {
                 header,
                 Header { api: api.key, version, correlation_id: 42, client_id: "client".into() }
             );
+            let version = crate::newer::known_version(api.key, version);
+            let frame = Populated::of(api, version, stray_tag);
             let (sent, encoded) = (&frame.bytes[frame.body_at..], encode(&request, version));
             // A flag comes back as 1.
             let is_same = sent.len() == encoded.len()
@@ -234,7 +241,7 @@ fn what_is_not_served_is_not_advertised_and_is_explained() {
     };
     assert_eq!(refusal(18, 5), DecodeError::ApiVersionsTooNew { correlation_id: 9 });
     assert!(refusal(0, 2).to_string().contains("only 3 to 12"));
-    assert!(refusal(ApiKey::ShareFetch as i16, 1).to_string().contains("share groups"));
+    assert!(refusal(ApiKey::ReadShareGroupState as i16, 0).to_string().contains("not supported"));
     assert!(refusal(0x4745, 0x5420).to_string().contains("not known"));
 
     let basic = api_versions(None).api_keys;
@@ -248,6 +255,8 @@ fn what_is_not_served_is_not_advertised_and_is_explained() {
         for version in -1..20 {
             let is_listed = listed.is_some_and(|api| (api.min_version..=api.max_version).contains(&version));
             let is_served = matches!(refusal(key, version), DecodeError::Malformed(_));
+            let frame = [&key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 16]].concat();
+            assert!(!is_served || crate::refusal(&frame).is_none(), "{key} {version}");
             assert_eq!(is_listed, is_served || (key == 0 && (0..3).contains(&version)), "{key} {version}");
         }
     }

@@ -26,6 +26,11 @@ fn decode(api: ApiKey, bytes: &mut Bytes, version: i16) -> AnyResponse {
         InitProducerId OffsetForLeaderEpoch DescribeConfigs AlterConfigs SaslAuthenticate CreatePartitions
         DeleteGroups IncrementalAlterConfigs OffsetDelete DescribeCluster ConsumerGroupHeartbeat
         ConsumerGroupDescribe;
+        DescribeAcls CreateAcls DeleteAcls DescribeClientQuotas AlterClientQuotas DescribeUserScramCredentials
+        AlterUserScramCredentials DescribeLogDirs AlterReplicaLogDirs ElectLeaders AlterPartitionReassignments
+        ListPartitionReassignments DescribeQuorum UpdateFeatures ListConfigResources
+        ShareGroupHeartbeat ShareGroupDescribe ShareFetch ShareAcknowledge DescribeShareGroupOffsets
+        AlterShareGroupOffsets DeleteShareGroupOffsets
         AddPartitionsToTxn AddOffsetsToTxn EndTxn WriteTxnMarkers TxnOffsetCommit DescribeProducers
         DescribeTransactions ListTransactions
     )
@@ -105,6 +110,7 @@ fn every_version_takes_every_field_and_loses_none_of_its_own() {
         for (response, version) in
             responses.iter().flat_map(|one| api.versions.clone().map(move |at| (one, at)))
         {
+            let version = crate::newer::known_version(api.key, version);
             let received = send(response.clone(), version);
             let mut unfitted = BytesMut::new();
             if response.encode(version, &mut unfitted).is_ok() {
