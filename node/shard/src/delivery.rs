@@ -8,6 +8,7 @@
 mod backoff;
 mod filter_scan;
 mod lifetime;
+mod pull;
 mod ready;
 mod settle;
 mod suspension;
@@ -430,6 +431,7 @@ impl Deliverer {
                     self.ask(key.queue, Question::Poll { consumer, reply });
                 }
             }
+            Request::Pull(pull) => Box::pin(self.on_pull(pull)).await,
             Request::Ask { queue, question } => self.ask(queue, question),
             Request::Activity { key, reply } => {
                 let ready =

@@ -6,7 +6,7 @@ use skein_node_core::{
     broker::BlockSlice,
     dispatch::{
         AddConsumerError, AddWithError, Claim, ConsumerId, ConsumerLoad, ConsumerOptions, Credit, GroupKey,
-        GroupRun, Refusal, Waits,
+        GroupRun, PullLimits, Refusal, Waits,
     },
     offsets::{OffsetRange, OffsetSet},
 };
@@ -234,6 +234,15 @@ pub(super) struct Subscribe {
     pub(super) reply: oneshot::Sender<Result<SubscribeReply, JoinError>>,
 }
 
+/// See [`DeliveryHandle::pull`].
+pub(super) struct Pull {
+    pub(super) consumer: ConsumerId,
+    pub(super) more: Credit,
+    pub(super) limits: PullLimits,
+    pub(super) unsent: OffsetSet,
+    pub(super) reply: oneshot::Sender<u64>,
+}
+
 /// Messages to scan for a group.
 #[derive(Debug)]
 pub(super) struct FilterScan {
@@ -255,6 +264,9 @@ pub(super) enum Question {
     Discard {
         before: Offset,
         counted: Answer<u64>,
+        reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
+    },
+    Flush {
         reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
     },
     Retire {
@@ -280,6 +292,7 @@ pub(super) enum Question {
 /// A request to the delivery task.
 pub(super) enum Request {
     Subscribe(Subscribe),
+    Pull(Pull),
     SetCredit {
         consumer: ConsumerId,
         credit: Credit,
@@ -403,6 +416,21 @@ impl DeliveryHandle {
         self.send(Request::SetCredit { consumer, credit }).await;
     }
 
+    /// Takes back a consumer's `unsent` messages at no cost of an attempt, and sets its credit to `more` than it holds.
+    /// On return, the ready messages are in its outbox. Returns how many it held before these; `None` if it has ended.
+    #[doc(hidden)]
+    pub async fn pull(
+        &self,
+        consumer: ConsumerId,
+        more: Credit,
+        limits: PullLimits,
+        unsent: OffsetSet,
+    ) -> Option<u64> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Pull(Pull { consumer, more, limits, unsent, reply })).await;
+        answer.await.ok()
+    }
+
     /// Cancels a consumer, in the order of calls: it no longer counts as one, and keeps its leases. When the returned
     /// future is ready, its last delivery is in its outbox, and a queue that goes with its last consumer is deleted.
     pub async fn cancel_later(
@@ -434,6 +462,18 @@ impl DeliveryHandle {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Ask { queue, question: Question::Counts { renews, reply } }).await;
         answer.await.unwrap_or(Err(ReadyError::Ended))
+    }
+
+    /// Waits until a queue is within its limits, and all that the leader has dropped or settled so far is applied.
+    ///
+    /// # Errors
+    /// See [`ReadyError`].
+    #[doc(hidden)]
+    pub async fn flush(&self, queue: QueueId) -> Result<(), ReadyError> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Ask { queue, question: Question::Flush { reply } }).await;
+        answer.await.unwrap_or(Err(SettleError::Ended))?;
+        Ok(())
     }
 
     /// Discards the messages before an offset that are ready for a queue's default group. Returns how many, once that

@@ -319,6 +319,23 @@ pub struct Return {
     pub rejected: bool,
 }
 
+impl Return {
+    /// Returns it as the last attempt, whatever the queue allows. From feature level 10 on, that is stored as a
+    /// rejection that is never due; other rejections have no time.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn exhausted(self) -> Self {
+        Self { not_before_ms: u64::MAX, rejected: true, ..self }
+    }
+
+    /// Whether it was made by [`Self::exhausted`].
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_exhausted(&self) -> bool {
+        self.rejected && self.not_before_ms == u64::MAX
+    }
+}
+
 /// A change of the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]

@@ -309,8 +309,11 @@ impl Group {
         for (range, returned) in self.merge_attempts(back, range) {
             let is_worn = returned.attempts >= policy.max_deliveries;
             if is_worn || back.rejected {
-                let reason =
-                    if back.rejected { DeadLetterReason::Rejected } else { DeadLetterReason::MaxDeliveries };
+                let reason = if back.rejected && !back.is_exhausted() {
+                    DeadLetterReason::Rejected
+                } else {
+                    DeadLetterReason::MaxDeliveries
+                };
                 self.declare_part_dead(range, returned.attempts, reason, next_offset, policy, taken);
             } else {
                 self.returned.insert(range, returned);

@@ -11,7 +11,8 @@ use std::{
 use skein_proto::ids::Offset;
 
 use super::{
-    ConsumerId, ConsumerOptions, Credit, GroupKey, progress::Progress, round_robin::Slot, suspects::Suspicion,
+    ConsumerId, ConsumerOptions, Credit, GroupKey, PullLimits, progress::Progress, round_robin::Slot,
+    suspects::Suspicion,
 };
 use crate::offsets::OffsetRange;
 
@@ -28,6 +29,8 @@ pub(super) struct Consumer {
     pub(super) priority: i32,
     /// One that was cancelled polls from then on.
     pub(super) options: ConsumerOptions,
+    /// Set once it has pulled.
+    pub(super) pull_limits: Option<PullLimits>,
     /// Its part of its group's `unacked_max`.
     pub(super) unacked_max: u64,
     /// Whether it takes no more messages. It is then forgotten when its last lease ends.
@@ -75,6 +78,7 @@ impl Consumer {
             credit,
             priority,
             options: ConsumerOptions::default(),
+            pull_limits: None,
             unacked_max: 0,
             detached: false,
             slot: None,
@@ -94,6 +98,21 @@ impl Consumer {
     /// Whether it counts as a consumer, and is handed messages as they come.
     pub(super) const fn is_attached(&self) -> bool {
         !self.detached && !self.options.polls
+    }
+
+    /// Whether every message that it does not settle spends an attempt.
+    pub(super) const fn counts_all(&self) -> bool {
+        self.options.counts_prefetched || self.pull_limits.is_some()
+    }
+
+    /// Whether its own limit allows no attempt after this one.
+    pub(super) fn is_last_attempt(&self, attempt: u32) -> bool {
+        self.pull_limits.is_some_and(|limits| attempt >= limits.max_deliveries)
+    }
+
+    /// Returns how long its leases last, given the queue's lease time.
+    pub(super) fn lease_ms(&self, of_queue_ms: u32) -> u64 {
+        self.pull_limits.map_or(of_queue_ms, |limits| limits.lease_ms).into()
     }
 
     /// Whether it could take a message that is small enough.

@@ -4,6 +4,7 @@ mod abandon;
 mod deprecated;
 mod filter_scan;
 mod invariants;
+mod pull;
 mod ready;
 mod resume;
 mod settle;

@@ -52,6 +52,8 @@ pub(super) struct Group {
     /// Messages from here on have just arrived, and do not expire before the consumers have had a turn.
     pub(super) arrived_from: Option<Offset>,
     pub(super) suspects: Suspects,
+    /// Returned messages that have reached their consumer's limit of attempts, until the caller takes them.
+    pub(super) exhausted: OffsetSet,
     /// Messages that have expired while they could not be handed out, or may have.
     pub(super) overdue: Vec<OffsetRange>,
     /// The consumers that have come back, by their former ids.
@@ -114,6 +116,7 @@ impl Group {
             is_watched: false,
             arrived_from: None,
             suspects: Suspects::default(),
+            exhausted: OffsetSet::default(),
             overdue: Vec::new(),
             back: BTreeMap::new(),
             back_expected: 0,

@@ -84,6 +84,17 @@ pub struct ConsumerOptions {
     pub counts_prefetched: bool,
 }
 
+/// The limits of a consumer that pulls. Every delivery to it spends an attempt, and its progress renews no lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PullLimits {
+    /// Replaces the queue's lease time.
+    pub lease_ms: u32,
+    /// Applies beside the queue's limit.
+    pub max_deliveries: u32,
+    /// The most messages that it holds.
+    pub unacked_max: u32,
+}
+
 /// The consumers of a group, and how many messages they may hold.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Occupancy {

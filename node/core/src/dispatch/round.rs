@@ -129,7 +129,6 @@ impl Round<'_> {
     }
 
     fn deliver(&mut self, id: ConsumerId, work: Work, count_max: u32) -> Attempt {
-        let until_ms = self.lease_end_ms();
         let consumer =
             self.consumers.get_mut(&id).expect("a consumer is looked up before it is delivered to");
         let (alike, suspicion) = self.group.suspects.first_alike(work.range);
@@ -156,13 +155,9 @@ impl Round<'_> {
         let range = OffsetRange::new(work.range.first, u64::from(count));
         self.group.lease(range);
         self.deadlines.end_idling(id, consumer);
+        let until_ms = self.steady_ms.saturating_add(consumer.lease_ms(self.group.lease_ms()));
         let lease = Lease { suspicion, ..consumer.next_lease(range, work.attempt, bytes, until_ms) };
         Attempt::Delivered(grant(id, consumer, self.deadlines, lease))
-    }
-
-    /// Returns when a lease ends that begins now.
-    fn lease_end_ms(&self) -> u64 {
-        self.steady_ms.saturating_add(u64::from(self.group.lease_ms()))
     }
 
     /// Gives a consumer the messages right behind one that it got, up to its share. If keys matter, each message is

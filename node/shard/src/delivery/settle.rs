@@ -159,10 +159,11 @@ impl Deliverer {
     pub(super) async fn replicate(
         &mut self,
         key: GroupKey,
-        ended: PendingSettlements,
+        mut ended: PendingSettlements,
         unsettled: Vec<UnsettledRange>,
         reply: Option<SettleReply>,
     ) {
+        self.mark_exhausted(key, &mut ended.returns);
         let mut commands = ended.into_commands(key, self.dispatcher.seek_count(key));
         let last = commands.pop();
         for command in commands {
@@ -208,6 +209,13 @@ impl Deliverer {
             OrderedStep::Settled(SettlementResult { key, ended, result, unsettled, reply })
         };
         self.settling.push_back(settling.boxed());
+    }
+
+    /// Answers as for an empty settlement, behind those that are being replicated.
+    pub(super) fn answer_after_settlements(&mut self, reply: SettleReply) {
+        let (ended, result) = (InFlightCounts::default(), Ok(CommandOutcome::Shard(Outcome::Settled)));
+        let empty = SettlementResult { key: None, ended, result, unsettled: Vec::new(), reply: Some(reply) };
+        self.settling.push_back(std::future::ready(OrderedStep::Settled(empty)).boxed());
     }
 
     /// Notes that a settlement is applied, and answers it. Returns false if it was not replicated.

@@ -3,8 +3,8 @@
 //!
 //! A message spends an attempt only if the consumer has evidently begun it: it passed it, stopped at it, or reported it
 //! on leaving. If the consumer may have died, all its unacked messages become suspects, and a message spends its last
-//! attempt only if it was the only one. None of this applies to a consumer that counts prefetched messages: all of its
-//! messages spend an attempt.
+//! attempt only if it was the only one. None of this applies to a consumer that counts prefetched messages, or pulls:
+//! all of its messages spend an attempt.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +74,7 @@ impl Dispatcher {
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };
             let Some(lease) = consumer.end(first) else { continue };
             let until_ms = consumer.progress.renewed_until_ms(lease.place);
-            if until_ms > steady_ms && !lease.is_cut_short {
+            if until_ms > steady_ms && !lease.is_cut_short && consumer.pull_limits.is_none() {
                 consumer.grant(Lease { until_ms, ..lease });
                 self.deadlines.leases.insert((until_ms, id, first));
             } else {
@@ -94,7 +94,7 @@ fn after_timeout(
 ) {
     leases.sort_unstable_by_key(|lease| lease.range.first);
     for lease in leases {
-        let begun_count = match consumer.options.counts_prefetched {
+        let begun_count = match consumer.counts_all() {
             true => lease.range.count,
             false => consumer.progress.begun_count(lease.place, lease.range.count),
         };
@@ -110,7 +110,7 @@ fn after_death(
     mut leases: Vec<Lease>,
     returned: &mut Vec<Returned>,
 ) {
-    if consumer.options.counts_prefetched {
+    if consumer.counts_all() {
         return after_timeout(group, consumer, leases, returned);
     }
     // Leases that expire one after the other were held together all the same.
@@ -145,6 +145,9 @@ fn give_back(
 ) {
     let (key, Lease { range, attempt, .. }) = (consumer.key, lease);
     group.give_back(range);
+    if consumer.is_last_attempt(attempt) {
+        group.exhausted.insert(range);
+    }
     let (spent, unspent) = range.split_at(range.first.plus(spent_count));
     for (range, is_spent) in [(spent, true), (unspent, false)] {
         let follows = |last: &Returned| {

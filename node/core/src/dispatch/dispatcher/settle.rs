@@ -73,11 +73,26 @@ impl Dispatcher {
     /// Hands nothing to a consumer any more. It keeps the messages that it has seen, like a detached consumer. Others
     /// get the rest, as if it had never been delivered.
     pub fn leave(&mut self, id: ConsumerId, seen: &OffsetSet, stored: &dyn Stored) {
+        let Some(consumer) = self.consumers.get(&id) else { return };
+        let key = consumer.key;
+        let unseen: Vec<_> = consumer.leases().flat_map(|range| seen.gaps(range)).collect();
+        self.release_unseen(id, unseen, stored);
+        self.detach(id);
+        self.offer_turn_to_active(key);
+    }
+
+    /// Takes back what a consumer holds of these ranges, as if it had never been delivered.
+    #[doc(hidden)]
+    pub fn release_unseen(
+        &mut self,
+        id: ConsumerId,
+        ranges: impl IntoIterator<Item = OffsetRange>,
+        stored: &dyn Stored,
+    ) {
         let Some(consumer) = self.consumers.get_mut(&id) else { return };
         let key = consumer.key;
         let Some(group) = self.groups.get_mut(&key) else { return };
-        let unacked: Vec<_> = consumer.leases().collect();
-        for unseen in unacked.into_iter().flat_map(|range| seen.gaps(range).collect::<Vec<_>>()) {
+        for unseen in ranges {
             let mut reached = unseen.first;
             while let Some(split) = consumer.end_in(OffsetRange::between(reached, unseen.end())) {
                 self.deadlines.split_lease(id, &split);
@@ -95,8 +110,6 @@ impl Dispatcher {
             }
         }
         self.work.insert(key);
-        self.detach(id);
-        self.offer_turn_to_active(key);
     }
 
     fn settle(
@@ -127,6 +140,9 @@ impl Dispatcher {
                 LeaseAction::Return => {
                     group.give_back(ended.range);
                     group.suspects.clear(ended.range);
+                    if consumer.is_last_attempt(ended.attempt) {
+                        group.exhausted.insert(ended.range);
+                    }
                 }
                 LeaseAction::Extend { lease_ms } => {
                     let until_ms = steady_ms + u64::from(lease_ms);

@@ -108,12 +108,12 @@ impl Round<'_> {
 
     /// Leases messages in the order in which they are sent, which their consumers' progress is judged by.
     fn lease_all(&mut self, mut assigned: Vec<(ConsumerId, Piece)>, deliveries: &mut Vec<Delivery>) {
-        let until_ms = self.lease_end_ms();
         assigned.iter().for_each(|(_, piece)| self.group.leased.insert(piece.range));
         assigned.sort_unstable_by_key(|(_, piece)| (Reverse(piece.priority), piece.range.first));
         for (id, Piece { range, attempts, bytes, .. }) in assigned {
             let consumer =
                 self.consumers.get_mut(&id).expect("a consumer is looked up before it is assigned to");
+            let until_ms = self.steady_ms.saturating_add(consumer.lease_ms(self.group.lease_ms()));
             let lease = consumer.next_lease(range, attempts.saturating_add(1), bytes, until_ms);
             deliveries.push(grant(id, consumer, self.deadlines, lease));
         }
