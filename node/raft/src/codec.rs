@@ -8,6 +8,7 @@ pub(super) mod digest;
 mod entry;
 mod invitations;
 mod kafka;
+mod labels;
 mod layout;
 mod level;
 pub(super) mod metadata;

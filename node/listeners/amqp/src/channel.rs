@@ -62,6 +62,7 @@ impl Channel {
                 self.consumers.flush();
             }
             drop(charge);
+            self.publishes.record_stats();
             if is_last {
                 return Ok(());
             }
@@ -154,6 +155,7 @@ impl Channel {
         | Method::RecoverAsync(_) = method
         {
             self.drain_publishes().await?;
+            self.publishes.report_queues(self.consumers.dead_letter_sources());
         }
         let Self { publishes, consumers, declarations, .. } = self;
         let refused = |requeue| if requeue { Settle::Requeue } else { Settle::Reject };

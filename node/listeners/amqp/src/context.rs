@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use skein_node_env::Env;
-use skein_node_service::{ListedConnection, RequestContext, Service};
+use skein_node_service::{ListedConnection, RequestContext, Service, channel_stats::ChannelStats};
 use skein_proto::{names, node::ClientProtocol};
 
 use super::output::Output;
@@ -22,6 +22,7 @@ pub(super) struct ChannelContext {
     pub(super) client: Arc<Client>,
     pub(super) output: Output,
     pub(super) env: Env,
+    pub(super) stats: Arc<ChannelStats>,
     reply_address: Arc<Mutex<Option<Bytes>>>,
 }
 
@@ -69,12 +70,22 @@ impl ChannelContext {
         env: Env,
     ) -> Self {
         let (request, client) = (Arc::new(request), Arc::new(client));
-        Self { number: 0, service, request, client, output, env, reply_address: Arc::default() }
+        Self {
+            number: 0,
+            service,
+            request,
+            client,
+            output,
+            env,
+            stats: Arc::default(),
+            reply_address: Arc::default(),
+        }
     }
 
     /// Returns the context of another channel of the same connection.
     pub(super) fn for_channel(&self, number: u16) -> Self {
-        Self { number, reply_address: Arc::default(), ..self.clone() }
+        let stats = self.request.stats.as_ref().map(|all| all.open_channel(number)).unwrap_or_default();
+        Self { number, stats, reply_address: Arc::default(), ..self.clone() }
     }
 
     /// Returns the namespace as AMQP's texts name it.

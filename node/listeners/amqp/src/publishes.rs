@@ -4,7 +4,7 @@ use std::{future::poll_fn, ops::Range, sync::Arc};
 
 use bytes::BytesMut;
 use skein_amqp::{Code, Exception, Framing, Prepared, Published, encode};
-use skein_node_service::{Error, ErrorKind, PublishOutcomes, Publisher};
+use skein_node_service::{DeadLetterSources, Error, ErrorKind, PublishOutcomes, Publisher};
 use skein_proto::{names::DIRECT_REPLY_TO, node::Reason};
 
 use super::{
@@ -103,6 +103,18 @@ impl Publishes {
         }
     }
 
+    pub(super) fn record_stats(&self) {
+        match &self.mode {
+            Mode::Plain => {}
+            Mode::Transactions { .. } => self.context.stats.lock().channel.transactional = true,
+            Mode::Confirms(Confirms { answered, .. }) => {
+                let last = self.publisher.as_ref().map_or(0, |publisher| publisher.last_number());
+                let channel = &mut self.context.stats.lock().channel;
+                (channel.confirms, channel.unconfirmed_messages) = (true, last.saturating_sub(*answered));
+            }
+        }
+    }
+
     /// Waits for the next outcome, and writes its confirms. Pending while nothing is in flight. Cancel-safe.
     pub(super) async fn progress(&mut self) -> Result<(), Exception> {
         let Some(publisher) = &mut self.publisher else { return std::future::pending().await };
@@ -117,6 +129,12 @@ impl Publishes {
             self.progress().await?;
         }
         Ok(())
+    }
+
+    pub(super) fn report_queues(&mut self, sources: &mut DeadLetterSources) {
+        if let Some(publisher) = &mut self.publisher {
+            publisher.report_queues(sources);
+        }
     }
 
     pub(super) fn can_commit_atomically(&mut self) -> bool {

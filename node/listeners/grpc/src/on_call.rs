@@ -16,6 +16,7 @@ pub(super) struct OnCallService(pub ServiceSlot);
 unary_calls! {
     Connections for OnCallService {
         list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse;
+        list_channels(ListChannelsRequest) -> ListChannelsResponse;
     }
 
     async fn close_connection(

@@ -11,21 +11,24 @@ use std::{
 };
 
 use prost::Message as _;
+use skein_node_core::broker::Role;
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::forward::NodeConnectionsRequest;
-use skein_node_service_base::{Error, ErrorKind, NodeHandles, Origin, RequestContext, router::Router};
+use skein_node_service_base::{
+    Error, ErrorKind, NodeHandles, Origin, RequestContext, guard::Rights, router::Router,
+};
 use skein_proto::{
     ids::{NodeId, ShardId},
     names,
     node::{
         ClientConnection, ClientProtocol, CloseConnectionRequest, CloseConnectionResponse, ConnectionTraffic,
-        ListConnectionTrafficRequest, ListConnectionTrafficResponse, ListConnectionsRequest,
-        ListConnectionsResponse, UseKind,
+        ListChannelsRequest, ListChannelsResponse, ListConnectionTrafficRequest,
+        ListConnectionTrafficResponse, ListConnectionsRequest, ListConnectionsResponse, UseKind,
     },
 };
 use tokio::{task, time};
 
-use self::entry::{Entry, busyness, fitting};
+use self::entry::{Entry, LIST_BYTES_MAX, busyness, fitting};
 use super::every_node::ask_others;
 
 /// The most connections in one page. With the longest names, that is about 1 MiB.
@@ -174,6 +177,41 @@ impl ConnectionAdmin {
         let mut list = context.until_deadline(async { Ok(listing.await) }).await?;
         list.connections.iter_mut().for_each(|connection| self.mark_topics(connection));
         Ok(list)
+    }
+
+    /// Lists one page of a node's AMQP connections with their channels.
+    #[boxed]
+    pub async fn list_channels(
+        &self,
+        context: &RequestContext,
+        request: ListChannelsRequest,
+    ) -> Result<ListChannelsResponse, Error> {
+        let node = NodeId::new(request.node_id);
+        if request.node_id != 0 && node != self.handles.node && context.origin != Origin::Peer {
+            if !self.handles.connections.members().current().contains_key(&node) {
+                return Err(Error::without_reason(ErrorKind::NotFound, format!("there is no node {node}")));
+            }
+            let remote = self.router.remote(node, ShardId::CATALOG);
+            return context.until_deadline(remote.call(context, request)).await;
+        }
+        let access = self.handles.groups.catalog().replica().with_catalog(|all| Arc::clone(all.access()));
+        let sees_all = Rights::of(context, &access).has(Role::Monitor);
+        let is_listed = |connection: &ClientConnection| {
+            connection.protocol() == ClientProtocol::Amqp
+                && connection.connection_id > request.after_connection_id
+                && (sees_all || context.principal.user().is_some_and(|name| **name == connection.user))
+        };
+        let (mut connections, mut bytes) = (Vec::new(), 0);
+        for entry in self.entries() {
+            task::consume_budget().await;
+            let entry = lock(&entry);
+            if bytes < LIST_BYTES_MAX && is_listed(&entry.connection) {
+                let described = entry.with_channels(&self.id_prefix, self.handles.clock.monotonic());
+                bytes += described.encoded_len();
+                connections.push(described);
+            }
+        }
+        Ok(ListChannelsResponse { connections, more: bytes >= LIST_BYTES_MAX })
     }
 
     /// Closes a connection, on the node that its id names.

@@ -4,13 +4,18 @@ use std::{
     collections::BTreeMap,
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
         atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
 };
 
-use skein_proto::node::{ConnectionUse, UseKind};
+use skein_proto::node::{Channel, ConnectionUse, UseKind};
 use tokio::sync::Notify;
+
+use crate::channel_stats::ChannelStats;
+
+/// The most consumers that are listed for a connection. With the longest names, that is about 1 MiB.
+const LISTED_CONSUMERS_MAX: usize = 2_000;
 
 /// The most uses that are remembered apart from open streams. Their fingerprints fill one cache line.
 const RECENT_MAX: usize = 16;
@@ -67,6 +72,8 @@ struct Uses {
     /// Bounded by the limit on streams. Boxed, because the map allocates room for eleven at once.
     streams: BTreeMap<u64, Box<ConnectionUse>>,
     last_stream: u64,
+    /// AMQP's channels, by number. Some may be closed.
+    channels: BTreeMap<u16, Weak<ChannelStats>>,
     /// A ring, into which `recent_total` uses have been written.
     recent: Vec<ConnectionUse>,
     recent_total: usize,
@@ -108,6 +115,25 @@ impl ConnectionStats {
         let id = uses.last_stream;
         uses.streams.insert(id, Box::new(used.into()));
         StreamUse { stats: Arc::clone(self), id }
+    }
+
+    /// Lists a channel until the result is dropped.
+    pub fn open_channel(&self, number: u16) -> Arc<ChannelStats> {
+        let (stats, mut uses) = (Arc::default(), self.uses());
+        uses.channels.retain(|_, channel| channel.strong_count() > 0);
+        uses.channels.insert(number, Arc::downgrade(&stats));
+        stats
+    }
+
+    /// Describes the open channels.
+    pub fn channels(&self) -> Vec<Channel> {
+        let mut consumers_left = LISTED_CONSUMERS_MAX;
+        let describe = |(number, stats): (&u16, &Weak<ChannelStats>)| {
+            let channel = stats.upgrade()?.describe(*number, consumers_left);
+            consumers_left -= channel.consumers.len();
+            Some(channel)
+        };
+        self.uses().channels.iter().filter_map(describe).collect()
     }
 
     /// Whether any known use matches.

@@ -11,6 +11,7 @@
 pub mod admission;
 pub mod arguments;
 pub mod catch_up;
+pub mod channel_stats;
 pub mod connection_stats;
 mod context;
 pub mod disk_watermark;

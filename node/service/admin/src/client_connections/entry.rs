@@ -6,8 +6,8 @@ use prost::Message as _;
 use skein_node_service_base::connection_stats::{ConnectionStats, stored_name};
 use skein_proto::{
     node::{
-        ClientConnection, ClientProtocol, ConnectionTraffic, ConnectionUse, ListConnectionTrafficRequest,
-        Throughput,
+        ClientConnection, ClientProtocol, ConnectionChannels, ConnectionTraffic, ConnectionUse,
+        ListConnectionTrafficRequest, Throughput,
     },
     partitions,
 };
@@ -20,7 +20,7 @@ const USES_MAX: usize = 16;
 const RATE_SPAN_MIN: Duration = Duration::from_secs(1);
 
 /// The most bytes of a list: a quarter of what gRPC clients accept by default.
-const LIST_BYTES_MAX: usize = 1 << 20;
+pub(super) const LIST_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct Entry {
@@ -103,6 +103,10 @@ impl Entry {
             uses,
             more_uses,
         }
+    }
+
+    pub(super) fn with_channels(&self, id_prefix: &str, now: Duration) -> ConnectionChannels {
+        ConnectionChannels { traffic: Some(self.describe(id_prefix, now)), channels: self.stats.channels() }
     }
 
     pub(super) fn close(&self, reason: &str) {
