@@ -12,6 +12,13 @@ import applications
 import bench
 import differential
 import frozen_amqp
+import management
+import move_amqp
+import oslo_fanout
+import rabbit_hole
+import routing
+import stream_cases
+import stream_queues
 import suites
 import tx_commits
 from harness import ISOLATED, Certificates, Skein, isolate, peer_program
@@ -39,8 +46,15 @@ def parse() -> argparse.Namespace:
     compared.add_argument("--steps", type=int, default=200, help="operations for each seed")
     commands.add_parser("celery", help="a Celery application, while leaders are killed")
     commands.add_parser("spring", help="a Spring AMQP application, while leaders are killed; needs Java 17 and Maven")
+    commands.add_parser("routing", help="consistent hashing, reject-publish-dlx, and a get after a dead letter")
+    commands.add_parser("streams", help="stream queues, also as Kafka topics and while leaders are killed")
+    commands.add_parser("oslo", help="oslo.messaging's stream fanout, while leaders are killed")
+    commands.add_parser("move", help="the move from RabbitMQ and back, as the documentation describes it")
     commands.add_parser("frozen", help="pika with short timeouts, whose node freezes")
     commands.add_parser("transactions", help="tx.commit with pika, also while leaders are killed")
+    managed = commands.add_parser("management", help="the calls that tools make of the management API")
+    managed.add_argument("--rabbitmq", action="store_true", help="also against RabbitMQ, and with its rabbitmqadmin")
+    commands.add_parser("rabbit-hole", help="the integration tests of that client of the management API; needs Go")
     measured = commands.add_parser("bench", help="Skein's release build beside RabbitMQ's quorum queues")
     measured.add_argument("--seconds", type=int, default=8, help="for each load")
     return parser.parse_args()
@@ -61,10 +75,14 @@ def install(options: argparse.Namespace) -> None:
             suites.fetch(suite, options.tools)
             if suite.name == "celery":
                 peer_program(options.tools, "redis-server")
-    if options.command in ("differential", "bench") or getattr(options, "rabbitmq", False):
+    if options.command in ("differential", "move", "bench") or getattr(options, "rabbitmq", False):
         peer_program(options.tools, "rabbitmq-server")
     if options.command == "spring":
         applications.build_spring(options.tools)
+    if options.command == "rabbit-hole":
+        rabbit_hole.build(options.tools)
+    if options.command == "oslo":
+        oslo_fanout.install(options.tools)
 
 
 def run_suites(options: argparse.Namespace, scratch: Path) -> bool:
@@ -87,23 +105,40 @@ def run_suites(options: argparse.Namespace, scratch: Path) -> bool:
 def run_command(options: argparse.Namespace, scratch: Path) -> bool:
     if options.command == "suites":
         return run_suites(options, scratch)
-    sections = "[http]\napi = true" if options.command == "transactions" else ""
+    if options.command == "management":
+        peer = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS[:1]) if options.rabbitmq else None
+        with management.Cluster(options.node, scratch / "skein") as cluster:
+            return management.run(cluster, peer)
+    sections = "[http]\napi = true" if options.command in ("transactions", "rabbit-hole") else ""
+    sections += stream_queues.SECTIONS if options.command == "streams" else ""
     skein = Skein(options.node, scratch / "skein", sections=sections)
     if options.command == "bench":
         rabbitmq = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS)
         return bench.run(skein, rabbitmq, options.programs / "amqp-load", options.seconds)
     with skein:
+        if options.command == "rabbit-hole":
+            return rabbit_hole.run(skein, options.tools)
         if options.command == "frozen":
             return frozen_amqp.run(skein)
         if options.command == "transactions":
             return tx_commits.run(skein, options.programs / "skein")
+        if options.command == "routing":
+            return routing.run(skein, options.programs / "skein")
+        if options.command == "streams":
+            return stream_queues.run(skein, options.programs / "skein")
+        if options.command == "oslo":
+            return oslo_fanout.run(skein, options.programs / "skein", options.tools)
+        if options.command == "move":
+            with RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS[:1]) as rabbitmq:
+                return move_amqp.run(skein, rabbitmq, options.programs)
         if options.command == "celery":
             return applications.celery(skein, options.programs / "skein")
         if options.command == "spring":
             return applications.spring(skein, options.programs / "skein", options.tools)
         with RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS[:1]):
             seeds = range(options.seed, options.seed + options.seeds)
-            return differential.run(seeds, options.steps, RABBITMQ_PORTS[0], skein.ports)
+            streams_agree = stream_cases.run(RABBITMQ_PORTS[0], skein.ports)
+            return differential.run(seeds, options.steps, RABBITMQ_PORTS[0], skein.ports) and streams_agree
 
 
 def main() -> None:

@@ -139,9 +139,13 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         xtask("kubernetes", "kubernetes")?,
         xtask("suites", "amqp suites")?,
         xtask("rabbitmq", &format!("amqp differential --seed {seed}"))?,
+        xtask("shovel", "amqp move")?,
+        xtask("oslo", "amqp oslo")?,
         xtask("librdkafka", "kafka librdkafka")?,
         xtask("flink", "kafka flink")?,
         xtask("followers", "kafka followers")?,
+        xtask("kafka-move", "kafka move")?,
+        xtask("rolling", "kafka rolling")?,
         xtask("widest", "kafka widest")?,
     ];
     run(root, steps)

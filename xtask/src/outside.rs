@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 18] = [
+const JOBS: [(&str, &str); 20] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -51,6 +51,7 @@ const JOBS: [(&str, &str); 18] = [
     ("amqp/celery", "amqp celery"),
     ("amqp/frozen", "amqp frozen"),
     ("amqp/spring", "amqp spring"),
+    ("amqp/streams", "amqp streams"),
     ("amqp/transactions", "amqp transactions"),
     ("kafka/applications", "kafka applications"),
     ("kafka/changes", "kafka changes"),
@@ -58,6 +59,7 @@ const JOBS: [(&str, &str); 18] = [
     ("kafka/frozen", "kafka frozen"),
     ("kafka/librdkafka", "kafka librdkafka --part"),
     ("kafka/mirror", "kafka mirror"),
+    ("kafka/shares", "kafka shares"),
     ("stubs/go", "stubs go"),
     ("stubs/java", "stubs java"),
     ("stubs/typescript", "stubs typescript"),
@@ -163,7 +165,7 @@ fn is_skipped(command: &str) -> Result<bool> {
         (
             "Maven",
             &["mvn", "--version"],
-            ["spring", "applications", "changes", "exactly-once", "mirror", "librdkafka", "java"]
+            ["spring", "applications", "changes", "exactly-once", "shares", "mirror", "librdkafka", "java"]
                 .contains(&command),
         ),
         // From this version on, Go fetches the toolchain that go.mod names.
