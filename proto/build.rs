@@ -20,6 +20,7 @@ const FILES: &[&str] = &[
     "skein/broker/v1/cluster.proto",
     "skein/broker/v1/health.proto",
     "skein/broker/v1/access.proto",
+    "skein/broker/v1/acls.proto",
     "skein/broker/v1/redrive.proto",
     "skein/broker/v1/http.proto",
     "skein/broker/v1/backup.proto",
@@ -88,11 +89,17 @@ const STORAGE: &str = "skein.storage.v1";
 const EXTENDED: [(&str, i32); 5] =
     [("EntryBody", 4), ("Command", 54), ("PublishEach", 8), ("ChangeQueue", 7), ("CatalogAccess", 13)];
 
+/// Values that released enums have gained. A new variant would break matches, so Rust has them only as numbers.
+const ADDED_VALUES: [&str; 2] = ["ROUTING_CONSISTENT_HASH", "QUEUE_USE_AWAIT_DEAD_LETTERS"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={SCHEMA}");
-    let descriptors = protox::compile(FILES, [SCHEMA])?;
+    let mut descriptors = protox::compile(FILES, [SCHEMA])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    for released in descriptors.file.iter_mut().flat_map(|file| &mut file.enum_type) {
+        released.value.retain(|value| !ADDED_VALUES.contains(&value.name()));
+    }
 
     let generate = |folder: &str, builder: Builder, descriptors| {
         let out = out.join(folder);

@@ -13,6 +13,7 @@ pub mod limits;
 pub mod names;
 pub mod partitions;
 pub mod patterns;
+pub mod routing;
 #[doc(hidden)]
 pub mod runtime;
 mod secrets;

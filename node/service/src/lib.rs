@@ -27,8 +27,10 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 use skein_node_auth::Authenticator;
 pub use skein_node_config::ServiceLimits;
 use skein_node_config::{AuthConfig, PlacementConfig};
-pub use skein_node_core::broker::Traffic;
+pub use skein_node_core::broker::{Acls, Labelled, Labels, Traffic};
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
+#[doc(hidden)]
+pub use skein_node_service_admin::DeadLetterSources;
 pub use skein_node_service_admin::ListedConnection;
 use skein_node_service_admin::{
     AccessAdmin, BacklogAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin,
@@ -38,7 +40,7 @@ use skein_node_service_admin::{
 pub use skein_node_service_base::{
     Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, GroupStats,
     NodeHandles, Origin, OverBudget, Principal, QueueStats, QueueTraffic, RequestContext, Requests,
-    Responses, RoutingTables, StreamLimit, WriteBacklog, connection_stats, regex,
+    Responses, RoutingTables, StreamLimit, WriteBacklog, channel_stats, connection_stats, regex,
 };
 use skein_node_service_base::{
     guard::Guard, partition::Expansion, quota::Quotas, router::Router, transactions::Transactions,

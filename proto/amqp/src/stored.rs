@@ -109,6 +109,19 @@ impl<'a> Headers<'a> {
         let named = self.stored.headers().filter(|(other, _)| *other == name.as_bytes());
         named.last().map(|(_, value)| Field::Text(value))
     }
+
+    /// Returns the property `message_id`, `correlation_id` or `timestamp`.
+    #[must_use]
+    pub fn property(&self, name: &str) -> Option<Field<'a>> {
+        let properties = Properties::locate(self.stored.get(field::AMQP_PROPERTIES)).unwrap_or_default();
+        let text = |given: Option<&'a [u8]>, native| Field::Text(given.unwrap_or(self.stored.get(native)));
+        match name {
+            "message_id" => Some(text(properties.message_id, field::MESSAGE_ID)),
+            "correlation_id" => Some(text(properties.correlation_id, field::CORRELATION_ID)),
+            "timestamp" => properties.timestamp.or(self.stored.record_time_s()).map(Field::Timestamp),
+            _ => None,
+        }
+    }
 }
 
 enum Wire<'a> {

@@ -2,6 +2,7 @@
 
 mod builder;
 mod check;
+mod compress;
 mod head;
 mod inflate;
 mod native;
@@ -14,9 +15,10 @@ use self::head::Head;
 pub use self::{
     builder::{Builder, TransactionEnd, write_empty, write_marker},
     check::{Checked, Producer, check, check_transactional},
+    compress::compress,
     inflate::Compression,
     native::view_message,
-    to_messages::to_messages,
+    to_messages::{to_messages, to_stored_messages},
 };
 use crate::ResponseError;
 

@@ -10,7 +10,8 @@ use skein_node_service::Error;
 use skein_proto::{
     limits::is_valid_name,
     names::DIRECT_REPLY_TO,
-    node::{self, Reason, Routing},
+    node::{self, Reason},
+    routing,
 };
 
 use super::{
@@ -241,13 +242,7 @@ pub(super) fn unimplemented_method() -> Exception {
 }
 
 fn topic_declaration(declare: &exchange::Declare) -> Result<node::TopicDeclaration, Exception> {
-    let routing_of = |kind: &[u8]| match kind {
-        b"direct" => Some(Routing::Direct),
-        b"fanout" => Some(Routing::Fanout),
-        b"topic" => Some(Routing::Topic),
-        b"headers" => Some(Routing::Headers),
-        _ => None,
-    };
+    let routing_of = |kind: &[u8]| routing::of_exchange_type(str::from_utf8(kind).ok()?);
     let (kind, delayed) = (declare.kind.as_str(), declare.kind.as_str() == "x-delayed-message");
     let routing = match declare.arguments.inner().get("x-delayed-type") {
         Some(AMQPValue::LongString(kind)) if delayed => routing_of(kind.as_bytes()),
@@ -261,7 +256,7 @@ fn topic_declaration(declare: &exchange::Declare) -> Result<node::TopicDeclarati
         return Err(Exception::new(Code::PreconditionFailed, explanation));
     };
     Ok(node::TopicDeclaration {
-        routing: routing.into(),
+        routing,
         durable: declare.durable,
         auto_delete: declare.auto_delete,
         internal: declare.internal,

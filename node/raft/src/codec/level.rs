@@ -124,7 +124,8 @@ fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
             FeatureLevel::TENTH
         }
         Ok((_, Record::Topology(TopologyRecord::Policy { policy, .. })))
-            if dead_letters_refused(&policy.definition, "overflow") =>
+            if dead_letters_refused(&policy.definition, "overflow")
+                || has_stream_keys(&policy.definition) =>
         {
             FeatureLevel::TENTH
         }
@@ -170,6 +171,13 @@ fn needed_by_topology(topology: &wire::CatalogTopology) -> FeatureLevel {
 /// An older node would take a topic with these arguments for a direct one.
 fn hashes(arguments: &[u8]) -> bool {
     Arguments::decode(arguments).is_ok_and(|it| it.values.contains_key(CONSISTENT_HASH_MARKER))
+}
+
+/// An older node would apply a policy with these keys to queues that are no streams.
+fn has_stream_keys(definition: &[u8]) -> bool {
+    let is_of_streams =
+        |key: &String| key == "max-age" || key == "initial-cluster-size" || key.starts_with("stream-");
+    Arguments::decode(definition).is_ok_and(|it| it.values.keys().any(is_of_streams))
 }
 
 /// An older node would take this overflow for `drop-head`.

@@ -37,11 +37,11 @@ pub(crate) mod topics;
 
 pub(crate) use self::scratch_catalog::ScratchCatalog;
 pub use self::{
-    access::{AccessAdmin, describe_user},
+    access::{AccessAdmin, configure_group, describe_user},
     backlogs::BacklogAdmin,
     client_connections::{ConnectionAdmin, ListedConnection},
     cluster::ClusterAdmin,
-    declarations::QueueDeclarations,
+    declarations::{DeadLetterSources, QueueDeclarations, route_of_refused},
     dry_run::DryRuns,
     enrollment::EnrollmentAdmin,
     groups::GroupAdmin,

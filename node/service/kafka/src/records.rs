@@ -1,5 +1,6 @@
 //! Stores and reads the records of Kafka clients, for the partitions on this node.
 
+mod compressor;
 mod error;
 mod fetch;
 mod followers;
@@ -13,6 +14,7 @@ mod producers;
 mod resumption;
 mod search;
 mod sessions;
+mod share;
 #[cfg(test)]
 mod tests;
 mod tickets;
@@ -24,6 +26,10 @@ use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_service_base::{NodeHandles, disk_watermark::DiskWatermark, partition::Expansion};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use self::{
+    compressor::Compressor, fetch::FetchState, followers::FollowerChecks, producer_ids::ProducerIds,
+    resumption::Resumptions, sessions::Sessions, share::ShareSessions,
+};
 pub use self::{
     error::{PartitionError, RecordFault},
     fetch::{FetchLimits, FetchedRecords},
@@ -32,11 +38,8 @@ pub use self::{
     plan::FetchFrom,
     produce::StoredBatch,
     sessions::{Fetcher, SessionChanges, SessionPartition},
+    share::{Acknowledgement, ShareFetch, ShareOutcome, SharePartition, ShareRequest, ShareResponse},
     tickets::ProduceTransaction,
-};
-use self::{
-    fetch::FetchState, followers::FollowerChecks, producer_ids::ProducerIds, resumption::Resumptions,
-    sessions::Sessions,
 };
 
 /// The most batches that are inflated or converted at once. Each takes a thread, and up to some 50 MiB.
@@ -47,13 +50,15 @@ const SEARCHES_MAX: usize = 8;
 
 /// Per-node state shared by the record calls.
 pub(crate) struct Records {
-    expansion: Expansion,
+    pub(crate) expansion: Expansion,
     watermark: DiskWatermark,
     inflations: Arc<Semaphore>,
+    compressor: Compressor,
     searches: Semaphore,
     fetches: FetchState,
     followers: FollowerChecks,
     sessions: Sessions,
+    share_sessions: ShareSessions,
     producer_ids: ProducerIds,
     resumptions: Resumptions,
 }
@@ -64,10 +69,12 @@ impl Records {
             expansion: Expansion::new(handles),
             watermark: DiskWatermark::new(handles),
             inflations: Arc::new(Semaphore::new(INFLATIONS_MAX)),
+            compressor: Compressor::new(),
             searches: Semaphore::new(SEARCHES_MAX),
             fetches: FetchState::default(),
             followers: FollowerChecks::default(),
             sessions: Sessions::new(),
+            share_sessions: ShareSessions::new(),
             producer_ids: ProducerIds::default(),
             resumptions: Resumptions::default(),
         }

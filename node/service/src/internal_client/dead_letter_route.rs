@@ -183,7 +183,7 @@ impl RouteFollower {
 }
 
 /// Replaces `queues` by those that a message's keys name, as AMQP's default exchange does.
-fn queues_named(catalog: &Catalog, namespace: &str, message: &Message, queues: &mut Vec<QueueId>) {
+pub(crate) fn queues_named(catalog: &Catalog, namespace: &str, message: &Message, queues: &mut Vec<QueueId>) {
     queues.clear();
     for key in std::iter::once(&message.key).chain(&message.extra_keys) {
         // A name with a control character could reach into another namespace.

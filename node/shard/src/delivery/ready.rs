@@ -103,7 +103,9 @@ impl Deliverer {
                 let _ = reply.send(self.poll_one(key, consumer));
             }
             Question::Suspend { ref reply } if reply.is_closed() => {}
+            Question::Flush { ref reply } if reply.is_closed() => {}
             _ if is_waiting => return Some(question),
+            Question::Flush { reply } => self.answer_after_settlements(reply),
             Question::Suspend { reply } => self.suspend(queue, reply),
             Question::Counts { renews, reply } => {
                 if renews {

@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 
 use super::{
+    Compression,
     head::{APPEND_TIME, CONTROL, HEAD_BYTES, Head, TRANSACTIONAL},
     native::Native,
     record,
@@ -22,6 +23,7 @@ pub struct Builder {
     buffer: Vec<u8>,
     open: Option<OpenBatch>,
     is_append_time: bool,
+    compression: Option<Compression>,
 }
 
 /// The last batch in the buffer, whose head is not written yet.
@@ -48,6 +50,7 @@ impl Builder {
     /// Adds an encoded `Message`. Offsets rise, and may have gaps.
     pub fn push(&mut self, offset: u64, published_at_ms: u64, message: &[u8]) {
         let native = Native::of(message);
+        self.compression = native.compression.or(self.compression);
         let view = native.view(published_at_ms);
         if self.open.as_ref().is_some_and(|open| !open.takes(offset, view.timestamp_ms)) {
             self.close();
@@ -76,6 +79,12 @@ impl Builder {
     #[must_use]
     pub fn len(&self) -> usize {
         self.buffer.len()
+    }
+
+    /// Returns the compression of the last message that was produced with one.
+    #[must_use]
+    pub const fn compression(&self) -> Option<Compression> {
+        self.compression
     }
 
     /// Whether no message has been added.

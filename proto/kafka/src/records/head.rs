@@ -80,14 +80,8 @@ impl Head {
     }
 
     pub(super) fn compression(&self) -> Result<Compression, BatchError> {
-        match self.attributes & COMPRESSION {
-            0 => Ok(Compression::None),
-            1 => Ok(Compression::Gzip),
-            2 => Ok(Compression::Snappy),
-            3 => Ok(Compression::Lz4),
-            4 => Ok(Compression::Zstd),
-            other => Err(BatchError::UnknownCompression(other as u8)),
-        }
+        let number = (self.attributes & COMPRESSION) as u8;
+        Compression::from_number(number.into()).ok_or(BatchError::UnknownCompression(number))
     }
 
     /// Returns a batch of this head and these records, at offset 0.
@@ -117,6 +111,12 @@ impl Head {
         let crc = crc32c::crc32c(&batch[ATTRIBUTES_AT..]);
         batch[CRC_AT..ATTRIBUTES_AT].copy_from_slice(&crc.to_be_bytes());
     }
+}
+
+/// Returns the base offset and the size of the first of several whole batches.
+pub(super) fn first_of(batches: &[u8]) -> Option<(u64, usize)> {
+    let mut fields = batches.get(..LEADER_EPOCH_AT)?;
+    Some((fields.get_u64(), LEADER_EPOCH_AT + fields.get_u32() as usize))
 }
 
 /// Whether a batch that [`Head::split`] has accepted matches its CRC.

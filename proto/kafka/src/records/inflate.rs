@@ -42,6 +42,14 @@ pub enum Compression {
     Zstd,
 }
 
+impl Compression {
+    /// The variants are in the order of Kafka's numbers.
+    pub(super) fn from_number(number: u64) -> Option<Self> {
+        let all = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
+        all.into_iter().find(|known| *known as u64 == number)
+    }
+}
+
 enum Failure {
     Invalid,
     TooLarge,

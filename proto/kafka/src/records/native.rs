@@ -2,7 +2,7 @@
 
 use prost::encoding::decode_varint;
 
-use super::{RecordView, record::Header};
+use super::{Compression, RecordView, record::Header};
 
 /// Fields by number; see the schema.
 pub(super) mod field {
@@ -19,6 +19,7 @@ pub(super) mod field {
     pub(crate) const KAFKA_TIMESTAMP_MS: u64 = 1;
     pub(crate) const KAFKA_HAS_EMPTY_KEY: u64 = 2;
     pub(crate) const KAFKA_HEADERS: u64 = 3;
+    pub(crate) const KAFKA_COMPRESSION: u64 = 4;
 
     /// Of a `KafkaHeader`, and of an entry of `Message.headers`.
     pub(crate) const NAME: u64 = 1;
@@ -46,6 +47,8 @@ pub(super) struct Native<'a> {
     is_from_kafka: bool,
     timestamp_ms: i64,
     has_empty_key: bool,
+    /// That of the batch in which it was produced.
+    pub(super) compression: Option<Compression>,
 }
 
 impl<'a> Native<'a> {
@@ -108,6 +111,9 @@ impl<'a> Native<'a> {
                 (field::KAFKA_TIMESTAMP_MS, Wire::Number(time)) => self.timestamp_ms = time.cast_signed(),
                 (field::KAFKA_HAS_EMPTY_KEY, Wire::Number(flag)) => self.has_empty_key = flag != 0,
                 (field::KAFKA_HEADERS, _) => self.has_headers = true,
+                (field::KAFKA_COMPRESSION, Wire::Number(number)) => {
+                    self.compression = Compression::from_number(number);
+                }
                 _ => {}
             }
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::{
-    BatchError,
+    BatchError, Compression,
     head::Head,
     inflate::inflate,
     native::{field, keep_last_of_each_name},
@@ -12,7 +12,7 @@ use super::{
 };
 
 /// How much larger than its record a message without headers usually is, in bytes: mostly the whole timestamp.
-const GROWTH_BYTES: usize = 12;
+const GROWTH_BYTES: usize = 14;
 
 /// Returns an encoded `MessageBatch` with one message for each record of a checked batch.
 ///
@@ -21,6 +21,18 @@ const GROWTH_BYTES: usize = 12;
 /// # Errors
 /// If the batch would not pass [`check`](super::check()).
 pub fn to_messages(batch: &[u8]) -> Result<Bytes, BatchError> {
+    convert(batch, Compression::None)
+}
+
+/// Like [`to_messages()`], for messages that are stored in place of their batch. They record its compression.
+///
+/// # Errors
+/// If the batch would not pass [`check`](super::check()).
+pub fn to_stored_messages(batch: &[u8]) -> Result<Bytes, BatchError> {
+    convert(batch, Head::split(batch)?.0.compression()?)
+}
+
+fn convert(batch: &[u8], compression: Compression) -> Result<Bytes, BatchError> {
     let (head, records) = Head::split(batch)?;
     let records = inflate(head.compression()?, records)?;
     let count = usize::try_from(head.count).unwrap_or(0).min(records.len() / 7);
@@ -29,7 +41,7 @@ pub fn to_messages(batch: &[u8]) -> Result<Bytes, BatchError> {
     for record in Records::new(&head, &records) {
         let record = record?;
         headers.fill(&record);
-        put_nested(&mut out, field::MESSAGES, &Message { record: &record, headers: &headers });
+        put_nested(&mut out, field::MESSAGES, &Message { record: &record, headers: &headers, compression });
     }
     Ok(out.into())
 }
@@ -65,6 +77,7 @@ trait Nested {
 struct Message<'a> {
     record: &'a Record<'a>,
     headers: &'a Headers<'a>,
+    compression: Compression,
 }
 
 struct KafkaRecord<'a>(&'a Message<'a>);
@@ -83,12 +96,13 @@ impl Nested for Message<'_> {
 
 impl Nested for KafkaRecord<'_> {
     fn write(&self, out: &mut impl Sink) {
-        let Message { record, headers } = self.0;
+        let Message { record, headers, compression } = self.0;
         put_number(out, field::KAFKA_TIMESTAMP_MS, record.timestamp_ms.cast_unsigned());
         put_number(out, field::KAFKA_HAS_EMPTY_KEY, record.key.is_some_and(<[u8]>::is_empty).into());
         for header in &headers.listed {
             put_nested(out, field::KAFKA_HEADERS, header);
         }
+        put_number(out, field::KAFKA_COMPRESSION, *compression as u64);
     }
 }
 

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use skein_node_core::broker::{Command, Outcome, Position, Queue};
-use skein_node_env::tasks::boxed;
+use skein_node_env::{
+    clock::{Clock, millis},
+    tasks::boxed,
+};
 use skein_node_peer::forward::{QueueUse, UseQueueRequest, UseQueueResponse};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, errors,
@@ -24,6 +27,12 @@ use super::refusals;
 /// How long the dead letters of a retired queue have to be moved. A client is waiting.
 const DEAD_LETTERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// How long a read waits for the dead letters that its client has caused. Moving them takes three replicated writes.
+const READ_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// `QUEUE_USE_AWAIT_DEAD_LETTERS`, for which the released [`QueueUse`] has no variant.
+const AWAIT_DEAD_LETTERS: i32 = 4;
+
 /// Makes one attempt at each call. `QUEUE_NOT_FOUND` proves that the queue is retired or deleted: callers delete it
 /// from the catalog then.
 #[derive(Clone)]
@@ -31,11 +40,17 @@ pub(super) struct ShardCalls {
     router: Router,
     resolver: Resolver,
     shards: LocalShards,
+    clock: Clock,
 }
 
 impl ShardCalls {
     pub(super) fn new(handles: &NodeHandles, router: &Router) -> Self {
-        Self { router: router.clone(), resolver: Resolver::new(handles), shards: LocalShards::new(handles) }
+        Self {
+            router: router.clone(),
+            resolver: Resolver::new(handles),
+            shards: LocalShards::new(handles),
+            clock: handles.clock.clone(),
+        }
     }
 
     /// Makes a call on a queue, whose name and id it fills in.
@@ -54,6 +69,13 @@ impl ShardCalls {
             answer
         };
         self.router.on_shard(context, queue.shard, request, local).await
+    }
+
+    /// Waits briefly until a queue has moved the dead letters of all earlier publishes and settlements.
+    pub(super) async fn await_dead_letters(&self, context: &RequestContext, queue: &QueueRef) {
+        let request = UseQueueRequest { action: AWAIT_DEAD_LETTERS, ..UseQueueRequest::default() };
+        // The read is of another queue, and must not fail with this one.
+        let _ = time::timeout(READ_WAIT_MAX, self.call(context, queue, request)).await;
     }
 
     /// Serves the call of another node.
@@ -77,6 +99,11 @@ impl ShardCalls {
         let delivery = self.shards.delivery(queue.shard).await?;
         let refused = |error| from_ready(error, &queue.name);
         let ready_messages = match request.action() {
+            _ if request.action == AWAIT_DEAD_LETTERS => {
+                delivery.flush(queue.id).await.map_err(refused)?;
+                let _ = time::timeout(READ_WAIT_MAX, self.present_dead_letters_moved(queue)).await;
+                Ok(0)
+            }
             action @ (QueueUse::Count | QueueUse::Renew) => {
                 let counts = delivery.ready_counts(queue.id, action == QueueUse::Renew).await;
                 let ReadyCounts { ready_messages, consumers } = counts.map_err(refused)?;
@@ -129,6 +156,23 @@ impl ShardCalls {
         let has_any =
             || self.read(queue, |queue| queue.is_retired() && queue.has_dead_letters()) == Some(true);
         while has_any() && applied.changed().await.is_ok() {}
+    }
+
+    /// Does not wait for later dead letters, nor behind one that is stuck.
+    async fn present_dead_letters_moved(&self, queue: &QueueRef) -> Option<()> {
+        let mut applied = self.shards.replica_of(queue.shard)?.replica().applied_index();
+        let oldest_and_count = |queue: &Queue| {
+            let group = queue.group_by_name(DEFAULT_GROUP)?;
+            Some((group.dead_letters().next()?, group.dead_letter_count()))
+        };
+        let (mut oldest, count) = self.read(queue, oldest_and_count)??;
+        let end = oldest.sequence.get() + count;
+        let stuck_before_ms = self.clock.wall_ms().saturating_sub(millis(READ_WAIT_MAX));
+        while oldest.sequence.get() < end && oldest.given_up.at_ms >= stuck_before_ms {
+            applied.changed().await.ok()?;
+            (oldest, _) = self.read(queue, oldest_and_count)??;
+        }
+        Some(())
     }
 
     fn read<T>(&self, queue: &QueueRef, read: impl FnOnce(&Queue) -> T) -> Option<T> {

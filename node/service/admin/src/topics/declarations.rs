@@ -3,15 +3,19 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use skein_node_core::broker::{
-    AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, Routing, TopicDeclaration, TopologyCommand,
+    AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, TopicDeclaration, TopologyCommand,
     TopologyOutcome,
 };
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
-    Error, RequestContext, arguments, errors, feature_levels::require_declarations, forwarding::Call,
-    guard::Rights, retry,
+    Error, RequestContext, arguments, errors,
+    feature_levels::{require_declarations, require_level},
+    forwarding::Call,
+    guard::Rights,
+    retry,
 };
 use skein_proto::{
+    features::FeatureLevel,
     ids::ShardId,
     names,
     node::{
@@ -19,6 +23,7 @@ use skein_proto::{
         ListBindingsRequest, ListBindingsResponse, RemoveBindingRequest, RemoveBindingResponse,
         RemoveTopicRequest, RemoveTopicResponse,
     },
+    routing::CONSISTENT_HASH,
 };
 
 use super::{TopicAdmin, listing, rules};
@@ -39,6 +44,9 @@ impl TopicAdmin {
         let name = &request.name;
         rules::check_name(name)?;
         let declared = request.declaration.as_ref();
+        if declared.is_some_and(|declared| declared.routing == CONSISTENT_HASH) {
+            require_level(&self.handles, FeatureLevel::TENTH, "consistent hashing").await?;
+        }
         match declared.map(|declared| rules::declaration(name, declared)).transpose()? {
             Some(declaration) if !rules::is_reserved(name) => {
                 let command = TopologyCommand::DeclareTopic { name: name.clone(), declaration };
@@ -106,7 +114,7 @@ impl TopicAdmin {
             if is_one_source {
                 check_existing(catalog, &request.source, None)?;
             }
-            let rights = Rights::of(&context.principal, catalog.access());
+            let rights = Rights::of(context, catalog.access());
             Ok(listing::page(catalog, &request.source, after.as_ref(), &|name| {
                 rights.may_list(catalog, name)
             }))
@@ -239,8 +247,7 @@ fn answer_without_change(catalog: &Catalog, command: &TopologyCommand) -> Option
         return Some(answer(command, outcome));
     }
     let TopologyCommand::DeclareBinding(binding) = command else { return None };
-    catalog.topic_declaration(&binding.source).filter(|source| source.routing == Routing::Headers)?;
-    rules::check_match_mode(&arguments::decode(&binding.arguments)).err().map(Err)
+    rules::check_for_source(binding, catalog.topic_declaration(&binding.source)?).err().map(Err)
 }
 
 fn applied(command: &TopologyCommand, outcome: CatalogOutcome) -> Result<bool, Error> {

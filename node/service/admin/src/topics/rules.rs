@@ -5,10 +5,12 @@ use skein_node_service_base::{
     Error, ErrorKind,
     arguments::{self, resource},
     errors, resolver,
+    topic_routing::consistent_hash::{HASH_HEADER, HASH_PROPERTY, is_consistent_hash, weight},
 };
 use skein_proto::{
     names,
     node::{self as wire, Arguments, Reason, Value, value::Kind},
+    routing::{CONSISTENT_HASH, CONSISTENT_HASH_MARKER, exchange_type},
 };
 
 const ALTERNATE: &str = "alternate-exchange";
@@ -32,21 +34,28 @@ pub(super) fn reserved(message: String) -> Error {
     Error::new(ErrorKind::PermissionDenied, Reason::Reserved, message)
 }
 
-/// Checks a declaration. Of its arguments only the alternate exchange has an effect, here as in RabbitMQ.
+/// Checks a declaration. Unknown arguments are kept and have no effect, as in RabbitMQ.
 pub(super) fn declaration(name: &str, declared: &wire::TopicDeclaration) -> Result<TopicDeclaration, Error> {
     let &wire::TopicDeclaration { routing, durable, auto_delete, internal, delayed, ref arguments } =
         declared;
+    let mut arguments = arguments.clone().unwrap_or_default();
+    arguments.values.remove(CONSISTENT_HASH_MARKER);
     let routing = match wire::Routing::try_from(routing) {
         Ok(wire::Routing::Topic) => Routing::Topic,
         Ok(wire::Routing::Direct) => Routing::Direct,
         Ok(wire::Routing::Fanout) => Routing::Fanout,
         Ok(wire::Routing::Headers) => Routing::Headers,
+        Err(_) if routing == CONSISTENT_HASH => {
+            check_hash_arguments(&arguments)?;
+            arguments.values.insert(CONSISTENT_HASH_MARKER.to_owned(), Value::default());
+            Routing::Direct
+        }
         Err(_) => return Err(errors::invalid_setting(format!("unknown exchange type {routing}"))),
     };
     let refuse = |what: String| {
         errors::invalid_setting(format!("{what} for arg '{ALTERNATE}' in {}", resource("exchange", name)))
     };
-    let alternate = match arguments.as_ref().and_then(|arguments| arguments.values.get(ALTERNATE)) {
+    let alternate = match arguments.values.get(ALTERNATE) {
         None => None,
         Some(Value { kind: Some(Kind::Text(text)) }) => {
             // The check also keeps the name from leading into another namespace.
@@ -56,21 +65,16 @@ pub(super) fn declaration(name: &str, declared: &wire::TopicDeclaration) -> Resu
         }
         Some(other) => return Err(refuse(format!("invalid type '{}'", arguments::type_name(other)))),
     };
-    let arguments = arguments::encode(arguments.as_ref())?;
+    let arguments = arguments::encode(Some(&arguments))?;
     Ok(TopicDeclaration { routing, durable, auto_delete, internal, delayed, alternate, arguments })
 }
 
 /// Describes a stored declaration.
 pub(super) fn describe(declaration: &TopicDeclaration) -> wire::TopicDeclaration {
-    let &TopicDeclaration { routing, durable, auto_delete, internal, delayed, ref arguments, .. } =
-        declaration;
-    let routing = i32::from(match routing {
-        Routing::Topic => wire::Routing::Topic,
-        Routing::Direct => wire::Routing::Direct,
-        Routing::Fanout => wire::Routing::Fanout,
-        Routing::Headers => wire::Routing::Headers,
-    });
-    let arguments = (!arguments.is_empty()).then(|| arguments::decode(arguments));
+    let &TopicDeclaration { durable, auto_delete, internal, delayed, .. } = declaration;
+    let (routing, mut arguments) = (routing_of(declaration), arguments::decode(&declaration.arguments));
+    arguments.values.remove(CONSISTENT_HASH_MARKER);
+    let arguments = (!arguments.values.is_empty()).then_some(arguments);
     wire::TopicDeclaration { routing, durable, auto_delete, internal, delayed, arguments }
 }
 
@@ -89,24 +93,39 @@ pub(super) fn check_equivalent(
     };
     let type_of = |declaration: &TopicDeclaration| match declaration.delayed {
         true => "x-delayed-message",
-        false => routing_name(declaration.routing),
+        false => exchange_type(routing_of(declaration)),
     };
     check("type", type_of(received), type_of(current))?;
     arguments::check_flag(&exchange, "durable", received.durable, current.durable)?;
     arguments::check_flag(&exchange, "auto_delete", received.auto_delete, current.auto_delete)?;
     arguments::check_flag(&exchange, "internal", received.internal, current.internal)?;
-    check("x-delayed-type", routing_name(received.routing), routing_name(current.routing))?;
+    check("x-delayed-type", exchange_type(routing_of(received)), exchange_type(routing_of(current)))?;
     let (received, current) = (arguments::decode(&received.arguments), arguments::decode(&current.arguments));
     arguments::check_equivalent(&exchange, &[ALTERNATE], &received, &current)
 }
 
-const fn routing_name(routing: Routing) -> &'static str {
-    match routing {
-        Routing::Topic => "topic",
-        Routing::Direct => "direct",
-        Routing::Fanout => "fanout",
-        Routing::Headers => "headers",
+fn routing_of(declaration: &TopicDeclaration) -> i32 {
+    match declaration.routing {
+        Routing::Direct if is_consistent_hash(declaration) => CONSISTENT_HASH,
+        Routing::Topic => wire::Routing::Topic.into(),
+        Routing::Direct => wire::Routing::Direct.into(),
+        Routing::Fanout => wire::Routing::Fanout.into(),
+        Routing::Headers => wire::Routing::Headers.into(),
     }
+}
+
+fn check_hash_arguments(arguments: &Arguments) -> Result<(), Error> {
+    let is_property = |name: &str| ["correlation_id", "message_id", "timestamp"].contains(&name);
+    Err(errors::invalid_setting(match [HASH_HEADER, HASH_PROPERTY].map(|name| arguments.values.get(name)) {
+        [Some(_), Some(_)] => format!("{HASH_HEADER} and {HASH_PROPERTY} are mutually exclusive"),
+        [Some(header), None] if !matches!(header.kind, Some(Kind::Text(_))) => {
+            format!("invalid type '{}' for arg '{HASH_HEADER}'", arguments::type_name(header))
+        }
+        [None, Some(property)] if !is_property(&arguments::shown(property)) => {
+            format!("Unsupported property: {}", arguments::shown(property))
+        }
+        _ => return Ok(()),
+    }))
 }
 
 /// Validates a binding as far as is possible without the catalog.
@@ -126,8 +145,24 @@ pub(super) fn binding(binding: Option<&wire::DeclaredBinding>) -> Result<NamedBi
     Ok(NamedBinding { source, destination, to_topic, key, arguments: arguments::encode(arguments.as_ref())? })
 }
 
-/// Checks the arguments of a binding whose source matches headers.
-pub(super) fn check_match_mode(arguments: &Arguments) -> Result<(), Error> {
+/// Checks a new binding against the routing of its source.
+pub(super) fn check_for_source(binding: &NamedBinding, source: &TopicDeclaration) -> Result<(), Error> {
+    match source.routing {
+        Routing::Headers => check_match_mode(&arguments::decode(&binding.arguments)),
+        Routing::Direct if is_consistent_hash(source) => check_weight(&binding.key),
+        _ => Ok(()),
+    }
+}
+
+fn check_weight(key: &[u8]) -> Result<(), Error> {
+    Err(errors::invalid_setting(match weight(key) {
+        Some(1..) => return Ok(()),
+        Some(_) => "The binding key must be greater than 0".to_owned(),
+        None => format!("The binding key must be an integer: <<\"{}\">>", arguments::shown_text(key)),
+    }))
+}
+
+fn check_match_mode(arguments: &Arguments) -> Result<(), Error> {
     let Some(mode) = arguments.values.get("x-match") else { return Ok(()) };
     let shown = arguments::shown(mode);
     Err(errors::invalid_setting(match &mode.kind {

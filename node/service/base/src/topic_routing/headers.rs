@@ -63,12 +63,12 @@ fn reads_as(header: &[u8], required: &Value) -> bool {
 }
 
 /// Returns the text of an encoded [`Value`], if it is one.
-fn text(mut value: &[u8]) -> Option<&[u8]> {
+pub(super) fn text(mut value: &[u8]) -> Option<&[u8]> {
     take_field(&mut value, TEXT_TAG)
 }
 
 /// Returns the names and the encoded values of encoded arguments. An empty name and a void value are left out there.
-fn entries(mut arguments: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+pub(super) fn entries(mut arguments: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     const FIRST_FIELD: u8 = (1 << 3) | 2;
     const SECOND_FIELD: u8 = (2 << 3) | 2;
     std::iter::from_fn(move || {

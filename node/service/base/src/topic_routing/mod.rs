@@ -1,5 +1,6 @@
 //! Finds the queues that get a message which is published to a topic.
 
+pub mod consistent_hash;
 mod filters;
 mod headers;
 mod patterns;

@@ -13,6 +13,7 @@ use skein_proto::{
     broker::Message,
     ids::QueueId,
     node::{Arguments, Value, value::Kind},
+    routing::CONSISTENT_HASH_MARKER,
 };
 
 use super::RoutingTables;
@@ -118,6 +119,28 @@ fn filters_and_an_alternate_queue_work_beside_declared_bindings() {
     assert_eq!(["a.b", "b"].map(|key| route(&catalog, "amq.fanout", &keyed(key))), [vec![1, 3], vec![3]]);
     assert!(route(&catalog, "amq.direct", &keyed("a.b")).is_empty());
     assert!(!RoutingTables::default().route(&catalog, "missing", &[], &mut Vec::new()));
+}
+
+#[test]
+fn hashed_keys_spread_by_weight_and_move_only_from_or_to_a_changed_binding() {
+    let placement = |weights: &[(&str, &str)]| -> Vec<u64> {
+        let mut catalog = Catalog::with_queues(&["a", "b", "c"]);
+        let arguments = arguments(&[(CONSISTENT_HASH_MARKER, None)]);
+        catalog.declare("hash", TopicDeclaration { arguments, ..TopicDeclaration::plain(Routing::Direct) });
+        for (queue, weight) in weights {
+            catalog.connect(NamedBinding::of_queue("hash", queue, weight));
+        }
+        (0..6_000).flat_map(|key| route(&catalog, "hash", &keyed(&key.to_string()))).collect()
+    };
+    let all = placement(&[("a", "1"), ("b", "2"), ("c", "3")]);
+    // Exact, because no version may choose differently.
+    assert_eq!([1, 2, 3].map(|queue| all.iter().filter(|it| **it == queue).count()), [988, 2_046, 2_966]);
+    let without_b = placement(&[("c", "3"), ("a", "1")]);
+    assert!(all.iter().zip(without_b).all(|(&before, after)| (before == after) == (before != 2)));
+    let heavier_a = placement(&[("a", "1"), ("a", "9"), ("b", "2"), ("c", "3")]);
+    assert!(
+        all != heavier_a && all.iter().zip(heavier_a).all(|(&before, after)| before == after || after == 1)
+    );
 }
 
 fn words(key: &str) -> Vec<&str> {

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use skein_node_core::{
     batch::Fields,
-    broker::{Catalog, DeclaredBinding, Destination, Routing, Topic, TopicBindings},
+    broker::{Catalog, DeclaredBinding, Destination, Routing, Topic, TopicBindings, TopicDeclaration},
 };
 use skein_proto::ids::{QueueId, TopicId};
 
-use super::{RoutingTables, headers::Headers, patterns};
+use super::{RoutingTables, consistent_hash, headers::Headers, patterns};
 
 impl RoutingTables {
     /// Replaces `queues` by the queues that get an encoded message which is published to the topic of this qualified
@@ -102,7 +102,7 @@ impl<'a> Walk<'a> {
             is_matched = self.found.queues.len() > before;
         }
         if let Some(bindings) = self.catalog.declared_bindings(topic.id) {
-            is_matched |= self.follow_bindings(self.catalog.declaration_of(topic).routing, bindings)?;
+            is_matched |= self.follow_bindings(self.catalog.declaration_of(topic), bindings)?;
         }
         if !is_matched {
             self.found.queues.extend(topic.alternate);
@@ -112,10 +112,14 @@ impl<'a> Walk<'a> {
     }
 
     /// Returns whether any binding matches.
-    fn follow_bindings(&mut self, routing: Routing, bindings: &TopicBindings) -> Option<bool> {
+    fn follow_bindings(&mut self, declaration: &TopicDeclaration, bindings: &TopicBindings) -> Option<bool> {
         let Subject { key, extra_keys, message, headers } = &mut self.subject;
         let keys = std::iter::once(*key).chain(extra_keys.iter().copied());
-        Some(match routing {
+        Some(match declaration.routing {
+            Routing::Direct if consistent_hash::is_consistent_hash(declaration) => {
+                let hash = consistent_hash::hash(declaration, key, *message)?;
+                self.found.add_all(consistent_hash::choose(self.catalog, bindings, hash).into_iter())
+            }
             Routing::Fanout => self.found.add_all(bindings.all()),
             Routing::Direct => self.found.add_all(keys.flat_map(|key| bindings.with_key(key))),
             Routing::Topic => {

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, future};
 use skein_node_core::broker::Queue;
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
-use skein_node_service_base::{Charge, RequestContext, errors, guard::Action};
+use skein_node_service_base::{Charge, RequestContext, errors, guard::Action, kafka_config::LISTED_REPLICAS};
 use skein_node_shard::BodyError;
 use tokio::{
     sync::Notify,
@@ -175,14 +175,16 @@ impl KafkaService {
                 }
             }
         });
-        let bytes_max =
-            limits.bytes_max.min(RESPONSE_BYTES_MAX).min(self.deliveries.bytes_max() / BUDGET_PARTS);
-        let mut plan = Plan::new(bytes_max);
+        let mut plan = Plan::new(self.response_bytes_max(limits.bytes_max));
         self.await_records(&mut cursors, &mut plan, if is_urgent { 0 } else { limits.bytes_min }, ended)
             .await;
         // The caller may have lost its rights meanwhile. It asks again at once.
         let may_read = plan.bytes > 0 && Arc::ptr_eq(&access, &self.guard.access());
         PlannedFetch { results, cursors, plan, may_read, is_old_client: limits.is_old_client }
+    }
+
+    pub(super) fn response_bytes_max(&self, requested: usize) -> usize {
+        requested.min(RESPONSE_BYTES_MAX).min(self.deliveries.bytes_max() / BUDGET_PARTS)
     }
 
     pub(super) async fn read_planned(
@@ -196,14 +198,16 @@ impl KafkaService {
         let mut out = BytesMut::with_capacity(reservation.as_ref().map_or(0, |_| plan.bytes));
         let mut bytes = 0;
         for cursor in &mut cursors {
+            let mut compression = None;
             if reservation.is_some() && cursor.failure.is_none() && cursor.share != Share::Nothing {
                 let bytes_left = plan.bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
-                let writer = RecordWriter::new(&mut out, bytes_left, bytes == 0);
-                cursor.failure = cursor.write(&plan.parts, writer, is_old_client).await.err();
+                let mut writer = RecordWriter::new(&mut out, bytes_left, bytes == 0);
+                cursor.failure = cursor.write(&plan.parts, &mut writer, is_old_client).await.err();
+                compression = writer.compression;
             }
-            let (Bounds { start, stable, end }, batches) =
-                (cursor.bounds.unwrap_or_default(), out.split().freeze());
-            bytes += batches.len();
+            let Bounds { start, stable, end } = cursor.bounds.unwrap_or_default();
+            bytes += out.len();
+            let batches = self.records.compressor.compress(out.split(), compression).await;
             // Return the batches read before a damaged block. The next Fetch begins with that block.
             let failure = cursor.failure.take().filter(|_| batches.is_empty());
             results[cursor.request_index] = match failure {
@@ -224,6 +228,8 @@ impl KafkaService {
             of_shard
                 .iter_mut()
                 .filter(|cursor| !cursor.expires())
+                // Java's consumer does not fetch from a follower that Metadata omits.
+                .filter(|cursor| !cursor.local.queue.settings.kafka_config.contains_key(LISTED_REPLICAS))
                 .for_each(|cursor| cursor.redirect = follower);
         }
         cursors.iter().any(|cursor| cursor.redirect.is_some())
@@ -400,7 +406,7 @@ impl<'a> Cursor<'a> {
     async fn write(
         &self,
         parts: &[Part],
-        mut writer: RecordWriter<'_>,
+        writer: &mut RecordWriter<'_>,
         is_old_client: bool,
     ) -> Result<(), PartitionError> {
         let (mut result, settings) = (Ok(()), &*self.local.queue.settings);
@@ -459,7 +465,7 @@ impl<'a> Cursor<'a> {
 
 impl FetchState {
     /// Notes the count of leader changes, and returns how long a Fetch may wait. `is_new`: it has changed just now.
-    fn wait_max(&self, changes: u64, is_new: bool) -> Duration {
+    pub(super) fn wait_max(&self, changes: u64, is_new: bool) -> Duration {
         let (mut moves, now) = (self.moves.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
         let is_recent = |at: Instant| now < at + UNSETTLED_FOR;
         let before = moves.seen.replace((changes, now));
@@ -470,7 +476,7 @@ impl FetchState {
     }
 
     /// Chooses the first of so many partitions. Hashed, since clients that take turns would each always get the same.
-    fn first_of(&self, count: usize) -> usize {
+    pub(super) fn first_of(&self, count: usize) -> usize {
         let turn = self.served.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         (turn >> 40) as usize % count.max(1)
     }

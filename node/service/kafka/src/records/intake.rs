@@ -94,7 +94,7 @@ impl BatchRules {
         };
         let mut messages = Vec::new();
         if self.converts {
-            batch = records::to_messages(&batch)?;
+            batch = records::to_stored_messages(&batch)?;
             check_size(
                 batch.len() + checked.count as usize * META_BYTES_MAX,
                 limits::LARGE_MESSAGE_BYTES_MAX,

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::BytesMut;
-use skein_kafka::records::{self, Builder, TransactionEnd};
+use skein_kafka::records::{self, Builder, Compression, TransactionEnd};
 use skein_node_core::{
     batch,
     broker::{BlockSlice, Settings},
@@ -31,11 +31,13 @@ pub(super) struct RecordWriter<'a> {
     is_first: bool,
     /// How many of the requested records it has written.
     pub(super) record_count: u64,
+    /// How the producers of its converted records had compressed them.
+    pub(super) compression: Option<Compression>,
 }
 
 impl<'a> RecordWriter<'a> {
     pub(super) const fn new(out: &'a mut BytesMut, bytes_max: usize, is_first: bool) -> Self {
-        Self { out, native: None, bytes_max, is_first, record_count: 0 }
+        Self { out, native: None, bytes_max, is_first, record_count: 0, compression: None }
     }
 
     /// Writes as much of a slice as fits, given its whole block. Returns whether the entire slice was written.
@@ -54,7 +56,7 @@ impl<'a> RecordWriter<'a> {
             false => (Builder::new(), 0),
         };
         let messages = (slice.block_first.get()..).zip(batch::encoded_messages(block));
-        for (offset, (_, message)) in messages.skip(slice.skip as usize) {
+        for (offset, (_, message)) in messages.skip(slice.skip as usize).take(slice.take as usize) {
             if !self.has_capacity(message.len() + RECORD_GROWTH_BYTES) {
                 return false;
             }
@@ -105,6 +107,7 @@ impl<'a> RecordWriter<'a> {
     /// Ends the batch of native messages, if one is open.
     pub(super) fn finish(&mut self) {
         if let Some((builder, last)) = self.native.take() {
+            self.compression = builder.compression().or(self.compression);
             builder.finish(last, self.out);
         }
     }

@@ -113,9 +113,10 @@ impl Backlog {
         Some(PublishBatch { sequence: batch.sequence, batch: batch.encode(), routed: None })
     }
 
-    /// Answers for the oldest batch, of which the queue has stored the first `stored` messages.
-    pub(super) fn confirm(&mut self, stored: usize, full: impl FnOnce() -> Error) {
-        let Some(batch) = self.batches.pop_front_if(|_| self.sent > 0) else { return };
+    /// Answers for the oldest batch, of which the queue has stored the first `stored` messages. Returns those that
+    /// it is too full for, which the caller answers for.
+    pub(super) fn confirm(&mut self, stored: usize) -> Vec<Run> {
+        let Some(batch) = self.batches.pop_front_if(|_| self.sent > 0) else { return Vec::new() };
         self.sent -= 1;
         self.sent_bytes -= batch.bytes;
         let mut rest = VecDeque::from(batch.runs);
@@ -124,10 +125,9 @@ impl Backlog {
             stored -= run.count;
             run.finish(None);
         }
-        if !rest.is_empty() {
-            self.overflow(rest, &Arc::new(full()));
-        }
+        let refused = self.overflow(rest);
         self.is_due = !self.waiting.is_empty();
+        refused
     }
 
     /// Notes that the stream has ended, so all batches are sent again.
@@ -205,14 +205,13 @@ impl Backlog {
         self.batches.push_back(Batch { sequence, runs, bytes, count, may_be_stored: false, permit: None });
     }
 
-    /// Deals with the messages of a batch from the first one that did not fit.
-    fn overflow(&mut self, mut rest: VecDeque<Run>, full: &Arc<Error>) {
+    /// Takes the messages of a batch from the first one that did not fit, and returns those that are not sent again.
+    fn overflow(&mut self, mut rest: VecDeque<Run>) -> Vec<Run> {
         if !self.has_byte_limit || !self.batches.is_empty() {
-            rest.into_iter().for_each(|run| run.finish(Some(full)));
-            return;
+            return rest.into();
         }
         let mut too_large = None;
-        let mut smaller = Vec::new();
+        let (mut smaller, mut refused) = (Vec::new(), Vec::new());
         while let Some(message) = take(&mut rest, 1) {
             // Some queues count whole messages, and others only their bodies.
             let body =
@@ -222,10 +221,11 @@ impl Backlog {
             if bytes < too_many || body_bytes < too_many_in_body {
                 smaller.push(message);
             } else {
-                message.finish(Some(full));
+                refused.push(message);
             }
         }
         self.put_back(smaller);
+        refused
     }
 
     fn put_back(&mut self, runs: Vec<Run>) {
@@ -269,6 +269,7 @@ mod tests {
             first: 1,
             count: sizes.len(),
             confirms: Arc::clone(&confirms),
+            is_dead_letter: false,
         });
         confirms
     }
@@ -285,6 +286,10 @@ mod tests {
         confirms.take_refusals().into_iter().flat_map(|refusal| refusal.numbers).collect()
     }
 
+    fn confirm(backlog: &mut Backlog, stored: usize) {
+        backlog.confirm(stored).into_iter().for_each(|run| run.finish(Some(&Arc::new(errors::stalled()))));
+    }
+
     #[test]
     fn messages_gather_while_a_batch_is_in_flight_until_its_confirm_or_a_full_batch() {
         let mut backlog = Backlog::default();
@@ -293,7 +298,7 @@ mod tests {
         let second = push(&mut backlog, &[2, 3]);
         push(&mut backlog, &[4]);
         assert_eq!(send(&mut backlog), None);
-        backlog.confirm(1, errors::stalled);
+        confirm(&mut backlog, 1);
         assert!(refused(&first).is_empty() && !second.is_finished());
         assert_eq!(send(&mut backlog), Some((2, vec![2, 3, 4])));
         push(&mut backlog, &[BATCH_BYTES]);
@@ -314,7 +319,7 @@ mod tests {
         let mut finished = Box::pin(confirms.finished());
         push(&mut backlog, &[2]);
         assert!((&mut finished).now_or_never().is_none());
-        backlog.confirm(1, errors::stalled);
+        confirm(&mut backlog, 1);
         assert!(finished.now_or_never().is_some() && confirms.finished().now_or_never().is_some());
         assert!(!backlog.last_pending_confirms().unwrap().is_finished());
     }
@@ -331,7 +336,7 @@ mod tests {
         backlog.disconnect(true);
         assert!(backlog.has_unknown_outcome());
         assert_eq!(send(&mut backlog), sent);
-        backlog.confirm(2, errors::stalled);
+        confirm(&mut backlog, 2);
         assert!(!backlog.has_unknown_outcome());
         assert_eq!(send(&mut backlog), Some((2, vec![3])));
     }
@@ -341,7 +346,7 @@ mod tests {
         let mut backlog = Backlog::default();
         let pending = [push(&mut backlog, &[1]), push(&mut backlog, &[9, 9, 1]), push(&mut backlog, &[1])];
         send(&mut backlog);
-        backlog.confirm(2, errors::stalled);
+        confirm(&mut backlog, 2);
         assert_eq!(pending.map(|confirms| refused(&confirms)), [vec![], vec![2, 3], vec![1]]);
 
         backlog.has_byte_limit = true;
@@ -349,9 +354,9 @@ mod tests {
         send(&mut backlog);
         push(&mut backlog, &[BATCH_BYTES]);
         assert_eq!(send(&mut backlog), None, "it would overtake what is sent again");
-        backlog.confirm(1, errors::stalled);
+        confirm(&mut backlog, 1);
         assert_eq!(send(&mut backlog), Some((3, vec![2, 3, BATCH_BYTES])));
-        backlog.confirm(3, errors::stalled);
+        confirm(&mut backlog, 3);
         assert_eq!(refused(&confirms), [2, 4]);
     }
 
@@ -364,14 +369,14 @@ mod tests {
         assert!(backlog.suspect_first());
         backlog.restart();
         assert_eq!((send(&mut backlog), send(&mut backlog)), (Some((1, vec![1])), None));
-        backlog.confirm(1, errors::stalled);
+        confirm(&mut backlog, 1);
         assert_eq!(send(&mut backlog), Some((2, vec![66])));
         backlog.disconnect(false);
         assert!(!backlog.suspect_first());
         backlog.refuse_first(errors::stalled());
         backlog.restart();
         assert_eq!(send(&mut backlog), Some((1, vec![2])));
-        backlog.confirm(1, errors::stalled);
+        confirm(&mut backlog, 1);
         assert_eq!((refused(&good), refused(&mixed)), (vec![], vec![1]));
         assert!(backlog.is_empty());
     }

@@ -3,6 +3,7 @@
 
 mod backlog;
 mod outbox;
+mod overflow;
 mod pending_confirms;
 mod producer;
 mod publisher;
@@ -16,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::telemetry::LogLimit;
 use skein_node_service_base::{NodeHandles, RequestContext, catch_up::SharedCatchUp, router::Router};
 use skein_proto::{ids::QueueId, limits, names};
 use tokio::time;
@@ -52,6 +54,9 @@ pub(super) struct SharedProducers {
     unconfirmed: Meter,
     /// The messages of open transactions. They are counted apart, because only their clients can free them.
     uncommitted: Meter,
+    /// The dead letters of refused messages, until they are stored.
+    dead_letters: Meter,
+    drop_log: LogLimit,
     /// These count the producers whose leaders push back.
     waiting_for_disk: Meter,
     waiting_for_memory: Meter,
@@ -72,6 +77,8 @@ impl SharedProducers {
             registry: Mutex::default(),
             unconfirmed: Meter::new(bytes_max),
             uncommitted: Meter::new(bytes_max),
+            dead_letters: Meter::new(bytes_max),
+            drop_log: LogLimit::default(),
             waiting_for_disk: Meter::new(1),
             waiting_for_memory: Meter::new(1),
             catch_up: SharedCatchUp::new(handles),

@@ -19,6 +19,7 @@ use super::{
     uncommitted::Uncommitted,
 };
 use crate::{
+    DeadLetterSources,
     meter::Charge,
     publish::{PublishService, RunAcks},
 };
@@ -47,6 +48,7 @@ pub(super) struct Outbox {
     in_flight_cost: usize,
     finished_number: u64,
     transaction: Option<Uncommitted>,
+    pub(super) sources: DeadLetterSources,
 }
 
 struct InFlightChunk {
@@ -57,8 +59,16 @@ struct InFlightChunk {
 
 impl Outbox {
     pub(super) fn new(publishing: PublishService) -> Self {
-        let (staging, in_flight) = Default::default();
-        Self { publishing, staging, in_flight, in_flight_cost: 0, finished_number: 0, transaction: None }
+        let (staging, in_flight, sources) = Default::default();
+        Self {
+            publishing,
+            staging,
+            in_flight,
+            in_flight_cost: 0,
+            finished_number: 0,
+            transaction: None,
+            sources,
+        }
     }
 
     /// Takes the message that was appended to the staging buffer.
@@ -83,6 +93,11 @@ impl Outbox {
     /// Passes the accepted messages to their producers, or to the transaction.
     pub(super) fn hand_over(&mut self) {
         let Some(chunk) = self.staging.take() else { return };
+        for target in chunk.targets() {
+            if let Target::Queue(queue) | Target::Partition(queue) = target {
+                self.sources.note_publish(*queue);
+            }
+        }
         let Some(transaction) = &mut self.transaction else { return self.launch(chunk) };
         let charge = self.publishing.0.shared.uncommitted.charge(chunk.cost);
         transaction.cost += chunk.cost;

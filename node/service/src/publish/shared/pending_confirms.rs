@@ -51,6 +51,8 @@ pub(in crate::publish) struct Run {
     pub(super) first: u64,
     pub(super) count: usize,
     pub(super) confirms: Arc<PendingConfirms>,
+    /// The publisher of a dead letter gets a nack anyway, and no error of this queue.
+    pub(super) is_dead_letter: bool,
 }
 
 impl PendingConfirms {
@@ -91,8 +93,8 @@ impl PendingConfirms {
 impl Run {
     /// Answers for the messages: without a refusal, they are stored.
     pub(in crate::publish) fn finish(self, refusal: Option<&Arc<Error>>) {
-        let Self { first, count, confirms, .. } = self;
-        if let Some(error) = refusal {
+        let Self { first, count, confirms, is_dead_letter, .. } = self;
+        if let Some(error) = refusal.filter(|_| !is_dead_letter) {
             let numbers = first..first + count as u64;
             confirms.state().refusals.push(Refusal { numbers, error: Arc::clone(error) });
         }
@@ -104,11 +106,17 @@ impl Run {
         }
     }
 
+    /// Returns a run with the dead letter of one of its messages. The publisher then waits for that too.
+    pub(super) fn dead_letter(&self, number: u64, bytes: Bytes) -> Self {
+        self.confirms.unanswered.fetch_add(1, Ordering::AcqRel);
+        Self { bytes, first: number, count: 1, confirms: Arc::clone(&self.confirms), is_dead_letter: true }
+    }
+
     /// Takes off the first `count` messages, which are fewer than it has.
     pub(super) fn split_to(&mut self, count: usize) -> Self {
         let length = batch::encoded_messages(&self.bytes).take(count).map(|(entry, _)| entry.len()).sum();
         let (bytes, confirms) = (self.bytes.split_to(length), Arc::clone(&self.confirms));
-        let taken = Self { bytes, first: self.first, count, confirms };
+        let taken = Self { bytes, first: self.first, count, confirms, ..*self };
         self.first += count as u64;
         self.count -= count;
         taken

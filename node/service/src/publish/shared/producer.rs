@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
-use skein_node_core::broker::{Outcome, Overflow};
+use skein_node_core::broker::Overflow;
 use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_raft::Leadership;
 use skein_node_service_base::{
@@ -30,6 +30,7 @@ use tokio::{
 use super::{
     OUTAGE_MAX,
     backlog::Backlog,
+    overflow,
     pending_confirms::{PendingConfirms, Run},
 };
 use crate::{meter::Charge, publish::PublishService};
@@ -297,11 +298,12 @@ impl Driver {
         self.failover.recovered();
         self.pressure = None;
         let mut state = self.producer.state();
-        for confirm in confirms {
-            let full = || errors::from_outcome(&Outcome::QueueFull, names::local(&self.name));
-            state.backlog.confirm(confirm.count as usize, full);
-        }
+        let refused: Vec<_> =
+            confirms.iter().flat_map(|confirm| state.backlog.confirm(confirm.count as usize)).collect();
         wake_stream(state);
+        if !refused.is_empty() {
+            overflow::refuse(&self.publishing, self.producer.queue, &self.name, refused);
+        }
     }
 
     /// Whether another queue may have the name of the deleted one. The messages may then be meant for that one, and
@@ -404,6 +406,8 @@ async fn superseded(
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::Outcome;
+
     use super::*;
 
     #[test]

@@ -19,7 +19,10 @@ use super::{
     outbox::{Outbox, PublishOutcomes},
     routes::{Keys, Routes},
 };
-use crate::publish::{PublishService, RunAcks};
+use crate::{
+    DeadLetterSources,
+    publish::{PublishService, RunAcks},
+};
 
 /// A client whose input is never drained has its messages counted for its connection after this many.
 const UNCOUNTED_MAX: u64 = 256;
@@ -124,6 +127,14 @@ impl Publisher {
         }
         self.outbox.hand_over();
         self.routes.end_burst();
+    }
+
+    /// Adds the queues that have got messages since the last call. An open transaction's messages count later.
+    #[doc(hidden)]
+    pub fn report_queues(&mut self, sources: &mut DeadLetterSources) {
+        if !self.has_uncommitted() {
+            sources.take_publishes(&mut self.outbox.sources);
+        }
     }
 
     /// Whether the next message may be published. Until it may, call [`Self::wait`].

@@ -139,6 +139,10 @@ impl Chunk {
         })
     }
 
+    pub(super) fn targets(&self) -> impl Iterator<Item = &Target> {
+        self.spans.keys()
+    }
+
     /// Removes the runs for queues. Returns whether direct replies are left.
     pub(super) fn retain_replies(&mut self) -> bool {
         self.spans.retain(|target, _| matches!(target, Target::Reply(_)));
@@ -159,6 +163,7 @@ impl Chunk {
                 first,
                 count,
                 confirms: Arc::clone(&confirms),
+                is_dead_letter: false,
             };
             send(target, &mut spans.into_iter().map(run));
         }
