@@ -3,6 +3,7 @@
 mod administration;
 mod membership;
 mod offsets;
+mod share_members;
 
 use skein_kafka::ResponseError;
 
@@ -12,6 +13,7 @@ pub(super) use self::{
         consumer_group_heartbeat, find_coordinator, heartbeat, join_group, leave_group, sync_group,
     },
     offsets::{offset_commit, offset_delete, offset_fetch, txn_offset_commit},
+    share_members::{share_group_describe, share_group_heartbeat},
 };
 
 pub(super) fn code_of<T>(result: &Result<T, ResponseError>) -> i16 {

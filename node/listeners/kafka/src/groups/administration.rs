@@ -64,7 +64,7 @@ pub(crate) async fn delete_groups(call: &Call<'_>, request: DeleteGroupsRequest)
 }
 
 /// Answers each group once, so that a response is no larger than what the node stores.
-fn distinct(mut groups: Vec<GroupId>) -> Vec<GroupId> {
+pub(super) fn distinct(mut groups: Vec<GroupId>) -> Vec<GroupId> {
     let mut seen = BTreeSet::new();
     groups.retain(|group| seen.insert(group.0.clone()));
     groups

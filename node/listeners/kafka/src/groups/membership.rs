@@ -70,7 +70,7 @@ fn member_of(request: &Request) -> Option<(StrBytes, StrBytes)> {
 }
 
 /// Lists a member with its connection.
-fn note_member(call: &Call<'_>, group: &str, consumer: &str) {
+pub(super) fn note_member(call: &Call<'_>, group: &str, consumer: &str) {
     if let Some(stats) = &call.context.stats {
         let namespace = &call.context.namespace;
         stats.note(Use { kind: UseKind::KafkaMember, namespace, name: "", group, consumer });
@@ -107,7 +107,7 @@ coordinated! {
 fn unsupported(key_type: i8) -> Coordinator {
     let message = match key_type {
         TRANSACTION => "transactions need feature level 8; raise the level, or remove transactional.id",
-        SHARE => "Skein does not support share groups; use a consumer group, or consume over AMQP or gRPC",
+        SHARE => "Skein has no share coordinator: each partition keeps the state of its share groups",
         _ => return refused(ResponseError::InvalidRequest, Some("the type of the key is unknown")),
     };
     refused(ResponseError::ClusterAuthorizationFailed, Some(message))

@@ -7,18 +7,19 @@ use skein_kafka::{
         list_groups_response::ListedGroup,
     },
 };
+use skein_node_core::broker::Role;
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     RequestContext,
-    guard::{Action, Rights},
+    guard::{Action, Resource, Rights},
 };
 use skein_proto::{names, node::DeleteKafkaGroupRequest};
 
-use super::term::Term;
+use super::{share_groups, term::Term};
 use crate::KafkaService;
 
 /// The numbers of Kafka's operations on a group, with the actions that allow them: READ, DELETE and DESCRIBE.
-const OPERATIONS: [(u8, Action); 3] = [(3, Action::Consume), (6, Action::Configure), (8, Action::Describe)];
+const OPERATIONS: [(u8, Action); 3] = [(3, Action::Consume), (6, Action::Delete), (8, Action::Describe)];
 
 impl KafkaService {
     /// Lists the groups that this node coordinates and the caller may see. Clients ask every node.
@@ -45,8 +46,12 @@ impl KafkaService {
             found.map_err(again)?;
         }
         let access = self.guard.access();
-        let rights = Rights::of(&context.principal, &access);
-        listed.retain(|group| rights.may(Action::Describe, &context.namespace, &group.group_id));
+        let rights = Rights::of(context, &access);
+        let sees_all = rights.may_on_cluster(Action::Describe, Role::Admin);
+        listed.retain(|group| match sees_all {
+            true => !rights.is_denied(Resource::Group, Action::Describe, &context.namespace, &group.group_id),
+            false => rights.may_on(Resource::Group, Action::Describe, &context.namespace, &group.group_id),
+        });
         Ok(listed)
     }
 
@@ -71,9 +76,27 @@ impl KafkaService {
     ) -> Result<consumer_group_describe_response::DescribedGroup, ResponseError> {
         let (group, term) =
             self.enter_group(context, "ConsumerGroupDescribe", Action::Describe, group).await?;
-        let described = term.with(|groups| Ok(groups.coordinator.describe_consumer(&group)))?;
+        self.if_topics_visible(context, term.with(|groups| Ok(groups.coordinator.describe_consumer(&group)))?)
+    }
+
+    /// Describes a share group likewise.
+    #[boxed]
+    pub async fn describe_share_group(
+        &self,
+        context: &RequestContext,
+        group: &str,
+    ) -> Result<consumer_group_describe_response::DescribedGroup, ResponseError> {
+        let (group, term) = self.enter_group(context, "ShareGroupDescribe", Action::Describe, group).await?;
+        self.if_topics_visible(context, term.with(|groups| Ok(groups.coordinator.describe_share(&group)))?)
+    }
+
+    fn if_topics_visible(
+        &self,
+        context: &RequestContext,
+        described: consumer_group_describe_response::DescribedGroup,
+    ) -> Result<consumer_group_describe_response::DescribedGroup, ResponseError> {
         let access = self.guard.access();
-        let rights = Rights::of(&context.principal, &access);
+        let rights = Rights::of(context, &access);
         let is_visible = described
             .members
             .iter()
@@ -86,9 +109,10 @@ impl KafkaService {
     /// Returns the caller's authorised operations on a group, as Kafka's bit set.
     pub fn operations_on_group(&self, context: &RequestContext, group: &str) -> i32 {
         let access = self.guard.access();
-        let rights = Rights::of(&context.principal, &access);
-        let allowed =
-            OPERATIONS.into_iter().filter(|(_, action)| rights.may(*action, &context.namespace, group));
+        let rights = Rights::of(context, &access);
+        let allowed = OPERATIONS
+            .into_iter()
+            .filter(|(_, action)| rights.may_on(Resource::Group, *action, &context.namespace, group));
         allowed.fold(0, |bits, (operation, _)| bits | 1 << operation)
     }
 
@@ -101,6 +125,12 @@ impl KafkaService {
     ) -> Result<(), ResponseError> {
         let serve = |request: DeleteKafkaGroupRequest| async move {
             let term = self.groups.serving(self.shard_of_group(&request.name)).await?;
+            // The native groups go first, so that a retry still finds their topics.
+            if term.with(|groups| Ok(groups.coordinator.is_share_group(&request.name)))? {
+                for topic in share_groups::topics_of_empty(&term, &request.name)? {
+                    self.delete_native_group(context, group, &topic).await?;
+                }
+            }
             delete(&term, &request.name).await
         };
         let request = DeleteKafkaGroupRequest { name: group.to_owned() };

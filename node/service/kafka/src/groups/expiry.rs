@@ -47,6 +47,10 @@ pub(super) fn sweep(term: &Term, handles: &NodeHandles) {
 
 impl Sweep {
     fn visit(&self, term: &Term, groups: &mut Groups, name: &str) {
+        // Its state is in native groups, which do not expire.
+        if groups.coordinator.is_share_group(name) {
+            return;
+        }
         // A pending commit may renew an offset that looks expired.
         let is_settled = !groups.pending.has(name);
         let is_empty = is_settled && groups.coordinator.check_delete(name).is_ok();

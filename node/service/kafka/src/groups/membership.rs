@@ -1,11 +1,17 @@
 //! Takes the requests of members to their coordinator, with the topics as each member may see them.
 
 use skein_coordinator::{Caller, RegexToMatch, Request, Response, Topic, Topics};
-use skein_kafka::{ResponseError, StrBytes};
+use skein_kafka::{
+    ResponseError, StrBytes,
+    messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse},
+};
+use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
-    RequestContext,
+    ErrorKind, RequestContext,
+    feature_levels::require_level,
     guard::{Action, Rights},
 };
+use skein_proto::features::FeatureLevel;
 
 use super::matcher::MatchResult;
 use crate::KafkaService;
@@ -28,8 +34,32 @@ impl KafkaService {
         (version, client_id): (i16, &str),
         request: Request,
     ) -> Response {
-        let answer = Box::pin(self.try_coordinate(context, (version, client_id), &request)).await;
+        let answer = Box::pin(self.try_coordinate(context, (version, client_id), &request, false)).await;
         answer.unwrap_or_else(|error| request.refusal(understood(&request, error)))
+    }
+
+    /// Serves a ShareGroupHeartbeat, in the form of a ConsumerGroupHeartbeat.
+    #[boxed]
+    pub async fn share_heartbeat(
+        &self,
+        context: &RequestContext,
+        client: (i16, &str),
+        request: ConsumerGroupHeartbeatRequest,
+    ) -> ConsumerGroupHeartbeatResponse {
+        let refused =
+            |error: ResponseError| ConsumerGroupHeartbeatResponse::default().with_error_code(error.code());
+        if let Err(error) = require_level(&self.handles, FeatureLevel::TENTH, "a share group").await {
+            let code = match error.kind() {
+                ErrorKind::Unavailable => ResponseError::CoordinatorNotAvailable,
+                _ => ResponseError::UnsupportedVersion,
+            };
+            return refused(code).with_error_message(Some(error.message().to_owned().into()));
+        }
+        match self.try_coordinate(context, client, &Request::ConsumerGroupHeartbeat(request), true).await {
+            Ok(Response::ConsumerGroupHeartbeat(response)) => response,
+            Ok(_) => unreachable!("a response is of its request's kind"),
+            Err(error) => refused(error),
+        }
     }
 
     async fn try_coordinate(
@@ -37,18 +67,22 @@ impl KafkaService {
         context: &RequestContext,
         (version, client_id): (i16, &str),
         request: &Request,
+        is_share: bool,
     ) -> Result<Response, ResponseError> {
         let (call, group) = call_and_group(request);
+        let call = if is_share { "ShareGroupHeartbeat" } else { call };
         let (group, term) = self.enter_group(context, call, Action::Consume, group).await?;
         if let Request::ConsumerGroupHeartbeat(heartbeat) = request {
             for topic in heartbeat.subscribed_topic_names.as_deref().unwrap_or_default() {
-                self.allow_for_group(context, call, Action::Consume, topic).await?;
+                self.allow_for_group(context, call, Action::Subscribe, topic).await?;
             }
         }
         let host =
             context.remote_addr.map(|from| format!("/{}", from.ip().to_canonical())).unwrap_or_default();
         let revision = self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.revision());
         let mut topics = CallerTopics { service: self, context, version: revision, matched: None };
+        let mut options = self.group_config(&group).options(is_share);
+        options.may_mix_protocols = self.has_tenth_level();
         let mut group_lock = None;
         let replied = loop {
             let handled = term.with(|groups| {
@@ -65,7 +99,7 @@ impl KafkaService {
                 let ((ticket, replied), now_ms) = (groups.ticket(), term.now_ms());
                 let caller =
                     Caller { ticket, version, client_id, client_host: &host, topics: &topics, now_ms };
-                groups.coordinator.handle(&group, &caller, request.clone());
+                groups.coordinator.handle_with(&group, &caller, request.clone(), options);
                 Ok(Ok(replied))
             })?;
             match handled {
@@ -97,8 +131,8 @@ impl CallerTopics<'_> {
         let mut matched = service.groups.matcher.matching(regex_query, names).await?;
         if let Ok(names) = &mut matched {
             let access = service.guard.access();
-            let rights = Rights::of(&context.principal, &access);
-            names.retain(|name| rights.may(Action::Consume, &context.namespace, name));
+            let rights = Rights::of(context, &access);
+            names.retain(|name| rights.may(Action::Subscribe, &context.namespace, name));
         }
         self.matched = Some((regex, matched));
         Ok(())

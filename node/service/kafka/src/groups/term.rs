@@ -223,7 +223,7 @@ impl Groups {
         (self.pending.take_due(), self.wake_at_ms)
     }
 
-    fn carry_out_effects(&mut self) {
+    pub(super) fn carry_out_effects(&mut self) {
         for effect in self.coordinator.take_effects() {
             match effect {
                 Effect::Store { group, state } => {

@@ -1,0 +1,35 @@
+//! The topics of a share group, in whose partitions it has native groups.
+
+use skein_kafka::ResponseError;
+
+use super::term::Term;
+
+/// Returns the topics that a share group has been assigned, or has been given offsets in.
+pub(super) fn topics(term: &Term, group: &str) -> Result<Vec<String>, ResponseError> {
+    term.with(|groups| groups.coordinator.share_topics(group).ok_or(ResponseError::GroupIdNotFound))
+}
+
+/// Like [`topics`], for a group that must have no members.
+pub(super) fn topics_of_empty(term: &Term, group: &str) -> Result<Vec<String>, ResponseError> {
+    let topics = topics(term, group)?;
+    term.with(|groups| groups.coordinator.check_delete(group)).map(|()| topics)
+}
+
+/// Changes the topics of a share group without members, and creates it if need be. Needs feature level 10.
+pub(super) async fn change_topics(
+    term: &Term,
+    group: &str,
+    added: &[String],
+    removed: &[String],
+) -> Result<(), ResponseError> {
+    let receipt = term.with(|groups| {
+        groups.pending.admit()?;
+        groups.coordinator.change_share_topics(group, added, removed)?;
+        groups.carry_out_effects();
+        Ok(groups.pending.state_receipt(group))
+    })?;
+    match receipt {
+        Some(receipt) => receipt.replicated().await,
+        None => Ok(()),
+    }
+}
