@@ -86,7 +86,7 @@ class Client:
         self.channel.basic_consume("s", print, arguments=arguments)
 
 
-def cases() -> Iterator["partial[object]"]:
+def cases() -> Iterator[partial[Any]]:
     for name, values in QUEUE_ARGUMENTS.items():
         yield from (partial(Client.declare, arguments=STREAM | {name: value}) for value in values)
         yield partial(Client.declare, arguments={name: values[0]})

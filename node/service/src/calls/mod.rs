@@ -22,7 +22,6 @@ use skein_proto::{
 };
 
 pub use self::connections::OpenConnection;
-pub use self::kafka_users::KafkaUser;
 use super::{Labelled, Labels, Service, consume::StreamOptions};
 
 /// The side that resumes a stream after a leader change.
@@ -125,8 +124,10 @@ impl Service {
         options: StreamOptions,
         requests: Requests<node::ConsumeRequest>,
     ) -> Result<Responses<Charged<node::ConsumeResponse>>, Error> {
-        let call = self.guard.open(context, "Consume", &mut subscribe).await?;
-        subscribe.group.clear();
+        // It needs the permission to browse, and none for a group.
+        let mut browse = node::BrowseRequest { queue: subscribe.queue.clone(), ..Default::default() };
+        let call = self.guard.open(context, "Consume", &mut browse).await?;
+        (subscribe.queue, subscribe.group) = (browse.queue, String::new());
         let opening = async {
             self.declarations.refuse_locked(context, &subscribe.queue).await?;
             self.consuming.consume_stream(context, subscribe, options, requests).await

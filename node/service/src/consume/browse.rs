@@ -300,9 +300,13 @@ impl BrowseSession {
         blocks: Vec<LocatedSlice>,
         packer: &mut Packer<BrowsedBatch>,
     ) -> Result<Option<Offset>, Error> {
+        let left_before = self.left;
         for LocatedSlice { first, slice, parked_at_ms } in blocks {
             if self.left == 0 {
                 break;
+            }
+            if left_before - self.left >= self.response_messages_max {
+                return Ok(Some(first));
             }
             let piece = match self.reader.read(self.queue.id, &slice).await {
                 Ok(piece) if piece.count == 0 => return Ok(Some(first)),
