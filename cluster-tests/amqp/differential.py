@@ -9,6 +9,7 @@ from typing import Any
 import pika
 from pika import exceptions
 
+import routing
 from operations import DEAD, EXCHANGES, QUEUES, Draw, Operation
 
 # How long Skein may take to reach RabbitMQ's counts: dead letters and requeues happen after the answer.
@@ -157,6 +158,8 @@ def compare(seed: int, steps: int, theirs: Session, ours: Session, seen: Counter
 def run(seeds: range, steps: int, rabbitmq_port: int, skein_ports: tuple[int, ...]) -> bool:
     seen: Counter[str] = Counter()
     differing = []
+    routing.check(rabbitmq_port, is_skein=False)
+    routing.check(skein_ports[0], is_skein=True)
     for seed in seeds:
         sessions = Session(rabbitmq_port), Session(skein_ports[seed % len(skein_ports)])
         if not compare(seed, steps, *sessions, seen):

@@ -22,6 +22,7 @@ UNLIMITED: list[dict[str, Any]] = [
     TO_DEAD | {"x-message-ttl": 600_000},
 ]
 LIMITED: list[dict[str, Any]] = [{"x-max-length": 3}, {"x-max-length": 2, "x-overflow": "reject-publish"}]
+REFUSING: dict[str, Any] = {"x-max-length": 1, "x-overflow": "reject-publish-dlx"}
 INVALID: list[dict[str, Any]] = [
     {"x-message-ttl": -1},
     {"x-message-ttl": "soon"},
@@ -31,7 +32,7 @@ INVALID: list[dict[str, Any]] = [
     {"x-dead-letter-routing-key": "alone"},
 ]
 QUEUE_ARGUMENTS = {
-    "q0": [*UNLIMITED, {"x-max-length": 2} | TO_DEAD, {"x-max-length": 2} | TO_DEAD],
+    "q0": [*UNLIMITED, *[limit | TO_DEAD for limit in ({"x-max-length": 2}, REFUSING) * 2]],
     "q1": UNLIMITED,
     "q2": UNLIMITED + LIMITED * 2,
     "q3": UNLIMITED + LIMITED,

@@ -14,6 +14,7 @@ class RabbitMq(Processes):
 
     name = "rabbitmq"
     tls_port = 5671
+    plugins: tuple[str, ...] = ("rabbitmq_consistent_hash_exchange",)
 
     def __init__(
         self, tools: Path, directory: Path, ports: Sequence[int], certificates: Certificates | None = None
@@ -44,6 +45,7 @@ class RabbitMq(Processes):
             lines += ["ssl_options.fail_if_no_peer_cert = false"]
         config = self.directory / f"{port}.conf"
         config.write_text("\n".join(lines) + "\n")
+        (self.directory / "plugins").write_text(f"[{','.join(self.plugins)}].")
         variables = {
             "PATH": self.path,
             "HOME": str(self.directory),

@@ -7,14 +7,19 @@ import sys
 import tempfile
 from pathlib import Path
 
+import compacted_bytes
 import exactly_once
 import followers
 import frozen_kafka
 import kafka_applications
 import kafka_bench
 import kafka_mirror
+import kafka_move
+import kafka_tools
 import librdkafka
 import many_partitions
+import rolling_protocol
+import shares
 import topic_changes
 import widest_topic
 from apache import Java, Kafka, SingleKafka
@@ -34,10 +39,16 @@ def parse() -> argparse.Namespace:
     suite.add_argument("--jobs", type=int, default=10, help="how many tests run at once")
     commands.add_parser("applications", help="the Java client and tools, kcat, Streams and Connect, under kills")
     commands.add_parser("exactly-once", help="Streams and a Connect source with transactions, under kills")
+    commands.add_parser("shares", help="Java's share consumer with dead letters, a filter and order by key")
     commands.add_parser("flink", help="a Flink job with transactions, under kills, and restored from a checkpoint")
     changes = commands.add_parser("changes", help="running clients whose topics grow, are created again and restored")
     changes.add_argument("--kafka", action="store_true", help="against Kafka, with the same expectations")
     commands.add_parser("mirror", help="MirrorMaker 2, from a Kafka broker into Skein")
+    tools = commands.add_parser("tools", help="Kafka's command line tools, and requests that are not supported")
+    tools.add_argument("--kafka", action="store_true", help="against Kafka, which confirms the expected output")
+    commands.add_parser("compression", help="the bytes that consumers get from compacted topics, for each codec")
+    commands.add_parser("move", help="docs/moving-from-kafka.md under live traffic, to Skein and back")
+    commands.add_parser("rolling", help="groups that change between the classic protocol and KIP-848, under kills")
     commands.add_parser("frozen", help="librdkafka with short timeouts, whose leader freezes")
     commands.add_parser("followers", help="consumers that fetch from a follower, which fails in several ways")
     commands.add_parser("widest", help="clients of every protocol on a topic with the most partitions")
@@ -53,15 +64,23 @@ def parse() -> argparse.Namespace:
 
 
 def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
+    if options.command == "tools":
+        return kafka_tools.run(None if options.kafka else options.node, java, scratch)
     if options.command == "frozen":
         with Skein(options.node, scratch / "skein") as skein:
             return frozen_kafka.run(skein)
+    if options.command == "compression":
+        with Skein(options.node, scratch / "skein", sections="shards = 2"):
+            return compacted_bytes.run(java)
     if options.command == "applications":
         with Skein(options.node, scratch / "skein") as skein:
             return kafka_applications.run(skein, options.programs / "skein", java)
     if options.command == "exactly-once":
         with Skein(options.node, scratch / "skein") as skein:
             return exactly_once.run(skein, options.programs / "skein", java)
+    if options.command == "shares":
+        with Skein(options.node, scratch / "skein") as skein:
+            return shares.run(skein, options.programs / "skein", java)
     if options.command == "flink":
         with Skein(options.node, scratch / "skein") as skein:
             return exactly_once.run_flink(skein, options.programs / "skein", Java(options.tools, "flink"))
@@ -75,6 +94,13 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
         source = SingleKafka(java, scratch / "kafka", kafka_mirror.SOURCE_SETTINGS, kafka_mirror.SOURCE_PORT)
         with source, Skein(options.node, scratch / "skein") as skein:
             return kafka_mirror.run(skein, java, Java(options.tools, "mirror"))
+    if options.command == "move":
+        source = SingleKafka(java, scratch / "kafka", kafka_move.KAFKA_SETTINGS, kafka_mirror.SOURCE_PORT)
+        with source, Skein(options.node, scratch / "skein") as skein:
+            return kafka_move.run(skein, java, Java(options.tools, "mirror"))
+    if options.command == "rolling":
+        with Skein(options.node, scratch / "skein", sections="shards = 2") as skein:
+            return rolling_protocol.run(skein, java)
     if options.command == "followers":
         with Skein(options.node, scratch / "skein", sections=followers.SKEIN_SETTINGS, has_zones=True) as skein:
             return followers.run(skein, options.programs / "skein", java)
@@ -114,6 +140,8 @@ def main() -> None:
             librdkafka.build(options.tools)
         if options.command in ("mirror", "flink"):
             Java(options.tools, options.command).build()
+        if options.command == "move":
+            Java(options.tools, "mirror").build()
         isolate()
     scratch = Path(tempfile.mkdtemp(prefix="skein-kafka-"))
     print(f"logs are in {scratch}, which stays after a failure", flush=True)

@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 20] = [
+const JOBS: [(&str, &str); 22] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -50,11 +50,13 @@ const JOBS: [(&str, &str); 20] = [
     ("amqp/kombu", "amqp suites --part kombu"),
     ("amqp/celery", "amqp celery"),
     ("amqp/frozen", "amqp frozen"),
+    ("amqp/routing", "amqp routing"),
     ("amqp/spring", "amqp spring"),
     ("amqp/streams", "amqp streams"),
     ("amqp/transactions", "amqp transactions"),
     ("kafka/applications", "kafka applications"),
     ("kafka/changes", "kafka changes"),
+    ("kafka/compression", "kafka compression"),
     ("kafka/exactly-once", "kafka exactly-once"),
     ("kafka/frozen", "kafka frozen"),
     ("kafka/librdkafka", "kafka librdkafka --part"),

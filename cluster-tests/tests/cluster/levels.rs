@@ -4,7 +4,10 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use skein_client::{Client, Compaction, CreateOptions, NewUser, QueueSettings, QueueUpdate, Quota, Reason};
+use skein_client::{
+    Client, Compaction, CreateOptions, NewUser, Policy, QueueDeclaration, QueueSettings, QueueUpdate, Quota,
+    Reason, Routing, TopicDeclaration,
+};
 use skein_cluster_tests::{
     cluster::{Cluster, HOLD_LEVEL, Setup},
     fixture, kafka,
@@ -200,6 +203,28 @@ async fn kafka_and_compaction_are_refused_with_a_sentence_until_the_fifth_level(
     log_in().await?;
     create().await?;
     kafka::create_topic(&cluster, "stock", 1, &[]).await
+}
+
+#[tokio::test]
+async fn consistent_hashing_and_reject_publish_dlx_need_the_tenth_level() -> Result<()> {
+    let cluster = fixture::open_held(&fixture::directory().join("level-9")).await?;
+    let client = cluster.admin_client().await?;
+    let reasons = async || {
+        let queue = QueueDeclaration::new().argument("x-overflow", "reject-publish-dlx");
+        let errors = [
+            client.declare_topic("hashed", TopicDeclaration::new(Routing::ConsistentHash)).await.err(),
+            client.declare_queue("refusing", queue).await.err(),
+            client
+                .set_policy(Policy::new("refuse", "^refusing$").set("overflow", "reject-publish-dlx"))
+                .await
+                .err(),
+        ];
+        errors.map(|error| error.map(|error| error.reason()))
+    };
+    assert_eq!(reasons().await, [Some(Reason::FeatureLevelTooLow); 3]);
+    client.raise_feature_level().await?;
+    assert_eq!(reasons().await, [None; 3]);
+    Ok(())
 }
 
 #[tokio::test]
