@@ -25,6 +25,9 @@ pub struct RequestContext {
     pub(crate) has_credentials: bool,
     /// The namespace of the names in a client's request. Behind the guard, names are qualified.
     pub namespace: Cow<'static, str>,
+    /// Whether the client speaks Kafka's protocol, in which ACLs can grant rights. Only its own node knows.
+    #[doc(hidden)]
+    pub is_kafka: bool,
     /// How it reached this node.
     pub origin: Origin,
     /// Where the client connects from. Identifies its connection for limits.
@@ -80,6 +83,7 @@ impl RequestContext {
             login: None,
             has_credentials: false,
             namespace,
+            is_kafka: false,
             origin,
             remote_addr,
             deadline: None,
@@ -97,6 +101,19 @@ impl RequestContext {
     #[doc(hidden)]
     pub fn delegated(&self) -> Self {
         Self { origin: Origin::Internal, stats: None, ..self.clone() }
+    }
+
+    /// Adds where a consumer connects from to its name, which people see in their terminals.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn consumer_name(&self, given: &str) -> String {
+        let mut name = given.replace(char::is_control, "");
+        name.truncate(name.floor_char_boundary(skein_proto::limits::NAME_BYTES_MAX));
+        match self.remote_addr {
+            Some(from) if name.is_empty() => from.to_string(),
+            Some(from) => format!("{name}@{}", from.ip()),
+            None => name,
+        }
     }
 
     /// Notes that the client's connection uses a queue or topic of its namespace.

@@ -80,6 +80,17 @@ pub enum PartitionError {
     /// The producer has been fenced by a higher producer epoch.
     #[error("the producer has gone on with a higher epoch")]
     ProducerFenced,
+    /// A member of a share group acknowledges records that it does not hold. Its other records are settled.
+    #[error(
+        "the member does not hold some of the records; their locks have expired, or the leader has changed"
+    )]
+    NotAcquired,
+    /// The acknowledgements are malformed.
+    #[error("the acknowledgements are too many, out of order, or do not match their types; check the client")]
+    BadAcknowledgement,
+    /// The share group does not allow renewals.
+    #[error("the group does not allow renewals; set share.renew.acknowledge.enable")]
+    RenewalDisabled,
     /// Any other service error. The call may have taken effect.
     #[error(transparent)]
     Failed(#[from] Error),

@@ -201,7 +201,7 @@ impl KafkaService {
         self.allow(context, call, action, &name).await?;
         match call {
             "Produce" => context.note_use(UseKind::PublishQueue, &name),
-            "Fetch" => context.note_use(UseKind::Consume, &name),
+            "Fetch" | "ShareFetch" => context.note_use(UseKind::Consume, &name),
             _ => {}
         }
         Ok(name)

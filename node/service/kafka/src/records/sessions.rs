@@ -47,6 +47,7 @@ const FULL_SCAN_EVERY: Duration = Duration::from_secs(5);
 pub struct Fetcher {
     session: Option<Session>,
     pub(super) redirects: Redirects,
+    pub(super) share_session: Option<super::share::OwnedSession>,
 }
 
 /// A partition of a session.
@@ -132,7 +133,7 @@ impl KafkaService {
         limits: FetchLimits<'_>,
         hurried: impl Future<Output = ()> + Send,
     ) -> (SessionChanges, Charge) {
-        let Fetcher { session: Some(session), redirects } = fetcher else { return Default::default() };
+        let Fetcher { session: Some(session), redirects, .. } = fetcher else { return Default::default() };
         let wait = limits.wait.min(self.review_idle(session).await);
         let (deadline, mut hurried) = (Instant::now() + wait, pin!(future::maybe_done(hurried)));
         session.activate_grown();

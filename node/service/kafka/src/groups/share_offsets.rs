@@ -1,0 +1,262 @@
+//! Describes, moves and deletes the native groups of a share group. Each call passes the guard as its native call does.
+
+use futures::future;
+use skein_kafka::{ResponseError, Uuid};
+use skein_node_env::tasks::boxed;
+use skein_node_service_admin::GroupAdmin;
+use skein_node_service_base::{
+    Error, RequestContext, errors,
+    guard::{Action, Rights},
+};
+use skein_proto::{
+    names,
+    node::{
+        CreateGroupRequest, DeleteGroupRequest, GetGroupRequest, Position, Reason, SeekGroupRequest, position,
+    },
+};
+
+use super::{refusal, share_groups};
+use crate::KafkaService;
+
+const DESCRIBE: &str = "DescribeShareGroupOffsets";
+const ALTER: &str = "AlterShareGroupOffsets";
+const DELETE: &str = "DeleteShareGroupOffsets";
+
+/// How many partitions' leaders one request calls at a time.
+const CALLS_MAX: usize = 16;
+
+/// A share group's progress in a partition.
+#[derive(Debug, Clone, Copy)]
+pub struct ShareOffset {
+    /// All records before it are done.
+    pub start: u64,
+    /// The number of records that are neither done nor parked.
+    pub lag: u64,
+}
+
+/// The results for some partitions of a topic.
+#[derive(Debug)]
+pub struct ShareTopic<T> {
+    /// The topic's name.
+    pub name: String,
+    /// Its id; nil if all its partitions have failed.
+    pub id: Uuid,
+    /// Each result with the index of its partition.
+    pub partitions: Vec<(i32, Result<T, Error>)>,
+}
+
+impl KafkaService {
+    /// Returns the progress in these partitions, or in all of the group's that the caller may see. It is `None` where
+    /// the group has not begun.
+    #[boxed]
+    pub async fn describe_share_offsets(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        topics: Option<Vec<(String, Vec<i32>)>>,
+    ) -> Result<Vec<ShareTopic<Option<ShareOffset>>>, ResponseError> {
+        let (qualified, term) = self.enter_group(context, DESCRIBE, Action::Describe, group).await?;
+        self.know_all_topics().await?;
+        let topics = match (topics, share_groups::topics(&term, &qualified)) {
+            (Some(topics), _) => topics,
+            (None, Err(ResponseError::GroupIdNotFound)) => Vec::new(),
+            (None, all) => self.visible_partitions(context, all?),
+        };
+        let mut described = Vec::new();
+        for (name, indexes) in topics {
+            let mut partitions = Vec::new();
+            for some in indexes.chunks(CALLS_MAX) {
+                let found = future::join_all(
+                    some.iter().map(|index| self.share_offset(context, group, &name, *index)),
+                );
+                partitions.extend(some.iter().copied().zip(found.await));
+            }
+            described.push(self.share_topic(context, name, partitions));
+        }
+        Ok(described)
+    }
+
+    /// Moves a group without members to these offsets, and creates it if need be.
+    #[boxed]
+    pub async fn alter_share_offsets(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        topics: Vec<(String, Vec<(i32, i64)>)>,
+    ) -> Result<Vec<ShareTopic<()>>, ResponseError> {
+        let (qualified, term) = self.enter_group(context, ALTER, Action::Consume, group).await?;
+        self.know_all_topics().await?;
+        if !self.has_tenth_level() {
+            return Err(ResponseError::UnsupportedVersion);
+        }
+        let mut added = Vec::new();
+        for (name, _) in &topics {
+            if self.partition_queue(context, (ALTER, Action::Consume), name, 0).await.is_ok() {
+                added.push(name.clone());
+            }
+        }
+        share_groups::change_topics(&term, &qualified, &added, &[]).await?;
+        let mut altered = Vec::new();
+        for (name, offsets) in topics {
+            let mut partitions = Vec::new();
+            for some in offsets.chunks(CALLS_MAX) {
+                let moved = future::join_all(
+                    some.iter().map(|to| self.move_native_group(context, group, &name, *to)),
+                )
+                .await;
+                partitions.extend(some.iter().map(|(index, _)| *index).zip(moved));
+            }
+            altered.push(self.share_topic(context, name, partitions));
+        }
+        Ok(altered)
+    }
+
+    /// Deletes the native groups of a group without members in these topics, and returns the topics' ids.
+    #[boxed]
+    pub async fn delete_share_offsets(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        topics: &[&str],
+    ) -> Result<Vec<Result<Uuid, Error>>, ResponseError> {
+        let (qualified, term) = self.enter_group(context, DELETE, Action::Delete, group).await?;
+        self.know_all_topics().await?;
+        let known = share_groups::topics_of_empty(&term, &qualified)?;
+        let (mut results, mut removed) = (Vec::new(), Vec::new());
+        for &topic in topics {
+            // Elsewhere, a native group of this name belongs to other clients.
+            let deleted = match known.iter().any(|known| known == topic) {
+                true => self.delete_in_topic(context, DELETE, group, topic).await,
+                false => {
+                    let allowed = self.allow(context, DELETE, Action::Consume, topic).await;
+                    allowed.and(Err(errors::group_not_found(topic, group)))
+                }
+            };
+            removed.extend(deleted.is_ok().then(|| topic.to_owned()));
+            results.push(deleted.map(|()| self.id_of_topic(context, topic)));
+        }
+        share_groups::change_topics(&term, &qualified, &[], &removed).await.map(|()| results)
+    }
+
+    /// Deletes the native group in one topic of a share group that is being deleted.
+    pub(super) async fn delete_native_group(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        topic: &str,
+    ) -> Result<(), ResponseError> {
+        let deleted = self.delete_in_topic(context, "DeleteGroups", group, topic).await;
+        deleted.map_err(|error| refusal(&error, ResponseError::TopicAuthorizationFailed))
+    }
+
+    #[boxed]
+    async fn delete_in_topic(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        group: &str,
+        topic: &str,
+    ) -> Result<(), Error> {
+        let (admin, request) =
+            (self.native_groups(), DeleteGroupRequest { queue: topic.to_owned(), group: group.to_owned() });
+        unless_absent(
+            self.guard.unary(context, call, request, |request| admin.delete(context, request)).await,
+        )
+        .map(drop)
+    }
+
+    #[boxed]
+    async fn share_offset(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        topic: &str,
+        index: i32,
+    ) -> Result<Option<ShareOffset>, Error> {
+        let queue = self.partition_queue(context, (DESCRIBE, Action::Describe), topic, index).await;
+        let Some(queue) = unless_absent(queue)? else { return Ok(None) };
+        let (admin, request) = (self.native_groups(), GetGroupRequest { queue, group: group.to_owned() });
+        let found = self.guard.unary(context, DESCRIBE, request, |request| admin.get(context, request)).await;
+        let group = unless_absent(found)?.and_then(|found| found.group);
+        Ok(group.map(|group| ShareOffset { start: group.acked_floor, lag: group.unacked_messages }))
+    }
+
+    #[boxed]
+    async fn move_native_group(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        topic: &str,
+        to: (i32, i64),
+    ) -> Result<(), Error> {
+        let queue = self.partition_queue(context, (ALTER, Action::Consume), topic, to.0).await?;
+        let offset =
+            to.1.try_into().map_err(|_| errors::invalid_setting("the offset is negative; give 0 or more"))?;
+        let position = Some(Position { position: Some(position::Position::Offset(offset)) });
+        let (admin, group) = (self.native_groups(), group.to_owned());
+        let seek = SeekGroupRequest { queue: queue.clone(), group: group.clone(), position };
+        let create = CreateGroupRequest { queue, group, position, ..CreateGroupRequest::default() };
+        if !self.guard.unary(context, ALTER, create, |create| admin.create(context, create)).await?.created {
+            self.guard.unary(context, ALTER, seek, |seek| admin.seek(context, seek)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the name of a partition's queue in the caller's namespace, if the caller may act on its topic.
+    async fn partition_queue(
+        &self,
+        context: &RequestContext,
+        (call, action): (&'static str, Action),
+        topic: &str,
+        index: i32,
+    ) -> Result<String, Error> {
+        self.allow(context, call, action, topic).await?;
+        let queue = self.with_topics(context, |topics| topics.partition(topic, index.try_into().ok()?));
+        let queue = queue.ok_or_else(|| errors::queue_not_found(&format!("{topic:.255}/{index}")))?;
+        Ok(names::split(&queue.name).1.to_owned())
+    }
+
+    fn visible_partitions(&self, context: &RequestContext, topics: Vec<String>) -> Vec<(String, Vec<i32>)> {
+        let access = self.guard.access();
+        let rights = Rights::of(context, &access);
+        let visible =
+            topics.into_iter().filter(|name| rights.may(Action::Describe, &context.namespace, name));
+        let found = visible.filter_map(|name| self.with_topics(context, |topics| topics.by_name(&name)));
+        found.map(|topic| (topic.name, (0..topic.partitions.cast_signed()).collect())).collect()
+    }
+
+    fn share_topic<T>(
+        &self,
+        context: &RequestContext,
+        name: String,
+        partitions: Vec<(i32, Result<T, Error>)>,
+    ) -> ShareTopic<T> {
+        let is_shown = partitions.iter().any(|(_, result)| result.is_ok());
+        ShareTopic {
+            id: if is_shown { self.id_of_topic(context, &name) } else { Uuid::nil() },
+            name,
+            partitions,
+        }
+    }
+
+    fn id_of_topic(&self, context: &RequestContext, name: &str) -> Uuid {
+        self.with_topics(context, |topics| topics.by_name(name)).map_or(Uuid::nil(), |topic| topic.id)
+    }
+
+    async fn know_all_topics(&self) -> Result<(), ResponseError> {
+        self.catch_up_topics().await.then_some(()).ok_or(ResponseError::CoordinatorLoadInProgress)
+    }
+
+    fn native_groups(&self) -> GroupAdmin {
+        GroupAdmin::new(&self.handles, &self.router, &self.records.expansion)
+    }
+}
+
+fn unless_absent<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if matches!(error.reason(), Some(Reason::QueueNotFound | Reason::GroupNotFound)) => {
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
+}

@@ -1,0 +1,199 @@
+//! Makes a member a consumer of the native group in each partition of its session.
+
+use futures::future;
+use skein_node_core::{
+    broker::{Outcome, Position, Retention, Settings},
+    dispatch::{Credit, GroupKey, PullLimits},
+    offsets::{OffsetRange, OffsetSet},
+};
+use skein_node_service_base::{Error, RequestContext, errors, guard::Action, shards::LocalShards};
+use skein_node_shard::{
+    ConsumerOptions, DeliveryHandle, JoinMode, SettleError, SettleItem, SettleKind, Subscription,
+    UnsettledRange,
+};
+use skein_proto::{ids::ShardId, names};
+
+use super::{Acknowledgement, ShareRequest, ShareResponse, keys, read::Source, sessions::Session};
+use crate::{
+    KafkaService,
+    epochs::Placement,
+    groups::{GroupConfig, ShareStart},
+    records::{
+        PartitionError,
+        partitions::{LocalPartition, confirm_partitions},
+    },
+};
+
+/// Kafka's defaults of `share.delivery.count.limit` and `share.partition.max.record.locks`.
+const DELIVERIES_DEFAULT: u32 = 5;
+const UNACKED_DEFAULT: u32 = 2_000;
+
+const NO_CREDIT: Credit = Credit { messages: 0, bytes: 0 };
+
+/// A member in one partition. Dropping it releases its records.
+pub(super) struct Consumer {
+    pub(super) subscription: Subscription,
+    pub(super) limits: PullLimits,
+    /// Set after a record that had to go alone: the next probably has to as well.
+    pub(super) takes_one: bool,
+    delivery: DeliveryHandle,
+    /// Whether the leader has changed, or the group was moved or deleted.
+    has_ended: bool,
+}
+
+impl KafkaService {
+    /// Returns the partitions of a session that may be fetched from, and notes the errors of the others.
+    pub(super) async fn join_partitions<'a>(
+        &'a self,
+        context: &RequestContext,
+        session: &'a mut Session,
+        request: &ShareRequest<'_>,
+        config: &GroupConfig,
+        response: &mut ShareResponse,
+    ) -> Vec<Source<'a>> {
+        let wanted = session.partitions.iter_mut().filter(|(_, slot)| !slot.is_forgotten);
+        let (partitions, consumers): (Vec<_>, Vec<_>) =
+            wanted.map(|(key, slot)| (*key, &mut slot.consumer)).unzip();
+        let mut found =
+            self.open_partitions(context, ("ShareFetch", Action::Consume), &keys(&partitions)).await;
+        // A deposed leader would deliver records that were accepted under its successor.
+        confirm_partitions(&mut found).await;
+        let mut joining = Vec::new();
+        for ((&partition, consumer), found) in partitions.iter().zip(consumers).zip(found) {
+            joining.push(async move {
+                let local = found?;
+                if consumer
+                    .as_ref()
+                    .is_none_or(|known| known.has_ended || known.delivery.term() != local.term)
+                {
+                    let joined = Box::pin(self.join_native_group(context, &local, request)).await;
+                    *consumer = joined.map_err(|error| PartitionError::in_shard(local.placement, error))?;
+                }
+                Ok(consumer.as_mut().map(|consumer| {
+                    consumer.limits = limits_of(config, &local.queue.settings);
+                    Source { partition, local, consumer, items: Vec::new() }
+                }))
+            });
+        }
+        let mut sources = Vec::new();
+        for (partition, joined) in partitions.iter().zip(future::join_all(joining).await) {
+            match joined {
+                Ok(source) => sources.extend(source),
+                Err(error) => response.partitions.entry(*partition).or_default().fetch_error = Some(error),
+            }
+        }
+        sources
+    }
+
+    /// Creates the group if there is none. Returns `None` while it has to finish older partitions first.
+    async fn join_native_group(
+        &self,
+        context: &RequestContext,
+        LocalPartition { queue, server, .. }: &LocalPartition<'_>,
+        request: &ShareRequest<'_>,
+    ) -> Result<Option<Consumer>, Error> {
+        self.records.expansion.ensure_open(queue).await?;
+        let shards = LocalShards::new(&self.handles);
+        let delivery = shards.delivery(queue.shard).await?;
+        server.ensure_feature_level().await.map_err(errors::from_propose)?;
+        // With a stale configuration, a new group could skip the backlog for good.
+        if shards.find_group(queue, request.group).is_err() && !self.catch_up_topics().await {
+            return Err(errors::no_leader(ShardId::CATALOG));
+        }
+        let config = &self.group_config(&names::qualify(&context.namespace, request.group));
+        let start = match (queue.settings.retention, config.start()) {
+            // A work queue deletes what its only group skips.
+            (Retention::UntilAcked, _) | (_, ShareStart::Earliest) => Position::First,
+            (_, ShareStart::Latest) => Position::Next,
+            (_, ShareStart::Before { ms }) => Position::Time(self.handles.clock.wall_ms().saturating_sub(ms)),
+        };
+        let key =
+            match server.ensure_group(queue.id, request.group, start).await.map_err(errors::from_propose)? {
+                Outcome::GroupCreated { group, .. } => GroupKey { queue: queue.id, group },
+                outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
+            };
+        let is_ordered = queue.settings.order_by_key || queue.settings.single_active_consumer;
+        if is_ordered && self.records.expansion.is_behind_older(queue, request.group).await {
+            return Ok(None);
+        }
+        let name = context.consumer_name(request.client_id);
+        let mode = JoinMode::ToStay { priority: 0, resume: None, name };
+        let joined = delivery.subscribe_with(key, NO_CREDIT, mode, ConsumerOptions::default()).await;
+        let subscription =
+            joined.map_err(|error| errors::from_subscribe(error, &queue.name, request.group))?;
+        Ok(Some(Consumer {
+            subscription,
+            limits: limits_of(config, &queue.settings),
+            delivery,
+            takes_one: false,
+            has_ended: false,
+        }))
+    }
+}
+
+impl Consumer {
+    /// Lets it take more records. Those that are ready are in its outbox on return.
+    pub(super) async fn start(&mut self, more: Credit) {
+        let messages = if std::mem::take(&mut self.takes_one) { 1 } else { more.messages };
+        self.pull(Credit { messages, ..more }, OffsetSet::default()).await;
+    }
+
+    /// Lets it take no more records, and returns how many it holds.
+    pub(super) async fn stop(&mut self) -> u64 {
+        self.pull(NO_CREDIT, OffsetSet::default()).await
+    }
+
+    /// Gives records back at no cost of an attempt.
+    pub(super) async fn release_unsent(&mut self, unsent: OffsetSet) {
+        if !unsent.is_empty() {
+            self.pull(NO_CREDIT, unsent).await;
+        }
+    }
+
+    async fn pull(&mut self, more: Credit, unsent: OffsetSet) -> u64 {
+        let unacked = self.delivery.pull(self.subscription.consumer(), more, self.limits, unsent).await;
+        self.has_ended = unacked.is_none();
+        unacked.unwrap_or(0)
+    }
+
+    /// Settles the records that it holds, and fails if there are others.
+    pub(super) async fn settle(
+        &self,
+        acks: &[(OffsetRange, Acknowledgement)],
+        placement: Placement,
+    ) -> Result<(), PartitionError> {
+        let native = |kind| match kind {
+            Acknowledgement::Accept => SettleKind::Ack,
+            Acknowledgement::Release => SettleKind::Nack { delay_ms: None },
+            Acknowledgement::Reject => SettleKind::Reject,
+            Acknowledgement::Renew => SettleKind::Extend { lease_ms: self.limits.lease_ms },
+        };
+        let ranges = acks.iter().map(|&(range, kind)| (range, native(kind))).collect();
+        match self.settle_later(ranges).await.await {
+            Ok(unsettled) if unsettled.is_empty() => Ok(()),
+            Ok(_) => Err(PartitionError::NotAcquired),
+            Err(error) => Err(PartitionError::in_shard(placement, errors::from_settle(error))),
+        }
+    }
+
+    /// See [`DeliveryHandle::settle_later`].
+    pub(super) async fn settle_later(
+        &self,
+        ranges: Vec<(OffsetRange, SettleKind)>,
+    ) -> impl Future<Output = Result<Vec<UnsettledRange>, SettleError>> {
+        let consumer = self.subscription.consumer();
+        let items = ranges.into_iter().map(|(range, kind)| SettleItem { consumer, range, kind }).collect();
+        self.delivery.settle_later(self.subscription.run().key, items).await
+    }
+}
+
+/// The group's configuration comes first, then what was set for the queue, and then Kafka's default.
+fn limits_of(config: &GroupConfig, settings: &Settings) -> PullLimits {
+    let or = |set: Option<u64>, default| set.and_then(|set| u32::try_from(set).ok()).unwrap_or(default);
+    let of_queue = Some(settings.max_deliveries).filter(|set| *set != Settings::default().max_deliveries);
+    PullLimits {
+        lease_ms: or(config.lock_duration_ms(), settings.lease_ms),
+        max_deliveries: or(config.delivery_count_limit(), of_queue.unwrap_or(DELIVERIES_DEFAULT)),
+        unacked_max: or(config.record_locks_max(), UNACKED_DEFAULT),
+    }
+}
