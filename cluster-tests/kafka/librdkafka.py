@@ -23,7 +23,7 @@ CRATE_VERSION = "4.11.1"
 PART = (
     *("0001", "0002", "0003", "0005", "0008", "0012", "0013", "0015", "0017", "0018", "0019", "0029", "0031"),
     *("0034", "0040", "0052", "0054", "0057", "0059", "0060", "0063", "0067", "0070", "0073", "0085", "0090"),
-    *("0099", "0112", "0118", "0129", "0130", "0132", "0140"),
+    *("0099", "0112", "0118", "0129", "0130", "0132", "0140", "0175"),
 )
 
 # These take minutes, so they begin first.
@@ -65,9 +65,9 @@ class Suite:
         self.protocol = protocol
 
     def numbers(self) -> list[str]:
-        """Returns the numbers of the tests that need a broker. From 0170 on, they need share groups or a person."""
+        """Returns the numbers of the tests that need a broker, and no person."""
         listed = re.findall(r"_TEST\((\d{4})_\w+,\s*([^,)]*)", (source(self.tools) / "tests" / "test.c").read_text())
-        numbers = {number for number, flags in listed if "LOCAL" not in flags and number < "0170"}
+        numbers = {number for number, flags in listed if "LOCAL" not in flags and "MANUAL" not in flags}
         return sorted(numbers, key=lambda number: (SLOW + (number,)).index(number))
 
     def run(self, numbers: Sequence[str], broker: Processes, jobs: int) -> dict[str, str]:

@@ -4,6 +4,7 @@ mod offsets;
 mod records;
 mod routing;
 mod scram;
+mod share;
 mod transactional;
 
 use std::net::SocketAddr;
@@ -24,6 +25,7 @@ use tokio::{
 pub use self::{
     records::{Sequenced, batch, record, records_in},
     routing::{coordinator, create_topic, leader},
+    share::ShareSession,
     transactional::Transactional,
 };
 use crate::{cluster::Cluster, tls::Connector};

@@ -26,7 +26,7 @@ pub(crate) const RARE_PATHS: [(&str, &str); 12] = [
 ];
 
 /// The paths that workloads and faults count themselves.
-const COUNTED_PATHS: [&str; 46] = [
+const COUNTED_PATHS: [&str; 48] = [
     "NotAfterExpiry judged",
     "MostUrgentFirst judged",
     "SeeksHonoured judged",
@@ -52,6 +52,8 @@ const COUNTED_PATHS: [&str; 46] = [
     "AMQP dead letters",
     "AMQP redeliveries",
     "Kafka resends",
+    "share accepts confirmed",
+    "share redeliveries",
     "Kafka transactions timed out",
     "Kafka records refused after an abort",
     "delayed Kafka commits",

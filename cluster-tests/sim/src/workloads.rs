@@ -6,6 +6,7 @@ mod compaction;
 mod groups;
 mod kafka;
 mod kafka_groups;
+mod kafka_shares;
 mod kafka_transactions;
 mod limits;
 mod partitions;
@@ -44,6 +45,7 @@ async fn run_until_healed(cx: &Clients) -> Result<()> {
             Work::Amqp => amqp::run(cx).boxed_local(),
             Work::Kafka => kafka::run(cx).boxed_local(),
             Work::KafkaGroups => kafka_groups::run(cx).boxed_local(),
+            Work::KafkaShares => kafka_shares::run(cx).boxed_local(),
             Work::KafkaTransactions => kafka_transactions::run(cx).boxed_local(),
             Work::Compaction => compaction::run(cx).boxed_local(),
             Work::Topics => topics::run(cx).boxed_local(),

@@ -82,6 +82,7 @@ pub(crate) enum Work {
     Reads,
     KafkaTransactions,
     Transactions,
+    KafkaShares,
 }
 
 /// Choices that replace those of the seed.

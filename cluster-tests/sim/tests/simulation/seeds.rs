@@ -11,7 +11,7 @@ fn fixed_seeds_pass() {
 #[test]
 fn a_seed_with_every_workload_repeats_exactly() {
     let work = "amqp,kafka,kafka-groups,compaction,topics,partitions,groups,limits,redrive,backup,reads,\
-                kafka-transactions,transactions";
+                kafka-transactions,transactions,kafka-shares";
     let hash = |seed| {
         let Run(output) = Run::of(&format!("--seed {seed} --nodes 3 --work {work}"));
         output.rsplit_once("; hash ").expect("the last line has the hash").1.to_owned()

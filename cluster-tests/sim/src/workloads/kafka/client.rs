@@ -18,7 +18,7 @@ use crate::{
 const PROBE_EVERY: Duration = Duration::from_millis(700);
 
 pub(crate) struct Topic<'a> {
-    pub(super) route: Route,
+    pub(crate) route: Route,
     cx: &'a Clients,
     name: &'static str,
     nodes: Vec<SocketAddr>,
