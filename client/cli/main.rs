@@ -1,5 +1,6 @@
 //! The command line of Skein: arguments in, exit code out.
 
+mod acl;
 mod args;
 mod arguments;
 mod backlog;
@@ -137,6 +138,9 @@ enum Command {
     /// Set what users may do with the queues and topics of a namespace.
     #[command(subcommand)]
     Permission(permission::PermissionCommand),
+    /// List, add and remove ACLs, which allow or deny single operations.
+    #[command(subcommand)]
+    Acl(acl::AclCommand),
     /// Manage namespaces, which hold queues and topics, and their quotas.
     #[command(subcommand)]
     Namespace(namespace::NamespaceCommand),
@@ -266,6 +270,7 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Top(args) => top::run(&client, args, output).await,
         Command::Bench(args) => bench::run(&client, &builder, args, output).await,
         Command::User(command) => user::run(&client, command, output).await,
+        Command::Acl(command) => acl::run(&client, command, output).await,
         Command::Permission(command) => {
             let scope = Scope { namespace: &namespace, is_flag: cli.connect.namespace_name.is_some() };
             permission::run(&client, command, scope, output).await

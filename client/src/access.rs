@@ -1,5 +1,6 @@
 //! Manages users, their tokens and permissions, and namespaces.
 
+mod acls;
 mod jwt_subjects;
 mod types;
 

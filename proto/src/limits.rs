@@ -157,6 +157,12 @@ pub const NAMESPACES_MAX: usize = 1_000;
 /// The most API tokens of one user that have not expired. A login compares its token with each.
 pub const USER_TOKENS_MAX: usize = 100;
 
+/// The most ACLs of a cluster. Kafka lists them in one response, of about 12 MB with the longest names.
+pub const ACLS_MAX: usize = 20_000;
+
+/// The most ACLs that one call adds and removes: they fit one Raft entry.
+pub const ACL_CHANGES_MAX: usize = 1_000;
+
 /// The most JWT subjects of one user: enough for one service in each of many namespaces of Kubernetes.
 pub const USER_JWT_SUBJECTS_MAX: usize = 100;
 

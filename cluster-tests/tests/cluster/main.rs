@@ -2,6 +2,7 @@
 //!
 //! Every test has a cluster of its own. `docs/testing.md` says how they are scheduled, and how to repeat one.
 
+mod acls;
 mod added_shards;
 mod administering;
 mod amqp_connections;
@@ -45,6 +46,7 @@ mod kafka_fetching;
 mod kafka_groups;
 mod kafka_isolation;
 mod kafka_segment;
+mod kafka_shares;
 mod kafka_transactions;
 mod keys;
 mod large_messages;

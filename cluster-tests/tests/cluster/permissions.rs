@@ -255,6 +255,8 @@ fn cluster_rows() -> Vec<Row> {
         "Access/RevokeToken" RevokeTokenRequest { user: "cpr", name: "gone" } => "cpr admin", ApiTokenNotFound;
         "JwtSubjects/GetJwtSubjects" GetJwtSubjectsRequest { user: "cpr" } => "cpr admin";
         "JwtSubjects/SetJwtSubjects" SetJwtSubjectsRequest { user: "cpr" } => ADMIN;
+        "Acls/ListAcls" ListAclsRequest {} => "monitor admin";
+        "Acls/ChangeAcls" ChangeAclsRequest {} => ADMIN;
         "Access/CreateNamespace" CreateNamespaceRequest { name: "shop" } => ADMIN;
         "Access/UpdateNamespace" UpdateNamespaceRequest { name: "shop" } => ADMIN;
         "Access/DeleteNamespace" DeleteNamespaceRequest { name: "shop" } => ADMIN, NamespaceInUse;
@@ -270,6 +272,10 @@ fn on_call_rows() -> Vec<Row> {
     let first = Position { position: Some(position::Position::Start(GroupStart::First.into())) };
     rows! {
         "Connections/ListConnectionTraffic" ListConnectionTrafficRequest {} => "monitor admin";
+        "Connections/ListChannels" ListChannelsRequest {} => USERS;
+        "Labels/GetLabels" GetLabelsRequest { kind: "users", name: "cpr" } => "cpr admin";
+        "Labels/GetLabels" GetLabelsRequest { kind: "namespaces", name: "default" } => "monitor admin";
+        "Labels/SetLabels" SetLabelsRequest { kind: "users", name: "cpr" } => ADMIN;
         "Connections/CloseConnection" CloseConnectionRequest { id: "1-gone" } => ADMIN, Unspecified;
         "Backlogs/ListBacklogs" ListBacklogsRequest {} => IN_NAMESPACE;
         "Backlogs/ListBacklogs" ListBacklogsRequest { queue: "parts" } => DESCRIBERS;

@@ -100,8 +100,9 @@ impl Login {
             self.1.as_ref().map(|proof| Arc::clone(&proof.lock().unwrap_or_else(PoisonError::into_inner)));
         let refusal = match &renewed.as_ref().unwrap_or(&self.0).proof {
             Proof::Password(stored_key) => {
-                let is_current =
-                    user.password.as_ref().is_some_and(|now| now.sha256.stored_key == *stored_key);
+                let is_current = user.password.as_ref().is_some_and(|now| {
+                    now.sha256.stored_key == *stored_key || now.sha512.stored_key == *stored_key
+                });
                 (!is_current).then_some("the password has been changed; log in with the new one")
             }
             Proof::Token { name, digest } => {

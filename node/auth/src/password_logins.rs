@@ -179,9 +179,9 @@ impl PasswordLogins {
         let (mut state, now) = (self.state(), self.clock.monotonic());
         let attempt = state.admit(attempt, now)?;
         // A right login takes no failure off the count: clients connect often, and a guesser may share their address.
-        if let Some((user, password)) = known.filter(|_| is_right) {
+        if let Some(((user, _), verifier)) = known.zip(verifier).filter(|_| is_right) {
             state.failed_clients.remove(&(attempt.address, attempt.client));
-            return Ok(Login::new(user, Proof::Password(password.sha256.stored_key.clone())));
+            return Ok(Login::new(user, Proof::Password(verifier.stored_key.clone())));
         }
         // The guard may present one answer several times, while its catalog catches up.
         if !is_stale && state.count_miss(attempt, now) {
@@ -215,11 +215,11 @@ impl PasswordLogins {
         let login = user.map(|user| Login::new(user, Proof::Password(verifier.stored_key.clone())));
         let (this, (sender, pending)) = (Arc::clone(self), watch::channel(None));
         state.hashing.insert(attempt.credentials, pending.clone());
-        // An imported hash is quick to check, which would give its user away.
-        let decoy = verifier.is_imported().then(|| self.decoy.clone());
+        // An imported hash or a credential from Kafka is quick to check, which would give its user away.
+        let decoy = (verifier.iterations < self.decoy.iterations).then(|| self.decoy.clone());
         let verify = move || {
             std::hint::black_box(decoy.map(|decoy| Mechanism::Sha256.verify_password(&decoy, &password)));
-            Mechanism::Sha256.verify_password(&verifier, &password)
+            Mechanism::of(&verifier).verify_password(&verifier, &password)
         };
         tasks::spawn(async move {
             let is_right = ticket.run(verify).await;
@@ -234,7 +234,7 @@ impl PasswordLogins {
     }
 
     fn verifier_of<'a>(&'a self, user: Option<&'a User>) -> &'a ScramVerifier {
-        user.and_then(|user| user.password.as_ref()).map_or(&self.decoy, |password| &password.sha256)
+        user.and_then(|user| user.password.as_ref()).map_or(&self.decoy, |password| password.for_plain())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

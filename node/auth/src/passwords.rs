@@ -96,7 +96,10 @@ impl Passwords {
     ) -> Result<PasswordVerifier, Busy> {
         let ticket = self.enqueue(Source::NewPassword)?;
         let (password, iterations) = (password.to_owned(), self.iterations);
-        let salts = match current.filter(|current| current.sha256.iterations == iterations) {
+        let is_own = |current: &&PasswordVerifier| {
+            [current.sha256.iterations, current.sha512.iterations] == [iterations; 2]
+        };
+        let salts = match current.filter(is_own) {
             Some(current) => [&current.sha256, &current.sha512].map(|verifier| verifier.salt.0.clone()),
             None => new_salts(&self.random),
         };
@@ -111,9 +114,9 @@ impl Passwords {
     /// Whether a new password is the one that a verifier was made of. Not for logins: nothing throttles it.
     #[boxed]
     pub async fn verify(&self, password: &str, verifier: &PasswordVerifier) -> Result<bool, Busy> {
-        let (password, verifier) = (password.to_owned(), verifier.sha256.clone());
+        let (password, verifier) = (password.to_owned(), verifier.for_plain().clone());
         self.enqueue(Source::NewPassword)?
-            .run(move || Mechanism::Sha256.verify_password(&verifier, &password))
+            .run(move || Mechanism::of(&verifier).verify_password(&verifier, &password))
             .await
     }
 

@@ -86,11 +86,17 @@ impl Mechanism {
         let rounds = NonZeroU32::new(iterations).unwrap_or(NonZeroU32::MIN);
         let mut salted = vec![0; self.algorithm().digest_algorithm().output_len()];
         pbkdf2::derive(algorithm, rounds, salt, password.as_bytes(), &mut salted);
+        self.verifier(&salted, salt, rounds.get())
+    }
+
+    /// Returns the verifier of a `SaltedPassword`.
+    #[must_use]
+    pub fn verifier(self, salted: &[u8], salt: &[u8], iterations: u32) -> ScramVerifier {
         ScramVerifier {
-            iterations: rounds.get(),
+            iterations,
             salt: SecretBytes(salt.to_vec()),
-            stored_key: SecretBytes(self.hash(&self.hmac(&salted, b"Client Key"))),
-            server_key: SecretBytes(self.hmac(&salted, b"Server Key")),
+            stored_key: SecretBytes(self.hash(&self.hmac(salted, b"Client Key"))),
+            server_key: SecretBytes(self.hmac(salted, b"Server Key")),
         }
     }
 
@@ -98,13 +104,8 @@ impl Mechanism {
     #[must_use]
     pub fn verify_password(self, verifier: &ScramVerifier, password: &str) -> bool {
         if verifier.is_imported() {
-            let hashed_by = if verifier.stored_key.0.len() == digest::SHA512_OUTPUT_LEN {
-                Self::Sha512
-            } else {
-                Self::Sha256
-            };
             let salted = [&verifier.salt.0, password.as_bytes()].concat();
-            return hashed_by.hash(&salted).ct_eq(&verifier.stored_key.0).into();
+            return Self::of(verifier).hash(&salted).ct_eq(&verifier.stored_key.0).into();
         }
         let derived = self.derive(password, &verifier.salt.0, verifier.iterations);
         derived.stored_key.0.ct_eq(&verifier.stored_key.0).into()
@@ -122,10 +123,14 @@ impl Mechanism {
         self.hmac(&verifier.server_key.0, auth_message)
     }
 
-    /// Returns this mechanism's verifier of a password; `None` for an imported hash.
-    pub(super) fn verifier_in(self, password: &PasswordVerifier) -> Option<&ScramVerifier> {
+    /// Returns this mechanism's verifier of a password; `None` if it has none, as with an imported hash.
+    pub fn verifier_in(self, password: &PasswordVerifier) -> Option<&ScramVerifier> {
         let verifier = if self == Self::Sha256 { &password.sha256 } else { &password.sha512 };
-        (!password.sha256.is_imported()).then_some(verifier)
+        (!verifier.is_imported()).then_some(verifier)
+    }
+
+    pub(super) fn of(verifier: &ScramVerifier) -> Self {
+        if verifier.stored_key.0.len() == digest::SHA512_OUTPUT_LEN { Self::Sha512 } else { Self::Sha256 }
     }
 
     pub(super) fn hmac(self, key: &[u8], message: &[u8]) -> Vec<u8> {

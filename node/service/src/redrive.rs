@@ -209,11 +209,8 @@ impl Redrive<'_> {
                 match guard.unary(context, "Redrive", send, |_| std::future::ready(Ok(()))).await {
                     Ok(()) => {
                         let access = guard.access();
-                        let may_consume = Rights::of(&context.principal, &access).may(
-                            Action::Consume,
-                            &context.namespace,
-                            &to,
-                        );
+                        let may_consume =
+                            Rights::of(context, &access).may(Action::Consume, &context.namespace, &to);
                         self.targets.insert(to, may_consume);
                         return Ok(None);
                     }

@@ -47,8 +47,9 @@ mod transaction;
 mod undecided;
 
 pub use access::{
-    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, FormerPassword, INITIAL_ADMIN,
-    Namespace, PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
+    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, Acls, ApiToken, FormerPassword,
+    GROUP_CONFIGS_MAX, INITIAL_ADMIN, Labelled, Labels, Namespace, PasswordVerifier, Permission, QueueType,
+    Quota, Role, ScramVerifier, SecretBytes, User,
 };
 pub use active_segment::ActiveSegment;
 pub use backup::{BackupItem, BackupTotals, Exporter};

@@ -6,10 +6,11 @@ use skein_proto::{
     ASKED_NODE_METADATA,
     ids::NodeId,
     node::{
-        self, access_server::Access, cluster_server::Cluster, dead_letters_server::DeadLetters,
-        declarations_server::Declarations, enrollment_server::Enrollment, health_server::Health,
-        invitations_server::Invitations, jwt_subjects_server::JwtSubjects, kafka_groups_server::KafkaGroups,
-        namespaces_server::Namespaces, queues_server::Queues, topics_server::Topics,
+        self, access_server::Access, acls_server::Acls, cluster_server::Cluster,
+        dead_letters_server::DeadLetters, declarations_server::Declarations, enrollment_server::Enrollment,
+        health_server::Health, invitations_server::Invitations, jwt_subjects_server::JwtSubjects,
+        kafka_groups_server::KafkaGroups, labels_server::Labels, namespaces_server::Namespaces,
+        queues_server::Queues, topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -208,6 +209,20 @@ unary_calls! {
         update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse;
         delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse;
         list_namespaces(ListNamespacesRequest) -> ListNamespacesResponse;
+    }
+}
+
+unary_calls! {
+    Labels for AccessService {
+        get_labels(GetLabelsRequest) -> GetLabelsResponse;
+        set_labels(SetLabelsRequest) -> SetLabelsResponse;
+    }
+}
+
+unary_calls! {
+    Acls for AccessService {
+        list_acls(ListAclsRequest) -> ListAclsResponse;
+        change_acls(ChangeAclsRequest) -> ChangeAclsResponse;
     }
 }
 

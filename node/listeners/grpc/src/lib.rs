@@ -20,12 +20,13 @@ use skein_proto::{
     CLUSTER_ID_METADATA,
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
     node::{
-        Reason, access_server::AccessServer, backlogs_server::BacklogsServer, backups_server::BackupsServer,
-        broker_server::BrokerServer, cluster_server::ClusterServer, connections_server::ConnectionsServer,
-        dead_letters_server::DeadLettersServer, declarations_server::DeclarationsServer,
-        definitions_server::DefinitionsServer, enrollment_server::EnrollmentServer,
-        health_server::HealthServer, history_server::HistoryServer, invitations_server::InvitationsServer,
-        jwt_subjects_server::JwtSubjectsServer, kafka_groups_server::KafkaGroupsServer,
+        Reason, access_server::AccessServer, acls_server::AclsServer, backlogs_server::BacklogsServer,
+        backups_server::BackupsServer, broker_server::BrokerServer, cluster_server::ClusterServer,
+        connections_server::ConnectionsServer, dead_letters_server::DeadLettersServer,
+        declarations_server::DeclarationsServer, definitions_server::DefinitionsServer,
+        enrollment_server::EnrollmentServer, health_server::HealthServer, history_server::HistoryServer,
+        invitations_server::InvitationsServer, jwt_subjects_server::JwtSubjectsServer,
+        kafka_groups_server::KafkaGroupsServer, labels_server::LabelsServer,
         namespaces_server::NamespacesServer, open_transactions_server::OpenTransactionsServer,
         placement_server::PlacementServer, queues_server::QueuesServer, search_server::SearchServer,
         topics_server::TopicsServer, transactions_server::TransactionsServer,
@@ -86,6 +87,8 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(HealthServer::new(HealthService(slot.clone()))))
         .add_service(checked!(InvitationsServer::new(InvitationsService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
+        .add_service(checked!(LabelsServer::new(AccessService(slot.clone()))))
+        .add_service(checked!(AclsServer::new(AccessService(slot.clone()))))
         .add_service(checked!(JwtSubjectsServer::new(JwtSubjectsService(slot.clone()))))
         .add_service(checked!(NamespacesServer::new(NamespacesService(slot.clone()))))
         .add_service(checked!(ConnectionsServer::new(OnCallService(slot.clone()))))

@@ -4,14 +4,17 @@ use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use skein_kafka::{
     AnyRequest, AnyResponse, DecodeError, Header, Request, ResponseError, StrBytes,
-    messages::{
-        ApiKey, ApiVersionsResponse, SaslAuthenticateResponse, SaslHandshakeResponse,
-        api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey},
-    },
+    messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
 };
 use skein_node_service::{Charge, Service};
 
-use super::{call::Call, configs, fetch, groups, metadata, offsets, produce, topics, transactions};
+use super::{
+    acls,
+    call::Call,
+    configs,
+    features::{self, api_versions},
+    fetch, groups, metadata, offsets, produce, replicas, share, share_offsets, topics, transactions, users,
+};
 
 type Serving<'a> = BoxFuture<'a, (AnyResponse, Vec<Charge>)>;
 
@@ -41,22 +44,6 @@ pub(super) fn decode(service: &Service, frame: Bytes) -> Result<DecodedFrame, De
     }
 }
 
-/// Clients ask once for each connection, so the APIs are the same at every feature level. Only the feature that
-/// selects the new protocol of transactions follows it: a client that has missed the feature uses the old protocol.
-fn api_versions(service: &Service) -> ApiVersionsResponse {
-    let response = skein_kafka::all_api_versions(None);
-    if !service.kafka().has_transactions() {
-        return response;
-    }
-    let name = StrBytes::from_static_str("transaction.version");
-    let supported = SupportedFeatureKey::default().with_name(name.clone());
-    let finalized = FinalizedFeatureKey::default().with_name(name);
-    response
-        .with_supported_features(vec![supported.with_min_version(1).with_max_version(2)])
-        .with_finalized_features(vec![finalized.with_min_version_level(2).with_max_version_level(2)])
-        .with_finalized_features_epoch(1)
-}
-
 /// Serves a request of a client that has logged in. Each handler is boxed, so that a connection is not as large as the
 /// largest.
 pub(super) fn serve<'a>(call: &'a Call<'_>, request: AnyRequest) -> Serving<'a> {
@@ -65,11 +52,39 @@ pub(super) fn serve<'a>(call: &'a Call<'_>, request: AnyRequest) -> Serving<'a> 
         AnyRequest::AddPartitionsToTxn(request) => boxed(transactions::add_partitions(call, request)),
         AnyRequest::AddOffsetsToTxn(request) => boxed(transactions::add_offsets(call, request)),
         AnyRequest::TxnOffsetCommit(request) => boxed(groups::txn_offset_commit(call, request)),
+        AnyRequest::ShareGroupHeartbeat(request) => boxed(groups::share_group_heartbeat(call, request)),
+        AnyRequest::ShareGroupDescribe(request) => boxed(groups::share_group_describe(call, request)),
+        AnyRequest::ShareFetch(request) => {
+            share::fetch(call, request).map(|(response, charges)| (response.into(), charges)).boxed()
+        }
+        AnyRequest::ShareAcknowledge(request) => boxed(share::acknowledge(call, request)),
+        AnyRequest::DescribeShareGroupOffsets(request) => boxed(share_offsets::describe(call, request)),
+        AnyRequest::AlterShareGroupOffsets(request) => boxed(share_offsets::alter(call, request)),
+        AnyRequest::DeleteShareGroupOffsets(request) => boxed(share_offsets::delete(call, request)),
         AnyRequest::EndTxn(request) => boxed(transactions::end(call, request)),
         AnyRequest::DescribeTransactions(request) => boxed(transactions::describe(call, request)),
         AnyRequest::ListTransactions(request) => boxed(transactions::list(call, request)),
         AnyRequest::DescribeProducers(request) => boxed(transactions::describe_producers(call, request)),
+        AnyRequest::DescribeAcls(request) => boxed(acls::describe(call, request)),
+        AnyRequest::CreateAcls(request) => boxed(acls::create(call, request)),
+        AnyRequest::DeleteAcls(request) => boxed(acls::delete(call, request)),
+        AnyRequest::DescribeUserScramCredentials(request) => {
+            boxed(users::describe_credentials(call, request))
+        }
+        AnyRequest::AlterUserScramCredentials(request) => boxed(users::alter_credentials(call, request)),
+        AnyRequest::DescribeClientQuotas(request) => boxed(users::describe_quotas(call, request)),
+        AnyRequest::AlterClientQuotas(request) => boxed(users::alter_quotas(call, request)),
         AnyRequest::WriteTxnMarkers(request) => boxed(transactions::write_markers(call, request)),
+        AnyRequest::DescribeLogDirs(request) => boxed(replicas::describe_log_dirs(call, request)),
+        AnyRequest::AlterReplicaLogDirs(request) => boxed(async { replicas::alter_log_dirs(request) }),
+        AnyRequest::ElectLeaders(request) => boxed(replicas::elect_leaders(call, request)),
+        AnyRequest::ListPartitionReassignments(request) => boxed(replicas::list_reassignments(call, request)),
+        AnyRequest::AlterPartitionReassignments(request) => {
+            boxed(replicas::alter_reassignments(call, request))
+        }
+        AnyRequest::ListConfigResources(request) => boxed(configs::list_resources(call, request)),
+        AnyRequest::DescribeQuorum(request) => boxed(replicas::describe_quorum(call, request)),
+        AnyRequest::UpdateFeatures(request) => boxed(features::update_features(call, request)),
         _ => unreachable!("every advertised API has a handler"),
     }
 }

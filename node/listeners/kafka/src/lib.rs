@@ -3,12 +3,15 @@
 //! One task serves a connection. It proposes the batches of each Produce as soon as it has read them, serves all other
 //! requests one at a time, and answers in the order of the requests.
 
+mod acls;
+mod broker_configs;
 mod call;
 mod closing;
 mod config_values;
 mod configs;
 mod connection;
 mod dispatch;
+mod features;
 mod fetch;
 mod frames;
 mod groups;
@@ -19,10 +22,15 @@ mod offsets;
 mod partitions;
 mod produce;
 mod ranks;
+mod refusal;
+mod replicas;
 mod sasl;
+mod share;
+mod share_offsets;
 mod topics;
 mod traffic;
 mod transactions;
+mod users;
 
 use std::{sync::Arc, time::Duration};
 

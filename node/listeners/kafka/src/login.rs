@@ -172,6 +172,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
 
     async fn enter(&mut self, claim: Option<Claim>) -> Result<Session, Failure> {
         let mut anonymous = RequestContext::client(Principal::Anonymous, Some(self.info.remote_addr));
+        anonymous.is_kafka = true;
         anonymous.evict = Some(self.info.closed.clone());
         let (credentials, namespace) = claim.map(|claim| (claim.credentials, claim.namespace)).unzip();
         if let Some(namespace) = namespace.flatten() {

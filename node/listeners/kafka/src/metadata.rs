@@ -20,18 +20,6 @@ use super::{call::Call, topics::status_of};
 /// The endpoint type of brokers, as opposed to controllers.
 const BROKERS: i8 = 1;
 
-// Kafka's operations, as bits of a set.
-const READ: i32 = 1 << 3;
-const WRITE: i32 = 1 << 4;
-const CREATE: i32 = 1 << 5;
-const DELETE: i32 = 1 << 6;
-const ALTER: i32 = 1 << 7;
-const DESCRIBE: i32 = 1 << 8;
-const CLUSTER_ACTION: i32 = 1 << 9;
-const DESCRIBE_CONFIGS: i32 = 1 << 10;
-const ALTER_CONFIGS: i32 = 1 << 11;
-const IDEMPOTENT_WRITE: i32 = 1 << 12;
-
 pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> MetadataResponse {
     let Call { service, context, config, .. } = *call;
     // In version 0, an empty list stands for all topics.
@@ -56,8 +44,9 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
     for topic in found {
         response.topics.push(match (topic, keys.next()) {
             (Ok(topic), _) => {
-                let operations =
-                    request.include_topic_authorized_operations.then(|| topic_operations(call, &topic));
+                let operations = request
+                    .include_topic_authorized_operations
+                    .then(|| call.service.kafka().operations_on_topic(call.context, &topic.name));
                 described(topic, &cluster, operations)
             }
             (Err(error), key) => refused(&error, key, call.version),
@@ -74,7 +63,7 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
     response.cluster_id = Some(StrBytes::from_string(cluster.cluster_id.clone()));
     response.controller_id = controller(&cluster);
     if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = cluster_operations(call);
+        response.cluster_authorized_operations = call.service.kafka().operations_on_cluster(call.context);
     }
     response
 }
@@ -108,7 +97,7 @@ pub(super) async fn describe_cluster(
     response.cluster_id = StrBytes::from_string(cluster.cluster_id.clone());
     response.controller_id = controller(&cluster);
     if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = cluster_operations(call);
+        response.cluster_authorized_operations = call.service.kafka().operations_on_cluster(call.context);
     }
     response
 }
@@ -125,8 +114,10 @@ fn distinct_keys(topics: &[MetadataRequestTopic]) -> Vec<TopicKey<'_>> {
 
 fn described(topic: TopicView, cluster: &ClusterView, operations: Option<i32>) -> MetadataResponseTopic {
     let mut described = MetadataResponseTopic::default();
-    described.partitions =
-        (0..).zip(topic.partitions).map(|(index, placement)| partition(index, placement, cluster)).collect();
+    described.partitions = (0..)
+        .zip(topic.partitions)
+        .map(|(index, placement)| partition(index, placement, topic.listed_replicas, cluster))
+        .collect();
     described.name = Some(TopicName(StrBytes::from_string(topic.name)));
     described.topic_id = topic.id;
     if let Some(operations) = operations {
@@ -135,15 +126,20 @@ fn described(topic: TopicView, cluster: &ClusterView, operations: Option<i32>) -
     described
 }
 
-fn partition(index: i32, placement: Placement, cluster: &ClusterView) -> MetadataResponsePartition {
-    let shard = placement.shard;
-    let replicas = cluster.replicas(shard).iter().copied();
-    let offline = replicas.clone().filter(|node| cluster.broker(*node).is_none());
+fn partition(
+    index: i32,
+    placement: Placement,
+    listed: Option<usize>,
+    cluster: &ClusterView,
+) -> MetadataResponsePartition {
+    let replicas: Vec<_> =
+        cluster.listed_replicas(placement.shard, listed).into_iter().map(BrokerId).collect();
+    let (in_sync, offline) = replicas.iter().copied().partition(|node| cluster.broker(node.0).is_some());
     let partition = MetadataResponsePartition::default()
         .with_partition_index(index)
-        .with_replica_nodes(replicas.map(BrokerId).collect())
-        .with_isr_nodes(cluster.in_sync(shard).into_iter().map(BrokerId).collect())
-        .with_offline_replicas(offline.map(BrokerId).collect());
+        .with_replica_nodes(replicas)
+        .with_isr_nodes(in_sync)
+        .with_offline_replicas(offline);
     match cluster.partition_leader(placement) {
         Some(leader) => partition.with_leader_id(BrokerId(leader.broker)).with_leader_epoch(leader.epoch),
         None => {
@@ -173,22 +169,4 @@ fn refused(error: &TopicError, key: Option<TopicKey<'_>>, version: i16) -> Metad
 fn controller(cluster: &ClusterView) -> BrokerId {
     let listed = cluster.broker(cluster.this).or(cluster.brokers.first()).map(|broker| broker.id);
     BrokerId(cluster.leader(ShardId::CATALOG).or(listed).unwrap_or(cluster.this))
-}
-
-fn topic_operations(call: &Call<'_>, topic: &TopicView) -> i32 {
-    let rights = call.service.kafka().topic_rights(call.context, &topic.name);
-    let granted = [
-        (rights.may_consume, READ),
-        (rights.may_publish, WRITE),
-        (rights.may_configure, CREATE | DELETE | ALTER | ALTER_CONFIGS),
-    ];
-    granted.into_iter().filter(|(may, _)| *may).fold(DESCRIBE | DESCRIBE_CONFIGS, |all, (_, more)| all | more)
-}
-
-fn cluster_operations(call: &Call<'_>) -> i32 {
-    let anybody = DESCRIBE | DESCRIBE_CONFIGS | IDEMPOTENT_WRITE;
-    match call.service.kafka().is_cluster_admin(call.context) {
-        true => anybody | CREATE | ALTER | ALTER_CONFIGS | CLUSTER_ACTION,
-        false => anybody,
-    }
 }

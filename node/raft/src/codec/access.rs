@@ -10,10 +10,11 @@ use skein_node_core::broker::{
 };
 use skein_proto::{
     ids::{NamespaceId, UserId},
+    node::Acl,
     storage::current::{self as wire, catalog_access::Command as WireCommand},
 };
 
-use super::{DecodeError, invitations, layout};
+use super::{DecodeError, invitations, labels, layout};
 
 /// Encodes a command by itself, for a node that asks the catalog's leader to propose it.
 #[must_use]
@@ -34,12 +35,8 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
         |user, password: Option<_>| wire::SetPassword { user, password: password.map(password_to_wire) };
     let command = match command.clone() {
         AccessCommand::CreateUser { name, role, password, quota } => {
-            WireCommand::CreateUser(wire::CreateUser {
-                name,
-                role: role_to_wire(role),
-                password: password.map(password_to_wire),
-                quota: Some(quota_to_wire(quota)),
-            })
+            let (password, quota) = (password.map(password_to_wire), Some(quota_to_wire(quota)));
+            WireCommand::CreateUser(wire::CreateUser { name, role: role_to_wire(role), password, quota })
         }
         AccessCommand::CreateFirstAdmin { name, password } => {
             WireCommand::CreateFirstAdmin(set_password(name, Some(password)))
@@ -69,6 +66,7 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
         AccessCommand::SetJwtSubjects { user, subjects } => {
             WireCommand::SetJwtSubjects(wire::SetJwtSubjects { user, subjects: Vec::from_iter(subjects) })
         }
+        AccessCommand::SetLabels(of, new) => WireCommand::SetLabels(labels::command_to_wire(of, new)),
         AccessCommand::SetDecoySecret { secret } => {
             WireCommand::SetDecoySecret(wire::DecoySecret { secret: secret.0.into() })
         }
@@ -86,6 +84,17 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
         AccessCommand::RequireAuthentication { is_required } => {
             WireCommand::RequireAuthentication(is_required)
         }
+        AccessCommand::ConfigureGroup { group, changes } => {
+            WireCommand::ConfigureGroup(wire::GroupConfigRecord { group, values: changes })
+        }
+        AccessCommand::ChangeAcls { namespace, add, remove } => acls_to_wire(namespace, [add, remove]),
+        AccessCommand::SetScramCredential { user, is_sha512, verifier } => {
+            let verifier = verifier.map(scram_to_wire);
+            WireCommand::SetScramCredential(wire::SetScramCredential { user, is_sha512, verifier })
+        }
+        AccessCommand::SetPublishRate { user, bytes_per_s } => {
+            WireCommand::SetPublishRate(wire::SetPublishRate { user, bytes_per_s })
+        }
         AccessCommand::SetLayout(new) => WireCommand::SetLayout(layout::to_wire(&new)),
         AccessCommand::Invitation(command) => WireCommand::Invitation(invitations::command_to_wire(command)),
     };
@@ -93,16 +102,11 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
 }
 
 pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCommand, DecodeError> {
-    let required =
-        |password: Option<_>| password_from_wire(password.ok_or(DecodeError::Missing("password"))?);
+    let required = |given: Option<_>| password_from_wire(given.ok_or(DecodeError::Missing("password"))?);
     Ok(match command.command.ok_or(DecodeError::Missing("command"))? {
         WireCommand::CreateUser(wire::CreateUser { name, role, password, quota }) => {
-            AccessCommand::CreateUser {
-                name,
-                role: role_from_wire(role)?,
-                password: password.map(password_from_wire).transpose()?,
-                quota: quota_from_wire(quota.unwrap_or_default()),
-            }
+            let (role, password) = (role_from_wire(role)?, password.map(password_from_wire).transpose()?);
+            AccessCommand::CreateUser { name, role, password, quota: quota_or_none(quota) }
         }
         WireCommand::CreateFirstAdmin(wire::SetPassword { user, password }) => {
             AccessCommand::CreateFirstAdmin { name: user, password: required(password)? }
@@ -137,10 +141,10 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
             AccessCommand::SetDecoySecret { secret: SecretBytes(secret.to_vec()) }
         }
         WireCommand::CreateNamespace(wire::NamespaceRecord { name, quota }) => {
-            AccessCommand::CreateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
+            AccessCommand::CreateNamespace { name, quota: quota_or_none(quota) }
         }
         WireCommand::UpdateNamespace(wire::NamespaceRecord { name, quota }) => {
-            AccessCommand::UpdateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
+            AccessCommand::UpdateNamespace { name, quota: quota_or_none(quota) }
         }
         WireCommand::SetDefaultQueueType(wire::SetDefaultQueueType { namespace, is_quorum }) => {
             let queue_type = if is_quorum { QueueType::Quorum } else { QueueType::Classic };
@@ -149,6 +153,17 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
         WireCommand::DeleteNamespace(name) => AccessCommand::DeleteNamespace { name },
         WireCommand::RequireAuthentication(is_required) => {
             AccessCommand::RequireAuthentication { is_required }
+        }
+        WireCommand::SetLabels(set) => labels::command_from_wire(set),
+        WireCommand::ConfigureGroup(wire::GroupConfigRecord { group, values }) => {
+            AccessCommand::ConfigureGroup { group, changes: values }
+        }
+        WireCommand::ChangeAcls(change) => acls_from_wire(change)?,
+        WireCommand::SetScramCredential(wire::SetScramCredential { user, is_sha512, verifier }) => {
+            AccessCommand::SetScramCredential { user, is_sha512, verifier: verifier.map(scram_from_wire) }
+        }
+        WireCommand::SetPublishRate(wire::SetPublishRate { user, bytes_per_s }) => {
+            AccessCommand::SetPublishRate { user, bytes_per_s }
         }
         WireCommand::SetLayout(new) => AccessCommand::SetLayout(layout::from_wire(new)?),
         WireCommand::Invitation(command) => {
@@ -169,6 +184,9 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
         AccessRecord::DecoySecret(secret) => {
             wire::DecoySecret { secret: secret.0.clone().into() }.encode_to_vec()
         }
+        AccessRecord::GroupConfig { group, values } => {
+            wire::GroupConfigRecord { group: group.clone(), values: values.clone() }.encode_to_vec()
+        }
         AccessRecord::JwtSubjects(subjects) => {
             wire::JwtSubjectsRecord { subjects: subjects.iter().cloned().collect() }.encode_to_vec()
         }
@@ -177,6 +195,10 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
                 wire::FormerPassword { sha256: sha256.0.into(), sha512: sha512.0.into() }
             });
             wire::FormerPasswordsRecord { passwords: passwords.collect() }.encode_to_vec()
+        }
+        AccessRecord::Labels(stored) => labels::to_wire(stored.clone()).encode_to_vec(),
+        AccessRecord::Acl { namespace, acl } => {
+            wire::AclRecord { namespace: namespace.clone(), acl: acl.encode_to_vec().into() }.encode_to_vec()
         }
         AccessRecord::User(user) => user_to_wire(User::clone(user)).encode_to_vec(),
         AccessRecord::Namespace { name, quota } => namespace_to_wire(name.clone(), *quota).encode_to_vec(),
@@ -205,6 +227,10 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
         AccessKey::DecoySecret => {
             AccessRecord::DecoySecret(SecretBytes(wire::DecoySecret::decode(value)?.secret.to_vec()))
         }
+        AccessKey::GroupConfig(_) => {
+            let wire::GroupConfigRecord { group, values } = Message::decode(value)?;
+            AccessRecord::GroupConfig { group, values }
+        }
         AccessKey::JwtSubjects(_) => {
             AccessRecord::JwtSubjects(wire::JwtSubjectsRecord::decode(value)?.subjects.into_iter().collect())
         }
@@ -216,10 +242,15 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
             });
             AccessRecord::FormerPasswords(passwords.collect())
         }
+        AccessKey::Labels(_) => AccessRecord::Labels(labels::from_wire(Message::decode(value)?)),
+        AccessKey::Acl(_) => {
+            let wire::AclRecord { namespace, acl } = Message::decode(value)?;
+            AccessRecord::Acl { namespace, acl: Arc::new(Acl::decode(acl)?) }
+        }
         AccessKey::User(id) => AccessRecord::User(Arc::new(user_from_wire(id, Message::decode(value)?)?)),
         AccessKey::Namespace(_) => {
             let wire::StoredNamespace { name, quota, defaults_to_quorum } = Message::decode(value)?;
-            let quota = quota_from_wire(quota.unwrap_or_default());
+            let quota = quota_or_none(quota);
             match defaults_to_quorum {
                 true => AccessRecord::QuorumNamespace { name, quota },
                 false => AccessRecord::Namespace { name, quota },
@@ -252,7 +283,7 @@ fn user_from_wire(id: UserId, user: wire::UserRecord) -> Result<User, DecodeErro
         password: user.password.map(password_from_wire).transpose()?,
         tokens: user.tokens.into_iter().map(token_from_wire).collect(),
         permissions: user.permissions.into_iter().map(permission_from_wire).collect(),
-        quota: quota_from_wire(user.quota.unwrap_or_default()),
+        quota: quota_or_none(user.quota),
     })
 }
 
@@ -280,11 +311,7 @@ fn password_to_wire(password: PasswordVerifier) -> wire::PasswordVerifier {
         let imported = Some(wire::SaltedHash { salt: salt.0.into(), digest: stored_key.0.into() });
         return wire::PasswordVerifier { imported, ..wire::PasswordVerifier::default() };
     }
-    let scram = |ScramVerifier { iterations, salt, stored_key, server_key }| {
-        let [salt, stored_key, server_key] =
-            [salt, stored_key, server_key].map(|secret| Bytes::from(secret.0));
-        Some(wire::ScramVerifier { iterations, salt, stored_key, server_key })
-    };
+    let scram = |verifier| Some(scram_to_wire(verifier));
     wire::PasswordVerifier { sha256: scram(password.sha256), sha512: scram(password.sha512), imported: None }
 }
 
@@ -292,15 +319,35 @@ fn password_from_wire(password: wire::PasswordVerifier) -> Result<PasswordVerifi
     if let Some(wire::SaltedHash { salt, digest }) = password.imported {
         return Ok(PasswordVerifier::imported(salt.to_vec(), digest.to_vec()));
     }
-    let scram = |wire::ScramVerifier { iterations, salt, stored_key, server_key }| {
-        let [salt, stored_key, server_key] =
-            [salt, stored_key, server_key].map(|bytes| SecretBytes(bytes.to_vec()));
-        ScramVerifier { iterations, salt, stored_key, server_key }
-    };
-    let verifiers = password.sha256.map(scram).zip(password.sha512.map(scram));
+    let verifiers = password.sha256.map(scram_from_wire).zip(password.sha512.map(scram_from_wire));
     verifiers
         .map(|(sha256, sha512)| PasswordVerifier { sha256, sha512 })
         .ok_or(DecodeError::Missing("verifier"))
+}
+
+fn scram_to_wire(verifier: ScramVerifier) -> wire::ScramVerifier {
+    let ScramVerifier { iterations, salt, stored_key, server_key } = verifier;
+    let [salt, stored_key, server_key] = [salt, stored_key, server_key].map(|secret| Bytes::from(secret.0));
+    wire::ScramVerifier { iterations, salt, stored_key, server_key }
+}
+
+fn scram_from_wire(verifier: wire::ScramVerifier) -> ScramVerifier {
+    let wire::ScramVerifier { iterations, salt, stored_key, server_key } = verifier;
+    let [salt, stored_key, server_key] =
+        [salt, stored_key, server_key].map(|bytes| SecretBytes(bytes.to_vec()));
+    ScramVerifier { iterations, salt, stored_key, server_key }
+}
+
+fn acls_to_wire(namespace: String, lists: [Vec<Acl>; 2]) -> WireCommand {
+    let [add, remove] =
+        lists.map(|acls| acls.iter().map(|acl| Bytes::from(acl.encode_to_vec())).collect::<Vec<_>>());
+    WireCommand::ChangeAcls(wire::ChangeAcls { namespace, add, remove })
+}
+
+fn acls_from_wire(change: wire::ChangeAcls) -> Result<AccessCommand, DecodeError> {
+    let decode = |acls: Vec<Bytes>| acls.into_iter().map(Acl::decode).collect::<Result<_, _>>();
+    let (add, remove) = (decode(change.add)?, decode(change.remove)?);
+    Ok(AccessCommand::ChangeAcls { namespace: change.namespace, add, remove })
 }
 
 fn token_to_wire((name, token): (String, ApiToken)) -> wire::ApiToken {
@@ -330,6 +377,10 @@ const fn namespace_to_wire(name: String, quota: Quota) -> wire::NamespaceRecord 
 const fn quota_to_wire(quota: Quota) -> wire::Quota {
     let Quota { connections, queues, stored_bytes, publish_messages_per_s, publish_bytes_per_s } = quota;
     wire::Quota { connections, queues, stored_bytes, publish_messages_per_s, publish_bytes_per_s }
+}
+
+fn quota_or_none(quota: Option<wire::Quota>) -> Quota {
+    quota.map(quota_from_wire).unwrap_or_default()
 }
 
 const fn quota_from_wire(quota: wire::Quota) -> Quota {

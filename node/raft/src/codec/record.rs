@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use skein_node_core::broker::{
     AccessKey, Binding, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterInfo,
-    DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, KafkaKey, LogTime,
+    DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, KafkaKey, Labelled, LogTime,
     ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned, RoutedBatch,
     ShardRecord, TopologyKey,
 };
@@ -73,6 +73,10 @@ mod login {
     pub(super) const FORMER_PASSWORDS: u8 = 3;
     pub(super) const INVITATION: u8 = 4;
     pub(super) const LAYOUT: u8 = 5;
+    pub(super) const ACL: u8 = 6;
+    pub(super) const USER_LABELS: u8 = 16;
+    pub(super) const NAMESPACE_LABELS: u8 = 17;
+    pub(super) const GROUP_CONFIG: u8 = 40;
 }
 
 /// Encodes a key. The bytes sort as the keys do.
@@ -144,6 +148,12 @@ fn encode_access_key(key: AccessKey, bytes: &mut Vec<u8>) {
         AccessKey::FormerPasswords(user) => (kind::ACCESS, Some(login::FORMER_PASSWORDS), Some(user.get())),
         AccessKey::Invitation(node) => (kind::ACCESS, Some(login::INVITATION), Some(node.get())),
         AccessKey::Layout => (kind::ACCESS, Some(login::LAYOUT), None),
+        AccessKey::Labels(Labelled::User(id)) => (kind::ACCESS, Some(login::USER_LABELS), Some(id.get())),
+        AccessKey::Labels(Labelled::Namespace(id)) => {
+            (kind::ACCESS, Some(login::NAMESPACE_LABELS), Some(id.get()))
+        }
+        AccessKey::GroupConfig(number) => (kind::ACCESS, Some(login::GROUP_CONFIG), Some(number)),
+        AccessKey::Acl(number) => (kind::ACCESS, Some(login::ACL), Some(number)),
         AccessKey::User(user) => (kind::USER, None, Some(user.get())),
         AccessKey::Namespace(namespace) => (kind::NAMESPACE, None, Some(namespace.get())),
         AccessKey::Owner(queue) => (kind::OWNER, None, Some(queue.get())),
@@ -161,6 +171,15 @@ fn decode_access_key(rest: &[u8]) -> Option<AccessKey> {
         [login::DECOY_SECRET] => Some(AccessKey::DecoySecret),
         [login::JWT_SUBJECTS, id @ ..] => user(id).map(AccessKey::JwtSubjects),
         [login::FORMER_PASSWORDS, id @ ..] => user(id).map(AccessKey::FormerPasswords),
+        [login::USER_LABELS, id @ ..] => user(id).map(Labelled::User).map(AccessKey::Labels),
+        [login::NAMESPACE_LABELS, id @ ..] => {
+            let id = NamespaceId::new(u64::from_be_bytes(id.try_into().ok()?));
+            Some(AccessKey::Labels(Labelled::Namespace(id)))
+        }
+        [login::GROUP_CONFIG, id @ ..] => {
+            id.try_into().ok().map(u64::from_be_bytes).map(AccessKey::GroupConfig)
+        }
+        [login::ACL, number @ ..] => Some(AccessKey::Acl(u64::from_be_bytes(number.try_into().ok()?))),
         [login::LAYOUT] => Some(AccessKey::Layout),
         [login::INVITATION, id @ ..] => {
             Some(AccessKey::Invitation(NodeId::new(u64::from_be_bytes(id.try_into().ok()?))))

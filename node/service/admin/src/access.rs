@@ -6,31 +6,36 @@ mod reconciler;
 mod refusals;
 mod writer;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use skein_node_auth::{self as auth, Passwords};
 use skein_node_config::AuthConfig;
-use skein_node_core::broker::{AccessCommand, ApiToken, PasswordVerifier, Quota, Role, User};
+use skein_node_core::broker::{
+    Access, AccessCommand, Acls, ApiToken, Labelled, Labels, PasswordVerifier, Quota, Role, User,
+};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeAccessRequest, ProposeAccessResponse};
 use skein_node_service_base::{
-    Error, NodeHandles, RequestContext,
+    Error, NodeHandles, RequestContext, errors,
     feature_levels::{require_fourth_level, require_level},
     response_size,
     router::Router,
 };
 use skein_proto::{
     features::FeatureLevel,
+    limits::ACL_CHANGES_MAX,
     names::DEFAULT_NAMESPACE,
     node::{
-        CreateNamespaceRequest, CreateNamespaceResponse, CreateTokenRequest, CreateTokenResponse,
-        CreateUserRequest, CreateUserResponse, DeleteNamespaceRequest, DeleteNamespaceResponse,
-        DeleteUserRequest, DeleteUserResponse, GetJwtSubjectsRequest, GetJwtSubjectsResponse, GetUserRequest,
-        GetUserResponse, ListDefaultQueueTypesRequest, ListDefaultQueueTypesResponse, ListNamespacesRequest,
-        ListNamespacesResponse, ListUsersRequest, ListUsersResponse, Namespace as NamespaceInfo,
-        RequireAuthenticationRequest, RequireAuthenticationResponse, RevokeTokenRequest, RevokeTokenResponse,
-        SetDefaultQueueTypeRequest, SetDefaultQueueTypeResponse, SetJwtSubjectsRequest,
-        SetJwtSubjectsResponse, SetPasswordRequest, SetPasswordResponse, SetPermissionRequest,
+        ChangeAclsRequest, ChangeAclsResponse, CreateNamespaceRequest, CreateNamespaceResponse,
+        CreateTokenRequest, CreateTokenResponse, CreateUserRequest, CreateUserResponse,
+        DeleteNamespaceRequest, DeleteNamespaceResponse, DeleteUserRequest, DeleteUserResponse,
+        GetJwtSubjectsRequest, GetJwtSubjectsResponse, GetLabelsRequest, GetLabelsResponse, GetUserRequest,
+        GetUserResponse, ListAclsRequest, ListAclsResponse, ListDefaultQueueTypesRequest,
+        ListDefaultQueueTypesResponse, ListNamespacesRequest, ListNamespacesResponse, ListUsersRequest,
+        ListUsersResponse, Namespace as NamespaceInfo, RequireAuthenticationRequest,
+        RequireAuthenticationResponse, RevokeTokenRequest, RevokeTokenResponse, SetDefaultQueueTypeRequest,
+        SetDefaultQueueTypeResponse, SetJwtSubjectsRequest, SetJwtSubjectsResponse, SetLabelsRequest,
+        SetLabelsResponse, SetPasswordRequest, SetPasswordResponse, SetPermissionRequest,
         SetPermissionResponse, UpdateNamespaceRequest, UpdateNamespaceResponse, UpdateUserRequest,
         UpdateUserResponse, User as UserInfo,
     },
@@ -49,6 +54,20 @@ pub struct AccessAdmin {
     writer: AccessWriter,
     config: AuthConfig,
     passwords: Passwords,
+}
+
+/// Changes the configuration of a Kafka group, by its qualified name. An empty value removes its name.
+#[boxed]
+pub async fn configure_group(
+    handles: &Arc<NodeHandles>,
+    router: &Router,
+    context: &RequestContext,
+    group: String,
+    changes: BTreeMap<String, String>,
+) -> Result<(), Error> {
+    require_level(handles, FeatureLevel::TENTH, "configuring a group or a broker").await?;
+    let command = AccessCommand::ConfigureGroup { group, changes };
+    AccessWriter::new(handles, router).submit(context, &command).await.map(drop)
 }
 
 impl AccessAdmin {
@@ -281,6 +300,86 @@ impl AccessAdmin {
             Ok(SetJwtSubjectsResponse {})
         };
         self.writer.on_leader(context, request, local).await
+    }
+
+    /// Returns the labels of a user or a namespace.
+    pub async fn get_labels(
+        &self,
+        context: &RequestContext,
+        GetLabelsRequest { kind, name }: GetLabelsRequest,
+    ) -> Result<GetLabelsResponse, Error> {
+        let of = convert::labelled(&kind, &name)?;
+        context.until_deadline(self.writer.refuse_stale_read()).await?;
+        match (self.writer.access().labels(&of), of) {
+            (Some(Labels { tags, description }), _) => Ok(GetLabelsResponse { tags, description }),
+            (None, Labelled::User(_)) => Err(refusals::user_not_found(&name)),
+            (None, Labelled::Namespace(_)) => Err(refusals::namespace_not_found(&name)),
+        }
+    }
+
+    /// Replaces the labels of a user or a namespace.
+    #[boxed]
+    pub async fn set_labels(
+        &self,
+        context: &RequestContext,
+        request: SetLabelsRequest,
+    ) -> Result<SetLabelsResponse, Error> {
+        let of = convert::labelled(&request.kind, &request.name)?;
+        let command = AccessCommand::SetLabels(of, convert::labels(&request.tags, &request.description)?);
+        require_level(&self.handles, FeatureLevel::TENTH, "a tag or a description").await?;
+        let local = |_| async move { self.writer.change(&command).await.map(|_| SetLabelsResponse {}) };
+        self.writer.on_leader(context, request, local).await
+    }
+
+    /// Lists one page of the ACLs of the caller's namespace.
+    #[boxed]
+    pub async fn list_acls(
+        &self,
+        context: &RequestContext,
+        request: ListAclsRequest,
+    ) -> Result<ListAclsResponse, Error> {
+        let access = self.read(context).await?;
+        let all =
+            access.acls(&context.namespace).into_iter().flat_map(|acls| acls.after(request.after.as_ref()));
+        let mut acls = all.cloned().collect();
+        Ok(ListAclsResponse { more: response_size::page(&mut acls), acls })
+    }
+
+    /// Removes and adds ACLs of the caller's namespace.
+    #[boxed]
+    pub async fn change_acls(
+        &self,
+        context: &RequestContext,
+        request: ChangeAclsRequest,
+    ) -> Result<ChangeAclsResponse, Error> {
+        let ChangeAclsRequest { add, remove } = request;
+        if add.len() + remove.len() > ACL_CHANGES_MAX {
+            return Err(errors::invalid_setting(format!("one call changes at most {ACL_CHANGES_MAX} ACLs")));
+        }
+        add.iter()
+            .chain(&remove)
+            .try_for_each(Acls::check)
+            .map_err(|why| errors::invalid_setting(why.to_owned()))?;
+        require_level(&self.handles, FeatureLevel::TENTH, "an ACL").await?;
+        let command = AccessCommand::ChangeAcls { namespace: context.namespace.to_string(), add, remove };
+        Ok(ChangeAclsResponse { changed: self.writer.submit(context, &command).await? })
+    }
+
+    /// Sets a SCRAM credential or a publish rate.
+    #[boxed]
+    pub async fn change_kafka_user(
+        &self,
+        context: &RequestContext,
+        command: &AccessCommand,
+    ) -> Result<(), Error> {
+        convert::check_user_name(refusals::Subject::of(command).user)?;
+        require_level(&self.handles, FeatureLevel::TENTH, "changing a user through Kafka's API").await?;
+        self.writer.submit(context, command).await.map(drop)
+    }
+
+    /// Returns the users and ACLs as this node knows them, unless it may have missed a change.
+    pub async fn read(&self, context: &RequestContext) -> Result<Arc<Access>, Error> {
+        context.until_deadline(self.writer.refuse_stale_read()).await.map(|()| self.writer.access())
     }
 
     /// Creates a namespace, unless it exists.

@@ -20,7 +20,7 @@ use skein_node_peer::forward::{
 };
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, errors,
-    guard::{Action, Rights},
+    guard::{Action, Resource, Rights},
     resolver::Resolver,
     response_size::{self, ITEMS_BYTES_MAX, item_bytes},
     router::Router,
@@ -99,14 +99,15 @@ impl BacklogAdmin {
         let readers = kafka_readers::by_queue(&answers);
         let recent_ms = self.handles.clock.wall_ms().saturating_sub(stuck_after_ms);
         let access = resolver.with_catalog(|catalog| Arc::clone(catalog.access()));
-        let rights = Rights::of(&context.principal, &access);
+        let rights = Rights::of(context, &access);
         let mut queues = Vec::with_capacity(page.len());
         for Listed { name, parts } in page {
             missing.extend(parts.iter().filter(|(_, id)| !found.contains_key(id)).map(|(shard, _)| shard));
             let mut queue =
                 sum::of_queue(name, parts.iter().filter_map(|(_, id)| found.get(id)), &readers, recent_ms);
             queue.groups.retain(|group| {
-                !group.kafka || rights.may(Action::Describe, &context.namespace, &group.name)
+                !group.kafka
+                    || rights.may_on(Resource::Group, Action::Describe, &context.namespace, &group.name)
             });
             queues.push(queue);
         }
@@ -200,7 +201,7 @@ fn page_of(
     if catalog.partitions(&after).is_some() {
         after = partitions::name(&after, 0);
     }
-    let rights = Rights::of(&context.principal, catalog.access());
+    let rights = Rights::of(context, catalog.access());
     let (mut page, mut part_count) = (Vec::new(), 0);
     for (name, queue) in
         catalog.queues_after(&after).take_while(|(name, _)| names::split(name).0 == namespace)

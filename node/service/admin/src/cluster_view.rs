@@ -51,7 +51,7 @@ impl ClusterView {
         request: &ListQueuesRequest,
     ) -> ListQueuesResponse {
         Box::pin(self.resolver.catch_up_replicas(BTreeSet::from([ShardId::CATALOG]))).await;
-        let (page, more) = self.local.page(&context.principal, request);
+        let (page, more) = self.local.page(context, request);
         Box::pin(self.resolver.catch_up_replicas(page.iter().map(|queue| queue.shard).collect())).await;
         let mut response = self.local.list(&page, more);
         if context.origin != Origin::Peer {

@@ -19,7 +19,7 @@ use skein_node_peer::forward::{NodeHistoryRequest, NodeReadingRequest, NodeReadi
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, Origin, RequestContext,
     forwarding::Call,
-    guard::{Action, Rights},
+    guard::{Action, Resource, Rights},
     router::Router,
 };
 use skein_proto::{
@@ -95,7 +95,7 @@ impl HistoryAdmin {
         let series = series_of(&context.namespace, request)?;
         let access =
             self.handles.groups.catalog().replica().with_catalog(|catalog| Arc::clone(catalog.access()));
-        if !may_see(Rights::of(&context.principal, &access), &series) {
+        if !may_see(Rights::of(context, &access), &series) {
             return Ok(GetHistoryResponse { points: Vec::new(), step_ms: STEP_MS, now_ms });
         }
         let after_ms = after_ms.max(now_ms.saturating_sub(SPAN_MS));
@@ -191,12 +191,15 @@ fn series_of(namespace: &str, request: GetHistoryRequest) -> Result<SeriesName, 
 }
 
 /// A sum cannot be taken apart afterwards, so it needs a permission for every name that a queue may have had.
-fn may_see(rights: Rights<'_>, SeriesName { namespace, queue, .. }: &SeriesName) -> bool {
+fn may_see(rights: Rights<'_>, SeriesName { namespace, queue, group }: &SeriesName) -> bool {
+    if !group.is_empty() && rights.is_denied(Resource::Group, Action::Describe, namespace, group) {
+        return false;
+    }
     if !queue.is_empty() {
         return rights.may(Action::Describe, namespace, queue);
     }
-    rights.has(Role::Monitor)
-        || matches!(rights, Rights::Of(user) if user.permissions.get(namespace).is_some_and(covers_all_names))
+    (rights.has(Role::Monitor) || rights.permission(namespace).is_some_and(covers_all_names))
+        && !rights.is_denied_some(Resource::Queue, Action::Describe, namespace)
 }
 
 fn covers_all_names(permission: &Permission) -> bool {
@@ -211,6 +214,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::Access;
+    use skein_node_service_base::Principal;
+
     use super::*;
 
     #[test]
@@ -226,7 +232,9 @@ mod tests {
         assert!(!covers("orders*", false) && !covers(".*", false) && !covers("^[^s].*", true));
         for queue in ["", "orders"] {
             let series = SeriesName { queue: queue.to_owned(), ..SeriesName::default() };
-            assert!(may_see(Rights::All, &series) && !may_see(Rights::None, &series));
+            let may =
+                |who| may_see(Rights::of(&RequestContext::client(who, None), &Access::default()), &series);
+            assert!(may(Principal::Anonymous) && !may(Principal::User("deleted".into())));
         }
     }
 }

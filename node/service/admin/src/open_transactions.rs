@@ -15,7 +15,7 @@ use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::HomeTransactionsRequest;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext,
-    guard::{Action, Rights},
+    guard::{Action, Resource, Rights},
     resolver::Resolver,
     response_size,
     router::Router,
@@ -179,7 +179,7 @@ impl TransactionAdmin {
             });
             let Some(found) = found else { continue };
             let described = resolver.with_catalog(|catalog| {
-                describe(&found, catalog, Rights::of(&context.principal, catalog.access()), &mut allowed)
+                describe(&found, catalog, Rights::of(context, catalog.access()), &mut allowed)
             });
             let Some(described) = described else { continue };
             answer.total += 1;
@@ -224,7 +224,9 @@ fn describe(
     let owner = match &transaction.owner {
         Owner::Kafka(qualified) => {
             let (namespace, name) = names::split(qualified);
-            rights.may(Action::Describe, namespace, name).then(|| name.to_owned())
+            rights
+                .may_on(Resource::TransactionalId, Action::Describe, namespace, name)
+                .then(|| name.to_owned())
         }
         // A caller that knows a producer id can use up its sequence numbers.
         Owner::Native { producer, .. } => rights.has(Role::Monitor).then(|| producer.to_string()),

@@ -3,7 +3,7 @@
 
 mod sample;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use skein_node_peer::forward::NodeOverviewRequest;
 use skein_node_service_base::{
@@ -38,9 +38,12 @@ pub struct OverviewAdmin {
 #[derive(Default)]
 struct OverviewCache {
     sample: Option<Arc<Sample>>,
-    /// The sums of the sample, by namespace and user.
-    sums: BTreeMap<(String, Option<Arc<str>>), GetOverviewResponse>,
+    /// The sums of the sample, by who has asked.
+    sums: BTreeMap<Viewer, GetOverviewResponse>,
 }
+
+/// A namespace, a user and its host, which decide what a sum includes.
+type Viewer = (String, Option<Arc<str>>, Option<IpAddr>);
 
 impl OverviewAdmin {
     pub fn new(handles: &Arc<NodeHandles>, router: &Router, kafka: Arc<dyn KafkaReaders>) -> Self {
@@ -71,7 +74,7 @@ impl OverviewAdmin {
         NodeOverviewRequest { namespace }: NodeOverviewRequest,
     ) -> Result<GetOverviewResponse, Error> {
         let user = context.principal.user().cloned();
-        let key = (namespace, user);
+        let key = (namespace, user, context.remote_addr.map(|address| address.ip()));
         let sample = {
             let mut latest = self.latest.lock().await;
             let sample = self.refresh(&mut latest).await;
@@ -82,7 +85,7 @@ impl OverviewAdmin {
         };
         let access =
             self.handles.groups.catalog().replica().with_catalog(|catalog| Arc::clone(catalog.access()));
-        let rights = Rights::of(&context.principal, &access);
+        let rights = Rights::of(context, &access);
         let may_list = |name: &str| rights.may(Action::Describe, &key.0, name);
         let sum = sample.sum(&key.0, self.handles.groups.formed_shard_count(), &may_list).await;
         let mut latest = self.latest.lock().await;

@@ -210,7 +210,7 @@ impl TopicAdmin {
         let mut page = ListTopicsResponse::default();
         let mut bindings = 0;
         self.handles.groups.catalog().replica().with_catalog(|catalog| {
-            let rights = Rights::of(&context.principal, catalog.access());
+            let rights = Rights::of(context, catalog.access());
             let named =
                 catalog.topics_after(&request.after).filter(|topic| topic.name.starts_with(&request.prefix));
             for topic in named.filter(|topic| rights.may_list(catalog, &topic.name)) {
@@ -242,7 +242,7 @@ impl TopicAdmin {
 
     /// Leaves out the bindings of queues that the caller may not see.
     fn topic_info(&self, context: &RequestContext, catalog: &Catalog, topic: &Topic) -> TopicInfo {
-        let rights = Rights::of(&context.principal, catalog.access());
+        let rights = Rights::of(context, catalog.access());
         let name = |queue| catalog.target_name(queue).unwrap_or_default().to_owned();
         let bindings = topic.bindings.iter().map(|binding| BindingInfo {
             queue: name(binding.queue),

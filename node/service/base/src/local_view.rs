@@ -21,8 +21,8 @@ use skein_proto::{
 };
 
 use crate::{
-    NodeHandles, Principal, arguments, filter, guard::Rights, resolver::QueueRef, response_size, settings,
-    shards::LocalShards,
+    NodeHandles, RequestContext, arguments, filter, guard::Rights, resolver::QueueRef, response_size,
+    settings, shards::LocalShards,
 };
 
 /// The most queues in one page of a list.
@@ -104,10 +104,10 @@ impl LocalView {
     }
 
     /// Returns the queues of a list's page that the caller may see, and whether more follow.
-    pub fn page(&self, principal: &Principal, request: &ListQueuesRequest) -> (Vec<QueueRef>, bool) {
+    pub fn page(&self, context: &RequestContext, request: &ListQueuesRequest) -> (Vec<QueueRef>, bool) {
         let asked = if request.page_size == 0 { PAGE_MAX } else { request.page_size.min(PAGE_MAX) };
         let mut page: Vec<QueueRef> = self.groups.catalog().replica().with_catalog(|catalog| {
-            let rights = Rights::of(principal, catalog.access());
+            let rights = Rights::of(context, catalog.access());
             catalog
                 .queues_after(&request.after)
                 .filter(|(name, _)| name.starts_with(&request.prefix))

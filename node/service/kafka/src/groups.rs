@@ -1,6 +1,7 @@
 //! Kafka's consumer groups: the leader of the shard that a group's name hashes to is its coordinator.
 
 mod administration;
+mod config;
 mod coordinators;
 mod expiry;
 mod lag;
@@ -11,6 +12,8 @@ mod pending;
 mod re2;
 mod readers;
 mod reset;
+mod share_groups;
+mod share_offsets;
 mod term;
 mod view;
 
@@ -19,14 +22,17 @@ use std::sync::Arc;
 use skein_coordinator::RegexToMatch;
 use skein_kafka::ResponseError;
 use skein_node_env::tasks::{TaskGroup, boxed};
+pub(crate) use skein_node_service_base::kafka_config::group::ShareStart;
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext,
-    guard::{Action, Rule},
+    guard::{Action, Resource, Rule},
 };
 use skein_proto::{ids::ShardId, limits, names};
 
+pub use self::config::GroupConfig;
 pub(crate) use self::coordinators::Coordinators;
 pub use self::offsets::{FetchedOffset, GroupQuery, OffsetToCommit};
+pub use self::share_offsets::{ShareOffset, ShareTopic};
 use self::term::Term;
 use crate::{KafkaService, cluster::Broker};
 
@@ -60,7 +66,9 @@ impl KafkaService {
         let cluster = self.settled_cluster(groups.iter().map(shard_of).collect()).await;
         let mut found = Vec::with_capacity(groups.len());
         for group in groups {
-            let allowed = Box::pin(self.allow(context, "FindCoordinator", Action::Describe, group)).await;
+            let allowed =
+                Box::pin(self.allow_on(context, "FindCoordinator", Resource::Group, Action::Describe, group))
+                    .await;
             let leader = cluster.leader(shard_of(group));
             let broker = leader.and_then(|leader| cluster.broker(leader)).cloned();
             found.push(match allowed {
@@ -95,7 +103,9 @@ impl KafkaService {
         if !limits::is_valid_name(group) {
             return Err(ResponseError::InvalidGroupId);
         }
-        Box::pin(self.allow(context, call, action, group)).await.map_err(|error| group_refusal(&error))?;
+        Box::pin(self.allow_on(context, call, Resource::Group, action, group))
+            .await
+            .map_err(|error| group_refusal(&error))?;
         Ok(names::qualify(&context.namespace, group))
     }
 

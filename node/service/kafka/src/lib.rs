@@ -15,7 +15,7 @@ use skein_node_service_admin::QueueAdmin;
 use skein_node_service_base::{
     DeliveryBudget, Error, NodeHandles, RequestContext,
     catch_up::SharedCatchUp,
-    guard::{Action, Guard, Requirement},
+    guard::{Action, Guard, Requirement, Resource},
     quota::Quotas,
     router::Router,
     transactions::Transactions,
@@ -31,14 +31,16 @@ pub use self::{groups::shard_of as coordinator_shard, native::NativeCalls};
 
 /// The part of this crate that listeners may use.
 pub mod api {
-    pub use skein_node_core::broker::OWNER_IDLE_MAX_MS as TRANSACTIONAL_ID_EXPIRATION_MS;
+    pub use skein_node_core::{
+        broker::OWNER_IDLE_MAX_MS as TRANSACTIONAL_ID_EXPIRATION_MS, offsets::OffsetRange,
+    };
 
     pub use crate::{
         KafkaService,
         admin::*,
         cluster::*,
         epochs::Placement,
-        groups::{FetchedOffset, GroupQuery, OffsetToCommit},
+        groups::{FetchedOffset, GroupConfig, GroupQuery, OffsetToCommit, ShareOffset, ShareTopic},
         records::*,
         topics::TopicKey,
         transactions::{TRANSACTION_TIMEOUT_MAX_MS, TransactionalProducer},
@@ -99,7 +101,7 @@ impl KafkaService {
         self.catch_up.catch_up().await
     }
 
-    /// Allows an action on a topic, a group or a transactional id, given by its name in the caller's namespace.
+    /// Allows an action on a topic, given by its name in the caller's namespace.
     async fn allow(
         &self,
         context: &RequestContext,
@@ -108,5 +110,17 @@ impl KafkaService {
         name: &str,
     ) -> Result<(), Error> {
         self.guard.require(context, call, Requirement::On(action, name.to_owned())).await
+    }
+
+    /// The same for a group or a transactional id.
+    async fn allow_on(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        resource: Resource,
+        action: Action,
+        name: &str,
+    ) -> Result<(), Error> {
+        self.guard.require(context, call, Requirement::OnResource(resource, action, name.to_owned())).await
     }
 }

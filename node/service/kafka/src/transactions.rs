@@ -7,7 +7,12 @@ use std::{collections::BTreeSet, time::Duration};
 use skein_kafka::ResponseError;
 use skein_node_core::broker::{HomeCommand, Owner, ProducerEpoch, Scope, Ticket, TransactionOutcome};
 use skein_node_env::tasks::boxed;
-use skein_node_service_base::{ErrorKind, RequestContext, guard::Action, router::Route, shards::LocalShards};
+use skein_node_service_base::{
+    ErrorKind, RequestContext,
+    guard::{Action, Resource},
+    router::Route,
+    shards::LocalShards,
+};
 use skein_proto::{features::FeatureLevel, ids::ShardId, limits, names};
 
 use crate::{KafkaService, cluster::Broker};
@@ -165,10 +170,12 @@ impl KafkaService {
         if !limits::is_valid_name(id) {
             return Err(ResponseError::InvalidRequest);
         }
-        self.allow(context, call, action, id).await.map_err(|error| match error.kind() {
-            ErrorKind::PermissionDenied | ErrorKind::Unauthenticated | ErrorKind::NotFound => denied,
-            _ => ResponseError::CoordinatorLoadInProgress,
-        })?;
+        self.allow_on(context, call, Resource::TransactionalId, action, id).await.map_err(
+            |error| match error.kind() {
+                ErrorKind::PermissionDenied | ErrorKind::Unauthenticated | ErrorKind::NotFound => denied,
+                _ => ResponseError::CoordinatorLoadInProgress,
+            },
+        )?;
         Ok(names::qualify(&context.namespace, id))
     }
 

@@ -71,6 +71,9 @@ unary_calls! {
     get_user(GetUserRequest) -> GetUserResponse = access.get_user;
     list_users(ListUsersRequest) -> ListUsersResponse = access.list_users;
     get_jwt_subjects(GetJwtSubjectsRequest) -> GetJwtSubjectsResponse = access.get_jwt_subjects;
+    get_labels(GetLabelsRequest) -> GetLabelsResponse = access.get_labels;
+    list_acls(ListAclsRequest) -> ListAclsResponse = access.list_acls;
+    change_acls(ChangeAclsRequest) -> ChangeAclsResponse = access.change_acls;
     begin_restore(BeginRestoreRequest) -> BeginRestoreResponse = restorer.begin;
     restore_piece(RestorePieceRequest) -> RestorePieceResponse = restorer.store_piece;
     finish_restore(FinishRestoreRequest) -> FinishRestoreResponse = restorer.finish;
@@ -106,6 +109,7 @@ forwarded_calls! {
     get_cluster(GetClusterRequest) -> GetClusterResponse = cluster.get;
     list_connections(ListConnectionsRequest) -> ListConnectionsResponse = clients.list;
     disconnect_client(CloseConnectionRequest) -> CloseConnectionResponse = clients.close;
+    list_channels(ListChannelsRequest) -> ListChannelsResponse = clients.list_channels;
     list_events(ListEventsRequest) -> ListEventsResponse = history.events;
     transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;
     add_node(AddNodeRequest) -> AddNodeResponse = invitations.add;
@@ -133,6 +137,7 @@ forwarded_calls! {
     create_token(CreateTokenRequest) -> CreateTokenResponse = access.create_token;
     revoke_token(RevokeTokenRequest) -> RevokeTokenResponse = access.revoke_token;
     set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse = access.set_jwt_subjects;
+    set_labels(SetLabelsRequest) -> SetLabelsResponse = access.set_labels;
     create_namespace(CreateNamespaceRequest) -> CreateNamespaceResponse = access.create_namespace;
     update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse = access.update_namespace;
     set_default_queue_type(SetDefaultQueueTypeRequest) -> SetDefaultQueueTypeResponse

@@ -1,11 +1,11 @@
 //! The replicated commands that change users and namespaces, and their outcomes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skein_proto::ids::UserId;
+use skein_proto::{ids::UserId, node::Acl};
 
-use super::{ApiToken, PasswordVerifier, Permission, QueueType, Quota, Role, SecretBytes};
-use crate::broker::{InvitationCommand, InvitationOutcome, Layout};
+use super::{ApiToken, PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, SecretBytes};
+use crate::broker::{InvitationCommand, InvitationOutcome, Labelled, Labels, Layout};
 
 /// One change of the users or namespaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +64,31 @@ pub enum AccessCommand {
         namespace: String,
         /// Without patterns, the permission is removed.
         permission: Permission,
+    },
+    /// Removes and then adds ACLs.
+    ChangeAcls {
+        /// The name of their namespace.
+        namespace: String,
+        /// Those that exist are skipped.
+        add: Vec<Acl>,
+        /// Those that do not exist are skipped.
+        remove: Vec<Acl>,
+    },
+    /// Sets the password of one SCRAM mechanism, and creates the user if need be.
+    SetScramCredential {
+        /// The name of the user.
+        user: String,
+        /// Otherwise SHA-256.
+        is_sha512: bool,
+        /// `None` removes it.
+        verifier: Option<ScramVerifier>,
+    },
+    /// Sets [`Quota::publish_bytes_per_s`], and creates the user if need be.
+    SetPublishRate {
+        /// The name of the user.
+        user: String,
+        /// 0 removes the limit.
+        bytes_per_s: u64,
     },
     /// Adds an API token. Tokens that had expired when it was created release their name and slot for it.
     CreateToken {
@@ -124,6 +149,15 @@ pub enum AccessCommand {
         /// Whether they are refused.
         is_required: bool,
     },
+    /// Replaces the labels of a user or a namespace.
+    SetLabels(Labelled<String, String>, Labels),
+    /// Changes the configuration of a Kafka group, which need not exist.
+    ConfigureGroup {
+        /// Its qualified name.
+        group: String,
+        /// The new values. An empty one removes its name.
+        changes: BTreeMap<String, String>,
+    },
     /// Changes the invitation of a node.
     Invitation(InvitationCommand),
     /// Replaces the layout. The outcome is `Unchanged` if it does not follow the stored one. The command is here
@@ -159,12 +193,16 @@ pub enum AccessOutcome {
     },
     /// The user's permissions would be larger than allowed.
     PermissionsTooLarge,
+    /// The cluster would have more ACLs than allowed.
+    TooManyAcls,
     /// There is no such namespace.
     NamespaceNotFound,
     /// The namespace has queues or topics, or is the default one.
     NamespaceInUse,
     /// The cluster has as many namespaces as allowed.
     TooManyNamespaces,
+    /// As many Kafka groups as allowed have a configuration.
+    TooManyGroupConfigs,
     /// Authentication would be required without an administrator.
     NoAdmin,
     /// Authentication is required, and the only administrator would lose its last password or token.

@@ -1,11 +1,17 @@
 //! Users, namespaces and the owners of queues as keyed records. A catalog that has never had any has no such record.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use skein_proto::ids::{NamespaceId, NodeId, QueueId, UserId};
+use skein_proto::{
+    ids::{NamespaceId, NodeId, QueueId, UserId},
+    node::Acl,
+};
 
 use super::{FormerPassword, Quota, SecretBytes, User};
-use crate::broker::{Invitation, Layout};
+use crate::broker::{Invitation, Labelled, Labels, Layout};
 
 /// The name of an [`AccessRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +28,12 @@ pub enum AccessKey {
     Invitation(NodeId),
     /// The [`AccessRecord::Layout`].
     Layout,
+    /// An [`AccessRecord::Acl`], by a number that no other has.
+    Acl(u64),
+    /// The [`AccessRecord::Labels`] of a user or a namespace.
+    Labels(Labelled),
+    /// An [`AccessRecord::GroupConfig`].
+    GroupConfig(u64),
     /// An [`AccessRecord::User`].
     User(UserId),
     /// An [`AccessRecord::Namespace`] or an [`AccessRecord::QuorumNamespace`].
@@ -48,6 +60,22 @@ pub enum AccessRecord {
     JwtSubjects(BTreeSet<String>),
     /// The replaced passwords of a user, the newest first.
     FormerPasswords(Vec<FormerPassword>),
+    /// Labels, unless they are empty. Needs feature level 10.
+    Labels(Labels),
+    /// The configuration of a Kafka group. Needs feature level 10.
+    GroupConfig {
+        /// Its qualified name.
+        group: String,
+        /// At least one.
+        values: BTreeMap<String, String>,
+    },
+    /// An ACL. Needs feature level 10.
+    Acl {
+        /// The name of its namespace.
+        namespace: String,
+        /// The ACL.
+        acl: Arc<Acl>,
+    },
     /// A user.
     User(Arc<User>),
     /// A namespace. The default one has a record only while it has a quota.

@@ -13,7 +13,7 @@ use skein_proto::{
 
 use super::{Catalog, CatalogOutcome, CatalogQueue};
 use crate::broker::{
-    Destination, KafkaKey, Record, RecordKey, Settings, Topic, TopologyKey, TopologyRecord, User,
+    Acls, Destination, KafkaKey, Record, RecordKey, Settings, Topic, TopologyKey, TopologyRecord, User,
     backup::is_exclusive,
     restore::{VALUE_MAX, require},
 };
@@ -71,6 +71,10 @@ fn check_access(backup: &Catalog) -> Result<(), &'static str> {
             && verifiers.all(|verifier| verifier.iterations <= ITERATIONS_MAX)
     };
     require(access.users().all(is_sound), "a user is invalid")?;
+    for (namespace, acl) in access.all_acls() {
+        require(access.namespace(namespace).is_some(), "an ACL's namespace is missing")?;
+        Acls::check(acl)?;
+    }
     require(backup.producer_id_count <= VALUE_MAX, "it has had too many Kafka producers")
 }
 

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use skein_proto::{
     features::FeatureLevel,
     ids::{ShardId, UserId},
+    limits::ACLS_MAX,
+    node::Acl,
 };
 
 use crate::broker::{
@@ -219,4 +221,45 @@ fn from_level_7_on_a_restore_gives_no_user_a_password_and_no_token_a_higher_role
         assert_eq!(found, [raised, same]);
         assert_eq!(target.restore_head().unwrap().users_without_tokens.len(), 1 - raised.1);
     }
+}
+
+#[test]
+fn acls_are_bounded_outlast_a_checkpoint_and_go_with_their_namespace() {
+    let add = |namespace: &str, numbers: std::ops::Range<usize>| {
+        let add = numbers.map(|number| Acl { name: format!("{number:05}"), ..Acl::default() }).collect();
+        AccessCommand::ChangeAcls { namespace: namespace.into(), add, remove: Vec::new() }
+    };
+    let mut catalog = Catalog::held_at(FeatureLevel::TENTH);
+    let shop = AccessCommand::CreateNamespace { name: "shop".into(), quota: Quota::default() };
+    catalog.change_users([shop, add("shop", 0..2), add("default", 2..ACLS_MAX)]);
+    for (command, outcome) in [
+        (add("shop", 1..2), AccessOutcome::Unchanged),
+        (add("shop", 1..3), AccessOutcome::TooManyAcls),
+        (add("gone", 1..2), AccessOutcome::NamespaceNotFound),
+    ] {
+        assert_eq!(catalog.run(CatalogCommand::Access(command)), CatalogOutcome::Access(outcome));
+    }
+    let mut restarted = Catalog::restore(catalog.records().into_iter()).unwrap();
+    for catalog in [&mut catalog, &mut restarted] {
+        catalog.change_users([AccessCommand::DeleteNamespace { name: "shop".into() }, add("default", 0..2)]);
+    }
+    assert!(catalog.access().acls("shop").is_none() && catalog.records() == restarted.records());
+}
+
+#[test]
+fn group_configurations_survive_checkpoints_and_restores_but_not_their_namespace() {
+    let group = skein_proto::names::qualify("shop", "mail");
+    let set = |name: &str, value: &str| AccessCommand::ConfigureGroup {
+        group: group.clone(),
+        changes: [(name.to_owned(), value.to_owned())].into(),
+    };
+    let mut catalog = Catalog::held_at(FeatureLevel::TENTH);
+    let namespace = AccessCommand::CreateNamespace { name: "shop".into(), quota: Quota::default() };
+    catalog.change_users([namespace, set("a", "1"), set("b", "2"), set("a", "")]);
+    let saved = catalog.take_changes().into_iter().filter_map(|(key, record)| Some((key, record?)));
+    let mut restored = Catalog::held_at(FeatureLevel::TENTH);
+    restore(&mut restored, &Catalog::restore(saved).unwrap());
+    assert_eq!(**restored.access().group_config(&group).unwrap(), [("b".into(), "2".into())].into());
+    restored.change_users([AccessCommand::DeleteNamespace { name: "shop".into() }]);
+    assert_eq!(restored.access().group_config(&group), None);
 }

@@ -1,12 +1,13 @@
-//! The commands and records that the seventh feature level has added for logins.
+//! The commands and records for logins, and for ACLs.
 
 use skein_node_core::broker::{
-    AccessCommand, AccessKey, AccessRecord, BackupItem, BackupPiece, CatalogCommand, FormerPassword, Record,
-    RecordKey, RestoreStep, SecretBytes,
+    AccessCommand, AccessKey, AccessRecord, BackupItem, BackupPiece, CatalogCommand, FormerPassword,
+    PasswordVerifier, Record, RecordKey, RestoreStep, SecretBytes, User,
 };
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId, UserId},
+    node::Acl,
 };
 
 use crate::codec::{
@@ -43,6 +44,7 @@ fn the_records_round_trip_sort_as_their_keys_and_are_not_restored_below_the_seve
     let keys = records.iter().map(|(key, _)| *key).chain([
         AccessKey::Invitation(NodeId::new(1)),
         AccessKey::Layout,
+        AccessKey::Acl(1),
         AccessKey::User(UserId::new(1)),
     ]);
     let keys: Vec<_> = [AccessKey::Head].into_iter().chain(keys).map(RecordKey::Access).collect();
@@ -55,5 +57,34 @@ fn the_records_round_trip_sort_as_their_keys_and_are_not_restored_below_the_seve
             RestoreStep::Define(BackupPiece { source: ShardId::CATALOG, number: 0, is_last: true, items });
         let proposed = ProposedCommand::catalog(&CatalogCommand::Restore { backup: "b".into(), step });
         assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+    }
+}
+
+#[test]
+fn acls_and_single_scram_credentials_round_trip_and_need_the_tenth_level() {
+    let level = |command| ProposedCommand::catalog(&command).cluster_level_needed();
+    let acl = Acl { user: "ann".into(), deny: true, ..Acl::default() };
+    let mut password = PasswordVerifier::imported(Vec::new(), Vec::new());
+    password.sha512.iterations = 4_096;
+    let verifier = Some(password.sha512.clone());
+    for command in [
+        AccessCommand::ChangeAcls { namespace: "shop".into(), add: vec![acl.clone()], remove: Vec::new() },
+        AccessCommand::SetScramCredential { user: "ann".into(), is_sha512: true, verifier },
+        AccessCommand::SetPublishRate { user: "ann".into(), bytes_per_s: 7 },
+    ] {
+        assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
+        assert_eq!(level(CatalogCommand::Access(command)), FeatureLevel::TENTH);
+    }
+    let user = User { password: Some(password), ..User::new(UserId::new(1), "ann".into()) };
+    for (key, record) in [
+        (AccessKey::Acl(3), AccessRecord::Acl { namespace: "shop".into(), acl: acl.into() }),
+        (AccessKey::User(user.id), AccessRecord::User(user.into())),
+    ] {
+        let (key, record) = (RecordKey::Access(key), Record::Access(record));
+        assert_eq!(decode_record(&encode_key(key), &encode_record(&record)), Ok((key, record.clone())));
+        let items = vec![BackupItem::Record(key, Box::new(record))];
+        let step =
+            RestoreStep::Define(BackupPiece { source: ShardId::CATALOG, number: 0, is_last: true, items });
+        assert_eq!(level(CatalogCommand::Restore { backup: "b".into(), step }), FeatureLevel::TENTH);
     }
 }

@@ -1,11 +1,11 @@
 //! Says why the catalog refused a change of users or namespaces, or a queue that does not fit a quota.
 
-use skein_node_core::broker::{AccessCommand, AccessOutcome};
+use skein_node_core::broker::{AccessCommand, AccessOutcome, GROUP_CONFIGS_MAX, Labelled};
 use skein_node_service_base::{Error, ErrorKind};
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
-    limits::{NAMESPACES_MAX, USER_PERMISSION_BYTES_MAX, USER_TOKENS_MAX, USERS_MAX},
+    limits::{ACLS_MAX, NAMESPACES_MAX, USER_PERMISSION_BYTES_MAX, USER_TOKENS_MAX, USERS_MAX},
     names,
     node::Reason,
 };
@@ -30,6 +30,8 @@ impl<'a> Subject<'a> {
             | AccessCommand::UpdateUser { name: user, .. }
             | AccessCommand::DeleteUser { name: user }
             | AccessCommand::SetJwtSubjects { user, .. }
+            | AccessCommand::SetScramCredential { user, .. }
+            | AccessCommand::SetPublishRate { user, .. }
             | AccessCommand::SetPassword { user, .. } => Self { user, ..none },
             AccessCommand::SetPermission { user, namespace, .. } => Self { user, namespace, ..none },
             AccessCommand::CreateToken { name: token, .. } => Self { token, ..none },
@@ -37,7 +39,11 @@ impl<'a> Subject<'a> {
             AccessCommand::CreateNamespace { name: namespace, .. }
             | AccessCommand::UpdateNamespace { name: namespace, .. }
             | AccessCommand::DeleteNamespace { name: namespace } => Self { namespace, ..none },
-            AccessCommand::SetDefaultQueueType { namespace, .. } => Self { namespace, ..none },
+            AccessCommand::SetLabels(Labelled::User(user), _) => Self { user, ..none },
+            AccessCommand::SetLabels(Labelled::Namespace(namespace), _) => Self { namespace, ..none },
+            AccessCommand::SetDefaultQueueType { namespace, .. }
+            | AccessCommand::ChangeAcls { namespace, .. } => Self { namespace, ..none },
+            AccessCommand::ConfigureGroup { group, .. } => Self { namespace: names::split(group).0, ..none },
             AccessCommand::RequireAuthentication { .. }
             | AccessCommand::SetDecoySecret { .. }
             | AccessCommand::Invitation(_)
@@ -81,6 +87,9 @@ pub(super) fn result_of(outcome: &AccessOutcome, subject: Subject<'_>) -> Result
             "the permissions of user {user:?} would have more than {USER_PERMISSION_BYTES_MAX} bytes; use fewer or \
              shorter patterns"
         )),
+        AccessOutcome::TooManyAcls => too_many(format!(
+            "the cluster would have more than {ACLS_MAX} ACLs; remove some, or use prefixes"
+        )),
         AccessOutcome::NamespaceNotFound => namespace_not_found(namespace),
         AccessOutcome::NamespaceInUse => {
             let message = format!("namespace {namespace:?} has queues or topics; delete them first");
@@ -88,6 +97,9 @@ pub(super) fn result_of(outcome: &AccessOutcome, subject: Subject<'_>) -> Result
         }
         AccessOutcome::TooManyNamespaces => too_many(format!(
             "the cluster has {NAMESPACES_MAX} namespaces, as many as it may; delete one first"
+        )),
+        AccessOutcome::TooManyGroupConfigs => too_many(format!(
+            "{GROUP_CONFIGS_MAX} Kafka groups have a configuration, as many as may; delete one's values first"
         )),
         AccessOutcome::NoAdmin => no_admin(match user {
             "" => "the cluster has no administrator, so nobody could manage it".to_owned(),

@@ -5,10 +5,10 @@ use skein_proto::node::{self, Arguments, DeclaredBinding, value::Kind};
 
 use super::{
     permissions::{
-        Action::{Configure, Consume, Describe, Publish},
+        Action::{Configure, Consume, Create, Delete, Describe, Discard, Publish},
         Requirement,
     },
-    rules::{ADMIN, Rule, Use},
+    rules::{Rule, Use},
 };
 
 /// The request of a connection to work in its namespace.
@@ -50,9 +50,9 @@ rules! {
         let lasting = declare.declaration.as_ref().filter(|how| !how.exclusive && !how.auto_delete);
         lasting.map(|_| format!("name: {:?}", declare.name))
     };
-    node::RemoveQueueRequest: |remove| vec![Use::Queue(&[Configure], &mut remove.name)],
+    node::RemoveQueueRequest: |remove| vec![Use::Queue(&[Delete], &mut remove.name)],
         |remove| Some(format!("{remove:?}"));
-    node::DiscardReadyRequest: |discard| vec![Use::Queue(&[Consume], &mut discard.queue)],
+    node::DiscardReadyRequest: |discard| vec![Use::Queue(&[Discard], &mut discard.queue)],
         |discard| Some(format!("{discard:?}"));
 
     node::DeclareTopicRequest: |declare| declared_topic(declare),
@@ -83,10 +83,10 @@ fn declared_queue(declare: &mut node::DeclareQueueRequest) -> Vec<Use<'_>> {
     };
     let argument = |name| text(declaration.arguments.as_ref(), name);
     let Some(topic) = argument("x-dead-letter-exchange") else {
-        return vec![Use::Queue(&[Configure], &mut declare.name)];
+        return vec![Use::Queue(&[Create], &mut declare.name)];
     };
     let onward = route(&String::from_utf8_lossy(topic), argument("x-dead-letter-routing-key"));
-    vec![Use::Queue(&[Configure, Consume], &mut declare.name), Use::Other(onward)]
+    vec![Use::Queue(&[Create, Consume], &mut declare.name), Use::Other(onward)]
 }
 
 fn declared_topic(declare: &mut node::DeclareTopicRequest) -> Vec<Use<'_>> {
@@ -120,7 +120,11 @@ fn listed(list: &mut node::ListBindingsRequest) -> Vec<Use<'_>> {
 }
 
 fn policy(name: Option<&mut String>) -> Vec<Use<'_>> {
-    [ADMIN, Use::Other(Requirement::Namespace)].into_iter().chain(name.map(Use::Policy)).collect()
+    [Requirement::Policymaker, Requirement::Namespace]
+        .map(Use::Other)
+        .into_iter()
+        .chain(name.map(Use::Policy))
+        .collect()
 }
 
 fn describe(binding: &DeclaredBinding) -> String {

@@ -2,6 +2,7 @@
 //! names to the caller's namespace. Calls that other nodes forward have passed the guard there.
 
 mod access_view;
+mod acls;
 mod audit;
 mod declarations;
 mod local_names;
@@ -19,6 +20,7 @@ use skein_node_auth::{
 use skein_node_config::AuthConfig;
 use skein_node_core::broker::{Access, Catalog, Role};
 use skein_node_env::{clock::Clock, telemetry::Metrics};
+pub use skein_proto::node::AclResource as Resource;
 use skein_proto::{limits, names, node::Reason, partitions};
 
 use self::{
@@ -33,7 +35,7 @@ pub use self::{
     declarations::OpenNamespace,
     local_names::{Localize, localize_error},
     permissions::{Action, Requirement, Rights},
-    rules::{DeleteOffsets, Rule, Scrape},
+    rules::{ChangeUser, ConfigureGroup, DeleteOffsets, Rule, Scrape},
 };
 use super::{
     Error, ErrorKind, NodeHandles, Principal, RequestContext, errors,
@@ -108,7 +110,7 @@ impl Guard {
     }
 
     pub fn is_admin(&self, context: &RequestContext) -> bool {
-        Rights::of(&context.principal, &self.view.current()).has(Role::Admin)
+        Rights::of(context, &self.view.current()).has(Role::Admin)
     }
 
     pub fn requires_authentication(&self) -> bool {
@@ -262,7 +264,8 @@ impl Guard {
         if !R::NEEDS_NO_LOGIN {
             let Grant { needs, access, .. } = self.authorize(context, call, &mut request).await?;
             // Where nobody has a name, a line for each short-lived queue would tell nothing.
-            let is_about_queues = needs.iter().any(|need| matches!(need, Requirement::On(..)));
+            let is_about_queues =
+                needs.iter().any(|need| matches!(need, Requirement::On(..) | Requirement::OnResource(..)));
             is_audited = self.view.is_in_use(&access) || !is_about_queues;
         }
         let mut record = change.filter(|_| is_audited).map(|change| self.audit.begin(context, call, change));
@@ -416,7 +419,7 @@ impl Guard {
         catalog: Option<&Catalog>,
         uses: Vec<Use<'_>>,
     ) -> Result<Vec<Requirement>, Error> {
-        let has_patterns = !Rights::of(&context.principal, access).has(Role::Admin);
+        let has_patterns = !Rights::of(context, access).has_unrestricted(Role::Admin, &context.namespace);
         let mut needs = Vec::new();
         for used in uses {
             let (kind, actions, name) = match used {
@@ -439,9 +442,10 @@ impl Guard {
                 Some(catalog) => subject(catalog, name),
                 None => self.subject_of(name).await?,
             };
-            needs.extend(
-                actions.iter().map(|action| Requirement::On(*action, names::local(whole).to_owned())),
-            );
+            let resource = if kind == "group" { Resource::Group } else { Resource::Queue };
+            let need =
+                |action: &Action| Requirement::OnResource(resource, *action, names::local(whole).to_owned());
+            needs.extend(actions.iter().map(need));
         }
         Ok(needs)
     }
@@ -463,15 +467,16 @@ impl Guard {
     }
 
     fn decide(&self, context: &RequestContext, needs: &[Requirement], access: &Access) -> Result<(), Error> {
-        let rights = match &context.login {
-            Some(login) => Rights::Of(login.check(access, self.clock.wall_ms())?),
+        let user = match &context.login {
+            Some(login) => Some(login.check(access, self.clock.wall_ms())?),
             None if self.view.requires_authentication(access) && context.has_credentials => {
                 let message = "the call began before this node knew of any user; make it again";
                 return Err(Error::new(ErrorKind::Unavailable, Reason::Busy, message));
             }
             None if self.view.requires_authentication(access) => return Err(credentials_missing()),
-            None => Rights::All,
+            None => None,
         };
+        let rights = Rights::of_user(context, access, user);
         let has_given_password = context.login.as_ref().is_some_and(|login| login.method() == "password");
         let namespace = &*context.namespace;
         needs.iter().try_for_each(|need| rights.check(need, namespace, has_given_password))?;
@@ -501,7 +506,10 @@ impl Guard {
 }
 
 const fn is_in_namespace(need: &Requirement) -> bool {
-    matches!(need, Requirement::Namespace | Requirement::On(..) | Requirement::ByName(_))
+    matches!(
+        need,
+        Requirement::Namespace | Requirement::On(..) | Requirement::OnResource(..) | Requirement::ByName(_)
+    )
 }
 
 fn credentials_missing() -> Error {

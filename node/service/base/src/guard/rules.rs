@@ -9,7 +9,7 @@ use skein_proto::node::{self, QueueSettings};
 use super::{
     declarations::route,
     permissions::{
-        Action::{self, Configure, Consume, Describe, Publish},
+        Action::{self, Alter, AlterConfigs, Configure, Consume, Create, Delete, Describe, Publish},
         Requirement,
     },
 };
@@ -71,38 +71,44 @@ rules! {
     };
     CommitRequest |commit| {
         let published = commit.batches.iter_mut().map(|batch| Use::Queue(&[Publish], &mut batch.queue));
-        published.chain(commit.acks.iter_mut().map(|acks| Use::Queue(&[Consume], &mut acks.queue)))
+        published.chain(commit.acks.iter_mut().flat_map(|acks| in_group(&mut acks.queue, Consume, &acks.group)))
     };
-    Subscribe |subscribe| [Use::Queue(&[Consume], &mut subscribe.queue)];
-    ReceiveRequest |receive| [Use::Queue(&[Consume], &mut receive.queue)];
-    SettleRequest |settle| [Use::Queue(&[Consume], &mut settle.queue)];
+    Subscribe |subscribe| in_group(&mut subscribe.queue, Consume, &subscribe.group);
+    ReceiveRequest |receive| in_group(&mut receive.queue, Consume, &receive.group);
+    SettleRequest |settle| in_group(&mut settle.queue, Consume, &settle.group);
     BrowseRequest |browse| [Use::Queue(&[Consume], &mut browse.queue)];
 
     CreateQueueRequest changes |create| {
         let neighbour = optional(&[Describe], &mut create.colocated_with);
-        configured(&mut create.name, &mut create.settings, |_| true).chain(neighbour)
+        configured(&[Create, Consume], &mut create.name, &mut create.settings, |_| true).chain(neighbour)
     };
     UpdateQueueRequest changes |update| {
         let is_set = |name: &str| update.update_fields.iter().any(|field| field == name);
-        configured(&mut update.name, &mut update.settings, is_set)
+        let actions: &[_] = match (is_set("partitions"), update.update_fields.len()) {
+            (false, _) => &[AlterConfigs, Consume],
+            (true, 1) => &[Alter, Consume],
+            (true, _) => &[Alter, AlterConfigs, Consume],
+        };
+        configured(actions, &mut update.name, &mut update.settings, is_set)
     };
-    DeleteQueueRequest changes |delete| [Use::Queue(&[Configure], &mut delete.name)];
-    PurgeQueueRequest changes |purge| [Use::Queue(&[Configure], &mut purge.name)];
+    DeleteQueueRequest changes |delete| [Use::Queue(&[Delete], &mut delete.name)];
+    PurgeQueueRequest changes |purge| [Use::Queue(&[Delete], &mut purge.name)];
     GetQueueRequest |get| [Use::Queue(&[Describe], &mut get.name)];
     ListQueuesRequest |_list| [Use::Other(Requirement::Namespace)];
 
-    CreateGroupRequest changes |create| [Use::Queue(&[Consume], &mut create.queue)];
-    UpdateGroupRequest changes |update| [Use::Queue(&[Consume], &mut update.queue)];
-    SeekGroupRequest changes |seek| [Use::Queue(&[Consume], &mut seek.queue)];
-    DeleteGroupRequest changes |delete| [Use::Queue(&[Consume], &mut delete.queue)];
-    GetGroupRequest |get| [Use::Queue(&[Describe], &mut get.queue)];
+    CreateGroupRequest changes |create| in_group(&mut create.queue, Consume, &create.group);
+    UpdateGroupRequest changes |update| in_group(&mut update.queue, AlterConfigs, &update.group);
+    SeekGroupRequest changes |seek| in_group(&mut seek.queue, Consume, &seek.group);
+    DeleteGroupRequest changes |delete| in_group(&mut delete.queue, Delete, &delete.group);
+    GetGroupRequest |get| [Use::Queue(&[Describe], &mut get.queue), group(Describe, &get.group)];
     UnparkRequest changes |unpark| {
-        [Use::Queue(if unpark.discard { &[Consume] } else { &[Consume, Publish] }, &mut unpark.queue)]
+        let queue = Use::Queue(if unpark.discard { &[Consume] } else { &[Consume, Publish] }, &mut unpark.queue);
+        [queue, group(Consume, &unpark.group)]
     };
 
     ListKafkaGroupsRequest |list| optional(&[Describe], &mut list.queue).or(Some(Use::Other(Requirement::Namespace)));
     GetKafkaGroupRequest |get| [Use::KafkaGroup(&[Describe], &mut get.name)];
-    DeleteKafkaGroupRequest changes |delete| [Use::KafkaGroup(&[Configure], &mut delete.name)];
+    DeleteKafkaGroupRequest changes |delete| [Use::KafkaGroup(&[Delete], &mut delete.name)];
     ResetKafkaGroupRequest changes |reset| {
         [Use::KafkaGroup(&[Consume], &mut reset.name), Use::Queue(&[Consume], &mut reset.queue)]
     };
@@ -155,12 +161,37 @@ rules! {
     RevokeTokenRequest changes |revoke| [Use::Other(Requirement::Account(revoke.user.clone()))];
     GetJwtSubjectsRequest |get| [Use::Other(Requirement::Account(get.user.clone()))];
     SetJwtSubjectsRequest changes |_set| [ADMIN];
+    GetLabelsRequest |get| [Use::Other(match get.kind.as_str() {
+        "users" => Requirement::Account(get.name.clone()),
+        _ => Requirement::Role(Role::Monitor),
+    })];
+    SetLabelsRequest changes |_set| [ADMIN];
+    ListAclsRequest |_list| [Requirement::Cluster(Describe, Role::Monitor), Requirement::Namespace].map(Use::Other);
+    ChangeAclsRequest changes |_change| [ADMIN, Use::Other(Requirement::Namespace)];
     CreateNamespaceRequest changes |_create| [ADMIN];
     UpdateNamespaceRequest changes |_update| [ADMIN];
     SetDefaultQueueTypeRequest changes |_set| [ADMIN];
     DeleteNamespaceRequest changes |_delete| [ADMIN];
     ListNamespacesRequest |_list| [];
     ListDefaultQueueTypesRequest |_list| [];
+}
+
+/// A change of a Kafka group's configuration.
+#[derive(Debug)]
+pub struct ConfigureGroup {
+    pub group: String,
+    pub changes: std::collections::BTreeMap<String, String>,
+    pub validate_only: bool,
+}
+
+impl Rule for ConfigureGroup {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![Use::KafkaGroup(&[AlterConfigs], &mut self.group)]
+    }
+
+    fn change(&self) -> Option<String> {
+        (!self.validate_only).then(|| parameters(self))
+    }
 }
 
 /// Kafka's request to delete offsets of a group. Each topic is allowed or refused by itself.
@@ -172,11 +203,24 @@ pub struct DeleteOffsets {
 
 impl Rule for DeleteOffsets {
     fn uses(&mut self) -> Vec<Use<'_>> {
-        vec![Use::KafkaGroup(&[Configure], &mut self.group)]
+        vec![Use::KafkaGroup(&[Delete], &mut self.group)]
     }
 
     fn change(&self) -> Option<String> {
         Some(format!("group: {:?}, topics: {}", self.group, self.topics))
+    }
+}
+
+/// Kafka's request to change a credential or a quota, as the audit log describes it.
+pub struct ChangeUser(pub String);
+
+impl Rule for ChangeUser {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![ADMIN]
+    }
+
+    fn change(&self) -> Option<String> {
+        Some(self.0.clone())
     }
 }
 
@@ -204,6 +248,8 @@ diagnostics! {
     node::GetSecurityRequest => Monitor;
     node::ListConnectionsRequest => Monitor;
     node::ListConnectionTrafficRequest => Monitor;
+    // Its handler leaves out the connections of other users.
+    node::ListChannelsRequest => None;
     node::ListInvitationsRequest => Monitor;
     node::GetPlacementRequest => Monitor;
     Scrape => Monitor;
@@ -277,8 +323,10 @@ impl Rule for node::EnrollNodeRequest {
     }
 }
 
-/// A dead-letter queue or route takes messages out of one queue and puts them into others.
+/// A dead-letter queue or route takes messages out of one queue and puts them into others. The last of `actions` is
+/// needed only then.
 fn configured<'a>(
+    actions: &'static [Action],
     queue: &'a mut String,
     settings: &'a mut Option<QueueSettings>,
     is_set: impl Fn(&str) -> bool,
@@ -289,8 +337,16 @@ fn configured<'a>(
         let onward = dead_letter_route.as_ref().filter(|_| is_set("dead_letter_route"));
         uses.extend(onward.map(|to| Use::Other(route(&to.topic, to.key.as_deref()))));
     }
-    uses.insert(0, Use::Queue(source_actions(!uses.is_empty()), queue));
+    uses.insert(0, Use::Queue(&actions[..actions.len() - usize::from(uses.is_empty())], queue));
     uses.into_iter()
+}
+
+fn in_group<'a>(queue: &'a mut String, action: Action, name: &str) -> [Use<'a>; 2] {
+    [Use::Queue(&[Consume], queue), group(action, name)]
+}
+
+fn group(action: Action, name: &str) -> Use<'static> {
+    Use::Other(Requirement::QueueGroup(action, name.to_owned()))
 }
 
 /// An alternate queue is a binding.

@@ -1,14 +1,15 @@
 //! Creates, grows, configures and deletes topics, across changes of the catalog's leader.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicBool, Ordering},
 };
 
 use skein_kafka::{ResponseError, Uuid};
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
-    Effect, Error, RequestContext, errors, guard::Action, retry::across_leaders, settings,
+    Effect, Error, RequestContext, errors, guard::Action, kafka_config::LISTED_REPLICAS,
+    retry::across_leaders, settings,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -18,7 +19,7 @@ use skein_proto::{
     node::{CreateQueueRequest, DeleteQueueRequest, QueueSettings, Reason, UpdateQueueRequest},
 };
 
-use super::{ConfigChange, ConfigOverrides, TopicError, TopicKey};
+use super::{ConfigChange, ConfigOverrides, TopicError, TopicKey, lookup::view};
 use crate::{KafkaService, is_topic_name, topics::Topic};
 
 /// A topic to create.
@@ -36,6 +37,13 @@ pub struct NewTopic<'a> {
     pub config: Vec<ConfigChange<'a>>,
 }
 
+impl NewTopic<'_> {
+    /// Returns the replication factor that it names or its assignments imply; -1 for the default.
+    pub fn requested_factor(&self) -> i16 {
+        self.assignments.first().map_or(self.replication_factor, |replicas| factor_of(replicas))
+    }
+}
+
 impl KafkaService {
     /// Creates a topic, and returns its id and its configuration. Without a topic to show, the id is nil.
     #[boxed]
@@ -50,7 +58,7 @@ impl KafkaService {
             // Tools and their users search for Kafka's words.
             TopicError::refused(ResponseError::TopicAlreadyExists, format!("Topic '{name}' already exists."))
         };
-        self.allow_topic(context, "CreateTopics", Action::Configure, name).await?;
+        self.allow_topic(context, "CreateTopics", Action::Create, name).await?;
         self.wait_for_catalog(context).await?;
         if self.known_topic(context, key).is_some() {
             return Err(exists());
@@ -62,7 +70,9 @@ impl KafkaService {
         if validate_only {
             return Ok((Uuid::nil(), overrides));
         }
-        match self.create_topic_queue(context, name, overrides.clone().into_settings(partitions)).await {
+        let mut settings = overrides.clone().into_settings(partitions);
+        settings.kafka_config.extend(self.listed_replicas_entry(new.requested_factor()));
+        match self.create_topic_queue(context, name, settings).await {
             Ok(true) => {}
             Ok(false) => return Err(exists()),
             Err(error) => return Err(error.into()),
@@ -78,7 +88,7 @@ impl KafkaService {
         context: &RequestContext,
         key: TopicKey<'_>,
     ) -> Result<(String, Uuid), TopicError> {
-        let topic = self.topic_to_change(context, "DeleteTopics", key).await?;
+        let topic = self.topic_to_change(context, ("DeleteTopics", Action::Delete), key).await?;
         // By id, so that a repetition cannot hit a later topic of the name.
         let request = DeleteQueueRequest { name: topic.name.clone(), queue_id: topic.first.id.get() };
         let may_be_done = AtomicBool::new(false);
@@ -110,7 +120,8 @@ impl KafkaService {
         assignments: &[Vec<i32>],
         validate_only: bool,
     ) -> Result<(), TopicError> {
-        let topic = self.topic_to_change(context, "CreatePartitions", TopicKey::Name(name)).await?;
+        let topic =
+            self.topic_to_change(context, ("CreatePartitions", Action::Alter), TopicKey::Name(name)).await?;
         if topic.first.settings.partitions == 0 {
             let message = format!("queue {name:?} was created without partitions, and cannot get any");
             return Err(TopicError::refused(ResponseError::InvalidPartitions, message));
@@ -147,7 +158,9 @@ impl KafkaService {
         if !is_topic_name(name) {
             return Err(TopicError::invalid_name());
         }
-        let topic = self.topic_to_change(context, "AlterConfigs", TopicKey::Name(name)).await?;
+        let topic = self
+            .topic_to_change(context, ("AlterConfigs", Action::AlterConfigs), TopicKey::Name(name))
+            .await?;
         let current = &topic.first.settings;
         let before = if replaces { ConfigOverrides::default() } else { ConfigOverrides::of(current) };
         let update = before.changed(changes)?.into_update(current);
@@ -155,6 +168,76 @@ impl KafkaService {
             return Ok(());
         }
         Ok(self.update_topic_queue(context, &topic, update, validate_only).await?)
+    }
+
+    /// Accepts assignments that are in effect, or that change the replication factor of all partitions. As at a topic's
+    /// creation, only that factor is used. A target of `None` cancels a reassignment.
+    #[boxed]
+    pub async fn reassign_topic(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        targets: &BTreeMap<i32, Option<Vec<i32>>>,
+        may_resize: bool,
+    ) -> Result<(), TopicError> {
+        let refused = |code, message: &str| Err(TopicError::refused(code, message));
+        let topic = self
+            .topic_to_change(context, ("AlterConfigs", Action::AlterConfigs), TopicKey::Name(name))
+            .await?;
+        let (shown, cluster) =
+            (self.with_topics(context, |topics| view(topics, topic.clone())), self.cluster());
+        let listed = |index: &i32| Some(cluster.listed_replicas(shown.shard(*index)?, shown.listed_replicas));
+        let Some(current) = targets.keys().map(listed).collect::<Option<Vec<_>>>() else {
+            return refused(
+                ResponseError::UnknownTopicOrPartition,
+                "the topic lacks one of these partitions",
+            );
+        };
+        let Some(targets) = targets.values().cloned().collect::<Option<Vec<_>>>() else {
+            return refused(
+                ResponseError::NoReassignmentInProgress,
+                "the cluster's own moves cannot be cancelled",
+            );
+        };
+        check_replicas(-1, &targets, &self.node_ids())?;
+        let mut pairs = current.iter().zip(&targets);
+        if pairs.clone().all(|(from, to)| from.len() == to.len()) {
+            let message = "the cluster places replicas itself; to empty a node, use `skein cluster remove`";
+            let is_in_effect = pairs.all(|(from, to)| to.iter().all(|node| from.contains(node)));
+            return if is_in_effect { Ok(()) } else { refused(ResponseError::PolicyViolation, message) };
+        }
+        let factor = factor_of(&targets[0]);
+        let obstacles = [
+            (!may_resize, "the request does not allow a change of the replication factor"),
+            (
+                targets.len() < shown.partitions.len(),
+                "change the replication factor of all partitions at once",
+            ),
+            (
+                factor > self.replication_factor(),
+                "a topic cannot have more replicas than the cluster's shards",
+            ),
+            (self.cluster_level() < FeatureLevel::TENTH, "this needs feature level 10; finish the upgrade"),
+        ];
+        if let Some((_, message)) = obstacles.into_iter().find(|(applies, _)| *applies) {
+            return refused(ResponseError::InvalidReplicationFactor, message);
+        }
+        let kafka_config = self.listed_replicas_entry(factor).into_iter().collect();
+        let given = QueueSettings { kafka_config, ..QueueSettings::default() };
+        let update = (given, vec![format!("kafka_config.{LISTED_REPLICAS}")]);
+        Ok(self.update_topic_queue(context, &topic, update, false).await?)
+    }
+
+    /// Returns the replication factor that a topic shows if its creator asks for this one. Tools that apply a desired
+    /// state must read back what they wrote, but no topic claims more replicas than it has.
+    pub fn listed_factor(&self, requested: i16) -> i16 {
+        let is_recorded = requested > 0 && self.cluster_level() >= FeatureLevel::TENTH;
+        self.replication_factor().min(if is_recorded { requested } else { i16::MAX })
+    }
+
+    fn listed_replicas_entry(&self, requested: i16) -> Option<(String, String)> {
+        let listed = self.listed_factor(requested);
+        (listed < self.replication_factor()).then(|| (LISTED_REPLICAS.to_owned(), listed.to_string()))
     }
 
     /// Creates a queue. Returns false if it was there before, with the same settings.
@@ -210,22 +293,22 @@ impl KafkaService {
         Ok(())
     }
 
-    /// Returns a topic as it is now, if the caller may configure it.
+    /// Returns a topic as it is now, if the caller may change it.
     async fn topic_to_change(
         &self,
         context: &RequestContext,
-        call: &'static str,
+        (call, action): (&'static str, Action),
         key: TopicKey<'_>,
     ) -> Result<Topic, TopicError> {
         match key {
             TopicKey::Name(name) if !is_topic_name(name) => return Err(TopicError::unknown(key)),
-            TopicKey::Name(name) => self.allow_topic(context, call, Action::Configure, name).await?,
+            TopicKey::Name(name) => self.allow_topic(context, call, action, name).await?,
             TopicKey::Id(_) => {}
         }
         self.wait_for_catalog(context).await?;
         let topic = self.known_topic(context, key).ok_or_else(|| TopicError::unknown(key))?;
         if let TopicKey::Id(_) = key {
-            self.allow_topic_by_key(context, (call, Action::Configure), key, &topic.name).await?;
+            self.allow_topic_by_key(context, (call, action), key, &topic.name).await?;
         }
         Ok(topic)
     }
@@ -248,6 +331,10 @@ impl KafkaService {
             catalog.nodes().filter_map(|(id, _)| i32::try_from(id.get()).ok()).collect()
         })
     }
+}
+
+fn factor_of(replicas: &[i32]) -> i16 {
+    i16::try_from(replicas.len()).unwrap_or(i16::MAX)
 }
 
 fn has_unknown_effect<T>(answer: &Result<T, Error>) -> bool {

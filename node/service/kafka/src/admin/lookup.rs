@@ -9,8 +9,12 @@ use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext,
     guard::{Action, Requirement, Rights},
+    kafka_config::listed_replicas,
 };
-use skein_proto::node::Reason;
+use skein_proto::{
+    ids::ShardId,
+    node::{AclOperation, Reason},
+};
 use tokio::time;
 
 use super::{ConfigOverrides, TOPICS_AT_ONCE, TopicError, TopicKey};
@@ -40,24 +44,28 @@ pub struct TopicView {
     pub id: Uuid,
     /// The placement of each partition, by partition index.
     pub partitions: Vec<Placement>,
+    /// The replication factor that a client has asked for, if it is below the cluster's.
+    pub listed_replicas: Option<usize>,
 }
 
-/// A caller's permissions on a topic that is visible to it.
-#[derive(Debug, Clone, Copy)]
-pub struct TopicRights {
-    pub may_publish: bool,
-    pub may_consume: bool,
-    pub may_configure: bool,
+impl TopicView {
+    /// Returns the shard of a partition, if that exists.
+    pub fn shard(&self, partition: i32) -> Option<ShardId> {
+        Some(self.partitions.get(usize::try_from(partition).ok()?)?.shard)
+    }
 }
 
-/// Returns the times that apply to all consumer groups of KIP-848, by Kafka's names.
-pub fn kafka_group_config() -> [(&'static str, u64); 2] {
-    let settings = skein_coordinator::Settings::default();
-    [
-        ("consumer.heartbeat.interval.ms", settings.consumer_heartbeat_interval_ms),
-        ("consumer.session.timeout.ms", settings.consumer_session_timeout_ms),
-    ]
-}
+/// Kafka's operations on a topic.
+const TOPIC_OPERATIONS: [(AclOperation, Action); 8] = [
+    (AclOperation::Read, Action::Consume),
+    (AclOperation::Write, Action::Publish),
+    (AclOperation::Create, Action::Create),
+    (AclOperation::Delete, Action::Delete),
+    (AclOperation::Alter, Action::Alter),
+    (AclOperation::Describe, Action::Describe),
+    (AclOperation::DescribeConfigs, Action::DescribeConfigs),
+    (AclOperation::AlterConfigs, Action::AlterConfigs),
+];
 
 impl KafkaService {
     /// Lets the catalog catch up, but not for long. Returns whether it has.
@@ -73,7 +81,7 @@ impl KafkaService {
         let views = |topics: Topics<'_>| topics.all().into_iter().map(|topic| view(topics, topic)).collect();
         let mut views: Vec<TopicView> = self.with_topics(context, views);
         let access = self.guard.access();
-        let rights = Rights::of(&context.principal, &access);
+        let rights = Rights::of(context, &access);
         views.retain(|topic| rights.may(Action::Describe, &context.namespace, &topic.name));
         Ok(views)
     }
@@ -120,7 +128,7 @@ impl KafkaService {
         context: &RequestContext,
         name: &str,
     ) -> Result<ConfigOverrides, TopicError> {
-        self.allow_topic(context, "DescribeConfigs", Action::Describe, name).await?;
+        self.allow_topic(context, "DescribeConfigs", Action::DescribeConfigs, name).await?;
         // As it is now, if the catalog has a leader; else as it is known.
         let known = self.known_topic(context, TopicKey::Name(name)).is_some();
         if known {
@@ -133,35 +141,31 @@ impl KafkaService {
         Ok(ConfigOverrides::of(&topic.first.settings))
     }
 
-    /// Allows a caller to see the configuration of a consumer group, or to change it.
-    #[boxed]
-    pub async fn allow_group_config(
-        &self,
-        context: &RequestContext,
-        group: &str,
-        changes: bool,
-    ) -> Result<(), Error> {
-        let (call, action) = match changes {
-            true => ("AlterConfigs", Action::Configure),
-            false => ("DescribeConfigs", Action::Describe),
-        };
-        context.until_deadline(self.allow(context, call, action, group)).await
+    /// Returns the caller's authorised operations on a topic, as Kafka's bit set.
+    pub fn operations_on_topic(&self, context: &RequestContext, topic: &str) -> i32 {
+        let access = self.guard.access();
+        let may = |action| Rights::of(context, &access).may(action, &context.namespace, topic);
+        bit_set(TOPIC_OPERATIONS.map(|(operation, action)| (operation, may(action))))
     }
 
-    /// Returns the caller's permissions on a topic in its namespace.
-    pub fn topic_rights(&self, context: &RequestContext, topic: &str) -> TopicRights {
+    /// The same on the cluster.
+    pub fn operations_on_cluster(&self, context: &RequestContext) -> i32 {
         let access = self.guard.access();
-        let may = |action| Rights::of(&context.principal, &access).may(action, &context.namespace, topic);
-        TopicRights {
-            may_publish: may(Action::Publish),
-            may_consume: may(Action::Consume),
-            may_configure: may(Action::Configure),
-        }
+        let rights = Rights::of(context, &access);
+        bit_set([
+            (AclOperation::Create, rights.may_on_cluster(Action::Create, Role::Admin)),
+            (AclOperation::Describe, rights.may_on_cluster(Action::Describe, Role::None)),
+            (AclOperation::DescribeConfigs, rights.may_on_cluster(Action::DescribeConfigs, Role::None)),
+            (AclOperation::Alter, rights.may_on_cluster(Action::Alter, Role::Admin)),
+            (AclOperation::AlterConfigs, rights.may_on_cluster(Action::AlterConfigs, Role::Admin)),
+            (AclOperation::ClusterAction, rights.has(Role::Admin)),
+            (AclOperation::IdempotentWrite, true),
+        ])
     }
 
     /// Whether the caller has the admin role.
     pub fn is_cluster_admin(&self, context: &RequestContext) -> bool {
-        Rights::of(&context.principal, &self.guard.access()).has(Role::Admin)
+        Rights::of(context, &self.guard.access()).has(Role::Admin)
     }
 
     /// Returns how many replicas each partition has.
@@ -257,6 +261,10 @@ enum MissingTopicAction {
     },
 }
 
+fn bit_set(operations: impl IntoIterator<Item = (AclOperation, bool)>) -> i32 {
+    operations.into_iter().map(|(operation, is_set)| i32::from(is_set) << operation as i32).sum()
+}
+
 fn look_up(topics: Topics<'_>, key: TopicKey<'_>) -> Option<Topic> {
     match key {
         TopicKey::Name(name) => topics.by_name(name),
@@ -264,10 +272,10 @@ fn look_up(topics: Topics<'_>, key: TopicKey<'_>) -> Option<Topic> {
     }
 }
 
-fn view(topics: Topics<'_>, Topic { name, id, partitions, .. }: Topic) -> TopicView {
+pub(super) fn view(topics: Topics<'_>, Topic { name, id, partitions, first }: Topic) -> TopicView {
     let queues = (0..partitions).map_while(|partition| topics.partition(&name, partition));
     let partitions = queues.map(|queue| topics.placement(&queue)).collect();
-    TopicView { name, id, partitions }
+    TopicView { name, id, partitions, listed_replicas: listed_replicas(&first.settings.kafka_config) }
 }
 
 fn not_yet() -> TopicError {

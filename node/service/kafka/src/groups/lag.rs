@@ -11,7 +11,7 @@ use skein_coordinator::Summary;
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::QueueBoundsResponse;
 use skein_node_service_base::{
-    Error, Principal, RequestContext, guard::Rights, shards::LocalShards, stats::message_end,
+    Error, RequestContext, guard::Rights, shards::LocalShards, stats::message_end,
 };
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
@@ -63,7 +63,7 @@ impl KafkaService {
                 term.names("").unwrap_or_default().iter().filter_map(|name| self.progress_of(&term, name)),
             );
         }
-        let mut groups = self.with_lags(&Principal::Anonymous, &groups, EndOffsetSource::Replica).await;
+        let mut groups = self.with_lags(&RequestContext::internal(), &groups, EndOffsetSource::Replica).await;
         groups.sort_by_key(|group| Reverse((group.lag, group.members)));
         groups.truncate(count_max);
         groups
@@ -86,23 +86,23 @@ impl KafkaService {
     /// Describes groups with their lag in the queues that the caller may see.
     pub(super) async fn with_lags(
         &self,
-        principal: &Principal,
+        context: &RequestContext,
         groups: &[Progress],
         ask: EndOffsetSource,
     ) -> Vec<KafkaGroup> {
         let queues = groups.iter().flat_map(Progress::queues).collect();
-        let ends = self.ends_of(&self.visible_queues(principal, &queues), ask).await;
+        let ends = self.ends_of(&self.visible_queues(context, &queues), ask).await;
         groups.iter().map(|group| group.describe(&ends, self.handles.node)).collect()
     }
 
     /// Returns those of the queues that exist and that the caller may see, with their shards.
     pub(super) fn visible_queues(
         &self,
-        principal: &Principal,
+        context: &RequestContext,
         queues: &BTreeSet<QueueId>,
     ) -> BTreeMap<QueueId, ShardId> {
         self.handles.groups.catalog().replica().with_catalog(|catalog| {
-            let rights = Rights::of(principal, catalog.access());
+            let rights = Rights::of(context, catalog.access());
             let visible = queues.iter().filter_map(|queue| {
                 let name = catalog.queue_name(*queue).filter(|name| rights.may_list(catalog, name))?;
                 Some((*queue, catalog.queue(name)?.shard))

@@ -270,7 +270,7 @@ impl KafkaService {
             fetched.collect()
         });
         let access = self.guard.access();
-        let rights = Rights::of(&context.principal, &access);
+        let rights = Rights::of(context, &access);
         fetched.retain(|offset| rights.may(Action::Describe, &context.namespace, &offset.topic));
         fetched.sort_by(|left, right| (&left.topic, left.partition).cmp(&(&right.topic, right.partition)));
         fetched

@@ -7,7 +7,7 @@ use skein_coordinator::MemberSummary;
 use skein_kafka::ResponseError;
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext, errors,
-    guard::{Action, Localize as _, Rights},
+    guard::{Action, Localize as _, Resource, Rights},
     resolver::Resolver,
     response_size::{ITEMS_BYTES_MAX, item_bytes},
 };
@@ -107,12 +107,13 @@ impl KafkaService {
         let list = list.unwrap_or_default();
         let queues = self.queues_named(&list.queue).await?;
         let access = self.guard.access();
-        let rights = Rights::of(&context.principal, &access);
+        let rights = Rights::of(context, &access);
         let mut page = Vec::new();
         for name in term.names(&names::qualify(&namespace, "")).map_err(|_| errors::leader_moved())? {
             let (of, local) = names::split(&name);
-            let is_listed =
-                of == namespace && local > list.after.as_str() && rights.may(Action::Describe, of, local);
+            let is_listed = of == namespace
+                && local > list.after.as_str()
+                && rights.may_on(Resource::Group, Action::Describe, of, local);
             let Some(mut group) = is_listed.then(|| self.progress_of(term, &name)).flatten() else {
                 continue;
             };
@@ -129,7 +130,7 @@ impl KafkaService {
         }
         let more = page.len() > page_size(&list);
         page.truncate(page_size(&list));
-        let mut groups = self.with_lags(&context.principal, &page, EndOffsetSource::Leader).await;
+        let mut groups = self.with_lags(context, &page, EndOffsetSource::Leader).await;
         groups.iter_mut().for_each(|group| group.name.localize());
         Ok(ListKafkaGroupsResponse { groups, more })
     }
@@ -143,7 +144,7 @@ impl KafkaService {
         let (progress, members) = (self.progress_of(term, name), members_of(term, name));
         term.with(|_| Ok(())).map_err(|_| errors::leader_moved())?;
         let progress = progress.ok_or_else(|| not_found(name))?;
-        let queues = self.visible_queues(&context.principal, &progress.queues().collect());
+        let queues = self.visible_queues(context, &progress.queues().collect());
         let ends = self.ends_of(&queues, EndOffsetSource::Leader).await;
         let by_partition: BTreeMap<(String, u32), QueueId> = self.with_topics_of_group(name, |topics| {
             let with_partition = |queue: &QueueId| {

@@ -96,7 +96,7 @@ impl KafkaService {
         timeout: Duration,
     ) -> Vec<Result<u64, PartitionError>> {
         let deadline = Instant::now() + timeout;
-        let mut found = self.open_partitions(context, ("DeleteRecords", Action::Configure), keys).await;
+        let mut found = self.open_partitions(context, ("DeleteRecords", Action::Delete), keys).await;
         refuse_repeated(&mut found);
         confirm_partitions(&mut found).await;
         let mut trims = Vec::with_capacity(found.len());

@@ -14,7 +14,7 @@ use skein_node_core::broker::{Home, HomeTransaction, Owner, OwnerRecord, OwnerSt
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     RequestContext,
-    guard::{Action, Rights},
+    guard::{Action, Resource, Rights},
     shards::LEADER_WAIT_MAX,
 };
 use skein_proto::{
@@ -82,9 +82,12 @@ impl KafkaService {
             found.extend(listed.ok_or(ResponseError::CoordinatorLoadInProgress)?);
         }
         let access = self.guard.access();
-        let rights = Rights::of(&context.principal, &access);
-        let mut ids: Vec<_> =
-            found.keys().filter(|id| rights.may(Action::Describe, &context.namespace, id)).cloned().collect();
+        let rights = Rights::of(context, &access);
+        let mut ids: Vec<_> = found
+            .keys()
+            .filter(|id| rights.may_on(Resource::TransactionalId, Action::Describe, &context.namespace, id))
+            .cloned()
+            .collect();
         if let Some(pattern) = request.transactional_id_pattern.filter(|pattern| !pattern.is_empty()) {
             ids = self.names_matching(&pattern, ids).await?;
         }
@@ -116,7 +119,7 @@ impl KafkaService {
             }
         });
         let access = self.guard.access();
-        let rights = Rights::of(&context.principal, &access);
+        let rights = Rights::of(context, &access);
         found.retain(|topic, _| rights.may(Action::Describe, &context.namespace, topic));
         let data = |(topic, partitions)| {
             TopicData::default().with_topic(StrBytes::from_string(topic).into()).with_partitions(partitions)

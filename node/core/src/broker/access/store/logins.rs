@@ -24,6 +24,7 @@ impl AccessStore {
         let name = match command {
             AccessCommand::CreateUser { name, .. }
             | AccessCommand::ResetAdmin { name, .. }
+            | AccessCommand::SetScramCredential { user: name, .. }
             | AccessCommand::SetPassword { user: name, .. }
                 if level >= FeatureLevel::SEVENTH =>
             {

@@ -36,6 +36,9 @@ impl AccessStore {
         for name in &backup.access.quorum_namespaces {
             let _ = self.set_default_queue_type(name, QueueType::Quorum);
         }
+        self.merge_group_configs(&backup.access);
+        // Even beyond the limit: no denial may be lost.
+        self.add_acls(backup.access.all_acls());
         let after_backup = backup.access.users().map(|user| UserId::new(user.id.get() + 1)).max();
         self.next_user = self.next_user.max(after_backup.unwrap_or(self.next_user));
         let mut merged = MergeResult::default();
@@ -47,6 +50,7 @@ impl AccessStore {
                 merged.users_without_tokens.push(user.name.clone());
             }
         }
+        self.merge_labels(&backup.access, &before);
         if backup.access.is_authentication_required {
             let is_required = may_require_authentication && self.require_authentication(true).is_ok();
             merged.is_left_open = !is_required && !self.access.is_authentication_required;

@@ -1,0 +1,36 @@
+//! The errors of requests about ACLs and users.
+
+use skein_kafka::{ResponseError, StrBytes};
+use skein_node_service::{Error, ErrorKind};
+use skein_proto::node::Reason;
+
+/// An error with its message. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Refusal(ResponseError, StrBytes);
+
+impl Refusal {
+    pub(super) fn new(code: ResponseError, message: &'static str) -> Self {
+        Self(code, StrBytes::from_static_str(message))
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        let code = match error.kind() {
+            _ if error.reason() == Some(Reason::FeatureLevelTooLow) => ResponseError::UnsupportedVersion,
+            ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => {
+                ResponseError::ClusterAuthorizationFailed
+            }
+            ErrorKind::InvalidArgument => ResponseError::InvalidRequest,
+            ErrorKind::NotFound => ResponseError::ResourceNotFound,
+            ErrorKind::FailedPrecondition | ErrorKind::ResourceExhausted => ResponseError::PolicyViolation,
+            _ => ResponseError::RequestTimedOut,
+        };
+        Self(code, StrBytes::from_string(error.message().to_owned()))
+    }
+}
+
+/// Returns the error code and the message of a response.
+pub(super) fn status<T>(result: &Result<T, Refusal>) -> (i16, Option<StrBytes>) {
+    result.as_ref().err().map_or((0, None), |Refusal(code, message)| (code.code(), Some(message.clone())))
+}
