@@ -205,7 +205,9 @@ async fn a_denial_holds_in_every_protocol_on_every_node_and_after_a_restore() ->
         );
     }
     root.send("secret", "m").await?;
-    let (_, listed) = cluster.get(1, "/api/queues").await?;
+    let mut guest = cluster.http_caller()?;
+    guest.authorization = Some(security::basic("guest", "guest"));
+    let (_, listed) = guest.get(cluster.http_address(1)?, "/api/queues").await?;
     assert!(listed.contains("open") && !listed.contains("secret"), "{listed}");
 
     let connection = amqp::connect(&cluster, 1).await?;
