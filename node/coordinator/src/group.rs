@@ -76,7 +76,7 @@ impl Group {
             (Self::Classic(_), Request::ConsumerGroupHeartbeat(_)) if !may_mix => {
                 refusal::consumer_heartbeat(
                     ResponseError::GroupIdNotFound,
-                    "the group has members that use the classic protocol; stop them all, or raise the feature level to 10",
+                    "the group has classic members; stop them all, or raise the feature level to 10",
                 )
             }
             (Self::Consumer(_), Request::JoinGroup(join)) if !may_mix && join.member_id.is_empty() => {
