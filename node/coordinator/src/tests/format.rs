@@ -14,6 +14,13 @@ const CONSUMER: &str = "\
     0000000222080a03742e2a1201742a450a016112280a01691201721a06636c69656e7422052f686f737428b0ea013201753a\
     03742e2a420572616e6765180420022a0600000001000232060000000100023a020100";
 
+const MIXED: &str = "\
+    080a1a6808032a640a2b636c69656e742d65323230613833392d376231642d636461662d366537382d396536616131623936\
+    35663412331a06636c69656e7422052f686f737428b0ea013201744a1b08904e12160a0572616e6765120d00000000000100\
+    0174ffffffff1804";
+
+const SHARE: &str = "080a1a0d0802100130013890bf05420174";
+
 fn check(mut rig: Rig, golden: &str) {
     let hex: String = rig.state.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, golden);
@@ -59,6 +66,26 @@ fn a_consumer_group_keeps_its_bytes() {
     rig.catalog.delete("u");
     rig.beat(beat("a", 2));
     check(rig, CONSUMER);
+}
+
+#[test]
+fn a_consumer_group_with_a_classic_member_keeps_its_bytes() {
+    let mut rig = Rig::new();
+    rig.options.may_mix_protocols = true;
+    rig.beat(subscribe("a", &["t"]));
+    rig.join(join("", &["range"]));
+    rig.beat(beat("a", -1));
+    check(rig, MIXED);
+}
+
+#[test]
+fn a_share_group_keeps_its_bytes() {
+    let mut rig = Rig::new();
+    (rig.options.is_share, rig.options.session_timeout_ms) = (true, Some(90_000));
+    rig.catalog.set("t", 2);
+    rig.beat(subscribe("a", &["t"]));
+    rig.beat(beat("a", -1));
+    check(rig, SHARE);
 }
 
 #[test]
