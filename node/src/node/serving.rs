@@ -63,7 +63,9 @@ impl ServiceDeps<'_> {
         });
         log_started(owner.node(), config);
         let guest = config.amqp.guest;
-        http.with_metrics(metrics).admitting_guests(move |address| guest.admits(address))
+        http.with_metrics(metrics)
+            .listening_on(config.base.listen_http, config.amqp.listen)
+            .admitting_guests(move |address| guest.admits(address))
     }
 }
 

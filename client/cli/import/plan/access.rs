@@ -107,7 +107,8 @@ impl Planner<'_> {
             .iter()
             .filter(|tag| !["administrator", "monitoring", "management"].contains(&tag.as_str()))
         {
-            self.add("user tag", &format!("{tag} of {name}"), None, skip("Skein has no such role"));
+            let why = skip("it is no role; set it with the management API");
+            self.add("user tag", &format!("{tag} of {name}"), None, why);
         }
         if has_content(&user.limits) {
             let why = "quotas count in another way; set them with skein user update";
@@ -125,6 +126,10 @@ fn password(user: &file::User) -> Result<Option<Password>, PasswordError> {
         }
         return Ok(password.map(Password::Plain));
     };
+    // Skein's management API writes this in place of a hash.
+    if hash == "redacted" {
+        return Err(PasswordError::Algorithm("an export from Skein".to_owned()));
+    }
     let named =
         user.hashing_algorithm.as_deref().map(|name| name.trim_start_matches("rabbit_password_hashing_"));
     let named = named.map(str::to_uppercase).filter(|name| !name.is_empty());

@@ -173,7 +173,7 @@ impl Planner<'_> {
         }
         for key in ["description", "tags", "protected_from_deletion"] {
             if of(key).is_some_and(|value| has_content(value) && *value != "Default virtual host") {
-                self.add_in(vhost, "vhost metadata", key, skip("namespaces have no metadata"));
+                self.add_in(vhost, "vhost metadata", key, skip("this command imports no metadata"));
             }
         }
     }

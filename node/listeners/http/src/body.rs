@@ -21,7 +21,7 @@ const BODY_WITHIN: Duration = Duration::from_mins(1);
 const DEPTH_MAX: usize = 24;
 
 /// Eight for each message of the largest batch. Parsed, a value takes up to some hundred bytes however short it is.
-const VALUES_MAX: usize = 1 << 17;
+pub(super) const VALUES_MAX: usize = 1 << 17;
 
 pub(super) async fn read(mut body: Body, bytes_max: usize, share: &mut Share) -> Result<Bytes, Failure> {
     let (mut bytes, deadline) = (Vec::new(), Instant::now() + BODY_WITHIN);

@@ -26,7 +26,7 @@ mod to_json;
 use std::sync::Arc;
 
 use axum::{
-    Router,
+    Extension, Router,
     body::Body,
     extract::{ConnectInfo, Request, State},
     http::{HeaderMap, HeaderValue, Method, StatusCode, header::CONTENT_TYPE, request::Parts},
@@ -78,19 +78,25 @@ impl HttpApi {
     /// Returns the routes of the port, whose requests need a `ConnectInfo<HttpConnection>`. `others` get all paths that
     /// are not the API's or the console's.
     pub fn router(self, others: Router) -> Router {
+        let api = Arc::new(self);
         Router::new()
             .route("/", get(serve_console))
             .route("/console/{name}", get(serve_console))
             .route(PREFIX, any(serve_api))
             .route(&format!("{PREFIX}/"), any(serve_api))
             .route(&format!("{PREFIX}/{{*path}}"), any(serve_api))
-            .with_state(Arc::new(self))
-            .fallback_service(others)
+            .with_state(Arc::clone(&api))
+            .fallback_service(others.layer(Extension(api)))
             .layer(middleware::from_fn(on_connection))
     }
 
     /// Refuses a request unless the API is on, and the request is addressed to this node.
     fn admit(&self, headers: &HeaderMap) -> Result<(), Failure> {
+        self.require_on()?;
+        self.hosts.check(headers)
+    }
+
+    fn require_on(&self) -> Result<(), Failure> {
         if !self.is_on.unwrap_or_else(|| self.slot.requires_authentication()) {
             if self.is_on.is_none() {
                 // A node that is starting does not know yet whether its cluster requires authentication.
@@ -100,7 +106,7 @@ impl HttpApi {
                            configuration. Without that setting, they are on only while authentication is required";
             return Err(Failure::forbidden("API_OFF", message));
         }
-        self.hosts.check(headers)
+        Ok(())
     }
 
     async fn answer(

@@ -44,6 +44,7 @@ pub struct HttpState {
     has_caught_up: Arc<AtomicBool>,
     management: Arc<Management>,
     admits_guest: GuestRule,
+    listeners: Arc<[(&'static str, SocketAddr)]>,
 }
 
 impl HttpState {
@@ -57,6 +58,7 @@ impl HttpState {
             metrics: Metrics::default(),
             has_caught_up: Arc::default(),
             management: Arc::default(),
+            listeners: Arc::default(),
             admits_guest: Arc::new(|address: SocketAddr| address.ip().to_canonical().is_loopback()),
         }
     }
@@ -65,6 +67,14 @@ impl HttpState {
     #[must_use]
     pub fn admitting_guests(self, from: impl Fn(SocketAddr) -> bool + Send + Sync + 'static) -> Self {
         Self { admits_guest: Arc::new(from), ..self }
+    }
+
+    /// Sets the listeners that the management API reports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn listening_on(self, http: SocketAddr, amqp: Option<SocketAddr>) -> Self {
+        let listeners = amqp.map(|address| ("amqp", address)).into_iter().chain([("http", http)]).collect();
+        Self { listeners, ..self }
     }
 
     /// Makes `/metrics` include a registry, to which listeners and other parts can add at any time.

@@ -1,9 +1,8 @@
 //! Filters and pages a listing as RabbitMQ does, and keeps only the items that are answered.
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
 use percent_encoding::percent_decode_str;
-use serde_json::Value;
 use skein_node_service::regex::{self, Regex};
 
 use super::refusal::Refusal;
@@ -103,7 +102,7 @@ impl<T> Listing<T> {
     }
 
     /// Returns the answer, with these values for its items. Only one of them is in memory at a time.
-    pub(super) fn to_json(&self, values: impl Iterator<Item = Value>) -> Result<String, Refusal> {
+    pub(super) fn to_json(&self, values: impl Iterator<Item = impl Display>) -> Result<String, Refusal> {
         let (mut items, mut item_count) = (String::new(), 0);
         for value in values {
             items.push_str(if item_count == 0 { "" } else { "," });
@@ -128,6 +127,8 @@ impl<T> Listing<T> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+
+    use serde_json::Value;
 
     use super::*;
 

@@ -1,33 +1,63 @@
-//! The reads of RabbitMQ's management API, for autoscalers and dashboards. They show what the caller may see natively.
+//! RabbitMQ's management API. Each request becomes calls of the service in the caller's name, which pass the guard.
 
+mod bindings;
+mod connections;
 mod counts;
+mod definitions;
+mod fields;
+mod limits;
 mod listing;
+mod messages;
+mod nodes;
 mod objects;
+mod permissions;
 mod reads;
 mod refusal;
+mod routes;
+mod topology;
+mod users;
+mod vhosts;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
+    body::Body,
     extract::{ConnectInfo, Request, State},
     http::{
         Method, StatusCode,
-        header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS},
+        header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, LOCATION, ORIGIN, X_CONTENT_TYPE_OPTIONS},
         request::Parts,
     },
-    response::{IntoResponse as _, Response},
+    response::{IntoResponse, Response},
 };
+use bytes::Bytes;
 use percent_encoding::percent_decode_str;
-use serde_json::json;
+use serde_json::{Value, json};
 use skein_node_auth::Credentials;
 use skein_node_service::{Principal, RequestContext, Service};
 use tokio::{sync::Semaphore, time};
 
-use self::{counts::Sampler, listing::Query, reads::Reads, refusal::Refusal};
-use super::{HttpState, why_not_ready, why_sick};
+use self::{counts::Sampler, fields::Fields, reads::Caller, refusal::Refusal};
+use super::HttpState;
+use crate::{HttpApi, HttpConnection, body, origin};
 
-/// The longest that a request takes. Counting 10,000 queues takes a fraction of it.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// The longest that a read takes. Counting 10,000 queues takes a fraction of it.
+const READ_WITHIN: Duration = Duration::from_secs(10);
+
+/// The longest that a write takes, and one that makes thousands of changes.
+const WRITE_WITHIN: Duration = Duration::from_secs(30);
+const BULK_WRITE_WITHIN: Duration = Duration::from_mins(10);
+
+/// Together longer than an election.
+const RETRIES_MAX: u32 = 10;
+const RETRY_AFTER: Duration = Duration::from_millis(300);
+
+/// The largest body: RabbitMQ's limit for definitions and messages, and for others twice the largest arguments.
+const LARGE_BODY_BYTES_MAX: usize = 20_000_000;
+const BODY_BYTES_MAX: usize = 128 << 10;
+
+/// What the budget is charged for each value that a body may have: it stays parsed until the answer.
+const VALUE_BYTES: usize = 128;
 
 /// How many listings are built at a time. Each takes some megabytes with 10,000 queues.
 const LISTINGS_MAX: usize = 8;
@@ -47,60 +77,92 @@ impl Default for Management {
     }
 }
 
+type Outcome = Result<Answer, Refusal>;
+
+enum Answer {
+    Json(Bytes),
+    Created,
+    CreatedAt(String),
+    Done,
+}
+
 pub(super) async fn serve(State(state): State<HttpState>, request: Request) -> Response {
-    let (head, _) = request.into_parts();
-    match time::timeout(ANSWER_WITHIN, Box::pin(answer(&state, &head))).await {
-        Ok(Ok(body)) => json_response(StatusCode::OK, body),
-        Ok(Err(refusal)) => refusal.into_response(),
-        Err(_) => Refusal::unavailable("the cluster has not answered in time").into_response(),
-    }
-}
-
-async fn answer(state: &HttpState, head: &Parts) -> Result<String, Refusal> {
-    let service = state.clients.as_ref().ok_or_else(Refusal::not_found)?.service()?;
-    let context = log_in(state, service, head).await?;
-    if head.method != Method::GET && head.method != Method::HEAD {
-        return Err(Refusal::read_only());
-    }
-    let reads = Reads { service, node: &state.api, sampler: &state.management.sampler, context };
-    let segments = segments(head.uri.path()).ok_or_else(Refusal::not_found)?;
+    let (head, body) = request.into_parts();
+    let segments = segments(head.uri.path()).unwrap_or_default();
     let path: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let value = match path[..] {
-        ["whoami"] => reads.whoami().await?,
-        ["queues", vhost, name] => reads.queue(vhost, name).await?,
-        ["exchanges", vhost, name] => reads.exchange(vhost, name).await?,
-        ["policies", vhost, name] => reads.policy(vhost, name).await?,
-        ["vhosts", vhost] => reads.vhost(vhost).await?,
-        ["aliveness-test", vhost] => {
-            // First, because the lookup may wait for a catalog that has stopped applying.
-            passed(why_sick(&state.api))?;
-            reads.vhost(vhost).await?;
-            let cut_off = service.is_cut_off().then(|| "the node reaches no quorum".to_owned());
-            passed(cut_off.or_else(|| why_not_ready(state)))?
-        }
-        ["health", "checks", "alarms"] => {
-            passed(why_sick(&state.api))?;
-            passed(service.pressure().map(|why| format!("the cluster is {why}")))?
-        }
-        _ => {
-            let query = Query::parse(head.uri.query().unwrap_or_default())?;
-            let _permit = state.management.listings.acquire().await;
-            return list(&reads, &path, query).await;
-        }
+    let answer = if head.method == Method::GET || head.method == Method::HEAD {
+        time::timeout(READ_WITHIN, Box::pin(read(&state, &head, &path))).await
+    } else {
+        let is_bulk = matches!(path[..], ["definitions" | "vhosts", ..]);
+        let within = if is_bulk { BULK_WRITE_WITHIN } else { WRITE_WITHIN };
+        let answer = time::timeout(within, Box::pin(write(&state, &head, &path, body))).await;
+        answer.map(|answer| answer.map_err(Refusal::of_write))
     };
-    Ok(value.to_string())
+    answer
+        .unwrap_or_else(|_| Err(Refusal::unavailable("the cluster has not answered in time")))
+        .into_response()
 }
 
-async fn list(reads: &Reads<'_>, path: &[&str], query: Query) -> Result<String, Refusal> {
-    let vhost = path.get(1).copied();
-    match path {
-        ["overview"] => Ok(reads.overview().await?.to_string()),
-        ["vhosts"] => reads.vhosts(query).await,
-        ["queues"] | ["queues", _] => reads.queues(vhost, query).await,
-        ["exchanges"] | ["exchanges", _] => reads.exchanges(vhost, query).await,
-        ["bindings"] | ["bindings", _] => reads.bindings(vhost, query).await,
-        ["policies"] | ["policies", _] => reads.policies(vhost, query).await,
-        _ => Err(Refusal::not_found()),
+async fn read(state: &HttpState, head: &Parts, path: &[&str]) -> Outcome {
+    let service = &state.clients.as_ref().ok_or_else(Refusal::not_found)?.shared()?;
+    let caller = Caller { service, state, head, context: log_in(state, service, head).await? };
+    if routes::is_private(path) && caller.context.login.is_none() {
+        head.extensions.get::<Arc<HttpApi>>().ok_or_else(Refusal::not_found)?.admit(&head.headers)?;
+    }
+    let handler = routes::read(&caller, path).ok_or_else(Refusal::not_found)?;
+    let _permit = if routes::is_small(path) { None } else { Some(state.management.listings.acquire().await) };
+    handler.await
+}
+
+/// Writes are on where the HTTP API is, and share its budget.
+async fn write(state: &HttpState, head: &Parts, path: &[&str], body: Body) -> Outcome {
+    let service = &state.clients.as_ref().ok_or_else(Refusal::not_found)?.shared()?;
+    let caller = Caller { service, state, head, context: log_in(state, service, head).await? };
+    let api = head.extensions.get::<Arc<HttpApi>>().filter(|api| api.require_on().is_ok());
+    let Some((api, ConnectInfo::<HttpConnection>(connection))) = api.zip(head.extensions.get()) else {
+        return Err(Refusal::read_only(
+            "this port only reads; require authentication, or set http.api = true",
+        ));
+    };
+    origin::check(&head.headers)?;
+    // Browsers name an origin in every write. Other clients may use any name of the node.
+    if head.headers.contains_key(ORIGIN) {
+        api.hosts.check(&head.headers)?;
+    }
+    connection.admit();
+    let mut share = api.budget.admit(connection.info().remote_addr.ip())?;
+    let is_large = matches!(path, ["definitions", ..] | ["exchanges", _, _, "publish"]);
+    let text =
+        body::read(body, if is_large { LARGE_BODY_BYTES_MAX } else { BODY_BYTES_MAX }, &mut share).await?;
+    share.grow(text.len().min(body::VALUES_MAX) * VALUE_BYTES)?;
+    let fields = match text.trim_ascii() {
+        [] => json!({}),
+        _ => api.budget.convert(text.len(), move || body::parse(&text, "the body")).await?,
+    };
+    if !fields.is_object() {
+        return Err(Refusal::invalid("the body must be a JSON object"));
+    }
+    Ok(match change(&caller, path, Fields(&fields)).await? {
+        Answer::Json(json) => Answer::Json(share.attach(json)),
+        other => other,
+    })
+}
+
+/// Repeats the idempotent changes that the service does not carry across a change of the catalog's leader: RabbitMQ's
+/// tools do not retry.
+async fn change(caller: &Caller<'_>, path: &[&str], body: Fields<'_>) -> Outcome {
+    let is_repeatable = matches!(
+        path,
+        ["users" | "vhosts" | "permissions" | "user-limits" | "vhost-limits" | "definitions", ..]
+    );
+    let mut retries_left = if is_repeatable { RETRIES_MAX } else { 0 };
+    loop {
+        let handler = routes::write(caller, caller.head.method.as_str(), path, body)?;
+        match handler.await {
+            Err(refusal) if refusal.is_transient() && retries_left > 0 => retries_left -= 1,
+            outcome => return outcome,
+        }
+        time::sleep(RETRY_AFTER).await;
     }
 }
 
@@ -125,12 +187,40 @@ fn segments(path: &str) -> Option<Vec<String>> {
     segments.map(|segment| Some(percent_decode_str(segment).decode_utf8().ok()?.into_owned())).collect()
 }
 
-/// Answers a health check.
-fn passed(failure: Option<String>) -> Result<serde_json::Value, Refusal> {
-    failure.map_or_else(|| Ok(json!({ "status": "ok" })), |why| Err(Refusal::failed_check(&why)))
+impl Answer {
+    const fn put(is_new: bool) -> Self {
+        if is_new { Self::Created } else { Self::Done }
+    }
+
+    fn deleted(has_existed: bool) -> Outcome {
+        has_existed.then_some(Self::Done).ok_or_else(Refusal::not_found)
+    }
 }
 
-fn json_response(status: StatusCode, body: String) -> Response {
+impl From<String> for Answer {
+    fn from(json: String) -> Self {
+        Self::Json(json.into())
+    }
+}
+
+impl From<Value> for Answer {
+    fn from(value: Value) -> Self {
+        value.to_string().into()
+    }
+}
+
+impl IntoResponse for Answer {
+    fn into_response(self) -> Response {
+        match self {
+            Self::Json(json) => json_response(StatusCode::OK, json),
+            Self::Created => StatusCode::CREATED.into_response(),
+            Self::CreatedAt(location) => (StatusCode::CREATED, [(LOCATION, location)]).into_response(),
+            Self::Done => StatusCode::NO_CONTENT.into_response(),
+        }
+    }
+}
+
+fn json_response(status: StatusCode, body: impl IntoResponse) -> Response {
     let headers = [
         (CONTENT_TYPE, "application/json"),
         (CACHE_CONTROL, "no-store"),

@@ -1,11 +1,21 @@
 //! Queues, exchanges, bindings and policies as RabbitMQ writes them in JSON.
 
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use prost::Message as _;
 use serde_json::{Value, json};
-use skein_proto::node::{
-    self, Arguments, DeclaredBinding, Policy, Queue, QueueDeclaration, Routing, TopicDeclaration, value::Kind,
+use sha2::{Digest as _, Sha256};
+use skein_proto::{
+    node::{
+        self, Arguments, DeclaredBinding, Policy, Queue, QueueDeclaration, Routing, TopicDeclaration,
+        value::Kind,
+    },
+    routing::exchange_type,
 };
 
 use super::counts::Counts;
+
+/// The release whose API this follows. Tools use it to decide which requests are supported.
+const RABBITMQ_VERSION: &str = "4.2.0";
 
 /// The exchanges that every virtual host has. The first is the default exchange.
 pub(super) const IMPLICIT_EXCHANGES: [(&str, Routing); 6] = [
@@ -17,19 +27,49 @@ pub(super) const IMPLICIT_EXCHANGES: [(&str, Routing); 6] = [
     ("amq.topic", Routing::Topic),
 ];
 
-pub(super) fn queue(vhost: &str, queue: &Queue, policy: Option<&Policy>, counts: &Counts) -> Value {
+pub(super) fn is_implicit(exchange: &str) -> bool {
+    IMPLICIT_EXCHANGES.iter().any(|(name, _)| *name == exchange)
+}
+
+/// Paths call the default exchange `amq.default`.
+pub(super) fn topic_name(exchange: &str) -> &str {
+    if exchange == "amq.default" { "" } else { exchange }
+}
+
+pub(super) fn node_name(id: u64) -> String {
+    format!("skein@{id}")
+}
+
+pub(super) fn versions() -> Value {
+    let version = env!("CARGO_PKG_VERSION");
+    json!({ "product_name": "Skein", "product_version": version, "rabbitmq_version": RABBITMQ_VERSION })
+}
+
+pub(super) fn declared_queue(vhost: &str, queue: &Queue) -> Value {
     let created = QueueDeclaration { durable: true, ..QueueDeclaration::default() };
     let declaration = queue.declaration.as_ref().unwrap_or(&created);
     let arguments = table(declaration.arguments.as_ref());
-    let is_quorum = arguments["x-queue-type"] == "quorum";
-    let mut value = messages(counts);
-    value["name"] = json!(queue.name);
-    value["vhost"] = json!(vhost);
-    value["durable"] = json!(declaration.durable);
-    value["auto_delete"] = json!(declaration.auto_delete);
-    value["exclusive"] = json!(declaration.exclusive);
-    value["arguments"] = arguments;
-    value["type"] = json!(if is_quorum { "quorum" } else { "classic" });
+    let kind = ["quorum", "stream"].into_iter().find(|kind| arguments["x-queue-type"] == *kind);
+    json!({
+        "name": queue.name, "vhost": vhost, "type": kind.unwrap_or("classic"), "arguments": arguments,
+        "durable": declaration.durable, "auto_delete": declaration.auto_delete,
+    })
+}
+
+pub(super) fn queue(vhost: &str, queue: &Queue, policy: Option<&Policy>, counts: &Counts) -> Value {
+    let mut value = declared_queue(vhost, queue);
+    extend(&mut value, messages(counts));
+    value["exclusive"] = json!(queue.declaration.as_ref().is_some_and(|declared| declared.exclusive));
+    if queue.leader_node_id != 0 {
+        value["node"] = json!(node_name(queue.leader_node_id));
+        value["leader"] = value["node"].clone();
+    }
+    // RabbitMQ counts the deliveries after the first.
+    match queue.settings.as_ref().map_or(u32::MAX, |settings| settings.max_deliveries) {
+        u32::MAX if value["type"] == "quorum" => value["delivery_limit"] = json!("unlimited"),
+        u32::MAX => {}
+        deliveries => value["delivery_limit"] = json!(deliveries.saturating_sub(1)),
+    }
     value["state"] = json!("running");
     value["policy"] = json!(policy.map(|policy| &policy.name));
     value["effective_policy_definition"] = table(policy.and_then(|policy| policy.definition.as_ref()));
@@ -57,12 +97,7 @@ pub(super) fn plain(routing: Routing) -> TopicDeclaration {
 }
 
 pub(super) fn exchange(vhost: &str, name: &str, declaration: &TopicDeclaration) -> Value {
-    let routing = match declaration.routing() {
-        Routing::Topic => "topic",
-        Routing::Direct => "direct",
-        Routing::Fanout => "fanout",
-        Routing::Headers => "headers",
-    };
+    let routing = exchange_type(declaration.routing);
     let mut arguments = table(declaration.arguments.as_ref());
     if declaration.delayed {
         arguments["x-delayed-type"] = json!(routing);
@@ -86,7 +121,33 @@ pub(super) fn binding(vhost: &str, binding: &DeclaredBinding) -> Value {
         "destination_type": if binding.to_topic { "exchange" } else { "queue" },
         "routing_key": String::from_utf8_lossy(&binding.key),
         "arguments": table(binding.arguments.as_ref()),
+        "properties_key": properties_key(binding),
     })
+}
+
+/// The binding that every queue has to the default exchange.
+pub(super) fn default_binding(queue: &str) -> DeclaredBinding {
+    DeclaredBinding {
+        destination: queue.to_owned(),
+        key: queue.to_owned().into(),
+        ..DeclaredBinding::default()
+    }
+}
+
+/// Tells apart the bindings between the same ends. Terraform stores it, so it must never change.
+pub(super) fn properties_key(DeclaredBinding { key, arguments, .. }: &DeclaredBinding) -> String {
+    match arguments.as_ref().filter(|arguments| !arguments.values.is_empty()) {
+        Some(arguments) => {
+            let digest = Sha256::digest(arguments.encode_to_vec());
+            format!("{}~{}", quote(key), BASE64_URL_SAFE_NO_PAD.encode(&digest[..9]))
+        }
+        None if key.is_empty() => "~".to_owned(),
+        None => quote(key),
+    }
+}
+
+pub(super) fn quote(text: &[u8]) -> String {
+    form_urlencoded::byte_serialize(text).collect::<String>().replace('*', "%2A")
 }
 
 pub(super) fn policy(vhost: &str, policy: &Policy) -> Value {
@@ -100,12 +161,10 @@ pub(super) fn policy(vhost: &str, policy: &Policy) -> Value {
     })
 }
 
-pub(super) fn vhost(name: &str, defaults_to_quorum: bool) -> Value {
-    let queue_type = if defaults_to_quorum { "quorum" } else { "classic" };
-    json!({
-        "name": name, "description": "", "tags": [], "default_queue_type": queue_type, "tracing": false,
-        "metadata": { "description": "", "tags": [], "default_queue_type": queue_type },
-    })
+pub(super) fn extend(object: &mut Value, more: Value) {
+    if let (Value::Object(fields), Value::Object(more)) = (object, more) {
+        fields.extend(more);
+    }
 }
 
 fn table(arguments: Option<&Arguments>) -> Value {

@@ -1,50 +1,39 @@
-//! Answers each resource with calls of the service, in the caller's name.
+//! The caller of a request, and its reads of queues, exchanges, bindings and policies.
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
+use axum::http::request::Parts;
 use serde_json::{Value, json};
-use skein_node_service::{NodeHandles, RequestContext, Service};
+use skein_node_service::{RequestContext, Service};
 use skein_proto::{
     names::{self, namespace_of_vhost},
     node::{
         DeclaredBinding, GetTopicRequest, ListBindingsRequest, ListNamespacesRequest, ListPoliciesRequest,
-        ListQueuesRequest, ListTopicsRequest, Policy, Queue, Reason, Role, Routing, TopicDeclaration,
-        WhoAmIRequest,
+        ListQueuesRequest, ListTopicsRequest, Policy, Queue, Reason, Routing, TopicDeclaration,
     },
     partitions,
 };
 use tokio::task;
 
 use super::{
-    counts::{Counter, Counts, QueueToCount, Sampler},
+    HttpState, connections,
+    counts::{Counter, Counts, QueueToCount},
     listing::{Listing, Query},
     objects::{self, IMPLICIT_EXCHANGES},
     refusal::Refusal,
+    vhosts,
 };
 
-/// The release whose API this follows. Tools use it to decide which requests are supported.
-const RABBITMQ_VERSION: &str = "4.2.0";
-
-/// The reads of one caller.
-pub(super) struct Reads<'a> {
-    pub(super) service: &'a Service,
-    pub(super) node: &'a NodeHandles,
-    pub(super) sampler: &'a Sampler,
+pub(super) struct Caller<'a> {
+    pub(super) service: &'a Arc<Service>,
+    pub(super) state: &'a HttpState,
+    pub(super) head: &'a Parts,
     pub(super) context: RequestContext,
 }
 
-impl Reads<'_> {
-    pub(super) async fn whoami(&self) -> Result<Value, Refusal> {
-        let user = self.service.who_am_i(&self.context, WhoAmIRequest {}).await?.user;
-        let tag = match user.as_ref().map_or(Role::Admin, |user| user.role()) {
-            Role::Admin => "administrator",
-            Role::Monitor => "monitoring",
-            Role::None => "management",
-        };
-        Ok(json!({ "name": user.as_ref().map_or("guest", |user| user.name.as_str()), "tags": [tag] }))
-    }
-
-    pub(super) async fn overview(&self) -> Result<Value, Refusal> {
+impl Caller<'_> {
+    /// Returns the counts of the overview.
+    pub(super) async fn totals(&self) -> Result<Value, Refusal> {
         let contexts = self.contexts(None).await?;
         let (mut queues, mut exchange_count) = (Vec::new(), 0);
         for context in &contexts {
@@ -58,39 +47,17 @@ impl Reads<'_> {
                 }));
             }
         }
-        let mut overview = json!({
-            "product_name": "Skein",
-            "product_version": env!("CARGO_PKG_VERSION"),
-            "rabbitmq_version": RABBITMQ_VERSION,
-            "management_version": RABBITMQ_VERSION,
-            "cluster_name": self.node.cluster_id,
-            "node": format!("skein@{}", self.node.node),
-            "object_totals": { "queues": queues.len(), "exchanges": exchange_count },
-        });
+        let mut overview =
+            json!({ "object_totals": { "queues": queues.len(), "exchanges": exchange_count } });
         // The rest is still of use while a shard has no leader.
         if let Ok(total) = self.counter().total(&queues).await {
             overview["queue_totals"] = objects::messages(&total);
+            overview["queue_totals"]["messages_details"] =
+                json!({ "rate": total.publish_rate - total.delivery_rate });
+            overview["message_stats"] = objects::message_stats(&total);
             overview["object_totals"]["consumers"] = json!(total.consumers);
         }
         Ok(overview)
-    }
-
-    pub(super) async fn vhost(&self, vhost: &str) -> Result<Value, Refusal> {
-        // Every user of a namespace may list its topics, and no other.
-        let request = ListTopicsRequest { page_size: 1, ..ListTopicsRequest::default() };
-        let context = self.context_of(vhost);
-        self.service.list_topics(&context, request).await?;
-        Ok(self.vhost_value(&context))
-    }
-
-    pub(super) async fn vhosts(&self, query: Query) -> Result<String, Refusal> {
-        let mut listing = Listing::new(query);
-        for context in self.contexts(None).await? {
-            if listing.admits(vhost_of(&context))? {
-                listing.items.push(context);
-            }
-        }
-        listing.to_json(listing.items.iter().map(|context| self.vhost_value(context)))
     }
 
     pub(super) async fn queue(&self, vhost: &str, name: &str) -> Result<Value, Refusal> {
@@ -105,19 +72,25 @@ impl Reads<'_> {
         let parts: Vec<_> =
             names.into_iter().map(|name| QueueToCount { context, name, id: queue.queue_id }).collect();
         let counts: Option<Counts> = self.counter().count(&parts).await?.into_iter().sum();
-        Ok(self.queue_value(context, &queue, &counts.ok_or_else(Refusal::not_found)?))
+        let mut value = self.queue_value(context, &queue, &counts.ok_or_else(Refusal::not_found)?);
+        if value["consumers"] == 0 {
+            value["consumer_details"] = json!([]);
+        } else if let Some(consumers) = connections::consumers_of(self, vhost, name).await {
+            value["consumer_details"] = consumers;
+        }
+        Ok(value)
     }
 
-    pub(super) async fn queues(&self, vhost: Option<&str>, query: Query) -> Result<String, Refusal> {
+    pub(super) async fn queues(&self, vhost: Option<&str>) -> Result<String, Refusal> {
         let contexts = self.contexts(vhost).await?;
-        let (mut listing, mut counted) = (Listing::new(query), Vec::new());
+        let (mut listing, mut counted) = (self.listing()?, Vec::new());
         for context in &contexts {
             let mut after = Some(String::new());
             while let Some(page) = self.next_queues(context, &mut after).await? {
                 for queue in page {
                     if listing.admits(&queue.name)? {
                         counted.push(QueueToCount { context, name: queue.name.clone(), id: queue.queue_id });
-                        listing.items.push(Queue { counts: None, settings: None, ..queue });
+                        listing.items.push(Queue { counts: None, ..queue });
                     }
                     // A regular expression may be slow.
                     task::consume_budget().await;
@@ -132,9 +105,9 @@ impl Reads<'_> {
     }
 
     pub(super) async fn exchange(&self, vhost: &str, name: &str) -> Result<Value, Refusal> {
-        let name = if name == "amq.default" { "" } else { name };
+        let name = objects::topic_name(name);
         if let Some((_, routing)) = IMPLICIT_EXCHANGES.into_iter().find(|(implicit, _)| *implicit == name) {
-            self.vhost(vhost).await?;
+            vhosts::get(self, vhost).await?;
             return Ok(objects::exchange(vhost, name, &objects::plain(routing)));
         }
         let request = GetTopicRequest { name: name.to_owned() };
@@ -146,8 +119,8 @@ impl Reads<'_> {
         ))
     }
 
-    pub(super) async fn exchanges(&self, vhost: Option<&str>, query: Query) -> Result<String, Refusal> {
-        let (contexts, mut listing) = (self.contexts(vhost).await?, Listing::new(query));
+    pub(super) async fn exchanges(&self, vhost: Option<&str>) -> Result<String, Refusal> {
+        let (contexts, mut listing) = (self.contexts(vhost).await?, self.listing()?);
         for context in &contexts {
             for (name, declaration) in self.exchanges_in(context).await? {
                 if listing.admits(&name)? {
@@ -162,29 +135,20 @@ impl Reads<'_> {
     }
 
     /// The bindings of the default exchange come first, as in RabbitMQ. Bindings have no names to filter by.
-    pub(super) async fn bindings(&self, vhost: Option<&str>, query: Query) -> Result<String, Refusal> {
-        let (contexts, mut listing) = (self.contexts(vhost).await?, Listing::new(query));
+    pub(super) async fn bindings(&self, vhost: Option<&str>) -> Result<String, Refusal> {
+        let (contexts, mut listing) = (self.contexts(vhost).await?, self.listing()?);
         for context in &contexts {
             let mut after = Some(String::new());
             while let Some(page) = self.next_queues(context, &mut after).await? {
                 for Queue { name, .. } in page {
                     if listing.admits("")? {
-                        let key = name.clone().into();
-                        let binding =
-                            DeclaredBinding { destination: name, key, ..DeclaredBinding::default() };
-                        listing.items.push((vhost_of(context), binding));
+                        listing.items.push((vhost_of(context), objects::default_binding(&name)));
                     }
                 }
             }
-            let mut request = Some(ListBindingsRequest::default());
-            while let Some(asked) = request.take() {
-                let page = match self.service.list_bindings(context, asked).await {
-                    Err(error) if error.reason() == Some(Reason::FeatureLevelTooLow) => break,
-                    page => page?,
-                };
-                let last = page.bindings.last().filter(|_| page.more).cloned();
-                request = last.map(|last| ListBindingsRequest { source: String::new(), after: Some(last) });
-                for binding in page.bindings {
+            let mut next = Some(ListBindingsRequest::default());
+            while let Some(page) = self.next_bindings(context, &mut next).await? {
+                for binding in page {
                     if listing.admits("")? {
                         listing.items.push((vhost_of(context), binding));
                     }
@@ -200,8 +164,8 @@ impl Reads<'_> {
         Ok(objects::policy(vhost, policy))
     }
 
-    pub(super) async fn policies(&self, vhost: Option<&str>, query: Query) -> Result<String, Refusal> {
-        let (contexts, mut listing) = (self.contexts(vhost).await?, Listing::new(query));
+    pub(super) async fn policies(&self, vhost: Option<&str>) -> Result<String, Refusal> {
+        let (contexts, mut listing) = (self.contexts(vhost).await?, self.listing()?);
         for context in &contexts {
             for policy in self.policies_in(context).await? {
                 if listing.admits(&policy.name)? {
@@ -218,7 +182,7 @@ impl Reads<'_> {
     }
 
     /// Returns the page of queues after a name, and moves that on; `None` at the end.
-    async fn next_queues(
+    pub(super) async fn next_queues(
         &self,
         context: &RequestContext,
         next: &mut Option<String>,
@@ -231,7 +195,27 @@ impl Reads<'_> {
         Ok(Some(page.queues))
     }
 
-    async fn exchanges_in(
+    /// Like [`Self::next_queues`]. An exchange that does not exist has no bindings.
+    pub(super) async fn next_bindings(
+        &self,
+        context: &RequestContext,
+        next: &mut Option<ListBindingsRequest>,
+    ) -> Result<Option<Vec<DeclaredBinding>>, Refusal> {
+        let Some(request) = next.take() else { return Ok(None) };
+        let source = request.source.clone();
+        let page = match self.service.list_bindings(context, request).await {
+            Err(error)
+                if matches!(error.reason(), Some(Reason::FeatureLevelTooLow | Reason::TopicNotFound)) =>
+            {
+                return Ok(None);
+            }
+            page => page?,
+        };
+        *next = page.more.then(|| ListBindingsRequest { source, after: page.bindings.last().cloned() });
+        Ok(Some(page.bindings))
+    }
+
+    pub(super) async fn exchanges_in(
         &self,
         context: &RequestContext,
     ) -> Result<BTreeMap<String, TopicDeclaration>, Refusal> {
@@ -252,12 +236,12 @@ impl Reads<'_> {
         Ok(exchanges)
     }
 
-    async fn policies_in(&self, context: &RequestContext) -> Result<Vec<Policy>, Refusal> {
+    pub(super) async fn policies_in(&self, context: &RequestContext) -> Result<Vec<Policy>, Refusal> {
         Ok(self.service.list_policies(context, ListPoliciesRequest {}).await?.policies)
     }
 
     /// Returns the context of one virtual host, or of each that the caller may see, by name.
-    async fn contexts(&self, vhost: Option<&str>) -> Result<Vec<RequestContext>, Refusal> {
+    pub(super) async fn contexts(&self, vhost: Option<&str>) -> Result<Vec<RequestContext>, Refusal> {
         if let Some(vhost) = vhost {
             return Ok(vec![self.context_of(vhost)]);
         }
@@ -269,7 +253,7 @@ impl Reads<'_> {
         Ok(contexts)
     }
 
-    fn context_of(&self, vhost: &str) -> RequestContext {
+    pub(super) fn context_of(&self, vhost: &str) -> RequestContext {
         self.context_in(namespace_of_vhost(vhost).to_owned())
     }
 
@@ -279,12 +263,33 @@ impl Reads<'_> {
         context
     }
 
-    fn vhost_value(&self, context: &RequestContext) -> Value {
-        objects::vhost(vhost_of(context), self.service.defaults_to_quorum(context))
+    /// Whether the query sets a parameter to `true`.
+    pub(super) fn has_flag(&self, name: &str) -> bool {
+        let mut pairs = form_urlencoded::parse(self.head.uri.query().unwrap_or_default().as_bytes());
+        pairs.any(|(key, value)| key == name && value.eq_ignore_ascii_case("true"))
     }
 
-    fn counter(&self) -> Counter<'_> {
-        Counter { sampler: self.sampler, service: self.service, clock: &self.node.clock }
+    /// Returns those of the items that the query asks for.
+    pub(super) fn page_of(&self, items: impl IntoIterator<Item = Value>) -> Result<String, Refusal> {
+        let mut listing = self.listing()?;
+        for item in items {
+            if listing.admits(item["name"].as_str().unwrap_or_default())? {
+                listing.items.push(item.to_string());
+            }
+        }
+        listing.to_json(listing.items.iter())
+    }
+
+    fn listing<T>(&self) -> Result<Listing<T>, Refusal> {
+        Query::parse(self.head.uri.query().unwrap_or_default()).map(Listing::new)
+    }
+
+    pub(super) fn counter(&self) -> Counter<'_> {
+        Counter {
+            sampler: &self.state.management.sampler,
+            service: self.service,
+            clock: &self.state.api.clock,
+        }
     }
 }
 

@@ -11,11 +11,14 @@ use serde_json::{Value, json};
 use skein_node_service::{Error, ErrorKind};
 
 use super::json_response;
+use crate::failure::Failure;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     status: StatusCode,
     body: Value,
+    /// Why a write that fails in this way is a bad request.
+    fault: Option<String>,
 }
 
 impl Refusal {
@@ -27,8 +30,33 @@ impl Refusal {
         Self::new(StatusCode::BAD_REQUEST, error, reason)
     }
 
-    pub(super) fn read_only() -> Self {
-        let reason = "this API only reads; make changes with AMQP or the command skein";
+    pub(super) fn invalid(reason: impl AsRef<str>) -> Self {
+        Failure::invalid(reason).into()
+    }
+
+    pub(super) fn unsupported(what: &str) -> Self {
+        Self::invalid(format!("Skein does not support {what}"))
+    }
+
+    pub(super) fn is_transient(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE && self.fault.is_none()
+    }
+
+    pub(super) fn of_write(self) -> Self {
+        self.fault.as_ref().map(Self::invalid).unwrap_or(self)
+    }
+
+    /// Names the part of a write's body that has failed.
+    pub(super) fn within(self, part: &str) -> Self {
+        let missing =
+            (self == Self::not_found()).then(|| Self::invalid("it names something that does not exist"));
+        let mut refusal = missing.unwrap_or_else(|| self.of_write());
+        refusal.body["reason"] =
+            json!(format!("{part}: {}", refusal.body["reason"].as_str().unwrap_or_default()));
+        refusal
+    }
+
+    pub(super) fn read_only(reason: &str) -> Self {
         Self::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", reason)
     }
 
@@ -40,11 +68,12 @@ impl Refusal {
         Self {
             status: StatusCode::SERVICE_UNAVAILABLE,
             body: json!({ "status": "failed", "reason": reason }),
+            fault: None,
         }
     }
 
     fn new(status: StatusCode, error: &str, reason: &str) -> Self {
-        Self { status, body: json!({ "error": error, "reason": reason }) }
+        Self { status, body: json!({ "error": error, "reason": reason }), fault: None }
     }
 }
 
@@ -58,10 +87,21 @@ impl From<Error> for Refusal {
             ErrorKind::PermissionDenied => {
                 Self::new(StatusCode::UNAUTHORIZED, "not_authorised", error.message())
             }
+            ErrorKind::NotFound => Self::not_found(),
             // Nothing has a name that is not valid.
-            ErrorKind::NotFound | ErrorKind::InvalidArgument => Self::not_found(),
+            ErrorKind::InvalidArgument => Self { fault: Some(error.to_string()), ..Self::not_found() },
+            ErrorKind::FailedPrecondition | ErrorKind::AlreadyExists | ErrorKind::ResourceExhausted => {
+                Self { fault: Some(error.to_string()), ..Self::unavailable(error.message()) }
+            }
             _ => Self::unavailable(error.message()),
         }
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(Failure { status, message, .. }: Failure) -> Self {
+        let error = status.canonical_reason().unwrap_or_default().to_lowercase().replace(' ', "_");
+        Self::new(status, &error, &message)
     }
 }
 

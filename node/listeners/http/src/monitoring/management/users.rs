@@ -1,0 +1,191 @@
+//! Users, whose tags are their role and their labels.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256, Sha512};
+use skein_node_service::{ErrorKind, Labelled, Labels};
+use skein_proto::{
+    features::FeatureLevel,
+    node::{
+        CreateUserRequest, DeleteUserRequest, GetJwtSubjectsRequest, GetUserRequest, ImportedHash,
+        ListUsersRequest, Role, SetJwtSubjectsRequest, SetLabelsRequest, SetPasswordRequest,
+        UpdateUserRequest, User, WhoAmIRequest,
+    },
+};
+
+use super::{Answer, Outcome, fields::Fields, limits::Holder, reads::Caller, refusal::Refusal};
+
+/// The name of RabbitMQ's first user, and its password. Anonymous clients go by it.
+pub(super) const GUEST: &str = "guest";
+
+/// Stands for a password's hash, which no call returns. Written back, it keeps the password.
+const REDACTED: &str = "redacted";
+
+/// RabbitMQ's salt, which comes before the digest.
+const SALT_BYTES: usize = 4;
+
+/// The highest first.
+const ROLE_TAGS: [(Role, &str); 2] = [(Role::Admin, "administrator"), (Role::Monitor, "monitoring")];
+
+pub(super) async fn whoami(caller: &Caller<'_>) -> Result<Value, Refusal> {
+    let Some(user) = caller.service.who_am_i(&caller.context, WhoAmIRequest {}).await?.user else {
+        return Ok(json!({ "name": GUEST, "tags": ["administrator"] }));
+    };
+    let tags = with_role(labels(caller, &user.name).tags, user.role());
+    Ok(
+        json!({ "name": user.name, "tags": if tags.is_empty() { json!(["management"]) } else { json!(tags) } }),
+    )
+}
+
+pub(super) async fn list(caller: &Caller<'_>, without_permissions: bool) -> Result<Vec<Value>, Refusal> {
+    let users = find(caller, None).await?;
+    let listed = users.iter().filter(|user| !without_permissions || user.permissions.is_empty());
+    Ok(listed.map(|user| describe(caller, user)).collect())
+}
+
+pub(super) async fn get(caller: &Caller<'_>, name: &str) -> Result<Value, Refusal> {
+    find(caller, Some(name)).await?.first().map(|user| describe(caller, user)).ok_or_else(Refusal::not_found)
+}
+
+/// Returns the user of a name if there is one, or all users.
+pub(super) async fn find(caller: &Caller<'_>, name: Option<&str>) -> Result<Vec<User>, Refusal> {
+    if let Some(name) = name {
+        return match caller.service.get_user(&caller.context, GetUserRequest { name: name.to_owned() }).await
+        {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            answer => Ok(Vec::from_iter(answer?.user)),
+        };
+    }
+    let mut users = Vec::<User>::new();
+    loop {
+        let after = users.last().map(|last| last.name.clone()).unwrap_or_default();
+        let page = caller.service.list_users(&caller.context, ListUsersRequest { after }).await?;
+        users.extend(page.users);
+        if !page.more {
+            return Ok(users);
+        }
+    }
+}
+
+pub(super) async fn put(caller: &Caller<'_>, name: &str, body: Fields<'_>) -> Outcome {
+    let (service, context) = (caller.service, &caller.context);
+    let tags = body.tags()?.ok_or_else(|| Refusal::invalid("the field \"tags\" is missing"))?;
+    let (role, mut password) = (role_of(&tags), password(name, body)?);
+    if is_default_guest(name, body) {
+        return Err(Refusal::invalid(
+            "everybody knows this password of guest, which Skein would accept from any host",
+        ));
+    }
+    let old = find(caller, Some(name)).await?.pop();
+    let Labels { tags: old_tags, description } = labels(caller, name);
+    let (has_new_tags, level) =
+        (with_role(old_tags, role) != tags, caller.state.api.groups.catalog().feature_level());
+    if has_new_tags && level < FeatureLevel::TENTH {
+        return Err(Refusal::invalid("tags other than administrator or monitoring need feature level 10"));
+    }
+    if old.is_none() {
+        let password = password.take_if(|set| set.imported_hash.is_none()).unwrap_or_default().password;
+        let request =
+            CreateUserRequest { name: name.to_owned(), password, role: Role::None.into(), quota: None };
+        service.create_user(context, request).await?;
+    }
+    let old_role = old.as_ref().map_or(Role::None, User::role);
+    // As natively, no JWT is a new user with a role just by its name. One without permissions may be half made.
+    let is_new = old.as_ref().is_none_or(|old| old_role == Role::None && old.permissions.is_empty());
+    if is_new && role != Role::None && level >= FeatureLevel::SEVENTH {
+        let user = name.to_owned();
+        if service.get_jwt_subjects(context, GetJwtSubjectsRequest { user: user.clone() }).await?.is_default {
+            service.set_jwt_subjects(context, SetJwtSubjectsRequest { user, subjects: Vec::new() }).await?;
+        }
+    }
+    // The old password must not gain the new rights. The caller's own changes last, since that ends its login.
+    if let Some(request) = password.take_if(|_| context.principal.user().is_none_or(|own| **own != *name)) {
+        service.set_password(context, request).await?;
+    }
+    if has_new_tags {
+        let request = SetLabelsRequest { kind: "users".to_owned(), name: name.to_owned(), tags, description };
+        service.set_labels(context, request).await?;
+    }
+    if old_role != role {
+        let request = UpdateUserRequest { name: name.to_owned(), role: Some(role.into()), quota: None };
+        service.update_user(context, request).await?;
+    }
+    if let Some(request) = password {
+        service.set_password(context, request).await?;
+    }
+    Ok(Answer::put(old.is_none()))
+}
+
+pub(super) async fn delete(caller: &Caller<'_>, name: &str) -> Outcome {
+    caller.service.delete_user(&caller.context, DeleteUserRequest { name: name.to_owned() }).await?;
+    Ok(Answer::Done)
+}
+
+pub(super) async fn delete_many(caller: &Caller<'_>, body: Fields<'_>) -> Outcome {
+    for name in body.list("users")? {
+        match delete(caller, name.as_str().unwrap_or_default()).await {
+            Err(refusal) if refusal != Refusal::not_found() => return Err(refusal),
+            _ => {}
+        }
+    }
+    Ok(Answer::Done)
+}
+
+/// RabbitMQ admits this login only on loopback.
+pub(super) fn is_default_guest(name: &str, body: Fields<'_>) -> bool {
+    let is_default = |ImportedHash { salt, digest }| {
+        let salted = [&salt[..], GUEST.as_bytes()].concat();
+        digest[..] == Sha256::digest(&salted)[..] || digest[..] == Sha512::digest(&salted)[..]
+    };
+    let given = password(name, body).ok().flatten().filter(|_| name == GUEST);
+    given.is_some_and(|set| set.password == GUEST || set.imported_hash.is_some_and(is_default))
+}
+
+/// Returns the change of the password, if there is one.
+fn password(user: &str, body: Fields<'_>) -> Result<Option<SetPasswordRequest>, Refusal> {
+    let (password, imported_hash) = match (body.text("password")?, body.text("password_hash")?) {
+        (None, None | Some(REDACTED)) => return Ok(None),
+        (password, None | Some("" | REDACTED)) => (password.unwrap_or_default(), None),
+        (None | Some(""), Some(hash)) => {
+            // Its length tells the algorithm.
+            let mut salt = Bytes::from(BASE64_STANDARD.decode(hash).unwrap_or_default());
+            if ![SALT_BYTES + 32, SALT_BYTES + 64].contains(&salt.len()) {
+                return Err(Refusal::invalid("password_hash must be a salted SHA-256 or SHA-512 in Base64"));
+            }
+            ("", Some(ImportedHash { digest: salt.split_off(SALT_BYTES), salt }))
+        }
+        _ => return Err(Refusal::invalid("give either password or password_hash")),
+    };
+    Ok(Some(SetPasswordRequest { user: user.to_owned(), password: password.to_owned(), imported_hash }))
+}
+
+fn describe(caller: &Caller<'_>, user: &User) -> Value {
+    json!({
+        "name": user.name,
+        "password_hash": if user.has_password { REDACTED } else { "" },
+        "hashing_algorithm": "rabbit_password_hashing_sha256",
+        "tags": with_role(labels(caller, &user.name).tags, user.role()),
+        "limits": Holder::User.describe(user.quota.unwrap_or_default()),
+    })
+}
+
+fn labels(caller: &Caller<'_>, user: &str) -> Labels {
+    caller.service.labels_of(&Labelled::User(user.to_owned()))
+}
+
+fn role_of(tags: &[String]) -> Role {
+    ROLE_TAGS
+        .iter()
+        .find(|(_, name)| tags.iter().any(|tag| tag == name))
+        .map_or(Role::None, |(role, _)| *role)
+}
+
+/// Makes stored tags tell the role, which a native call may have changed since.
+fn with_role(mut tags: Vec<String>, role: Role) -> Vec<String> {
+    if role_of(&tags) != role {
+        tags.retain(|tag| ROLE_TAGS.iter().all(|(_, name)| tag != name));
+        tags.extend(ROLE_TAGS.iter().find(|(of, _)| *of == role).map(|(_, name)| (*name).to_owned()));
+    }
+    tags
+}
