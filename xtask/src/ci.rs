@@ -138,6 +138,8 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         xtask("install", "install")?,
         xtask("kubernetes", "kubernetes")?,
         xtask("suites", "amqp suites")?,
+        xtask("management", "amqp management --rabbitmq")?,
+        xtask("rabbit-hole", "amqp rabbit-hole")?,
         xtask("rabbitmq", &format!("amqp differential --seed {seed}"))?,
         xtask("shovel", "amqp move")?,
         xtask("oslo", "amqp oslo")?,

@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 22] = [
+const JOBS: [(&str, &str); 23] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -50,6 +50,7 @@ const JOBS: [(&str, &str); 22] = [
     ("amqp/kombu", "amqp suites --part kombu"),
     ("amqp/celery", "amqp celery"),
     ("amqp/frozen", "amqp frozen"),
+    ("amqp/management", "amqp management"),
     ("amqp/routing", "amqp routing"),
     ("amqp/spring", "amqp spring"),
     ("amqp/streams", "amqp streams"),
