@@ -76,7 +76,12 @@ enum PendingRequest<'a> {
     },
 }
 
-type Answer = (Header, AnyResponse, Vec<Charge>);
+#[allow(clippy::large_enum_variant, reason = "nearly all are responses")]
+enum Answer {
+    Response(Header, AnyResponse, Vec<Charge>),
+    /// The encoded response to a request that is not served.
+    Refusal(Vec<u8>),
+}
 
 impl<'a> Connection<'a> {
     pub(super) fn new(
@@ -184,7 +189,13 @@ impl<'a> Connection<'a> {
                 }
             };
             match served {
-                Ok(Some((header, response, charges))) => writer.push(&header, response, charges).await?,
+                Ok(Some(Answer::Response(header, response, charges))) => {
+                    writer.push(&header, response, charges).await?
+                }
+                Ok(Some(Answer::Refusal(response))) => {
+                    writer.push_raw(&response);
+                    writer.flush().await?;
+                }
                 Ok(None) => {}
                 Err(closing) => return writer.flush().await.and(Err(closing)),
             }
@@ -197,7 +208,7 @@ impl<'a> Connection<'a> {
         }
         match request {
             PendingRequest::Proposed { header, wants_answer: true, outcome, .. } => {
-                Ok(Some((header, outcome.await.into(), Vec::new())))
+                Ok(Some(Answer::Response(header, outcome.await.into(), Vec::new())))
             }
             // Closing is the only way to make such a producer look for the leader again.
             PendingRequest::Proposed { outcome, .. } => {
@@ -208,15 +219,18 @@ impl<'a> Connection<'a> {
             }
             PendingRequest::Unserved { frame: Frame { bytes, memory: _memory }, _backlog: backlog } => {
                 drop(backlog);
+                if let Some(response) = skein_kafka::refusal(&bytes) {
+                    return Ok(Some(Answer::Refusal(response)));
+                }
                 let (header, request) = match dispatch::decode(self.service, bytes)? {
                     DecodedFrame::Request(header, request) => (header, request),
                     DecodedFrame::Answered(header, response) => {
-                        return Ok(Some((header, response, Vec::new())));
+                        return Ok(Some(Answer::Response(header, response, Vec::new())));
                     }
                 };
                 self.refuse_delayed(&request, header.version)?;
                 let (response, charges) = dispatch::serve(&self.call(&header), request).await;
-                Ok(Some((header, response, charges)))
+                Ok(Some(Answer::Response(header, response, charges)))
             }
         }
     }

@@ -183,7 +183,7 @@ impl<'a, W: AsyncWrite + Unpin> Writer<'a, W> {
         Ok(())
     }
 
-    /// Adds bytes that are no response, as the first version of SASL wants them.
+    /// Adds a frame that is encoded already, or a bare message of the first version of SASL.
     pub(super) fn push_raw(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(&permits(bytes.len()).to_be_bytes());
         self.buffer.extend_from_slice(bytes);
