@@ -88,7 +88,7 @@ def tool_faults(java: Java) -> list[str]:
     described = java.tool("TopicCommand", "--describe", "--topic", "orders")
     groups = java.tool("consumer.group.ConsumerGroupCommand", "--describe", "--group", "classic", "--group", "consumer")
     faults = []
-    if len(re.findall(r"Leader: \d\s+Replicas: 1,2,3\s+Isr: [123,]+\s", described)) != 6:
+    if len(re.findall(r"Leader: (\d)\s+Replicas: \1,\d,\d\s+Isr: [123,]+\s", described)) != 6:
         faults.append(f"kafka-topics has printed {described}")
     if len(re.findall(r"(?m)^(classic|consumer) +orders +\d +\d+ +\d+ +\d+ +\S{10}", groups)) != 12:
         faults.append(f"kafka-consumer-groups has printed {groups}")

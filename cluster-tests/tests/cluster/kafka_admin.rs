@@ -12,12 +12,14 @@ use skein_cluster_tests::{
         ResponseError::{self, *},
         messages::{
             AlterConfigsRequest, CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest,
-            DescribeClusterRequest, DescribeConfigsRequest, IncrementalAlterConfigsRequest, MetadataRequest,
-            alter_configs_request,
+            DescribeClusterRequest, DescribeConfigsRequest, DescribeLogDirsRequest, DescribeQuorumRequest,
+            ElectLeadersRequest, IncrementalAlterConfigsRequest, ListConfigResourcesRequest,
+            ListPartitionReassignmentsRequest, MetadataRequest, alter_configs_request,
             create_partitions_request::CreatePartitionsTopic,
             create_topics_request::{CreatableTopic, CreatableTopicConfig},
             delete_topics_request::DeleteTopicState,
             describe_configs_request::DescribeConfigsResource,
+            describe_quorum_request::TopicData,
             incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
             metadata_request::MetadataRequestTopic,
             metadata_response::MetadataResponseTopic,
@@ -59,6 +61,7 @@ async fn topics_are_administered_as_in_kafka() {
         Box::pin(a_topic_comes_grows_and_goes(&mut one, &mut other)).await.context("a topic's life")?;
         Box::pin(wrong_topics_are_refused(&mut one, &client)).await.context("refusals")?;
         Box::pin(configurations_are_settings(&mut one, &client)).await.context("configurations")?;
+        Box::pin(a_low_factor_outlasts_a_new_configuration(&mut one)).await.context("factor 1")?;
         Box::pin(native_publishers_hash_as_java_does(cluster, &client)).await.context("keys")
     })
     .await;
@@ -93,6 +96,33 @@ async fn topics_are_changed_through_a_failover_and_known_without_a_quorum() {
 }
 
 #[tokio::test]
+async fn a_fourth_node_observes_the_quorum_and_only_replicas_have_sizes() -> Result<()> {
+    let mut cluster = Cluster::start_with(&Setup { shards: 1, ..Setup::patient() }).await?;
+    let invitation = cluster.invite(None).await?;
+    cluster.join(&invitation, "")?;
+    cluster.wait_settled(LIMIT).await?;
+    kafka::create_topic(&cluster, "orders", 1, &[]).await?;
+    let (_, mut leader) = kafka::leader(&cluster, "orders", 0).await?;
+    let catalog = TopicData::default().with_topic_name(topic("__cluster_metadata"));
+    let describe = DescribeQuorumRequest::default().with_topics(vec![catalog]);
+    let list = ListPartitionReassignmentsRequest::default().with_topics(None);
+    wait::until("three replicas, and three voters with an observer", SOON, async || {
+        let quorum = leader.call(2, &describe).await?.topics.remove(0).partitions.remove(0);
+        ensure!((quorum.current_voters.len(), quorum.observers.len()) == (3, 1), "{quorum:?}");
+        ensure!(quorum.observers[0].log_end_offset >= quorum.high_watermark, "{quorum:?}");
+        ensure!(leader.call(0, &list).await?.topics.is_empty());
+        let replicas = look_up(&mut leader, named("orders"), false).await?.partitions.remove(0).replica_nodes;
+        for node in 1..=4_u8 {
+            let all = DescribeLogDirsRequest::default().with_topics(None);
+            let stored = kafka::connect(&cluster, node.into()).await?.call(4, &all).await?.results.remove(0);
+            ensure!(stored.topics.is_empty() != replicas.contains(&i32::from(node).into()), "{stored:?}");
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
 async fn a_user_sees_and_changes_only_what_its_permissions_name() {
     callers::run(1, async |scenario| {
         let cluster = &scenario.cluster;
@@ -124,6 +154,13 @@ async fn a_user_sees_and_changes_only_what_its_permissions_name() {
         ensure!(
             delete(&mut ann, DeleteTopicState::default().with_topic_id(all[1].topic_id)).await? == denied
         );
+        let directories = ann.call(4, &DescribeLogDirsRequest::default().with_topics(None)).await?.results;
+        ensure!(directories[0].topics.iter().map(|of| of.name.as_str()).eq(["own.a", "shared"]));
+        let listed =
+            ann.call(1, &ListConfigResourcesRequest::default().with_resource_types(vec![TOPIC])).await?;
+        ensure!(listed.config_resources.iter().map(|of| of.resource_name.as_str()).eq(["own.a", "shared"]));
+        let elected = ann.call(2, &ElectLeadersRequest::default()).await?;
+        ensure!(code(elected.error_code) == Some(ClusterAuthorizationFailed));
         let change = ("num.partitions", SET, "9");
         ensure!(alter(&mut ann, (BROKER, "1"), change, false).await? == Some(ClusterAuthorizationFailed));
         ensure!(alter(&mut ann, (GROUP, "others"), change, false).await? == Some(GroupAuthorizationFailed));
@@ -224,11 +261,46 @@ async fn configurations_are_settings(connection: &mut Connection, client: &Clien
     ensure!(queue.compaction.is_none() && queue.kafka_config.is_empty(), "{queue:?}");
 
     ensure!(config(connection, (BROKER, "1"), "log.cleanup.policy").await? == ("delete".to_owned(), DEFAULT));
-    ensure!(config(connection, (GROUP, "g"), "consumer.session.timeout.ms").await?.0 == "45000");
+    groups_are_configured_before_they_exist(connection).await?;
     ensure!(
         alter(connection, (BROKER, "1"), ("log.retention.ms", SET, "1"), false).await?
             == Some(InvalidRequest)
     );
+    Ok(())
+}
+
+async fn groups_are_configured_before_they_exist(connection: &mut Connection) -> Result<()> {
+    let (group, session, start) = ((GROUP, "g"), "consumer.session.timeout.ms", "share.auto.offset.reset");
+    for (operation, validate_only, value, source) in
+        [(SET, true, "45000", DEFAULT), (SET, false, "50000", 8), (DELETE, false, "45000", DEFAULT)]
+    {
+        ensure!(alter(connection, group, (session, operation, "50000"), validate_only).await?.is_none());
+        ensure!(config(connection, group, session).await? == (value.to_owned(), source));
+    }
+    ensure!(alter(connection, group, (start, SET, "by_duration:P1DT0.5S"), false).await?.is_none());
+    for refused in [
+        (session, SET, "1500"),
+        (session, APPEND, "50000"),
+        (start, SET, "by_duration:P1M"),
+        ("share.isolation.level", SET, "read_uncommitted"),
+        ("streams.num.standby.replicas", SET, "1"),
+    ] {
+        ensure!(alter(connection, group, refused, false).await? == Some(InvalidConfig), "{refused:?}");
+    }
+    Ok(())
+}
+
+/// Terraform replaces the whole configuration, and then waits until it reads back its replication factor.
+async fn a_low_factor_outlasts_a_new_configuration(connection: &mut Connection) -> Result<()> {
+    let new = new_topic("single", 1, &[("flush.ms", "1")]).with_replication_factor(1);
+    ensure!(create(connection, new, false).await?.is_none());
+    let emptied = alter_configs_request::AlterConfigsResource::default()
+        .with_resource_type(TOPIC)
+        .with_resource_name(text("single"));
+    connection.call(1, &AlterConfigsRequest::default().with_resources(vec![emptied])).await?;
+    ensure!(config(connection, (TOPIC, "single"), "flush.ms").await?.1 == DEFAULT);
+    let partition = look_up(connection, named("single"), false).await?.partitions.remove(0);
+    ensure!(partition.replica_nodes == [partition.leader_id], "{partition:?}");
     Ok(())
 }
 

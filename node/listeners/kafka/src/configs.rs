@@ -1,4 +1,4 @@
-//! Answers `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`. Only those of topics can be changed.
+//! Answers `ListConfigResources`, `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`.
 
 use std::collections::BTreeSet;
 
@@ -7,46 +7,33 @@ use skein_kafka::{
     ResponseError, StrBytes,
     messages::{
         AlterConfigsRequest, AlterConfigsResponse, DescribeConfigsRequest, DescribeConfigsResponse,
-        IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, alter_configs_response,
+        IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, ListConfigResourcesRequest,
+        ListConfigResourcesResponse, alter_configs_response,
         describe_configs_request::DescribeConfigsResource,
-        describe_configs_response::{
-            DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
-        },
+        describe_configs_response::{DescribeConfigsResourceResult, DescribeConfigsResult},
         incremental_alter_configs_response,
+        list_config_resources_response::ConfigResource,
     },
 };
 use skein_node_service::{
-    ErrorKind, RequestContext,
+    RequestContext,
     kafka::{
-        ConfigChange, ConfigDefinition, ConfigOperation, ConfigOverrides, ConfigType, TOPIC_CONFIGS,
-        TOPICS_AT_ONCE, TRANSACTION_TIMEOUT_MAX_MS, TRANSACTIONAL_ID_EXPIRATION_MS, TopicError,
-        kafka_group_config,
+        ClusterAccess, ConfigChange, ConfigDefinition, ConfigOperation, ConfigOverrides, GROUP_CONFIGS,
+        GroupConfig, TOPICS_AT_ONCE, TopicError,
     },
 };
 
 use super::{
+    broker_configs,
     call::Call,
-    config_values::{FROM_BROKER_FILE, FROM_DEFAULT, FROM_TOPIC},
+    config_values::{BROKER, BROKER_LOGGER, CLIENT_METRICS, FROM_DEFAULT, FROM_GROUP, GROUP, TOPIC, entry},
     topics::{DistinctItem, TIMEOUT_DEFAULT, distinct, invalid_request, outcome_of},
 };
 use crate::config_values::value_and_source;
 
-// The types of resources.
-const TOPIC: i8 = 2;
-const BROKER: i8 = 4;
-const GROUP: i8 = 32;
-
 /// The operations of `IncrementalAlterConfigs`, by their numbers.
 const OPERATIONS: [ConfigOperation; 4] =
     [ConfigOperation::Set, ConfigOperation::Delete, ConfigOperation::Append, ConfigOperation::Subtract];
-
-/// A configuration of a broker or a group.
-struct FixedConfig {
-    name: &'static str,
-    value: String,
-    config_type: ConfigType,
-    source: i8,
-}
 
 /// The changes of one resource, from either request: each with its name, operation and value.
 struct Alteration<'a> {
@@ -60,6 +47,33 @@ struct Alteration<'a> {
 struct Mode {
     replaces: bool,
     validate_only: bool,
+}
+
+pub(super) async fn list_resources(
+    call: &Call<'_>,
+    request: ListConfigResourcesRequest,
+) -> ListConfigResourcesResponse {
+    let (kafka, mut response) = (call.service.kafka(), ListConfigResourcesResponse::default());
+    let mut types = BTreeSet::from_iter(request.resource_types);
+    // Version 0 lists only subscriptions to clients' metrics.
+    if types.is_empty() && call.version > 0 {
+        types.extend([TOPIC, BROKER, BROKER_LOGGER, GROUP]);
+    }
+    kafka.refresh_topics().await;
+    for resource_type in types {
+        let names = match resource_type {
+            TOPIC => kafka.list_topics(call.context).await.into_iter().flatten().map(|of| of.name).collect(),
+            BROKER | BROKER_LOGGER => kafka.cluster().brokers.iter().map(|of| of.id.to_string()).collect(),
+            GROUP => kafka.configured_groups(call.context),
+            CLIENT_METRICS => Vec::new(),
+            _ => return response.with_error_code(ResponseError::UnsupportedVersion.code()),
+        };
+        let of_type = ConfigResource::default().with_resource_type(resource_type);
+        response
+            .config_resources
+            .extend(names.into_iter().map(|name| of_type.clone().with_resource_name(name.into())));
+    }
+    response
 }
 
 pub(super) async fn describe_configs(
@@ -125,9 +139,17 @@ async fn describe(
     let described: Result<Vec<_>, _> = if resource.resource_type == TOPIC {
         let overrides = call.service.kafka().topic_config(context, name).await;
         overrides.map(|set| set.described().map(|definition| topic_entry(definition, &set)).collect())
+    } else if resource.resource_type == GROUP && !name.is_empty() {
+        let config = call.service.kafka().describe_group_config(context, name).await;
+        config.map(|set| GROUP_CONFIGS.iter().map(|definition| group_entry(definition, &set)).collect())
     } else {
-        let fixed = fixed_config(call, context, (resource.resource_type, name), false).await;
-        fixed.map(|fixed| fixed.into_iter().map(fixed_entry).collect())
+        call.service.kafka().refresh_topics().await;
+        let allowed = call
+            .service
+            .kafka()
+            .allow_cluster(context, "DescribeConfigs", ClusterAccess::DescribeConfigs)
+            .await;
+        allowed.and_then(|()| broker_configs::describe(call, (resource.resource_type, name)))
     };
     let mut result = DescribeConfigsResult::default();
     (result.error_code, result.error_message) = outcome_of(&described);
@@ -148,107 +170,13 @@ async fn describe(
 
 fn topic_entry(definition: &ConfigDefinition, overrides: &ConfigOverrides) -> DescribeConfigsResourceResult {
     let (value, source) = value_and_source(definition, overrides);
-    let own = (source == FROM_TOPIC).then(|| synonym(definition.name, value.clone(), source));
-    let default = StrBytes::from_static_str(definition.default);
-    let inherited = definition.broker_name.map(|name| synonym(name, default, FROM_DEFAULT));
-    let documentation = match definition.has_effect() {
-        true => "Has the same meaning in Skein as in Kafka.",
-        false => "Skein checks and records it. It has no effect.",
-    };
-    DescribeConfigsResourceResult::default()
-        .with_name(StrBytes::from_static_str(definition.name))
-        .with_value(Some(value))
-        .with_config_source(source)
-        .with_config_type(definition.config_type() as i8)
-        .with_synonyms(own.into_iter().chain(inherited).collect())
-        .with_documentation(Some(StrBytes::from_static_str(documentation)))
+    entry(definition, value, source, definition.has_effect())
 }
 
-fn fixed_entry(
-    FixedConfig { name, value, config_type, source }: FixedConfig,
-) -> DescribeConfigsResourceResult {
-    let value = StrBytes::from_string(value);
-    DescribeConfigsResourceResult::default()
-        .with_name(StrBytes::from_static_str(name))
-        .with_synonyms(vec![synonym(name, value.clone(), source)])
-        .with_value(Some(value))
-        .with_read_only(true)
-        .with_config_source(source)
-        .with_config_type(config_type as i8)
-        .with_documentation(None)
-}
-
-fn synonym(name: &'static str, value: StrBytes, source: i8) -> DescribeConfigsSynonym {
-    let synonym = DescribeConfigsSynonym::default().with_name(StrBytes::from_static_str(name));
-    synonym.with_value(Some(value)).with_source(source)
-}
-
-/// Returns the configuration of a resource that is no topic, if the caller may see it, or change it.
-async fn fixed_config(
-    call: &Call<'_>,
-    context: &RequestContext,
-    (resource_type, name): (i8, &str),
-    changes: bool,
-) -> Result<Vec<FixedConfig>, TopicError> {
-    match (resource_type, name) {
-        (BROKER, _) if changes && !call.service.kafka().is_cluster_admin(context) => {
-            Err(TopicError::refused(ResponseError::ClusterAuthorizationFailed, "this needs the role admin"))
-        }
-        // The dynamic configuration shared by all brokers.
-        (BROKER, "") => Ok(Vec::new()),
-        (BROKER, _) => broker_config(call, name),
-        (GROUP, "") => Err(invalid_request("name a group")),
-        (GROUP, _) => match call.service.kafka().allow_group_config(context, name, changes).await {
-            Ok(()) => {
-                let fixed = |(name, ms): (&'static str, u64)| FixedConfig {
-                    name,
-                    value: ms.to_string(),
-                    config_type: ConfigType::Int,
-                    source: FROM_DEFAULT,
-                };
-                Ok(kafka_group_config().map(fixed).into())
-            }
-            Err(error)
-                if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unauthenticated) =>
-            {
-                Err(TopicError::refused(ResponseError::GroupAuthorizationFailed, error.message()))
-            }
-            Err(error) => Err(error.into()),
-        },
-        _ => Err(invalid_request(format!("resources of type {resource_type} have no configuration"))),
-    }
-}
-
-fn broker_config(call: &Call<'_>, name: &str) -> Result<Vec<FixedConfig>, TopicError> {
-    let this = call.service.kafka().cluster().this.to_string();
-    if name != this {
-        return Err(invalid_request(format!("this is broker {this}; ask broker {name:?} itself")));
-    }
-    let own = [
-        ("auto.create.topics.enable", call.config.auto_create_topics.to_string(), ConfigType::Boolean),
-        ("broker.id", this.clone(), ConfigType::Int),
-        (
-            "default.replication.factor",
-            call.service.kafka().replication_factor().to_string(),
-            ConfigType::Int,
-        ),
-        ("delete.topic.enable", true.to_string(), ConfigType::Boolean),
-        ("node.id", this, ConfigType::Int),
-        ("num.partitions", call.config.default_partitions.to_string(), ConfigType::Int),
-        ("transaction.max.timeout.ms", TRANSACTION_TIMEOUT_MAX_MS.to_string(), ConfigType::Int),
-        ("transactional.id.expiration.ms", TRANSACTIONAL_ID_EXPIRATION_MS.to_string(), ConfigType::Int),
-    ];
-    let own = own.map(|(name, value, config_type)| FixedConfig {
-        name,
-        value,
-        config_type,
-        source: FROM_BROKER_FILE,
-    });
-    let defaults = TOPIC_CONFIGS.iter().filter_map(|definition| {
-        let (value, config_type) = (definition.default.to_owned(), definition.config_type());
-        Some(FixedConfig { name: definition.broker_name?, value, config_type, source: FROM_DEFAULT })
-    });
-    Ok(own.into_iter().chain(defaults).collect())
+fn group_entry(definition: &ConfigDefinition, config: &GroupConfig) -> DescribeConfigsResourceResult {
+    let own = config.get(definition.name).map(|value| (value, FROM_GROUP));
+    let (value, source) = own.unwrap_or((definition.default, FROM_DEFAULT));
+    entry(definition, StrBytes::from_string(value.to_owned()), source, true)
 }
 
 /// Returns the type, the name and the outcome of each resource.
@@ -278,6 +206,13 @@ async fn alter(
 ) -> Result<(), TopicError> {
     let alteration = alteration.once()?;
     let (name, changes) = (alteration.name.as_str(), alteration.checked()?);
+    if alteration.resource_type == GROUP && !name.is_empty() {
+        return call
+            .service
+            .kafka()
+            .configure_group(context, name, &changes, replaces, validate_only)
+            .await;
+    }
     if alteration.resource_type == TOPIC {
         return call
             .service
@@ -285,22 +220,14 @@ async fn alter(
             .configure_topic(context, name, (&changes, replaces), validate_only)
             .await;
     }
-    let fixed = fixed_config(call, context, (alteration.resource_type, name), true).await?;
-    // Tools that apply a desired state also set values that are already in effect.
-    let holds = |change: &ConfigChange<'_>| match change.operation {
-        ConfigOperation::Delete => true,
-        ConfigOperation::Set => {
-            fixed.iter().any(|fixed| fixed.name == change.name && fixed.value == change.value)
-        }
-        ConfigOperation::Append | ConfigOperation::Subtract => false,
-    };
-    match changes.iter().find(|change| !holds(change)) {
-        Some(ConfigChange { name, .. }) => Err(invalid_request(format!(
-            "{name:?} cannot be changed: only topics have configurations that clients change; a node's are in its \
-             configuration file"
-        ))),
-        None => Ok(()),
-    }
+    broker_configs::alter(
+        call,
+        context,
+        (alteration.resource_type, name),
+        (&changes, replaces),
+        validate_only,
+    )
+    .await
 }
 
 impl<'a> Alteration<'a> {

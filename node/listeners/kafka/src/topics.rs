@@ -17,7 +17,10 @@ use skein_kafka::{
 };
 use skein_node_service::{
     RequestContext,
-    kafka::{ConfigChange, ConfigOperation, ConfigOverrides, NewTopic, TOPICS_AT_ONCE, TopicError, TopicKey},
+    kafka::{
+        ClusterAccess, ConfigChange, ConfigOperation, ConfigOverrides, NewTopic, TOPICS_AT_ONCE, TopicError,
+        TopicKey,
+    },
 };
 
 use super::{
@@ -103,6 +106,16 @@ pub(super) fn outcome_of<T>(result: &Result<T, TopicError>) -> (i16, Option<StrB
     result.as_ref().err().map(status_of).map_or((0, None), |(code, message)| (code.code(), Some(message)))
 }
 
+/// Returns the error code for a caller that may not make a request about the cluster.
+pub(super) async fn cluster_refusal(
+    call: &Call<'_>,
+    api: &'static str,
+    access: ClusterAccess,
+) -> Option<i16> {
+    let refusal = call.service.kafka().allow_cluster(call.context, api, access).await.err()?;
+    Some(status_of(&refusal).0.code())
+}
+
 /// Returns the first item of each key, in the order of the request.
 pub(super) fn distinct<K: Ord, T>(items: impl Iterator<Item = (K, T)>) -> Vec<DistinctItem<T>> {
     let (mut positions, mut named) = (BTreeMap::new(), Vec::<DistinctItem<T>>::new());
@@ -143,14 +156,14 @@ async fn create_topic(
         }
         let new = new_topic(topic.once()?, call.config.default_partitions)?;
         let (id, overrides) = call.service.kafka().create_topic(context, &new, request.validate_only).await?;
-        Ok((id, overrides, new.partitions))
+        Ok((id, overrides, new.partitions, new.requested_factor()))
     };
     let created = creating.await;
     let mut result = CreatableTopicResult::default().with_name(topic.item.name.clone());
     (result.error_code, result.error_message) = outcome_of(&created);
-    if let Ok((id, overrides, partitions)) = created {
+    if let Ok((id, overrides, partitions, factor)) = created {
         (result.topic_id, result.num_partitions) = (id, partitions);
-        result.replication_factor = call.service.kafka().replication_factor();
+        result.replication_factor = call.service.kafka().listed_factor(factor);
         result.configs = Some(configs(&overrides));
     }
     result
@@ -254,11 +267,11 @@ async fn grow(
     result
 }
 
-fn node_ids(brokers: &[BrokerId]) -> Vec<i32> {
+pub(super) fn node_ids(brokers: &[BrokerId]) -> Vec<i32> {
     brokers.iter().map(|broker| broker.0).collect()
 }
 
-fn within(call: &Call<'_>, timeout_ms: i32) -> RequestContext {
+pub(super) fn within(call: &Call<'_>, timeout_ms: i32) -> RequestContext {
     let given = u64::try_from(timeout_ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis);
     let timeout = given.map_or(TIMEOUT_DEFAULT, |timeout| timeout.clamp(TIMEOUT_MIN, TIMEOUT_MAX));
     call.context.clone().with_timeout(Some(timeout))

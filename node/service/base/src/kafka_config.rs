@@ -1,9 +1,12 @@
 //! The topic configurations of Kafka 3 and 4: their names, defaults and allowed values.
 
+pub mod broker;
+pub mod group;
+
 use std::collections::BTreeMap;
 
 use crate::kafka_config::Values::{
-    Boolean, CleanupPolicies, GzipLevel, Int, Long, OneOf, Ratio, Replicas, Version,
+    Boolean, CleanupPolicies, GzipLevel, Int, Long, OffsetReset, OneOf, Ratio, Replicas, Version,
 };
 
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
@@ -16,6 +19,9 @@ pub const RETENTION_MS: &str = "retention.ms";
 pub const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 pub const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
 pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+
+/// An entry of a queue's `kafka_config` that Kafka clients see only as the number of replicas that Metadata lists.
+pub const LISTED_REPLICAS: &str = "listed.replicas";
 
 const DEAD_LETTERS_OF_GROUPS: &str = "errors.deadletterqueue.group.enable";
 const DOWNCONVERSION: &str = "message.downconversion.enable";
@@ -90,7 +96,7 @@ pub const TOPIC_CONFIGS: &[ConfigDefinition] = &[
     define("unclean.leader.election.enable", "false", Boolean, "unclean.leader.election.enable"),
 ];
 
-/// One configuration of topics.
+/// One configuration of topics, or of groups.
 #[derive(Debug)]
 pub struct ConfigDefinition {
     /// The configuration's name, such as `segment.ms`.
@@ -131,6 +137,7 @@ enum Values {
     GzipLevel,
     CleanupPolicies,
     Replicas,
+    OffsetReset,
     /// A version of Kafka.
     Version,
 }
@@ -139,7 +146,16 @@ enum Values {
 pub(crate) fn check_kafka_config(
     given: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, String> {
-    given.iter().map(|(name, value)| Ok((name.clone(), ConfigDefinition::of(name)?.check(value)?))).collect()
+    let check = |name: &str, value: &str| match name {
+        LISTED_REPLICAS => define(LISTED_REPLICAS, "", Int(1, i16::MAX.into()), "").check(value),
+        _ => ConfigDefinition::of(name)?.check(value),
+    };
+    given.iter().map(|(name, value)| Ok((name.clone(), check(name, value)?))).collect()
+}
+
+/// Returns the value of [`LISTED_REPLICAS`].
+pub fn listed_replicas(config: &BTreeMap<String, String>) -> Option<usize> {
+    config.get(LISTED_REPLICAS)?.parse().ok()
 }
 
 /// Whether a node below the seventh feature level would refuse this configuration, and so every change of its queue.
@@ -181,7 +197,7 @@ impl ConfigDefinition {
             Int(..) | GzipLevel => ConfigType::Int,
             Long(_) => ConfigType::Long,
             Ratio => ConfigType::Double,
-            OneOf(_) | Version => ConfigType::String,
+            OneOf(_) | OffsetReset | Version => ConfigType::String,
             CleanupPolicies | Replicas => ConfigType::List,
         }
     }
@@ -225,6 +241,7 @@ impl Values {
                 value.parse::<f64>().is_ok_and(|ratio| (0.0..=1.0).contains(&ratio)).then(|| value.to_owned())
             }
             OneOf(choices) => choices.contains(&value).then(|| value.to_owned()),
+            OffsetReset => group::ShareStart::parse(value).map(|_| value.to_owned()),
             CleanupPolicies => list_of(value, |policy| policy == "compact" || policy == "delete"),
             Version => {
                 let is_allowed = |part: char| part.is_ascii_digit() || ".-IV".contains(part);
@@ -248,6 +265,7 @@ impl Values {
             GzipLevel => "-1, or a number from 1 to 9".to_owned(),
             Ratio => "a number from 0 to 1".to_owned(),
             OneOf(choices) => format!("one of {}", choices.join(", ")),
+            OffsetReset => "earliest, latest, or a duration such as by_duration:PT12H".to_owned(),
             CleanupPolicies => "compact, delete, or both with a comma between them".to_owned(),
             Replicas => "*, or a list of partition:broker".to_owned(),
             Version => "a version of Kafka, such as 2.8 or 3.0-IV1".to_owned(),

@@ -1,17 +1,22 @@
 //! Describes, creates, changes and deletes topics. Changes take the native calls, with their guard, audit and quotas.
 
+mod brokers;
 mod changes;
 mod lookup;
 mod overrides;
+mod replicas;
 
 use skein_kafka::ResponseError;
 use skein_node_service_base::Error;
-pub use skein_node_service_base::kafka_config::{ConfigDefinition, ConfigType, TOPIC_CONFIGS};
+pub use skein_node_service_base::kafka_config::{
+    ConfigDefinition, ConfigType, TOPIC_CONFIGS, broker::BROKER_TUNINGS, group::GROUP_CONFIGS,
+};
 
 pub(crate) use self::overrides::TopicConfig;
 pub use self::{
+    brokers::ClusterAccess,
     changes::NewTopic,
-    lookup::{TopicView, kafka_group_config},
+    lookup::TopicView,
     overrides::{ConfigChange, ConfigOperation, ConfigOverrides},
 };
 use super::TopicKey;

@@ -158,9 +158,13 @@ impl ClusterView {
         self.shards.get(&shard).map_or(&[], |shard| &shard.replicas)
     }
 
-    /// Returns the replicas that are alive.
-    pub fn in_sync(&self, shard: ShardId) -> Vec<i32> {
-        self.replicas(shard).iter().copied().filter(|id| self.broker(*id).is_some()).collect()
+    /// Returns the replicas that Metadata lists. The leader is first, where tools expect the preferred one.
+    pub fn listed_replicas(&self, shard: ShardId, count_max: Option<usize>) -> Vec<i32> {
+        let (mut replicas, leader) = (self.replicas(shard).to_vec(), self.leader(shard));
+        let first = replicas.iter().position(|id| Some(*id) == leader);
+        replicas.rotate_left(first.unwrap_or(0));
+        replicas.truncate(count_max.unwrap_or(usize::MAX));
+        replicas
     }
 
     /// Returns the broker with this id; `None` if it is unknown, is not alive or has no Kafka address.

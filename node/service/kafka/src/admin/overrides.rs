@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use skein_kafka::ResponseError;
 use skein_node_core::broker::{self, Settings};
 use skein_node_service_base::kafka_config::{
-    CLEANUP_POLICY, ConfigDefinition, ConfigType, DELETE_RETENTION_MS, MAX_COMPACTION_LAG_MS,
-    MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS,
-    TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS, items,
+    CLEANUP_POLICY, ConfigDefinition, ConfigType, DELETE_RETENTION_MS, LISTED_REPLICAS,
+    MAX_COMPACTION_LAG_MS, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS,
+    TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS, items,
 };
 use skein_proto::node::{Compaction, Overflow, Partitioner, QueueSettings, Retention};
 
@@ -151,7 +151,8 @@ impl ConfigOverrides {
             ("compaction", desired.compaction != actual.compaction),
         ];
         let settings = settings.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.to_owned());
-        let names: BTreeSet<_> = self.0.keys().chain(current.kafka_config.keys()).collect();
+        let names = self.0.keys().chain(current.kafka_config.keys());
+        let names: BTreeSet<_> = names.filter(|name| *name != LISTED_REPLICAS).collect();
         let entries = names.into_iter().filter(|name| self.0.get(*name) != current.kafka_config.get(*name));
         let fields = settings.chain(entries.map(|name| format!("kafka_config.{name}"))).collect();
         (desired.into_wire(self.0), fields)

@@ -10,7 +10,7 @@ use skein_proto::ids::{Offset, QueueId};
 
 use super::{
     PartitionError, PartitionKey,
-    partitions::{LocalPartition, confirm_partitions, refuse_repeated},
+    partitions::{LocalPartition, confirm_partitions, deposed, refuse_repeated},
 };
 use crate::KafkaService;
 
@@ -22,7 +22,34 @@ impl KafkaService {
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
     ) -> Vec<Result<Vec<ProducerState>, PartitionError>> {
-        self.read_partitions(context, ("DescribeProducers", Action::Consume), keys, producers_of).await
+        // Followers answer too: `kafka-transactions find-hanging` asks a broker about all its replicas.
+        let mut found = self
+            .open_found(
+                self.find_partitions(context, ("DescribeProducers", Action::Consume), keys, true).await,
+            )
+            .await;
+        refuse_repeated(&mut found);
+        let (mut current, mut described) = (BTreeMap::new(), Vec::new());
+        let shards: BTreeMap<_, _> = found.iter().flatten().map(|local| (local.queue.shard, local)).collect();
+        for (shard, local) in shards {
+            let group = local.server.group();
+            let is_current = if local.is_follower {
+                group.is_here() && self.catch_up_follower(group).await
+            } else {
+                deposed(local.server).await.is_none()
+            };
+            current.insert(shard, is_current);
+        }
+        for found in found {
+            described.push(found.and_then(|local| {
+                let replica = local.server.group().replica();
+                let producers = replica.with_messages(|shard| producers_of(shard, local.queue.id));
+                (current[&local.queue.shard] && !replica.is_hollow())
+                    .then_some(producers)
+                    .ok_or(PartitionError::NotLeader(local.placement))
+            }));
+        }
+        described
     }
 
     /// Aborts a producer's transaction that is open in these partitions, as a whole, and fences the producer.
