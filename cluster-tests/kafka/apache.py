@@ -50,11 +50,13 @@ class Kafka(Processes):
     """Three brokers that are controllers too, with the heap of Kafka's start script, on Skein's ports."""
 
     name = "kafka"
+    jvm_options: tuple[str, ...] = ("-Xms1g", "-Xmx1g", "-XX:+UseG1GC")
 
-    def __init__(self, java: Java, directory: Path, partitions: int = 1) -> None:
+    def __init__(self, java: Java, directory: Path, partitions: int = 1, extra: dict[str, str] | None = None) -> None:
         super().__init__(directory)
         self.java = java
         self.partitions = partitions
+        self.extra = extra or {}
 
     def __enter__(self) -> Self:
         for node, port in enumerate(Skein.kafka_ports, 1):
@@ -70,6 +72,7 @@ class Kafka(Processes):
                 "num.partitions": self.partitions,
                 # Deleted topics give their space back at once.
                 "log.segment.delete.delay.ms": 0,
+                **self.extra,
             }
             config = self.directory / f"node-{node}.properties"
             config.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
@@ -80,7 +83,7 @@ class Kafka(Processes):
         return self
 
     def start(self, node: int) -> None:
-        command = self.java.command("kafka.Kafka", ("-Xms1g", "-Xmx1g", "-XX:+UseG1GC"))
+        command = self.java.command("kafka.Kafka", self.jvm_options)
         self.spawn(f"node-{node}", [*command, self.directory / f"node-{node}.properties"])
 
     def wait_ready(self) -> None:

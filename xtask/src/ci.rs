@@ -144,6 +144,7 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         xtask("shovel", "amqp move")?,
         xtask("oslo", "amqp oslo")?,
         xtask("librdkafka", "kafka librdkafka")?,
+        xtask("kafka-tools", "kafka tools --kafka")?,
         xtask("flink", "kafka flink")?,
         xtask("followers", "kafka followers")?,
         xtask("kafka-move", "kafka move")?,

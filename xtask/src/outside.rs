@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 23] = [
+const JOBS: [(&str, &str); 24] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -63,6 +63,7 @@ const JOBS: [(&str, &str); 23] = [
     ("kafka/librdkafka", "kafka librdkafka --part"),
     ("kafka/mirror", "kafka mirror"),
     ("kafka/shares", "kafka shares"),
+    ("kafka/tools", "kafka tools"),
     ("stubs/go", "stubs go"),
     ("stubs/java", "stubs java"),
     ("stubs/typescript", "stubs typescript"),
@@ -168,8 +169,18 @@ fn is_skipped(command: &str) -> Result<bool> {
         (
             "Maven",
             &["mvn", "--version"],
-            ["spring", "applications", "changes", "exactly-once", "shares", "mirror", "librdkafka", "java"]
-                .contains(&command),
+            [
+                "spring",
+                "applications",
+                "changes",
+                "exactly-once",
+                "shares",
+                "mirror",
+                "tools",
+                "librdkafka",
+                "java",
+            ]
+            .contains(&command),
         ),
         // From this version on, Go fetches the toolchain that go.mod names.
         ("Go 1.21", &["sh", "-c", "go env GOTOOLCHAIN | grep -q ."], command == "go"),
