@@ -68,7 +68,7 @@ pub(super) async fn export(caller: &Caller<'_>, only: Option<&str>) -> Result<St
             for queue in page {
                 match &queue.declaration {
                     Some(declared) if !declared.exclusive => {
-                        export.add("queues", [objects::declared_queue(vhost, &queue)])?
+                        export.add("queues", [objects::declared_queue(vhost, &queue)])?;
                     }
                     _ => drop(left_out.insert(queue.name)),
                 }

@@ -71,7 +71,7 @@ pub(super) async fn delete(caller: &Caller<'_>, vhost: &str) -> Outcome {
         match caller.service.delete_namespace(context, DeleteNamespaceRequest { name: name.clone() }).await {
             Ok(_) => return Ok(Answer::Done),
             Err(error) if error.reason() == Some(Reason::NamespaceInUse) && passes_left > 0 => {
-                passes_left -= 1
+                passes_left -= 1;
             }
             Err(error) => return Err(error.into()),
         }
