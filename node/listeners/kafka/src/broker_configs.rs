@@ -81,7 +81,7 @@ pub(super) async fn alter(
     if validate_only {
         return Ok(());
     }
-    Ok(call.service.kafka().tune_broker(context, resource, values).await?)
+    call.service.kafka().tune_broker(context, resource, values).await
 }
 
 fn advice(resource_type: i8, name: &str) -> String {

@@ -190,7 +190,7 @@ impl<'a> Connection<'a> {
             };
             match served {
                 Ok(Some(Answer::Response(header, response, charges))) => {
-                    writer.push(&header, response, charges).await?
+                    writer.push(&header, response, charges).await?;
                 }
                 Ok(Some(Answer::Refusal(response))) => {
                     writer.push_raw(&response);
