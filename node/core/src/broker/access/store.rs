@@ -185,7 +185,7 @@ impl AccessStore {
                 }
             }
             (AccessKey::Acl(number), AccessRecord::Acl { namespace, acl }) => {
-                self.insert_acl(namespace, acl, number)?
+                self.insert_acl(namespace, acl, number)?;
             }
             (key, record) => return self.restore_login(key, record),
         }
