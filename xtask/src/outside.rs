@@ -173,6 +173,7 @@ fn is_skipped(command: &str) -> Result<bool> {
                 "spring",
                 "applications",
                 "changes",
+                "compression",
                 "exactly-once",
                 "shares",
                 "mirror",
