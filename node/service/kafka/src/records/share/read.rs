@@ -185,7 +185,7 @@ impl Pass<'_> {
         match self.acquired.last_mut() {
             _ if range.is_empty() => {}
             Some((last, of_last)) if (last.end(), *of_last) == (range.first, attempt) => {
-                last.count += range.count
+                last.count += range.count;
             }
             _ => self.acquired.push((range, attempt)),
         }
