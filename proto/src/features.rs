@@ -28,8 +28,10 @@ impl FeatureLevel {
     pub const EIGHTH: Self = Self(8);
     /// Stores the placement of replicas, adds shards, and allows more nodes and partitions.
     pub const NINTH: Self = Self(9);
+    /// Has ACLs, share groups, group settings, stream queues and consistent hashing.
+    pub const TENTH: Self = Self(10);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::NINTH;
+    pub const NEWEST: Self = Self::TENTH;
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]
