@@ -1,5 +1,9 @@
 //! Which of RabbitMQ's queue arguments and policy keys nodes accept, so that a client can tell beforehand.
 
+use prost::Message as _;
+
+use crate::broker::{Arguments, value::Kind};
+
 /// The arguments of plugins that would change how a queue behaves. A queue that has one is refused.
 pub const UNSUPPORTED_QUEUE_ARGUMENTS: &[&str] =
     &["x-message-deduplication", "x-delayed-retry-type", "x-delayed-retry-min", "x-delayed-retry-max"];
@@ -18,6 +22,11 @@ pub const QUEUE_POLICY_KEYS: &[&str] = &[
     "consumer-timeout",
     "max-age",
 ];
+
+/// The policy keys of streams, which need the tenth feature level.
+#[doc(hidden)]
+pub const ONLY_FOR_STREAMS: [&str; 4] =
+    ["max-age", "initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"];
 
 /// The overflow of a queue that dead-letters the messages which it refuses. Needs feature level 10.
 pub const REJECT_PUBLISH_DLX: &str = "reject-publish-dlx";
@@ -68,4 +77,19 @@ pub fn age_ms(text: &[u8]) -> Option<u64> {
     };
     let count: i64 = str::from_utf8(count).ok()?.parse().ok()?;
     (count > 0).then(|| count.saturating_mul(unit_s * 1_000).unsigned_abs())
+}
+
+/// Whether encoded arguments have any of these keys.
+#[doc(hidden)]
+#[must_use]
+pub fn has_any_key(encoded: &[u8], keys: &[&str]) -> bool {
+    Arguments::decode(encoded).is_ok_and(|all| keys.iter().any(|key| all.values.contains_key(*key)))
+}
+
+/// Whether encoded arguments have this text under a key.
+#[doc(hidden)]
+#[must_use]
+pub fn has_text(encoded: &[u8], key: &str, text: &'static str) -> bool {
+    Arguments::decode(encoded).ok().and_then(|mut all| all.values.remove(key)?.kind)
+        == Some(Kind::Text(text.into()))
 }

@@ -22,7 +22,6 @@ use skein_proto::{
 };
 
 use self::dead_letter_route::RouteFollower;
-pub(crate) use self::dead_letter_route::queues_named;
 use super::{PublishService, Service};
 
 /// The most messages on their way to partitions at once.

@@ -29,14 +29,14 @@ pub use skein_node_config::ServiceLimits;
 use skein_node_config::{AuthConfig, PlacementConfig};
 pub use skein_node_core::broker::{Acls, Labelled, Labels, Traffic};
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
-#[doc(hidden)]
-pub use skein_node_service_admin::DeadLetterSources;
 pub use skein_node_service_admin::ListedConnection;
 use skein_node_service_admin::{
     AccessAdmin, BacklogAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin,
     HealthAdmin, HistoryAdmin, InvitationAdmin, LogSize, NodeAdmin, OverviewAdmin, PlacementAdmin,
     PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin, TransactionAdmin,
 };
+#[doc(hidden)]
+pub use skein_node_service_admin::{DeadLetterSources, checked_acl};
 pub use skein_node_service_base::{
     Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, GroupStats,
     NodeHandles, Origin, OverBudget, Principal, QueueStats, QueueTraffic, RequestContext, Requests,

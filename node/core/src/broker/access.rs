@@ -16,13 +16,12 @@ use std::{
 use skein_proto::{
     ids::{NamespaceId, UserId},
     names::DEFAULT_NAMESPACE,
-    node::Acl,
 };
 
 use self::logins::Logins;
 pub(super) use self::store::AccessStore;
 pub use self::{
-    acls::Acls,
+    acls::{Acl, Acls},
     command::{AccessCommand, AccessOutcome},
     labels::{Labelled, Labels},
     logins::{FormerPassword, INITIAL_ADMIN},

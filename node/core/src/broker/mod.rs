@@ -47,7 +47,7 @@ mod transaction;
 mod undecided;
 
 pub use access::{
-    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, Acls, ApiToken, FormerPassword,
+    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, Acl, Acls, ApiToken, FormerPassword,
     GROUP_CONFIGS_MAX, INITIAL_ADMIN, Labelled, Labels, Namespace, PasswordVerifier, Permission, QueueType,
     Quota, Role, ScramVerifier, SecretBytes, User,
 };

@@ -3,12 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use prost::Message as _;
-use skein_proto::{
-    ids::NodeId,
-    limits::PARK_MS_DEFAULT,
-    node::{Arguments, value::Kind},
-};
+use skein_proto::{arguments, ids::NodeId, limits::PARK_MS_DEFAULT};
 
 /// How a queue behaves.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,9 +89,7 @@ impl Settings {
     #[must_use]
     pub fn is_stream(&self) -> bool {
         let declared = self.declaration.as_ref().filter(|_| self.retention == Retention::Limits);
-        let arguments = declared.and_then(|declared| Arguments::decode(declared.arguments.clone()).ok());
-        arguments.and_then(|mut arguments| arguments.values.remove("x-queue-type")?.kind)
-            == Some(Kind::Text("stream".into()))
+        declared.is_some_and(|declared| arguments::has_text(&declared.arguments, "x-queue-type", "stream"))
     }
 
     /// Whether the queue is deleted when its last consumer has left.

@@ -14,7 +14,7 @@ use skein_kafka::{
         describe_acls_response::{AclDescription, DescribeAclsResource},
     },
 };
-use skein_node_service::{Acls, listener::retry_while_unavailable};
+use skein_node_service::{Acls, checked_acl, listener::retry_while_unavailable};
 use skein_proto::{
     limits::ACL_CHANGES_MAX,
     node::{Acl, ChangeAclsRequest, ListAclsRequest},
@@ -181,7 +181,7 @@ fn from_kafka(new: &AclCreation) -> Result<Acl, Refusal> {
         host: new.host.to_string(),
         deny: new.permission_type == DENY,
     };
-    Acls::check(&acl).map(|()| acl).map_err(invalid)
+    checked_acl(acl.clone()).map(|_| acl).map_err(invalid)
 }
 
 fn to_kafka(acl: Acl) -> DeleteAclsMatchingAcl {

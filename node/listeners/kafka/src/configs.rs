@@ -207,11 +207,7 @@ async fn alter(
     let alteration = alteration.once()?;
     let (name, changes) = (alteration.name.as_str(), alteration.checked()?);
     if alteration.resource_type == GROUP && !name.is_empty() {
-        return call
-            .service
-            .kafka()
-            .configure_group(context, name, &changes, replaces, validate_only)
-            .await;
+        return call.service.kafka().configure_group(context, name, &changes, replaces, validate_only).await;
     }
     if alteration.resource_type == TOPIC {
         return call

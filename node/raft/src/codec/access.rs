@@ -5,12 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use skein_node_core::broker::{
-    AccessCommand, AccessKey, AccessRecord, ApiToken, FormerPassword, PasswordVerifier, Permission,
+    AccessCommand, AccessKey, AccessRecord, Acl, ApiToken, FormerPassword, PasswordVerifier, Permission,
     QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
 };
 use skein_proto::{
     ids::{NamespaceId, UserId},
-    node::Acl,
     storage::current::{self as wire, catalog_access::Command as WireCommand},
 };
 
@@ -158,7 +157,7 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
         WireCommand::ConfigureGroup(wire::GroupConfigRecord { group, values }) => {
             AccessCommand::ConfigureGroup { group, changes: values }
         }
-        WireCommand::ChangeAcls(change) => acls_from_wire(change)?,
+        WireCommand::ChangeAcls(change) => acls_from_wire(change),
         WireCommand::SetScramCredential(wire::SetScramCredential { user, is_sha512, verifier }) => {
             AccessCommand::SetScramCredential { user, is_sha512, verifier: verifier.map(scram_from_wire) }
         }
@@ -198,7 +197,8 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
         }
         AccessRecord::Labels(stored) => labels::to_wire(stored.clone()).encode_to_vec(),
         AccessRecord::Acl { namespace, acl } => {
-            wire::AclRecord { namespace: namespace.clone(), acl: acl.encode_to_vec().into() }.encode_to_vec()
+            wire::AclRecord { namespace: namespace.clone(), acl: Some(acl_to_wire(Acl::clone(acl))) }
+                .encode_to_vec()
         }
         AccessRecord::User(user) => user_to_wire(User::clone(user)).encode_to_vec(),
         AccessRecord::Namespace { name, quota } => namespace_to_wire(name.clone(), *quota).encode_to_vec(),
@@ -245,7 +245,8 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
         AccessKey::Labels(_) => AccessRecord::Labels(labels::from_wire(Message::decode(value)?)),
         AccessKey::Acl(_) => {
             let wire::AclRecord { namespace, acl } = Message::decode(value)?;
-            AccessRecord::Acl { namespace, acl: Arc::new(Acl::decode(acl)?) }
+            let acl = acl_from_wire(acl.ok_or(DecodeError::Missing("acl"))?);
+            AccessRecord::Acl { namespace, acl: Arc::new(acl) }
         }
         AccessKey::User(id) => AccessRecord::User(Arc::new(user_from_wire(id, Message::decode(value)?)?)),
         AccessKey::Namespace(_) => {
@@ -339,15 +340,21 @@ fn scram_from_wire(verifier: wire::ScramVerifier) -> ScramVerifier {
 }
 
 fn acls_to_wire(namespace: String, lists: [Vec<Acl>; 2]) -> WireCommand {
-    let [add, remove] =
-        lists.map(|acls| acls.iter().map(|acl| Bytes::from(acl.encode_to_vec())).collect::<Vec<_>>());
+    let [add, remove] = lists.map(|acls| acls.into_iter().map(acl_to_wire).collect::<Vec<_>>());
     WireCommand::ChangeAcls(wire::ChangeAcls { namespace, add, remove })
 }
 
-fn acls_from_wire(change: wire::ChangeAcls) -> Result<AccessCommand, DecodeError> {
-    let decode = |acls: Vec<Bytes>| acls.into_iter().map(Acl::decode).collect::<Result<_, _>>();
-    let (add, remove) = (decode(change.add)?, decode(change.remove)?);
-    Ok(AccessCommand::ChangeAcls { namespace: change.namespace, add, remove })
+fn acls_from_wire(wire::ChangeAcls { namespace, add, remove }: wire::ChangeAcls) -> AccessCommand {
+    let [add, remove] = [add, remove].map(|acls| acls.into_iter().map(acl_from_wire).collect::<Vec<_>>());
+    AccessCommand::ChangeAcls { namespace, add, remove }
+}
+
+fn acl_to_wire(Acl { user, resource, name, prefix, operation, host, deny }: Acl) -> wire::Acl {
+    wire::Acl { user, resource, name, prefix, operation, host, deny }
+}
+
+fn acl_from_wire(wire::Acl { user, resource, name, prefix, operation, host, deny }: wire::Acl) -> Acl {
+    Acl { user, resource, name, prefix, operation, host, deny }
 }
 
 fn token_to_wire((name, token): (String, ApiToken)) -> wire::ApiToken {

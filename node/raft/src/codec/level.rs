@@ -3,15 +3,12 @@
 //! An older node stops at a command that it does not know, and silently skips a field that it does not know. So every
 //! command and field that was added after the first level must be named here.
 
-use prost::Message as _;
 use skein_node_core::broker::{AccessRecord, PasswordVerifier, Record, TopologyRecord};
 use skein_proto::{
-    arguments::REJECT_PUBLISH_DLX,
+    arguments::{ONLY_FOR_STREAMS, REJECT_PUBLISH_DLX, has_any_key, has_text},
     features::FeatureLevel,
     limits::PARTITIONS_RESERVED,
-    names,
-    node::{Arguments, value::Kind},
-    partitions,
+    names, partitions,
     routing::CONSISTENT_HASH_MARKER,
     storage::current::{
         self as wire, BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings,
@@ -35,15 +32,8 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
         Command::Home(_) | Command::Resolve(_) => FeatureLevel::EIGHTH,
         Command::CatalogRestore(restore) => needed_by_definitions(restore),
         Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::SEVENTH,
-        Command::Restore(Restore { piece, .. }) => {
-            FeatureLevel::new(piece.as_ref().map_or(0, |piece| piece.feature_level)).max(FeatureLevel::SIXTH)
-        }
-        // See `Return::exhausted`.
-        Command::Settle(settle)
-            if settle.returns.iter().any(|back| back.rejected && back.not_before_ms == u64::MAX) =>
-        {
-            FeatureLevel::TENTH
-        }
+        Command::Restore(restore) => needed_by_piece(restore),
+        Command::Settle(settle) if has_exhausted(settle) => FeatureLevel::TENTH,
         Command::Unpark(_) => FeatureLevel::SECOND,
         Command::PublishRecords(_)
         | Command::Coordinate(_)
@@ -103,6 +93,15 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
         | Command::CatalogSetReplicas(_)
         | Command::CatalogKeepNode(_) => FeatureLevel::FIRST,
     }
+}
+
+fn needed_by_piece(Restore { piece, .. }: &Restore) -> FeatureLevel {
+    FeatureLevel::new(piece.as_ref().map_or(0, |piece| piece.feature_level)).max(FeatureLevel::SIXTH)
+}
+
+/// See `Return::exhausted`.
+fn has_exhausted(settle: &wire::Settle) -> bool {
+    settle.returns.iter().any(|back| back.rejected && back.not_before_ms == u64::MAX)
 }
 
 const fn needs_seventh(change: &ChangeQueue) -> bool {
@@ -170,20 +169,17 @@ fn needed_by_topology(topology: &wire::CatalogTopology) -> FeatureLevel {
 
 /// An older node would take a topic with these arguments for a direct one.
 fn hashes(arguments: &[u8]) -> bool {
-    Arguments::decode(arguments).is_ok_and(|it| it.values.contains_key(CONSISTENT_HASH_MARKER))
+    has_any_key(arguments, &[CONSISTENT_HASH_MARKER])
 }
 
 /// An older node would apply a policy with these keys to queues that are no streams.
 fn has_stream_keys(definition: &[u8]) -> bool {
-    let is_of_streams =
-        |key: &String| key == "max-age" || key == "initial-cluster-size" || key.starts_with("stream-");
-    Arguments::decode(definition).is_ok_and(|it| it.values.keys().any(is_of_streams))
+    has_any_key(definition, &ONLY_FOR_STREAMS)
 }
 
 /// An older node would take this overflow for `drop-head`.
 fn dead_letters_refused(arguments: &[u8], key: &str) -> bool {
-    let overflow = Arguments::decode(arguments).ok().and_then(|mut it| it.values.remove(key)?.kind);
-    overflow == Some(Kind::Text(REJECT_PUBLISH_DLX.into()))
+    has_text(arguments, key, REJECT_PUBLISH_DLX)
 }
 
 fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {

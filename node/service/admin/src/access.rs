@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 use skein_node_auth::{self as auth, Passwords};
 use skein_node_config::AuthConfig;
 use skein_node_core::broker::{
-    Access, AccessCommand, Acls, ApiToken, Labelled, Labels, PasswordVerifier, Quota, Role, User,
+    Access, AccessCommand, ApiToken, Labelled, Labels, PasswordVerifier, Quota, Role, User,
 };
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeAccessRequest, ProposeAccessResponse};
@@ -41,7 +41,7 @@ use skein_proto::{
     },
 };
 
-pub use self::convert::describe_user;
+pub use self::convert::{checked_acl, describe_user};
 pub(crate) use self::refusals::refused_name;
 use self::{reconciler::AccessReconciler, writer::AccessWriter};
 
@@ -338,10 +338,10 @@ impl AccessAdmin {
         context: &RequestContext,
         request: ListAclsRequest,
     ) -> Result<ListAclsResponse, Error> {
+        let after = request.after.map(checked_acl).transpose().map_err(errors::invalid_setting)?;
         let access = self.read(context).await?;
-        let all =
-            access.acls(&context.namespace).into_iter().flat_map(|acls| acls.after(request.after.as_ref()));
-        let mut acls = all.cloned().collect();
+        let all = access.acls(&context.namespace).into_iter().flat_map(|acls| acls.after(after.as_ref()));
+        let mut acls = all.map(convert::describe_acl).collect();
         Ok(ListAclsResponse { more: response_size::page(&mut acls), acls })
     }
 
@@ -356,10 +356,10 @@ impl AccessAdmin {
         if add.len() + remove.len() > ACL_CHANGES_MAX {
             return Err(errors::invalid_setting(format!("one call changes at most {ACL_CHANGES_MAX} ACLs")));
         }
-        add.iter()
-            .chain(&remove)
-            .try_for_each(Acls::check)
-            .map_err(|why| errors::invalid_setting(why.to_owned()))?;
+        let checked = |acls: Vec<_>| {
+            acls.into_iter().map(checked_acl).collect::<Result<Vec<_>, _>>().map_err(errors::invalid_setting)
+        };
+        let (add, remove) = (checked(add)?, checked(remove)?);
         require_level(&self.handles, FeatureLevel::TENTH, "an ACL").await?;
         let command = AccessCommand::ChangeAcls { namespace: context.namespace.to_string(), add, remove };
         Ok(ChangeAclsResponse { changed: self.writer.submit(context, &command).await? })

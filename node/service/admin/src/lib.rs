@@ -37,7 +37,7 @@ pub(crate) mod topics;
 
 pub(crate) use self::scratch_catalog::ScratchCatalog;
 pub use self::{
-    access::{AccessAdmin, configure_group, describe_user},
+    access::{AccessAdmin, checked_acl, configure_group, describe_user},
     backlogs::BacklogAdmin,
     client_connections::{ConnectionAdmin, ListedConnection},
     cluster::ClusterAdmin,

@@ -11,14 +11,14 @@ use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, arguments, errors,
     feature_levels::{require_declarations, require_level},
-    policy_matcher::{ONLY_FOR_STREAMS, to_wire},
+    policy_matcher::to_wire,
     regex,
     resolver::Resolver,
     retry,
     router::Router,
 };
 use skein_proto::{
-    arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS, is_supported_policy_key},
+    arguments::{ALTERNATE_EXCHANGE, ONLY_FOR_STREAMS, QUEUE_POLICY_KEYS, is_supported_policy_key},
     features::FeatureLevel,
     limits, names,
     node::{

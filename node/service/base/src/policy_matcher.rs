@@ -7,7 +7,7 @@ use prost::Message as _;
 use skein_node_core::broker::{Catalog, Policy, QueueType};
 use skein_node_raft::RaftGroups;
 use skein_proto::{
-    arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS},
+    arguments::{ALTERNATE_EXCHANGE, ONLY_FOR_STREAMS, QUEUE_POLICY_KEYS},
     names,
     node::{Arguments, Policy as PolicyInfo, value::Kind},
 };
@@ -36,10 +36,6 @@ const NOT_FOR_QUORUM: [&str; 7] = [
 ];
 const NOT_FOR_STREAMS: [&str; 6] =
     ["expires", "message-ttl", "dead-letter-exchange", "dead-letter-routing-key", "max-length", "overflow"];
-
-/// The policy keys of streams, which need the tenth feature level.
-pub const ONLY_FOR_STREAMS: [&str; 4] =
-    ["max-age", "initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"];
 
 /// The policies of one namespace, in the order in which they are tried.
 pub struct Matcher(Vec<Candidate>);

@@ -6,8 +6,10 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use skein_amqp::dead_letter::{delay_by_header, is_cycle};
-use skein_node_core::{batch, broker::Catalog};
-use skein_node_service_base::{Error, NodeHandles, RequestContext, resolver::Resolver};
+use skein_node_core::batch;
+use skein_node_service_base::{
+    Error, NodeHandles, RequestContext, resolver::Resolver, topic_routing::queues_named,
+};
 use skein_node_shard::{
     DeadLetterBatch, InternalClientError,
     dead_letters::{RouteOutcome, RoutedLetters, send_wait_max},
@@ -15,9 +17,8 @@ use skein_node_shard::{
 use skein_proto::{
     broker::{Message, MessageBatch},
     ids::QueueId,
-    limits, names,
+    names,
     node::{Reason, SendRequest},
-    partitions,
 };
 
 use super::{as_one, send_to_partitions};
@@ -180,23 +181,4 @@ impl RouteFollower {
         let request = SendRequest { queue_id: queue.get(), ..as_one(target.name.clone(), letters) };
         Box::pin(self.publishing.send_dead_letters(&RequestContext::internal(), request)).await.map(drop)
     }
-}
-
-/// Replaces `queues` by those that a message's keys name, as AMQP's default exchange does.
-pub(crate) fn queues_named(catalog: &Catalog, namespace: &str, message: &Message, queues: &mut Vec<QueueId>) {
-    queues.clear();
-    for key in std::iter::once(&message.key).chain(&message.extra_keys) {
-        // A name with a control character could reach into another namespace.
-        let Some(name) = str::from_utf8(key).ok().filter(|name| limits::is_valid_name(name)) else {
-            continue;
-        };
-        let name = names::qualify(namespace, name);
-        let found = match catalog.partitions(&name) {
-            Some(_) => catalog.queue(&partitions::name(&name, 0)),
-            None => catalog.queue(&name).filter(|queue| queue.settings.partitions == 0),
-        };
-        queues.extend(found.map(|found| found.queue));
-    }
-    queues.sort_unstable();
-    queues.dedup();
 }

@@ -1,13 +1,34 @@
 //! The ACLs of a namespace, sorted so that those of one user and name are found without a scan.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{net::IpAddr, ops::RangeInclusive, sync::Arc};
 
-use skein_proto::{
-    limits::{is_valid_name, is_valid_user_name},
-    node::{Acl, AclOperation, AclResource},
-};
+use skein_proto::limits::{is_valid_name, is_valid_user_name};
 
-/// Each ACL with the number of its record, sorted by [`key`].
+// Kafka's numbers of the supported resources and operations.
+const RESOURCES: RangeInclusive<i32> = 2..=5;
+const CLUSTER_RESOURCE: i32 = 4;
+const OPERATIONS: RangeInclusive<i32> = 2..=12;
+
+/// Allows or denies one operation. Searches rely on the order of the fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Acl {
+    /// The name of a user, who need not exist.
+    pub user: String,
+    /// Kafka's number for the kind of resource.
+    pub resource: i32,
+    /// The name of the resource.
+    pub name: String,
+    /// Whether it applies to all names that begin with `name`.
+    pub prefix: bool,
+    /// Kafka's number for the operation.
+    pub operation: i32,
+    /// The IP address of the client.
+    pub host: String,
+    /// Whether it denies the operation.
+    pub deny: bool,
+}
+
+/// The ACLs in order, each with the number of its record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Acls(pub(super) Vec<Entry>);
 
@@ -18,7 +39,7 @@ impl Acls {
     pub const ANY: &str = "*";
     /// The user of clients without a login.
     pub const ANONYMOUS: &str = "ANONYMOUS";
-    /// The only name of [`AclResource::Cluster`].
+    /// The name of the cluster as a resource.
     pub const CLUSTER: &str = "kafka-cluster";
 
     /// Checks an ACL before it is stored.
@@ -28,13 +49,13 @@ impl Acls {
     pub fn check(acl: &Acl) -> Result<(), &'static str> {
         if !is_valid_user_name(&acl.user) {
             Err("an ACL's user has 1 to 255 bytes, without control characters or a colon")
-        } else if acl.resource() == AclResource::Unspecified {
+        } else if !RESOURCES.contains(&acl.resource) {
             Err("an ACL's resource is a queue or topic, a group, a transactional id or the cluster")
         } else if !is_valid_name(&acl.name) {
             Err("an ACL's resource name has 1 to 255 bytes, without control characters")
-        } else if acl.resource() == AclResource::Cluster && acl.name != Self::CLUSTER {
+        } else if acl.resource == CLUSTER_RESOURCE && acl.name != Self::CLUSTER {
             Err("the cluster's name in an ACL is kafka-cluster")
-        } else if acl.operation() == AclOperation::Unspecified {
+        } else if !OPERATIONS.contains(&acl.operation) {
             Err("an ACL's operation is missing or not supported")
         } else if acl.host != Self::ANY && acl.host.parse::<IpAddr>().is_err() {
             Err("an ACL's host is one IP address, or *")
@@ -45,7 +66,7 @@ impl Acls {
 
     /// Returns the ACLs that come after one, or else all.
     pub fn after(&self, after: Option<&Acl>) -> impl Iterator<Item = &Acl> + use<'_> {
-        let start = self.0.partition_point(|(acl, _)| Some(key(acl)) <= after.map(key));
+        let start = self.0.partition_point(|(acl, _)| Some(&**acl) <= after);
         self.0[start..].iter().map(|(acl, _)| &**acl)
     }
 
@@ -59,11 +80,11 @@ impl Acls {
     pub fn covering<'a>(
         &'a self,
         user: &'a str,
-        resource: AclResource,
+        resource: i32,
         name: &'a str,
     ) -> impl Iterator<Item = &'a Acl> {
         [user, Self::ANY].into_iter().flat_map(move |user| {
-            let own = equal_range(&self.0, &(user, resource as i32), |acl| (acl.user.as_str(), acl.resource));
+            let own = equal_range(&self.0, &(user, resource), |acl| (acl.user.as_str(), acl.resource));
             let wildcards = prefixes_of(own, Self::ANY).filter(|acl| !acl.prefix);
             prefixes_of(own, name).filter(move |acl| acl.prefix || acl.name == name).chain(wildcards)
         })
@@ -71,12 +92,8 @@ impl Acls {
 
     /// Returns where an ACL is, or else where it belongs.
     pub(super) fn position(&self, acl: &Acl) -> Result<usize, usize> {
-        self.0.binary_search_by(|(other, _)| key(other).cmp(&key(acl)))
+        self.0.binary_search_by(|(other, _)| Acl::cmp(other, acl))
     }
-}
-
-fn key(acl: &Acl) -> (&str, i32, &str, bool, i32, &str, bool) {
-    (&acl.user, acl.resource, &acl.name, acl.prefix, acl.operation, &acl.host, acl.deny)
 }
 
 fn equal_range<'a, K: Ord>(sorted: &'a [Entry], sought: &K, key: impl Fn(&'a Acl) -> K) -> &'a [Entry] {
@@ -124,10 +141,10 @@ mod tests {
             let scanned = acls.after(None).filter(|acl| {
                 let is_literal = acl.name == name || acl.name == "*";
                 let covers = if acl.prefix { name.starts_with(&acl.name) } else { is_literal };
-                covers && acl.user != "b" && acl.resource() == AclResource::Queue
+                covers && acl.user != "b" && acl.resource == 2
             });
-            let found: BTreeSet<_> = acls.covering("a", AclResource::Queue, &name).map(key).collect();
-            prop_assert_eq!(found, scanned.map(key).collect::<BTreeSet<_>>());
+            let found: BTreeSet<_> = acls.covering("a", 2, &name).collect();
+            prop_assert_eq!(found, scanned.collect::<BTreeSet<_>>());
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_proto::{ids::UserId, node::Acl};
+use skein_proto::ids::UserId;
 
-use super::{ApiToken, PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, SecretBytes};
+use super::{
+    Acl, ApiToken, PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, SecretBytes,
+};
 use crate::broker::{InvitationCommand, InvitationOutcome, Labelled, Labels, Layout};
 
 /// One change of the users or namespaces.

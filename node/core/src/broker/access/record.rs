@@ -5,12 +5,9 @@ use std::{
     sync::Arc,
 };
 
-use skein_proto::{
-    ids::{NamespaceId, NodeId, QueueId, UserId},
-    node::Acl,
-};
+use skein_proto::ids::{NamespaceId, NodeId, QueueId, UserId};
 
-use super::{FormerPassword, Quota, SecretBytes, User};
+use super::{Acl, FormerPassword, Quota, SecretBytes, User};
 use crate::broker::{Invitation, Labelled, Labels, Layout};
 
 /// The name of an [`AccessRecord`].

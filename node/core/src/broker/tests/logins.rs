@@ -6,11 +6,10 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{ShardId, UserId},
     limits::ACLS_MAX,
-    node::Acl,
 };
 
 use crate::broker::{
-    AccessCommand, AccessKey, AccessOutcome, ApiToken, BackupItem, BackupPiece, Catalog, CatalogCommand,
+    AccessCommand, AccessKey, AccessOutcome, Acl, ApiToken, BackupItem, BackupPiece, Catalog, CatalogCommand,
     CatalogOutcome, Exporter, PasswordVerifier, Quota, RecordKey, RestoreOutcome, RestoreStep, Role,
     ScramVerifier, SecretBytes, testing::raise,
 };

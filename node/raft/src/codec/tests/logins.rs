@@ -1,13 +1,12 @@
 //! The commands and records for logins, and for ACLs.
 
 use skein_node_core::broker::{
-    AccessCommand, AccessKey, AccessRecord, BackupItem, BackupPiece, CatalogCommand, FormerPassword,
+    AccessCommand, AccessKey, AccessRecord, Acl, BackupItem, BackupPiece, CatalogCommand, FormerPassword,
     PasswordVerifier, Record, RecordKey, RestoreStep, SecretBytes, User,
 };
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId, UserId},
-    node::Acl,
 };
 
 use crate::codec::{

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use skein_node_core::broker::{
-    ApiToken, Catalog, Labelled, Labels, Namespace, PasswordVerifier, Permission, QueueType, Quota, Role,
-    User,
+    Acl, Acls, ApiToken, Catalog, Labelled, Labels, Namespace, PasswordVerifier, Permission, QueueType,
+    Quota, Role, User,
 };
 use skein_node_service_base::{Error, ErrorKind, errors, regex};
 use skein_proto::{
@@ -62,6 +62,18 @@ pub(super) fn jwt_subjects(given: &[String]) -> Result<BTreeSet<String>, Error> 
         )));
     }
     Ok(given.iter().cloned().collect())
+}
+
+/// Returns an ACL as the catalog stores it, or the reason why it is invalid.
+pub fn checked_acl(given: node::Acl) -> Result<Acl, &'static str> {
+    let node::Acl { user, resource, name, prefix, operation, host, deny } = given;
+    let acl = Acl { user, resource, name, prefix, operation, host, deny };
+    Acls::check(&acl).map(|()| acl)
+}
+
+pub(super) fn describe_acl(acl: &Acl) -> node::Acl {
+    let Acl { user, resource, name, prefix, operation, host, deny } = acl.clone();
+    node::Acl { user, resource, name, prefix, operation, host, deny }
 }
 
 pub(super) fn labelled(kind: &str, name: &str) -> Result<Labelled<String, String>, Error> {

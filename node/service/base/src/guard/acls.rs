@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use skein_node_core::broker::{Access, Acls};
-use skein_proto::node::{Acl, AclOperation as Operation, AclResource as Resource};
+use skein_node_core::broker::{Access, Acl, Acls};
+use skein_proto::node::{AclOperation as Operation, AclResource as Resource};
 
 use super::Action;
 use crate::RequestContext;
@@ -28,19 +28,19 @@ impl<'a> CallerAcls<'a> {
 
     /// Whether any part of an action is denied. A denial implies no other operation.
     pub(super) fn denies(self, resource: Resource, action: Action, name: &str) -> bool {
-        self.acls.covering(self.user, resource, name).any(|acl| self.is_denial(acl, action))
+        self.acls.covering(self.user, resource.into(), name).any(|acl| self.is_denial(acl, action))
     }
 
     /// Whether an action is denied on any resource of a kind.
     pub(super) fn denies_some(self, resource: Resource, action: Action) -> bool {
-        self.acls.of_user(self.user).any(|acl| acl.resource() == resource && self.is_denial(acl, action))
+        self.acls.of_user(self.user).any(|acl| acl.resource == resource as i32 && self.is_denial(acl, action))
     }
 
     /// Whether every part of an action is allowed, leaving denials aside.
     pub(super) fn allows(self, resource: Resource, action: Action, name: &str) -> bool {
         self.operations(action).iter().all(|needed| {
-            let mut covering = self.acls.covering(self.user, resource, name);
-            covering.any(|acl| self.is_grant(acl) && implies(acl.operation(), *needed))
+            let mut covering = self.acls.covering(self.user, resource.into(), name);
+            covering.any(|acl| self.is_grant(acl) && implies(operation_of(acl), *needed))
         })
     }
 
@@ -55,7 +55,7 @@ impl<'a> CallerAcls<'a> {
 
     fn is_denial(self, acl: &Acl, action: Action) -> bool {
         acl.deny
-            && (acl.operation() == Operation::All || self.operations(action).contains(&acl.operation()))
+            && (operation_of(acl) == Operation::All || self.operations(action).contains(&operation_of(acl)))
             && self.is_from(&acl.host)
     }
 
@@ -81,6 +81,10 @@ impl<'a> CallerAcls<'a> {
             Action::Discard => &[Operation::Read, Operation::Delete],
         }
     }
+}
+
+fn operation_of(acl: &Acl) -> Operation {
+    acl.operation.try_into().unwrap_or_default()
 }
 
 fn implies(allowed: Operation, needed: Operation) -> bool {

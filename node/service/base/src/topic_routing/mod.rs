@@ -1,5 +1,6 @@
 //! Finds the queues that get a message which is published to a topic.
 
+mod by_name;
 pub mod consistent_hash;
 mod filters;
 mod headers;
@@ -10,6 +11,7 @@ mod tests;
 mod walk;
 
 pub use self::{
+    by_name::queues_named,
     filters::{RoutingTable, entry_shard},
     tables::RoutingTables,
 };

@@ -13,11 +13,11 @@ use skein_node_core::{
     broker::{DeadLetterRoute, Outcome},
 };
 use skein_node_service_admin::route_of_refused;
-use skein_node_service_base::{errors, resolver::QueueRef};
+use skein_node_service_base::{errors, resolver::QueueRef, topic_routing::queues_named};
 use skein_proto::{broker::Message, dead_letter::REASON_OVERFLOW, ids::QueueId, names};
 
 use super::{Run, Target};
-use crate::{internal_client::queues_named, meter::Charge, publish::PublishService};
+use crate::{meter::Charge, publish::PublishService};
 
 /// An encoded dead letter, which is charged for as long as a producer has it.
 struct Letter {

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use skein_proto::{limits::ACLS_MAX, node::Acl};
+use skein_proto::limits::ACLS_MAX;
 
 use super::{AccessKey, AccessOutcome, AccessRecord, AccessResult, AccessStore};
-use crate::broker::Acls;
+use crate::broker::{Acl, Acls};
 
 impl AccessStore {
     pub(super) fn change_acls(&mut self, namespace: &str, add: &[Acl], remove: &[Acl]) -> AccessResult {
