@@ -53,7 +53,7 @@ def build_spring(tools: Path) -> None:
 def spring(cluster: Skein, command_line: Path, tools: Path) -> bool:
     """The application judges its own run, which lasts until the file `stop` exists."""
     class_path = f"{tools / 'spring' / 'classes'}:{tools / 'spring' / 'dependency'}/*"
-    cluster.spawn("spring", ["java", "-cp", class_path, "shop.Shop", URL + "%2F", "stop"])
+    cluster.spawn("spring", ["java", "-XX:TieredStopAtLevel=1", "-cp", class_path, "shop.Shop", URL + "%2F", "stop"])
     process, log = cluster.running["spring"], cluster.log("spring")
     wait_until("the application", lambda: "started" in log.read_text() or process.poll() is not None)
     with Killer(cluster, command_line) as killer:

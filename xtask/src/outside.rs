@@ -229,7 +229,12 @@ fn runner(root: &Path, protocol: &str, node: &Path, programs: &Path, arguments: 
 fn python(root: &Path, dirs: &[&str]) -> Result<Command> {
     let mut command = Command::new(environment(root)?);
     let path = env::join_paths(dirs.iter().map(|dir| root.join(DIR).join(dir)))?;
-    command.env("PYTHONPATH", path).env("PYTHONDONTWRITEBYTECODE", "1");
+    // Bytecode stays out of the tree, and Maven's runs are too short to repay the optimising compiler.
+    let maven = format!("-XX:TieredStopAtLevel=1 {}", env::var("MAVEN_OPTS").unwrap_or_default());
+    command
+        .env("PYTHONPATH", path)
+        .env("PYTHONPYCACHEPREFIX", tools_dir()?.join("bytecode"))
+        .env("MAVEN_OPTS", maven);
     Ok(command)
 }
 
