@@ -141,11 +141,11 @@ fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
             FeatureLevel::TENTH
         }
         Ok((_, Record::CatalogQueue(queue))) if queue.settings.is_stream() => FeatureLevel::TENTH,
+        Ok((_, Record::Access(AccessRecord::Acl { .. }))) => FeatureLevel::TENTH,
         _ if record::is_login_key(&keyed.key) => FeatureLevel::SEVENTH,
         Ok((_, Record::CatalogQueue(queue))) if queue.settings.partitions > PARTITIONS_RESERVED => {
             FeatureLevel::NINTH
         }
-        Ok((_, Record::Access(AccessRecord::Acl { .. }))) => FeatureLevel::TENTH,
         Ok((_, Record::Access(AccessRecord::User(user))))
             if user.password.as_ref().is_some_and(PasswordVerifier::is_partial) =>
         {
