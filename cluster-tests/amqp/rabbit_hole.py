@@ -13,8 +13,8 @@ from management_api import Api
 MODULE = "github.com/michaelklishin/rabbit-hole/v3@v3.5.0"
 SUITE = suites.Suite("rabbit-hole", (), ())
 
-# Skein has none of these.
-SKIPPED = "federation|shovel|parameters|operator-policies|topic-permissions"
+# Skein has none of these. The last needs max-channels, and its failure can leave guest with one connection.
+SKIPPED = "federation|shovel|parameters|operator-policies|topic-permissions|user-limits sets"
 
 
 def build(tools: Path) -> None:
