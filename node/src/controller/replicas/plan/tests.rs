@@ -226,7 +226,8 @@ impl World {
         };
         match known.next() {
             Step::Settled => return false,
-            Step::Wait(_) => return !self.behind.is_empty(),
+            // A replica on a node that is down never catches up.
+            Step::Wait(_) => return self.behind.keys().any(|node| self.up.contains(node)),
             Step::Add(node) => {
                 assert!(desired_nodes.contains(&node) || self.members.contains(&node));
                 assert!(self.replicas.learners.insert(node));
