@@ -117,42 +117,34 @@ fn needed_by_definitions(restore: &CatalogRestore) -> FeatureLevel {
 fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
     let Some(Item::Record(keyed)) = &item.item else { return FeatureLevel::SIXTH };
     match record::keyed_from_wire(keyed) {
-        Ok((_, Record::Topology(TopologyRecord::Topic { declaration, .. })))
-            if hashes(&declaration.arguments) =>
-        {
-            FeatureLevel::TENTH
-        }
-        Ok((_, Record::Topology(TopologyRecord::Policy { policy, .. })))
-            if dead_letters_refused(&policy.definition, "overflow")
-                || has_stream_keys(&policy.definition) =>
-        {
-            FeatureLevel::TENTH
-        }
-        Ok((_, Record::CatalogQueue(queue)))
-            if queue
-                .settings
-                .declaration
-                .iter()
-                .any(|it| dead_letters_refused(&it.arguments, "x-overflow")) =>
-        {
-            FeatureLevel::TENTH
-        }
-        Ok((_, Record::Access(AccessRecord::Labels(_) | AccessRecord::GroupConfig { .. }))) => {
-            FeatureLevel::TENTH
-        }
-        Ok((_, Record::CatalogQueue(queue))) if queue.settings.is_stream() => FeatureLevel::TENTH,
-        Ok((_, Record::Access(AccessRecord::Acl { .. }))) => FeatureLevel::TENTH,
+        Ok((_, record)) if needs_tenth(&record) => FeatureLevel::TENTH,
         _ if record::is_login_key(&keyed.key) => FeatureLevel::SEVENTH,
         Ok((_, Record::CatalogQueue(queue))) if queue.settings.partitions > PARTITIONS_RESERVED => {
             FeatureLevel::NINTH
         }
-        Ok((_, Record::Access(AccessRecord::User(user))))
-            if user.password.as_ref().is_some_and(PasswordVerifier::is_partial) =>
-        {
-            FeatureLevel::TENTH
-        }
         Ok((_, Record::Access(AccessRecord::QuorumNamespace { .. }))) => FeatureLevel::SEVENTH,
         _ => FeatureLevel::SIXTH,
+    }
+}
+
+fn needs_tenth(record: &Record) -> bool {
+    match record {
+        Record::Topology(TopologyRecord::Topic { declaration, .. }) => hashes(&declaration.arguments),
+        Record::Topology(TopologyRecord::Policy { policy, .. }) => {
+            dead_letters_refused(&policy.definition, "overflow") || has_stream_keys(&policy.definition)
+        }
+        Record::CatalogQueue(queue) => {
+            let declaration = queue.settings.declaration.as_ref();
+            queue.settings.is_stream()
+                || declaration.is_some_and(|it| dead_letters_refused(&it.arguments, "x-overflow"))
+        }
+        Record::Access(AccessRecord::User(user)) => {
+            user.password.as_ref().is_some_and(PasswordVerifier::is_partial)
+        }
+        Record::Access(
+            AccessRecord::Acl { .. } | AccessRecord::Labels(_) | AccessRecord::GroupConfig { .. },
+        ) => true,
+        _ => false,
     }
 }
 
