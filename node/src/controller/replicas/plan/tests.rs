@@ -226,7 +226,6 @@ impl World {
         };
         match known.next() {
             Step::Settled => return false,
-            // A replica on a node that is down never catches up.
             Step::Wait(_) => return self.behind.keys().any(|node| self.up.contains(node)),
             Step::Add(node) => {
                 assert!(desired_nodes.contains(&node) || self.members.contains(&node));
