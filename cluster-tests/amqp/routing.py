@@ -30,9 +30,10 @@ def placement(channel: Any, queues: Iterable[str]) -> dict[int, str]:
     """Empties the queues, and returns the only one that had each key."""
     found: dict[int, str] = {}
     for queue in queues:
-        for _ in range(channel.queue_declare(queue, passive=True).method.message_count):
-            key = int(next(channel.consume(queue, auto_ack=True))[2])
-            expect(found.setdefault(key, queue), queue)
+        # An end marker, because RabbitMQ's count can overtake the channel's messages.
+        channel.basic_publish("", queue, "")
+        while key := next(channel.consume(queue, auto_ack=True))[2]:
+            expect(found.setdefault(int(key), queue), queue)
         channel.cancel()
     expect(sorted(found), list(KEYS))
     return found
