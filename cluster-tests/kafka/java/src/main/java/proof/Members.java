@@ -21,6 +21,7 @@ public final class Members implements ConsumerRebalanceListener {
   private static final Set<String> RUNNING = ConcurrentHashMap.newKeySet();
 
   private final String name;
+  private Runnable beforeRevoking = () -> {};
 
   private Members(String name) {
     this.name = name;
@@ -46,6 +47,10 @@ public final class Members implements ConsumerRebalanceListener {
 
   private void consume(String topic, Map<String, Object> settings) {
     try (var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
+      if (settings.containsKey("partition.assignment.strategy")) {
+        // A cooperative member commits by itself only before it joins, and reads on until it revokes.
+        beforeRevoking = consumer::commitSync;
+      }
       consumer.subscribe(List.of(topic), this);
       while (RUNNING.contains(name)) {
         consumer.poll(Duration.ofMillis(200)).forEach(record -> print("read", record.value()));
@@ -63,6 +68,7 @@ public final class Members implements ConsumerRebalanceListener {
 
   @Override
   public void onPartitionsRevoked(Collection<TopicPartition> partitions) {
+    beforeRevoking.run();
     partitions.forEach(partition -> print("revoked", partition.partition()));
   }
 
