@@ -9,7 +9,6 @@ import tempfile
 from pathlib import Path
 
 import applications
-import bench
 import differential
 import frozen_amqp
 import management
@@ -55,8 +54,6 @@ def parse() -> argparse.Namespace:
     managed = commands.add_parser("management", help="the calls that tools make of the management API")
     managed.add_argument("--rabbitmq", action="store_true", help="also against RabbitMQ, and with its rabbitmqadmin")
     commands.add_parser("rabbit-hole", help="the integration tests of that client of the management API; needs Go")
-    measured = commands.add_parser("bench", help="Skein's release build beside RabbitMQ's quorum queues")
-    measured.add_argument("--seconds", type=int, default=8, help="for each load")
     return parser.parse_args()
 
 
@@ -75,7 +72,7 @@ def install(options: argparse.Namespace) -> None:
             suites.fetch(suite, options.tools)
             if suite.name == "celery":
                 peer_program(options.tools, "redis-server")
-    if options.command in ("differential", "move", "bench") or getattr(options, "rabbitmq", False):
+    if options.command in ("differential", "move") or getattr(options, "rabbitmq", False):
         peer_program(options.tools, "rabbitmq-server")
     if options.command == "spring":
         applications.build_spring(options.tools)
@@ -112,9 +109,6 @@ def run_command(options: argparse.Namespace, scratch: Path) -> bool:
     sections = "[http]\napi = true" if options.command in ("transactions", "rabbit-hole") else ""
     sections += stream_queues.SECTIONS if options.command == "streams" else ""
     skein = Skein(options.node, scratch / "skein", sections=sections)
-    if options.command == "bench":
-        rabbitmq = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS)
-        return bench.run(skein, rabbitmq, options.programs / "amqp-load", options.seconds)
     with skein:
         if options.command == "rabbit-hole":
             return rabbit_hole.run(skein, options.tools)

@@ -1,4 +1,4 @@
-"""Measures Skein beside its first release, RabbitMQ, Kafka and NATS JetStream, and writes the tables and the chart.
+"""Measures Skein beside its latest release, RabbitMQ, Kafka and NATS JetStream, and writes the tables and the chart.
 `cargo xtask bench` runs this."""
 
 import argparse
@@ -22,11 +22,18 @@ import jetstream
 import pages
 from apache import Java
 from harness import ISOLATED, allow_all_files, disk_mb_per_s, isolate, peer_program
-from loads import FIRST_RELEASE, LOADS, SYSTEMS
-from measuring import Measurement, Options
-from results import FAILED, FAULTS, TIMED_OUT, VANISH, Results, System, amend
+from loads import ALL_TOOL_LOADS, BY_AMQP, LATEST_RELEASE, LOADS, SOLOS, SYSTEMS, Options
+from measuring import Measurement, chosen_tools
+from peer_tools import perf_test_jars
+from results import FAILED, FAULTS, MEMORY, TIMED_OUT, VANISH, Results, System, amend
 
 ROOT = Path(__file__).parents[2]
+
+MEMORY_MIB = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2**20
+# Skein's log cache takes up to 1/64 of the memory. The margin is for shards that get less of the filler.
+FILLER_MIB = max(512, MEMORY_MIB // 40)
+
+DEFAULT_SYSTEMS = [system for system in SYSTEMS if system not in SOLOS]
 
 Cluster = tuple[Callable[[drivers.Programs, Path], drivers.Driver], tuple[str, ...]]
 
@@ -52,26 +59,31 @@ NEEDS = {
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="cargo xtask bench", description=__doc__)
-    add, loads = parser.add_argument, [*(load.key for load in LOADS), *FAULTS]
+    add = parser.add_argument
+    loads = [*(load.key for load in LOADS), *(load.key for load in ALL_TOOL_LOADS), MEMORY, *FAULTS]
     add("--systems", type=among(list(SYSTEMS)), default=[], help=f"only these, with commas: {', '.join(SYSTEMS)}")
     add("--loads", type=among(loads), default=[], help=f"only these, with commas: {', '.join(loads)}")
     for name, least, default, meaning in (
         ("--seconds", 1, 4, "the measured span of each load"),
         ("--warm-up", 0, 1, "seconds before each span; three times as many with a JVM"),
-        ("--jvm-warm-up", 0, 60, "seconds of load before Kafka is measured; its client alone gets a quarter"),
-        ("--rounds", 1, 3, f"how often Skein runs through gRPC, in turn with {FIRST_RELEASE}"),
+        ("--tool-seconds", 1, 8, "the measured span with a peer's tool, and the warm-up before it"),
+        ("--cold-mib", 16, 1024, "the data of a cold read; each of three readers gets half as much"),
+        ("--filler-mib", 1, FILLER_MIB, "what is written after that data; it must exceed a node's log cache"),
+        ("--jvm-warm-up", 0, 300, "the most seconds for Kafka's rate to settle; its client alone gets a quarter"),
+        ("--rounds", 1, 3, f"how often Skein runs through gRPC, in turn with {LATEST_RELEASE}"),
         ("--kills", 0, 3, "how often the leader of each system is killed, and how often its host vanishes"),
         ("--kills-limit", 0, 12, "seconds after which a system gets no further fault of a kind"),
         ("--load-limit", 1, 60, "seconds that a load may take beyond its span and warm-up"),
     ):
         add(name, type=at_least(least), default=default, metavar="N", help=f"{meaning} (default: {default})")
+    add("--set", type=setting, action="append", default=[], help="for this tree's nodes, such as runtime.threads=2")
     add("--install", action="store_true", help="install missing peers, with micromamba, Maven and Go")
     add("--render", type=Path, metavar="FILE", help="measure nothing, and publish the results in this file")
     add("--only-failovers", action="store_true", help="with --render: keep the published results of all other loads")
     add("--results", type=Path, metavar="FILE", help="where the raw results go (default: bench.json among the tools)")
     add("--programs", type=Path, metavar="DIR", help="take skein-node, skein and amqp-load from here; build nothing")
     add("--node", type=Path, metavar="FILE", help="take this skein-node instead")
-    add("--old", type=Path, metavar="FILE", help=f"take this skein-node as that of {FIRST_RELEASE}")
+    add("--old", type=Path, metavar="DIR", help=f"take skein-node and skein of {LATEST_RELEASE} from here")
     add("--tools", type=Path, metavar="DIR", help="where the peers are: rabbitmq-server/, java/ and nats/")
     options = parser.parse_args()
     if not (options.render or (options.programs and options.tools)):
@@ -90,6 +102,12 @@ def among(known: list[str]) -> Callable[[str], list[str]]:
         return text.split(",")
 
     return names
+
+
+def setting(text: str) -> tuple[str, str]:
+    if not (found := re.fullmatch(r"(\w+\.[\w.]+)=(.+)", text)):
+        raise argparse.ArgumentTypeError("give section.key=value, with the value in TOML")
+    return found[1], found[2]
 
 
 def at_least(least: int) -> Callable[[str], int]:
@@ -114,13 +132,19 @@ def prepare(options: argparse.Namespace) -> None:
         "mvn": Java(options.tools).build,
         "go": lambda: jetstream.build(options.tools),
     }
-    for system in options.systems or SYSTEMS:
+    for system in options.systems or DEFAULT_SYSTEMS:
         installer = NEEDS[system][1] if system in NEEDS else None
         if installer and shutil.which(installer) and (options.install or is_installed(system, options)):
             builds[installer]()
         if not is_installed(system, options):
-            how = f"--install fetches it, with {installer} on the path" if installer else "--old names its skein-node"
+            how = f"--install fetches it, with {installer} on the path" if installer else "--old names its programs"
             print(f"{system} is skipped: it is not installed; {how}", flush=True)
+        elif system in BY_AMQP and any(load.method == "perf_test" for load in chosen_tools(system, options.loads)):
+            jars = perf_test_jars(options.tools)
+            if options.install and shutil.which("mvn"):
+                jars.build()
+            if not (jars.out / "built").exists():
+                sys.exit("PerfTest is not installed; --install fetches it, with mvn on the path")
 
 
 def machine(scratch: Path) -> dict[str, Any]:
@@ -132,7 +156,7 @@ def machine(scratch: Path) -> dict[str, Any]:
     return {
         "cpu": model[1] if model else platform.machine(),
         "cores": len(os.sched_getaffinity(0)),
-        "memory_gib": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30),
+        "memory_gib": round(MEMORY_MIB / 1024),
         "kernel": ".".join(platform.release().split(".")[:2]),
         "file_system": subprocess.check_output(["df", "--output=fstype", scratch], text=True).split()[-1],
         "disk_mb_per_s": round(rate),
@@ -146,17 +170,29 @@ def schedule(rounds: int) -> list[tuple[Cluster, bool]]:
     for number in range(rounds):
         order += [(cluster, number == rounds - 1) for cluster in RELEASES[:: -1 if number % 2 else 1]]
         order += [(cluster, True) for group in OTHERS[number::rounds] for cluster in group]
+        order += [((drivers.SkeinSolo, (system,)), False) for system in SOLOS]
     return order
+
+
+def programs_of(system: str, options: argparse.Namespace) -> drivers.Programs:
+    node, skein = options.node or options.programs / "skein-node", options.programs / "skein"
+    own, settings = skein, dict(options.set)
+    if system == "old":
+        node, own, settings = options.old / "skein-node", options.old / "skein", {}
+    if system in SOLOS:
+        settings["runtime.threads"] = str(SOLOS[system])
+    return drivers.Programs(node, skein, options.programs / "amqp-load", options.tools, own, settings)
 
 
 def measure(options: argparse.Namespace, scratch: Path, saved: Path) -> Results:
     settings = Options(**{field.name: getattr(options, field.name) for field in dataclasses.fields(Options)})
-    wanted, begun = options.systems or list(SYSTEMS), time.monotonic()
+    wanted, begun = options.systems or DEFAULT_SYSTEMS, time.monotonic()
     results = Results(
         date=datetime.date.today().isoformat(),
         minutes=0,
         machine=machine(scratch),
         options=dataclasses.asdict(settings),
+        release=LATEST_RELEASE,
         systems={},
         not_installed=[system for system in wanted if not is_installed(system, options)],
     )
@@ -168,9 +204,7 @@ def measure(options: argparse.Namespace, scratch: Path, saved: Path) -> Results:
         systems = [system for system in keys if system in wanted and is_installed(system, options)]
         if not systems:
             continue
-        node = options.old if "old" in systems else options.node or options.programs / "skein-node"
-        programs = drivers.Programs(node, options.programs / "skein", options.programs / "amqp-load", options.tools)
-        driver = make(programs, scratch / f"{number}-{systems[0]}")
+        driver = make(programs_of(systems[0], options), scratch / f"{number}-{systems[0]}")
         found = {
             key: results["systems"].setdefault(key, System(version=driver.version(), reports={})) for key in systems
         }
@@ -203,9 +237,10 @@ def main() -> None:
         results = json.loads(options.render.read_text())
         return publish(published_with(results) if options.only_failovers else results)
     if ISOLATED not in os.environ:
-        for program in (options.node or options.programs / "skein-node", options.programs / "skein", options.old):
-            if program and not program.is_file():
-                sys.exit(f"there is no program {program}")
+        for programs in (programs_of(system, options) for system in ("skein", "old") if is_installed(system, options)):
+            for program in (programs.node, programs.own_command_line):
+                if not program.is_file():
+                    sys.exit(f"there is no program {program}")
         prepare(options)
         isolate()
     allow_all_files()
@@ -213,14 +248,16 @@ def main() -> None:
     saved.parent.mkdir(parents=True, exist_ok=True)
     print(f"logs are in {scratch}, which stays after a failure; raw results go to {saved}", flush=True)
     results = measure(options, scratch, saved)
-    if options.systems or options.loads:
-        print(*(f"\n{name}\n\n{text}" for name, text in pages.sections(results).items() if name != "loads"), sep="\n")
+    if options.systems or options.loads or options.set:
+        tables = (pages.comparisons(results), pages.ratios(results), pages.earlier_release(results))
+        print(*(f"\n{table}\n" for table in tables if table.startswith("|")), sep="", end="")
         print(f"\na part of a run is not published; --render {saved} does that, and --only-failovers keeps the rest")
     else:
         publish(results)
     reports = [report for system in results["systems"].values() for its in system["reports"].values() for report in its]
-    if not any(report.get("missing") in (FAILED, TIMED_OUT) for report in reports):
-        shutil.rmtree(scratch)
+    if any(report.get("missing") in (FAILED, TIMED_OUT) for report in reports):
+        sys.exit("some loads have failed")
+    shutil.rmtree(scratch)
 
 
 if __name__ == "__main__":

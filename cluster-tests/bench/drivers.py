@@ -15,8 +15,6 @@ from loads import Load
 from rabbitmq import RabbitMq
 from results import VANISH
 
-GRPC_SERVERS = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
-
 # How long a call to the command line or the declaration of one queue may take.
 CALL_LIMIT_S = 60
 
@@ -27,6 +25,18 @@ class Programs:
     command_line: Path
     amqp_load: Path
     tools: Path
+    # The `skein` of the node's own release.
+    own_command_line: Path
+    # For Skein's nodes: values in TOML, by `section.key`.
+    settings: dict[str, str]
+
+    def sections(self) -> str:
+        """Returns the settings as text that continues the section `cluster`."""
+        sections = {"cluster": ""}
+        for name, value in self.settings.items():
+            section, key = name.split(".", 1)
+            sections[section] = sections.get(section, f"[{section}]\n") + f"{key} = {value}\n"
+        return "".join(sections.values())
 
 
 @dataclass(frozen=True)
@@ -83,7 +93,9 @@ class OnSkein(Driver):
 
     def __init__(self, programs: Programs, directory: Path) -> None:
         super().__init__(programs)
-        self.cluster = Skein(programs.node, directory, is_grpc_only=isinstance(self, SkeinGrpc))
+        self.cluster = Skein(
+            programs.node, directory, sections=programs.sections(), is_grpc_only=isinstance(self, SkeinGrpc)
+        )
 
     def version(self) -> str:
         return subprocess.check_output([self.programs.node, "--version"], text=True).split()[1]
@@ -93,7 +105,10 @@ class OnSkein(Driver):
         self.cluster.wait_ready(node)
 
     def skein(self, *arguments: str) -> list[str]:
-        return [str(self.programs.command_line), "--servers", GRPC_SERVERS, "--json", *arguments]
+        # Releases pace differently, and bursts cost a broker less, so one generator paces for all.
+        program = self.programs.command_line if "--rate" in arguments else self.programs.own_command_line
+        servers = ",".join(f"127.0.0.1:{7100 + node}" for node in self.cluster.nodes)
+        return [str(program), "--servers", servers, "--json", *arguments]
 
     def leaders(self) -> dict[str, int | None]:
         lines = subprocess.check_output(self.skein("queue", "list"), timeout=CALL_LIMIT_S).splitlines()
@@ -122,6 +137,12 @@ class SkeinGrpc(OnSkein):
 
     def leader(self, span: Span, begin_line: str) -> int:
         return self.leader_of(lambda queue: queue not in self.old_queues)
+
+
+class SkeinSolo(SkeinGrpc):
+    def __init__(self, programs: Programs, directory: Path) -> None:
+        super().__init__(programs, directory)
+        self.cluster.nodes = (1,)
 
 
 class ByAmqp(Driver):
@@ -175,10 +196,8 @@ class ByKafka(Driver):
         if load.bindings:
             return None
         words = [*load.arguments(), "--connection-per-client", str(load.has_connection_per_client)]
-        if load.has_large_batches:
-            words += ["--producer.batch.size", str(512 << 10)]
         # Lingering only delays a batch that cannot fill.
-        if load.has_large_batches or load.rate or load.window * load.producers <= load.queues:
+        if load.rate or load.window * load.producers <= load.queues:
             words += ["--producer.linger.ms", "0"]
         return words + (["--topic.flush.messages", "1"] if system == "kafka-fsync" else [])
 

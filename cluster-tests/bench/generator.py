@@ -17,14 +17,17 @@ class Generator:
         self.process = subprocess.Popen(
             command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True, env=variables
         )
-        # Generators print a line a second at most, unless they fail.
+        # Generators print a few lines a second, unless they fail.
         self.output: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self.last_lines: deque[str] = deque(maxlen=3)
+        # Also if `lines` has not yielded it yet.
+        self.newest_line = ""
         threading.Thread(target=self.read, daemon=True).start()
 
     def read(self) -> None:
         for line in self.process.stdout or []:
-            self.output.put(line.strip())
+            self.newest_line = line.strip()
+            self.output.put(self.newest_line)
         self.output.put(None)
 
     def send(self, line: str) -> None:

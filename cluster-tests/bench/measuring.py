@@ -5,14 +5,19 @@ import json
 import os
 import subprocess
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from statistics import geometric_mean
+
+from confluent_kafka import KafkaException
+from pika.exceptions import AMQPError
 
 import vanishing
 from drivers import Driver, Span
 from harness import cpu_seconds, resident_kib
-from loads import LARGE, LOADS, MANY, SINGLE, SMALL, Load
-from results import FAILED, MEMORY, MEMORY_AT_ONCE, NO_COUNTERPART, TIMED_OUT, VANISH, Report, System, value
+from loads import ALL_TOOL_LOADS, LARGE, LOADS, MANY, SINGLE, SMALL, TOOL_LOADS, Load, Options, ToolLoad
+from peer_tools import ToolRun
+from progress import is_steady
+from results import FAILED, MEMORY, MEMORY_AT_ONCE, NO_COUNTERPART, TIMED_OUT, VANISH, WARM_UP, Report, System, value
+from wording import summary
 
 # The span in which a leader is killed, and the time from its first line to the kill. `skein bench` prints its first
 # line after a second.
@@ -21,21 +26,13 @@ KILL_SPAN_S, KILL_AFTER_S = 3, 0.3
 # How many times longer each load's warm-up is with a JVM, which compiles anew when the work changes.
 JVM_FACTOR = 3
 
+# A round of the warm-up runs each of these loads for so many seconds.
+WARM_UP_LOADS, WARM_UP_SPAN_S = (SMALL, LARGE, SINGLE, MANY), 4
+
 # Allocators and garbage collectors return memory some seconds after it was freed.
 MEMORY_PAUSE_S = 6
 
-ERRORS = (OSError, RuntimeError, subprocess.SubprocessError)
-
-
-@dataclass(frozen=True)
-class Options:
-    seconds: int
-    warm_up: int
-    jvm_warm_up: int
-    rounds: int
-    kills: int
-    kills_limit: int
-    load_limit: int
+ERRORS = (OSError, RuntimeError, subprocess.SubprocessError, KafkaException, AMQPError)
 
 
 class Measurement:
@@ -55,24 +52,35 @@ class Measurement:
             cluster.__enter__()
             self.warm_jvms()
             for system in self.systems:
-                self.run_loads(system, chosen(system, named))
+                self.run_loads(system, chosen(named))
+                if not named or MEMORY in named:
+                    self.measure_memory(system)
+            for system in self.systems:
+                for load in chosen_tools(system, named):
+                    self.run_tool(system, load)
             # Last, because a JVM that was restarted is cold.
             for fault, system in itertools.product(faults, self.systems):
                 self.run_faults(system, fault)
         except ERRORS as error:
             print(f"{', '.join(self.systems)}: the cluster has failed: {error}", flush=True)
             for system, found in self.systems.items():
-                for key in [*(load.key for load in chosen(system, named)), MEMORY, *faults]:
+                keys = [load.key for load in chosen(named)] + [load.key for load in chosen_tools(system, named)]
+                for key in [*keys, MEMORY, *faults]:
                     found["reports"].setdefault(key, [{"missing": FAILED}])
         finally:
             self.driver.close()
             cluster.__exit__()
 
     def warm_jvms(self) -> None:
-        loads = (SMALL, LARGE, SINGLE, MANY)
-        seconds = round(self.options.jvm_warm_up * self.driver.jvm_share / len(loads))
-        for load in loads if seconds else ():
-            self.attempt("kafka", load, Span(self.name(), 0, seconds))
+        begun, limit_s = time.monotonic(), self.options.jvm_warm_up * self.driver.jvm_share
+        rates: list[float] = []
+        while time.monotonic() - begun < limit_s and not is_steady(rates):
+            reports = [self.attempt("kafka", load, Span(self.name(), 0, WARM_UP_SPAN_S)) for load in WARM_UP_LOADS]
+            if not any("missing" in report for report in reports):
+                rates.append(geometric_mean(value(report, "rate") for report in reports))
+        report = {"span_s": time.monotonic() - begun, "is_steady": is_steady(rates), "rates": rates}
+        for system in self.systems if limit_s else ():
+            self.record(system, WARM_UP, report, begun)
 
     def run_loads(self, system: str, loads: list[Load]) -> None:
         # Loads that differ only in what this generator has no option for are run once.
@@ -82,25 +90,38 @@ class Measurement:
             begun, work = time.monotonic(), str(self.driver.arguments(system, load))
             if work not in done:
                 done[work] = self.attempt(system, load, Span(self.name(), warm_up, self.options.seconds * load.spans))
-            self.record(system, load.key, done[work], lambda report: f"{value(report, 'rate'):,.0f}/s", begun)
+            self.record(system, load.key, done[work], begun)
+
+    def run_tool(self, system: str, load: ToolLoad) -> None:
+        begun = time.monotonic()
+        os.sync()
+        try:
+            report = ToolRun(self.driver, self.options, load, self.name()).run()
+        except ERRORS as error:
+            print(f"{system} {load.key}: {error}", flush=True)
+            report = {"missing": TIMED_OUT if isinstance(error, TimeoutError) else FAILED}
+            # Its generator may be in the middle of the load.
+            self.driver.close()
+        self.record(system, load.key, report, begun)
+
+    def measure_memory(self, system: str) -> None:
         for key, pause_s in ((MEMORY_AT_ONCE, 0), (MEMORY, MEMORY_PAUSE_S)):
             time.sleep(pause_s)
             memory = {"rss_mib": round(resident_kib(self.driver.cluster.process_ids()) / 1024)}
-            self.record(system, key, memory, lambda report: f"{report['rss_mib']} MiB", time.monotonic())
+            self.record(system, key, memory, time.monotonic())
 
     def run_faults(self, system: str, fault: str) -> None:
         deadline = time.monotonic() + self.options.kills_limit
         for _ in range(self.options.kills):
             begun = time.monotonic()
             report = self.attempt(system, SINGLE, Span(self.name(), self.options.warm_up, KILL_SPAN_S, fault))
-            self.record(system, fault, report, lambda report: f"{value(report, 'gap'):,.0f} ms", begun)
+            self.record(system, fault, report, begun)
             if time.monotonic() > deadline:
                 return
 
-    def record(self, system: str, key: str, report: Report, tell: Callable[[Report], str], begun: float) -> None:
+    def record(self, system: str, key: str, report: Report, begun: float) -> None:
         self.systems[system]["reports"].setdefault(key, []).append(report)
-        outcome = report.get("missing") or tell(report)
-        print(f"{system:12}{key:14}{outcome:>16}{time.monotonic() - begun:6.0f} s", flush=True)
+        print(f"{system:12}{key:19}{time.monotonic() - begun:4.0f} s  {summary(report)}", flush=True)
 
     def attempt(self, system: str, load: Load, span: Span) -> Report:
         arguments = self.driver.arguments(system, load)
@@ -178,7 +199,10 @@ class Measurement:
         return f"load{next(self.numbers)}"
 
 
-def chosen(system: str, named: list[str]) -> list[Load]:
-    if named:
-        return [load for load in LOADS if load.key in named]
-    return [load for load in LOADS if not load.is_for_scaling or system not in ("rabbitmq", "nats")]
+def chosen(named: list[str]) -> list[Load]:
+    return [load for load in LOADS if (load.key in named if named else not load.is_optional)]
+
+
+def chosen_tools(system: str, named: list[str]) -> list[ToolLoad]:
+    loads = [load for load in ALL_TOOL_LOADS if load.key in named] if named else TOOL_LOADS
+    return [load for load in loads if system in load.systems]

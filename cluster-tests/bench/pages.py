@@ -7,12 +7,13 @@ from itertools import groupby
 from pathlib import Path
 
 import chart
-from loads import FIRST_RELEASE, LOADS, SYSTEMS, TOPIC_400, TOPIC_4000, Metric
+from loads import ALL_TOOL_LOADS, LOADS, MANY, PACED, SINGLE, SOLOS, SYSTEMS, TOOL_LOADS, TOPIC_400, TOPIC_4000, Metric
 from results import (
     CLUSTER_ROWS,
     FAULT_ROWS,
     HEADLINES,
     MEMORY_AT_ONCE,
+    WARM_UP,
     Figure,
     Loss,
     Results,
@@ -25,6 +26,8 @@ from results import (
     losses,
     pairs,
     quotient,
+    reports_of,
+    was_run,
 )
 from wording import MEANINGS, amount, number, times
 
@@ -37,6 +40,7 @@ LOAD_METRICS: tuple[Metric, ...] = ("rate", "cpu", "p50", "p99")
 
 DURABILITY = {
     **dict.fromkeys(("skein", "skein-amqp", "skein-kafka", "old"), "fsynced on two of three nodes"),
+    **dict.fromkeys(SOLOS, "fsynced on the only node"),
     "rabbitmq": "fsynced on two of three nodes (quorum queues)",
     "kafka-fsync": "fsynced on all in-sync replicas, at least two (`acks=all`, `flush.messages=1`)",
     "kafka": "in the page cache of all in-sync replicas, at least two (`acks=all`)",
@@ -70,11 +74,13 @@ def sections(results: Results) -> dict[str, str]:
     lost = losses(results, headlines + sorted(others, key=lambda row: [load.key for load in LOADS].index(row.key)))
     return {
         "run": run(results),
+        "comparisons": comparisons(results),
+        "tools": tool_cpu(results),
         "ratios": ratios(results),
         "losses": loss_list(lost) if headlines else NO_PEER,
         **{metric: load_table(results, metric) for metric in LOAD_METRICS},
         "cluster": cluster_table(results),
-        "first-release": first_release(results),
+        "release": earlier_release(results),
         "loads": load_list(),
     }
 
@@ -83,6 +89,9 @@ def run(results: Results) -> str:
     text = conditions(results)
     if results["not_installed"]:
         text += f" Not installed: {'; '.join(SYSTEMS[system] for system in results['not_installed'])}."
+    for report in reports_of(results, "kafka", WARM_UP):
+        outcome = "until its rate was steady" if report["is_steady"] else "and its rate was not yet steady"
+        text += f"\nKafka was warmed for {report['span_s']:.0f} s, {outcome}."
     for later, faults in groupby(FAULT_ROWS, lambda row: results.get("amended", {}).get(row.key)):
         if later:
             titles = " and ".join(f'"{row.title}"' for row in faults)
@@ -104,6 +113,36 @@ def conditions(results: Run) -> str:
     )
 
 
+def comparisons(results: Results) -> str:
+    wanted = [(Row(load.key, load.title, load.metric), load.systems) for load in TOOL_LOADS]
+    wanted += [(Row(load.key, load.title, "disk"), load.systems) for load in TOOL_LOADS if load.metric == "rchar"]
+    wanted += [(Row(load.key, load.title, load.metric), ("skein", "old")) for load in (MANY, PACED)]
+    for load in (SINGLE, PACED):
+        wanted += [(Row(load.key, load.title, metric), ("skein", "nats")) for metric in ("p50", "p99")]
+    rows = []
+    for row, (ours, theirs) in wanted:
+        if reports_of(results, theirs, row.key):
+            against = f"Skein at {results['release']}" if theirs == "old" else SYSTEMS[theirs]
+            amounts = [amount(figure(results, system, row), row.metric) for system in (ours, theirs)]
+            ratio = advantage(results, ours, theirs, row)
+            rows.append([title(row), against, *amounts, "" if ratio is None else marked(ratio)])
+    return table(["", "against", "Skein", "the other", "Skein is"], rows, 2) if rows else NO_PEER
+
+
+def tool_cpu(results: Results) -> str:
+    rows = []
+    for load in (load for load in TOOL_LOADS if was_run(results, load.key)):
+        parts = [Row(load.key, load.title, "cpu"), Row(load.key, load.title, "tool-cpu")]
+        cells = [amount(figure(results, system, part), "cpu") for part in parts for system in load.systems]
+        rows.append([load.title, *cells])
+    heading = ["CPU per message", "Skein's nodes", "the peer's nodes", "the tool, on Skein", "the tool, on the peer"]
+    return table(heading, rows) if rows else "The peers' tools were not part of this run."
+
+
+def marked(ratio: float) -> str:
+    return f"**{times(ratio)}**" if ratio < 1 else times(ratio)
+
+
 def ratios(results: Results) -> str:
     if not compared(results):
         return NO_PEER
@@ -111,7 +150,7 @@ def ratios(results: Results) -> str:
     def cell(ours: str, theirs: str, row: Row) -> str:
         ratio = advantage(results, ours, theirs, row)
         if ratio is not None:
-            return f"**{times(ratio)}**" if ratio < 1 else times(ratio)
+            return marked(ratio)
         if not (peer := figure(results, theirs, row)).values:
             return amount(peer, row.metric)
         return f"Skein: {amount(figure(results, ours, row), row.metric)}"
@@ -154,6 +193,7 @@ def load_table(results: Results, metric: Metric) -> str:
     rows = [
         [row.title, *(amount(figure(results, system, row), metric, has_unit=False) for system in systems)]
         for row in load_rows(metric)
+        if was_run(results, row.key)
     ]
     return table(["", *(SYSTEMS[system] for system in systems)], rows)
 
@@ -169,7 +209,7 @@ def cluster_table(results: Results) -> str:
     return table(["", "memory as the last load ends", "after a pause", *faults], rows)
 
 
-def first_release(results: Results) -> str:
+def earlier_release(results: Results) -> str:
     if not {"skein", "old"} <= set(results["systems"]):
         return "The two were not both measured."
 
@@ -181,14 +221,13 @@ def first_release(results: Results) -> str:
         return "" if (found := quotient(above, below)) is None else f"{found:.2f}"
 
     rows, by_key = [], {row.key: row for row in HEADLINES}
-    same_as_others = [load.key for load in LOADS if load.has_large_batches]
-    for row in (row for row in HEADLINES if row.key not in same_as_others):
+    for row in (row for row in HEADLINES if was_run(results, row.key)):
         then, now = figure(results, "old", row), figure(results, "skein", row)
         rows.append([title(row), spread(then, row.metric), spread(now, row.metric), ratio(now, then)])
         if row.key == TOPIC_4000.key:
             fewer = [figure(results, system, by_key[TOPIC_400.key]) for system in ("old", "skein")]
             rows.append(["The rate with 4,000 ÷ that with 400", ratio(then, fewer[0]), ratio(now, fewer[1]), ""])
-    return table(["", FIRST_RELEASE, "now", f"now ÷ {FIRST_RELEASE}"], rows)
+    return table(["", results["release"], "now", f"now ÷ {results['release']}"], rows)
 
 
 def load_list() -> str:
@@ -196,7 +235,8 @@ def load_list() -> str:
     for load in LOADS:
         words = [*load.arguments(), *(["--connection-per-client"] if load.has_connection_per_client else [])]
         rows.append([load.title, f"`{load.key}`", f"`{' '.join(words)}`"])
-    return table(["load", "name", "options of `skein bench`"], rows, 3)
+    rows += [[load.title, f"`{load.key}`", load.options and f"`{load.options}`"] for load in ALL_TOOL_LOADS]
+    return table(["load", "name", "options of `skein bench`, or of the tool that produces"], rows, 3)
 
 
 def table(heading: list[str], rows: list[list[str]], text_columns: int = 1) -> str:

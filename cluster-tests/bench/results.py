@@ -13,7 +13,17 @@ FAILED, TIMED_OUT, NO_COUNTERPART, NOT_RUN = "failed", "timed out", "no counterp
 
 # What is reported beside those of the loads.
 MEMORY, MEMORY_AT_ONCE, KILL, VANISH = "memory", "memory-now", "kill", "vanish"
+WARM_UP = "warm-up"
 FAULTS = (KILL, VANISH)
+
+KEYS: dict[Metric, str] = {
+    "cpu": "broker_cpu_us_per_msg",
+    "tool-cpu": "tool_cpu_us_per_msg",
+    "rchar": "rchar_per_byte",
+    "disk": "read_bytes_per_byte",
+    "memory": "rss_mib",
+    "gap": "gap_ms_max",
+}
 
 
 class System(TypedDict):
@@ -30,6 +40,8 @@ class Run(TypedDict):
 
 
 class Results(Run):
+    # The commit of the system `old`.
+    release: str
     systems: dict[str, System]
     not_installed: list[str]
     # The faults whose reports come from another run.
@@ -75,7 +87,7 @@ HEADLINES = (*(Row(load.key, load.title, load.metric) for load in LOADS), *CLUST
 
 def amend(results: Results, later: Results) -> None:
     """Takes the failovers of a later run. A row is replaced whole, so that its figures were measured side by side."""
-    faults = [fault for fault in FAULTS if any(fault in system["reports"] for system in later["systems"].values())]
+    faults = [fault for fault in FAULTS if was_run(later, fault)]
     if not faults:
         raise ValueError(f"that run has no failovers; measure with --loads {','.join(FAULTS)}")
     run = Run(date=later["date"], minutes=later["minutes"], machine=later["machine"], options=later["options"])
@@ -89,8 +101,16 @@ def amend(results: Results, later: Results) -> None:
                     raise ValueError(f"{key} is {found['version']} in that run, and {system['version']} is published")
 
 
+def reports_of(results: Results, system: str, key: str) -> list[Report]:
+    return results["systems"][system]["reports"].get(key, []) if system in results["systems"] else []
+
+
+def was_run(results: Results, key: str) -> bool:
+    return any(key in system["reports"] for system in results["systems"].values())
+
+
 def figure(results: Results, system: str, row: Row) -> Figure:
-    reports = results["systems"][system]["reports"].get(row.key) or [{"missing": NOT_RUN}]
+    reports = reports_of(results, system, row.key) or [{"missing": NOT_RUN}]
     values = tuple(value(report, row.metric) for report in reports if "missing" not in report)
     return Figure(values, tuple(report["missing"] for report in reports if "missing" in report))
 
@@ -100,7 +120,7 @@ def value(report: Report, metric: Metric) -> float:
         return min(float(report[key]) for key in ("confirmed_per_s", "received_per_s") if key in report)
     if metric in ("p50", "p99"):
         return float(report["confirm_ms"][metric])
-    return float(report[{"cpu": "broker_cpu_us_per_msg", "memory": "rss_mib", "gap": "gap_ms_max"}[metric]])
+    return float(report[KEYS[metric]])
 
 
 def quotient(above: Figure, below: Figure) -> float | None:

@@ -9,6 +9,7 @@ import pytest
 
 import chart
 import pages
+import progress
 import vanishing
 from generator import Generator
 from results import FAILED, HEADLINES, NO_COUNTERPART, TIMED_OUT, amend, losses
@@ -47,6 +48,7 @@ def results():
     machine = {"cpu": "Z80", "cores": 2, "memory_gib": 8, "kernel": "6.1", "file_system": "ext4"}
     return {
         "date": "2001-02-03",
+        "release": "abc1234",
         "minutes": 1.0,
         "machine": machine | {"disk_mb_per_s": 400, "load_average": 0.0},
         "options": {"seconds": 4},
@@ -86,11 +88,58 @@ def test_every_loss_is_listed_however_narrow(results):
     assert "- Pipelined, 1 KiB: CPU per message: 0.25× vs Kafka, no fsync." in pages.sections(results)["losses"]
 
 
-def test_the_first_release_is_compared_row_by_row(results):
-    table = pages.first_release(results)
+def test_the_earlier_release_is_compared_row_by_row(results):
+    table = pages.earlier_release(results)
     assert cells(table, "100 queues, one") == ["4,000/s", "10,000/s (9,000–30,000)", "2.50"]
     assert cells(table, "A topic to 4,000") == ["timed out", "6,000/s", ""]
     assert cells(table, "The rate with 4,000") == ["", "0.75", ""]
+
+
+def test_tools_are_compared_on_the_same_protocol(results):
+    reads = {"rchar_per_byte": 4, "read_bytes_per_byte": 1}
+    ours = {"cold": [{"received_per_s": 300}], "cold-one": [reads]}
+    results["systems"]["skein-kafka"] = {"version": "1.0", "reports": ours}
+    results["systems"]["kafka"]["reports"] |= {"cold": [{"received_per_s": 100}], "cold-one": [dict.fromkeys(reads, 2)]}
+    table = pages.comparisons(results)
+    assert cells(table, "Cold read, 1 ") == ["Kafka, no fsync", "300/s", "100/s", "3.0×"]
+    assert cells(table, "Cold read, one of 64 partitions: bytes read")[1:] == ["4.00", "2.00", "**0.50×**"]
+    assert cells(table, "100 queues") == ["Skein at abc1234", "10,000/s", "4,000/s", "2.5×"]
+
+
+@pytest.mark.parametrize(
+    ("rates", "is_steady"),
+    [
+        ([], False),
+        ([100] * 5, False),
+        ([100, 103, 106, 109, 112, 115], False),
+        ([100, 100, 100, 80, 80, 80], False),
+        ([10, 90, 110, 100, 115, 90, 101], True),
+    ],
+)
+def test_a_rate_is_steady_once_it_has_no_trend(rates, is_steady):
+    assert progress.is_steady(rates) == is_steady
+
+
+def test_the_producers_intervals_are_read_and_its_summary_is_not():
+    line = "900 records sent, 899.1 records/sec (0.88 MB/sec), 12.5 ms avg latency, 40.0 ms max latency"
+    assert progress.of_producer(f"{line}.") == {"confirmed_per_s": 899.1, "latency_ms": 12.5}
+    assert not progress.of_producer(f"{line}, 9 ms 50th, 20 ms 95th, 30 ms 99th, 40 ms 99.9th.")
+
+
+def test_the_consumers_count_is_read_and_its_timeout_is_a_failure():
+    assert progress.of_consumer("2001-02-03 04:05:06:789, 0, 2.0000, 20.0000, 2048, 20480.0000, 0, 100, 2, 2") == 2048
+    assert progress.of_consumer("time, threadId, data.consumed.in.MB, MB.sec") is None
+    with pytest.raises(RuntimeError, match="Exiting"):
+        progress.of_consumer("WARNING: Exiting before consuming the expected number of records")
+
+
+def test_perf_tests_confirms_are_read():
+    line = (
+        "id: a, time 2.000 s, sent: 90 msg/s, confirmed: 80 msg/s, nacked: 0 msg/s, received: 7.5 msg/s, "
+        "min/median/75th/95th/99th consumer latency: 1/2/3/4/5 µs, confirm latency: 100/1500/1600/1700/1800 µs"
+    )
+    assert progress.of_perf_test(line) == {"confirmed_per_s": 80, "received_per_s": 7.5, "latency_ms": 1.5}
+    assert not progress.of_perf_test("id: a, sending rate avg: 90 msg/s")
 
 
 def test_later_failovers_replace_whole_rows_and_nothing_else(results):

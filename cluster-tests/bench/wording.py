@@ -3,7 +3,7 @@
 import math
 
 from loads import Metric
-from results import Figure
+from results import KEYS, Figure, Report
 
 MEANINGS: dict[Metric, str] = {
     "rate": "messages a second",
@@ -12,6 +12,8 @@ MEANINGS: dict[Metric, str] = {
     "p99": "p99 of confirms",
     "memory": "three nodes",
     "gap": "gap in confirms",
+    "rchar": "bytes read per byte fetched",
+    "disk": "bytes from disk per byte fetched",
 }
 UNITS: dict[Metric, str] = {"rate": "/s", "cpu": " µs", "p50": " ms", "p99": " ms", "memory": " MiB", "gap": " ms"}
 
@@ -19,13 +21,13 @@ UNITS: dict[Metric, str] = {"rate": "/s", "cpu": " µs", "p50": " ms", "p99": " 
 def number(value: float, digits: int = 3) -> str:
     """Rounds to significant digits."""
     rounded = float(f"{value:.{digits}g}")
-    return f"{rounded:,.{max(0, digits - 1 - math.floor(math.log10(rounded)))}f}" if rounded else "0"
+    return f"{rounded:,.{max(0, digits - 1 - math.floor(math.log10(abs(rounded))))}f}" if rounded else "0"
 
 
 def amount(figure: Figure, metric: Metric, has_unit: bool = True) -> str:
     if figure.median is None:
         return figure.missing[0]
-    text = number(figure.median) + (UNITS[metric] if has_unit else "")
+    text = number(figure.median) + (UNITS.get(metric, "") if has_unit else "")
     count = len(figure.values) + len(figure.missing)
     return f"{text} ({len(figure.missing)} of {count} {figure.missing[0]})" if figure.missing else text
 
@@ -33,3 +35,10 @@ def amount(figure: Figure, metric: Metric, has_unit: bool = True) -> str:
 def times(ratio: float) -> str:
     # Rounding must not turn a loss into a draw.
     return number(min(ratio, 0.99) if ratio < 1 else ratio, 2) + "×"
+
+
+def summary(report: Report) -> str:
+    """Returns the main figures of a report, for the terminal."""
+    keys = ("confirmed_per_s", "received_per_s", "p50_ms", "p99_ms", "latency_ms", *KEYS.values(), "span_s")
+    figures = report | {f"{name}_ms": ms for name, ms in report.get("confirm_ms", {}).items()}
+    return report.get("missing") or "  ".join(f"{key} {number(figures[key])}" for key in keys if key in figures)

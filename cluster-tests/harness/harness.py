@@ -11,6 +11,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -133,6 +134,16 @@ class Processes:
     def process_ids(self) -> list[int]:
         return [process.pid for process in self.running.values()]
 
+    def evict_data(self) -> None:
+        """Takes the nodes' data files, and no others, out of the page cache."""
+        # Dirty pages would stay.
+        os.sync()
+        for data in self.directory.glob("data*"):
+            for path in (Path(folder, name) for folder, _, names in os.walk(data) for name in names):
+                # A node may delete a file meanwhile.
+                with suppress(FileNotFoundError), path.open("rb") as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
 
 class Certificates:
     """A CA, a certificate for each of three nodes, and one for a client."""
@@ -150,6 +161,7 @@ class Skein(Processes):
 
     name = "skein"
     ports = (5672, 5673, 5674)
+    nodes: tuple[int, ...] = (1, 2, 3)
     tls_port = 5672
     kafka_ports = (9092, 9093, 9094)
 
@@ -170,15 +182,15 @@ class Skein(Processes):
         self.has_zones = has_zones
 
     def __enter__(self) -> Self:
-        for node in (1, 2, 3):
+        for node in self.nodes:
             self.start(node)
-        for node in (1, 2, 3):
+        for node in self.nodes:
             self.wait_ready(node)
         return self
 
     def start(self, node: int) -> None:
         members = "".join(
-            f'{{ node_id = {n}, grpc = "127.0.0.1:{7100 + n}", http = "127.0.0.1:{7200 + n}" }},\n' for n in (1, 2, 3)
+            f'{{ node_id = {n}, grpc = "127.0.0.1:{7100 + n}", http = "127.0.0.1:{7200 + n}" }},\n' for n in self.nodes
         )
         listeners = f'amqp = "127.0.0.1:{self.ports[node - 1]}"\nkafka = "127.0.0.1:{self.kafka_ports[node - 1]}"'
         text = f"""node_id = {node}

@@ -20,8 +20,8 @@ QUICK = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx512m")
 class Java:
     """The class path of a Maven project: by default, Kafka and our applications."""
 
-    def __init__(self, tools: Path, project: str = "java") -> None:
-        self.project = HERE / project
+    def __init__(self, tools: Path, project: str = "java", parent: Path = HERE) -> None:
+        self.project = parent / project
         self.out = tools / project
 
     def build(self) -> None:

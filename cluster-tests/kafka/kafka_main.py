@@ -12,12 +12,10 @@ import exactly_once
 import followers
 import frozen_kafka
 import kafka_applications
-import kafka_bench
 import kafka_mirror
 import kafka_move
 import kafka_tools
 import librdkafka
-import many_partitions
 import rolling_protocol
 import shares
 import topic_changes
@@ -52,14 +50,6 @@ def parse() -> argparse.Namespace:
     commands.add_parser("frozen", help="librdkafka with short timeouts, whose leader freezes")
     commands.add_parser("followers", help="consumers that fetch from a follower, which fails in several ways")
     commands.add_parser("widest", help="clients of every protocol on a topic with the most partitions")
-    measured = commands.add_parser("bench", help="Skein's release build beside Kafka, with Kafka's own tools")
-    measured.add_argument("--seconds", type=int, default=10, help="for each load, after its warm-up")
-    measured.add_argument("--warm-up", type=int, default=20, help="seconds for each client; Kafka's brokers get 90")
-    measured.add_argument("--only-skein", action="store_true", help="leave Kafka out")
-    measured.add_argument("--transactions", action="store_true", help="measure transactions instead")
-    measured.add_argument("--partitions", type=int, help="measure the memory of so many partitions instead")
-    measured.add_argument("--batches", type=int, default=10, help="in each of those partitions")
-    measured.add_argument("--idle", type=int, help="measure Fetches over so many idle partitions instead")
     return parser.parse_args()
 
 
@@ -107,16 +97,6 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
     if options.command == "widest":
         with Skein(options.node, scratch / "skein", sections="[http]\napi = true") as skein:
             return widest_topic.run(skein, options.programs / "skein")
-    if options.command == "bench" and options.partitions:
-        with Skein(options.node, scratch / "skein") as skein:
-            return many_partitions.run_memory(skein, options.partitions, options.batches)
-    if options.command == "bench" and options.idle:
-        with Skein(options.node, scratch / "skein") as skein:
-            return many_partitions.run_fetches(skein, java, options.idle)
-    if options.command == "bench":
-        kafka = None if options.only_skein else Kafka(java, scratch / "kafka")
-        measure = kafka_bench.run_transactions if options.transactions else kafka_bench.run
-        return measure(Skein(options.node, scratch / "skein"), kafka, java, options.warm_up, options.seconds)
     # The suite expects topics with four partitions.
     broker: Skein | Kafka
     if options.kafka:

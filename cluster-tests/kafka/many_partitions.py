@@ -10,7 +10,7 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
 from apache import SERVERS, Java
-from harness import Skein, cpu_seconds, wait_until
+from harness import Processes, cpu_seconds, wait_until
 from running_clients import History, JavaClients, LibrdkafkaClients
 
 TOPIC_PARTITIONS = 4_000
@@ -19,7 +19,7 @@ WARM_UP_RECORDS, RECORDS = 20, 300
 
 
 def create_topic(name: str, partitions: int) -> None:
-    admin = AdminClient({"bootstrap.servers": SERVERS})
+    admin = AdminClient({"bootstrap.servers": SERVERS, "log_level": 3})
     admin.create_topics([NewTopic(name, partitions)])[name].result()
 
 
@@ -32,12 +32,12 @@ def fill(producer: Producer, topic: str, partitions: int) -> None:
         raise RuntimeError(f"{topic} has not stored every record: {set(map(str, errors))}")
 
 
-def peak_mib(cluster: Skein) -> int:
+def peak_mib(cluster: Processes) -> int:
     statuses = (Path(f"/proc/{pid}/status").read_text() for pid in cluster.process_ids())
     return max(int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) for status in statuses) // 1024
 
 
-def run_memory(cluster: Skein, count: int, batches: int) -> bool:
+def node_peak_mib(cluster: Processes, count: int) -> int:
     """Each of the three nodes has a replica of every partition."""
     topics = {f"load-{first}": min(TOPIC_PARTITIONS, count - first) for first in range(0, count, TOPIC_PARTITIONS)}
     spent_s = cpu_seconds(cluster.process_ids())
@@ -52,9 +52,8 @@ def run_memory(cluster: Skein, count: int, batches: int) -> bool:
     report(f"creating {count} partitions")
     for topic, partitions in topics.items():
         producer = Producer({"bootstrap.servers": SERVERS, "enable.idempotence": True})
-        for _ in range(batches):
-            fill(producer, topic, partitions)
-    report(f"{batches} batches in each")
+        fill(producer, topic, partitions)
+    report("a batch in each")
     listed = AdminClient({"bootstrap.servers": SERVERS}).list_topics(timeout=60).topics
     report(f"Metadata of {sum(len(topic.partitions) for topic in listed.values())} partitions")
     for step in ("40 s for checkpoints", "40 s idle"):
@@ -64,20 +63,22 @@ def run_memory(cluster: Skein, count: int, batches: int) -> bool:
     cluster.__exit__()
     cluster.__enter__()
     report("a start")
-    return max(peak, peak_mib(cluster)) <= NODE_MIB_MAX
+    if (peak := max(peak, peak_mib(cluster))) > NODE_MIB_MAX:
+        raise RuntimeError(f"a node took {peak} MiB, which is more than {NODE_MIB_MAX}")
+    return peak
 
 
-def run_fetches(cluster: Skein, java: Java, count: int) -> bool:
-    """One record at a time goes through the first partition, to a consumer of all."""
+def fetch_cost_us(cluster: Processes, java: Java, count: int) -> float:
+    """One record at a time goes through the first partition, to a consumer of all. Returns the last cost it prints."""
     for partitions in (1, count):
         create_topic(f"of-{partitions}", partitions)
         for library in ("java", "librdkafka"):
             cost = record_cost_us(cluster, java, library, f"of-{partitions}")
             print(f"{library}, {partitions} partitions: {cost:.0f} µs of the nodes' CPU for each record", flush=True)
-    return True
+    return cost
 
 
-def record_cost_us(cluster: Skein, java: Java, library: str, topic: str) -> float:
+def record_cost_us(cluster: Processes, java: Java, library: str, topic: str) -> float:
     history, log = History(), cluster.log(library)
     own = {"enable.auto.commit": "false", "metadata.max.age.ms": 900_000, "topic.metadata.refresh.interval.ms": 300_000}
     clients = JavaClients(history, java, log, own) if library == "java" else LibrdkafkaClients(history, log, own)

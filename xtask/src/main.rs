@@ -32,9 +32,9 @@ usage: cargo xtask <command>
   sim      simulates clusters under faults: [--optimised] --seed N [--seeds K]; see sim --help
   soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed or that of --seed N
   lints    clippy; ruff and mypy for Python; eslint and tsc for the console; helm and shellcheck; package
-  amqp     outside clients' tests, the comparison with RabbitMQ, and the AMQP benchmark; see amqp --help
+  amqp     outside clients' tests, and the comparison with RabbitMQ; see amqp --help
   kafka    the same for Kafka's protocol; see kafka --help
-  bench    Skein beside its first release and its peers; writes docs/performance.md; see bench --help
+  bench    Skein beside its latest release and its peers; writes docs/performance.md; see bench --help
   tidy     the rules of this repository that neither rustfmt nor clippy checks
   floors   dependencies that are older than the version that fixed a vulnerability
   package  packages the published crates, and checks what is in them

@@ -34,7 +34,7 @@ const HARNESS: &str = "harness";
 /// The folders of [`DIR`] with Python.
 const PYTHON_DIRS: [&str; 4] = [HARNESS, "amqp", "bench", "kafka"];
 
-/// What the benchmarks run.
+/// What the benchmark runs.
 const BENCH_PROGRAMS: [&str; 3] = ["skein-node", "skein", "amqp-load"];
 
 /// Succeeds where librdkafka can be built.
@@ -69,16 +69,17 @@ const JOBS: [(&str, &str); 24] = [
     ("stubs/typescript", "stubs typescript"),
 ];
 
-/// Builds the programs, and runs a check or the benchmark of a protocol.
+/// Builds the programs, and runs a check of a protocol.
 pub(crate) fn run(root: &Path, protocol: &str, arguments: &[&str]) -> Result<ExitCode> {
-    let programs = match arguments {
-        ["bench", ..] => upgrade::build(root, Profile::Release, &BENCH_PROGRAMS)?,
-        _ => upgrade::build(root, Profile::Dev, &["skein-node", "skein"])?,
-    };
+    ensure!(
+        arguments.first() != Some(&"bench"),
+        "use `cargo xtask bench`; its --help lists the systems and the loads"
+    );
+    let programs = upgrade::build(root, Profile::Dev, &["skein-node", "skein"])?;
     exit_code(&mut runner(root, protocol, &programs.join("skein-node"), &programs, arguments)?)
 }
 
-/// Runs the comparison with the first release and the peers. It builds the programs that the arguments do not name.
+/// Runs the comparison with the latest release and the peers. It builds the programs that the arguments do not name.
 pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     let value = |option: &str| {
         let separate = arguments.windows(2).find(|pair| pair[0] == option).map(|pair| pair[1]);
@@ -92,7 +93,7 @@ pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
         // First, because it takes its programs out of the directory in which this tree's are built.
         let wants_old = value("--systems").is_none_or(|systems| systems.split(',').any(|name| name == "old"));
         if wants_old && value("--old").is_none() {
-            command.arg("--old").arg(upgrade::first_release(root, Profile::Release)?.join("skein-node"));
+            command.arg("--old").arg(upgrade::latest_release(root, Profile::Release)?);
         }
         command.arg("--programs").arg(upgrade::build(root, Profile::Release, &BENCH_PROGRAMS)?);
     }

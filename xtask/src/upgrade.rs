@@ -43,15 +43,15 @@ pub(crate) fn roll(root: &Path, old: Option<&str>) -> Result<ExitCode> {
 pub(crate) fn fixture(root: &Path, name: &str, programs: Option<&str>) -> Result<ExitCode> {
     let programs = match programs {
         Some(programs) => PathBuf::from(programs),
-        None if name == FIRST_FIXTURE => first_release(root, Profile::Dev)?,
+        None if name == FIRST_FIXTURE => release(root, RELEASES[0], Profile::Dev)?,
         None => build(root, Profile::Dev, &PROGRAMS)?,
     };
     let built = build(root, Profile::Dev, &["upgrade"])?;
     exit_code(Command::new(built.join("upgrade")).args(["fixture", name]).arg(programs))
 }
 
-pub(crate) fn first_release(root: &Path, profile: Profile) -> Result<PathBuf> {
-    release(root, RELEASES[0], profile)
+pub(crate) fn latest_release(root: &Path, profile: Profile) -> Result<PathBuf> {
+    release(root, RELEASES[RELEASES.len() - 1], profile)
 }
 
 /// Returns the directory with a release's programs, which are built if they are not there yet.

@@ -3,10 +3,12 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    thread,
     time::{Duration, Instant},
 };
 
@@ -21,6 +23,9 @@ use super::{
     shape::Shape,
     tally::SequenceSet,
 };
+
+/// How long [`sleep_precisely`] blocks a thread at most. The program cannot end meanwhile.
+const BLOCKING_SLEEP_MAX: Duration = Duration::from_millis(50);
 
 /// Counts over all producers and consumers so far.
 #[derive(Debug)]
@@ -160,9 +165,10 @@ pub(super) async fn publish(
         while waiting.len() >= window {
             wait_for_first(&mut waiting, &mut published, &counters).await;
         }
+        let mut timer = pin!(sleep_precisely(due));
         while interval.is_some() && due > Instant::now() {
             tokio::select! {
-                () = tokio::time::sleep_until(due.into()) => {}
+                () = &mut timer => break,
                 () = wait_for_first(&mut waiting, &mut published, &counters), if !waiting.is_empty() => {}
                 _ = publishing.changed() => break 'publishing,
             }
@@ -183,6 +189,16 @@ pub(super) async fn publish(
     // Messages that failed were not counted as confirmed; closing has nothing to add.
     let _ = producer.close().await;
     Ok(published)
+}
+
+/// Tokio's timer ticks once a millisecond: messages would go late and in bursts, and the delay would count as latency.
+async fn sleep_precisely(due: Instant) {
+    let left = move || due.saturating_duration_since(Instant::now());
+    if let Some(coarse) = left().checked_sub(BLOCKING_SLEEP_MAX) {
+        tokio::time::sleep(coarse).await;
+    }
+    // This fails only when the runtime shuts down.
+    let _ = tokio::task::spawn_blocking(move || thread::sleep(left())).await;
 }
 
 /// Waits for the oldest confirm, and takes those that have arrived with it. If it is cut off, nothing is lost.

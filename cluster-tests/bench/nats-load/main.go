@@ -17,6 +17,7 @@ import (
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
+	"golang.org/x/sys/unix"
 )
 
 var (
@@ -145,12 +146,13 @@ func produce(client jetstream.JetStream, index int, started time.Time, counts *t
 	body, slots, flights := make([]byte, *size), make(chan struct{}, *window), make(chan flight, *window)
 	go func() {
 		defer close(flights)
+		sleepUntil := preciseTimer()
 		for sequence := 0; !counts.isOver.Load(); sequence++ {
 			slots <- struct{}{}
 			due, subject := time.Now(), subjects[sequence%len(subjects)]
 			if *rate > 0 {
 				due = started.Add(time.Duration(sequence**producers+index) * time.Second / time.Duration(*rate))
-				time.Sleep(time.Until(due))
+				sleepUntil(due)
 			}
 			flights <- flight{subject, due, must(client.PublishAsync(subject, body))}
 		}
@@ -162,6 +164,18 @@ func produce(client jetstream.JetStream, index int, started time.Time, counts *t
 		}
 		counts.confirm(sent.due)
 		<-slots
+	}
+}
+
+// Returns a function that sleeps on a kernel timer. time.Sleep can be a millisecond late, which would count as latency.
+func preciseTimer() func(time.Time) {
+	timer := must(unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_NONBLOCK))
+	file, expirations := os.NewFile(uintptr(timer), "timer"), make([]byte, 8)
+	return func(due time.Time) {
+		if left := time.Until(due); left > 0 {
+			check(unix.TimerfdSettime(timer, 0, &unix.ItimerSpec{Value: unix.NsecToTimespec(int64(left))}, nil))
+			must(file.Read(expirations))
+		}
 	}
 }
 

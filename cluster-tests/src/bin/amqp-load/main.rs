@@ -1,5 +1,5 @@
 //! Loads any AMQP broker with confirmed publishes to quorum queues, consumes them, and prints the rates as JSON.
-//! `cargo xtask bench` and `cargo xtask amqp bench` run it against Skein and RabbitMQ.
+//! `cargo xtask bench` runs it against Skein and RabbitMQ.
 #![expect(clippy::print_stdout, reason = "a command line program talks to its terminal")]
 
 mod client;
@@ -10,6 +10,7 @@ use std::{
     net::SocketAddr,
     num::{NonZeroU32, NonZeroUsize},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    thread,
     time::Duration,
 };
 
@@ -19,7 +20,7 @@ use clap::Parser;
 use skein_amqp::{Ack, Payload, Published, encode};
 use tokio::{
     io::AsyncReadExt as _,
-    task::JoinSet,
+    task::{self, JoinHandle, JoinSet},
     time::{self, Instant},
 };
 
@@ -191,9 +192,6 @@ async fn measure(arguments: &Arguments, tally: &SharedTally) -> Result<serde_jso
     };
     Ok(serde_json::json!({
         "confirmed_per_s": times.len() as f64 / seconds,
-        "consumed_per_s": consumed as f64 / seconds,
-        "confirm_median_ms": ms(50)?,
-        // As `skein bench` names them.
         "received_per_s": consumed as f64 / seconds,
         "confirm_ms": { "p50": ms(50)?, "p99": ms(99)? },
         "gap_ms_max": tally.lock().gap_max.as_secs_f64() * 1e3,
@@ -210,6 +208,7 @@ async fn publish(
     // When each message from `first_tag` on was due; `None` once it is confirmed.
     let (mut sent, mut first_tag) = (VecDeque::new(), 1);
     let mut messages = messages.iter().cycle();
+    let mut timer = None;
     loop {
         let now = Instant::now();
         while sent.len() < window && pace.is_none_or(|pace| pace.due <= now) {
@@ -219,7 +218,13 @@ async fn publish(
         }
         client.send().await?;
         match pace.filter(|_| sent.len() < window) {
-            Some(pace) => time::timeout_at(pace.due, client.receive()).await.unwrap_or(Ok(()))?,
+            Some(pace) => {
+                let sleeping = timer.get_or_insert_with(|| sleep_precisely(pace.due));
+                tokio::select! {
+                    _ = sleeping => timer = None,
+                    received = client.receive() => received?,
+                }
+            }
             None => client.receive().await?,
         }
         let (now, mut tally) = (Instant::now(), tally.lock());
@@ -235,6 +240,11 @@ async fn publish(
             first_tag += 1;
         }
     }
+}
+
+/// Tokio's timer ticks once a millisecond: messages would go late and in bursts, and the delay would count as latency.
+fn sleep_precisely(due: Instant) -> JoinHandle<()> {
+    task::spawn_blocking(move || thread::sleep(due.saturating_duration_since(Instant::now())))
 }
 
 /// Acks each message by itself, as most applications do.

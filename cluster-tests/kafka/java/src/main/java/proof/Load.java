@@ -34,6 +34,8 @@ public final class Load {
   private static final long SECOND = TimeUnit.SECONDS.toNanos(1);
   private static final String TOPIC_OPTION = "--topic.";
   private static final String PRODUCER_OPTION = "--producer.";
+  private static final BufferedReader INPUT =
+      new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
 
   private final String servers;
   private final Map<String, String> options = new HashMap<>();
@@ -56,8 +58,7 @@ public final class Load {
 
   public static void main(String[] arguments) throws Exception {
     Thread.setDefaultUncaughtExceptionHandler((thread, error) -> fail(error));
-    var input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
-    for (String line = input.readLine(); line != null; line = input.readLine()) {
+    for (String line = INPUT.readLine(); line != null; line = INPUT.readLine()) {
       try (Admin admin = Admin.create(Map.<String, Object>of("bootstrap.servers", arguments[0]))) {
         new Load(arguments[0], line.split(" ")).run(admin);
       }
@@ -105,7 +106,7 @@ public final class Load {
     admin.deleteTopics(topics).all().get();
   }
 
-  private String measure(int leader) throws InterruptedException {
+  private String measure(int leader) throws Exception {
     TimeUnit.SECONDS.sleep(number("--warmup"));
     long begun = System.nanoTime();
     synchronized (this) {
@@ -115,7 +116,11 @@ public final class Load {
       gapMax = 0;
     }
     System.out.println("begin " + leader);
-    TimeUnit.SECONDS.sleep(number("--seconds"));
+    if (options.containsKey("--until-input")) {
+      INPUT.readLine();
+    } else {
+      TimeUnit.SECONDS.sleep(number("--seconds"));
+    }
     synchronized (this) {
       double seconds = (double) (System.nanoTime() - begun) / SECOND;
       System.out.println("end");

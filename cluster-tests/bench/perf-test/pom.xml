@@ -1,0 +1,20 @@
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>skein</groupId>
+  <artifactId>perf-test</artifactId>
+  <version>0</version>
+  <packaging>pom</packaging>
+  <properties>
+    <out>${project.basedir}/target</out>
+  </properties>
+  <dependencies>
+    <dependency>
+      <groupId>com.rabbitmq</groupId>
+      <artifactId>perf-test</artifactId>
+      <version>2.22.1</version>
+    </dependency>
+  </dependencies>
+  <build>
+    <directory>${out}</directory>
+  </build>
+</project>
