@@ -5,7 +5,6 @@ use skein_node_core::{
     dispatch::GroupKey,
     offsets::OffsetRange,
 };
-use skein_proto::ids::{GroupId, QueueId};
 
 /// The most ranges of one kind in one command. An entry stays well below a peer's message size limit.
 pub(super) const COMMAND_RANGES_MAX: usize = 4_096;
@@ -26,15 +25,16 @@ impl PendingSettlements {
 
     /// Returns as many commands as it takes to keep each of them small, and at least one.
     pub(super) fn into_commands(mut self, key: GroupKey, seek_count: u32) -> Vec<Command> {
-        let GroupKey { queue, group } = key;
         let mut commands = Vec::new();
         while commands.is_empty() || !self.is_empty() {
-            commands.push(self.take_command(queue, group, seek_count));
+            commands.push(self.take_command(key, seek_count));
         }
         commands
     }
 
-    fn take_command(&mut self, queue: QueueId, group: GroupId, seek_count: u32) -> Command {
+    /// Takes as much as fits one command.
+    pub(super) fn take_command(&mut self, key: GroupKey, seek_count: u32) -> Command {
+        let GroupKey { queue, group } = key;
         let acks = take_some(&mut self.acks);
         let returns = take_some(&mut self.returns);
         let expired = take_some(&mut self.expired);
@@ -55,7 +55,7 @@ fn take_some<T>(ranges: &mut Vec<T>) -> Vec<T> {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::ids::Offset;
+    use skein_proto::ids::{GroupId, Offset, QueueId};
 
     use super::*;
 

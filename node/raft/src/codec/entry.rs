@@ -45,9 +45,9 @@ pub struct EntryHead {
     pub replicated_index: u64,
 }
 
-/// A command that waits to be proposed.
+/// A command that waits to be proposed. Boxed: it is as large as the largest kind, and is moved a dozen times.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ProposedCommand(wire::Command);
+pub struct ProposedCommand(Box<wire::Command>);
 
 /// An entry as read from the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl EntryHead {
 
 impl ProposedCommand {
     /// Whether the command is part of the flow of messages. Only the leader's replica is ever awaited for those.
-    pub(crate) const fn is_traffic(&self) -> bool {
+    pub(crate) fn is_traffic(&self) -> bool {
         matches!(
             self.0.command,
             Some(
@@ -245,12 +245,12 @@ impl ProposedCommand {
             }
             _ => return Err(DecodeError::MixedCommands),
         }
-        Ok(Self(command))
+        Ok(Self(Box::new(command)))
     }
 
     /// Reads a step of a transaction from [`Self::to_bytes`]. The position of a batch counts from the start of `bytes`.
     pub fn transaction_from_bytes(bytes: &Bytes) -> Result<(Self, TransactionCommand), DecodeError> {
-        let encoded = wire::Command::decode(bytes.clone())?;
+        let encoded = Box::new(wire::Command::decode(bytes.clone())?);
         let command = encoded.command.clone().ok_or(DecodeError::Missing("command"))?;
         match (transaction::ticket_of(&encoded)?, shard_command_from_wire(command, bytes)?) {
             (Some(ticket), command) => Ok((Self(encoded), TransactionCommand::Stage { ticket, command })),
@@ -372,8 +372,8 @@ impl ProposedCommand {
         }
     }
 
-    const fn of(command: WireCommand) -> Self {
-        Self(wire::Command { command: Some(command), ticket: None })
+    fn of(command: WireCommand) -> Self {
+        Self(Box::new(wire::Command { command: Some(command), ticket: None }))
     }
 }
 
@@ -414,11 +414,16 @@ pub fn decode_entry(payload: &Bytes) -> Result<DecodedEntry, DecodeError> {
     }
     let mut shard = Vec::with_capacity(count);
     let mut of_catalog = Vec::new();
-    let mut rest = payload.clone();
+    let (mut rest, mut next) = (payload.clone(), wire::Command::default());
     // One at a time: a list of them all would be large, since each is as large as the largest kind.
-    while let Some(command) = next_command(&mut rest)? {
-        let ticket = transaction::ticket_of(&command)?;
-        let command = command.command.ok_or(DecodeError::Missing("command"))?;
+    while decode_next_command(&mut rest, &mut next)? {
+        let ticket = transaction::ticket_of(&next)?;
+        let Some(command) = next.command.take() else { return Err(DecodeError::Missing("command")) };
+        // Nearly all commands are these, and even the catalog's `None` is costly to move.
+        if ticket.is_none() && matches!(command, WireCommand::Publish(_) | WireCommand::Settle(_)) {
+            shard.push(shard_command_from_wire(command, payload)?);
+            continue;
+        }
         match (catalog::command_from_wire(&command)?, ticket) {
             (Some(command), _) => of_catalog.push(command),
             (None, None) => shard.push(shard_command_from_wire(command, payload)?),
@@ -451,18 +456,18 @@ fn decode_head(mut payload: &[u8]) -> Result<(wire::EntryBody, usize), prost::De
     Ok((head, count))
 }
 
-/// Decodes the next command in the rest of an entry.
-fn next_command(rest: &mut Bytes) -> Result<Option<wire::Command>, prost::DecodeError> {
+/// Decodes the next command in the rest of an entry, in place. Returns false if there is none.
+fn decode_next_command(rest: &mut Bytes, command: &mut wire::Command) -> Result<bool, prost::DecodeError> {
     while !rest.is_empty() {
         let ((field, wire_type), context) = (encoding::decode_key(rest)?, DecodeContext::default());
         if field == tag::COMMANDS {
-            let mut command = wire::Command::default();
-            encoding::message::merge(wire_type, &mut command, rest, context)?;
-            return Ok(Some(command));
+            command.clear();
+            encoding::message::merge(wire_type, command, rest, context)?;
+            return Ok(true);
         }
         encoding::skip_field(wire_type, field, rest, context)?;
     }
-    Ok(None)
+    Ok(false)
 }
 
 fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Command, DecodeError> {

@@ -164,13 +164,13 @@ impl Deliverer {
         reply: Option<SettleReply>,
     ) {
         self.mark_exhausted(key, &mut ended.returns);
-        let mut commands = ended.into_commands(key, self.dispatcher.seek_count(key));
-        let last = commands.pop();
-        for command in commands {
+        let seek_count = self.dispatcher.seek_count(key);
+        loop {
+            let command = ended.take_command(key, seek_count);
+            if ended.is_empty() {
+                return self.propose(&command, unsettled, reply).await;
+            }
             self.propose(&command, Vec::new(), None).await;
-        }
-        if let Some(last) = last {
-            self.propose(&last, unsettled, reply).await;
         }
     }
 
