@@ -1,8 +1,8 @@
 //! Reads what the service needs from a gRPC request.
 
-use std::{future::ready, time::Duration};
+use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{StreamExt as _, stream};
 use percent_encoding::percent_decode;
 use skein_node_env::net::ConnectionInfo;
 use skein_node_service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests};
@@ -65,7 +65,8 @@ pub(super) async fn split_first<T: Send + 'static>(
         wrong_first_message("the stream did not say what it is for; send its first message at once")
     })??;
     let first = first.ok_or_else(|| wrong_first_message("the stream ended before it said what it is for"))?;
-    Ok((first, inbound.scan((), |(), next| ready(next.ok())).fuse().boxed()))
+    let rest = stream::poll_fn(move |cx| inbound.poll_next_unpin(cx).map(|next| next?.ok()));
+    Ok((first, rest.fuse().boxed()))
 }
 
 pub(super) fn wrong_first_message(message: &str) -> Status {

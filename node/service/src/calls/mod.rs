@@ -69,7 +69,8 @@ impl Service {
         failover: FailoverBy,
     ) -> Result<Responses<node::PublishResponse>, Error> {
         let mut call = self.guard.open(context, "Publish", &mut open).await?;
-        let state = (batches, self.quotas.clone(), context.clone());
+        // The state is moved several times for each batch.
+        let state = (batches, self.quotas.clone(), Box::new(context.clone()));
         let paced = stream::unfold(state, |(mut batches, quotas, context)| async move {
             let request = batches.next().await?;
             if let Some(Batch(node::PublishBatch { batch, .. })) = &request.request {

@@ -16,7 +16,7 @@ use skein_proto::{
     ids::{NodeId, ShardId},
     limits,
     node::{
-        PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Routed,
+        Confirm, PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Routed,
         publish_request::Request as Inbound,
     },
     runtime::WhenWoken,
@@ -39,16 +39,19 @@ pub(super) type Confirms = mpsc::Sender<Result<PublishResponse, Error>>;
 /// A batch on its way.
 struct Pending {
     sequence: u64,
+    queue: Arc<str>,
     outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>>,
 }
 
 impl Future for Pending {
-    /// The batch's sequence and outcome. An error takes the place of a batch that was not proposed.
-    type Output = Result<(u64, Result<CommandOutcome, ProposeError>), Error>;
+    /// Not the outcome itself, which is several times as large, and would be moved along with every batch.
+    type Output = Result<Confirm, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let outcome = self.outcome.poll_unpin(cx);
-        outcome.map(|outcome| Ok((self.sequence, outcome.unwrap_or(Err(ProposeError::OutcomeUnknown)))))
+        outcome.map(|outcome| {
+            confirm(self.sequence, outcome.unwrap_or(Err(ProposeError::OutcomeUnknown)), &self.queue)
+        })
     }
 }
 
@@ -83,7 +86,7 @@ impl Session {
             Allowances::new(None, group.feature_level()).bytes_max(writer.message_bytes_max, false);
         let opened = PublishOpened { routed, ..opened(queue.shard, message_bytes_max) };
         let (pending, waiting) = in_flight::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
-        let responses = answers(opened, queue.name.clone(), waiting);
+        let responses = answers(opened, waiting);
         let source = if open.partial { Source::PartialPublisher } else { Source::Publisher };
         let (node, stopping, writer) = (handles.node, handles.stopping.clone(), Arc::clone(writer));
         tasks::spawn(
@@ -112,6 +115,7 @@ impl Session {
         inbound: &mut Requests<PublishRequest>,
         pending: &InFlight<Pending>,
     ) -> Option<Error> {
+        let queue = Arc::<str>::from(self.queue.name.as_str());
         // No more batches are taken from a client that reads no confirms.
         while pending.wait_for_capacity().await {
             let PublishBatch { sequence, batch, routed } = match next_batch(inbound).await {
@@ -119,7 +123,7 @@ impl Session {
                 Err(refused) => return Some(refused),
             };
             match self.submit(sequence, batch, routed).await {
-                Ok(outcome) => pending.push(Pending { sequence, outcome }),
+                Ok(outcome) => pending.push(Pending { sequence, queue: Arc::clone(&queue), outcome }),
                 Err(refused) => return Some(refused),
             }
         }
@@ -165,7 +169,7 @@ pub(crate) async fn next_batch(
 
 /// Answers batches in order, combining all whose outcome is known. The first refused batch ends the stream. The task
 /// that reads the responses does this, which saves each confirm a wake-up.
-fn answers(opened: PublishOpened, queue: String, waiting: Outcomes<Pending>) -> Responses<PublishResponse> {
+fn answers(opened: PublishOpened, waiting: Outcomes<Pending>) -> Responses<PublishResponse> {
     let (mut waiting, mut refusal) = (Some(waiting), None);
     let next = move |cx: &mut Context<'_>| {
         let mut confirms = Vec::new();
@@ -177,9 +181,7 @@ fn answers(opened: PublishOpened, queue: String, waiting: Outcomes<Pending>) -> 
                 Poll::Pending if confirms.is_empty() => return Poll::Pending,
                 Poll::Pending => break,
             };
-            let confirmed =
-                outcome.map(|next| next.and_then(|(sequence, result)| confirm(sequence, result, &queue)));
-            match confirmed.transpose() {
+            match outcome.transpose() {
                 Ok(Some(confirmed)) => confirms.push(confirmed),
                 end => (waiting, refusal) = (None, end.err()),
             }
