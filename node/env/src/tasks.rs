@@ -7,17 +7,18 @@ pub use skein_node_macros::boxed;
 use tokio::{sync::oneshot, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::blocking;
+use crate::{blocking, telemetry::profile};
 
 /// Starts a task whose end, for whatever reason, concerns only its owner.
 #[allow(clippy::disallowed_methods, reason = "the one place that spawns")]
+#[track_caller]
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
     // Boxed, so that tokio's task machinery is compiled once for each type of output.
-    tokio::spawn(future.boxed())
+    tokio::spawn(profile::task(future.boxed()))
 }
 
 /// Starts a named thread of the operating system. A node's parts use [`blocking::Thread`].
@@ -60,13 +61,15 @@ impl TaskGroup {
     }
 
     /// Starts a task that is dropped, wherever it waits, when the group shuts down.
+    #[track_caller]
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(self.token.child_token().run_until_cancelled_owned(future.boxed()));
+        self.tracker.spawn(self.token.child_token().run_until_cancelled_owned(profile::task(future.boxed())));
     }
 
     /// Starts a task that watches the [`token`](Self::token) and ends by itself.
+    #[track_caller]
     pub fn spawn_graceful(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(future.boxed());
+        self.tracker.spawn(profile::task(future.boxed()));
     }
 
     /// Cancels the token, and waits until all tasks have ended.

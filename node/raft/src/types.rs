@@ -1,5 +1,7 @@
 //! How openraft is configured: the types it is generic over, and short names for the ones we use.
 
+mod runtime;
+
 use std::fmt;
 
 use bytes::Bytes;
@@ -29,7 +31,7 @@ impl RaftTypeConfig for TypeConfig {
         = openraft::impls::InlineBatch<T>
     where
         T: Send + 'static;
-    type AsyncRuntime = openraft_rt_tokio::TokioRuntime;
+    type AsyncRuntime = runtime::Runtime;
     type ErrorSource = openraft::AnyError;
 }
 

@@ -6,6 +6,7 @@ mod log_limit;
 mod message_spans;
 mod metrics;
 mod otlp;
+pub mod profile;
 mod traceparent;
 mod traces;
 
@@ -60,7 +61,8 @@ pub enum TelemetryError {
 }
 
 /// Starts logging. `SKEIN_LOG` filters as `RUST_LOG` does elsewhere; `SKEIN_LOG_FORMAT` is `text` or `json`;
-/// `SKEIN_TRACE_ONE_IN` is n to trace one published batch in n. An empty variable counts as unset.
+/// `SKEIN_TRACE_ONE_IN` is n to trace one published batch in n; `SKEIN_PROFILE=1` starts the [`profile`].
+/// An empty variable counts as unset.
 ///
 /// # Errors
 /// If one of these variables is invalid.
@@ -83,6 +85,9 @@ pub fn start() -> Result<(), TelemetryError> {
         Some(format) if format == "json" => true,
         Some(given) => return Err(TelemetryError::Format { given }),
     };
+    if given("SKEIN_PROFILE").is_some_and(|given| given != "0") {
+        profile::switch_on();
+    }
     let one_in = given("SKEIN_TRACE_ONE_IN");
     // The filter lets no other spans through.
     let spans = if one_in.is_some() { FmtSpan::CLOSE } else { FmtSpan::NONE };

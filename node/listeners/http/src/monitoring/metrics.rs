@@ -7,7 +7,10 @@ use axum::{
     http::header::CONTENT_TYPE,
     response::IntoResponse,
 };
-use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
+use skein_node_env::{
+    telemetry::{Metrics, profile},
+    watches::ReadWatch as _,
+};
 use skein_node_peer::Symptom;
 use skein_node_raft::{FollowerLag, RaftGroup};
 use skein_proto::{ids::ShardId, names::DEFAULT_NAMESPACE};
@@ -58,7 +61,10 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
     } else {
         adding.await;
     }
-    ([(CONTENT_TYPE, Metrics::CONTENT_TYPE)], scrape.into_text() + &state.metrics.to_text())
+    (
+        [(CONTENT_TYPE, Metrics::CONTENT_TYPE)],
+        scrape.into_text() + &state.metrics.to_text() + &profile::to_text(),
+    )
 }
 
 /// Only the leader of its home reports a transaction, so that each counts once.
