@@ -4,13 +4,13 @@ use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex, RwLock, RwLockReadGuard,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
 };
 
 use skein_node_core::broker::{Catalog, LivePart, LiveSize, Packed, Queue, Record, RecordKey, Shard};
-use skein_node_env::watches;
+use skein_node_env::{telemetry::profile::Held, watches};
 use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{
     features::FeatureLevel,
@@ -28,6 +28,8 @@ use crate::{
 /// How many digests a replica keeps. Peers ask every second, and marks come every few seconds at the most.
 const DIGESTS_MAX: usize = 8;
 
+const POISONED: &str = "applying panicked: the state may be half changed, and the node must stop";
+
 /// The replicated state of a shard.
 #[derive(Debug)]
 pub(crate) enum Machine {
@@ -42,21 +44,10 @@ impl Machine {
         if shard == ShardId::CATALOG { Self::Catalog(Catalog::new()) } else { Self::Messages(Shard::new()) }
     }
 
-    fn take_changes(&mut self) -> BTreeMap<RecordKey, Option<Unsaved>> {
-        let boxed = |record| Unsaved::Record(Box::new(record));
+    fn into_parts(self) -> (Option<Catalog>, Option<Shard>) {
         match self {
-            Self::Catalog(catalog) => {
-                catalog.take_changes().into_iter().map(|(key, record)| (key, record.map(boxed))).collect()
-            }
-            Self::Messages(shard) => shard.take_changes_as(boxed, Unsaved::Page),
-        }
-    }
-
-    /// The cluster's feature level, which only the catalog knows.
-    fn feature_level(&self) -> FeatureLevel {
-        match self {
-            Self::Catalog(catalog) => catalog.feature_level(),
-            Self::Messages(_) => FeatureLevel::FIRST,
+            Self::Catalog(catalog) => (Some(catalog), None),
+            Self::Messages(shard) => (None, Some(shard)),
         }
     }
 
@@ -73,6 +64,8 @@ impl Machine {
 pub struct Replica {
     shard: ShardId,
     state: Mutex<State>,
+    /// In shard 0. Calls on all threads read it at once, without the state's lock. It changes only under that lock.
+    catalog: Option<Box<RwLock<Catalog>>>,
     applied_index: watch::Sender<u64>,
     appends: AppendWaiters,
     /// Changes under the state's lock. Read without the lock, because every append reads it.
@@ -84,7 +77,8 @@ pub struct Replica {
 }
 
 struct State {
-    machine: Machine,
+    /// `None` in the catalog's shard.
+    messages: Option<Shard>,
     applied: Option<EntryId>,
     membership: StoredMembership,
     bytes_since_checkpoint: u64,
@@ -122,7 +116,7 @@ impl From<Unsaved> for Record {
 }
 
 impl State {
-    fn at(machine: Machine, position: Option<Position>) -> Self {
+    fn at(messages: Option<Shard>, position: Option<Position>) -> Self {
         let applied = position.as_ref().and_then(|position| position.applied);
         let is_rebuilding = position.as_ref().is_some_and(|position| position.is_rebuilding);
         let saved_digest = position.as_ref().and_then(|position| position.digest).unwrap_or_default();
@@ -130,7 +124,7 @@ impl State {
             StoredMembership::new(position.membership_id.map(log_id), position.membership)
         });
         Self {
-            machine,
+            messages,
             applied,
             membership,
             bytes_since_checkpoint: 0,
@@ -145,13 +139,6 @@ impl State {
     /// The index up to which readers can count on the state. Those of a discarded state wait for the new one.
     fn readable_index(&self) -> u64 {
         self.applied.filter(|_| !self.is_rebuilding).map_or(0, |applied| applied.index)
-    }
-
-    fn mark(&mut self, index: u64) {
-        let marked = self.marked.get_or_insert_default();
-        marked.index = index;
-        marked.records.extend(self.machine.take_changes());
-        self.mark_index = index;
     }
 }
 
@@ -195,12 +182,15 @@ pub(crate) struct Changes {
 impl Replica {
     pub(crate) fn new(shard: ShardId, machine: Machine, position: Option<Position>) -> Self {
         let is_hollow = AtomicBool::new(is_hollow(position.as_ref()));
-        let feature_level = AtomicU32::new(machine.feature_level().get());
-        let state = State::at(machine, position);
+        let (catalog, messages) = machine.into_parts();
+        let feature_level =
+            AtomicU32::new(catalog.as_ref().map_or(FeatureLevel::FIRST, Catalog::feature_level).get());
+        let state = State::at(messages, position);
         let applied_index = watch::Sender::new(state.readable_index());
         Self {
             shard,
             state: Mutex::new(state),
+            catalog: catalog.map(|catalog| Box::new(RwLock::new(catalog))),
             applied_index,
             appends: AppendWaiters::default(),
             is_hollow,
@@ -212,12 +202,12 @@ impl Replica {
     /// Replaces the state.
     pub(crate) fn replace(&self, machine: Machine, position: Option<Position>) {
         let is_hollow = is_hollow(position.as_ref());
-        let new = State::at(machine, position);
+        let (catalog, messages) = machine.into_parts();
+        let new = State::at(messages, position);
         let index = new.readable_index();
         let mut state = self.lock();
         *state = new;
-        self.feature_level.fetch_max(state.machine.feature_level().get(), Ordering::Release);
-        self.is_hollow.store(is_hollow, Ordering::Release);
+        self.replace_catalog(catalog, is_hollow);
         drop(state);
         self.applied_index.send_replace(index);
         self.appends.wake_all();
@@ -227,9 +217,10 @@ impl Replica {
     pub(crate) fn discard(&self) {
         let mut state = self.lock();
         let membership = state.membership.clone();
-        let empty = State::at(Machine::empty(self.shard), Some(Position::rebuilding(state.applied)));
+        let (catalog, messages) = Machine::empty(self.shard).into_parts();
+        let empty = State::at(messages, Some(Position::rebuilding(state.applied)));
         *state = State { membership, ..empty };
-        self.is_hollow.store(true, Ordering::Release);
+        self.replace_catalog(catalog, true);
         self.applied_index.send_replace(0);
         drop(state);
         self.is_wrong.send_replace(false);
@@ -284,7 +275,7 @@ impl Replica {
 
     /// Changes a message shard, unless it takes pages for saved that are only marked.
     pub(crate) fn with_saved_messages(&self, change: impl FnOnce(&mut Shard)) {
-        if let State { machine: Machine::Messages(shard), marked: None, .. } = &mut *self.lock() {
+        if let State { messages: Some(shard), marked: None, .. } = &mut *self.lock() {
             change(shard);
         }
     }
@@ -309,21 +300,18 @@ impl Replica {
 
     /// The level whose rules this shard applies. The cluster's is no lower.
     pub(crate) fn own_feature_level(&self) -> FeatureLevel {
-        match &self.lock().machine {
-            Machine::Catalog(catalog) => catalog.feature_level(),
-            Machine::Messages(shard) => shard.feature_level(),
+        match &self.lock().messages {
+            Some(shard) => shard.feature_level(),
+            None => self.catalog().feature_level(),
         }
     }
 
-    /// Reads the catalog.
+    /// Reads the catalog. `read` must not use this replica: that deadlocks once a change waits.
     ///
     /// # Panics
     /// When this is not the catalog's shard.
     pub fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
-        match &self.lock().machine {
-            Machine::Catalog(catalog) => read(catalog),
-            Machine::Messages(_) => unreachable!("shard {} is not the catalog", self.shard),
-        }
+        read(&self.catalog())
     }
 
     /// Reads a message shard, or takes its events.
@@ -331,9 +319,9 @@ impl Replica {
     /// # Panics
     /// When this is the catalog's shard.
     pub fn with_messages<T>(&self, read: impl FnOnce(&mut Shard) -> T) -> T {
-        match &mut self.lock().machine {
-            Machine::Messages(shard) => read(shard),
-            Machine::Catalog(_) => unreachable!("shard {} carries no messages", self.shard),
+        match &mut self.lock().messages {
+            Some(shard) => read(shard),
+            None => unreachable!("shard {} carries no messages", self.shard),
         }
     }
 
@@ -392,42 +380,42 @@ impl Replica {
     /// The index of the newest entry that is known to be on the disks of all replicas.
     #[must_use]
     pub fn replicated_index(&self) -> u64 {
-        match &self.lock().machine {
-            Machine::Catalog(catalog) => catalog.replicated_index(),
-            Machine::Messages(shard) => shard.replicated_index(),
+        match &self.lock().messages {
+            Some(shard) => shard.replicated_index(),
+            None => self.catalog().replicated_index(),
         }
     }
 
     /// The parts of these entries that some consumer group may still need. Empty for the catalog, which keeps all it
     /// needs in its state.
     pub(crate) fn live_parts(&self, entries: Range<u64>) -> Vec<LivePart> {
-        match &self.lock().machine {
-            Machine::Catalog(_) => Vec::new(),
-            Machine::Messages(shard) => shard.live_parts(entries),
+        match &self.lock().messages {
+            Some(shard) => shard.live_parts(entries),
+            None => Vec::new(),
         }
     }
 
     /// How much of each of these ranges of entries some consumer group may still need. The ranges must rise.
     pub(crate) fn live_in(&self, ranges: &[Range<u64>]) -> Vec<LiveSize> {
-        match &self.lock().machine {
-            Machine::Catalog(_) => vec![LiveSize::default(); ranges.len()],
-            Machine::Messages(shard) => shard.live_in(ranges),
+        match &self.lock().messages {
+            Some(shard) => shard.live_in(ranges),
+            None => vec![LiveSize::default(); ranges.len()],
         }
     }
 
     /// The index of the first entry at or after `from` that some consumer group may still need.
     pub(crate) fn next_live_index(&self, from: u64) -> Option<u64> {
-        match &self.lock().machine {
-            Machine::Catalog(_) => None,
-            Machine::Messages(shard) => shard.next_live_index(from),
+        match &self.lock().messages {
+            Some(shard) => shard.next_live_index(from),
+            None => None,
         }
     }
 
     /// How many queues [`next_live_index`](Self::next_live_index) asks.
     pub(crate) fn queue_count(&self) -> usize {
-        match &self.lock().machine {
-            Machine::Catalog(_) => 0,
-            Machine::Messages(shard) => shard.stored_queues().size_hint().0,
+        match &self.lock().messages {
+            Some(shard) => shard.stored_queues().size_hint().0,
+            None => 0,
         }
     }
 
@@ -451,23 +439,22 @@ impl Replica {
             return Ok(Outcomes::None);
         }
         let mut resolved = Vec::new();
-        let outcomes = match (&mut state.machine, &decoded.commands) {
-            (Machine::Messages(shard), Commands::Shard(commands)) => {
+        let outcomes = match (&mut state.messages, &decoded.commands) {
+            (Some(shard), Commands::Shard(commands)) => {
                 resolved = appends::resolved_by(shard, commands);
                 Outcomes::Shard(shard.apply(meta, commands))
             }
-            (Machine::Catalog(catalog), Commands::Catalog(commands)) => {
-                Outcomes::Catalog(catalog.apply(meta, commands))
+            (None, Commands::Catalog(commands)) => {
+                Outcomes::Catalog(self.change_catalog(|catalog| catalog.apply(meta, commands)))
             }
             // An entry without commands suits either kind of shard.
-            (Machine::Catalog(catalog), Commands::Shard(commands)) if commands.is_empty() => {
-                Outcomes::Catalog(catalog.apply(meta, &[]))
+            (None, Commands::Shard(commands)) if commands.is_empty() => {
+                Outcomes::Catalog(self.change_catalog(|catalog| catalog.apply(meta, &[])))
             }
             _ => return Err(ApplyError::WrongKind { shard, index }),
         };
-        self.feature_level.store(state.machine.feature_level().get(), Ordering::Release);
         if matches!(&decoded.commands, Commands::Shard(commands) if commands.is_empty()) {
-            state.mark(index);
+            self.mark(&mut state, index);
         }
         state.bytes_since_checkpoint += entry.payload.len() as u64;
         self.advance(state, EntryId { term: entry.term, index });
@@ -490,7 +477,7 @@ impl Replica {
     pub(crate) fn take_changes(&self) -> Changes {
         let mut state = self.lock();
         state.bytes_since_checkpoint = 0;
-        let records = state.machine.take_changes();
+        let records = self.take_records(&mut state);
         let position = Position {
             applied: state.applied,
             membership: state.membership.membership().clone(),
@@ -502,7 +489,52 @@ impl Replica {
         Changes { saved_digest: state.saved_digest, marked: state.marked.take(), records, position }
     }
 
-    fn advance(&self, mut state: MutexGuard<'_, State>, id: EntryId) {
+    fn mark(&self, state: &mut State, index: u64) {
+        let records = self.take_records(state);
+        let marked = state.marked.get_or_insert_default();
+        marked.index = index;
+        marked.records.extend(records);
+        state.mark_index = index;
+    }
+
+    fn take_records(&self, state: &mut State) -> BTreeMap<RecordKey, Option<Unsaved>> {
+        let boxed = |record| Unsaved::Record(Box::new(record));
+        if let Some(shard) = &mut state.messages {
+            return shard.take_changes_as(boxed, Unsaved::Page);
+        }
+        let changes = self.catalog_lock().write().expect(POISONED).take_changes();
+        changes.into_iter().map(|(key, record)| (key, record.map(boxed))).collect()
+    }
+
+    /// Readers see the change together with the feature level that it leads to.
+    fn change_catalog<T>(&self, change: impl FnOnce(&mut Catalog) -> T) -> T {
+        let mut catalog = self.catalog_lock().write().expect(POISONED);
+        let outcome = change(&mut catalog);
+        self.feature_level.store(catalog.feature_level().get(), Ordering::Release);
+        outcome
+    }
+
+    /// Sets `is_hollow`, and the catalog if this shard has it, in one step for the catalog's readers.
+    fn replace_catalog(&self, new: Option<Catalog>, is_hollow: bool) {
+        let _locked = new.map(|new| {
+            let mut catalog = self.catalog_lock().write().expect(POISONED);
+            self.feature_level.fetch_max(new.feature_level().get(), Ordering::Release);
+            *catalog = new;
+            catalog
+        });
+        self.is_hollow.store(is_hollow, Ordering::Release);
+    }
+
+    fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {
+        watches::assert_none_held();
+        self.catalog_lock().read().expect(POISONED)
+    }
+
+    fn catalog_lock(&self) -> &RwLock<Catalog> {
+        self.catalog.as_deref().unwrap_or_else(|| unreachable!("shard {} is not the catalog", self.shard))
+    }
+
+    fn advance(&self, mut state: Held<'_, State>, id: EntryId) {
         assert!(
             state.applied.is_none_or(|applied| applied.index < id.index),
             "entry {} of shard {} applied twice, or after a later one",
@@ -515,8 +547,8 @@ impl Replica {
         self.applied_index.send_replace(index);
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> Held<'_, State> {
         watches::assert_none_held();
-        self.state.lock().expect("applying panicked: the state may be half changed, and the node must stop")
+        Held::new("shard", self.state.lock().expect(POISONED))
     }
 }

@@ -6,11 +6,15 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
+use skein_node_env::telemetry::profile::Held;
 use tokio::{
     sync::Notify,
     time::{self, Instant},
@@ -31,25 +35,26 @@ const EVICT_EVERY: Duration = Duration::from_millis(20);
 /// How long a response waits for memory before its call is refused.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// Unread responses are spread over this many locks, so that threads seldom meet.
+const STRIPES: u64 = 16;
+
 /// The node's budget for deliveries. Cheap to clone.
 #[derive(Clone)]
 pub struct DeliveryBudget(Arc<Budget>);
 
+#[derive(Default)]
 struct Budget {
     bytes_max: usize,
-    usage: Mutex<Usage>,
+    used_bytes: AtomicUsize,
+    /// The responses that transports hold, by rising ids.
+    unread: [Mutex<BTreeMap<u64, UnreadResponse>>; STRIPES as usize],
+    next_id: AtomicU64,
+    evicted_total: AtomicU64,
     /// Held by the first waiter; the others queue for it in order.
     turn: tokio::sync::Mutex<()>,
+    /// Each waiter holds a clone. Threads that tried `turn` instead would take each other for waiters, and queue up.
+    waiters: Arc<()>,
     freed: Notify,
-}
-
-#[derive(Default)]
-struct Usage {
-    bytes: usize,
-    /// The responses that transports hold, oldest first.
-    unread: BTreeMap<u64, UnreadResponse>,
-    last_id: u64,
-    evicted_total: u64,
 }
 
 struct UnreadResponse {
@@ -80,8 +85,7 @@ pub struct Charged<T> {
 impl DeliveryBudget {
     #[doc(hidden)]
     pub fn new(bytes_max: usize) -> Self {
-        let (usage, turn, freed) = Default::default();
-        Self(Arc::new(Budget { bytes_max, usage, turn, freed }))
+        Self(Arc::new(Budget { bytes_max, ..Budget::default() }))
     }
 
     /// Returns the budget, in bytes.
@@ -93,13 +97,13 @@ impl DeliveryBudget {
     /// Returns the bytes in use.
     #[must_use]
     pub fn used_bytes(&self) -> usize {
-        self.usage().bytes
+        self.0.used_bytes.load(Relaxed)
     }
 
     /// Returns how many clients were evicted.
     #[must_use]
     pub fn evicted_total(&self) -> u64 {
-        self.usage().evicted_total
+        self.0.evicted_total.load(Relaxed)
     }
 
     /// Takes bytes for a response, and waits for them if necessary.
@@ -107,7 +111,7 @@ impl DeliveryBudget {
     pub async fn reserve(&self, bytes: usize) -> Result<Reservation, Error> {
         let (bytes, is_small) = (bytes.min(self.0.bytes_max / 2), bytes <= SMALL_BYTES);
         let limit = if is_small { self.0.bytes_max } else { self.0.bytes_max - self.0.bytes_max / 8 };
-        let is_first = is_small || self.0.turn.try_lock().is_ok();
+        let is_first = is_small || Arc::strong_count(&self.0.waiters) == 1;
         if let Some(reservation) = is_first.then(|| self.take(bytes, limit)).flatten() {
             return Ok(reservation);
         }
@@ -122,6 +126,7 @@ impl DeliveryBudget {
     }
 
     async fn wait_for(&self, bytes: usize, limit: usize) -> Reservation {
+        let _waiter = Arc::clone(&self.0.waiters);
         let _turn = self.0.turn.lock().await;
         let mut evictions = time::interval(EVICT_EVERY);
         evictions.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
@@ -139,36 +144,43 @@ impl DeliveryBudget {
     }
 
     fn take(&self, bytes: usize, limit: usize) -> Option<Reservation> {
-        let mut usage = Some(self.usage()).filter(|usage| usage.bytes + bytes <= limit)?;
-        usage.bytes += bytes;
+        let add = |used: usize| Some(used + bytes).filter(|sum| *sum <= limit);
+        self.0.used_bytes.fetch_update(Relaxed, Relaxed, add).ok()?;
         Some(Reservation { budget: self.clone(), bytes, unread_id: None })
     }
 
     fn evict_down_to(&self, target_bytes: usize) {
-        let mut usage = self.usage();
-        let mut excess = usage.bytes.saturating_sub(target_bytes);
+        let mut excess = self.used_bytes().saturating_sub(target_bytes);
         while excess > 0
-            && let Some(oldest) =
-                usage.unread.first_entry().filter(|oldest| oldest.get().since.elapsed() >= GRACE)
+            && let Some(UnreadResponse { bytes, evict, .. }) = self.take_overdue()
         {
-            let UnreadResponse { bytes, evict, .. } = oldest.remove();
             excess = excess.saturating_sub(bytes);
             if evict.is_cancelled() {
                 continue;
             }
+            let total = self.0.evicted_total.fetch_add(1, Relaxed) + 1;
             evict.cancel();
-            usage.evicted_total += 1;
-            if usage.evicted_total.is_power_of_two() {
+            if total.is_power_of_two() {
                 tracing::warn!(
-                    total = usage.evicted_total,
+                    total,
                     "evicted a client that does not read its messages, because limits.delivery_bytes_max is used up"
                 );
             }
         }
     }
 
-    fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.0.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Removes the oldest unread response, if its grace is over.
+    fn take_overdue(&self) -> Option<UnreadResponse> {
+        let first_of = |stripe| self.unread(stripe).first_key_value().map(|(id, first)| (*id, first.since));
+        let (id, _) =
+            (0..STRIPES).filter_map(first_of).min().filter(|(_, since)| since.elapsed() >= GRACE)?;
+        self.unread(id).remove(&id)
+    }
+
+    /// Locks the stripe that has this id.
+    fn unread(&self, id: u64) -> Held<'_, BTreeMap<u64, UnreadResponse>> {
+        let stripe = &self.0.unread[(id % STRIPES) as usize];
+        Held::new("unread responses", stripe.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -180,28 +192,24 @@ impl Reservation {
     /// Corrects the estimate to the real size of a response that goes to its client now. From here on, the client
     /// answers for the bytes.
     pub fn hand_over(mut self, bytes: usize, context: &RequestContext) -> Charge {
-        let mut usage = self.budget.usage();
-        usage.bytes = usage.bytes - self.bytes + bytes;
+        // The sum wraps around if the estimate was too high.
+        self.budget.0.used_bytes.fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
         self.bytes = bytes;
         if let Some(evict) = context.evict.clone() {
-            usage.last_id += 1;
-            let id = usage.last_id;
-            usage.unread.insert(id, UnreadResponse { since: Instant::now(), bytes, evict });
+            let (id, since) = (self.budget.0.next_id.fetch_add(1, Relaxed), Instant::now());
+            self.budget.unread(id).insert(id, UnreadResponse { since, bytes, evict });
             self.unread_id = Some(id);
         }
-        drop(usage);
         Charge(Some(Arc::new(self)))
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut usage = self.budget.usage();
-        usage.bytes -= self.bytes;
         if let Some(id) = self.unread_id {
-            usage.unread.remove(&id);
+            self.budget.unread(id).remove(&id);
         }
-        drop(usage);
+        self.budget.0.used_bytes.fetch_sub(self.bytes, Relaxed);
         self.budget.0.freed.notify_one();
     }
 }
@@ -258,12 +266,25 @@ mod tests {
         drop(response);
         assert_eq!(budget.used_bytes(), MIB);
         drop(unwritten);
-        assert_eq!((budget.used_bytes(), budget.usage().unread.len()), (0, 0));
+        assert_eq!((budget.used_bytes(), budget.unread(0).len()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn the_real_size_replaces_a_higher_or_lower_estimate() {
+        let budget = DeliveryBudget::new(8 * MIB);
+        for bytes in [10, 1_000] {
+            let _charge = budget.reserve(100).await.unwrap().hand_over(bytes, &RequestContext::internal());
+            assert_eq!(budget.used_bytes(), bytes);
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_waiter_evicts_only_the_oldest_client_and_only_after_its_grace() {
         let budget = DeliveryBudget::new(8 * MIB);
+        // The oldest response gets the last stripe, and the newer one the first.
+        for _ in 1..STRIPES {
+            drop(unread(&budget, 1).await);
+        }
         let began = Instant::now();
         let (oldest, evict_oldest) = unread(&budget, 4 * MIB).await;
         let (_newer, evict_newer) = unread(&budget, 3 * MIB).await;

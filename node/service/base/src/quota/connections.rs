@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError, RwLock, RwLockWriteGuard},
 };
 
 use skein_node_env::tasks;
@@ -13,7 +13,7 @@ use super::Holder;
 
 /// Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct ConnectionCounts(Arc<Mutex<Counts>>);
+pub(super) struct ConnectionCounts(Arc<RwLock<Counts>>);
 
 #[derive(Default)]
 struct Counts {
@@ -30,8 +30,15 @@ impl ConnectionCounts {
         holder: Holder,
         limit: impl FnOnce() -> u64,
     ) -> Result<bool, u64> {
+        let is_counted = |counts: &Counts| {
+            counts.by_connection.get(&address).is_some_and(|holders| holders.contains(&holder))
+        };
+        // Every call comes here, and only a connection's first one changes anything.
+        if is_counted(&self.0.read().unwrap_or_else(PoisonError::into_inner)) {
+            return Ok(false);
+        }
         let mut counts = self.lock();
-        if counts.by_connection.get(&address).is_some_and(|holders| holders.contains(&holder)) {
+        if is_counted(&counts) {
             return Ok(false);
         }
         let (count, limit) = (counts.by_holder.get(&holder).copied().unwrap_or(0), limit());
@@ -60,7 +67,7 @@ impl ConnectionCounts {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> RwLockWriteGuard<'_, Counts> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -22,7 +25,11 @@ const SLEEP_MAX: Duration = Duration::from_millis(250);
 
 /// The buckets of one node.
 #[derive(Default)]
-pub(super) struct PublishRates(Mutex<Buckets>);
+pub(super) struct PublishRates {
+    buckets: Mutex<Buckets>,
+    /// Whether there is any bucket. Without one, publishers take no lock.
+    has_buckets: AtomicBool,
+}
 
 #[derive(Default)]
 struct Buckets {
@@ -48,7 +55,7 @@ struct Levels {
 impl PublishRates {
     /// Takes over the quotas of a state. A changed quota starts with a full bucket.
     pub(super) fn update(&self, access: &Arc<Access>) {
-        let mut buckets = lock(&self.0);
+        let mut buckets = lock(&self.buckets);
         if Arc::ptr_eq(&buckets.access, access) {
             return;
         }
@@ -64,6 +71,7 @@ impl PublishRates {
         // Publishers may still wait at these.
         before.values().for_each(|bucket| bucket.set_rates([0.0; 2]));
         buckets.access = Arc::clone(access);
+        self.has_buckets.store(!buckets.by_holder.is_empty(), Ordering::Relaxed);
     }
 
     /// Waits for the debt of earlier batches, and then for up to `own_wait_max` for that of these.
@@ -89,11 +97,11 @@ impl PublishRates {
         costs: impl Fn() -> [usize; 2],
         own_wait_max: Duration,
     ) {
+        if !self.has_buckets.load(Ordering::Relaxed) {
+            return;
+        }
         let buckets: Vec<Arc<Bucket>> = {
-            let Buckets { access, by_holder } = &*lock(&self.0);
-            if by_holder.is_empty() {
-                return;
-            }
+            let Buckets { access, by_holder } = &*lock(&self.buckets);
             let namespace = access.namespace(namespace).map(|namespace| Holder::Namespace(namespace.id));
             [user, namespace].iter().flatten().filter_map(|holder| by_holder.get(holder)).cloned().collect()
         };
