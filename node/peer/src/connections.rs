@@ -8,8 +8,9 @@ use std::{
     time::Duration,
 };
 
+use futures::future::BoxFuture;
 use skein_node_core::broker::NodeAddresses;
-use skein_node_env::{Env, telemetry::LogLimit, watches::ReadWatch as _};
+use skein_node_env::{Env, tasks, telemetry::LogLimit, watches::ReadWatch as _};
 use skein_node_raft::PeerCondition;
 use skein_node_tls::{self as tls, NodeTls};
 use skein_proto::{
@@ -19,7 +20,7 @@ use skein_proto::{
         HelloRequest, forwarding_client::ForwardingClient, links_client::LinksClient, peer_client::PeerClient,
     },
 };
-use tokio::sync::watch;
+use tokio::{runtime::Handle, sync::watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{
     Code, Status,
@@ -33,6 +34,7 @@ use super::{
     health::{model::Route, shared::SharedHealth, view::ClusterHealth},
     identity_check::IdentityStamp,
     probe,
+    raft_channels::RaftChannels,
     tunnel::LinkClient,
 };
 
@@ -68,14 +70,25 @@ struct PeerChannels {
     endpoint: Endpoint,
     /// Dials over the direct link.
     dialer: Dialer,
+    /// The number of this node's runtime threads.
+    threads: usize,
     route: Route,
     /// Cancelled when the route changes, which breaks the channels.
     rerouted: CancellationToken,
-    raft: Channel,
+    raft: Arc<RaftChannels>,
     /// For large transfers that can wait, so that raft never waits behind them.
     bulk: Channel,
     clients: Channel,
     refusals: LogLimit,
+}
+
+/// Starts the connections' tasks where the profile covers them.
+struct Spawner;
+
+impl hyper::rt::Executor<BoxFuture<'static, ()>> for Spawner {
+    fn execute(&self, task: BoxFuture<'static, ()>) {
+        tasks::spawn(task);
+    }
 }
 
 impl Connections {
@@ -232,7 +245,7 @@ impl Connections {
         if route == Route::None {
             reset.cancel();
         }
-        let [raft, bulk, clients] = [(); 3].map(|()| {
+        let dial = || {
             let mut dialer = old.dialer.until(&reset);
             if let Route::Relay(id) = route
                 && let Some(relay) = peers.get(&id)
@@ -240,7 +253,10 @@ impl Connections {
                 dialer = dialer.through(self.link_client(id, relay, &reset), node);
             }
             dialer.dial(&old.endpoint)
-        });
+        };
+        // A relay has room for one Raft connection of each pair.
+        let threads = if route == Route::Direct { old.threads } else { 1 };
+        let (raft, bulk, clients) = (Arc::new(RaftChannels::new(threads, dial)), dial(), dial());
         peers.insert(node, Arc::new(PeerChannels { route, rerouted, raft, bulk, clients, ..(*old).clone() }));
         drop(peers);
         old.rerouted.cancel();
@@ -313,7 +329,26 @@ impl Connections {
     /// Returns a client for calls to a peer. `None` if the node is not known.
     #[must_use]
     pub fn peer(&self, target: NodeId) -> Option<Peer> {
-        Some(self.client(target, self.channels(target)?.raft.clone(), false))
+        Some(self.client(target, self.channels(target)?.raft.first(), false))
+    }
+
+    /// Returns a client for a new stream of appends. `None` if the node is not known.
+    pub(super) fn appends(&self, target: NodeId) -> Option<Peer> {
+        let member_count = self.members.current().len();
+        Some(self.client(target, self.channels(target)?.raft.next(member_count).clone(), false))
+    }
+
+    /// Opens the further connections for appends ahead of their use, so that a new leader waits for no handshake.
+    pub(super) fn connect_for_appends(&self, target: NodeId) {
+        let member_count = self.members.current().len();
+        let Some(peer) = self.channels(target) else { return };
+        for channel in &peer.raft.in_use(member_count)[1..] {
+            let mut client = self.client(target, channel.clone(), false);
+            tasks::spawn(async move {
+                // After a failure, the first stream connects.
+                let _ = tokio::time::timeout(CALL_TIMEOUT, client.hello(HelloRequest::default())).await;
+            });
+        }
     }
 
     /// Returns a client for large transfers to a peer. `None` if the node is not known.
@@ -334,7 +369,7 @@ impl Connections {
 
     /// Returns a client that a peer answers even if it is too old for the cluster: for asking who it is.
     pub(super) fn peer_at_any_level(&self, target: NodeId) -> Option<Peer> {
-        Some(self.client(target, self.channels(target)?.raft.clone(), true))
+        Some(self.client(target, self.channels(target)?.raft.first(), true))
     }
 
     /// Returns this node's identity.
@@ -370,9 +405,22 @@ impl PeerChannels {
         let (dialer, endpoint) =
             (Dialer::new(env.network(), CONNECT_TIMEOUT, tls, Some(node)), endpoint(address)?);
         let (route, rerouted, refusals) = Default::default();
-        let [raft, bulk, clients] = [(); 3].map(|()| dialer.until(&rerouted).dial(&endpoint));
+        let threads = Handle::current().metrics().num_workers();
+        let dial = || dialer.until(&rerouted).dial(&endpoint);
+        let (raft, bulk, clients) = (Arc::new(RaftChannels::new(threads, dial)), dial(), dial());
         let address = address.to_owned();
-        Ok(Arc::new(Self { address, endpoint, dialer, route, rerouted, raft, bulk, clients, refusals }))
+        Ok(Arc::new(Self {
+            address,
+            endpoint,
+            dialer,
+            threads,
+            route,
+            rerouted,
+            raft,
+            bulk,
+            clients,
+            refusals,
+        }))
     }
 }
 
@@ -384,6 +432,7 @@ pub fn is_host_and_port(address: &str) -> bool {
 
 fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .executor(Spawner)
         .http2_keep_alive_interval(KEEPALIVE_EVERY)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)

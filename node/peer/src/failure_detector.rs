@@ -225,6 +225,7 @@ impl FailureDetector {
             Ok(Err(refused)) => return self.refused(node, &refused).await,
             Err(_) => return StreamEnd::Silent,
         };
+        self.connections.connect_for_appends(node);
         *probe_timeout = self.measure_probe_timeout(node).await;
         let mut was_there = false;
         // An earlier stream may have announced any shard.

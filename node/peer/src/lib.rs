@@ -21,6 +21,7 @@ mod link_service;
 mod presence;
 mod probe;
 mod queues;
+mod raft_channels;
 mod service;
 mod snapshots;
 mod status_reports;

@@ -152,7 +152,7 @@ impl Transport for PeerTransport {
         });
         let asked = asked
             .then(|bytes| tokio::time::sleep(Duration::from_secs(bytes.unwrap_or(0) / SLOWEST_BYTES_PER_S)));
-        self.call_on(self.connections.peer(to), to, asked, move |mut client| async move {
+        self.call_on(self.connections.appends(to), to, asked, move |mut client| async move {
             let answers = client.append(requests).await?.into_inner();
             let answers = answers.map(move |answer| {
                 answer
