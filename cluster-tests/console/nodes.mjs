@@ -49,7 +49,7 @@ export class Cluster {
         `node_id = ${id}\ndata_dir = ${JSON.stringify(join(this.#dir, `node-${id}`))}`,
         `[listen]\ngrpc = "${grpc}"\nhttp = "${http}"\nkafka = "${kafka}"`,
         `[node]\nzone = "${"abc"[id - 1]}"`,
-        `[cluster]\ndead_node_after_s = 3\nmembers = [${members.join(", ")}]`,
+        `[cluster]\nshards = 8\ndead_node_after_s = 3\nmembers = [${members.join(", ")}]`,
         "[http]\napi = true",
       ].join("\n"));
       this.revive(id);

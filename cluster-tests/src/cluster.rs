@@ -582,6 +582,8 @@ impl Cluster {
     fn settings_of(&self, node_id: u64, settings: &str) -> String {
         let settings = if self.has_default_timers { settings } else { &timers::configure(settings) };
         let zone = self.zone(node_id).map(|zone| format!("\n[node]\nzone = {zone:?}\n"));
+        // Tests that read from the disk, or bound memory, must not depend on the machine's.
+        let settings = &setup::add_setting(settings, "log", "cache_bytes = 33554432");
         threads::configure(settings, self.seed, node_id) + &zone.unwrap_or_default()
     }
 
@@ -608,10 +610,11 @@ impl Cluster {
         let members = self.members(node_id);
         let Node { grpc, http, amqp, kafka, config, .. } = self.node(node_id)?;
         let (data_dir, settings) = (data_dir(config), self.settings_of(node_id, settings));
+        let shards = if *shards == 0 { String::new() } else { format!("shards = {shards}\n") };
         Ok(format!(
             "node_id = {node_id}\ndata_dir = {data_dir:?}\n\n\
              [listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\namqp = \"{amqp}\"\nkafka = \"{kafka}\"\n\n\
-             [cluster]\nshards = {shards}\nmembers = [\n{members}]\n\n{settings}"
+             [cluster]\n{shards}members = [\n{members}]\n\n{settings}"
         ))
     }
 }

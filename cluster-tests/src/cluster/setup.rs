@@ -33,7 +33,7 @@ const NEVER_MS: u64 = 120_000;
 pub struct Setup {
     /// How many nodes, numbered from 1.
     pub node_count: u64,
-    /// Message shards.
+    /// Message shards; 0 leaves their number to the nodes.
     pub shards: u32,
     /// More lines for every node's configuration: keys of `cluster`, then whole sections other than `listen`.
     pub settings: String,
@@ -129,5 +129,14 @@ impl Setup {
     #[must_use]
     pub fn unavailable(&self) -> Option<String> {
         self.disk.unavailable().or_else(|| self.network.then(Network::unavailable).flatten())
+    }
+}
+
+/// Adds a line to a section of a node's settings, which may lack that section.
+pub(super) fn add_setting(settings: &str, section: &str, line: &str) -> String {
+    let header = format!("[{section}]\n");
+    match settings.split_once(&header) {
+        Some((before, after)) => format!("{before}{header}{line}\n{after}"),
+        None => format!("{settings}\n{header}{line}\n"),
     }
 }

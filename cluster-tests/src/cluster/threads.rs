@@ -2,20 +2,19 @@
 
 use rand::{SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
+use super::setup::add_setting;
+
 /// The defaults on machines with two, four and eight cores. Three nodes have one of each.
 const THREAD_COUNTS: [u32; 3] = [1, 2, 4];
 
-const SECTION: &str = "[runtime]\n";
-
-/// Adds `runtime.threads` to a node's settings.
+/// Adds `runtime.threads` to a node's settings, unless they have it.
 pub(super) fn configure(settings: &str, seed: u64, node_id: u64) -> String {
+    if settings.contains("\nthreads = ") {
+        return settings.to_owned();
+    }
     let mut counts = THREAD_COUNTS;
     counts.shuffle(&mut SmallRng::seed_from_u64(seed));
-    let section = format!("{SECTION}threads = {}\n", counts[node_id as usize % counts.len()]);
-    match settings.contains(SECTION) {
-        true => settings.replacen(SECTION, &section, 1),
-        false => format!("{settings}\n{section}"),
-    }
+    add_setting(settings, "runtime", &format!("threads = {}", counts[node_id as usize % counts.len()]))
 }
 
 #[cfg(test)]
@@ -30,6 +29,6 @@ mod tests {
         let all = BTreeSet::from(THREAD_COUNTS.map(|count| format!("\n[runtime]\nthreads = {count}\n")));
         assert_eq!((1..=3).map(|node_id| configure("", 7, node_id)).collect::<BTreeSet<_>>(), all);
         assert_eq!((0..30).map(|seed| configure("", seed, 1)).collect::<BTreeSet<_>>(), all);
-        assert_eq!(configure(NO_PAGE_MEMORY, 7, 1).matches(SECTION).count(), 1);
+        assert_eq!(configure(NO_PAGE_MEMORY, 7, 1).matches("[runtime]").count(), 1);
     }
 }

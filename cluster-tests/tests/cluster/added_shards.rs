@@ -27,6 +27,10 @@ const LIMIT: Duration = Duration::from_secs(45);
 /// Raises the shard count, and waits until all running nodes list the new shards.
 async fn grow(cluster: &Cluster, shard_count: u32) -> Result<()> {
     cluster.admin_client().await?.set_shard_count(&SetShardCountRequest { shard_count }).await?;
+    wait_for_shards(cluster, shard_count).await
+}
+
+async fn wait_for_shards(cluster: &Cluster, shard_count: u32) -> Result<()> {
     wait::until("the shards to be formed", LIMIT, async || {
         for node_id in cluster.running() {
             let shards = cluster.topology(node_id).await?.shards;
@@ -160,4 +164,27 @@ async fn nodes_that_were_away_or_have_lost_their_catalog_serve_added_shards() ->
         ensure!(stored_bodies(&client, queue).await? == bodies);
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_machines_get_more_shards_and_profile_their_work() -> Result<()> {
+    let settings = Setup::patient().settings + "[runtime]\nthreads = 8\n";
+    let setup = Setup { shards: 0, settings, variables: vec![("SKEIN_PROFILE", "1")], ..Setup::default() };
+    let cluster = Cluster::start_with(&setup).await?;
+    wait_for_shards(&cluster, 12).await?;
+    let client = cluster.admin_client().await?;
+    for shard_id in 1..=12 {
+        let queue = format!("q{shard_id}");
+        create_in(&cluster, &client, &queue, shard_id).await?;
+        send(&client, &queue, &["stored"]).await?;
+    }
+    wait::until("samples of tasks and locks", LIMIT, async || {
+        send(&client, "q12", &["more"]).await?;
+        let metrics = cluster.metrics(1).await?;
+        for part in ["lock=\"log\"", "lock=\"shard\"", "peer/src/connections.rs", "sm/worker.rs"] {
+            ensure!(metrics.contains(part), "the profile lacks {part}");
+        }
+        Ok(())
+    })
+    .await
 }

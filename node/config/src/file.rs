@@ -20,13 +20,14 @@ use super::{
     amqp::AmqpFile,
     http::HttpFile,
     kafka::KafkaFile,
+    memory,
     placement::{NodeFile, PlacementConfig},
     raft::RaftFile,
     security::{AuthFile, Paths, TlsFile},
     values::{Contradiction, NODE_ID, refuse, unwritten},
 };
 
-/// The most shards. Each keeps a stream open to each peer, and all of them share a connection.
+/// The most shards. Each keeps a stream open to each peer, and all of them may share a connection.
 const SHARDS_MAX: u32 = 256;
 
 #[derive(Deserialize)]
@@ -129,6 +130,7 @@ const SNAPSHOT_BYTES_PER_S_MIN: u64 = 1 << 20;
 impl Default for ClusterFile {
     fn default() -> Self {
         // Enough shards to spread the work over the cores of a few nodes, few enough that an idle cluster is quiet.
+        // Founders must agree on it, so it cannot depend on the machine: the planner adds shards for large ones.
         Self {
             shards: unwritten(8),
             members: unwritten(Vec::new()),
@@ -189,7 +191,7 @@ impl Default for LogFile {
     fn default() -> Self {
         Self {
             segment_bytes: unwritten(64 << 20),
-            cache_bytes: unwritten(32 << 20),
+            cache_bytes: unwritten(memory::default_cache_bytes()),
             direct_io: true,
             lag_bytes_max: unwritten(1 << 30),
             // A quarter of a gigabit network. At twice as much, publishers waited up to three times as long as usual.
@@ -216,8 +218,11 @@ impl File {
         let (listen_kafka, kafka) = (self.listen.kafka.take(), self.kafka.take());
         let http = self.http.take();
         let ClusterFile { dead_node_after_s, shards_per_node, .. } = &self.cluster;
-        let placement =
+        let mut placement =
             PlacementConfig::check(&self.node, dead_node_after_s.as_ref(), shards_per_node.as_ref())?;
+        if self.cluster.shards.span().is_empty() {
+            placement.size_for(*self.runtime.threads.get_ref());
+        }
         let mut config = NodeConfig::from(self.check_base(given)?);
         config.placement = placement;
         config.http = http.map(|http| http.into_inner().check()).transpose()?.unwrap_or_default();

@@ -5,6 +5,7 @@ mod base;
 mod file;
 mod http;
 mod kafka;
+mod memory;
 mod node_config;
 mod placement;
 mod raft;
@@ -200,7 +201,6 @@ members = [
         };
         let default = placement("[cluster]").unwrap();
         assert_eq!(default.dead_node_after().unwrap().as_secs(), 600);
-        assert_eq!([7, 8].map(|initial| default.shards_per_node(initial)), [0, 2]);
         let set =
             placement("[node]\nzone = 'eu-1.A_b'\n[cluster]\ndead_node_after_s = 0\nshards_per_node = 3")
                 .unwrap();
@@ -214,6 +214,28 @@ members = [
             let refused = placement(lines).unwrap_err().to_string();
             assert!(refused.contains(expected), "{refused}");
         }
+    }
+
+    #[test]
+    fn shards_follow_the_threads_unless_a_number_is_given() {
+        let placement = |threads: u32, line: &str| {
+            let text =
+                GOOD.replace("[cluster]", &format!("[runtime]\nthreads = {threads}\n[cluster]\n{line}"));
+            NodeConfig::parse(Path::new("node.toml"), &text, None).unwrap().placement
+        };
+        for (threads, line, per_node, at_first) in [
+            (1, "", 2, None),
+            (5, "", 2, None),
+            (8, "", 4, Some(12)),
+            (1_024, "", 16, Some(48)),
+            (8, "shards = 8", 2, None),
+            (8, "shards_per_node = 0", 0, None),
+        ] {
+            let placement = placement(threads, line);
+            assert_eq!((placement.shards_per_node(8), placement.first_shard_count(3)), (per_node, at_first));
+        }
+        assert_eq!(placement(8, "shards = 7").shards_per_node(7), 0);
+        assert_eq!(placement(64, "").first_shard_count(33), Some(256));
     }
 
     #[test]

@@ -14,12 +14,18 @@ const ZONE_BYTES_MAX: usize = 63;
 /// A restart and an election must fit into this.
 const DEAD_NODE_AFTER_S_MIN: u64 = 3;
 
+/// The bounds of the default of `cluster.shards_per_node`.
+const SHARDS_PER_NODE_MIN: u32 = 2;
+const SHARDS_PER_NODE_MAX: u32 = 16;
+
 /// `node.zone`, `cluster.dead_node_after_s` and `cluster.shards_per_node`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlacementConfig {
     zone: Option<String>,
     dead_node_after_s: u64,
     shards_per_node: Option<u32>,
+    /// The default of `shards_per_node`, if this node has threads for more than the least.
+    shards_for_threads: Option<u32>,
 }
 
 #[derive(Default, Deserialize)]
@@ -30,7 +36,7 @@ pub(super) struct NodeFile {
 
 impl Default for PlacementConfig {
     fn default() -> Self {
-        Self { zone: None, dead_node_after_s: 600, shards_per_node: None }
+        Self { zone: None, dead_node_after_s: 600, shards_per_node: None, shards_for_threads: None }
     }
 }
 
@@ -51,7 +57,23 @@ impl PlacementConfig {
     /// few shards gets no more.
     #[must_use]
     pub fn shards_per_node(&self, initial_shard_count: u32) -> u32 {
-        self.shards_per_node.unwrap_or(if initial_shard_count < 8 { 0 } else { 2 })
+        let default = self.shards_for_threads.unwrap_or(SHARDS_PER_NODE_MIN);
+        self.shards_per_node.unwrap_or(if initial_shard_count < 8 { 0 } else { default })
+    }
+
+    /// Returns how many shards the first layout of so many nodes like this one should have. `None` on a small machine,
+    /// and if the operator has given any number of shards.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn first_shard_count(&self, node_count: u32) -> Option<u32> {
+        let per_node = self.shards_for_threads.filter(|_| self.shards_per_node.is_none())?;
+        Some(per_node.saturating_mul(node_count).min(SHARDS_MAX))
+    }
+
+    /// Lets the node lead a shard for every two threads.
+    pub(super) fn size_for(&mut self, threads: usize) {
+        let count = u32::try_from(threads / 2).unwrap_or(u32::MAX).min(SHARDS_PER_NODE_MAX);
+        self.shards_for_threads = (count > SHARDS_PER_NODE_MIN).then_some(count);
     }
 
     /// Sets the node's zone.

@@ -521,7 +521,7 @@ fn configure_nodes(
             let data_dir = dir.join(format!("node-{id}"));
             let mut text = format!(
                 "node_id = {id}\ndata_dir = {data_dir:?}\n\n[listen]\ngrpc = \"{}\"\nhttp = \"{}\"\n\n\
-                 [cluster]\nmembers = [\n{members}]\n",
+                 [cluster]\nshards = 8\nmembers = [\n{members}]\n",
                 node.grpc, node.http
             );
             if is_secure_dir(dir) {

@@ -90,7 +90,14 @@ impl Driver<'_> {
             return;
         }
         let plan = self.with_catalog(|catalog| survey.plan(catalog, self.handles.clock.wall_ms()));
-        if let Some(layout) = plan.layout {
+        if let Some(mut layout) = plan.layout {
+            // An upgraded cluster also gets a first layout, and keeps its shards.
+            if stored.is_none()
+                && self.with_catalog(|catalog| catalog.queues().next().is_none())
+                && let Some(count) = self.reporter.config.first_shard_count(layout.peak_node_count)
+            {
+                layout.desired_shard_count = layout.desired_shard_count.max(count);
+            }
             match (CatalogWriter::new(self.handles).set_layout(layout.clone()).await, stored) {
                 (Ok(true), Some(stored)) => log_changes(&stored, &layout),
                 (Ok(true), None) => {

@@ -1,0 +1,91 @@
+//! Sizes the log's cache by the memory that the process may use.
+
+use std::path::Path;
+
+use skein_node_env::disk;
+
+const CACHE_PART: usize = 128;
+const CACHE_BYTES_MIN: usize = 32 << 20;
+const CACHE_BYTES_MAX: usize = 1 << 30;
+
+/// Returns the default of `log.cache_bytes`. It is the smallest where the memory is unknown, as outside Linux.
+pub(super) fn default_cache_bytes() -> usize {
+    cache_bytes(&|path| disk::read_text(Path::new(path)).ok())
+}
+
+fn cache_bytes(read: &dyn Fn(&str) -> Option<String>) -> usize {
+    let usable_bytes = physical_bytes(read).min(cgroup_limit(read).unwrap_or(usize::MAX));
+    (usable_bytes / CACHE_PART).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
+}
+
+fn physical_bytes(read: &dyn Fn(&str) -> Option<String>) -> usize {
+    let total_kib = |path: &str| -> Option<usize> {
+        read(path)?.split_once("MemTotal:")?.1.split_whitespace().next()?.parse().ok()
+    };
+    // The systemd unit hides /proc/meminfo.
+    let of_numa_nodes =
+        (0..=u16::MAX).map_while(|node| total_kib(&format!("/sys/devices/system/node/node{node}/meminfo")));
+    total_kib("/proc/meminfo").unwrap_or_else(|| of_numa_nodes.sum()).saturating_mul(1 << 10)
+}
+
+/// Returns the lowest limit of the process's cgroup and its ancestors. A container may see its own as the root.
+fn cgroup_limit(read: &dyn Fn(&str) -> Option<String>) -> Option<usize> {
+    let mut files = Vec::new();
+    for line in read("/proc/self/cgroup")?.lines() {
+        let (controllers, own) = line.split_once(':')?.1.split_once(':')?;
+        let (mount, names): (_, &[_]) = match controllers {
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+            "memory" => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
+            _ => continue,
+        };
+        for cgroup in Path::new(own).ancestors() {
+            files.extend(names.iter().map(|name| format!("{mount}{}", cgroup.join(name).display())));
+        }
+    }
+    files.iter().filter_map(|file| read(file)?.trim().parse().ok()).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MACHINE: (&str, &str) = ("/proc/meminfo", "MemTotal:   67108864 kB\nMemFree: 1 kB\n");
+
+    fn cache_mib(files: &[(&str, &str)]) -> usize {
+        cache_bytes(&|path| files.iter().find(|file| file.0 == path).map(|file| file.1.to_owned())) >> 20
+    }
+
+    #[test]
+    fn the_cache_follows_the_memory_within_bounds() {
+        assert_eq!(cache_mib(&[]), 32);
+        assert_eq!(cache_mib(&[MACHINE]), 512);
+        assert_eq!(cache_mib(&[("/proc/meminfo", "MemTotal: 1073741824 kB")]), 1_024);
+        let numa_nodes = [
+            ("/sys/devices/system/node/node0/meminfo", "Node 0 MemTotal: 8388608 kB"),
+            ("/sys/devices/system/node/node1/meminfo", "Node 1 MemTotal: 8388608 kB"),
+        ];
+        assert_eq!(cache_mib(&numa_nodes), 128);
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_cgroups_counts() {
+        let own = ("/sys/fs/cgroup/a/b/memory.max", "max\n");
+        for (cgroups, file, limit, expected) in [
+            ("0::/a/b\n", "/sys/fs/cgroup/a/memory.max", "8589934592\n", 64),
+            ("0::/\n", "/sys/fs/cgroup/memory.high", "1073741824\n", 32),
+            (
+                "5:cpu:/\n4:memory:/pod\n0::/\n",
+                "/sys/fs/cgroup/memory/memory.limit_in_bytes",
+                "8589934592\n",
+                64,
+            ),
+            ("4:memory:/\n", "/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n", 512),
+        ] {
+            assert_eq!(
+                cache_mib(&[MACHINE, own, ("/proc/self/cgroup", cgroups), (file, limit)]),
+                expected,
+                "{file}"
+            );
+        }
+    }
+}
