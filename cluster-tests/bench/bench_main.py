@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import cores
 import drivers
 import jetstream
 import pages
@@ -77,6 +78,7 @@ def parse() -> argparse.Namespace:
     ):
         add(name, type=at_least(least), default=default, metavar="N", help=f"{meaning} (default: {default})")
     add("--set", type=setting, action="append", default=[], help="for this tree's nodes, such as runtime.threads=2")
+    add("--cores", action="store_true", help="measure only the serial parts of a node, and model 16 cores")
     add("--install", action="store_true", help="install missing peers, with micromamba, Maven and Go")
     add("--render", type=Path, metavar="FILE", help="measure nothing, and publish the results in this file")
     add("--only-failovers", action="store_true", help="with --render: keep the published results of all other loads")
@@ -241,9 +243,13 @@ def main() -> None:
             for program in (programs.node, programs.own_command_line):
                 if not program.is_file():
                     sys.exit(f"there is no program {program}")
-        prepare(options)
+        if not options.cores:
+            prepare(options)
         isolate()
     allow_all_files()
+    if options.cores:
+        programs = programs_of("skein", options)
+        return cores.run(programs.node, programs.own_command_line, programs.sections(), options.seconds)
     scratch, saved = Path(tempfile.mkdtemp(prefix="skein-bench-")), options.results or options.tools / "bench.json"
     saved.parent.mkdir(parents=True, exist_ok=True)
     print(f"logs are in {scratch}, which stays after a failure; raw results go to {saved}", flush=True)

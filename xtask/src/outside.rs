@@ -92,7 +92,7 @@ pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     if !only_prints && value("--programs").is_none() {
         // First, because it takes its programs out of the directory in which this tree's are built.
         let wants_old = value("--systems").is_none_or(|systems| systems.split(',').any(|name| name == "old"));
-        if wants_old && value("--old").is_none() {
+        if wants_old && !arguments.contains(&"--cores") && value("--old").is_none() {
             command.arg("--old").arg(upgrade::latest_release(root, Profile::Release)?);
         }
         command.arg("--programs").arg(upgrade::build(root, Profile::Release, &BENCH_PROGRAMS)?);
