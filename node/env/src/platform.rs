@@ -6,6 +6,7 @@
 //! | reserving a segment | `fallocate` | setting the file's length |
 //! | durable checkpoints | hooks in sled's writes, if the program has them | a copy of each checkpoint |
 //! | dropping pages that a failed fsync left | `posix_fadvise` | nothing |
+//! | reading many parts of the log at once | `posix_fadvise` | one after the other |
 //! | deferred teardown | `clone` | nothing |
 
 /// False on other systems, and with the feature `portable`, which lets their paths be tested on Linux.

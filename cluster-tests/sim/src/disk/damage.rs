@@ -8,7 +8,7 @@ use std::{
 
 use rand::seq::IteratorRandom as _;
 use skein_cluster_tests::faults::damage::{batch_number, entry_payloads};
-use skein_node_env::disk::{DiskFile, faulty::FaultyDisk};
+use skein_node_env::disk::{DiskFile, WRITE_ALIGNMENT_BYTES, faulty::FaultyDisk};
 use skein_node_storage::checkpoint::engine::{Engine as _, memory::MemoryEngine};
 
 use crate::trace;
@@ -50,7 +50,10 @@ impl LogDamage {
         if old.bytes != bytes {
             self.originals.retain(|original| original.path != path || original.at < at);
         }
-        let batch = batch_number(bytes);
+        // The write that seals a segment may begin with a table of checksums.
+        let is_sealing = offset + bytes.len() as u64 == file.bytes()?;
+        let mut blocks = bytes.chunks(WRITE_ALIGNMENT_BYTES);
+        let batch = if is_sealing { blocks.find_map(batch_number) } else { batch_number(bytes) };
         // Recovery rewrites the last batch that it keeps. It may drop a torn one, and a damaged one before that.
         if let Some((batch, last)) = batch.zip(self.last_batch)
             && batch + 1 + u64::from(!self.originals.is_empty()) < last

@@ -4,14 +4,31 @@
 use std::{
     fs::{File, OpenOptions},
     io,
+    num::NonZero,
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
 };
 
 use rustix::{
-    fs::{FallocateFlags, OFlags, fallocate},
+    fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate},
     io::Errno,
 };
+
+/// For one call, the kernel reads no more than the disk's read-ahead size or its largest request.
+const PREFETCH_STEP_BYTES: u64 = 512 << 10;
+
+/// Has the kernel begin to read a range into the page cache.
+pub(super) fn prefetch(file: &File, offset: u64, bytes: u64) {
+    for done in (0..bytes).step_by(PREFETCH_STEP_BYTES as usize) {
+        // The read that follows reports any error.
+        let _ = fadvise(
+            file,
+            offset + done,
+            NonZero::new(PREFETCH_STEP_BYTES.min(bytes - done)),
+            Advice::WillNeed,
+        );
+    }
+}
 
 /// Reserves a file's blocks. Returns false if the file system cannot.
 pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<bool> {

@@ -140,6 +140,9 @@ pub trait DiskFile: Send + Sync + 'static {
     /// See [`bytes`](DiskFile::bytes).
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
+    /// Says that these bytes will be read soon. Does not wait for them, and may do nothing.
+    fn prefetch(&self, _offset: u64, _bytes: u64) {}
+
     /// Writes all of `bytes` at `offset`. A loss of power before they are durable leaves any part of them on disk.
     ///
     /// # Errors

@@ -144,6 +144,13 @@ impl DiskFile for RealFile {
         self.file.read_exact_at(buffer, offset)
     }
 
+    #[cfg(target_os = "linux")]
+    fn prefetch(&self, offset: u64, bytes: u64) {
+        if USES_LINUX_CALLS {
+            super::linux::prefetch(&self.file, offset, bytes);
+        }
+    }
+
     /// Not by the C library's `pwrite64`, which the program overrides for sled.
     fn write_at(&self, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
         while !bytes.is_empty() {

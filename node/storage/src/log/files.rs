@@ -22,7 +22,7 @@ use super::{
     error::{LogFailure, Operation},
     format::{NUMBER_MAX, Seed, SegmentNumber},
     index::summary,
-    segment::{OpenFiles, Segment},
+    segment::{OpenFiles, Segment, read_header},
 };
 
 const SEGMENT_SUFFIX: &str = ".seg";
@@ -61,6 +61,8 @@ pub(super) struct PreparedSegment {
     pub(super) reader: Arc<dyn DiskFile>,
     pub(super) writer: Arc<dyn DiskFile>,
     pub(super) bytes: u64,
+    /// Whether the file was a segment before, so that its blocks have been written.
+    pub(super) is_recycled: bool,
 }
 
 impl SegmentFiles {
@@ -134,7 +136,16 @@ impl SegmentFiles {
         // The file would be in the way of the next attempt.
         let opened = opened.inspect_err(|_| drop(self.disk.remove(&path)));
         let (reader, writer) = opened.map_err(failed(Operation::Prepare))?;
-        Ok(PreparedSegment { number, path, files: Arc::clone(&self.open), reader, writer, bytes })
+        let is_recycled = read_header(&*reader).is_ok_and(|header| header.is_ok());
+        Ok(PreparedSegment {
+            number,
+            path,
+            files: Arc::clone(&self.open),
+            reader,
+            writer,
+            bytes,
+            is_recycled,
+        })
     }
 
     fn name_file(&mut self, path: &Path) -> io::Result<()> {

@@ -64,7 +64,7 @@ impl Seed {
         Self(crc32c::crc32c_append(from_log, &segment.0.to_le_bytes()))
     }
 
-    fn checksum(self, bytes: &[u8]) -> u32 {
+    pub(super) fn checksum(self, bytes: &[u8]) -> u32 {
         crc32c::crc32c_append(self.0, bytes)
     }
 }

@@ -84,6 +84,11 @@ impl Index {
         &self.positions
     }
 
+    /// Adds the checksums of the blocks of a batch at `offset` of the active segment.
+    pub(super) fn add_checksums(&mut self, offset: u64, checksums: &[u32]) {
+        self.positions.checksums.append(offset, checksums);
+    }
+
     /// Whether the active segment has entries of a shard.
     pub(super) fn has_active_entries(&self, shard: ShardId) -> bool {
         self.positions.shards.get(&shard).is_some_and(|positions| !positions.entries.list.is_empty())
@@ -312,14 +317,12 @@ impl IndexedShard {
         (span.first <= index).then_some(span)
     }
 
-    /// Returns where a read of a span that starts at `index` must end: before the next purged entry that may be kept.
-    /// The span's own may have been truncated, which a start cannot see once the segment that said so is retired.
+    /// Returns where a read of a span that starts at `index` must end: before the next entry that may be kept. The
+    /// span's own may not be the committed one: a snapshot is applied before its purge is written, and a start cannot
+    /// see a truncation once the segment that said so is retired.
     pub(super) fn read_ahead_end(&self, span: &Span, index: u64) -> u64 {
-        if index >= self.metadata.live().start {
-            return span.end;
-        }
-        let later = self.retained.overlapping(&(index + 1..span.end)).split_off(&span.segment.next());
-        let kept = later.into_iter().flat_map(|segment| self.retained_by(segment));
+        let segments = self.retained.overlapping(&(index + 1..span.end));
+        let kept = segments.into_iter().flat_map(|segment| self.retained_by(segment));
         kept.filter(|kept| kept.end > index + 1)
             .map(|kept| kept.start.max(index + 1))
             .fold(span.end, u64::min)

@@ -8,6 +8,7 @@
 //! `docs/log-format.md` describes the bytes on disk.
 
 mod batch;
+mod block_checksums;
 #[cfg(feature = "testing")]
 pub mod bodiless;
 mod cache;
@@ -20,6 +21,7 @@ pub mod fuzz;
 mod index;
 mod index_block;
 mod inspect;
+mod part_reader;
 mod positions;
 mod read_only;
 mod reader;
@@ -45,7 +47,7 @@ use std::{
     fmt, io,
     ops::Range,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicU64},
 };
 
 use batch::AlignedBuffer;
@@ -60,7 +62,13 @@ pub use read_only::LogReader;
 use recovery::{RecoveredLog, recover};
 pub use retained::{Part, Parts, RetainedEntry};
 use segment::{IndexLocation, Slot};
-use skein_node_env::{blocking::Thread, clock::Clock, disk::Disk, random::Random, telemetry::Histogram};
+use skein_node_env::{
+    blocking::Thread,
+    clock::Clock,
+    disk::Disk,
+    random::Random,
+    telemetry::{Histogram, profile::Held},
+};
 use skein_proto::ids::ShardId;
 pub use staging::Staging;
 use state::{Shared, State, Urgency};
@@ -538,12 +546,7 @@ impl Log {
         self.thread.stop();
     }
 
-    fn enqueue(
-        &self,
-        state: MutexGuard<'_, State>,
-        records: impl IntoIterator<Item = Record>,
-        done: Option<Done>,
-    ) {
+    fn enqueue(&self, state: Held<'_, State>, records: impl IntoIterator<Item = Record>, done: Option<Done>) {
         self.shared.enqueue(state, records.into_iter(), done, Urgency::Now);
     }
 }
@@ -579,7 +582,7 @@ fn activate(
             source,
         })?;
         let reserve = SealReserve::with_entries(&recovered.index);
-        return Ok(ActiveSegment { segment, file, tail, reserve });
+        return Ok(ActiveSegment { segment, file, tail, initialized_bytes: tail, reserve });
     }
     let prepared = files.prepare(recovered.index.active().next())?;
     let start = SegmentStart::new(recovered.log_id, recovered.next_batch, prepared.number, &recovered.index);

@@ -7,6 +7,8 @@ use std::{
 
 use skein_proto::ids::ShardId;
 
+use super::block_checksums::BlockChecksums;
+
 /// The most index ranges that describe a segment's retained parts. The retained parts of a shard from two segments
 /// usually form about this many. The more ranges there are, the less often a segment is searched in vain.
 const RETAINED_RANGES_MAX: usize = 8;
@@ -18,6 +20,7 @@ pub(super) struct SegmentPositions {
     /// Whether records of the segment may be missing: its index is damaged, and the batches before that could not all
     /// be read.
     pub(super) may_lack: bool,
+    pub(super) checksums: BlockChecksums,
 }
 
 /// Where one shard's records lie in one segment.
@@ -47,7 +50,7 @@ impl SegmentPositions {
             entries.list.capacity() * size_of::<Position>()
                 + retained.list.capacity() * size_of::<(u64, Position)>()
         };
-        self.shards.values().map(bytes).sum()
+        self.shards.values().map(bytes).sum::<usize>() + self.checksums.memory_bytes()
     }
 }
 

@@ -276,36 +276,39 @@ impl Shared {
         }
     }
 
-    /// Looks at one place, and reads the segment's index first if necessary.
+    /// Looks at one place.
     fn lookup(&self, shard: ShardId, index: u64, candidate: CandidateSegment) -> Result<Lookup, ReadError> {
-        let (segment, offset) = {
-            let mut state = self.lock();
-            let Some(slot) = state.slots.get(&candidate.segment) else { return Ok(Lookup::Retired) };
-            let segment = Arc::clone(&slot.segment);
-            let offset = match &slot.index {
-                IndexLocation::Active => {
-                    return Ok(candidate.lookup(segment, shard, index, state.index.positions()));
-                }
-                IndexLocation::Rebuilt(positions) => {
-                    return Ok(candidate.lookup(segment, shard, index, positions));
-                }
-                IndexLocation::OnDisk { offset } => *offset,
-            };
-            if let Some(positions) = state.recent_indexes.get(candidate.segment) {
-                return Ok(candidate.lookup(segment, shard, index, &positions));
-            }
-            (segment, offset)
-        };
-        let positions = segment.read_positions(offset);
+        let found = self.with_positions(candidate.segment, |segment, positions| {
+            candidate.lookup(segment, shard, index, positions)
+        })?;
+        Ok(found.unwrap_or(Lookup::Retired))
+    }
+
+    /// Calls `look` with a segment's index, which is read first if necessary. `None` if the segment was retired.
+    pub(super) fn with_positions<T>(
+        &self,
+        number: SegmentNumber,
+        look: impl FnOnce(Arc<Segment>, &SegmentPositions) -> T,
+    ) -> Result<Option<T>, ReadError> {
         let mut state = self.lock();
-        match positions {
+        let Some(slot) = state.slots.get(&number) else { return Ok(None) };
+        let segment = Arc::clone(&slot.segment);
+        let offset = match &slot.index {
+            IndexLocation::Active => return Ok(Some(look(segment, state.index.positions()))),
+            IndexLocation::Rebuilt(positions) => return Ok(Some(look(segment, positions))),
+            IndexLocation::OnDisk { offset } => *offset,
+        };
+        let recent = state.recent_indexes.get(number);
+        drop(state);
+        if let Some(positions) = recent {
+            return Ok(Some(look(segment, &positions)));
+        }
+        match segment.read_positions(offset).map(Arc::new) {
             Ok(positions) => {
-                let positions = Arc::new(positions);
-                state.cache_index(candidate.segment, Arc::clone(&positions));
-                drop(state);
-                Ok(candidate.lookup(segment, shard, index, &positions))
+                self.lock().cache_index(number, Arc::clone(&positions));
+                Ok(Some(look(segment, &positions)))
             }
-            Err(_) if !state.slots.contains_key(&candidate.segment) => Ok(Lookup::Retired),
+            Err(_) if !self.has(&segment) => Ok(None),
             Err(source) => Err(ReadError::Io { path: segment.path.clone(), source }),
         }
     }

@@ -11,6 +11,7 @@ use rustix::io::Errno;
 use skein_node_env::disk::{Access, Disk, DiskFile};
 
 use super::{
+    block_checksums::{BlockChecksums, table_bytes},
     format::{
         BLOCK_BYTES, BatchHeader, Corruption, HeaderProblem, Kind, PlacedRecord, RECORD_HEADER_BYTES, Seed,
         SegmentHeader, SegmentNumber, TRAILER_BYTES, Trailer, decode_batch,
@@ -100,15 +101,19 @@ impl Drop for Segment {
 }
 
 impl Segment {
-    /// Fills the buffer from `offset`, or fails.
-    pub(super) fn read_all(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let open = self.files.lock().get(self.number);
-        if let Some(file) = open {
-            return file.read_at(buffer, offset);
+    /// Returns the file, which is opened if necessary.
+    pub(super) fn file(&self) -> io::Result<Arc<dyn DiskFile>> {
+        if let Some(file) = self.files.lock().get(self.number) {
+            return Ok(file);
         }
         let file = self.files.disk.open(&self.path, Access::Read)?;
         self.files.insert(self.number, Arc::clone(&file));
-        file.read_at(buffer, offset)
+        Ok(file)
+    }
+
+    /// Fills the buffer from `offset`, or fails.
+    pub(super) fn read_all(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file()?.read_at(buffer, offset)
     }
 
     /// Fills the buffer from `offset`. Unreadable ranges are left as zeros, which match no checksum: they count as
@@ -189,12 +194,23 @@ impl Segment {
     /// records.
     pub(super) fn read_positions(&self, offset: u64) -> io::Result<SegmentPositions> {
         match self.read_index(offset)? {
-            Some((_, block)) => Ok(block.into_positions()),
+            Some((_, block)) => {
+                let checksums = self.read_checksums(offset).unwrap_or_default();
+                Ok(SegmentPositions { checksums, ..block.into_positions() })
+            }
             None => {
                 tracing::warn!(segment = %self.path.display(), "an index is damaged; it is rebuilt");
                 self.rebuild_positions(offset)
             }
         }
+    }
+
+    /// Reads the table that ends where the index begins, if there is one.
+    fn read_checksums(&self, index_offset: u64) -> Option<BlockChecksums> {
+        let mut table = vec![0; table_bytes(self.bytes)];
+        let offset = index_offset.checked_sub(table.len() as u64).filter(|_| !table.is_empty())?;
+        self.read_all(&mut table, offset).ok()?;
+        BlockChecksums::decode(&table, self.seed)
     }
 
     /// Finds where the records before `end` lie, as far as intact batches follow one another.

@@ -7,13 +7,16 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     path::PathBuf,
     sync::{
-        Arc, Condvar, Mutex, MutexGuard,
+        Arc, Condvar, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     task::Wake,
 };
 
-use skein_node_env::{blocking, tasks, telemetry::Histogram};
+use skein_node_env::{
+    blocking, tasks,
+    telemetry::{Histogram, profile::Held},
+};
 use skein_proto::ids::ShardId;
 use tokio::sync::Notify;
 
@@ -203,15 +206,19 @@ impl Shared {
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nothing panics while it holds the log's lock, unless the log was misused")
+    pub(super) fn lock(&self) -> Held<'_, State> {
+        let state = self.state.lock();
+        Held::new(
+            "log",
+            state.expect("nothing panics while it holds the log's lock, unless the log was misused"),
+        )
     }
 
     /// Queues records and a callback for the writer. If the log is closed, nothing is queued and the callback gets an
     /// error.
     pub(super) fn enqueue(
         self: &Arc<Self>,
-        mut state: MutexGuard<'_, State>,
+        mut state: Held<'_, State>,
         items: impl Iterator<Item = Record>,
         done: Option<Done>,
         urgency: Urgency,
@@ -240,7 +247,7 @@ impl Shared {
 
     /// Queues a vote right after its shard's queued records, ahead of other shards' records: candidates do not wait for
     /// long, and the disk may have much to write.
-    pub(super) fn enqueue_vote(self: &Arc<Self>, mut state: MutexGuard<'_, State>, vote: Record, done: Done) {
+    pub(super) fn enqueue_vote(self: &Arc<Self>, mut state: Held<'_, State>, vote: Record, done: Done) {
         if !state.is_writable() {
             return self.enqueue(state, std::iter::empty(), Some(done), Urgency::Now);
         }
@@ -274,7 +281,7 @@ impl Shared {
         }
     }
 
-    fn wake_writer(&self, mut state: MutexGuard<'_, State>) {
+    fn wake_writer(&self, mut state: Held<'_, State>) {
         if state.writer_waits {
             state.writer_waits = false;
             drop(state);
@@ -283,7 +290,7 @@ impl Shared {
     }
 
     /// Notes that the shard's commit position must be written together with the next write.
-    pub(super) fn note_committed(&self, mut state: MutexGuard<'_, State>, shard: ShardId) {
+    pub(super) fn note_committed(&self, mut state: Held<'_, State>, shard: ShardId) {
         if state.is_writable() {
             state.committed_unsaved.insert(shard);
         }
@@ -301,8 +308,8 @@ impl Shared {
                 return false;
             }
             state.writer_waits = true;
-            state = blocking::wait(&self.work, &self.state, state)
-                .expect("nothing panics while it holds the log's lock");
+            let woken = blocking::wait(&self.work, &self.state, state.into_guard());
+            state = Held::new("log", woken.expect("nothing panics while it holds the log's lock"));
         }
         let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX && taken.len() < BATCH_RECORDS_MAX {

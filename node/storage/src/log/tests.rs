@@ -6,6 +6,7 @@ mod gaps;
 mod inspect;
 mod large;
 mod model;
+mod parts;
 mod space;
 
 use std::{

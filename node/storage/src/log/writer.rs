@@ -16,6 +16,7 @@ use skein_proto::ids::ShardId;
 
 use super::{
     batch::{AlignedBuffer, BATCH_BYTES_MAX, BATCH_RECORDS_MAX},
+    block_checksums::{checksums_of, table_bytes},
     error::{LogFailure, Operation},
     files::{PreparedSegment, SegmentAllocator},
     format::{
@@ -31,6 +32,13 @@ use super::{
     state::{Item, Shared},
     witness::DurableMarker,
 };
+
+/// The largest batch that is followed by zeros, and for how many more batches of its size they make room.
+const ZERO_FILL_BATCH_BYTES_MAX: usize = 32 << 10;
+const ZERO_FILL_BATCHES: usize = 16;
+
+/// Smaller segments are recycled too soon to gain from zeros.
+const ZERO_FILL_SEGMENT_BYTES_MIN: u64 = 4 << 20;
 
 /// The state of the writer thread.
 pub(super) struct Writer {
@@ -56,6 +64,8 @@ pub(super) struct ActiveSegment {
     pub(super) file: Arc<dyn DiskFile>,
     /// Where the next batch goes.
     pub(super) tail: u64,
+    /// How much of the file is known to have been written before, and not only reserved.
+    pub(super) initialized_bytes: u64,
     /// How much must stay free after the tail.
     pub(super) reserve: SealReserve,
 }
@@ -118,12 +128,15 @@ impl Writer {
             let reason = "the votes and commit positions of all shards leave no room in a segment";
             return Err(LogFailure::new(&self.active.segment.path, Operation::Write, reason));
         }
-        let mut written_bytes = 0;
+        let mut checksums = Vec::new();
         if plan.record_count > 0 {
-            written_bytes = pad_to_block(plan.bytes);
-            let out = self.buffer.take(written_bytes);
+            let batch_bytes = pad_to_block(plan.bytes);
+            let out = self.buffer.take(self.active.with_zero_fill(batch_bytes));
+            let (batch, zeros) = out.split_at_mut(batch_bytes);
             let records = self.taken.iter().take(plan.item_count).filter_map(Item::record);
-            encode_batch(out, self.active.segment.seed, self.next_batch, records);
+            encode_batch(batch, self.active.segment.seed, self.next_batch, records);
+            checksums.extend(checksums_of(batch, self.active.segment.seed));
+            zeros.fill(0);
             let begun = self.clock.monotonic();
             self.active.write(out, self.active.tail)?;
             self.shared.sync_times.record(self.clock.monotonic().saturating_sub(begun));
@@ -136,7 +149,7 @@ impl Writer {
             }
             self.next_batch += 1;
         }
-        self.on_written(&plan, written_bytes as u64);
+        self.on_written(&plan, &checksums);
         Ok(())
     }
 
@@ -165,8 +178,10 @@ impl Writer {
         plan
     }
 
-    fn on_written(&mut self, plan: &Plan, written_bytes: u64) {
-        let mut at = self.active.tail + BATCH_HEADER_BYTES as u64;
+    /// Indexes and reports a batch, whose blocks have these checksums.
+    fn on_written(&mut self, plan: &Plan, checksums: &[u32]) {
+        let (start, written_bytes) = (self.active.tail, (checksums.len() * BLOCK_BYTES) as u64);
+        let mut at = start + BATCH_HEADER_BYTES as u64;
         self.active.tail += written_bytes;
         let mut dones = Vec::new();
         let retired = {
@@ -187,6 +202,7 @@ impl Writer {
                     }
                 }
             }
+            state.index.add_checksums(start, checksums);
             state.cache.mark_written(entry_count);
             state.bytes_written += written_bytes;
             state.sync_count += u64::from(written_bytes > 0);
@@ -207,9 +223,16 @@ impl Writer {
             // The room was reserved, unless something other than a log wrote the segment.
             return Err(LogFailure::new(&segment.path, Operation::Write, "there is no room for the index"));
         };
-        let out = self.buffer.take(batch.len());
-        out.copy_from_slice(&batch);
-        self.active.write(out, index_offset)?;
+        let mut end =
+            self.shared.lock().index.positions().checksums.encode(table_bytes(segment.bytes), segment.seed);
+        // A release without the table may have filled its room.
+        if index_offset < self.active.tail + end.len() as u64 {
+            end.clear();
+        }
+        end.extend(batch);
+        let out = self.buffer.take(end.len());
+        out.copy_from_slice(&end);
+        self.active.write(out, segment.bytes - end.len() as u64)?;
         self.next_batch += 1;
 
         let mut prepared = self.allocator.take_prepared(segment.number.next())?;
@@ -226,7 +249,7 @@ impl Writer {
         self.allocator.prepare(started.segment.number.next());
         self.next_batch += 1;
         let mut state = self.shared.lock();
-        state.bytes_written += batch.len() as u64 + started.tail;
+        state.bytes_written += end.len() as u64 + started.tail;
         state.sync_count += 2;
         let number = segment.number;
         let sealed = Slot { segment, index: IndexLocation::OnDisk { offset: index_offset } };
@@ -282,7 +305,7 @@ impl SegmentStart {
         prepared: PreparedSegment,
         buffer: &mut AlignedBuffer,
     ) -> Result<ActiveSegment, LogFailure> {
-        let PreparedSegment { number, path, files, reader, writer, bytes } = prepared;
+        let PreparedSegment { number, path, files, reader, writer, bytes, is_recycled } = prepared;
         let Self { log_id, first_batch, records, reserve } = self;
         let seed = Seed::new(log_id, number);
         let batch_bytes = BATCH_HEADER_BYTES + records.iter().map(Record::encoded_bytes).sum::<usize>();
@@ -294,7 +317,8 @@ impl SegmentStart {
         let tail = out.len() as u64;
         files.insert(number, reader);
         let segment = Arc::new(Segment { number, path, files, seed, bytes });
-        Ok(ActiveSegment { segment, file: writer, tail, reserve })
+        let initialized_bytes = if is_recycled { bytes } else { tail };
+        Ok(ActiveSegment { segment, file: writer, tail, initialized_bytes, reserve })
     }
 }
 
@@ -317,9 +341,24 @@ impl ActiveSegment {
         write_durably(&*self.file, &self.segment.path, bytes, offset)
     }
 
+    /// Returns the size of the write for the next batch, including zeros after it. The first write to a reserved block
+    /// also has to make the file's extents durable, which takes longer than a small write itself. Zeros spare the next
+    /// batches that. For larger batches, writing each block twice would cost more than it saves.
+    fn with_zero_fill(&mut self, batch_bytes: usize) -> usize {
+        let is_worthwhile =
+            batch_bytes <= ZERO_FILL_BATCH_BYTES_MAX && self.segment.bytes >= ZERO_FILL_SEGMENT_BYTES_MIN;
+        if !is_worthwhile || self.tail + batch_bytes as u64 <= self.initialized_bytes {
+            return batch_bytes;
+        }
+        self.initialized_bytes =
+            self.segment.bytes.min(self.tail + ((1 + ZERO_FILL_BATCHES) * batch_bytes) as u64);
+        (self.initialized_bytes - self.tail) as usize
+    }
+
     /// Whether a batch that grows to `batch_bytes` with this record leaves enough room for the index.
     fn has_capacity(&self, batch_bytes: usize, record: &Record) -> bool {
-        let sealed_bytes = self.reserve.bytes + self.reserve.growth_by(record);
+        let sealed_bytes =
+            self.reserve.bytes + self.reserve.growth_by(record) + table_bytes(self.segment.bytes);
         self.tail + (pad_to_block(batch_bytes) + pad_to_block(sealed_bytes)) as u64 <= self.segment.bytes
     }
 }
