@@ -7,7 +7,7 @@ use std::{cell::RefCell, collections::VecDeque, ops::Range, sync::Arc};
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
-    BlockSpan, Packed, PageHead, PageRecord, Properties, SavedPages, Spill,
+    BlockSpan, Packed, PageHead, PageRecord, Properties, SavedPages, Spill, SpilledPage,
     live::LiveTally,
     page::{BlockPosition, HEAD_BYTES, Page, Sums},
 };
@@ -126,6 +126,12 @@ impl Blocks {
     pub(super) fn ending_after(&self, offset: Offset) -> impl Iterator<Item = Block> {
         let page = self.pages.partition_point(|page| page.last_place().end <= offset);
         self.pages.range(page..).flat_map(move |page| self.load(page).blocks_from(offset))
+    }
+
+    /// Returns the page that holds the first kept message from `offset` on, unless it is in memory.
+    pub(super) fn spilled_at(&self, offset: Offset) -> Option<SpilledPage> {
+        let page = self.pages.partition_point(|page| page.last_place().end <= offset);
+        self.pages.get(page)?.unread()
     }
 
     /// Returns the first kept message from `offset` on.

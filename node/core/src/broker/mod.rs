@@ -101,7 +101,7 @@ pub use settings::{
     Backoff, Compaction, ConnectionId, DeadLetterRoute, Overflow, QueueDeclaration, Retention, Settings,
 };
 pub use shard::Shard;
-pub use spill::{SavedPages, Spill};
+pub use spill::{SavedPages, Spill, SpilledPage};
 pub use time_index::TimeSpan;
 pub use topics::{Binding, Topic};
 pub use topology::{

@@ -7,7 +7,9 @@ use std::{
 
 use skein_proto::ids::{Offset, QueueId};
 
-use super::{Block, LiveSize, PAGE_BLOCKS, PageRecord, SavedPages, packed::Packed, spill::Spilled};
+use super::{
+    Block, LiveSize, PAGE_BLOCKS, PageRecord, SavedPages, SpilledPage, packed::Packed, spill::Spilled,
+};
 use crate::offsets::OffsetRange;
 
 /// The number of words in a [`RowSet`].
@@ -263,6 +265,11 @@ impl Page {
     /// Whether looking at its blocks may read them from disk.
     pub(super) const fn is_spilled(&self) -> bool {
         matches!(self.rows, Rows::Spilled(_))
+    }
+
+    /// Returns the page, unless its rows are in memory.
+    pub(super) fn unread(&self) -> Option<SpilledPage> {
+        if let Rows::Spilled(spilled) = &self.rows { spilled.unread() } else { None }
     }
 
     /// Whether its rows are in memory.

@@ -35,8 +35,8 @@ pub use self::{expansion_barrier::Growth, partition_progress::PartitionProgress}
 use self::{kafka::KafkaState, ready::ReadyState, transactions::TransactionState};
 use super::{
     Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LogTime, Outcome, Position,
-    Properties, Return, Settings, blocks::Blocks, dedup_window::DedupWindow, group::ReturnOutcome,
-    live::LiveTally, producers::Producers,
+    Properties, Return, Settings, SpilledPage, blocks::Blocks, dedup_window::DedupWindow,
+    group::ReturnOutcome, live::LiveTally, producers::Producers,
 };
 use crate::offsets::{OffsetRange, OffsetSet};
 
@@ -204,6 +204,12 @@ impl Queue {
     /// Returns the blocks that hold kept messages from `from` on, oldest first.
     pub fn blocks_from(&self, from: Offset) -> impl Iterator<Item = Block> {
         self.blocks.ending_after(from.max(self.first_offset))
+    }
+
+    /// Returns the page with which [`blocks_from`](Self::blocks_from) begins, unless it is in memory.
+    #[doc(hidden)]
+    pub fn spilled_at(&self, from: Offset) -> Option<SpilledPage> {
+        self.blocks.spilled_at(from)
     }
 
     /// Returns all groups, by id.

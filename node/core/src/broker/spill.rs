@@ -15,6 +15,24 @@ pub trait SavedPages: fmt::Debug + Send + Sync {
     /// # Panics
     /// When it cannot be read. It is then unknown what the queue keeps, and the node must not go on.
     fn read(&self, queue: QueueId, page: u64) -> PageRecord;
+
+    /// Brings a page, if it still exists, into the caches from which [`read`](Self::read) takes it. Blocks.
+    fn prefetch(&self, _queue: QueueId, _page: u64) {}
+}
+
+/// A page that is not in memory.
+#[derive(Debug)]
+pub struct SpilledPage {
+    pages: Arc<dyn SavedPages>,
+    queue: QueueId,
+    page: u64,
+}
+
+impl SpilledPage {
+    /// Waits for the disk now, without the state, so that the next look at the page does not have to.
+    pub fn prefetch(&self) {
+        self.pages.prefetch(self.queue, self.page);
+    }
 }
 
 /// How much memory a shard's pages may take, and from where the others are read again.
@@ -60,6 +78,14 @@ impl Spilled {
 
     pub(super) fn is_read(&self) -> bool {
         self.rows.get().is_some()
+    }
+
+    pub(super) fn unread(&self) -> Option<SpilledPage> {
+        (!self.is_read()).then(|| SpilledPage {
+            pages: Arc::clone(&self.pages),
+            queue: self.queue,
+            page: self.page,
+        })
     }
 
     /// Reads all rows, and does not keep them in memory; `None` if they are there already.

@@ -4,15 +4,20 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
 use skein_node_core::broker::{PageRecord, Record, SavedPages, Spill};
+use skein_node_env::tasks;
 use skein_node_storage::checkpoint::{Checkpoint, CheckpointReader, Summaries};
 use skein_proto::ids::{QueueId, ShardId};
+use tokio::{runtime::Handle, sync::Semaphore};
 
 use super::{heads, replica::Replica};
 use crate::codec;
+
+/// The most pages that are read ahead at once through one reader of a checkpoint.
+const READS_AHEAD_MAX: usize = 4;
 
 /// The memory for pages that all shards of a node share.
 #[derive(Debug)]
@@ -90,14 +95,40 @@ impl PageMemory {
 }
 
 fn pages_of(shard: ShardId, checkpoint: &Checkpoint) -> Arc<dyn SavedPages> {
-    Arc::new(CheckpointPages { shard, reader: checkpoint.reader(), summaries: checkpoint.summaries() })
+    Arc::<CheckpointPages>::new_cyclic(|this| CheckpointPages {
+        this: this.clone(),
+        slots: Arc::new(Semaphore::new(READS_AHEAD_MAX)),
+        shard,
+        reader: checkpoint.reader(),
+        summaries: checkpoint.summaries(),
+    })
 }
 
 /// Reads pages from a shard's checkpoint.
 struct CheckpointPages {
+    this: Weak<Self>,
+    slots: Arc<Semaphore>,
     shard: ShardId,
     reader: CheckpointReader,
     summaries: Summaries,
+}
+
+impl CheckpointPages {
+    /// Prefetches a page on another thread. Readers and acks go through a queue's pages in order.
+    fn read_ahead(&self, queue: QueueId, page: u64) {
+        // Tools read checkpoints without a runtime.
+        if Handle::try_current().is_ok()
+            && let Ok(slot) = Arc::clone(&self.slots).try_acquire_owned()
+        {
+            let this = self.this.clone();
+            tasks::spawn_blocking(move || {
+                if let Some(this) = this.upgrade() {
+                    this.prefetch(queue, page);
+                }
+                drop(slot);
+            });
+        }
+    }
 }
 
 impl fmt::Debug for CheckpointPages {
@@ -107,7 +138,15 @@ impl fmt::Debug for CheckpointPages {
 }
 
 impl SavedPages for CheckpointPages {
+    fn prefetch(&self, queue: QueueId, page: u64) {
+        // The read that follows reports any error.
+        if let Ok(Some(stored)) = self.reader.get(&heads::page_key(queue, page)) {
+            let _ = heads::is_intact(&self.summaries, queue, page, &stored);
+        }
+    }
+
     fn read(&self, queue: QueueId, page: u64) -> PageRecord {
+        self.read_ahead(queue, page + 1);
         let read = || -> Result<_, Box<dyn std::error::Error>> {
             let key = heads::page_key(queue, page);
             let stored = self.reader.get(&key)?.ok_or("it is missing")?;
