@@ -1,10 +1,10 @@
-//! Tests fetch sessions, and fetching from a follower in the client's rack.
+//! Tests fetch sessions, reads from disk, and fetching from a follower in the client's rack.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use skein_cluster_tests::{
-    cluster::Setup,
+    cluster::{NO_PAGE_MEMORY, Setup},
     kafka::{
         self, Connection, ResponseError, Transactional, batch,
         messages::{
@@ -121,6 +121,52 @@ async fn a_follower_serves_its_rack_and_refuses_whatever_it_cannot_know() {
         .await
         .and_then(|code| (code == NOT_LEADER).then_some(()).context(code))
     })
+    .await;
+}
+
+#[tokio::test]
+async fn old_records_are_read_ahead_evenly_and_survive_a_seek() {
+    // More than a segment, twice the log's cache, and a full page of blocks in each partition.
+    const RECORDS: i64 = 270;
+    let value = |partition: i32, offset: i64| format!("{partition}:{offset:06}").repeat(8 << 10).into_bytes();
+    let settings = Setup::patient().settings + NO_PAGE_MEMORY;
+    scenario::run_with(
+        &Setup { node_count: 1, shards: 1, settings, ..Setup::patient() },
+        LIMIT,
+        async |scenario| {
+            let cluster = &scenario.cluster;
+            kafka::create_topic(cluster, TOPIC, 4, &[]).await?;
+            let mut client = kafka::connect(cluster, 1).await?;
+            for (offset, partition) in
+                (0..RECORDS).flat_map(|offset| (0..4).map(move |partition| (offset, partition)))
+            {
+                let records = batch(&[record(None, Some(&value(partition, offset)))], None)?;
+                ensure!(client.produce(TOPIC, partition, records).await?.base_offset == offset);
+            }
+            // The response has room for three records of each partition.
+            for from in (0..RECORDS - 6).step_by(3).chain([7, 8, 100]) {
+                let wanted =
+                    request(&[0, 1, 2, 3].map(|partition| (partition, from))).with_max_bytes(800 << 10);
+                let response = client.call(VERSION, &wanted).await?;
+                for partition in 0..4 {
+                    let read = records_in(&response.responses[0].partitions[usize::try_from(partition)?])?;
+                    let expected =
+                        (from..from + 3).map(|offset| (offset, Some(value(partition, offset).into())));
+                    ensure!(
+                        read.into_iter().map(|record| (record.offset, record.value)).eq(expected),
+                        "{partition} at {from}"
+                    );
+                }
+            }
+            let holds_memory = async |expected: bool| {
+                ensure!((cluster.metric(1, "skein_delivery_bytes").await? > 0) == expected);
+                Ok(())
+            };
+            wait::until("the read-ahead to be charged", LIMIT, async || holds_memory(true).await).await?;
+            drop(client);
+            wait::until("the read-ahead to be freed", LIMIT, async || holds_memory(false).await).await
+        },
+    )
     .await;
 }
 

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use skein_kafka::records;
 use skein_node_core::{
     batch,
-    broker::{BlockSlice, Shard},
+    broker::{BlockSlice, Shard, SpilledPage},
     offsets::OffsetRange,
 };
 use skein_node_env::{tasks, watches::ReadWatch as _};
@@ -128,6 +128,40 @@ impl Bodies {
     /// Whether no replica can read an entry any more, as far as is known.
     pub(super) fn is_lost(&self, index: u64) -> bool {
         self.group.repairs().is_lost(self.group.shard(), index)
+    }
+
+    /// Returns the index from which the shard's entries are in memory.
+    #[doc(hidden)]
+    pub fn cached_from(&self) -> u64 {
+        self.log.cached_from(self.group.shard())
+    }
+
+    /// Reads whole blocks as they are stored, in one pass over the log. Where that fails, [`BodyReader::read_stored`]
+    /// has the block repaired, or tells the reason.
+    #[doc(hidden)]
+    pub async fn read_blocks(&self, slices: &[BlockSlice]) -> Vec<Option<Bytes>> {
+        if slices.is_empty() {
+            return Vec::new();
+        }
+        let (log, shard, (parts, places)) = (self.log.clone(), self.group.shard(), in_log_order(slices));
+        let read = self.in_slot(move || log.read_parts(shard, &parts)).await;
+        let mut blocks = vec![None; slices.len()];
+        places.into_iter().zip(read).for_each(|(place, block)| blocks[place] = block);
+        blocks
+    }
+
+    /// Waits until these pages can be read without waiting for the disk.
+    #[doc(hidden)]
+    pub async fn prefetch_pages(&self, pages: Vec<SpilledPage>) {
+        if !pages.is_empty() {
+            self.in_slot(move || pages.iter().for_each(SpilledPage::prefetch)).await;
+        }
+    }
+
+    /// Reads on a thread that may block. The thread holds the slot, since the caller may be dropped meanwhile.
+    async fn in_slot<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> T {
+        let slot = Arc::clone(&self.read_slots).acquire_owned().await;
+        tasks::spawn_blocking(move || (read(), slot).0).await.expect("reading does not panic")
     }
 
     /// Returns the entry at `index` and some of those after it, from disk, unless they were read lately.
@@ -394,6 +428,15 @@ impl BodyReader {
         };
         Ok(if block.len() < COPIED_BYTES_MAX { Bytes::copy_from_slice(&block) } else { block })
     }
+}
+
+/// Returns the blocks of slices in rising order, and the place of each among the slices.
+fn in_log_order(slices: &[BlockSlice]) -> (Vec<Part>, Vec<usize>) {
+    let parts =
+        slices.iter().map(|&BlockSlice { index, position, length, .. }| Part { index, position, length });
+    let mut parts: Vec<_> = parts.zip(0..).collect();
+    parts.sort_unstable();
+    parts.into_iter().unzip()
 }
 
 fn place_of(read: &[RetainedEntry], index: u64) -> Option<usize> {

@@ -1,5 +1,7 @@
 //! Serves a Fetch: one wait over many partitions, and then one read of their available records.
 
+mod cold;
+
 use std::{
     pin::{Pin, pin},
     sync::{
@@ -20,11 +22,12 @@ use tokio::{
     time::{self, Instant},
 };
 
+pub(super) use self::cold::ReadAhead;
 use super::{
     FetchFrom, Fetcher, Isolation, PartitionError, PartitionKey,
     followers::{CHECK_EVERY, Redirects},
     partitions::{Bounds, LocalPartition, deposed},
-    plan::{Part, Plan, Share, parts_of},
+    plan::{Part, Plan, Share, fair_shares, parts_of, until_bytes},
     writer::RecordWriter,
 };
 use crate::KafkaService;
@@ -109,6 +112,8 @@ struct Cursor<'a> {
     /// As of the last round; `None` if its shard has closed the queue.
     bounds: Option<Bounds>,
     share: Share,
+    /// Its limit in a response that cannot take all that the partitions have.
+    fair_bytes: usize,
     /// The follower that the client is redirected to.
     redirect: Option<i32>,
     failure: Option<PartitionError>,
@@ -128,7 +133,7 @@ impl KafkaService {
             return Default::default();
         }
         let planned = self.plan_fetch(context, &mut fetcher.redirects, named, limits, hurried).await;
-        self.read_planned(context, planned).await
+        self.read_planned(context, planned, &mut fetcher.read_ahead).await
     }
 
     /// Cancel-safe. Returns in the same poll in which it last looks at the partitions.
@@ -191,10 +196,13 @@ impl KafkaService {
         &self,
         context: &RequestContext,
         planned: PlannedFetch<'_>,
+        read_ahead: &mut ReadAhead,
     ) -> (Vec<Result<FetchedRecords, PartitionError>>, Charge) {
         let PlannedFetch { mut results, mut cursors, plan, may_read, is_old_client } = planned;
         let reservation = if may_read { self.deliveries.reserve(plan.bytes).await.ok() } else { None };
 
+        let reading = if reservation.is_some() { &cursors[..] } else { &[] };
+        let mut blocks = read_ahead.read(reading, &plan, &self.deliveries).await;
         let mut out = BytesMut::with_capacity(reservation.as_ref().map_or(0, |_| plan.bytes));
         let mut bytes = 0;
         for cursor in &mut cursors {
@@ -202,7 +210,8 @@ impl KafkaService {
             if reservation.is_some() && cursor.failure.is_none() && cursor.share != Share::Nothing {
                 let bytes_left = plan.bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
                 let mut writer = RecordWriter::new(&mut out, bytes_left, bytes == 0);
-                cursor.failure = cursor.write(&plan.parts, &mut writer, is_old_client).await.err();
+                cursor.failure =
+                    cursor.write(&plan.parts, &mut blocks, &mut writer, is_old_client).await.err();
                 compression = writer.compression;
             }
             let Bounds { start, stable, end } = cursor.bounds.unwrap_or_default();
@@ -277,8 +286,12 @@ impl KafkaService {
     ) {
         let (mut waiter, mut watches) = (None, Vec::new());
         let (mut is_confirmed, mut has_ended) = (false, false);
+        cold::prefetch_pages(cursors).await;
         loop {
             Self::plan_round(cursors, plan);
+            if plan.is_full && cursors.len() > 1 {
+                Self::plan_fairly(cursors, plan);
+            }
             if cursors.iter().any(Cursor::is_out_of_range) {
                 if !is_confirmed {
                     // A client takes this error for lost records, so a leader that is behind must not give it.
@@ -310,6 +323,21 @@ impl KafkaService {
                 () = Notify::notified(appended) => {}
             }
         }
+    }
+
+    /// Plans a full response again, with a share for each partition.
+    fn plan_fairly(cursors: &mut [Cursor<'_>], plan: &mut Plan) {
+        let lags: Vec<_> = cursors.iter().map(Cursor::lag).collect();
+        for (cursor, bytes) in cursors.iter_mut().zip(fair_shares(plan.bytes_max, &lags)) {
+            cursor.fair_bytes = bytes;
+        }
+        Self::plan_round(cursors, plan);
+        // Shares follow records and not bytes, so partitions with small records may leave most of theirs unused.
+        if plan.bytes < plan.bytes_max / 2 {
+            cursors.iter_mut().for_each(|cursor| cursor.fair_bytes = usize::MAX);
+            Self::plan_round(cursors, plan);
+        }
+        plan.is_full = true;
     }
 
     /// Looks at all partitions, with one lock of each shard's state.
@@ -363,6 +391,7 @@ impl<'a> Cursor<'a> {
             isolation,
             bounds: None,
             share: Share::Nothing,
+            fair_bytes: usize::MAX,
             redirect: None,
             failure: None,
         }
@@ -387,18 +416,27 @@ impl<'a> Cursor<'a> {
         u64::try_from(self.from.offset).ok().filter(|offset| (start..=end).contains(offset))
     }
 
+    /// Returns the offset before which its reader stops.
+    fn end(&self) -> u64 {
+        self.bounds.unwrap_or_default().end_for(self.isolation)
+    }
+
+    fn lag(&self) -> u64 {
+        self.offset().map_or(0, |offset| self.end().saturating_sub(offset))
+    }
+
     fn is_out_of_range(&self) -> bool {
         self.failure.is_none() && self.offset().is_none()
     }
 
     fn locate(&mut self, queue: Option<&Queue>, plan: &mut Plan) {
         (self.bounds, self.share) = (queue.map(Bounds::of), Share::Nothing);
-        let end = self.bounds.unwrap_or_default().end_for(self.isolation);
+        let end = self.end();
         if let (Some(queue), Some(offset)) = (queue, self.offset())
             && offset < end
             && self.redirect.is_none()
         {
-            let parts = parts_of(queue, offset..end, self.isolation);
+            let parts = until_bytes(parts_of(queue, offset..end, self.isolation), self.fair_bytes);
             self.share = plan.add(parts, offset..end, self.from.bytes_max);
         }
     }
@@ -406,6 +444,7 @@ impl<'a> Cursor<'a> {
     async fn write(
         &self,
         parts: &[Part],
+        blocks: &mut [Option<Bytes>],
         writer: &mut RecordWriter<'_>,
         is_old_client: bool,
     ) -> Result<(), PartitionError> {
@@ -425,7 +464,11 @@ impl<'a> Cursor<'a> {
                         Part::End(end) if writer.push_end(end) => continue,
                         Part::End(_) => break,
                     };
-                    match reader.read_stored(self.local.queue.id, slice).await {
+                    let block = match blocks[range.start + place].take() {
+                        Some(block) => Ok(block),
+                        None => reader.read_stored(self.local.queue.id, slice).await,
+                    };
+                    match block {
                         Ok(block) if writer.push(slice, &block, settings) => {
                             tokio::task::consume_budget().await;
                         }

@@ -115,12 +115,36 @@ impl Part {
         }
     }
 
+    pub(super) const fn slice(&self) -> Option<BlockSlice> {
+        match self {
+            Self::Block(slice) | Self::Aborted(slice) => Some(*slice),
+            Self::End(_) => None,
+        }
+    }
+
     const fn bytes(&self) -> usize {
         match self {
             Self::Block(slice) | Self::Aborted(slice) => slice.length as usize,
             Self::End(_) => COVER_BYTES,
         }
     }
+}
+
+/// Returns the first part, and more for as long as all have at most `bytes_max`.
+pub(super) fn until_bytes(parts: impl Iterator<Item = Part>, bytes_max: usize) -> impl Iterator<Item = Part> {
+    let mut bytes = 0;
+    parts.take_while(move |part| {
+        bytes += part.bytes();
+        bytes == part.bytes() || bytes <= bytes_max
+    })
+}
+
+/// Divides a response among partitions that lag by so many records: in proportion, but at least equally. Partitions
+/// that were filled together are then read together, in few large reads.
+pub(super) fn fair_shares(bytes: usize, lags: &[u64]) -> impl Iterator<Item = usize> {
+    let equal = bytes / lags.iter().filter(|lag| **lag > 0).count().max(1);
+    let total = lags.iter().copied().map(u128::from).sum::<u128>().max(1);
+    lags.iter().map(move |&lag| equal.max((bytes as u128 * u128::from(lag) / total) as usize))
 }
 
 /// Returns the parts of a queue that a reader sees at these offsets, in order.

@@ -28,7 +28,7 @@ use tokio::{
 
 use super::{
     FetchFrom, FetchLimits, FetchedRecords, PartitionError, PartitionKey,
-    fetch::PlannedFetch,
+    fetch::{PlannedFetch, ReadAhead},
     followers::{CHECK_EVERY, Redirects},
 };
 use crate::{KafkaService, TopicKey, topics::NAME_BYTES_MAX};
@@ -47,6 +47,7 @@ const FULL_SCAN_EVERY: Duration = Duration::from_secs(5);
 pub struct Fetcher {
     session: Option<Session>,
     pub(super) redirects: Redirects,
+    pub(super) read_ahead: ReadAhead,
     pub(super) share_session: Option<super::share::OwnedSession>,
 }
 
@@ -133,7 +134,9 @@ impl KafkaService {
         limits: FetchLimits<'_>,
         hurried: impl Future<Output = ()> + Send,
     ) -> (SessionChanges, Charge) {
-        let Fetcher { session: Some(session), redirects, .. } = fetcher else { return Default::default() };
+        let Fetcher { session: Some(session), redirects, read_ahead, .. } = fetcher else {
+            return Default::default();
+        };
         let wait = limits.wait.min(self.review_idle(session).await);
         let (deadline, mut hurried) = (Instant::now() + wait, pin!(future::maybe_done(hurried)));
         session.activate_grown();
@@ -148,7 +151,7 @@ impl KafkaService {
                 () = session.wait_grown(), if !limits.wait.is_zero() => continue,
             };
             session.note_idle(&active, &planned);
-            let (results, charge) = self.read_planned(context, planned).await;
+            let (results, charge) = self.read_planned(context, planned, read_ahead).await;
             let results = active.into_iter().zip(results);
             return (
                 results.filter(|(partition, result)| session.is_news(partition, result)).unzip(),

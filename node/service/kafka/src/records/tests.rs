@@ -19,7 +19,7 @@ use super::{
     PartitionError, RecordFault,
     intake::BatchRules,
     partitions::check_epoch,
-    plan::{Part, Plan, Share, slice_from},
+    plan::{Part, Plan, Share, fair_shares, slice_from, until_bytes},
     search::{SearchMode, find_in},
     writer::RecordWriter,
 };
@@ -211,4 +211,13 @@ fn an_epoch_is_checked_only_if_the_client_knows_one() {
         checks,
         [None, Some(PartitionError::FencedEpoch(placement)), None, Some(PartitionError::UnknownEpoch)]
     );
+}
+
+#[test]
+fn a_full_response_is_shared_by_lag_and_starves_no_partition() {
+    let shares = |lags: &[u64]| fair_shares(900, lags).collect::<Vec<_>>();
+    assert_eq!(shares(&[50, 50, 50]), [300; 3]);
+    assert_eq!(shares(&[98, 1, 1, 0]), [882, 300, 300, 300]);
+    let count = |bytes_max| until_bytes((0..5).map(|first| part(first, 1, 100)), bytes_max).count();
+    assert_eq!([0, 199, 200].map(count), [1, 1, 2]);
 }

@@ -1,0 +1,161 @@
+//! Reads the blocks of a Fetch that are on disk, all of a shard together, and reads ahead for the next Fetch.
+
+use std::{collections::BTreeMap, mem, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use futures::future;
+use skein_node_core::broker::{BlockSlice, Shard};
+use skein_node_env::tasks;
+use skein_node_service_base::{DeliveryBudget, admission::Reservation};
+use skein_proto::ids::{Offset, QueueId, ShardId};
+use tokio::task::JoinHandle;
+
+use super::Cursor;
+use crate::records::{
+    Isolation,
+    plan::{Part, Plan, Share, parts_of, until_bytes},
+};
+
+/// The most spilled pages that a Fetch waits for. A response seldom has room for more partitions.
+const PREFETCHED_PAGES_MAX: usize = 1_024;
+
+/// What a connection's next Fetch will probably want. A consumer asks only when it has processed the last response,
+/// so the disk and the consumer would otherwise take turns.
+#[derive(Default)]
+pub(in crate::records) struct ReadAhead(BTreeMap<ShardId, JoinHandle<Option<(Blocks, Reservation)>>>);
+
+/// Blocks of one shard, by their index, position and length.
+type Blocks = BTreeMap<(u64, u32, u32), Bytes>;
+
+/// The records of a partition after those of this Fetch, and how much of them to read ahead.
+struct Continuation {
+    queue: QueueId,
+    offsets: Range<u64>,
+    isolation: Isolation,
+    bytes_max: usize,
+    parts_max: usize,
+}
+
+/// Waits for the spilled pages that planning would otherwise read from disk with their shard's state locked.
+pub(super) async fn prefetch_pages(cursors: &[Cursor<'_>]) {
+    let mut pages_left = PREFETCHED_PAGES_MAX;
+    for of_shard in cursors.chunk_by(Cursor::shares_shard) {
+        let server = of_shard[0].local.server;
+        let pages: Vec<_> = server.group().replica().with_messages(|shard| {
+            let reading =
+                of_shard.iter().filter(|cursor| cursor.failure.is_none() && cursor.redirect.is_none());
+            let first_page = |cursor: &Cursor<'_>| {
+                let from = Offset::new(u64::try_from(cursor.from.offset).ok()?);
+                shard.queue(cursor.local.queue.id)?.spilled_at(from)
+            };
+            reading.filter_map(first_page).take(pages_left).collect()
+        });
+        pages_left -= pages.len();
+        server.bodies().prefetch_pages(pages).await;
+    }
+}
+
+impl ReadAhead {
+    /// Returns the planned blocks that it could read from disk, by their places in the plan. Then reads ahead again.
+    pub(super) async fn read(
+        &mut self,
+        cursors: &[Cursor<'_>],
+        plan: &Plan,
+        budget: &DeliveryBudget,
+    ) -> Vec<Option<Bytes>> {
+        let mut by_shard: BTreeMap<ShardId, Vec<&Cursor<'_>>> = BTreeMap::new();
+        for cursor in cursors.iter().filter(|cursor| !cursor.planned().is_empty()) {
+            by_shard.entry(cursor.local.queue.shard).or_default().push(cursor);
+        }
+        let (mut earlier, mut reads) = (mem::take(&mut self.0), Vec::new());
+        for (shard, cursors) in by_shard {
+            let bodies = cursors[0].local.server.bodies();
+            let (cached_from, earlier) = (bodies.cached_from(), earlier.remove(&shard));
+            let places = cursors.iter().flat_map(|cursor| cursor.planned());
+            let slices = places.filter_map(|place| Some((place, plan.parts[place].slice()?)));
+            let cold: Vec<_> = slices.filter(|(_, slice)| slice.index < cached_from).collect();
+            if cold.is_empty() {
+                continue;
+            }
+            reads.push(async move {
+                let ahead = if let Some(earlier) = earlier { earlier.await.ok().flatten() } else { None };
+                let mut blocks = ahead.map(|(blocks, _)| blocks).unwrap_or_default();
+                let mut missing: Vec<_> = cold.iter().map(|(_, slice)| *slice).collect();
+                missing.retain(|slice| !blocks.contains_key(&key_of(slice)));
+                blocks.extend(by_key(&missing, bodies.read_blocks(&missing).await));
+                (shard, cold, blocks, read_ahead(&cursors, plan, budget.clone()))
+            });
+        }
+        let mut placed = vec![None; plan.parts.len()];
+        for (shard, cold, mut blocks, ahead) in future::join_all(reads).await {
+            cold.into_iter().for_each(|(place, slice)| placed[place] = blocks.remove(&key_of(&slice)));
+            self.0.insert(shard, ahead);
+        }
+        placed
+    }
+}
+
+/// Begins to read what follows the planned blocks of one shard, if the budget can spare the memory.
+fn read_ahead(
+    cursors: &[&Cursor<'_>],
+    plan: &Plan,
+    budget: DeliveryBudget,
+) -> JoinHandle<Option<(Blocks, Reservation)>> {
+    let server = cursors[0].local.server;
+    let (group, bodies) = (Arc::clone(server.group()), server.bodies().clone());
+    let next: Vec<_> = cursors.iter().filter_map(|cursor| cursor.continuation(plan)).collect();
+    tasks::spawn(async move {
+        let pages = group.replica().with_messages(|shard| {
+            next.iter()
+                .filter_map(|next| shard.queue(next.queue)?.spilled_at(Offset::new(next.offsets.start)))
+                .collect()
+        });
+        bodies.prefetch_pages(pages).await;
+        let mut slices: Vec<_> =
+            group.replica().with_messages(|shard| next.iter().flat_map(|next| next.slices(shard)).collect());
+        let cached_from = bodies.cached_from();
+        slices.retain(|slice| slice.index < cached_from);
+        let reservation = budget.reserve_spare(slices.iter().map(|slice| slice.length as usize).sum())?;
+        let blocks = bodies.read_blocks(&slices).await;
+        Some((by_key(&slices, blocks), reservation))
+    })
+}
+
+const fn key_of(slice: &BlockSlice) -> (u64, u32, u32) {
+    (slice.index, slice.position, slice.length)
+}
+
+fn by_key(slices: &[BlockSlice], blocks: Vec<Option<Bytes>>) -> Blocks {
+    slices.iter().zip(blocks).filter_map(|(slice, block)| Some((key_of(slice), block?))).collect()
+}
+
+impl Continuation {
+    fn slices(&self, shard: &Shard) -> Vec<BlockSlice> {
+        let Some(queue) = shard.queue(self.queue) else { return Vec::new() };
+        let parts = parts_of(queue, self.offsets.clone(), self.isolation).take(self.parts_max);
+        until_bytes(parts, self.bytes_max).filter_map(|part| part.slice()).collect()
+    }
+}
+
+impl Cursor<'_> {
+    /// Returns the places of its parts in the plan.
+    fn planned(&self) -> Range<usize> {
+        match &self.share {
+            Share::Parts(places) if self.failure.is_none() => places.clone(),
+            _ => 0..0,
+        }
+    }
+
+    /// Expects the same limits as in this Fetch, and at most twice as many blocks.
+    fn continuation(&self, plan: &Plan) -> Option<Continuation> {
+        let planned = &plan.parts[self.planned()];
+        let last = planned.iter().rev().find_map(Part::slice)?;
+        Some(Continuation {
+            queue: self.local.queue.id,
+            offsets: last.block_first.get() + u64::from(last.block_count)..self.end(),
+            isolation: self.isolation,
+            bytes_max: self.from.bytes_max.min(self.fair_bytes).min(plan.bytes_max),
+            parts_max: 2 * planned.len(),
+        })
+    }
+}
