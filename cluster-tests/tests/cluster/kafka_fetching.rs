@@ -162,9 +162,12 @@ async fn old_records_are_read_ahead_evenly_and_survive_a_seek() {
                 ensure!((cluster.metric(1, "skein_delivery_bytes").await? > 0) == expected);
                 Ok(())
             };
-            wait::until("the read-ahead to be charged", LIMIT, async || holds_memory(true).await).await?;
-            drop(client);
-            wait::until("the read-ahead to be freed", LIMIT, async || holds_memory(false).await).await
+            wait::until("the read-ahead to be charged", LIMIT, async || {
+                client.call(VERSION, &request(&[(0, 0)])).await?;
+                wait::until("a charge", Duration::from_secs(1), async || holds_memory(true).await).await
+            })
+            .await?;
+            wait::until("the read-ahead to expire", LIMIT, async || holds_memory(false).await).await
         },
     )
     .await;

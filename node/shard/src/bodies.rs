@@ -150,6 +150,12 @@ impl Bodies {
         blocks
     }
 
+    /// Whether half of the shard's reads are in use. The rest are for readers that wait.
+    #[doc(hidden)]
+    pub fn is_busy(&self) -> bool {
+        self.read_slots.available_permits() <= CONCURRENT_READS_MAX / 2
+    }
+
     /// Waits until these pages can be read without waiting for the disk.
     #[doc(hidden)]
     pub async fn prefetch_pages(&self, pages: Vec<SpilledPage>) {

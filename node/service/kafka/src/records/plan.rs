@@ -122,7 +122,7 @@ impl Part {
         }
     }
 
-    const fn bytes(&self) -> usize {
+    pub(super) const fn bytes(&self) -> usize {
         match self {
             Self::Block(slice) | Self::Aborted(slice) => slice.length as usize,
             Self::End(_) => COVER_BYTES,

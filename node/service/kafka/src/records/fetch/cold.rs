@@ -1,6 +1,6 @@
 //! Reads the blocks of a Fetch that are on disk, all of a shard together, and reads ahead for the next Fetch.
 
-use std::{collections::BTreeMap, mem, ops::Range, sync::Arc};
+use std::{collections::BTreeMap, mem, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future;
@@ -8,7 +8,8 @@ use skein_node_core::broker::{BlockSlice, Shard};
 use skein_node_env::tasks;
 use skein_node_service_base::{DeliveryBudget, admission::Reservation};
 use skein_proto::ids::{Offset, QueueId, ShardId};
-use tokio::task::JoinHandle;
+use tokio::{sync::oneshot, time};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::Cursor;
 use crate::records::{
@@ -19,10 +20,19 @@ use crate::records::{
 /// The most spilled pages that a Fetch waits for. A response seldom has room for more partitions.
 const PREFETCHED_PAGES_MAX: usize = 1_024;
 
-/// What a connection's next Fetch will probably want. A consumer asks only when it has processed the last response,
+/// How long blocks wait for their Fetch. Paused consumers must not use up the memory for reading ahead.
+const UNCLAIMED_MAX: Duration = Duration::from_secs(5);
+
+/// The blocks for a connection's next Fetch. A consumer asks only when it has processed the last response,
 /// so the disk and the consumer would otherwise take turns.
 #[derive(Default)]
-pub(in crate::records) struct ReadAhead(BTreeMap<ShardId, JoinHandle<Option<(Blocks, Reservation)>>>);
+pub(in crate::records) struct ReadAhead(BTreeMap<ShardId, ShardReadAhead>);
+
+/// The task that reads ahead in one shard, and then holds the blocks. It ends when this is dropped.
+struct ShardReadAhead {
+    claim: oneshot::Sender<()>,
+    blocks: AbortOnDropHandle<Option<(Blocks, Reservation)>>,
+}
 
 /// Blocks of one shard, by their index, position and length.
 type Blocks = BTreeMap<(u64, u32, u32), Bytes>;
@@ -78,47 +88,64 @@ impl ReadAhead {
                 continue;
             }
             reads.push(async move {
-                let ahead = if let Some(earlier) = earlier { earlier.await.ok().flatten() } else { None };
-                let mut blocks = ahead.map(|(blocks, _)| blocks).unwrap_or_default();
+                let ahead = if let Some(earlier) = earlier { earlier.claim().await } else { None };
+                let (blocks, reservation) = ahead.unzip();
+                let mut blocks = blocks.unwrap_or_default();
                 let mut missing: Vec<_> = cold.iter().map(|(_, slice)| *slice).collect();
                 missing.retain(|slice| !blocks.contains_key(&key_of(slice)));
                 blocks.extend(by_key(&missing, bodies.read_blocks(&missing).await));
-                (shard, cold, blocks, read_ahead(&cursors, plan, budget.clone()))
+                let read: Vec<_> =
+                    cold.iter().map(|(place, slice)| (*place, blocks.remove(&key_of(slice)))).collect();
+                drop((blocks, reservation));
+                (shard, read, ShardReadAhead::start(&cursors, plan, budget.clone()))
             });
         }
         let mut placed = vec![None; plan.parts.len()];
-        for (shard, cold, mut blocks, ahead) in future::join_all(reads).await {
-            cold.into_iter().for_each(|(place, slice)| placed[place] = blocks.remove(&key_of(&slice)));
+        for (shard, read, ahead) in future::join_all(reads).await {
+            read.into_iter().for_each(|(place, block)| placed[place] = block);
             self.0.insert(shard, ahead);
         }
         placed
     }
 }
 
-/// Begins to read what follows the planned blocks of one shard, if the budget can spare the memory.
-fn read_ahead(
-    cursors: &[&Cursor<'_>],
-    plan: &Plan,
-    budget: DeliveryBudget,
-) -> JoinHandle<Option<(Blocks, Reservation)>> {
-    let server = cursors[0].local.server;
-    let (group, bodies) = (Arc::clone(server.group()), server.bodies().clone());
-    let next: Vec<_> = cursors.iter().filter_map(|cursor| cursor.continuation(plan)).collect();
-    tasks::spawn(async move {
-        let pages = group.replica().with_messages(|shard| {
-            next.iter()
-                .filter_map(|next| shard.queue(next.queue)?.spilled_at(Offset::new(next.offsets.start)))
-                .collect()
-        });
-        bodies.prefetch_pages(pages).await;
-        let mut slices: Vec<_> =
-            group.replica().with_messages(|shard| next.iter().flat_map(|next| next.slices(shard)).collect());
-        let cached_from = bodies.cached_from();
-        slices.retain(|slice| slice.index < cached_from);
-        let reservation = budget.reserve_spare(slices.iter().map(|slice| slice.length as usize).sum())?;
-        let blocks = bodies.read_blocks(&slices).await;
-        Some((by_key(&slices, blocks), reservation))
-    })
+impl ShardReadAhead {
+    /// Begins to read the blocks after the planned ones, unless the shard is busy or memory is short.
+    fn start(cursors: &[&Cursor<'_>], plan: &Plan, budget: DeliveryBudget) -> Self {
+        let server = cursors[0].local.server;
+        let (group, bodies) = (Arc::clone(server.group()), server.bodies().clone());
+        let next: Vec<_> = cursors.iter().filter_map(|cursor| cursor.continuation(plan)).collect();
+        let planned = cursors.iter().flat_map(|cursor| &plan.parts[cursor.planned()]);
+        let bytes_max = 2 * planned.map(Part::bytes).sum::<usize>();
+        let (claim, claimed) = oneshot::channel();
+        let read = async move {
+            if bodies.is_busy() {
+                return None;
+            }
+            let pages = group.replica().with_messages(|shard| {
+                next.iter()
+                    .filter_map(|next| shard.queue(next.queue)?.spilled_at(Offset::new(next.offsets.start)))
+                    .collect()
+            });
+            bodies.prefetch_pages(pages).await;
+            let mut slices: Vec<_> = group.replica().with_messages(|shard| {
+                let parts = next.iter().flat_map(|next| next.parts(shard));
+                until_bytes(parts, bytes_max).filter_map(|part| part.slice()).collect()
+            });
+            let cached_from = bodies.cached_from();
+            slices.retain(|slice| slice.index < cached_from);
+            let reservation = budget.reserve_spare(slices.iter().map(|slice| slice.length as usize).sum())?;
+            let blocks = bodies.read_blocks(&slices).await;
+            time::timeout(UNCLAIMED_MAX, claimed).await.ok()?.ok()?;
+            Some((by_key(&slices, blocks), reservation))
+        };
+        Self { claim, blocks: AbortOnDropHandle::new(tasks::spawn(read)) }
+    }
+
+    async fn claim(self) -> Option<(Blocks, Reservation)> {
+        self.claim.send(()).ok()?;
+        self.blocks.await.ok()?
+    }
 }
 
 const fn key_of(slice: &BlockSlice) -> (u64, u32, u32) {
@@ -130,10 +157,10 @@ fn by_key(slices: &[BlockSlice], blocks: Vec<Option<Bytes>>) -> Blocks {
 }
 
 impl Continuation {
-    fn slices(&self, shard: &Shard) -> Vec<BlockSlice> {
+    fn parts(&self, shard: &Shard) -> Vec<Part> {
         let Some(queue) = shard.queue(self.queue) else { return Vec::new() };
         let parts = parts_of(queue, self.offsets.clone(), self.isolation).take(self.parts_max);
-        until_bytes(parts, self.bytes_max).filter_map(|part| part.slice()).collect()
+        until_bytes(parts, self.bytes_max).collect()
     }
 }
 
