@@ -21,9 +21,6 @@ pub(crate) const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
 /// Warnings are refused by flags of the last program in the chain: RUSTFLAGS would compile every dependency again.
 const CLIPPY: &str = "clippy --locked --workspace --all-targets -- -D warnings";
 
-/// With an example, dependencies get the features that they have for tests, and are not compiled again.
-const CHAOS_BUILD: &str = "build --locked --workspace --bin chaos --example publish";
-
 /// Grows a simulated cluster from 3 to 32 nodes, takes one of its zones away for a while, and shrinks it again.
 const GROWTH: &str = "--keep-going --zones 3 --shards-per-node 2 --work kafka,amqp,transactions --script \
     resize=32::2000..22000 power-loss:3,6,9,12,15,18,21,24,27,30:22000..28000 resize=3::31000..70000";
@@ -31,6 +28,12 @@ const GROWTH: &str = "--keep-going --zones 3 --shards-per-node 2 --work kafka,am
 struct Step {
     name: &'static str,
     command: Command,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum OnFailure {
+    Stop,
+    Continue,
 }
 
 /// Checks an ordinary change: lints, the quick tests, and the tests that the filters name.
@@ -41,7 +44,7 @@ pub(crate) fn check(root: &Path, filters: &[&str]) -> Result<ExitCode> {
         lint("clippy", CLIPPY)?,
         xtask("test", &format!("test --quick {}", filters.join(" ")))?,
     ];
-    run(root, steps)
+    run(root, steps, OnFailure::Stop)
 }
 
 /// Runs everything that must pass before a merge. Cheap steps come first, and the lints run beside all.
@@ -71,7 +74,7 @@ pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
     let (mut lints, file) = (Command::new("nice"), File::create(&log)?);
     lints.args(["-n", "19"]).arg(env::current_exe()?).arg("lints").stdout(file.try_clone()?).stderr(file);
     let mut lints = lints.spawn().context("cannot start the lints")?;
-    let code = run(root, steps);
+    let code = run(root, steps, OnFailure::Stop);
     let are_clean = lints.wait()?.success();
     print!("{}", fs::read_to_string(&log)?);
     if !has_deny {
@@ -98,23 +101,36 @@ pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
             .with("RUSTDOCFLAGS", "-D warnings"),
         xtask("package", "package")?,
     ];
-    run(root, steps)
+    run(root, steps, OnFailure::Stop)
 }
 
 /// Searches for bugs: the long forms of the tests with a fresh or given seed, and what is too slow for `ci`.
-pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
+///
+/// It takes hours, so `names` can select steps, and a failure does not stop the remaining ones.
+pub(crate) fn soak(root: &Path, seed: Option<&str>, names: &[&str]) -> Result<ExitCode> {
     let seed = match seed {
         Some(seed) => seed.parse().context("the seed must be a number")?,
         None => SystemTime::UNIX_EPOCH.elapsed()?.as_secs(),
     };
-    println!("==> to repeat this run: cargo xtask soak --seed {seed}");
+    let steps = select(soak_steps(seed)?, names)?;
+    println!("==> to repeat this run: cargo xtask soak --seed {seed} {}", names.join(" "));
+    run(root, steps, OnFailure::Continue)
+}
+
+/// Keeps the named steps, or all if there are no names.
+fn select(mut steps: Vec<Step>, names: &[&str]) -> Result<Vec<Step>> {
+    let known: Vec<_> = steps.iter().map(|step| step.name).collect();
+    for name in names {
+        ensure!(known.contains(name), "there is no step {name}; the steps are: {}", known.join(" "));
+    }
+    steps.retain(|step| names.is_empty() || names.contains(&step.name));
+    Ok(steps)
+}
+
+fn soak_steps(seed: u64) -> Result<Vec<Step>> {
     let seed = seed.to_string();
-    let chaos = |name, options: &str| {
-        let program = Command::new(env::current_exe()?.with_file_name("chaos"));
-        let step = Step::new(name, program, &format!("{options} --seed {seed}"));
-        anyhow::Ok(step.with("SKEIN_NODE_BIN", &suite::planted_node()?.to_string_lossy()))
-    };
-    let steps = vec![
+    let chaos = |name, options: &str| xtask(name, &format!("chaos {options} --seed {seed}"));
+    Ok(vec![
         cargo("library", "clippy --locked -p skein-client --lib --no-default-features -- -D warnings"),
         xtask("test", "test")?
             .with("SKEIN_SEED", &seed)
@@ -122,12 +138,11 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
             .with("SKEIN_SWEEP_CASES", "all")
             .with("SKEIN_KILL_POINTS", "10")
             .with(LIMIT_VARIABLE, "3600"),
-        cargo(
+        lint(
             "lints",
             "clippy --locked --workspace --all-targets --features skein-node/planted-bugs -- -D warnings",
-        ),
+        )?,
         xtask("planted", "planted")?,
-        cargo("build", CHAOS_BUILD),
         chaos("chaos-3", "--minutes 15 --nodes 3")?,
         chaos("chaos-5", "--minutes 15 --nodes 5 --secure")?,
         chaos("chaos-gray", "gray --rounds 3")?,
@@ -150,14 +165,13 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         xtask("kafka-move", "kafka move")?,
         xtask("rolling", "kafka rolling")?,
         xtask("widest", "kafka widest")?,
-    ];
-    run(root, steps)
+    ])
 }
 
-/// Runs the steps until one fails, then prints how long each took.
-fn run(root: &Path, steps: Vec<Step>) -> Result<ExitCode> {
+/// Runs the steps, then prints how long each took.
+fn run(root: &Path, steps: Vec<Step>, on_failure: OnFailure) -> Result<ExitCode> {
     let mut timings = Vec::new();
-    let mut failed = None;
+    let mut failed = Vec::new();
     for mut step in steps {
         println!("==> {}: {}", step.name, step.typed());
         let start = Instant::now();
@@ -165,18 +179,21 @@ fn run(root: &Path, steps: Vec<Step>) -> Result<ExitCode> {
         let status = status.with_context(|| format!("cannot run the step {}", step.name))?;
         timings.push((step.name, start.elapsed()));
         if !status.success() {
-            failed = Some(step);
-            break;
+            failed.push(step);
+            if on_failure == OnFailure::Stop {
+                break;
+            }
         }
     }
     println!("==> timings");
     let total: Duration = timings.iter().map(|(_, elapsed)| *elapsed).sum();
     for (name, elapsed) in timings.into_iter().chain([("all", total)]) {
-        println!("{name:>10} {:>8.1} s", elapsed.as_secs_f64());
+        println!("{name:>12} {:>8.1} s", elapsed.as_secs_f64());
     }
-    let Some(step) = failed else { return Ok(ExitCode::SUCCESS) };
-    println!("==> {} failed; to repeat it: {}", step.name, step.typed());
-    Ok(ExitCode::FAILURE)
+    for step in &failed {
+        println!("==> {} failed; to repeat it: {}", step.name, step.typed());
+    }
+    Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn cargo(name: &'static str, arguments: &str) -> Step {
@@ -215,5 +232,20 @@ impl Step {
         };
         let arguments = self.command.get_args().map(|argument| argument.display().to_string());
         variables.chain([program]).chain(arguments).collect::<Vec<_>>().join(" ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_select_steps_of_the_soak_in_its_order() {
+        let selected = |names: &[&str]| {
+            select(soak_steps(1)?, names).map(|steps| steps.iter().map(|step| step.name).collect::<Vec<_>>())
+        };
+        assert_eq!(selected(&["upgrade", "sim"]).unwrap(), ["sim", "upgrade"]);
+        assert_eq!(selected(&[]).unwrap().len(), soak_steps(1).unwrap().len());
+        assert!(selected(&["sim", "smi"]).unwrap_err().to_string().contains("no step smi"));
     }
 }

@@ -30,7 +30,8 @@ usage: cargo xtask <command>
   compile  builds the tests without running them
   ci       everything that must pass before a merge, in order, with timings
   sim      simulates clusters under faults: [--optimised] --seed N [--seeds K]; see sim --help
-  soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed or that of --seed N
+  chaos    injects faults into a cluster of the nodes that the tests use; see chaos --help
+  soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed: [--seed N] [STEP...]
   lints    clippy; ruff and mypy for Python; eslint and tsc for the console; helm and shellcheck; package
   amqp     outside clients' tests, and the comparison with RabbitMQ; see amqp --help
   kafka    the same for Kafka's protocol; see kafka --help
@@ -86,8 +87,9 @@ fn run() -> Result<ExitCode> {
         ["kubernetes"] => dist::kubernetes(root, None),
         ["kubernetes", "--programs", programs] => dist::kubernetes(root, Some(programs)),
         ["deploy-lint"] => dist::lint(root),
-        ["soak"] => ci::soak(root, None),
-        ["soak", "--seed", seed] => ci::soak(root, Some(seed)),
+        ["soak", "--seed", seed, ref steps @ ..] => ci::soak(root, Some(seed), steps),
+        ["soak", ref steps @ ..] => ci::soak(root, None, steps),
+        ["chaos", ref arguments @ ..] => suite::chaos(root, arguments),
         ["planted", ref bugs @ ..] => planted::run(root, bugs),
         ["upgrade"] => upgrade::roll(root, None),
         ["upgrade", "--old", old] => upgrade::roll(root, Some(old)),

@@ -75,8 +75,8 @@ pub(crate) fn run(root: &Path, protocol: &str, arguments: &[&str]) -> Result<Exi
         arguments.first() != Some(&"bench"),
         "use `cargo xtask bench`; its --help lists the systems and the loads"
     );
-    let programs = upgrade::build(root, Profile::Dev, &["skein-node", "skein"])?;
-    exit_code(&mut runner(root, protocol, &programs.join("skein-node"), &programs, arguments)?)
+    let programs = suite::build_programs(root, &[])?;
+    exit_code(&mut runner(root, protocol, &suite::planted_node()?, &programs, arguments)?)
 }
 
 /// Runs the comparison with the latest release and the peers. It builds the programs that the arguments do not name.

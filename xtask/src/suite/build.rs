@@ -69,6 +69,24 @@ pub(crate) fn simulate(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     Err(failure).context("cannot run the simulator")
 }
 
+/// Builds the chaos program and the node of the tests, and becomes the former.
+pub(crate) fn chaos(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
+    let mut chaos = Command::new(build_programs(root, &["chaos"])?.join("chaos"));
+    Err(chaos.args(arguments).env(NODE_VARIABLE, planted_node()?).exec())
+        .context("cannot run the chaos program")
+}
+
+/// Builds [`planted_node`], `skein` and `others` as for the tests. Returns the directory of all but the node.
+pub(crate) fn build_programs(root: &Path, others: &[&str]) -> Result<PathBuf> {
+    let mut build = cargo();
+    // With examples, dependencies get the features that they have for tests.
+    build.args(["build", "--examples"]).args(SELECTION);
+    build.args(["skein-node", "skein"].iter().chain(others).flat_map(|program| ["--bin", program]));
+    ensure!(build.current_dir(root).status()?.success(), "the programs do not build");
+    set_node_aside().context("cannot set the node aside")?;
+    profile_dir()
+}
+
 /// Returns where the node lies in which bugs can be planted.
 pub(crate) fn planted_node() -> Result<PathBuf> {
     Ok(profile_dir()?.with_file_name("planted").join("skein-node"))
@@ -126,11 +144,7 @@ impl Build {
         ensure!(built.status.success(), "the tests do not build");
         let programs = String::from_utf8(built.stdout)?.lines().filter_map(Program::parse).collect();
 
-        // With examples, dependencies get the features that they have for tests.
-        let mut build = cargo();
-        build.args(["build", "--bin", "skein-node", "--bin", "skein", "--examples"]).args(SELECTION);
-        ensure!(build.current_dir(root).status()?.success(), "the programs do not build");
-        set_node_aside().context("cannot set the node aside")?;
+        build_programs(root, &[])?;
         Ok(Self { root: root.to_owned(), programs })
     }
 }
