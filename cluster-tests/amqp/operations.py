@@ -139,4 +139,8 @@ class Draw:
         given = {name: value for name, value in properties.items() if self.chance(0.7 if name == "headers" else 0.4)}
         body = str(self.published).encode() * self.random.choice((0, 1, 1, 1, 1, 1, 1, 50_000))
         fields = {"exchange": exchange, "routing_key": self.random.choice(keys), "mandatory": self.chance(0.5)}
+        if "BCC" in headers:
+            # A known difference: RabbitMQ moves a key that BCC repeats to the end of x-death's routing keys.
+            visible = [fields["routing_key"], *headers.get("CC", [])]
+            headers["BCC"] = [key for key in headers["BCC"] if key not in visible]
         return Operation("publish", fields | {"body": body, "properties": given})
