@@ -124,7 +124,9 @@ class Draw:
         self.published += 1
         exchange = self.random.choice(EXCHANGES + ("",) * 3)
         keys = KEYS if exchange else (*QUEUES, "nowhere")
-        headers = self.headers() | ({"other": self.random.choice(OTHER_VALUES)} if self.chance(0.3) else {})
+        headers = self.headers()
+        if self.chance(0.3):
+            headers["other"] = self.random.choice(OTHER_VALUES)
         headers |= {name: self.random.sample(keys, 2) for name in ("CC", "BCC") if self.chance(0.1)}
         properties = {
             "headers": headers,

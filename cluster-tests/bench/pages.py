@@ -114,8 +114,11 @@ def conditions(results: Run) -> str:
 
 
 def comparisons(results: Results) -> str:
-    wanted = [(Row(load.key, load.title, load.metric), load.systems) for load in TOOL_LOADS]
-    wanted += [(Row(load.key, load.title, "disk"), load.systems) for load in TOOL_LOADS if load.metric == "rchar"]
+    wanted = []
+    for tool_load in TOOL_LOADS:
+        wanted.append((Row(tool_load.key, tool_load.title, tool_load.metric), tool_load.systems))
+        if tool_load.metric == "rchar":
+            wanted.append((Row(tool_load.key, tool_load.title, "disk"), tool_load.systems))
     wanted += [(Row(load.key, load.title, load.metric), ("skein", "old")) for load in (MANY, PACED)]
     for load in (SINGLE, PACED):
         wanted += [(Row(load.key, load.title, metric), ("skein", "nats")) for metric in ("p50", "p99")]

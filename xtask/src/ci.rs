@@ -121,7 +121,11 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>, names: &[&str]) -> Result<Ex
 fn select(mut steps: Vec<Step>, names: &[&str]) -> Result<Vec<Step>> {
     let known: Vec<_> = steps.iter().map(|step| step.name).collect();
     for name in names {
-        ensure!(known.contains(name), "there is no step {name}; the steps are: {}", known.join(" "));
+        ensure!(
+            known.contains(name),
+            "there is no step {name}; use soak [--seed N] [STEP...] with: {}",
+            known.join(" ")
+        );
     }
     steps.retain(|step| names.is_empty() || names.contains(&step.name));
     Ok(steps)

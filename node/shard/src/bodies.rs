@@ -150,7 +150,7 @@ impl Bodies {
         blocks
     }
 
-    /// Whether half of the shard's reads are in use. The rest are for readers that wait.
+    /// Whether at least half of the shard's read slots are in use.
     #[doc(hidden)]
     pub fn is_busy(&self) -> bool {
         self.read_slots.available_permits() <= CONCURRENT_READS_MAX / 2

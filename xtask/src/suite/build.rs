@@ -72,7 +72,7 @@ pub(crate) fn simulate(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
 /// Builds the chaos program and the node of the tests, and becomes the former.
 pub(crate) fn chaos(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     let mut chaos = Command::new(build_programs(root, &["chaos"])?.join("chaos"));
-    Err(chaos.args(arguments).env(NODE_VARIABLE, planted_node()?).exec())
+    Err(chaos.args(arguments).env(NODE_VARIABLE, tested_node()?).exec())
         .context("cannot run the chaos program")
 }
 
@@ -172,23 +172,27 @@ impl Program {
             }
             None => Command::new(&self.path),
         };
-        let node =
-            env::var_os(NODE_VARIABLE).map_or_else(planted_node, |node| Ok(std::path::absolute(node)?))?;
         // Without `CARGO`, tests take the programs as they are instead of building them.
-        command.current_dir(&self.package_dir).env(NODE_VARIABLE, node).env_remove("CARGO");
+        command.current_dir(&self.package_dir).env(NODE_VARIABLE, tested_node()?).env_remove("CARGO");
         Ok(command)
     }
+}
+
+/// Returns the node that the environment names, or else the one that was built.
+fn tested_node() -> Result<PathBuf> {
+    env::var_os(NODE_VARIABLE).map_or_else(planted_node, |node| Ok(std::path::absolute(node)?))
 }
 
 /// Moves the node away from where an ordinary build is expected.
 fn set_node_aside() -> Result<()> {
     let (built, aside) = (profile_dir()?.join("skein-node"), planted_node()?);
     fs::create_dir_all(aside.parent().context("a program lies in a directory")?)?;
+    fs::rename(&built, aside)?;
     // Renaming does nothing if both names are links to one file.
-    if aside.exists() {
-        fs::remove_file(&aside)?;
+    if built.exists() {
+        fs::remove_file(built)?;
     }
-    Ok(fs::rename(built, aside)?)
+    Ok(())
 }
 
 fn profile_dir() -> Result<PathBuf> {
