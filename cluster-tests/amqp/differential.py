@@ -10,7 +10,7 @@ import pika
 from pika import exceptions
 
 import routing
-from operations import DEAD, EXCHANGES, QUEUES, Draw, Operation
+from operations import BCC_REPEATS, DEAD, EXCHANGES, QUEUES, Draw, Operation
 
 # How long Skein may take to reach RabbitMQ's counts: dead letters and requeues happen after the answer.
 CATCH_UP_S = 10.0
@@ -122,6 +122,9 @@ class Session:
 def describe(method: Any, properties: Any, body: bytes) -> object:
     for death in (properties.headers or {}).get("x-death", []):
         death["time"] = type(death["time"]).__name__
+        if BCC_REPEATS in properties.headers:
+            # A known difference: RabbitMQ moves the repeated key to the end.
+            death["routing-keys"].sort()
     given = {name: value for name, value in vars(properties).items() if value is not None}
     return vars(method), given, hashlib.sha256(body).hexdigest()[:8]
 

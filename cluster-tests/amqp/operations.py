@@ -8,6 +8,8 @@ from typing import Any
 
 QUEUES = ("q0", "q1", "q2", "q3")
 EXCHANGES = ("x0", "x1", "x2", "x3")
+# The header of messages whose BCC repeats another of their keys. Brokers remove BCC itself.
+BCC_REPEATS = "bcc-repeats"
 # Only dead letters reach this queue, and its own go back to q1. Since neither has a length limit, each dead letter
 # changes a count, which tells when it has arrived.
 DEAD = "dead"
@@ -141,8 +143,6 @@ class Draw:
         given = {name: value for name, value in properties.items() if self.chance(0.7 if name == "headers" else 0.4)}
         body = str(self.published).encode() * self.random.choice((0, 1, 1, 1, 1, 1, 1, 50_000))
         fields = {"exchange": exchange, "routing_key": self.random.choice(keys), "mandatory": self.chance(0.5)}
-        if "BCC" in headers:
-            # A known difference: RabbitMQ moves a key that BCC repeats to the end of x-death's routing keys.
-            visible = [fields["routing_key"], *headers.get("CC", [])]
-            headers["BCC"] = [key for key in headers["BCC"] if key not in visible]
+        if set(headers.get("BCC", [])) & {fields["routing_key"], *headers.get("CC", [])}:
+            headers[BCC_REPEATS] = True
         return Operation("publish", fields | {"body": body, "properties": given})
