@@ -97,16 +97,18 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
     if options.command == "widest":
         with Skein(options.node, scratch / "skein", sections="[http]\napi = true") as skein:
             return widest_topic.run(skein, options.programs / "skein")
-    # The suite expects topics with four partitions.
-    broker: Skein | Kafka
-    if options.kafka:
-        broker = Kafka(java, scratch / "kafka", partitions=4)
-    else:
-        broker = Skein(options.node, scratch / "skein", sections="[kafka]\ndefault_partitions = 4")
     suite = librdkafka.Suite(options.tools, java, options.protocol)
     numbers = options.numbers or (librdkafka.PART if options.part else suite.numbers())
-    with broker:
-        found = suite.run(numbers, broker, options.jobs)
+    found: dict[str, str] = {}
+    for index, group in enumerate(librdkafka.by_cluster(numbers)):
+        # The suite expects topics with four partitions.
+        broker: Skein | Kafka
+        if options.kafka:
+            broker = Kafka(java, scratch / f"kafka-{index}", partitions=4)
+        else:
+            broker = Skein(options.node, scratch / f"skein-{index}", sections="[kafka]\ndefault_partitions = 4")
+        with broker:
+            found |= suite.run(group, broker, options.jobs)
     return suite.judge(broker.name, found, is_whole=not (options.numbers or options.part))
 
 

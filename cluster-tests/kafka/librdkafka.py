@@ -29,7 +29,18 @@ PART = (
 # These take minutes, so they begin first.
 SLOW = ("0113", "0098", "0150", "0077", "0139", "0081", "0102", "0030", "0045", "0089", "0091", "0026", "0084")
 
+# These assume that no leader moves, or that a new topic's partitions have different leaders. Beside the other tests,
+# leaders are balanced by traffic, and deleted topics leave the shards uneven.
+STABLE_LEADERS = ("0109", "0172", "0174", "0179")
+
 TEST_LIMIT_S = 1200
+
+
+def by_cluster(numbers: Sequence[str]) -> list[list[str]]:
+    """Returns the groups of tests that each get a new cluster."""
+    stable = [number for number in numbers if number in STABLE_LEADERS]
+    others = [number for number in numbers if number not in STABLE_LEADERS]
+    return [group for group in (others, stable) if group]
 
 
 def source(tools: Path) -> Path:
