@@ -91,7 +91,8 @@ EOF
     --service-account-issuer test --service-account-key-file accounts.key \
     --service-account-signing-key-file accounts.key --kubelet-preferred-address-types InternalIP
   eventually kubectl get --raw /readyz
-  daemon kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --flex-volume-plugin-dir /run/flex
+  daemon kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --flex-volume-plugin-dir /run/flex \
+    --root-ca-file apiserver.crt
   daemon kube-scheduler --kubeconfig kubeconfig --leader-elect=false
 }
 
