@@ -84,7 +84,7 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
             .filter(|queue| queue.starts_with(workloads::ADDED));
         trace::count("added shards with confirms", added.collect::<BTreeSet<_>>().len());
         durability::check(world, history)?;
-        if crate::cluster::roster::with(|roster| roster.has_given_up_write) {
+        if crate::cluster::roster::with(|roster| !roster.stalled_by_torn_write.is_empty()) {
             return Ok(());
         }
         availability::check(world, faults, history, &tenures)

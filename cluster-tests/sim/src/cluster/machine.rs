@@ -139,7 +139,7 @@ impl Machine {
             && self.storage.give_up_torn_write(DATA_DIR)
         {
             trace::count("torn writes given up by the operator", 1);
-            roster::with(|roster| roster.has_given_up_write = true);
+            roster::with(|roster| roster.stalled_by_torn_write.insert(self.id));
             self.kill();
         }
         if let Some(node) = &mut self.node {

@@ -19,8 +19,8 @@ pub(crate) struct Roster {
     pub(crate) ended: BTreeSet<Host>,
     /// Whether a node has lost its checkpoints or its whole disk.
     pub(crate) has_lost_state: bool,
-    /// Whether a shard had no quorum until the operator gave a torn write up.
-    pub(crate) has_given_up_write: bool,
+    /// The nodes whose torn write left a shard without a quorum until the operator gave it up.
+    pub(crate) stalled_by_torn_write: BTreeSet<Host>,
 }
 
 pub(crate) fn with<T>(access: impl FnOnce(&mut Roster) -> T) -> T {

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::{clients::Clients, network::Host, trace, world::Kind};
+use crate::{clients::Clients, cluster::roster, network::Host, trace, world::Kind};
 
 /// A node counts as healthy this long after its fault.
 const RECOVERY: Duration = Duration::from_secs(5);
@@ -114,6 +114,11 @@ impl Channel {
             // Delays stretch the nodes' timeouts, and keep a node sick, long after their end.
             if matches!(fault.kind, Kind::SlowLinks(_) | Kind::SlowDisk(_)) {
                 return false;
+            }
+            // A node whose torn write had to be given up did not recover when its power returned.
+            if fault.kind == Kind::PowerLoss {
+                let stalled = roster::with(|roster| roster.stalled_by_torn_write.clone());
+                faulty.extend(fault.nodes.iter().filter(|node| stalled.contains(node)));
             }
             if self.during.start < unhealthy.end + RECOVERY {
                 faulty.extend(fault.nodes.iter().copied());
