@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(90);
 /// Two nodes that may elect a leader have done so within this time.
 const ELECTS_WITHIN: Duration = Duration::from_secs(4);
 
-const QUEUE: &str = "orders";
+pub(crate) const QUEUE: &str = "orders";
 const FIRST: &str = "what all have";
 const CONFIRMED: &str = "what two have confirmed";
 const LATER: &str = "what comes later";
@@ -28,7 +28,7 @@ const LEADER: u64 = 1;
 const FOLLOWER: u64 = 2;
 const BEHIND: u64 = 3;
 
-fn one_shard() -> Setup {
+pub(crate) fn one_shard() -> Setup {
     Setup { shards: 1, settings: "[log]\nsegment_bytes = 16777216\n".to_owned(), ..Setup::default() }
 }
 
@@ -59,7 +59,7 @@ fn damage_last_write(dir: &Path, harm: Harm) -> Result<()> {
     harm.strike_at(&segment, at, 0)
 }
 
-async fn every_replica_has(scenario: &Scenario, bodies: &[&str]) -> Result<()> {
+pub(crate) async fn every_replica_has(scenario: &Scenario, bodies: &[&str]) -> Result<()> {
     for node_id in scenario.cluster.running() {
         scenario.cluster.make_leader(QUEUE, node_id).await?;
         let stored = stored_bodies(&scenario.client().await?, QUEUE).await?;

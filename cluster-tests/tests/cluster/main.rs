@@ -15,6 +15,7 @@ mod callers;
 mod catch_up;
 mod chaos;
 mod damage;
+mod damaged_tails;
 mod dead_letter_routes;
 mod declared_queues;
 mod declared_topics;

@@ -27,8 +27,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{Identity, convert, heartbeats, identity_check, snapshots, status_reports::StatusReports};
 
-/// The peer service. It answers `hello` from the start, `fetch_entry` once the log is open, and raft's calls once the
-/// groups are open.
+/// The peer service. It answers `hello` from the start, `fetch_entry` and status queries once the log is open, and
+/// raft's calls once the groups are open.
 #[derive(Clone)]
 pub struct PeerService {
     identity: watch::Receiver<Identity>,
@@ -237,7 +237,10 @@ impl Peer for PeerService {
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteResponse>, Status> {
         let request = convert::vote_request_from_proto(request.into_inner()).map_err(invalid)?;
-        let response = self.group(request.shard.get())?.handle_vote(request).await.ok_or_else(failed)?;
+        let of_group =
+            async { self.group(request.shard.get())?.handle_vote(request).await.ok_or_else(failed) };
+        let of_log = || self.repair_source.get()?.answer_status_query(request);
+        let response = of_group.await.or_else(|status| of_log().ok_or(status))?;
         Ok(Response::new(convert::vote_response_to_proto(response)))
     }
 

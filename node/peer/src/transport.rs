@@ -226,7 +226,7 @@ impl Transport for PeerTransport {
         to: NodeId,
         shard: ShardId,
         index: u64,
-        committed_term: Option<u64>,
+        term: Option<u64>,
     ) -> BoxFuture<'static, Result<Option<RetainedEntry>, TransportError>> {
         // The size of the entry is not known, so a peer gets more time for as long as it is seen to be alive.
         let connections = Arc::clone(&self.connections);
@@ -241,7 +241,7 @@ impl Transport for PeerTransport {
             }
         };
         self.call_on(self.connections.bulk(to), to, while_alive, move |mut client| async move {
-            let request = peer::FetchEntryRequest { shard_id: shard.get(), index, committed_term };
+            let request = peer::FetchEntryRequest { shard_id: shard.get(), index, committed_term: term };
             let entry = client.fetch_entry(request).await?.into_inner().entry;
             entry.map(snapshots::entry_from_proto).transpose().map_err(incomplete)
         })

@@ -147,14 +147,14 @@ pub trait Transport: Send + Sync + 'static {
         pieces: SnapshotPieces,
     ) -> BoxFuture<'static, Result<SnapshotAnswers, TransportError>>;
 
-    /// Asks a peer for its retained parts of a committed entry; `None` if it has nothing, or nothing intact.
-    /// `committed_term` is the entry's term if this node knows the entry to be committed, which the peer may not know.
+    /// Asks a peer for its retained parts of an entry; `None` if it has nothing, or nothing intact.
+    /// Without the entry's `term`, the peer returns only an entry that it knows to be committed.
     fn fetch_entry(
         &self,
         to: NodeId,
         shard: ShardId,
         index: u64,
-        committed_term: Option<u64>,
+        term: Option<u64>,
     ) -> BoxFuture<'static, Result<Option<RetainedEntry>, TransportError>>;
 
     /// Asks a peer to take over as leader.

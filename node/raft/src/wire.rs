@@ -61,6 +61,14 @@ pub struct VoteRequest {
     pub pre_vote: bool,
 }
 
+impl VoteRequest {
+    /// Asks for a replica's vote and the end of its log. A pre-vote changes nothing, and every version answers it.
+    pub(crate) const fn status_query(shard: ShardId, from: NodeId) -> Self {
+        let vote = Vote { term: 0, node: from, committed: false };
+        Self { shard, vote, last: None, leadership_transfer: false, pre_vote: true }
+    }
+}
+
 /// The answer to a [`VoteRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VoteResponse {

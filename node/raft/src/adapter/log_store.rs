@@ -108,7 +108,12 @@ impl LogStore {
             };
             let Some(index) = error.damaged_index() else { return Err(io::Error::other(error)) };
             self.repairs.report(self.shard, index);
-            if !self.repairs.wait(self.shard, index).await {
+            let is_repaired = tokio::select! {
+                biased;
+                entry = self.repairs.wait_substitute(&self.log, self.shard, index) => return Ok(vec![entry]),
+                is_repaired = self.repairs.wait(self.shard, index) => is_repaired,
+            };
+            if !is_repaired {
                 if self.repairs.is_unrepairable(self.shard, index) {
                     self.unrepairable.send_replace(Some(index));
                 }

@@ -131,7 +131,7 @@ mod tests {
         let self_vote = self_vote();
         let vote = Vote { term: 3, node: NODE, committed: false };
         let answer = VoteResponse { vote, granted: true, last: None };
-        let peers = Arc::new(FakePeers { vote: Some(answer), ..FakePeers::default() });
+        let peers = Arc::new(FakePeers { vote: Some(answer).into(), ..FakePeers::default() });
         let (_quiet, quiet) = watch::channel(false);
         let (_abandoned, abandoned) = watch::channel(BTreeSet::new());
         let snapshots = OutgoingSnapshots::unthrottled();

@@ -15,6 +15,7 @@ use openraft::RaftState;
 use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_storage::log::{EntryId, Log, ShardLoss};
 use skein_proto::ids::NodeId;
+use tokio::time::Instant;
 
 use super::{eligibility::Eligibility, leader_hints::LeaderHints};
 use crate::{
@@ -22,11 +23,14 @@ use crate::{
     error::GroupFailure,
     transport::Transport,
     types::TypeConfig,
-    wire::{ReplicaStatus, Vote, VoteRequest},
+    wire::{ReplicaStatus, VoteRequest},
 };
 
 /// How often a recovering replica checks whether it has recovered, and asks the peers that have not answered yet.
 const POLL_EVERY: Duration = Duration::from_millis(100);
+
+/// How often it asks again after that: the longest log may lose entries that are damaged and were never committed.
+const ASK_AGAIN_EVERY: Duration = Duration::from_secs(2);
 
 /// Recovers one replica from a lost write.
 pub(crate) struct Recovery {
@@ -65,7 +69,7 @@ impl Recovery {
             tokio::time::sleep(self.handle.lease).await;
         }
         let mut answers = BTreeMap::new();
-        let mut has_asked_enough = false;
+        let mut ask_at = Instant::now();
         loop {
             let Some(own) = self.handle.status().await else { return false };
             let is_made_up_for = |lost: EntryId| own.last >= Some(lost) || self.has_no_part(own);
@@ -75,8 +79,11 @@ impl Recovery {
                 Some(ShardLoss::EntriesUpTo(lost)) if is_made_up_for(lost) => break,
                 Some(_) => {}
             }
-            if !has_asked_enough && let Some(most) = self.ask_others(transport, &mut answers).await {
-                has_asked_enough = true;
+            if Instant::now() >= ask_at
+                && let Some(most) = self.ask_others(transport, &mut answers).await
+            {
+                ask_at = Instant::now() + ASK_AGAIN_EVERY;
+                answers.clear();
                 self.learn(own, most).await;
                 continue;
             }
@@ -92,7 +99,7 @@ impl Recovery {
         self.hints.excludes_this_node() && (own.last.is_none() || self.handle.replica().is_hollow())
     }
 
-    /// Asks the nodes that have not answered yet. Once the answers suffice, returns the highest term and the longest
+    /// Asks the other nodes. Once the answers suffice, returns the highest term and the longest
     /// log that this replica can have been counted on for.
     async fn ask_others(
         &self,
@@ -102,15 +109,7 @@ impl Recovery {
         let mut voter_sets = self.voter_sets().await?;
         let mut others: BTreeSet<_> = voter_sets.iter().flatten().copied().chain(transport.peers()).collect();
         others.remove(&self.handle.node);
-        // A pre-vote changes nothing, and every version answers it with its vote and the end of its log.
-        let vote = Vote { term: 0, node: self.handle.node, committed: false };
-        let question = VoteRequest {
-            shard: self.handle.shard,
-            vote,
-            last: None,
-            leadership_transfer: false,
-            pre_vote: true,
-        };
+        let question = VoteRequest::status_query(self.handle.shard, self.handle.node);
         let asked =
             others.iter().map(async |node| Some((*node, transport.vote(*node, question).await.ok()?)));
         let mut leader = None;
@@ -177,7 +176,39 @@ fn cover_all_quorums(node: NodeId, voter_sets: &[BTreeSet<NodeId>], unanswered: 
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
+    use skein_node_env::disk::{self, faulty::FaultyDisk};
+    use skein_node_storage::log::LogOptions;
+
     use super::*;
+    use crate::{
+        RaftGroups, RegistryDeps,
+        testing::{damaged::SHARD, parts, peers::FakePeers},
+    };
+
+    #[tokio::test]
+    async fn a_replica_stops_waiting_for_entries_that_the_others_have_dropped() {
+        let (files, dir) = (FaultyDisk::new(1), Path::new("log"));
+        let open = || Log::open_witnessed(Arc::new(files.clone()), dir, LogOptions::default(), drop).unwrap();
+        open().close();
+        disk::replace_text(&files, dir, "lost-write.json", r#"{"was_durable":false,"shards":{"1":[1,9]}}"#)
+            .unwrap();
+        let (peers, theirs) = (Arc::new(FakePeers::default()), EntryId { term: 1, index: 5 });
+        peers.end_logs_at(Some(theirs));
+        let deps =
+            RegistryDeps { transport: Arc::clone(&peers) as _, ..parts(&open(), FakePeers::default()) };
+        let checkpoints = tempfile::tempdir().unwrap();
+        let groups = RaftGroups::open(deps, checkpoints.path()).await.unwrap();
+        let mut lost = groups.get(SHARD).unwrap().eligibility.lost();
+        let recovered = async {
+            lost.wait_for(|lost| *lost == Some(ShardLoss::EntriesUpTo(theirs))).await.unwrap();
+            peers.end_logs_at(None);
+            lost.wait_for(Option::is_none).await.unwrap();
+        };
+        tokio::time::timeout(Duration::from_secs(30), recovered).await.unwrap();
+        groups.shutdown().await;
+    }
 
     fn enough(voter_sets: &[&[u64]], unanswered: &[u64]) -> bool {
         let set = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect();

@@ -17,8 +17,8 @@ use crate::{
     timers::Timers,
 };
 
-/// Starts openraft, which applies the entries known to be committed and reads the rest of the log. If other replicas
-/// have other entries in place of one that is damaged, openraft starts without the entries that were replaced.
+/// Starts openraft, which applies the entries known to be committed and reads the rest of the log. If a damaged entry
+/// was never committed, openraft starts without it and its successors.
 pub(crate) async fn open(
     node: NodeId,
     timers: Timers,
@@ -40,7 +40,7 @@ pub(crate) async fn open(
             index = blocked_on_lost_entry => index,
         };
         // openraft has already noted where the log ends, so it begins again with the shorter one.
-        if !repairs.drop_replaced(log, shard, index) {
+        if !repairs.drop_uncommitted(log, shard, index) {
             return Err(GroupError::EntryLost { node, shard, index });
         }
     }

@@ -5,10 +5,10 @@
 //! is lost. Its messages are refused, and the replica takes part again, since staying away would bring nothing back.
 //! The other replicas are still asked again from time to time: one may have received the entry since, or been repaired.
 
-mod replaced;
 mod source;
 #[cfg(test)]
 mod tests;
+mod uncommitted;
 
 use std::{
     cmp::Reverse,
@@ -18,12 +18,12 @@ use std::{
 };
 
 use skein_node_env::clock::Clock;
-use skein_node_storage::log::{Log, RetainedEntry};
+use skein_node_storage::log::{Entry, Log, Parts, RetainedEntry};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::oneshot;
 
 pub use self::source::{MayBeReplaced, RepairSource};
-use self::source::{is_committed, term_at};
+use self::source::{is_committed, is_final, term_at};
 use crate::{
     codec::metadata,
     group::RaftGroup,
@@ -48,6 +48,8 @@ const AGREE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// A peer's answer to a request for an entry.
 enum FetchOutcome {
     Entry(RetainedEntry),
+    /// The whole entry, which this node does not know to be committed.
+    Substitute(Entry),
     /// The peer has purged the entry and kept its messages, but raft's log on this node still needs all of it.
     Messages(RetainedEntry),
     /// The peer does not have the entry, or not all that is needed of it.
@@ -90,6 +92,8 @@ impl Repairer {
     pub(crate) fn add_replica(&self, replica: &Arc<Replica>) {
         let subject = Subject { replica: Arc::clone(replica), group: None };
         self.subjects().insert(replica.shard(), subject);
+        // Groups start one after the other, and each gives its peers the full time to agree.
+        *self.answered_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Registers a shard's group once it has started.
@@ -120,12 +124,10 @@ impl Repairer {
 
     async fn repair_pending(&self) {
         loop {
-            let pending = self.repairs.pending();
-            if pending.is_empty() {
-                self.repairs.reported().await;
-                continue;
+            for (shard, entry) in self.repairs.substitutes() {
+                self.write_if_committed(shard, entry).await;
             }
-            for (shard, index) in pending {
+            for (shard, index) in self.repairs.pending() {
                 let group = || self.subjects().get(&shard).and_then(|subject| subject.group.clone());
                 if !self.forget_unneeded(shard, index) {
                     if let Some(group) = group() {
@@ -139,9 +141,27 @@ impl Repairer {
                     group.eligibility.allow();
                 }
             }
-            if !self.repairs.pending().is_empty() {
+            if self.repairs.pending().is_empty() && self.repairs.substitutes().is_empty() {
+                self.repairs.reported().await;
+            } else {
                 tokio::time::sleep(RETRY_EVERY).await;
             }
+        }
+    }
+
+    /// Writes a substitute once its entry is committed, and discards it once raft's log no longer has that entry.
+    async fn write_if_committed(&self, shard: ShardId, Entry { index, term, payload }: Entry) {
+        // Read before the term, which can change only until the entry is committed.
+        let is_final = is_final(&self.log, shard, index);
+        let current = term_at(&self.log, shard, index);
+        if current != Some(term) {
+            // A replacement is intact, but the messages of a purged entry may still need a repair.
+            self.repairs.settle((shard, index), current.is_none().then_some(Damage::Pending));
+        } else if is_final
+            && self.keep(shard, RetainedEntry { index, term, parts: Parts::whole(payload) }).await
+        {
+            self.repairs.settle_repaired((shard, index));
+            tracing::info!(%shard, index, "a damaged entry was repaired");
         }
     }
 
@@ -167,6 +187,11 @@ impl Repairer {
                         return;
                     }
                 }
+                FetchOutcome::Substitute(entry) => {
+                    self.repairs.settle_substituted(shard, entry);
+                    tracing::info!(%shard, index, from = %peer, "a damaged entry is repaired once it is committed");
+                    return;
+                }
                 FetchOutcome::Messages(entry) => messages = Some(entry),
                 FetchOutcome::Lacks => {}
                 FetchOutcome::NoAnswer(error) => {
@@ -175,8 +200,8 @@ impl Repairer {
                 }
             }
         }
-        if is_opening && let Some(first) = self.first_replaced(&replica, index).await {
-            self.repairs.settle((shard, index), Some(Damage::Replaced { first }));
+        if is_opening && let Some(first) = self.first_never_committed(&replica, index).await {
+            self.repairs.settle((shard, index), Some(Damage::NeverCommitted { first }));
             return;
         }
         let everybody_answered = silent.is_empty() || self.have_no_replica(&replica, &silent).await;
@@ -246,13 +271,19 @@ impl Repairer {
 
     async fn fetch(&self, replica: &Replica, peer: NodeId, index: u64) -> FetchOutcome {
         let shard = replica.shard();
+        let is_final = is_final(&self.log, shard, index);
         let term = term_at(&self.log, shard, index);
-        let committed_term = term.filter(|_| is_committed(&self.log, shard, index));
-        let entry = match self.transport.fetch_entry(peer, shard, index, committed_term).await {
+        let entry = match self.transport.fetch_entry(peer, shard, index, term).await {
             Ok(Some(entry)) if entry.index == index => entry,
             Ok(_) => return FetchOutcome::Lacks,
             Err(error) => return FetchOutcome::NoAnswer(error),
         };
+        if !is_final && let Some(term) = term {
+            let payload = entry.parts.as_whole().filter(|_| entry.term == term).cloned();
+            return payload.map_or(FetchOutcome::Lacks, |payload| {
+                FetchOutcome::Substitute(Entry { index, term, payload })
+            });
+        }
         let live = replica.live_parts(index..index + 1);
         let has_live = live.iter().all(|part| entry.parts.get(part.position, part.length).is_some());
         // Raft needs the whole entry, and exactly the one that was there.

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use skein_node_storage::log::Log;
+use skein_node_storage::log::{Entry, Log};
 use skein_proto::ids::ShardId;
 use tokio::sync::{Notify, watch};
 
@@ -17,14 +17,23 @@ use tokio::sync::{Notify, watch};
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The state of a damaged entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Damage {
     /// A peer may have it.
     Pending,
+    /// Raft reads this copy from a peer until the entry is committed. Written earlier, the copy would survive a
+    /// truncation and hide the entry that replaces it.
+    Substituted(Entry),
     /// No other replica has it either.
     Lost,
-    /// It was never committed: from entry `first` on, other replicas have committed other entries.
-    Replaced { first: u64 },
+    /// The entries from `first` on were never committed, this one included.
+    NeverCommitted { first: u64 },
+}
+
+impl Damage {
+    const fn is_unrepairable(&self) -> bool {
+        matches!(self, Self::Lost | Self::NeverCommitted { .. })
+    }
 }
 
 /// The damaged entries of this node. Cheap to clone.
@@ -70,13 +79,44 @@ impl Repairs {
     /// Waits up to [`REPAIR_WAIT_MAX`] until the entry is repaired or known to be lost. Returns whether it is repaired.
     pub async fn wait(&self, shard: ShardId, index: u64) -> bool {
         let mut settled = self.inner.settled.subscribe();
-        let repaired = settled.wait_for(|_| self.lock().get(&(shard, index)) != Some(&Damage::Pending));
+        let repaired =
+            settled.wait_for(|_| self.lock().get(&(shard, index)).is_none_or(Damage::is_unrepairable));
         // An error is impossible: the sender lives as long as `self`.
         let waited = tokio::time::timeout(REPAIR_WAIT_MAX, repaired).await.is_ok();
         waited && !self.lock().contains_key(&(shard, index))
     }
 
-    /// Whether the shard's replica on this node has damage that may yet be repaired.
+    /// Waits until there is a substitute for the entry that the log has at this index.
+    pub(crate) async fn wait_substitute(&self, log: &Log, shard: ShardId, index: u64) -> Entry {
+        let mut settled = self.inner.settled.subscribe();
+        loop {
+            let term = log.term_at(shard, index).ok().flatten();
+            if let Some(entry) = self.substitute(shard, index, term) {
+                return entry;
+            }
+            // Cannot fail: the sender lives as long as `self`.
+            let _ = settled.changed().await;
+        }
+    }
+
+    /// Returns the entry's substitute, if it has this term.
+    pub(crate) fn substitute(&self, shard: ShardId, index: u64, term: Option<u64>) -> Option<Entry> {
+        match self.lock().get(&(shard, index)) {
+            Some(Damage::Substituted(entry)) if Some(entry.term) == term => Some(entry.clone()),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn substitutes(&self) -> Vec<(ShardId, Entry)> {
+        let damaged = self.lock();
+        let substitutes = damaged.iter().filter_map(|((shard, _), damage)| match damage {
+            Damage::Substituted(entry) => Some((*shard, entry.clone())),
+            _ => None,
+        });
+        substitutes.collect()
+    }
+
+    /// Whether the shard's replica on this node lacks an entry that a peer may yet send.
     #[must_use]
     pub fn is_unfit(&self, shard: ShardId) -> bool {
         self.lock().iter().any(|((damaged, _), damage)| *damaged == shard && *damage == Damage::Pending)
@@ -99,20 +139,20 @@ impl Repairs {
 
     /// Whether nothing more is done to repair the entry, at least for now.
     pub(crate) fn is_unrepairable(&self, shard: ShardId, index: u64) -> bool {
-        self.lock().get(&(shard, index)).is_some_and(|damage| *damage != Damage::Pending)
+        self.lock().get(&(shard, index)).is_some_and(Damage::is_unrepairable)
     }
 
     pub(crate) fn pending(&self) -> Vec<(ShardId, u64)> {
-        self.entries(|damage| damage == Damage::Pending)
+        self.entries(|damage| *damage == Damage::Pending)
     }
 
     pub(crate) fn unrepairable(&self) -> Vec<(ShardId, u64)> {
-        self.entries(|damage| damage != Damage::Pending)
+        self.entries(Damage::is_unrepairable)
     }
 
-    fn entries(&self, is_wanted: impl Fn(Damage) -> bool) -> Vec<(ShardId, u64)> {
+    fn entries(&self, is_wanted: impl Fn(&Damage) -> bool) -> Vec<(ShardId, u64)> {
         let damaged = self.lock();
-        damaged.iter().filter(|(_, damage)| is_wanted(**damage)).map(|(entry, _)| *entry).collect()
+        damaged.iter().filter(|(_, damage)| is_wanted(damage)).map(|(entry, _)| *entry).collect()
     }
 
     /// Records the outcome for a damaged entry: `None` if it is repaired or no longer needed. Returns its state before.
@@ -127,14 +167,13 @@ impl Repairs {
         before
     }
 
-    /// Drops a damaged entry from the log, and all after it, if it was replaced. Returns whether it was.
-    pub(crate) fn drop_replaced(&self, log: &Log, shard: ShardId, index: u64) -> bool {
-        let damage = self.lock().get(&(shard, index)).copied();
-        let Some(Damage::Replaced { first }) = damage else { return false };
+    /// Drops a damaged entry from the log, and all after it, if it was never committed. Returns whether it did.
+    pub(crate) fn drop_uncommitted(&self, log: &Log, shard: ShardId, index: u64) -> bool {
+        let damage = self.lock().get(&(shard, index)).cloned();
+        let Some(Damage::NeverCommitted { first }) = damage else { return false };
         tracing::warn!(
             %shard, index, first,
-            "a damaged entry was never committed: other replicas have other entries from `first` on; those of this \
-             node are dropped"
+            "the other replicas lack a damaged entry, or have replaced it; the entries from `first` on are dropped"
         );
         log.truncate_after(shard, first.checked_sub(1));
         self.lock().retain(|(of, at), _| *of != shard || *at < first);
@@ -148,7 +187,13 @@ impl Repairs {
         self.inner.repaired_count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Waits until new damage is reported.
+    /// Holds a peer's copy of an entry that may yet be replaced.
+    pub(crate) fn settle_substituted(&self, shard: ShardId, entry: Entry) {
+        self.settle((shard, entry.index), Some(Damage::Substituted(entry)));
+        self.inner.work.notify_one();
+    }
+
+    /// Waits until there is something new to repair.
     pub(crate) async fn reported(&self) {
         self.inner.work.notified().await;
     }

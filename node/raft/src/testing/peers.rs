@@ -24,13 +24,20 @@ pub(crate) struct FakePeers {
     /// The handler for snapshots; `None` if the peers take none.
     pub take_snapshot: Option<TakeSnapshot>,
     /// The response to vote requests; `None` if the peers give none.
-    pub vote: Option<VoteResponse>,
+    pub vote: Mutex<Option<VoteResponse>>,
 }
 
 impl FakePeers {
     /// Returns peers that take no snapshots.
     pub(crate) fn with_entries(entries: Vec<RetainedEntry>) -> Self {
         Self { entries: entries.into(), ..Self::default() }
+    }
+
+    /// Makes the peers report that their logs end with this entry.
+    #[cfg(test)]
+    pub(crate) fn end_logs_at(&self, last: Option<skein_node_storage::log::EntryId>) {
+        let vote = crate::wire::Vote { term: 1, node: NodeId::new(2), committed: false };
+        *self.vote.lock().unwrap() = Some(VoteResponse { vote, granted: false, last });
     }
 }
 
@@ -72,7 +79,7 @@ impl Transport for FakePeers {
     }
 
     fn vote(&self, to: NodeId, _: VoteRequest) -> BoxFuture<'static, Result<VoteResponse, TransportError>> {
-        match self.vote {
+        match *self.vote.lock().unwrap() {
             Some(vote) => future::ready(Ok(vote)).boxed(),
             None => unreachable(to),
         }

@@ -2,10 +2,14 @@
 //! that start at the same time, each may have an entry that the other cannot start without.
 
 use skein_node_env::tasks;
-use skein_node_storage::log::{Log, RetainedEntry};
-use skein_proto::ids::ShardId;
+use skein_node_storage::log::{Entry, EntryId, Log, Parts, RetainedEntry};
+use skein_proto::ids::{NodeId, ShardId};
 
-use crate::{codec::metadata, state::damage::Repairs};
+use crate::{
+    codec::metadata,
+    state::damage::Repairs,
+    wire::{Vote, VoteRequest, VoteResponse},
+};
 
 /// Gives entries to peers whose own copy is damaged. Cheap to clone.
 #[derive(Clone)]
@@ -26,23 +30,41 @@ impl RepairSource {
         Self { log: log.clone(), repairs: repairs.clone() }
     }
 
-    /// Returns this node's retained parts of a committed entry; `None` if it has nothing, or nothing intact. A peer
-    /// that knows the entry to be committed passes its term: an entry with the same index and term is the same entry.
+    /// Answers a status query from the log, for a replica that is starting or damaged: its repair may depend on the
+    /// node that asks. `None` for any other request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn answer_status_query(&self, request: VoteRequest) -> Option<VoteResponse> {
+        if request != VoteRequest::status_query(request.shard, request.vote.node) {
+            return None;
+        }
+        let state = self.log.shard_state(request.shard);
+        let saved = state.vote.map(|bytes| metadata::decode_vote(&bytes)).transpose().ok()?;
+        let (term, node) = saved.map_or((0, NodeId::new(0)), |vote| (vote.term, vote.node));
+        // A committed vote for this node would claim that it leads.
+        Some(VoteResponse { vote: Vote { term, node, committed: false }, granted: false, last: state.last })
+    }
+
+    /// Returns this node's retained parts of an entry that is committed or has this term; `None` if it has nothing, or
+    /// nothing intact. An entry with the same index and term is the same entry.
     ///
     /// # Errors
-    /// If neither this node nor the peer knows whether the entry is committed.
+    /// If no term is given, and this node does not know whether the entry is committed.
     pub async fn entry(
         &self,
         shard: ShardId,
         index: u64,
-        committed_term: Option<u64>,
+        term: Option<u64>,
     ) -> Result<Option<RetainedEntry>, MayBeReplaced> {
         if !is_committed(&self.log, shard, index) {
-            match (term_at(&self.log, shard, index), committed_term) {
-                (Some(here), Some(committed)) if here == committed => {}
+            match (term_at(&self.log, shard, index), term) {
+                (Some(here), Some(wanted)) if here == wanted => {}
                 (Some(_), None) => return Err(MayBeReplaced),
                 _ => return Ok(None),
             }
+        }
+        if let Some(Entry { term, payload, .. }) = self.repairs.substitute(shard, index, term) {
+            return Ok(Some(RetainedEntry { index, term, parts: Parts::whole(payload) }));
         }
         let log = self.log.clone();
         let read = tasks::spawn_blocking(move || log.read_kept(shard, index, 0));
@@ -60,13 +82,22 @@ impl RepairSource {
 
 /// Whether an entry is committed according to this node's log.
 pub(super) fn is_committed(log: &Log, shard: ShardId, index: u64) -> bool {
-    let state = log.shard_state(shard);
-    let saved = state.committed.and_then(|bytes| metadata::decode_log_id(&bytes).ok());
-    saved.max(state.purged).is_some_and(|committed| {
+    last_committed(log, shard).is_some_and(|committed| {
         // Terms never fall along a log. So an entry of a later term is not the one that was committed: the log lost
         // that one when its last write was damaged.
         index <= committed.index && term_at(log, shard, index).is_none_or(|term| term <= committed.term)
     })
+}
+
+/// Whether the log's entry at this index can never be replaced: the log has a committed entry there or later.
+pub(super) fn is_final(log: &Log, shard: ShardId, index: u64) -> bool {
+    last_committed(log, shard)
+        .is_some_and(|last| index <= last.index && term_at(log, shard, last.index) == Some(last.term))
+}
+
+fn last_committed(log: &Log, shard: ShardId) -> Option<EntryId> {
+    let state = log.shard_state(shard);
+    state.committed.and_then(|bytes| metadata::decode_log_id(&bytes).ok()).max(state.purged)
 }
 
 /// Returns the term of an entry that is still in raft's log.

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures::FutureExt as _;
 use skein_node_core::broker::{Catalog, CatalogCommand, NodeAddresses, NodeCommand, Shard};
 use skein_node_env::{clock::TimeSource, watches::ReadWatch as _};
 use skein_node_storage::log::{Entry, EntryId, Part, Parts};
@@ -13,7 +14,7 @@ use crate::{
     state::{damage::RepairCounts, replica::Machine},
     testing::{
         IsolatedNode,
-        damaged::{DAMAGED, SHARD, entries, log, whole_entry},
+        damaged::{DAMAGED, SHARD, entries, log, log_with_voters, whole_entry},
         fuzz::seeds,
         parts,
         peers::FakePeers,
@@ -65,9 +66,74 @@ async fn a_start_fetches_what_it_needs_and_ends_when_nobody_has_it() {
 
         let log = log(committed);
         let groups = open(&log, FakePeers::with_entries(vec![whole_entry()])).await.unwrap();
+        commit(&log, 1);
+        let repaired = async { while !groups.repairs().wait(SHARD, DAMAGED).await {} };
+        tokio::time::timeout(OPEN_WAIT_MAX, repaired).await.unwrap();
         assert_eq!(log.read(SHARD, 0..6, usize::MAX).unwrap(), entries());
         groups.shutdown().await;
     }
+}
+
+fn commit(log: &Log, term: u64) {
+    log.save_committed(SHARD, metadata::encode_log_id(EntryId { term, index: DAMAGED }));
+}
+
+#[tokio::test]
+async fn a_substitute_is_not_written_before_its_commit_and_never_hides_its_replacement() {
+    let (repairs, log) = (Repairs::default(), log(DAMAGED - 1));
+    let peers = Arc::new(FakePeers::with_entries(vec![whole_entry()]));
+    let repairer = Repairer::new(repairs.clone(), log.clone(), peers, NodeId::new(1), hasty());
+    repairer.add_replica(&Arc::new(Replica::new(SHARD, Machine::Messages(Shard::new()), None)));
+    repairs.report(SHARD, DAMAGED);
+    repairer.repair(SHARD, DAMAGED).await;
+    let substitute = repairs.wait_substitute(&log, SHARD, DAMAGED).now_or_never().unwrap();
+    assert_eq!(substitute, entries()[DAMAGED as usize]);
+    repairer.write_if_committed(SHARD, substitute.clone()).await;
+    assert!(!repairs.is_unfit(SHARD) && log.read_kept(SHARD, DAMAGED, 0).is_err());
+    let given = RepairSource::new(&log, &repairs).entry(SHARD, DAMAGED, Some(1)).await;
+    assert_eq!(given, Ok(Some(whole_entry())), "it may be the last copy");
+    // A commit position beyond the log proves nothing about the log's entries.
+    log.save_committed(SHARD, metadata::encode_log_id(EntryId { term: 2, index: 9 }));
+    repairer.write_if_committed(SHARD, substitute.clone()).await;
+
+    log.truncate_after(SHARD, Some(DAMAGED - 1));
+    log.append(SHARD, vec![Entry { index: DAMAGED, term: 2, payload: bytes::Bytes::new() }], Box::new(drop));
+    commit(&log, 2);
+    assert_eq!(repairs.wait_substitute(&log, SHARD, DAMAGED).now_or_never(), None);
+    repairer.write_if_committed(SHARD, substitute).await;
+    assert_eq!(repairs.counts(), RepairCounts { damaged: 0, lost: 0, repaired_total: 0 });
+}
+
+#[tokio::test]
+async fn a_start_drops_a_damaged_entry_that_no_other_node_has_received() {
+    let (log, peers) = (log_with_voters(DAMAGED - 1, &[&[1, 2, 3]]), FakePeers::default());
+    peers.end_logs_at(Some(EntryId { term: 1, index: DAMAGED - 1 }));
+    open_with(parts(&log, peers)).await.unwrap().shutdown().await;
+    assert_eq!(log.shard_state(SHARD).live, 0..DAMAGED);
+}
+
+#[tokio::test]
+async fn a_start_keeps_a_damaged_entry_that_may_have_had_a_quorum() {
+    let keeps = async |why: &str, committed, voter_sets: &[&[u64]], theirs: Option<EntryId>| {
+        let (log, peers) = (log_with_voters(committed, voter_sets), FakePeers::default());
+        if theirs.is_some() {
+            peers.end_logs_at(theirs);
+        }
+        let lost = open(&log, peers).await.err();
+        assert!(
+            matches!(lost, Some(OpenGroupsError::Group(GroupError::EntryLost { .. }))),
+            "{why}: {lost:?}"
+        );
+        assert_eq!(log.shard_state(SHARD).live, 0..6, "{why}");
+    };
+    let (before, at) = (DAMAGED - 1, |index| Some(EntryId { term: 1, index }));
+    tokio::join!(
+        keeps("it is committed", DAMAGED, &[&[1, 2, 3]], at(before)),
+        keeps("the peers' copies are damaged", before, &[&[1, 2, 3]], at(DAMAGED)),
+        keeps("the peers do not report their logs", before, &[&[1, 2, 3]], None),
+        keeps("this node is the only voter", before, &[&[1]], at(before)),
+        keeps("it is about to be the only voter", before, &[&[1, 2, 3], &[1]], at(before)),
+    );
 }
 
 #[tokio::test]
@@ -136,11 +202,11 @@ async fn a_start_gets_repairs_from_nodes_that_only_the_catalog_names() {
 }
 
 #[tokio::test]
-async fn an_entry_is_given_once_somebody_knows_that_it_is_committed() {
+async fn an_entry_is_given_if_it_is_committed_or_has_the_requested_term() {
     let repairs = Repairs::default();
     let source = RepairSource::new(&log(3), &repairs);
-    let given = async |index, committed_term| {
-        source.entry(SHARD, index, committed_term).await.map(|entry| entry.map(|entry| entry.index))
+    let given = async |index, term| {
+        source.entry(SHARD, index, term).await.map(|entry| entry.map(|entry| entry.index))
     };
     assert_eq!(given(3, None).await, Ok(Some(3)));
     assert_eq!(given(4, None).await, Err(MayBeReplaced));
