@@ -223,6 +223,8 @@ impl Log {
         if !retired.is_empty() {
             let numbers: Vec<_> = retired.iter().map(|id| id.0).collect();
             self.write_and_wait([Record::retire(encode_numbers(&numbers))])?;
+            // The files are released by the next batch, which a quiet log might not write for long.
+            self.write_and_wait([Record::retire(encode_numbers(&[]))])?;
         }
         Ok(retired)
     }

@@ -281,6 +281,7 @@ impl Log {
             next_batch,
             buffer,
             taken: VecDeque::new(),
+            retired: Vec::new(),
             failure: None,
             clock,
             on_failure,

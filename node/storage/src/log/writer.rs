@@ -49,6 +49,8 @@ pub(super) struct Writer {
     pub(super) next_batch: u64,
     pub(super) buffer: AlignedBuffer,
     pub(super) taken: VecDeque<Item>,
+    /// The segments that the last batch has retired. Recovery needs their files if that batch is damaged.
+    pub(super) retired: Vec<SegmentNumber>,
     pub(super) failure: Option<LogFailure>,
     /// Measures how long the disk takes. No decision depends on it.
     pub(super) clock: Clock,
@@ -148,6 +150,7 @@ impl Writer {
                 witness.note(self.next_batch)?;
             }
             self.next_batch += 1;
+            self.release_retired();
         }
         self.on_written(&plan, &checksums);
         Ok(())
@@ -208,11 +211,15 @@ impl Writer {
             state.sync_count += u64::from(written_bytes > 0);
             if has_retired { state.remove_retired_segments() } else { Vec::new() }
         };
-        // Only now: a segment's file may go once its retirement is on disk.
-        retired.into_iter().for_each(|number| self.allocator.retire(number));
+        self.retired.extend(retired);
         for done in dones {
             done(Ok(()));
         }
+    }
+
+    /// Lets the files of retired segments be reused, now that another batch follows their retirement.
+    fn release_retired(&mut self) {
+        self.retired.drain(..).for_each(|number| self.allocator.retire(number));
     }
 
     /// Seals the active segment and starts the next one.
@@ -234,6 +241,7 @@ impl Writer {
         out.copy_from_slice(&end);
         self.active.write(out, segment.bytes - end.len() as u64)?;
         self.next_batch += 1;
+        self.release_retired();
 
         let mut prepared = self.allocator.take_prepared(segment.number.next())?;
         // A record that would leave less than a quarter of a segment gets a larger one. It fills most of that, so that

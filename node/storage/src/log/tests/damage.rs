@@ -35,6 +35,26 @@ fn unchanged(disk: &FaultyDisk, check: impl FnOnce(Result<Log, OpenError>)) {
 }
 
 #[test]
+fn a_log_opens_without_its_last_write_after_a_segment_was_retired() {
+    let disk = FaultyDisk::new(1);
+    let log = open(&disk);
+    let mut last = 0;
+    while log.stats().segment_count < 2 {
+        last += 1;
+        append(&log, A, vec![entry(last, 1, 5_000)]);
+    }
+    log.purge(A, id(1, last - 1));
+    retire_segments(&log);
+    drop(log);
+    assert!(!disk.names().contains(&segment(1)));
+    let mut bytes = disk.contents(&segment(2));
+    let last_batch = bytes.iter().rposition(|byte| *byte != 0).unwrap() / BLOCK_BYTES * BLOCK_BYTES;
+    bytes[last_batch..].fill(0);
+    disk.overwrite(&segment(2), bytes);
+    assert_eq!(read_all(&open(&disk), A).unwrap(), [entry(last, 1, 5_000)]);
+}
+
+#[test]
 fn a_tail_cut_at_any_byte_loses_the_newest_batch_at_most() {
     let (disk, starts, all) = batches(4, 900);
     let whole = disk.contents(&segment(1));

@@ -80,8 +80,8 @@ fn a_failed_sync_stops_the_log() {
 /// A quiet log may not need another segment for days.
 #[test]
 fn a_failure_in_the_directory_stops_the_log_at_once() {
-    // The retirement is written; then the file is renamed, and the directory fsynced.
-    for later in [1, 2] {
+    // The retirement takes two writes; then the file is renamed, and the directory fsynced.
+    for later in [2, 3] {
         let disk = FaultyDisk::new(later);
         let (sender, failures) = channel();
         let options = LogOptions { direct_io: true, ..small() };
