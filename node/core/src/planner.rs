@@ -111,7 +111,7 @@ pub fn plan(catalog: &Catalog, observed: &Observation, options: Options) -> Plan
     Plan { layout: has_changed.then(|| Layout { version: layout.version + 1, ..layout }), blocked }
 }
 
-/// Returns the hashed placement that the cluster has had so far, so that an upgrade moves nothing.
+/// Returns the hashed placement that the cluster has had so far, so that an upgrade need not move anything.
 fn first_layout(catalog: &Catalog, observed: &Observation, options: Options) -> Layout {
     let placed = |node| {
         let zone = observed.nodes.get(&node).and_then(|node| node.zone.clone());

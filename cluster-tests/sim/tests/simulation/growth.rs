@@ -30,6 +30,13 @@ fn a_cluster_serves_while_a_zone_is_lost() {
 }
 
 #[test]
+fn a_node_that_joins_with_a_low_disk_gets_replicas_later() {
+    let run = Run::script("add::4000..9000 low-disk:4:3000..17000 --shards 2 --keep-going");
+    let (_, after) = run.0.split_once("has room again").expect("the disk was never low");
+    assert!(after.contains("to=[4] reason=Balance"), "{}", run.0);
+}
+
+#[test]
 fn nodes_die_one_after_another_and_one_returns() {
     let deaths = "power-loss:1:4000..50000 death:2:16000..50000 death:3:28000..50000 death:4:40000..50000";
     let run = serve_throughout(&format!("add-shards=3::1..4000 {deaths} --nodes 7 --dead-after-s 3"));

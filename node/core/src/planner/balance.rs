@@ -23,6 +23,7 @@ pub(super) fn run(draft: &mut Draft<'_>, have_members_changed: bool) {
         draft.members.iter().all(is_reported) && draft.message_shards().all(|shard| draft.has_leader(shard));
     if is_complete {
         watch_disks(draft);
+        draft.layout.needs_balance |= can_use_empty_node(draft);
     }
     // A new node gets replicas at once. With reports missing, the balancing is repeated when all are there.
     let is_due = have_members_changed || (is_complete && draft.layout.needs_balance);
@@ -36,6 +37,16 @@ pub(super) fn run(draft: &mut Draft<'_>, have_members_changed: bool) {
         draft.layout.needs_balance = false;
         draft.layout.accepted_skew_ppm = Some(skew(draft));
     }
+}
+
+/// Whether an added node has no replicas, but could take one now. Its disk may have been full when it joined.
+fn can_use_empty_node(draft: &Draft<'_>) -> bool {
+    // Hashed placement can leave a founder empty, and an upgrade must not change that.
+    let was_added = |node| draft.catalog.node(node).is_some_and(|node| !node.token.is_empty());
+    let nodes = || draft.members.iter().copied().filter(|node| draft.is_up(*node));
+    nodes()
+        .filter(|to| was_added(*to) && draft.is_usable(*to) && draft.shards_of(*to).next().is_none())
+        .any(|to| nodes().any(|from| best_shard(draft, from, to).is_some()))
 }
 
 fn watch_disks(draft: &mut Draft<'_>) {

@@ -262,6 +262,21 @@ fn a_move_becomes_a_repair_when_its_source_dies_and_leaves_a_target_that_fills_u
 }
 
 #[test]
+fn a_node_that_joins_sick_or_with_a_full_disk_gets_its_share_when_it_recovers() {
+    for (is_sick, free_bytes) in [(true, 1000 * GIB), (false, 0), (false, 1)] {
+        let mut cluster = Cluster::new("---");
+        cluster.fill(&Vec::from_iter(1..=8), GIB);
+        cluster.join('-', None);
+        let report = ObservedNode { is_sick, free_bytes, ..ObservedNode::default() };
+        cluster.observed.nodes.insert(NodeId::new(4), report);
+        assert_eq!(cluster.settle(), 0);
+        cluster.start(4);
+        cluster.settle();
+        assert_eq!(cluster.shards_of(4).len(), 6, "{free_bytes} bytes were free");
+    }
+}
+
+#[test]
 fn repairs_do_not_overfill_a_disk_together() {
     let mut cluster = Cluster::new("abcabc");
     cluster.fill(&Vec::from_iter(1..=8), 140 * GIB);
