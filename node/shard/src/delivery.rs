@@ -591,8 +591,9 @@ impl Deliverer {
             let claimed = || claim.held.iter().copied();
             let acked_in = |range| group.into_iter().flat_map(move |group| group.acked_in(range));
             let dead_in = |range| group.into_iter().flat_map(move |group| group.dead_in(range));
-            let settled = claimed().flat_map(acked_in).collect();
-            let given_up = claimed().flat_map(dead_in).collect();
+            let remembered = claimed().flat_map(|range| self.dispatcher.recently_given_up(key, range));
+            let given_up: OffsetSet = claimed().flat_map(dead_in).chain(remembered).collect();
+            let settled = claimed().flat_map(acked_in).flat_map(|acked| given_up.gaps(acked)).collect();
             let stored = StoredMessages(shard);
             let Resumption { held, former } =
                 self.dispatcher.resume(consumer, claim, now, others_until_ms, &stored);

@@ -112,7 +112,7 @@ pub struct ResumedMessages {
     pub held: OffsetSet,
     /// The messages that are acked.
     pub settled: OffsetSet,
-    /// The messages that were dead-lettered or parked.
+    /// The messages that were dead-lettered, parked or dropped.
     pub given_up: OffsetSet,
 }
 

@@ -17,7 +17,7 @@ _RESUME_RANGES_MAX = 65_536
 
 Action = Literal["ack", "nack", "reject", "extend"]
 
-NOT_HELD = Cause("ABORTED", "LEASE_LOST", "the message is not held any more: it was settled, or delivered again")
+NOT_HELD = Cause("ABORTED", "LEASE_LOST", "the message is not held any more: it was settled, given up or redelivered")
 
 
 @dataclass(slots=True, eq=False)

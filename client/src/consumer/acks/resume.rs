@@ -117,7 +117,9 @@ impl Settlement {
         for offsets in parts {
             let (reason, message) = match self.was_sent && !resumed.asked.has_all(&offsets) {
                 true => (Reason::OutcomeUnknown, "the stream was lost before the answer came"),
-                false => (Reason::LeaseLost, "the stream was lost, and the message delivered again"),
+                false => {
+                    (Reason::LeaseLost, "the stream was lost, and the message delivered again or given up")
+                }
             };
             let message = message.to_owned();
             self.lost.push(SettleFailure { offsets: Some(offsets), reason: reason.into(), message });

@@ -160,6 +160,8 @@ impl Dispatcher {
         let Some(group) = self.groups.get_mut(&key) else {
             return;
         };
+        // A redrive brings parked messages back.
+        group.given_up.remove(range);
         let timers = group.take_back(key.queue, range, Ready { attempts, not_before_ms }, stored);
         self.timers.set(key, timers, stored);
         self.work.insert(key);
@@ -170,6 +172,7 @@ impl Dispatcher {
     pub fn handle_dead_lettered(&mut self, key: GroupKey, range: OffsetRange) {
         if let Some(group) = self.groups.get_mut(&key) {
             group.finish(range);
+            group.note_given_up(range);
             self.work.insert(key);
             self.offer_turn_to_active(key);
         }

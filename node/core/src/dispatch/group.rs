@@ -21,6 +21,9 @@ use super::{
 };
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
+/// How many separate ranges of given-up messages a group remembers for consumers that reconnect.
+const GIVEN_UP_RANGES_MAX: usize = 256;
+
 /// One consumer group. Every offset below `next_offset` is in exactly one state: leased, ready, in its key's queue,
 /// delayed, fresh, or not the dispatcher's (acked, dead-lettered, or being returned to the core).
 #[derive(Debug)]
@@ -56,6 +59,8 @@ pub(super) struct Group {
     pub(super) exhausted: OffsetSet,
     /// Messages that have expired while they could not be handed out, or may have.
     pub(super) overdue: Vec<OffsetRange>,
+    /// The highest offsets that were given up under this leader. The core counts them as acked once they are gone.
+    pub(super) given_up: OffsetSet,
     /// The consumers that have come back, by their former ids.
     pub(super) back: BTreeMap<ConsumerId, ConsumerId>,
     /// How many consumers there were under an earlier leader, according to those that have come back.
@@ -118,6 +123,7 @@ impl Group {
             suspects: Suspects::default(),
             exhausted: OffsetSet::default(),
             overdue: Vec::new(),
+            given_up: OffsetSet::new(),
             back: BTreeMap::new(),
             back_expected: 0,
             ready: PriorityQueues::new(start.rules.lower_percent),
@@ -321,6 +327,15 @@ impl Group {
             self.leased.insert(work.range);
         }
         free
+    }
+
+    /// Remembers that messages were given up, and forgets the lowest offsets beyond the limit.
+    pub(super) fn note_given_up(&mut self, range: OffsetRange) {
+        self.given_up.insert(range);
+        while self.given_up.range_count() > GIVEN_UP_RANGES_MAX {
+            let Some(lowest) = self.given_up.iter().next() else { break };
+            self.given_up.remove(lowest);
+        }
     }
 
     /// Returns the messages of a range that are deliverable again after this attempt or a later one.

@@ -354,6 +354,18 @@ async fn a_consumer_that_cannot_resume_waits_for_only_a_part_of_the_grace_period
 }
 
 #[tokio::test]
+async fn a_message_that_was_given_up_and_is_gone_is_not_reported_as_acked() {
+    let leader = Leader::of(Settings::default()).await;
+    leader.publish(2).await;
+    let consumer = leader.join(2, PREFETCHING).await;
+    leader.settle(&consumer, range(0, 1), SettleKind::Ack).await;
+    leader.settle(&consumer, range(1, 1), SettleKind::Reject).await;
+    let back = leader.resume(&consumer, 2, PREFETCHING, range(0, 2)).await;
+    let ResumedMessages { settled, given_up, .. } = back.resumed();
+    assert_eq!([settled, given_up].map(|set| Vec::from_iter(set.iter())), [[range(0, 1)], [range(1, 1)]]);
+}
+
+#[tokio::test]
 async fn a_consumer_is_replicated_and_has_its_first_messages_when_it_is_answered() {
     let leader = Leader::of(Settings::default()).await;
     leader.publish(3).await;

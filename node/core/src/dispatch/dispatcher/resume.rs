@@ -5,7 +5,7 @@ use skein_proto::{ids::Offset, limits::GROUP_CONSUMERS_MAX};
 use super::{Dispatcher, retained_parts};
 use crate::{
     dispatch::{Claim, ConsumerId, GroupKey, Now, Stored, group::Work},
-    offsets::OffsetSet,
+    offsets::{OffsetRange, OffsetSet},
 };
 
 /// How many times its credit a consumer may claim. It claims its unacked messages, which are within its credit, and its
@@ -99,6 +99,12 @@ impl Dispatcher {
         resumed
     }
 
+    /// Returns the parts of a range that were recently given up, even if they have been moved or dropped since.
+    #[doc(hidden)]
+    pub fn recently_given_up(&self, key: GroupKey, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
+        self.groups.get(&key).into_iter().flat_map(move |group| group.given_up.overlapping(range))
+    }
+
     /// Prefers the consumer that holds all leases, unless the summary's active one is back. After two quick failovers,
     /// the summary may name a consumer by an id that it never learned.
     fn keep_active(&mut self, key: GroupKey, id: ConsumerId) {
@@ -160,7 +166,7 @@ mod tests {
                 scenarios::{ALL_RETAINED, NEW, PLENTY, at, id},
             },
         },
-        offsets::{OffsetRange, OffsetRuns},
+        offsets::OffsetRuns,
     };
 
     #[test]
@@ -177,6 +183,19 @@ mod tests {
         let claim = Claim { held, returned: OffsetRuns::new(), group_consumers: 2, before: id(1), run: None };
         dispatcher.resume(id(3), &claim, at(0), 5, &ALL_RETAINED);
         assert_eq!(dispatcher.occupancy(key(1)).active, Some(id(3)));
+    }
+
+    #[test]
+    fn the_highest_given_up_offsets_are_remembered_unless_redriven_or_acked() {
+        let (mut dispatcher, mut start) = (Dispatcher::new(), NEW);
+        (start.fresh_from, start.next_offset) = (Offset::new(600), Offset::new(600));
+        dispatcher.add_group(key(1), start, &ALL_RETAINED);
+        let message = |number: u64| OffsetRange::new(Offset::new(2 * number), 1);
+        (0..300).for_each(|number| dispatcher.handle_dead_lettered(key(1), message(number)));
+        dispatcher.handle_returned(key(1), message(299), 0, 0, &ALL_RETAINED);
+        dispatcher.skip(key(1), message(298), &ALL_RETAINED);
+        let remembered = dispatcher.recently_given_up(key(1), OffsetRange::new(Offset::ZERO, 600));
+        assert_eq!(Vec::from_iter(remembered), Vec::from_iter((44..298).map(message)));
     }
 
     #[test]

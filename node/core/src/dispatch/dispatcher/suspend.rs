@@ -29,6 +29,8 @@ impl Dispatcher {
     pub fn skip(&mut self, key: GroupKey, range: OffsetRange, stored: &dyn Stored) {
         let Some(group) = self.groups.get_mut(&key) else { return };
         group.skip(range);
+        // The core reports a return as given up if a transaction has acked the message meanwhile.
+        group.given_up.remove(range);
         self.timers.set(key, group.sort(key.queue, stored), stored);
         self.work.insert(key);
     }
