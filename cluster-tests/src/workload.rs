@@ -135,7 +135,8 @@ impl Workload {
     }
 
     /// Returns a workload without plans, whose publishers send bursts only at these moments, in ascending order. A
-    /// queue's publishers take turns, unless they share their messages.
+    /// queue's publishers take turns, unless they share their messages. A publisher that has sent nothing sends one
+    /// message when it stops.
     #[must_use]
     pub fn scheduled(client: Client, recorder: &Recorder, bursts: &[Moment]) -> Self {
         Self { schedule: Some(bursts.into()), ..Self::new(client, recorder) }
@@ -391,9 +392,14 @@ impl Publisher {
             tokio::select! {
                 changed = stop.changed() => changed.context("the workload is gone")?,
                 _ = bursts.tick() => if self.has_capacity().await {
-                    self.burst(&waiting).await?;
+                    let count = self.random.random_range(0..=2 * self.plan.burst_messages);
+                    self.burst(count, &waiting).await?;
                 },
             }
+        }
+        // A queue that was added after the last scheduled burst would otherwise go untested.
+        if self.schedule.is_some() && self.sequence == 0 {
+            self.burst(1, &waiting).await?;
         }
         drop(waiting);
         // Every message that is not confirmed is recorded as such, so the first failure tells nothing new.
@@ -424,9 +430,9 @@ impl Publisher {
         self.has_capacity
     }
 
-    async fn burst(&mut self, waiting: &mpsc::Sender<(Call, Confirm)>) -> Result<()> {
+    async fn burst(&mut self, count: u64, waiting: &mpsc::Sender<(Call, Confirm)>) -> Result<()> {
         let left = self.plan.messages_max - self.sequence;
-        for _ in 0..self.random.random_range(0..=2 * self.plan.burst_messages).min(left) {
+        for _ in 0..count.min(left) {
             self.sequence += 1;
             let identity = Identity {
                 queue: self.queue.clone(),

@@ -80,6 +80,7 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
         trace::count("confirms", history.confirmed_count());
         let confirmed = history.publishes.iter().filter(|publish| publish.outcome.is_ok());
         let added = confirmed
+            .filter(|publish| publish.invoked < world.healed_at)
             .map(|publish| &publish.identity.queue)
             .filter(|queue| queue.starts_with(workloads::ADDED));
         trace::count("added shards with confirms", added.collect::<BTreeSet<_>>().len());
