@@ -27,6 +27,9 @@ const KEYS: usize = 12;
 /// A node has caught up with the bindings this long after a fault.
 const RECOVERY: Duration = Duration::from_secs(5);
 
+/// A node has saved the commit position of a change this long after it.
+const SAVED_WITHIN: Duration = Duration::from_secs(1);
+
 /// From a call to its answer.
 type Span = Range<Duration>;
 
@@ -130,7 +133,7 @@ impl Binding {
     /// Whether the binding applies to a publish; `None` if either is allowed.
     fn routes(&self, cx: &Clients, publish: &Span) -> Option<bool> {
         let follows =
-            |change: &Span| change.end < publish.start && (is_calm(cx, change) || is_calm(cx, publish));
+            |change: &Span| change.end < publish.start && (is_saved(cx, change) || is_calm(cx, publish));
         if follows(&self.bind) && publish.end < self.unbind.start {
             return Some(true);
         }
@@ -188,6 +191,13 @@ fn is_calm(cx: &Clients, span: &Span) -> bool {
     cx.faults.iter().all(|fault| {
         span.end < fault.during.start || (!fault.may_last() && fault.during.end + RECOVERY < span.start)
     })
+}
+
+/// Whether every node has a change even right after a restart.
+fn is_saved(cx: &Clients, change: &Span) -> bool {
+    let unsaved = change.end..change.end + SAVED_WITHIN;
+    is_calm(cx, change)
+        && !cx.faults.iter().any(|fault| fault.kind.keeps_down() && unsaved.contains(&fault.during.start))
 }
 
 fn key_name(key: usize) -> String {
