@@ -19,11 +19,8 @@ use super::{
     error::{AuthConfigError, LoginError},
     fingerprint::{Fingerprint, FingerprintKey},
     jwt_key::{self, Key},
-    login::{Login, Proof},
+    login::{LEEWAY_MS, Login, Proof},
 };
-
-/// How far the issuer's clock may be from the node's.
-const LEEWAY_MS: u64 = 10_000;
 
 /// The JWTs whose signatures are not verified again: a few megabytes.
 const VERIFIED_MAX: usize = 32_768;

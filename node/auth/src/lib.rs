@@ -3,6 +3,7 @@
 //! A listener turns what a client sends into [`Credentials`]. The [`Authenticator`] turns those into a [`Login`], which
 //! a stream checks again for as long as it is open. What a user may do is decided in the service layer.
 
+mod attempts;
 mod cache;
 mod credentials;
 mod error;
@@ -120,7 +121,7 @@ impl Authenticator {
                     "the token is not an API token, which begins with skein_, and this node accepts no JWTs",
                 )),
             },
-            Credentials::Scram(answer) => self.passwords.login_by_scram(answer, remote, access),
+            Credentials::Scram(answer) => self.passwords.login_by_scram(answer, remote, access).await,
             Credentials::Certificate(name) => match access.user(name) {
                 Some(user) => Ok(Login::new(user, Proof::Certificate)),
                 None => Err(LoginError::no_such_user("the client certificate", name)),

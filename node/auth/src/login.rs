@@ -1,11 +1,17 @@
 //! A successful login, and the check that it still holds.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
-use skein_node_core::broker::{Access, SecretBytes, User};
+use skein_node_core::broker::{Access, PasswordVerifier, ScramVerifier, SecretBytes, User};
 use skein_proto::ids::UserId;
 
 use super::{error::LoginError, jwt_key::Key};
+
+/// How far the clock of a JWT's issuer may be from the node's.
+pub(super) const LEEWAY_MS: u64 = 10_000;
 
 /// A logged-in user and the proof of the login. Cheap to clone. It holds no reusable credentials.
 #[derive(Debug, Clone)]
@@ -24,8 +30,12 @@ struct Inner {
 /// The evidence on which a login is based.
 #[derive(Debug, PartialEq)]
 pub(super) enum Proof {
-    /// The stored key of SHA-256, which differs for each password.
-    Password(SecretBytes),
+    /// Stored keys, which differ for each password.
+    Password {
+        key: SecretBytes,
+        /// Of the [password before the rotations](Access::unrotated_password), if there had been any.
+        unrotated: Option<SecretBytes>,
+    },
     Token {
         name: String,
         digest: SecretBytes,
@@ -36,6 +46,14 @@ pub(super) enum Proof {
         valid_until_ms: u64,
     },
     Certificate,
+}
+
+impl Proof {
+    pub(super) fn password(verifier: &ScramVerifier, user: &User, access: &Access) -> Self {
+        let unrotated =
+            access.unrotated_password(user).map(|password| password.for_plain().stored_key.clone());
+        Self::Password { key: verifier.stored_key.clone(), unrotated }
+    }
 }
 
 impl PartialEq for Login {
@@ -81,7 +99,7 @@ impl Login {
     #[must_use]
     pub fn method(&self) -> &'static str {
         match self.0.proof {
-            Proof::Password(_) => "password",
+            Proof::Password { .. } => "password",
             Proof::Token { .. } => "token",
             Proof::Jwt { .. } => "jwt",
             Proof::Certificate => "certificate",
@@ -96,14 +114,17 @@ impl Login {
         let Some(user) = access.user(&self.0.name).filter(|user| user.id == self.0.user_id) else {
             return Err(LoginError::Invalid(format!("the user {:?} has been deleted", self.0.name)));
         };
-        let renewed =
-            self.1.as_ref().map(|proof| Arc::clone(&proof.lock().unwrap_or_else(PoisonError::into_inner)));
-        let refusal = match &renewed.as_ref().unwrap_or(&self.0).proof {
-            Proof::Password(stored_key) => {
-                let is_current = user.password.as_ref().is_some_and(|now| {
-                    now.sha256.stored_key == *stored_key || now.sha512.stored_key == *stored_key
+        let refusal = match &self.newest().proof {
+            Proof::Password { key, unrotated } => {
+                let has = |password: &PasswordVerifier, key: &SecretBytes| {
+                    password.sha256.stored_key == *key || password.sha512.stored_key == *key
+                };
+                let is_current = user.password.as_ref().is_some_and(|now| has(now, key));
+                let is_only_rotated = access.unrotated_password(user).is_some_and(|first| {
+                    has(first, key) || unrotated.as_ref().is_some_and(|key| has(first, key))
                 });
-                (!is_current).then_some("the password has been changed; log in with the new one")
+                (!is_current && !is_only_rotated)
+                    .then_some("the password has been changed; log in with the new one")
             }
             Proof::Token { name, digest } => {
                 match user.tokens.get(name).filter(|now| now.digest == *digest) {
@@ -124,5 +145,25 @@ impl Login {
             Proof::Certificate => None,
         };
         refusal.map_or(Ok(user), |sentence| Err(LoginError::invalid(sentence)))
+    }
+
+    /// Returns the time within which a client should renew this login; `None` if it does not expire.
+    #[must_use]
+    pub fn lifetime(&self, access: &Access, now_ms: u64) -> Option<Duration> {
+        let valid_until_ms = match &self.newest().proof {
+            Proof::Jwt { valid_until_ms, .. } => *valid_until_ms,
+            Proof::Token { name, .. } => access.user_by_id(self.0.user_id)?.tokens.get(name)?.expires_at_ms?,
+            Proof::Password { .. } | Proof::Certificate => return None,
+        };
+        // The rest is for a renewal that waits behind other requests. Of a JWT, that is the leeway after its `exp`.
+        let left_ms = valid_until_ms.saturating_sub(now_ms);
+        Some(Duration::from_millis(left_ms - LEEWAY_MS.min(left_ms / 2)))
+    }
+
+    fn newest(&self) -> Arc<Inner> {
+        match &self.1 {
+            Some(renewal) => Arc::clone(&renewal.lock().unwrap_or_else(PoisonError::into_inner)),
+            None => Arc::clone(&self.0),
+        }
     }
 }

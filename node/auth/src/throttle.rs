@@ -10,14 +10,8 @@ use super::cache::Cache;
 /// The first wait. It doubles with each further failure.
 const WAIT_FIRST: Duration = Duration::from_secs(1);
 
-/// The longest backoff. It bounds a legitimate client's wait after a bad client at its address has stopped.
-const WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// The doublings that reach [`WAIT_MAX`]. Failures beyond them are not counted.
+/// The doublings that reach a minute. Failures beyond them are not counted.
 const DOUBLINGS_MAX: u32 = 6;
-
-/// One failure is forgiven in this time, so that occasional typing errors never add up.
-const FORGIVE_EVERY: Duration = WAIT_MAX;
 
 /// The keys that a throttle remembers: a few megabytes.
 const KEYS_MAX: usize = 32_768;
@@ -31,24 +25,15 @@ pub(super) struct Throttle<K> {
     failures: Cache<K, Failures>,
     /// The failure that causes the first wait.
     threshold: u32,
+    /// The longest wait. One failure is forgiven in this time, so that occasional ones never add up.
+    period: Duration,
 }
 
 #[derive(Clone, Copy)]
 struct Failures {
-    /// A leaky bucket: each failure moves this on by [`FORGIVE_EVERY`].
+    /// A leaky bucket: each failure moves this on by one period.
     all_forgiven_at: Duration,
     refused_until: Duration,
-    /// When the last failure counts as made. In the future if that attempt was made ahead of its turn.
-    counted_at: Duration,
-}
-
-/// When an attempt may be verified.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Turn {
-    /// Once the wait is over.
-    Regular,
-    /// During the wait. If it fails, it has used up the turn at the end of the wait, so guesses come no more often.
-    Ahead,
 }
 
 impl Address {
@@ -61,47 +46,25 @@ impl Address {
 }
 
 impl<K: Ord + Copy> Throttle<K> {
-    pub(super) const fn new(threshold: u32) -> Self {
-        Self { failures: Cache::new(KEYS_MAX), threshold }
+    pub(super) const fn new(threshold: u32, period: Duration) -> Self {
+        Self { failures: Cache::new(KEYS_MAX), threshold, period }
     }
 
     /// Returns how long attempts are still refused; zero if they are not.
     pub(super) fn wait(&mut self, key: &K, now: Duration) -> Duration {
-        self.wait_for(Turn::Regular, key, now)
+        self.failures.get(key).map_or(Duration::ZERO, |failures| failures.refused_until.saturating_sub(now))
     }
 
-    /// Like [`Self::wait`], for either kind of turn.
-    pub(super) fn wait_for(&mut self, turn: Turn, key: &K, now: Duration) -> Duration {
-        let until = self.failures.get(key).map(|failures| match turn {
-            Turn::Regular => failures.refused_until,
-            Turn::Ahead => failures.counted_at,
-        });
-        until.unwrap_or_default().saturating_sub(now)
-    }
-
-    /// Counts a failure at the time of the turn that it has used.
-    pub(super) fn count_failure_in(&mut self, turn: Turn, key: K, now: Duration) {
-        let ahead_by = match turn {
-            Turn::Ahead => self.wait(&key, now),
-            // A hash may end after another attempt has gone ahead.
-            Turn::Regular => self.wait_for(Turn::Ahead, &key, now),
-        };
-        self.count_failure(key, now + ahead_by);
-    }
-
-    fn count_failure(&mut self, key: K, now: Duration) {
+    pub(super) fn count_failure(&mut self, key: K, now: Duration) {
         let earlier = self.failures.get(&key).map(|failures| failures.all_forgiven_at.saturating_sub(now));
-        let level = earlier.unwrap_or_default() + FORGIVE_EVERY;
-        let level = level.min(FORGIVE_EVERY * (self.threshold + DOUBLINGS_MAX));
-        let count = level.div_duration_f64(FORGIVE_EVERY).ceil() as u32;
+        let level = earlier.unwrap_or_default() + self.period;
+        let level = level.min(self.period * (self.threshold + DOUBLINGS_MAX));
+        let count = level.as_nanos().div_ceil(self.period.as_nanos()) as u32;
         let wait = match count.checked_sub(self.threshold) {
-            Some(doublings) => (WAIT_FIRST * (1 << doublings)).min(WAIT_MAX),
+            Some(doublings) => (WAIT_FIRST * (1 << doublings)).min(self.period),
             None => Duration::ZERO,
         };
-        self.failures.insert(
-            key,
-            Failures { all_forgiven_at: now + level, refused_until: now + wait, counted_at: now },
-        );
+        self.failures.insert(key, Failures { all_forgiven_at: now + level, refused_until: now + wait });
     }
 
     pub(super) fn forgive(&mut self, key: &K) {
@@ -113,9 +76,11 @@ impl<K: Ord + Copy> Throttle<K> {
 mod tests {
     use super::*;
 
+    const MINUTE: Duration = Duration::from_secs(60);
+
     #[test]
     fn waits_double_up_to_a_minute_which_leaves_one_guess_a_minute() {
-        let (mut throttle, mut now, mut waits) = (Throttle::new(3), Duration::ZERO, Vec::new());
+        let (mut throttle, mut now, mut waits) = (Throttle::new(3, MINUTE), Duration::ZERO, Vec::new());
         while now < Duration::from_secs(3_600) {
             throttle.count_failure((), now);
             waits.push(throttle.wait(&(), now).as_secs());
@@ -127,29 +92,14 @@ mod tests {
     }
 
     #[test]
-    fn failing_ahead_of_each_turn_gains_one_guess_in_all() {
-        let guesses_in_an_hour = |turn| {
-            let (mut throttle, mut count) = (Throttle::new(3), 0);
-            for now in (0..3_600).map(Duration::from_secs) {
-                while throttle.wait_for(turn, &(), now).is_zero() {
-                    throttle.count_failure_in(turn, (), now);
-                    count += 1;
-                }
-            }
-            count
-        };
-        assert_eq!(guesses_in_an_hour(Turn::Ahead), guesses_in_an_hour(Turn::Regular) + 1);
-    }
-
-    #[test]
     fn occasional_failures_never_add_up_and_a_burst_is_forgiven() {
-        let (mut throttle, mut now) = (Throttle::new(3), Duration::ZERO);
+        let (mut throttle, mut now) = (Throttle::new(3, MINUTE), Duration::ZERO);
         (0..1_000).for_each(|_| throttle.count_failure((), now));
-        now += FORGIVE_EVERY * (3 + DOUBLINGS_MAX);
+        now += MINUTE * (3 + DOUBLINGS_MAX);
         for _ in 0..100 {
             throttle.count_failure((), now);
             assert_eq!(throttle.wait(&(), now), Duration::ZERO);
-            now += FORGIVE_EVERY;
+            now += MINUTE;
         }
     }
 

@@ -9,8 +9,9 @@ use tokio::{sync::oneshot, time::advance};
 
 use super::{Fixture, assert_invalid};
 use crate::{
-    Busy, Credentials, Login, LoginError, hash_password,
-    password_logins::{ADDRESS_FAILURES, USER_FAILURES},
+    Busy, Credentials, Login, LoginError,
+    attempts::{ADDRESS_FAILURES, USER_FAILURES},
+    hash_password,
     passwords::{QUEUED_MAX, QUEUED_PER_SOURCE_MAX, Source, Ticket},
     scram::Mechanism,
     throttle::Address,
@@ -170,11 +171,48 @@ async fn guesses_are_throttled_before_the_cache_and_only_at_their_address() {
 #[tokio::test(start_paused = true)]
 async fn guesses_at_many_users_throttle_the_address() {
     let fixture = Fixture::plain().await;
+    fixture.password("bob", "bob's", HERE[2]).await.unwrap();
     for number in 0..ADDRESS_FAILURES {
         guess(&fixture, &format!("user {number}"), 1, HERE[0]).await;
     }
-    assert_eq!(fixture.password("ann", "ann's", HERE[1]).await, throttled_for(1));
     assert!(fixture.password("ann", "ann's", ELSEWHERE).await.is_ok());
+    assert_eq!(fixture.password("ann", "ann's", HERE[1]).await, throttled_for(1));
+
+    assert!(fixture.password("bob", "bob's", HERE[1]).await.is_ok(), "it has logged in from here");
+    for number in 0..USER_FAILURES {
+        assert_eq!(fixture.password("bob", &number.to_string(), HERE[0]).await, throttled_for(1));
+    }
+    assert_eq!(
+        fixture.password("bob", "bob's", HERE[0]).await,
+        throttled_for(1),
+        "those guesses have counted"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_clients_lock_out_neither_their_own_user_nor_another() {
+    let fixture = Fixture::plain().await;
+    for _ in 0..3 {
+        guess(&fixture, "ann", 40, HERE[0]).await;
+        for number in 0..40 {
+            guess(&fixture, &format!("gone {number}"), 1, HERE[0]).await;
+        }
+    }
+    assert!(fixture.password("ann", "ann's", HERE[1]).await.is_ok());
+    assert!(fixture.password("bob", "bob's", HERE[1]).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_empty_password_logs_nobody_in_whatever_is_stored() {
+    let mut fixture = Fixture::plain().await;
+    let digest = ring::digest::digest(&ring::digest::SHA256, b"salt").as_ref().to_vec();
+    let derived = fixture.authenticator.passwords().hash("").await.unwrap();
+    for stored in [PasswordVerifier::imported(b"salt".to_vec(), digest), derived] {
+        fixture.change_ann(|ann| ann.password = Some(stored));
+        for password in ["", "\0"] {
+            assert_invalid(fixture.password("ann", password, HERE[0]).await, WRONG);
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -189,10 +227,12 @@ async fn a_stale_password_counts_once() {
 #[tokio::test(start_paused = true)]
 async fn guesses_that_are_sent_at_once_are_throttled_too() {
     let fixture = Fixture::plain().await;
-    let guesses: Vec<_> = (0..20).map(|number| format!("guess {number}")).collect();
+    guess(&fixture, "ann", USER_FAILURES - 5, HERE[0]).await;
+    let guesses: Vec<_> =
+        (USER_FAILURES..USER_FAILURES + 15).map(|number| format!("guess {number}")).collect();
     let answers = join_all(guesses.iter().map(|guess| fixture.password("ann", guess, HERE[0]))).await;
     let verified = answers.iter().filter(|answer| matches!(answer, Err(LoginError::Invalid(_))));
-    assert_eq!(verified.count(), USER_FAILURES as usize);
+    assert_eq!(verified.count(), 5);
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,7 +256,7 @@ async fn the_port_of_a_connection_that_has_logged_in_gives_no_free_guesses() {
     let fixture = Fixture::plain().await;
     fixture.password("ann", "ann's", HERE[0]).await.unwrap();
     guess(&fixture, "ann", USER_FAILURES, HERE[1]).await;
-    assert_eq!(fixture.password("ann", "guess 0", HERE[0]).await, throttled_for(1));
+    assert_invalid(fixture.password("ann", "guess 0", HERE[0]).await, WRONG);
     assert!(fixture.password("ann", "ann's", HERE[0]).await.is_ok(), "that one was known to be wrong");
     assert_eq!(fixture.password("ann", "a new guess", HERE[0]).await, throttled_for(1));
     assert_eq!(fixture.password("ann", "ann's", HERE[0]).await, throttled_for(1));

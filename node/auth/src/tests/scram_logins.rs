@@ -10,7 +10,7 @@ use tokio::time::advance;
 use super::{Fixture, assert_invalid};
 use crate::{
     Credentials, Login, LoginError,
-    password_logins::{ADDRESS_FAILURES, USER_FAILURES},
+    attempts::{ADDRESS_FAILURES, ROLLOUT, USER_FAILURES, USER_RETRIES},
     scram::Mechanism,
 };
 
@@ -42,6 +42,13 @@ impl Node {
         let current = self.fixture.access.user("ann").unwrap().password.as_ref();
         let hashed = self.fixture.authenticator.passwords().hash_replacing(password, current).await;
         self.change(AccessCommand::SetPassword { user: "ann".into(), password: Some(hashed.unwrap()) });
+    }
+
+    /// Sets the credential for SHA-256 as Kafka's tools do, with a new salt.
+    fn set_credential(&mut self, password: &str) {
+        let verifier =
+            Some(Mechanism::Sha256.derive(password, self.fixture.env.random().name().as_bytes(), 2));
+        self.change(AccessCommand::SetScramCredential { user: "ann".into(), is_sha512: false, verifier });
     }
 
     fn salt(&self, user: &str, mechanism: Mechanism, cluster_id: &str) -> (Vec<u8>, u32) {
@@ -121,17 +128,14 @@ async fn replaced_passwords_are_refused_and_lock_nobody_out() {
 #[tokio::test(start_paused = true)]
 async fn clients_that_retry_a_wrong_password_for_ever_lock_no_other_client_out() {
     let node = Node::at(FeatureLevel::SIXTH).await;
-    for second in 0..1_800 {
-        // Together, these exceed the limit of the address too.
-        for user in ["ann", "gone", "deleted"] {
-            assert!(node.log_in("wrong", user, "typo").await.is_err());
+    for second in (0..1_800).step_by(10) {
+        for number in 0..40 {
+            assert!(node.log_in(&format!("wrong {number}"), "ann", "typo").await.is_err());
+            assert!(node.log_in("wrong", &format!("gone {number}"), "typo").await.is_err());
         }
-        assert!(node.log_in("right", "ann", "first").await.is_ok(), "after {second} s");
-        assert!(
-            second < 900
-                || node.fixture.password("ann", "first", &format!("192.0.2.1:{second}")).await.is_ok()
-        );
-        advance(Duration::from_secs(1)).await;
+        assert!(node.log_in(&format!("right {second}"), "ann", "first").await.is_ok(), "after {second} s");
+        assert!(node.fixture.password("ann", "first", &format!("192.0.2.1:{second}")).await.is_ok());
+        advance(Duration::from_secs(10)).await;
     }
 }
 
@@ -141,8 +145,8 @@ async fn a_scram_client_of_an_imported_password_does_not_lock_out_those_that_sen
     let hash = digest::digest(&digest::SHA256, b"saltmoved in").as_ref().to_vec();
     let password = Some(PasswordVerifier::imported(b"salt".to_vec(), hash));
     node.change(AccessCommand::SetPassword { user: "ann".into(), password });
-    for _ in 0..USER_FAILURES {
-        assert_invalid(node.log_in("app", "ann", "moved in").await, WRONG);
+    for _ in 0..2 * USER_FAILURES {
+        assert!(node.log_in("app", "ann", "moved in").await.is_err());
     }
     assert!(node.fixture.password("ann", "moved in", HERE).await.is_ok());
 }
@@ -151,6 +155,7 @@ async fn a_scram_client_of_an_imported_password_does_not_lock_out_those_that_sen
 async fn neither_new_client_ids_nor_right_logins_beside_it_let_a_guesser_go_faster() {
     let guesses_in_ten_minutes = async |changes_id: bool| {
         let (node, mut count) = (Node::at(FeatureLevel::SEVENTH).await, 0_u32);
+        node.log_in("app", "ann", "first").await.unwrap();
         for _ in 0..600 {
             let id = |count: u32| if changes_id { count.to_string() } else { String::new() };
             while let Err(LoginError::Invalid(_)) = node.log_in(&id(count), "ann", &count.to_string()).await {
@@ -158,14 +163,84 @@ async fn neither_new_client_ids_nor_right_logins_beside_it_let_a_guesser_go_fast
             }
             let right = node.log_in(&id(count), "ann", "first").await;
             assert!(matches!(right, Err(LoginError::Throttled { .. })), "the right guess is not told either");
-            assert_eq!(node.log_in("app", "ann", "first").await.is_ok(), !changes_id);
+            assert!(node.log_in("app", "ann", "first").await.is_ok());
             advance(Duration::from_secs(1)).await;
         }
         count
     };
-    let with_one_id = guesses_in_ten_minutes(false).await;
-    assert!(with_one_id <= USER_FAILURES + 6 + 10, "{with_one_id}");
-    assert_eq!(guesses_in_ten_minutes(true).await, with_one_id + 1);
+    // The doublings of the wait, and then one guess a minute.
+    for (changes_id, at_once) in [(false, 1 + USER_RETRIES), (true, USER_FAILURES)] {
+        let count = guesses_in_ten_minutes(changes_id).await;
+        assert!(count <= at_once + 6 + 10, "{count}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn instances_with_a_new_credential_get_in_beside_stale_ones_of_the_same_id() {
+    let mut node = Node::at(FeatureLevel::TENTH).await;
+    node.log_in("app", "ann", "first").await.unwrap();
+    node.set_credential("second");
+    for _ in 0..100 {
+        for _ in 0..40 {
+            assert_invalid(node.log_in("app", "ann", "first").await, WRONG);
+        }
+        assert!(node.log_in("app", "ann", "second").await.is_ok());
+        advance(Duration::from_secs(5)).await;
+    }
+    let guesses_at_once = async || {
+        let mut count = 0;
+        while let Err(LoginError::Invalid(_)) = node.log_in("app", "ann", "guess").await {
+            count += 1;
+        }
+        count
+    };
+    assert!(guesses_at_once().await <= 200);
+    advance(ROLLOUT).await;
+    assert_eq!(guesses_at_once().await, 1 + USER_RETRIES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_number_of_stale_ids_locks_out_neither_known_ids_nor_other_protocols() {
+    let node = Node::at(FeatureLevel::TENTH).await;
+    node.log_in("app", "ann", "first").await.unwrap();
+    for number in 0..2 * ADDRESS_FAILURES {
+        assert!(node.log_in(&format!("adminclient-{number}"), "ann", "old").await.is_err());
+    }
+    assert!(node.log_in("app", "ann", "first").await.is_ok());
+    assert!(node.fixture.password("ann", "first", HERE).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_credential_of_the_empty_password_logs_nobody_in() {
+    let mut node = Node::at(FeatureLevel::TENTH).await;
+    node.set_credential("");
+    assert_invalid(node.log_in("app", "ann", "").await, WRONG);
+}
+
+#[tokio::test(start_paused = true)]
+async fn logins_outlive_any_number_of_rotations_and_end_with_a_password_that_skein_sets() {
+    let mut node = Node::at(FeatureLevel::TENTH).await;
+    // The last password is the one before all rotations, whose keys must not keep later logins alive.
+    let original = node.fixture.access.user("ann").unwrap().password.clone();
+    let mut logins = vec![node.log_in("app", "ann", "first").await.unwrap()];
+    for password in (0..10).map(|number| number.to_string()) {
+        let hash = digest::digest(&digest::SHA256, format!("salt{password}").as_bytes()).as_ref().to_vec();
+        let imported = Some(PasswordVerifier::imported(b"salt".to_vec(), hash));
+        node.change(AccessCommand::SetPassword { user: "ann".into(), password: imported });
+        logins.push(node.fixture.password("ann", &password, HERE).await.unwrap());
+        node.set_credential(&password);
+        logins.push(node.log_in("app", "ann", &password).await.unwrap());
+    }
+    assert!(logins.iter().all(|login| node.fixture.check(login).is_ok()));
+    node.change(AccessCommand::SetPassword { user: "ann".into(), password: original });
+    for login in &logins[1..] {
+        assert_invalid(node.fixture.check(login), "has been changed");
+    }
+    node.set_password("second").await;
+    node.set_credential("third");
+    for login in &logins {
+        assert_invalid(node.fixture.check(login), "has been changed");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skein_proto::ids::UserId;
 
-use super::{Access, Role, SecretBytes, User};
+use super::{Access, PasswordVerifier, Role, SecretBytes, User};
 
 /// The administrator that nodes create from their own files. With a password, no JWT is this user just by its name.
 pub const INITIAL_ADMIN: &str = "admin";
@@ -19,6 +19,18 @@ pub(super) struct Logins {
     pub(super) jwt_users: BTreeMap<String, UserId>,
     /// The newest first.
     pub(super) former_passwords: BTreeMap<UserId, Vec<FormerPassword>>,
+    pub(super) unrotated_passwords: UnrotatedPasswords,
+}
+
+/// See [`Access::unrotated_password`]. They serve only the connections of one process, so they are in no record, and
+/// replicas that differ in them are equal.
+#[derive(Debug, Clone, Default, Eq)]
+pub(super) struct UnrotatedPasswords(pub(super) BTreeMap<UserId, PasswordVerifier>);
+
+impl PartialEq for UnrotatedPasswords {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 /// The stored keys of a replaced password. They tell a stale SCRAM client from a guesser, and log nobody in.
@@ -62,6 +74,14 @@ impl Access {
     /// Returns the former passwords that are kept for a user.
     pub fn former_passwords(&self, user: &User) -> &[FormerPassword] {
         self.logins.former_passwords.get(&user.id).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the password that a user had before a series of rotations; `None` if its last change was no rotation.
+    ///
+    /// A *rotation* sets a SCRAM credential or another broker's hash. As on those brokers, the logins that were made
+    /// with any password of the series go on. A replica that installs a snapshot forgets the series, which ends them.
+    pub fn unrotated_password(&self, user: &User) -> Option<&PasswordVerifier> {
+        self.logins.unrotated_passwords.0.get(&user.id)
     }
 
     /// Returns the key for the SCRAM salts of unknown users. It serves nothing else.

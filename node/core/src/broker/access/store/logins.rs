@@ -25,17 +25,16 @@ impl AccessStore {
             AccessCommand::CreateUser { name, .. }
             | AccessCommand::ResetAdmin { name, .. }
             | AccessCommand::SetScramCredential { user: name, .. }
-            | AccessCommand::SetPassword { user: name, .. }
-                if level >= FeatureLevel::SEVENTH =>
-            {
-                name
-            }
+            | AccessCommand::SetPassword { user: name, .. } => name,
             _ => return self.apply(command, now_ms),
         };
         let before = self.access.users.get(name).cloned();
         let had_no_jwt_login = before.as_ref().is_none_or(|user| !self.access.accepts_own_name(user));
         let outcome = self.apply(command, now_ms);
-        if let Some(after) = self.access.users.get(name).cloned() {
+        if let (Some(before), AccessOutcome::Changed | AccessOutcome::Unchanged) = (&before, &outcome) {
+            self.note_rotation(before, is_rotation(command));
+        }
+        if let Some(after) = self.access.users.get(name).cloned().filter(|_| level >= FeatureLevel::SEVENTH) {
             // A new user, or `admin` as it loses its password. Logins that worked before are left alone.
             if had_no_jwt_login && self.access.is_exposed_to_jwts(&after) {
                 self.put_jwt_subjects(after.id, Some(BTreeSet::new()));
@@ -84,6 +83,7 @@ impl AccessStore {
     pub(super) fn delete_logins(&mut self, user: UserId) {
         self.put_jwt_subjects(user, None);
         self.put_former_passwords(user, Vec::new());
+        self.logins().unrotated_passwords.0.remove(&user);
     }
 
     pub(super) fn login_records(&self) -> impl Iterator<Item = (AccessKey, AccessRecord)> {
@@ -134,6 +134,17 @@ impl AccessStore {
         }
     }
 
+    /// Begins a series of rotations, or ends it.
+    fn note_rotation(&mut self, before: &User, is_rotation: bool) {
+        match (self.access.unrotated_password(before), &before.password) {
+            (None, Some(password)) if is_rotation => {
+                self.logins().unrotated_passwords.0.insert(before.id, password.clone());
+            }
+            (Some(_), _) if !is_rotation => drop(self.logins().unrotated_passwords.0.remove(&before.id)),
+            _ => {}
+        }
+    }
+
     /// A client hashes its password with the salt that it is sent, so keys of other salts would recognise nobody.
     fn note_replaced_password(&mut self, before: &User, after: &User) {
         let keys = |password: &PasswordVerifier| FormerPassword {
@@ -164,5 +175,13 @@ impl AccessStore {
 
     fn logins(&mut self) -> &mut Logins {
         Arc::make_mut(&mut Arc::make_mut(&mut self.access).logins)
+    }
+}
+
+fn is_rotation(command: &AccessCommand) -> bool {
+    match command {
+        AccessCommand::SetScramCredential { .. } => true,
+        AccessCommand::SetPassword { password: Some(password), .. } => password.for_plain().is_imported(),
+        _ => false,
     }
 }
