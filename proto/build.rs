@@ -56,9 +56,10 @@ const FILES: &[&str] = &[
 const OPAQUE_TO_NODES: [&str; 2] = [".skein.broker.v1.Message", ".skein.broker.v1.MessageBatch"];
 
 /// Messages that carry secrets. `src/secrets.rs` gives them a `Debug` that prints no field.
-const WITH_SECRETS: [&str; 23] = [
+const WITH_SECRETS: [&str; 24] = [
     ".skein.broker.v1.CreateUserRequest",
     ".skein.broker.v1.SetPasswordRequest",
+    ".skein.broker.v1.RotatePasswordRequest",
     ".skein.broker.v1.ImportedHash",
     ".skein.broker.v1.CreateTokenResponse",
     ".skein.broker.v1.EnrollNodeRequest",

@@ -7,7 +7,10 @@ mod types;
 use std::{collections::BTreeMap, time::Duration};
 
 use skein_proto::{
-    broker::{self, Reason, access_client::AccessClient, namespaces_client::NamespacesClient},
+    broker::{
+        self, Reason, access_client::AccessClient, namespaces_client::NamespacesClient,
+        passwords_client::PasswordsClient,
+    },
     features::FeatureLevel,
     limits,
 };
@@ -144,14 +147,9 @@ impl Client {
     /// # Errors
     /// When there is no such user, the password is invalid, or the caller may not change it.
     pub async fn set_password(&self, user: &str, password: Option<&str>) -> Result<(), Error> {
-        if password == Some("") {
-            // On the wire, that removes the password.
-            let cause = Cause::new(Code::InvalidArgument, Reason::Unspecified, "a password cannot be empty");
-            return Err(Error::NotAccepted(cause));
-        }
         let request = broker::SetPasswordRequest {
             user: user.to_owned(),
-            password: password.unwrap_or_default().to_owned(),
+            password: on_wire(password)?,
             imported_hash: None,
         };
         self.access(Repeat::Always, request, |mut to, request| async move { to.set_password(request).await })
@@ -159,7 +157,27 @@ impl Client {
             .map(drop)
     }
 
+    /// Like [`Self::set_password`], but only new logins are affected: open streams and connections go on.
+    ///
+    /// # Errors
+    /// Like [`Self::set_password`], or when the cluster is below feature level 10 or has a node of an older version.
+    pub async fn rotate_password(&self, user: &str, password: Option<&str>) -> Result<(), Error> {
+        let request = broker::RotatePasswordRequest { user: user.to_owned(), password: on_wire(password)? };
+        let answer = self.call(Repeat::Always, None, |channel| {
+            let request = request.clone();
+            async move { PasswordsClient::new(channel).rotate_password(request).await }
+        });
+        answer.await.map(drop).map_err(|error| match error.cause().code {
+            Code::Unimplemented => {
+                let sentence = "a node runs a version that cannot keep the connections; upgrade every node";
+                Error::NotAccepted(Cause::new(Code::Unimplemented, Reason::NodeTooOld, sentence))
+            }
+            _ => error,
+        })
+    }
+
     /// Sets a user's password by its hash, as RabbitMQ stores it: the SHA-256 or SHA-512 of `salt` and the password.
+    /// As there, only new logins are affected. The hash of the empty password removes the password.
     ///
     /// # Errors
     /// When there is no such user, the digest has another length, the caller is no administrator, or the cluster is
@@ -340,6 +358,15 @@ impl Client {
             _ => error,
         })
     }
+}
+
+/// On the wire, an empty password removes the password.
+fn on_wire(password: Option<&str>) -> Result<String, Error> {
+    if password == Some("") {
+        let cause = Cause::new(Code::InvalidArgument, Reason::Unspecified, "a password cannot be empty");
+        return Err(Error::NotAccepted(cause));
+    }
+    Ok(password.unwrap_or_default().to_owned())
 }
 
 fn with_type(wire: broker::Namespace, types: &BTreeMap<String, QueueType>) -> Namespace {

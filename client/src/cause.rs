@@ -123,7 +123,6 @@ impl Cause {
             self.reason,
             Reason::CredentialsMissing
                 | Reason::CredentialsInvalid
-                | Reason::LoginThrottled
                 | Reason::AccessDenied
                 | Reason::NamespaceNotFound
         )
@@ -146,6 +145,7 @@ impl Cause {
             | Reason::ShuttingDown
             | Reason::NotLeader
             | Reason::ConsumerStalled
+            | Reason::LoginThrottled
             | Reason::Busy => true,
             Reason::Unspecified => matches!(
                 self.code,

@@ -15,6 +15,7 @@ pub mod faults;
 pub mod fixture;
 pub mod history;
 pub mod http;
+pub mod jwt;
 pub mod kafka;
 pub mod key_order;
 pub mod links;

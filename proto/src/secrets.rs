@@ -18,6 +18,7 @@ macro_rules! redact {
 
 redact!(CreateUserRequest, SetPasswordRequest, CreateTokenResponse, EnrollNodeRequest, EnrollNodeResponse);
 redact!(AddNodeResponse, JoinNodeRequest, ImportedHash, ReadShardResponse, RestorePieceRequest);
+redact!(RotatePasswordRequest);
 redact!(@ peer ProposeAccessRequest, ProposeRestoreRequest, RecordEnrollmentRequest);
 redact!(@ storage KeyedRecord, DecoySecret, FormerPassword, CatalogInvitation);
 redact!(@ storage ScramVerifier, SaltedHash, ApiToken, CatalogInviteNode, CatalogJoinNode, CatalogNodeRecord);

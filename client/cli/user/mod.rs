@@ -73,13 +73,17 @@ pub(crate) enum UserCommand {
     },
     /// Change or remove a password, and end the streams that were opened with the old one.
     #[command(
-        after_help = "Examples:\n  skein user set-password\n  skein user set-password billing --generate"
+        after_help = "Examples:\n  skein user set-password\n  skein user set-password billing --generate\n  \
+                      skein user set-password billing --keep-connections"
     )]
     SetPassword {
         /// The user [default: you]
         name: Option<String>,
         #[command(flatten)]
         password: NewPasswordArgs,
+        /// Affect only new logins: leave open streams, and AMQP and Kafka connections, alone.
+        #[arg(long)]
+        keep_connections: bool,
     },
     /// Show whom you are logged in as, and what you may do.
     Whoami,
@@ -154,7 +158,9 @@ pub(crate) async fn run(client: &Client, command: UserCommand, output: &Output) 
             client.delete_user(&name).await?;
             output.result(&json!({ "user": name, "deleted": true }), || format!("deleted user {name}"))?;
         }
-        UserCommand::SetPassword { name, password } => set_password(client, name, password, output).await?,
+        UserCommand::SetPassword { name, password, keep_connections } => {
+            set_password(client, name, password, keep_connections, output).await?;
+        }
         UserCommand::Whoami => {
             let identity = client.who_am_i().await?;
             let mut value = identity.user.as_ref().map_or_else(|| json!({ "user": null }), user_value);
@@ -210,6 +216,7 @@ async fn set_password(
     client: &Client,
     name: Option<String>,
     source: NewPasswordArgs,
+    keeps_connections: bool,
     output: &Output,
 ) -> anyhow::Result<()> {
     let name = match name {
@@ -217,7 +224,11 @@ async fn set_password(
         None => client.who_am_i().await?.user.context("you are not logged in; name the user")?.name,
     };
     let password = source.read(&name)?;
-    client.set_password(&name, password.as_ref().map(Secret::expose)).await?;
+    let exposed = password.as_ref().map(Secret::expose);
+    match keeps_connections {
+        true => client.rotate_password(&name, exposed).await?,
+        false => client.set_password(&name, exposed).await?,
+    }
     let value = json!({ "user": name, "has_password": password.is_some() });
     let done = format!("{} the password of {name}", if password.is_some() { "changed" } else { "removed" });
     report(value, &done, password.filter(|_| source.generate).map(|password| ("password", password)), output)

@@ -283,7 +283,7 @@ async fn credentials_and_quotas_are_set_one_at_a_time_and_read_back() -> Result<
     assert_eq!(set_credential(&mut ann, "admin", 2, "mine").await?, ClusterAuthorizationFailed.code());
     assert_eq!(set_quota(&mut ann, "user", rate, 1.0).await?, ClusterAuthorizationFailed.code());
     assert_eq!(set_credential(&mut admin, "ann", 2, "").await?, 0);
-    assert!(tokio::time::timeout(crate::callers::ANSWER_LIMIT, ann.receive_frame()).await?.is_err());
+    assert_eq!(ann.create_topic("open", 1, &[]).await?.error_code, 0, "only new logins are affected");
     assert!(kafka::connect(&cluster, 1).await?.log_in_by_scram("ann", "first").await.is_err());
     log_in(&cluster, "ann", "second").await?;
     assert_eq!(set_credential(&mut admin, "admin", 2, "").await?, 0);

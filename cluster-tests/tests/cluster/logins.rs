@@ -1,21 +1,15 @@
 //! Tests every way to log in, with generated stubs and at a node that is not the leader, and that no secret leaks.
 
-use std::{
-    path::Path,
-    process::Command,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{path::Path, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use ring::signature::{Ed25519KeyPair, KeyPair as _};
-use serde_json::{Value, json};
 use skein_cluster_tests::{
     cluster::{Cluster, Setup},
+    jwt::{self, Issuer},
     pki::{Authority, Profile},
     process::node_binary,
     scenario,
-    security::{ADMIN, all_in, authorized, basic, bearer, write_file},
+    security::{ADMIN, all_in, authorized, basic, bearer},
     wait,
 };
 use skein_proto::{
@@ -40,7 +34,6 @@ const LIMIT: Duration = Duration::from_secs(120);
 const CHANGE_LIMIT: Duration = Duration::from_secs(20);
 
 const QUEUE: &str = "orders";
-const ISSUER: &str = "https://issuer.example";
 const PASSWORD: &str = "ann's first: pässword";
 const NEW_PASSWORD: &str = "ann's second password";
 const WRONG_PASSWORD: &str = "not ann's password";
@@ -130,27 +123,6 @@ fn has(refusal: &Status, reason: Reason) -> bool {
     refusal.metadata().get(REASON_TRAILER).is_some_and(|found| found == reason.as_str_name())
 }
 
-/// An identity provider with one key.
-struct Issuer(Ed25519KeyPair);
-
-impl Issuer {
-    /// Makes a key, and writes a key set that has no other.
-    fn publish(keys: &Path) -> Result<Self> {
-        let key = Ed25519KeyPair::from_seed_unchecked(&rand::random::<[u8; 32]>()).ok().context("a key")?;
-        let jwk = json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key.public_key())});
-        write_file(keys, &json!({"keys": [jwk]}).to_string())?;
-        Ok(Self(key))
-    }
-
-    fn sign(&self, audience: &str, valid_for_s: i64) -> Result<String> {
-        let exp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs().saturating_add_signed(valid_for_s);
-        let claims = json!({"iss": ISSUER, "aud": audience, "sub": "ann", "exp": exp});
-        let encode = |part: Value| URL_SAFE_NO_PAD.encode(part.to_string());
-        let message = format!("{}.{}", encode(json!({"alg": "EdDSA"})), encode(claims));
-        Ok(format!("{message}.{}", URL_SAFE_NO_PAD.encode(self.0.sign(message.as_bytes()))))
-    }
-}
-
 #[tokio::test]
 async fn passwords_tokens_jwts_and_certificates_log_in_and_no_secret_leaks() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -158,7 +130,7 @@ async fn passwords_tokens_jwts_and_certificates_log_in_and_no_secret_leaks() -> 
     let issuer = Issuer::publish(&keys)?;
     let variables = vec![("SKEIN_LOG", "info,skein_node=trace,openraft=trace")];
     let mut setup = Setup { shards: 1, variables, ..Setup::patient() }.secured();
-    setup.settings += &format!("[auth.jwt]\nissuer = {ISSUER:?}\naudience = \"skein\"\nkeys = {keys:?}\n");
+    setup.settings += &jwt::section(&keys);
     scenario::run_with(&setup, LIMIT, async |scenario| {
         scenario.client().await?.create_queue(QUEUE, skein_client::QueueSettings::default()).await?;
         let cluster = &scenario.cluster;
@@ -215,14 +187,14 @@ async fn tokens(caller: &mut Caller<'_>) -> Result<()> {
 }
 
 async fn jwts(caller: &mut Caller<'_>, issuer: &Issuer, keys: &Path) -> Result<()> {
-    let (channel, jwt) = (caller.connect()?, caller.token(&issuer.sign("skein", 600)?));
+    let (channel, jwt) = (caller.connect()?, caller.token(&issuer.sign("ann", "skein", 600)));
     caller.accepted(&channel, Some(&jwt), "ann", "jwt").await?;
     for (audience, valid_for_s, words) in [("other", 600, "audience"), ("skein", -600, "expired")] {
-        let wrong = caller.token(&issuer.sign(audience, valid_for_s)?);
+        let wrong = caller.token(&issuer.sign("ann", audience, valid_for_s));
         caller.refused(&channel, Some(&wrong), words).await?;
     }
 
-    let next = caller.token(&Issuer::publish(keys)?.sign("skein", 600)?);
+    let next = caller.token(&Issuer::publish(keys)?.sign("ann", "skein", 600));
     wait::until("the new key", CHANGE_LIMIT, async || {
         caller.accepted(&channel, Some(&next), "ann", "jwt").await
     })
@@ -263,13 +235,17 @@ async fn throttling(caller: &mut Caller<'_>) -> Result<()> {
     }
 
     let mut guess_count = 0;
-    wait::until("the throttle", CHANGE_LIMIT, async || {
-        guess_count += 1;
-        let guess = caller.password("ann", &format!("{WRONG_PASSWORD} {guess_count}"));
-        caller.refusal(&guesser, Some(&guess)).await?;
+    wait::until("the throttle", 3 * CHANGE_LIMIT, async || {
+        for _ in 0..10 {
+            guess_count += 1;
+            let guess = basic("ann", &format!("{WRONG_PASSWORD} {guess_count}"));
+            caller.refusal(&guesser, Some(&guess)).await?;
+        }
         let refusal = caller.refusal(&caller.connect()?, Some(&right)).await?;
         ensure!(
-            has(&refusal, Reason::LoginThrottled) && refusal.message().contains("try again in"),
+            has(&refusal, Reason::LoginThrottled)
+                && refusal.code() == tonic::Code::ResourceExhausted
+                && refusal.message().contains("try again in"),
             "{refusal:?}"
         );
         Ok(())

@@ -248,6 +248,7 @@ fn cluster_rows() -> Vec<Row> {
         "Access/GetUser" GetUserRequest { name: "cpr" } => "cpr admin";
         "Access/ListUsers" ListUsersRequest {} => ADMIN;
         "Access/SetPassword" SetPasswordRequest { user: "cpr" } => ADMIN;
+        "Passwords/RotatePassword" RotatePasswordRequest { user: "cpr" } => ADMIN;
         "Access/SetPassword" SetPasswordRequest { user: "cpr", imported_hash: ImportedHash::default() }
             => ADMIN, InvalidSetting;
         "Access/SetPermission" SetPermissionRequest { user: "gone", permission: all } => ADMIN, UserNotFound;

@@ -63,14 +63,16 @@ impl Planner<'_> {
 
     fn add_user(&mut self, user: &file::User) {
         let name = user.name.as_str();
-        let (password, algorithm) = match password(user) {
+        let (mut password, algorithm) = match password(user) {
             Ok(password) => (password, None),
             Err(PasswordError::Algorithm(algorithm)) => (None, Some(algorithm)),
             Err(PasswordError::Malformed(why)) => {
                 return self.add("user", name, None, Action::Fail(why.to_owned()));
             }
         };
-        if name == GUEST && (algorithm.is_some() || password.as_ref().is_some_and(is_default)) {
+        if name == GUEST
+            && (algorithm.is_some() || password.as_ref().is_some_and(|password| password.is(GUEST)))
+        {
             let why = "everybody knows its default password, which Skein would accept from any host";
             return self.add("user", name, None, skip(why));
         }
@@ -91,7 +93,10 @@ impl Planner<'_> {
             (false, false) => (Role::None, None),
         };
         let from_anywhere = (name == GUEST).then_some("it can log in from any host, not only on loopback");
-        let notes: Vec<_> = note.into_iter().chain(from_anywhere).collect();
+        let is_empty = password.take_if(|password| password.is("")).is_some();
+        let without_password =
+            is_empty.then_some("its password is empty, so it cannot log in with a password");
+        let notes: Vec<_> = note.into_iter().chain(from_anywhere).chain(without_password).collect();
         let place = self.steps.len();
         self.add("user", name, None, Action::User(role, password));
         if let Some(step) = self.steps.get_mut(place).filter(|_| !notes.is_empty()) {
@@ -127,7 +132,7 @@ fn password(user: &file::User) -> Result<Option<Password>, PasswordError> {
         return Ok(password.map(Password::Plain));
     };
     // Skein's management API writes this in place of a hash.
-    if hash == "redacted" {
+    if ["<redacted>", "redacted"].contains(&hash.as_str()) {
         return Err(PasswordError::Algorithm("an export from Skein".to_owned()));
     }
     let named =
@@ -151,12 +156,14 @@ fn password(user: &file::User) -> Result<Option<Password>, PasswordError> {
     }
 }
 
-fn is_default(password: &Password) -> bool {
-    match password {
-        Password::Plain(password) => password == GUEST,
-        Password::Hashed { salt, digest } => {
-            let salted = [&salt[..], GUEST.as_bytes()].concat();
-            digest[..] == Sha256::digest(&salted)[..] || digest[..] == Sha512::digest(&salted)[..]
+impl Password {
+    fn is(&self, text: &str) -> bool {
+        match self {
+            Self::Plain(password) => password == text,
+            Self::Hashed { salt, digest } => {
+                let salted = [&salt[..], text.as_bytes()].concat();
+                digest[..] == Sha256::digest(&salted)[..] || digest[..] == Sha512::digest(&salted)[..]
+            }
         }
     }
 }

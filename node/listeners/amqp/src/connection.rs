@@ -15,7 +15,7 @@ use skein_amqp::{
     types::ShortString,
 };
 use skein_node_service::{
-    Error,
+    Error, ErrorKind,
     listener::{GaugeGuard, Shed},
     meter::Charge,
 };
@@ -184,8 +184,10 @@ impl Connection {
                 self.send(Method::UpdateSecretOk(connection::UpdateSecretOk {}));
             }
             Event::Renewed(Err(error)) => {
-                let exception =
-                    Exception::new(Code::NotAllowed, format_args!("New secret was refused: {error}"));
+                // Any other error, such as a throttle, may pass, and clients reconnect after 320.
+                let is_wrong = error.kind() == ErrorKind::Unauthenticated;
+                let code = if is_wrong { Code::NotAllowed } else { Code::ConnectionForced };
+                let exception = Exception::new(code, format_args!("New secret was refused: {error}"));
                 self.fail(&exception.during(connection::CLASS_ID, connection::UpdateSecret::METHOD_ID));
             }
             Event::Released => self.begin_closing().released(),

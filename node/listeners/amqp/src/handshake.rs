@@ -131,7 +131,10 @@ impl Handshake<'_> {
             Some(reason) => Err(go_elsewhere(&reason)),
             None => tokio::select! {
                 biased;
-                logged_in = log_in(shared, &service, &self.info, &start) => Ok(logged_in?),
+                logged_in = log_in(shared, &service, &self.info, &start) => match logged_in {
+                    Err(Failure::Refused(exception)) if exception.code() == Code::ConnectionForced => Err(exception),
+                    logged_in => Ok(logged_in?),
+                },
                 exception = shared.unavailable() => Err(exception),
             },
         };
@@ -299,6 +302,9 @@ async fn log_in(
         retry_while_unavailable(|| service.log_in(anonymous.clone(), credentials.clone(), admits_guest))
             .await;
     let request = request.map_err(|error| match error.kind() {
+        _ if error.reason() == Some(Reason::LoginThrottled) => {
+            Exception::new(Code::ConnectionForced, error).into()
+        }
         ErrorKind::Unavailable => Exception::new(Code::ConnectionForced, error).into(),
         ErrorKind::ResourceExhausted => Exception::new(Code::NotAllowed, error).into(),
         _ => refuse(sasl::refused(mechanism, error.message())),

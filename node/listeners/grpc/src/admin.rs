@@ -10,7 +10,7 @@ use skein_proto::{
         dead_letters_server::DeadLetters, declarations_server::Declarations, enrollment_server::Enrollment,
         health_server::Health, invitations_server::Invitations, jwt_subjects_server::JwtSubjects,
         kafka_groups_server::KafkaGroups, labels_server::Labels, namespaces_server::Namespaces,
-        queues_server::Queues, topics_server::Topics,
+        passwords_server::Passwords, queues_server::Queues, topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -209,6 +209,12 @@ unary_calls! {
         update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse;
         delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse;
         list_namespaces(ListNamespacesRequest) -> ListNamespacesResponse;
+    }
+}
+
+unary_calls! {
+    Passwords for AccessService {
+        rotate_password(RotatePasswordRequest) -> RotatePasswordResponse;
     }
 }
 

@@ -28,8 +28,8 @@ use skein_proto::{
         invitations_server::InvitationsServer, jwt_subjects_server::JwtSubjectsServer,
         kafka_groups_server::KafkaGroupsServer, labels_server::LabelsServer,
         namespaces_server::NamespacesServer, open_transactions_server::OpenTransactionsServer,
-        placement_server::PlacementServer, queues_server::QueuesServer, search_server::SearchServer,
-        topics_server::TopicsServer, transactions_server::TransactionsServer,
+        passwords_server::PasswordsServer, placement_server::PlacementServer, queues_server::QueuesServer,
+        search_server::SearchServer, topics_server::TopicsServer, transactions_server::TransactionsServer,
     },
 };
 use tokio::sync::watch;
@@ -87,6 +87,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(HealthServer::new(HealthService(slot.clone()))))
         .add_service(checked!(InvitationsServer::new(InvitationsService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
+        .add_service(checked!(PasswordsServer::new(AccessService(slot.clone()))))
         .add_service(checked!(LabelsServer::new(AccessService(slot.clone()))))
         .add_service(checked!(AclsServer::new(AccessService(slot.clone()))))
         .add_service(checked!(JwtSubjectsServer::new(JwtSubjectsService(slot.clone()))))

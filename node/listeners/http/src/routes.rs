@@ -114,6 +114,7 @@ pub(super) const ROUTES: &[Route] = &[
     call("PATCH", "/users/{name}", "Access/UpdateUser"),
     call("DELETE", "/users/{name}", "Access/DeleteUser"),
     call("PUT", "/users/{user}/password", "Access/SetPassword"),
+    call("POST", "/users/{user}/password/rotate", "Passwords/RotatePassword"),
     call("PUT", "/users/{user}/permissions/{permission.namespace}", "Access/SetPermission"),
     call("POST", "/users/{user}/tokens", "Access/CreateToken"),
     call("DELETE", "/users/{user}/tokens/{name}", "Access/RevokeToken"),

@@ -33,13 +33,15 @@ use skein_proto::{
         GetUserResponse, ListAclsRequest, ListAclsResponse, ListDefaultQueueTypesRequest,
         ListDefaultQueueTypesResponse, ListNamespacesRequest, ListNamespacesResponse, ListUsersRequest,
         ListUsersResponse, Namespace as NamespaceInfo, RequireAuthenticationRequest,
-        RequireAuthenticationResponse, RevokeTokenRequest, RevokeTokenResponse, SetDefaultQueueTypeRequest,
-        SetDefaultQueueTypeResponse, SetJwtSubjectsRequest, SetJwtSubjectsResponse, SetLabelsRequest,
-        SetLabelsResponse, SetPasswordRequest, SetPasswordResponse, SetPermissionRequest,
-        SetPermissionResponse, UpdateNamespaceRequest, UpdateNamespaceResponse, UpdateUserRequest,
-        UpdateUserResponse, User as UserInfo,
+        RequireAuthenticationResponse, RevokeTokenRequest, RevokeTokenResponse, RotatePasswordRequest,
+        RotatePasswordResponse, SetDefaultQueueTypeRequest, SetDefaultQueueTypeResponse,
+        SetJwtSubjectsRequest, SetJwtSubjectsResponse, SetLabelsRequest, SetLabelsResponse,
+        SetPasswordRequest, SetPasswordResponse, SetPermissionRequest, SetPermissionResponse,
+        UpdateNamespaceRequest, UpdateNamespaceResponse, UpdateUserRequest, UpdateUserResponse,
+        User as UserInfo,
     },
 };
+use tokio::sync::Mutex;
 
 pub use self::convert::{checked_acl, describe_user};
 pub(crate) use self::refusals::refused_name;
@@ -54,6 +56,8 @@ pub struct AccessAdmin {
     writer: AccessWriter,
     config: AuthConfig,
     passwords: Passwords,
+    /// Keeps other changes of passwords, and deletions of users, from coming between the commands of a rotation.
+    changing_password: Mutex<()>,
 }
 
 /// Changes the configuration of a Kafka group, by its qualified name. An empty value removes its name.
@@ -78,7 +82,8 @@ impl AccessAdmin {
         passwords: &Passwords,
     ) -> Self {
         let writer = AccessWriter::new(handles, router);
-        Self { handles: Arc::clone(handles), writer, config: config.clone(), passwords: passwords.clone() }
+        let (config, passwords) = (config.clone(), passwords.clone());
+        Self { handles: Arc::clone(handles), writer, config, passwords, changing_password: Mutex::default() }
     }
 
     /// Refuses anonymous clients on every node, or admits them again.
@@ -151,6 +156,7 @@ impl AccessAdmin {
     ) -> Result<DeleteUserResponse, Error> {
         convert::check_user_name(&request.name)?;
         let local = |DeleteUserRequest { name }| async move {
+            let _alone = self.changing_password.lock().await;
             self.writer.change(&AccessCommand::DeleteUser { name }).await.map(|_| DeleteUserResponse {})
         };
         self.writer.on_leader(context, request, local).await
@@ -202,11 +208,47 @@ impl AccessAdmin {
         }
         let local = |SetPasswordRequest { user, password, imported_hash }| async move {
             let password = match imported_hash {
-                Some(hash) => Some(convert::imported_hash(&hash, &password)?),
+                Some(hash) => {
+                    let imported = convert::imported_hash(&hash, &password)?;
+                    (!self.is_empty_password(&imported).await?).then_some(imported)
+                }
                 None => self.hash(&user, &password).await?,
             };
+            let _alone = self.changing_password.lock().await;
             self.writer.change(&AccessCommand::SetPassword { user, password }).await?;
             Ok(SetPasswordResponse {})
+        };
+        self.writer.on_leader(context, request, local).await
+    }
+
+    /// Sets or removes a user's password, and ends no logins: it sets each SCRAM credential, as Kafka's API does.
+    #[boxed]
+    pub async fn rotate_password(
+        &self,
+        context: &RequestContext,
+        request: RotatePasswordRequest,
+    ) -> Result<RotatePasswordResponse, Error> {
+        convert::check_user_name(&request.user)?;
+        convert::check_password(&request.password)?;
+        require_level(&self.handles, FeatureLevel::TENTH, "keeping connections across a new password")
+            .await?;
+        let local = |RotatePasswordRequest { user, password }| async move {
+            let password = self.hash(&user, &password).await?;
+            let (sha512, sha256) = password.map(|password| (password.sha512, password.sha256)).unzip();
+            let _alone = self.changing_password.lock().await;
+            // The commands would create it.
+            let is_admin = self.writer.find_user(&user, |user| user.role == Role::Admin).await?;
+            let admin_count = self.writer.access().users().filter(|user| user.role == Role::Admin).count();
+            // The catalog may refuse this, and must then leave both credentials.
+            if sha256.is_none() && is_admin && admin_count == 1 {
+                self.writer.change(&AccessCommand::SetPassword { user, password: None }).await?;
+                return Ok(RotatePasswordResponse {});
+            }
+            for (is_sha512, verifier) in [(true, sha512), (false, sha256)] {
+                let command = AccessCommand::SetScramCredential { user: user.clone(), is_sha512, verifier };
+                self.writer.change(&command).await?;
+            }
+            Ok(RotatePasswordResponse {})
         };
         self.writer.on_leader(context, request, local).await
     }
@@ -374,6 +416,12 @@ impl AccessAdmin {
     ) -> Result<(), Error> {
         convert::check_user_name(refusals::Subject::of(command).user)?;
         require_level(&self.handles, FeatureLevel::TENTH, "changing a user through Kafka's API").await?;
+        if let AccessCommand::SetScramCredential { verifier: Some(verifier), .. } = command {
+            let password = PasswordVerifier { sha256: verifier.clone(), sha512: verifier.clone() };
+            if self.is_empty_password(&password).await? {
+                return Err(errors::invalid_setting("a password cannot be empty"));
+            }
+        }
         self.writer.submit(context, command).await.map(drop)
     }
 
@@ -519,6 +567,10 @@ impl AccessAdmin {
         let current = self.writer.access().user(user).and_then(|user| user.password.clone());
         let hashed = self.passwords.hash_replacing(password, current.as_ref()).await;
         hashed.map(Some).map_err(|_| refusals::hashing_busy())
+    }
+
+    async fn is_empty_password(&self, verifier: &PasswordVerifier) -> Result<bool, Error> {
+        self.passwords.verify("", verifier).await.map_err(|_| refusals::hashing_busy())
     }
 
     /// Whether a user has these and nothing else. One with tokens or permissions is in use, and must not pass for new.

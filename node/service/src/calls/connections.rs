@@ -1,6 +1,6 @@
 //! The calls of listeners whose clients log in once for a connection, and stay in one namespace.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures::{
     FutureExt as _,
@@ -62,6 +62,29 @@ impl Service {
     #[boxed]
     pub async fn renew_login(&self, context: &RequestContext, secret: String) -> Result<(), Error> {
         self.guard.renew(context, secret).await
+    }
+
+    /// Like [`Self::renew_login`], with any credentials.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn renew_login_with(
+        &self,
+        context: &RequestContext,
+        credentials: &Credentials,
+    ) -> Result<(), Error> {
+        self.guard.renew_with(context, credentials).await
+    }
+
+    /// Fails if the login of a connection has expired or been revoked.
+    #[doc(hidden)]
+    pub fn check_login(&self, context: &RequestContext) -> Result<(), Error> {
+        self.guard.check_login(context)
+    }
+
+    /// Returns the time within which a connection should renew its login; `None` if it need not.
+    #[doc(hidden)]
+    pub fn login_lifetime(&self, context: &RequestContext) -> Option<Duration> {
+        self.guard.login_lifetime(context)
     }
 
     /// Admits a connection to the namespace of its context.

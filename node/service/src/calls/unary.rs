@@ -133,6 +133,7 @@ forwarded_calls! {
     update_user(UpdateUserRequest) -> UpdateUserResponse = access.update_user;
     delete_user(DeleteUserRequest) -> DeleteUserResponse = access.delete_user;
     set_password(SetPasswordRequest) -> SetPasswordResponse = access.set_password;
+    rotate_password(RotatePasswordRequest) -> RotatePasswordResponse = access.rotate_password;
     set_permission(SetPermissionRequest) -> SetPermissionResponse = access.set_permission;
     create_token(CreateTokenRequest) -> CreateTokenResponse = access.create_token;
     revoke_token(RevokeTokenRequest) -> RevokeTokenResponse = access.revoke_token;

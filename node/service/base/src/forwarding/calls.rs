@@ -155,6 +155,7 @@ calls! {
     "Access/UpdateUser": UpdateUserRequest => UpdateUserResponse;
     "Access/DeleteUser": DeleteUserRequest => DeleteUserResponse;
     "Access/SetPassword": SetPasswordRequest => SetPasswordResponse;
+    "Passwords/RotatePassword": RotatePasswordRequest => RotatePasswordResponse;
     "Access/SetPermission": SetPermissionRequest => SetPermissionResponse;
     "Access/CreateToken": CreateTokenRequest => CreateTokenResponse;
     "Access/RevokeToken": RevokeTokenRequest => RevokeTokenResponse;

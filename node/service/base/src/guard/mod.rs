@@ -193,12 +193,29 @@ impl Guard {
         let Some(login) = &context.login else { return Ok(()) };
         let user = if login.method() == "token" { "" } else { login.name() };
         let credentials = self.or_token(Credentials::Password { user: user.to_owned(), password: secret });
-        let newer = Box::pin(self.log_in(context, &credentials, &mut self.view.current())).await;
+        self.renew_with(context, &credentials).await
+    }
+
+    /// Like [`Self::renew`], with any credentials.
+    pub async fn renew_with(&self, context: &RequestContext, credentials: &Credentials) -> Result<(), Error> {
+        let Some(login) = &context.login else { return Ok(()) };
+        let newer = Box::pin(self.log_in(context, credentials, &mut self.view.current())).await;
         let renewed = newer.and_then(|newer| match login.renew(&newer) {
             true => Ok(()),
             false => Err(LoginError::Invalid("the new secret is another user's".to_owned()).into()),
         });
         renewed.map_err(|error| self.login_failed(context, Some(login.name()), error))
+    }
+
+    /// Fails if the login of a connection has expired or been revoked.
+    pub fn check_login(&self, context: &RequestContext) -> Result<(), Error> {
+        let Some(login) = &context.login else { return Ok(()) };
+        Ok(login.check(&self.view.current(), self.clock.wall_ms()).map(drop)?)
+    }
+
+    /// Returns the time within which a connection should renew its login; `None` if it need not.
+    pub fn login_lifetime(&self, context: &RequestContext) -> Option<Duration> {
+        context.login.as_ref()?.lifetime(&self.view.current(), self.clock.wall_ms())
     }
 
     /// Clients that know only passwords send a token as one: without a user's name, or a JWT with any.
@@ -522,7 +539,8 @@ impl From<LoginError> for Error {
     fn from(error: LoginError) -> Self {
         let (kind, reason) = match error {
             LoginError::Invalid(_) => (ErrorKind::Unauthenticated, Reason::CredentialsInvalid),
-            LoginError::Throttled { .. } => (ErrorKind::Unauthenticated, Reason::LoginThrottled),
+            // Clients retry this code: another one at the same address may be at fault.
+            LoginError::Throttled { .. } => (ErrorKind::ResourceExhausted, Reason::LoginThrottled),
             LoginError::Busy => (ErrorKind::Unavailable, Reason::Busy),
         };
         Self::new(kind, reason, error.to_string())

@@ -298,6 +298,16 @@ impl Rule for node::SetPasswordRequest {
     }
 }
 
+impl Rule for node::RotatePasswordRequest {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![Use::Other(Requirement::Secrets(self.user.clone()))]
+    }
+
+    fn change(&self) -> Option<String> {
+        Some(format!("user: {:?}, removes: {}", self.user, self.password.is_empty()))
+    }
+}
+
 impl Rule for node::JoinNodeRequest {
     const NEEDS_NO_LOGIN: bool = true;
 
