@@ -277,7 +277,9 @@ def own_rules(api: Api) -> None:
     users = [hashed("secret") | {"name": "root", "tags": "administrator"}, guest, ops]
     api("POST definitions", 204, {"users": users, "permissions": [ALL | {"user": "guest", "vhost": "/"}]})
     api("PATCH v1/users/ops", 200, {"role": "ROLE_MONITOR"})
-    api.get("users", [{"name": "ops", "tags": ["night", "monitoring"], "password_hash": "redacted"}, {"name": "root"}])
+    api.get(
+        "users", [{"name": "ops", "tags": ["night", "monitoring"], "password_hash": "<redacted>"}, {"name": "root"}]
+    )
     api.get("v1/labels/namespaces/shop", {"description": "The shop"})
     api("PUT v1/users/ops/permissions/shop", 200, {"permission": {"consume": ["a.*", "b"], "publish": ["a*"]}})
     api.get("permissions/shop/ops", {"read": r"^a\..*$|^b$", "write": r"^(?!amq\.default$)(?:^a.*$)", "configure": ""})

@@ -99,6 +99,11 @@ pub(super) async fn import(caller: &Caller<'_>, only: Option<&str>, file: Fields
         .list("users")?
         .iter()
         .any(|user| user["name"] == GUEST && users::is_default_guest(GUEST, Fields(user)));
+    if only.is_none() {
+        let named =
+            file.list("users")?.iter().filter_map(|user| Some((user["name"].as_str()?, Fields(user))));
+        users::refuse_redacted(caller, named.collect()).await?;
+    }
     let mut steps = Vec::new();
     for &section in sections(only) {
         for (index, item) in file.list(section)?.iter().enumerate() {
@@ -123,11 +128,7 @@ async fn define(caller: &Caller<'_>, only: Option<&str>, section: &str, item: Fi
     let is_temporary = |queue: &str| queue.starts_with(RESERVED_PREFIX);
     match section {
         "vhosts" => vhosts::put(caller, name?, item).await,
-        "users" => {
-            let name = name?;
-            users::put(caller, name, item).await?;
-            limits::set_all(caller, Holder::User, name, item.object("limits")).await
-        }
+        "users" => users::put(caller, name?, item).await,
         "permissions" => permissions::put(caller, vhost?, item.required("user")?, item).await,
         "parameters" => limits::set_all(caller, Holder::Vhost, vhost?, item.object("value")).await,
         "policies" => topology::put_policy(caller, vhost?, name?, item).await,

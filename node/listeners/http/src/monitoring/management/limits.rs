@@ -20,6 +20,29 @@ impl Holder {
         let limits = [("max-connections", quota.connections), ("max-queues", queues)].into_iter();
         limits.filter(|(_, value)| *value > 0).map(|(name, value)| (name.to_owned(), value.into())).collect()
     }
+
+    /// Returns a quota with these limits changed. A negative value lifts its limit.
+    pub(super) fn with_limits(self, mut quota: Quota, limits: Fields<'_>) -> Result<Quota, Refusal> {
+        let names = match limits.0 {
+            Value::Object(limits) => limits.keys(),
+            Value::Null => return Ok(quota),
+            Value::Array(none) if none.is_empty() => return Ok(quota),
+            _ => return Err(Refusal::invalid("the limits must be an object")),
+        };
+        for limit in names {
+            // A quota of 0 would allow everything.
+            let value = limits.integer::<i64>(limit)?.filter(|value| *value != 0);
+            let value = value.ok_or_else(|| Refusal::invalid("give a value other than 0"))?;
+            let value = u64::try_from(value).unwrap_or(0);
+            match (self, limit.as_str()) {
+                (_, "max-connections") => quota.connections = value,
+                (Self::Vhost, "max-queues") => quota.queues = value,
+                _ if value == 0 => {}
+                _ => return Err(Refusal::unsupported(limit)),
+            }
+        }
+        Ok(quota)
+    }
 }
 
 pub(super) async fn list(
@@ -36,7 +59,6 @@ pub(super) async fn list(
         .collect())
 }
 
-/// A negative value lifts the limit.
 pub(super) async fn set(
     caller: &Caller<'_>,
     holder: Holder,
@@ -44,29 +66,17 @@ pub(super) async fn set(
     limit: &str,
     value: Option<i64>,
 ) -> Outcome {
-    // A quota of 0 would allow everything.
-    let value =
-        value.filter(|value| *value != 0).ok_or_else(|| Refusal::invalid("give a value other than 0"))?;
-    let value = u64::try_from(value).unwrap_or(0);
+    set_all(caller, holder, name, Fields(&json!({ limit: value }))).await
+}
+
+pub(super) async fn set_all(caller: &Caller<'_>, holder: Holder, name: &str, limits: Fields<'_>) -> Outcome {
     let (name, old) = quotas(caller, holder, Some(name)).await?.pop().ok_or_else(Refusal::not_found)?;
-    let quota = Some(match (holder, limit) {
-        (_, "max-connections") => Quota { connections: value, ..old },
-        (Holder::Vhost, "max-queues") => Quota { queues: value, ..old },
-        _ if value == 0 => old,
-        _ => return Err(Refusal::unsupported(limit)),
-    });
+    let quota = Some(holder.with_limits(old, limits)?);
     if holder == Holder::User {
         caller.service.update_user(&caller.context, UpdateUserRequest { name, role: None, quota }).await?;
     } else {
         let request = UpdateNamespaceRequest { name: vhosts::namespace(&name)?, quota };
         caller.service.update_namespace(&caller.context, request).await?;
-    }
-    Ok(Answer::Done)
-}
-
-pub(super) async fn set_all(caller: &Caller<'_>, holder: Holder, name: &str, limits: Fields<'_>) -> Outcome {
-    for limit in limits.0.as_object().unwrap_or(&Map::new()).keys() {
-        set(caller, holder, name, limit, limits.integer(limit)?).await?;
     }
     Ok(Answer::Done)
 }

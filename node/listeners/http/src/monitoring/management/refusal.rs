@@ -9,6 +9,7 @@ use axum::{
 };
 use serde_json::{Value, json};
 use skein_node_service::{Error, ErrorKind};
+use skein_proto::node::Reason;
 
 use super::json_response;
 use crate::failure::Failure;
@@ -36,6 +37,11 @@ impl Refusal {
 
     pub(super) fn unsupported(what: &str) -> Self {
         Self::invalid(format!("Skein does not support {what}"))
+    }
+
+    pub(super) fn with_field(mut self, name: &str, value: Value) -> Self {
+        self.body[name] = value;
+        self
     }
 
     pub(super) fn is_transient(&self) -> bool {
@@ -80,6 +86,7 @@ impl Refusal {
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         match error.kind() {
+            _ if error.reason() == Some(Reason::LoginThrottled) => Self::unavailable(error.message()),
             // RabbitMQ spells the two differently, and answers both with 401.
             ErrorKind::Unauthenticated => {
                 Self::new(StatusCode::UNAUTHORIZED, "not_authorized", error.message())

@@ -9,8 +9,8 @@ use skein_proto::{
     features::FeatureLevel,
     node::{
         CreateUserRequest, DeleteUserRequest, GetJwtSubjectsRequest, GetUserRequest, ImportedHash,
-        ListUsersRequest, Role, SetJwtSubjectsRequest, SetLabelsRequest, SetPasswordRequest,
-        UpdateUserRequest, User, WhoAmIRequest,
+        ListUsersRequest, Reason, Role, RotatePasswordRequest, SetJwtSubjectsRequest, SetLabelsRequest,
+        SetPasswordRequest, UpdateUserRequest, User, WhoAmIRequest,
     },
 };
 
@@ -19,8 +19,11 @@ use super::{Answer, Outcome, fields::Fields, limits::Holder, reads::Caller, refu
 /// The name of RabbitMQ's first user, and its password. Anonymous clients go by it.
 pub(super) const GUEST: &str = "guest";
 
-/// Stands for a password's hash, which no call returns. Written back, it keeps the password.
-const REDACTED: &str = "redacted";
+/// Stands for a password's hash, which no call returns. It is not Base64, so that RabbitMQ refuses it as a hash.
+const REDACTED: &str = "<redacted>";
+
+/// The same in the exports of earlier releases.
+const FORMERLY_REDACTED: &str = "redacted";
 
 /// RabbitMQ's salt, which comes before the digest.
 const SALT_BYTES: usize = 4;
@@ -77,7 +80,10 @@ pub(super) async fn put(caller: &Caller<'_>, name: &str, body: Fields<'_>) -> Ou
             "everybody knows this password of guest, which Skein would accept from any host",
         ));
     }
+    refuse_redacted(caller, vec![(name, body)]).await?;
     let old = find(caller, Some(name)).await?.pop();
+    let old_quota = old.as_ref().and_then(|old| old.quota).unwrap_or_default();
+    let quota = Holder::User.with_limits(old_quota, body.object("limits"))?;
     let Labels { tags: old_tags, description } = labels(caller, name);
     let (has_new_tags, level) =
         (with_role(old_tags, role) != tags, caller.state.api.groups.catalog().feature_level());
@@ -99,22 +105,51 @@ pub(super) async fn put(caller: &Caller<'_>, name: &str, body: Fields<'_>) -> Ou
             service.set_jwt_subjects(context, SetJwtSubjectsRequest { user, subjects: Vec::new() }).await?;
         }
     }
-    // The old password must not gain the new rights. The caller's own changes last, since that ends its login.
+    // The caller's own password changes last, since that may end its login.
     if let Some(request) = password.take_if(|_| context.principal.user().is_none_or(|own| **own != *name)) {
-        service.set_password(context, request).await?;
+        match old.is_some() && role as i32 > old_role as i32 {
+            true => replace_password(caller, request).await?,
+            false => rotate_password(caller, request).await?,
+        }
     }
     if has_new_tags {
         let request = SetLabelsRequest { kind: "users".to_owned(), name: name.to_owned(), tags, description };
         service.set_labels(context, request).await?;
     }
-    if old_role != role {
-        let request = UpdateUserRequest { name: name.to_owned(), role: Some(role.into()), quota: None };
+    if (old_role, old_quota) != (role, quota) {
+        let quota = (quota != old_quota).then_some(quota);
+        let request = UpdateUserRequest { name: name.to_owned(), role: Some(role.into()), quota };
         service.update_user(context, request).await?;
     }
     if let Some(request) = password {
-        service.set_password(context, request).await?;
+        rotate_password(caller, request).await?;
     }
     Ok(Answer::put(old.is_none()))
+}
+
+/// Refuses users whose hash is redacted and who have no password here to keep: nobody could log in as them.
+pub(super) async fn refuse_redacted(
+    caller: &Caller<'_>,
+    users: Vec<(&str, Fields<'_>)>,
+) -> Result<(), Refusal> {
+    let mut names = Vec::new();
+    for (name, body) in users {
+        if password(name, body).is_ok_and(|change| change.is_none())
+            && !find(caller, Some(name)).await?.first().is_some_and(|user| user.has_password)
+        {
+            names.push(name);
+        }
+    }
+    if names.is_empty() {
+        return Ok(());
+    }
+    let reason = format!(
+        "nothing was changed, because an export of Skein has no hashes. Give each of these {} users a password, or an \
+         empty password_hash for none: {names:?}",
+        names.len()
+    );
+    // A long reason is cut.
+    Err(Refusal::invalid(reason).with_field("users", json!(names)))
 }
 
 pub(super) async fn delete(caller: &Caller<'_>, name: &str) -> Outcome {
@@ -142,11 +177,34 @@ pub(super) fn is_default_guest(name: &str, body: Fields<'_>) -> bool {
     given.is_some_and(|set| set.password == GUEST || set.imported_hash.is_some_and(is_default))
 }
 
-/// Returns the change of the password, if there is one.
+/// Ends the logins with other passwords, which must not gain a new role.
+async fn replace_password(caller: &Caller<'_>, request: SetPasswordRequest) -> Result<(), Refusal> {
+    if request.imported_hash.is_some() {
+        let removal = SetPasswordRequest { user: request.user.clone(), ..SetPasswordRequest::default() };
+        caller.service.set_password(&caller.context, removal).await?;
+    }
+    Ok(caller.service.set_password(&caller.context, request).await.map(drop)?)
+}
+
+/// Ends no connections, unless the cluster is too old for that.
+async fn rotate_password(caller: &Caller<'_>, request: SetPasswordRequest) -> Result<(), Refusal> {
+    if request.imported_hash.is_none() {
+        let rotation =
+            RotatePasswordRequest { user: request.user.clone(), password: request.password.clone() };
+        match caller.service.rotate_password(&caller.context, rotation).await {
+            Err(error) if matches!(error.reason(), Some(Reason::FeatureLevelTooLow | Reason::NodeTooOld)) => {
+            }
+            rotated => return Ok(rotated.map(drop)?),
+        }
+    }
+    Ok(caller.service.set_password(&caller.context, request).await.map(drop)?)
+}
+
+/// Returns the change of the password; `None` if its hash is redacted. As in RabbitMQ, a body without one removes it.
 fn password(user: &str, body: Fields<'_>) -> Result<Option<SetPasswordRequest>, Refusal> {
     let (password, imported_hash) = match (body.text("password")?, body.text("password_hash")?) {
-        (None, None | Some(REDACTED)) => return Ok(None),
-        (password, None | Some("" | REDACTED)) => (password.unwrap_or_default(), None),
+        (None | Some(""), Some(REDACTED | FORMERLY_REDACTED)) => return Ok(None),
+        (password, None | Some("" | REDACTED | FORMERLY_REDACTED)) => (password.unwrap_or_default(), None),
         (None | Some(""), Some(hash)) => {
             // Its length tells the algorithm.
             let mut salt = Bytes::from(BASE64_STANDARD.decode(hash).unwrap_or_default());
