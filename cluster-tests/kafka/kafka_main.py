@@ -16,6 +16,7 @@ import kafka_mirror
 import kafka_move
 import kafka_tools
 import librdkafka
+import renewed_tokens
 import rolling_protocol
 import shares
 import topic_changes
@@ -47,6 +48,7 @@ def parse() -> argparse.Namespace:
     commands.add_parser("compression", help="the bytes that consumers get from compacted topics, for each codec")
     commands.add_parser("move", help="docs/moving-from-kafka.md under live traffic, to Skein and back")
     commands.add_parser("rolling", help="groups that change between the classic protocol and KIP-848, under kills")
+    commands.add_parser("tokens", help="Java and librdkafka with OAuth tokens that expire every few seconds")
     commands.add_parser("frozen", help="librdkafka with short timeouts, whose leader freezes")
     commands.add_parser("followers", help="consumers that fetch from a follower, which fails in several ways")
     commands.add_parser("widest", help="clients of every protocol on a topic with the most partitions")
@@ -56,6 +58,8 @@ def parse() -> argparse.Namespace:
 def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
     if options.command == "tools":
         return kafka_tools.run(None if options.kafka else options.node, java, scratch)
+    if options.command == "tokens":
+        return renewed_tokens.run(options.node, options.programs / "skein", java, scratch)
     if options.command == "frozen":
         with Skein(options.node, scratch / "skein") as skein:
             return frozen_kafka.run(skein)

@@ -13,7 +13,10 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::{BufMut as _, Bytes, BytesMut};
 pub use kafka_protocol::{ResponseError, messages, protocol::StrBytes, records::Record};
 use kafka_protocol::{
-    messages::{RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslHandshakeRequest, TopicName},
+    messages::{
+        RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslAuthenticateResponse,
+        SaslHandshakeRequest, TopicName,
+    },
     protocol::{Decodable as _, Encodable as _, HeaderVersion as _, Request},
 };
 use skein_client::connector::Stream;
@@ -95,15 +98,28 @@ impl Connection {
         self.authenticate(format!("\0{user}\0{password}")).await.map(drop)
     }
 
+    /// Logs in by SASL OAUTHBEARER, or logs in again. Returns the milliseconds within which to do that again.
+    ///
+    /// # Errors
+    /// When the node refuses, with its message.
+    pub async fn log_in_by_token(&mut self, token: &str) -> Result<i64> {
+        self.call(1, &SaslHandshakeRequest::default().with_mechanism(text("OAUTHBEARER"))).await?;
+        Ok(self.sasl_step(format!("n,,\u{1}auth=Bearer {token}\u{1}\u{1}")).await?.session_lifetime_ms)
+    }
+
     /// Makes one step of a SASL exchange.
     ///
     /// # Errors
     /// When the node refuses, with its message.
     pub async fn authenticate(&mut self, message: String) -> Result<Bytes> {
+        Ok(self.sasl_step(message).await?.auth_bytes)
+    }
+
+    async fn sasl_step(&mut self, message: String) -> Result<SaslAuthenticateResponse> {
         let answer =
             self.call(2, &SaslAuthenticateRequest::default().with_auth_bytes(message.into())).await?;
         ensure!(answer.error_code == 0, "{}", answer.error_message.unwrap_or_default().as_str());
-        Ok(answer.auth_bytes)
+        Ok(answer)
     }
 
     /// Sends a request, and reads its response.

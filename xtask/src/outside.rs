@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 24] = [
+const JOBS: [(&str, &str); 25] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -63,6 +63,7 @@ const JOBS: [(&str, &str); 24] = [
     ("kafka/librdkafka", "kafka librdkafka --part"),
     ("kafka/mirror", "kafka mirror"),
     ("kafka/shares", "kafka shares"),
+    ("kafka/tokens", "kafka tokens"),
     ("kafka/tools", "kafka tools"),
     ("stubs/go", "stubs go"),
     ("stubs/java", "stubs java"),
@@ -178,6 +179,7 @@ fn is_skipped(command: &str) -> Result<bool> {
                 "exactly-once",
                 "shares",
                 "mirror",
+                "tokens",
                 "tools",
                 "librdkafka",
                 "java",

@@ -13,6 +13,7 @@ mod backup;
 mod bad_input;
 mod callers;
 mod catch_up;
+mod changing_logins;
 mod chaos;
 mod damage;
 mod damaged_tails;

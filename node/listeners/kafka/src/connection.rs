@@ -1,7 +1,6 @@
 //! Serves the requests of a client that has logged in, and answers them in order.
 
 use std::{
-    convert::Infallible,
     pin::pin,
     sync::{
         Arc, Once,
@@ -110,33 +109,42 @@ impl<'a> Connection<'a> {
         }
     }
 
-    pub(super) async fn run(
+    /// Serves requests until the client wants to renew its login, and all that it has sent before is answered.
+    pub(super) async fn run<'m: 'a>(
         &'a self,
-        reader: Reader<'a, impl AsyncRead + Unpin>,
-        writer: Writer<'a, impl AsyncWrite + Unpin>,
-    ) -> Closing {
+        reader: &mut Reader<'m, impl AsyncRead + Unpin>,
+        writer: &mut Writer<'_, impl AsyncWrite + Unpin>,
+    ) -> Result<(), Closing> {
         let (queue, waiting) = mpsc::channel(IN_FLIGHT_MAX);
         let mut answering = pin!(self.answer(waiting, writer));
-        let closing = tokio::select! {
+        let read = tokio::select! {
             biased;
-            Err(closing) = self.read(reader, queue) => closing,
-            Err(closing) = &mut answering => return closing,
+            read = self.read(reader, queue) => read,
+            Err(closing) = &mut answering => return Err(closing),
         };
         self.count_urgent(true);
+        if read.is_ok() {
+            return answering.await.map(|()| self.count_urgent(false));
+        }
         self.is_lingering.store(true, Relaxed);
         // However that ends, the connection is over.
         let _ = time::timeout(LINGER, answering).await;
-        closing
+        read
     }
 
-    async fn read(
+    async fn read<'m: 'a>(
         &'a self,
-        mut reader: Reader<'a, impl AsyncRead + Unpin>,
+        reader: &mut Reader<'m, impl AsyncRead + Unpin>,
         queue: mpsc::Sender<PendingRequest<'a>>,
-    ) -> Result<Infallible, Closing> {
+    ) -> Result<(), Closing> {
+        let is_by_sasl = self.context.login.as_ref().is_some_and(|login| login.method() != "certificate");
         loop {
             let permit = queue.reserve().await.map_err(|_| Closing::Ended)?;
             let frame = reader.next(true).await?;
+            if is_by_sasl && frame.is(ApiKey::SaslHandshake) {
+                reader.put_back(frame);
+                return Ok(());
+            }
             if !frame.is(ApiKey::Fetch) {
                 self.count_urgent(true);
             }
@@ -173,13 +181,14 @@ impl<'a> Connection<'a> {
     async fn answer(
         &self,
         mut waiting: mpsc::Receiver<PendingRequest<'_>>,
-        mut writer: Writer<'_, impl AsyncWrite + Unpin>,
-    ) -> Result<Infallible, Closing> {
+        writer: &mut Writer<'_, impl AsyncWrite + Unpin>,
+    ) -> Result<(), Closing> {
         loop {
             if waiting.is_empty() {
                 writer.flush().await?;
             }
-            let next = time::timeout(IDLE_MAX, waiting.recv()).await.ok().flatten().ok_or(Closing::Ended)?;
+            let next = time::timeout(IDLE_MAX, waiting.recv()).await.map_err(|_| Closing::Ended)?;
+            let Some(next) = next else { return Ok(()) };
             let mut serving = pin!(self.serve(next));
             let served = match future::poll_immediate(&mut serving).await {
                 Some(served) => served,
@@ -208,14 +217,15 @@ impl<'a> Connection<'a> {
         }
         match request {
             PendingRequest::Proposed { header, wants_answer: true, outcome, .. } => {
-                Ok(Some(Answer::Response(header, outcome.await.into(), Vec::new())))
+                let response = outcome.await;
+                if first_error(&response).is_some() {
+                    self.close_if_lapsed()?;
+                }
+                Ok(Some(Answer::Response(header, response.into(), Vec::new())))
             }
             // Closing is the only way to make such a producer look for the leader again.
             PendingRequest::Proposed { outcome, .. } => {
-                let response = outcome.await;
-                let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
-                let failed = partitions.find(|partition| partition.error_code != 0);
-                failed.map_or(Ok(None), |partition| Err(Closing::Unacknowledged(partition.error_code)))
+                first_error(&outcome.await).map_or(Ok(None), |code| Err(Closing::Unacknowledged(code)))
             }
             PendingRequest::Unserved { frame: Frame { bytes, memory: _memory }, _backlog: backlog } => {
                 drop(backlog);
@@ -230,9 +240,16 @@ impl<'a> Connection<'a> {
                 };
                 self.refuse_delayed(&request, header.version)?;
                 let (response, charges) = dispatch::serve(&self.call(&header), request).await;
+                self.close_if_lapsed()?;
                 Ok(Some(Answer::Response(header, response, charges)))
             }
         }
+    }
+
+    /// The protocol has no error for a login that has expired or been revoked, so the response would report a missing
+    /// permission, which clients take as final. Without a response, they log in again and repeat the request.
+    fn close_if_lapsed(&self) -> Result<(), Closing> {
+        self.service.check_login(self.context).map_err(|error| Closing::Refused(error.to_string()))
     }
 
     /// Refuses a request that its producer may have repeated elsewhere, and that would hit a later transaction.
@@ -278,4 +295,9 @@ impl<'a> Connection<'a> {
             hurry,
         }
     }
+}
+
+fn first_error(response: &ProduceResponse) -> Option<i16> {
+    let partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
+    partitions.map(|partition| partition.error_code).find(|code| *code != 0)
 }

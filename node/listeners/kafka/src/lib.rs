@@ -32,7 +32,7 @@ mod traffic;
 mod transactions;
 mod users;
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use skein_node_config::KafkaConfig;
@@ -143,9 +143,15 @@ impl KafkaListener {
         };
         context.stats = Some(Arc::clone(&stats));
         let connection = Connection::new(&service, &context, &self.config, &rank, is_tls);
+        let serving = async {
+            loop {
+                connection.run(&mut reader, &mut writer).await?;
+                Box::pin(Login::renew(&self.env, &service, &context, &mut reader, &mut writer)).await?;
+            }
+        };
         tokio::select! {
             biased;
-            closing = connection.run(reader, writer) => closing,
+            Err::<Infallible, Closing>(closing) = serving => closing,
             revoked = admitted.revoked() => Closing::Refused(revoked.to_string()),
             () = info.closed.cancelled() => if stats.is_dismissed() { Closing::Ended } else { Closing::Evicted },
         }

@@ -1,4 +1,5 @@
-//! The beginning of a connection. The client decides whether it logs in: by SASL, or else by its certificate, or not.
+//! The login of a connection. The client decides whether it logs in: by SASL, or else by its certificate, or not. After
+//! SASL it may log in again on the same connection, before its token expires (KIP-368).
 
 use std::{future, sync::Arc, time::Duration};
 
@@ -7,13 +8,13 @@ use skein_kafka::{
     AnyRequest, AnyResponse, Header, Request, ResponseError, StrBytes,
     messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
 };
-use skein_node_auth::Credentials;
-use skein_node_env::{Env, net::ConnectionInfo};
+use skein_node_auth::{self as auth, Credentials};
+use skein_node_env::{Env, clock, net::ConnectionInfo};
 use skein_node_service::{
     Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, ServiceSlot,
     listener::retry_while_unavailable,
 };
-use skein_proto::node::Reason;
+use skein_proto::names::DEFAULT_NAMESPACE;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time,
@@ -30,6 +31,8 @@ use super::{
 const EXCHANGE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a client that is denied has to close first. kafka-python drops data that it reads together with EOF.
 const LINGER_MAX: Duration = Duration::from_millis(250);
+/// The longest lifetime of a login that a client is told. Clients convert it to nanoseconds, which may overflow.
+const LIFETIME_MAX: Duration = Duration::from_hours(24);
 
 /// A connection that is admitted to its namespace.
 pub(super) struct Session {
@@ -38,17 +41,21 @@ pub(super) struct Session {
     pub(super) admitted: OpenConnection,
 }
 
-/// A connection that is not.
+/// A connection while it logs in.
 pub(super) struct Login<'a, 'm, R, W> {
     env: &'a Env,
-    slot: &'a ServiceSlot,
     service: Arc<Service>,
-    info: &'a ConnectionInfo,
-    admit: &'a (dyn Fn() -> bool + Send + Sync),
     reader: &'a mut Reader<'m, R>,
     writer: &'a mut Writer<'m, W>,
     /// The SaslAuthenticate that waits for its response. `None` in the first version of SASL, which has bare messages.
     asked: Option<Header>,
+}
+
+/// The parts of a new connection that admit it.
+#[derive(Clone, Copy)]
+struct Admission<'a> {
+    info: &'a ConnectionInfo,
+    admit: &'a (dyn Fn() -> bool + Send + Sync),
 }
 
 /// Why a client is not admitted.
@@ -73,10 +80,11 @@ impl From<sasl::MalformedSasl> for Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         // A throttle is among these: another client at the same address may have caused it.
-        let may_pass = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::ResourceExhausted);
-        match may_pass || error.reason() == Some(Reason::LoginThrottled) {
-            true => Closing::Refused(error.to_string()).into(),
-            false => Self::Denied(error.to_string()),
+        match error.kind() {
+            ErrorKind::Unavailable | ErrorKind::ResourceExhausted => {
+                Closing::Refused(error.to_string()).into()
+            }
+            _ => Self::Denied(error.to_string()),
         }
     }
 }
@@ -92,30 +100,49 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
     ) -> Result<Session, Closing> {
         let service = retry_while_unavailable(|| future::ready(slot.shared())).await;
         let service = service.map_err(|error| Closing::Refused(error.to_string()))?;
-        let mut login = Self { env, slot, service, info, admit, reader, writer, asked: None };
-        match login.log_in().await {
+        let mut login = Self { env, service, reader, writer, asked: None };
+        let outcome = login.log_in(slot, Admission { info, admit }).await;
+        login.conclude(outcome).await
+    }
+
+    /// Serves the SASL exchange with which a client renews its login. The next frame is its SaslHandshake.
+    pub(super) async fn renew(
+        env: &'a Env,
+        service: &Arc<Service>,
+        context: &RequestContext,
+        reader: &'a mut Reader<'m, R>,
+        writer: &'a mut Writer<'m, W>,
+    ) -> Result<(), Closing> {
+        let mut login = Self { env, service: Arc::clone(service), reader, writer, asked: None };
+        let outcome = time::timeout(EXCHANGE_WAIT_MAX, login.log_in_again(context)).await;
+        login.conclude(outcome.unwrap_or(Err(Closing::Stalled.into()))).await
+    }
+
+    /// Tells a client that is denied why that is.
+    async fn conclude<T>(mut self, outcome: Result<T, Failure>) -> Result<T, Closing> {
+        match outcome {
             Ok(logged_in) => Ok(logged_in),
             Err(Failure::Closing(closing)) => Err(closing),
             Err(Failure::Denied(why)) => {
-                if let Some(header) = login.asked.take() {
+                if let Some(header) = self.asked.take() {
                     let refusal = SaslAuthenticateResponse::default()
                         .with_error_code(ResponseError::SaslAuthenticationFailed.code())
                         .with_error_message(Some(StrBytes::from_string(why.clone())));
-                    login.respond(&header, refusal.into()).await?;
-                    let _ = time::timeout(LINGER_MAX, login.reader.next(false)).await;
+                    self.respond(&header, refusal.into()).await?;
+                    let _ = time::timeout(LINGER_MAX, self.reader.next(false)).await;
                 }
                 Err(Closing::Refused(why))
             }
         }
     }
 
-    async fn log_in(&mut self) -> Result<Session, Failure> {
+    async fn log_in(&mut self, slot: &ServiceSlot, admission: Admission<'_>) -> Result<Session, Failure> {
         // A client may keep a connection in reserve, and say no more than ApiVersions for minutes. If it needs no
         // SASL, that must not run into the deadline for logins.
-        let certificate = self.info.client_certificate.clone().map(Credentials::Certificate);
+        let certificate = admission.info.client_certificate.clone().map(Credentials::Certificate);
         let claim = certificate.map(|credentials| Claim { credentials, namespace: None });
-        let needs_sasl = claim.is_none() && self.slot.requires_authentication();
-        let mut implicit = if needs_sasl { None } else { Some(self.enter(claim).await) };
+        let needs_sasl = claim.is_none() && slot.requires_authentication();
+        let mut implicit = if needs_sasl { None } else { Some(self.enter(admission, claim).await) };
         loop {
             let frame = time::timeout(IDLE_MAX, self.reader.next(matches!(implicit, Some(Ok(_))))).await;
             let frame = frame.unwrap_or(Err(Closing::Ended))?;
@@ -129,16 +156,40 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
                 DecodedFrame::Answered(header, response) => self.respond(&header, response).await?,
                 DecodedFrame::Request(header, AnyRequest::Basic(Request::SaslHandshake(request))) => {
                     drop(implicit);
-                    let exchange =
-                        time::timeout(EXCHANGE_WAIT_MAX, self.exchange(&header, &request.mechanism));
-                    return exchange.await.unwrap_or(Err(Closing::Stalled.into()));
+                    let by_sasl = async {
+                        let (claim, last_word) = self.exchange(&header, &request.mechanism).await?;
+                        let session = self.enter(admission, Some(claim)).await?;
+                        self.send(last_word, self.service.login_lifetime(&session.context)).await?;
+                        Ok(session)
+                    };
+                    return time::timeout(EXCHANGE_WAIT_MAX, by_sasl)
+                        .await
+                        .unwrap_or(Err(Closing::Stalled.into()));
                 }
                 DecodedFrame::Request(..) => unreachable!("the frame has the key of SaslHandshake"),
             }
         }
     }
 
-    async fn exchange(&mut self, handshake: &Header, name: &str) -> Result<Session, Failure> {
+    async fn log_in_again(&mut self, context: &RequestContext) -> Result<(), Failure> {
+        let frame = self.reader.next(false).await?.bytes;
+        let (header, Request::SaslHandshake(request)) =
+            skein_kafka::decode_request(frame).map_err(Closing::from)?
+        else {
+            unreachable!("the frame has the key of SaslHandshake");
+        };
+        let (Claim { credentials, namespace }, last_word) =
+            self.exchange(&header, &request.mechanism).await?;
+        if namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE) != context.namespace {
+            return Err(Failure::Denied("a connection cannot change its namespace".to_owned()));
+        }
+        let service = Arc::clone(&self.service);
+        retry_while_unavailable(|| service.renew_login_with(context, &credentials)).await?;
+        Ok(self.send(last_word, service.login_lifetime(context)).await?)
+    }
+
+    /// Returns the client's claim, and the last message, which is sent once the claim is verified.
+    async fn exchange(&mut self, handshake: &Header, name: &str) -> Result<(Claim, String), Failure> {
         let mechanism = Mechanism::named(name);
         let error_code = mechanism.map_or(ResponseError::UnsupportedSaslMechanism.code(), |_| 0);
         let offered = Mechanism::ALL.map(|(name, _)| StrBytes::from_static_str(name)).to_vec();
@@ -148,7 +199,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
             mechanism.ok_or_else(|| Failure::Denied("the SASL mechanism is unknown".to_owned()))?;
         let is_bare = handshake.version == 0;
         let first = self.receive(is_bare).await?;
-        let (claim, last_word) = match mechanism {
+        Ok(match mechanism {
             Mechanism::Plain => (sasl::plain(&first)?, String::new()),
             Mechanism::OAuthBearer => (sasl::bearer(&first)?, String::new()),
             Mechanism::Scram(hash) => {
@@ -157,34 +208,36 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
                 let random = self.env.random();
                 let exchange =
                     exchange.challenge(challenge, &format!("{:016x}{:016x}", random.u64(), random.u64()));
-                self.send(exchange.server_first().to_owned()).await?;
+                self.send(exchange.server_first().to_owned(), None).await?;
                 let (mut claim, last_word) = exchange.finish(&self.receive(is_bare).await?)?;
                 if let Credentials::Scram(answer) = &mut claim.credentials {
                     answer.set_client_id(handshake.client_id.as_str());
                 }
                 (claim, last_word)
             }
-        };
-        let logged_in = self.enter(Some(claim)).await?;
-        self.send(last_word).await?;
-        Ok(logged_in)
+        })
     }
 
-    async fn enter(&mut self, claim: Option<Claim>) -> Result<Session, Failure> {
-        let mut anonymous = RequestContext::client(Principal::Anonymous, Some(self.info.remote_addr));
+    async fn enter(
+        &mut self,
+        Admission { info, admit }: Admission<'_>,
+        claim: Option<Claim>,
+    ) -> Result<Session, Failure> {
+        let mut anonymous = RequestContext::client(Principal::Anonymous, Some(info.remote_addr));
         anonymous.is_kafka = true;
-        anonymous.evict = Some(self.info.closed.clone());
+        anonymous.evict = Some(info.closed.clone());
         let (credentials, namespace) = claim.map(|claim| (claim.credentials, claim.namespace)).unzip();
         if let Some(namespace) = namespace.flatten() {
             anonymous.namespace = namespace.into();
         }
         let service = Arc::clone(&self.service);
-        let context =
+        let mut context =
             retry_while_unavailable(|| service.authenticate(anonymous.clone(), credentials.clone().map(Ok)))
                 .await?;
+        context.login = context.login.as_ref().map(auth::Login::renewable);
         let admitted = retry_while_unavailable(|| service.open_kafka_connection(&context)).await?;
-        self.info.authenticated.cancel();
-        if !(self.admit)() {
+        info.authenticated.cancel();
+        if !admit() {
             return Err(Closing::Refused(
                 "the node has as many connections as limits.connections_max".to_owned(),
             )
@@ -206,14 +259,16 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         Ok(request.auth_bytes)
     }
 
-    /// Answers that message.
-    async fn send(&mut self, message: String) -> Result<(), Closing> {
+    /// Answers that message. The last answer says how long the login lasts, if it expires.
+    async fn send(&mut self, message: String, lifetime: Option<Duration>) -> Result<(), Closing> {
         let Some(header) = self.asked.take() else {
             self.writer.push_raw(message.as_bytes());
             return self.writer.flush().await;
         };
-        self.respond(&header, SaslAuthenticateResponse::default().with_auth_bytes(message.into()).into())
-            .await
+        // 0 means that it lasts for ever.
+        let lifetime_ms = lifetime.map_or(0, |lifetime| clock::millis(lifetime.min(LIFETIME_MAX)).max(1));
+        let response = SaslAuthenticateResponse::default().with_auth_bytes(message.into());
+        self.respond(&header, response.with_session_lifetime_ms(lifetime_ms.cast_signed()).into()).await
     }
 
     async fn respond(&mut self, header: &Header, response: AnyResponse) -> Result<(), Closing> {
