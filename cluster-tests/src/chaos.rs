@@ -12,6 +12,7 @@ mod gray;
 pub mod kafka;
 mod keyed;
 mod load;
+mod logins;
 mod plan;
 mod probe;
 mod report;
@@ -24,12 +25,18 @@ use rand::{
     rngs::SmallRng,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
-use skein_client::{Client, NodeId};
-use skein_proto::{limits::SHARD_REPLICAS_DEFAULT, names::DEFAULT_NAMESPACE};
+use skein_client::NodeId;
+use skein_proto::limits::SHARD_REPLICAS_DEFAULT;
 use tokio::time;
 
 use self::{
-    amqp::AmqpWorkload, kafka::KafkaWorkload, keyed::KeyedWorkload, load::Load, plan::Round, probe::Probe,
+    amqp::AmqpWorkload,
+    kafka::KafkaWorkload,
+    keyed::KeyedWorkload,
+    load::Load,
+    logins::{Logins, issuer},
+    plan::Round,
+    probe::Probe,
 };
 pub use self::{
     fault::Fault,
@@ -45,7 +52,6 @@ use crate::{
     rules::Rule,
     scenario::{self, Scenario},
     scopes::Scope,
-    security,
     transactions::TransactionWorkload,
     wait,
     workload::Plan,
@@ -105,7 +111,8 @@ pub async fn run(plan: &FaultPlan) -> Result<Report, (Report, String)> {
     run_on(Setup::default(), plan, &[]).await
 }
 
-/// Like [`run`], on a cluster with TLS, where the load is that of a user with permissions and no role.
+/// Like [`run`], on a cluster with TLS, where the load is that of users with permissions and no role. Their
+/// tokens expire, and their passwords are rotated.
 ///
 /// # Errors
 /// Like [`run`].
@@ -125,18 +132,12 @@ pub async fn run_gray(faults: &[GrayFault], nodes: u64, seed: u64) -> Result<Rep
 }
 
 async fn run_on(base: Setup, plan: &FaultPlan, gray: &[GrayFault]) -> Result<Report, (Report, String)> {
-    // Links, machines and networks take time of their own, so a cluster has only those that its faults need.
-    let links = base.links || plan.faults.iter().any(|fault| fault.needs_links());
-    let machines = plan.faults.iter().any(|fault| fault.needs_machines());
-    let network = base.network || plan.faults.iter().any(|fault| fault.needs_network());
-    // With odd seeds, nodes have no memory for where messages lie, and read that from checkpoints.
-    let settings = if plan.seed % 2 == 1 { NO_PAGE_MEMORY } else { "" }.to_owned() + ADMITS_GUEST;
-    let setup =
-        Setup { node_count: plan.nodes, links, machines, network, settings, ..base.with_default_timers() };
-    let limit = plan.length + OVERHEAD;
+    let (_keys, issuer, jwt_section) = issuer().map_err(|error| (Report::default(), format!("{error:#}")))?;
+    let setup = setup_for(base, plan, &jwt_section);
     let mut report = Report::default();
-    let ended = scenario::attempt(&setup, plan.seed, limit, async |scenario| {
-        let client = application(&scenario.cluster).await?;
+    let ended = scenario::attempt(&setup, plan.seed, plan.length + OVERHEAD, async |scenario| {
+        let Logins { client, renewing, rotation } = Logins::start(&scenario.cluster, issuer).await?;
+        let secrets = rotation.as_ref().map(|rotation| &rotation.secrets);
         let workload = Plan { queues: QUEUES.map(str::to_owned).into(), ..Plan::default() };
         let mut work = scenario.start_as(client.clone(), &workload).await?;
         if plan.order == Order::Drawn {
@@ -152,22 +153,25 @@ async fn run_on(base: Setup, plan: &FaultPlan, gray: &[GrayFault]) -> Result<Rep
         }
         let mut probes = Vec::new();
         for queue in QUEUES {
-            probes.push(Probe::start(&client, &scenario.recorder, queue).await?);
+            probes.push(Probe::start(&renewing, &scenario.recorder, queue).await?);
         }
         let load = Load::start(&client, plan.load_per_s).await?;
         let amqp =
-            AmqpWorkload::start(&scenario.cluster, client.clone(), &scenario.recorder, plan.seed).await?;
-        let kafka = KafkaWorkload::start(&scenario.cluster, &scenario.recorder, plan.seed).await?;
+            AmqpWorkload::start(&scenario.cluster, client.clone(), secrets, &scenario.recorder, plan.seed)
+                .await?;
+        let kafka = KafkaWorkload::start(&scenario.cluster, secrets, &scenario.recorder, plan.seed)?;
         let transactions = TransactionWorkload::start(client.clone(), &[]).await?;
         let keyed = KeyedWorkload::start(client).await?;
         let mut chaos = Chaos::new(&setup, keyed, probes);
         let injected = chaos.run_faults(scenario, plan, &mut report.events).await;
+        let probed = chaos.probes.iter().try_for_each(Probe::check);
         let confirmed: Vec<_> = chaos.probes.drain(..).map(|probe| probe.confirmed()).collect();
         report.take_waits(&confirmed, scenario.recorder.now());
         scenario.asks_every_replica = true;
         let mut is_judged = false;
         let finished = async {
-            injected?;
+            injected.and(probed)?;
+            rotation.as_ref().map_or(Ok(()), |rotation| rotation.check(plan.length))?;
             gray::run_faults(scenario, gray).await?;
             load.stop().await?;
             // Everything that was published should be delivered from here on, so it is judged even if another check
@@ -192,15 +196,15 @@ async fn run_on(base: Setup, plan: &FaultPlan, gray: &[GrayFault]) -> Result<Rep
     }
 }
 
-/// Returns the client of the load. On a secure cluster it may use the queues of one namespace, and nothing else.
-async fn application(cluster: &Cluster) -> Result<Client> {
-    let mut builder = cluster.client_builder();
-    if cluster.security().is_some() {
-        let (user, password) = ("application", format!("{:032x}", rand::random::<u128>()));
-        cluster.create_user(user, &password, &[security::all_in(DEFAULT_NAMESPACE)]).await?;
-        builder = builder.password(user, password);
-    }
-    Ok(builder.connect().await?)
+fn setup_for(base: Setup, plan: &FaultPlan, jwt_section: &str) -> Setup {
+    // Links, machines and networks take time of their own, so a cluster has only those that its faults need.
+    let links = base.links || plan.faults.iter().any(|fault| fault.needs_links());
+    let machines = plan.faults.iter().any(|fault| fault.needs_machines());
+    let network = base.network || plan.faults.iter().any(|fault| fault.needs_network());
+    // With odd seeds, nodes have no memory for where messages lie, and read that from checkpoints.
+    let pages = if plan.seed % 2 == 1 { NO_PAGE_MEMORY } else { "" };
+    let settings = [pages, ADMITS_GUEST, if base.is_secure() { jwt_section } else { "" }].concat();
+    Setup { node_count: plan.nodes, links, machines, network, settings, ..base.with_default_timers() }
 }
 
 /// The state of a cluster under faults.

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
@@ -21,9 +22,10 @@ use lapin::{
 };
 use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use skein_client::{Client, Position};
-use skein_proto::names::{DEFAULT_GROUP, DEFAULT_NAMESPACE};
+use skein_proto::names::DEFAULT_GROUP;
 use tokio::{sync::watch, task::JoinSet, time};
 
+use super::logins::{Secrets, USER};
 use crate::{
     amqp,
     cluster::Cluster,
@@ -31,7 +33,6 @@ use crate::{
     recorder::Recorder,
     replicas,
     rules::MessageOptions,
-    security,
     stamp::{self, Identity},
     wait,
     workload::{KEEPING_GROUP, join_all},
@@ -67,7 +68,8 @@ pub(super) struct AmqpWorkload {
 
 /// One publisher or consumer.
 struct Member {
-    urls: Arc<[String]>,
+    addresses: Arc<[SocketAddr]>,
+    secrets: Option<Secrets>,
     recorder: Recorder,
     random: SmallRng,
     /// Differs for each connection: order is only promised within one.
@@ -79,14 +81,16 @@ impl AmqpWorkload {
     pub(super) async fn start(
         cluster: &Cluster,
         client: Client,
+        secrets: Option<&Secrets>,
         recorder: &Recorder,
         seed: u64,
     ) -> Result<Self> {
         let mut consumers = JoinSet::new();
-        let urls: Arc<[_]> = urls(cluster, &mut consumers).await?.into();
+        let addresses: Arc<[_]> = addresses(cluster, &mut consumers).await?.into();
         let mut seeds = SmallRng::seed_from_u64(seed);
         let mut member = || Member {
-            urls: Arc::clone(&urls),
+            addresses: Arc::clone(&addresses),
+            secrets: secrets.cloned(),
             recorder: recorder.clone(),
             random: SmallRng::seed_from_u64(seeds.next_u64()),
             number: 0,
@@ -135,9 +139,12 @@ impl AmqpWorkload {
 impl Member {
     async fn connect(&mut self) -> (Connection, Channel) {
         loop {
-            let url = self.urls.choose(&mut self.random).expect("a cluster has nodes");
+            let address = self.addresses.choose(&mut self.random).expect("a cluster has nodes");
+            let login = self.secrets.as_ref().map(|secrets| format!("{USER}:{}", secrets.password()));
+            let url =
+                format!("amqp://{}@{address}/%2f?heartbeat=2", login.as_deref().unwrap_or("guest:guest"));
             let opening = async {
-                let connection = amqp::connect_to(url).await?;
+                let connection = amqp::connect_to(&url).await?;
                 let channel = amqp::confirming_channel(&connection).await?;
                 anyhow::Ok((connection, channel))
             };
@@ -219,23 +226,17 @@ impl Member {
     }
 }
 
-/// Returns a URL for each node. On a secure cluster they lead through tunnels, for a user that has no role.
-async fn urls(cluster: &Cluster, tunnels: &mut JoinSet<()>) -> Result<Vec<String>> {
-    let mut login = "guest:guest".to_owned();
-    if cluster.security().is_some() {
-        let password = format!("{:032x}", rand::random::<u128>());
-        cluster.create_user("amqp", &password, &[security::all_in(DEFAULT_NAMESPACE)]).await?;
-        login = format!("amqp:{password}");
-    }
-    let mut urls = Vec::new();
+/// Returns an address for each node. On a secure cluster they lead through tunnels.
+async fn addresses(cluster: &Cluster, tunnels: &mut JoinSet<()>) -> Result<Vec<SocketAddr>> {
+    let mut addresses = Vec::new();
     for node_id in cluster.node_ids() {
         let mut address = cluster.amqp_address(node_id)?;
         if let Some(security) = cluster.security() {
             address = amqp::tls_tunnel(security.connector(None)?, address, tunnels).await?;
         }
-        urls.push(format!("amqp://{login}@{address}/%2f?heartbeat=2"));
+        addresses.push(address);
     }
-    Ok(urls)
+    Ok(addresses)
 }
 
 fn reader() -> Reader {

@@ -17,6 +17,7 @@ use tokio::{sync::watch, task::JoinSet, time};
 
 use self::producer::Producer;
 pub use self::{checks::Observations, route::Route};
+use super::logins::Secrets;
 use crate::{cluster::Cluster, history::Outcome, recorder::Recorder, workload::join_all};
 
 /// One of the queues whose leaders are hit. It keeps everything, and Kafka sees it as a topic with one partition.
@@ -45,8 +46,13 @@ struct Notes(Arc<Mutex<Observations>>);
 
 impl KafkaWorkload {
     /// Starts the clients. The queue must exist.
-    pub(super) async fn start(cluster: &Cluster, recorder: &Recorder, seed: u64) -> Result<Self> {
-        Ok(Self::start_on(Route::new(cluster).await?, recorder, PAUSE, seed))
+    pub(super) fn start(
+        cluster: &Cluster,
+        secrets: Option<&Secrets>,
+        recorder: &Recorder,
+        seed: u64,
+    ) -> Result<Self> {
+        Ok(Self::start_on(Route::new(cluster, secrets)?, recorder, PAUSE, seed))
     }
 
     /// Starts the clients on a route's topic, with a pause after each burst and each Fetch.

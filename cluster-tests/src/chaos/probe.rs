@@ -2,11 +2,11 @@
 //! shows to within a few milliseconds how long a publisher waits for a confirm.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use skein_client::{Client, Confirm, Overflow, QueueSettings, Retention};
 use tokio::{
     sync::mpsc,
@@ -29,6 +29,8 @@ const RETAINED_MESSAGES: u64 = 1_000;
 /// A publisher that runs until it is dropped.
 pub(super) struct Probe {
     confirmed: Arc<Mutex<Vec<Moment>>>,
+    /// Why the first publish has failed. The library retries for longer than any outage.
+    failure: Arc<OnceLock<String>>,
     _tasks: JoinSet<()>,
 }
 
@@ -46,14 +48,17 @@ impl Probe {
         let producer = client.producer(&name).delivery_timeout(DELIVERY_TIMEOUT).build().await?;
         let confirmed = Arc::<Mutex<Vec<Moment>>>::default();
         let (sent, mut waiting) = mpsc::channel::<Confirm>(WAITING_MAX);
-        let mut tasks = JoinSet::new();
+        let (mut tasks, failure) = (JoinSet::new(), Arc::<OnceLock<String>>::default());
+        let (of_sender, of_confirm) = (Arc::clone(&failure), Arc::clone(&failure));
         tasks.spawn(async move {
             let mut turns = time::interval(SEND_EVERY);
             turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 turns.tick().await;
-                // This fails only if the producer is closed, which means that the run is at its end.
-                let Ok(confirm) = producer.send("probe").await else { return };
+                let confirm = match producer.send("probe").await {
+                    Ok(confirm) => confirm,
+                    Err(error) => return drop(of_sender.set(error.to_string())),
+                };
                 if sent.send(confirm).await.is_err() {
                     return;
                 }
@@ -62,12 +67,21 @@ impl Probe {
         let (recorder, moments) = (recorder.clone(), Arc::clone(&confirmed));
         tasks.spawn(async move {
             while let Some(confirm) = waiting.recv().await {
-                if confirm.await.is_ok() {
-                    moments.lock().unwrap_or_else(PoisonError::into_inner).push(recorder.now());
+                match confirm.await {
+                    Ok(_) => moments.lock().unwrap_or_else(PoisonError::into_inner).push(recorder.now()),
+                    Err(error) => drop(of_confirm.set(error.to_string())),
                 }
             }
         });
-        Ok(Self { confirmed, _tasks: tasks })
+        Ok(Self { confirmed, failure, _tasks: tasks })
+    }
+
+    /// Fails if a publish has.
+    pub(super) fn check(&self) -> Result<()> {
+        match self.failure.get() {
+            Some(why) => bail!("a publish of a probe has failed: {why}"),
+            None => Ok(()),
+        }
     }
 
     /// Waits until this many more messages are confirmed.
@@ -75,7 +89,7 @@ impl Probe {
         let count = || self.confirmed.lock().unwrap_or_else(PoisonError::into_inner).len();
         let target = count() + more;
         wait::until(&format!("{more} more messages of a probe confirmed"), limit, async || {
-            ensure!(count() >= target, "some are missing");
+            ensure!(count() >= target, "some are missing; the first failure: {:?}", self.failure.get());
             Ok(())
         })
         .await

@@ -31,6 +31,9 @@ const IN_FLIGHT_MAX: usize = 5;
 const BATCH_RECORDS_MAX: u32 = 3;
 const BODY_BYTES_MAX: usize = 500;
 
+/// The idempotent producer logs in again after about one in so many bursts.
+const RENEWS_EVERY: u64 = 10;
+
 /// Sets the uuids apart from those of other clients that draw from the run's seed.
 const SEED_SALT: u64 = u64::from_be_bytes(*b"producer");
 
@@ -75,6 +78,10 @@ impl Producer {
                 }
                 self.has_confirms = true;
                 time::sleep(pause).await;
+                let is_due = self.is_idempotent && self.records_count.is_multiple_of(RENEWS_EVERY);
+                if is_due && !self.route.renew(&mut connection).await? {
+                    break;
+                }
             }
         }
     }

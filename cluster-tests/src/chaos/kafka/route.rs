@@ -4,22 +4,19 @@ use std::{collections::VecDeque, io, net::SocketAddr, sync::Arc, time::Duration}
 
 use anyhow::{Context as _, Result, ensure};
 use skein_client::connector;
-use skein_proto::names::DEFAULT_NAMESPACE;
 use tokio::time;
 
 use super::{Notes, TOPIC};
 use crate::{
+    chaos::logins::{Secrets, USER},
     cluster::Cluster,
     kafka::{
         Connection,
         messages::{FindCoordinatorRequest, MetadataRequest, metadata_request::MetadataRequestTopic},
         text, topic,
     },
-    security,
     tls::Connector,
 };
-
-const USER: &str = "kafka";
 
 /// A node that is paused accepts connections and requests, and says nothing.
 const ANSWER_LIMIT: Duration = Duration::from_secs(4);
@@ -38,20 +35,16 @@ pub struct Route {
     connector: Option<Arc<dyn connector::Connector>>,
     /// The nodes to ask, in turn. Those that join later are learned from answers.
     known: VecDeque<SocketAddr>,
-    /// On a secure cluster, with the password of a user that has no role.
-    tls: Option<(Connector, String)>,
+    /// On a secure cluster.
+    tls: Option<(Connector, Secrets)>,
     /// A node that names a leader of an earlier epoch is not believed.
     pub(super) leader_epoch: i32,
 }
 
 impl Route {
-    pub(super) async fn new(cluster: &Cluster) -> Result<Self> {
-        let mut tls = None;
-        if let Some(security) = cluster.security() {
-            let password = format!("{:032x}", rand::random::<u128>());
-            cluster.create_user(USER, &password, &[security::all_in(DEFAULT_NAMESPACE)]).await?;
-            tls = Some((security.connector(None)?, password));
-        }
+    pub(super) fn new(cluster: &Cluster, secrets: Option<&Secrets>) -> Result<Self> {
+        let tls =
+            cluster.security().map(|security| security.connector(None)).transpose()?.zip(secrets.cloned());
         let known = cluster.node_ids().into_iter().map(|node_id| cluster.kafka_address(node_id));
         let (notes, known) = (Notes::default(), known.collect::<Result<_>>()?);
         Ok(Self {
@@ -149,10 +142,23 @@ impl Route {
             return Ok(Connection::over(connector.connect(address.to_string(), CONNECT_LIMIT).await?));
         }
         let mut connection = Connection::open(address, self.tls.as_ref().map(|(tls, _)| tls)).await?;
-        if let Some((_, password)) = &self.tls {
-            connection.log_in(USER, password).await?;
+        // Unless it is renewed, a JWT lapses under the connection.
+        match &self.tls {
+            Some((_, secrets)) if rand::random() => drop(connection.log_in_by_token(&secrets.jwt()).await?),
+            Some((_, secrets)) => connection.log_in(USER, &secrets.password()).await?,
+            None => {}
         }
         Ok(connection)
+    }
+
+    /// Logs in again, if the cluster is secure. Returns whether the connection has lasted.
+    pub(super) async fn renew(&self, connection: &mut Connection) -> Result<bool> {
+        let Some((_, secrets)) = &self.tls else { return Ok(true) };
+        Ok(self
+            .attempt(connection.log_in_by_token(&secrets.jwt()))
+            .await
+            .context("renewing a login")?
+            .is_some())
     }
 
     async fn leader(&mut self, connection: &mut Connection) -> Result<SocketAddr> {
