@@ -34,7 +34,7 @@ pub(crate) struct AclArgs {
     /// Whether it allows or denies.
     #[arg(value_parser = ["allow", "deny"])]
     effect: String,
-    /// A user, * for every client, or ANONYMOUS.
+    /// A user, a certificate's subject such as CN=billing,O=Shop, * for every client, or ANONYMOUS.
     #[arg(value_name = "USER")]
     principal: String,
     /// One of all, read, write, create, delete, alter, describe, describe-configs and alter-configs.

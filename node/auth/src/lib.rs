@@ -122,10 +122,13 @@ impl Authenticator {
                 )),
             },
             Credentials::Scram(answer) => self.passwords.login_by_scram(answer, remote, access).await,
-            Credentials::Certificate(name) => match access.user(name) {
-                Some(user) => Ok(Login::new(user, Proof::Certificate)),
-                None => Err(LoginError::no_such_user("the client certificate", name)),
-            },
+            Credentials::Certificate(_) => {
+                let name = credentials.claimed_user().unwrap_or_default();
+                let user = access
+                    .user(name)
+                    .ok_or_else(|| LoginError::no_such_user("the client certificate", name))?;
+                Ok(Login::new(user, Proof::Certificate))
+            }
         }
     }
 }

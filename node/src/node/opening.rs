@@ -3,6 +3,8 @@
 use std::{io, net::SocketAddr};
 
 use bytes::{Bytes, BytesMut};
+use skein_node_auth::Credentials;
+use skein_node_core::broker::Acls;
 use skein_node_env::{net::Socket, telemetry::LogLimit};
 use skein_node_tls::{self as tls, Caller, HANDSHAKE_RECORD, NodeTls, Protocol, TlsMode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -69,10 +71,12 @@ impl Opener {
                 self.queue.wait(pending).await;
                 *pending = self.handshakes.enter(remote_addr.ip(), closed).await;
                 // Boxed, so that a silent connection does not pay for the size of a handshake.
-                let accepted = Box::pin(tls.accept(socket, received, self.protocol)).await;
-                let (mut socket, caller) = accepted.inspect_err(|error| self.report(remote_addr, error))?;
+                let accepted = Box::pin(tls.accept_with_subject(socket, received, self.protocol)).await;
+                let (mut socket, caller, subject) =
+                    accepted.inspect_err(|error| self.report(remote_addr, error))?;
                 let received = self.read_beginning(&mut socket).await?.freeze();
-                return Ok(OpenedSocket { socket, received, encryption: Encryption::Tls(caller) });
+                let encryption = Encryption::Tls(with_subject(caller, subject.as_deref()));
+                return Ok(OpenedSocket { socket, received, encryption });
             }
             Some(tls) if tls.config().mode == TlsMode::Require => Encryption::Missing,
             _ => Encryption::None,
@@ -120,5 +124,15 @@ impl Opener {
         {
             tracing::warn!(%remote_addr, why, "the TLS handshake of a caller has failed");
         }
+    }
+}
+
+/// Adds a user's distinguished name to its common name, which is how listeners pass both to the guard.
+fn with_subject(caller: Caller, subject: Option<&str>) -> Caller {
+    match (caller, subject.and_then(Acls::canonical_subject)) {
+        (Caller::User(name), Some(subject)) => Caller::User(Credentials::certificate_names(&name, &subject)),
+        // No denial by its subject would hold.
+        (Caller::User(_), None) => Caller::Unknown,
+        (other, _) => other,
     }
 }

@@ -1,8 +1,14 @@
 //! Parses a certificate's subject and expiry. Nothing here checks a signature.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    fmt::Write as _,
+    time::{Duration, UNIX_EPOCH},
+};
 
-use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
+use x509_parser::{
+    asn1_rs::ToDer as _,
+    prelude::{FromDer as _, GeneralName, X509Certificate},
+};
 
 use crate::pki::NodeName;
 
@@ -58,6 +64,25 @@ pub(super) fn subject(der: &[u8]) -> Subject {
         ([], [name]) => name.as_str().map_or(Subject::Unclear, |name| Subject::User(name.to_owned())),
         _ => Subject::Unclear,
     }
+}
+
+/// Returns a certificate's subject as in RFC 2253, with each type as its OID and each value as DER in hex.
+pub(super) fn distinguished_name(der: &[u8]) -> Option<String> {
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    let mut parts = Vec::new();
+    for part in certificate.subject().iter_rdn() {
+        let mut attributes = Vec::new();
+        for attribute in part.iter() {
+            let mut text = format!("{}=#", attribute.attr_type().to_id_string());
+            for byte in attribute.attr_value().to_der_vec().ok()? {
+                let _ = write!(text, "{byte:02x}");
+            }
+            attributes.push(text);
+        }
+        parts.push(attributes.join("+"));
+    }
+    parts.reverse();
+    Some(parts.join(","))
 }
 
 /// Returns the end of a certificate's validity, in seconds since the Unix epoch. `None` if it is no certificate.

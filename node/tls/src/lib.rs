@@ -151,11 +151,25 @@ impl NodeTls {
         received: BytesMut,
         protocol: Protocol,
     ) -> io::Result<(Box<dyn Socket>, Caller)> {
+        let (socket, caller, _) = self.accept_with_subject(socket, received, protocol).await?;
+        Ok((socket, caller))
+    }
+
+    /// Like [`Self::accept`], and returns the distinguished name of a [`Caller::User`] too.
+    #[doc(hidden)]
+    pub async fn accept_with_subject(
+        &self,
+        socket: Box<dyn Socket>,
+        received: BytesMut,
+        protocol: Protocol,
+    ) -> io::Result<(Box<dyn Socket>, Caller, Option<String>)> {
         let credentials = self.current();
         let stream = stream::accept(credentials.server_config(protocol), socket, received).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let caller = credentials.identify(chain, self.0.env.clock());
-        Ok((Box::new(stream), caller))
+        let leaf = chain.first().filter(|_| matches!(caller, Caller::User(_)));
+        let subject = leaf.and_then(|leaf| certificate::distinguished_name(leaf));
+        Ok((Box::new(stream), caller, subject))
     }
 
     fn current(&self) -> Arc<Credentials> {

@@ -6,6 +6,7 @@ mod labels;
 mod logins;
 mod record;
 mod store;
+mod subjects;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -14,7 +14,7 @@ use skein_kafka::{
         describe_acls_response::{AclDescription, DescribeAclsResource},
     },
 };
-use skein_node_service::{Acls, checked_acl, listener::retry_while_unavailable};
+use skein_node_service::{Acls, listener::retry_while_unavailable};
 use skein_proto::{
     limits::ACL_CHANGES_MAX,
     node::{Acl, ChangeAclsRequest, ListAclsRequest},
@@ -74,7 +74,7 @@ pub(super) async fn describe(call: &Call<'_>, request: DescribeAclsRequest) -> D
 pub(super) async fn create(call: &Call<'_>, request: CreateAclsRequest) -> CreateAclsResponse {
     let (mut response, mut outcome) = (CreateAclsResponse::default(), Ok(()));
     for creations in request.creations.chunks(ACL_CHANGES_MAX) {
-        let acls: Vec<_> = creations.iter().map(from_kafka).collect();
+        let acls: Vec<_> = creations.iter().map(|new| from_kafka(call, new)).collect();
         if outcome.is_ok() {
             outcome = change(call, acls.iter().flatten().cloned().collect(), Vec::new()).await;
         }
@@ -165,7 +165,7 @@ fn is_match(filter: &Filter, acl: &Acl) -> bool {
         && filter.host_filter.as_deref().is_none_or(|host| host == acl.host)
 }
 
-fn from_kafka(new: &AclCreation) -> Result<Acl, Refusal> {
+fn from_kafka(call: &Call<'_>, new: &AclCreation) -> Result<Acl, Refusal> {
     if !matches!((new.resource_pattern_type, new.permission_type), (LITERAL | PREFIXED, ALLOW | DENY)) {
         return Err(invalid(
             "an ACL's pattern type is LITERAL or PREFIXED, and its permission type ALLOW or DENY",
@@ -181,7 +181,7 @@ fn from_kafka(new: &AclCreation) -> Result<Acl, Refusal> {
         host: new.host.to_string(),
         deny: new.permission_type == DENY,
     };
-    checked_acl(acl.clone()).map(|_| acl).map_err(invalid)
+    call.service.check_new_acl(call.context, acl.clone()).map(|()| acl).map_err(invalid)
 }
 
 fn to_kafka(acl: Acl) -> DeleteAclsMatchingAcl {

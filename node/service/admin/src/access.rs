@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 use skein_node_auth::{self as auth, Passwords};
 use skein_node_config::AuthConfig;
 use skein_node_core::broker::{
-    Access, AccessCommand, ApiToken, Labelled, Labels, PasswordVerifier, Quota, Role, User,
+    Access, AccessCommand, Acls, ApiToken, Labelled, Labels, PasswordVerifier, Quota, Role, User,
 };
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeAccessRequest, ProposeAccessResponse};
@@ -402,6 +402,10 @@ impl AccessAdmin {
             acls.into_iter().map(checked_acl).collect::<Result<Vec<_>, _>>().map_err(errors::invalid_setting)
         };
         let (add, remove) = (checked(add)?, checked(remove)?);
+        for acl in &add {
+            Acls::check_new(acl, &context.namespace, &self.writer.access())
+                .map_err(errors::invalid_setting)?;
+        }
         require_level(&self.handles, FeatureLevel::TENTH, "an ACL").await?;
         let command = AccessCommand::ChangeAcls { namespace: context.namespace.to_string(), add, remove };
         Ok(ChangeAclsResponse { changed: self.writer.submit(context, &command).await? })

@@ -42,8 +42,8 @@ struct OverviewCache {
     sums: BTreeMap<Viewer, GetOverviewResponse>,
 }
 
-/// A namespace, a user and its host, which decide what a sum includes.
-type Viewer = (String, Option<Arc<str>>, Option<IpAddr>);
+/// A namespace, a user with its certificate's subject, and its host, which decide what a sum includes.
+type Viewer = (String, Option<(Arc<str>, Option<String>)>, Option<IpAddr>);
 
 impl OverviewAdmin {
     pub fn new(handles: &Arc<NodeHandles>, router: &Router, kafka: Arc<dyn KafkaReaders>) -> Self {
@@ -73,7 +73,8 @@ impl OverviewAdmin {
         context: &RequestContext,
         NodeOverviewRequest { namespace }: NodeOverviewRequest,
     ) -> Result<GetOverviewResponse, Error> {
-        let user = context.principal.user().cloned();
+        let user =
+            context.principal.user().map(|name| (Arc::clone(name), context.subject().map(str::to_owned)));
         let key = (namespace, user, context.remote_addr.map(|address| address.ip()));
         let sample = {
             let mut latest = self.latest.lock().await;

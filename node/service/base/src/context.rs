@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
 
-use skein_node_auth::Login;
+use skein_node_auth::{Credentials, Login};
 use skein_proto::{names::DEFAULT_NAMESPACE, node::UseKind};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
@@ -11,6 +11,7 @@ use super::{
     Error,
     connection_stats::{ConnectionStats, Use},
     errors,
+    guard::Certificate,
 };
 
 /// The circumstances of one call. They follow it to partitions, to the queues of a topic, and to other nodes.
@@ -21,7 +22,9 @@ pub struct RequestContext {
     pub principal: Principal,
     /// How the principal authenticated. Only the node that the client is connected to knows.
     pub login: Option<Login>,
-    /// Whether the client has presented any, even if they were not looked at.
+    /// The certificate that the client has logged in with. Other nodes learn of it only if an ACL denies it something.
+    pub(crate) certificate: Option<Arc<Certificate>>,
+    /// Whether the client has presented credentials, even if they were not looked at.
     pub(crate) has_credentials: bool,
     /// The namespace of the names in a client's request. Behind the guard, names are qualified.
     pub namespace: Cow<'static, str>,
@@ -81,6 +84,7 @@ impl RequestContext {
         Self {
             principal,
             login: None,
+            certificate: None,
             has_credentials: false,
             namespace,
             is_kafka: false,
@@ -90,6 +94,31 @@ impl RequestContext {
             evict: None,
             stats: None,
         }
+    }
+
+    /// Returns the context of a call that another node has forwarded under [`Self::forwarded_principal`].
+    #[doc(hidden)]
+    pub fn forwarded(principal: Option<&str>, remote_addr: Option<SocketAddr>) -> Self {
+        let names = principal.map(|names| Credentials::Certificate(names.into()));
+        let user = names.as_ref().and_then(Credentials::claimed_user);
+        let certificate = names.as_ref().and_then(|names| Certificate::of(names, |_| true));
+        let principal = user.map_or(Principal::Anonymous, |name| Principal::User(name.into()));
+        Self { origin: Origin::Peer, certificate, ..Self::client(principal, remote_addr) }
+    }
+
+    /// Returns the user's name, and its subject where denials need it. An older node gives such a caller no rights.
+    pub(crate) fn forwarded_principal(&self) -> Option<String> {
+        let user = self.principal.user()?;
+        Some(match self.certificate.as_ref().filter(|certificate| certificate.has_denials) {
+            Some(certificate) => Credentials::certificate_names(user, &certificate.subject).to_string(),
+            None => user.to_string(),
+        })
+    }
+
+    /// Returns the canonical distinguished name of the certificate that the client has logged in with.
+    #[doc(hidden)]
+    pub fn subject(&self) -> Option<&str> {
+        self.certificate.as_ref().map(|certificate| certificate.subject.as_str())
     }
 
     #[doc(hidden)]

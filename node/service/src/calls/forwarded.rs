@@ -10,7 +10,7 @@ use skein_node_peer::forward::{
     ProposeRestoreRequest, RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
 };
 use skein_node_service_base::{
-    Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, errors,
+    Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors,
     forwarding::{
         BROWSE, CONSUME, Call, CatalogRevisionRequest, ConfirmPreparedRequest, PUBLISH, PUBLISH_SHARES,
         READ_SHARD, READ_STREAM, StableOffsetRequest,
@@ -56,10 +56,9 @@ async fn serve(slot: ServiceSlot, IncomingCall { header, mut requests, mut repli
 }
 
 fn context_of(header: &CallHeader, evict: CancellationToken) -> RequestContext {
-    let principal =
-        header.principal.as_deref().map_or(Principal::Anonymous, |name| Principal::User(name.into()));
-    let mut context = RequestContext::client(principal, header.remote_addr).with_timeout(header.timeout);
-    (context.origin, context.evict) = (Origin::Peer, Some(evict));
+    let context = RequestContext::forwarded(header.principal.as_deref(), header.remote_addr);
+    let mut context = context.with_timeout(header.timeout);
+    context.evict = Some(evict);
     context
 }
 

@@ -1,5 +1,6 @@
 //! The calls that listeners make. Each passes the guard, and then goes to the part that serves it.
 
+mod acls;
 mod commit;
 mod connections;
 mod declarations;

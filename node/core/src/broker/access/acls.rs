@@ -1,8 +1,18 @@
 //! The ACLs of a namespace, sorted so that those of one user and name are found without a scan.
 
-use std::{net::IpAddr, ops::RangeInclusive, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr},
+    ops::RangeInclusive,
+    sync::Arc,
+};
 
-use skein_proto::limits::{is_valid_name, is_valid_user_name};
+use skein_proto::{
+    limits::{is_valid_name, is_valid_user_name},
+    names::DEFAULT_NAMESPACE,
+};
+
+use super::{Access, subjects::DistinguishedName};
 
 // Kafka's numbers of the supported resources and operations.
 const RESOURCES: RangeInclusive<i32> = 2..=5;
@@ -12,7 +22,7 @@ const OPERATIONS: RangeInclusive<i32> = 2..=12;
 /// Allows or denies one operation. Searches rely on the order of the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Acl {
-    /// The name of a user, who need not exist.
+    /// The name of a user, who need not exist, or the subject of a client certificate.
     pub user: String,
     /// Kafka's number for the kind of resource.
     pub resource: i32,
@@ -28,9 +38,14 @@ pub struct Acl {
     pub deny: bool,
 }
 
-/// The ACLs in order, each with the number of its record.
+/// The ACLs of a namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Acls(pub(super) Vec<Entry>);
+pub struct Acls {
+    /// In order, each with the number of its record.
+    pub(super) entries: Vec<Entry>,
+    /// Derived from `entries`: the users that are distinguished names, by their canonical form.
+    spellings: BTreeMap<String, BTreeSet<String>>,
+}
 
 type Entry = (Arc<Acl>, u64);
 
@@ -64,15 +79,56 @@ impl Acls {
         }
     }
 
+    /// Checks an ACL that is being added. Stored ones may fail this, and can still be listed, removed and restored.
+    ///
+    /// # Errors
+    /// Says why it could never apply to a client.
+    pub fn check_new(acl: &Acl, namespace: &str, access: &Access) -> Result<(), &'static str> {
+        Self::check(acl)?;
+        let is_no_client =
+            |host: IpAddr| host.is_unspecified() || host.is_multicast() || host == Ipv4Addr::BROADCAST;
+        if acl.host.parse().is_ok_and(|host: IpAddr| is_no_client(host.to_canonical())) {
+            return Err("no client has this ACL's host as its address; write * for all hosts");
+        }
+        if acl.user == Self::ANY || access.user(&acl.user).is_some() {
+            return Ok(());
+        }
+        let wildcard = "an ACL's user is no pattern; write * alone for all users, or add an ACL for each";
+        match DistinguishedName::parse(&acl.user) {
+            None if DistinguishedName::is_meant(&acl.user) => Err(
+                "an ACL's user is a malformed distinguished name; write it as in RFC 2253: CN=billing,OU=pay,O=Shop",
+            ),
+            None if acl.user.contains('*') => Err(wildcard),
+            Some(name) if name.has_wildcard() => Err(wildcard),
+            Some(name) if name.common_name_count() != 1 => {
+                Err("a distinguished name in an ACL needs exactly one CN, since no other certificate logs in")
+            }
+            Some(_) if !acl.deny && namespace != DEFAULT_NAMESPACE => Err(
+                "Kafka's clients reach only the default namespace by a certificate; allow a user's name instead",
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the canonical form of a distinguished name, which has no control characters; `None` if it is malformed.
+    pub fn canonical_subject(text: &str) -> Option<String> {
+        DistinguishedName::parse(text).map(|name| name.canonical())
+    }
+
+    /// Returns the users in ACLs that stand for a subject, which is given in its canonical form.
+    pub fn spellings_of(&self, subject: &str) -> impl Iterator<Item = &str> + use<'_> {
+        self.spellings.get(subject).into_iter().flatten().map(String::as_str)
+    }
+
     /// Returns the ACLs that come after one, or else all.
     pub fn after(&self, after: Option<&Acl>) -> impl Iterator<Item = &Acl> + use<'_> {
-        let start = self.0.partition_point(|(acl, _)| Some(&**acl) <= after);
-        self.0[start..].iter().map(|(acl, _)| &**acl)
+        let start = self.entries.partition_point(|(acl, _)| Some(&**acl) <= after);
+        self.entries[start..].iter().map(|(acl, _)| &**acl)
     }
 
     /// Returns the ACLs of a user and of all users.
     pub fn of_user<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a Acl> {
-        let of = |user| equal_range(&self.0, &user, |acl| acl.user.as_str());
+        let of = |user| equal_range(&self.entries, &user, |acl| acl.user.as_str());
         [user, Self::ANY].into_iter().flat_map(of).map(|(acl, _)| &**acl)
     }
 
@@ -84,7 +140,7 @@ impl Acls {
         name: &'a str,
     ) -> impl Iterator<Item = &'a Acl> {
         [user, Self::ANY].into_iter().flat_map(move |user| {
-            let own = equal_range(&self.0, &(user, resource), |acl| (acl.user.as_str(), acl.resource));
+            let own = equal_range(&self.entries, &(user, resource), |acl| (acl.user.as_str(), acl.resource));
             let wildcards = prefixes_of(own, Self::ANY).filter(|acl| !acl.prefix);
             prefixes_of(own, name).filter(move |acl| acl.prefix || acl.name == name).chain(wildcards)
         })
@@ -92,7 +148,29 @@ impl Acls {
 
     /// Returns where an ACL is, or else where it belongs.
     pub(super) fn position(&self, acl: &Acl) -> Result<usize, usize> {
-        self.0.binary_search_by(|(other, _)| Acl::cmp(other, acl))
+        self.entries.binary_search_by(|(other, _)| Acl::cmp(other, acl))
+    }
+
+    pub(super) fn insert(&mut self, position: usize, entry: Entry) {
+        if let Some(subject) = Self::canonical_subject(&entry.0.user) {
+            self.spellings.entry(subject).or_default().insert(entry.0.user.clone());
+        }
+        self.entries.insert(position, entry);
+    }
+
+    /// Removes an ACL, and returns the number of its record.
+    pub(super) fn remove(&mut self, position: usize) -> u64 {
+        let (acl, number) = self.entries.remove(position);
+        if equal_range(&self.entries, &acl.user.as_str(), |acl| acl.user.as_str()).is_empty()
+            && let Some(subject) = Self::canonical_subject(&acl.user)
+            && let Some(spellings) = self.spellings.get_mut(&subject)
+        {
+            spellings.remove(&acl.user);
+            if spellings.is_empty() {
+                self.spellings.remove(&subject);
+            }
+        }
+        number
     }
 }
 
@@ -122,8 +200,6 @@ fn prefixes_of<'a>(mut by_name: &'a [Entry], name: &'a str) -> impl Iterator<Ite
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use proptest::{collection::btree_set, prelude::*};
 
     use super::*;
@@ -137,7 +213,7 @@ mod tests {
             let entry = |(user, resource, name, prefix)| {
                 (Arc::new(Acl { user, resource, name, prefix, ..Acl::default() }), 0)
             };
-            let acls = Acls(fields.into_iter().map(entry).collect());
+            let acls = Acls { entries: fields.into_iter().map(entry).collect(), ..Acls::default() };
             let scanned = acls.after(None).filter(|acl| {
                 let is_literal = acl.name == name || acl.name == "*";
                 let covers = if acl.prefix { name.starts_with(&acl.name) } else { is_literal };

@@ -13,9 +13,7 @@ use skein_proto::{
 use tokio::time::Instant;
 
 use super::Call;
-use crate::{
-    Charged, DeliveryBudget, Error, ErrorKind, Principal, RequestContext, Requests, Responses, errors,
-};
+use crate::{Charged, DeliveryBudget, Error, ErrorKind, RequestContext, Requests, Responses, errors};
 
 /// One shard on another node.
 pub struct Remote {
@@ -122,10 +120,7 @@ impl Remote {
 fn header(context: &RequestContext, method: &str) -> CallHeader {
     CallHeader {
         method: method.to_owned(),
-        principal: match &context.principal {
-            Principal::Anonymous => None,
-            Principal::User(name) => Some(name.to_string()),
-        },
+        principal: context.forwarded_principal(),
         remote_addr: context.remote_addr,
         timeout: context.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())),
         dead_letter: false,

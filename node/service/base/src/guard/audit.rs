@@ -42,7 +42,13 @@ struct Refusals {
 impl Audit {
     pub(super) fn login(context: &RequestContext, login: &Login) {
         let (user, from) = (login.name(), context.remote_addr.map(display));
-        tracing::info!(target: "audit", event = "login", ?user, method = login.method(), from);
+        let subject = context.subject().map(shortened);
+        tracing::info!(target: "audit", event = "login", ?user, method = login.method(), from, subject);
+    }
+
+    pub(super) fn login_without_user(context: &RequestContext) {
+        let (user, from, subject) = (user_of(context), context.remote_addr.map(display), context.subject());
+        tracing::info!(target: "audit", event = "login", user, method = "certificate", from, subject);
     }
 
     pub(super) fn login_failed(&self, context: &RequestContext, user: Option<&str>, error: &Error) {
@@ -100,7 +106,7 @@ impl Drop for Change<'_> {
     fn drop(&mut self) {
         let Self { audit, context, call, parameters, failure } = self;
         // Every attempt by an authenticated caller is logged.
-        if failure.is_none() || context.login.is_some() || audit.admits_refusal() {
+        if failure.is_none() || user_of(context).is_some() || audit.admits_refusal() {
             let (user, from) = (user_of(context), context.remote_addr.map(display));
             let (namespace, parameters) = (&*context.namespace, shortened(parameters));
             let error = failure.as_ref().map(|error| shortened(error.message()));
@@ -110,7 +116,7 @@ impl Drop for Change<'_> {
 }
 
 fn user_of(context: &RequestContext) -> Option<&str> {
-    context.login.as_ref().map(|login| &**login.name())
+    context.principal.user().map(|name| &**name)
 }
 
 fn shortened(text: &str) -> &str {

@@ -4,6 +4,7 @@
 mod access_view;
 mod acls;
 mod audit;
+mod certificates;
 mod declarations;
 mod local_names;
 mod open_calls;
@@ -23,6 +24,7 @@ use skein_node_env::{clock::Clock, telemetry::Metrics};
 pub use skein_proto::node::AclResource as Resource;
 use skein_proto::{limits, names, node::Reason, partitions};
 
+pub(crate) use self::certificates::Certificate;
 use self::{
     access_view::AccessView,
     audit::Audit,
@@ -125,6 +127,8 @@ impl Guard {
     ) -> Result<RequestContext, Error> {
         let mut access = self.view.current();
         context.has_credentials = credentials.is_some();
+        context.certificate =
+            credentials.iter().flatten().find_map(|own| Certificate::presented(own, &access));
         // A proxy may add credentials of its own to the calls of a cluster that has never asked for any.
         // SCRAM cannot be waved through: the client verifies the node too.
         let counts =
@@ -137,6 +141,11 @@ impl Guard {
         };
         let credentials = credentials.map_err(|error| self.login_failed(&context, None, error.into()))?;
         let login = Box::pin(self.log_in(&context, &credentials, &mut access)).await;
+        let is_refused = login.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unauthenticated);
+        if is_refused && certificates::admit_without_user(&mut context, &access) {
+            Audit::login_without_user(&context);
+            return Ok(context);
+        }
         let login = login.map_err(|error| self.login_failed(&context, credentials.claimed_user(), error))?;
         context.principal = Principal::User(Arc::clone(login.name()));
         context.login = Some(login.clone());
@@ -486,6 +495,7 @@ impl Guard {
     fn decide(&self, context: &RequestContext, needs: &[Requirement], access: &Access) -> Result<(), Error> {
         let user = match &context.login {
             Some(login) => Some(login.check(access, self.clock.wall_ms())?),
+            None if certificates::is_without_user(context) => None,
             None if self.view.requires_authentication(access) && context.has_credentials => {
                 let message = "the call began before this node knew of any user; make it again";
                 return Err(Error::new(ErrorKind::Unavailable, Reason::Busy, message));

@@ -9,7 +9,7 @@ use skein_proto::{
 };
 use wildmatch::WildMatchPattern;
 
-use super::acls::CallerAcls;
+use super::{acls::CallerAcls, certificates};
 use crate::{Error, ErrorKind, RequestContext, regex};
 
 /// `*` stands for any text. The wildcard for one character is turned off: no pattern has a control character.
@@ -83,7 +83,7 @@ const DEFAULT_EXCHANGE: &str = "amq.default";
 pub struct Rights<'a> {
     context: &'a RequestContext,
     access: &'a Access,
-    /// `None` for an anonymous client, and for a user that was deleted during its call.
+    /// `None` for an anonymous client, a certificate without a user, and a user that was deleted during its call.
     user: Option<&'a User>,
     role: Role,
 }
@@ -91,15 +91,13 @@ pub struct Rights<'a> {
 impl<'a> Rights<'a> {
     /// Returns the rights of a caller that the guard has admitted, on this node or another.
     pub fn of(context: &'a RequestContext, access: &'a Access) -> Self {
-        match context.principal.user().map(|name| access.user(name)) {
-            Some(None) => Self { context, access, user: None, role: Role::None },
-            user => Self::of_user(context, access, user.flatten()),
-        }
+        Self::of_user(context, access, context.principal.user().and_then(|name| access.user(name)))
     }
 
     /// Anonymous clients are admitted only where no authentication is required, and administer the cluster there.
     pub(super) fn of_user(context: &'a RequestContext, access: &'a Access, user: Option<&'a User>) -> Self {
-        Self { context, access, user, role: user.map_or(Role::Admin, |user| user.role) }
+        let without_user = if context.principal.user().is_some() { Role::None } else { Role::Admin };
+        Self { context, access, user, role: user.map_or(without_user, |user| user.role) }
     }
 
     /// Whether a listing may show a queue or topic, given by its qualified name.
@@ -167,7 +165,7 @@ impl<'a> Rights<'a> {
         namespace: &str,
         has_given_password: bool,
     ) -> Result<(), Error> {
-        let name = self.user.map_or(Acls::ANONYMOUS, |user| user.name.as_str());
+        let name = self.context.principal.user().map_or(Acls::ANONYMOUS, |name| name);
         let is_met = match need {
             Requirement::Role(role) => self.has(*role),
             Requirement::Account(account) => self.has(Role::Admin) || account == name,
@@ -234,7 +232,9 @@ impl<'a> Rights<'a> {
 
     /// `None` if no ACL can apply. Users with the role admin are Kafka's super users.
     fn acls(self, namespace: &str) -> Option<CallerAcls<'a>> {
-        let is_deleted = self.user.is_none() && self.context.principal.user().is_some();
+        let is_deleted = self.user.is_none()
+            && self.context.principal.user().is_some()
+            && !certificates::is_without_user(self.context);
         let is_exempt = self.user.is_some() && self.has(Role::Admin);
         CallerAcls::of(self.context, self.access, namespace).filter(|_| !is_deleted && !is_exempt)
     }

@@ -25,7 +25,7 @@ impl AccessStore {
 
     /// Adds ACLs, each with its namespace, unless they exist.
     pub(super) fn add_acls<'a>(&mut self, new: impl Iterator<Item = (&'a str, &'a Acl)>) {
-        let last = self.access.acls.values().flat_map(|acls| &acls.0).map(|(_, number)| *number).max();
+        let last = self.access.acls.values().flat_map(|acls| &acls.entries).map(|(_, number)| *number).max();
         for ((namespace, acl), number) in new.zip(last.unwrap_or(0) + 1..) {
             let (namespace, acl) = (namespace.to_owned(), Arc::new(acl.clone()));
             if self.insert_acl(namespace.clone(), Arc::clone(&acl), number).is_ok() {
@@ -42,7 +42,7 @@ impl AccessStore {
     ) -> Result<(), &'static str> {
         let acls = Arc::make_mut(&mut self.access).acls.entry(namespace).or_default();
         let position = acls.position(&acl).err().ok_or("another record has the same ACL")?;
-        Arc::make_mut(acls).0.insert(position, (acl, number));
+        Arc::make_mut(acls).insert(position, (acl, number));
         Ok(())
     }
 
@@ -60,7 +60,7 @@ impl AccessStore {
 
     pub(super) fn acl_records(&self) -> impl Iterator<Item = (AccessKey, AccessRecord)> {
         self.access.acls.iter().flat_map(|(namespace, acls)| {
-            acls.0.iter().cloned().map(|(acl, number)| {
+            acls.entries.iter().cloned().map(|(acl, number)| {
                 (AccessKey::Acl(number), AccessRecord::Acl { namespace: namespace.clone(), acl })
             })
         })
@@ -70,9 +70,9 @@ impl AccessStore {
         let all = &mut Arc::make_mut(&mut self.access).acls;
         let Some(acls) = all.get_mut(namespace) else { return };
         let Ok(position) = acls.position(acl) else { return };
-        let (_, number) = Arc::make_mut(acls).0.remove(position);
+        let number = Arc::make_mut(acls).remove(position);
         self.changed.insert(AccessKey::Acl(number), None);
-        if acls.0.is_empty() {
+        if acls.entries.is_empty() {
             all.remove(namespace);
         }
     }
