@@ -1,6 +1,7 @@
 //! The calls that listeners make. Each passes the guard, and then goes to the part that serves it.
 
 mod acls;
+mod audit;
 mod commit;
 mod connections;
 mod declarations;

@@ -1,26 +1,48 @@
 //! The audit log: logins, refusals and administrative changes, as log lines with the target `audit`.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    borrow::Cow,
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use skein_node_auth::Login;
-use skein_proto::node::Reason;
+use skein_node_core::broker::Position;
+use skein_proto::{limits::NAME_BYTES_MAX, names, node::Reason};
 use tokio::time::Instant;
 use tracing::field::display;
 
-use crate::{Error, ErrorKind, RequestContext};
+use crate::{Effect, Error, ErrorKind, RequestContext};
 
 /// The most refusals that are logged in a second. Anybody can cause them, and must not fill the disk with it.
 const REFUSALS_PER_S_MAX: u32 = 100;
 
-/// The most bytes of a client's text in one field.
+/// The most bytes of a client's text in one field, other than the parameters of a change.
 const TEXT_BYTES_MAX: usize = 2_048;
+
+/// The most bytes of parameters in one line: half of the length at which container runtimes split lines.
+const PART_BYTES_MAX: usize = 8 << 10;
+
+/// The most bytes of parameters in all lines of a change: more than 1,000 of the longest ACLs take.
+const CHANGE_BYTES_MAX: usize = 2 << 20;
+
+/// How often a client that sends its credentials with each request is logged. Scrapers poll every few seconds.
+const LOGIN_REPEATED_AFTER: Duration = Duration::from_mins(10);
+
+/// The most such clients that are remembered: one for each user. Beyond that, some are logged again sooner.
+const RECENT_LOGINS_MAX: usize = skein_proto::limits::USERS_MAX;
 
 /// Writes the audit log of one node.
 #[derive(Default)]
-pub(super) struct Audit(Mutex<Refusals>);
+pub struct Audit {
+    refusals: Mutex<Refusals>,
+    recent_logins: Mutex<BTreeMap<RequestLogin, Instant>>,
+}
+
+/// An API, a user, a method of login and a host.
+type RequestLogin = (&'static str, Arc<str>, &'static str, Option<IpAddr>);
 
 /// A change that is logged when this is dropped, so that a client cannot hide it by cancelling its call.
 pub(super) struct Change<'a> {
@@ -40,9 +62,41 @@ struct Refusals {
 }
 
 impl Audit {
+    /// Logs the login of a request to an API that keeps no track of connections, unless it repeats a recent one.
+    pub fn login_to(&self, api: &'static str, context: &RequestContext) {
+        let Some(login) = &context.login else { return };
+        let (user, method, from) = (login.name(), login.method(), context.remote_addr);
+        if self.is_new_login((api, Arc::clone(user), method, from.map(|from| from.ip()))) {
+            tracing::info!(target: "audit", event = "login", ?user, method, from = from.map(display), api);
+        }
+    }
+
+    /// Logs that a caller has read the definitions of a namespace, or else of all, with their users.
+    pub fn export(context: &RequestContext, namespace: Option<&str>) {
+        let (user, from) = (user_of(context), context.remote_addr.map(display));
+        tracing::info!(target: "audit", event = "export", user, from, namespace, call = "ExportDefinitions");
+    }
+
+    /// Logs that a user's consumer has created a group by joining it. Only the leader of the queue knows that.
+    pub fn group_created(
+        context: &RequestContext,
+        call: &str,
+        qualified: &str,
+        group: &str,
+        start: Position,
+    ) {
+        // The default group comes with every reply queue.
+        if user_of(context).is_some() && group != names::DEFAULT_GROUP {
+            let (namespace, queue) = names::split(qualified);
+            let parameters = format!("queue: {queue:?}, created_group: {group:?}, start: {start:?}");
+            write_change(context, namespace, call, &parameters, None);
+        }
+    }
+
     pub(super) fn login(context: &RequestContext, login: &Login) {
         let (user, from) = (login.name(), context.remote_addr.map(display));
-        let subject = context.subject().map(shortened);
+        let subject = context.subject().map(|subject| shortened(subject, TEXT_BYTES_MAX));
+        let subject = subject.as_deref();
         tracing::info!(target: "audit", event = "login", ?user, method = login.method(), from, subject);
     }
 
@@ -53,8 +107,9 @@ impl Audit {
 
     pub(super) fn login_failed(&self, context: &RequestContext, user: Option<&str>, error: &Error) {
         if self.admits_refusal() {
-            let (user, from) = (user.map(shortened), context.remote_addr.map(display));
-            tracing::info!(target: "audit", event = "login_failed", user, from, why = error.message());
+            let (user, why) = (user.map(|user| shortened(user, NAME_BYTES_MAX)), why(error));
+            let (user, from) = (user.as_deref(), context.remote_addr.map(display));
+            tracing::info!(target: "audit", event = "login_failed", user, from, why = &*why);
         }
     }
 
@@ -62,12 +117,13 @@ impl Audit {
     pub(super) fn refused(&self, event: &str, context: &RequestContext, call: &str, error: &Error) {
         if self.admits_refusal() {
             let (user, from) = (user_of(context), context.remote_addr.map(display));
-            let (namespace, why) = (&*context.namespace, shortened(error.message()));
-            tracing::info!(target: "audit", event, user, from, namespace, call, why);
+            let (namespace, why) = (shortened(&context.namespace, NAME_BYTES_MAX), why(error));
+            tracing::info!(target: "audit", event, user, from, namespace = &*namespace, call, why = &*why);
         }
     }
 
-    /// Begins a change that the caller is allowed to ask for. `parameters` has its users' text quoted already.
+    /// Begins a change that the caller is allowed to ask for. `parameters` has its users' text quoted already, and a
+    /// line for each item that is to be logged by itself.
     pub(super) fn begin<'a>(
         &'a self,
         context: &'a RequestContext,
@@ -81,14 +137,27 @@ impl Audit {
 
     /// Says how many refusals were left out since the last call.
     pub(super) fn report_suppressed(&self) {
-        let count = std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner).suppressed);
+        let count =
+            std::mem::take(&mut self.refusals.lock().unwrap_or_else(PoisonError::into_inner).suppressed);
         if count > 0 {
             tracing::info!(target: "audit", event = "refusals_suppressed", count);
         }
     }
 
+    fn is_new_login(&self, login: RequestLogin) -> bool {
+        let mut recent = self.recent_logins.lock().unwrap_or_else(PoisonError::into_inner);
+        if recent.get(&login).is_some_and(|at| at.elapsed() < LOGIN_REPEATED_AFTER) {
+            return false;
+        }
+        if recent.len() >= RECENT_LOGINS_MAX {
+            recent.clear();
+        }
+        recent.insert(login, Instant::now());
+        true
+    }
+
     fn admits_refusal(&self) -> bool {
-        let mut refusals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.since.is_none_or(|since| since.elapsed() >= Duration::from_secs(1)) {
             (refusals.since, refusals.logged) = (Some(Instant::now()), 0);
         }
@@ -107,20 +176,58 @@ impl Drop for Change<'_> {
         let Self { audit, context, call, parameters, failure } = self;
         // Every attempt by an authenticated caller is logged.
         if failure.is_none() || user_of(context).is_some() || audit.admits_refusal() {
-            let (user, from) = (user_of(context), context.remote_addr.map(display));
-            let (namespace, parameters) = (&*context.namespace, shortened(parameters));
-            let error = failure.as_ref().map(|error| shortened(error.message()));
-            tracing::info!(target: "audit", event = "change", user, from, namespace, call, %parameters, error);
+            write_change(context, &context.namespace, call, parameters, failure.as_ref());
         }
     }
+}
+
+fn write_change(
+    context: &RequestContext,
+    namespace: &str,
+    call: &str,
+    parameters: &str,
+    failure: Option<&Error>,
+) {
+    let is_void = failure.is_some_and(|error| error.effect() == Effect::NotApplied);
+    let parameters = shortened(parameters, if is_void { TEXT_BYTES_MAX } else { CHANGE_BYTES_MAX });
+    let (namespace, error) = (shortened(namespace, NAME_BYTES_MAX), failure.map(why));
+    let (namespace, error, parts) = (&*namespace, error.as_deref(), parts(&parameters));
+    for (number, parameters) in (1..).zip(&parts) {
+        let (user, from) = (user_of(context), context.remote_addr.map(display));
+        let part = (parts.len() > 1).then(|| display(format!("{number}/{}", parts.len())));
+        tracing::info!(target: "audit", event = "change", user, from, namespace, call, part, %parameters, error);
+    }
+}
+
+/// Splits parameters into those of each line.
+fn parts(parameters: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    for mut rest in parameters.split('\n') {
+        while rest.len() > PART_BYTES_MAX {
+            // Where possible between two values, so that a search finds each whole.
+            let most = &rest[..rest.floor_char_boundary(PART_BYTES_MAX)];
+            let (part, more) = rest.split_at(most.rfind(", ").map_or(most.len(), |at| at + 2));
+            parts.push(part);
+            rest = more;
+        }
+        parts.push(rest);
+    }
+    parts
 }
 
 fn user_of(context: &RequestContext) -> Option<&str> {
     context.principal.user().map(|name| &**name)
 }
 
-fn shortened(text: &str) -> &str {
-    &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]
+fn why(error: &Error) -> Cow<'_, str> {
+    shortened(error.message(), TEXT_BYTES_MAX)
+}
+
+fn shortened(text: &str, bytes_max: usize) -> Cow<'_, str> {
+    match text.split_at(text.floor_char_boundary(bytes_max)) {
+        (whole, "") => whole.into(),
+        (start, rest) => format!("{start}[{} more bytes]", rest.len()).into(),
+    }
 }
 
 #[cfg(test)]
@@ -131,8 +238,17 @@ mod tests {
     async fn a_flood_of_refusals_is_counted_and_not_logged() {
         let audit = Audit::default();
         assert_eq!((0..1_000).filter(|_| audit.admits_refusal()).count(), 100);
-        assert_eq!(audit.0.lock().unwrap().suppressed, 900);
+        assert_eq!(audit.refusals.lock().unwrap().suppressed, 900);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(audit.admits_refusal());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_polls_is_logged_again_after_a_while() {
+        let audit = Audit::default();
+        let is_logged = |user: &str| audit.is_new_login(("management", user.into(), "password", None));
+        assert_eq!(["ann", "ann", "bob"].map(is_logged), [true, false, true]);
+        tokio::time::advance(LOGIN_REPEATED_AFTER).await;
+        assert_eq!(["ann", "ann"].map(is_logged), [true, false]);
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct Route<'a> {
 /// A request with one need, whose name is not qualified.
 pub(super) struct UnscopedRequest(pub Requirement);
 
-/// Defines rules with a description for the audit log, which leaves out arguments: they may be large.
+/// Defines rules with a description for the audit log.
 macro_rules! rules {
     ($($request:ty: |$this:pat_param| $uses:expr $(, |$changed:ident| $change:expr)?;)*) => {$(
         impl Rule for $request {
@@ -45,18 +45,13 @@ rules! {
     UnscopedRequest: |only| vec![Use::Other(only.0.clone())];
     Route<'_>: |to| vec![Use::Other(route(to.topic, Some(to.key)))];
 
-    node::DeclareQueueRequest: |declare| declared_queue(declare), |declare| {
-        // Reply queues come and go by the thousand.
-        let lasting = declare.declaration.as_ref().filter(|how| !how.exclusive && !how.auto_delete);
-        lasting.map(|_| format!("name: {:?}", declare.name))
-    };
+    node::DeclareQueueRequest: |declare| declared_queue(declare), |declare| describe_queue(declare);
     node::RemoveQueueRequest: |remove| vec![Use::Queue(&[Delete], &mut remove.name)],
         |remove| Some(format!("{remove:?}"));
     node::DiscardReadyRequest: |discard| vec![Use::Queue(&[Discard], &mut discard.queue)],
         |discard| Some(format!("{discard:?}"));
 
-    node::DeclareTopicRequest: |declare| declared_topic(declare),
-        |declare| declare.declaration.as_ref().map(|_| format!("name: {:?}", declare.name));
+    node::DeclareTopicRequest: |declare| declared_topic(declare), |declare| describe_topic(declare);
     node::RemoveTopicRequest: |remove| vec![Use::Topic(&[Configure], &mut remove.name)],
         |remove| Some(format!("{remove:?}"));
     node::DeclareBindingRequest: |bind| ends(&mut bind.binding), |bind| bind.binding.as_ref().map(describe);
@@ -64,7 +59,7 @@ rules! {
     node::ListBindingsRequest: |list| listed(list);
 
     node::SetPolicyRequest: |set| policy(set.policy.as_mut().map(|policy| &mut policy.name)),
-        |set| set.policy.as_ref().map(|policy| format!("name: {:?}, pattern: {:?}", policy.name, policy.pattern));
+        |set| set.policy.as_ref().map(describe_policy);
     node::DeletePolicyRequest: |delete| policy(Some(&mut delete.name)), |delete| Some(format!("{delete:?}"));
     node::ListPoliciesRequest: |_| vec![Use::Other(Requirement::Namespace)];
 }
@@ -128,8 +123,67 @@ fn policy(name: Option<&mut String>) -> Vec<Use<'_>> {
 }
 
 fn describe(binding: &DeclaredBinding) -> String {
-    let DeclaredBinding { source, destination, to_topic, key, .. } = binding;
-    format!("source: {source:?}, destination: {destination:?}, to_topic: {to_topic}, key: {key:?}")
+    let DeclaredBinding { source, destination, to_topic, key, arguments } = binding;
+    let arguments = describe_table(arguments.as_ref());
+    format!(
+        "source: {source:?}, destination: {destination:?}, to_topic: {to_topic}, key: {key:?}, arguments: {arguments}"
+    )
+}
+
+fn describe_queue(declare: &node::DeclareQueueRequest) -> Option<String> {
+    let node::QueueDeclaration { durable, exclusive, auto_delete, arguments } =
+        declare.declaration.as_ref()?;
+    // Reply queues come and go by the thousand. One with dead letters changes where messages go.
+    if (*exclusive || *auto_delete) && text(arguments.as_ref(), "x-dead-letter-exchange").is_none() {
+        return None;
+    }
+    let (name, arguments) = (&declare.name, describe_table(arguments.as_ref()));
+    Some(format!(
+        "name: {name:?}, durable: {durable}, exclusive: {exclusive}, auto_delete: {auto_delete}, arguments: {arguments}"
+    ))
+}
+
+fn describe_topic(declare: &node::DeclareTopicRequest) -> Option<String> {
+    let node::TopicDeclaration { routing, durable, auto_delete, internal, delayed, arguments } =
+        declare.declaration.as_ref()?;
+    let routing =
+        node::Routing::try_from(*routing).map_or_else(|_| routing.to_string(), |known| format!("{known:?}"));
+    let (name, arguments) = (&declare.name, describe_table(arguments.as_ref()));
+    Some(format!(
+        "name: {name:?}, routing: {routing}, durable: {durable}, auto_delete: {auto_delete}, internal: {internal}, \
+         delayed: {delayed}, arguments: {arguments}"
+    ))
+}
+
+fn describe_policy(policy: &node::Policy) -> String {
+    let node::Policy { name, pattern, apply_to, priority, definition } = policy;
+    let definition = describe_table(definition.as_ref());
+    format!(
+        "name: {name:?}, pattern: {pattern:?}, apply_to: {apply_to:?}, priority: {priority}, definition: {definition}"
+    )
+}
+
+fn describe_table(table: Option<&Arguments>) -> String {
+    let entries = table.iter().flat_map(|table| &table.values);
+    let entries: Vec<_> =
+        entries.map(|(name, value)| format!("{name:?}: {}", describe_value(value))).collect();
+    format!("{{{}}}", entries.join(", "))
+}
+
+fn describe_value(value: &node::Value) -> String {
+    match &value.kind {
+        None => "null".to_owned(),
+        Some(Kind::Boolean(boolean)) => boolean.to_string(),
+        Some(Kind::Integer(integer)) => integer.to_string(),
+        Some(Kind::Number(number)) => format!("{number:?}"),
+        Some(Kind::Text(bytes)) => {
+            str::from_utf8(bytes).map_or_else(|_| format!("{bytes:?}"), |text| format!("{text:?}"))
+        }
+        Some(Kind::List(list)) => {
+            format!("[{}]", list.values.iter().map(describe_value).collect::<Vec<_>>().join(", "))
+        }
+        Some(Kind::Table(table)) => describe_table(Some(table)),
+    }
 }
 
 fn text<'a>(arguments: Option<&'a Arguments>, name: &str) -> Option<&'a [u8]> {

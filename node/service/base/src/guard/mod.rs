@@ -27,13 +27,13 @@ use skein_proto::{limits, names, node::Reason, partitions};
 pub(crate) use self::certificates::Certificate;
 use self::{
     access_view::AccessView,
-    audit::Audit,
     declarations::{Route, UnscopedRequest},
     open_calls::{OpenCall, OpenCalls},
     permissions::subject,
     rules::Use,
 };
 pub use self::{
+    audit::Audit,
     declarations::OpenNamespace,
     local_names::{Localize, localize_error},
     permissions::{Action, Requirement, Rights},
@@ -109,6 +109,10 @@ impl Guard {
 
     pub fn access(&self) -> Arc<Access> {
         self.view.current()
+    }
+
+    pub const fn audit(&self) -> &Audit {
+        &self.audit
     }
 
     pub fn is_admin(&self, context: &RequestContext) -> bool {

@@ -4,7 +4,10 @@
 use std::fmt::Debug;
 
 use skein_node_core::broker::Role;
-use skein_proto::node::{self, QueueSettings};
+use skein_proto::{
+    limits::ACL_CHANGES_MAX,
+    node::{self, QueueSettings},
+};
 
 use super::{
     declarations::route,
@@ -34,7 +37,7 @@ pub trait Rule {
 
     fn uses(&mut self) -> Vec<Use<'_>>;
 
-    /// Describes an administrative change for the audit log, without secrets. `None` for other calls.
+    /// Describes all of an administrative change for the audit log, without secrets. `None` for other calls.
     fn change(&self) -> Option<String> {
         None
     }
@@ -167,13 +170,25 @@ rules! {
     })];
     SetLabelsRequest changes |_set| [ADMIN];
     ListAclsRequest |_list| [Requirement::Cluster(Describe, Role::Monitor), Requirement::Namespace].map(Use::Other);
-    ChangeAclsRequest changes |_change| [ADMIN, Use::Other(Requirement::Namespace)];
     CreateNamespaceRequest changes |_create| [ADMIN];
     UpdateNamespaceRequest changes |_update| [ADMIN];
     SetDefaultQueueTypeRequest changes |_set| [ADMIN];
     DeleteNamespaceRequest changes |_delete| [ADMIN];
     ListNamespacesRequest |_list| [];
     ListDefaultQueueTypesRequest |_list| [];
+}
+
+impl Rule for node::ChangeAclsRequest {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![ADMIN, Use::Other(Requirement::Namespace)]
+    }
+
+    fn change(&self) -> Option<String> {
+        let removed = self.remove.iter().map(|acl| format!("remove: {acl:?}"));
+        let lines = removed.chain(self.add.iter().map(|acl| format!("add: {acl:?}")));
+        // A call with more is refused.
+        Some(lines.take(ACL_CHANGES_MAX).collect::<Vec<_>>().join("\n"))
+    }
 }
 
 /// A change of a Kafka group's configuration.
@@ -197,7 +212,7 @@ impl Rule for ConfigureGroup {
 /// Kafka's request to delete offsets of a group. Each topic is allowed or refused by itself.
 pub struct DeleteOffsets {
     pub group: String,
-    /// Their names, quoted.
+    /// Their names, quoted, each with its partitions.
     pub topics: String,
 }
 
@@ -266,9 +281,11 @@ impl Rule for node::RedriveCall {
 
     fn change(&self) -> Option<String> {
         // The values of headers are parts of messages.
-        let (Self { queue, to, reason, offset, .. }, headers) = (self, self.headers.keys());
+        let (Self { queue, to, reason, offset, messages_max, prepare, .. }, headers) =
+            (self, self.headers.keys());
         Some(format!(
-            "queue: {queue:?}, to: {to:?}, reason: {reason:?}, offset: {offset:?}, headers: {headers:?}"
+            "queue: {queue:?}, to: {to:?}, reason: {reason:?}, offset: {offset:?}, headers: {headers:?}, \
+             messages_max: {messages_max}, prepare: {prepare}"
         ))
     }
 }
@@ -279,7 +296,8 @@ impl Rule for node::CreateUserRequest {
     }
 
     fn change(&self) -> Option<String> {
-        Some(format!("name: {:?}, role: {:?}, quota: {:?}", self.name, self.role(), self.quota))
+        let (Self { name, quota, .. }, role, has_password) = (self, self.role(), !self.password.is_empty());
+        Some(format!("name: {name:?}, role: {role:?}, quota: {quota:?}, has_password: {has_password}"))
     }
 }
 
@@ -293,8 +311,9 @@ impl Rule for node::SetPasswordRequest {
     }
 
     fn change(&self) -> Option<String> {
-        let removes = self.password.is_empty() && self.imported_hash.is_none();
-        Some(format!("user: {:?}, removes: {removes}", self.user))
+        let imports_hash = self.imported_hash.is_some();
+        let removes = self.password.is_empty() && !imports_hash;
+        Some(format!("user: {:?}, removes: {removes}, imports_hash: {imports_hash}", self.user))
     }
 }
 
@@ -316,7 +335,11 @@ impl Rule for node::JoinNodeRequest {
     }
 
     fn change(&self) -> Option<String> {
-        Some(format!("grpc_address: {:?}, directory: {:?}", self.grpc_address, self.directory))
+        let Self { grpc_address, http_address, client_address, directory, feature_level, .. } = self;
+        Some(format!(
+            "grpc_address: {grpc_address:?}, http_address: {http_address:?}, client_address: {client_address:?}, \
+             directory: {directory:?}, feature_level: {feature_level}"
+        ))
     }
 }
 
