@@ -44,7 +44,9 @@ async fn authorize(
     let service = clients.service()?;
     let credentials = authorization.map(|value| Credentials::from_authorization(value.as_bytes()));
     let context = RequestContext::client(Principal::Anonymous, remote_addr);
-    service.authorize_scrape(&service.authenticate(context, credentials).await?).await
+    let context = service.authenticate(context, credentials).await?;
+    service.audit_login("metrics", &context);
+    service.authorize_scrape(&context).await
 }
 
 fn refusal(error: &Error) -> Response {

@@ -35,6 +35,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use skein_node_auth::Credentials;
 use skein_node_service::{Principal, RequestContext, Service};
+use skein_proto::names::namespace_of_vhost;
 use tokio::{sync::Semaphore, time};
 
 use self::{counts::Sampler, fields::Fields, reads::Caller, refusal::Refusal};
@@ -111,7 +112,11 @@ async fn read(state: &HttpState, head: &Parts, path: &[&str]) -> Outcome {
     }
     let handler = routes::read(&caller, path).ok_or_else(Refusal::not_found)?;
     let _permit = if routes::is_small(path) { None } else { Some(state.management.listings.acquire().await) };
-    handler.await
+    let answer = handler.await?;
+    if let ["definitions", vhost @ ..] = path {
+        Service::audit_export(&caller.context, vhost.first().copied().map(namespace_of_vhost));
+    }
+    Ok(answer)
 }
 
 /// Writes are on where the HTTP API is, and share its budget.
@@ -171,13 +176,15 @@ async fn log_in(state: &HttpState, service: &Service, head: &Parts) -> Result<Re
     let context = RequestContext::client(Principal::Anonymous, remote_addr);
     let credentials =
         head.headers.get(AUTHORIZATION).map(|value| Credentials::from_authorization(value.as_bytes()));
-    Ok(match credentials {
+    let context = match credentials {
         Some(Ok(credentials @ Credentials::Password { .. })) => {
             let admits_guest = remote_addr.is_some_and(|address| (state.admits_guest)(address));
             service.log_in(context, credentials, admits_guest).await?
         }
         other => service.authenticate(context, other).await?,
-    })
+    };
+    service.audit_login("management", &context);
+    Ok(context)
 }
 
 /// Returns the decoded parts of a path after `/api/`; `None` if one is not UTF-8.
