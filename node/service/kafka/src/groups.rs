@@ -170,7 +170,7 @@ fn group_refusal(error: &Error) -> ResponseError {
 }
 
 /// Returns Kafka's error for a refusal of the guard.
-fn refusal(error: &Error, denied: ResponseError) -> ResponseError {
+pub(crate) fn refusal(error: &Error, denied: ResponseError) -> ResponseError {
     match error.kind() {
         // `NotFound` refers to the caller's namespace.
         ErrorKind::PermissionDenied | ErrorKind::Unauthenticated | ErrorKind::NotFound => denied,

@@ -3,9 +3,14 @@
 use std::collections::BTreeMap;
 
 use skein_kafka::{ResponseError, messages::describe_producers_response::ProducerState};
-use skein_node_core::broker::{Ending, HomeCommand, ProducerEpoch, Shard, TransactionId, TransactionOutcome};
+use skein_node_core::broker::{
+    Ending, HomeCommand, ProducerEpoch, Role, Shard, TransactionId, TransactionOutcome,
+};
 use skein_node_env::tasks::boxed;
-use skein_node_service_base::{RequestContext, guard::Action};
+use skein_node_service_base::{
+    RequestContext,
+    guard::{Action, Requirement},
+};
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
@@ -61,9 +66,8 @@ impl KafkaService {
         keys: &[PartitionKey<'_>],
     ) -> Result<Vec<Result<(), PartitionError>>, ResponseError> {
         let (producer_id, epoch) = instance;
-        if !self.is_cluster_admin(context) {
-            return Err(ResponseError::ClusterAuthorizationFailed);
-        }
+        let allowed = self.guard.require(context, "WriteTxnMarkers", Requirement::Role(Role::Admin)).await;
+        allowed.map_err(|error| crate::groups::refusal(&error, ResponseError::ClusterAuthorizationFailed))?;
         let newest = |shard: &Shard, queue| {
             open_in(shard, queue).filter(|(_, producer, _)| producer.id.cast_signed() == producer_id).last()
         };
