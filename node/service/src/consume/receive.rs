@@ -82,6 +82,7 @@ impl Subscriptions {
         let bytes = if request.bytes_max == 0 { bytes_ceiling } else { request.bytes_max.min(bytes_ceiling) };
         let credit = Credit { messages: request.messages_max.clamp(1, RECEIVE_MESSAGES_MAX), bytes };
         let (key, delivery, mut subscription) = Box::pin(self.subscribe(
+            context,
             queue,
             &request.group,
             credit,

@@ -84,7 +84,7 @@ impl Session {
         let mode = JoinMode::ToStay { priority, resume, name };
         let options = ConsumerOptions { exclusive, polls, counts_prefetched };
         let (key, delivery, subscription) =
-            subscriptions.subscribe(&queue, &group, credit, mode, options).await?;
+            subscriptions.subscribe(&context, &queue, &group, credit, mode, options).await?;
         let updates = subscription.group_updates().expect("it has come to stay");
         let consumer = subscription.consumer();
         let partitions = PartitionCount::of(&subscriptions.resolver, &queue);

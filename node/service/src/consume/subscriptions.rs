@@ -12,7 +12,8 @@ use skein_node_core::{
 };
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_service_base::{
-    DeliveryBudget, Error, NodeHandles, errors, feature_levels,
+    DeliveryBudget, Error, NodeHandles, RequestContext, errors, feature_levels,
+    guard::Audit,
     partition::Expansion,
     resolver::{self, QueueRef, Resolver},
     shards::LocalShards,
@@ -34,6 +35,7 @@ impl Subscriptions {
     /// Adds a consumer to a group of a queue whose shard this node leads. Creates the group if there is none.
     pub(super) async fn subscribe(
         &self,
+        context: &RequestContext,
         queue: &QueueRef,
         group_name: &str,
         credit: Credit,
@@ -52,7 +54,13 @@ impl Subscriptions {
             let made =
                 self.shards.server(queue.shard)?.ensure_group(queue.id, group_name, Position::First).await;
             match made.map_err(errors::from_propose)? {
-                Outcome::GroupCreated { group, .. } => group,
+                Outcome::GroupCreated { group, created } => {
+                    if created {
+                        let call = if matches!(mode, JoinMode::Once) { "Receive" } else { "Consume" };
+                        Audit::group_created(context, call, &queue.name, group_name, Position::First);
+                    }
+                    group
+                }
                 outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
             }
         };

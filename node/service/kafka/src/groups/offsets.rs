@@ -10,12 +10,15 @@ use skein_kafka::ResponseError;
 use skein_node_core::broker::{CommittedOffset, Coordination, Ticket};
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
-    RequestContext,
+    Error, ErrorKind, RequestContext,
     guard::{Action, DeleteOffsets, Rights},
     resolver::QueueRef,
     shards::LocalShards,
 };
-use skein_proto::ids::{QueueId, ShardId};
+use skein_proto::{
+    ids::{QueueId, ShardId},
+    names,
+};
 
 use super::{pending::size_of_offset, term::Term};
 use crate::{KafkaService, transactions::TransactionalProducer};
@@ -110,8 +113,15 @@ impl KafkaService {
                 Err(_) => {}
             }
         }
+        let is_outsider = producer.is_none() && committer.generation_or_epoch < 0;
         let verdict = if accepted.is_empty() {
             Ok(())
+        } else if is_outsider && is_reset(&term, &group, &accepted) {
+            let moved = offsets.iter().zip(&queues).filter(|(_, queue)| queue.is_ok());
+            let moved = by_topic(moved.map(|(to, _)| (to.partition.0, (to.partition.1, to.offset))));
+            let change = format!("group: {:?}, partitions_and_offsets: {moved:?}", names::local(&group));
+            Box::pin(self.audit_reset(context, change, commit(&term, &group, committer, ticket, accepted)))
+                .await
         } else {
             commit(&term, &group, committer, ticket, accepted).await
         };
@@ -145,12 +155,29 @@ impl KafkaService {
         group: &str,
         partitions: &[Partition<'_>],
     ) -> Result<Vec<Verdict>, ResponseError> {
-        let topics: BTreeSet<_> = partitions.iter().map(|(topic, _)| *topic).collect();
+        let topics = by_topic(partitions.iter().copied());
         let request = DeleteOffsets { group: group.to_owned(), topics: format!("{topics:?}") };
         let serve = |request: DeleteOffsets| async move {
             Box::pin(self.remove_offsets(context, &request.group, partitions)).await
         };
         Box::pin(self.change_group(context, "OffsetDelete", request, serve)).await
+    }
+
+    async fn audit_reset(
+        &self,
+        context: &RequestContext,
+        change: String,
+        committing: impl Future<Output = Verdict>,
+    ) -> Verdict {
+        let mut verdict = Ok(());
+        let noting = async {
+            verdict = committing.await;
+            verdict.map_err(|error| {
+                Error::without_reason(ErrorKind::Aborted, error.to_string()).with_unknown_effect()
+            })
+        };
+        let _ = self.guard.audited(context, "OffsetCommit", change, noting).await;
+        verdict
     }
 
     async fn offsets_ticket(
@@ -354,6 +381,26 @@ impl FetchedOffset {
             error,
         }
     }
+}
+
+/// Tells a tool's reset from the commits of a consumer that assigns itself partitions, which would flood the audit log:
+/// that one moves forward, and names the leader epoch of the record that it has read.
+fn is_reset(term: &Term, group: &str, offsets: &[(QueueId, CommittedOffset)]) -> bool {
+    let resets = |before: Option<&CommittedOffset>, new: &CommittedOffset| match before {
+        Some(before) if before.offset >= new.offset => before.offset > new.offset,
+        _ => new.leader_epoch < 0,
+    };
+    let of_stored = term
+        .stored(group, |stored| offsets.iter().any(|(queue, new)| resets(stored.offsets().get(queue), new)));
+    of_stored.unwrap_or_else(|| offsets.iter().any(|(_, new)| resets(None, new)))
+}
+
+fn by_topic<'a, T>(items: impl Iterator<Item = (&'a str, T)>) -> BTreeMap<&'a str, Vec<T>> {
+    let mut topics = BTreeMap::<_, Vec<_>>::new();
+    for (topic, item) in items {
+        topics.entry(topic).or_default().push(item);
+    }
+    topics
 }
 
 fn refusal_if_unstable(unstable: &BTreeSet<QueueId>, queue: QueueId) -> Option<ResponseError> {

@@ -62,7 +62,8 @@ pub(super) async fn publish(caller: &Caller<'_>, vhost: &str, exchange: &str, bo
 }
 
 pub(super) async fn get(caller: &Caller<'_>, vhost: &str, queue: &str, body: Fields<'_>) -> Outcome {
-    let nack = match body.required("ackmode")? {
+    let ackmode = body.required("ackmode")?;
+    let nack = match ackmode {
         "ack_requeue_false" => None,
         "reject_requeue_false" => Some(TokenNack { reject: true, ..TokenNack::default() }),
         "ack_requeue_true" | "reject_requeue_true" => {
@@ -115,9 +116,10 @@ pub(super) async fn get(caller: &Caller<'_>, vhost: &str, queue: &str, body: Fie
             None => settle.acks.push(each.lease_token.clone()),
         }
     }
-    if !listed.is_empty() {
-        service.settle(context, settle).await?;
-    }
+    let change = format!("queue: {queue:?}, ackmode: {ackmode:?}, count: {}", listed.len());
+    let settling =
+        async { if listed.is_empty() { Ok(()) } else { service.settle(context, settle).await.map(drop) } };
+    service.audited(context, "GetMessages", change, settling).await?;
     Ok(Value::Array(listed).into())
 }
 
