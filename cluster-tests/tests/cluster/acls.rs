@@ -41,7 +41,7 @@ use crate::callers::{Caller, failure, permission, reason, refused};
 const PASSWORD: &str = "a long password";
 
 /// Reads ACLs such as `deny ann read queue ord~ 10.0.0.1`, separated by commas. A tilde marks a prefix.
-fn acls(list: &str) -> Vec<Acl> {
+pub(crate) fn acls(list: &str) -> Vec<Acl> {
     let read = |line: &str| {
         let words: Vec<_> = line.split(' ').chain(["*"]).collect();
         let operation = AclOperation::from_str_name(&format!("ACL_OPERATION_{}", words[2].to_uppercase()));
@@ -60,7 +60,7 @@ fn acls(list: &str) -> Vec<Acl> {
 }
 
 /// Returns the errors.
-async fn create(at: &mut Connection, list: &str) -> Result<Vec<ResponseError>> {
+pub(crate) async fn create(at: &mut Connection, list: &str) -> Result<Vec<ResponseError>> {
     let creations = acls(list).into_iter().map(|acl| {
         AclCreation::default()
             .with_principal(text(&format!("User:{}", acl.user)))
@@ -148,6 +148,7 @@ async fn each_acl_allows_a_connected_client_what_it_does_in_kafka() -> Result<()
         ("allow ann create queue t~", "create"),
         ("allow ann all cluster kafka-cluster", "create"),
         ("allow ann all queue @, deny * read queue t~", "describe produce configs set grow delete"),
+        ("allow ann all queue @, deny ann describe queue @", "produce fetch configs set grow"),
         ("allow ann all queue @, deny * all queue *, deny * all cluster kafka-cluster", ""),
     ];
     for (number, (list, expected)) in cases.into_iter().enumerate() {
@@ -159,6 +160,17 @@ async fn each_acl_allows_a_connected_client_what_it_does_in_kafka() -> Result<()
         assert_eq!(delete_all(&mut ann).await?, (ClusterAuthorizationFailed.code(), 0));
         assert_eq!(delete_all(&mut admin).await?, (0, acls(list).len()));
     }
+
+    assert_eq!(
+        create(&mut admin, "allow ann create queue c~, allow ann describe_configs queue c.open").await?,
+        []
+    );
+    for (name, code) in [("c.open", 0), ("c.closed", TopicAuthorizationFailed.code())] {
+        let created = ann.create_topic(name, 1, &[]).await?;
+        let has_configs = created.configs.is_some_and(|configs| !configs.is_empty());
+        assert_eq!((created.error_code, created.topic_config_error_code, has_configs), (0, code, code == 0));
+    }
+    delete_all(&mut admin).await?;
 
     let list =
         "allow ann all queue t0, deny ann alter queue t~, allow bob read queue *, allow bob read queue u";

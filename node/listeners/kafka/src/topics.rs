@@ -162,7 +162,11 @@ async fn create_topic(
     let mut result = CreatableTopicResult::default().with_name(topic.item.name.clone());
     (result.error_code, result.error_message) = outcome_of(&created);
     if let Ok((id, overrides, partitions, factor)) = created {
-        (result.topic_id, result.num_partitions) = (id, partitions);
+        result.topic_id = id;
+        if !call.service.kafka().may_describe_config(context, &topic.item.name) {
+            return result.with_topic_config_error_code(ResponseError::TopicAuthorizationFailed.code());
+        }
+        result.num_partitions = partitions;
         result.replication_factor = call.service.kafka().listed_factor(factor);
         result.configs = Some(configs(&overrides));
     }

@@ -89,6 +89,7 @@ impl KafkaService {
         key: TopicKey<'_>,
     ) -> Result<(String, Uuid), TopicError> {
         let topic = self.topic_to_change(context, ("DeleteTopics", Action::Delete), key).await?;
+        self.allow_topic_by_key(context, ("DeleteTopics", Action::Describe), key, &topic.name).await?;
         // By id, so that a repetition cannot hit a later topic of the name.
         let request = DeleteQueueRequest { name: topic.name.clone(), queue_id: topic.first.id.get() };
         let may_be_done = AtomicBool::new(false);

@@ -163,9 +163,9 @@ impl KafkaService {
         ])
     }
 
-    /// Whether the caller has the admin role.
-    pub fn is_cluster_admin(&self, context: &RequestContext) -> bool {
-        Rights::of(context, &self.guard.access()).has(Role::Admin)
+    /// Whether the caller may see a topic's configuration.
+    pub fn may_describe_config(&self, context: &RequestContext, topic: &str) -> bool {
+        Rights::of(context, &self.guard.access()).may(Action::DescribeConfigs, &context.namespace, topic)
     }
 
     /// Returns how many replicas each partition has.
