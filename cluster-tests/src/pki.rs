@@ -94,6 +94,19 @@ impl Authority {
         self.sign(&profile.params()?)
     }
 
+    /// Issues a client certificate with the subject `CN=name,OU=unit,O=Shop`.
+    ///
+    /// # Errors
+    /// When no key can be generated.
+    pub fn issue_in_unit(&self, name: &str, unit: &str) -> Result<Identity> {
+        let mut params = Profile::client(name).params()?;
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::OrganizationName, "Shop");
+        params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
+        params.distinguished_name.push(DnType::CommonName, name);
+        self.sign(&params)
+    }
+
     fn sign(&self, params: &CertificateParams) -> Result<Identity> {
         let issuer = Issuer::from_ca_cert_pem(self.cert_pem(), KeyPair::from_pem(self.key_pem())?)?;
         let key = KeyPair::generate()?;

@@ -214,6 +214,23 @@ impl Coordinator {
         added: &[String],
         removed: &[String],
     ) -> Result<(), ResponseError> {
+        if self.is_share_group(group) {
+            self.check_delete(group)?;
+        }
+        self.store_share_topics(group, added, removed)
+    }
+
+    /// Adds one of those topics, also while the group has members. Creates the group if there is none.
+    pub fn add_share_topic(&mut self, group: &str, topic: &str) -> Result<(), ResponseError> {
+        self.store_share_topics(group, &[topic.to_owned()], &[])
+    }
+
+    fn store_share_topics(
+        &mut self,
+        group: &str,
+        added: &[String],
+        removed: &[String],
+    ) -> Result<(), ResponseError> {
         if !self.has_capacity_for(group) {
             return Err(ResponseError::GroupMaxSizeReached);
         }

@@ -102,9 +102,6 @@ impl ConsumerGroup {
         added: &[String],
         removed: &[String],
     ) -> Result<(), ResponseError> {
-        if self.has_members() {
-            return Err(ResponseError::NonEmptyGroup);
-        }
         if self.weight() + member::weight_of_names(added.iter()) > context.bytes_max {
             return Err(ResponseError::GroupMaxSizeReached);
         }

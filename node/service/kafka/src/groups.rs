@@ -12,6 +12,7 @@ mod pending;
 mod re2;
 mod readers;
 mod reset;
+mod share_access;
 mod share_groups;
 mod share_offsets;
 mod term;

@@ -9,7 +9,10 @@ use skein_node_peer::forward::{
     KafkaReadersRequest, KafkaReadersResponse, QueueBoundsResponse,
 };
 use skein_node_service_admin::KafkaReaders;
-use skein_node_service_base::{Error, RequestContext};
+use skein_node_service_base::{
+    Error, RequestContext,
+    forwarding::{ClaimGroupRequest, ClaimGroupResponse},
+};
 use skein_proto::{ids::ShardId, node};
 
 use crate::KafkaService;
@@ -63,6 +66,16 @@ impl NativeCalls {
         request: node::ResetKafkaGroupRequest,
     ) -> Result<node::ResetKafkaGroupResponse, Error> {
         self.0.reset_offsets(context, request).await
+    }
+
+    /// Claims a native group for a share group, on its coordinator.
+    #[boxed]
+    pub async fn claim_group(
+        &self,
+        context: &RequestContext,
+        request: ClaimGroupRequest,
+    ) -> Result<ClaimGroupResponse, Error> {
+        self.0.claim_group(context, request).await
     }
 
     /// Finds offsets for a reset, on the leader of their partition.

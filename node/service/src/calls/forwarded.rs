@@ -12,8 +12,8 @@ use skein_node_peer::forward::{
 use skein_node_service_base::{
     Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors,
     forwarding::{
-        BROWSE, CONSUME, Call, CatalogRevisionRequest, ConfirmPreparedRequest, PUBLISH, PUBLISH_SHARES,
-        READ_SHARD, READ_STREAM, StableOffsetRequest,
+        BROWSE, CONSUME, Call, CatalogRevisionRequest, ClaimGroupRequest, ConfirmPreparedRequest, PUBLISH,
+        PUBLISH_SHARES, READ_SHARD, READ_STREAM, StableOffsetRequest,
     },
 };
 use skein_proto::node::{
@@ -147,6 +147,7 @@ impl<'a> ForwardedCall<'a> {
         dispatch! {
             node::QueueEndsRequest => kafka.queue_ends,
             node::ShardKafkaGroupsRequest => kafka.groups_of_shard,
+            ClaimGroupRequest => kafka.claim_group,
             StableOffsetRequest => consuming.stable_offset,
             ConfirmPreparedRequest => backups.confirm_prepared,
             node::SendRequest => publishing.send,

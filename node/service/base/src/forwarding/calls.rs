@@ -76,6 +76,27 @@ pub struct ConfirmPreparedRequest {
 #[derive(Clone, Copy, Message)]
 pub struct ConfirmPreparedResponse {}
 
+/// Asks a share group's coordinator to make the native group of that name in a topic the share group's.
+#[derive(Clone, Message)]
+pub struct ClaimGroupRequest {
+    /// Qualified.
+    #[prost(string, tag = "1")]
+    pub group: String,
+    /// Its name in the group's namespace.
+    #[prost(string, tag = "2")]
+    pub topic: String,
+}
+
+#[derive(Clone, Copy, Message)]
+pub struct ClaimGroupResponse {
+    /// Other clients have created the native group.
+    #[prost(bool, tag = "1")]
+    pub is_foreign: bool,
+    /// The topic's remaining groups are reserved for callers with a permission.
+    #[prost(bool, tag = "2")]
+    pub is_crowded: bool,
+}
+
 macro_rules! calls {
     ($($method:literal: $request:ident => $response:ident $(by $queue:ident)?;)*) => {$(
         impl Call for $request {
@@ -187,6 +208,7 @@ calls! {
     "Declarations/ChangeQueues": ChangeQueuesRequest => ChangeQueuesResponse;
     "DeadLetters/Round": RedriveRoundRequest => RedriveRoundResponse;
     "Kafka/AllocateProducerIds": AllocateProducerIdsRequest => AllocateProducerIdsResponse;
+    "Kafka/ClaimGroup": ClaimGroupRequest => ClaimGroupResponse;
     "Transactions/StageShares": StageSharesRequest => StageSharesResponse;
     "Backups/ConfirmPrepared": ConfirmPreparedRequest => ConfirmPreparedResponse;
     "Backups/Propose": ProposeRestoreRequest => ProposeRestoreResponse;

@@ -6,9 +6,9 @@ mod remote;
 pub(crate) use self::calls::QueueCall;
 pub use self::{
     calls::{
-        BROWSE, CONSUME, Call, CatalogRevisionRequest, CatalogRevisionResponse, ConfirmPreparedRequest,
-        ConfirmPreparedResponse, PUBLISH, PUBLISH_SHARES, READ_SHARD, READ_STREAM, ReadStreamRequest,
-        StableOffsetRequest, StableOffsetResponse,
+        BROWSE, CONSUME, Call, CatalogRevisionRequest, CatalogRevisionResponse, ClaimGroupRequest,
+        ClaimGroupResponse, ConfirmPreparedRequest, ConfirmPreparedResponse, PUBLISH, PUBLISH_SHARES,
+        READ_SHARD, READ_STREAM, ReadStreamRequest, StableOffsetRequest, StableOffsetResponse,
     },
     remote::Remote,
 };

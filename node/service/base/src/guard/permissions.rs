@@ -69,6 +69,8 @@ pub enum Requirement {
     OnResource(Resource, Action, String),
     /// That no ACL denies an action on a queue's own group; without a name, on any. Permissions go by the queue.
     QueueGroup(Action, String),
+    /// The permission to consume from a queue, for which no ACL can stand in; with the reason, for the error.
+    ConsumePermission(String, &'static str),
     /// This role, or an ACL on the cluster.
     Cluster(Action, Role),
     /// To publish to the queue that a message's key names, as through AMQP's default exchange. `None`: any queue.
@@ -180,6 +182,7 @@ impl<'a> Rights<'a> {
                 self.may_on(*resource, *action, namespace, subject)
             }
             Requirement::Cluster(action, role) => self.may_on_cluster(*action, *role),
+            Requirement::ConsumePermission(queue, _) => self.is_permitted(Action::Consume, namespace, queue),
             Requirement::QueueGroup(..) => self.denied_name(need, namespace).is_none(),
             Requirement::ByName(queue) => {
                 self.denied_name(need, namespace).is_none()
@@ -253,8 +256,8 @@ impl<'a> Rights<'a> {
         }
     }
 
-    /// Whether the role or a permission allows an action.
-    fn is_permitted(self, action: Action, namespace: &str, name: &str) -> bool {
+    /// Whether the role or a permission allows an action, leaving ACLs aside.
+    pub fn is_permitted(self, action: Action, namespace: &str, name: &str) -> bool {
         let action = action.in_permissions();
         if self.has(if action == Action::Describe { Role::Monitor } else { Role::Admin }) {
             return true;
@@ -296,6 +299,11 @@ fn lack(need: &Requirement, user: &str, namespace: &str) -> String {
         Requirement::Policymaker => {
             "needs the role admin for this, or the tag policymaker and a permission in the namespace"
                 .to_owned()
+        }
+        Requirement::ConsumePermission(queue, why) => {
+            format!(
+                "has no consume permission on {queue:?} in namespace {namespace:?}, and an ACL is not enough: {why}"
+            )
         }
         Requirement::Namespace => format!("has no permission in namespace {namespace:?}"),
         Requirement::On(action, subject)

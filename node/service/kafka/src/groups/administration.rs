@@ -127,7 +127,12 @@ impl KafkaService {
             let term = self.groups.serving(self.shard_of_group(&request.name)).await?;
             // The native groups go first, so that a retry still finds their topics.
             if term.with(|groups| Ok(groups.coordinator.is_share_group(&request.name)))? {
-                for topic in share_groups::topics_of_empty(&term, &request.name)? {
+                let topics = share_groups::topics_of_empty(&term, &request.name)?;
+                self.know_all_topics().await?;
+                let queues =
+                    topics.iter().flat_map(|topic| self.queues_of_topic(&request.name, topic)).collect();
+                self.refuse_if_consumed(queues, group).await?;
+                for topic in topics {
                     self.delete_native_group(context, group, &topic).await?;
                 }
             }

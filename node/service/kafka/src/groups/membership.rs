@@ -73,8 +73,12 @@ impl KafkaService {
         let call = if is_share { "ShareGroupHeartbeat" } else { call };
         let (group, term) = self.enter_group(context, call, Action::Consume, group).await?;
         if let Request::ConsumerGroupHeartbeat(heartbeat) = request {
-            for topic in heartbeat.subscribed_topic_names.as_deref().unwrap_or_default() {
+            let topics = heartbeat.subscribed_topic_names.as_deref().unwrap_or_default();
+            for topic in topics {
                 self.allow_for_group(context, call, Action::Subscribe, topic).await?;
+            }
+            if is_share && !topics.is_empty() {
+                self.allow_share_subscription(context, &heartbeat.group_id, topics).await?;
             }
         }
         let host =

@@ -1,5 +1,6 @@
 //! The topics of a share group, in whose partitions it has native groups.
 
+use skein_coordinator::Coordinator;
 use skein_kafka::ResponseError;
 
 use super::term::Term;
@@ -22,9 +23,22 @@ pub(super) async fn change_topics(
     added: &[String],
     removed: &[String],
 ) -> Result<(), ResponseError> {
+    store(term, group, |coordinator| coordinator.change_share_topics(group, added, removed)).await
+}
+
+/// Adds a topic to a share group, and creates that if need be. Needs feature level 10.
+pub(super) async fn add_topic(term: &Term, group: &str, topic: &str) -> Result<(), ResponseError> {
+    store(term, group, |coordinator| coordinator.add_share_topic(group, topic)).await
+}
+
+async fn store(
+    term: &Term,
+    group: &str,
+    change: impl FnOnce(&mut Coordinator) -> Result<(), ResponseError>,
+) -> Result<(), ResponseError> {
     let receipt = term.with(|groups| {
         groups.pending.admit()?;
-        groups.coordinator.change_share_topics(group, added, removed)?;
+        change(&mut groups.coordinator)?;
         groups.carry_out_effects();
         Ok(groups.pending.state_receipt(group))
     })?;

@@ -1,12 +1,14 @@
-//! Describes, moves and deletes the native groups of a share group. Each call passes the guard as its native call does.
+//! Describes, moves and deletes the native groups of a share group. Each change passes the guard as its native call does.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future;
 use skein_kafka::{ResponseError, Uuid};
 use skein_node_env::tasks::boxed;
 use skein_node_service_admin::GroupAdmin;
 use skein_node_service_base::{
-    Error, RequestContext, errors,
-    guard::{Action, Rights},
+    Error, ErrorKind, RequestContext, errors,
+    guard::{Action, Rights, localize_error},
 };
 use skein_proto::{
     names,
@@ -16,7 +18,7 @@ use skein_proto::{
 };
 
 use super::{refusal, share_groups};
-use crate::KafkaService;
+use crate::{KafkaService, is_topic_name};
 
 const DESCRIBE: &str = "DescribeShareGroupOffsets";
 const ALTER: &str = "AlterShareGroupOffsets";
@@ -64,19 +66,27 @@ impl KafkaService {
         };
         let mut described = Vec::new();
         for (name, indexes) in topics {
+            let allowed = self.allow_name(context, DESCRIBE, Action::Describe, &name).await;
+            let indexes = Vec::from_iter(BTreeSet::from_iter(indexes));
             let mut partitions = Vec::new();
-            for some in indexes.chunks(CALLS_MAX) {
-                let found = future::join_all(
-                    some.iter().map(|index| self.share_offset(context, group, &name, *index)),
-                );
-                partitions.extend(some.iter().copied().zip(found.await));
+            match unless_absent(allowed) {
+                Ok(Some(())) => {
+                    for some in indexes.chunks(CALLS_MAX) {
+                        let found = future::join_all(
+                            some.iter().map(|index| self.share_offset(context, group, &name, *index)),
+                        );
+                        partitions.extend(some.iter().copied().zip(found.await));
+                    }
+                }
+                Ok(None) => partitions.extend(indexes.into_iter().map(|index| (index, Ok(None)))),
+                Err(error) => partitions = refused(indexes, error),
             }
             described.push(self.share_topic(context, name, partitions));
         }
         Ok(described)
     }
 
-    /// Moves a group without members to these offsets, and creates it if need be.
+    /// Moves a group without members or consumers to these offsets, and creates it if need be.
     #[boxed]
     pub async fn alter_share_offsets(
         &self,
@@ -89,29 +99,41 @@ impl KafkaService {
         if !self.has_tenth_level() {
             return Err(ResponseError::UnsupportedVersion);
         }
-        let mut added = Vec::new();
-        for (name, _) in &topics {
-            if self.partition_queue(context, (ALTER, Action::Consume), name, 0).await.is_ok() {
-                added.push(name.clone());
-            }
+        let mut named = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (name, offsets) in topics {
+            named.entry(name).or_default().extend(offsets);
         }
+        let (mut checked, mut added, mut queues) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for (name, offsets) in named {
+            let allowed = self.allow_change(context, ALTER, group, &name).await;
+            if allowed.is_ok() {
+                added.push(name.clone());
+                queues
+                    .extend(offsets.keys().filter_map(|index| self.partition_queue(context, &name, *index)));
+            }
+            checked.push((name, allowed, Vec::from_iter(offsets)));
+        }
+        self.refuse_if_consumed(queues, group).await?;
         share_groups::change_topics(&term, &qualified, &added, &[]).await?;
         let mut altered = Vec::new();
-        for (name, offsets) in topics {
+        for (name, allowed, offsets) in checked {
             let mut partitions = Vec::new();
-            for some in offsets.chunks(CALLS_MAX) {
-                let moved = future::join_all(
-                    some.iter().map(|to| self.move_native_group(context, group, &name, *to)),
-                )
-                .await;
-                partitions.extend(some.iter().map(|(index, _)| *index).zip(moved));
+            if let Err(error) = allowed {
+                partitions = refused(offsets.into_iter().map(|(index, _)| index), error);
+            } else {
+                for some in offsets.chunks(CALLS_MAX) {
+                    let moved = future::join_all(
+                        some.iter().map(|to| self.move_native_group(context, group, &name, *to)),
+                    );
+                    partitions.extend(some.iter().map(|(index, _)| *index).zip(moved.await));
+                }
             }
             altered.push(self.share_topic(context, name, partitions));
         }
         Ok(altered)
     }
 
-    /// Deletes the native groups of a group without members in these topics, and returns the topics' ids.
+    /// Deletes the native groups of a group without members or consumers in these topics, and returns the topics' ids.
     #[boxed]
     pub async fn delete_share_offsets(
         &self,
@@ -122,14 +144,17 @@ impl KafkaService {
         let (qualified, term) = self.enter_group(context, DELETE, Action::Delete, group).await?;
         self.know_all_topics().await?;
         let known = share_groups::topics_of_empty(&term, &qualified)?;
+        let named = known.iter().filter(|known| topics.contains(&known.as_str()));
+        let queues = named.flat_map(|topic| self.queues_of_topic(&qualified, topic)).collect();
+        self.refuse_if_consumed(queues, group).await?;
         let (mut results, mut removed) = (Vec::new(), Vec::new());
         for &topic in topics {
             // Elsewhere, a native group of this name belongs to other clients.
             let deleted = match known.iter().any(|known| known == topic) {
                 true => self.delete_in_topic(context, DELETE, group, topic).await,
                 false => {
-                    let allowed = self.allow(context, DELETE, Action::Consume, topic).await;
-                    allowed.and(Err(errors::group_not_found(topic, group)))
+                    let allowed = self.allow_name(context, DELETE, Action::Consume, topic).await;
+                    allowed.and_then(|()| Err(errors::group_not_found(topic, group)))
                 }
             };
             removed.extend(deleted.is_ok().then(|| topic.to_owned()));
@@ -149,6 +174,19 @@ impl KafkaService {
         deleted.map_err(|error| refusal(&error, ResponseError::TopicAuthorizationFailed))
     }
 
+    /// Refuses a change while a native group has consumers, of any protocol, in one of these queues.
+    pub(super) async fn refuse_if_consumed(
+        &self,
+        queues: BTreeSet<String>,
+        group: &str,
+    ) -> Result<(), ResponseError> {
+        match self.has_native_group(&Vec::from_iter(queues), group, 1).await {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(ResponseError::NonEmptyGroup),
+            Err(_) => Err(ResponseError::CoordinatorLoadInProgress),
+        }
+    }
+
     #[boxed]
     async fn delete_in_topic(
         &self,
@@ -157,6 +195,9 @@ impl KafkaService {
         group: &str,
         topic: &str,
     ) -> Result<(), Error> {
+        if unless_absent(self.allow_change(context, call, group, topic).await)?.is_none() {
+            return Ok(());
+        }
         let (admin, request) =
             (self.native_groups(), DeleteGroupRequest { queue: topic.to_owned(), group: group.to_owned() });
         unless_absent(
@@ -173,10 +214,10 @@ impl KafkaService {
         topic: &str,
         index: i32,
     ) -> Result<Option<ShareOffset>, Error> {
-        let queue = self.partition_queue(context, (DESCRIBE, Action::Describe), topic, index).await;
-        let Some(queue) = unless_absent(queue)? else { return Ok(None) };
+        let Some(queue) = self.partition_queue(context, topic, index) else { return Ok(None) };
         let (admin, request) = (self.native_groups(), GetGroupRequest { queue, group: group.to_owned() });
-        let found = self.guard.unary(context, DESCRIBE, request, |request| admin.get(context, request)).await;
+        let found =
+            admin.get(context, request).await.map_err(|error| localize_error(error, &context.namespace));
         let group = unless_absent(found)?.and_then(|found| found.group);
         Ok(group.map(|group| ShareOffset { start: group.acked_floor, lag: group.unacked_messages }))
     }
@@ -189,7 +230,8 @@ impl KafkaService {
         topic: &str,
         to: (i32, i64),
     ) -> Result<(), Error> {
-        let queue = self.partition_queue(context, (ALTER, Action::Consume), topic, to.0).await?;
+        let queue = self.partition_queue(context, topic, to.0).ok_or_else(unknown)?;
+        let queue = names::local(&queue).to_owned();
         let offset =
             to.1.try_into().map_err(|_| errors::invalid_setting("the offset is negative; give 0 or more"))?;
         let position = Some(Position { position: Some(position::Position::Offset(offset)) });
@@ -202,18 +244,34 @@ impl KafkaService {
         Ok(())
     }
 
-    /// Returns the name of a partition's queue in the caller's namespace, if the caller may act on its topic.
-    async fn partition_queue(
+    /// Allows creating, moving or deleting the native group in a topic.
+    #[boxed]
+    async fn allow_change(
         &self,
         context: &RequestContext,
-        (call, action): (&'static str, Action),
+        call: &'static str,
+        group: &str,
         topic: &str,
-        index: i32,
-    ) -> Result<String, Error> {
-        self.allow(context, call, action, topic).await?;
-        let queue = self.with_topics(context, |topics| topics.partition(topic, index.try_into().ok()?));
-        let queue = queue.ok_or_else(|| errors::queue_not_found(&format!("{topic:.255}/{index}")))?;
-        Ok(names::split(&queue.name).1.to_owned())
+    ) -> Result<(), Error> {
+        self.allow_name(context, call, Action::Consume, topic).await?;
+        let first = self.with_topics(context, |topics| topics.partition(topic, 0)).ok_or_else(unknown)?;
+        self.allow_native_group(context, call, (&first, group), false).await.map(drop)
+    }
+
+    /// Checks a topic's name first, so that no refusal quotes a long one.
+    async fn allow_name(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        action: Action,
+        topic: &str,
+    ) -> Result<(), Error> {
+        if is_topic_name(topic) { self.allow(context, call, action, topic).await } else { Err(unknown()) }
+    }
+
+    /// Returns the qualified name of a partition's queue.
+    fn partition_queue(&self, context: &RequestContext, topic: &str, index: i32) -> Option<String> {
+        Some(self.with_topics(context, |topics| topics.partition(topic, index.try_into().ok()?))?.name)
     }
 
     fn visible_partitions(&self, context: &RequestContext, topics: Vec<String>) -> Vec<(String, Vec<i32>)> {
@@ -243,16 +301,26 @@ impl KafkaService {
         self.with_topics(context, |topics| topics.by_name(name)).map_or(Uuid::nil(), |topic| topic.id)
     }
 
-    async fn know_all_topics(&self) -> Result<(), ResponseError> {
+    pub(super) async fn know_all_topics(&self) -> Result<(), ResponseError> {
         self.catch_up_topics().await.then_some(()).ok_or(ResponseError::CoordinatorLoadInProgress)
     }
 
-    fn native_groups(&self) -> GroupAdmin {
+    pub(super) fn native_groups(&self) -> GroupAdmin {
         GroupAdmin::new(&self.handles, &self.router, &self.records.expansion)
     }
 }
 
-fn unless_absent<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+/// Refuses the partitions of a topic. Only the first says why, so that the answer is not much larger than the request.
+fn refused<T>(indexes: impl IntoIterator<Item = i32>, error: Error) -> Vec<(i32, Result<T, Error>)> {
+    let brief = error.clone().with_message("as for the first partition".to_owned());
+    indexes.into_iter().zip([error].into_iter().chain(std::iter::repeat(brief)).map(Err)).collect()
+}
+
+fn unknown() -> Error {
+    Error::new(ErrorKind::NotFound, Reason::QueueNotFound, "there is no such topic or partition")
+}
+
+pub(super) fn unless_absent<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Err(error) if matches!(error.reason(), Some(Reason::QueueNotFound | Reason::GroupNotFound)) => {
             Ok(None)

@@ -165,8 +165,9 @@ impl KafkaService {
         config: &GroupConfig,
     ) -> ShareResponse {
         let named: Vec<_> = request.acknowledging().collect();
-        let found =
+        let mut found =
             self.find_partitions(context, ("ShareAcknowledge", Action::Consume), &keys(&named), false).await;
+        self.allow_groups(context, ("ShareAcknowledge", request.group), session, &named, &mut found).await;
         let mut settling = Vec::new();
         for (partition, found) in named.iter().zip(found) {
             let consumer = session.partitions.get(partition).and_then(|slot| slot.consumer.as_ref());

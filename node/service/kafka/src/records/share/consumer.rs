@@ -1,26 +1,34 @@
 //! Makes a member a consumer of the native group in each partition of its session.
 
+use std::collections::{BTreeMap, btree_map::Entry};
+
 use futures::future;
 use skein_node_core::{
     broker::{Outcome, Position, Retention, Settings},
     dispatch::{Credit, GroupKey, PullLimits},
     offsets::{OffsetRange, OffsetSet},
 };
-use skein_node_service_base::{Error, RequestContext, errors, guard::Action, shards::LocalShards};
+use skein_node_service_base::{
+    Error, ErrorKind, RequestContext, errors,
+    guard::{Action, Audit},
+    shards::LocalShards,
+};
 use skein_node_shard::{
     ConsumerOptions, DeliveryHandle, JoinMode, SettleError, SettleItem, SettleKind, Subscription,
     UnsettledRange,
 };
 use skein_proto::{ids::ShardId, names};
 
-use super::{Acknowledgement, ShareRequest, ShareResponse, keys, read::Source, sessions::Session};
+use super::{
+    Acknowledgement, SharePartition, ShareRequest, ShareResponse, keys, read::Source, sessions::Session,
+};
 use crate::{
     KafkaService,
     epochs::Placement,
     groups::{GroupConfig, ShareStart},
     records::{
         PartitionError,
-        partitions::{LocalPartition, confirm_partitions},
+        partitions::{LocalPartition, PartitionLookup, confirm_partitions},
     },
 };
 
@@ -51,21 +59,20 @@ impl KafkaService {
         config: &GroupConfig,
         response: &mut ShareResponse,
     ) -> Vec<Source<'a>> {
-        let wanted = session.partitions.iter_mut().filter(|(_, slot)| !slot.is_forgotten);
-        let (partitions, consumers): (Vec<_>, Vec<_>) =
-            wanted.map(|(key, slot)| (*key, &mut slot.consumer)).unzip();
+        let wanted = session.partitions.iter().filter(|(_, slot)| !slot.is_forgotten);
+        let partitions: Vec<_> = wanted.map(|(partition, _)| *partition).collect();
         let mut found =
             self.open_partitions(context, ("ShareFetch", Action::Consume), &keys(&partitions)).await;
+        self.allow_groups(context, ("ShareFetch", request.group), session, &partitions, &mut found).await;
+        let wanted = session.partitions.values_mut().filter(|slot| !slot.is_forgotten);
+        let consumers: Vec<_> = wanted.map(|slot| &mut slot.consumer).collect();
         // A deposed leader would deliver records that were accepted under its successor.
         confirm_partitions(&mut found).await;
         let mut joining = Vec::new();
         for ((&partition, consumer), found) in partitions.iter().zip(consumers).zip(found) {
             joining.push(async move {
                 let local = found?;
-                if consumer
-                    .as_ref()
-                    .is_none_or(|known| known.has_ended || known.delivery.term() != local.term)
-                {
+                if !consumer.as_ref().is_some_and(|known| known.is_in(&local)) {
                     let joined = Box::pin(self.join_native_group(context, &local, request)).await;
                     *consumer = joined.map_err(|error| PartitionError::in_shard(local.placement, error))?;
                 }
@@ -83,6 +90,39 @@ impl KafkaService {
             }
         }
         sources
+    }
+
+    /// Refuses the partitions whose native group the caller may not use, and ends its consumers there.
+    pub(super) async fn allow_groups(
+        &self,
+        context: &RequestContext,
+        (call, group): (&'static str, &str),
+        session: &mut Session,
+        partitions: &[SharePartition],
+        found: &mut [PartitionLookup<'_>],
+    ) {
+        let mut verdicts = BTreeMap::new();
+        for (partition, found) in partitions.iter().zip(found) {
+            let (Some(slot), Ok(local)) = (session.partitions.get_mut(partition), &*found) else { continue };
+            let is_claimed =
+                slot.is_claimed && slot.consumer.as_ref().is_some_and(|known| known.is_in(local));
+            let verdict = match verdicts.entry((partition.0, is_claimed)) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new
+                    .insert(self.allow_native_group(context, call, (&local.queue, group), is_claimed).await),
+            };
+            match verdict {
+                Ok(is_claimed) => slot.is_claimed = *is_claimed,
+                Err(error) => {
+                    slot.consumer = None;
+                    *found = Err(match error.kind() {
+                        ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => error.clone().into(),
+                        // The coordinator is away. Clients retry this error.
+                        _ => PartitionError::NotLeader(local.placement),
+                    });
+                }
+            }
+        }
     }
 
     /// Creates the group if there is none. Returns `None` while it has to finish older partitions first.
@@ -109,7 +149,12 @@ impl KafkaService {
         };
         let key =
             match server.ensure_group(queue.id, request.group, start).await.map_err(errors::from_propose)? {
-                Outcome::GroupCreated { group, .. } => GroupKey { queue: queue.id, group },
+                Outcome::GroupCreated { group, created } => {
+                    if created {
+                        Audit::group_created(context, "ShareFetch", &queue.name, request.group, start);
+                    }
+                    GroupKey { queue: queue.id, group }
+                }
                 outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
             };
         let is_ordered = queue.settings.order_by_key || queue.settings.single_active_consumer;
@@ -132,6 +177,11 @@ impl KafkaService {
 }
 
 impl Consumer {
+    /// Whether it still is a consumer of the partition, under its present leader.
+    fn is_in(&self, local: &LocalPartition<'_>) -> bool {
+        !self.has_ended && self.delivery.term() == local.term
+    }
+
     /// Lets it take more records. Those that are ready are in its outbox on return.
     pub(super) async fn start(&mut self, more: Credit) {
         let messages = if std::mem::take(&mut self.takes_one) { 1 } else { more.messages };

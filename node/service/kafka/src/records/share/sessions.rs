@@ -48,6 +48,8 @@ pub(super) struct Slot {
     /// Whether it stays only for the records that the member still holds.
     pub(super) is_forgotten: bool,
     pub(super) consumer: Option<Consumer>,
+    /// Whether the group that the consumer has joined is known to be the share group's.
+    pub(super) is_claimed: bool,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -98,7 +100,12 @@ impl ShareSessions {
                         session.close();
                         return Err(ResponseError::ShareSessionLimitReached);
                     };
-                    slot.insert(Slot { is_forgotten: false, consumer: None, _permit: permit });
+                    slot.insert(Slot {
+                        is_forgotten: false,
+                        consumer: None,
+                        is_claimed: false,
+                        _permit: permit,
+                    });
                 }
             }
         }
