@@ -306,6 +306,12 @@ async fn credentials_and_quotas_are_set_one_at_a_time_and_read_back() -> Result<
     {
         assert_eq!(set_quota(&mut admin, entity, key, value).await?, InvalidRequest.code());
     }
+    let subject =
+        EntityData::default().with_entity_type(text("user")).with_entity_name(Some(text("CN=bob,O=Shop")));
+    let ops = vec![OpData::default().with_key(text(rate)).with_value(1.0)];
+    let entries = vec![EntryData::default().with_entity(vec![subject]).with_ops(ops)];
+    let altered = admin.call(0, &AlterClientQuotasRequest::default().with_entries(entries)).await?;
+    assert_ne!(altered.entries[0].error_code, 0, "no certificate logs in as such a user");
     let bob = ComponentData::default().with_entity_type(text("user")).with_match(Some(text("bob")));
     let request = DescribeClientQuotasRequest::default().with_components(vec![bob]).with_strict(true);
     for value in [Some(1_024.0), None] {

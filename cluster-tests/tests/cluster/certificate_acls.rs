@@ -1,6 +1,6 @@
 //! Tests the ACLs that name a client certificate by its distinguished name.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use skein_cluster_tests::{
     cluster::Cluster,
     kafka::{self, Connection, ResponseError},
@@ -36,8 +36,16 @@ async fn an_acl_for_a_distinguished_name_applies_to_that_certificate_alone() {
 }
 
 async fn what_cannot_match_is_refused(cluster: &Cluster, admin: &Caller) -> Result<()> {
-    let users =
-        ["/O=Shop/CN=billing", "CN=billing,pay", "OU=pay,O=Shop", "CN=a,CN=b", "CN=*,O=Shop", "bill*"];
+    let users = [
+        "/O=Shop/CN=billing",
+        "CN=billing,pay",
+        "OU=pay,O=Shop",
+        "CN=a,CN=b",
+        "CN=*,O=Shop",
+        "bill*",
+        "subject=CN=billing",
+        "commonName=billing,O=Shop",
+    ];
     let hosts = ["0.0.0.0", "::", "224.0.0.1"].map(|host| format!("deny ann write queue open {host}"));
     let mut node = log_in_as_admin(cluster, 1).await?;
     for line in users.map(|user| format!("deny {user} write queue open")).into_iter().chain(hosts) {
@@ -63,7 +71,10 @@ async fn grants_need_no_user(cluster: &Cluster, admin: &Caller) -> Result<()> {
     refused(native(cluster, 1, &pay)?.send("open", "m").await, Reason::CredentialsInvalid)?;
     let mut open = connect(cluster, 1, &pay).await?;
     ensure!(open.create_topic("new", 1, &[]).await?.error_code == denied);
-    ensure!(create(&mut open, "allow * all queue *").await? == [ResponseError::ClusterAuthorizationFailed]);
+    ensure!(
+        create(&mut open, "allow * all queue *, allow a* all queue *").await?
+            == [ResponseError::ClusterAuthorizationFailed; 2]
+    );
     ensure!(cluster.log_text(1)?.lines().any(|line| line.contains("\"login\"") && line.contains(BILLING)));
 
     change(admin, Vec::new(), own.clone()).await?;
@@ -73,7 +84,9 @@ async fn grants_need_no_user(cluster: &Cluster, admin: &Caller) -> Result<()> {
     change(admin, own, Vec::new()).await?;
     admin.create_user("billing", Role::None, None).await?;
     ensure!(produce(cluster, &pay, "open").await? == 0 && produce(cluster, &test, "open").await? == denied);
-    Ok(admin.access().delete_user(DeleteUserRequest { name: "billing".into() }).await.map(drop)?)
+    admin.access().delete_user(DeleteUserRequest { name: "billing".to_owned() }).await?;
+    ensure!(produce(cluster, &pay, "open").await.is_err(), "deleting its user revokes a certificate");
+    Ok(())
 }
 
 async fn denials_hold_everywhere(cluster: &Cluster, admin: &Caller) -> Result<()> {
@@ -115,7 +128,7 @@ async fn change(admin: &Caller, add: Vec<Acl>, remove: Vec<Acl>) -> Result<(), t
 }
 
 fn identity(cluster: &Cluster, unit: &str) -> Result<Identity> {
-    cluster.security().unwrap().authority().issue_in_unit("billing", unit)
+    cluster.security().context("the cluster is not secure")?.authority().issue_in_unit("billing", unit)
 }
 
 fn native(cluster: &Cluster, node_id: u64, identity: &Identity) -> Result<Caller> {
@@ -127,7 +140,7 @@ fn native(cluster: &Cluster, node_id: u64, identity: &Identity) -> Result<Caller
 }
 
 async fn connect(cluster: &Cluster, node_id: u64, identity: &Identity) -> Result<Connection> {
-    let connector = cluster.security().unwrap().connector(Some(identity))?;
+    let connector = cluster.security().context("the cluster is not secure")?.connector(Some(identity))?;
     Connection::open(cluster.kafka_address(node_id)?, Some(&connector)).await
 }
 

@@ -155,6 +155,7 @@ impl AccessAdmin {
         request: DeleteUserRequest,
     ) -> Result<DeleteUserResponse, Error> {
         convert::check_user_name(&request.name)?;
+        self.revoke_certificates(context, &request.name).await?;
         let local = |DeleteUserRequest { name }| async move {
             let _alone = self.changing_password.lock().await;
             self.writer.change(&AccessCommand::DeleteUser { name }).await.map(|_| DeleteUserResponse {})
@@ -411,6 +412,29 @@ impl AccessAdmin {
         Ok(ChangeAclsResponse { changed: self.writer.submit(context, &command).await? })
     }
 
+    /// Removes what ACLs allow to a user's certificates, which would go on logging in without the user.
+    #[boxed]
+    async fn revoke_certificates(&self, context: &RequestContext, user: &str) -> Result<(), Error> {
+        let access = self.writer.access();
+        let mut commands = Vec::new();
+        for namespace in access.namespaces().filter(|_| access.user(user).is_some()) {
+            let Some(acls) = access.acls(&namespace.name) else { continue };
+            let grants: Vec<_> = acls.allowing_certificates_of(user).cloned().collect();
+            for remove in grants.chunks(ACL_CHANGES_MAX) {
+                let namespace = namespace.name.clone();
+                commands.push(AccessCommand::ChangeAcls {
+                    namespace,
+                    add: Vec::new(),
+                    remove: remove.to_vec(),
+                });
+            }
+        }
+        for command in commands {
+            self.writer.submit(context, &command).await?;
+        }
+        Ok(())
+    }
+
     /// Sets a SCRAM credential or a publish rate.
     #[boxed]
     pub async fn change_kafka_user(
@@ -419,6 +443,14 @@ impl AccessAdmin {
         command: &AccessCommand,
     ) -> Result<(), Error> {
         convert::check_user_name(refusals::Subject::of(command).user)?;
+        if let AccessCommand::SetPublishRate { user, bytes_per_s: 1.. } = command
+            && Acls::canonical_subject(user).is_some()
+            && self.writer.access().user(user).is_none()
+        {
+            return Err(errors::invalid_setting(
+                "a certificate logs in as the user that its CN names; set the quota of that user",
+            ));
+        }
         require_level(&self.handles, FeatureLevel::TENTH, "changing a user through Kafka's API").await?;
         if let AccessCommand::SetScramCredential { verifier: Some(verifier), .. } = command {
             let password = PasswordVerifier { sha256: verifier.clone(), sha512: verifier.clone() };

@@ -100,7 +100,7 @@ impl Acls {
             ),
             None if acl.user.contains('*') => Err(wildcard),
             Some(name) if name.has_wildcard() => Err(wildcard),
-            Some(name) if name.common_name_count() != 1 => {
+            Some(name) if name.common_names().count() != 1 => {
                 Err("a distinguished name in an ACL needs exactly one CN, since no other certificate logs in")
             }
             Some(_) if !acl.deny && namespace != DEFAULT_NAMESPACE => Err(
@@ -118,6 +118,22 @@ impl Acls {
     /// Returns the users in ACLs that stand for a subject, which is given in its canonical form.
     pub fn spellings_of(&self, subject: &str) -> impl Iterator<Item = &str> + use<'_> {
         self.spellings.get(subject).into_iter().flatten().map(String::as_str)
+    }
+
+    /// Returns the ACLs that allow something to the certificates that log in as a user.
+    pub fn allowing_certificates_of<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a Acl> {
+        let is_of_user = move |subject: &str| {
+            DistinguishedName::parse(subject).is_some_and(|name| name.has_common_name(user))
+        };
+        let spellings = self.spellings.iter().filter(move |(subject, _)| is_of_user(subject));
+        let own = move |spelling: &'a String| {
+            equal_range(&self.entries, &spelling.as_str(), |acl| acl.user.as_str())
+        };
+        spellings
+            .flat_map(|(_, spellings)| spellings)
+            .flat_map(own)
+            .map(|(acl, _)| &**acl)
+            .filter(|acl| !acl.deny)
     }
 
     /// Returns the ACLs that come after one, or else all.

@@ -56,9 +56,11 @@ impl DistinguishedName {
         Some(Self(parts))
     }
 
-    /// Whether a text begins like a distinguished name, also like one in OpenSSL's form with slashes.
+    /// Whether a text has an attribute of a known type, also in OpenSSL's form with slashes or behind a label.
     pub(super) fn is_meant(text: &str) -> bool {
-        text.trim_start_matches('/').split_once('=').is_some_and(|(kind, _)| attribute_type(kind).is_some())
+        let mut kinds =
+            text.split_inclusive([',', ';', '+', '/', '=']).filter_map(|word| word.strip_suffix('='));
+        kinds.any(|kind| attribute_type(kind).is_some())
     }
 
     /// Returns the canonical form, which has no control characters.
@@ -66,8 +68,13 @@ impl DistinguishedName {
         self.0.iter().map(|part| part.join("+")).collect::<Vec<_>>().join(",")
     }
 
-    pub(super) fn common_name_count(&self) -> usize {
-        self.0.iter().flatten().filter(|attribute| attribute.starts_with("CN=")).count()
+    /// Whether it has one common name, and that is this one.
+    pub(super) fn has_common_name(&self, name: &str) -> bool {
+        self.common_names().eq([escaped(name).as_str()])
+    }
+
+    pub(super) fn common_names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().flatten().filter_map(|attribute| attribute.strip_prefix("CN="))
     }
 
     /// Whether a value is a lone star, which its author takes for a wildcard.
