@@ -81,6 +81,16 @@ async fn other_groups_are_closed(ann: Reader<'_>, admin: &Caller) -> Result<()> 
         ensure!(node.commit("plain", ("", -1), name, &[(0, 1)].into()).await? == 0);
         ensure!(groups(admin, name).await? == before);
     }
+    let early = Reader { group: "early", ..ann };
+    ensure!(early.subscribe("later", 0).await?.is_none());
+    admin
+        .create_queue("later", QueueSettings { retention: Retention::Limits.into(), ..Default::default() })
+        .await?;
+    let create =
+        CreateGroupRequest { queue: "later".to_owned(), group: "early".to_owned(), ..Default::default() };
+    admin.queues().create_group(create).await?;
+    early.coordinator().await?.leader_of("later", 0).await?;
+    ensure!([early.subscribe("later", 1).await?, early.fetch("later").await?.0] == [DENIED; 2]);
     // An administrator's reset makes the group known to its coordinator.
     let (ann, root) = (Reader { group: "default", ..ann }, Reader { user: ADMIN, group: "default", ..ann });
     ensure!(root.reset("work", 0).await?.is_none());

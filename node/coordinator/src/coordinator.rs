@@ -207,6 +207,14 @@ impl Coordinator {
         }
     }
 
+    /// Returns the topics that a share group's members subscribe to, and that are not among those yet.
+    pub fn awaited_share_topics(&self, group: &str) -> Vec<String> {
+        match self.group(group) {
+            Some(Group::Consumer(group)) if group.is_share() => group.awaited_topics().into_iter().collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Changes those topics while the group has no members. Creates the group if there is none.
     pub fn change_share_topics(
         &mut self,

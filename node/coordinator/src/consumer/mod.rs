@@ -96,6 +96,11 @@ impl ConsumerGroup {
         self.share_topics.iter().cloned().collect()
     }
 
+    pub(crate) fn awaited_topics(&self) -> BTreeSet<String> {
+        let named = self.members.values().flat_map(|member| &member.profile.topics);
+        named.filter(|topic| !self.share_topics.contains(*topic)).cloned().collect()
+    }
+
     pub(crate) fn change_share_topics(
         &mut self,
         context: &mut Context<'_>,

@@ -77,8 +77,12 @@ impl KafkaService {
             for topic in topics {
                 self.allow_for_group(context, call, Action::Subscribe, topic).await?;
             }
-            if is_share && !topics.is_empty() {
-                self.allow_share_subscription(context, &heartbeat.group_id, topics).await?;
+            if is_share && heartbeat.member_epoch >= 0 {
+                // Any heartbeat adds the topics that have been created since a member subscribed to them.
+                let mut added = term.with(|groups| Ok(groups.coordinator.awaited_share_topics(&group)))?;
+                added.retain(|name| self.with_topics(context, |topics| topics.by_name(name)).is_some());
+                added.extend(topics.iter().map(|topic| topic.as_str().to_owned()));
+                self.allow_share_subscription(context, &heartbeat.group_id, &added).await?;
             }
         }
         let host =

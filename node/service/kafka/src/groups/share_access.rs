@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use futures::future;
-use skein_kafka::{ResponseError, messages::TopicName};
+use skein_kafka::ResponseError;
 use skein_node_core::broker::{Retention, Settings};
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
@@ -56,11 +56,11 @@ impl KafkaService {
         &self,
         context: &RequestContext,
         group: &str,
-        topics: &[TopicName],
+        topics: &[String],
     ) -> Result<(), ResponseError> {
         let access = self.guard.access();
         let rights = Rights::of(context, &access);
-        let mut by_acl: BTreeSet<_> = topics.iter().map(|topic| topic.as_str()).collect();
+        let mut by_acl: BTreeSet<_> = topics.iter().map(String::as_str).collect();
         by_acl.retain(|topic| !rights.is_permitted(Action::Consume, &context.namespace, topic));
         if !by_acl.is_empty() {
             self.know_all_topics().await?;
@@ -157,9 +157,10 @@ impl KafkaService {
         let request =
             ClaimGroupRequest { group: names::qualify(&context.namespace, group), topic: topic.to_owned() };
         match self.claim_group(context, request).await {
-            Ok(found) if found.is_foreign => {
-                Ok(Some("clients of other protocols have a group of that name there"))
-            }
+            Ok(found) if found.is_foreign => Ok(Some(
+                "its group of that name is not the share group's; to hand it over, as after a restore, have a user \
+                 with the permission reset the share group's offsets",
+            )),
             Ok(found) => Ok(found.is_crowded.then_some("it has almost as many groups as a queue can have")),
             // Share consumers go on during an upgrade. The older node lets any member claim any group anyway.
             Err(error) if error.reason() == Some(Reason::NodeTooOld) => Ok(None),
