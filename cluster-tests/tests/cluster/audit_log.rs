@@ -1,6 +1,6 @@
 //! Tests that the audit log has all of each change, and stays small where nothing changes.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use skein_cluster_tests::{
     cluster::Cluster,
@@ -78,6 +78,11 @@ async fn through_kafka(cluster: &Cluster) -> Result<()> {
         expect(cluster, &["OffsetCommit", r#"group: "mail""#, moved], 1).await?;
     }
 
+    for offset in 0..20 {
+        ensure!(admin.commit("assigned", ("", -1), "q", &[(0, offset)].into()).await? == 0);
+    }
+    expect(cluster, &["OffsetCommit", r#"group: "assigned""#], 5).await?;
+
     let mut ann = kafka::connect(cluster, 1).await?;
     ann.log_in("ann", PASSWORD).await?;
     let markers = [false, true].map(|commits| WritableTxnMarker::default().with_transaction_result(commits));
@@ -101,8 +106,11 @@ async fn through_grpc(cluster: &Cluster) -> Result<()> {
 
 /// Makes a request such as `PUT queues/%2F/q`, and returns its status.
 async fn manage(cluster: &Cluster, call: &str, body: &Value) -> Result<u16> {
-    let ((method, path), mut caller) = (call.split_once(' ').unwrap(), cluster.http_caller()?);
-    caller.authorization = Some(security::basic(ADMIN, cluster.security().unwrap().admin_password()));
+    let ((method, path), mut caller) = (call.split_once(' ').context("no method")?, cluster.http_caller()?);
+    caller.authorization = Some(security::basic(
+        ADMIN,
+        cluster.security().context("the cluster is not secure")?.admin_password(),
+    ));
     let request =
         Request::builder().method(method).uri(format!("http://{}/api/{path}", cluster.http_address(1)?));
     Ok(caller.send(request.header("content-type", "application/json"), body.to_string().into()).await?.0)

@@ -3,8 +3,7 @@
 use std::{
     borrow::Cow,
     collections::BTreeMap,
-    net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
@@ -28,21 +27,22 @@ const PART_BYTES_MAX: usize = 8 << 10;
 /// The most bytes of parameters in all lines of a change: more than 1,000 of the longest ACLs take.
 const CHANGE_BYTES_MAX: usize = 2 << 20;
 
-/// How often a client that sends its credentials with each request is logged. Scrapers poll every few seconds.
-const LOGIN_REPEATED_AFTER: Duration = Duration::from_mins(10);
+/// How often an event that clients repeat every few seconds, such as a scraper's login, is logged.
+const REPEATED_AFTER: Duration = Duration::from_mins(10);
 
-/// The most such clients that are remembered: one for each user. Beyond that, some are logged again sooner.
-const RECENT_LOGINS_MAX: usize = skein_proto::limits::USERS_MAX;
+/// How many commits of one connection and group are logged in that time: more than a person makes with a tool.
+const COMMITS_LOGGED_MAX: u32 = 5;
+
+/// The most such events that are remembered: one for each user. Beyond that, some are logged again sooner.
+const RECENT_MAX: usize = skein_proto::limits::USERS_MAX;
 
 /// Writes the audit log of one node.
 #[derive(Default)]
 pub struct Audit {
     refusals: Mutex<Refusals>,
-    recent_logins: Mutex<BTreeMap<RequestLogin, Instant>>,
+    /// Since when, and how often, each repeated event has been logged.
+    recent: Mutex<BTreeMap<String, (Instant, u32)>>,
 }
-
-/// An API, a user, a method of login and a host.
-type RequestLogin = (&'static str, Arc<str>, &'static str, Option<IpAddr>);
 
 /// A change that is logged when this is dropped, so that a client cannot hide it by cancelling its call.
 pub(super) struct Change<'a> {
@@ -66,9 +66,14 @@ impl Audit {
     pub fn login_to(&self, api: &'static str, context: &RequestContext) {
         let Some(login) = &context.login else { return };
         let (user, method, from) = (login.name(), login.method(), context.remote_addr);
-        if self.is_new_login((api, Arc::clone(user), method, from.map(|from| from.ip()))) {
+        if self.admits_repeated(format!("{api} {user:?} {method} {:?}", from.map(|from| from.ip())), 1) {
             tracing::info!(target: "audit", event = "login", ?user, method, from = from.map(display), api);
         }
+    }
+
+    /// Whether a commit that may be a consumer's or a tool's is logged. Only a consumer goes on committing.
+    pub fn admits_commit(&self, context: &RequestContext, group: &str) -> bool {
+        self.admits_repeated(format!("commit {group:?} {:?}", context.remote_addr), COMMITS_LOGGED_MAX)
     }
 
     /// Logs that a caller has read the definitions of a namespace, or else of all, with their users.
@@ -144,16 +149,17 @@ impl Audit {
         }
     }
 
-    fn is_new_login(&self, login: RequestLogin) -> bool {
-        let mut recent = self.recent_logins.lock().unwrap_or_else(PoisonError::into_inner);
-        if recent.get(&login).is_some_and(|at| at.elapsed() < LOGIN_REPEATED_AFTER) {
-            return false;
-        }
-        if recent.len() >= RECENT_LOGINS_MAX {
+    fn admits_repeated(&self, event: String, count_max: u32) -> bool {
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        if recent.len() >= RECENT_MAX && !recent.contains_key(&event) {
             recent.clear();
         }
-        recent.insert(login, Instant::now());
-        true
+        let (since, count) = recent.entry(event).or_insert_with(|| (Instant::now(), 0));
+        if since.elapsed() >= REPEATED_AFTER {
+            (*since, *count) = (Instant::now(), 0);
+        }
+        *count = count.saturating_add(1);
+        *count <= count_max
     }
 
     fn admits_refusal(&self) -> bool {
@@ -246,9 +252,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_that_polls_is_logged_again_after_a_while() {
         let audit = Audit::default();
-        let is_logged = |user: &str| audit.is_new_login(("management", user.into(), "password", None));
+        let is_logged = |user: &str| audit.admits_repeated(user.to_owned(), 1);
         assert_eq!(["ann", "ann", "bob"].map(is_logged), [true, false, true]);
-        tokio::time::advance(LOGIN_REPEATED_AFTER).await;
+        tokio::time::advance(REPEATED_AFTER).await;
         assert_eq!(["ann", "ann"].map(is_logged), [true, false]);
     }
 }

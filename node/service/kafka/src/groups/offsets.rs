@@ -116,7 +116,7 @@ impl KafkaService {
         let is_outsider = producer.is_none() && committer.generation_or_epoch < 0;
         let verdict = if accepted.is_empty() {
             Ok(())
-        } else if is_outsider && is_reset(&term, &group, &accepted) {
+        } else if is_outsider && self.may_be_reset(context, &term, &group, &accepted) {
             let moved = offsets.iter().zip(&queues).filter(|(_, queue)| queue.is_ok());
             let moved = by_topic(moved.map(|(to, _)| (to.partition.0, (to.partition.1, to.offset))));
             let change = format!("group: {:?}, partitions_and_offsets: {moved:?}", names::local(&group));
@@ -161,6 +161,28 @@ impl KafkaService {
             Box::pin(self.remove_offsets(context, &request.group, partitions)).await
         };
         Box::pin(self.change_group(context, "OffsetDelete", request, serve)).await
+    }
+
+    /// Tells a tool's reset from the commits of a consumer that assigns itself partitions, which would flood the audit
+    /// log: that one moves forward, again and again.
+    fn may_be_reset(
+        &self,
+        context: &RequestContext,
+        term: &Term,
+        group: &str,
+        offsets: &[(QueueId, CommittedOffset)],
+    ) -> bool {
+        let moves = term.stored(group, |stored| {
+            let (mut has_moved, mut has_gone_back) = (false, false);
+            for (queue, new) in offsets {
+                let before = stored.offsets().get(queue).map(|before| before.offset);
+                has_moved |= before != Some(new.offset);
+                has_gone_back |= before > Some(new.offset);
+            }
+            (has_moved, has_gone_back)
+        });
+        let (has_moved, has_gone_back) = moves.unwrap_or((true, false));
+        has_gone_back || has_moved && self.guard.audit().admits_commit(context, group)
     }
 
     async fn audit_reset(
@@ -381,18 +403,6 @@ impl FetchedOffset {
             error,
         }
     }
-}
-
-/// Tells a tool's reset from the commits of a consumer that assigns itself partitions, which would flood the audit log:
-/// that one moves forward, and names the leader epoch of the record that it has read.
-fn is_reset(term: &Term, group: &str, offsets: &[(QueueId, CommittedOffset)]) -> bool {
-    let resets = |before: Option<&CommittedOffset>, new: &CommittedOffset| match before {
-        Some(before) if before.offset >= new.offset => before.offset > new.offset,
-        _ => new.leader_epoch < 0,
-    };
-    let of_stored = term
-        .stored(group, |stored| offsets.iter().any(|(queue, new)| resets(stored.offsets().get(queue), new)));
-    of_stored.unwrap_or_else(|| offsets.iter().any(|(_, new)| resets(None, new)))
 }
 
 fn by_topic<'a, T>(items: impl Iterator<Item = (&'a str, T)>) -> BTreeMap<&'a str, Vec<T>> {
