@@ -11,7 +11,6 @@ use super::{
     Error,
     connection_stats::{ConnectionStats, Use},
     errors,
-    guard::Certificate,
 };
 
 /// The circumstances of one call. They follow it to partitions, to the queues of a topic, and to other nodes.
@@ -54,6 +53,16 @@ pub enum Principal {
     User(Arc<str>),
 }
 
+/// The names in a verified client certificate.
+#[derive(Debug)]
+pub(crate) struct Certificate {
+    pub(crate) common_name: String,
+    /// Its distinguished name, in the canonical form.
+    pub(crate) subject: String,
+    /// Whether an ACL denied that subject anything when the caller authenticated.
+    has_denials: bool,
+}
+
 /// How a call reached this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -73,6 +82,13 @@ impl Principal {
             Self::Anonymous => None,
             Self::User(name) => Some(name),
         }
+    }
+}
+
+impl Certificate {
+    pub(crate) fn of(credentials: &Credentials, has_denials: impl FnOnce(&str) -> bool) -> Option<Arc<Self>> {
+        let (subject, common_name) = (credentials.subject()?, credentials.claimed_user()?.to_owned());
+        Some(Arc::new(Self { common_name, subject: subject.to_owned(), has_denials: has_denials(subject) }))
     }
 }
 

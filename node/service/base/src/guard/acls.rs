@@ -39,7 +39,7 @@ impl<'a> CallerAcls<'a> {
         let grants = match without_user {
             // The calls of other protocols can do more than Kafka's operations: a consumer can purge, for example.
             _ if !context.is_kafka => Grants::None,
-            Some(certificate) if certificate.is_admitted_by(acls) => Grants::OfSubject,
+            Some(certificate) if certificates::is_admitted(certificate, acls) => Grants::OfSubject,
             Some(_) => Grants::None,
             None => Grants::All,
         };

@@ -5,45 +5,28 @@ use std::sync::Arc;
 use skein_node_auth::Credentials;
 use skein_node_core::broker::{Access, Acl, Acls};
 
-use crate::{Principal, RequestContext};
+use crate::{Principal, RequestContext, context::Certificate};
 
 /// Begins the name of a caller that has a certificate and no user. No user's name has a colon.
 const WITHOUT_USER: &str = "User:";
 
-/// The names in a verified certificate.
-#[derive(Debug)]
-pub(crate) struct Certificate {
-    pub(super) common_name: String,
-    /// Its distinguished name, in the canonical form.
-    pub(crate) subject: String,
-    /// Whether an ACL denied that subject anything when the caller authenticated.
-    pub(crate) has_denials: bool,
+/// Returns the certificate with which a client logs in, if it does so.
+pub(super) fn presented(credentials: &Credentials, access: &Access) -> Option<Arc<Certificate>> {
+    Certificate::of(credentials, |subject| {
+        let all = access.namespaces().filter_map(|namespace| access.acls(&namespace.name));
+        all.flat_map(|acls| naming(acls, subject)).any(|acl| acl.deny)
+    })
 }
 
-impl Certificate {
-    pub(crate) fn of(credentials: &Credentials, has_denials: impl FnOnce(&str) -> bool) -> Option<Arc<Self>> {
-        let (subject, common_name) = (credentials.subject()?, credentials.claimed_user()?.to_owned());
-        Some(Arc::new(Self { common_name, subject: subject.to_owned(), has_denials: has_denials(subject) }))
-    }
-
-    /// Returns the certificate with which a client logs in, if it does so.
-    pub(super) fn presented(credentials: &Credentials, access: &Access) -> Option<Arc<Self>> {
-        Self::of(credentials, |subject| {
-            let all = access.namespaces().filter_map(|namespace| access.acls(&namespace.name));
-            all.flat_map(|acls| naming(acls, subject)).any(|acl| acl.deny)
-        })
-    }
-
-    /// Whether an ACL allows something to this very subject. Those for all users let no certificate in.
-    pub(super) fn is_admitted_by(&self, acls: &Acls) -> bool {
-        naming(acls, &self.subject).any(|acl| !acl.deny)
-    }
+/// Whether an ACL allows something to this very subject. Those for all users let no certificate in.
+pub(super) fn is_admitted(certificate: &Certificate, acls: &Acls) -> bool {
+    naming(acls, &certificate.subject).any(|acl| !acl.deny)
 }
 
 /// Admits a Kafka client whose certificate names no user, if ACLs allow its subject something. It has no other rights.
 pub(super) fn admit_without_user(context: &mut RequestContext, access: &Access) -> bool {
     let acls = access.acls(&context.namespace).filter(|_| context.is_kafka);
-    let admitted = context.certificate.as_ref().zip(acls).filter(|(own, acls)| own.is_admitted_by(acls));
+    let admitted = context.certificate.as_ref().zip(acls).filter(|(own, acls)| is_admitted(own, acls));
     let Some((certificate, _)) = admitted else { return false };
     context.principal = Principal::User(format!("{WITHOUT_USER}{}", certificate.subject).into());
     true

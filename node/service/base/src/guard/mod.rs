@@ -24,7 +24,6 @@ use skein_node_env::{clock::Clock, telemetry::Metrics};
 pub use skein_proto::node::AclResource as Resource;
 use skein_proto::{limits, names, node::Reason, partitions};
 
-pub(crate) use self::certificates::Certificate;
 use self::{
     access_view::AccessView,
     declarations::{Route, UnscopedRequest},
@@ -132,7 +131,7 @@ impl Guard {
         let mut access = self.view.current();
         context.has_credentials = credentials.is_some();
         context.certificate =
-            credentials.iter().flatten().find_map(|own| Certificate::presented(own, &access));
+            credentials.iter().flatten().find_map(|own| certificates::presented(own, &access));
         // A proxy may add credentials of its own to the calls of a cluster that has never asked for any.
         // SCRAM cannot be waved through: the client verifies the node too.
         let counts =

@@ -1,4 +1,4 @@
-//! Describes, moves and deletes the native groups of a share group. Each change passes the guard as its native call does.
+//! Describes, moves and deletes the native groups of a share group. Changes pass the guard as native calls do.
 
 use std::collections::{BTreeMap, BTreeSet};
 
