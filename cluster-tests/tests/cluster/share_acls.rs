@@ -21,8 +21,11 @@ use skein_cluster_tests::{
     wait,
 };
 use skein_proto::broker::{
-    CreateGroupRequest, GetQueueRequest, QueueSettings, Retention, SetPermissionRequest,
+    ConsumeRequest, CreateGroupRequest, GetQueueRequest, QueueSettings, Retention, SetPermissionRequest,
+    Subscribe, consume_request,
 };
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::{
     acls::create,
@@ -135,10 +138,13 @@ async fn a_permission_opens_idle_groups(bob: Reader<'_>, admin: &Caller) -> Resu
 
     let bob = Reader { group: "g", ..bob };
     ensure!(bob.reset("log", 0).await?.is_none());
-    let consumer = admin.consume("log").await?;
+    let (requests, outgoing) = mpsc::unbounded_channel();
+    let subscribe = Subscribe { queue: "log".to_owned(), group: "g".to_owned(), ..Subscribe::default() };
+    requests.send(ConsumeRequest { request: Some(consume_request::Request::Subscribe(subscribe)) })?;
+    let consumer = admin.broker().consume(UnboundedReceiverStream::new(outgoing)).await?;
     let verdicts = [bob.reset("log", 1).await?, bob.delete_offsets("log").await?, bob.delete().await?];
     ensure!(verdicts == [Some(NonEmptyGroup); 3], "{verdicts:?}");
-    drop(consumer);
+    drop((requests, consumer));
     bob.when_idle(async || bob.reset("log", 1).await).await?;
     ensure!(groups(admin, "log").await? == [("g".to_owned(), 0)]);
     ensure!(groups(admin, "work").await? == [("default".to_owned(), 1)]);
@@ -203,8 +209,11 @@ impl Reader<'_> {
     }
 
     async fn log_in(self, node_id: u64) -> Result<Connection> {
-        let password =
-            if self.user == ADMIN { self.cluster.security().unwrap().admin_password() } else { PASSWORD };
+        let password = if self.user == ADMIN {
+            self.cluster.security().context("the cluster is not secure")?.admin_password()
+        } else {
+            PASSWORD
+        };
         let mut node = kafka::connect(self.cluster, node_id).await?;
         node.log_in(self.user, password).await.map(|()| node)
     }
