@@ -5,6 +5,7 @@
 mod acls;
 mod added_shards;
 mod administering;
+mod amqp_commits;
 mod amqp_connections;
 mod amqp_consuming;
 mod amqp_publishing;

@@ -25,6 +25,9 @@ use super::{
 /// A commit whose acks are refused is repeated after a check of its leases. The end of a stream can lag one check.
 const LEASE_CHECKS_MAX: u32 = 2;
 
+/// How often a commit is routed again because one of its queues is deleted just then.
+const REROUTES_MAX: u32 = 3;
+
 pub(super) struct Channel {
     context: ChannelContext,
     publishes: Publishes,
@@ -199,6 +202,7 @@ impl Channel {
                 Ok(Some(tx::AMQPMethod::SelectOk(tx::SelectOk {})))
             }
             tx::AMQPMethod::Commit(_) => {
+                self.reroute().await?;
                 if self.publishes.can_commit_atomically() && self.commit_atomically().await? {
                     return Ok(None);
                 }
@@ -217,11 +221,11 @@ impl Channel {
     }
 
     /// Commits the messages and acks together, and answers. Returns false, with no effect, for a single ack, which
-    /// needs no transaction, and for more than a transaction can hold.
+    /// needs no transaction, and while the feature level allows none.
     async fn commit_atomically(&mut self) -> Result<bool, Exception> {
         // The transaction bypasses the shared producers, and must not overtake the channel's messages in them.
         self.drain_publishes().await?;
-        let mut check_count = 0;
+        let (mut check_count, mut reroute_count) = (0, 0);
         let interruption = loop {
             let (acks, publisher) =
                 (self.consumers.uncommitted_acks(check_count > 0)?, self.publishes.publisher());
@@ -237,9 +241,13 @@ impl Channel {
                     check_count += 1;
                     self.consumers.check_leases().await?;
                 }
-                Some(Reason::BatchTooLarge | Reason::FeatureLevelTooLow) if publisher.has_uncommitted() => {
-                    return Ok(false);
+                Some(Reason::QueueNotFound)
+                    if reroute_count < REROUTES_MAX && publisher.has_uncommitted() =>
+                {
+                    reroute_count += 1;
+                    self.reroute().await?;
                 }
+                Some(Reason::FeatureLevelTooLow) if publisher.has_uncommitted() => return Ok(false),
                 _ => return Err(failed_commit(&error)),
             }
         };
@@ -249,6 +257,10 @@ impl Channel {
         let answer = AMQPClass::Tx(tx::AMQPMethod::CommitOk(tx::CommitOk {}));
         self.context.output.append(|out| encode::method(out, self.context.number, &answer));
         interruption.map_or(settled, Err).map(|()| true)
+    }
+
+    async fn reroute(&mut self) -> Result<(), Exception> {
+        alongside(pin!(self.publishes.reroute()), keep_delivering(&mut self.consumers)).await
     }
 
     /// Waits until the channel's publishes and settlements have taken effect, so that its next call sees them.

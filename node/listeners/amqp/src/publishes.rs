@@ -9,7 +9,7 @@ use skein_proto::{names::DIRECT_REPLY_TO, node::Reason};
 
 use super::{
     context::ChannelContext,
-    exceptions::{Subject, refusal},
+    exceptions::{Subject, failed_commit, refusal},
 };
 
 /// The ids of `basic.publish`.
@@ -139,6 +139,20 @@ impl Publishes {
 
     pub(super) fn can_commit_atomically(&mut self) -> bool {
         matches!(self.mode, Mode::Transactions { .. }) && self.publisher().can_commit_atomically()
+    }
+
+    /// Routes the transaction's messages again whose queues have been deleted, and returns those that are unroutable.
+    pub(super) async fn reroute(&mut self) -> Result<(), Exception> {
+        for message in self.publisher().reroute().await.map_err(|error| failed_commit(&error))? {
+            self.return_unroutable(&Published {
+                exchange: message.topic.into(),
+                routing_key: message.key,
+                mandatory: true,
+                properties: message.amqp_properties,
+                body: message.body,
+            })?;
+        }
+        Ok(())
     }
 
     /// Returns the transaction's unroutable messages to the client.

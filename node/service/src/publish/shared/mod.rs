@@ -7,6 +7,7 @@ mod overflow;
 mod pending_confirms;
 mod producer;
 mod publisher;
+mod reroute;
 mod routes;
 mod staging;
 mod uncommitted;

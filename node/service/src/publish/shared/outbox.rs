@@ -10,11 +10,13 @@ use std::{
 };
 
 use skein_node_service_base::{Error, ErrorKind, RequestContext};
-use skein_proto::node::Reason;
+use skein_proto::{broker::Message, node::Reason};
 
 use super::{
     Target,
     pending_confirms::{PendingConfirms, Refusal},
+    reroute,
+    routes::Routes,
     staging::{Chunk, Staging},
     uncommitted::Uncommitted,
 };
@@ -72,15 +74,14 @@ impl Outbox {
     }
 
     /// Takes the message that was appended to the staging buffer.
-    pub(super) fn accept(&mut self, targets: &[Target]) -> Result<(), Error> {
-        if let Some(transaction) = &self.transaction {
-            let bytes = transaction.cost + self.staging.cost() + self.staging.entry().len();
-            if bytes > TRANSACTION_BYTES_MAX {
-                return Err(too_large(&format!(
-                    "the transaction holds more than {TRANSACTION_BYTES_MAX} bytes"
-                )));
-            } else if self.publishing.0.shared.uncommitted.is_used_up() {
+    pub(super) fn accept(&mut self, targets: &[Target], is_mandatory: bool) -> Result<(), Error> {
+        if let Some(transaction) = &mut self.transaction {
+            check_transaction_size(transaction.cost + self.staging.cost() + self.staging.entry().len())?;
+            if self.publishing.0.shared.uncommitted.is_used_up() {
                 return Err(too_large("the open transactions on this node hold limits.in_flight_bytes_max"));
+            }
+            if is_mandatory && !targets.is_empty() {
+                transaction.mandatory.push(self.staging.last_number() + 1);
             }
         }
         self.staging.accept(targets);
@@ -93,11 +94,7 @@ impl Outbox {
     /// Passes the accepted messages to their producers, or to the transaction.
     pub(super) fn hand_over(&mut self) {
         let Some(chunk) = self.staging.take() else { return };
-        for target in chunk.targets() {
-            if let Target::Queue(queue) | Target::Partition(queue) = target {
-                self.sources.note_publish(*queue);
-            }
-        }
+        note_targets(&mut self.sources, &chunk);
         let Some(transaction) = &mut self.transaction else { return self.launch(chunk) };
         let charge = self.publishing.0.shared.uncommitted.charge(chunk.cost);
         transaction.cost += chunk.cost;
@@ -122,6 +119,18 @@ impl Outbox {
             self.hand_over();
             self.transaction = Some(Uncommitted::default());
         }
+    }
+
+    /// See [`reroute::after_deletions`].
+    pub(super) async fn reroute(&mut self, routes: &mut Routes) -> Result<Vec<Message>, Error> {
+        self.hand_over();
+        let (Some(transaction), node) = (&mut self.transaction, &*self.publishing.0) else {
+            return Ok(Vec::new());
+        };
+        let unroutable =
+            reroute::after_deletions(transaction, routes, &node.resolver, &node.shared.uncommitted).await?;
+        transaction.chunks.iter().for_each(|(chunk, _)| note_targets(&mut self.sources, chunk));
+        Ok(unroutable)
     }
 
     pub(super) fn commit(&mut self) {
@@ -233,6 +242,21 @@ impl Outbox {
 impl Drop for Outbox {
     fn drop(&mut self) {
         self.hand_over();
+    }
+}
+
+pub(super) fn check_transaction_size(bytes: usize) -> Result<(), Error> {
+    if bytes > TRANSACTION_BYTES_MAX {
+        return Err(too_large(&format!("the transaction holds more than {TRANSACTION_BYTES_MAX} bytes")));
+    }
+    Ok(())
+}
+
+fn note_targets(sources: &mut DeadLetterSources, chunk: &Chunk) {
+    for target in chunk.targets() {
+        if let Target::Queue(queue) | Target::Partition(queue) = target {
+            sources.note_publish(*queue);
+        }
     }
 }
 

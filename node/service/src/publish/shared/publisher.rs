@@ -12,7 +12,7 @@ use skein_node_core::{
     offsets::OffsetSet,
 };
 use skein_node_service_base::{Error, RequestContext, errors, guard::Guard};
-use skein_proto::{features::FeatureLevel, node::GroupRun};
+use skein_proto::{broker::Message, features::FeatureLevel, node::GroupRun};
 
 use super::{
     Target,
@@ -102,7 +102,7 @@ impl Publisher {
         {
             Box::pin(self.outbox.waiting_for(self.routes.resolve(route_miss))).await?;
         }
-        self.outbox.accept(&self.targets)?;
+        self.outbox.accept(&self.targets, is_mandatory)?;
         self.routes.note_use(key, &self.targets, self.uncounted == 0);
         self.uncounted += 1;
         if self.uncounted == UNCOUNTED_MAX {
@@ -170,6 +170,16 @@ impl Publisher {
         self.outbox.begin();
     }
 
+    /// Routes the open transaction's messages again whose queues have been deleted. Call it before a commit. Returns
+    /// the mandatory messages that no queue gets any more.
+    ///
+    /// # Errors
+    /// When a message is refused now. The transaction must then be rolled back.
+    #[doc(hidden)]
+    pub async fn reroute(&mut self) -> Result<Vec<Message>, Error> {
+        self.outbox.reroute(&mut self.routes).await
+    }
+
     /// Sends the messages since the last commit or rollback. Queues store them independently: this is not atomic.
     pub fn commit(&mut self) {
         self.outbox.commit();
@@ -191,7 +201,8 @@ impl Publisher {
     /// from the client's own subscriptions, each with whether messages that have left their queue may be skipped.
     ///
     /// # Errors
-    /// When the outcome is unknown, or the commit is refused. If that is for its acks or its size, it stays open.
+    /// When the outcome is unknown, or the commit is refused. If that is for its acks or a deleted queue, it stays
+    /// open.
     #[doc(hidden)]
     pub async fn commit_with(&mut self, acks: Vec<(GroupRun, OffsetSet, bool)>) -> Result<(), Error> {
         let acks =

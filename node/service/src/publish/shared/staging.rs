@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, mem, ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
+use skein_node_core::batch;
 
 use super::{
     Target,
@@ -84,18 +85,12 @@ impl Staging {
         }
         let (bytes, number) = (self.accepted_bytes..self.buffer.len(), self.last_number);
         self.accepted_bytes = bytes.end;
-        self.cost += bytes.len() + targets.len() * (bytes.len() / COPY_COST_DIVISOR + 1);
+        self.cost += bytes.len() + targets.len() * copy_cost(&bytes);
         for target in targets {
             let spans = self.spans.entry(target.clone()).or_default();
-            match spans.last_mut() {
-                Some(last) if last.first + last.count as u64 == number && bytes.len() <= BATCH_BYTES => {
-                    last.bytes.end = bytes.end;
-                    last.count += 1;
-                }
-                _ => {
-                    self.cost += RUN_COST;
-                    spans.push(Span { bytes: bytes.clone(), first: number, count: 1 });
-                }
+            if !spans.last_mut().is_some_and(|last| last.extend(number, &bytes)) {
+                self.cost += RUN_COST;
+                spans.push(Span { bytes: bytes.clone(), first: number, count: 1 });
             }
         }
     }
@@ -143,6 +138,52 @@ impl Chunk {
         self.spans.keys()
     }
 
+    /// Returns the number of each message, once for each of its targets.
+    pub(super) fn routed_numbers(&self) -> impl Iterator<Item = u64> {
+        self.spans.values().flatten().flat_map(Span::numbers)
+    }
+
+    /// Returns the message at a place in the buffer, as a batch of one.
+    pub(super) fn entry(&self, place: Range<usize>) -> Bytes {
+        self.bytes.slice(place)
+    }
+
+    /// Removes targets, and returns the numbers and places of their messages.
+    pub(super) fn remove_targets(
+        &mut self,
+        is_removed: impl Fn(&Target) -> bool,
+    ) -> BTreeMap<u64, Range<usize>> {
+        let mut places = BTreeMap::new();
+        for span in self.spans.extract_if(.., |target, _| is_removed(target)).flat_map(|(_, spans)| spans) {
+            let mut start = span.bytes.start;
+            for (number, (entry, _)) in span.numbers().zip(batch::encoded_messages(&self.bytes[span.bytes])) {
+                let place = start..start + entry.len();
+                start = place.end;
+                self.cost -= copy_cost(&place);
+                places.insert(number, place);
+            }
+            self.cost -= RUN_COST;
+        }
+        places
+    }
+
+    /// Gives a message those of these targets that it lacks. Each target keeps its messages in order.
+    pub(super) fn add_targets(&mut self, number: u64, place: &Range<usize>, targets: Vec<Target>) {
+        for target in targets {
+            let spans = self.spans.entry(target).or_default();
+            let position = spans.partition_point(|span| span.first <= number);
+            let before = spans[..position].last_mut();
+            if before.as_ref().is_some_and(|span| span.numbers().contains(&number)) {
+                continue;
+            }
+            self.cost += copy_cost(place);
+            if !before.is_some_and(|span| span.extend(number, place)) {
+                self.cost += RUN_COST;
+                spans.insert(position, Span { bytes: place.clone(), first: number, count: 1 });
+            }
+        }
+    }
+
     /// Removes the runs for queues. Returns whether direct replies are left.
     pub(super) fn retain_replies(&mut self) -> bool {
         self.spans.retain(|target, _| matches!(target, Target::Reply(_)));
@@ -171,9 +212,28 @@ impl Chunk {
     }
 }
 
+impl Span {
+    const fn numbers(&self) -> Range<u64> {
+        self.first..self.first + self.count as u64
+    }
+
+    /// Appends a message if it is the next one, and needs no run of its own. Returns whether it did.
+    fn extend(&mut self, number: u64, place: &Range<usize>) -> bool {
+        let fits = self.numbers().end == number && place.len() <= BATCH_BYTES;
+        if fits {
+            self.bytes.end = place.end;
+            self.count += 1;
+        }
+        fits
+    }
+}
+
+fn copy_cost(place: &Range<usize>) -> usize {
+    place.len() / COPY_COST_DIVISOR + 1
+}
+
 #[cfg(test)]
 mod tests {
-    use skein_node_core::batch;
     use skein_proto::ids::QueueId;
 
     use super::*;

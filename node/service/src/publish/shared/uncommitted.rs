@@ -12,6 +12,8 @@ use crate::{meter::Charge, publish::RoutedMessages};
 pub(super) struct Uncommitted {
     pub(super) chunks: Vec<(Chunk, Charge)>,
     pub(super) cost: usize,
+    /// The numbers of the routed messages that are mandatory, in order.
+    pub(super) mandatory: Vec<u64>,
 }
 
 /// Runs that are joined into one batch.

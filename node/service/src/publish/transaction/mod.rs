@@ -53,7 +53,8 @@ impl PublishService {
         Ok(committed)
     }
 
-    /// Commits messages and acks that have passed the guard. Those of deleted queues are dropped.
+    /// Commits messages and acks that have passed the guard. Acks for a deleted queue are dropped, and
+    /// messages for one refuse the transaction.
     ///
     /// # Errors
     /// See [`Error::effect`] for whether it may have committed.

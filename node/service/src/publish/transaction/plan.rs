@@ -241,12 +241,8 @@ impl Plan {
         messages: &[RoutedMessages],
         acks: &[RunAcks],
     ) -> Result<(), Error> {
-        let unless_deleted = |id| match node.resolver.known_queue_with_id(id) {
-            Err(error) if is_not_found(&error) => Ok(None),
-            known => known.map(Some),
-        };
         for RoutedMessages { queue, is_whole, batch } in messages {
-            let Some(queue) = unless_deleted(*queue)? else { continue };
+            let queue = node.resolver.known_queue_with_id(*queue)?;
             if *is_whole && queue.as_partition().is_some() {
                 self.add_fan_out(node, FanOut::for_queue(batch.clone(), queue.id), false)?;
             } else {
@@ -254,7 +250,10 @@ impl Plan {
             }
         }
         for RunAcks { run, messages, skips_settled } in acks {
-            let Some(queue) = unless_deleted(QueueId::new(run.queue_id))? else { continue };
+            let queue = match node.resolver.known_queue_with_id(QueueId::new(run.queue_id)) {
+                Err(error) if is_not_found(&error) => continue,
+                known => known?,
+            };
             let ranges = messages.iter().map(|range| OffsetRange {
                 first: range.first.get(),
                 count: u32::try_from(range.count).expect("no consumer holds that many messages"),
