@@ -106,9 +106,7 @@ impl Plan {
             Changes::Named(batches, acks) => {
                 for batch in batches {
                     plan.add_named(node, context, batch).await?;
-                    if plan.bytes > COPIES_BYTES_MAX {
-                        return Err(too_large(COPIES_BYTES_MAX, "bytes in all copies of its messages"));
-                    }
+                    check_copies(plan.bytes)?;
                 }
                 for acks in acks {
                     plan.add_named_acks(node, acks).await?;
@@ -182,11 +180,7 @@ impl Plan {
                 if router.may_miss_changes() {
                     router.check_catalog().await?;
                 }
-                let route = |message: &[u8], queues: &mut Vec<QueueId>| {
-                    resolver
-                        .with_catalog(|catalog| handles.routing_tables.route(catalog, name, message, queues));
-                };
-                (check(None)?, FanOut::of(batch, route))
+                (check(None)?, self.route_through(node, name, batch)?)
             }
             ResolvedDestination::Reply(_) => {
                 let message =
@@ -204,6 +198,19 @@ impl Plan {
             u32::try_from(fan_out.indexes.values().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
         self.confirms.push(Confirm { routed_copies, unrouted_messages, ..confirm });
         self.add_fan_out(node, fan_out, named.ignore_message_ids)
+    }
+
+    /// Stops routing at the limit: a batch for many queues would otherwise take far more memory than that allows.
+    fn route_through(&self, node: &Parts, topic: &str, batch: Bytes) -> Result<FanOut, Error> {
+        let (tables, mut bytes) = (&node.handles.routing_tables, self.bytes);
+        let fan_out = FanOut::of(batch, |message, queues| {
+            queues.clear();
+            if bytes <= COPIES_BYTES_MAX {
+                node.resolver.with_catalog(|catalog| tables.route(catalog, topic, message, queues));
+                bytes += queues.len() * (message.len() + size_of::<MessageMeta>());
+            }
+        });
+        check_copies(bytes).map(|()| fan_out)
     }
 
     async fn add_named_acks(&mut self, node: &Parts, acks: &TransactionAcks) -> Result<(), Error> {
@@ -304,4 +311,11 @@ impl Plan {
         self.scope.shards.insert(queue.shard);
         self.shards.entry(queue.shard).or_default()
     }
+}
+
+fn check_copies(bytes: usize) -> Result<(), Error> {
+    if bytes > COPIES_BYTES_MAX {
+        return Err(too_large(COPIES_BYTES_MAX, "bytes in all copies of its messages"));
+    }
+    Ok(())
 }
