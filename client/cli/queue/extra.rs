@@ -40,8 +40,8 @@ pub(crate) struct ExtraArgs {
     /// With --compaction: how long every message stays at least [default: 0s]
     #[arg(long, value_name = "TIME", value_parser = args::duration, requires = "compaction")]
     pub(super) compaction_lag: Option<Duration>,
-    /// Configuration for Kafka clients, such as max.message.bytes=2000000; may be repeated. Where a setting says the
-    /// same, that one counts.
+    /// Configuration for Kafka clients, such as max.message.bytes=2000000; may be repeated. Retention and compaction
+    /// also need their own options, which count.
     #[arg(long, value_name = "NAME=VALUE", value_parser = args::header)]
     pub(super) kafka_config: Vec<(String, String)>,
 }

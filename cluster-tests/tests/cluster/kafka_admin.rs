@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use skein_client::{Client, KeyHash, Message, QueueSettings, QueueUpdate};
+use skein_client::{Client, CreateOptions, KeyHash, Message, QueueSettings, QueueUpdate};
 use skein_cluster_tests::{
     cluster::{Cluster, Setup},
     kafka::{
@@ -60,6 +60,7 @@ async fn topics_are_administered_as_in_kafka() {
         let (mut one, mut other) = (kafka::connect(cluster, 1).await?, kafka::connect(cluster, 2).await?);
         Box::pin(a_topic_comes_grows_and_goes(&mut one, &mut other)).await.context("a topic's life")?;
         Box::pin(wrong_topics_are_refused(&mut one, &client)).await.context("refusals")?;
+        Box::pin(values_without_effect_are_refused(&mut one, &client)).await.context("values")?;
         Box::pin(configurations_are_settings(&mut one, &client)).await.context("configurations")?;
         Box::pin(a_low_factor_outlasts_a_new_configuration(&mut one)).await.context("factor 1")?;
         Box::pin(native_publishers_hash_as_java_does(cluster, &client)).await.context("keys")
@@ -103,6 +104,8 @@ async fn a_fourth_node_observes_the_quorum_and_only_replicas_have_sizes() -> Res
     cluster.wait_settled(LIMIT).await?;
     kafka::create_topic(&cluster, "orders", 1, &[]).await?;
     let (_, mut leader) = kafka::leader(&cluster, "orders", 0).await?;
+    let on_all = new_topic("everywhere", 1, &[]).with_replication_factor(4);
+    ensure!(create(&mut leader, on_all, false).await? == Some(InvalidReplicationFactor));
     let catalog = TopicData::default().with_topic_name(topic("__cluster_metadata"));
     let describe = DescribeQuorumRequest::default().with_topics(vec![catalog]);
     let list = ListPartitionReassignmentsRequest::default().with_topics(None);
@@ -224,6 +227,36 @@ async fn wrong_topics_are_refused(connection: &mut Connection, client: &Client) 
     ensure!(grow(connection, "jobs", 2).await? == Some(InvalidPartitions));
     let refused = alter(connection, (TOPIC, "jobs"), ("retention.ms", SET, "1"), true).await?;
     ensure!(refused == Some(InvalidConfig), "a work queue has no age limit");
+    Ok(())
+}
+
+async fn values_without_effect_are_refused(connection: &mut Connection, client: &Client) -> Result<()> {
+    let met =
+        [("max.message.bytes", "16777216"), ("min.insync.replicas", "2"), ("remote.storage.enable", "false")];
+    ensure!(create(connection, new_topic("met", 1, &met), false).await?.is_none());
+    let natively = async |name: &str, value: &str| {
+        client.update_queue("met", QueueUpdate::new().kafka_config(name, Some(value.to_owned()))).await
+    };
+    for (name, value) in
+        [("max.message.bytes", "16777217"), ("min.insync.replicas", "3"), ("remote.storage.enable", "TRUE")]
+    {
+        for validate_only in [true, false] {
+            let created = create(connection, new_topic("unmet", 1, &[(name, value)]), validate_only).await?;
+            let altered = alter(connection, (TOPIC, "met"), (name, SET, value), validate_only).await?;
+            ensure!([created, altered] == [Some(InvalidConfig); 2], "{name}: {created:?}, {altered:?}");
+        }
+        ensure!(natively(name, value).await.is_err_and(|error| error.to_string().contains(name)), "{name}");
+    }
+    for (name, value) in [("retention.ms", "-1"), ("retention.bytes", "9"), ("cleanup.policy", "compact")] {
+        let options = CreateOptions::new().kafka_config(name, value.replace('-', ""));
+        let created = client.create_queue_with("unmet", QueueSettings::default(), options).await;
+        for refusal in [created.err(), natively(name, value).await.err()] {
+            ensure!(
+                refusal.is_some_and(|error| error.to_string().contains("would have no effect")),
+                "{name}"
+            );
+        }
+    }
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! The topic configurations of Kafka 3 and 4: their names, defaults and allowed values.
 
 pub mod broker;
+pub mod effect;
 pub mod group;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,8 @@ const DOWNCONVERSION: &str = "message.downconversion.enable";
 const FORMAT_VERSION: &str = "message.format.version";
 const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
 const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
+const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+const REMOTE_STORAGE: &str = "remote.storage.enable";
 const SEGMENT_BYTES: &str = "segment.bytes";
 const SEGMENT_MS: &str = "segment.ms";
 const TIMESTAMP_DIFFERENCE_MAX_MS: &str = "message.timestamp.difference.max.ms";
@@ -80,13 +83,13 @@ pub const TOPIC_CONFIGS: &[ConfigDefinition] = &[
     ),
     define("min.cleanable.dirty.ratio", "0.5", Ratio, "log.cleaner.min.cleanable.ratio"),
     define(MIN_COMPACTION_LAG_MS, "0", Long(0), "log.cleaner.min.compaction.lag.ms"),
-    define("min.insync.replicas", "1", Int(1, i32::MAX), "min.insync.replicas"),
+    define(MIN_INSYNC_REPLICAS, "1", Int(1, i32::MAX), "min.insync.replicas"),
     define("preallocate", "false", Boolean, "log.preallocate"),
     define("remote.copy.lag.bytes", "-1", Long(-1), "log.remote.copy.lag.bytes"),
     define("remote.copy.lag.ms", "0", Long(-1), "log.remote.copy.lag.ms"),
     define("remote.log.copy.disable", "false", Boolean, ""),
     define("remote.log.delete.on.disable", "false", Boolean, ""),
-    define("remote.storage.enable", "false", Boolean, ""),
+    define(REMOTE_STORAGE, "false", Boolean, ""),
     define(RETENTION_BYTES, "-1", Long(i64::MIN), "log.retention.bytes"),
     define(RETENTION_MS, "604800000", Long(-1), "log.retention.ms"),
     define(SEGMENT_BYTES, "1073741824", Int(SEGMENT_BYTES_MIN, i32::MAX), "log.segment.bytes"),
@@ -208,7 +211,9 @@ impl ConfigDefinition {
             [CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS];
         let read = [MAX_MESSAGE_BYTES, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE];
         let segment = [INTERNAL_SEGMENT_BYTES, MAX_COMPACTION_LAG_MS, SEGMENT_BYTES, SEGMENT_MS];
-        mapped.contains(&self.name) || read.contains(&self.name) || segment.contains(&self.name)
+        // Values that Skein does not meet are refused.
+        let met = [MIN_INSYNC_REPLICAS, REMOTE_STORAGE];
+        [&mapped[..], &read, &segment, &met].iter().any(|names| names.contains(&self.name))
     }
 
     /// Whether it is described for a topic that does not set it.

@@ -32,6 +32,7 @@ pub mod policy_matcher;
 pub mod position;
 pub mod quota;
 pub mod regex;
+pub mod replicas;
 pub mod resolver;
 pub mod response_size;
 pub mod retry;

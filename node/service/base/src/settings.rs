@@ -19,7 +19,7 @@ use crate::{
     Error,
     durations::{DURATION_MS_MAX, check_duration},
     errors,
-    kafka_config::{LISTED_REPLICAS, check_kafka_config, needs_seventh_level},
+    kafka_config::{LISTED_REPLICAS, check_kafka_config, effect::in_effect, needs_seventh_level},
     resolver,
 };
 
@@ -298,7 +298,7 @@ pub fn to_wire(settings: &Settings) -> QueueSettings {
             min_lag_ms: compaction.min_lag_ms,
         }),
         partitioner: partitioner(settings).into(),
-        kafka_config: settings.kafka_config.clone(),
+        kafka_config: in_effect(&settings.kafka_config, None),
     }
 }
 

@@ -2,7 +2,9 @@
 //! answers. Calls and dry runs share this.
 
 use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, Settings};
-use skein_node_service_base::{Error, ErrorKind, Principal, RequestContext, errors, resolver, settings};
+use skein_node_service_base::{
+    Error, ErrorKind, Principal, RequestContext, errors, kafka_config::effect, replicas, resolver, settings,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::QueueId,
@@ -53,6 +55,8 @@ pub(super) fn creation(
         if settings.kafka_config.is_empty() {
             settings.kafka_config.clone_from(&existing.settings.kafka_config);
         }
+    } else {
+        effect::check_change(&Settings::default(), &settings, replicas::count(catalog))?;
     }
     let colocated_with = (!colocated_with.is_empty()).then_some(colocated_with);
     if colocated_with.is_some() && settings.partitions > 0 {
@@ -112,6 +116,7 @@ pub(super) fn update(
     let existing = catalog.queue_or_first_partition(&name).ok_or_else(|| errors::queue_not_found(&name))?;
     let expected = Settings::clone(&existing.settings);
     let settings = settings::update(&name, &expected, &given.unwrap_or_default(), &update_fields)?;
+    effect::check_change(&expected, &settings, replicas::count(catalog))?;
     Ok((CatalogCommand::UpdateQueue { name, expected, settings: settings.clone(), shard_count }, settings))
 }
 

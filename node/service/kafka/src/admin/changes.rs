@@ -8,8 +8,11 @@ use std::{
 use skein_kafka::{ResponseError, Uuid};
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
-    Effect, Error, RequestContext, errors, guard::Action, kafka_config::LISTED_REPLICAS,
-    retry::across_leaders, settings,
+    Effect, Error, RequestContext, errors,
+    guard::Action,
+    kafka_config::{LISTED_REPLICAS, effect},
+    retry::across_leaders,
+    settings,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -19,7 +22,7 @@ use skein_proto::{
     node::{CreateQueueRequest, DeleteQueueRequest, QueueSettings, Reason, UpdateQueueRequest},
 };
 
-use super::{ConfigChange, ConfigOverrides, TopicError, TopicKey, lookup::view};
+use super::{ConfigChange, ConfigOperation, ConfigOverrides, TopicError, TopicKey, lookup::view};
 use crate::{KafkaService, is_topic_name, topics::Topic};
 
 /// A topic to create.
@@ -64,9 +67,11 @@ impl KafkaService {
             return Err(exists());
         }
         let overrides = ConfigOverrides::default().changed(&new.config)?;
+        self.check_effect(&new.config)?;
         let partitions = check_partitions(new.partitions, 0)?;
         self.check_level(partitions)?;
-        check_replicas(new.replication_factor, &new.assignments, &self.node_ids())?;
+        check_assignments(&new.assignments, &self.node_ids())?;
+        check_factor(new.requested_factor(), self.replica_count())?;
         if validate_only {
             return Ok((Uuid::nil(), overrides));
         }
@@ -134,7 +139,8 @@ impl KafkaService {
             let message = format!("{added} partitions are added; give an assignment for each, or none");
             return Err(TopicError::refused(ResponseError::InvalidReplicaAssignment, message));
         }
-        check_replicas(-1, assignments, &self.node_ids())?;
+        check_assignments(assignments, &self.node_ids())?;
+        check_factor(assignments.first().map_or(-1, |replicas| factor_of(replicas)), self.replica_count())?;
         let update =
             (QueueSettings { partitions, ..QueueSettings::default() }, vec!["partitions".to_owned()]);
         self.update_topic_queue(context, &topic, update, validate_only).await.map_err(|error| {
@@ -165,6 +171,7 @@ impl KafkaService {
         let current = &topic.first.settings;
         let before = if replaces { ConfigOverrides::default() } else { ConfigOverrides::of(current) };
         let update = before.changed(changes)?.into_update(current);
+        self.check_effect(changes)?;
         if update.1.is_empty() {
             return Ok(());
         }
@@ -200,7 +207,7 @@ impl KafkaService {
                 "the cluster's own moves cannot be cancelled",
             );
         };
-        check_replicas(-1, &targets, &self.node_ids())?;
+        check_assignments(&targets, &self.node_ids())?;
         let mut pairs = current.iter().zip(&targets);
         if pairs.clone().all(|(from, to)| from.len() == to.len()) {
             let message = "the cluster places replicas itself; to empty a node, use `skein cluster remove`";
@@ -314,6 +321,14 @@ impl KafkaService {
         Ok(topic)
     }
 
+    /// Refuses values that would not take effect, even if an earlier version has stored them.
+    fn check_effect(&self, changes: &[ConfigChange<'_>]) -> Result<(), TopicError> {
+        let (replicas, mut set) =
+            (self.replica_count(), changes.iter().filter(|change| change.operation == ConfigOperation::Set));
+        set.try_for_each(|change| effect::check_value(change.name, change.value, replicas))
+            .map_err(|why| TopicError::refused(ResponseError::InvalidConfig, why))
+    }
+
     /// The catalog must have caught up.
     fn check_level(&self, partitions: u32) -> Result<(), TopicError> {
         if partitions <= PARTITIONS_RESERVED
@@ -356,15 +371,22 @@ fn check_partitions(requested: i32, existing: u32) -> Result<u32, TopicError> {
     })
 }
 
-/// Refuses the wishes for replicas that Kafka refuses. The usual factor is taken on any cluster, so that applications
-/// run unchanged against one node.
-fn check_replicas(factor: i16, assignments: &[Vec<i32>], nodes: &BTreeSet<i32>) -> Result<(), TopicError> {
-    let factor_max = nodes.len().max(SHARD_REPLICAS_DEFAULT as usize);
+/// Refuses more replicas than a topic gets. The usual factor is taken on any cluster, so that applications run
+/// unchanged against one node.
+fn check_factor(factor: i16, replicas: usize) -> Result<(), TopicError> {
+    let factor_max = replicas.max(SHARD_REPLICAS_DEFAULT as usize);
     if factor != -1 && !usize::try_from(factor).is_ok_and(|factor| (1..=factor_max).contains(&factor)) {
-        let message =
-            format!("the replication factor is {factor}; give 1 to {factor_max}, or -1 for the default");
+        let message = format!(
+            "the replication factor is {factor}, and the cluster's shards have {replicas}; give 1 to {factor_max}, or \
+             -1 for the default"
+        );
         return Err(TopicError::refused(ResponseError::InvalidReplicationFactor, message));
     }
+    Ok(())
+}
+
+/// Refuses the assignments that Kafka refuses.
+fn check_assignments(assignments: &[Vec<i32>], nodes: &BTreeSet<i32>) -> Result<(), TopicError> {
     let is_valid = |replicas: &Vec<i32>| {
         let distinct: BTreeSet<_> = replicas.iter().copied().filter(|node| nodes.contains(node)).collect();
         !replicas.is_empty() && distinct.len() == replicas.len() && replicas.len() == assignments[0].len()
@@ -397,18 +419,15 @@ mod tests {
 
     #[test]
     fn one_node_takes_the_usual_replication_factor_but_no_impossible_assignment() {
-        let (one, four) = (BTreeSet::from([1]), BTreeSet::from([1, 2, 3, 4]));
-        let takes = |factor, nodes| check_replicas(factor, &[], nodes).is_ok();
+        let four = BTreeSet::from([1, 2, 3, 4]);
+        let takes = |factor, replicas| check_factor(factor, replicas).is_ok();
         assert_eq!(
-            [-2, -1, 0, 1, 3, 4].map(|factor| takes(factor, &one)),
+            [-2, -1, 0, 1, 3, 4].map(|factor| takes(factor, 1)),
             [false, true, false, true, true, false]
         );
-        assert!(takes(4, &four) && check_replicas(-1, &[vec![1, 2], vec![4, 3]], &four).is_ok());
+        assert!(takes(5, 5) && !takes(4, 3) && check_assignments(&[vec![1, 2], vec![4, 3]], &four).is_ok());
         for wrong in [vec![vec![]], vec![vec![5]], vec![vec![1, 1]], vec![vec![1], vec![1, 2]]] {
-            assert_eq!(
-                code(check_replicas(-1, &wrong, &four)),
-                Some(ResponseError::InvalidReplicaAssignment)
-            );
+            assert_eq!(code(check_assignments(&wrong, &four)), Some(ResponseError::InvalidReplicaAssignment));
         }
     }
 }

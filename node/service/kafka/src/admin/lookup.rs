@@ -10,6 +10,7 @@ use skein_node_service_base::{
     Error, ErrorKind, RequestContext,
     guard::{Action, Requirement, Rights},
     kafka_config::listed_replicas,
+    replicas,
 };
 use skein_proto::{
     ids::ShardId,
@@ -138,7 +139,7 @@ impl KafkaService {
         }
         let key = TopicKey::Name(name);
         let topic = self.known_topic(context, key).ok_or_else(|| TopicError::unknown(key))?;
-        Ok(ConfigOverrides::of(&topic.first.settings))
+        Ok(ConfigOverrides::of(&topic.first.settings).in_effect(self.replica_count()))
     }
 
     /// Returns the caller's authorised operations on a topic, as Kafka's bit set.
@@ -170,10 +171,11 @@ impl KafkaService {
 
     /// Returns how many replicas each partition has.
     pub fn replication_factor(&self) -> i16 {
-        let catalog = self.handles.groups.catalog().replica();
-        let replicas =
-            catalog.with_catalog(|catalog| catalog.nodes().count().min(catalog.shard_replicas() as usize));
-        i16::try_from(replicas.max(1)).unwrap_or(i16::MAX)
+        i16::try_from(self.replica_count()).unwrap_or(i16::MAX)
+    }
+
+    pub(super) fn replica_count(&self) -> usize {
+        self.handles.groups.catalog().replica().with_catalog(replicas::count)
     }
 
     pub(super) fn known_topic(&self, context: &RequestContext, key: TopicKey<'_>) -> Option<Topic> {

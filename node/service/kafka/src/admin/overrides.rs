@@ -7,7 +7,7 @@ use skein_node_core::broker::{self, Settings};
 use skein_node_service_base::kafka_config::{
     CLEANUP_POLICY, ConfigDefinition, ConfigType, DELETE_RETENTION_MS, LISTED_REPLICAS,
     MAX_COMPACTION_LAG_MS, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS,
-    TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS, items,
+    TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS, effect, items,
 };
 use skein_proto::node::{Compaction, Overflow, Partitioner, QueueSettings, Retention};
 
@@ -95,6 +95,11 @@ impl ConfigOverrides {
             }
         }
         overrides
+    }
+
+    /// Replaces stored values that a cluster with so many replicas does not honour.
+    pub(super) fn in_effect(self, replicas: usize) -> Self {
+        Self(effect::in_effect(&self.0, Some(replicas)))
     }
 
     /// Returns the topic's own value; `None` if the default applies.
