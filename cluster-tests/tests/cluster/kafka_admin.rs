@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use skein_client::{Client, CreateOptions, KeyHash, Message, QueueSettings, QueueUpdate};
+use skein_client::{
+    Client, CreateOptions, KeyHash, Message, QueueDeclaration, QueueSettings, QueueUpdate, Reason,
+};
 use skein_cluster_tests::{
     cluster::{Cluster, Setup},
     kafka::{
@@ -60,6 +62,7 @@ async fn topics_are_administered_as_in_kafka() {
         let (mut one, mut other) = (kafka::connect(cluster, 1).await?, kafka::connect(cluster, 2).await?);
         Box::pin(a_topic_comes_grows_and_goes(&mut one, &mut other)).await.context("a topic's life")?;
         Box::pin(wrong_topics_are_refused(&mut one, &client)).await.context("refusals")?;
+        Box::pin(internal_topics_are_refused(&mut one, &client)).await.context("internal topics")?;
         Box::pin(values_without_effect_are_refused(&mut one, &client)).await.context("values")?;
         Box::pin(configurations_are_settings(&mut one, &client)).await.context("configurations")?;
         Box::pin(a_low_factor_outlasts_a_new_configuration(&mut one)).await.context("factor 1")?;
@@ -227,6 +230,25 @@ async fn wrong_topics_are_refused(connection: &mut Connection, client: &Client) 
     ensure!(grow(connection, "jobs", 2).await? == Some(InvalidPartitions));
     let refused = alter(connection, (TOPIC, "jobs"), ("retention.ms", SET, "1"), true).await?;
     ensure!(refused == Some(InvalidConfig), "a work queue has no age limit");
+    Ok(())
+}
+
+async fn internal_topics_are_refused(connection: &mut Connection, client: &Client) -> Result<()> {
+    for name in ["__consumer_offsets", "__transaction_state", "__share_group_state", "__cluster_metadata"] {
+        ensure!(
+            code(look_up(connection, named(name), true).await?.error_code) == Some(InvalidTopicException)
+        );
+        ensure!(create(connection, new_topic(name, 1, &[]), false).await? == Some(InvalidTopicException));
+        let created = client.create_queue(name, QueueSettings::default()).await.err();
+        let declared = client.declare_queue(name, QueueDeclaration::new()).await.err();
+        ensure!(
+            [created, declared].map(|error| Some(error?.reason())) == [Some(Reason::Reserved); 2],
+            "{name}"
+        );
+        let forged = kafka::batch(&[kafka::record(None, Some(b"forged"))], None)?;
+        ensure!(code(connection.produce(name, 0, forged).await?.error_code) == Some(UnknownTopicOrPartition));
+    }
+    ensure!(create(connection, new_topic("__debezium-heartbeat", 1, &[]), true).await?.is_none());
     Ok(())
 }
 

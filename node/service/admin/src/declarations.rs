@@ -125,7 +125,7 @@ impl QueueDeclarations {
             let is_locked = self.exclusive.check_owner(context, &name, &existing.settings).is_err();
             return check_agrees(&name, &given, &declaration, &existing.settings, is_locked);
         }
-        queue_arguments::check(&name, &declaration)?;
+        check_new(&name, &declaration)?;
         // A policy changes settings, but never whether the queue is accepted.
         let Declaration { durable, auto_delete, .. } = declaration;
         let settings = effective::settings(QueueDeclaration {
@@ -259,7 +259,7 @@ impl QueueDeclarations {
                 None => {}
             }
         }
-        queue_arguments::check(name, declaration)?;
+        check_new(name, declaration)?;
         // The catalog's leader may be older, and does not check arguments.
         let overflow = declaration.arguments.as_ref().and_then(|given| given.values.get("x-overflow"));
         if overflow.is_some_and(|overflow| arguments::shown(overflow) == REJECT_PUBLISH_DLX) {
@@ -406,6 +406,12 @@ impl QueueDeclarations {
         let catalog = self.handles.groups.catalog().replica();
         catalog.with_catalog(|catalog| catalog.queue(queue)?.settings.declaration.clone())
     }
+}
+
+/// Checks the declaration of a queue that does not exist yet.
+fn check_new(name: &str, declaration: &Declaration) -> Result<(), Error> {
+    resolver::check_new_queue_name(name)?;
+    queue_arguments::check(name, declaration)
 }
 
 /// Refuses a declaration of a queue that exists with other settings, or is locked by another connection. `typed` is

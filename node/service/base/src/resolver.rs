@@ -262,6 +262,27 @@ pub fn check_queue_name(name: &str) -> Result<(), Error> {
     check_name("queue", names::local(name))
 }
 
+/// Checks the name of a queue that does not exist yet.
+pub fn check_new_queue_name(name: &str) -> Result<(), Error> {
+    let name = names::local(name);
+    if is_kafka_internal(name) {
+        return Err(errors::reserved(format!("{name:?} is an internal topic of Kafka; choose another name")));
+    }
+    check_name("queue", name)
+}
+
+/// Whether Kafka keeps its own state in a topic of this name. Tools would take a queue's messages for that state.
+pub fn is_kafka_internal(name: &str) -> bool {
+    matches!(
+        name,
+        "__cluster_metadata"
+            | "__consumer_offsets"
+            | "__remote_log_metadata"
+            | "__share_group_state"
+            | "__transaction_state"
+    )
+}
+
 pub fn check_topic_name(name: &str) -> Result<(), Error> {
     check_name("topic", names::local(name))
 }

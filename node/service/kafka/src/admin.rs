@@ -49,8 +49,8 @@ impl TopicError {
     }
 
     fn invalid_name() -> Self {
-        let message =
-            "a topic's name has 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-', and is not '.' or '..'";
+        let message = "a topic's name has 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-', and is not '.', '..' or that of \
+                       an internal topic such as __consumer_offsets, which Skein does not have";
         Self::refused(ResponseError::InvalidTopicException, message)
     }
 }

@@ -3,7 +3,7 @@
 use sha2::{Digest as _, Sha256};
 use skein_kafka::Uuid;
 use skein_node_core::broker::Catalog;
-use skein_node_service_base::resolver::QueueRef;
+use skein_node_service_base::resolver::{QueueRef, is_kafka_internal};
 use skein_proto::{ids::QueueId, names, partitions};
 
 use crate::epochs::Placement;
@@ -44,10 +44,11 @@ pub(crate) struct Topics<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ClusterTag(u64);
 
-/// Whether Kafka allows this name for a topic. Queues with other names are hidden from its clients.
+/// Whether clients may use this name for a topic. Queues with other names are hidden from its clients.
 pub(crate) fn is_topic_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && name != "." && name != ".." && name.bytes().all(is_allowed)
+    let is_reserved = name == "." || name == ".." || is_kafka_internal(name);
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && !is_reserved && name.bytes().all(is_allowed)
 }
 
 impl ClusterTag {

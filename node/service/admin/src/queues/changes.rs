@@ -56,6 +56,7 @@ pub(super) fn creation(
             settings.kafka_config.clone_from(&existing.settings.kafka_config);
         }
     } else {
+        resolver::check_new_queue_name(&name)?;
         effect::check_change(&Settings::default(), &settings, replicas::count(catalog))?;
     }
     let colocated_with = (!colocated_with.is_empty()).then_some(colocated_with);
