@@ -13,12 +13,14 @@ use crate::kafka_config::Values::{
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
 pub const DELETE_RETENTION_MS: &str = "delete.retention.ms";
 pub const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
+pub const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
 pub const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 pub const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
 pub const RETENTION_BYTES: &str = "retention.bytes";
 pub const RETENTION_MS: &str = "retention.ms";
 pub const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 pub const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
+pub const TIMESTAMP_DIFFERENCE_MAX_MS: &str = "message.timestamp.difference.max.ms";
 pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 
 /// An entry of a queue's `kafka_config` that Kafka clients see only as the number of replicas that Metadata lists.
@@ -28,12 +30,10 @@ const DEAD_LETTERS_OF_GROUPS: &str = "errors.deadletterqueue.group.enable";
 const DOWNCONVERSION: &str = "message.downconversion.enable";
 const FORMAT_VERSION: &str = "message.format.version";
 const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
-const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
 const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 const REMOTE_STORAGE: &str = "remote.storage.enable";
 const SEGMENT_BYTES: &str = "segment.bytes";
 const SEGMENT_MS: &str = "segment.ms";
-const TIMESTAMP_DIFFERENCE_MAX_MS: &str = "message.timestamp.difference.max.ms";
 
 /// Configuration keys that Kafka 4 has removed, or hides. They are described only where they are set.
 const UNLISTED: [&str; 4] =
@@ -209,11 +209,13 @@ impl ConfigDefinition {
     pub fn has_effect(&self) -> bool {
         let mapped =
             [CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS];
-        let read = [MAX_MESSAGE_BYTES, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE];
+        let sizes = [MAX_DECOMPRESSED_BYTES, MAX_MESSAGE_BYTES];
+        let times =
+            [TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_DIFFERENCE_MAX_MS, TIMESTAMP_TYPE];
         let segment = [INTERNAL_SEGMENT_BYTES, MAX_COMPACTION_LAG_MS, SEGMENT_BYTES, SEGMENT_MS];
         // Values that Skein does not meet are refused.
         let met = [MIN_INSYNC_REPLICAS, REMOTE_STORAGE];
-        [&mapped[..], &read, &segment, &met].iter().any(|names| names.contains(&self.name))
+        [&mapped[..], &sizes, &times, &segment, &met].iter().any(|names| names.contains(&self.name))
     }
 
     /// Whether it is described for a topic that does not set it.

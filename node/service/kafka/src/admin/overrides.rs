@@ -6,8 +6,9 @@ use skein_kafka::ResponseError;
 use skein_node_core::broker::{self, Settings};
 use skein_node_service_base::kafka_config::{
     CLEANUP_POLICY, ConfigDefinition, ConfigType, DELETE_RETENTION_MS, LISTED_REPLICAS,
-    MAX_COMPACTION_LAG_MS, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS,
-    TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS, effect, items,
+    MAX_COMPACTION_LAG_MS, MAX_DECOMPRESSED_BYTES, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RETENTION_BYTES,
+    RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_DIFFERENCE_MAX_MS,
+    TIMESTAMP_TYPE, TOPIC_CONFIGS, effect, items,
 };
 use skein_proto::node::{Compaction, Overflow, Partitioner, QueueSettings, Retention};
 
@@ -18,6 +19,8 @@ use super::TopicError;
 pub(crate) struct TopicConfig {
     /// The largest batch, as it is sent.
     pub max_message_bytes: usize,
+    /// The largest record of a compressed batch.
+    pub max_decompressed_bytes: usize,
     pub is_log_append_time: bool,
     pub timestamp_before_max_ms: i64,
     pub timestamp_after_max_ms: i64,
@@ -63,11 +66,18 @@ struct Policy {
 impl TopicConfig {
     pub(crate) fn of(settings: &Settings) -> Self {
         let (config, policy) = (&settings.kafka_config, Policy::in_effect(settings));
+        // Kafka 3's single bound applies in each direction that has none of its own.
+        let difference_max_ms = |name| {
+            let is_inherited = !config.contains_key(name) && config.contains_key(TIMESTAMP_DIFFERENCE_MAX_MS);
+            number(config, if is_inherited { TIMESTAMP_DIFFERENCE_MAX_MS } else { name })
+        };
         Self {
             max_message_bytes: usize::try_from(number(config, MAX_MESSAGE_BYTES)).unwrap_or_default(),
+            max_decompressed_bytes: usize::try_from(number(config, MAX_DECOMPRESSED_BYTES))
+                .unwrap_or_default(),
             is_log_append_time: text(config, TIMESTAMP_TYPE) == "LogAppendTime",
-            timestamp_before_max_ms: number(config, TIMESTAMP_BEFORE_MAX_MS),
-            timestamp_after_max_ms: number(config, TIMESTAMP_AFTER_MAX_MS),
+            timestamp_before_max_ms: difference_max_ms(TIMESTAMP_BEFORE_MAX_MS),
+            timestamp_after_max_ms: difference_max_ms(TIMESTAMP_AFTER_MAX_MS),
             may_delete: policy.deletes || !policy.compacts,
         }
     }
@@ -296,6 +306,7 @@ mod tests {
         assert_eq!(ConfigOverrides::of(&topic), ConfigOverrides::default());
         let expected = TopicConfig {
             max_message_bytes: 1_048_588,
+            max_decompressed_bytes: 2_147_483_639,
             is_log_append_time: false,
             timestamp_before_max_ms: i64::MAX,
             timestamp_after_max_ms: 3_600_000,

@@ -33,6 +33,7 @@ const SURELY_CONVERTIBLE_BYTES: usize = limits::LARGE_MESSAGE_BYTES_MAX / 8;
 #[derive(Debug, Clone)]
 pub(super) struct BatchRules {
     bytes_max: usize,
+    compressed_record_bytes_max: usize,
     /// Set if the records get the broker's time.
     pub(super) append_time_ms: Option<i64>,
     timestamps_ms: RangeInclusive<i64>,
@@ -67,6 +68,7 @@ impl BatchRules {
         let needs_keys = settings.compaction.is_some();
         Self {
             bytes_max: config.max_message_bytes.min(limits::LARGE_BODY_BYTES_MAX),
+            compressed_record_bytes_max: config.max_decompressed_bytes,
             append_time_ms: config.is_log_append_time.then_some(now_ms),
             timestamps_ms: earliest_ms..=now_ms.saturating_add(config.timestamp_after_max_ms),
             needs_keys,
@@ -87,6 +89,9 @@ impl BatchRules {
         check_size(batch.len(), self.bytes_max)?;
         let checked =
             if self.ticket.is_some() { records::check_transactional(batch)? } else { records::check(batch)? };
+        if records::is_compressed(&checked.batch) {
+            check_size(checked.largest_record_bytes, self.compressed_record_bytes_max)?;
+        }
         self.check_records(&checked)?;
         let (mut batch, max_timestamp_ms) = match self.append_time_ms {
             Some(time_ms) => (records::with_append_time(&checked.batch, time_ms), time_ms),

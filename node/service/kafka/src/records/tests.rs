@@ -109,11 +109,30 @@ fn a_refusal_names_the_records_that_the_topic_does_not_allow() {
         refusal(&configured("message.timestamp.after.max.ms", "500")),
         faulty(RecordFault::Timestamp, &[3])
     );
+    assert_eq!(
+        refusal(&configured("message.timestamp.difference.max.ms", "500")),
+        faulty(RecordFault::Timestamp, &[1, 3])
+    );
     let too_large = PartitionError::TooLarge { bytes: sent.len(), bytes_max: 200 };
     assert_eq!(refusal(&configured("max.message.bytes", "200")), too_large);
 
     let cut = BatchRules::new(&Settings::default(), NOW_MS).accept(sent.slice(..100)).unwrap_err();
     assert!(matches!(cut, PartitionError::BadBatch { code: ResponseError::CorruptMessage, .. }), "{cut}");
+}
+
+#[test]
+fn the_limit_on_decompressed_records_applies_to_compressed_batches() {
+    let accepts = |limit: &str, batch: &[u8]| {
+        let rules = BatchRules::new(&configured("max.decompressed.message.bytes", limit), NOW_MS);
+        rules.accept(Bytes::copy_from_slice(batch)).is_ok()
+    };
+    let plain = kafka_batch(&[("a", NOW_MS); 20]);
+    let mut compressed = BytesMut::from(&plain[..]);
+    records::compress(&mut compressed, records::Compression::Gzip);
+    assert_eq!(
+        [accepts("99", &plain), accepts("99", &compressed), accepts("200", &compressed)],
+        [true, false, true]
+    );
 }
 
 #[test]
