@@ -16,7 +16,7 @@ use skein_cluster_tests::{
             AlterConfigsRequest, CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest,
             DescribeClusterRequest, DescribeConfigsRequest, DescribeLogDirsRequest, DescribeQuorumRequest,
             ElectLeadersRequest, IncrementalAlterConfigsRequest, ListConfigResourcesRequest,
-            ListPartitionReassignmentsRequest, MetadataRequest, alter_configs_request,
+            ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, alter_configs_request,
             create_partitions_request::CreatePartitionsTopic,
             create_topics_request::{CreatableTopic, CreatableTopicConfig},
             delete_topics_request::DeleteTopicState,
@@ -25,6 +25,7 @@ use skein_cluster_tests::{
             incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
             metadata_request::MetadataRequestTopic,
             metadata_response::MetadataResponseTopic,
+            offset_commit_request::OffsetCommitRequestTopic,
         },
         records_in, text, topic,
     },
@@ -64,6 +65,7 @@ async fn topics_are_administered_as_in_kafka() {
         Box::pin(wrong_topics_are_refused(&mut one, &client)).await.context("refusals")?;
         Box::pin(internal_topics_are_refused(&mut one, &client)).await.context("internal topics")?;
         Box::pin(values_without_effect_are_refused(&mut one, &client)).await.context("values")?;
+        Box::pin(offsets_are_not_promised_for_longer(cluster)).await.context("offsets")?;
         Box::pin(configurations_are_settings(&mut one, &client)).await.context("configurations")?;
         Box::pin(a_low_factor_outlasts_a_new_configuration(&mut one)).await.context("factor 1")?;
         Box::pin(native_publishers_hash_as_java_does(cluster, &client)).await.context("keys")
@@ -278,6 +280,19 @@ async fn values_without_effect_are_refused(connection: &mut Connection, client: 
                 "{name}"
             );
         }
+    }
+    Ok(())
+}
+
+async fn offsets_are_not_promised_for_longer(cluster: &Cluster) -> Result<()> {
+    const WEEK_MS: i64 = 7 * 24 * 3_600_000;
+    let of =
+        OffsetCommitRequestTopic::default().with_name(topic("met")).with_partitions(vec![Default::default()]);
+    let request = OffsetCommitRequest::default().with_group_id(text("rare").into()).with_topics(vec![of]);
+    let (_, mut coordinator) = kafka::coordinator(cluster, "rare").await?;
+    for (retention_ms, expected) in [(-1, None), (WEEK_MS, None), (WEEK_MS + 1, Some(PolicyViolation))] {
+        let answer = coordinator.call(2, &request.clone().with_retention_time_ms(retention_ms)).await?;
+        ensure!(code(answer.topics[0].partitions[0].error_code) == expected, "{answer:?}");
     }
     Ok(())
 }

@@ -32,6 +32,7 @@ use skein_proto::{ids::ShardId, limits, names};
 
 pub use self::config::GroupConfig;
 pub(crate) use self::coordinators::Coordinators;
+pub use self::expiry::OFFSET_RETENTION;
 pub use self::offsets::{FetchedOffset, GroupQuery, OffsetToCommit};
 pub use self::share_offsets::{ShareOffset, ShareTopic};
 use self::term::Term;

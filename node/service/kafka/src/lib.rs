@@ -40,7 +40,9 @@ pub mod api {
         admin::*,
         cluster::*,
         epochs::Placement,
-        groups::{FetchedOffset, GroupConfig, GroupQuery, OffsetToCommit, ShareOffset, ShareTopic},
+        groups::{
+            FetchedOffset, GroupConfig, GroupQuery, OFFSET_RETENTION, OffsetToCommit, ShareOffset, ShareTopic,
+        },
         records::*,
         topics::TopicKey,
         transactions::{TRANSACTION_TIMEOUT_MAX_MS, TransactionalProducer},

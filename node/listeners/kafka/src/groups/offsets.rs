@@ -17,7 +17,9 @@ use skein_kafka::{
         txn_offset_commit_response::{TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic},
     },
 };
-use skein_node_service::kafka::{FetchedOffset, GroupQuery, OffsetToCommit, TransactionalProducer};
+use skein_node_service::kafka::{
+    FetchedOffset, GroupQuery, OFFSET_RETENTION, OffsetToCommit, TransactionalProducer,
+};
 
 use super::code_of;
 use crate::call::Call;
@@ -42,11 +44,14 @@ pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest)
             metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
         }));
     }
-    let committed = call
-        .service
-        .kafka()
-        .commit_offsets(call.context, &request.group_id, &committer, None, &offsets)
-        .await;
+    // Versions 2 to 4 can ask for their own retention.
+    let committed = if u128::try_from(request.retention_time_ms)
+        .is_ok_and(|ms| ms > OFFSET_RETENTION.as_millis())
+    {
+        Err(ResponseError::PolicyViolation)
+    } else {
+        call.service.kafka().commit_offsets(call.context, &request.group_id, &committer, None, &offsets).await
+    };
     let of_group = code_of(&committed);
     let mut verdicts = committed.unwrap_or_default().into_iter();
     let topics = request.topics.iter().map(|topic| {

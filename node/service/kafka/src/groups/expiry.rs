@@ -10,7 +10,7 @@ use skein_proto::ids::QueueId;
 use super::term::{Groups, Term};
 
 /// Kafka's default of `offsets.retention.minutes`.
-const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+pub const OFFSET_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Kafka's default of `offsets.retention.check.interval.ms`.
 pub(super) const SWEEP_EVERY: Duration = Duration::from_secs(600);
@@ -75,7 +75,8 @@ impl Sweep {
         let has_passed = |since_ms: u64, span| self.now_ms.saturating_sub(since_ms) >= millis(span);
         let is_expired = |(queue, at_ms): &&(QueueId, u64)| {
             let is_deleted = *queue < self.next_queue && !self.queues.contains(queue);
-            is_deleted || empty_since_ms.is_some_and(|since_ms| has_passed(since_ms.max(*at_ms), RETENTION))
+            is_deleted
+                || empty_since_ms.is_some_and(|since_ms| has_passed(since_ms.max(*at_ms), OFFSET_RETENTION))
         };
         let expired: Vec<_> = offsets.iter().filter(is_expired).map(|(queue, _)| *queue).collect();
         match empty_since_ms {
