@@ -2,6 +2,7 @@
 //!
 //! Every test has a cluster of its own. `docs/testing.md` says how they are scheduled, and how to repeat one.
 
+mod accepted_settings;
 mod acls;
 mod added_shards;
 mod administering;

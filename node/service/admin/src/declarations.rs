@@ -32,6 +32,7 @@ use skein_node_service_base::{
     health::Health,
     policy_matcher,
     policy_matcher::Matcher,
+    replicas,
     resolver::{self, QueueRef, Resolver},
     retry,
     router::Router,
@@ -125,7 +126,7 @@ impl QueueDeclarations {
             let is_locked = self.exclusive.check_owner(context, &name, &existing.settings).is_err();
             return check_agrees(&name, &given, &declaration, &existing.settings, is_locked);
         }
-        check_new(&name, &declaration)?;
+        check_new(&scratch.catalog, &name, &declaration)?;
         // A policy changes settings, but never whether the queue is accepted.
         let Declaration { durable, auto_delete, .. } = declaration;
         let settings = effective::settings(QueueDeclaration {
@@ -259,7 +260,7 @@ impl QueueDeclarations {
                 None => {}
             }
         }
-        check_new(name, declaration)?;
+        self.resolver.with_catalog(|catalog| check_new(catalog, name, declaration))?;
         // The catalog's leader may be older, and does not check arguments.
         let overflow = declaration.arguments.as_ref().and_then(|given| given.values.get("x-overflow"));
         if overflow.is_some_and(|overflow| arguments::shown(overflow) == REJECT_PUBLISH_DLX) {
@@ -409,9 +410,10 @@ impl QueueDeclarations {
 }
 
 /// Checks the declaration of a queue that does not exist yet.
-fn check_new(name: &str, declaration: &Declaration) -> Result<(), Error> {
+fn check_new(catalog: &Catalog, name: &str, declaration: &Declaration) -> Result<(), Error> {
     resolver::check_new_queue_name(name)?;
-    queue_arguments::check(name, declaration)
+    queue_arguments::check(name, declaration)?;
+    replicas::check_group_size(catalog, declaration.arguments.as_ref())
 }
 
 /// Refuses a declaration of a queue that exists with other settings, or is locked by another connection. `typed` is

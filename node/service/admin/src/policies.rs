@@ -5,14 +5,14 @@ mod reconciler;
 use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{
-    AccessOutcome, CatalogCommand, CatalogOutcome, Policy, TopologyCommand, TopologyOutcome,
+    AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, Policy, TopologyCommand, TopologyOutcome,
 };
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, arguments, errors,
     feature_levels::{require_declarations, require_level},
     policy_matcher::to_wire,
-    regex,
+    regex, replicas,
     resolver::Resolver,
     retry,
     router::Router,
@@ -62,6 +62,7 @@ impl PolicyAdmin {
         request: SetPolicyRequest,
     ) -> Result<SetPolicyResponse, Error> {
         let (name, command) = setting(&request)?;
+        self.handles.groups.catalog().replica().with_catalog(|catalog| check_replicas(catalog, &request))?;
         let command = &command;
         let local = |_| async move { self.change(name, command).await.map(|_| SetPolicyResponse {}) };
         let attempt = || async {
@@ -125,6 +126,7 @@ impl PolicyAdmin {
 
 pub(crate) fn try_set(scratch: &mut ScratchCatalog, request: &SetPolicyRequest) -> Result<(), Error> {
     let (name, command) = setting(request)?;
+    check_replicas(&scratch.catalog, request)?;
     changed(&scratch.apply(CatalogCommand::Topology(command))?, name).map(drop)
 }
 
@@ -138,6 +140,10 @@ fn setting(request: &SetPolicyRequest) -> Result<(&str, TopologyCommand), Error>
         request.policy.as_ref().ok_or_else(|| errors::invalid_setting("the request has no policy"))?;
     let namespace = names::split(&given.name).0.to_owned();
     Ok((&given.name, TopologyCommand::SetPolicy { namespace, policy: check(given)? }))
+}
+
+fn check_replicas(catalog: &Catalog, request: &SetPolicyRequest) -> Result<(), Error> {
+    replicas::check_group_size(catalog, request.policy.as_ref().and_then(|policy| policy.definition.as_ref()))
 }
 
 fn is_for_streams(policy: &PolicyInfo) -> bool {

@@ -195,6 +195,13 @@ fn check_against_settings(queue: &str, given: &Arguments, settings: &Settings) -
         u32::MAX => -1,
         deliveries => i64::from(deliveries) - 1,
     };
+    // A route that holds its dead letters is no worse than one that may drop them.
+    let strategy = "x-dead-letter-strategy";
+    if route.is_some_and(|route| !route.hold_unroutable)
+        && given.values.get(strategy).is_some_and(|asked| shown(asked) == "at-least-once")
+    {
+        return Err(arguments::inequivalent(queue, strategy, "'at-least-once'", "'at-most-once'"));
+    }
     let current = [
         ("x-expires", settings.expires_ms.map(integer)),
         ("x-message-ttl", settings.message_ttl_ms.map(integer)),

@@ -3,7 +3,8 @@
 use skein_proto::{
     node::{
         DeclareQueueRequest, DeclareTopicRequest, DeletePolicyRequest, DiscardReadyRequest, Policy,
-        QueueDeclaration, RemoveQueueRequest, RemoveTopicRequest, SetPolicyRequest, TopicDeclaration,
+        QueueDeclaration, RemoveQueueRequest, RemoveTopicRequest, SetPolicyRequest, TopicDeclaration, Value,
+        value::Kind,
     },
     routing,
 };
@@ -14,11 +15,23 @@ pub(super) async fn put_queue(caller: &Caller<'_>, vhost: &str, name: &str, body
     if name.is_empty() {
         return Err(Refusal::invalid("the queue needs a name"));
     }
+    if body.flag("exclusive", false)? {
+        return Err(Refusal::invalid("an exclusive queue belongs to a connection; declare it by AMQP"));
+    }
+    let mut arguments = body.table("arguments")?;
+    // An export has the type only here if it came from the default of a virtual host.
+    if let Some(kind) =
+        body.text("type")?.filter(|kind| !["", "classic", "rabbit_classic_queue"].contains(kind))
+    {
+        let kind = kind.trim_start_matches("rabbit_").trim_end_matches("_queue");
+        let value = Value { kind: Some(Kind::Text(kind.to_owned().into())) };
+        arguments.values.entry("x-queue-type".to_owned()).or_insert(value);
+    }
     let declaration = Some(QueueDeclaration {
         durable: body.flag("durable", true)?,
         exclusive: false,
         auto_delete: body.flag("auto_delete", false)?,
-        arguments: Some(body.table("arguments")?),
+        arguments: Some(arguments),
     });
     let request = DeclareQueueRequest { name: name.to_owned(), declaration };
     Ok(Answer::put(caller.service.declare_queue(&caller.context_of(vhost), request).await?.created))
