@@ -2,13 +2,14 @@
 
 use std::time::SystemTime;
 
-use clap::Args;
+use clap::{Args, ValueEnum as _};
 use futures::TryStreamExt;
 use skein_client::{BrowseOptions, Client, Filter, Offset, Position};
 
 use crate::{
     args,
     bodies::BodyArgs,
+    group::Start,
     interrupt::interrupted,
     output::{MessageMeta, Output},
 };
@@ -27,9 +28,10 @@ pub(crate) struct BrowseArgs {
     /// The queue to read; messages of a partitioned one are ordered by the time they were published, or with --follow
     /// shown as they arrive.
     queue: String,
-    /// Start at this offset; for a partitioned queue, name one partition, such as orders/0 [default: oldest message]
-    #[arg(long, value_name = "OFFSET")]
-    from: Option<u64>,
+    /// Start at first, last, next, or an offset; for an offset in a partitioned queue, name one partition, such as
+    /// orders/0 [default: first]
+    #[arg(long, value_name = "POSITION", value_parser = position)]
+    from: Option<Position>,
     /// Start at the first message published since then: a time such as 2026-11-26T12:00:00Z (UTC if it has no zone),
     /// Unix time, or 10m for ten minutes ago.
     #[arg(long, value_name = "WHEN", value_parser = args::when, conflicts_with = "from")]
@@ -74,11 +76,7 @@ pub(crate) async fn run(client: &Client, args: BrowseArgs, output: &Output) -> a
 }
 
 fn options(args: &BrowseArgs) -> BrowseOptions {
-    let from = match (args.from, args.from_time) {
-        (Some(offset), _) => Position::Offset(Offset::new(offset)),
-        (None, Some(time)) => Position::Time(time),
-        (None, None) => Position::First,
-    };
+    let from = args.from.or(args.from_time.map(Position::Time)).unwrap_or(Position::First);
     let mut options = BrowseOptions::new().from(from);
     if let Some(filter) = &args.filter {
         options = options.filter(filter.clone());
@@ -90,4 +88,13 @@ fn options(args: &BrowseArgs) -> BrowseOptions {
         options = options.parked_by(args.group.clone().unwrap_or_default());
     }
     if args.follow { options.follow() } else { options }
+}
+
+fn position(text: &str) -> Result<Position, &'static str> {
+    match text.parse() {
+        Ok(offset) => Ok(Position::Offset(Offset::new(offset))),
+        Err(_) => {
+            Start::from_str(text, false).map(Position::from).or(Err("use first, last, next, or an offset"))
+        }
+    }
 }

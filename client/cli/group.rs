@@ -119,12 +119,25 @@ pub(crate) enum GroupCommand {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Start {
-    /// The oldest message that is kept.
+    /// The oldest message that is kept. Also: oldest, earliest.
+    #[value(aliases = ["oldest", "earliest"])]
     First,
-    /// The newest message that is kept.
+    /// The newest message that is kept. Also: newest.
+    #[value(alias = "newest")]
     Last,
-    /// The next message that is published.
+    /// The next message that is published. Also: end, and latest as in Kafka.
+    #[value(aliases = ["end", "latest"])]
     Next,
+}
+
+impl From<Start> for Position {
+    fn from(start: Start) -> Self {
+        match start {
+            Start::First => Self::First,
+            Start::Last => Self::Last,
+            Start::Next => Self::Next,
+        }
+    }
 }
 
 /// A place in a queue that is neither of its ends.
@@ -145,9 +158,7 @@ impl PositionArgs {
         match (self.offset, self.time, end) {
             (Some(offset), _, _) => Position::Offset(Offset::new(offset)),
             (None, Some(time), _) => Position::Time(time),
-            (None, None, Some(Start::Last)) => Position::Last,
-            (None, None, Some(Start::Next)) => Position::Next,
-            (None, None, Some(Start::First) | None) => Position::First,
+            (None, None, end) => end.map_or(Position::First, Position::from),
         }
     }
 }

@@ -36,6 +36,7 @@ mod search;
 mod secrets;
 mod text;
 mod times;
+mod tips;
 mod top;
 mod topic;
 mod transaction;
@@ -162,7 +163,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let arguments = command().get_matches();
+    let arguments =
+        command().try_get_matches().unwrap_or_else(|error| tips::without_risky_tips(error).exit());
     let cli = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
     let output = Output::new(cli.json).assuming_yes(cli.yes);
     times::zone_notes(&arguments).iter().for_each(|note| output.note(note));

@@ -7,7 +7,7 @@ import { policyWarning, settingsWarning, skippingWarning } from "../../node/list
 import * as format from "../../node/listeners/http/console/src/format.js";
 import { GAP_MS, backfill, counter } from "../../node/listeners/http/console/src/history.js";
 import { path } from "../../node/listeners/http/console/src/http.js";
-import { parsePosition } from "../../node/listeners/http/console/src/position.js";
+import { isOldest, parsePosition } from "../../node/listeners/http/console/src/position.js";
 import { permits, session } from "../../node/listeners/http/console/src/session.js";
 
 test("durations and sizes are read back as they were written", () => {
@@ -28,6 +28,15 @@ test("what is not a number is refused, and never becomes 0", () => {
   assert.throws(() => parsePosition("2026-02-30"), /no position/);
   assert.deepEqual(parsePosition("2026-11-26 14:30Z"), { time_ms: Date.UTC(2026, 10, 26, 14, 30) });
   assert.deepEqual(parsePosition("2026-11-26"), { time_ms: new Date(2026, 10, 26).getTime() });
+});
+
+test("positions have the names of the command line", () => {
+  const ends = { FIRST: ["first", "oldest", "earliest"], LAST: ["last", "newest"], NEXT: ["next", "end", "latest"] };
+  for (const [end, words] of Object.entries(ends)) {
+    for (const word of words) {
+      assert.deepEqual([parsePosition(word), isOldest(word)], [{ start: `GROUP_START_${end}` }, end === "FIRST"]);
+    }
+  }
 });
 
 test("indenting JSON changes no value", () => {

@@ -24,6 +24,7 @@ async fn definitions_are_applied_people_are_asked_and_dead_nodes_are_named() -> 
     let skein = Skein { program, servers: cluster.addresses().join(",") };
     Box::pin(a_cluster_exports_what_was_applied(&skein)).await?;
     Box::pin(only_a_terminal_is_asked(&skein)).await?;
+    Box::pin(positions_have_several_names_and_no_tip_destroys(&skein)).await?;
 
     skein.succeed("cluster status --check", "").await?;
     cluster.kill(3)?;
@@ -219,6 +220,24 @@ async fn a_cluster_exports_what_was_applied(skein: &Skein) -> Result<()> {
     let less = json!({ "version": 1, "namespaces": namespaces, "users": { "ann": { "role": "monitor" } } });
     skein.succeed("definitions apply - --prune", &less.to_string()).await?;
     skein.exports(&less).await
+}
+
+async fn positions_have_several_names_and_no_tip_destroys(skein: &Skein) -> Result<()> {
+    skein.succeed("queue create words --retention limits", "").await?;
+    skein.succeed("publish words", "a\nb\nc\n").await?;
+    skein.succeed("group create words reader --start earliest", "").await?;
+    for (word, offset) in [("latest", 3), ("oldest", 0), ("end", 3), ("earliest", 0), ("newest", 2)] {
+        let said = skein.succeed(&format!("group seek words reader --to {word}"), "").await?;
+        ensure!(said.contains(&format!("goes on at offset {offset}")), "{word}: {said}");
+        let browsed = skein.succeed(&format!("browse words --json --from {word}"), "").await?;
+        ensure!(browsed.lines().count() == 3 - offset, "{word}: {browsed}");
+    }
+    for line in ["group seek words reader --to least", "consume words --settle rejct", "queue prune words"] {
+        let (has_succeeded, said) = skein.run(line, "").await?;
+        ensure!(!has_succeeded && said.starts_with("error:") && !said.contains("similar"), "{said}");
+    }
+    ensure!(skein.run("queue craete words", "").await?.1.contains("'create'"));
+    Ok(())
 }
 
 async fn only_a_terminal_is_asked(skein: &Skein) -> Result<()> {

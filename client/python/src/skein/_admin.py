@@ -15,9 +15,13 @@ from .broker.v1 import queues_pb2 as queues
 from .broker.v1 import topics_pb2 as topics
 
 # One end of a queue, an offset, or a time.
-Position = Literal["first", "next", "last"] | int | datetime
+Position = Literal["first", "oldest", "earliest", "last", "newest", "next", "end", "latest"] | int | datetime
 
-_ENDS = {"first": queues.GROUP_START_FIRST, "next": queues.GROUP_START_NEXT, "last": queues.GROUP_START_LAST}
+_ENDS = {
+    **dict.fromkeys(("first", "oldest", "earliest"), queues.GROUP_START_FIRST),
+    **dict.fromkeys(("last", "newest"), queues.GROUP_START_LAST),
+    **dict.fromkeys(("next", "end", "latest"), queues.GROUP_START_NEXT),
+}
 
 
 class Admin(Resource):

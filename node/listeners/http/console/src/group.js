@@ -11,7 +11,7 @@ import { age, count, plural, size } from "./format.js";
 import { counter, gauge } from "./history.js";
 import { path } from "./http.js";
 import { PAGE_SIZE, pager } from "./paging.js";
-import { parsePosition, positionField } from "./position.js";
+import { isOldest, parsePosition, positionField } from "./position.js";
 import { readHistory } from "./recorded.js";
 import { go, href, may, namespace, parameter } from "./router.js";
 import { waitNotice } from "./waits.js";
@@ -81,7 +81,7 @@ export function createGroup(queue) {
     if (!created) throw new Error(`a group named "${group}" exists already`);
     return `Created ${group}`;
   }, (entered) =>
-    (entered.text("filter") !== "" || entered.text("position") !== "oldest") && skipping(queue, entered.text("group")));
+    (entered.text("filter") !== "" || !isOldest(entered.text("position"))) && skipping(queue, entered.text("group")));
 }
 
 /** @type {(queue: string, group: string) => Promise<string | false>} */
@@ -117,7 +117,7 @@ function seek(queue, name) {
     const position = parsePosition(entered.text("position"));
     await change("POST", path`/queues/${queue}/groups/${name}/seek`, { position });
     return `Moved ${name}`;
-  }, (entered) => entered.text("position") !== "oldest" && skipping(queue, name));
+  }, (entered) => !isOldest(entered.text("position")) && skipping(queue, name));
 }
 
 /** @type {(queue: string, group: Group) => void} */

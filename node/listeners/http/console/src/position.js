@@ -7,6 +7,16 @@ import { parseCount, parseDuration } from "./format.js";
 
 export const POSITION_HINT = "oldest, end, an offset such as 120, 10m for ten minutes ago, or 2026-11-26 14:30";
 
+/** The names of a queue's ends, as on the command line. */
+const ENDS = new Map([
+  ["first", "FIRST"], ["oldest", "FIRST"], ["earliest", "FIRST"],
+  ["last", "LAST"], ["newest", "LAST"],
+  ["next", "NEXT"], ["end", "NEXT"], ["latest", "NEXT"],
+]);
+
+/** @type {(text: string) => boolean} */
+export const isOldest = (text) => ENDS.get(text) === "FIRST";
+
 /** @type {(label: string, value: string) => HTMLElement} */
 export const positionField = (label, value) => input(label, "position", { value, required: true, hint: POSITION_HINT });
 
@@ -15,8 +25,7 @@ export const positionField = (label, value) => input(label, "position", { value,
  * @type {(text: string) => Position}
  */
 export function parsePosition(text) {
-  if (text === "oldest") return { start: "GROUP_START_FIRST" };
-  if (text === "end") return { start: "GROUP_START_NEXT" };
+  if (ENDS.has(text)) return { start: `GROUP_START_${ENDS.get(text)}` };
   if (/^[\d,]+$/.test(text)) return { offset: parseCount(text) };
   if (/^\d.*[dhms]$/.test(text)) return { time_ms: Math.max(0, Date.now() - parseDuration(text)) };
   const [, date, time = "00:00"] = /^(\d{4}-\d\d-\d\d)(?:[ T](\d.*))?$/.exec(text) ?? [];
