@@ -3,22 +3,23 @@
 import asyncio
 import atexit
 import functools
-import inspect
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from google.protobuf.message import Message as Proto
 
 from . import aio
 from ._consumer import DeliveryBase
 from ._errors import SkeinError
+from ._handlers import refuse_deferring
 from ._inbox import Action
 from ._message import Duration, Message, Sendable, Stored, check_many, seconds
 from ._resource import Resource, Resources
 from ._router import Response, log
 from ._thread import loop_thread
+from ._transaction import PlainResult
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -227,6 +228,7 @@ class Client(_Blocking[aio.Client]):
 
     def serve(self, queue: str, handler: Callable[[Message], Sendable], *, concurrency: int = 1) -> None:
         """Answers requests on `concurrency` threads until the client is closed. See `skein.aio.Client.serve`."""
+        refuse_deferring(handler, is_blocking=True)
         with ThreadPoolExecutor(concurrency, "skein-handler") as threads:
 
             async def handle(request: Message) -> Sendable:
@@ -239,16 +241,19 @@ class Client(_Blocking[aio.Client]):
         return Transaction(self._twin.transaction())
 
     def process(
-        self, queue: str, group: str, handler: Callable[[Message, Transaction], object], *, concurrency: int = 1
+        self,
+        queue: str,
+        group: str,
+        handler: Callable[[Message, Transaction], Transaction | Pending[Any] | PlainResult],
+        *,
+        concurrency: int = 1,
     ) -> None:
         """Commits a transaction for each message, on `concurrency` threads. See `skein.aio.Client.process`."""
-        if inspect.iscoroutinefunction(handler):
-            # It would never run, and its messages would be acked all the same.
-            raise TypeError("an async handler needs a client of skein.aio")
+        refuse_deferring(handler, is_blocking=True)
         with ThreadPoolExecutor(concurrency, "skein-handler") as threads:
 
-            async def handle(message: Message, twin: aio.Transaction) -> None:
-                await asyncio.get_running_loop().run_in_executor(threads, handler, message, Transaction(twin))
+            async def handle(message: Message, twin: aio.Transaction) -> Any:
+                return await asyncio.get_running_loop().run_in_executor(threads, handler, message, Transaction(twin))
 
             self._thread.run(self._twin.process(queue, group, handle, concurrency=concurrency))
 

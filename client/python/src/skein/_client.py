@@ -7,6 +7,7 @@ from typing import Self
 from ._admin import Admin
 from ._config import Config, Options, Pem
 from ._consumer import Consumer, ConsumerSettings
+from ._handlers import refuse_deferring
 from ._lookup import Lookup
 from ._message import Duration, Sendable, Stored, seconds, to_wire
 from ._outcome import Opening
@@ -111,8 +112,9 @@ class Client(Admin):
         """Answers requests until the client is closed.
 
         If the handler raises `ErrorReply`, the requester gets that error. After any other exception, the request is
-        delivered again.
+        delivered again. A handler that returns before its work has run ends this with `TypeError`, as in `process`.
         """
+        refuse_deferring(handler, is_blocking=False)
         async with self.consumer(queue, SERVER_GROUP, credit_messages=concurrency, auto_extend=True) as requests:
             await requests._handle_each(lambda request: serve(self._lookup, request, handler), concurrency)
 
@@ -126,7 +128,11 @@ class Client(Admin):
         The handler gets a message and a transaction that acks it, and adds its results. It may run more than once for
         a message, but only one run's results are published. If it raises, or the transaction is refused, the message
         is nacked. While a destination is full or unavailable, the worker waits and keeps the message.
+
+        If the handler returns work that has yet to run, such as a coroutine, a generator or a future, this raises
+        `TypeError`, and the message stays in its queue.
         """
+        refuse_deferring(handler, is_blocking=False)
         self._committer.require_level()
         async with self.consumer(queue, group, credit_messages=concurrency, auto_extend=True) as consumer:
             await consumer._handle_each(lambda delivery: process(self._committer, delivery, handler), concurrency)

@@ -11,11 +11,13 @@ from . import _partitions
 from ._config import process_name
 from ._consuming import ConsumeStream
 from ._errors import Cause, Refused
+from ._handlers import HandlerTypeError
 from ._inbox import Action, Received, Settlement
 from ._lookup import Lookup
 from ._message import Duration, from_wire, seconds, wall_time, whole_ms
 from ._outcome import Pending, Signal, stop
 from ._resource import Resource, Resources
+from ._router import log
 from .broker.v1 import broker_pb2, message_pb2, queues_pb2
 
 _CREDIT_MAX = 1 << 17
@@ -164,17 +166,34 @@ class Consumer(Resource):
         return [Delivery(*taken) for taken in await self._take(count_max, timeout)]
 
     async def _handle_each(self, handle: Callable[[Delivery], Coroutine[None, None, None]], concurrency: int) -> None:
-        """The credit alone would not bound the handlers: each partition has some, and a lost lease frees it."""
+        """Runs until the consumer is closed, or `handle` raises `HandlerTypeError`.
+
+        The credit alone would not bound the handlers: each partition has some, and a lost lease frees it.
+        """
         handling: set[asyncio.Task[None]] = set()
+        failures: list[HandlerTypeError] = []
+
+        def on_done(task: asyncio.Task[None]) -> None:
+            handling.discard(task)
+            failure = None if task.cancelled() else task.exception()
+            if isinstance(failure, HandlerTypeError):
+                failures.append(failure)
+                self._is_closed = True
+                self._news.notify()
+            elif failure:
+                log.error("a message was not settled", exc_info=failure)
+
         try:
             async for delivery in self:
                 task = asyncio.create_task(handle(delivery))
                 handling.add(task)
-                task.add_done_callback(handling.discard)
+                task.add_done_callback(on_done)
                 while len(handling) >= concurrency:
                     await asyncio.wait(handling, return_when=asyncio.FIRST_COMPLETED)
         finally:
             await stop(*handling)
+        if failures:
+            raise failures[0]
 
     async def _take(self, count_max: int, timeout: Duration | None) -> list[tuple[ConsumeStream, Received]]:
         if count_max < 1:

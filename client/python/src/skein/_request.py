@@ -9,6 +9,7 @@ from typing import Self
 
 from ._consumer import Consumer, ConsumerSettings, Delivery
 from ._errors import Cause, ErrorReply, OutcomeUnknown, Refused, RequestTimeout, SkeinError, closed
+from ._handlers import HandlerTypeError, completed
 from ._lookup import Lookup
 from ._message import Duration, Message, Sendable, as_message, from_wire, seconds, to_wire
 from ._outcome import Pending
@@ -111,6 +112,8 @@ async def serve(lookup: Lookup, request: Delivery, handler: Handler) -> None:
     try:
         # The handler gets a copy, which it may change and return.
         reply = to_wire(await _answer(handler, from_wire(request._received.message)))
+    except HandlerTypeError:
+        raise
     except Exception:
         log.exception("the handler failed for %r", request)
         request.nack()
@@ -128,7 +131,7 @@ async def serve(lookup: Lookup, request: Delivery, handler: Handler) -> None:
 
 async def _answer(handler: Handler, request: Message) -> Sendable:
     try:
-        return await handler(request)
+        return await completed(handler(request))
     except ErrorReply as error:
         return Message(error.text, headers={_ERROR_HEADER: error.kind})
 

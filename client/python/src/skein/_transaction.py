@@ -2,16 +2,18 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
-from typing import Self
+from collections.abc import Awaitable, Callable, Sized
+from typing import Any, Self
 
 from ._batcher import random_producer_id
 from ._consumer import Delivery, DeliveryBase
 from ._consuming import ConsumeStream
 from ._errors import AlreadyProcessed, Cause, OutcomeUnknown, Refused, SkeinError
+from ._handlers import HandlerTypeError, completed
 from ._inbox import Received, ranges_of
 from ._lookup import Lookup
-from ._message import Message, Sendable, to_wire
+from ._message import Message, Sendable, Stored, to_wire
+from ._outcome import Pending
 from ._router import backoff, log
 from .broker.v1 import message_pb2
 from .broker.v1.transactions_pb2 import CommitRequest, CommitResponse
@@ -162,14 +164,18 @@ def _add_batches(request: CommitRequest, messages: dict[str, list[message_pb2.Me
             room -= size
 
 
-Processor = Callable[[Message, Transaction], Awaitable[object]]
+# What a handler's last expression may be. It is ignored, but `object` would admit coroutines and generators.
+PlainResult = Message | Stored | Sized | float | None
+Processor = Callable[[Message, Transaction], Awaitable[Transaction | Pending[Any] | PlainResult]]
 
 
 async def process(committer: Committer, delivery: Delivery, handler: Processor) -> None:
     transaction = Transaction(committer).ack(delivery)
     try:
-        await handler(delivery.message, transaction)
+        await completed(handler(delivery.message, transaction))
         await _commit_patiently(transaction)
+    except HandlerTypeError:
+        raise
     except AlreadyProcessed:
         delivery.nack()
     except Exception:
