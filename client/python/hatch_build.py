@@ -1,6 +1,8 @@
 """Generates the stubs from the schema whenever the package is built, or when this file is run."""
 
 import os
+import re
+import shutil
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -24,18 +26,31 @@ class GenerateStubs(BuildHookInterface):  # type: ignore[type-arg]  # Its parame
 def generate() -> None:
     """Replaces each file at once, so that builds and checks can run at the same time."""
     schema, target = HERE.parent.parent / "proto" / "schema", HERE / "src" / PACKAGE
-    files = sorted(str(file) for file in (schema / PACKAGE).glob("*.proto"))
-    if not files:
+    if not any((schema / PACKAGE).glob("*.proto")):
         raise FileNotFoundError(f"there is no schema in {schema}; build from Skein's repository, or from an sdist")
     target.mkdir(parents=True, exist_ok=True)
     (target / "__init__.py").touch()
     (target.parent / "__init__.py").touch()
     with tempfile.TemporaryDirectory(dir=target.parent) as out:
+        copy = shutil.copytree(schema, Path(out) / "schema")
+        track_presence(copy / PACKAGE / "queues.proto")
+        files = sorted(str(file) for file in (copy / PACKAGE).glob("*.proto"))
         outputs = [f"--{kind}_out={out}" for kind in ("python", "pyi", "grpc_python")]
-        if protoc.main(["protoc", f"--proto_path={schema}", *outputs, *files]) != 0:
+        if protoc.main(["protoc", f"--proto_path={copy}", *outputs, *files]) != 0:
             raise RuntimeError(f"the schema in {schema} does not compile")
         for file in (Path(out) / PACKAGE).iterdir():
             os.replace(file, target / file.name)
+
+
+def track_presence(queues: Path) -> None:
+    """Makes the fields of `QueueSettings` optional, so that `update_queue` can tell False and 0 from unset.
+
+    They are the same on the wire. The schema itself cannot change, because that would change the types of other stubs.
+    """
+    before, start, rest = queues.read_text("utf-8").partition("message QueueSettings {")
+    fields, end, after = rest.partition("\n}")
+    fields = re.sub(r"^  (?=\w+ \w+ = \d+;)", "  optional ", fields, flags=re.MULTILINE)
+    queues.write_text(before + start + fields + end + after, "utf-8")
 
 
 if __name__ == "__main__":

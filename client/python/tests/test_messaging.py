@@ -138,6 +138,9 @@ def test_topics_groups_and_their_filters(client, name):
 
     settings = client.update_queue(name, QueueSettings(lease_ms=5_000), "max_deliveries").settings
     assert (settings.lease_ms, settings.max_deliveries) == (5_000, 20)
+    assert client.update_queue(name, QueueSettings(order_by_key=True, max_messages=9)).settings.order_by_key
+    settings = client.update_queue(name, QueueSettings(order_by_key=False, max_messages=0, lease_ms=6_000)).settings
+    assert (settings.order_by_key, settings.max_messages, settings.lease_ms) == (False, 0, 6_000)
     assert client.list_topics(name) == [client.get_topic(topic)]
     assert [queue.name for queue in client.list_queues(name)] == [name]
     assert client.unbind(topic, name, wanted) and len(client.topology().nodes) == 3

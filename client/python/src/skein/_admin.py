@@ -50,7 +50,7 @@ class Admin(Resource):
         return await self._lookup.queue(name)
 
     async def update_queue(self, name: str, settings: queues.QueueSettings, *resets: str) -> queues.Queue:
-        """Changes the settings that are set in `settings`, and gives those named in `resets` their defaults."""
+        """Changes the settings that are given, even as False or 0, and resets those named in `resets`."""
         fields = [field.name for field, _ in settings.ListFields()]
         request = queues.UpdateQueueRequest(name=name, settings=settings, update_fields=[*fields, *resets])
         return (await self._router.call(request, queues.UpdateQueueResponse)).queue
