@@ -93,3 +93,16 @@ pub fn has_text(encoded: &[u8], key: &str, text: &'static str) -> bool {
     Arguments::decode(encoded).ok().and_then(|mut all| all.values.remove(key)?.kind)
         == Some(Kind::Text(text.into()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_docs_list_the_policy_keys_without_effect() {
+        let page = include_str!("../../docs/without-effect.md");
+        for key in TUNING_POLICY_KEYS {
+            assert!(page.contains(&format!("`{key}`")), "{key}");
+        }
+    }
+}

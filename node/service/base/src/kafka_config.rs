@@ -305,6 +305,15 @@ mod tests {
     }
 
     #[test]
+    fn the_docs_list_exactly_those_without_effect() {
+        let page = include_str!("../../../../docs/without-effect.md");
+        for definition in TOPIC_CONFIGS.iter().chain(broker::BROKER_TUNINGS) {
+            let name = definition.name;
+            assert_eq!(page.contains(&format!("`{name}`")), !definition.has_effect(), "{name}");
+        }
+    }
+
+    #[test]
     fn values_get_their_usual_form_or_are_refused_by_name() {
         let check = |name: &str, value: &str| ConfigDefinition::of(name).unwrap().check(value);
         for (name, given, usual) in [
