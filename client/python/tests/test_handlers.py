@@ -1,8 +1,13 @@
 """A worker acks nothing whose handler has not done its work."""
 
 import asyncio
+import collections
 import concurrent.futures
+import contextlib
 import functools
+import itertools
+import sqlite3
+import threading
 
 import pytest
 from nodes import until
@@ -29,7 +34,9 @@ class Awaitable:
 
 DEFERRING = [
     lambda *_: coroutine(),
-    lambda *_: [coroutine()],
+    lambda *_: {"a": [[coroutine()]]},
+    lambda *_: collections.deque([coroutine()]),
+    lambda *_: itertools.starmap(print, [()]),
     lambda *_: generator(),
     lambda *_: async_generator(),
     lambda *_: Awaitable(),
@@ -69,3 +76,19 @@ def test_a_handler_that_defers_its_work_ends_the_worker_without_an_ack(cluster, 
         await worker
 
     asyncio.run(run())
+
+
+def test_other_results_are_ignored(client, name):
+    client.create_queue(name)
+    client.create_group(name, "store")
+    client.send(name, "a")
+    cycle = [{"text": "a"}]
+    cycle.append(cycle)
+    with contextlib.closing(sqlite3.connect(":memory:", check_same_thread=False)) as db:
+        worker = threading.Thread(
+            target=client.process, args=(name, "store", lambda *_: (db.execute("select 1"), cycle))
+        )
+        worker.start()
+        until(lambda: client.get_group(name, "store").unacked_messages == 0)
+        client.close()
+        worker.join()

@@ -6,7 +6,7 @@ import functools
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from google.protobuf.message import Message as Proto
 
@@ -19,7 +19,6 @@ from ._message import Duration, Message, Sendable, Stored, check_many, seconds
 from ._resource import Resource, Resources
 from ._router import Response, log
 from ._thread import loop_thread
-from ._transaction import PlainResult
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -241,18 +240,13 @@ class Client(_Blocking[aio.Client]):
         return Transaction(self._twin.transaction())
 
     def process(
-        self,
-        queue: str,
-        group: str,
-        handler: Callable[[Message, Transaction], Transaction | Pending[Any] | PlainResult],
-        *,
-        concurrency: int = 1,
+        self, queue: str, group: str, handler: Callable[[Message, Transaction], object], *, concurrency: int = 1
     ) -> None:
         """Commits a transaction for each message, on `concurrency` threads. See `skein.aio.Client.process`."""
         refuse_deferring(handler, is_blocking=True)
         with ThreadPoolExecutor(concurrency, "skein-handler") as threads:
 
-            async def handle(message: Message, twin: aio.Transaction) -> Any:
+            async def handle(message: Message, twin: aio.Transaction) -> object:
                 return await asyncio.get_running_loop().run_in_executor(threads, handler, message, Transaction(twin))
 
             self._thread.run(self._twin.process(queue, group, handle, concurrency=concurrency))

@@ -3,12 +3,16 @@
 import concurrent.futures
 import functools
 import inspect
-from collections.abc import Awaitable, Callable
-from typing import TypeVar
+import io
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set, ValuesView
+from typing import TypeGuard, TypeVar
 
 from ._outcome import Pending
 
 T = TypeVar("T")
+
+# How many levels of nested containers are searched in a result.
+_DEPTH_MAX = 8
 
 
 class HandlerTypeError(TypeError):
@@ -28,8 +32,7 @@ async def completed(call: Awaitable[T]) -> T:
     if not inspect.isawaitable(call):
         raise HandlerTypeError(f"a handler of skein.aio must be async, but this one returned {type(call).__name__}")
     result = await call
-    parts = result if isinstance(result, list | tuple | set) else [result]
-    if deferred := [part for part in parts if _is_deferred(part)]:
+    if result is not None and (deferred := list(_deferred_in(result, {}, 0))):
         for coroutine in filter(inspect.iscoroutine, deferred):
             coroutine.close()
         raise HandlerTypeError(
@@ -39,11 +42,26 @@ async def completed(call: Awaitable[T]) -> T:
     return result
 
 
+def _deferred_in(value: object, seen: dict[int, object], depth: int) -> Iterator[object]:
+    if _is_deferred(value):
+        yield value
+    elif depth < _DEPTH_MAX and _is_container(value) and id(value) not in seen:
+        seen[id(value)] = value
+        for part in value.values() if isinstance(value, Mapping) else value:
+            yield from _deferred_in(part, seen, depth + 1)
+
+
+def _is_container(value: object) -> TypeGuard[Iterable[object]]:
+    is_flat = isinstance(value, str | bytes | bytearray | memoryview | range)
+    return not is_flat and isinstance(value, Mapping | Sequence | Set | ValuesView)
+
+
 def _is_deferred(value: object) -> bool:
     # A publish or a settlement has been made, whether anyone awaits its outcome or not.
     if isinstance(value, Pending):
         return False
-    is_lazy = isinstance(value, concurrent.futures.Future | functools.partial | map | filter)
-    return is_lazy or any(
-        is_kind(value) for is_kind in (inspect.isawaitable, inspect.isgenerator, inspect.isasyncgen, inspect.isroutine)
-    )
+    if isinstance(value, Iterator):
+        # A database's cursor, which `execute` returns, and a file iterate over work that is done.
+        return not (hasattr(value, "fetchone") or isinstance(value, io.IOBase))
+    is_lazy = isinstance(value, AsyncIterator | concurrent.futures.Future | functools.partial)
+    return is_lazy or inspect.isawaitable(value) or inspect.isroutine(value)

@@ -2,8 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sized
-from typing import Any, Self
+from collections.abc import Awaitable, Callable
+from typing import Self
 
 from ._batcher import random_producer_id
 from ._consumer import Delivery, DeliveryBase
@@ -12,8 +12,7 @@ from ._errors import AlreadyProcessed, Cause, OutcomeUnknown, Refused, SkeinErro
 from ._handlers import HandlerTypeError, completed
 from ._inbox import Received, ranges_of
 from ._lookup import Lookup
-from ._message import Message, Sendable, Stored, to_wire
-from ._outcome import Pending
+from ._message import Message, Sendable, to_wire
 from ._router import backoff, log
 from .broker.v1 import message_pb2
 from .broker.v1.transactions_pb2 import CommitRequest, CommitResponse
@@ -164,9 +163,7 @@ def _add_batches(request: CommitRequest, messages: dict[str, list[message_pb2.Me
             room -= size
 
 
-# What a handler's last expression may be. It is ignored, but `object` would admit coroutines and generators.
-PlainResult = Message | Stored | Sized | float | None
-Processor = Callable[[Message, Transaction], Awaitable[Transaction | Pending[Any] | PlainResult]]
+Processor = Callable[[Message, Transaction], Awaitable[object]]
 
 
 async def process(committer: Committer, delivery: Delivery, handler: Processor) -> None:
