@@ -12,7 +12,7 @@ use skein_node_service::{Error, ErrorKind};
 use skein_proto::node::Reason;
 
 /// The longest message about a request, in characters. It may quote the request.
-const MESSAGE_CHARS_MAX: usize = 1_000;
+pub(super) const MESSAGE_CHARS_MAX: usize = 1_000;
 
 /// Why a request is refused, or has failed.
 #[derive(Debug)]

@@ -1,12 +1,18 @@
 //! The error of every call. Each listener maps it to its protocol in one place.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use skein_proto::node::Reason;
 
-/// Why a call failed: a kind and a reason for programs, and a sentence that says what to do.
+/// The longest message. One that repeats the longest names in the commands that it suggests has half as much.
+const MESSAGE_BYTES_MAX: usize = 4_096;
+
+/// How much is left at each end of a longer one: what is wrong, and what to do.
+const END_BYTES: usize = 400;
+
+/// Why a call failed: a kind and a reason for programs, and a sentence that says what to do. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Error(Box<Details>);
+pub struct Error(Arc<Details>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Details {
@@ -60,29 +66,30 @@ pub enum Effect {
 }
 
 impl Error {
-    /// Creates an error. Its effect follows from the reason.
+    /// Creates an error. Its effect follows from the reason. A message of more than 4 KiB loses its middle.
     #[must_use]
     pub fn new(kind: ErrorKind, reason: Reason, message: impl Into<String>) -> Self {
         let is_unknown = matches!(reason, Reason::OutcomeUnknown | Reason::StillOpen);
         let effect = if is_unknown { Effect::Unknown } else { Effect::NotApplied };
-        Self(Box::new(Details { kind, reason: Some(reason), effect, message: message.into() }))
+        Self(Arc::new(Details { kind, reason: Some(reason), effect, message: shortened(message.into()) }))
     }
 
     #[doc(hidden)]
     pub fn without_reason(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self(Box::new(Details { kind, reason: None, effect: Effect::NotApplied, message: message.into() }))
+        let message = shortened(message.into());
+        Self(Arc::new(Details { kind, reason: None, effect: Effect::NotApplied, message }))
     }
 
     /// Marks a refusal of one part of a call, whose other parts may have taken effect.
     #[doc(hidden)]
     pub fn with_unknown_effect(mut self) -> Self {
-        self.0.effect = Effect::Unknown;
+        Arc::make_mut(&mut self.0).effect = Effect::Unknown;
         self
     }
 
     #[doc(hidden)]
     pub fn with_message(mut self, message: String) -> Self {
-        self.0.message = message;
+        Arc::make_mut(&mut self.0).message = shortened(message);
         self
     }
 
@@ -142,3 +149,13 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+/// Leaves out the middle of a message that quotes a long part of a request.
+fn shortened(message: String) -> String {
+    if message.len() <= MESSAGE_BYTES_MAX {
+        return message;
+    }
+    let (head, tail) =
+        (message.floor_char_boundary(END_BYTES), message.ceil_char_boundary(message.len() - END_BYTES));
+    format!("{}...{}", &message[..head], &message[tail..])
+}

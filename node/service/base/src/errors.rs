@@ -547,4 +547,15 @@ mod tests {
         assert_eq!(error.message(), format!(r#""a\u{{1b}}[2J" cannot name a queue: {rule}"#));
         assert!(invalid_name("queue", &"\u{10ffff}".repeat(10_000)).message().len() < 500);
     }
+
+    #[test]
+    fn every_error_quotes_only_a_part_of_a_long_name_and_keeps_its_advice() {
+        let long = "é".repeat(16_000);
+        let error = no_queue_to_delete(&long);
+        assert!(error.message().starts_with("there is no queue") && error.message().ends_with("was deleted"));
+        let others = [error.clone().with_message(long.clone()), Error::without_reason(error.kind(), long)];
+        assert!(others.iter().chain([&error]).all(|error| error.message().len() < 1_000));
+        let longest = names::qualify(&"n".repeat(NAME_BYTES_MAX), &"q".repeat(NAME_BYTES_MAX));
+        assert!(!destination_not_found(&longest).message().contains("..."));
+    }
 }

@@ -12,7 +12,7 @@ use skein_node_service::{Error, ErrorKind};
 use skein_proto::node::Reason;
 
 use super::json_response;
-use crate::failure::Failure;
+use crate::failure::{Failure, MESSAGE_CHARS_MAX};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
@@ -57,8 +57,10 @@ impl Refusal {
         let missing =
             (self == Self::not_found()).then(|| Self::invalid("it names something that does not exist"));
         let mut refusal = missing.unwrap_or_else(|| self.of_write());
-        refusal.body["reason"] =
-            json!(format!("{part}: {}", refusal.body["reason"].as_str().unwrap_or_default()));
+        refusal.body["reason"] = json!(format!(
+            "{part:.MESSAGE_CHARS_MAX$}: {}",
+            refusal.body["reason"].as_str().unwrap_or_default()
+        ));
         refusal
     }
 
@@ -79,6 +81,7 @@ impl Refusal {
     }
 
     fn new(status: StatusCode, error: &str, reason: &str) -> Self {
+        let reason = format!("{reason:.MESSAGE_CHARS_MAX$}");
         Self { status, body: json!({ "error": error, "reason": reason }), fault: None }
     }
 }
