@@ -37,6 +37,9 @@ const NOT_FOR_QUORUM: [&str; 7] = [
 const NOT_FOR_STREAMS: [&str; 6] =
     ["expires", "message-ttl", "dead-letter-exchange", "dead-letter-routing-key", "max-length", "overflow"];
 
+/// The most steps for one name: a thousand ordinary patterns on the longest name, or a few that run away.
+const STEPS_MAX: usize = 4 * regex::STEPS_MAX;
+
 /// The policies of one namespace, in the order in which they are tried.
 pub struct Matcher(Vec<Candidate>);
 
@@ -87,10 +90,12 @@ impl Matcher {
             .find(|candidate| candidate.definition.values.keys().all(is_known))
     }
 
+    /// The patterns share their steps, so that their number does not multiply the cost of a name.
     fn matching<'a>(&'a self, name: &str, kinds: [&'static str; 2]) -> impl Iterator<Item = &'a Candidate> {
+        let mut steps_left = STEPS_MAX;
         self.0.iter().filter(move |Candidate { policy, pattern, .. }| {
             (policy.apply_to == "all" || kinds.contains(&policy.apply_to.as_str()))
-                && pattern.is_match(names::local(name))
+                && pattern.is_match_within(names::local(name), &mut steps_left) == Some(true)
         })
     }
 

@@ -1,82 +1,95 @@
-//! Compiles the regular expressions of permissions and policies.
+//! The regular expressions of permissions, policies and name filters, each bounded as a whole in bytes and in time.
+//!
+//! fancy-regex only parses them. Its own engine limits each part of an expression separately, and counts only the steps
+//! that go back, so a few kilobytes can cost it seconds and hundreds of megabytes.
+
+mod class;
+mod program;
+mod search;
 
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
 };
 
-use fancy_regex::RegexBuilder;
-
+use self::program::Program;
 use super::{Error, errors};
 
-/// The longest expression, in bytes: an alternation of some dozens of names.
+/// The most steps of one match: about a millisecond. The longest list of names, unanchored, needs most of them for the
+/// longest name.
+pub const STEPS_MAX: usize = 1 << 18;
+
+/// The longest expression, in bytes: an alternation of some hundred names.
 const PATTERN_BYTES_MAX: usize = 4_096;
 
-/// The most steps back in one match. Names are short, so only an expression that explodes gets there.
-const BACKTRACKS_MAX: usize = 100_000;
-
-/// The most memory of one compiled part of an expression.
-const COMPILED_BYTES_MAX: usize = 1 << 20;
-
-/// The most expressions that are kept. Each takes some kilobytes.
-const CACHED_MAX: usize = 4_096;
+/// The most memory of the cache: tens of thousands of ordinary expressions, or dozens of the largest.
+const CACHE_BYTES_MAX: usize = 32 << 20;
 
 /// A compiled expression depends on nothing but its text, so all nodes of a process may share these.
-static CACHE: Mutex<BTreeMap<String, Arc<Regex>>> = Mutex::new(BTreeMap::new());
+static CACHE: Mutex<Cache> = Mutex::new(Cache { regexes: BTreeMap::new(), bytes: 0 });
 
 /// A regular expression in Perl's syntax, which may match any part of a name.
 #[derive(Debug)]
-pub struct Regex(fancy_regex::Regex);
+pub struct Regex(Program);
 
-/// Compiles an expression, unless that has been done.
+#[derive(Default)]
+struct Cache {
+    regexes: BTreeMap<String, Arc<Regex>>,
+    bytes: usize,
+}
+
+/// Compiles an expression that is used repeatedly, unless that has been done.
 pub fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
     let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(regex) = cache().get(pattern) {
+    if let Some(regex) = cache().regexes.get(pattern) {
         return Ok(Arc::clone(regex));
     }
-    let regex = Arc::new(build(pattern)?);
-    let mut cache = cache();
-    if cache.len() >= CACHED_MAX {
-        cache.pop_first();
-    }
-    cache.insert(pattern.to_owned(), Arc::clone(&regex));
+    let regex = Arc::new(Regex::new(pattern)?);
+    cache().insert(pattern, Arc::clone(&regex));
     Ok(regex)
 }
 
-fn build(pattern: &str) -> Result<Regex, Error> {
-    if pattern.len() > PATTERN_BYTES_MAX || pattern.contains(char::is_control) {
-        return Err(errors::invalid_setting(format!(
-            "a regular expression has at most {PATTERN_BYTES_MAX} bytes, and no control characters"
-        )));
+impl Regex {
+    /// Compiles an expression without caching it.
+    pub fn new(pattern: &str) -> Result<Self, Error> {
+        if pattern.len() > PATTERN_BYTES_MAX || pattern.contains(char::is_control) {
+            return Err(errors::invalid_setting(format!(
+                "a regular expression has at most {PATTERN_BYTES_MAX} bytes, and no control characters"
+            )));
+        }
+        let invalid =
+            |why| errors::invalid_setting(format!("{pattern:?} is not a regular expression: {why}"));
+        Program::compile(pattern).map(Self).map_err(invalid)
     }
-    let built = RegexBuilder::new(pattern)
-        .backtrack_limit(BACKTRACKS_MAX)
-        .delegate_size_limit(COMPILED_BYTES_MAX)
-        .build();
-    let invalid =
-        |error| errors::invalid_setting(format!("{pattern:?} is not a regular expression: {error}"));
-    Ok(Regex(built.map_err(invalid)?))
+
+    /// Whether it matches a part of the name. It does not if finding out takes more than [`STEPS_MAX`].
+    pub fn is_match(&self, name: &str) -> bool {
+        self.is_match_within(name, &mut { STEPS_MAX }).unwrap_or(false)
+    }
+
+    /// Like [`Self::is_match`], with steps that several matches share. `None` if it runs out of steps.
+    pub fn is_match_within(&self, name: &str, steps_left: &mut usize) -> Option<bool> {
+        let allowed = STEPS_MAX.min(*steps_left);
+        let (found, unused) = search::is_match(&self.0, name, allowed);
+        *steps_left -= allowed - unused;
+        found
+    }
 }
 
-impl Regex {
-    /// Whether it matches a part of the name. It does not if finding out takes too many steps.
-    pub fn is_match(&self, name: &str) -> bool {
-        self.0.is_match(name).unwrap_or(false)
+impl Cache {
+    fn insert(&mut self, pattern: &str, regex: Arc<Regex>) {
+        let bytes = |pattern: &str, regex: &Regex| pattern.len() + regex.0.bytes();
+        self.bytes += bytes(pattern, &regex);
+        while self.bytes > CACHE_BYTES_MAX
+            && let Some((evicted, regex)) = self.regexes.pop_first()
+        {
+            self.bytes -= bytes(&evicted, &regex);
+        }
+        if let Some(replaced) = self.regexes.insert(pattern.to_owned(), regex) {
+            self.bytes -= bytes(pattern, &replaced);
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_expression_may_look_ahead_and_cannot_run_away() {
-        let not_reserved = compile(r"^(?!amq\.).*").unwrap();
-        assert!(not_reserved.is_match("orders") && !not_reserved.is_match("amq.gen-1"));
-        assert!(compile("der").unwrap().is_match("orders"));
-        assert!(!compile(r"^(?=a)(a|aa|(?=a)a)*\1b").unwrap().is_match(&"a".repeat(255)));
-        for invalid in ["(", "a\n", &"a".repeat(PATTERN_BYTES_MAX + 1), "((a{1000}){1000}){1000}"] {
-            assert!(compile(invalid).is_err(), "{invalid:.20}");
-        }
-    }
-}
+mod tests;

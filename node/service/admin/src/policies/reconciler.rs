@@ -120,6 +120,7 @@ impl PolicyReconciler {
             let policy = matcher.queue_definition(name, type_of(&arguments::decode(&declaration.arguments)));
             updates
                 .extend(with_policy(current, &policy).map(|settings| self.update(name, current, settings)));
+            tokio::task::consume_budget().await;
         }
         tokio::task::consume_budget().await;
         future::try_join_all(updates).await.map(drop)
