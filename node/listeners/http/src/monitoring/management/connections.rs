@@ -33,27 +33,28 @@ pub(super) struct Connection {
 
 pub(super) async fn read(caller: &Caller<'_>, path: &[&str]) -> Outcome {
     let (selected, _) = select(caller, path).await?;
-    let mut channels = selected.iter().flat_map(|of| of.channels.iter().map(move |channel| (of, channel)));
-    Ok(match *path {
-        ["connections", _] => selected.first().ok_or_else(Refusal::not_found)?.describe().into(),
+    let channels = || selected.iter().flat_map(|of| of.channels.iter().map(move |channel| (of, channel)));
+    let mut items: Box<dyn Iterator<Item = Value> + Send> = match *path {
+        ["connections", _] => return Ok(selected.first().ok_or_else(Refusal::not_found)?.describe().into()),
         ["connections"] | ["connections", "username", _] | ["vhosts", _, "connections"] => {
-            caller.page_of(selected.iter().map(Connection::describe))?.into()
+            Box::new(selected.iter().map(Connection::describe))
         }
         ["channels"] | ["connections" | "vhosts", _, "channels"] => {
-            caller.page_of(channels.map(|(of, channel)| of.describe_channel(channel)))?.into()
+            Box::new(channels().map(|(of, channel)| of.describe_channel(channel)))
         }
         ["channels", name] => {
-            let found = channels.find(|(of, channel)| of.channel_name(channel) == name);
+            let found = channels().find(|(of, channel)| of.channel_name(channel) == name);
             let (of, channel) = found.ok_or_else(Refusal::not_found)?;
             let mut value = of.describe_channel(channel);
             value["consumer_details"] = of.describe_consumers(channel).collect();
-            value.into()
+            return Ok(value.into());
         }
         ["consumers"] | ["consumers", _] => {
-            caller.page_of(channels.flat_map(|(of, channel)| of.describe_consumers(channel)))?.into()
+            Box::new(channels().flat_map(|(of, channel)| of.describe_consumers(channel)))
         }
         _ => return Err(Refusal::not_found()),
-    })
+    };
+    Ok(caller.page_of(&mut items).await?.into())
 }
 
 pub(super) async fn close(caller: &Caller<'_>, path: &[&str]) -> Outcome {

@@ -1,9 +1,14 @@
 //! Filters and pages a listing as RabbitMQ does, and keeps only the items that are answered.
 
-use std::{fmt::Display, sync::Arc};
+use std::{
+    fmt::Display,
+    sync::{Arc, OnceLock},
+};
 
 use percent_encoding::percent_decode_str;
-use skein_node_service::regex::{self, Regex};
+use skein_node_env::tasks;
+use skein_node_service::regex::Regex;
+use tokio::sync::Semaphore;
 
 use super::refusal::Refusal;
 
@@ -13,6 +18,12 @@ pub(super) const PAGE_ITEMS_MAX: usize = 500;
 
 /// The most items of a listing without pages: some tens of megabytes.
 const ITEMS_MAX: usize = 100_000;
+
+/// The most steps of a regular expression for all names: less than a second, and 600 for each of [`ITEMS_MAX`].
+const FILTER_STEPS_MAX: usize = 1 << 26;
+
+/// Regular expressions run on one blocking thread at a time.
+static FILTERING: Semaphore = Semaphore::const_new(1);
 
 /// A listing's query. As in RabbitMQ, only `page` turns on paging and the filter, regardless of `pagination`.
 #[derive(Debug, Default)]
@@ -35,7 +46,14 @@ enum Filter {
     All,
     /// In lower case.
     Text(String),
-    Regex(Arc<Regex>),
+    Regex(Arc<Expression>),
+}
+
+/// A regular expression, which is compiled when it is first needed.
+#[derive(Debug)]
+struct Expression {
+    pattern: String,
+    compiled: OnceLock<Result<Regex, skein_node_service::Error>>,
 }
 
 /// Takes all items in their order.
@@ -43,6 +61,7 @@ pub(super) struct Listing<T> {
     query: Query,
     total_count: usize,
     filtered_count: usize,
+    steps_left: usize,
     pub(super) items: Vec<T>,
 }
 
@@ -67,8 +86,10 @@ impl Query {
         let filter = match value("name") {
             None => Filter::All,
             Some(name) if value("use_regex").as_deref() == Some("true") => {
-                let regex = regex::compile(&format!("(?i){name}"));
-                Filter::Regex(regex.map_err(|error| Refusal::bad_request("bad_request", error.message()))?)
+                Filter::Regex(Arc::new(Expression {
+                    pattern: format!("(?i){name}"),
+                    compiled: OnceLock::new(),
+                }))
             }
             Some(name) => Filter::Text(name.to_lowercase()),
         };
@@ -78,17 +99,33 @@ impl Query {
 
 impl<T> Listing<T> {
     pub(super) const fn new(query: Query) -> Self {
-        Self { query, total_count: 0, filtered_count: 0, items: Vec::new() }
+        Self { query, total_count: 0, filtered_count: 0, steps_left: FILTER_STEPS_MAX, items: Vec::new() }
     }
 
-    /// Counts an item of this name, and returns whether it belongs in `items`.
-    pub(super) fn admits(&mut self, name: &str) -> Result<bool, Refusal> {
-        self.total_count += 1;
+    /// Counts the next items, and returns those that belong in `items`.
+    pub(super) async fn admit<I>(
+        &mut self,
+        next: Vec<I>,
+        name_of: fn(&I) -> &str,
+    ) -> Result<Vec<I>, Refusal> {
+        let names = next.iter().map(name_of);
         let matches = match &self.query.filter {
-            Filter::All => true,
-            Filter::Text(text) => name.to_lowercase().contains(text.as_str()),
-            Filter::Regex(regex) => regex.is_match(name),
+            Filter::All => vec![true; next.len()],
+            Filter::Text(text) => names.map(|name| name.to_lowercase().contains(text.as_str())).collect(),
+            Filter::Regex(expression) => {
+                let (expression, names) = (Arc::clone(expression), names.map(str::to_owned).collect());
+                expression.filter(names, &mut self.steps_left).await?
+            }
         };
+        let mut admitted = Vec::new();
+        for (item, matches) in next.into_iter().zip(matches) {
+            admitted.extend(self.count(matches)?.then_some(item));
+        }
+        Ok(admitted)
+    }
+
+    fn count(&mut self, matches: bool) -> Result<bool, Refusal> {
+        self.total_count += 1;
         let index = self.filtered_count;
         self.filtered_count += usize::from(matches);
         match self.query.page {
@@ -124,6 +161,33 @@ impl<T> Listing<T> {
     }
 }
 
+impl Expression {
+    /// Returns for each name whether it matches.
+    async fn filter(
+        self: Arc<Self>,
+        names: Vec<String>,
+        steps_left: &mut usize,
+    ) -> Result<Vec<bool>, Refusal> {
+        let (permit, mut left) = (FILTERING.acquire().await, *steps_left);
+        let filtering = tasks::spawn_blocking(move || {
+            // Held here, because the work goes on if the client leaves.
+            let _permit = permit;
+            let compiled = self.compiled.get_or_init(|| Regex::new(&self.pattern));
+            let regex = compiled.as_ref().map_err(|error| error.message().to_owned())?;
+            let matches: Option<Vec<_>> =
+                names.iter().map(|name| regex.is_match_within(name, &mut left)).collect();
+            Ok::<_, String>((
+                matches.ok_or("the regular expression takes too many steps; simplify it")?,
+                left,
+            ))
+        });
+        let filtered = filtering.await.map_err(|_| Refusal::unavailable("the node is stopping"))?;
+        let (matches, left) = filtered.map_err(|why| Refusal::bad_request("bad_request", &why))?;
+        *steps_left = left;
+        Ok(matches)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -132,13 +196,10 @@ mod tests {
 
     use super::*;
 
-    fn listed(query: &str) -> Result<Value, Refusal> {
+    #[tokio::main(flavor = "current_thread")]
+    async fn listed(query: &str) -> Result<Value, Refusal> {
         let mut listing = Listing::new(Query::parse(query)?);
-        for name in ["a 1", "a 2", "A+3", "b"] {
-            if listing.admits(name)? {
-                listing.items.push(name);
-            }
-        }
+        listing.items = listing.admit(vec!["a 1", "a 2", "A+3", "b"], |name| name).await?;
         Ok(serde_json::from_str(&listing.to_json(listing.items.iter().map(|name| json!(name)))?).unwrap())
     }
 
@@ -163,6 +224,7 @@ mod tests {
             ("page=1&page_size=501", "invalid_pagination_parameters"),
             ("page=18446744073709551615", "page_out_of_range"),
             ("page=1&use_regex=true&name=(", "bad_request"),
+            (r"page=1&use_regex=true&name=(|){30}\1x", "too many steps"),
         ] {
             let refusal = format!("{:?}", listed(query).unwrap_err());
             assert!(refusal.contains(error), "{query}: {refusal}");

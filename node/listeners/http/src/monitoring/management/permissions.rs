@@ -1,9 +1,7 @@
 //! Permissions, as one regular expression for each action.
 
-use std::sync::Arc;
-
 use serde_json::{Value, json};
-use skein_node_service::regex::{Regex, compile};
+use skein_node_service::regex::Regex;
 use skein_proto::{
     names,
     node::{Permission, SetPermissionRequest},
@@ -26,14 +24,15 @@ pub(super) async fn list(
                 let [configure, mut write, read] =
                     [configure, publish, consume].map(|all| expression(&all, regex));
                 // An expression for the default exchange allows all queues, which only the pattern `*` does.
-                let widens = |all: Arc<Regex>| all.is_match("amq.default") && !all.is_match("*");
-                if !regex && compile(&write).map_or(true, widens) {
+                let widens = |all: Regex| all.is_match("amq.default") && !all.is_match("*");
+                if !regex && Regex::new(&write).map_or(true, widens) {
                     write = format!(r"^(?!amq\.default$)(?:{write})");
                 }
                 listed.push(json!({
                     "user": user.name, "vhost": names::vhost(&namespace),
                     "configure": configure, "write": write, "read": read,
                 }));
+                tokio::task::consume_budget().await;
             }
         }
     }

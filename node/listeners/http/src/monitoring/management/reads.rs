@@ -18,7 +18,7 @@ use tokio::task;
 use super::{
     HttpState, connections,
     counts::{Counter, Counts, QueueToCount},
-    listing::{Listing, Query},
+    listing::{Listing, PAGE_ITEMS_MAX, Query},
     objects::{self, IMPLICIT_EXCHANGES},
     refusal::Refusal,
     vhosts,
@@ -72,7 +72,8 @@ impl Caller<'_> {
         let parts: Vec<_> =
             names.into_iter().map(|name| QueueToCount { context, name, id: queue.queue_id }).collect();
         let counts: Option<Counts> = self.counter().count(&parts).await?.into_iter().sum();
-        let mut value = self.queue_value(context, &queue, &counts.ok_or_else(Refusal::not_found)?);
+        let (counts, policy) = (counts.ok_or_else(Refusal::not_found)?, self.policy_of(context, &queue));
+        let mut value = objects::queue(vhost_of(context), &queue, policy.as_ref(), &counts);
         if value["consumers"] == 0 {
             value["consumer_details"] = json!([]);
         } else if let Some(consumers) = connections::consumers_of(self, vhost, name).await {
@@ -87,21 +88,20 @@ impl Caller<'_> {
         for context in &contexts {
             let mut after = Some(String::new());
             while let Some(page) = self.next_queues(context, &mut after).await? {
-                for queue in page {
-                    if listing.admits(&queue.name)? {
-                        counted.push(QueueToCount { context, name: queue.name.clone(), id: queue.queue_id });
-                        listing.items.push(Queue { counts: None, ..queue });
-                    }
-                    // A regular expression may be slow.
+                for queue in listing.admit(page, |queue| &queue.name).await? {
+                    counted.push(QueueToCount { context, name: queue.name.clone(), id: queue.queue_id });
+                    let policy = self.policy_of(context, &queue).map(Box::new);
+                    listing.items.push((Queue { counts: None, ..queue }, policy));
+                    // The patterns of policies may be slow.
                     task::consume_budget().await;
                 }
             }
         }
         let counts = self.counter().count(&counted).await?;
         let all = listing.items.iter().zip(&counted).zip(counts);
-        listing.to_json(
-            all.filter_map(|((queue, of), counts)| Some(self.queue_value(of.context, queue, &counts?))),
-        )
+        listing.to_json(all.filter_map(|(((queue, policy), of), counts)| {
+            Some(objects::queue(vhost_of(of.context), queue, policy.as_deref(), &counts?))
+        }))
     }
 
     pub(super) async fn exchange(&self, vhost: &str, name: &str) -> Result<Value, Refusal> {
@@ -122,11 +122,9 @@ impl Caller<'_> {
     pub(super) async fn exchanges(&self, vhost: Option<&str>) -> Result<String, Refusal> {
         let (contexts, mut listing) = (self.contexts(vhost).await?, self.listing()?);
         for context in &contexts {
-            for (name, declaration) in self.exchanges_in(context).await? {
-                if listing.admits(&name)? {
-                    listing.items.push((vhost_of(context), name, declaration));
-                }
-                task::consume_budget().await;
+            let exchanges = Vec::from_iter(self.exchanges_in(context).await?);
+            for (name, declaration) in listing.admit(exchanges, |(name, _)| name).await? {
+                listing.items.push((vhost_of(context), name, declaration));
             }
         }
         listing.to_json(
@@ -140,18 +138,14 @@ impl Caller<'_> {
         for context in &contexts {
             let mut after = Some(String::new());
             while let Some(page) = self.next_queues(context, &mut after).await? {
-                for Queue { name, .. } in page {
-                    if listing.admits("")? {
-                        listing.items.push((vhost_of(context), objects::default_binding(&name)));
-                    }
+                for Queue { name, .. } in listing.admit(page, |_| "").await? {
+                    listing.items.push((vhost_of(context), objects::default_binding(&name)));
                 }
             }
             let mut next = Some(ListBindingsRequest::default());
             while let Some(page) = self.next_bindings(context, &mut next).await? {
-                for binding in page {
-                    if listing.admits("")? {
-                        listing.items.push((vhost_of(context), binding));
-                    }
+                for binding in listing.admit(page, |_| "").await? {
+                    listing.items.push((vhost_of(context), binding));
                 }
             }
         }
@@ -167,18 +161,15 @@ impl Caller<'_> {
     pub(super) async fn policies(&self, vhost: Option<&str>) -> Result<String, Refusal> {
         let (contexts, mut listing) = (self.contexts(vhost).await?, self.listing()?);
         for context in &contexts {
-            for policy in self.policies_in(context).await? {
-                if listing.admits(&policy.name)? {
-                    listing.items.push((vhost_of(context), policy));
-                }
+            for policy in listing.admit(self.policies_in(context).await?, |policy| &policy.name).await? {
+                listing.items.push((vhost_of(context), policy));
             }
         }
         listing.to_json(listing.items.iter().map(|(vhost, policy)| objects::policy(vhost, policy)))
     }
 
-    fn queue_value(&self, context: &RequestContext, queue: &Queue, counts: &Counts) -> Value {
-        let policy = self.service.policy_of(&names::qualify(&context.namespace, &queue.name));
-        objects::queue(vhost_of(context), queue, policy.as_ref(), counts)
+    fn policy_of(&self, context: &RequestContext, queue: &Queue) -> Option<Policy> {
+        self.service.policy_of(&names::qualify(&context.namespace, &queue.name))
     }
 
     /// Returns the page of queues after a name, and moves that on; `None` at the end.
@@ -270,14 +261,21 @@ impl Caller<'_> {
     }
 
     /// Returns those of the items that the query asks for.
-    pub(super) fn page_of(&self, items: impl IntoIterator<Item = Value>) -> Result<String, Refusal> {
+    pub(super) async fn page_of(
+        &self,
+        items: &mut (dyn Iterator<Item = Value> + Send),
+    ) -> Result<String, Refusal> {
         let mut listing = self.listing()?;
-        for item in items {
-            if listing.admits(item["name"].as_str().unwrap_or_default())? {
-                listing.items.push(item.to_string());
+        loop {
+            let next: Vec<_> = (&mut *items).take(PAGE_ITEMS_MAX).collect();
+            let is_last = next.len() < PAGE_ITEMS_MAX;
+            let admitted = listing.admit(next, |item| item["name"].as_str().unwrap_or_default()).await?;
+            listing.items.extend(admitted.iter().map(Value::to_string));
+            if is_last {
+                return listing.to_json(listing.items.iter());
             }
+            task::yield_now().await;
         }
-        listing.to_json(listing.items.iter())
     }
 
     fn listing<T>(&self) -> Result<Listing<T>, Refusal> {

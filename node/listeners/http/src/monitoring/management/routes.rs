@@ -169,7 +169,7 @@ fn listed<'a>(
     caller: &'a Caller<'a>,
     items: impl Future<Output = Result<Vec<Value>, Refusal>> + Send + 'a,
 ) -> Handler<'a> {
-    run(async { caller.page_of(items.await?) })
+    run(async { caller.page_of(&mut items.await?.into_iter()).await })
 }
 
 fn only<'a>(items: impl Future<Output = Result<Vec<Value>, Refusal>> + Send + 'a) -> Handler<'a> {
