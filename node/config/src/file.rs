@@ -20,7 +20,7 @@ use super::{
     amqp::AmqpFile,
     http::HttpFile,
     kafka::KafkaFile,
-    memory,
+    memory::Memory,
     placement::{NodeFile, PlacementConfig},
     raft::RaftFile,
     security::{AuthFile, Paths, TlsFile},
@@ -120,9 +120,13 @@ struct LogFile {
 #[serde(deny_unknown_fields, default)]
 struct RuntimeFile {
     threads: Spanned<usize>,
-    page_memory_bytes: u64,
+    memory_bytes: Option<Spanned<usize>>,
+    page_memory_bytes: Option<u64>,
     defer_teardown: bool,
 }
+
+/// The least `runtime.memory_bytes`. Less is probably meant in another unit.
+const MEMORY_BYTES_MIN: usize = 64 << 20;
 
 /// The lowest speed for sending snapshots, in bytes a second: at this speed, a piece waits for a quarter of a second.
 const SNAPSHOT_BYTES_PER_S_MIN: u64 = 1 << 20;
@@ -142,7 +146,7 @@ impl Default for ClusterFile {
 }
 
 impl LimitsFile {
-    fn check_service_limits(&self) -> Result<ServiceLimits, Contradiction> {
+    fn check_service_limits(&self, memory: Memory) -> Result<ServiceLimits, Contradiction> {
         let at_least = |field: &str, given: Option<&Spanned<usize>>, min: usize, default: usize| match given {
             Some(given) if *given.get_ref() < min => {
                 refuse(given, format!("limits.{field} must be at least {min}"))
@@ -158,7 +162,7 @@ impl LimitsFile {
                 "delivery_bytes_max",
                 self.delivery_bytes_max.as_ref(),
                 delivery_bytes_min,
-                default.delivery_bytes_max,
+                memory.budget_bytes(),
             )?,
         })
     }
@@ -167,7 +171,7 @@ impl LimitsFile {
 impl Default for LimitsFile {
     fn default() -> Self {
         Self {
-            in_flight_bytes_max: unwritten(256 << 20),
+            in_flight_bytes_max: unwritten(0),
             message_bytes_max: unwritten(limits::MESSAGE_BYTES_MAX_DEFAULT),
             disk_low_bytes: unwritten(0),
             connections_max: unwritten(0),
@@ -183,7 +187,12 @@ impl Default for LimitsFile {
 impl Default for RuntimeFile {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        Self { threads: unwritten((cores / 2).max(1)), page_memory_bytes: 128 << 20, defer_teardown: true }
+        Self {
+            threads: unwritten((cores / 2).max(1)),
+            memory_bytes: None,
+            page_memory_bytes: None,
+            defer_teardown: true,
+        }
     }
 }
 
@@ -191,7 +200,7 @@ impl Default for LogFile {
     fn default() -> Self {
         Self {
             segment_bytes: unwritten(64 << 20),
-            cache_bytes: unwritten(memory::default_cache_bytes()),
+            cache_bytes: unwritten(0),
             direct_io: true,
             lag_bytes_max: unwritten(1 << 30),
             // A quarter of a gigabit network. At twice as much, publishers waited up to three times as long as usual.
@@ -212,7 +221,8 @@ impl File {
     ) -> Result<NodeConfig, Contradiction> {
         let failure_timeout = self.raft.failure_timeout()?;
         let (peer, connections_max) = (self.listen.peer.take(), *self.limits.connections_max.get_ref());
-        let service_limits = self.limits.check_service_limits()?;
+        let memory = self.runtime.check_memory()?;
+        let service_limits = self.limits.check_service_limits(memory)?;
         let (tls, auth) = (self.tls.take(), self.auth.take());
         let (listen_amqp, amqp) = (self.listen.amqp.take(), self.amqp.take());
         let (listen_kafka, kafka) = (self.listen.kafka.take(), self.kafka.take());
@@ -223,7 +233,8 @@ impl File {
         if self.cluster.shards.span().is_empty() {
             placement.size_for(*self.runtime.threads.get_ref());
         }
-        let mut config = NodeConfig::from(self.check_base(given)?);
+        let mut config = NodeConfig::from(self.check_base(given, memory)?);
+        config.memory = memory;
         config.placement = placement;
         config.http = http.map(|http| http.into_inner().check()).transpose()?.unwrap_or_default();
         let paths = Paths { dir, node: config.base.node.or(given) };
@@ -295,10 +306,24 @@ impl File {
         if let Some(limit) = self.limits.streams_max.as_ref().or(self.limits.delivery_bytes_max.as_ref()) {
             return refuse(limit, message("this limit"));
         }
-        self.check_base(given)
+        if let Some(bytes) = &self.runtime.memory_bytes {
+            return refuse(bytes, message("runtime.memory_bytes"));
+        }
+        self.check_base(given, Memory::detect())
     }
 
-    fn check_base(self, given: Option<NodeId>) -> Result<Config, Contradiction> {
+    /// Fills in the defaults that follow the memory.
+    fn size_for(&mut self, memory: Memory) {
+        if self.limits.in_flight_bytes_max.span().is_empty() {
+            self.limits.in_flight_bytes_max = unwritten(memory.budget_bytes() as u32);
+        }
+        if self.log.cache_bytes.span().is_empty() {
+            self.log.cache_bytes = unwritten(memory.cache_bytes());
+        }
+    }
+
+    fn check_base(mut self, given: Option<NodeId>, memory: Memory) -> Result<Config, Contradiction> {
+        self.size_for(memory);
         let members = self.cluster.check_members()?;
         let is_listed = given.is_some_and(|given| members.contains_key(&given));
         let (node, advertised) = match &self.advertise {
@@ -354,7 +379,7 @@ impl File {
             grace: Duration::from_millis(self.raft.grace_ms.into()),
             timers: self.raft.check()?,
             threads: self.runtime.check()?,
-            page_memory_bytes: self.runtime.page_memory_bytes,
+            page_memory_bytes: self.runtime.page_memory_bytes.unwrap_or(memory.budget_bytes() as u64 / 2),
             defer_teardown: self.runtime.defer_teardown,
         })
     }
@@ -569,6 +594,16 @@ impl LogFile {
 }
 
 impl RuntimeFile {
+    fn check_memory(&self) -> Result<Memory, Contradiction> {
+        match &self.memory_bytes {
+            Some(bytes) if *bytes.get_ref() < MEMORY_BYTES_MIN => {
+                refuse(bytes, format!("runtime.memory_bytes must be at least {MEMORY_BYTES_MIN}"))
+            }
+            Some(bytes) => Ok(Memory { bytes: *bytes.get_ref() }),
+            None => Ok(Memory::detect()),
+        }
+    }
+
     fn check(&self) -> Result<usize, Contradiction> {
         let threads = *self.threads.get_ref();
         if !(1..=1_024).contains(&threads) {

@@ -356,9 +356,37 @@ members = [
         let with =
             |line: &str| parse_all(&format!("{GOOD}[limits]\n{line}")).map(|config| config.service_limits);
         let limits = with("streams_max = 100").unwrap();
-        assert_eq!((limits.streams_max, limits.delivery_bytes_max), (100, 256 << 20));
+        assert_eq!(
+            (limits.streams_max, limits.delivery_bytes_max),
+            (100, memory::Memory::detect().budget_bytes())
+        );
         assert!(with("streams_max = 0").unwrap_err().contains("limits.streams_max must be at least 2"));
         assert!(with("delivery_bytes_max = 1000").unwrap_err().contains("must be at least 16777216"));
+    }
+
+    #[test]
+    fn the_budgets_follow_the_memory_and_warn_if_they_do_not_fit() {
+        let with = |mib: usize, more: &str| {
+            parse_all(&format!("{GOOD}[runtime]\nmemory_bytes = {}\n{more}", mib << 20))
+        };
+        for (memory_mib, budget_mib, warns) in
+            [(256, 32, true), (512, 32, false), (1_024, 53, false), (2_048, 110, false), (8_192, 256, false)]
+        {
+            let config = with(memory_mib, "").unwrap();
+            let budgets = [
+                config.listener_budget_bytes(),
+                config.service_limits.delivery_bytes_max,
+                config.base.limits.in_flight_bytes_max as usize,
+                2 * config.base.page_memory_bytes as usize,
+            ];
+            assert_eq!((budgets, config.memory_warning().is_some()), ([budget_mib << 20; 4], warns));
+        }
+        let written = with(2_048, "[limits]\nin_flight_bytes_max = 1073741824").unwrap();
+        assert_eq!(written.base.limits.in_flight_bytes_max, 1 << 30);
+        assert!(
+            written.memory_warning().unwrap().contains("add up to 2850 MiB, and the node may use 2048 MiB")
+        );
+        assert!(with(1, "").unwrap_err().contains("runtime.memory_bytes must be at least"));
     }
 
     #[test]

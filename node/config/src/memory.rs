@@ -1,4 +1,4 @@
-//! Sizes the log's cache by the memory that the process may use.
+//! Sizes the log's cache and the node's memory budgets by the memory that the process may use.
 
 use std::path::Path;
 
@@ -8,14 +8,49 @@ const CACHE_PART: usize = 128;
 const CACHE_BYTES_MIN: usize = 32 << 20;
 const CACHE_BYTES_MAX: usize = 1 << 30;
 
-/// Returns the default of `log.cache_bytes`. It is the smallest where the memory is unknown, as outside Linux.
-pub(super) fn default_cache_bytes() -> usize {
-    cache_bytes(&|path| disk::read_text(Path::new(path)).ok())
+/// The default of one budget: at least room for the largest message, and at most what helps a busy node.
+const BUDGET_BYTES_MIN: usize = 32 << 20;
+pub(super) const BUDGET_BYTES_MAX: usize = 256 << 20;
+
+/// The budgets without a setting, in halves: Kafka's requests, and one and a half for its answers; AMQP's unfinished
+/// messages, and its unread answers; HTTP's bodies.
+pub(super) const LISTENER_HALVES: usize = 11;
+
+/// The others: publishes, forwarded publishes, deliveries, and half of one for pages.
+const SETTING_HALVES: usize = 7;
+
+/// The memory that a node may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Memory {
+    /// 0 if it is unknown, as outside Linux.
+    pub(super) bytes: usize,
 }
 
-fn cache_bytes(read: &dyn Fn(&str) -> Option<String>) -> usize {
-    let usable_bytes = physical_bytes(read).min(cgroup_limit(read).unwrap_or(usize::MAX));
-    (usable_bytes / CACHE_PART).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
+impl Memory {
+    /// Returns the machine's memory, or the limit of the process's cgroup.
+    pub(super) fn detect() -> Self {
+        Self::read(&|path| disk::read_text(Path::new(path)).ok())
+    }
+
+    /// Returns the default of `log.cache_bytes`.
+    pub(super) fn cache_bytes(self) -> usize {
+        (self.bytes / CACHE_PART).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
+    }
+
+    /// Returns the default of one budget, in whole MiB. With the cache, all take half of the memory. The other half is
+    /// for the replicated state, connections and the allocator.
+    pub(super) fn budget_bytes(self) -> usize {
+        if self.bytes == 0 {
+            return BUDGET_BYTES_MAX;
+        }
+        let half = (self.bytes / 2).saturating_sub(self.cache_bytes()) / (LISTENER_HALVES + SETTING_HALVES);
+        ((2 * half) >> 20 << 20).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX)
+    }
+
+    fn read(read: &dyn Fn(&str) -> Option<String>) -> Self {
+        let physical = Some(physical_bytes(read)).filter(|bytes| *bytes > 0);
+        Self { bytes: physical.into_iter().chain(cgroup_limit(read)).min().unwrap_or(0) }
+    }
 }
 
 fn physical_bytes(read: &dyn Fn(&str) -> Option<String>) -> usize {
@@ -52,7 +87,8 @@ mod tests {
     const MACHINE: (&str, &str) = ("/proc/meminfo", "MemTotal:   67108864 kB\nMemFree: 1 kB\n");
 
     fn cache_mib(files: &[(&str, &str)]) -> usize {
-        cache_bytes(&|path| files.iter().find(|file| file.0 == path).map(|file| file.1.to_owned())) >> 20
+        let read = |path: &str| files.iter().find(|file| file.0 == path).map(|file| file.1.to_owned());
+        Memory::read(&read).cache_bytes() >> 20
     }
 
     #[test]

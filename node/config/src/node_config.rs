@@ -2,7 +2,11 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use super::{AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, PlacementConfig, TlsConfig, raft};
+use super::{
+    AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, PlacementConfig, TlsConfig,
+    memory::{BUDGET_BYTES_MAX, LISTENER_HALVES, Memory},
+    raft,
+};
 
 /// A [`Config`], and the settings that it has no field for. Callers may build a `Config` field by field, so new
 /// settings go here.
@@ -30,6 +34,7 @@ pub struct NodeConfig {
     #[doc(hidden)]
     pub ipv6_loopback: bool,
     pub(super) failure_timeout: Option<Duration>,
+    pub(super) memory: Memory,
     listen_peer: Option<SocketAddr>,
 }
 
@@ -45,7 +50,7 @@ pub struct ServiceLimits {
 
 impl Default for ServiceLimits {
     fn default() -> Self {
-        Self { delivery_bytes_max: 256 << 20, streams_max: 1 << 16 }
+        Self { delivery_bytes_max: BUDGET_BYTES_MAX, streams_max: 1 << 16 }
     }
 }
 
@@ -56,7 +61,9 @@ pub struct PeerPortError(String);
 
 impl From<Config> for NodeConfig {
     fn from(base: Config) -> Self {
-        let (service_limits, auth) = (ServiceLimits::default(), AuthConfig::default());
+        let (memory, auth) = (Memory::detect(), AuthConfig::default());
+        let service_limits =
+            ServiceLimits { delivery_bytes_max: memory.budget_bytes(), ..ServiceLimits::default() };
         Self {
             base,
             connections_max: None,
@@ -69,6 +76,7 @@ impl From<Config> for NodeConfig {
             placement: PlacementConfig::default(),
             ipv6_loopback: false,
             failure_timeout: None,
+            memory,
             listen_peer: None,
         }
     }
@@ -79,6 +87,36 @@ impl NodeConfig {
     #[must_use]
     pub fn failure_timeout(&self) -> Duration {
         self.failure_timeout.unwrap_or_else(|| raft::default_failure_timeout(self.base.timers))
+    }
+
+    /// Returns the size of each memory budget of the listeners.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn listener_budget_bytes(&self) -> usize {
+        self.memory.budget_bytes()
+    }
+
+    /// Returns a warning if the budgets leave less than a quarter of the memory for everything else.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn memory_warning(&self) -> Option<String> {
+        let budgets = [
+            2 * u64::from(self.base.limits.in_flight_bytes_max),
+            self.service_limits.delivery_bytes_max as u64,
+            self.base.page_memory_bytes,
+            self.base.log.cache_bytes as u64,
+            (LISTENER_HALVES * self.listener_budget_bytes() / 2) as u64,
+        ];
+        let (sum, memory) = (budgets.into_iter().fold(0, u64::saturating_add), self.memory.bytes as u64);
+        (memory > 0 && sum > memory / 4 * 3).then(|| {
+            format!(
+                "the memory budgets add up to {} MiB, and the node may use {} MiB in all, so it can run out under \
+                 load; give it more memory, or lower limits.in_flight_bytes_max, limits.delivery_bytes_max, \
+                 runtime.page_memory_bytes or log.cache_bytes",
+                sum >> 20,
+                memory >> 20
+            )
+        })
     }
 
     /// Returns where peers connect. `None` if they share `listen_grpc` with clients.

@@ -30,7 +30,8 @@ pub(super) fn build(
     let names = [&own.grpc, &own.http, &own.clients].into_iter().chain(&config.http.hosts);
     let is_certified = move |host: &str| tls.as_ref().is_some_and(|tls| tls.is_valid_for(host));
     let hosts = Hosts::new(names.map(String::as_str), is_certified);
-    HttpApi::new(config.http.api, hosts, slot.clone(), InProcess::new(slot, identity.clone()))
+    let grpc = InProcess::new(slot, identity.clone());
+    HttpApi::new(config.http.api, hosts, slot.clone(), grpc, config.listener_budget_bytes())
 }
 
 /// Gives each request its `ConnectInfo<HttpConnection>`.

@@ -248,7 +248,8 @@ impl Listeners {
         let (shedding, service) = (Arc::clone(&self.shedding), slot.clone());
         let policy = ShedPolicy { cut_off_max: Duration::MAX, is_eager: false };
         self.tasks.spawn(async move { shedding.watch(&service, policy).await });
-        let amqp = AmqpListener::new(env, &config.amqp, slot, self.amqp_stopping.clone());
+        let budget_bytes = config.listener_budget_bytes();
+        let amqp = AmqpListener::new(env, &config.amqp, budget_bytes, slot, self.amqp_stopping.clone());
         amqp.register_metrics(&metrics);
         let kafka = KafkaListener::new(env, &config.kafka, slot, &metrics);
         let api = http_api::build(config, slot, identity, self.tls.clone());

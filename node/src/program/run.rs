@@ -127,6 +127,9 @@ pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     refuse_tilde(&config.base.data_dir)?;
     // The token is empty where one file sets the environment of several nodes.
     let join_token = options.join_token.as_deref().filter(|token| !token.is_empty());
+    if let Some(warning) = config.memory_warning() {
+        tracing::warn!("{warning}");
+    }
     if options.check {
         return check::report(config, join_token);
     }

@@ -37,10 +37,9 @@ use super::{
 const READS_MAX: usize = 4;
 
 /// No more is read while a client leaves so many bytes of answers unread, beyond its output's capacity. The first
-/// limit applies until all clients together have the last, and has room for the return of the largest message.
+/// limit applies until all clients together have the node's budget, and has room for the return of the largest message.
 const OVERRUN_BYTES_MAX: usize = 20 << 20;
 const OVERRUN_BYTES_SCARCE: usize = 64 << 10;
-const NODE_OVERRUN_BYTES_MAX: usize = 256 << 20;
 
 /// How often to look again while the connection is blocked or closes, and while something else has a deadline.
 const SHORT_PERIOD: Duration = Duration::from_millis(100);
@@ -293,7 +292,7 @@ impl Connection {
     fn is_overrun(&self) -> bool {
         let bytes = self.overrun.amount();
         bytes > OVERRUN_BYTES_MAX
-            || (bytes > OVERRUN_BYTES_SCARCE && self.shared.overrun.used() > NODE_OVERRUN_BYTES_MAX)
+            || (bytes > OVERRUN_BYTES_SCARCE && self.shared.overrun.used() > self.shared.overrun_bytes_max)
     }
 
     /// Blocks the connection if the node is short of disk or memory, and returns whether it has.

@@ -18,9 +18,6 @@ use tokio::{
 
 use super::inbox::Request;
 
-/// A node's budget for unfinished messages beyond their connections' own memory: 16 of the largest.
-pub(super) const NODE_BYTES_MAX: usize = 256 << 20;
-
 /// Each connection's own budget, so that ordinary messages never wait for large ones.
 const OWN_BYTES_MAX: usize = 256 << 10;
 

@@ -38,9 +38,16 @@ use self::{connection::Connection, shared::Shared};
 pub struct AmqpListener(Arc<Shared>);
 
 impl AmqpListener {
-    /// Once `stopping` is cancelled, the connections close in good order.
-    pub fn new(env: &Env, config: &AmqpConfig, slot: &ServiceSlot, stopping: CancellationToken) -> Self {
-        Self(Arc::new(Shared::new(env.clone(), config.clone(), slot.clone(), stopping)))
+    /// `budget_bytes` is for unfinished messages, and again for unread answers. Once `stopping` is cancelled, the
+    /// connections close in good order.
+    pub fn new(
+        env: &Env,
+        config: &AmqpConfig,
+        budget_bytes: usize,
+        slot: &ServiceSlot,
+        stopping: CancellationToken,
+    ) -> Self {
+        Self(Arc::new(Shared::new(env.clone(), config.clone(), budget_bytes, slot.clone(), stopping)))
     }
 
     /// Registers the AMQP listener's metrics.

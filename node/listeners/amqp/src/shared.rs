@@ -17,7 +17,7 @@ use skein_node_service::{
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::{content, exceptions::go_elsewhere};
+use super::exceptions::go_elsewhere;
 
 /// How long a node whose peers are dead keeps its clients: much longer than an election, and shorter than the others
 /// wait before they delete its exclusive queues.
@@ -31,6 +31,7 @@ pub(super) struct Shared {
     pub(super) content_memory: Arc<Semaphore>,
     /// The bytes of answers that clients have asked for and do not read.
     pub(super) overrun: Meter,
+    pub(super) overrun_bytes_max: usize,
     pub(super) connections: Gauge,
     pub(super) channels: Gauge,
     pub(super) blocked: Gauge,
@@ -41,13 +42,20 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(env: Env, config: AmqpConfig, slot: ServiceSlot, stopping: CancellationToken) -> Self {
+    pub(super) fn new(
+        env: Env,
+        config: AmqpConfig,
+        budget_bytes: usize,
+        slot: ServiceSlot,
+        stopping: CancellationToken,
+    ) -> Self {
         Self {
             env,
             config,
             slot,
-            content_memory: Arc::new(Semaphore::new(content::NODE_BYTES_MAX)),
+            content_memory: Arc::new(Semaphore::new(budget_bytes)),
             overrun: Meter::default(),
+            overrun_bytes_max: budget_bytes,
             connections: Gauge::default(),
             channels: Gauge::default(),
             blocked: Gauge::default(),

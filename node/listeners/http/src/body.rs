@@ -90,7 +90,7 @@ mod tests {
                 Ok::<_, Infallible>("x")
             };
             let body = Body::from_stream(stream::iter(0..count).then(piece));
-            let mut share = Budget::default().admit([127, 0, 0, 1].into()).unwrap();
+            let mut share = Budget::new(100).admit([127, 0, 0, 1].into()).unwrap();
             read(body, 20, &mut share).await.map_or_else(|failure| failure.status.as_u16(), |_| 200)
         };
         assert_eq!([status(20, 1).await, status(21, 1).await], [200, 413]);

@@ -14,12 +14,8 @@ use tokio::sync::Semaphore;
 
 use super::failure::Failure;
 
-/// The limit per node: long polls for some thousand workers, and several of the largest bodies.
-const NODE_MAX: ResourceCounts = ResourceCounts { requests: 4_096, bytes: 256 << 20 };
-
-/// One address cannot shut the others out.
-const ADDRESS_MAX: ResourceCounts =
-    ResourceCounts { requests: NODE_MAX.requests / 2, bytes: NODE_MAX.bytes / 2 };
+/// The most requests of a node: long polls for some thousand workers.
+const REQUESTS_MAX: usize = 4_096;
 
 /// Converting this much from or to JSON takes about a millisecond. More is converted off the async threads, which also
 /// send Raft's heartbeats.
@@ -28,11 +24,12 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 /// How many larger conversions run at a time. Each may take some tens of megabytes.
 const CONVERSIONS_MAX: usize = 2;
 
-/// The budget of one node. Clones share it.
+/// The budget of one node, of which one address gets half, so that it cannot shut the others out. Clones share it.
 #[derive(Clone)]
 pub(super) struct Budget {
     usage: Arc<Mutex<Usage>>,
     conversions: Arc<Semaphore>,
+    bytes_max: usize,
 }
 
 #[derive(Default)]
@@ -54,13 +51,11 @@ pub(super) struct Share {
     used: ResourceCounts,
 }
 
-impl Default for Budget {
-    fn default() -> Self {
-        Self { usage: Arc::default(), conversions: Arc::new(Semaphore::new(CONVERSIONS_MAX)) }
-    }
-}
-
 impl Budget {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { usage: Arc::default(), conversions: Arc::new(Semaphore::new(CONVERSIONS_MAX)), bytes_max }
+    }
+
     pub(super) fn admit(&self, address: IpAddr) -> Result<Share, Failure> {
         let mut share = Share { budget: self.clone(), address, used: ResourceCounts::default() };
         share.set(ResourceCounts { requests: 1, bytes: 0 })?;
@@ -129,9 +124,11 @@ impl Share {
         if own.requests == 0 {
             usage.by_address.remove(&self.address);
         }
-        let (reason, what) = if node.requests > NODE_MAX.requests || own.requests > ADDRESS_MAX.requests {
+        // The largest request may exceed a small budget, but only alone.
+        let (bytes_max, is_alone) = (self.budget.bytes_max, node.bytes == new.bytes);
+        let (reason, what) = if node.requests > REQUESTS_MAX || own.requests > REQUESTS_MAX / 2 {
             (Reason::TooMany, "open HTTP requests")
-        } else if node.bytes > NODE_MAX.bytes || own.bytes > ADDRESS_MAX.bytes {
+        } else if !is_alone && (node.bytes > bytes_max || own.bytes > bytes_max / 2) {
             (Reason::OverBudget, "bytes of HTTP requests and unread answers")
         } else {
             return Ok(());
@@ -154,19 +151,19 @@ mod tests {
 
     #[test]
     fn one_address_gets_half_and_unread_answers_count() {
-        let budget = Budget::default();
+        let budget = Budget::new(200);
         let admit = |host: u8| budget.admit([127, 0, 0, host].into());
         let reason = |host: u8| admit(host).err().and_then(|failure| failure.reason);
-        let mut open: Vec<_> = (0..ADDRESS_MAX.requests).map(|_| admit(1).unwrap()).collect();
+        let mut open: Vec<_> = (0..REQUESTS_MAX / 2).map(|_| admit(1).unwrap()).collect();
         assert_eq!([1, 2].map(reason), [Some("TOO_MANY"), None]);
-        open.extend((0..ADDRESS_MAX.requests).map(|_| admit(2).unwrap()));
+        open.extend((0..REQUESTS_MAX / 2).map(|_| admit(2).unwrap()));
         assert_eq!(reason(3), Some("TOO_MANY"));
         open.clear();
 
         let unread = admit(1).unwrap().attach(Bytes::from_static(b"{}"));
-        assert!(admit(1).unwrap().grow(ADDRESS_MAX.bytes - 1).is_err());
+        assert!(admit(1).unwrap().grow(99).is_err());
         drop(unread);
-        admit(1).unwrap().grow(ADDRESS_MAX.bytes).unwrap();
+        admit(1).unwrap().grow(300).unwrap();
         let usage = budget.usage();
         assert_eq!((usage.node.requests, usage.node.bytes, usage.by_address.len()), (0, 0, 0));
     }

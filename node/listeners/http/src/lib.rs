@@ -71,8 +71,14 @@ pub struct HttpApi {
 
 impl HttpApi {
     /// Creates the API. If `is_on` is `None`, the API is on while the node requires authentication.
-    pub fn new(is_on: Option<bool>, hosts: Hosts, slot: ServiceSlot, grpc: InProcess) -> Self {
-        Self { is_on, hosts, slot, grpc, budget: Budget::default() }
+    pub fn new(
+        is_on: Option<bool>,
+        hosts: Hosts,
+        slot: ServiceSlot,
+        grpc: InProcess,
+        budget_bytes: usize,
+    ) -> Self {
+        Self { is_on, hosts, slot, grpc, budget: Budget::new(budget_bytes) }
     }
 
     /// Returns the routes of the port, whose requests need a `ConnectInfo<HttpConnection>`. `others` get all paths that
