@@ -5,6 +5,7 @@ mod backups;
 mod broker;
 mod definitions;
 mod delivery_body;
+mod element_limit;
 mod in_process;
 mod listing;
 mod login;

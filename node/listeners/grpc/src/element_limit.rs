@@ -1,0 +1,228 @@
+//! Counts the elements of a request's lists and maps as its bytes arrive, and refuses it before it is decoded. An empty
+//! element takes two bytes on the wire, and a hundred in memory.
+
+use std::{collections::BTreeMap, sync::LazyLock};
+
+use futures::TryStreamExt as _;
+use http_body_util::{BodyStream, StreamBody};
+use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
+use skein_node_service::{Error, ErrorKind};
+use skein_proto::{DESCRIPTORS, limits::RESUME_RANGES_MAX, node::Reason};
+use tonic::{Status, body::Body};
+
+/// The most elements of one message: a resumed consumer may name two thirds as many. Some 20 MiB when decoded.
+const ELEMENTS_MAX: usize = 3 * RESUME_RANGES_MAX;
+
+/// An entry of a map counts as so many elements: it may take a whole node of a B-tree.
+const MAP_ENTRY_ELEMENTS: usize = 4;
+
+/// Packed numbers count as one element for so many bytes.
+const PACKED_BYTES: usize = 16;
+
+/// prost refuses deeper messages.
+const DEPTH_MAX: usize = 100;
+
+/// The types that a node keeps as bytes.
+const UNDECODED: [&str; 2] = ["skein.broker.v1.Message", "skein.broker.v1.MessageBatch"];
+
+static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::read);
+
+/// What the count needs of the schema. Message types are indexes.
+struct Schema {
+    /// By the path of the call.
+    requests: BTreeMap<String, usize>,
+    /// For each type, its fields by number.
+    fields: Vec<BTreeMap<u64, Field>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Field {
+    elements: usize,
+    is_packable: bool,
+    message: Option<usize>,
+}
+
+/// A position in a stream of gRPC messages. Bytes that are malformed are left for the decoder to refuse.
+struct Scanner {
+    request: usize,
+    /// The bytes that have been read or are to be skipped, and how many of those have not arrived yet.
+    position: u64,
+    skip: u64,
+    /// The messages around the position, each with its type and its end.
+    open: Vec<(usize, u64)>,
+    expects: Expects,
+    /// The number that is being read, and how many bytes of it there were.
+    number: (u64, u32),
+    elements: usize,
+}
+
+#[derive(Clone, Copy)]
+enum Expects {
+    Prefix,
+    Key,
+    Varint,
+    Length(Field),
+}
+
+/// Returns a body that fails at a message with too many elements.
+pub(super) fn limit(path: &str, body: Body) -> Body {
+    let Some(mut scanner) = Scanner::of(path) else { return body };
+    let checked = BodyStream::new(body).and_then(move |frame| {
+        let fits = frame.data_ref().is_none_or(|data| scanner.scan(data));
+        std::future::ready(if fits { Ok(frame) } else { Err(too_many()) })
+    });
+    Body::new(StreamBody::new(checked))
+}
+
+fn too_many() -> Status {
+    let message = format!(
+        "the request has more than {ELEMENTS_MAX} elements in its lists and maps, and nothing was done; split it"
+    );
+    Error::new(ErrorKind::InvalidArgument, Reason::BatchTooLarge, message).into()
+}
+
+impl Schema {
+    fn read() -> Self {
+        let pool =
+            DescriptorPool::decode(DESCRIPTORS).expect("the compiled schema is a valid descriptor set");
+        let types: Vec<_> = pool.all_messages().collect();
+        let index = |of: &MessageDescriptor| types.iter().position(|known| known == of);
+        let field = |of: FieldDescriptor| {
+            let kind = of.kind();
+            let field = Field {
+                elements: if of.is_map() { MAP_ENTRY_ELEMENTS } else { of.is_list().into() },
+                is_packable: of.is_list() && !matches!(kind, Kind::Message(_) | Kind::String | Kind::Bytes),
+                message: kind.as_message().filter(|of| !UNDECODED.contains(&of.full_name())).and_then(index),
+            };
+            (u64::from(of.number()), field)
+        };
+        let mut requests = BTreeMap::new();
+        for service in pool.services() {
+            for method in service.methods() {
+                let path = format!("/{}/{}", service.full_name(), method.name());
+                requests.extend(index(&method.input()).map(|request| (path, request)));
+            }
+        }
+        Self { requests, fields: types.iter().map(|of| of.fields().map(field).collect()).collect() }
+    }
+}
+
+impl Scanner {
+    fn of(path: &str) -> Option<Self> {
+        let (request, open) = (*SCHEMA.requests.get(path)?, Vec::new());
+        Some(Self {
+            request,
+            position: 0,
+            skip: 0,
+            open,
+            expects: Expects::Prefix,
+            number: (0, 0),
+            elements: 0,
+        })
+    }
+
+    /// Passes the next bytes, and returns whether the messages so far are within the limit.
+    fn scan(&mut self, mut bytes: &[u8]) -> bool {
+        while self.elements <= ELEMENTS_MAX {
+            let skipped = self.skip.min(bytes.len() as u64);
+            self.skip -= skipped;
+            let Some((byte, rest)) = bytes[skipped as usize..].split_first() else { return true };
+            bytes = rest;
+            self.read(*byte);
+        }
+        false
+    }
+
+    fn read(&mut self, byte: u8) {
+        self.position += 1;
+        let (number, count) = self.number;
+        let (number, is_whole) = match self.expects {
+            // A flag, and four bytes of length.
+            Expects::Prefix => ((number << 8 | u64::from(byte)) & 0xffff_ffff, count == 4),
+            _ => (
+                number | u64::from(byte & 0x7f).checked_shl(count.saturating_mul(7)).unwrap_or(0),
+                byte < 0x80,
+            ),
+        };
+        self.number = if is_whole { (0, 0) } else { (number, count.saturating_add(1)) };
+        if is_whole {
+            self.expects = self.after(number);
+        }
+        // The end of the outermost message also ends whatever claims to go beyond it.
+        let is_over = self.open.first().is_some_and(|(_, end)| *end <= self.position);
+        if is_over {
+            (self.expects, self.number) = (Expects::Prefix, (0, 0));
+            self.open.clear();
+        }
+        while matches!(self.expects, Expects::Key)
+            && self.open.last().is_some_and(|(_, end)| *end <= self.position)
+        {
+            self.open.pop();
+        }
+    }
+
+    /// Takes the number that was expected, and returns what follows it.
+    fn after(&mut self, number: u64) -> Expects {
+        match self.expects {
+            Expects::Prefix => {
+                self.elements = 0;
+                self.open.push((self.request, self.position + number));
+            }
+            Expects::Key => {
+                let known = self.open.last().and_then(|(of, _)| SCHEMA.fields[*of].get(&(number >> 3)));
+                let field = known.copied().unwrap_or_default();
+                self.elements += field.elements;
+                match number & 7 {
+                    0 => return Expects::Varint,
+                    1 => self.pass(8),
+                    2 => return Expects::Length(field),
+                    5 => self.pass(4),
+                    // The start or end of a group. The decoder skips its fields, so they could hide others here.
+                    _ => self.elements = ELEMENTS_MAX + 1,
+                }
+            }
+            Expects::Varint => {}
+            Expects::Length(Field { message: Some(inner), .. }) if self.open.len() <= DEPTH_MAX => {
+                self.open.push((inner, self.position.saturating_add(number)));
+            }
+            Expects::Length(field) => {
+                self.pass(number);
+                self.elements += if field.is_packable { self.skip as usize / PACKED_BYTES } else { 0 };
+            }
+        }
+        Expects::Key
+    }
+
+    /// Skips bytes, at most to the end of the outermost message.
+    fn pass(&mut self, bytes: u64) {
+        self.skip = bytes.min(self.open.first().map_or(0, |(_, end)| end.saturating_sub(self.position)));
+        self.position += self.skip;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use skein_proto::node::{CommitRequest, OffsetRange, TransactionAcks, TransactionBatch};
+
+    use super::*;
+
+    /// Has as many elements as it is told to, most of them nested, and a batch that looks like more.
+    fn commit(elements: usize) -> Vec<u8> {
+        let acks =
+            TransactionAcks { ranges: vec![OffsetRange::default(); elements - 2], ..Default::default() };
+        let batch = TransactionBatch { batch: [10, 0].repeat(ELEMENTS_MAX).into(), ..Default::default() };
+        let request = CommitRequest { batches: vec![batch], acks: vec![acks], ..Default::default() };
+        [&[0][..], &(request.encoded_len() as u32).to_be_bytes(), &request.encode_to_vec()].concat()
+    }
+
+    #[test]
+    fn each_message_has_the_limit_however_its_bytes_arrive() {
+        let allowed = [commit(ELEMENTS_MAX), vec![0; 5], commit(ELEMENTS_MAX)].concat();
+        for piece_bytes in [1, 7, 1 << 30] {
+            let mut scanner = Scanner::of("/skein.broker.v1.Transactions/Commit").unwrap();
+            let mut fits = |bytes: &[u8]| bytes.chunks(piece_bytes).all(|piece| scanner.scan(piece));
+            assert!(fits(&allowed) && !fits(&commit(ELEMENTS_MAX + 1)), "{piece_bytes}");
+        }
+    }
+}
