@@ -36,6 +36,8 @@ pub struct RequestContext {
     pub remote_addr: Option<SocketAddr>,
     /// When a unary call is abandoned. Streams have no deadline.
     pub deadline: Option<Instant>,
+    /// When a request arrived that may be refused for each of many names.
+    pub(crate) received_at: Option<Instant>,
     /// Cancelled to evict the client. The listener must then drop all that it holds for the client.
     pub evict: Option<CancellationToken>,
     /// The counters of the client's connection. Only the node that the client is connected to has them.
@@ -107,6 +109,7 @@ impl RequestContext {
             origin,
             remote_addr,
             deadline: None,
+            received_at: None,
             evict: None,
             stats: None,
         }
@@ -140,6 +143,12 @@ impl RequestContext {
     #[doc(hidden)]
     pub fn internal() -> Self {
         Self { origin: Origin::Internal, ..Self::client(Principal::Anonymous, None) }
+    }
+
+    /// Returns the context of a request that has just arrived on this connection.
+    #[doc(hidden)]
+    pub fn for_request(&self) -> Self {
+        Self { received_at: Some(Instant::now()), ..self.clone() }
     }
 
     /// Returns the context of the calls that this node makes in order to serve this one.

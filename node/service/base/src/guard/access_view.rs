@@ -1,8 +1,11 @@
 //! This node's copy of the users and namespaces, and how far it can be trusted.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
 use skein_node_core::broker::{Access, Catalog};
@@ -11,7 +14,10 @@ use skein_node_raft::RaftGroups;
 use skein_proto::node::Reason;
 use tokio::{sync::Mutex, time::Instant};
 
-use crate::{Error, ErrorKind, NodeHandles, resolver::Resolver, router::Router};
+use crate::{Error, ErrorKind, NodeHandles, RequestContext, resolver::Resolver, router::Router};
+
+/// How long an attempt serves the refusals of a request. A long poll asks again after that.
+const SHARED_FOR_MAX: Duration = Duration::from_secs(1);
 
 /// Reads this node's catalog, and lets it catch up.
 pub(super) struct AccessView {
@@ -77,9 +83,19 @@ impl AccessView {
 
     /// Returns the state with every change that was confirmed before the call. Concurrent callers share an attempt, so
     /// that a flood of refused calls does not become one of Raft messages.
-    #[boxed]
     pub(super) async fn catch_up(&self) -> Result<Arc<Access>, Error> {
-        let asked_at = Instant::now();
+        self.catch_up_since(Instant::now()).await
+    }
+
+    /// Like [`Self::catch_up`]. The refusals of one request share an attempt too: it may name 65,000 topics.
+    pub(super) async fn catch_up_for(&self, context: &RequestContext) -> Result<Arc<Access>, Error> {
+        let now = Instant::now();
+        let oldest = now.checked_sub(SHARED_FOR_MAX).unwrap_or(now);
+        self.catch_up_since(context.received_at.map_or(now, |received_at| received_at.max(oldest))).await
+    }
+
+    #[boxed]
+    async fn catch_up_since(&self, asked_at: Instant) -> Result<Arc<Access>, Error> {
         let mut last = self.last_attempt.lock().await;
         let has_succeeded = match *last {
             Some((began_at, has_succeeded)) if began_at > asked_at => has_succeeded,

@@ -426,7 +426,7 @@ impl Guard {
         let needs = self.qualify(context, &access, None, uses).await?;
         let mut decision = self.decide(context, &needs, &access);
         if decision.is_err() {
-            access = self.view.catch_up().await?;
+            access = self.view.catch_up_for(context).await?;
             decision = self.decide(context, &needs, &access);
         }
         let namespace = access.namespace(&context.namespace).filter(|_| needs.iter().any(is_in_namespace));
