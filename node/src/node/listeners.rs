@@ -251,7 +251,7 @@ impl Listeners {
         let budget_bytes = config.listener_budget_bytes();
         let amqp = AmqpListener::new(env, &config.amqp, budget_bytes, slot, self.amqp_stopping.clone());
         amqp.register_metrics(&metrics);
-        let kafka = KafkaListener::new(env, &config.kafka, slot, &metrics);
+        let kafka = KafkaListener::new(env, &config.kafka, budget_bytes, slot, &metrics);
         let api = http_api::build(config, slot, identity, self.tls.clone());
         self.serve_http(ports.http, api, start(metrics));
         if let Some(port) = ports.amqp {

@@ -22,6 +22,16 @@ pub struct Header {
     pub client_id: StrBytes,
 }
 
+/// What a request has that its answer may repeat.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Extent {
+    /// The elements of all its arrays.
+    pub elements: usize,
+    /// The bytes of all its strings.
+    pub string_bytes: usize,
+}
+
 /// Why a request cannot be served. Except for the first, Kafka has no answer to these, and closes the connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
@@ -103,6 +113,19 @@ pub fn decode_any_request(mut frame: Bytes) -> Result<(Header, AnyRequest), Deco
     let request =
         (api.decode)(&mut body, newer::known_version(api.key, version)).map_err(Malformed::Field)?;
     Ok((Header { api: api.key, version, correlation_id, client_id }, request))
+}
+
+/// Measures a frame without its length, and allocates nothing. `None` if it cannot be decoded.
+#[doc(hidden)]
+#[must_use]
+pub fn extent(frame: &[u8]) -> Option<Extent> {
+    let (mut fixed, rest) = frame.split_at_checked(8)?;
+    let (key, version) = (fixed.get_i16(), fixed.get_i16());
+    let api = apis::find(key).filter(|api| api.versions.contains(&version))?;
+    let mut walker = Walker::new(rest, version, api.key.request_header_version(version) >= 2);
+    walker.header().ok()?;
+    walker.structure(api.shape).ok()?;
+    Some(walker.extent())
 }
 
 fn explain_unsupported(key: i16, version: i16) -> String {

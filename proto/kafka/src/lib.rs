@@ -18,7 +18,7 @@ pub use uuid::Uuid;
 
 pub use self::{
     apis::{AnyRequest, AnyResponse, Request, Response, all_api_versions, api_versions},
-    decode::{DecodeError, Header, Malformed, decode_any_request, decode_request},
+    decode::{DecodeError, Extent, Header, Malformed, decode_any_request, decode_request, extent},
     encode::{EncodeError, encode_any_response, encode_response},
     newer::ADDED_FIELD,
     refusals::refusal,

@@ -5,7 +5,7 @@
 #[rustfmt::skip]
 pub(crate) mod requests;
 
-use crate::Malformed;
+use crate::{Extent, Malformed};
 
 /// The most elements in all arrays of one request. Decoded, the largest takes some 130 bytes, so 8 MiB in all.
 pub const ELEMENTS_MAX: usize = 1 << 16;
@@ -51,15 +51,21 @@ pub(crate) struct Walker<'a> {
     /// Whether lengths are varints, and structures end in tagged fields.
     is_flexible: bool,
     elements_left: usize,
+    string_bytes: usize,
 }
 
 impl<'a> Walker<'a> {
     pub(crate) fn new(rest: &'a [u8], version: i16, is_flexible: bool) -> Self {
-        Self { rest, version, is_flexible, elements_left: ELEMENTS_MAX }
+        Self { rest, version, is_flexible, elements_left: ELEMENTS_MAX, string_bytes: 0 }
     }
 
     pub(crate) fn remaining_bytes(&self) -> usize {
         self.rest.len()
+    }
+
+    /// Returns what has been passed so far.
+    pub(crate) fn extent(&self) -> Extent {
+        Extent { elements: ELEMENTS_MAX - self.elements_left, string_bytes: self.string_bytes }
     }
 
     /// Passes what a header has after the correlation id, and returns the client id. Its length is never a varint.
@@ -96,7 +102,10 @@ impl<'a> Walker<'a> {
         match kind {
             Kind::Fixed(bytes) => self.take(bytes).map(drop),
             Kind::String => match self.string_length()? {
-                length @ ..=STRING_BYTES_MAX => self.take(length).map(drop),
+                length @ ..=STRING_BYTES_MAX => {
+                    self.string_bytes += length;
+                    self.take(length).map(drop)
+                }
                 _ => Err(Malformed::StringTooLong),
             },
             Kind::Bytes => self.length().and_then(|length| self.take(length)).map(drop),

@@ -2,13 +2,20 @@
 
 use std::sync::Arc;
 
+use kafka_protocol::protocol::Encodable;
 use skein_kafka::{ResponseError, StrBytes};
 use skein_node_config::KafkaConfig;
 use skein_node_service::{Effect, Error, ErrorKind, RequestContext, Service, kafka::Fetcher};
 use skein_proto::node::Reason;
 use tokio::sync::{Mutex, watch};
 
-use super::ranks::Rank;
+use super::{memory::AnswerCharge, ranks::Rank};
+
+/// The largest structure in an answer, such as a configuration with its synonym, in memory.
+const ELEMENT_BYTES: usize = 256;
+
+/// The most partitions of one answer that get a message beside their error code.
+const MESSAGES_MAX: usize = 1_000;
 
 /// One request of a client that has logged in.
 pub(super) struct Call<'a> {
@@ -21,13 +28,44 @@ pub(super) struct Call<'a> {
     pub(super) version: i16,
     pub(super) client_id: StrBytes,
     pub(super) hurry: &'a watch::Sender<bool>,
+    pub(super) charge: &'a AnswerCharge<'a>,
+}
+
+/// Makes the messages for the failed partitions of one answer.
+#[derive(Default)]
+pub(super) struct Messages {
+    count: usize,
 }
 
 impl Call<'_> {
-    /// Resolves when a long poll should end early: another kind of request waits behind it.
+    /// Resolves when a long poll should end early: another kind of request waits behind it, or for its memory.
     pub(super) async fn hurried(&self) {
-        // Cannot fail: the sender is borrowed.
-        let _ = self.hurry.subscribe().wait_for(|is_hurried| *is_hurried).await;
+        let mut hurry = self.hurry.subscribe();
+        tokio::select! {
+            biased;
+            // Cannot fail: the sender is borrowed.
+            _ = hurry.wait_for(|is_hurried| *is_hurried) => {}
+            () = self.charge.wanted() => {}
+        }
+    }
+
+    /// Charges for what the node's state adds to an answer: so many structures, with these bytes of text. Handlers call
+    /// it before they build such a part or, if it is small, before they build the next one.
+    pub(super) async fn charge(&self, elements: usize, text_bytes: usize) {
+        // The text is there once more when the answer is encoded.
+        self.charge.grow(elements * ELEMENT_BYTES + 2 * text_bytes).await;
+    }
+
+    /// Like [`Self::charge`], for a part that has been built.
+    pub(super) async fn charge_for(&self, elements: usize, part: &(impl Encodable + Sync)) {
+        self.charge(elements, part.compute_size(self.version).unwrap_or_default()).await;
+    }
+}
+
+impl Messages {
+    pub(super) fn of(&mut self, error: &impl ToString) -> Option<StrBytes> {
+        self.count += 1;
+        (self.count <= MESSAGES_MAX).then(|| StrBytes::from_string(error.to_string()))
     }
 }
 

@@ -36,6 +36,8 @@ pub(super) enum Closing {
     Stalled,
     #[error("the node has no memory left for large requests and responses")]
     OverBudget,
+    #[error("an answer would take more than the node's memory for answers; ask for less at a time")]
+    AnswerTooLarge,
     #[error("the client does not read its records, and limits.delivery_bytes_max is used up")]
     Evicted,
 }

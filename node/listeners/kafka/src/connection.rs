@@ -27,7 +27,8 @@ use super::{
     call::Call,
     closing::Closing,
     dispatch::{self, DecodedFrame},
-    frames::{Frame, IDLE_MAX, Reader, SMALL_BYTES_MAX, Writer},
+    frames::{Frame, FrameMemory, IDLE_MAX, Reader, SMALL_BYTES_MAX, Writer},
+    memory::{Allowance, AnswerCharge},
     produce,
     ranks::Rank,
     transactions::BUMPS_EPOCH_SINCE,
@@ -52,6 +53,7 @@ pub(super) struct Connection<'a> {
     backlog: Semaphore,
     /// For the topics and partitions of unanswered Produce requests: each costs far more memory than it takes to name.
     elements: Semaphore,
+    allowance: Allowance<'a>,
     /// How many requests wait that are no Fetch. A Fetch does not hurry another: the two would spin.
     urgent_count: AtomicUsize,
     hurry: watch::Sender<bool>,
@@ -67,6 +69,7 @@ enum PendingRequest<'a> {
         header: Header,
         wants_answer: bool,
         outcome: BoxFuture<'static, ProduceResponse>,
+        charge: AnswerCharge<'a>,
         _elements: SemaphorePermit<'a>,
     },
     Unserved {
@@ -76,8 +79,8 @@ enum PendingRequest<'a> {
 }
 
 #[allow(clippy::large_enum_variant, reason = "nearly all are responses")]
-enum Answer {
-    Response(Header, AnyResponse, Vec<Charge>),
+enum Answer<'a> {
+    Response(Header, AnyResponse, Vec<Charge>, AnswerCharge<'a>),
     /// The encoded response to a request that is not served.
     Refusal(Vec<u8>),
 }
@@ -87,6 +90,7 @@ impl<'a> Connection<'a> {
         service: &'a Arc<Service>,
         context: &'a RequestContext,
         config: &'a KafkaConfig,
+        memory: &'a FrameMemory,
         rank: &'a Rank<'a>,
         is_tls: bool,
     ) -> Self {
@@ -102,6 +106,7 @@ impl<'a> Connection<'a> {
             is_lingering: AtomicBool::new(false),
             backlog,
             elements,
+            allowance: memory.answers.allowance(),
             urgent_count: AtomicUsize::new(0),
             hurry,
             listed,
@@ -160,6 +165,7 @@ impl<'a> Connection<'a> {
         &'a self,
         Frame { bytes, memory: _memory }: Frame<'_>,
     ) -> Result<PendingRequest<'a>, Closing> {
+        let charge = self.allowance.charge(&bytes).await?;
         let (header, Request::Produce(request)) = skein_kafka::decode_request(bytes)? else {
             unreachable!("the frame has the key of Produce");
         };
@@ -167,8 +173,9 @@ impl<'a> Connection<'a> {
         let count: usize = request.topic_data.iter().map(|topic| 1 + topic.partition_data.len()).sum();
         let count = u32::try_from(count.min(ELEMENTS_MAX)).expect("a small number");
         let _elements = self.elements.acquire_many(count).await.map_err(|_| Closing::Ended)?;
-        let outcome = produce::produce(&self.call(&header), request).await;
-        Ok(PendingRequest::Proposed { header, wants_answer, outcome, _elements })
+        let context = self.context.for_request();
+        let outcome = produce::produce(&self.call(&header, &context, &charge), request).await;
+        Ok(PendingRequest::Proposed { header, wants_answer, outcome, charge, _elements })
     }
 
     async fn hold(&'a self, frame: Frame<'a>) -> Result<PendingRequest<'a>, Closing> {
@@ -179,8 +186,8 @@ impl<'a> Connection<'a> {
 
     /// Answers that are ready together take one write.
     async fn answer(
-        &self,
-        mut waiting: mpsc::Receiver<PendingRequest<'_>>,
+        &'a self,
+        mut waiting: mpsc::Receiver<PendingRequest<'a>>,
         writer: &mut Writer<'_, impl AsyncWrite + Unpin>,
     ) -> Result<(), Closing> {
         loop {
@@ -198,8 +205,8 @@ impl<'a> Connection<'a> {
                 }
             };
             match served {
-                Ok(Some(Answer::Response(header, response, charges))) => {
-                    writer.push(&header, response, charges).await?;
+                Ok(Some(Answer::Response(header, response, charges, charge))) => {
+                    writer.push_charged(&header, response, charges, charge).await?;
                 }
                 Ok(Some(Answer::Refusal(response))) => {
                     writer.push_raw(&response);
@@ -211,17 +218,17 @@ impl<'a> Connection<'a> {
         }
     }
 
-    async fn serve(&self, request: PendingRequest<'_>) -> Result<Option<Answer>, Closing> {
+    async fn serve(&'a self, request: PendingRequest<'a>) -> Result<Option<Answer<'a>>, Closing> {
         if !matches!(&request, PendingRequest::Unserved { frame, .. } if frame.is(ApiKey::Fetch)) {
             self.count_urgent(false);
         }
         match request {
-            PendingRequest::Proposed { header, wants_answer: true, outcome, .. } => {
+            PendingRequest::Proposed { header, wants_answer: true, outcome, charge, .. } => {
                 let response = outcome.await;
                 if first_error(&response).is_some() {
                     self.close_if_lapsed()?;
                 }
-                Ok(Some(Answer::Response(header, response.into(), Vec::new())))
+                Ok(Some(Answer::Response(header, response.into(), Vec::new(), charge)))
             }
             // Closing is the only way to make such a producer look for the leader again.
             PendingRequest::Proposed { outcome, .. } => {
@@ -232,16 +239,19 @@ impl<'a> Connection<'a> {
                 if let Some(response) = skein_kafka::refusal(&bytes) {
                     return Ok(Some(Answer::Refusal(response)));
                 }
+                let charge = self.allowance.charge(&bytes).await?;
                 let (header, request) = match dispatch::decode(self.service, bytes)? {
                     DecodedFrame::Request(header, request) => (header, request),
                     DecodedFrame::Answered(header, response) => {
-                        return Ok(Some(Answer::Response(header, response, Vec::new())));
+                        return Ok(Some(Answer::Response(header, response, Vec::new(), charge)));
                     }
                 };
                 self.refuse_delayed(&request, header.version)?;
-                let (response, charges) = dispatch::serve(&self.call(&header), request).await;
+                let context = self.context.for_request();
+                let call = self.call(&header, &context, &charge);
+                let (response, charges) = charge.unless_refused(dispatch::serve(&call, request)).await?;
                 self.close_if_lapsed()?;
-                Ok(Some(Answer::Response(header, response, charges)))
+                Ok(Some(Answer::Response(header, response, charges, charge)))
             }
         }
     }
@@ -281,9 +291,14 @@ impl<'a> Connection<'a> {
         self.hurry.send_if_modified(|is_hurried| std::mem::replace(is_hurried, count > 0) != (count > 0));
     }
 
-    fn call(&self, header: &Header) -> Call<'_> {
+    fn call<'c>(
+        &'c self,
+        header: &Header,
+        context: &'c RequestContext,
+        charge: &'c AnswerCharge<'c>,
+    ) -> Call<'c> {
         self.named.call_once(|| self.listed.set_client_name(&header.client_id));
-        let Self { service, context, config, rank, hurry, .. } = self;
+        let Self { service, config, rank, hurry, .. } = self;
         Call {
             service,
             context,
@@ -293,6 +308,7 @@ impl<'a> Connection<'a> {
             version: header.version,
             client_id: header.client_id.clone(),
             hurry,
+            charge,
         }
     }
 }

@@ -11,7 +11,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::closing::Closing;
+use super::{
+    closing::Closing,
+    memory::{self, AnswerCharge, AnswerMemory, permits},
+};
 use crate::limits::{PRODUCE_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// A frame up to this size is not charged to the node, and a connection keeps a buffer of this size.
@@ -19,12 +22,6 @@ pub(super) const SMALL_BYTES_MAX: usize = 128 << 10;
 
 /// Kafka's `connections.max.idle.ms`. Clients close a minute earlier.
 pub(super) const IDLE_MAX: Duration = Duration::from_mins(10);
-
-/// The node's memory for larger requests, and again for larger responses without records.
-const NODE_BYTES_MAX: usize = 256 << 20;
-
-/// How long a large request waits for memory.
-const MEMORY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A client must send each [`SMALL_BYTES_MAX`] of a request in this time, and all with a second more per MiB.
 const STALL_MAX: Duration = Duration::from_secs(10);
@@ -35,10 +32,11 @@ const PREFIX_BYTES: usize = 4 + 2;
 /// The minimum buffer capacity for a read.
 const READ_BYTES_MIN: usize = 512;
 
-/// The memory of all large frames of a node, in bytes.
+/// A node's memory for large requests, in bytes, and for answers. Records count towards the delivery budget instead.
 pub(super) struct FrameMemory {
     requests: Semaphore,
-    responses: Semaphore,
+    request_bytes_max: usize,
+    pub(super) answers: AnswerMemory,
 }
 
 /// A request that is not decoded yet.
@@ -66,14 +64,11 @@ pub(super) struct Writer<'a, W> {
     charges: Vec<Charge>,
 }
 
-impl Default for FrameMemory {
-    fn default() -> Self {
-        Self { requests: Semaphore::new(NODE_BYTES_MAX), responses: Semaphore::new(NODE_BYTES_MAX) }
+impl FrameMemory {
+    pub(super) fn new(budget_bytes: usize) -> Self {
+        let answers = AnswerMemory::new(budget_bytes);
+        Self { requests: Semaphore::new(budget_bytes), request_bytes_max: budget_bytes, answers }
     }
-}
-
-fn permits(bytes: usize) -> u32 {
-    u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
 impl Frame<'_> {
@@ -127,7 +122,9 @@ impl<'a, R: AsyncRead + Unpin> Reader<'a, R> {
     }
 
     async fn read_large(&mut self, length: usize) -> Result<Frame<'a>, Closing> {
-        let memory = time::timeout(MEMORY_WAIT_MAX, self.memory.requests.acquire_many(permits(length))).await;
+        // A request that is larger than the budget is read alone.
+        let charged = permits(length.min(self.memory.request_bytes_max));
+        let memory = time::timeout(memory::WAIT_MAX, self.memory.requests.acquire_many(charged)).await;
         let memory = memory.ok().and_then(Result::ok).ok_or(Closing::OverBudget)?;
         self.buffer.reserve(length.saturating_sub(self.buffer.len()));
         let deadline = Instant::now() + STALL_MAX + Duration::from_secs(length as u64 >> 20);
@@ -163,12 +160,24 @@ impl<'a, W: AsyncWrite + Unpin> Writer<'a, W> {
         Self { socket, buffer: BytesMut::new(), memory, charges: Vec::new() }
     }
 
-    /// Buffers a response, and flushes if the buffer is large.
+    /// Like [`Self::push_charged`], for a response that was too small to be charged while it was built.
     pub(super) async fn push(
         &mut self,
         header: &Header,
         response: AnyResponse,
         charges: Vec<Charge>,
+    ) -> Result<(), Closing> {
+        let allowance = self.memory.answers.allowance();
+        Box::pin(self.push_charged(header, response, charges, allowance.charge(&[]).await?)).await
+    }
+
+    /// Buffers a response, and flushes if the buffer is large.
+    pub(super) async fn push_charged(
+        &mut self,
+        header: &Header,
+        response: AnyResponse,
+        charges: Vec<Charge>,
+        charge: AnswerCharge<'_>,
     ) -> Result<(), Closing> {
         skein_kafka::encode_any_response(header, response, &mut self.buffer)?;
         let is_charged = !charges.is_empty();
@@ -176,8 +185,7 @@ impl<'a, W: AsyncWrite + Unpin> Writer<'a, W> {
         if self.buffer.len() <= SMALL_BYTES_MAX {
             return Ok(());
         }
-        let uncharged = if is_charged { 0 } else { permits(self.buffer.len()) };
-        let _memory = self.memory.responses.try_acquire_many(uncharged).map_err(|_| Closing::OverBudget)?;
+        charge.settle(if is_charged { 0 } else { self.buffer.len() })?;
         self.flush().await?;
         self.buffer = BytesMut::new();
         Ok(())
@@ -214,6 +222,8 @@ mod tests {
 
     use super::*;
 
+    const NODE_BYTES_MAX: usize = 32 << 20;
+
     fn framed(api: ApiKey, length: usize) -> Vec<u8> {
         let mut frame = [&permits(length).to_be_bytes()[..], &(api as i16).to_be_bytes()].concat();
         frame.resize(4 + length, 7);
@@ -223,7 +233,7 @@ mod tests {
     #[tokio::test]
     async fn frames_of_any_size_come_whole_and_large_ones_hold_memory() {
         let (memory, lengths) =
-            (FrameMemory::default(), [2, 600, SMALL_BYTES_MAX, 3 * SMALL_BYTES_MAX + 1, 9]);
+            (FrameMemory::new(NODE_BYTES_MAX), [2, 600, SMALL_BYTES_MAX, 3 * SMALL_BYTES_MAX + 1, 9]);
         let (mut client, socket) = io::duplex(1_000);
         let sent = lengths.map(|length| framed(ApiKey::Produce, length));
         let reading = async {
@@ -241,7 +251,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn false_lengths_and_stalled_requests_end_the_connection() {
-        let memory = FrameMemory::default();
+        let memory = FrameMemory::new(NODE_BYTES_MAX);
         let refusal = async |bytes: &[u8], is_logged_in| {
             let (mut client, socket) = io::duplex(100);
             client.write_all(&bytes[..PREFIX_BYTES]).await.unwrap();

@@ -17,6 +17,7 @@ mod frames;
 mod groups;
 mod limits;
 mod login;
+mod memory;
 mod metadata;
 mod offsets;
 mod partitions;
@@ -75,8 +76,14 @@ pub struct KafkaListener {
 }
 
 impl KafkaListener {
-    /// Creates the listener and registers its metrics.
-    pub fn new(env: &Env, config: &KafkaConfig, slot: &ServiceSlot, metrics: &Metrics) -> Arc<Self> {
+    /// Creates the listener and registers its metrics. `budget_bytes` sizes its memory for requests and answers.
+    pub fn new(
+        env: &Env,
+        config: &KafkaConfig,
+        budget_bytes: usize,
+        slot: &ServiceSlot,
+        metrics: &Metrics,
+    ) -> Arc<Self> {
         let (connections, errors) = (Gauge::default(), Counter::default());
         metrics.register("skein_kafka_connections", "Open Kafka connections.", connections.clone());
         let closed = "Kafka connections that the node has closed because of an error.";
@@ -85,7 +92,7 @@ impl KafkaListener {
             env: env.clone(),
             config: config.clone(),
             slot: slot.clone(),
-            memory: FrameMemory::default(),
+            memory: FrameMemory::new(budget_bytes),
             ranks: Ranks::default(),
             shedding: ShedWatch::default(),
             connections,
@@ -142,7 +149,7 @@ impl KafkaListener {
             Err(closing) => return closing,
         };
         context.stats = Some(Arc::clone(&stats));
-        let connection = Connection::new(&service, &context, &self.config, &rank, is_tls);
+        let connection = Connection::new(&service, &context, &self.config, &self.memory, &rank, is_tls);
         let serving = async {
             loop {
                 connection.run(&mut reader, &mut writer).await?;

@@ -35,6 +35,7 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
         // A caller that may not enter its namespace sees no topics.
         None => service.kafka().list_topics(context).await.into_iter().flatten().map(Ok).collect(),
     };
+    call.charge(found.iter().flatten().map(|topic| 1 + topic.partitions.len()).sum(), 0).await;
     let shards =
         found.iter().flatten().flat_map(|topic| &topic.partitions).map(|placement| placement.shard).collect();
     let cluster = service.kafka().settled_cluster(shards).await;

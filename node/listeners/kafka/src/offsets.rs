@@ -12,6 +12,7 @@ use skein_node_service::kafka::{ListedOffset, OffsetQuery, PartitionKey, TopicKe
 use super::{
     call::Call,
     fetch::isolation_of,
+    limits::bounded,
     partitions::{code_of, read_code_of, timeout_of},
 };
 
@@ -21,7 +22,7 @@ pub(super) async fn list_offsets(call: &Call<'_>, request: ListOffsetsRequest) -
     for requested in &request.topics {
         for partition in &requested.partitions {
             let (index, leader_epoch) = (partition.partition_index, partition.current_leader_epoch);
-            keys.push(PartitionKey { topic: TopicKey::Name(requested.name.as_str()), index, leader_epoch });
+            keys.push(PartitionKey { topic: TopicKey::Name(bounded(&requested.name)), index, leader_epoch });
             queries.push(query_of(partition.timestamp));
         }
     }
@@ -55,7 +56,7 @@ pub(super) async fn offset_for_leader_epoch(
     for requested in &request.topics {
         for partition in &requested.partitions {
             let (index, leader_epoch) = (partition.partition, partition.current_leader_epoch);
-            keys.push(PartitionKey { topic: TopicKey::Name(requested.topic.as_str()), index, leader_epoch });
+            keys.push(PartitionKey { topic: TopicKey::Name(bounded(&requested.topic)), index, leader_epoch });
         }
     }
     let mut results = call.service.kafka().epoch_ends(call.context, &keys).await.into_iter();
@@ -82,7 +83,7 @@ pub(super) async fn delete_records(call: &Call<'_>, request: DeleteRecordsReques
     let (mut keys, mut offsets) = (Vec::new(), Vec::new());
     for requested in &request.topics {
         for partition in &requested.partitions {
-            let topic = TopicKey::Name(requested.name.as_str());
+            let topic = TopicKey::Name(bounded(&requested.name));
             keys.push(PartitionKey { topic, index: partition.partition_index, leader_epoch: -1 });
             offsets.push(partition.offset);
         }

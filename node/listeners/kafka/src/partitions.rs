@@ -8,7 +8,7 @@ use skein_node_service::{
     kafka::{ClusterView, Leader, PartitionError, RecordFault, TopicKey},
 };
 
-use super::call::error_of;
+use super::{call::error_of, limits::bounded};
 
 /// How long a request without a timeout may take: the default of Kafka's clients.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
@@ -58,7 +58,7 @@ impl Hints {
 
 /// Returns how a request names a topic: newer versions give only its id.
 pub(super) fn topic_key(name: &TopicName, id: Uuid, is_by_id: bool) -> TopicKey<'_> {
-    if is_by_id { TopicKey::Id(id) } else { TopicKey::Name(name.as_str()) }
+    if is_by_id { TopicKey::Id(id) } else { TopicKey::Name(bounded(name)) }
 }
 
 pub(super) fn timeout_of(timeout_ms: i32) -> Duration {

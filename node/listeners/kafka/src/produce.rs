@@ -21,7 +21,7 @@ use skein_node_service::{
 };
 
 use super::{
-    call::Call,
+    call::{Call, Messages},
     partitions::{Hints, code_of, timeout_of, topic_key},
     traffic::record_count,
 };
@@ -125,7 +125,7 @@ fn fill(
     outcomes: Vec<Result<StoredBatch, PartitionError>>,
     mut hints: Hints,
 ) {
-    let mut errors_left = RECORD_ERRORS_MAX;
+    let (mut errors_left, mut messages) = (RECORD_ERRORS_MAX, Messages::default());
     for (partition, outcome) in partitions_of(response).zip(outcomes) {
         let error = match outcome {
             Ok(StoredBatch { offset, start, append_time_ms }) => {
@@ -137,7 +137,7 @@ fn fill(
             Err(error) => error,
         };
         partition.error_code = code_of(&error);
-        partition.error_message = Some(StrBytes::from_string(error.to_string()));
+        partition.error_message = messages.of(&error);
         if let Some(leader) = hints.leader_after(&error) {
             partition.current_leader.leader_id = leader.broker.into();
             partition.current_leader.leader_epoch = leader.epoch;

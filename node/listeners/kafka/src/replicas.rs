@@ -21,7 +21,7 @@ use skein_node_service::kafka::{ClusterAccess, TopicView};
 use skein_proto::ids::ShardId;
 
 use super::{
-    call::Call,
+    call::{Call, Messages},
     topics::{cluster_refusal, node_ids, outcome_of, within},
 };
 
@@ -154,7 +154,7 @@ pub(super) async fn alter_reassignments(
     request: AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
     let (context, may_resize) = (&within(call, request.timeout_ms), request.allow_replication_factor_change);
-    let mut response = AlterPartitionReassignmentsResponse::default();
+    let (mut response, mut messages) = (AlterPartitionReassignmentsResponse::default(), Messages::default());
     for topic in request.topics {
         let targets: BTreeMap<_, _> = topic
             .partitions
@@ -163,9 +163,13 @@ pub(super) async fn alter_reassignments(
             .collect();
         let outcome =
             call.service.kafka().reassign_topic(context, topic.name.as_str(), &targets, may_resize).await;
-        let mut result = ReassignablePartitionResponse::default();
-        (result.error_code, result.error_message) = outcome_of(&outcome);
-        let partitions = targets.keys().map(|index| result.clone().with_partition_index(*index)).collect();
+        let (code, message) = outcome_of(&outcome);
+        let partitions = targets.keys().map(|index| {
+            let result =
+                ReassignablePartitionResponse::default().with_partition_index(*index).with_error_code(code);
+            result.with_error_message(message.as_deref().and_then(|message| messages.of(&message)))
+        });
+        let partitions = partitions.collect();
         response
             .responses
             .push(ReassignableTopicResponse::default().with_name(topic.name).with_partitions(partitions));

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use skein_kafka::{
-    ADDED_FIELD, ResponseError, StrBytes,
+    ADDED_FIELD, ResponseError,
     messages::{
         ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest, ShareFetchResponse,
         share_acknowledge_response::{self as acknowledged, ShareAcknowledgeTopicResponse},
@@ -20,7 +20,7 @@ use skein_node_service::{
 use skein_proto::ids::Offset;
 
 use super::{
-    call::Call,
+    call::{Call, Messages},
     partitions::{Hints, code_of, read_code_of},
 };
 
@@ -75,9 +75,13 @@ pub(super) async fn fetch(call: &Call<'_>, request: ShareFetchRequest) -> (Share
             Err(error) => return (response.with_error_code(error.code()), Vec::new()),
         };
     let (mut hints, mut topics) = (hints_for(call, &served).await, BTreeMap::<_, Vec<_>>::new());
+    let mut messages = Messages::default();
     for ((topic, index), outcome) in served.partitions {
         call.context.count_outbound(outcome.acquired.iter().map(|(range, _)| range.count).sum());
-        topics.entry(topic).or_default().push(fetched(outcome, &mut hints).with_partition_index(index));
+        topics
+            .entry(topic)
+            .or_default()
+            .push(fetched(outcome, &mut hints, &mut messages).with_partition_index(index));
     }
     for (topic, partitions) in topics {
         response
@@ -102,8 +106,10 @@ pub(super) async fn acknowledge(
         Err(error) => return response.with_error_code(error.code()),
     };
     let (mut hints, mut topics) = (hints_for(call, &served).await, BTreeMap::<_, Vec<_>>::new());
+    let mut messages = Messages::default();
     for ((topic, index), outcome) in served.partitions {
-        let (all, mut data) = (fetched(outcome, &mut hints), acknowledged::PartitionData::default());
+        let (all, mut data) =
+            (fetched(outcome, &mut hints, &mut messages), acknowledged::PartitionData::default());
         (data.error_code, data.error_message) = (all.acknowledge_error_code, all.acknowledge_error_message);
         data.current_leader.leader_id = all.current_leader.leader_id;
         data.current_leader.leader_epoch = all.current_leader.leader_epoch;
@@ -131,20 +137,19 @@ fn errors_of(outcome: &ShareOutcome) -> impl Iterator<Item = &PartitionError> {
     outcome.fetch_error.iter().chain(&outcome.acknowledge_error)
 }
 
-fn fetched(outcome: ShareOutcome, hints: &mut Hints) -> PartitionData {
+fn fetched(outcome: ShareOutcome, hints: &mut Hints, messages: &mut Messages) -> PartitionData {
     let mut data = PartitionData::default();
     let leader = errors_of(&outcome).find_map(|error| hints.leader_after(error));
     (data.current_leader.leader_id, data.current_leader.leader_epoch) =
         leader.map_or((-1, -1), |leader| (leader.broker, leader.epoch));
-    let message = |error: &PartitionError| Some(StrBytes::from_string(error.to_string()));
     if let Some(error) = &outcome.fetch_error {
         // Such as an exclusive consumer in the group. Java's consumer fails on that code, and retries this one.
         let code = Some(read_code_of(error)).filter(|code| *code != ResponseError::PolicyViolation.code());
         (data.error_code, data.error_message) =
-            (code.unwrap_or(ResponseError::UnknownServerError.code()), message(error));
+            (code.unwrap_or(ResponseError::UnknownServerError.code()), messages.of(error));
     }
     if let Some(error) = &outcome.acknowledge_error {
-        (data.acknowledge_error_code, data.acknowledge_error_message) = (code_of(error), message(error));
+        (data.acknowledge_error_code, data.acknowledge_error_message) = (code_of(error), messages.of(error));
     }
     let acquired = outcome.acquired.into_iter().map(|(range, attempt)| {
         AcquiredRecords::default()

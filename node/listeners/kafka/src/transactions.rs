@@ -19,7 +19,7 @@ use skein_kafka::{
 };
 use skein_node_service::kafka::{PartitionKey, TopicKey, TransactionalProducer};
 
-use super::{call::Call, groups::code_of, partitions, topics::TIMEOUT_DEFAULT};
+use super::{call::Call, groups::code_of, limits::bounded, partitions, topics::TIMEOUT_DEFAULT};
 
 /// The first versions that know `PRODUCER_FENCED`: of InitProducerId, and of the other requests.
 const INIT_FENCED_SINCE: i16 = 4;
@@ -54,7 +54,7 @@ pub(super) async fn add_partitions(
     };
     let mut partitions = Vec::new();
     for topic in &request.v3_and_below_topics {
-        partitions.extend(topic.partitions.iter().map(|index| (topic.name.as_str(), *index)));
+        partitions.extend(topic.partitions.iter().map(|index| (bounded(&topic.name), *index)));
     }
     let added = call.service.kafka().add_partitions(call.context, producer, &partitions).await;
     let mut verdicts = added.unwrap_or_else(|error| vec![Err(error); partitions.len()]).into_iter();
@@ -101,6 +101,7 @@ pub(super) async fn describe(
     for id in ids {
         let described = call.service.kafka().describe_transaction(call.context, &id).await;
         let (code, state) = (code_of(&described), described.unwrap_or_default());
+        call.charge_for(state.topics.len(), &state).await;
         response.transaction_states.push(state.with_error_code(code).with_transactional_id(id));
     }
     response
@@ -165,7 +166,11 @@ pub(super) async fn write_markers(
 }
 
 fn keys_of<'a>(topic: &'a str, indexes: &'a [i32]) -> impl Iterator<Item = PartitionKey<'a>> {
-    indexes.iter().map(move |&index| PartitionKey { topic: TopicKey::Name(topic), index, leader_epoch: -1 })
+    indexes.iter().map(move |&index| PartitionKey {
+        topic: TopicKey::Name(bounded(topic)),
+        index,
+        leader_epoch: -1,
+    })
 }
 
 /// Returns the error code of a producer's request. After a success, its older connections are superseded.

@@ -20,6 +20,7 @@ use skein_node_service_base::{
     router::Router,
     transactions::Transactions,
 };
+use tokio::task;
 
 use self::{
     cluster::LeaderProbes,
@@ -111,6 +112,8 @@ impl KafkaService {
         action: Action,
         name: &str,
     ) -> Result<(), Error> {
+        // A request may name thousands, and the guard rarely waits.
+        task::consume_budget().await;
         self.guard.require(context, call, Requirement::On(action, name.to_owned())).await
     }
 
@@ -123,6 +126,7 @@ impl KafkaService {
         action: Action,
         name: &str,
     ) -> Result<(), Error> {
+        task::consume_budget().await;
         self.guard.require(context, call, Requirement::OnResource(resource, action, name.to_owned())).await
     }
 }

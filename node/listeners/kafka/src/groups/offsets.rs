@@ -22,11 +22,14 @@ use skein_node_service::kafka::{
 };
 
 use super::code_of;
-use crate::call::Call;
+use crate::{call::Call, limits::bounded};
 
 /// The first version of OffsetFetch with an error for the whole group, and the first with several groups.
 const GROUP_ERROR_SINCE: i16 = 2;
 const BATCHED_SINCE: i16 = 8;
+
+/// The groups of an OffsetFetch are read and charged in steps of so many. Each step asks quorums.
+const GROUPS_AT_ONCE: usize = 256;
 
 pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest) -> OffsetCommitResponse {
     let committer = Committer {
@@ -38,7 +41,7 @@ pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest)
     let mut offsets = Vec::new();
     for topic in &request.topics {
         offsets.extend(topic.partitions.iter().map(|partition| OffsetToCommit {
-            partition: (topic.name.as_str(), partition.partition_index),
+            partition: (bounded(&topic.name), partition.partition_index),
             offset: partition.committed_offset,
             leader_epoch: partition.committed_leader_epoch,
             metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
@@ -82,7 +85,7 @@ pub(crate) async fn txn_offset_commit(
     let mut offsets = Vec::new();
     for topic in &request.topics {
         offsets.extend(topic.partitions.iter().map(|partition| OffsetToCommit {
-            partition: (topic.name.as_str(), partition.partition_index),
+            partition: (bounded(&topic.name), partition.partition_index),
             offset: partition.committed_offset,
             leader_epoch: partition.committed_leader_epoch,
             metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
@@ -106,12 +109,16 @@ pub(crate) async fn txn_offset_commit(
 
 pub(crate) async fn offset_fetch(call: &Call<'_>, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let queries = queries_of(&request, call.version);
-    let answers = call.service.kafka().fetch_offsets(call.context, &queries, request.require_stable).await;
-    let mut groups: Vec<_> = queries
-        .iter()
-        .zip(answers)
-        .map(|(query, answer)| fetched_group(query, answer, call.version))
-        .collect();
+    let mut groups = Vec::new();
+    for some in queries.chunks(GROUPS_AT_ONCE) {
+        let answers = call.service.kafka().fetch_offsets(call.context, some, request.require_stable).await;
+        for (query, answer) in some.iter().zip(answers) {
+            let offsets = answer.as_deref().unwrap_or_default();
+            let unnamed = if query.partitions.is_none() { offsets.len() } else { 0 };
+            call.charge(unnamed, offsets.iter().map(|offset| offset.metadata.len()).sum()).await;
+            groups.push(fetched_group(query, answer, call.version));
+        }
+    }
     if call.version >= BATCHED_SINCE {
         return OffsetFetchResponse::default().with_groups(groups);
     }
@@ -122,7 +129,7 @@ pub(crate) async fn offset_delete(call: &Call<'_>, request: OffsetDeleteRequest)
     let mut partitions = Vec::new();
     for topic in &request.topics {
         partitions.extend(
-            topic.partitions.iter().map(|partition| (topic.name.as_str(), partition.partition_index)),
+            topic.partitions.iter().map(|partition| (bounded(&topic.name), partition.partition_index)),
         );
     }
     let mut verdicts =
@@ -147,7 +154,7 @@ pub(crate) async fn offset_delete(call: &Call<'_>, request: OffsetDeleteRequest)
 fn queries_of(request: &OffsetFetchRequest, version: i16) -> Vec<GroupQuery<'_>> {
     if version < BATCHED_SINCE {
         let partitions = request.topics.as_ref().map(|topics| {
-            distinct(topics.iter().map(|topic| (topic.name.as_str(), topic.partition_indexes.as_slice())))
+            distinct(topics.iter().map(|topic| (bounded(&topic.name), topic.partition_indexes.as_slice())))
         });
         return vec![GroupQuery { group: &request.group_id, member_id: None, member_epoch: -1, partitions }];
     }
@@ -158,7 +165,7 @@ fn queries_of(request: &OffsetFetchRequest, version: i16) -> Vec<GroupQuery<'_>>
         member_id: group.member_id.as_deref(),
         member_epoch: group.member_epoch,
         partitions: group.topics.as_ref().map(|topics| {
-            distinct(topics.iter().map(|topic| (topic.name.as_str(), topic.partition_indexes.as_slice())))
+            distinct(topics.iter().map(|topic| (bounded(&topic.name), topic.partition_indexes.as_slice())))
         }),
     });
     queries.collect()

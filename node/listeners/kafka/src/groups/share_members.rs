@@ -59,6 +59,7 @@ pub(crate) async fn share_group_describe(
         if request.include_authorized_operations && group.error_code == 0 {
             group.authorized_operations = call.service.kafka().operations_on_group(call.context, &id);
         }
+        call.charge_for(group.members.len(), &group).await;
         response.groups.push(group.with_group_id(id));
     }
     response

@@ -124,6 +124,7 @@ impl KafkaService {
                 Ok(topic) => {
                     for key in of_topic {
                         found.push(self.find_partition(context, &topic, key, may_follow, &mut waits).await);
+                        tokio::task::consume_budget().await;
                     }
                     // The name may have passed to a new topic meanwhile.
                     if let TopicKey::Id(id) = first.topic
