@@ -16,7 +16,7 @@ use skein_kafka::{
 };
 use skein_node_service::{Acls, listener::retry_while_unavailable};
 use skein_proto::{
-    limits::ACL_CHANGES_MAX,
+    limits::{ACL_CHANGES_MAX, ACLS_MAX},
     node::{Acl, ChangeAclsRequest, ListAclsRequest},
 };
 
@@ -104,6 +104,9 @@ async fn delete_matching(
 ) -> Result<Vec<Result<Vec<Acl>, Refusal>>, Refusal> {
     call.service.require_admin(call.context, "DeleteAcls").await?;
     let (mut acls, mut results) = (list(call).await?, Vec::new());
+    if filters.len() * acls.len() > ACL_CHANGES_MAX * ACLS_MAX {
+        return Err(invalid("the request has too many filters for so many ACLs; send 1000 at a time"));
+    }
     for filter in filters {
         results.push(take_matching(&mut acls, filter));
         tokio::task::yield_now().await;
@@ -123,6 +126,7 @@ async fn list(call: &Call<'_>) -> Result<Vec<Acl>, Refusal> {
     loop {
         let page =
             call.service.list_acls(call.context, ListAclsRequest { after: acls.last().cloned() }).await?;
+        call.charge(page.acls.len(), page.acls.iter().map(|acl| acl.user.len() + acl.name.len()).sum()).await;
         acls.extend(page.acls);
         if !page.more {
             return Ok(acls);

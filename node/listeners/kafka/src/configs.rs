@@ -88,7 +88,10 @@ pub(super) async fn describe_configs(
     for some in resources.chunks(TOPICS_AT_ONCE) {
         let describing =
             future::join_all(some.iter().map(|of| Box::pin(describe(call, context, of.item, &request))));
-        response.results.extend(describing.await);
+        for result in describing.await {
+            call.charge_for(result.configs.len(), &result).await;
+            response.results.push(result);
+        }
     }
     response
 }

@@ -18,8 +18,8 @@ use skein_kafka::{
 use skein_node_service::{
     RequestContext,
     kafka::{
-        ClusterAccess, ConfigChange, ConfigOperation, ConfigOverrides, NewTopic, TOPICS_AT_ONCE, TopicError,
-        TopicKey,
+        ClusterAccess, ConfigChange, ConfigOperation, ConfigOverrides, NewTopic, TOPIC_CONFIGS,
+        TOPICS_AT_ONCE, TopicError, TopicKey,
     },
 };
 
@@ -54,6 +54,10 @@ pub(super) async fn create_topics(call: &Call<'_>, request: CreateTopicsRequest)
     let context = &within(call, request.timeout_ms);
     let mut response = CreateTopicsResponse::default();
     let topics = distinct(request.topics.iter().map(|topic| (topic.name.as_str(), topic)));
+    if request.topics.len() <= NEW_TOPICS_MAX {
+        // Before the first one is created. These entries are half as large as those of a description.
+        call.charge(topics.len() * TOPIC_CONFIGS.len() / 2, 0).await;
+    }
     for some in topics.chunks(TOPICS_AT_ONCE) {
         let creating =
             future::join_all(some.iter().map(|topic| Box::pin(create_topic(call, context, topic, &request))));
