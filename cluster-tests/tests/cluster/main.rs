@@ -87,6 +87,7 @@ mod recovery;
 mod redrive;
 mod relays;
 mod replay;
+mod request_costs;
 mod requests;
 mod scram_logins;
 mod secure_clients;

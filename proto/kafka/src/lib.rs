@@ -10,6 +10,9 @@ mod newer;
 pub mod records;
 mod refusals;
 mod shape;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 

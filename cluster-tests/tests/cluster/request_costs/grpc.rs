@@ -1,0 +1,93 @@
+//! The gRPC calls, from the descriptors of the schema.
+
+use std::future::poll_fn;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
+use skein_cluster_tests::{cluster::Cluster, security::basic};
+use skein_proto::{DESCRIPTORS, limits::LARGE_GRPC_MESSAGE_BYTES_MAX};
+use tonic::{
+    Code, Status,
+    body::Body,
+    codegen::{Service as _, http::Request},
+    transport::Endpoint,
+};
+
+use super::{
+    Case, ERROR_BYTES_MAX, PASSWORD,
+    shape::{self, Format, Shape},
+};
+
+/// The services that take large messages, and the limit of the others.
+const TAKE_LARGE: [&str; 3] = ["Broker", "Backups", "Transactions"];
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+/// Just as many elements as a node decodes, and as many as fit.
+const COUNTS: &[usize] = &[196_000, usize::MAX];
+
+pub(super) fn cases() -> Result<Vec<Case>> {
+    let (pool, mut cases) = (DescriptorPool::decode(DESCRIPTORS)?, Vec::new());
+    for service in pool.services().filter(|service| service.package_name() == "skein.broker.v1") {
+        let is_large = TAKE_LARGE.contains(&service.name());
+        let bytes_max = if is_large { LARGE_GRPC_MESSAGE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
+        let format = Format { is_json: false, bytes_max, counts: COUNTS };
+        for method in service.methods() {
+            let (name, shape) = (method.name().to_owned(), shape_of(&method.input(), &[]));
+            let target = format!("/{}/{name}", service.full_name());
+            cases.extend(shape::cases(&name, &target, &shape, format));
+            cases.push(Case { name, target, body: Box::new(move || shape::plain(&shape, format)) });
+        }
+    }
+    Ok(cases)
+}
+
+/// A type that contains itself is empty there.
+fn shape_of(message: &MessageDescriptor, around: &[&str]) -> Shape {
+    if around.contains(&message.name()) {
+        return Shape::Record(Vec::new());
+    }
+    let around = [around, &[message.name()]].concat();
+    let single = |field: &FieldDescriptor| match field.kind() {
+        Kind::String | Kind::Bytes => Shape::Text,
+        Kind::Message(inner) => shape_of(&inner, &around),
+        _ => Shape::Scalar,
+    };
+    let fields = message.fields().map(|field| {
+        let shape = match field.kind() {
+            Kind::Message(entry) if field.is_map() => {
+                Shape::Map(Box::new(single(&entry.map_entry_value_field())))
+            }
+            _ if field.is_list() => Shape::List(Box::new(single(&field))),
+            _ => single(&field),
+        };
+        ((field.name().to_owned(), field.number()), shape)
+    });
+    Shape::Record(fields.collect())
+}
+
+pub(super) async fn send(
+    cluster: &Cluster,
+    case: &Case,
+    message: Bytes,
+    user: &'static str,
+) -> Result<usize> {
+    let mut channel =
+        Endpoint::from_shared(format!("http://{}", cluster.grpc_address(1)?))?.connect().await?;
+    let framed = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat();
+    let request = Request::post(&case.target)
+        .header("content-type", "application/grpc")
+        .header("authorization", basic(user, PASSWORD).as_encoded_bytes())
+        .body(Body::new(Full::new(Bytes::from(framed))))?;
+    poll_fn(|cx| channel.poll_ready(cx)).await?;
+    let (head, mut body) = channel.call(request).await?.into_parts();
+    if let Some(refusal) = Status::from_header_map(&head.headers) {
+        let (code, message) = (refusal.code(), refusal.message());
+        ensure!(message.len() <= ERROR_BYTES_MAX && code != Code::Unimplemented, "{code:?}: {message:.500}");
+        return Ok(0);
+    }
+    // A stream may have nothing to say, so this takes only what has come with its head.
+    let first = futures::future::poll_immediate(body.frame()).await.flatten().transpose()?;
+    Ok(first.and_then(|frame| frame.into_data().ok()).map_or(0, |data| data.len()))
+}
