@@ -37,6 +37,8 @@ use skein_node_service_admin::{
 };
 #[doc(hidden)]
 pub use skein_node_service_admin::{DeadLetterSources, checked_acl};
+#[doc(hidden)]
+pub use skein_node_service_base::time_slice::TimeSlice;
 pub use skein_node_service_base::{
     Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, GroupStats,
     NodeHandles, Origin, OverBudget, Principal, QueueStats, QueueTraffic, RequestContext, Requests,

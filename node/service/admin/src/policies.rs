@@ -11,6 +11,7 @@ use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, arguments, errors,
     feature_levels::{require_declarations, require_level},
+    policy_matcher::check_room,
     policy_matcher::to_wire,
     regex, replicas,
     resolver::Resolver,
@@ -64,6 +65,7 @@ impl PolicyAdmin {
         let (name, command) = setting(&request)?;
         self.handles.groups.catalog().replica().with_catalog(|catalog| check_replicas(catalog, &request))?;
         let command = &command;
+        check_room(&self.handles.groups, name, request.policy.as_ref().map_or("", |policy| &policy.pattern))?;
         let local = |_| async move { self.change(name, command).await.map(|_| SetPolicyResponse {}) };
         let attempt = || async {
             if request.policy.as_ref().is_some_and(is_for_streams) {

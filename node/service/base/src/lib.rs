@@ -42,6 +42,7 @@ pub mod shards;
 pub mod stats;
 mod status;
 pub mod stream;
+pub mod time_slice;
 pub mod topic_routing;
 pub mod trace_parents;
 pub mod transactions;

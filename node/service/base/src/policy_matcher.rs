@@ -1,6 +1,6 @@
 //! Finds the one policy that applies to a queue or a topic.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -13,7 +13,7 @@ use skein_proto::{
 };
 
 use crate::{
-    arguments,
+    Error, arguments, errors,
     regex::{self, Regex},
 };
 
@@ -40,6 +40,10 @@ const NOT_FOR_STREAMS: [&str; 6] =
 /// The most steps for one name: a thousand ordinary patterns on the longest name, or a few that run away.
 const STEPS_MAX: usize = 4 * regex::STEPS_MAX;
 
+/// The most memory of a namespace's compiled patterns: a thousand that each have `\w`. Stored ones beyond it, which
+/// have the lowest priorities, match nothing.
+const COMPILED_BYTES_MAX: usize = 8 << 20;
+
 /// The policies of one namespace, in the order in which they are tried.
 pub struct Matcher(Vec<Candidate>);
 
@@ -51,14 +55,18 @@ struct Candidate {
 
 impl Matcher {
     /// Of policies with the same priority, the last by name wins.
-    pub(crate) fn new(policies: Vec<Policy>) -> Self {
-        let candidate = |policy: Policy| {
-            let (pattern, definition) =
-                (regex::compile(&policy.pattern).ok()?, arguments::decode(&policy.definition));
-            Some(Candidate { policy, pattern, definition })
-        };
-        let mut candidates: Vec<_> = policies.into_iter().rev().filter_map(candidate).collect();
-        candidates.sort_by_key(|candidate| Reverse(candidate.policy.priority));
+    pub(crate) fn new(mut policies: Vec<Policy>) -> Self {
+        policies.sort_by_key(|policy| policy.priority);
+        let (mut candidates, mut bytes) = (Vec::new(), 0);
+        for policy in policies.into_iter().rev() {
+            let Ok(pattern) = regex::compile(&policy.pattern) else { continue };
+            bytes += pattern.bytes();
+            if bytes > COMPILED_BYTES_MAX {
+                break;
+            }
+            let definition = arguments::decode(&policy.definition);
+            candidates.push(Candidate { policy, pattern, definition });
+        }
         Self(candidates)
     }
 
@@ -108,6 +116,21 @@ impl Matcher {
     }
 }
 
+/// Refuses a pattern for the policy of this qualified name if those of its namespace would be too large with it.
+pub fn check_room(groups: &RaftGroups, name: &str, pattern: &str) -> Result<(), Error> {
+    let Matcher(others) = Matcher::beside(groups, name);
+    let others = others.iter().filter(|other| other.policy.name != names::local(name));
+    if others.map(|other| other.pattern.bytes()).sum::<usize>() + regex::compile(pattern)?.bytes()
+        > COMPILED_BYTES_MAX
+    {
+        return Err(errors::invalid_setting(format!(
+            "the patterns of a namespace's policies take at most {COMPILED_BYTES_MAX} bytes when they are compiled; \
+             write * or + instead of long counted repetitions"
+        )));
+    }
+    Ok(())
+}
+
 /// Returns the local name of the alternate topic that a policy gives the topic of this qualified name. The topic's own
 /// argument has precedence. The answer holds for as long as [`Catalog::policy_revision`] stays.
 pub(crate) fn alternate_topic(catalog: &Catalog, topic: &str) -> Option<String> {
@@ -138,6 +161,14 @@ mod tests {
         let values = [(key.to_owned(), Value { kind: Some(Kind::Text(name.to_owned().into())) })].into();
         let definition = Arguments { values }.encode_to_vec().into();
         Policy { name: name.into(), pattern: pattern.into(), apply_to: apply_to.into(), priority, definition }
+    }
+
+    #[test]
+    fn stored_patterns_beyond_the_memory_of_a_namespace_are_passed_over() {
+        let large = |priority: i32| policy(&priority.to_string(), "a{1,16000}", "all", priority, "expires");
+        let matcher = Matcher::new((0..1_000).map(large).collect());
+        assert_eq!(matcher.of_queue("a", QueueType::Classic).unwrap().name, "999");
+        assert!(matcher.0.iter().map(|it| it.pattern.bytes()).sum::<usize>() <= COMPILED_BYTES_MAX);
     }
 
     #[test]

@@ -62,6 +62,11 @@ impl Regex {
         Program::compile(pattern).map(Self).map_err(invalid)
     }
 
+    /// Returns the memory that it takes.
+    pub fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
     /// Whether it matches a part of the name. It does not if finding out takes more than [`STEPS_MAX`].
     pub fn is_match(&self, name: &str) -> bool {
         self.is_match_within(name, &mut { STEPS_MAX }).unwrap_or(false)
@@ -78,7 +83,7 @@ impl Regex {
 
 impl Cache {
     fn insert(&mut self, pattern: &str, regex: Arc<Regex>) {
-        let bytes = |pattern: &str, regex: &Regex| pattern.len() + regex.0.bytes();
+        let bytes = |pattern: &str, regex: &Regex| pattern.len() + regex.bytes();
         self.bytes += bytes(pattern, &regex);
         while self.bytes > CACHE_BYTES_MAX
             && let Some((evicted, regex)) = self.regexes.pop_first()

@@ -8,7 +8,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures::future;
 use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, Settings};
 use skein_node_env::tasks::boxed;
-use skein_node_service_base::{Error, NodeHandles, arguments, policy_matcher::Matcher, resolver::Resolver};
+use skein_node_service_base::{
+    Error, NodeHandles, arguments, policy_matcher::Matcher, resolver::Resolver, time_slice::TimeSlice,
+};
 use skein_proto::{ids::QueueId, names};
 use tokio::time;
 
@@ -110,7 +112,7 @@ impl PolicyReconciler {
 
     /// A queue that somebody else changes meanwhile is left to the next round, which sees that change.
     async fn apply(&self, page: Page) -> Result<(), Error> {
-        let mut matchers = BTreeMap::new();
+        let (mut matchers, mut slice) = (BTreeMap::new(), TimeSlice::begin());
         let mut updates = Vec::new();
         for (name, current) in &page {
             let Some(declaration) = &current.declaration else { continue };
@@ -120,7 +122,7 @@ impl PolicyReconciler {
             let policy = matcher.queue_definition(name, type_of(&arguments::decode(&declaration.arguments)));
             updates
                 .extend(with_policy(current, &policy).map(|settings| self.update(name, current, settings)));
-            tokio::task::consume_budget().await;
+            slice.yield_if_over().await;
         }
         tokio::task::consume_budget().await;
         future::try_join_all(updates).await.map(drop)

@@ -77,7 +77,7 @@ fn an_expression_that_runs_out_of_steps_matches_nothing_even_if_it_is_negated() 
 #[test]
 fn an_expression_is_small_or_refused() {
     let look_aheads: String = (0..290).map(|number| format!(r"(?=\w{{20}}{number})")).collect();
-    assert!(Regex::new(&look_aheads).unwrap().0.bytes() < 256 << 10);
+    assert!(Regex::new(&look_aheads).unwrap().bytes() < 256 << 10);
     let wide_classes: String = (0..100).map(|number| format!(r"[\w{number}]")).collect();
     for invalid in [
         "(",
@@ -100,7 +100,7 @@ fn the_cache_is_bounded_in_bytes() {
     let (mut cache, large) = (Cache::default(), Arc::new(Regex::new("a{1,16000}").unwrap()));
     for number in [0, 0].into_iter().chain(0..200) {
         cache.insert(&format!("{number:03}"), Arc::clone(&large));
-        assert_eq!(cache.bytes, cache.regexes.len() * (3 + large.0.bytes()));
+        assert_eq!(cache.bytes, cache.regexes.len() * (3 + large.bytes()));
     }
     assert!(cache.bytes <= CACHE_BYTES_MAX && cache.regexes.len() < 200);
 }

@@ -4,7 +4,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use axum::http::request::Parts;
 use serde_json::{Value, json};
-use skein_node_service::{RequestContext, Service};
+use skein_node_service::{RequestContext, Service, TimeSlice};
 use skein_proto::{
     names::{self, namespace_of_vhost},
     node::{
@@ -84,7 +84,7 @@ impl Caller<'_> {
 
     pub(super) async fn queues(&self, vhost: Option<&str>) -> Result<String, Refusal> {
         let contexts = self.contexts(vhost).await?;
-        let (mut listing, mut counted) = (self.listing()?, Vec::new());
+        let (mut listing, mut counted, mut slice) = (self.listing()?, Vec::new(), TimeSlice::begin());
         for context in &contexts {
             let mut after = Some(String::new());
             while let Some(page) = self.next_queues(context, &mut after).await? {
@@ -93,7 +93,7 @@ impl Caller<'_> {
                     let policy = self.policy_of(context, &queue).map(Box::new);
                     listing.items.push((Queue { counts: None, ..queue }, policy));
                     // The patterns of policies may be slow.
-                    task::consume_budget().await;
+                    slice.yield_if_over().await;
                 }
             }
         }
