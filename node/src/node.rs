@@ -236,9 +236,10 @@ impl Node {
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
         let late = LateParts { service: ServiceSlot::new(&node_config.auth), ..LateParts::default() };
         let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
-        let (limits, slot) = (node_config.service_limits, late.service.clone());
+        let slot = late.service.clone();
         let (services, health) =
-            services(peers, &connections, &identity_watch, &late.service, limits, listeners.closed()).await;
+            services(peers, &connections, &identity_watch, &late.service, &node_config, listeners.closed())
+                .await;
         listeners.serve_grpc(grpc_ports, &services, &connections, move || slot.requires_authentication());
 
         let mut owner = match local.owner.clone() {

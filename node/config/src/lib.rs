@@ -370,7 +370,7 @@ members = [
             parse_all(&format!("{GOOD}[runtime]\nmemory_bytes = {}\n{more}", mib << 20))
         };
         for (memory_mib, budget_mib, warns) in
-            [(256, 32, true), (512, 32, false), (1_024, 53, false), (2_048, 110, false), (8_192, 256, false)]
+            [(256, 32, true), (512, 32, false), (1_024, 48, false), (2_048, 99, false), (8_192, 256, false)]
         {
             let config = with(memory_mib, "").unwrap();
             let budgets = [
@@ -384,7 +384,7 @@ members = [
         let written = with(2_048, "[limits]\nin_flight_bytes_max = 1073741824").unwrap();
         assert_eq!(written.base.limits.in_flight_bytes_max, 1 << 30);
         assert!(
-            written.memory_warning().unwrap().contains("add up to 2850 MiB, and the node may use 2048 MiB")
+            written.memory_warning().unwrap().contains("add up to 2872 MiB, and the node may use 2048 MiB")
         );
         assert!(with(1, "").unwrap_err().contains("runtime.memory_bytes must be at least"));
     }

@@ -13,8 +13,8 @@ const BUDGET_BYTES_MIN: usize = 32 << 20;
 pub(super) const BUDGET_BYTES_MAX: usize = 256 << 20;
 
 /// The budgets without a setting, in halves: Kafka's requests, and one and a half for its answers; AMQP's unfinished
-/// messages, and its unread answers; HTTP's bodies.
-pub(super) const LISTENER_HALVES: usize = 11;
+/// messages, and its unread answers; HTTP's bodies; gRPC's large requests.
+pub(super) const LISTENER_HALVES: usize = 13;
 
 /// The others: publishes, forwarded publishes, deliveries, and half of one for pages.
 const SETTING_HALVES: usize = 7;

@@ -4,6 +4,7 @@ mod gate;
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_config::NodeConfig;
 use skein_node_core::broker::{Catalog, MemberState};
 use skein_node_env::{net::ListenerRole, telemetry::LogLimit, watches::UpdateWatch as _};
 use skein_node_grpc as grpc;
@@ -11,7 +12,7 @@ use skein_node_peer::{
     Connections, Identity, IdentityCheck, LinkService, PeerService, Verdict,
     forward::{FRAMES_BYTES_MAX, ForwardService},
 };
-use skein_node_service::{NodeHandles, Service, ServiceLimits, ServiceSlot};
+use skein_node_service::{NodeHandles, Service, ServiceSlot};
 use skein_proto::{
     DESCRIPTORS,
     limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
@@ -57,6 +58,7 @@ pub(super) struct Services {
     all: Routes,
     identity_check: IdentityCheck,
     http2_streams_max: u32,
+    budget: grpc::RequestBudget,
 }
 
 /// Returns the services of the node, and their health reporter. The client services answer once `clients` is open.
@@ -65,7 +67,7 @@ pub(super) async fn services(
     connections: &Arc<Connections>,
     identity: &watch::Receiver<Identity>,
     clients: &ServiceSlot,
-    limits: ServiceLimits,
+    config: &NodeConfig,
     closed: CancellationToken,
 ) -> (Services, HealthReporter) {
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -94,7 +96,9 @@ pub(super) async fn services(
         .add_service(InterceptedService::new(peers, identity_check.clone()))
         .add_service(InterceptedService::new(links, identity_check.clone()))
         .add_service(InterceptedService::new(forwarding, identity_check.clone()));
-    (Services { public, all, identity_check, http2_streams_max: grpc::http2_streams_max(limits) }, reporter)
+    let http2_streams_max = grpc::http2_streams_max(config.service_limits);
+    let budget = grpc::RequestBudget::new(config.listener_budget_bytes());
+    (Services { public, all, identity_check, http2_streams_max, budget }, reporter)
 }
 
 /// Keeps `grpc.health.v1` up to date: the node serves while the catalog has a leader, unless it is stopping or sick.
@@ -131,7 +135,8 @@ impl Services {
     ) -> impl Future<Output = ()> + use<> {
         let routes = if role == ListenerRole::Clients { &self.public } else { &self.all };
         let (peers, refusals) = (self.identity_check.clone(), LogLimit::default());
-        let gate = Gate { routes: routes.clone().prepare(), role, peers, refusals };
+        let gate =
+            Gate { routes: routes.clone().prepare(), role, peers, refusals, budget: self.budget.clone() };
         let server = Server::builder()
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -223,8 +228,13 @@ mod tests {
             cluster_level: FeatureLevel::FIRST,
         };
         let identity_check = IdentityCheck { identity: watch::Sender::new(identity).subscribe() };
-        let services =
-            Services { public: Routes::default(), all: routes, identity_check, http2_streams_max: 8 };
+        let services = Services {
+            public: Routes::default(),
+            all: routes,
+            identity_check,
+            http2_streams_max: 8,
+            budget: grpc::RequestBudget::new(0),
+        };
         let network: Arc<dyn Network> = Arc::new(MemoryNetwork::default());
         let listener = network.listen(([127, 0, 0, 1], 7).into()).await.unwrap();
         let slots = Slots::new([ConnectionLimit::new(2)]);

@@ -5,12 +5,13 @@ mod backups;
 mod broker;
 mod definitions;
 mod delivery_body;
-mod element_limit;
 mod in_process;
 mod listing;
 mod login;
 mod on_call;
 mod request;
+mod request_budget;
+mod request_limits;
 mod status;
 mod transactions;
 
@@ -56,6 +57,7 @@ pub use self::{
     broker::BrokerService,
     in_process::InProcess,
     listing::Listing,
+    request_budget::RequestBudget,
 };
 
 /// The HTTP/2 streams of a connection that are kept for short calls.

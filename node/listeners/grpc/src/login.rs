@@ -20,7 +20,7 @@ use tonic::{
     server::NamedService,
 };
 
-use super::{Listing, element_limit, request::describe_caller};
+use super::{Listing, request::describe_caller, request_limits};
 
 /// A node that joins has no login, and proves its right with the token in its request.
 const JOIN_NODE: &str = "/skein.broker.v1.Cluster/JoinNode";
@@ -61,7 +61,7 @@ where
             {
                 return Ok(Status::from(refused).into_http());
             }
-            let body = element_limit::limit(head.uri.path(), body);
+            let body = request_limits::limit(&mut head, body);
             inner.call(Request::from_parts(head, body)).await
         }
         .boxed()

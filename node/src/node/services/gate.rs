@@ -12,6 +12,7 @@ use futures::{
 };
 use http_body_util::Limited;
 use skein_node_env::{net::ListenerRole, telemetry::LogLimit};
+use skein_node_grpc::RequestBudget;
 use skein_node_tls::Caller;
 use skein_proto::REASON_TRAILER;
 use tonic::{
@@ -49,6 +50,7 @@ pub(super) struct Gate {
     pub(super) role: ListenerRole,
     pub(super) peers: IdentityCheck,
     pub(super) refusals: LogLimit,
+    pub(super) budget: RequestBudget,
 }
 
 impl Gate {
@@ -146,6 +148,7 @@ impl Service<Request<Body>> for Gate {
         extensions.insert(connection.info);
         extensions.insert(connection.listing);
         extensions.insert(self.role);
+        extensions.insert(self.budget.clone());
         let answer = self.routes.call(request);
         match pending {
             None => Either::Left(answer),

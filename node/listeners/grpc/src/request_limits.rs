@@ -1,14 +1,31 @@
-//! Counts the elements of a request's lists and maps as its bytes arrive, and refuses it before it is decoded. An empty
-//! element takes two bytes on the wire, and a hundred in memory.
+//! Measures each message of a request as its bytes arrive, and refuses it before it is decoded: by its bytes, and by
+//! the elements of its lists and maps. An empty element takes two bytes on the wire, and a hundred in memory.
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
 
-use futures::TryStreamExt as _;
-use http_body_util::{BodyStream, StreamBody};
+use bytes::Bytes;
+use futures::stream;
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
 use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
+use skein_node_env::net::ConnectionInfo;
 use skein_node_service::{Error, ErrorKind};
-use skein_proto::{DESCRIPTORS, limits::RESUME_RANGES_MAX, node::Reason};
-use tonic::{Status, body::Body};
+use skein_proto::{
+    DESCRIPTORS,
+    limits::{BATCH_BYTES_MAX, RESUME_RANGES_MAX},
+    node::Reason,
+};
+use tokio::time::{self, Instant};
+use tonic::{Status, body::Body, codegen::http::request::Parts};
+
+use super::request_budget::{RequestBudget, Share};
+
+/// So much of a message is not charged. In a stream, that is any ordinary batch: a refusal would end the stream.
+const FREE_BYTES: usize = 1 << 20;
+const STREAM_FREE_BYTES: usize = BATCH_BYTES_MAX + FREE_BYTES;
+
+/// How long the rest may take: the largest message at 3 Mbit/s.
+const SEND_WITHIN: Duration = Duration::from_mins(1);
 
 /// The most elements of one message: a resumed consumer may name two thirds as many. Some 20 MiB when decoded.
 const ELEMENTS_MAX: usize = 3 * RESUME_RANGES_MAX;
@@ -29,8 +46,8 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::read);
 
 /// What the count needs of the schema. Message types are indexes.
 struct Schema {
-    /// By the path of the call.
-    requests: BTreeMap<String, usize>,
+    /// By the path of the call, each with whether it is a stream.
+    requests: BTreeMap<String, (usize, bool)>,
     /// For each type, its fields by number.
     fields: Vec<BTreeMap<u64, Field>>,
 }
@@ -48,6 +65,8 @@ struct Scanner {
     /// The bytes that have been read or are to be skipped, and how many of those have not arrived yet.
     position: u64,
     skip: u64,
+    /// Where the last message has begun.
+    start: u64,
     /// The messages around the position, each with its type and its end.
     open: Vec<(usize, u64)>,
     expects: Expects,
@@ -64,14 +83,50 @@ enum Expects {
     Length(Field),
 }
 
-/// Returns a body that fails at a message with too many elements.
-pub(super) fn limit(path: &str, body: Body) -> Body {
-    let Some(mut scanner) = Scanner::of(path) else { return body };
-    let checked = BodyStream::new(body).and_then(move |frame| {
-        let fits = frame.data_ref().is_none_or(|data| scanner.scan(data));
-        std::future::ready(if fits { Ok(frame) } else { Err(too_many()) })
-    });
-    Body::new(StreamBody::new(checked))
+/// A request's body with what limits it.
+struct Limited {
+    body: Body,
+    scanner: Scanner,
+    share: Option<Share>,
+    free_bytes: usize,
+    /// When a message that is charged must have arrived.
+    due: Option<Instant>,
+}
+
+/// Returns a body that fails at a message with too many elements, or with more bytes than the budget has left.
+pub(super) fn limit(head: &mut Parts, body: Body) -> Body {
+    let Some(&(request, is_stream)) = SCHEMA.requests.get(head.uri.path()) else { return body };
+    let connection = head.extensions.get::<ConnectionInfo>().map(|connection| connection.remote_addr);
+    let share = head.extensions.remove::<RequestBudget>().zip(connection);
+    let share = share.map(|(budget, connection)| budget.share(connection));
+    let free_bytes = if is_stream { STREAM_FREE_BYTES } else { FREE_BYTES };
+    let limited = Limited { body, scanner: Scanner::new(request), share, free_bytes, due: None };
+    Body::new(StreamBody::new(stream::try_unfold(limited, Limited::next)))
+}
+
+impl Limited {
+    async fn next(mut self) -> Result<Option<(Frame<Bytes>, Self)>, Status> {
+        let frame = match self.due {
+            Some(due) => time::timeout_at(due, self.body.frame()).await.map_err(|_| too_slow())?,
+            None => self.body.frame().await,
+        };
+        let Some(frame) = frame.transpose()? else { return Ok(None) };
+        if !frame.data_ref().is_none_or(|data| self.scanner.scan(data)) {
+            return Err(too_many());
+        }
+        // Only bytes that have arrived count, so that a false length takes nothing from others.
+        let charged = self.scanner.unfinished_bytes().saturating_sub(self.free_bytes);
+        if let Some(share) = &mut self.share {
+            share.set(charged)?;
+        }
+        self.due = (charged > 0).then(|| self.due.unwrap_or_else(|| Instant::now() + SEND_WITHIN));
+        Ok(Some((frame, self)))
+    }
+}
+
+fn too_slow() -> Status {
+    let message = "a large request has come too slowly, and nothing was done";
+    Error::new(ErrorKind::DeadlineExceeded, Reason::Unspecified, message).into()
 }
 
 fn too_many() -> Status {
@@ -100,7 +155,9 @@ impl Schema {
         for service in pool.services() {
             for method in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), method.name());
-                requests.extend(index(&method.input()).map(|request| (path, request)));
+                requests.extend(
+                    index(&method.input()).map(|request| (path, (request, method.is_client_streaming()))),
+                );
             }
         }
         Self { requests, fields: types.iter().map(|of| of.fields().map(field).collect()).collect() }
@@ -108,17 +165,15 @@ impl Schema {
 }
 
 impl Scanner {
-    fn of(path: &str) -> Option<Self> {
-        let (request, open) = (*SCHEMA.requests.get(path)?, Vec::new());
-        Some(Self {
-            request,
-            position: 0,
-            skip: 0,
-            open,
-            expects: Expects::Prefix,
-            number: (0, 0),
-            elements: 0,
-        })
+    fn new(request: usize) -> Self {
+        let (open, expects) = (Vec::new(), Expects::Prefix);
+        Self { request, position: 0, skip: 0, start: 0, open, expects, number: (0, 0), elements: 0 }
+    }
+
+    /// Returns how much has arrived of a message that is not whole yet.
+    fn unfinished_bytes(&self) -> usize {
+        let is_between = self.open.is_empty() && self.skip == 0;
+        if is_between { 0 } else { (self.position - self.skip - self.start) as usize }
     }
 
     /// Passes the next bytes, and returns whether the messages so far are within the limit.
@@ -165,7 +220,7 @@ impl Scanner {
     fn after(&mut self, number: u64) -> Expects {
         match self.expects {
             Expects::Prefix => {
-                self.elements = 0;
+                (self.elements, self.start) = (0, self.position);
                 self.open.push((self.request, self.position + number));
             }
             Expects::Key => {
@@ -217,10 +272,20 @@ mod tests {
     }
 
     #[test]
+    fn a_message_is_unfinished_until_its_last_byte() {
+        let (message, request) = (commit(2), SCHEMA.requests["/skein.broker.v1.Transactions/Commit"].0);
+        let mut scanner = Scanner::new(request);
+        for (piece, unfinished) in [(0..3, 0), (3..1_005, 1_000), (1_005..message.len(), 0), (0..7, 2)] {
+            assert!(scanner.scan(&message[piece]));
+            assert_eq!(scanner.unfinished_bytes(), unfinished);
+        }
+    }
+
+    #[test]
     fn each_message_has_the_limit_however_its_bytes_arrive() {
         let allowed = [commit(ELEMENTS_MAX), vec![0; 5], commit(ELEMENTS_MAX)].concat();
         for piece_bytes in [1, 7, 1 << 30] {
-            let mut scanner = Scanner::of("/skein.broker.v1.Transactions/Commit").unwrap();
+            let mut scanner = Scanner::new(SCHEMA.requests["/skein.broker.v1.Transactions/Commit"].0);
             let mut fits = |bytes: &[u8]| bytes.chunks(piece_bytes).all(|piece| scanner.scan(piece));
             assert!(fits(&allowed) && !fits(&commit(ELEMENTS_MAX + 1)), "{piece_bytes}");
         }
