@@ -77,7 +77,7 @@ impl SharedProducers {
         Self {
             registry: Mutex::default(),
             unconfirmed: Meter::new(bytes_max),
-            uncommitted: Meter::new(bytes_max),
+            uncommitted: Meter::new(bytes_max.max(outbox::TRANSACTION_BYTES_MAX)),
             dead_letters: Meter::new(bytes_max),
             drop_log: LogLimit::default(),
             waiting_for_disk: Meter::new(1),

@@ -30,7 +30,7 @@ use crate::{
 const WINDOW_BYTES: usize = 8 << 20;
 
 /// The most that one transaction holds: three of the largest messages, or 50,000 of 1 KiB.
-const TRANSACTION_BYTES_MAX: usize = 64 << 20;
+pub(super) const TRANSACTION_BYTES_MAX: usize = 64 << 20;
 
 /// The outcome of a publisher's oldest messages.
 #[derive(Debug, Default)]
