@@ -64,7 +64,13 @@ impl<T: AsyncFn(&Cluster, &Case, Bytes, &'static str) -> Result<usize>> Sender f
 async fn no_kafka_request_takes_a_node_down() {
     on_capped_node(async |cluster| {
         let cases = kafka::cases(cluster).await?;
-        sweep(cluster, &cases, kafka::send).await?;
+        let sizes = sweep(cluster, &cases, kafka::send).await?;
+        for (case, _) in
+            cases.iter().zip(sizes).filter(|(case, (_, answer))| *answer == 0 && kafka::is_served(case))
+        {
+            let alone = wave(cluster, &[case], &[ADMIN], &kafka::send).await?;
+            ensure!(alone[0].1 > 0, "{} is not answered even alone", case.name);
+        }
         // These ask for a right on the group, and then for one on each topic.
         let of_shares: Vec<_> = cases.iter().filter(|case| case.name.contains("ShareGroupOffsets")).collect();
         wave(cluster, &of_shares, &[LIMITED], &kafka::send).await?;
@@ -79,8 +85,8 @@ async fn no_grpc_or_amqp_request_takes_a_node_down() {
     on_capped_node(async |cluster| {
         sweep(cluster, &amqp::cases()?, amqp::send).await?;
         check_budgets(cluster)?;
-        // The bytes of these are outside of the budgets until they are decoded.
-        sweep(cluster, &grpc::cases()?, grpc::send).await
+        // The flow-control windows of HTTP/2 are outside of the budgets.
+        sweep(cluster, &grpc::cases()?, grpc::send).await.map(drop)
     })
     .await;
 }
@@ -132,7 +138,8 @@ async fn probe(cluster: &Cluster) -> Result<Infallible> {
 }
 
 /// Sends each request as both users. Then sends sixteen of the largest request, and of that with the largest answer.
-async fn sweep(cluster: &Cluster, cases: &[Case], send: impl Sender) -> Result<()> {
+/// Returns the sizes as [`wave`] does.
+async fn sweep(cluster: &Cluster, cases: &[Case], send: impl Sender) -> Result<Vec<(usize, usize)>> {
     let mut sizes = Vec::new();
     for some in cases.chunks(AT_ONCE / 2) {
         sizes.extend(wave(cluster, &Vec::from_iter(some), &[ADMIN, NOBODY], &send).await?);
@@ -146,7 +153,7 @@ async fn sweep(cluster: &Cluster, cases: &[Case], send: impl Sender) -> Result<(
             wave(cluster, &[case], &[user; AT_ONCE], &send).await?;
         }
     }
-    Ok(())
+    Ok(sizes)
 }
 
 /// Sends each request as each user, all at once. Returns the bytes of each request, and of its largest answer.

@@ -44,6 +44,12 @@ pub(super) async fn send(cluster: &Cluster, _: &Case, frame: Bytes, user: &'stat
     Ok(answer_bytes)
 }
 
+/// Whether a node that has nothing else to do must answer: all but false logins, and a Produce of 100 MiB of names.
+pub(super) fn is_served(case: &Case) -> bool {
+    let is_all_names = case.name.starts_with("Produce ") && case.name.ends_with("LongWithin in array 0");
+    !case.name.starts_with("Sasl") && !is_all_names
+}
+
 /// Checks that no request was beyond a limit or malformed, and so missed its handler. A login may fail.
 pub(super) fn check_closings(cluster: &Cluster) -> Result<()> {
     let log = cluster.log_text(1)?;

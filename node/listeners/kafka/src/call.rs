@@ -1,18 +1,24 @@
 //! The connection context of one request's handler.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use kafka_protocol::protocol::Encodable;
-use skein_kafka::{ResponseError, StrBytes};
+use skein_kafka::{ResponseError, StrBytes, messages::describe_configs_response::DescribeConfigsResult};
 use skein_node_config::KafkaConfig;
 use skein_node_service::{Effect, Error, ErrorKind, RequestContext, Service, kafka::Fetcher};
 use skein_proto::node::Reason;
-use tokio::sync::{Mutex, watch};
+use tokio::{
+    sync::{Mutex, watch},
+    time,
+};
 
 use super::{memory::AnswerCharge, ranks::Rank};
 
 /// The largest structure in an answer, such as a configuration with its synonym, in memory.
 const ELEMENT_BYTES: usize = 256;
+
+/// How long a long poll goes on once its memory is wanted. Without that, idle consumers would wake each other for ever.
+const YIELD_AFTER: Duration = Duration::from_millis(100);
 
 /// The most partitions of one answer that get a message beside their error code.
 const MESSAGES_MAX: usize = 1_000;
@@ -45,7 +51,10 @@ impl Call<'_> {
             biased;
             // Cannot fail: the sender is borrowed.
             _ = hurry.wait_for(|is_hurried| *is_hurried) => {}
-            () = self.charge.wanted() => {}
+            () = async {
+                self.charge.wanted().await;
+                time::sleep(YIELD_AFTER).await;
+            } => {}
         }
     }
 
@@ -59,6 +68,13 @@ impl Call<'_> {
     /// Like [`Self::charge`], for a part that has been built.
     pub(super) async fn charge_for(&self, elements: usize, part: &(impl Encodable + Sync)) {
         self.charge(elements, part.compute_size(self.version).unwrap_or_default()).await;
+    }
+
+    /// Charges for a description, and returns whether there was memory for it. Its texts are mostly constants.
+    pub(super) async fn try_charge_for(&self, described: &DescribeConfigsResult) -> bool {
+        let synonyms: usize = described.configs.iter().map(|entry| size_of_val(&entry.synonyms[..])).sum();
+        let encoded = described.compute_size(self.version).unwrap_or_default();
+        self.charge.try_grow(size_of_val(&described.configs[..]) + synonyms + encoded).await
     }
 }
 

@@ -61,13 +61,14 @@ pub(super) async fn list_resources(
     }
     kafka.refresh_topics().await;
     for resource_type in types {
-        let names = match resource_type {
+        let names: Vec<String> = match resource_type {
             TOPIC => kafka.list_topics(call.context).await.into_iter().flatten().map(|of| of.name).collect(),
             BROKER | BROKER_LOGGER => kafka.cluster().brokers.iter().map(|of| of.id.to_string()).collect(),
             GROUP => kafka.configured_groups(call.context),
             CLIENT_METRICS => Vec::new(),
             _ => return response.with_error_code(ResponseError::UnsupportedVersion.code()),
         };
+        call.charge(names.len(), names.iter().map(String::len).sum()).await;
         let of_type = ConfigResource::default().with_resource_type(resource_type);
         response
             .config_resources
@@ -85,11 +86,19 @@ pub(super) async fn describe_configs(
     // Each once, so that a short request cannot ask for a huge answer.
     let resources =
         distinct(request.resources.iter().map(|of| ((of.resource_type, of.resource_name.as_str()), of)));
+    let mut has_room = true;
     for some in resources.chunks(TOPICS_AT_ONCE) {
         let describing =
             future::join_all(some.iter().map(|of| Box::pin(describe(call, context, of.item, &request))));
-        for result in describing.await {
-            call.charge_for(result.configs.len(), &result).await;
+        for mut result in describing.await {
+            result.configs.shrink_to_fit();
+            has_room = has_room && call.try_charge_for(&result).await;
+            if !has_room && result.error_code == 0 {
+                (result.error_code, result.configs) = (ResponseError::PolicyViolation.code(), Vec::new());
+                let message =
+                    "the node has no memory for so large an answer; ask for fewer resources at a time";
+                result.error_message = Some(StrBytes::from_static_str(message));
+            }
             response.results.push(result);
         }
     }

@@ -36,6 +36,7 @@ const OVERDRAFT_BYTES_MIN: usize = 64 << 20;
 /// A node's memory for answers.
 pub(super) struct AnswerMemory {
     pool: Arc<Semaphore>,
+    pool_bytes: usize,
     /// Has one permit.
     overdraft: Arc<Semaphore>,
     overdraft_bytes: usize,
@@ -71,6 +72,7 @@ impl AnswerMemory {
     pub(super) fn new(budget_bytes: usize) -> Self {
         Self {
             pool: Arc::new(Semaphore::new(budget_bytes / 2)),
+            pool_bytes: budget_bytes / 2,
             overdraft: Arc::new(Semaphore::new(1)),
             overdraft_bytes: budget_bytes.max(OVERDRAFT_BYTES_MIN),
             waiting: watch::Sender::new(()),
@@ -98,8 +100,13 @@ impl AnswerCharge<'_> {
     pub(super) async fn grow(&self, bytes: usize) {
         if let Err(refusal) = self.take(bytes).await {
             self.held().refusal = Some(refusal);
-            future::pending().await
+            future::pending::<()>().await;
         }
+    }
+
+    /// Charges more, and returns whether there was memory for it.
+    pub(super) async fn try_grow(&self, bytes: usize) -> bool {
+        self.take(bytes).await.is_ok()
     }
 
     /// Builds an answer for as long as it gets its memory.
@@ -166,7 +173,8 @@ impl AnswerCharge<'_> {
         node.contended.send_replace(());
         tokio::select! {
             biased;
-            Ok(permit) = Arc::clone(&node.pool).acquire_many_owned(permits(bytes)) => {
+            // A wait for more than the pool has would only keep it from others.
+            Ok(permit) = Arc::clone(&node.pool).acquire_many_owned(permits(bytes)), if bytes <= node.pool_bytes => {
                 merge(&mut self.held().pooled, permit);
             }
             Ok(permit) = Arc::clone(&node.overdraft).acquire_owned() => self.held().overdraft = Some((permit, bytes)),
@@ -189,8 +197,11 @@ impl AnswerCharge<'_> {
         (_, overdrawn): &mut (OwnedSemaphorePermit, usize),
         bytes: usize,
     ) -> Result<(), Closing> {
+        if *overdrawn + bytes > self.allowance.node.overdraft_bytes {
+            return Err(Closing::AnswerTooLarge);
+        }
         *overdrawn += bytes;
-        if *overdrawn > self.allowance.node.overdraft_bytes { Err(Closing::AnswerTooLarge) } else { Ok(()) }
+        Ok(())
     }
 
     fn held(&self) -> MutexGuard<'_, Held> {

@@ -204,9 +204,11 @@ async fn select(call: &Call<'_>, named: Option<Vec<(TopicName, Vec<i32>)>>) -> V
         .into_iter()
         .map(|topic| (TopicName(StrBytes::from_string(topic.name.clone())), topic))
         .collect();
+    let is_for_all = named.is_none();
     let all = |topic: &TopicView| (0..).take(topic.partitions.len()).collect();
     let named =
         named.unwrap_or_else(|| topics.iter().map(|(name, topic)| (name.clone(), all(topic))).collect());
+    call.charge(if is_for_all { named.iter().map(|(_, all)| 1 + all.len()).sum() } else { 0 }, 0).await;
     let mut merged = BTreeMap::<_, BTreeSet<_>>::new();
     for (name, partitions) in named {
         merged.entry(name).or_default().extend(partitions);

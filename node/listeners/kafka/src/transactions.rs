@@ -109,7 +109,10 @@ pub(super) async fn describe(
 
 pub(super) async fn list(call: &Call<'_>, request: ListTransactionsRequest) -> ListTransactionsResponse {
     let listed = call.service.kafka().list_transactions(call.context, request).await;
-    listed.unwrap_or_else(|error| ListTransactionsResponse::default().with_error_code(error.code()))
+    let response =
+        listed.unwrap_or_else(|error| ListTransactionsResponse::default().with_error_code(error.code()));
+    call.charge_for(response.transaction_states.len(), &response).await;
+    response
 }
 
 pub(super) async fn describe_producers(
@@ -118,7 +121,9 @@ pub(super) async fn describe_producers(
 ) -> DescribeProducersResponse {
     let keys: Vec<_> =
         request.topics.iter().flat_map(|of| keys_of(&of.name, &of.partition_indexes)).collect();
-    let mut described = call.service.kafka().describe_producers(call.context, &keys).await.into_iter();
+    let described = call.service.kafka().describe_producers(call.context, &keys).await;
+    call.charge(described.iter().flatten().map(Vec::len).sum(), 0).await;
+    let mut described = described.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partition_indexes.iter().zip(&mut described).map(|(index, producers)| {
             PartitionResponse::default()

@@ -13,7 +13,10 @@ use crate::call::Call;
 
 pub(crate) async fn list_groups(call: &Call<'_>, request: ListGroupsRequest) -> ListGroupsResponse {
     let listed = call.service.kafka().list_coordinated(call.context, &request).await;
-    ListGroupsResponse::default().with_error_code(code_of(&listed)).with_groups(listed.unwrap_or_default())
+    let response = ListGroupsResponse::default().with_error_code(code_of(&listed));
+    let response = response.with_groups(listed.unwrap_or_default());
+    call.charge_for(response.groups.len(), &response).await;
+    response
 }
 
 pub(crate) async fn describe_groups(
