@@ -67,7 +67,7 @@ fn the_expressions_of_rabbitmqs_users_work_on_the_longest_names() {
 #[test]
 fn an_expression_that_runs_out_of_steps_matches_nothing_even_if_it_is_negated() {
     let name = "a".repeat(255);
-    for pattern in [r"^(?!(a|aa)*\1b)", r"(?:(?=.*$)){200}b|$"] {
+    for pattern in [r"^(?!(a|aa)*\1b)", r"(?:(?=.*$)x?){200}b|$"] {
         let (regex, mut steps_left) = (Regex::new(pattern).unwrap(), 3 * STEPS_MAX);
         assert!(regex.is_match("aa") && !regex.is_match(&name), "{pattern}");
         assert_eq!((regex.is_match_within(&name, &mut steps_left), steps_left), (None, 2 * STEPS_MAX));
