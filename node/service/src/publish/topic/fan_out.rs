@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
+use bit_set::BitSet;
 use bytes::{Bytes, BytesMut};
 use skein_node_core::batch::{self, Fields};
+use skein_node_service_base::time_slice::TimeSlice;
 use skein_proto::ids::QueueId;
 
 /// A batch, divided among queues.
@@ -12,28 +14,68 @@ pub(in crate::publish) struct FanOut {
     batch: Bytes,
     /// Where each message lies in the batch.
     messages: Vec<Range<usize>>,
-    /// The indexes of the messages that each queue gets, in rising order.
-    pub(in crate::publish) indexes: BTreeMap<QueueId, Vec<u32>>,
+    /// The messages that each queue gets.
+    pub(in crate::publish) selections: BTreeMap<QueueId, Selection>,
     /// How many messages no queue gets.
     pub(in crate::publish) unrouted: u32,
+}
+
+/// Some messages of a batch, one bit for each. As lists of indexes, those of a full batch for all queues of a topic
+/// would take 625 MiB.
+#[derive(Debug, Default)]
+pub(in crate::publish) struct Selection(BitSet);
+
+impl Selection {
+    pub(in crate::publish) fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the indexes of the messages, in rising order.
+    pub(in crate::publish) fn indexes(&self) -> Vec<u32> {
+        self.0.iter().map(|index| u32::try_from(index).expect("a checked batch has few messages")).collect()
+    }
 }
 
 impl FanOut {
     /// Divides a checked batch among the queues of a topic. `route` sets the queues that get an encoded message.
     pub(in crate::publish) fn of(batch: Bytes, mut route: impl FnMut(&[u8], &mut Vec<QueueId>)) -> Self {
-        let mut fan_out = Self { messages: Vec::new(), indexes: BTreeMap::new(), unrouted: 0, batch };
-        let mut queues = Vec::new();
-        let mut end = 0;
-        for (index, (whole, message)) in (0..).zip(batch::encoded_messages(&fan_out.batch)) {
+        let (mut fan_out, mut queues) = (Self::undivided(batch), Vec::new());
+        for (whole, message) in batch::encoded_messages(&fan_out.batch.clone()) {
             route(message, &mut queues);
-            fan_out.unrouted += u32::from(queues.is_empty());
-            for queue in &queues {
-                fan_out.indexes.entry(*queue).or_default().push(index);
-            }
-            fan_out.messages.push(end..end + whole.len());
-            end += whole.len();
+            fan_out.add_next(whole.len(), &queues);
         }
         fan_out
+    }
+
+    /// Does the same without a bound on the number of copies, so other tasks run in between.
+    pub(super) async fn in_slices(batch: Bytes, mut route: impl FnMut(&[u8], &mut Vec<QueueId>)) -> Self {
+        /// So many copies share one look at the clock.
+        const COPIES_PER_CHECK: usize = 1_024;
+        let (mut fan_out, mut queues) = (Self::undivided(batch), Vec::new());
+        let (mut slice, mut copies) = (TimeSlice::begin(), 0);
+        for (whole, message) in batch::encoded_messages(&fan_out.batch.clone()) {
+            route(message, &mut queues);
+            fan_out.add_next(whole.len(), &queues);
+            copies += queues.len().max(1);
+            if copies >= COPIES_PER_CHECK {
+                copies = 0;
+                slice.yield_if_over().await;
+            }
+        }
+        fan_out
+    }
+
+    fn undivided(batch: Bytes) -> Self {
+        Self { batch, messages: Vec::new(), selections: BTreeMap::new(), unrouted: 0 }
+    }
+
+    fn add_next(&mut self, bytes: usize, queues: &[QueueId]) {
+        self.unrouted += u32::from(queues.is_empty());
+        for queue in queues {
+            self.selections.entry(*queue).or_default().0.insert(self.messages.len());
+        }
+        let start = self.messages.last().map_or(0, |message| message.end);
+        self.messages.push(start..start + bytes);
     }
 
     /// Gives all messages of a checked batch to one queue.
@@ -104,10 +146,23 @@ mod tests {
         let fan_out =
             FanOut::of(batch.clone(), |message, queues| table.queues_of(&Fields::of(message), queues));
         assert_eq!(fan_out.unrouted, 1);
-        let indexes: Vec<_> = fan_out.indexes.values().cloned().collect();
+        let indexes: Vec<_> = fan_out.selections.values().map(Selection::indexes).collect();
         assert_eq!(indexes, [vec![0, 3], vec![0, 1, 3]]);
         let share = MessageBatch::decode(fan_out.share(&indexes[1])).unwrap().messages;
         assert_eq!(share, [0, 1, 3].map(|index: usize| messages[index].clone()));
         assert_eq!(fan_out.share(&[0, 1, 2, 3]).as_ptr(), batch.as_ptr());
+    }
+
+    #[tokio::test]
+    async fn a_copy_takes_no_more_than_two_bits_until_it_is_sent() {
+        const MESSAGES: usize = 4_096;
+        let batch = MessageBatch { messages: vec![Message::default(); MESSAGES] }.encode_to_vec();
+        let all: Vec<_> = (1..=20).map(QueueId::new).collect();
+        let fan_out = FanOut::in_slices(batch.into(), |_, queues| queues.clone_from(&all)).await;
+        assert!(fan_out.selections.keys().eq(&all));
+        for selection in fan_out.selections.values() {
+            assert_eq!(selection.count(), MESSAGES);
+            assert!(selection.0.capacity() <= 2 * MESSAGES);
+        }
     }
 }

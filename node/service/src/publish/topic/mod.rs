@@ -12,7 +12,7 @@ mod unrouted;
 
 pub use self::unrouted::UNROUTED;
 pub(super) use self::{
-    fan_out::FanOut,
+    fan_out::{FanOut, Selection},
     partitioner::Partitioner,
     publish::{TopicPublisher, not_routed},
     queue_sink::known_partitions,

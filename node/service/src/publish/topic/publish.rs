@@ -224,7 +224,7 @@ impl TopicSession {
         if self.only.is_none() && self.connector.router.may_miss_changes() {
             self.connector.router.check_catalog().await?;
         }
-        let mut fan_out = self.fan_out(batch)?;
+        let mut fan_out = self.fan_out(batch).await?;
         let unrouted = fan_out.unrouted;
         if self.mandatory && unrouted > 0 {
             return Err(not_routed(&self.topic, unrouted));
@@ -283,10 +283,10 @@ impl TopicSession {
                 by_queue.extend(queues);
             }
         }
-        for (queue, indexes) in by_queue {
+        for (queue, selection) in by_queue {
             // `None` if the queue was deleted a moment ago, with its bindings.
             if let Some(sink) = self.sink(queue).await? {
-                sink.send(sequence, batch, &indexes, &mut sent.confirmed).await?;
+                sink.send(sequence, batch, &selection.indexes(), &mut sent.confirmed).await?;
             }
         }
         Ok(())
@@ -306,7 +306,7 @@ impl TopicSession {
     }
 
     /// Divides a batch as the topic routes now. Drops the sinks of queues that can get nothing any more.
-    fn fan_out(&mut self, batch: Bytes) -> Result<FanOut, Error> {
+    async fn fan_out(&mut self, batch: Bytes) -> Result<FanOut, Error> {
         if let Some(queue) = self.only {
             return Ok(FanOut::for_queue(batch, queue));
         }
@@ -331,12 +331,13 @@ impl TopicSession {
             Ok(table)
         })?;
         // The catalog is locked for one message at a time, and not at all for a topic that has only filters.
-        Ok(FanOut::of(batch, |message, queues| match &only_filters {
+        let fan_out = FanOut::in_slices(batch, |message, queues| match &only_filters {
             Some(table) => table.queues_of(&Fields::of(message), queues),
             None => {
                 catalog.with_catalog(|catalog| tables.route(catalog, &self.topic, message, queues));
             }
-        }))
+        });
+        Ok(fan_out.await)
     }
 
     /// Takes the shares out of a divided batch, and sorts them by their ways. Refuses a batch that a queue with
@@ -344,7 +345,7 @@ impl TopicSession {
     fn plan(&self, fan_out: &mut FanOut) -> Result<Plan, Error> {
         let catalog = self.handles.groups.catalog().replica();
         let mut plan = Plan::default();
-        for (queue, indexes) in std::mem::take(&mut fan_out.indexes) {
+        for (queue, selection) in std::mem::take(&mut fan_out.selections) {
             let found = catalog.with_catalog(|catalog| {
                 let known = catalog.queue(catalog.queue_name(queue)?)?;
                 let compacted = known.settings.compaction.as_ref().and_then(|_| catalog.target_name(queue));
@@ -353,14 +354,16 @@ impl TopicSession {
             // `None` if the queue was deleted a moment ago, with its bindings.
             let Some((shard, compacted)) = found else { continue };
             if let Some(name) = compacted
-                && let Some(index) =
-                    indexes.iter().find(|index| fan_out.fields(**index).compaction_key().is_none())
+                && let Some(index) = selection
+                    .indexes()
+                    .into_iter()
+                    .find(|index| fan_out.fields(*index).compaction_key().is_none())
             {
-                return Err(queue_writer::no_key(*index as usize, &name));
+                return Err(queue_writer::no_key(index as usize, &name));
             }
             match shard {
-                Some(shard) => plan.by_shard.entry(shard).or_default().push((queue, indexes)),
-                None => plan.by_queue.push((queue, indexes)),
+                Some(shard) => plan.by_shard.entry(shard).or_default().push((queue, selection)),
+                None => plan.by_queue.push((queue, selection)),
             }
         }
         Ok(plan)

@@ -8,7 +8,7 @@ use skein_node_service_base::{Error, ErrorKind, NodeHandles, forwarding::PUBLISH
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::{
-    fan_out::FanOut,
+    fan_out::{FanOut, Selection},
     shard_writer::ShardWriter,
     target::{ConfirmFuture, Connector, Upstream},
     unconfirmed::{ConfirmedCount, UnconfirmedBatches},
@@ -22,8 +22,8 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// The most shares that travel together: a quarter of the commands that an entry should hold.
 const REQUEST_SHARES_MAX: usize = 1_024;
 
-/// Queues, each with the indexes of the messages that it gets.
-pub(super) type QueueShares = Vec<(QueueId, Vec<u32>)>;
+/// Queues, each with the messages that it gets.
+pub(super) type QueueShares = Vec<(QueueId, Selection)>;
 
 /// The shards that one producer has reached.
 pub(super) struct ShardSinks {
@@ -113,7 +113,8 @@ impl ShardSinks {
     ) -> Result<(), Error> {
         let sink = self.sinks.get_mut(&shard).and_then(Option::as_mut).expect("the shard is reached");
         let (mut shares, mut bytes) = (Vec::with_capacity(queues.len().min(REQUEST_SHARES_MAX)), 0);
-        for (queue, indexes) in queues {
+        for (queue, selection) in queues {
+            let indexes = selection.indexes();
             let batch = batch.share(&indexes);
             let share_bytes = queue_writer::admitted_bytes(&batch, indexes.len());
             let is_full = bytes + share_bytes > REQUEST_BYTES_MAX || shares.len() == REQUEST_SHARES_MAX;

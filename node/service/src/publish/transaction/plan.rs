@@ -23,7 +23,7 @@ use super::{interrupted, malformed_token, other_run, too_large};
 use crate::publish::{
     Parts,
     destination::{DestinationQuery, ResolvedDestination},
-    topic::{FanOut, Partitioner, UNROUTED, is_not_found, known_partitions, not_routed},
+    topic::{FanOut, Partitioner, Selection, UNROUTED, is_not_found, known_partitions, not_routed},
 };
 
 /// The most bytes that a native transaction stores, counting each copy that a topic makes.
@@ -194,8 +194,8 @@ impl Plan {
             count if named.mandatory => return Err(not_routed(name, count)),
             count => self.unrouted.push((name.clone(), count)),
         }
-        let routed_copies =
-            u32::try_from(fan_out.indexes.values().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
+        let routed_copies = u32::try_from(fan_out.selections.values().map(Selection::count).sum::<usize>())
+            .unwrap_or(u32::MAX);
         self.confirms.push(Confirm { routed_copies, unrouted_messages, ..confirm });
         self.add_fan_out(node, fan_out, named.ignore_message_ids)
     }
@@ -273,9 +273,10 @@ impl Plan {
     }
 
     fn add_fan_out(&mut self, node: &Parts, mut fan_out: FanOut, ignores_ids: bool) -> Result<(), Error> {
-        let by_queue = mem::take(&mut fan_out.indexes);
+        let by_queue = mem::take(&mut fan_out.selections);
         let (batch, turn) = (Arc::new(fan_out), node.handles.connections.env().random().u64());
-        for (queue, indexes) in by_queue {
+        for (queue, selection) in by_queue {
+            let indexes = selection.indexes();
             let known = known_partitions(&node.handles.groups, queue);
             let (queues, partitioner) = known.ok_or_else(|| interrupted("a queue was deleted"))?;
             let partitions = partitioner.as_ref().map_or(0, Partitioner::partitions);
