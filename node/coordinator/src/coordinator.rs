@@ -207,10 +207,10 @@ impl Coordinator {
         }
     }
 
-    /// Returns the topics that a share group's members subscribe to, and that are not among those yet.
-    pub fn awaited_share_topics(&self, group: &str) -> Vec<String> {
+    /// Returns the topics that a member of a share group subscribes to, and that are not among those yet.
+    pub fn awaited_share_topics(&self, group: &str, member: &str) -> Vec<String> {
         match self.group(group) {
-            Some(Group::Consumer(group)) if group.is_share() => group.awaited_topics().into_iter().collect(),
+            Some(Group::Consumer(group)) if group.is_share() => group.awaited_topics(member),
             _ => Vec::new(),
         }
     }

@@ -96,8 +96,8 @@ impl ConsumerGroup {
         self.share_topics.iter().cloned().collect()
     }
 
-    pub(crate) fn awaited_topics(&self) -> BTreeSet<String> {
-        let named = self.members.values().flat_map(|member| &member.profile.topics);
+    pub(crate) fn awaited_topics(&self, id: &str) -> Vec<String> {
+        let named = self.members.get(id).into_iter().flat_map(|member| &member.profile.topics);
         named.filter(|topic| !self.share_topics.contains(*topic)).cloned().collect()
     }
 
@@ -328,6 +328,13 @@ impl ConsumerGroup {
         let Some(member) = self.members.get_mut(id) else { return false };
         if self.is_share {
             member.epoch = self.epoch;
+            // Only a member's own heartbeat adds its topics, because only then are its rights known.
+            for topic in &member.profile.topics {
+                if self.subscriptions.topics.contains_key(topic) && !self.share_topics.contains(topic) {
+                    self.share_topics.insert(topic.clone());
+                    context.must_store = true;
+                }
+            }
             return false;
         }
         let must_follow = is_small || member.is_classic();
@@ -450,7 +457,7 @@ impl ConsumerGroup {
         context.must_store = true;
         self.subscriptions.retain_used(self.members.values().map(|member| &member.profile));
         if self.is_share {
-            return self.share_topics.extend(self.subscriptions.topics.keys().cloned());
+            return;
         }
         let candidates = self.members.iter().map(|(id, member)| Candidate {
             id,

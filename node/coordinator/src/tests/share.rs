@@ -41,6 +41,20 @@ fn an_empty_share_group_keeps_its_type_and_its_topics() {
 }
 
 #[test]
+fn a_new_topic_is_added_only_by_a_heartbeat_of_its_subscriber() {
+    let mut rig = share_group();
+    let epoch = rig.beat(subscribe("b", &["later"])).member_epoch;
+    rig.catalog.set("later", 1);
+    rig.beat(beat("a", 1));
+    assert_eq!(rig.coordinator.share_topics(GROUP).unwrap(), ["t"]);
+    let awaited = ["a", "b"].map(|member| rig.coordinator.awaited_share_topics(GROUP, member));
+    assert_eq!(awaited, [vec![], vec!["later"]]);
+    rig.beat(beat("b", epoch));
+    rig.fail_over();
+    assert_eq!(rig.coordinator.share_topics(GROUP).unwrap(), ["later", "t"]);
+}
+
+#[test]
 fn a_configured_session_timeout_outlives_the_coordinator() {
     let mut rig = share_group();
     (rig.options.session_timeout_ms, rig.options.heartbeat_interval_ms) = (Some(90_000), Some(60_000));

@@ -78,10 +78,14 @@ impl KafkaService {
                 self.allow_for_group(context, call, Action::Subscribe, topic).await?;
             }
             if is_share && heartbeat.member_epoch >= 0 {
-                // Any heartbeat adds the topics that have been created since a member subscribed to them.
-                let mut added = term.with(|groups| Ok(groups.coordinator.awaited_share_topics(&group)))?;
-                added.retain(|name| self.with_topics(context, |topics| topics.by_name(name)).is_some());
-                added.extend(topics.iter().map(|topic| topic.as_str().to_owned()));
+                let mut added: Vec<_> = topics.iter().map(|topic| topic.as_str().to_owned()).collect();
+                if heartbeat.subscribed_topic_names.is_none() {
+                    // It adds the topics that have been created since the member subscribed to them.
+                    let member = heartbeat.member_id.as_str();
+                    added =
+                        term.with(|groups| Ok(groups.coordinator.awaited_share_topics(&group, member)))?;
+                    added.retain(|name| self.with_topics(context, |topics| topics.by_name(name)).is_some());
+                }
                 self.allow_share_subscription(context, &heartbeat.group_id, &added).await?;
             }
         }
