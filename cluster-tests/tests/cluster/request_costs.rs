@@ -83,6 +83,7 @@ async fn no_kafka_request_takes_a_node_down() {
 #[tokio::test]
 async fn no_grpc_or_amqp_request_takes_a_node_down() {
     on_capped_node(async |cluster| {
+        grpc::check_refusal_in_stream(cluster).await?;
         sweep(cluster, &amqp::cases()?, amqp::send).await?;
         check_budgets(cluster)?;
         // The flow-control windows of HTTP/2 are outside of the budgets.

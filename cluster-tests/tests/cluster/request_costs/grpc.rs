@@ -7,7 +7,15 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 use skein_cluster_tests::{cluster::Cluster, security::basic};
-use skein_proto::{DESCRIPTORS, limits::LARGE_GRPC_MESSAGE_BYTES_MAX};
+use skein_proto::{
+    DESCRIPTORS, REASON_TRAILER,
+    broker::{
+        ConsumeRequest, OffsetRange, StreamSettle, Subscribe, broker_client::BrokerClient, consume_request,
+    },
+    limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{
     Code, Status,
     body::Body,
@@ -16,7 +24,7 @@ use tonic::{
 };
 
 use super::{
-    Case, ERROR_BYTES_MAX, PASSWORD,
+    Case, ERROR_BYTES_MAX, KNOWN, PASSWORD,
     shape::{self, Format, Shape},
 };
 
@@ -41,6 +49,28 @@ pub(super) fn cases() -> Result<Vec<Case>> {
         }
     }
     Ok(cases)
+}
+
+/// Checks that a stream ends with the refusal of a later message, and not as a success.
+pub(super) async fn check_refusal_in_stream(cluster: &Cluster) -> Result<()> {
+    let subscribe =
+        Subscribe { queue: KNOWN.to_owned(), group: "refused".to_owned(), ..Subscribe::default() };
+    let settle = StreamSettle { acks: vec![OffsetRange::default(); 200_000], ..StreamSettle::default() };
+    let request = |request| ConsumeRequest { request: Some(request) };
+    let (requests, outgoing) = mpsc::unbounded_channel();
+    requests.send(request(consume_request::Request::Subscribe(subscribe)))?;
+    let mut broker = BrokerClient::new(cluster.admin_channel(1)?);
+    let mut responses = broker.consume(UnboundedReceiverStream::new(outgoing)).await?.into_inner();
+    requests.send(request(consume_request::Request::Settle(settle)))?;
+    let refusal = loop {
+        match responses.message().await {
+            Ok(response) => ensure!(response.is_some(), "the stream has ended as a success"),
+            Err(refusal) => break refusal,
+        }
+    };
+    let reason = refusal.metadata().get(REASON_TRAILER);
+    ensure!(reason.is_some_and(|reason| reason == "BATCH_TOO_LARGE"), "{refusal}");
+    Ok(())
 }
 
 /// A type that contains itself is empty there.

@@ -36,12 +36,12 @@ impl Broker for BrokerService {
         let agent = request.metadata().get("user-agent");
         let may_be_library = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"));
         let (context, failover) = (context_of(&mut request)?, failover_of(&request)?);
-        let (PublishRequest { request: Some(Open(open)) }, batches) =
+        let (PublishRequest { request: Some(Open(open)) }, batches, failure) =
             split_first(request.into_inner()).await?
         else {
             return Err(wrong_first_message("a publish stream begins with open; send PublishOpen first"));
         };
-        let responses = self.0.service()?.publish(&context, open, batches, failover).await?;
+        let responses = failure.after(self.0.service()?.publish(&context, open, batches, failover).await?);
         Ok(status::stream(if may_be_library {
             responses.map_err(status::forgotten_as_gap).boxed()
         } else {
@@ -55,13 +55,13 @@ impl Broker for BrokerService {
     ) -> Result<Response<Self::ConsumeStream>, Status> {
         let (context, failover, body) =
             (context_of(&mut request)?, failover_of(&request)?, BodySlot::of(&request));
-        let (ConsumeRequest { request: Some(Subscribe(subscribe)) }, requests) =
+        let (ConsumeRequest { request: Some(Subscribe(subscribe)) }, requests, failure) =
             split_first(request.into_inner()).await?
         else {
             return Err(wrong_first_message("a consume stream begins with subscribe; send Subscribe first"));
         };
         let responses = self.0.service()?.consume(&context, subscribe, requests, failover).await?;
-        Ok(deliveries(body, responses))
+        Ok(deliveries(body, failure.after(responses)))
     }
 
     async fn send(&self, mut request: Request<SendRequest>) -> Result<Response<SendResponse>, Status> {

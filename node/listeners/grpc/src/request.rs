@@ -1,12 +1,18 @@
 //! Reads what the service needs from a gRPC request.
 
-use std::time::Duration;
+use std::{
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use futures::{StreamExt as _, stream};
 use percent_encoding::percent_decode;
 use skein_node_env::net::ConnectionInfo;
-use skein_node_service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests};
-use skein_proto::{FAILOVER_METADATA, NAMESPACE_METADATA, limits::is_valid_name, node::Reason};
+use skein_node_service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests, Responses};
+use skein_proto::{
+    FAILOVER_METADATA, NAMESPACE_METADATA, REASON_TRAILER, limits::is_valid_name, node::Reason,
+};
+use tokio::sync::oneshot;
 use tonic::{
     Extensions, Request, Status, Streaming, codegen::http::HeaderMap, transport::server::TcpConnectInfo,
 };
@@ -56,17 +62,48 @@ pub(super) fn failover_of<T>(request: &Request<T>) -> Result<FailoverBy, Error> 
     }
 }
 
-/// Returns the first message of a stream, which says what the stream is for, and the rest. A stream that breaks later
-/// just ends: its client is gone.
+/// Why the requests of a stream have ended, unless the client has ended them.
+pub(super) struct ReadFailure(oneshot::Receiver<Status>);
+
+impl ReadFailure {
+    /// Ends the responses with the failure, so that a client does not take a refused message for a stored one.
+    pub(super) fn after<T: Send + 'static>(mut self, responses: Responses<T>) -> Responses<T> {
+        let failure = move |_: &mut Context<'_>| {
+            Poll::Ready(self.0.try_recv().ok().map(|status| Err(error_of(&status))))
+        };
+        responses.chain(stream::poll_fn(failure)).boxed()
+    }
+}
+
+fn error_of(status: &Status) -> Error {
+    let kind = ErrorKind::from_code(status.code() as i32).unwrap_or(ErrorKind::Internal);
+    let reason =
+        status.metadata().get(REASON_TRAILER).and_then(|name| Reason::from_str_name(name.to_str().ok()?));
+    Error::new(kind, reason.unwrap_or(Reason::Unspecified), status.message())
+}
+
+/// Returns the first message of a stream, which says what the stream is for, and the rest. The rest ends at a message
+/// that cannot be read.
 pub(super) async fn split_first<T: Send + 'static>(
     mut inbound: Streaming<T>,
-) -> Result<(T, Requests<T>), Status> {
+) -> Result<(T, Requests<T>, ReadFailure), Status> {
     let first = tokio::time::timeout(OPEN_WAIT_MAX, inbound.message()).await.map_err(|_| {
         wrong_first_message("the stream did not say what it is for; send its first message at once")
     })??;
     let first = first.ok_or_else(|| wrong_first_message("the stream ended before it said what it is for"))?;
-    let rest = stream::poll_fn(move |cx| inbound.poll_next_unpin(cx).map(|next| next?.ok()));
-    Ok((first, rest.fuse().boxed()))
+    let (report, failure) = oneshot::channel();
+    let mut report = Some(report);
+    let rest = stream::poll_fn(move |cx| {
+        inbound.poll_next_unpin(cx).map(|next| match next? {
+            Ok(message) => Some(message),
+            Err(status) => {
+                // Fails when the responses have ended.
+                let _ = report.take()?.send(status);
+                None
+            }
+        })
+    });
+    Ok((first, rest.fuse().boxed(), ReadFailure(failure)))
 }
 
 pub(super) fn wrong_first_message(message: &str) -> Status {

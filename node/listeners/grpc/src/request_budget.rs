@@ -9,6 +9,9 @@ use std::{
 use skein_node_service::{Error, ErrorKind};
 use skein_proto::node::Reason;
 
+/// So many bytes of a connection's calls together are not charged, so that others cannot keep out its ordinary requests.
+const CONNECTION_FREE_BYTES: usize = 4 << 20;
+
 /// A node's budget, of which one connection gets half. It is charged for each request that has it as an extension.
 /// Clones share it.
 #[derive(Clone)]
@@ -19,7 +22,9 @@ pub struct RequestBudget {
 
 #[derive(Default)]
 struct Usage {
+    /// The charged bytes.
     bytes: usize,
+    /// Includes the free bytes.
     by_connection: BTreeMap<SocketAddr, usize>,
 }
 
@@ -51,10 +56,14 @@ impl Share {
         }
         let RequestBudget { bytes_max, usage } = &self.budget;
         let mut usage = usage.lock().unwrap_or_else(PoisonError::into_inner);
-        usage.bytes = usage.bytes + bytes - old;
-        let own = usage.by_connection.remove(&self.connection).unwrap_or(0) + bytes - old;
+        let before = usage.by_connection.remove(&self.connection).unwrap_or(0);
+        let own = before + bytes - old;
         usage.by_connection.extend((own > 0).then_some((self.connection, own)));
-        if bytes < old || usage.bytes == bytes || (usage.bytes <= *bytes_max && own <= bytes_max / 2) {
+        let charged = own.saturating_sub(CONNECTION_FREE_BYTES);
+        usage.bytes = usage.bytes + charged - before.saturating_sub(CONNECTION_FREE_BYTES);
+        let is_alone = own == bytes && usage.bytes == charged;
+        if bytes < old || charged == 0 || is_alone || (usage.bytes <= *bytes_max && charged <= bytes_max / 2)
+        {
             return Ok(());
         }
         let message =
@@ -72,17 +81,18 @@ impl Drop for Share {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{CONNECTION_FREE_BYTES as FREE, *};
 
     #[test]
     fn one_connection_gets_half_unless_its_call_is_alone() {
         let budget = RequestBudget::new(100);
         let share = |port: u16| budget.clone().share(([127, 0, 0, 1], port).into());
         let mut first = share(1);
-        first.set(200).unwrap();
-        assert!(share(2).set(1).is_err());
-        first.set(40).unwrap();
-        assert!(share(1).set(11).is_err() && share(2).set(50).is_ok());
+        first.set(FREE + 200).unwrap();
+        assert!(share(2).set(FREE + 1).is_err() && share(2).set(FREE).is_ok());
+        first.set(FREE + 40).unwrap();
+        // Another call of the connection has no free bytes of its own.
+        assert!(share(1).set(11).is_err() && share(2).set(FREE + 50).is_ok());
         drop(first);
         let usage = budget.usage.lock().unwrap();
         assert_eq!((usage.bytes, usage.by_connection.len()), (0, 0));

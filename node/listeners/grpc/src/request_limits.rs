@@ -20,11 +20,11 @@ use tonic::{Status, body::Body, codegen::http::request::Parts};
 
 use super::request_budget::{RequestBudget, Share};
 
-/// So much of a message is not charged. In a stream, that is any ordinary batch: a refusal would end the stream.
-const FREE_BYTES: usize = 1 << 20;
-const STREAM_FREE_BYTES: usize = BATCH_BYTES_MAX + FREE_BYTES;
+/// So much of a stream's later messages is not charged: any ordinary batch, because a refusal would end the stream.
+/// These are read only after the first message has passed the guard and the limit on streams.
+const STREAM_FREE_BYTES: usize = BATCH_BYTES_MAX + (1 << 20);
 
-/// How long the rest may take: the largest message at 3 Mbit/s.
+/// How long a message that is charged may take: the largest message at 3 Mbit/s.
 const SEND_WITHIN: Duration = Duration::from_mins(1);
 
 /// The most elements of one message: a resumed consumer may name two thirds as many. Some 20 MiB when decoded.
@@ -88,7 +88,7 @@ struct Limited {
     body: Body,
     scanner: Scanner,
     share: Option<Share>,
-    free_bytes: usize,
+    is_stream: bool,
     /// When a message that is charged must have arrived.
     due: Option<Instant>,
 }
@@ -99,8 +99,7 @@ pub(super) fn limit(head: &mut Parts, body: Body) -> Body {
     let connection = head.extensions.get::<ConnectionInfo>().map(|connection| connection.remote_addr);
     let share = head.extensions.remove::<RequestBudget>().zip(connection);
     let share = share.map(|(budget, connection)| budget.share(connection));
-    let free_bytes = if is_stream { STREAM_FREE_BYTES } else { FREE_BYTES };
-    let limited = Limited { body, scanner: Scanner::new(request), share, free_bytes, due: None };
+    let limited = Limited { body, scanner: Scanner::new(request), share, is_stream, due: None };
     Body::new(StreamBody::new(stream::try_unfold(limited, Limited::next)))
 }
 
@@ -115,7 +114,8 @@ impl Limited {
             return Err(too_many());
         }
         // Only bytes that have arrived count, so that a false length takes nothing from others.
-        let charged = self.scanner.unfinished_bytes().saturating_sub(self.free_bytes);
+        let free_bytes = if self.is_stream && self.scanner.is_past_first() { STREAM_FREE_BYTES } else { 0 };
+        let charged = self.scanner.unfinished_bytes().saturating_sub(free_bytes);
         if let Some(share) = &mut self.share {
             share.set(charged)?;
         }
@@ -125,7 +125,7 @@ impl Limited {
 }
 
 fn too_slow() -> Status {
-    let message = "a large request has come too slowly, and nothing was done";
+    let message = "a request has come too slowly, and nothing was done";
     Error::new(ErrorKind::DeadlineExceeded, Reason::Unspecified, message).into()
 }
 
@@ -168,6 +168,12 @@ impl Scanner {
     fn new(request: usize) -> Self {
         let (open, expects) = (Vec::new(), Expects::Prefix);
         Self { request, position: 0, skip: 0, start: 0, open, expects, number: (0, 0), elements: 0 }
+    }
+
+    /// Whether a second message has begun.
+    const fn is_past_first(&self) -> bool {
+        const PREFIX_BYTES: u64 = 5;
+        self.start > PREFIX_BYTES
     }
 
     /// Returns how much has arrived of a message that is not whole yet.
@@ -277,7 +283,7 @@ mod tests {
         let mut scanner = Scanner::new(request);
         for (piece, unfinished) in [(0..3, 0), (3..1_005, 1_000), (1_005..message.len(), 0), (0..7, 2)] {
             assert!(scanner.scan(&message[piece]));
-            assert_eq!(scanner.unfinished_bytes(), unfinished);
+            assert_eq!((scanner.unfinished_bytes(), scanner.is_past_first()), (unfinished, unfinished == 2));
         }
     }
 
