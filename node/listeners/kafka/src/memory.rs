@@ -99,14 +99,22 @@ impl AnswerCharge<'_> {
     /// Charges more. If there is no memory, it never returns, and [`Self::unless_refused`] ends the request.
     pub(super) async fn grow(&self, bytes: usize) {
         if let Err(refusal) = self.take(bytes).await {
-            self.held().refusal = Some(refusal);
-            future::pending::<()>().await;
+            self.refuse::<()>(refusal).await;
         }
     }
 
-    /// Charges more, and returns whether there was memory for it.
+    /// Like [`Self::grow`], but returns `false` if the answer would be too large even for an idle node.
     pub(super) async fn try_grow(&self, bytes: usize) -> bool {
-        self.take(bytes).await.is_ok()
+        match self.take(bytes).await {
+            Ok(()) => true,
+            Err(Closing::AnswerTooLarge) => false,
+            Err(refusal) => self.refuse(refusal).await,
+        }
+    }
+
+    fn refuse<T>(&self, refusal: Closing) -> future::Pending<T> {
+        self.held().refusal = Some(refusal);
+        future::pending()
     }
 
     /// Builds an answer for as long as it gets its memory.
