@@ -32,6 +32,17 @@ class Awaitable:
         yield
 
 
+class AsyncCursor:
+    def __aiter__(self):
+        return self
+
+    async def __anext__(self):
+        raise StopAsyncIteration
+
+    async def fetchone(self):
+        return None
+
+
 DEFERRING = [
     lambda *_: coroutine(),
     lambda *_: {"a": [[coroutine()]]},
@@ -86,7 +97,7 @@ def test_other_results_are_ignored(client, name):
     cycle.append(cycle)
     with contextlib.closing(sqlite3.connect(":memory:", check_same_thread=False)) as db:
         worker = threading.Thread(
-            target=client.process, args=(name, "store", lambda *_: (db.execute("select 1"), cycle))
+            target=client.process, args=(name, "store", lambda *_: (db.execute("select 1"), AsyncCursor(), cycle))
         )
         worker.start()
         until(lambda: client.get_group(name, "store").unacked_messages == 0)

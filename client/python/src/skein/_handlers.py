@@ -3,7 +3,6 @@
 import concurrent.futures
 import functools
 import inspect
-import io
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from typing import TypeGuard, TypeVar
 
@@ -60,8 +59,8 @@ def _is_deferred(value: object) -> bool:
     # A publish or a settlement has been made, whether anyone awaits its outcome or not.
     if isinstance(value, Pending):
         return False
-    if isinstance(value, Iterator):
+    if isinstance(value, Iterator | AsyncIterator):
         # A database's cursor, which `execute` returns, and a file iterate over work that is done.
-        return not (hasattr(value, "fetchone") or isinstance(value, io.IOBase))
-    is_lazy = isinstance(value, AsyncIterator | concurrent.futures.Future | functools.partial)
+        return inspect.isawaitable(value) or not (hasattr(value, "fetchone") or hasattr(value, "readline"))
+    is_lazy = isinstance(value, concurrent.futures.Future | functools.partial)
     return is_lazy or inspect.isawaitable(value) or inspect.isroutine(value)
