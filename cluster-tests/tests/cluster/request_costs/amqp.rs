@@ -16,7 +16,7 @@ use tokio::{
 
 use super::{Case, KNOWN, PASSWORD};
 
-/// What a frame has room for beside the longest strings.
+/// The bytes of a frame that are left beside the longest strings.
 const TABLE_BYTES: usize = FRAME_BYTES_MAX as usize - 1_100;
 
 pub(super) fn cases() -> Result<Vec<Case>> {

@@ -44,7 +44,7 @@ const UNDECODED: [&str; 2] = ["skein.broker.v1.Message", "skein.broker.v1.Messag
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::read);
 
-/// What the count needs of the schema. Message types are indexes.
+/// The request types and their fields, for counting elements. Message types are indexes.
 struct Schema {
     /// By the path of the call, each with whether it is a stream.
     requests: BTreeMap<String, (usize, bool)>,

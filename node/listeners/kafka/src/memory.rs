@@ -21,7 +21,7 @@ use super::closing::Closing;
 /// How long a large request or answer waits for memory.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// What an element of a request costs: decoded, looked up, and answered with a message.
+/// The cost of a request's element: decoded, looked up, and answered with a message.
 const REQUESTED_ELEMENT_BYTES: usize = 768;
 
 /// An answer may repeat a string of its request in its own structure, in an error, and encoded.

@@ -7,7 +7,7 @@ use skein_proto::node::Reason;
 /// The longest message. One that repeats the longest names in the commands that it suggests has half as much.
 const MESSAGE_BYTES_MAX: usize = 4_096;
 
-/// How much is left at each end of a longer one: what is wrong, and what to do.
+/// The bytes kept at each end of a longer message, which hold the cause and the advice.
 const END_BYTES: usize = 400;
 
 /// Why a call failed: a kind and a reason for programs, and a sentence that says what to do. Cheap to clone.
