@@ -9,7 +9,7 @@ use std::{
 use skein_node_service::{Error, ErrorKind};
 use skein_proto::node::Reason;
 
-/// So many bytes of a connection's calls together are not charged, so that others cannot keep out its ordinary requests.
+/// So many bytes of a connection's calls together are not charged, so others cannot keep out its ordinary requests.
 const CONNECTION_FREE_BYTES: usize = 4 << 20;
 
 /// A node's budget, of which one connection gets half. It is charged for each request that has it as an extension.

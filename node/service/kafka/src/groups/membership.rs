@@ -13,7 +13,7 @@ use skein_node_service_base::{
 };
 use skein_proto::features::FeatureLevel;
 
-use super::matcher::MatchResult;
+use super::{matcher::MatchResult, term::Term};
 use crate::KafkaService;
 
 /// The topics of a caller's namespace.
@@ -78,14 +78,7 @@ impl KafkaService {
                 self.allow_for_group(context, call, Action::Subscribe, topic).await?;
             }
             if is_share && heartbeat.member_epoch >= 0 {
-                let mut added: Vec<_> = topics.iter().map(|topic| topic.as_str().to_owned()).collect();
-                if heartbeat.subscribed_topic_names.is_none() {
-                    // It adds the topics that have been created since the member subscribed to them.
-                    let member = heartbeat.member_id.as_str();
-                    added =
-                        term.with(|groups| Ok(groups.coordinator.awaited_share_topics(&group, member)))?;
-                    added.retain(|name| self.with_topics(context, |topics| topics.by_name(name)).is_some());
-                }
+                let added = self.added_share_topics(context, &term, &group, heartbeat)?;
                 self.allow_share_subscription(context, &heartbeat.group_id, &added).await?;
             }
         }
@@ -132,6 +125,24 @@ impl KafkaService {
             })?;
         }
         Ok(response)
+    }
+
+    /// Returns the topics that a heartbeat may add to its share group: those that it names, or else those that have
+    /// been created since the member subscribed to them.
+    fn added_share_topics(
+        &self,
+        context: &RequestContext,
+        term: &Term,
+        group: &str,
+        heartbeat: &ConsumerGroupHeartbeatRequest,
+    ) -> Result<Vec<String>, ResponseError> {
+        if let Some(topics) = &heartbeat.subscribed_topic_names {
+            return Ok(topics.iter().map(|topic| topic.as_str().to_owned()).collect());
+        }
+        let member = heartbeat.member_id.as_str();
+        let mut added = term.with(|groups| Ok(groups.coordinator.awaited_share_topics(group, member)))?;
+        added.retain(|name| self.with_topics(context, |topics| topics.by_name(name)).is_some());
+        Ok(added)
     }
 }
 
