@@ -22,7 +22,7 @@ pub struct Header {
     pub client_id: StrBytes,
 }
 
-/// What a request has that its answer may repeat.
+/// The amount of elements and strings in a request, which its answer may repeat.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Extent {

@@ -22,7 +22,7 @@ pub struct Largest {
     names: Names,
 }
 
-/// What the strings of a request are. Those that are not mentioned name something that exists.
+/// The kind of names in a request. The other strings name something that exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Names {
     /// Each element of the array has names of its own.

@@ -182,7 +182,7 @@ impl KafkaService {
     }
 }
 
-/// Says why no ACL opens a group of a queue, whoever has created the group.
+/// Returns the reason why no ACL opens a group of a queue, regardless of its creator.
 fn obstacle(rights: Rights<'_>, settings: &Settings, group: &str) -> Option<&'static str> {
     let may_write = |qualified: &String| {
         let (namespace, name) = names::split(qualified);
