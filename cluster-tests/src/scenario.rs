@@ -84,7 +84,7 @@ pub async fn run_with(setup: &Setup, limit: Duration, test: impl AsyncFnOnce(&mu
     }
 }
 
-/// Returns the full name of this test, such as `failover::the_leader_dies`: the test harness runs each test on a thread
+/// Returns the full name of this test, such as `faults::failover::the_leader_dies`: the test harness runs each test on a thread
 /// of its own, which it names after the test.
 ///
 /// # Panics

@@ -20,7 +20,7 @@ use skein_cluster_tests::{
 };
 use skein_proto::broker::Permission;
 
-use crate::{kafka_groups::Member, moving_in};
+use crate::{amqp::migration, kafka::groups::Member};
 
 const WAIT: Duration = Duration::from_secs(20);
 const PASSWORD: &str = "a long password";
@@ -199,7 +199,7 @@ async fn metric(cluster: &Cluster, series: &str) -> Result<u64> {
 
 async fn skein(cluster: &Cluster, arguments: &str) -> Result<String> {
     let (has_succeeded, output) =
-        moving_in::skein(cluster, &arguments.split(' ').collect::<Vec<_>>(), "").await?;
+        migration::skein(cluster, &arguments.split(' ').collect::<Vec<_>>(), "").await?;
     ensure!(has_succeeded, "{output}");
     Ok(output)
 }

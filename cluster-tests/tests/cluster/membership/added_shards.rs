@@ -19,7 +19,7 @@ use skein_proto::broker::{
     PrepareBackupRequest, ReadShardRequest, SetShardCountRequest, backups_client::BackupsClient,
 };
 
-use crate::backup::Shell;
+use crate::storage::backup::Shell;
 
 /// Limit for one wait.
 const LIMIT: Duration = Duration::from_secs(45);

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use skein_client::{Client, Message, QueueSettings, QueueUpdate, Reason, TopicPublishResult};
 use skein_cluster_tests::{by_hand::stored_bodies, faults::kill::KILL_LEADER, scenario, wait};
 
-use crate::queue_partitions::{ALL_KEYED, QUEUE, grow_under_keys, partitions};
+use crate::messaging::queue_partitions::{ALL_KEYED, QUEUE, grow_under_keys, partitions};
 
 /// A whole test.
 const LIMIT: Duration = Duration::from_secs(120);

@@ -28,8 +28,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::{
-    acls::create,
     callers::{ANSWER_LIMIT, Caller, permission, run},
+    security::acls::create,
 };
 
 const PASSWORD: &str = "a long password";

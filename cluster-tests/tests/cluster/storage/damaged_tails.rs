@@ -18,7 +18,7 @@ use skein_proto::{
     peer::{Vote, VoteRequest, VoteResponse, peer_client::PeerClient},
 };
 
-use crate::lost_writes::{QUEUE, every_replica_has, one_shard};
+use crate::storage::lost_writes::{QUEUE, every_replica_has, one_shard};
 
 const LIMIT: Duration = Duration::from_secs(90);
 const SHARD: ShardId = ShardId::new(1);

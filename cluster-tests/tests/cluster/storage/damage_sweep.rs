@@ -19,7 +19,7 @@ use skein_cluster_tests::{
     wait,
 };
 
-use crate::lost_writes::send_once;
+use crate::storage::lost_writes::send_once;
 
 /// How many of the cases each test draws: a number, or `all`.
 const CASES_VARIABLE: &str = "SKEIN_SWEEP_CASES";

@@ -13,9 +13,11 @@ use skein_proto::broker::{
 };
 
 use crate::{
-    acls::{acls, create},
     callers::{ANSWER_LIMIT, Caller, failure, permission, reason, refused, run},
-    share_acls::{coordinator, log_in_as_admin},
+    security::{
+        acls::{acls, create},
+        share_acls::{coordinator, log_in_as_admin},
+    },
 };
 
 const BILLING: &str = "CN=billing,OU=pay,O=Shop";

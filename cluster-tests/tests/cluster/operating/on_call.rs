@@ -26,7 +26,7 @@ use tokio::{
 };
 use tonic::transport::Endpoint;
 
-use crate::{administering::Skein, callers::batch};
+use crate::{callers::batch, operating::administering::Skein};
 
 const WAIT: Duration = Duration::from_secs(60);
 

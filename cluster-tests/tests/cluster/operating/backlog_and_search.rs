@@ -21,7 +21,7 @@ use skein_proto::broker::{
 };
 use tonic::Code;
 
-use crate::kafka_groups::{Member, all_offsets};
+use crate::kafka::groups::{Member, all_offsets};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const FIRST: To = To::Start(GroupStart::First as i32);

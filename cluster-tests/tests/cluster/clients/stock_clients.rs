@@ -20,7 +20,7 @@ use skein_proto::{
 };
 use tonic::{Status, transport::Channel};
 
-use crate::parking::wait_parking;
+use crate::messaging::parking::wait_parking;
 
 /// A whole test.
 const LIMIT: Duration = Duration::from_secs(90);

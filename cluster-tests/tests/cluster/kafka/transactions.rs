@@ -27,7 +27,7 @@ use skein_cluster_tests::{
     scenario, security, wait,
 };
 
-use crate::kafka_groups::Member;
+use crate::kafka::groups::Member;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const HOUR_MS: i32 = 3_600_000;

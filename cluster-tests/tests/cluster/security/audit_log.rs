@@ -15,9 +15,8 @@ use skein_proto::broker::{QueueSettings, SetPermissionRequest};
 use tonic::codegen::http::Request;
 
 use crate::{
-    acls::create,
     callers::{ANSWER_LIMIT, Caller, permission, run},
-    share_acls::log_in_as_admin,
+    security::{acls::create, share_acls::log_in_as_admin},
 };
 
 const PASSWORD: &str = "a long password";

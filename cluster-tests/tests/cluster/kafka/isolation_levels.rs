@@ -18,7 +18,7 @@ use skein_cluster_tests::{
 };
 use tokio::time;
 
-use crate::kafka_data::{delete_records, expect, fetch_request, list_isolated, produce_request, timed};
+use crate::kafka::records::{delete_records, expect, fetch_request, list_isolated, produce_request, timed};
 
 /// A whole test.
 const LIMIT: Duration = Duration::from_secs(90);

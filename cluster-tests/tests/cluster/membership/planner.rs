@@ -13,7 +13,7 @@ use skein_cluster_tests::{
 };
 use skein_proto::broker::{GetPlacementRequest, GetPlacementResponse};
 
-use crate::moving_in;
+use crate::amqp::migration;
 
 const WAIT: Duration = Duration::from_secs(60);
 
@@ -160,7 +160,7 @@ async fn until(
 async fn says(cluster: &Cluster, line: &str, succeeds: bool, texts: &[&str]) -> Result<()> {
     let arguments: Vec<_> = ["cluster"].into_iter().chain(line.split(' ')).collect();
     wait::until(line, WAIT, async || {
-        let (has_succeeded, said) = moving_in::skein(cluster, &arguments, "").await?;
+        let (has_succeeded, said) = migration::skein(cluster, &arguments, "").await?;
         ensure!(has_succeeded == succeeds && texts.iter().all(|text| said.contains(text)), "{said}");
         Ok(())
     })

@@ -1,0 +1,13 @@
+//! Tests Kafka's protocol.
+
+mod active_segment;
+mod admin;
+mod bridge;
+mod connections;
+mod fetching;
+pub(crate) mod groups;
+mod isolation_levels;
+pub(crate) mod records;
+mod recreated_topics;
+mod shares;
+mod transactions;

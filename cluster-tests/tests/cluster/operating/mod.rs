@@ -1,0 +1,13 @@
+//! Tests setting up, administering and monitoring a cluster.
+
+pub(crate) mod administering;
+mod backlog_and_search;
+mod health_signals;
+mod init;
+mod monitoring;
+mod on_call;
+mod open_transactions;
+mod ports;
+mod starting;
+mod statistics;
+mod traces;
