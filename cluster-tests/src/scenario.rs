@@ -84,8 +84,8 @@ pub async fn run_with(setup: &Setup, limit: Duration, test: impl AsyncFnOnce(&mu
     }
 }
 
-/// Returns the full name of this test, such as `faults::failover::the_leader_dies`: the test harness runs each test on a thread
-/// of its own, which it names after the test.
+/// Returns the full name of this test, such as `faults::failover::the_leader_dies`: the test harness runs each test on
+/// a thread of its own, which it names after the test.
 ///
 /// # Panics
 /// On a thread that has no name, and on a program's first thread, which is named `main`.
