@@ -30,11 +30,11 @@ use crate::{
 };
 
 impl Client {
-    /// Returns whom the cluster takes this client for.
+    /// Returns the identity that the cluster has authenticated this client as.
     ///
     /// # Errors
-    /// When the cluster does not answer, or its version has no users ([`Reason::NodeTooOld`]). That holds for all calls
-    /// about users and namespaces.
+    /// When the cluster does not answer, or its version has no users ([`Reason::NodeTooOld`]). This applies to all
+    /// calls about users and namespaces.
     pub async fn who_am_i(&self) -> Result<Identity, Error> {
         let request = broker::WhoAmIRequest {};
         let answer =
@@ -42,10 +42,10 @@ impl Client {
         Ok(answer.await?.into())
     }
 
-    /// Returns whether the cluster requires authentication, and what leaves its nodes open.
+    /// Returns whether the cluster requires authentication, and security warnings about its nodes.
     ///
     /// # Errors
-    /// When the caller may not see that.
+    /// When the caller may not see the security status.
     pub async fn security(&self) -> Result<SecurityStatus, Error> {
         let request = broker::GetSecurityRequest {};
         let answer = self
@@ -81,7 +81,7 @@ impl Client {
     /// Changes the role of a user, all of its limits, or both.
     ///
     /// # Errors
-    /// When there is no such user, the cluster would be left without an administrator, or the caller is none.
+    /// When there is no such user, the cluster would be left without an administrator, or the caller is not one.
     pub async fn update_user(
         &self,
         name: &str,
@@ -98,7 +98,7 @@ impl Client {
     /// Deletes a user with its tokens and permissions, and ends its streams. Its queues stay.
     ///
     /// # Errors
-    /// When there is no such user, the cluster would be left without an administrator, or the caller is none.
+    /// When there is no such user, the cluster would be left without an administrator, or the caller is not one.
     pub async fn delete_user(&self, name: &str) -> Result<(), Error> {
         let request = broker::DeleteUserRequest { name: name.to_owned() };
         let deleted = self
@@ -157,7 +157,7 @@ impl Client {
             .map(drop)
     }
 
-    /// Like [`Self::set_password`], but only new logins are affected: open streams and connections go on.
+    /// Like [`Self::set_password`], but only new logins are affected: open streams and connections stay open.
     ///
     /// # Errors
     /// Like [`Self::set_password`], or when the cluster is below feature level 10 or has a node of an older version.
@@ -176,8 +176,8 @@ impl Client {
         })
     }
 
-    /// Sets a user's password by its hash, as RabbitMQ stores it: the SHA-256 or SHA-512 of `salt` and the password.
-    /// As there, only new logins are affected. The hash of the empty password removes the password.
+    /// Sets a user's password by its hash, as RabbitMQ stores it: the SHA-256 or SHA-512 of `salt` and the password. As
+    /// in RabbitMQ, only new logins are affected. The hash of the empty password removes the password.
     ///
     /// # Errors
     /// When there is no such user, the digest has another length, the caller is no administrator, or the cluster is
@@ -195,7 +195,7 @@ impl Client {
             .map(drop)
     }
 
-    /// Replaces all that a user may do in the permission's namespace. Without patterns, the user loses access to it.
+    /// Replaces a user's rights in the permission's namespace. Without patterns, the user loses access to it.
     ///
     /// # Errors
     /// When there is no such user or namespace, or the caller is no administrator.
@@ -226,7 +226,7 @@ impl Client {
         name: &str,
         ttl: Option<Duration>,
     ) -> Result<(Token, Secret), Error> {
-        // On the wire, 0 means for ever.
+        // On the wire, 0 means that the token never expires.
         let ttl_ms = ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));
         let request = broker::CreateTokenRequest { user: user.to_owned(), name: name.to_owned(), ttl_ms };
         let answer = self.access(Repeat::IfNotDone, request, |mut to, request| async move {
@@ -324,7 +324,7 @@ impl Client {
         Ok(answer.await?.namespaces)
     }
 
-    /// By the name of the namespace. A node of a version without them has only classic ones.
+    /// Returns the default queue types by namespace. A node that predates them returns none, so all are classic.
     async fn default_queue_types(&self) -> Result<BTreeMap<String, QueueType>, Error> {
         let answer = self.call(Repeat::Reads, None, |channel| async move {
             NamespacesClient::new(channel)

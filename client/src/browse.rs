@@ -1,4 +1,4 @@
-//! Reads a queue without consuming from it, up to its end or for as long as the caller likes.
+//! Reads a queue without consuming from it, either up to its end or following new messages.
 
 use std::{
     collections::VecDeque,
@@ -49,10 +49,9 @@ pub struct Browsed {
     pub parked_at: Option<SystemTime>,
 }
 
-/// A stream of the messages that are read.
 type Messages = BoxStream<'static, Result<Browsed, Error>>;
 
-/// What to read with [`Client::browse_with`]. Default: everything in the queue.
+/// Options for [`Client::browse_with`]. Default: everything in the queue.
 ///
 /// ```
 /// # use skein_client::{BrowseOptions, Position};
@@ -262,7 +261,7 @@ fn by_time(partitions: Vec<Messages>) -> Messages {
     messages.boxed()
 }
 
-/// A stream of batches. With `follow`, another stream continues it where it breaks.
+/// A stream of batches. With `follow`, a broken stream is reopened at the same position.
 struct BrowseSession {
     client: Client,
     queue: String,
@@ -361,7 +360,7 @@ impl BrowseSession {
                 cause = opened.route.broken(self.client.router(), Some(self.shard)), if self.follow => {
                     return Err(Error::from_cause(cause));
                 }
-                // A node that no longer leads may not hear of new messages.
+                // A node that is no longer the leader may not receive new messages.
                 _ = self.topology.changed(), if self.follow => {
                     let leader = self.client.router().leader_address(self.shard);
                     if leader.is_some() && leader != opened.leader_address {

@@ -155,7 +155,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Asks the servers for the topology until one answers. The others then have the connect timeout to answer too.
+    /// Asks the servers for the topology until one answers, and then waits up to the connect timeout for the others.
     ///
     /// # Errors
     /// When an address or a setting is invalid, none of the servers answers within the request timeout, or they belong
@@ -197,7 +197,7 @@ impl ClientBuilder {
     }
 }
 
-/// Turns TLS on if an address asks for it. Refuses an address that asks for plain text then.
+/// Turns TLS on if an address starts with `https://`. With TLS on, refuses addresses that start with `http://`.
 fn tls_for(servers: &[String], mut tls: Option<Tls>) -> Result<Option<Tls>, ConnectError> {
     let with_scheme = |scheme| servers.iter().find(|server| server.trim().starts_with(scheme));
     let is_wanted = tls.is_some() || with_scheme("https://").is_some();
@@ -227,7 +227,7 @@ fn normalized(server: &str) -> Result<String, ConnectError> {
     let trimmed = server.trim();
     let without_scheme = trimmed.strip_prefix("http://").or_else(|| trimmed.strip_prefix("https://"));
     let address = without_scheme.unwrap_or(trimmed).trim_end_matches('/');
-    // Errors name addresses, so they must have no password in them.
+    // Errors include addresses, so an address must not contain a password.
     if let Some((_, host)) = address.rsplit_once('@') {
         let sentence = format!("the address of {host:?} has credentials in it; give those separately");
         return Err(ConnectError::InvalidSettings(sentence));

@@ -12,12 +12,12 @@ pub struct Cause {
     pub code: Code,
     /// The reason, for programs to decide by; [`Reason::Unspecified`] if the failure did not come from a node.
     pub reason: Reason,
-    /// A sentence that says what happened and what to do.
+    /// A sentence that describes the failure and its remedy.
     pub message: Arc<str>,
     never_sent: bool,
 }
 
-/// The error of a channel that has no connection, and knows why.
+/// The error of a channel that could not connect, with the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct NotSent(pub(crate) Cause);
@@ -75,14 +75,14 @@ impl Cause {
         Self { message: format!("{address} takes no connections ({})", cause.message).into(), ..cause }
     }
 
-    /// Chooses which of two failures of one call to report; `self` is the later one. A reason given by a node is worth
-    /// more than the fact that another node could not be asked.
+    /// Chooses which of two failures of one call to report; `self` is the later one. A reason from one node is more
+    /// informative than a failure to reach another.
     pub(crate) fn or_rather(self, earlier: Option<Self>) -> Self {
         let is_telling = self.reason != Reason::Unspecified || !self.is_retryable();
         earlier.filter(|earlier| !is_telling && earlier.reason != Reason::Unspecified).unwrap_or(self)
     }
 
-    /// Adds what came before it: the last attempt alone would not tell why the outcome of the whole call is unknown.
+    /// Prepends the earlier failure: the last attempt alone would not explain why the call's outcome is unknown.
     pub(crate) fn after(self, earlier: Option<&Self>) -> Self {
         match earlier.filter(|earlier| **earlier != self) {
             Some(earlier) => {
@@ -117,7 +117,7 @@ impl Cause {
     }
 
     /// Whether the cluster refuses the client itself: its credentials, its permissions or its namespace. Every node
-    /// would say the same, and failed logins are throttled, so nothing is tried again unless the application asks.
+    /// would refuse it, and failed logins are throttled, so the client does not retry by itself.
     pub(crate) const fn is_denial(&self) -> bool {
         matches!(
             self.reason,
@@ -128,7 +128,7 @@ impl Cause {
         )
     }
 
-    /// Whether a node is there, and the client cannot connect to it as things are. Other nodes may be different.
+    /// Whether a node is reachable, but TLS, a denial or a quota prevents the connection. Other nodes may accept it.
     pub(crate) const fn bars_connection(&self) -> bool {
         self.is_denial()
             || matches!(self.reason, Reason::TlsFailed | Reason::TlsRequired | Reason::QuotaExceeded)

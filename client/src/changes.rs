@@ -85,11 +85,12 @@ pub enum Change {
 }
 
 impl Client {
-    /// Tells which of these changes would be refused if this client's user made them now, in this order, each in the
-    /// namespace beside it. Changes nothing. Returns why, by the position of the change.
+    /// Checks which of these changes would be refused if this client's user made them now, in this order, each in the
+    /// namespace that it is paired with. Changes nothing. Returns the cause of each refusal, by the index of the
+    /// change.
     ///
-    /// A node makes them on a copy of its catalog, so each sees the effect of those before it. It does not check which
-    /// groups a queue has.
+    /// A node applies the changes to a copy of its catalog, so each sees the effect of those before it. It does not
+    /// check which groups a queue has.
     ///
     /// # Errors
     /// When there are more than a million changes, the cluster does not answer, or the node runs a version without this
@@ -129,7 +130,7 @@ impl Client {
     /// Makes a change in this client's namespace. Returns false if its call reports that nothing had to change.
     ///
     /// # Errors
-    /// Those of its call.
+    /// The errors of the corresponding call.
     pub async fn make_change(&self, change: Change) -> Result<bool, Error> {
         match change {
             Change::CreateNamespace(name, quota) => return Ok(self.create_namespace(&name, quota).await?.1),

@@ -59,10 +59,10 @@ struct Inner {
 pub(crate) enum Repeat {
     /// It changes nothing.
     Reads,
-    /// Doing it twice has the same effect as doing it once. But a first attempt that arrives late could undo a later
-    /// change, so it gets the whole timeout.
+    /// It is idempotent. But a first attempt that arrives late could undo a later change, so each attempt gets its full
+    /// timeout.
     Always,
-    /// It has a sequence, by which a duplicate is recognised however late it arrives.
+    /// It has a sequence number, which identifies a duplicate however late it arrives.
     Sequenced,
     /// Only if it certainly did not happen, or its route is broken. A lost answer only delays messages.
     IfNotDoneOrBroken,
@@ -141,8 +141,8 @@ impl Client {
         &self.inner.long_polls
     }
 
-    /// The ids and last sequences of the producers that have no transaction under way: at most as many as ever ran at
-    /// once. They are reused because a shard remembers a limited number.
+    /// The ids and last sequence numbers of the producers that have no transaction in progress: at most as many as ever
+    /// ran at once. They are reused because a shard tracks a limited number of producers.
     pub(crate) fn idle_producers(&self) -> MutexGuard<'_, Vec<(u64, u64)>> {
         self.inner.idle_producers.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -157,12 +157,12 @@ impl Client {
         self.inner.timeouts.attempt()
     }
 
-    /// Whether the cluster has reached feature level 4, as far as is known here.
+    /// Whether the cluster has reached feature level 4, according to the cached topology.
     pub(crate) fn has_level_4(&self) -> bool {
         self.router().subscribe().borrow().feature_level >= FeatureLevel::FOURTH.get()
     }
 
-    /// Refuses what needs feature level 4 on an older cluster, whose nodes would skip the fields that they do not know.
+    /// Fails below feature level 4, where nodes would ignore the fields that they do not know.
     pub(crate) async fn require_level_4(&self, what: &str) -> Result<(), Error> {
         self.require_level(FeatureLevel::FOURTH, what).await
     }
@@ -184,7 +184,7 @@ impl Client {
         Err(Error::NotAccepted(Cause::new(Code::FailedPrecondition, Reason::FeatureLevelTooLow, sentence)))
     }
 
-    /// Returns the shard of a queue. Asks the cluster only if the shard is not remembered.
+    /// Returns the shard of a queue. Asks the cluster only if the shard is not cached.
     pub(crate) async fn shard_of(&self, queue: &str) -> Result<ShardId, Error> {
         if let Some(shard) = self.router().shard_of(queue) {
             return Ok(shard);
@@ -215,7 +215,7 @@ impl Client {
         self.call_with_extra_time(Duration::ZERO, repeat, shard, call).await
     }
 
-    /// Like [`Client::call`], for a call that the node is asked to hold back for longer than the timeouts allow.
+    /// Like [`Client::call`], for a call that may wait on the node for `extra` beyond the usual timeouts.
     pub(crate) async fn call_with_extra_time<T, F, Fut>(
         &self,
         extra: Duration,
@@ -292,7 +292,7 @@ impl Client {
         }
     }
 
-    /// Makes a call on one route, and waits as long as `repeat` asks for. Nothing is sent before `answer` is polled.
+    /// Makes a call on one route, and waits as long as `repeat` requires. Nothing is sent before `answer` is polled.
     async fn attempt<T>(
         &self,
         extra: Duration,

@@ -17,7 +17,7 @@ use crate::{
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClientConnections {
-    /// By node, and the oldest first.
+    /// Sorted by node, and then oldest first.
     pub connections: Vec<ClientConnection>,
     /// The nodes whose connections are missing, because they did not answer or run an older release.
     pub missing_nodes: Vec<NodeId>,
@@ -29,7 +29,7 @@ pub struct ClientConnections {
 pub struct ClientConnection {
     /// The node that the client is connected to.
     pub node: NodeId,
-    /// Unique on its node until that restarts.
+    /// An id that is unique on the node until the node restarts.
     pub id: u64,
     /// `grpc`, `amqp` or `kafka`; `other` for a protocol that this release does not know.
     pub protocol: &'static str,

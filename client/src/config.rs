@@ -13,7 +13,7 @@ const ATTEMPTS_PER_REQUEST_TIMEOUT: u32 = 3;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Servers {
     pub(crate) given: Vec<String>,
-    /// Whether the addresses that nodes advertise are left alone.
+    /// Whether the addresses that nodes advertise are ignored.
     pub(crate) only_given: bool,
 }
 
@@ -23,7 +23,7 @@ pub(crate) struct Timeouts {
     pub(crate) request: Duration,
 }
 
-/// How a client protects its connections, and whom and where its calls are for.
+/// A client's TLS settings, credentials, namespace and transport.
 #[derive(Debug, Default)]
 pub(crate) struct Security {
     pub(crate) tls: Option<Tls>,
@@ -40,7 +40,7 @@ impl Security {
         self.credentials.as_ref().map_or(0, Credentials::renewals)
     }
 
-    /// Whether a call was refused for a token that has been replaced since, at `renewals`.
+    /// Whether a call was refused for invalid credentials, and the token was replaced after the count was `renewals`.
     pub(crate) fn is_renewed_since(&self, renewals: u64, cause: &Cause) -> bool {
         cause.reason == Reason::CredentialsInvalid && self.renewals() > renewals
     }

@@ -1,4 +1,4 @@
-//! What a client logs in with, kept out of `Debug` output and errors.
+//! A client's credentials, which never appear in `Debug` output or errors.
 
 use std::fmt;
 
@@ -38,7 +38,7 @@ pub(crate) struct Credentials {
 }
 
 struct CredentialState {
-    /// The value, or why there can be none.
+    /// The header value, or the reason why the credentials are invalid.
     authorization: Result<AsciiMetadataValue, &'static str>,
     renewals: u64,
 }
@@ -118,7 +118,7 @@ impl Credentials {
 
     /// Waits until the token was replaced more often than `renewals`.
     pub(crate) async fn renewed(&self, renewals: u64) {
-        // The sender is here, so it cannot be gone.
+        // `self` owns the sender, so the channel cannot be closed.
         let _ = self.current.subscribe().wait_for(|current| current.renewals > renewals).await;
     }
 }
@@ -129,7 +129,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// Tokens that are read from files end with a newline.
+/// Trims the token, because one that is read from a file ends with a newline.
 fn bearer(token: &str) -> Result<AsciiMetadataValue, &'static str> {
     match token.trim() {
         "" => Err("the token is empty"),

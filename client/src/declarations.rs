@@ -41,7 +41,7 @@ impl Client {
     }
 
     /// Discards the messages that are ready for the group `default`, and returns how many. Unlike
-    /// [`Client::purge_queue`], it spares those that consumers hold, and those that are not due.
+    /// [`Client::purge_queue`], it skips leased messages, and those that are not due.
     ///
     /// # Errors
     /// When the queue does not exist.
@@ -127,7 +127,7 @@ impl Client {
         .map(drop)
     }
 
-    /// Deletes a policy, and takes back what it has set. Returns whether there was one.
+    /// Deletes a policy, and reverts its settings. Returns whether there was one.
     ///
     /// # Errors
     /// When the caller may not delete policies.

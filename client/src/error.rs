@@ -1,4 +1,4 @@
-//! Errors, one type per operation. Each distinguishes what certainly did not happen from what may have happened.
+//! Errors, one type per operation. Each distinguishes a definite failure from an unknown outcome.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub enum ConnectError {
         /// The ids of their clusters.
         cluster_ids: [String; 2],
     },
-    /// A server is there, but TLS, the login, the namespace or a quota stands in the way.
+    /// A server is reachable, but TLS, the login, the namespace or a quota prevents the connection.
     #[error("{cause}")]
     Refused {
         /// The server.
@@ -65,7 +65,7 @@ impl ConnectError {
     }
 }
 
-/// Declares an error that knows two outcomes, so that no operation can forget one of them.
+/// Declares an error type with the two failure outcomes, so that no operation can omit one of them.
 macro_rules! two_outcomes {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -124,11 +124,11 @@ impl Error {
     }
 }
 
-/// The producer did not take a message. It was certainly not published.
+/// The producer did not accept a message. It was certainly not published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// The message is larger than the cluster takes.
+    /// The message is larger than the cluster accepts.
     #[error(
         "the message has {bytes} bytes, and {bytes_max} are allowed; send a smaller body or a reference to it"
     )]
@@ -138,14 +138,14 @@ pub enum SendError {
         /// The largest size that is allowed.
         bytes_max: usize,
     },
-    /// A number of the message is too high. Nodes would refuse it together with all messages of its batch.
+    /// A numeric property of the message is too high. Nodes would refuse the message together with its whole batch.
     #[error("the message has {field} {value}, and {value_max} is the most (INVALID_PROPERTY)")]
     TooHigh {
-        /// Which number: `ttl_ms`, `delay_ms` or `priority`.
+        /// The property: `ttl_ms`, `delay_ms` or `priority`.
         field: &'static str,
-        /// The number.
+        /// Its value.
         value: u64,
-        /// The highest number that is allowed.
+        /// The highest value that is allowed.
         value_max: u64,
     },
     /// The producer was closed.
@@ -209,7 +209,7 @@ pub enum TransactionError {
     /// It had no effect: it was refused, or the cluster could not be reached.
     #[error("{0}")]
     NotAccepted(Cause),
-    /// It had no effect, because a message that it acks is acked already, given up or deleted.
+    /// It had no effect, because a message that it acks is already acked, dead or deleted.
     #[error("{0}")]
     AlreadyProcessed(Cause),
     /// All of it or none of it takes effect. Repeating it is safe if it acks a message.
@@ -239,7 +239,7 @@ impl TransactionError {
     }
 }
 
-/// A consumer cannot go on. It retries internally whatever can be retried.
+/// A consumer has failed permanently. It retries transient errors internally.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConsumeError {
@@ -266,7 +266,7 @@ impl ConsumeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RedriveError {
-    /// The messages would come back to where they are taken from.
+    /// The target is the dead-letter queue itself.
     #[error("{queue} cannot be redriven to itself; name another queue")]
     ToItself {
         /// The dead-letter queue.
@@ -318,7 +318,7 @@ pub enum RequestError {
     /// The request was not stored, or may not have been; or there is no reply queue.
     #[error(transparent)]
     NotSent(#[from] Error),
-    /// No answer came in time. The request may have been handled all the same, or may still be if it lives longer.
+    /// No answer came in time. The request may have been handled anyway, or may still be if it has not expired.
     #[error("no answer came within {timeout:?}; see whether anybody serves the queue")]
     TimedOut {
         /// How long the requester waited.

@@ -1,4 +1,4 @@
-//! Which messages a consumer group wants.
+//! Filters, which select the messages that a consumer group receives.
 
 mod parse;
 
@@ -13,7 +13,7 @@ use skein_proto::{
 
 pub use self::parse::ParseFilterError;
 
-/// Which messages a consumer group wants; the others count as acked by it.
+/// Selects the messages that a consumer group receives; the others count as acked by the group.
 ///
 /// A filter can be written as text, and is displayed the same way:
 ///

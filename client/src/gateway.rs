@@ -12,7 +12,7 @@ use crate::{
     position::Position,
 };
 
-/// Converts a filter to the schema's.
+/// Converts a filter to its protobuf type.
 #[must_use]
 pub fn filter_to_wire(filter: Filter) -> broker::Filter {
     filter.into_wire()
@@ -24,7 +24,7 @@ pub fn filter_from_wire(wire: broker::Filter) -> Option<Filter> {
     Filter::from_wire(wire)
 }
 
-/// Converts a position to the schema's.
+/// Converts a position to its protobuf type.
 #[must_use]
 pub fn position_to_wire(position: Position) -> broker::Position {
     position.into_wire()
@@ -44,7 +44,7 @@ pub fn provenance(wire: &broker::Message) -> Provenance {
     Provenance::split(wire.clone()).1
 }
 
-/// Gives a message the AMQP properties and the Kafka record of a provenance, unless they contradict it.
+/// Adds the AMQP properties and the Kafka record of a provenance to a message, unless they contradict the message.
 pub fn add_provenance(wire: &mut broker::Message, provenance: &Provenance) {
     let message = Message::from(wire.clone());
     wire.amqp_properties = provenance.properties_for(&message).cloned().unwrap_or_default();

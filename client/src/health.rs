@@ -28,14 +28,14 @@ pub struct ClusterHealth {
 pub struct NodeHealth {
     /// The node.
     pub id: NodeId,
-    /// What the cluster does about it.
+    /// The cluster's verdict on it.
     pub verdict: Verdict,
-    /// How much longer a recovering node must stay well.
+    /// How much longer a recovering node must stay healthy.
     pub probation_left: Duration,
     /// Whether the fields below are known. They are not if the node that answered has no direct link to this one, or
     /// if this one runs an older release.
     pub is_reporting: bool,
-    /// What is wrong with it.
+    /// Its symptoms.
     pub symptoms: Vec<Symptom>,
     /// The symptoms as text, including any that this library does not know. Empty if there are none.
     pub description: String,
@@ -53,21 +53,21 @@ pub struct LinkHealth {
     pub peer: NodeId,
     /// The state of the direct link.
     pub state: LinkState,
-    /// The node that relays the traffic instead. It goes on for a while after the link is up again.
+    /// The node that relays the traffic instead. Relaying continues for a while after the link is up again.
     pub relay: Option<NodeId>,
     /// The shortest recent round trip; zero before the first one.
     pub round_trip: Duration,
 }
 
-/// What the cluster does about a node.
+/// The cluster's verdict on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
-    /// It serves. It may have symptoms, if no quorum of other nodes is better off.
+    /// It serves. It may have symptoms, if no quorum of other nodes is healthier.
     Serving,
-    /// It was sick or silent. It serves clients, but leaders are not balanced onto it yet.
+    /// It was sick or unresponsive. It serves clients, but leaders are not balanced onto it yet.
     Recovering,
-    /// It gives its shards away, and is not ready.
+    /// It transfers its shards to other nodes, and is not ready.
     Sick,
     /// A quorum has lost contact with it.
     Down,

@@ -1,4 +1,4 @@
-//! Makes join tokens with options, renews them, and lists what has become of them.
+//! Creates join tokens with options, renews them, and lists their states.
 
 use std::time::SystemTime;
 
@@ -15,7 +15,7 @@ use crate::{
     wire_time::wall_time,
 };
 
-/// What a join token grants beside a place in the cluster. By default, nothing.
+/// The rights that a join token grants besides membership of the cluster. By default, none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct JoinTokenOptions {
     with_ca_key: bool,
@@ -79,7 +79,7 @@ pub struct CaKeyHolders {
 
 impl JoinTokenOptions {
     /// Sets whether the node is sent the CA's key with its certificate. That key signs certificates for any node and
-    /// any user, and cannot be taken back.
+    /// any user, and cannot be revoked.
     #[must_use]
     pub const fn with_ca_key(self, with_ca_key: bool) -> Self {
         Self { with_ca_key }
@@ -121,8 +121,8 @@ impl Client {
         answer.await.map(JoinTicket::from_wire).map_err(explain_too_old)
     }
 
-    /// Makes a new token for a node that has not joined, and voids the old one. If the old token has obtained a
-    /// certificate, the ticket has a new id, which voids that certificate too.
+    /// Creates a new token for a node that has not joined, and invalidates the old one. If the old token has obtained a
+    /// certificate, the ticket has a new id, which invalidates that certificate too.
     ///
     /// # Errors
     /// When no such node is invited, the cluster's feature level is below 7, or the cluster does not answer.

@@ -14,7 +14,8 @@ use crate::{
     wire_time::wall_time,
 };
 
-/// A consumer group of Kafka clients. It belongs to a namespace, not to a queue, and holds no messages back.
+/// A consumer group of Kafka clients. It belongs to a namespace, not to a queue, and does not prevent the deletion of
+/// messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KafkaGroup {
@@ -24,7 +25,7 @@ pub struct KafkaGroup {
     pub state: String,
     /// The rebalance protocol: `classic`, or `consumer` for that of KIP-848.
     pub protocol: String,
-    /// What the members coordinate, such as `consumer` or `connect`. Empty if it has only committed offsets.
+    /// The kind of group, such as `consumer` or `connect`. Empty if the group has only committed offsets.
     pub protocol_type: String,
     /// The number of members.
     pub member_count: u32,
@@ -64,7 +65,7 @@ pub struct KafkaMember {
     pub assignments: BTreeMap<String, Vec<u32>>,
 }
 
-/// How far a Kafka consumer group is in a partition.
+/// The position of a Kafka consumer group in a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KafkaOffset {

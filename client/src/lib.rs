@@ -28,8 +28,8 @@
 //!
 //! For TLS, credentials and namespaces, see [`ClientBuilder`].
 //!
-//! Errors distinguish what certainly did not happen (`NotAccepted`) from what may have happened (`OutcomeUnknown`).
-//! They carry a [`Reason`] for programs and a sentence for people.
+//! Errors distinguish a definite failure (`NotAccepted`) from an unknown outcome (`OutcomeUnknown`). They carry a
+//! [`Reason`] for programs and a sentence for people.
 //!
 //! The command line `skein` comes with the feature `cli`, which is on by default. Without default features
 //! (`default-features = false`) the library compiles without the dependencies that only the command line needs.

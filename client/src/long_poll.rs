@@ -5,11 +5,11 @@ use std::{
     time::Duration,
 };
 
-/// A long poll is a series of calls. Each waits at least this long for every open poll of the client, which then makes
-/// about 1,000 calls a second while it is idle.
+/// A long poll is a series of calls. Each call waits at least this long times the number of open polls, so an idle
+/// client makes about 1,000 calls a second.
 const CALL_WAIT_PER_POLL: Duration = Duration::from_millis(1);
 
-/// The number of polls makes no call wait longer than this. Nodes allow a minute.
+/// The upper limit of the wait that the number of polls can cause. Nodes allow a minute.
 const CALL_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Counts the open long polls of a client.

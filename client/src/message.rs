@@ -38,7 +38,7 @@ pub struct Message {
     pub body: Bytes,
     /// Messages about the same thing carry the same key. May be empty.
     pub key: Bytes,
-    /// Anything else that the receiver should know.
+    /// Application-defined metadata.
     pub headers: BTreeMap<String, Bytes>,
     /// Identifies the message to the application. May be empty.
     pub message_id: String,
@@ -48,7 +48,7 @@ pub struct Message {
     pub reply_to: String,
     /// The media type of the body. May be empty.
     pub content_type: String,
-    /// How long the message may wait for a consumer, from when it was published or became due, before it is given up.
+    /// How long the message may wait for a consumer, from when it was published or became due, before it expires.
     /// `None`: as long as its queue allows. In whole milliseconds, at least one.
     pub ttl: Option<Duration>,
     /// The message is not delivered before this time, at most a year ahead. In whole milliseconds.
@@ -119,28 +119,28 @@ impl Message {
         self
     }
 
-    /// Sets how long the message may wait for a consumer before it is given up.
+    /// Sets how long the message may wait for a consumer before it expires.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
     }
 
-    /// Sets the time until which the message is held back.
+    /// Sets the earliest time at which the message is delivered.
     #[must_use]
     pub fn deliver_at(mut self, time: SystemTime) -> Self {
         self.deliver_at = Some(time);
         self
     }
 
-    /// Sets how long the message is held back after it was published.
+    /// Sets how long delivery is delayed after the message is published.
     #[must_use]
     pub fn delay(mut self, delay: Duration) -> Self {
         self.delay = Some(delay);
         self
     }
 
-    /// Sets the priority, 0 to 9.
+    /// Sets the priority: 0 to 9, or to 255 in a queue with a `priority_max`.
     #[must_use]
     pub fn priority(mut self, priority: u8) -> Self {
         self.priority = priority;
@@ -226,11 +226,11 @@ impl EncodableMessage {
         Self { provenance, has_amqp_properties: properties.is_some(), message_bytes, ..plain }
     }
 
-    /// Checks what nodes would refuse. Whether `deliver_at` is too far off is for them to say: this machine's clock may
-    /// be wrong.
+    /// Checks the limits that nodes would enforce. `deliver_at` is left for the node to check, because this machine's
+    /// clock may be wrong.
     pub(crate) fn check(&self, priority_max: u8) -> Result<(), SendError> {
         if self.has_amqp_properties {
-            // It has AMQP's wider ranges, and a node has accepted its numbers before.
+            // AMQP allows wider ranges, and a node has already accepted this message's values.
             return Ok(());
         }
         let Message { ttl, delay, priority, .. } = &self.message;

@@ -1,4 +1,4 @@
-//! Invites, removes and drains nodes, and shows how far that has come.
+//! Invites, removes and drains nodes, and reports the progress.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use crate::{
     topology::{MemberState, Node, Shard, Topology},
 };
 
-/// What a new node needs to join.
+/// The id and the token with which a new node joins.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JoinTicket {
@@ -152,9 +152,9 @@ impl Client {
         }
     }
 
-    /// Returns the topology with each shard as its own leader sees it, since only the leader knows what is being done
-    /// about its replicas, and the nodes as the catalog's leader sees them. If a leader does not answer, the view of
-    /// any node is used instead.
+    /// Returns the topology with each shard as its own leader sees it, since only the leader knows which replica
+    /// changes are in progress, and the nodes as the catalog's leader sees them. If a leader does not answer, the view
+    /// of any node is used instead.
     ///
     /// # Errors
     /// When no node answers within the request timeout.
@@ -199,7 +199,7 @@ impl Client {
 }
 
 impl Topology {
-    /// Whether the node that answered knows of versions: those of the first release do not.
+    /// Whether the node that answered reports versions. Nodes of the first release do not.
     fn tells_versions(&self) -> bool {
         self.nodes.iter().any(|node| node.version.is_some())
     }
@@ -251,7 +251,7 @@ impl Topology {
         (!why.is_empty()).then(|| why.join("; "))
     }
 
-    /// Names the shards without a leader; `None` if every shard has one. Such a shard neither takes nor delivers
+    /// Names the shards without a leader; `None` if every shard has one. Such a shard neither accepts nor delivers
     /// messages, and its replicas do not change.
     #[must_use]
     pub fn leaderless(&self) -> Option<String> {
@@ -268,7 +268,7 @@ impl Topology {
     }
 }
 
-/// Returns the node to replace as the wire has it, where 0 means none.
+/// Returns the wire form of the node to replace, where 0 means none.
 pub(crate) fn replaced_node_id(replaces: Option<NodeId>) -> Result<u64, Error> {
     if replaces.is_some_and(|node| node.get() == 0) {
         let message = "the cluster has no node 0; skein cluster status lists those that it has";
@@ -277,7 +277,7 @@ pub(crate) fn replaced_node_id(replaces: Option<NodeId>) -> Result<u64, Error> {
     Ok(replaces.map_or(0, NodeId::get))
 }
 
-/// Makes a statement about one id or several; `None` if there are no ids.
+/// Formats a sentence about one id or several; `None` if there are no ids.
 fn of_some<T: Display>(
     kind: &str,
     ids: impl Iterator<Item = T>,

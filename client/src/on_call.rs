@@ -1,4 +1,4 @@
-//! The calls for operators. Few programs need them, so they take and return the messages of the schema.
+//! The calls for operators. Few programs need them, so they take and return the protobuf messages directly.
 
 use skein_proto::{
     broker::{
@@ -50,7 +50,7 @@ calls! {
     SearchClient.search_messages(SearchMessagesRequest) -> SearchMessagesResponse, Reads;
     /// Returns the last hour's rates and depths of the namespace, a queue or a group.
     HistoryClient.get_history(GetHistoryRequest) -> GetHistoryResponse, Reads;
-    /// Lists what has happened to nodes, links and leaders in the last hour.
+    /// Lists the last hour's events of nodes, links and leaders.
     HistoryClient.list_events(ListEventsRequest) -> ListEventsResponse, Reads;
     /// Describes zones, disk use, moves of replicas and fault tolerance. Needs the role monitor or admin.
     PlacementClient.get_placement(GetPlacementRequest) -> GetPlacementResponse, Reads;

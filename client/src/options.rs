@@ -28,7 +28,7 @@ pub struct ConnectOptions {
     pub key: Option<PathBuf>,
     /// `SKEIN_TLS_SERVER_NAME`: see [`Tls::server_name`].
     pub tls_server_name: Option<String>,
-    /// `SKEIN_USER`: the user whom `password` belongs to.
+    /// `SKEIN_USER`: the user to log in as with `password`.
     pub user: Option<String>,
     /// `SKEIN_PASSWORD`.
     pub password: Option<Secret>,
@@ -43,7 +43,7 @@ impl ClientBuilder {
     /// reads too. Unless [servers](Self::servers) are added, it connects to `SKEIN_SERVERS`, or to `127.0.0.1:7101`.
     ///
     /// # Errors
-    /// When a file cannot be used, or the variables do not fit together.
+    /// When a file cannot be used, or the variables are inconsistent.
     pub fn from_env() -> Result<Self, ConnectError> {
         let mut options = ConnectOptions::from_env()?;
         let mut servers = std::mem::take(&mut options.servers);
@@ -140,7 +140,7 @@ fn is_on(name: &str) -> Result<bool, ConnectError> {
 }
 
 fn read(what: &str, path: &Path) -> Result<Vec<u8>, ConnectError> {
-    // The text of a key in place of its path must not end up in an error.
+    // If a key's text was given in place of its path, it must not appear in an error.
     if path.to_string_lossy().contains("-----BEGIN") {
         return Err(invalid(format!("the {what} is given as PEM text; give the path of its file")));
     }

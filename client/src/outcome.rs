@@ -12,7 +12,7 @@ pub(crate) struct Outcome<T> {
     waiting: Mutex<Vec<Waker>>,
 }
 
-/// The place of one future's waker in an outcome, so that polling again replaces the waker.
+/// The index of one future's waker in an outcome, so that polling again replaces the waker.
 #[derive(Debug, Default)]
 pub(crate) struct WaiterSlot(Option<usize>);
 
@@ -31,7 +31,7 @@ impl<T> Outcome<T> {
 
     /// Sets the value and wakes all waiting futures. Once set, the value never changes.
     pub(crate) fn set(&self, value: T) {
-        // A second value would come from a bug. Waiting futures have been told the first one, so it must stay.
+        // A second value would be a bug. Waiting futures may have seen the first one, so it must not change.
         let _ = self.value.set(value);
         let waiting = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         waiting.into_iter().for_each(Waker::wake);

@@ -14,9 +14,9 @@ use crate::{
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Overview {
-    /// Queues. One with partitions counts once.
+    /// The number of queues. A partitioned queue counts once.
     pub queue_count: u64,
-    /// Consumer groups. One of a queue with partitions counts once.
+    /// The number of consumer groups. A group of a partitioned queue counts once.
     pub group_count: u64,
     /// Connected consumers, once for each partition that they read.
     pub consumer_count: u64,
@@ -28,7 +28,7 @@ pub struct Overview {
     pub unacked_count: u64,
     /// Parked messages, once for each group.
     pub parked_count: u64,
-    /// The traffic since anybody last asked; `None` if that was over a minute ago, or never.
+    /// The traffic rates since any client last asked for them; `None` if that was over a minute ago, or never.
     pub rates: Option<TrafficRates>,
     /// The names and backlogs of up to ten queues or partitions, the longest backlog first.
     pub deepest_queues: Vec<(String, u64)>,
@@ -44,7 +44,7 @@ pub struct TrafficRates {
     pub published: f64,
     /// Delivered to consumer groups, redeliveries included.
     pub delivered: f64,
-    /// Acked, including those that filters passed over.
+    /// Acked, including those that filters skipped.
     pub acked: f64,
     /// Dropped before a group had acked them.
     pub dropped: f64,

@@ -12,7 +12,7 @@ use crate::{
     error::Error,
 };
 
-/// What becomes of a message that exhausts its attempts in a queue without a dead-letter queue.
+/// The handling of a message that exhausts its attempts in a queue without a dead-letter queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Parking {
@@ -43,7 +43,7 @@ impl Default for Parking {
 }
 
 impl Parking {
-    /// Nodes that do not park, because of their version or their feature level, report no time.
+    /// Nodes whose version or feature level does not support parking report a `park_ms` of 0.
     pub(crate) const fn from_wire(wire: &broker::QueueSettings) -> Self {
         if wire.drop_exhausted || wire.park_ms == 0 {
             Self::Off
@@ -91,8 +91,8 @@ impl Parked {
 }
 
 impl Client {
-    /// Makes parked messages deliverable again, at their offsets and with all their attempts, to the groups that parked
-    /// them. Returns how many; a message counts once for each group.
+    /// Makes parked messages deliverable again, at their offsets and with their attempts reset, to the groups that
+    /// parked them. Returns how many; a message counts once for each group.
     ///
     /// # Errors
     /// When the queue or the group does not exist, or the cluster does not answer; in that last case messages may have
@@ -121,7 +121,7 @@ impl Client {
             messages_max: parked.messages_max.unwrap_or_default(),
             discard,
         };
-        // A repeated call would take further messages.
+        // The call is not idempotent: a repeat would unpark further messages.
         let answer = self
             .call(Repeat::IfNotDone, self.router().shard_of(queue), |channel| {
                 let request = request.clone();

@@ -1,4 +1,4 @@
-//! Places in a queue.
+//! Positions in a queue.
 
 use std::time::SystemTime;
 
@@ -11,17 +11,17 @@ use skein_proto::{
 
 use crate::wire_time::unix_ms;
 
-/// A place in a queue to read from.
+/// A position in a queue to read from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Position {
-    /// The oldest message that is kept.
+    /// The oldest retained message.
     #[default]
     First,
-    /// The newest message that is kept or, if there is none, the next one that is published.
+    /// The newest retained message or, if there is none, the next one that is published.
     Last,
     /// The next message that is published.
     Next,
-    /// The message at this offset or, if it is gone, the first one after it that is kept.
+    /// The message at this offset or, if it was deleted, the first retained message after it.
     Offset(Offset),
     /// The first message that was published at this time or later, by the clock of the leader at that time.
     Time(SystemTime),

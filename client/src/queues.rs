@@ -1,4 +1,4 @@
-//! Queues and consumer groups: creating, changing, looking at and deleting them.
+//! Queues and consumer groups: creating, changing, describing and deleting them.
 
 use std::{collections::BTreeMap, mem, time::SystemTime};
 
@@ -32,23 +32,24 @@ pub struct Queue {
     pub id: QueueId,
     /// The shard that stores the queue.
     pub shard: ShardId,
-    /// How it treats its messages.
+    /// Its settings.
     pub settings: QueueSettings,
-    /// What becomes of messages that exhaust their attempts, unless there is a dead-letter queue. [`Parking::Off`] as
+    /// The handling of messages that exhaust their attempts, unless there is a dead-letter queue. [`Parking::Off`] as
     /// well while the cluster's feature level is too low for parking.
     pub parking: Parking,
     /// The route for dead messages, in place of a dead-letter queue.
     pub dead_letter_route: Option<DeadLetterRoute>,
-    /// The highest priority that the queue tells apart; higher ones count as this, and 0 turns priorities off. `None`:
-    /// 9, and a higher priority is refused.
+    /// The highest priority that the queue distinguishes; higher ones count as this, and 0 turns priorities off.
+    /// `None`: 9, and a higher priority is refused.
     pub priority_max: Option<u8>,
-    /// Whether messages that consumers of the group `default` hold are exempt from `max_messages` and `max_bytes`.
+    /// Whether messages that are leased to consumers of the group `default` are exempt from `max_messages` and
+    /// `max_bytes`.
     pub limits_spare_leased: bool,
     /// How it drops messages that a newer one with the same key has replaced; `None` if it does not.
     pub compaction: Option<Compaction>,
     /// How publishers turn a key into a partition.
     pub partitioner: KeyHash,
-    /// Its configuration as a Kafka topic, such as `max.message.bytes`. Where a setting says the same, that one counts.
+    /// Its configuration as a Kafka topic, such as `max.message.bytes`. An equivalent queue setting takes precedence.
     pub kafka_config: BTreeMap<String, String>,
     /// How it was declared; `None` if it was created.
     pub declaration: Option<QueueDeclaration>,
@@ -57,13 +58,13 @@ pub struct Queue {
     /// Whether offsets, counts and groups are known. If none of the queue's replicas can be reached, all counts and
     /// offsets are zero, and there are no groups.
     pub has_counts: bool,
-    /// The offset of the oldest message that is kept.
+    /// The offset of the oldest retained message.
     pub first_offset: Offset,
     /// The offset that the next message gets.
     pub next_offset: Offset,
-    /// How many messages are kept.
+    /// The number of retained messages.
     pub message_count: u64,
-    /// How many bytes these messages have.
+    /// The size of these messages in bytes.
     pub message_bytes: u64,
     /// The consumer groups that read the queue.
     pub groups: Vec<Group>,
@@ -85,7 +86,7 @@ pub struct Group {
     pub oldest_unacked_at: Option<SystemTime>,
     /// Messages that could be delivered now. 0 in listings, like the next three counts: only the leader knows them.
     pub ready_count: u64,
-    /// Messages that a consumer holds now.
+    /// Messages that are leased to a consumer now.
     pub leased_count: u64,
     /// Messages that are not due yet: to be delivered later, or returned with a delay.
     pub delayed_count: u64,
@@ -109,10 +110,11 @@ pub struct Group {
     /// Whether the group has a filter that is missing here, because the filters of all groups exceed 4 MiB.
     /// [`Client::get_group`] always returns it.
     pub is_filter_omitted: bool,
-    /// The consumers that are connected. Only [`Client::get_group`] tells them. For a partitioned queue, those with the
-    /// same name are added up.
+    /// The consumers that are connected. Only [`Client::get_group`] returns them. For a partitioned queue, those with
+    /// the same name are added up.
     pub consumers: Vec<GroupConsumer>,
-    /// Why its messages are not being delivered. Only [`Client::get_group`] tells that, and older nodes do not.
+    /// Why its messages are not being delivered. Only [`Client::get_group`] returns this, and older nodes do not report
+    /// it.
     pub waits: Vec<GroupWait>,
 }
 
@@ -122,15 +124,15 @@ pub struct Group {
 pub struct GroupConsumer {
     /// The name that it gave, and the address that it connected from.
     pub name: String,
-    /// Messages that it holds now.
+    /// Messages that are leased to it now.
     pub leased_count: u64,
     /// Its priority.
     pub priority: i32,
-    /// Messages that it may hold. 0 from older nodes, like the next two.
+    /// Its credit in messages. 0 from older nodes, like the next two fields.
     pub credit_count: u64,
-    /// Bytes that it may hold.
+    /// Its credit in bytes.
     pub credit_bytes: u64,
-    /// Bytes that it holds now.
+    /// Bytes that are leased to it now.
     pub leased_bytes: u64,
     /// Whether it gets no messages because another consumer is the single active one.
     pub is_standby: bool,
@@ -163,8 +165,8 @@ impl CreateOptions {
         self
     }
 
-    /// Sets what becomes of messages that exhaust their attempts. Without it, a new queue parks them for 7 days, and
-    /// one that exists may have any parking.
+    /// Sets the handling of messages that exhaust their attempts. Without this option, a new queue parks them for 7
+    /// days, and the parking of an existing queue is not compared.
     #[must_use]
     pub const fn parking(mut self, parking: Parking) -> Self {
         self.parking = Some(parking);
@@ -206,7 +208,8 @@ impl CreateOptions {
         self
     }
 
-    /// Adds an entry to [`Queue::kafka_config`]. Without any, a queue that exists may have any.
+    /// Adds an entry to [`Queue::kafka_config`]. Without entries, the configuration of an existing queue is not
+    /// compared.
     #[must_use]
     pub fn kafka_config(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.extra.kafka_config.insert(name.into(), Some(value.into()));
@@ -323,13 +326,13 @@ impl Client {
         self.get_queue_if(name, |_| true).await
     }
 
-    /// Returns a queue without partitions, or a partition, as the leader of its shard knows it. Without a leader,
-    /// nobody knows where the queue ends.
+    /// Returns a queue without partitions, or a partition, as the leader of its shard knows it. Without a leader, the
+    /// end of the queue is unknown.
     pub(crate) async fn get_queue_from_leader(&self, name: &str) -> Result<Queue, Error> {
         self.get_queue_if(name, |queue| queue.leader_node_id > 0 && queue.counts.is_some()).await
     }
 
-    /// Repeats the call until the answer will do.
+    /// Repeats the call until the answer satisfies `will_do`.
     async fn get_queue_if(&self, name: &str, will_do: fn(&broker::Queue) -> bool) -> Result<Queue, Error> {
         let answer = self
             .call(Repeat::Reads, self.router().shard_of(name), |channel| {
@@ -463,8 +466,8 @@ impl Client {
         Ok(answer.created)
     }
 
-    /// Sets the filter for what a consumer group gets from now on; `None` for all messages. Its consumers stay
-    /// connected.
+    /// Sets the filter for the messages that a consumer group gets from now on; `None` for all messages. Its consumers
+    /// stay connected.
     ///
     /// # Errors
     /// When the queue or the group does not exist, the filter is not allowed, or the cluster does not answer.
@@ -484,8 +487,8 @@ impl Client {
     }
 
     /// Moves a consumer group back or ahead to `position`, and returns the offset of that position. Its consumers lose
-    /// the messages that they hold: their acks fail, and messages after the position are delivered again. Waits while
-    /// dead letters of the group are being moved.
+    /// their leases: their acks fail, and messages after the position are delivered again. Waits while dead letters of
+    /// the group are being moved.
     ///
     /// # Errors
     /// When the queue or the group does not exist, the position is after the end of the queue, or the cluster does not
@@ -594,14 +597,14 @@ impl Queue {
 }
 
 impl Group {
-    /// Whether nothing is left to deliver now: all messages are acked, held by consumers, or not due yet.
+    /// Whether nothing is left to deliver now: all messages are acked, leased, or not due yet.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.unacked_count <= self.leased_count + self.delayed_count
     }
 
-    /// Whether nothing more comes now to a consumer that holds this many messages. If it is the only one, what is
-    /// leased beyond those is on its way to it.
+    /// Whether a consumer with `held_count` unacked messages has nothing more to receive now. If it is the only
+    /// consumer, any further leased messages are in flight to it.
     #[must_use]
     pub fn is_drained_for(&self, held_count: u64) -> bool {
         self.is_drained() && (self.consumer_count != 1 || self.leased_count <= held_count)

@@ -16,7 +16,7 @@ use crate::{
     error::{Cause, Error, RedriveError},
 };
 
-/// The consumer group in which earlier versions took dead letters. A redrive deletes it.
+/// The consumer group in which earlier versions consumed dead letters. A redrive deletes it.
 pub const REDRIVE_GROUP: &str = names::REDRIVE_GROUP;
 
 /// Which dead letters to move, and where to. Default: all of them, to the queues they came from.
@@ -54,8 +54,8 @@ pub struct RedriveProgress {
     pub moved_count: u64,
     /// Messages that an earlier attempt had moved, whose answer was lost. They were not stored again.
     pub duplicate_count: u64,
-    /// Messages that were read and left, because they do not match or do not tell where they came from. At the
-    /// end, all messages that were there at the beginning and were not moved, looked at or not.
+    /// Messages that were read and left in place, because they do not match or name no queue of origin. At the end: all
+    /// messages that were there at the beginning and were not moved, whether or not they were read.
     pub left_count: u64,
     /// Those of the left messages whose queue or group no longer exists, or whose group's filter no longer matches
     /// them. [`RedriveOptions::to`] moves them.
@@ -71,7 +71,7 @@ impl RedriveOptions {
         Self::default()
     }
 
-    /// Moves messages to this queue instead, including those that do not tell where they came from.
+    /// Moves messages to this queue instead, including those that name no queue of origin.
     #[must_use]
     pub fn to(mut self, queue: impl Into<String>) -> Self {
         self.to = Some(queue.into());
@@ -85,7 +85,7 @@ impl RedriveOptions {
         self
     }
 
-    /// Moves only messages that were given up for this reason.
+    /// Moves only messages that were dead-lettered for this reason.
     #[must_use]
     pub fn reason(mut self, reason: DeadLetterReason) -> Self {
         self.reason = Some(reason);
@@ -99,7 +99,7 @@ impl RedriveOptions {
         self
     }
 
-    /// Returns `None` if no message can match, because a header is to have two values.
+    /// Returns `None` if no message can match, because two different values are required of one header.
     pub(crate) fn into_wire(self, queue: &str) -> Option<broker::RedriveCall> {
         let request = broker::RedriveCall {
             queue: queue.to_owned(),
@@ -128,13 +128,13 @@ impl DeadLetterReason {
 impl Client {
     /// Moves messages from a dead-letter queue to the queues they came from, in order. Each goes only to the group that
     /// failed it, without the headers that made it a dead letter, and with its first topic and key. Ends when
-    /// everything that was there at the beginning is handled, and reports to `progress` on the way.
+    /// everything that was there at the beginning is handled, and calls `progress` as it proceeds.
     ///
     /// The nodes do the work, and it continues across failovers. No message is lost: it leaves the dead-letter queue
     /// only after its target has stored it. One that is sent again is not stored twice as long as the target remembers
     /// it: for a day, and among the last 10,000 moved messages, or 10,000 times 256 if the target has no partitions.
     ///
-    /// Messages that are not moved stay as they are, and lose no attempt.
+    /// Messages that are not moved stay as they are, and no delivery attempt is counted for them.
     ///
     /// # Errors
     /// When the dead-letter queue or the queue given by [`RedriveOptions::to`] does not exist, a queue refuses a

@@ -31,7 +31,7 @@ const ERROR_HEADER: &str = "skein-error";
 /// Sends requests and gets their answers. Owns a private reply queue, which is deleted at once by [`Requester::close`],
 /// and otherwise a minute after it was last read.
 ///
-/// A requester survives the loss of nodes, as producers and consumers do. Answers that arrive after its own end are
+/// A requester survives the loss of nodes, as producers and consumers do. Answers that arrive after it has ended are
 /// discarded.
 ///
 /// ```no_run
@@ -81,7 +81,7 @@ struct PendingGuard {
 
 impl Client {
     /// Creates a requester with a private reply queue. The user needs the configure and consume permissions on
-    /// `reply.*`, and the publish permission on the queues that it asks.
+    /// `reply.*`, and the publish permission on the queues that it sends requests to.
     ///
     /// # Errors
     /// When the reply queue may not be created, or the cluster does not answer.
@@ -102,10 +102,10 @@ impl Requester {
     /// has none, its `correlation_id`, which the answer has as well. A request that no server has taken within
     /// `timeout` is not delivered any more, unless it has a time to live of its own.
     ///
-    /// An error reply is returned like any answer. [`ErrorReply::check`] tells them apart.
+    /// An error reply is returned like any answer. [`ErrorReply::check`] distinguishes the two.
     ///
     /// # Errors
-    /// When the request was not stored, or no answer came in time: it may have been handled all the same.
+    /// When the request was not stored, or no answer came in time: it may have been handled anyway.
     pub async fn request(
         &self,
         queue: &str,
@@ -224,7 +224,7 @@ async fn dispatch_replies(
             }
             _ => break RequestError::NotRead,
         };
-        // The answer is passed on below, or no request waits for it: either way it need not come again.
+        // The answer is passed on below, or no request waits for it: either way it need not be redelivered.
         drop(delivery.ack());
         waiting.answer(delivery.message);
     };

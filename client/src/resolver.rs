@@ -38,11 +38,11 @@ impl Client {
         }
     }
 
-    /// Returns the shard whose leader takes publishes to a queue or a topic. Asks the cluster only if it is not
-    /// remembered.
+    /// Returns the shard whose leader accepts publishes to a queue or a topic. Asks the cluster only if the shard is
+    /// not cached.
     pub(crate) async fn shard_to_publish_to(&self, destination: &str) -> Result<ShardId, Error> {
         if self.is_reply_address(destination) {
-            // Any node takes it.
+            // Any node accepts a direct reply.
             return Ok(ShardId::CATALOG);
         }
         let not_a_queue = match self.shard_of(destination).await {
@@ -59,7 +59,7 @@ impl Client {
         }
     }
 
-    /// Whether a name is that to which an AMQP requester wants its direct replies: neither a queue nor a topic.
+    /// Whether a name is an AMQP requester's direct reply-to address, which is neither a queue nor a topic.
     fn is_reply_address(&self, name: &str) -> bool {
         name.strip_prefix(DIRECT_REPLY_TO).is_some_and(|suffix| suffix.starts_with('.')) && self.has_level_4()
     }
@@ -69,7 +69,7 @@ impl Client {
         Ok(ShardId::new(self.look_up_topic(name).await?.shard_id))
     }
 
-    /// Whether a topic of this name may exist; `false` only if the cluster says that there is none.
+    /// Whether a topic of this name may exist; `false` only if the cluster reports that there is none.
     pub(crate) async fn may_be_topic(&self, name: &str) -> bool {
         !self.look_up_topic(name).await.is_err_and(|error| error.reason() == Reason::TopicNotFound)
     }

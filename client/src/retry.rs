@@ -9,7 +9,7 @@ pub(crate) const DELAY_MIN: Duration = Duration::from_millis(5);
 /// of a dead cluster do not overload it while it starts.
 pub(crate) const DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// Waits that double from [`DELAY_MIN`] to [`DELAY_MAX`].
+/// Exponential backoff from [`DELAY_MIN`] to [`DELAY_MAX`].
 #[derive(Debug, Default)]
 pub(crate) struct Backoff {
     attempt: u32,
@@ -27,7 +27,7 @@ impl Backoff {
     }
 
     /// Notes a failure and returns how long to wait: between half and all of the doubled delay, so that clients that
-    /// failed together do not come back together. `jitter` is uniform in `0.0..1.0`.
+    /// failed together do not retry together. `jitter` is uniform in `0.0..1.0`.
     pub(crate) fn next_delay(&mut self, jitter: f64) -> Duration {
         let doublings = self.attempt.min(DELAY_MAX.as_millis().ilog2());
         self.attempt = self.attempt.saturating_add(1);

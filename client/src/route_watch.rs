@@ -19,7 +19,7 @@ pub(crate) struct RouteWatch {
     node: Option<NodeId>,
     /// The leader that the stream ends at, if it is known. Another node may forward the stream to it.
     leader: Option<NodeId>,
-    /// The changes of the topology. Kept between calls, of which a stream makes one for each response.
+    /// The stream of topology changes. It is reused across calls, because a stream makes one call for each response.
     changes: Option<WhenWoken<BoxStream<'static, ()>>>,
     /// Resolves when the route is broken.
     broken: WhenWoken<BoxFuture<'static, ()>>,
@@ -32,13 +32,13 @@ pub(crate) struct RouteWatch {
 /// A better route than the one that a stream has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BetterRoute {
-    /// The stream ends at a node that is no longer the leader, so it is worthless, even if another node forwards it:
-    /// that node may not have heard of the new leader.
+    /// The stream ends at a node that is no longer the leader, so it is useless, even if another node forwards it: that
+    /// node may not know of the new leader.
     NewLeader,
-    /// The node of the stream is out of reach, and another one is not.
+    /// The stream's node is unreachable, and another node is reachable.
     Detour,
-    /// The stream is forwarded to the leader, which can be reached directly. The stream works, so it can be left at any
-    /// time.
+    /// The stream is forwarded to the leader, which can be reached directly. The stream works, so the switch can wait
+    /// for a convenient time.
     Direct,
 }
 
@@ -89,7 +89,7 @@ impl RouteWatch {
         }
     }
 
-    /// Returns the better route, if there is one, now that this node leads.
+    /// Returns the better route, if there is one, now that `leader` leads.
     fn for_leader(&mut self, leader: NodeId) -> Option<BetterRoute> {
         if *self.leader.get_or_insert(leader) != leader {
             return Some(BetterRoute::NewLeader);
@@ -100,7 +100,7 @@ impl RouteWatch {
 
 fn changes_of(topology: watch::Receiver<Topology>) -> BoxStream<'static, ()> {
     let next = |mut topology: watch::Receiver<Topology>| async move {
-        // The client holds the sender.
+        // The client owns the sender, so the channel cannot be closed.
         let _ = topology.changed().await;
         Some(((), topology))
     };
@@ -123,7 +123,7 @@ mod tests {
         // The leader when the stream was opened at node 1, and the better route, if any, for each leader after that.
         let cases: [(Option<u64>, LeaderChanges); 5] = [
             (Some(1), &[(1, None), (2, NEW_LEADER)]),
-            // The stream was forwarded, and its leader found out later.
+            // The stream was forwarded, and its leader became known later.
             (None, &[(1, None), (2, NEW_LEADER)]),
             (None, &[(2, DIRECT), (1, NEW_LEADER)]),
             (Some(2), &[(2, DIRECT), (3, NEW_LEADER)]),

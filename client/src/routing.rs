@@ -1,5 +1,4 @@
-//! Finds the node for each request, among those of one cluster that are known to answer, and remembers the shard of
-//! each queue.
+//! Chooses a responsive node of the cluster for each request, and caches the shard of each queue.
 
 mod bootstrap;
 mod connection;
@@ -44,13 +43,13 @@ use crate::{
     topology::Topology,
 };
 
-/// Nodes that the cluster has lost get a turn from this many failures on, which take longer than an election.
+/// Nodes that the cluster cannot reach are tried only after this many failures, which take longer than an election.
 const LOST_NODES_FROM: u32 = 8;
 
 /// After this many failures a call for any node tries all nodes in turn, and no longer the preferred one.
 const PREFERRED_ATTEMPTS: u32 = 3;
 
-/// The most queues whose shard is remembered. Beyond that all are forgotten; a lookup costs one round trip.
+/// The maximum number of queues whose shard is cached. Beyond that the cache is cleared; a lookup costs one round trip.
 const QUEUES_REMEMBERED_MAX: usize = 32_768;
 
 /// The most partitions that are looked up at once. Thousands of calls would time out together.
@@ -70,7 +69,7 @@ pub(crate) struct Router {
     reachability: Mutex<Reachability>,
     pool: Pool,
     shards: Mutex<BTreeMap<String, ShardId>>,
-    /// For each shard by itself, so that a leader that hangs delays no other shard.
+    /// One semaphore for each shard, so that a leader that hangs delays no other shard.
     opening: Mutex<BTreeMap<ShardId, Arc<Semaphore>>>,
     /// The nodes that are watched.
     watched: Mutex<BTreeSet<NodeId>>,
@@ -131,7 +130,7 @@ impl Router {
     pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool) {
         let mut changes = self.subscribe();
         while !condition() {
-            // The router holds the sender.
+            // The router owns the sender, so the channel cannot be closed.
             let _ = changes.changed().await;
         }
     }
@@ -153,7 +152,7 @@ impl Router {
         let failures = attempt.saturating_sub(forward_from);
         match leader.and_then(|leader| self.connection_to(leader)) {
             Some(leader) if !may_forward || attempt.is_multiple_of(2) => Some(Route::new(self, leader, true)),
-            // The leader takes every other turn.
+            // Every other attempt goes to the leader.
             Some(leader) => Some(self.in_turn(failures / 2, attempt, Some(&leader.address))),
             None if attempt + 1 < forward_from
                 && !leader.is_some_and(|leader| self.is_silent_only_here(leader)) =>
@@ -172,7 +171,7 @@ impl Router {
     pub(crate) async fn opening_permit(&self, shard: ShardId) -> OwnedSemaphorePermit {
         let new = || Arc::new(Semaphore::new(OPENING_STREAMS_MAX));
         let opening = Arc::clone(lock(&self.opening).entry(shard).or_insert_with(new));
-        opening.acquire_owned().await.expect("it is never closed")
+        opening.acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Returns where to send a call after `attempt` failures: like a stream if it is for a shard, else to any node.
@@ -195,7 +194,7 @@ impl Router {
     /// Notes that a call for any node has failed for the `attempt`th time. Returns what to pass to [`Self::any`] next.
     pub(crate) fn turn_after(&self, route: &Route, cause: &Cause, attempt: u32) -> u32 {
         self.dial_all();
-        // A demotion puts another node in front. Later calls go there too, and see what this one has done.
+        // A demotion puts another node first. Later calls go to that node too, and so see the effects of this call.
         if route.demote_for(cause) && attempt < PREFERRED_ATTEMPTS { 0 } else { attempt }
     }
 
@@ -215,13 +214,13 @@ impl Router {
         lock(&self.shards).remove(queue);
     }
 
-    /// Asks the node that advertises `address` for the topology, and remembers it. If the node cannot be
-    /// reached from here, another one passes the question on.
+    /// Asks the node that advertises `address` for the topology, and caches it. If the node cannot be reached from
+    /// here, another one forwards the request.
     pub(crate) async fn ask(&self, address: &str) -> Result<Topology, Cause> {
         // A node may have the address of the older one that it replaces.
         let node = self.topology.borrow().nodes.iter().rfind(|node| node.grpc_address == address).cloned();
         let node = node.ok_or_else(|| Cause::unavailable(format!("no node advertises {address}")))?;
-        // A caller that asks one node asks the others next, and should not wait for one dial after the other.
+        // A caller that asks one node asks the others next, so dial them all concurrently.
         self.dial_all();
         let mut directly = pin!(self.ask_directly(node.id));
         if !node.reachable {
@@ -240,7 +239,7 @@ impl Router {
         }
     }
 
-    /// Asks a node for the topology on a connection to that very node, and remembers it.
+    /// Asks a node for the topology over a direct connection, and caches it.
     pub(crate) async fn ask_directly(&self, node: NodeId) -> Result<Topology, Cause> {
         let connection = match (self.connection_to(node), self.advertised(node)) {
             (None, Some(address)) => {
@@ -253,7 +252,7 @@ impl Router {
         self.ask_on(Route::new(self, connection, false), None).await
     }
 
-    /// Asks the node of a route for its topology, or that of the node `asked`, and remembers it.
+    /// Asks the node of a route for its topology, or for that of the node `asked`, and caches it.
     pub(crate) async fn ask_on(&self, route: Route, asked: Option<NodeId>) -> Result<Topology, Cause> {
         let (address, mut cluster) = (&route.address, ClusterClient::new(route.channel.clone()));
         let answer = tokio::select! {
@@ -272,7 +271,8 @@ impl Router {
         Ok(view)
     }
 
-    /// Takes over the view that came from `address`. It is checked again, for a proxy may send each call elsewhere.
+    /// Adopts the view that came from `address`. Its cluster id is checked again, because a proxy may send each call to
+    /// a different node.
     fn learn(&self, address: &str, author: NodeId, view: Topology) -> Result<(), Cause> {
         self.pool.check_cluster(address, &view)?;
         let is_news = lock(&self.reachability).learn(author, &view);
@@ -283,7 +283,8 @@ impl Router {
         Ok(())
     }
 
-    /// Connects to every node that is up, if the first login there takes longer than a failover.
+    /// Connects to every reachable node if the client uses a password, since the first login on a node then takes
+    /// longer than a failover.
     fn log_in_ahead(&self) {
         if self.security.credentials.as_ref().is_some_and(Credentials::is_password) {
             let nodes = self.topology.borrow().nodes.clone();
@@ -291,8 +292,8 @@ impl Router {
         }
     }
 
-    /// Returns a working connection to a node: at the address that it advertises, or else through a given server. If
-    /// there is none, one may be there next time.
+    /// Returns a working connection to a node: at the address that it advertises, or else through a given server. Dials
+    /// the advertised address in the background if it has no working connection.
     fn connection_to(&self, node: NodeId) -> Option<Connection> {
         let at = |address: &String| {
             self.pool.get(address).filter(|found| found.node == node && !found.is_silent())
@@ -304,7 +305,7 @@ impl Router {
         })
     }
 
-    /// Returns the open connection whose turn it is; the one to `except` only if there is no other.
+    /// Chooses an open connection round-robin. Chooses the one to `except` only if there is no other.
     fn in_turn(&self, turn: u32, attempt: u32, except: Option<&str>) -> Route {
         let mut connections = self.connections();
         if attempt > 0 || connections.is_empty() {
@@ -320,8 +321,8 @@ impl Router {
         Route::new(self, connections.swap_remove(turn as usize % connections.len()), false)
     }
 
-    /// Returns why there is no connection. That may pass, unless the nodes refuse the client, or all given servers
-    /// belong to another cluster by now.
+    /// Returns why there is no connection. The cause is retryable, unless the nodes refuse the client, or all given
+    /// servers belong to another cluster by now.
     fn why_none(&self) -> Cause {
         if let Some(refusal) = self.refusal() {
             return refusal;
@@ -343,7 +344,8 @@ impl Router {
         let barred =
             failures.iter().filter_map(|(_, cause)| cause.as_ref().filter(|cause| cause.bars_connection()));
         let cause = barred.min_by_key(|cause| !cause.is_denial())?;
-        // A given server that takes no connections may be restarting. An advertised address may be out of reach here.
+        // A given server that accepts no connections may be restarting. An advertised address may be unreachable from
+        // here.
         let is_hopeless = |(is_given, failure): &(bool, Option<Cause>)| {
             failure.as_ref().is_some_and(|failure| {
                 !failure.is_retryable() || failure.was_never_sent() && (cause.is_denial() || !is_given)
@@ -356,9 +358,9 @@ impl Router {
         })
     }
 
-    /// Returns the open connections; silent ones only if there are no others. Those to try first are in front: to nodes
-    /// that the cluster reaches, that have not failed lately, and that were given. The order is stable, so that one
-    /// call sees what the one before has done.
+    /// Returns the open connections; silent ones only if there are no others. They are sorted by preference: nodes that
+    /// the cluster reaches, then those without a recent failure, then given servers. The order is stable, so that each
+    /// call sees the effects of the previous one.
     fn connections(&self) -> Vec<Connection> {
         let mut connections = self.open_connections();
         prefer(&mut connections, |connection| !connection.is_silent());
@@ -393,7 +395,7 @@ impl Router {
         self.addresses().iter().for_each(|address| self.pool.dial(address));
     }
 
-    /// Returns all addresses that may be dialled, those of reachable nodes in front.
+    /// Returns all addresses that may be dialled, those of reachable nodes first.
     fn addresses(&self) -> Vec<String> {
         let topology = self.topology.borrow();
         let nodes = topology.nodes.iter().filter(|node| self.may_dial(&node.grpc_address));
@@ -425,7 +427,7 @@ fn prefer(connections: &mut Vec<Connection>, is_preferred: impl Fn(&Connection) 
     *connections = if preferred.is_empty() { others } else { preferred };
 }
 
-/// Returns a request for the topology, to be passed on to the node `asked`.
+/// Returns a request for the topology, to be forwarded to the node `asked`.
 fn cluster_request(asked: Option<NodeId>) -> Request<GetClusterRequest> {
     let mut request = Request::new(GetClusterRequest {});
     if let Some(asked) = asked {
@@ -451,8 +453,8 @@ mod tests {
     const PATIENT: u32 = 3;
     const GIVEN: &str = "127.0.0.1:9";
 
-    /// Returns a router that was given a way to node 3, and is connected to these nodes where they advertise. The
-    /// cluster cannot reach node 1. Nothing is dialled before a test awaits something.
+    /// Returns a router whose given server leads to node 3, and that is connected to these nodes at their advertised
+    /// addresses. The cluster cannot reach node 1. Nothing is dialled before a test awaits something.
     fn router_with(leader: Option<u64>, connected: &[u64]) -> Router {
         let timeouts = Timeouts { connect: Duration::from_secs(1), request: Duration::from_secs(1) };
         let node =

@@ -16,7 +16,7 @@ use crate::{
 /// Requests that one server handles at a time.
 const REQUESTS_AT_ONCE_MAX: u32 = 64;
 
-/// When a request is handled again whose answer found the reply queue full.
+/// The redelivery delay of a request whose reply queue was full.
 const FULL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The group that servers of one queue share.
@@ -30,10 +30,10 @@ impl Client {
     /// queue share its requests. A message without `reply_to` is handled, and its answer discarded.
     ///
     /// A request is acked once its answer is stored. If the handler fails, or the answer cannot be stored for the
-    /// moment, the request is given back and delivered again as the queue's settings say, to this server or another
-    /// one. So a request may be handled more than once, and the requester gets the first answer. If the reply queue is
-    /// full, that is a second later. A request whose answer no queue will ever take is rejected; an answer whose reply
-    /// queue is gone is discarded.
+    /// moment, the request is nacked and redelivered according to the queue's settings, to this server or another one.
+    /// So a request may be handled more than once, and the requester gets the first answer. If the reply queue is full,
+    /// the request is redelivered after a second. A request whose answer is permanently refused is rejected; an answer
+    /// whose reply queue is gone is discarded.
     ///
     /// A handler that fails with an [`ErrorReply`] has answered: its requester gets that, and the request is acked.
     ///
@@ -55,7 +55,7 @@ impl Client {
         H: Fn(Message) -> F,
         F: Future<Output = Result<Message, HandlerError>>,
     {
-        // However long a request takes, nobody else should handle it as well.
+        // Extend leases, so that no other server handles a slow request as well.
         let requests = self.consumer(queue, SERVER_GROUP).credit_messages(REQUESTS_AT_ONCE_MAX).auto_extend();
         let mut requests = requests.build().await?;
         let mut handling = FuturesUnordered::new();
@@ -98,7 +98,7 @@ impl Client {
                 tracing::warn!(%offset, attempt, reply_to, %error, "an answer waits for room");
                 drop(request.nack_after(FULL_AGAIN_AFTER));
             }
-            // That is no fault of the request, so it stays for another server.
+            // The request is not at fault, so leave it for another server.
             Err(error) if error.cause().bars_connection() && error.reason() != Reason::AccessDenied => {
                 tracing::warn!(%offset, attempt, reply_to, %error, "this server is refused");
                 drop(request.nack_after(FULL_AGAIN_AFTER));

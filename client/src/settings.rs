@@ -34,28 +34,28 @@ pub struct QueueSettings {
     pub max_deliveries: Option<u32>,
     /// The queue that gets dead messages. It must exist.
     pub dead_letter_queue: Option<String>,
-    /// How long a consumer may hold a message before it is delivered again. Default: 30 s; at most a day.
+    /// How long a message is leased to a consumer before it is redelivered. Default: 30 s; at most a day.
     pub lease: Option<Duration>,
-    /// How long a message that came back waits before it is delivered again, unless its consumer named a delay.
-    /// At most a day. By default nacks back off from the fourth attempt on: 100 ms, growing up to a minute.
+    /// How long a returned message waits before it is redelivered, unless its consumer specified a delay. At most a
+    /// day. By default nacks back off from the fourth attempt on: 100 ms, growing up to a minute.
     pub redelivery_delay: Option<Duration>,
     /// The longest that the redelivery delay may grow to. Default: an hour; at most a day.
     pub redelivery_delay_max: Option<Duration>,
-    /// The factor by which the delay grows each time the message comes back. Default: 2.
+    /// The factor by which the delay grows each time the message is returned. Default: 2.
     pub redelivery_delay_multiplier: Option<u32>,
-    /// What becomes of messages that every group has acked.
+    /// The retention policy for messages that every group has acked.
     pub retention: Retention,
-    /// How long messages are kept, with [`Retention::Limits`]. Default: forever.
+    /// How long messages are retained, with [`Retention::Limits`]. Default: forever.
     pub max_age: Option<Duration>,
-    /// The most messages that are kept. Default: no limit.
+    /// The maximum number of retained messages. Default: no limit.
     pub max_messages: Option<u64>,
-    /// The most bytes of messages that are kept. Default: no limit.
+    /// The maximum size of the retained messages in bytes. Default: no limit.
     pub max_bytes: Option<u64>,
-    /// What happens when `max_messages` or `max_bytes` is reached. Default: publishes are refused with
+    /// The behaviour when `max_messages` or `max_bytes` is reached. Default: publishes are refused with
     /// [`Retention::UntilAcked`], and the oldest messages are removed with [`Retention::Limits`].
     pub overflow: Option<Overflow>,
-    /// How long a message may wait for a consumer, from when it was published or became due, before it is given up. If
-    /// the message has a shorter time to live of its own, that counts instead. Default: forever.
+    /// How long a message may wait for a consumer, from when it was published or became due, before it expires. If the
+    /// message has a shorter time to live of its own, that counts instead. Default: forever.
     pub message_ttl: Option<Duration>,
     /// Whether only one consumer of a group gets messages. When it leaves, the next one takes over.
     pub single_active_consumer: bool,
@@ -76,22 +76,23 @@ pub struct QueueSettings {
     pub partitions: Option<u32>,
 }
 
-/// What becomes of messages that every group has acked.
+/// The retention policy for messages that every group has acked.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Retention {
-    /// They are deleted. Without groups, everything is kept for the first one.
+    /// They are deleted. A queue without groups retains all messages for its first group.
     #[default]
     UntilAcked,
-    /// They are kept, and can be read again, until they are too old or too many.
+    /// They are retained, and can be read again, until they exceed the queue's age or size limits.
     Limits,
 }
 
-/// What happens when a queue has the maximum number of messages or bytes.
+/// The behaviour when a queue has the maximum number of messages or bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overflow {
     /// A batch that does not fit is refused with [`Reason::QueueFull`].
     RejectPublish,
-    /// The oldest messages are removed. With [`Retention::UntilAcked`], groups that have not acked them give them up.
+    /// The oldest messages are removed. With [`Retention::UntilAcked`], they become dead messages for the groups that
+    /// have not acked them.
     DropOldest,
 }
 

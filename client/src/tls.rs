@@ -1,4 +1,4 @@
-//! Whom a client trusts over TLS, its own certificate, and why a handshake failed.
+//! A client's trusted CAs and its own certificate, and the causes of failed handshakes.
 
 use std::{fmt, io, sync::Arc};
 
@@ -20,7 +20,7 @@ const READ_BUFFER_BYTES: usize = 64 << 10;
 /// A batch of the default size is written with one system call.
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
-/// The TLS settings of a client. Every node must show a certificate from a trusted CA for the host that was dialled.
+/// The TLS settings of a client. Every node must present a certificate from a trusted CA for the host that was dialled.
 ///
 /// ```no_run
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -76,8 +76,8 @@ impl Tls {
         if roots.is_empty() { Err(TlsError::NoSystemRoots) } else { Ok(Self::trusting(roots)) }
     }
 
-    /// Shows a client certificate, which logs in as the user of its common name. `cert` may have a chain; `key` is in
-    /// PKCS#8, PKCS#1 or SEC1 format, and not encrypted.
+    /// Presents a client certificate, which logs in as the user of its common name. `cert` may have a chain; `key` is
+    /// in PKCS#8, PKCS#1 or SEC1 format, and not encrypted.
     ///
     /// # Errors
     /// When either cannot be read, or the key is not that of the certificate.
@@ -116,7 +116,8 @@ impl Tls {
         let connected = TlsConnector::from(Arc::clone(&self.config))
             .connect_with(name, tcp, |connection| connection.set_buffer_limit(Some(WRITE_BUFFER_BYTES)));
         connected.await.map_err(|error| {
-            // A node that stops, or a proxy without a node behind it, does the same as some servers without TLS.
+            // A stopping node, or a proxy without a node behind it, closes the connection just as some servers without
+            // TLS do.
             failure_in(address, &error).unwrap_or_else(|| {
                 Cause::unavailable(format!(
                     "{address} closed the connection during the TLS handshake ({error}); does it speak TLS?"
@@ -141,7 +142,7 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// Returns the TLS failure of the connection to `address`; `None` if the error is one of the network.
+/// Returns the TLS failure of the connection to `address`; `None` for a network error.
 pub(crate) fn failure_in(address: &str, error: &io::Error) -> Option<Cause> {
     use AlertDescription as Alert;
 
@@ -155,7 +156,7 @@ pub(crate) fn failure_in(address: &str, error: &io::Error) -> Option<Cause> {
             Alert::CertificateExpired => {
                 format!("{address} refused the client certificate: it has expired or is not valid yet")
             }
-            // A CA of the same name and another key makes a bad signature.
+            // A CA with the same name but a different key causes a signature error.
             Alert::UnknownCA | Alert::DecryptError => {
                 format!("{address} refused the client certificate: it does not trust the CA that signed it")
             }
@@ -239,7 +240,7 @@ fn config_builder(roots: &Arc<RootCertStore>) -> ConfigBuilder<ClientConfig, Wan
 
 fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![b"h2".to_vec()];
-    // A resumed session checks no certificate, and connections are few and long.
+    // A resumed session checks no certificate, and connections are few and long-lived.
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }

@@ -12,13 +12,13 @@ use crate::{
     unary::SendOptions,
 };
 
-/// A name to publish messages to. It passes each message on to the queues that are bound to it and want it.
+/// A name to publish messages to. It routes each message to the queues whose bindings match it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Topic {
     /// Unique among topics. A queue may have the same name if one of the two was declared.
     pub name: String,
-    /// The queue that gets messages that no binding wants.
+    /// The queue that gets messages that no binding matches.
     pub alternate_queue: Option<String>,
     /// Which queues get which messages. A queue may have several bindings, but gets each message once.
     pub bindings: Vec<Binding>,
@@ -172,7 +172,7 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Publishes messages to a topic as one batch, and returns what became of them. Internal retries do not store them
+    /// Publishes messages to a topic as one batch, and returns how they were routed. Internal retries do not store them
     /// twice. For more than a few messages a second use a [`Producer`](crate::Producer), which takes the name of a
     /// topic as well.
     ///
@@ -209,7 +209,7 @@ impl Client {
         let sent =
             self.send_batch(topic, messages.clone(), SendOptions { to_topic, ..options.clone() }).await;
         let confirm = match sent {
-            // Older clusters cannot tell the two apart, so the name of a queue is accepted as well.
+            // Older clusters cannot distinguish a topic from a queue, so the name of a queue is accepted as well.
             Err(Error::NotAccepted(cause)) if to_topic && cause.reason == Reason::TopicNotFound => {
                 self.send_batch(topic, messages, options).await?
             }

@@ -18,9 +18,9 @@ pub struct Topology {
     pub shards: Vec<Shard>,
     /// How many replicas each shard should have, or one on each node while there are fewer nodes.
     pub shard_replicas: u32,
-    /// The cluster's feature level, which decides what nodes may replicate.
+    /// The cluster's feature level, which decides which commands nodes may replicate.
     pub feature_level: u32,
-    /// What keeps the cluster from the next feature level; `None` if nothing does, or no node supports that level.
+    /// The obstacle to the next feature level; `None` if there is none, or no node supports that level.
     pub feature_level_waits_for: Option<String>,
 }
 
@@ -38,7 +38,7 @@ pub struct Node {
     pub peer_address: Option<String>,
     /// Whether the node that answered is connected to this node, or is this node.
     pub reachable: bool,
-    /// Whether its disk is nearly full. It then takes no publishes for the shards it leads.
+    /// Whether its disk is nearly full. It then refuses publishes for the shards it leads.
     pub low_on_disk: bool,
     /// Whether it belongs to the cluster.
     pub standing: MemberState,
@@ -60,7 +60,7 @@ pub enum MemberState {
     Invited,
     /// It has, or is being given, replicas of shards.
     Member,
-    /// Its replicas are being taken away.
+    /// Its replicas are being removed.
     Leaving,
 }
 
@@ -86,22 +86,21 @@ pub struct Shard {
     pub leader: Option<NodeId>,
     /// The Raft term that the leader belongs to.
     pub term: u64,
-    /// The nodes with a replica that counts, by id.
+    /// The nodes with a voting replica, by id.
     pub replicas: Vec<NodeId>,
-    /// The nodes whose replica is still being brought up to date, and does not count yet.
+    /// The nodes whose replica is still catching up, and does not vote yet.
     pub learners: Vec<NodeId>,
     /// The newest entry that the node that answered has applied; 0 if it has no replica.
     pub applied_index: u64,
-    /// What is being done about the shard's replicas, or waited for. Empty if there is nothing, or if the node that
-    /// answered does not lead the shard: [`Client::topology_of_leaders`](crate::Client::topology_of_leaders) asks the
-    /// leaders.
+    /// The replica change that is in progress, or the condition that it waits for. Empty if there is none, or if the
+    /// node that answered does not lead the shard: [`Client::topology_of_leaders`](crate::Client::topology_of_leaders)
+    /// asks the leaders.
     pub activity: String,
-    /// The nodes whose replicas lack more than a little of the log, or have not been heard from. Like `activity`, known
-    /// to the leader alone.
+    /// The nodes whose replicas lag noticeably, or have not responded. Like `activity`, known to the leader alone.
     pub behind: Vec<NodeId>,
     /// The nodes that should have a replica, by id: all nodes for the catalog, a few for every other shard.
     pub wanted: Vec<NodeId>,
-    /// Whether the node that answered leads the shard. If not, `activity` and `behind` say nothing.
+    /// Whether the node that answered leads the shard. If not, `activity` and `behind` are meaningless.
     pub told_by_leader: bool,
 }
 
@@ -124,9 +123,9 @@ impl Topology {
         self.node(self.shard(shard)?.leader?)
     }
 
-    /// Takes over a newer view of the same cluster. Nodes hear of elections at different times, so a leader known from
-    /// a later term stays, and so does a known leader of the same term that the other node has not heard of. Returns
-    /// whether anything changed that decides where streams go.
+    /// Adopts a newer view of the same cluster. Nodes learn of elections at different times, so a known leader is
+    /// retained if its term is later, or if the view has the same term and no leader. Returns whether the change
+    /// affects the routing of streams.
     pub(crate) fn learn(&mut self, mut view: Self) -> bool {
         for shard in &mut view.shards {
             if let Some(known) = self.shard(shard.id)
@@ -145,7 +144,7 @@ impl Topology {
         let leaders = |topology: &Self| -> Vec<_> {
             topology.shards.iter().map(|shard| (shard.id, shard.leader, shard.term)).collect()
         };
-        // During an upgrade, some nodes tell versions and others do not.
+        // During an upgrade, some nodes report versions and others do not.
         let nodes = |topology: &Self| -> Vec<_> {
             let unversioned =
                 |node: &Node| Node { version: None, feature_level: None, peer_address: None, ..node.clone() };
@@ -166,7 +165,7 @@ impl From<broker::Topology> for Topology {
         nodes.sort_by_key(|node| node.id);
         shards.sort_by_key(|shard| shard.id);
         if wire.feature_level == 0 {
-            // Only the first release names no level.
+            // Only the first release reports no level.
             let answering = nodes.iter_mut().filter(|node| node.id.get() == wire.answering_node_id);
             answering.for_each(|node| node.feature_level = Some(FeatureLevel::FIRST.get()));
         }

@@ -24,7 +24,7 @@ use crate::{
     unary::random_producer_id,
 };
 
-/// The most bytes of messages that nodes take in a transaction.
+/// The maximum size of the messages that nodes accept in a transaction.
 const BYTES_MAX: usize = 16 << 20;
 
 /// A transaction with an unknown outcome is resent for this long. Nodes remember outcomes for at least 5 minutes.
@@ -81,7 +81,8 @@ impl Transaction {
     /// If the future is dropped, the outcome is unknown.
     ///
     /// # Errors
-    /// See [`TransactionError`]. After any error the consumer still holds the deliveries: nack them, or try again.
+    /// See [`TransactionError`]. After any error the deliveries are still leased to the consumer: nack them, or try
+    /// again.
     pub async fn commit(self) -> Result<(), TransactionError> {
         let Self { client, messages, acks } = self;
         let mut request = CommitRequest {
@@ -129,7 +130,8 @@ async fn decide(client: &Client, request: &mut CommitRequest) -> Result<Decision
     }
 }
 
-/// Sends the same request until its outcome is known. Once a call is unanswered, only a decision tells the outcome.
+/// Sends the same request until its outcome is known. Once a call is unanswered, only a decision determines the
+/// outcome.
 async fn resend(client: &Client, request: &CommitRequest) -> Result<Decision, Error> {
     // Any node would do. A participant's leader saves a hop, and spreads the load.
     let queues = request.batches.iter().map(|batch| &batch.queue);

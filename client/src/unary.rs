@@ -46,7 +46,7 @@ pub struct Received {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct LeaseToken(String);
 
-/// What to do with messages taken with [`Client::receive`].
+/// Acks, nacks and lease extensions for messages taken with [`Client::receive`].
 #[derive(Debug, Clone, Default)]
 pub struct Settlement {
     acks: Vec<String>,
@@ -88,7 +88,7 @@ impl Client {
     pub async fn send(&self, queue: &str, messages: Vec<Message>) -> Result<Offset, Error> {
         let was_known = self.router().shard_of(queue).is_some();
         let sent = match self.send_to_queue(queue, messages.clone()).await {
-            // The queue has been recreated since its shard was remembered, with or without partitions.
+            // The queue has been recreated since its shard was cached, with or without partitions.
             Err(Error::NotAccepted(cause))
                 if was_known && matches!(cause.reason, Reason::Partitioned | Reason::QueueNotFound) =>
             {
@@ -177,7 +177,7 @@ impl Client {
                     let known = partitions;
                     partitions = self.partitions_of(queue).await?.unwrap_or_default();
                     if partitions <= known {
-                        // The node that was asked has not heard of the new ones.
+                        // The node that was asked does not yet know of the new partitions.
                         if Instant::now() >= deadline {
                             return Err(error);
                         }
@@ -197,7 +197,7 @@ impl Client {
         messages: Vec<impl Into<EncodableMessage>>,
         options: SendOptions,
     ) -> Result<node::Confirm, Error> {
-        // A large message travels alone. Whether it is accepted depends on the node's settings.
+        // A large message is sent in a batch of its own. Whether it is accepted depends on the node's settings.
         let is_alone = messages.len() == 1 && self.has_level_4();
         let bytes_max = if is_alone { limits::LARGE_MESSAGE_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
         let batch = encode_batch(messages, bytes_max)?;
@@ -233,8 +233,8 @@ impl Client {
 
     /// Takes up to `messages_max` messages for `group`, and waits up to `wait` for the first one. Each is leased until
     /// it is settled with [`Client::settle`] or its lease runs out. Returns an empty list if no message arrives in
-    /// time. If the node falls silent, the call goes on through another one; after any other loss of an answer it
-    /// fails. The messages in a lost answer are delivered again after their leases.
+    /// time. If the node stops responding, the call is repeated on another one; after any other loss of an answer it
+    /// fails. The messages in a lost answer are redelivered when their leases expire.
     ///
     /// # Errors
     /// When the queue does not exist, or the cluster does not answer.
@@ -313,14 +313,15 @@ impl Settlement {
         Self::default()
     }
 
-    /// Acks the message: it is done with.
+    /// Acks the message as processed.
     #[must_use]
     pub fn ack(mut self, lease_token: LeaseToken) -> Self {
         self.acks.push(lease_token.0);
         self
     }
 
-    /// Gives the message back, to be delivered again after the queue's redelivery delay, or at once if it has none.
+    /// Returns the message to the queue, to be redelivered after the queue's redelivery delay. Without such a delay,
+    /// nacks back off from the fourth attempt on.
     #[must_use]
     pub fn nack(mut self, lease_token: LeaseToken) -> Self {
         let lease_token = lease_token.0;
@@ -328,8 +329,7 @@ impl Settlement {
         self
     }
 
-    /// Gives up on the message: it is not delivered to the group again, and goes to the dead-letter queue if there is
-    /// one.
+    /// Rejects the message: it is not delivered to the group again, and goes to the dead-letter queue if there is one.
     #[must_use]
     pub fn reject(mut self, lease_token: LeaseToken) -> Self {
         let lease_token = lease_token.0;
@@ -337,8 +337,8 @@ impl Settlement {
         self
     }
 
-    /// Gives the message back, to be delivered again no sooner than `delay` from now, whatever the queue's redelivery
-    /// delay is. In milliseconds, at most a day.
+    /// Returns the message to the queue, to be redelivered no sooner than `delay` from now, whatever the queue's
+    /// redelivery delay is. `delay` has millisecond precision, and is at most a day.
     #[must_use]
     pub fn nack_after(mut self, lease_token: LeaseToken, delay: Duration) -> Self {
         let (lease_token, delay_ms) = (lease_token.0, Some(duration_ms(delay)));
@@ -346,7 +346,7 @@ impl Settlement {
         self
     }
 
-    /// Makes the lease end `lease` from now. In milliseconds, at most a day.
+    /// Makes the lease end `lease` from now. `lease` has millisecond precision, and is at most a day.
     #[must_use]
     pub fn extend(mut self, lease_token: LeaseToken, lease: Duration) -> Self {
         self.extends.push(node::TokenExtend { lease_token: lease_token.0, lease_ms: duration_ms(lease) });

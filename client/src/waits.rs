@@ -10,21 +10,21 @@ use crate::wire_time::wall_time;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupWait {
-    /// What they wait for.
+    /// The reason why they wait.
     pub reason: WaitReason,
-    /// How many they are.
+    /// The number of messages.
     pub message_count: u64,
     /// When the first of them is due, for [`WaitReason::Backoff`] and [`WaitReason::Scheduled`].
     pub next_due_at: Option<SystemTime>,
 }
 
-/// What messages wait for.
+/// The reason why messages are not being delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WaitReason {
     /// No consumer is connected.
     NoConsumer,
-    /// Every consumer holds as much as its credit allows.
+    /// Every consumer has used up its credit.
     NoCredit,
     /// An earlier message with the same key is not settled.
     HeldKey,
@@ -36,11 +36,11 @@ pub enum WaitReason {
     DeadLetters,
     /// The single active consumer can take no more, and the others stand by.
     SingleActiveConsumer,
-    /// A new leader waits a moment for consumers to report what they hold.
+    /// A new leader waits a moment for consumers to report their unacked messages.
     Failover,
-    /// Consumers were lost while they held messages, which now go out in small batches to find a poison message.
+    /// Consumers were lost with unacked messages, which are now delivered in small batches to find a poison message.
     Isolation,
-    /// Partitions were added, and the group has yet to finish what the older ones had by then.
+    /// Partitions were added, and the group has yet to finish the messages that the older ones had at that time.
     OlderPartitions,
     /// A reason that this release does not know.
     Other,

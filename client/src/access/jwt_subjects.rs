@@ -1,4 +1,4 @@
-//! Decides which JWTs log in as which user.
+//! Manages the JWT subjects that map to each user.
 
 use skein_proto::{
     broker::{self, Reason, jwt_subjects_client::JwtSubjectsClient},
@@ -17,8 +17,8 @@ use crate::{
 pub struct JwtSubjects {
     /// The subjects, sorted.
     pub subjects: Vec<String>,
-    /// Whether they have never been set. The user then has its own name as its subject, unless that is another user's
-    /// subject, or it is `admin` and has a password.
+    /// Whether the subjects have never been set. The user's name is then its subject, unless that name is another
+    /// user's subject, or the user is `admin` and has a password.
     pub is_default: bool,
 }
 
@@ -44,8 +44,8 @@ impl Client {
         }
     }
 
-    /// Replaces the subjects of the JWTs that log in as a user, and ends the streams of those that it takes away.
-    /// Without any, no JWT logs in as the user.
+    /// Replaces the subjects of the JWTs that log in as a user, and ends the streams of the removed subjects. With no
+    /// subjects, no JWT logs in as the user.
     ///
     /// # Errors
     /// When there is no such user, a subject is invalid or another user's, the caller is no administrator, or the

@@ -6,16 +6,16 @@ use skein_proto::{broker, ids::NodeId};
 
 use crate::{credentials::Secret, wire_time::wall_time};
 
-/// What a user may do in all namespaces.
+/// A user's role, which applies in all namespaces.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Role {
-    /// Only what its permissions allow.
+    /// No rights beyond the user's permissions.
     #[default]
     None,
     /// Also sees metrics and describes everything, but reads no messages and changes nothing.
     Monitor,
-    /// Everything.
+    /// May do everything.
     Admin,
 }
 
@@ -29,7 +29,7 @@ pub struct User {
     pub role: Role,
     /// Whether the user can log in with a password.
     pub has_password: bool,
-    /// What the user may do, by namespace.
+    /// The user's permissions, by namespace.
     pub permissions: Vec<Permission>,
     /// The user's API tokens.
     pub tokens: Vec<Token>,
@@ -51,7 +51,7 @@ pub struct NewUser {
     quota: Quota,
 }
 
-/// What a user may do in one namespace, as patterns for the names of queues and topics. `*` stands for any text.
+/// A user's rights in one namespace, as patterns for the names of queues and topics. `*` stands for any text.
 ///
 /// ```
 /// # use skein_client::Permission;
@@ -93,11 +93,11 @@ pub struct Quota {
     pub connections: Option<NonZeroU64>,
     /// Queues, counting each partition. For a user: those that it has created.
     pub queues: Option<NonZeroU64>,
-    /// The size of stored messages beyond which those queues refuse publishes.
+    /// The size of stored messages beyond which the queues of the user or namespace refuse publishes.
     pub stored_bytes: Option<NonZeroU64>,
     /// The rate above which each node slows publishers down.
     pub publish_messages_per_s: Option<NonZeroU64>,
-    /// The same in bytes.
+    /// The same limit, in bytes per second.
     pub publish_bytes_per_s: Option<NonZeroU64>,
 }
 
@@ -126,7 +126,7 @@ pub enum QueueType {
     Quorum,
 }
 
-/// Whom the cluster takes a client for.
+/// The identity that the cluster has authenticated a client as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Identity {
@@ -146,13 +146,13 @@ pub struct SecurityStatus {
     pub warnings: Vec<SecurityWarning>,
 }
 
-/// Something that leaves a node open, or is about to shut it out.
+/// A problem that leaves a node unprotected, or is about to lock it out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SecurityWarning {
     /// The node.
     pub node: NodeId,
-    /// What is wrong and what to do.
+    /// A description of the problem and its remedy.
     pub text: String,
 }
 
@@ -224,21 +224,21 @@ impl Permission {
         Self { regex, ..self }
     }
 
-    /// Adds patterns for what may be configured.
+    /// Adds patterns for the names that the user may configure.
     #[must_use]
     pub fn configure<S: Into<String>>(mut self, patterns: impl IntoIterator<Item = S>) -> Self {
         self.configure.extend(patterns.into_iter().map(Into::into));
         self
     }
 
-    /// Adds patterns for what may be published to.
+    /// Adds patterns for the names that the user may publish to.
     #[must_use]
     pub fn publish<S: Into<String>>(mut self, patterns: impl IntoIterator<Item = S>) -> Self {
         self.publish.extend(patterns.into_iter().map(Into::into));
         self
     }
 
-    /// Adds patterns for what may be consumed from.
+    /// Adds patterns for the names that the user may consume from.
     #[must_use]
     pub fn consume<S: Into<String>>(mut self, patterns: impl IntoIterator<Item = S>) -> Self {
         self.consume.extend(patterns.into_iter().map(Into::into));

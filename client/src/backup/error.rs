@@ -22,17 +22,17 @@ pub enum BackupError {
     /// A newer version wrote the file.
     #[error("it has format {0}, which this version of Skein does not know; use a newer one")]
     UnknownFormat(u32),
-    /// The file is not as it was written.
+    /// The file is corrupt or incomplete.
     #[error("it is damaged at byte {offset}: {what}")]
     Damaged {
-        /// Where the first frame begins that is wrong.
+        /// The offset of the first damaged frame.
         offset: u64,
-        /// What is wrong.
+        /// A description of the damage.
         what: &'static str,
     },
 }
 
-/// Runs work on a file off the async threads, or where the client's connector runs it.
+/// Runs blocking file I/O on a blocking thread, or through the client's connector if it has one.
 pub(super) async fn blocking<T: Send + 'static>(
     client: &Client,
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,

@@ -1,4 +1,4 @@
-//! Counts the messages of a backup whose time has run out, from its pieces and without a cluster.
+//! Counts the expired messages of a backup from its pieces, without a cluster.
 
 mod segment;
 
@@ -20,7 +20,7 @@ use skein_proto::{
 use self::segment::ActiveSegment;
 use crate::wire_time::unix_ms;
 
-/// The key of a queue's record is this byte, the queue's id, and a byte for the part. Backups never change that.
+/// The key of a queue's record is this byte, the queue's id, and a byte for the part. This layout is fixed in backups.
 const QUEUE_KEY: u8 = 2;
 const HEAD_PART: u8 = 1;
 const GROUP_PART: u8 = 2;
@@ -32,31 +32,33 @@ const GROUP_PART: u8 = 2;
 pub struct ExpiredMessages {
     /// The namespace of the queue.
     pub namespace: String,
-    /// The queue. Partitions are taken together.
+    /// The queue. Its partitions are counted together.
     pub queue: String,
-    /// How many messages.
+    /// The number of expired messages.
     pub count: u64,
 }
 
-/// Takes the pieces of each shard in order. A queue's head comes first, then its groups, then its messages.
+/// Counts expired messages from each shard's pieces, which must be added in order. A queue's head comes first, then its
+/// groups, then its messages.
 #[derive(Debug)]
 pub(super) struct ExpiryCounter {
     now_ms: u64,
     current: BTreeMap<ShardId, CurrentQueue>,
-    /// By qualified name.
+    /// The number of expired messages, by qualified queue name.
     counts: BTreeMap<String, u64>,
 }
 
 #[derive(Debug)]
 struct CurrentQueue {
-    /// Qualified, and that of the whole queue.
+    /// The qualified name. For a partition, the name of its queue.
     name: String,
     settings: Settings,
     retained: Range<u64>,
-    /// The key of the last group, which may have several records, and the messages that wait for it.
+    /// The key of the last group, which may have several records, and the messages that it has not settled.
     group: Option<(Vec<u8>, RangeSet<u64>)>,
     has_groups: bool,
-    /// The messages that are lost if their time to live is over: those that wait for an earlier group, and `unparked`.
+    /// The messages that are lost if their time to live is over: those that an earlier group has not settled, and
+    /// `unparked`.
     waiting: RangeSet<u64>,
     /// The messages whose parking has ended.
     unparked: RangeSet<u64>,
@@ -71,7 +73,7 @@ impl ExpiryCounter {
         Self { now_ms: unix_ms(now), current: BTreeMap::new(), counts: BTreeMap::new() }
     }
 
-    /// Skips what it cannot read: a restore refuses that, and says why.
+    /// Skips data that it cannot decode: a restore refuses such data, and reports why.
     pub(super) fn add(&mut self, shard: ShardId, piece: impl Buf) {
         let items = BackupPiece::decode(piece).map(|piece| piece.items).unwrap_or_default();
         for item in items.into_iter().filter_map(|item| item.item) {
@@ -150,7 +152,7 @@ impl CurrentQueue {
     }
 
     fn add_group(&mut self, key: &[u8], group: &GroupRecord, now_ms: u64) {
-        // The record without a name is no group: its acks are the redriven messages.
+        // The record without a name is not a group: its acks mark the redriven messages.
         if group.name.is_empty() {
             return self.redriven.extend(group.acked.iter().copied().filter_map(offsets));
         }
@@ -179,7 +181,7 @@ impl CurrentQueue {
         }
     }
 
-    /// A message counts if any group loses it.
+    /// Counts the expired messages of a block. A message counts if any group loses it.
     fn expired_in(&mut self, block: &BackupBlock, now_ms: u64) -> u64 {
         self.end_group();
         let range = block.first_offset.max(self.retained.start)
@@ -203,7 +205,7 @@ impl CurrentQueue {
     }
 }
 
-/// `None` if there are none.
+/// Returns `None` for an empty range.
 fn offsets(OffsetRange { first, count }: OffsetRange) -> Option<Range<u64>> {
     Some(first..first.saturating_add(count)).filter(|range| !range.is_empty())
 }

@@ -19,7 +19,7 @@ use skein_proto::{
 
 use super::{error::BackupError, expiry::ExpiryCounter, summary::BackupSummary};
 
-/// The most pieces of a backup. Their places then take 256 MiB, and the pieces themselves 16 TiB.
+/// The maximum number of pieces in a backup. Their locations then take 256 MiB, and the pieces themselves 16 TiB.
 const PIECES_MAX: usize = 1 << 24;
 
 /// Far more shards than a cluster can have.
@@ -54,7 +54,7 @@ struct Frame {
     location: FrameLocation,
 }
 
-/// Reads one frame after the other.
+/// Reads frames sequentially.
 struct Frames<R> {
     reader: R,
     offset: u64,
@@ -62,8 +62,8 @@ struct Frames<R> {
 }
 
 impl BackupFile {
-    /// Reads the whole file, and checks that it is complete and as it was written. Blocks. `on_progress` gets the
-    /// number of bytes that were read.
+    /// Reads the whole file, and checks that it is complete and intact. Blocks. `on_progress` gets the number of bytes
+    /// that were read.
     ///
     /// # Errors
     /// When the file cannot be read, is no backup, or is damaged.
@@ -90,7 +90,7 @@ impl BackupFile {
         &self.contents.summary
     }
 
-    /// Returns the size of all pieces, which is what a restore sends.
+    /// Returns the total size of the pieces, which is the number of bytes that a restore sends.
     #[must_use]
     pub fn piece_bytes(&self) -> u64 {
         self.contents.pieces.keys().map(|shard| self.bytes_between(*shard, 0, usize::MAX)).sum()
@@ -100,7 +100,7 @@ impl BackupFile {
         self.locations(shard).len()
     }
 
-    /// Returns the size of a shard's pieces from one number up to another.
+    /// Returns the total size of a shard's pieces in the range `from..to`.
     pub(super) fn bytes_between(&self, shard: ShardId, from: usize, to: usize) -> u64 {
         self.locations(shard)
             .iter()
@@ -187,7 +187,7 @@ impl Contents {
 }
 
 impl<R: Read> Frames<R> {
-    /// Reads what precedes the first frame.
+    /// Reads the magic bytes and the format version, which precede the first frame.
     fn open(mut reader: R) -> Result<Self, BackupError> {
         let mut start = Vec::new();
         let offset = reader.by_ref().take(MAGIC.len() as u64 + 4).read_to_end(&mut start)? as u64;

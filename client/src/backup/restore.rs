@@ -24,10 +24,10 @@ use crate::{
     error::{Cause, Error},
 };
 
-/// How many shards are sent side by side: enough that a piece is on its way while others are synced.
+/// How many shards are sent concurrently: enough that a piece is in flight while others are synced.
 const SHARDS_AT_ONCE: usize = 4;
 
-/// Time for a call beyond the usual timeouts. A piece may concern every shard, and the end every queue.
+/// Time for a call beyond the usual timeouts. A piece may involve every shard, and the final call every queue.
 const EXTRA_TIME: Duration = Duration::from_secs(30);
 
 /// How often in a row the cluster may answer that it still lacks a piece that was sent.
@@ -48,8 +48,8 @@ pub struct Restored {
 impl Client {
     /// Restores a backup into a cluster without queues, topics and policies, of any size. Only for administrators.
     /// Nothing is visible before the end. After a failure, the same call continues where this one stopped.
-    /// [`BackupFile::summary`] tells beforehand which messages have expired, and will not be delivered.
-    /// `on_progress` gets how many of the [`BackupFile::piece_bytes`] the cluster has.
+    /// [`BackupFile::summary`] shows beforehand which messages have expired, and will not be delivered. `on_progress`
+    /// gets how many of the [`BackupFile::piece_bytes`] the cluster has.
     ///
     /// # Errors
     /// When the cluster is not empty, refuses a piece or does not answer, and when the file cannot be read.
@@ -104,7 +104,7 @@ impl Client {
             *sent_bytes += bytes;
             on_progress(*sent_bytes);
         };
-        // The catalog says where the other shards' queues go.
+        // The catalog goes first, because it determines where the other shards' queues are placed.
         self.send_shard(file, ShardId::CATALOG, &advance).await?;
         let mut others = Vec::new();
         for shard in file.summary().shards.iter().filter(|shard| shard.id != ShardId::CATALOG) {

@@ -14,17 +14,17 @@ use crate::wire_time::wall_time;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupSummary {
-    /// Tells this backup from all others.
+    /// The unique id of this backup.
     pub id: String,
-    /// The cluster that it was taken of.
+    /// The id of the cluster that was backed up.
     pub cluster_id: String,
     /// When it was begun.
     pub taken_at: SystemTime,
-    /// The stopped node that it was read from; `None` if it was taken of a running cluster.
+    /// The stopped node that it was read from; `None` if it was taken from a running cluster.
     pub stopped_node: Option<NodeId>,
     /// How many shards with messages the cluster had.
     pub shard_count: u32,
-    /// The shards that it has, by rising id. The first is the catalog.
+    /// The shards in the backup, by ascending id. The first is the catalog.
     pub shards: Vec<BackupShard>,
     /// The size of the file.
     pub file_bytes: u64,
@@ -44,11 +44,11 @@ pub struct BackupShard {
     pub last_entry_at: Option<SystemTime>,
     /// How many queues it has. Each partition counts.
     pub queue_count: u64,
-    /// How many messages they keep.
+    /// How many messages these queues retain.
     pub message_count: u64,
     /// The size of these messages, as they are stored.
     pub message_bytes: u64,
-    /// How many of them no replica could read. They have no content, only a header that says so.
+    /// How many of them no replica could read. They have no content, only a header that marks them as damaged.
     pub damaged_count: u64,
 }
 

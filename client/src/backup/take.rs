@@ -1,7 +1,7 @@
 //! Takes a backup of a running cluster.
 //!
-//! All shards are prepared, then frozen at nearly the same moment, and then read side by side. A shard that was read
-//! again later could have moved dead letters to one that was not, so after a failure the whole backup starts over.
+//! All shards are prepared, then frozen at nearly the same moment, and then read concurrently. After a failure the
+//! whole backup restarts: a shard that was read again later could have moved dead letters to a shard that was not.
 
 use std::{
     io,
@@ -36,16 +36,16 @@ use crate::{
     wire_time::unix_ms,
 };
 
-/// How often a backup starts over. The death of a node may cost a few attempts, while its shards get new leaders.
+/// How often a backup may restart. The loss of a node may cost a few attempts, while its shards get new leaders.
 const RESTARTS_MAX: u32 = 20;
 
-/// How long a leader may take to freeze its shard. It is prepared for no longer.
+/// How long a leader may take to freeze its shard. The shard does not stay prepared any longer than this.
 const FREEZE_WAIT_MAX: Duration = Duration::from_secs(15);
 
-/// How long all shards may be silent. Each verifies its whole state first.
+/// How long to wait for a response from any shard. Each shard verifies its whole state first.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
-/// How far a backup has come.
+/// The progress of a backup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupProgress {
@@ -59,7 +59,7 @@ pub struct BackupProgress {
     pub restart_count: u32,
 }
 
-/// The writer, for one blocking task after the other.
+/// The writer, shared by consecutive blocking tasks.
 #[derive(Clone)]
 struct Output(Arc<Mutex<Option<BackupWriter>>>);
 
@@ -96,7 +96,8 @@ impl Client {
                 try_join_all((0..=shard_count).map(|shard_id| self.prepare(shard_id, ticket))).await?;
             let restart_count = backoff.attempt();
             let mut report = |progress| on_progress(BackupProgress { restart_count, ..progress });
-            // A lost call may yet arrive between two freezes, and let a commit into only the later one.
+            // A lost prepare call may still arrive between two freezes, so that only the shard that is frozen later
+            // includes a commit.
             let read = match call_counts.iter().all(|count| *count == 1) {
                 true => Box::pin(self.read_shards(head, ticket, &output, &mut report)).await,
                 false => {
@@ -114,7 +115,7 @@ impl Client {
         }
     }
 
-    /// Returns how many calls it took.
+    /// Prepares a shard for the backup. Returns how many calls that took.
     async fn prepare(&self, shard_id: u32, ticket: u64) -> Result<u32, Error> {
         let request = PrepareBackupRequest { shard_id, ticket };
         let call_count = AtomicU32::new(0);
@@ -141,10 +142,10 @@ impl Client {
         let shards = (0..=head.shard_count).map(ShardId::new);
         let mut opened =
             try_join_all(shards.clone().skip(1).map(|shard| self.open_shard(shard, ticket))).await?;
-        // Last, because shards follow the catalog: it then knows all that they do.
+        // The catalog is frozen last: shards follow it, so it then includes every change that they have applied.
         opened.insert(0, self.open_shard(ShardId::CATALOG, ticket).await?);
         let mut progress = BackupProgress { shard_count: head.shard_count + 1, ..BackupProgress::default() };
-        // All are read together: streams that wait would use up the window of the connection that they share.
+        // All streams are read together: unread ones would use up the flow-control window of their shared connection.
         let tagged = shards.zip(opened).map(|(shard, pieces)| stream::repeat(shard).zip(pieces));
         let mut responses = stream::select_all(tagged);
         output.write(self, move |writer| writer.begin(head)).await?;
@@ -205,7 +206,7 @@ fn failed(cause: Cause) -> Error {
     Error::NotAccepted(cause)
 }
 
-/// A backup that fills a node's disk would do so again.
+/// Whether a restart may succeed. A backup that fills a node's disk would do so again.
 fn may_pass(error: &Error) -> bool {
     error.is_retryable() && error.reason() != Reason::DiskFull
 }

@@ -17,7 +17,7 @@ use skein_proto::{
 
 use super::{expiry::ExpiryCounter, summary::BackupSummary};
 
-/// Where a backup goes; see [`Client::backup`](crate::Client::backup). All methods block.
+/// The destination of a backup; see [`Client::backup`](crate::Client::backup). All methods block.
 pub struct BackupWriter {
     out: BufWriter<Box<dyn Write + Send>>,
     partial: Option<TempFile>,
@@ -59,8 +59,8 @@ impl BackupWriter {
         Ok(Self { partial: Some(partial), ..writer })
     }
 
-    /// Writes to a stream, such as standard output. What a backup wrote before it had to start over stays there, and
-    /// readers skip it.
+    /// Writes to a stream, such as standard output. If the backup restarts, the output of the earlier attempt stays in
+    /// the stream, and readers skip it.
     pub fn to_stream(stream: impl Write + Send + 'static) -> Self {
         Self {
             out: BufWriter::new(Box::new(stream)),
@@ -71,10 +71,10 @@ impl BackupWriter {
         }
     }
 
-    /// Begins the backup, or begins it anew.
+    /// Begins or restarts the backup.
     ///
     /// # Errors
-    /// When writing fails; the same goes for the other methods.
+    /// When writing fails. The same applies to the other methods.
     pub fn begin(&mut self, head: BackupHead) -> io::Result<()> {
         if let Some(partial) = &mut self.partial {
             self.out.flush()?;
@@ -91,7 +91,7 @@ impl BackupWriter {
         Ok(())
     }
 
-    /// Adds the next piece of a shard. Shards may take turns.
+    /// Adds the next piece of a shard. The pieces of different shards may be interleaved.
     ///
     /// # Errors
     /// See [`Self::begin`].
@@ -111,7 +111,7 @@ impl BackupWriter {
         self.frame(kind::SHARD_END, shard, &end.encode_to_vec())
     }
 
-    /// Writes the trailer, and gives the file its name.
+    /// Writes the trailer, and renames the file to its final name.
     ///
     /// # Errors
     /// See [`Self::begin`].
@@ -154,12 +154,12 @@ impl fmt::Debug for BackupWriter {
 
 impl Drop for TempFile {
     fn drop(&mut self) {
-        // Fails if the file has its real name.
+        // Fails if the file has been renamed to its final name.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Keeps a mistyped name from destroying another file.
+/// Prevents a mistyped name from destroying a file that is not a backup.
 fn check_replaceable(path: &Path) -> io::Result<()> {
     let mut start = Vec::new();
     File::open(path)?.take(MAGIC.len() as u64).read_to_end(&mut start)?;

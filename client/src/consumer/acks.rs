@@ -1,4 +1,4 @@
-//! Gathers acks, nacks and extensions into ranges while earlier ones wait for their answers. No I/O.
+//! Coalesces acks, nacks and extensions into ranges while earlier ones wait for their answers. No I/O.
 
 mod resume;
 
@@ -29,13 +29,13 @@ use crate::{
 
 pub(super) use self::resume::Resumed;
 
-/// While fewer settlements than this are in flight, acks are sent at once. Otherwise they gather until an answer comes:
-/// each settlement costs the cluster a replicated command, so a few large ones are better.
+/// While fewer settlements than this are in flight, acks are sent at once. Otherwise they accumulate until an answer
+/// arrives: each settlement costs the cluster a replicated command, so a few large ones are better.
 const SETTLES_IN_FLIGHT: usize = 4;
 
 const _: () = assert!(SETTLES_IN_FLIGHT <= limits::SETTLES_IN_FLIGHT_MAX);
 
-/// What to do with a range of messages.
+/// The action to take on a range of messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Settle {
     Ack,
@@ -52,7 +52,7 @@ pub(super) enum Settle {
 }
 
 impl Settle {
-    /// Returns the delay or lease that it asks for.
+    /// Returns the requested delay or lease.
     pub(super) fn duration(&self) -> Option<Duration> {
         match self {
             Self::Ack | Self::Reject => None,
@@ -101,7 +101,7 @@ impl Future for Settled {
     }
 }
 
-/// The settlements of one stream: those still to be sent, and those that wait for their answer.
+/// The settlements of one stream: those still to be sent, and those that await an answer.
 #[derive(Debug, Default)]
 pub(super) struct Settlements {
     gathering: Option<Settlement>,
@@ -116,12 +116,12 @@ pub(super) struct Settlements {
 struct Settlement {
     request: StreamSettle,
     outcome: Arc<Outcome<Answer>>,
-    /// Failures that are known before the answer: of messages lost with a stream, and of other parts of this
-    /// settlement.
+    /// Failures that are known before the answer arrives: for messages that were lost with a stream, and from other
+    /// parts of this settlement.
     lost: Vec<SettleFailure>,
     /// Whether it was sent before, on a stream that was lost.
     was_sent: bool,
-    /// The attempts in which the messages of its nacks were delivered. Those of some other messages may be here, too.
+    /// The delivery attempts of the nacked messages. May also include those of some other messages.
     attempts: Vec<Returned>,
 }
 
@@ -171,9 +171,9 @@ impl Settlements {
         Some(request)
     }
 
-    /// Takes an answer. Returns the outcome to set, if it is complete. Ignores an answer to an unknown settlement, and
-    /// one whose failure names no offsets: it only says that the node no longer leads. The stream ends with that, and
-    /// the next one continues.
+    /// Handles an answer. Returns the outcome to set, if it is complete. Ignores an answer to an unknown settlement.
+    /// Also ignores one with a failure that has no offsets, which only means that the node is no longer the leader: the
+    /// stream then ends, and the next one resumes the settlement.
     pub(super) fn answer(&mut self, result: SettleResult) -> Option<Completion> {
         if result.failures.iter().any(|failure| failure.offsets.is_none()) {
             return None;
@@ -209,14 +209,14 @@ impl Settlements {
         })
     }
 
-    /// Prepares for the stream that continues a lost one: what was not answered is sent again.
+    /// Prepares to resume a lost stream: unanswered settlements are queued to be sent again.
     pub(super) fn suspend(&mut self) {
         while let Some(sent) = self.unanswered.pop_back() {
             self.next.push_front(Settlement { was_sent: true, ..sent });
         }
     }
 
-    /// Fails all settlements, because the stream is lost for good. Returns the outcomes to set.
+    /// Fails all settlements, because the stream is lost and will not be resumed. Returns the outcomes to set.
     pub(super) fn lose(&mut self, cause: &Cause) -> Vec<Completion> {
         self.suspend();
         let all = mem::take(&mut self.next).into_iter().chain(self.gathering.take());

@@ -21,7 +21,7 @@ use crate::{
     wire_time::wall_time,
 };
 
-/// The longest lease, and the longest delay of a returned message.
+/// The longest lease, and the longest delay of a nacked message.
 const SETTLE_DURATION_MAX: Duration = Duration::from_millis(limits::SETTLE_DURATION_MS_MAX as u64);
 
 /// One message, leased to this consumer.
@@ -35,7 +35,7 @@ pub struct Delivery {
     pub provenance: Provenance,
     /// Its position in the queue.
     pub offset: Offset,
-    /// 1 on first delivery. Deliveries to a consumer that died before it evidently began the message do not count.
+    /// 1 on first delivery. A delivery does not count if its consumer died with no sign of having begun the message.
     pub attempt: u32,
     /// When it was published, by the clock of the leader at that time.
     pub published_at: SystemTime,
@@ -66,30 +66,31 @@ struct Lease {
 }
 
 impl Delivery {
-    /// Acks the message: it is done with. Resolves once the ack survives the loss of a node.
+    /// Acks the message as processed. Resolves once the ack is replicated, and so survives the loss of a node.
     pub fn ack(&self) -> Settled {
         self.settle(Settle::Ack)
     }
 
-    /// Gives the message back, to be delivered again after the queue's redelivery delay. If it has none: at once
-    /// after the first three attempts, and then after 100 ms, doubling up to a minute.
+    /// Returns the message to the queue, to be redelivered after the queue's redelivery delay. Without such a delay,
+    /// redelivery is immediate after the first three attempts, and then waits 100 ms, doubling up to a minute.
     pub fn nack(&self) -> Settled {
         self.settle(Settle::Nack { delay: None, attempt: self.attempt })
     }
 
-    /// Gives the message back, to be delivered again no sooner than `delay` from now, whatever the queue's redelivery
-    /// delay is. In milliseconds, at most a day.
+    /// Returns the message to the queue, to be redelivered no sooner than `delay` from now, whatever the queue's
+    /// redelivery delay is. `delay` has millisecond precision, and is at most a day.
     pub fn nack_after(&self, delay: Duration) -> Settled {
         self.settle(Settle::Nack { delay: Some(delay), attempt: self.attempt })
     }
 
-    /// Gives up on the message: it is not delivered to this group again, and goes to the dead-letter queue if there is
-    /// one. Meant for messages that will never work, however often they are tried.
+    /// Rejects the message: it is not delivered to this group again, and goes to the dead-letter queue if there is one.
+    /// Meant for messages that would fail on every retry.
     pub fn reject(&self) -> Settled {
         self.settle(Settle::Reject)
     }
 
-    /// Makes the lease end `lease` from now; zero stands for the queue's lease. In milliseconds, at most a day.
+    /// Makes the lease end `lease` from now; zero stands for the queue's lease. `lease` has millisecond precision, and
+    /// is at most a day.
     pub fn extend(&self, lease: Duration) -> Settled {
         self.settle(Settle::Extend { lease })
     }
@@ -144,28 +145,29 @@ impl DeliveryBatch {
         BatchMessages { reader: BatchReader::new(self.batch.batch.clone()) }
     }
 
-    /// Acks all messages: they are done with. Resolves once the ack survives the loss of a node.
+    /// Acks all messages as processed. Resolves once the ack is replicated, and so survives the loss of a node.
     pub fn ack(&self) -> Settled {
         self.settle(Settle::Ack)
     }
 
-    /// Gives all messages back, to be delivered again as after [`Delivery::nack`].
+    /// Returns all messages to the queue, to be redelivered as after [`Delivery::nack`].
     pub fn nack(&self) -> Settled {
         self.settle(Settle::Nack { delay: None, attempt: self.attempt() })
     }
 
-    /// Gives all messages back, to be delivered again no sooner than `delay` from now, whatever the queue's redelivery
-    /// delay is. In milliseconds, at most a day.
+    /// Returns all messages to the queue, to be redelivered no sooner than `delay` from now, whatever the queue's
+    /// redelivery delay is. `delay` has millisecond precision, and is at most a day.
     pub fn nack_after(&self, delay: Duration) -> Settled {
         self.settle(Settle::Nack { delay: Some(delay), attempt: self.attempt() })
     }
 
-    /// Gives up on all messages, like [`Delivery::reject`].
+    /// Rejects all messages, like [`Delivery::reject`].
     pub fn reject(&self) -> Settled {
         self.settle(Settle::Reject)
     }
 
-    /// Makes all leases end `lease` from now; zero stands for the queue's lease. In milliseconds, at most a day.
+    /// Makes all leases end `lease` from now; zero stands for the queue's lease. `lease` has millisecond precision, and
+    /// is at most a day.
     pub fn extend(&self, lease: Duration) -> Settled {
         self.settle(Settle::Extend { lease })
     }
@@ -176,7 +178,7 @@ impl DeliveryBatch {
 }
 
 impl BatchMessages {
-    /// Returns each message together with how it came to the queue.
+    /// Returns each message together with its provenance.
     pub fn with_provenance(self) -> impl Iterator<Item = Result<(Message, Provenance), MalformedMessage>> {
         self.reader.with_provenance()
     }
@@ -203,7 +205,7 @@ impl Lease {
         let (settled, waker) = {
             let mut inbox = self.shared.lock();
             if self.shared.losses.load(Ordering::Relaxed) != self.losses {
-                // The inbox may hold the same message again, which then belongs to a later delivery.
+                // The inbox may contain the same message again, but from a later delivery.
                 return Settled::failed(SettleError::LeaseLost(lease_lost()));
             }
             inbox.settle(settle, first, count)
@@ -238,7 +240,7 @@ impl PendingAcks {
     pub(crate) fn to_wire(&self) -> Result<Vec<node::TransactionAcks>, Cause> {
         let acks = self.0.iter().map(|(Lease { shared, losses }, ranges)| {
             let run = shared.lock().run();
-            // Checked afterwards, so that the run cannot be a later one.
+            // Checked after `run` is read, so that `run` cannot be newer than the delivery.
             if shared.losses.load(Ordering::Relaxed) != *losses {
                 let sentence = "the message's consumer has ended, or its group was moved";
                 return Err(Cause::new(Code::FailedPrecondition, Reason::LeaseLost, sentence));
@@ -250,7 +252,8 @@ impl PendingAcks {
         acks.collect()
     }
 
-    /// Frees the credit after a commit, which leaves leases alone. It does no harm if these acks fail.
+    /// Acks the deliveries to free their credit, because a commit does not end leases. A failure of these acks is
+    /// harmless.
     pub(crate) fn end_leases(self) {
         for (lease, ranges) in self.0 {
             for range in ranges {

@@ -17,34 +17,33 @@ use super::{
 };
 use crate::error::{Cause, ConsumeError, SettleError};
 
-/// The state of one consumer. Its credit limits the size: only messages that are delivered and not settled are here,
-/// each once.
+/// The state of one consumer. The credit bounds its size: it contains only delivered, unsettled messages, each once.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     batches: VecDeque<node::DeliveryBatch>,
     /// The part of the last taken batch that has not been lost since.
     taken: OffsetSet,
     settlements: Settlements,
-    /// The number of the current stream. Earlier streams have nothing to send any more.
+    /// The number of the current stream. Nothing more is sent on earlier streams.
     stream: u64,
-    /// Messages that were delivered, and not acked or returned here since.
+    /// Messages that were delivered, and that this consumer has not acked or nacked since.
     unacked: OffsetSet,
-    /// Whether the last stream is lost and the next one has not yet told which messages it continues with.
+    /// Whether the last stream is lost, and the next one has not yet reported which messages it resumes.
     is_suspended: bool,
-    /// The messages that the next stream was asked to continue with.
+    /// The messages that the next stream was asked to resume.
     asked: OffsetSet,
     membership: Membership,
     error: Option<ConsumeError>,
     is_closed: bool,
     /// The messages that were unread when the consumer was closed.
     unseen: OffsetSet,
-    /// Whether the node has been told which messages were read.
+    /// Whether the `Leave` request, which lists the messages that were read, has been sent.
     has_left: bool,
     reader: Option<Waker>,
     sender: Option<Waker>,
 }
 
-/// The consumer's place in its group.
+/// The consumer's membership of its group.
 #[derive(Debug, Clone, Copy, Default)]
 struct Membership {
     /// The number of consumers in the group, as last reported.
@@ -72,7 +71,7 @@ impl Inbox {
                 self.taken = OffsetSet::of(&[range]);
                 return Poll::Ready(Some(Ok(batch)));
             }
-            // The others were settled as part of an earlier delivery, whose lease had ended.
+            // The rest of the batch was settled as part of an earlier delivery, whose lease had ended.
             self.unacked.parts_of(batch).into_iter().rev().for_each(|part| self.batches.push_front(part));
         }
         if let Some(error) = self.error.take() {
@@ -91,7 +90,7 @@ impl Inbox {
         self.membership.run
     }
 
-    /// Takes back the rest of the last taken batch, without what was lost of it. It is read next.
+    /// Puts the rest of the last taken batch back at the front of the inbox, without the messages that were lost.
     pub(super) fn put_back(&mut self, rest: node::DeliveryBatch) {
         for part in self.taken.parts_of(rest).into_iter().rev() {
             self.batches.push_front(part);
@@ -101,23 +100,22 @@ impl Inbox {
     /// Settles messages. Also returns the waker of the sender, if there is something to send.
     pub(super) fn settle(&mut self, settle: Settle, first: Offset, count: u32) -> (Settled, Option<Waker>) {
         let range = node::OffsetRange { first: first.get(), count };
-        // If a message is settled twice, for example because it was delivered here again meanwhile, the node judges
-        // both.
+        // If a message is settled twice, for example because it was delivered here again meanwhile, both settlements go
+        // to the node, which decides.
         if !self.unacked.has_all(&range) && !self.unanswered().has_all(&range) {
             return (Settled::failed(SettleError::LeaseLost(lease_lost())), None);
         }
         let settled = self.settlements.add(settle, first, count);
         if !matches!(settle, Settle::Extend { .. }) {
-            // Remove it now, not with the answer: until that comes, it may be delivered here again, or the settlement
-            // refused.
+            // Remove the range now, not when the answer arrives: by then the messages may have been redelivered here,
+            // or the settlement refused.
             self.unacked.remove(&range);
         }
         (settled, self.sender_if_sendable())
     }
 
-    /// Extends the leases of unread messages, or of `all` unacked ones. Of the last
-    /// taken batch, those before `reached` were read. Returns the waker of the sender, if there is something to
-    /// send.
+    /// Extends the leases of unread messages, or of `all` unacked ones. In the last taken batch, the messages before
+    /// `reached` were read. Returns the waker of the sender, if there is something to send.
     pub(super) fn extend_leases(&mut self, reached: u64, all: bool) -> Option<Waker> {
         let unacked = if all { self.unacked.clone() } else { self.waiting(reached) };
         for range in unacked.ranges() {
@@ -136,8 +134,8 @@ impl Inbox {
         waiting
     }
 
-    /// Begins a stream; the one before must have been lost. Returns its number, and what to resume if there was one
-    /// before.
+    /// Begins a stream; the previous one must have been lost. Returns the stream's number and, if there was a previous
+    /// stream, the state to resume.
     pub(super) fn begin_stream(&mut self) -> (u64, Option<node::Resume>) {
         self.stream += 1;
         let Membership { group_consumers, consumer_id, run } = self.membership;
@@ -176,8 +174,8 @@ impl Inbox {
         Poll::Pending
     }
 
-    /// Returns the last request on `stream`, which tells the node what was read. `None` unless the consumer is
-    /// over, and after the first time.
+    /// Returns the last request on `stream`, which lists the messages that were read. Returns it only once, and only
+    /// after the consumer has ended.
     pub(super) fn take_leave(&mut self, stream: u64) -> Option<node::Leave> {
         let is_over = stream == self.stream && self.is_over();
         if !is_over || mem::replace(&mut self.has_left, true) {
@@ -188,12 +186,12 @@ impl Inbox {
         Some(node::Leave { seen: seen.ranges() })
     }
 
-    /// Takes the waker of the reader, to wake it for news other than batches.
+    /// Takes the waker of the reader, to wake it for events other than batches.
     pub(super) fn take_reader(&mut self) -> Option<Waker> {
         self.reader.take()
     }
 
-    /// Takes a node's response. Returns the answers to publish and the tasks to wake.
+    /// Handles a node's response. Returns the answers to publish and the tasks to wake.
     pub(super) fn receive(&mut self, response: node::ConsumeResponse) -> (Answers, [Option<Waker>; 2]) {
         let mut answers = Answers::default();
         if let Some(subscribed) = &response.subscribed {
@@ -228,8 +226,8 @@ impl Inbox {
         (answers, [reader, self.sender_if_sendable()])
     }
 
-    /// Drops earlier deliveries of messages that come again because their leases had ended, as far as nobody has looked
-    /// at them. Returns whether there were any. To be called before [`Inbox::receive`].
+    /// Drops the earlier, still unread deliveries of messages that are redelivered because their leases had ended.
+    /// Returns whether any unacked message was redelivered. Call it before [`Inbox::receive`].
     pub(super) fn drop_older(&mut self, deliveries: &[node::DeliveryBatch]) -> bool {
         let comes_again = |batch| self.unacked.has_any(&offsets_of(batch));
         if self.is_closed || !deliveries.iter().any(comes_again) {
@@ -271,8 +269,8 @@ impl Inbox {
         (Answers(self.settlements.lose(cause)), self.sender.take())
     }
 
-    /// Continues on another stream with the messages that it resumed. All others are done with, or delivered again to
-    /// any consumer.
+    /// Continues on another stream with the messages that it resumed. All others are settled or dead, or are
+    /// redelivered to any consumer.
     fn resume(&mut self, resumed: &Resumed) -> Vec<Completion> {
         self.is_suspended = false;
         let completions = self.settlements.resume(resumed);
@@ -287,7 +285,7 @@ impl Inbox {
         self.reader.take()
     }
 
-    /// Stops taking messages. `rest` is what is left of the batch from which messages were taken one by one.
+    /// Stops accepting messages. `rest` is the unread part of the batch from which messages were taken one by one.
     pub(super) fn close(&mut self, rest: Option<node::OffsetRange>) -> Option<Waker> {
         self.is_closed = true;
         let unseen = self.batches.drain(..).map(|batch| offsets_of(&batch)).chain(rest);
@@ -300,7 +298,7 @@ impl Inbox {
         self.is_closed && self.settlements.is_idle()
     }
 
-    /// Whether the consumer is over while there is no stream on which to tell the node.
+    /// Whether the consumer has ended while there is no stream on which to notify the node.
     pub(super) fn is_over_between_streams(&self) -> bool {
         self.is_over() && self.is_suspended
     }
@@ -317,7 +315,7 @@ impl Inbox {
     }
 }
 
-/// Returns the cause for refusing to settle a message that is not held.
+/// Returns the cause for refusing to settle a message that is not leased to this consumer.
 pub(super) fn lease_lost() -> Cause {
     let sentence = "it is not held any more: it was settled, or lost with the stream it came on";
     Cause::new(Code::Aborted, Reason::LeaseLost, sentence)

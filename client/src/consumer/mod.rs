@@ -34,7 +34,7 @@ use crate::{
 /// The default limit of unsettled messages. Enough for 100k messages a second at 10 ms from delivery to ack.
 const CREDIT_MESSAGES: u32 = 1_000;
 
-/// The default limit of unsettled bytes. Enough to keep one batch on its way even if all have the largest size.
+/// The default limit of unsettled bytes. Enough to keep one batch in flight even if all batches have the maximum size.
 const CREDIT_BYTES: u64 = 8 << 20;
 
 /// How long a consumer that ends waits for the answers to its acks. Messages that are not acked by then are delivered
@@ -109,7 +109,8 @@ impl ConsumerBuilder {
     }
 
     /// Keeps extending the leases of messages that were taken, until they are settled. For work that may take longer
-    /// than the queue's lease. A message that is dropped without being settled is then held until the consumer ends.
+    /// than the queue's lease. A message that is dropped without being settled then stays leased until the consumer
+    /// ends.
     #[must_use]
     pub fn auto_extend(mut self) -> Self {
         self.auto_extend = true;
@@ -117,8 +118,8 @@ impl ConsumerBuilder {
     }
 
     /// Makes this the only consumer of its group. It fails with
-    /// [`Reason::ConsumerExclusive`](crate::Reason::ConsumerExclusive) if there is another, and so do others while it
-    /// stays. Needs feature level 4.
+    /// [`Reason::ConsumerExclusive`](crate::Reason::ConsumerExclusive) if there is another, and so do other consumers
+    /// while it is subscribed. Needs feature level 4.
     #[must_use]
     pub fn exclusive(mut self) -> Self {
         self.exclusive = true;
@@ -157,7 +158,7 @@ impl ConsumerBuilder {
         Ok(Consumer { streams, turn: 0, whole: Some(whole) })
     }
 
-    /// A consumer of one partition.
+    /// Starts the stream of one partition.
     async fn stream(&self, partition: u32) -> Result<PartitionStream, Error> {
         let queue = partitions::name(&self.queue, partition);
         let shard = self.client.shard_of(&queue).await?;
@@ -173,24 +174,24 @@ fn process_name() -> String {
 
 /// Takes messages of one queue for one consumer group.
 ///
-/// A message is leased to this consumer, and delivered again, perhaps to another consumer, unless it is acked before
-/// its lease runs out. At least two thirds of the queue's lease are left when the message is taken;
-/// [`Delivery::extend`] and [`ConsumerBuilder::auto_extend`] prolong it. Messages that wait to be taken are kept for as
-/// long as that takes, so a slow consumer should have a small credit. Dropping a [`Delivery`] does nothing: its lease
-/// runs out, or ends with the consumer. If the process dies, only the messages that it had evidently begun spend an
-/// attempt; others may come again with the same [`Delivery::attempt`].
+/// A message is leased to this consumer. Unless it is acked before its lease expires, it is redelivered, perhaps to
+/// another consumer. At least two thirds of the queue's lease are left when the message is taken; [`Delivery::extend`]
+/// and [`ConsumerBuilder::auto_extend`] prolong it. Prefetched messages stay leased until they are taken, so a slow
+/// consumer should have a small credit. Dropping a [`Delivery`] does nothing: its lease expires, or ends with the
+/// consumer. If the process dies, an attempt is counted only for the messages that it had evidently begun; others may
+/// be redelivered with the same [`Delivery::attempt`].
 ///
-/// When the connection or the node is lost, the consumer subscribes again, keeps the messages that it holds, and sends
-/// the acks that wait. Messages that were delivered to another consumer meanwhile cannot be kept: if they were not
-/// taken yet, they are discarded; otherwise their acks fail with
+/// When the connection or the node is lost, the consumer subscribes again, resumes the leases of its unacked messages,
+/// and sends its pending acks. Messages that were delivered to another consumer meanwhile cannot be resumed: if they
+/// were not taken yet, they are discarded; otherwise their acks fail with
 /// [`SettleError::LeaseLost`](crate::SettleError::LeaseLost).
 ///
 /// From a partitioned queue, a consumer takes messages of all partitions in turn, including partitions that are added
-/// later. A new partition delivers to a group once the group is done with what the older partitions held when it was
-/// added. The credit is divided among the partitions that exist when the consumer is built.
+/// later. A new partition delivers to a group once the group has finished the messages that were in the older
+/// partitions when it was added. The credit is divided among the partitions that exist when the consumer is built.
 ///
-/// A consumer is a [`Stream`]. It ends after an error, and reports only errors that do not go away by waiting. Dropping
-/// it sends the acks that wait and gives everything else back; [`Consumer::close`] waits for that.
+/// A consumer is a [`Stream`]. It ends after an error, and reports only errors that are not transient. Dropping it
+/// sends the pending acks and returns all other messages to the queue; [`Consumer::close`] waits for that.
 ///
 /// ```no_run
 /// # async fn run(client: skein_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -210,7 +211,7 @@ fn process_name() -> String {
 pub struct Consumer {
     /// A single stream for a queue without partitions, otherwise one for each partition, in order.
     streams: Vec<PartitionStream>,
-    /// The stream to ask first for the next message, so that all partitions have their turn.
+    /// The stream to poll first for the next message, so that partitions are served round-robin.
     turn: usize,
     /// The settings for streams to new partitions; `None` for a queue without partitions.
     whole: Option<ConsumerBuilder>,
@@ -233,14 +234,14 @@ impl Consumer {
     }
 
     /// Returns how often a stream of this consumer has ended or could not be opened, for example because a leader
-    /// changed. The consumer reconnects by itself, but messages that were on their way may be delivered again.
+    /// changed. The consumer reconnects by itself, but messages that were in flight may be delivered again.
     #[must_use]
     pub fn interruptions(&self) -> u64 {
         self.streams.iter().map(PartitionStream::interruptions).sum()
     }
 
-    /// Sends the acks that wait, gives back what is not settled, and ends the stream. Waits up to 5 s for the answers
-    /// to the acks. Messages that were not taken from the consumer do not count as delivered.
+    /// Sends the pending acks, returns unsettled messages to the queue, and ends the stream. Waits up to 5 s for the
+    /// answers to the acks. Messages that were not taken from the consumer do not count as delivered.
     pub async fn close(mut self) {
         self.begin_close();
         future::join_all(self.streams.iter_mut().map(PartitionStream::ended)).await;
@@ -254,7 +255,7 @@ impl Consumer {
         self.poll_streams(cx, PartitionStream::poll_batch)
     }
 
-    /// Asks one stream after the other, beginning with the one whose turn it is. An error of one stream ends all.
+    /// Polls the streams round-robin. An error on one stream ends all of them.
     fn poll_streams<T>(
         &mut self,
         cx: &Context<'_>,

@@ -11,8 +11,8 @@ use skein_proto::{
 use super::ranges::{end, offsets_of};
 use crate::message::BatchReader;
 
-/// The most ranges that are kept. A consumer never has more unsettled messages than this. If there are more ranges,
-/// some messages were dropped without being settled, and their leases have run out.
+/// The maximum number of ranges in a set. A consumer never has more unsettled messages than this. If there are more
+/// ranges, some messages were dropped without being settled, and their leases have run out.
 const RANGES_MAX: usize = limits::CREDIT_MESSAGES_MAX as usize;
 
 /// A set of offsets.
@@ -117,7 +117,7 @@ fn offsets(range: &OffsetRange) -> Range<u64> {
     range.first..range.first.saturating_add(u64::from(range.count))
 }
 
-/// Converts a range of offsets. It is no longer than what a node can have delivered, which the credit limits.
+/// Converts a range to its wire form. Its length fits, because the credit limits how much a node can deliver.
 fn message(range: Range<u64>) -> OffsetRange {
     OffsetRange { first: range.start, count: u32::try_from(range.end - range.start).unwrap_or(u32::MAX) }
 }

@@ -1,4 +1,4 @@
-//! Consumes one queue or partition: keeps what has arrived, and runs the task that talks to the leader.
+//! Consumes one queue or partition: buffers deliveries, and runs the task that communicates with the leader.
 
 use std::{
     sync::{
@@ -24,7 +24,7 @@ pub(super) struct PartitionStream {
     shared: Arc<Shared>,
     /// The rest of the batch that single messages are taken from.
     current: Option<BatchCursor>,
-    /// The epoch in which that batch was last looked at.
+    /// The value of `Shared::epoch` when that batch was taken from the inbox.
     current_epoch: u64,
     /// The task that talks to the leader; `None` once a caller waits for its end.
     session: Option<JoinHandle<()>>,
@@ -37,7 +37,7 @@ pub(super) struct Shared {
     /// How often all delivered messages were lost. Written under the inbox's lock, and read under it together with
     /// batches.
     pub(super) losses: AtomicU64,
-    /// Counts up whenever delivered messages may have been lost: all of them, or those that the next stream did not
+    /// Incremented whenever delivered messages may have been lost: all of them, or those that the next stream did not
     /// resume. Written under the inbox's lock, and read under it together with batches.
     epoch: AtomicU64,
     /// The offset of the next message to be taken from the batch that is being read, if messages are taken one by one;
@@ -122,7 +122,7 @@ impl PartitionStream {
     /// Waits for the end of the session, at most for `CLOSE_TIMEOUT`.
     pub(super) async fn ended(&mut self) {
         if let Some(session) = self.session.take() {
-            // The session has the same limit for unanswered acks, and fails them when it is reached.
+            // The session has the same timeout for unanswered acks, and fails them when it expires.
             let _ = time::timeout(CLOSE_TIMEOUT, session).await;
         }
     }
@@ -160,7 +160,7 @@ impl Shared {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a node's response. Returns the answers to publish and the tasks to wake.
+    /// Handles a node's response. Returns the answers to publish and the tasks to wake.
     pub(super) fn receive(&self, response: node::ConsumeResponse) -> (Answers, [Option<Waker>; 2]) {
         let mut inbox = self.lock();
         if inbox.drop_older(&response.deliveries) || response.subscribed.is_some() {
@@ -175,8 +175,7 @@ impl Shared {
         inbox.extend_leases(self.reached.load(Ordering::Relaxed), all)
     }
 
-    /// Gives up everything that was delivered, with its settlements. Returns the answers to publish and the task to
-    /// wake.
+    /// Discards all deliveries, and fails their settlements. Returns the answers to publish and the task to wake.
     pub(super) fn lose(&self, cause: &Cause) -> (Answers, Option<Waker>) {
         let mut inbox = self.lock();
         self.losses.fetch_add(1, Ordering::Relaxed);
@@ -185,7 +184,7 @@ impl Shared {
     }
 }
 
-/// Wakes a task. No lock may be held any more.
+/// Wakes a task. The caller must not hold a lock.
 pub(super) fn wake(waker: Option<Waker>) {
     if let Some(waker) = waker {
         waker.wake();
@@ -230,7 +229,7 @@ mod tests {
         let resumed =
             vec![node::OffsetRange { first: 3, count: 2 }, node::OffsetRange { first: 7, count: 3 }];
         let subscribed = Some(node::Subscribed { resumed, ..Default::default() });
-        // One of the lost messages comes again.
+        // One of the lost messages is redelivered.
         stream.shared.receive(node::ConsumeResponse { subscribed, ..delivery(5, 1) }).0.publish();
         let left: Vec<_> = std::iter::from_fn(|| take(&mut stream)).collect();
         assert_eq!(left, [3, 4, 7, 8, 9, 5]);

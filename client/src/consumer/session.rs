@@ -1,5 +1,4 @@
-//! Keeps a consumer's stream open: subscribes at the leader, takes deliveries, sends settlements, and starts over when
-//! the stream ends.
+//! Keeps a consumer's stream open: subscribes at the leader, receives deliveries, sends settlements, and reconnects.
 
 use std::{
     pin::Pin,
@@ -38,7 +37,7 @@ use crate::{
 /// waits for a leader to be elected first: five waits add up to 75-150 ms, and an election takes less.
 const FORWARD_FROM: u32 = 5;
 
-/// How often leases are extended before they would run out. Two extensions may come too late.
+/// How many times a lease is extended within its duration. This tolerates two late extensions.
 const EXTENSIONS_PER_LEASE: u32 = 3;
 
 /// The task behind one consumer.
@@ -49,9 +48,9 @@ pub(super) struct Session {
     shared: Arc<Shared>,
     topology: watch::Receiver<Topology>,
     backoff: Backoff,
-    /// Whether the leases of all messages are extended, and not only of those that wait to be taken.
+    /// Whether the leases of all unacked messages are extended, and not only those of unread messages.
     extends_all: bool,
-    /// How long a consumer of this queue may hold a message, in milliseconds.
+    /// The queue's lease duration, in milliseconds.
     lease_ms: u32,
     extensions: Option<Interval>,
 }
@@ -93,7 +92,7 @@ impl Session {
         }
     }
 
-    /// Runs until the consumer is closed and its acks are answered, or it cannot go on.
+    /// Runs until the consumer is closed and its acks are answered, or until an error that cannot be retried.
     pub(super) async fn run(mut self) {
         let shared = Arc::clone(&self.shared);
         let is_in_time = {
@@ -111,7 +110,7 @@ impl Session {
         }
     }
 
-    /// Runs one stream after the other.
+    /// Runs a stream, and opens another one whenever it ends.
     async fn go_on(&mut self) {
         loop {
             let renewals = self.client.router().security().renewals();
@@ -123,8 +122,8 @@ impl Session {
                 return self.lose(&cause);
             }
             if cause.reason == Reason::GroupMoved {
-                // The group was moved: messages held here are void, and delivery continues from the group's new
-                // position.
+                // The group was moved: this consumer's deliveries are invalid, and delivery continues from the group's
+                // new position.
                 self.lose(&cause);
                 continue;
             }
@@ -148,8 +147,8 @@ impl Session {
     /// Runs one stream, from connecting to its end, and returns why it ended.
     async fn stream(&mut self) -> Cause {
         if self.shard == ShardId::CATALOG {
-            // This partition was added later. Find its shard first: moving to its leader with messages in hand costs
-            // leases.
+            // This partition was added later. Find its shard first: moving to its leader with unacked messages would
+            // lose leases.
             match self.client.shard_of(&self.subscribe.queue).await {
                 Ok(shard) => self.shard = shard,
                 Err(error) if error.cause().bars_connection() => return error.cause().clone(),
@@ -251,7 +250,7 @@ impl Session {
     }
 }
 
-/// Returns when to extend leases of this length.
+/// Returns the timer for extending leases of this length.
 fn extensions(lease_ms: u32) -> Option<Interval> {
     let every = Duration::from_millis(lease_ms.into()) / EXTENSIONS_PER_LEASE;
     let mut extensions = (!every.is_zero()).then(|| time::interval_at(Instant::now() + every, every))?;
@@ -274,8 +273,8 @@ fn closed() -> Cause {
     unavailable("the consumer was closed")
 }
 
-/// The requests of one stream. They are taken from the inbox only when the connection can take more, so that acks
-/// gather while it cannot.
+/// The requests of one stream. They are taken from the inbox only when the connection is writable, so that acks are
+/// coalesced while it is not.
 struct Requests {
     shared: Arc<Shared>,
     stream: u64,

@@ -27,7 +27,7 @@ pub enum Argument {
     Table(Arguments),
 }
 
-// Queues and topics are `Eq`, and have arguments. Only NaN breaks the rule.
+// Queues and topics implement `Eq`, and contain arguments. Only NaN violates reflexivity.
 impl Eq for Argument {}
 
 impl From<bool> for Argument {

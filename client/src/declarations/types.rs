@@ -50,8 +50,8 @@ pub enum Routing {
     Fanout,
     /// The message's headers have the values of the binding's arguments: all, or any, as `x-match` says.
     Headers,
-    /// One binding matches, chosen by a hash of the message's key, or of what the topic's argument `hash-header` or
-    /// `hash-property` names. A binding's key is its weight.
+    /// One binding matches, chosen by a hash of the message's key, or of the value that the topic's argument
+    /// `hash-header` or `hash-property` names. A binding's key is its weight.
     ConsistentHash,
 }
 

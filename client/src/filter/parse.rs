@@ -6,7 +6,7 @@ use skein_proto::patterns;
 
 use super::Filter;
 
-/// How deep filters may be nested. No node takes deeper ones anyway.
+/// The maximum nesting depth of a filter. No node accepts deeper ones anyway.
 const DEPTH_MAX: usize = 64;
 
 /// The text is not a valid filter.
@@ -51,10 +51,10 @@ pub(super) fn quoted(value: &[u8]) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 
-/// Words that mean something where a value could stand.
+/// Words that must be quoted when they are used as a value.
 const KEYWORDS: [&str; 10] = ["and", "or", "not", "exists", "all", "none", "key", "=", "^=", "~"];
 
-/// The operators that need no blanks around them. None comes after one that it begins with.
+/// The operators that need no blanks around them. An operator is listed before any that is a prefix of it.
 const OPERATORS: [&str; 6] = ["==", "!=", "^=", "!~", "=", "~"];
 
 /// Splits a word such as `key=a` where its operator begins.
@@ -85,7 +85,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, ParseFilterError> {
     Ok(tokens)
 }
 
-/// Reads the rest of a text in quotes. A backslash takes away the special meaning of the next character.
+/// Reads the rest of a quoted string. A backslash escapes the next character.
 fn quoted_text(quote: char, rest: &mut impl Iterator<Item = char>) -> Result<String, ParseFilterError> {
     let mut text = String::new();
     while let Some(c) = rest.next() {
@@ -214,8 +214,8 @@ impl Parser {
         Ok(operator.to_owned())
     }
 
-    /// In quotes, the wildcards of other brokers are left for the node to judge: a binding that has one must be named
-    /// to be removed.
+    /// Reads a pattern. The wildcards of other brokers are refused unless they are quoted, in which case the node
+    /// validates them: removing a binding that has such a wildcard requires naming it.
     fn pattern(&mut self) -> Result<String, ParseFilterError> {
         if let Some(Token::Word(word)) = self.tokens.front()
             && let Some(sentence) = patterns::foreign_wildcard(word)

@@ -58,7 +58,8 @@ pub fn sole_producer(dead_letter_queue: QueueId, offset: Offset) -> ProducerId {
     ProducerId::mixed([u64::from_be_bytes(*b"redrive!"), dead_letter_queue.get(), offset.get()])
 }
 
-/// Returns the producer that moves a dead letter to a queue without partitions, and its place among that producer's.
+/// Returns the producer that moves a dead letter to a queue without partitions, and the message's index within that
+/// producer.
 #[deprecated(note = "use `Client::redrive`")]
 #[must_use]
 pub fn shared_producer(dead_letter_queue: QueueId, offset: Offset) -> (ProducerId, u32) {

@@ -1,4 +1,4 @@
-//! Tells whether the fields of a message that repeat what another protocol gave it have been changed.
+//! Detects changes to the fields of a message that duplicate its AMQP properties or its Kafka record.
 
 use skein_proto::dead_letter::HEADER_PREFIX;
 

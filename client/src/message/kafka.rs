@@ -10,14 +10,14 @@ use skein_proto::broker;
 use super::{Message, fingerprint::with_headers};
 use crate::{error::MalformedMessage, wire_time::wall_time};
 
-/// What a [`Message`] cannot express of a Kafka record: its timestamp, an empty key, and headers that repeat or are
-/// null. It can be written as text, and parsed again.
+/// The parts of a Kafka record that a [`Message`] cannot express: its timestamp, an empty key, and headers that repeat
+/// or are null. It can be written as text, and parsed again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KafkaRecord {
     timestamp_ms: i64,
     has_empty_key: bool,
     headers: Vec<(Bytes, Option<Bytes>)>,
-    /// Of the key and the headers, as they were received.
+    /// A hash of the key and the headers, as they were received.
     fingerprint: u64,
 }
 
@@ -28,7 +28,7 @@ impl KafkaRecord {
         u64::try_from(self.timestamp_ms).ok().map(wall_time)
     }
 
-    /// Returns the names and values of all headers, in their order. Empty if [`Message::headers`] says the same.
+    /// Returns the names and values of all headers, in their order. Empty if [`Message::headers`] has the same content.
     #[must_use]
     pub fn headers(&self) -> &[(Bytes, Option<Bytes>)] {
         &self.headers
@@ -38,7 +38,7 @@ impl KafkaRecord {
         Self::from_wire(wire, fingerprint(message))
     }
 
-    /// Returns the record, unless it contradicts the message: Kafka consumers would not see its changes.
+    /// Returns the record, unless the message's key or headers have changed: Kafka consumers would not see the changes.
     pub(crate) fn wire_for(&self, message: &Message) -> Option<broker::KafkaRecord> {
         (self.fingerprint == fingerprint(message)).then(|| self.to_wire())
     }

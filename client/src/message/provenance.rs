@@ -1,4 +1,4 @@
-//! The provenance of a received message: its topic, its deaths, and what AMQP or Kafka gave it.
+//! The provenance of a received message: its topic, its deaths, and its AMQP or Kafka metadata.
 
 use std::{fmt, mem, str::FromStr, time::SystemTime};
 
@@ -30,7 +30,7 @@ pub struct Provenance {
     extra_keys: Vec<Bytes>,
 }
 
-/// Tells that a queue has dead-lettered a message.
+/// A record that a queue has dead-lettered a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Death {
@@ -50,12 +50,12 @@ pub struct Death {
     is_first: bool,
 }
 
-/// The properties of an AMQP message, encoded. They have what a [`Message`] cannot express, such as the types of
-/// headers. They can be written as text, and parsed again.
+/// The properties of an AMQP message, encoded. They contain details that a [`Message`] cannot express, such as the
+/// types of headers. They can be written as text, and parsed again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AmqpProperties {
     pub(crate) encoded: Bytes,
-    /// Of the fields that repeat the properties, as they were received.
+    /// A hash of the message fields that duplicate the properties, as they were received.
     fingerprint: u64,
 }
 
@@ -67,7 +67,7 @@ impl Provenance {
         Self { is_tombstone: true, ..Self::default() }
     }
 
-    /// Splits a message on the wire in two.
+    /// Splits a wire message into the message and its provenance.
     pub(crate) fn split(mut wire: broker::Message) -> (Message, Self) {
         let topic = mem::take(&mut wire.topic);
         let deaths = mem::take(&mut wire.deaths).into_iter().map(Death::from_wire).collect();
@@ -92,7 +92,8 @@ impl Provenance {
         }
     }
 
-    /// Returns the AMQP properties, unless they contradict the message: AMQP consumers would not see its changes.
+    /// Returns the AMQP properties, unless the fields that duplicate them have changed: AMQP consumers would not see
+    /// the changes.
     pub(crate) fn properties_for(&self, message: &Message) -> Option<&Bytes> {
         let properties = self.amqp_properties.as_ref()?;
         (properties.fingerprint == fingerprint(message)).then_some(&properties.encoded)
@@ -148,7 +149,7 @@ impl FromStr for AmqpProperties {
     }
 }
 
-/// Hashes the fields that repeat AMQP properties.
+/// Hashes the fields that duplicate AMQP properties.
 fn fingerprint(message: &Message) -> u64 {
     let numbers = [message.ttl.map_or(0, whole_ms), message.priority.into()].map(u64::to_be_bytes);
     let texts = [&message.message_id, &message.correlation_id, &message.reply_to, &message.content_type];

@@ -1,4 +1,4 @@
-//! Gathers messages into batches, numbers them, and decides what became of each. No I/O; time is an argument.
+//! Collects messages into batches, numbers the batches, and decides their outcomes. No I/O; time is an argument.
 
 mod scope;
 
@@ -24,12 +24,12 @@ use crate::{
     unary::random_producer_id,
 };
 
-/// While fewer batches than this are in flight, a message is sent at once: one batch can travel while the other is
-/// written. Otherwise messages gather until a confirm arrives or there are [`BATCH_WORTH_BYTES`]; a few large batches
-/// cost less. Where confirms come from far away, the [`Pacer`] ends that wait sooner.
+/// While fewer batches than this are in flight, a message is sent at once: one batch can be in transit while the other
+/// is written. Otherwise messages accumulate until a confirm arrives or they reach [`BATCH_WORTH_BYTES`], because a few
+/// large batches cost less. On high-latency links, the [`Pacer`] ends that wait sooner.
 const EAGER_BATCHES_IN_FLIGHT: usize = 2;
 
-/// This many bytes are worth a batch of their own while others are in flight.
+/// An open batch of this size is sent even while others are in flight.
 const BATCH_WORTH_BYTES: usize = 32 << 10;
 
 /// The smallest buffer for a batch. One page: a lone message wastes little.
@@ -50,14 +50,14 @@ pub(super) struct Limits {
     pub(super) is_timeout_strict: bool,
 }
 
-/// Why a message was not taken.
+/// Why a message was not accepted.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     Full,
     For(SendError),
 }
 
-/// A confirm that contradicts what was sent.
+/// A confirm that does not match the oldest batch in flight.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the node confirmed batch {confirmed}, and the one to be confirmed next is {expected}")]
 pub(super) struct UnexpectedConfirm {
@@ -82,8 +82,8 @@ pub(super) struct Batcher {
     batches: VecDeque<Batch>,
     /// How many of `batches` were sent on the current stream.
     in_flight_count: usize,
-    /// How many of `batches` are parts of one that was refused. They go one at a time, since one of them is likely to
-    /// be refused too, and everything behind it would be sent in vain.
+    /// How many of `batches` are parts of a refused batch that was split. They are sent one at a time, since one of
+    /// them is likely to be refused too, and all later batches would then be sent in vain.
     part_count: usize,
     /// The batch that is being filled, behind all others.
     open: Option<OpenBatch>,
@@ -94,25 +94,25 @@ pub(super) struct Batcher {
     window_messages_used: usize,
     /// The size of the buffer for the next batch, so that it seldom has to grow.
     buffer_bytes: usize,
-    /// The number of the current stream. Earlier streams have nothing to send any more.
+    /// The number of the current stream. Nothing more is sent on earlier streams.
     stream: u64,
     stream_waker: Option<Waker>,
     /// Whether the node has accepted the current or last stream.
     is_stream_open: bool,
     /// Whether the queue's leader, or the topic's node, has answered on the current stream.
     is_stream_served: bool,
-    /// When the timeout of all messages started again, unless it is strict.
+    /// When the timeout of all messages was last restarted; `None` if it is strict or was never restarted.
     progress_at: Option<Instant>,
     /// Why the cluster has ended this producer.
     denial: Option<Cause>,
     last_failure: Option<Cause>,
     first_failure: Option<ConfirmError>,
     is_closed: bool,
-    /// Whether it publishes to a topic: one queue may then have stored what another one refuses.
+    /// Whether the destination is a topic: one queue may then have stored a batch that another one refuses.
     is_topic: bool,
-    /// Whether a node has told its limits.
+    /// Whether a node has reported its limits.
     has_limits: bool,
-    /// How many confirmed messages no queue of the topic got.
+    /// How many confirmed messages were not routed to any queue of the topic.
     unrouted_count: u64,
     /// How many confirmed messages the dedup window has discarded.
     discarded_count: u64,
@@ -183,7 +183,7 @@ impl Batcher {
                 && self.window_bytes_used + message.batch_bytes() <= self.limits.window_bytes)
     }
 
-    /// Takes a message. `now` is called only when a batch begins.
+    /// Adds a message if the limits allow it. `now` is called only when a batch begins.
     pub(super) fn push(
         &mut self,
         message: &EncodableMessage,
@@ -203,7 +203,7 @@ impl Batcher {
         Ok(Confirm::new(self.add(message, now)))
     }
 
-    /// Adds a message without checking for room, as for one that was taken before.
+    /// Adds a message without checking the window, for example one that was accepted before.
     pub(super) fn add(&mut self, message: &EncodableMessage, now: impl FnOnce() -> Instant) -> BatchSlot {
         let batch_bytes = message.batch_bytes();
         if let Some(open) = &self.open
@@ -226,8 +226,8 @@ impl Batcher {
         BatchSlot { batch: Arc::clone(&open.outcome), index: open.message_count - 1 }
     }
 
-    /// Takes out all batches. None of them is stored: the first batch of the stream was refused, and the others with
-    /// it. Their sequences are free again.
+    /// Removes and returns all batches. None of them is stored: the first batch of the stream was refused, and the
+    /// others with it. Their sequence numbers can be reused.
     pub(super) fn take_unstored(&mut self) -> Vec<RefusedBatch> {
         self.end_stream();
         self.seal();
@@ -259,8 +259,8 @@ impl Batcher {
         self.stream == stream
     }
 
-    /// Ends the current stream: it gets nothing more to send. Whoever sends on it must [learn](Self::take_sender) of
-    /// that.
+    /// Ends the current stream, so that nothing more is sent on it. The caller must [wake](Self::take_sender) the task
+    /// that sends on it.
     pub(super) fn end_stream(&mut self) {
         self.stream += 1;
     }
@@ -270,8 +270,9 @@ impl Batcher {
         self.stream_waker.take()
     }
 
-    /// Whether the next batch must wait until the stream is served. Once it has left, nobody can say that it is not
-    /// stored. One that was sent before has nothing to lose by going at once, which shortens a failover.
+    /// Whether the next batch must wait until the stream is served. Once a batch has been sent, a failure leaves its
+    /// outcome unknown. That already applies to a batch that was sent before, so it is resent at once, which shortens a
+    /// failover.
     pub(super) fn awaits_opening(&self) -> bool {
         !self.is_stream_served && !self.batches.get(self.in_flight_count).is_some_and(|batch| batch.was_sent)
     }
@@ -296,22 +297,22 @@ impl Batcher {
         self.pacer.interval().filter(|_| self.in_flight_count >= EAGER_BATCHES_IN_FLIGHT)
     }
 
-    /// Lets the next batch leave, however small it is.
+    /// Allows the next batch to be sent, however small it is.
     pub(super) const fn note_due(&mut self) {
         self.is_due = true;
     }
 
-    /// Remembers the waker to use when there is something to send.
+    /// Registers the waker to wake when there is something to send.
     pub(super) fn wait_to_send(&mut self, waker: &Waker) {
         self.stream_waker = Some(waker.clone());
     }
 
-    /// Notes that the node has allowed the current stream, and may store its batches from now on.
+    /// Notes that the node has accepted the current stream, and may store its batches from now on.
     pub(super) const fn accepted(&mut self) {
         self.is_stream_open = true;
     }
 
-    /// Lowers the limits to those of the node. The size of a message may also rise.
+    /// Lowers the batch limits to those of the node, and adopts the node's message size limit, which may be higher.
     pub(super) fn opened(&mut self, opened: &node::PublishOpened) {
         (self.last_failure, self.is_stream_served) = (None, true);
         let at_most = |limit: &mut usize, told: u64| {
@@ -335,7 +336,7 @@ impl Batcher {
         self.is_topic
     }
 
-    /// Takes the confirm of a batch. A second confirm of the same batch is normal after a reconnect.
+    /// Handles the confirm of a batch. A second confirm of the same batch is normal after a reconnect.
     pub(super) fn confirm(
         &mut self,
         confirm: &node::Confirm,
@@ -355,7 +356,7 @@ impl Batcher {
         Ok(())
     }
 
-    /// Starts the timeout of all messages again, unless it is strict.
+    /// Restarts the timeout of all messages, unless it is strict.
     pub(super) fn note_progress(&mut self, now: Instant) {
         self.progress_at = (!self.limits.is_timeout_strict).then_some(now);
     }
@@ -366,7 +367,7 @@ impl Batcher {
         !self.limits.is_timeout_strict && self.is_stream_open && self.batches.front().is_some_and(has_waited)
     }
 
-    /// How long a batch has waited, as far as the timeout counts it.
+    /// Returns how long a batch has waited since its creation or the last restart of the timeout.
     fn waited(&self, created: Instant, now: Instant) -> Duration {
         now.duration_since(self.progress_at.map_or(created, |progress_at| progress_at.max(created)))
     }
@@ -379,8 +380,8 @@ impl Batcher {
         self.discarded_count
     }
 
-    /// Handles the end of a stream for a reason that will not go away. Fails the batches that it certainly or possibly
-    /// affects, and prepares the rest to be sent under a new producer id: sequences must stay without gaps.
+    /// Handles a permanent failure of the stream. Fails the batches that it certainly or possibly affects, and prepares
+    /// the rest to be sent under a new producer id, because sequence numbers must have no gaps.
     pub(super) fn refuse(&mut self, cause: &Cause) -> Settled {
         let mut settled = Settled::default();
         if self.is_worth_splitting(cause.reason) {
@@ -418,12 +419,13 @@ impl Batcher {
         settled
     }
 
-    /// Whether the first batch is certainly not stored, and its first messages may be taken without the others. The
-    /// publisher did not ask for them to go together.
+    /// Whether the first batch is certainly not stored, and its first messages might be accepted without the others.
+    /// The publisher did not ask for the batch to be atomic.
     fn is_worth_splitting(&self, reason: Reason) -> bool {
         let is_divisible =
             self.batches.front().is_some_and(|batch| batch.message_count > 1 && !batch.was_sent);
-        // Bisection takes a dozen round trips. Where publishing goes on, it could take them for every message.
+        // Bisection takes a dozen round trips. If publishing continued after the refusal, every message could cost that
+        // many.
         let ends_at_the_culprit = match scope_of(reason) {
             Scope::Capacity => !self.is_topic,
             Scope::Batch | Scope::Routing => self.limits.until_failure,
@@ -435,7 +437,7 @@ impl Batcher {
     /// Replaces the first batch by its two halves.
     fn split_first(&mut self, settled: &mut Settled) {
         let Batch { bytes, message_count, created, outcome, .. } =
-            self.batches.pop_front().expect("callers have seen that there is one");
+            self.batches.pop_front().expect("callers check that a batch exists");
         let part = |bytes, message_count| {
             let outcome = Arc::new(BatchOutcome::pending());
             Batch { bytes, message_count, created, was_sent: false, outcome }
@@ -452,7 +454,7 @@ impl Batcher {
         self.part_count = self.part_count.max(1) + 1;
     }
 
-    /// Fails the messages behind those that have failed, if the publisher wants that. None of them is stored.
+    /// With `until_failure`, fails all messages behind those that have failed. None of them is stored.
     fn end_after_failure(&mut self, cause: &Cause, settled: &mut Settled) {
         if self.limits.until_failure && !settled.is_empty() {
             self.fail_all(cause, settled);
@@ -466,7 +468,7 @@ impl Batcher {
         }
     }
 
-    /// Remembers why the last stream ended, to report it when messages time out.
+    /// Records why the last stream ended, to report it when messages time out.
     pub(super) fn note_failure(&mut self, cause: Cause) {
         self.last_failure = Some(cause.or_rather(self.last_failure.take()));
     }
@@ -508,7 +510,7 @@ impl Batcher {
         self.is_closed && self.batches.is_empty() && self.open.is_none()
     }
 
-    /// Returns the outcome that will be known last, if any is still unknown.
+    /// Returns the outcome of the newest batch, if any batch is still pending.
     pub(super) fn last_outcome(&self) -> Option<Arc<BatchOutcome>> {
         let open = self.open.as_ref().map(|open| &open.outcome);
         open.or_else(|| self.batches.back().map(|batch| &batch.outcome)).cloned()
@@ -549,7 +551,7 @@ impl Batcher {
         if self.may_first_be_stored() {
             self.first_sequence = self.first_sequence.next();
         }
-        let batch = self.batches.pop_front().expect("callers have seen that there is one");
+        let batch = self.batches.pop_front().expect("callers check that a batch exists");
         self.in_flight_count = self.in_flight_count.saturating_sub(1);
         self.part_count = self.part_count.saturating_sub(1);
         self.window_bytes_used -= batch.bytes.len();
@@ -561,8 +563,9 @@ impl Batcher {
         settled.0.push((batch.outcome, outcome));
     }
 
-    /// Fails the batches that may have been stored. What an earlier stream carried may have been stored then, whatever
-    /// this one was told. What this stream carried may be in other queues of the topic than the one that refused it.
+    /// Fails the batches that may have been stored. A batch that was sent on an earlier stream may have been stored
+    /// then, regardless of this refusal. For a topic, a batch that was sent on this stream may be stored in queues
+    /// other than the one that refused it.
     fn fail_possibly_stored(&mut self, cause: &Cause, settled: &mut Settled) {
         let is_possible = if self.is_topic { Self::may_first_be_stored } else { Self::was_first_sent_before };
         self.fail_while(is_possible, cause, settled);
@@ -589,7 +592,7 @@ impl Batcher {
         self.producer_id = ProducerId::new(random_producer_id());
         self.first_sequence = Sequence::FIRST;
         self.in_flight_count = 0;
-        // What is left was certainly not stored, so the new producer begins with a clean slate.
+        // The remaining batches are certainly not stored, so they count as unsent under the new producer id.
         self.batches.iter_mut().for_each(|batch| batch.was_sent = false);
     }
 

@@ -34,7 +34,7 @@ pub(super) struct BatchSlot {
 }
 
 /// Resolves to the offset of a message once it is on disk on a quorum of replicas. May be dropped; the message is
-/// published all the same.
+/// published anyway.
 #[derive(Debug)]
 #[must_use = "a message is only safe once it is confirmed; drop this, or flush the producer, if that is intended"]
 pub struct Confirm {
@@ -76,7 +76,7 @@ impl Future for Confirm {
     }
 }
 
-/// Returns the offset of a message in a batch, or the place that it was moved to.
+/// Returns the offset of a message in a batch, or the slot that it was moved to.
 fn offset_at(
     outcome: &Result<Placement, ConfirmError>,
     index: u32,
@@ -88,7 +88,7 @@ fn offset_at(
     }
 }
 
-/// Waits until the outcome of a batch is known, wherever its messages went.
+/// Waits until the outcome of a batch is known, including that of any batches that its messages were moved to.
 pub(super) async fn settled(batch: Arc<BatchOutcome>) {
     let mut waiting = vec![batch];
     while let Some(batch) = waiting.pop() {

@@ -40,10 +40,10 @@ const BATCH_BYTES: usize = 256 << 10;
 /// The default limit of messages in a batch.
 const BATCH_MESSAGES: usize = 4_096;
 
-/// How long messages wait by default while the cluster takes none. Long enough to restart a cluster.
+/// How long messages wait by default while the cluster accepts none. Long enough to restart a cluster.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the node has to end the stream once everything is confirmed. Nothing depends on the stream any more.
+/// How long the node has to end the stream once everything is confirmed. No message depends on the stream by then.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings of a [`Producer`] that is not built yet.
@@ -51,7 +51,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct ProducerBuilder {
     client: Client,
     destination: Destination,
-    /// Which of a queue and a topic of one name is meant; `None` for the older one.
+    /// Whether a name that a queue and a topic share means the queue or the topic; `None` for the older of the two.
     kind: Option<Kind>,
     limits: Limits,
     delivery_timeout: Duration,
@@ -87,8 +87,8 @@ impl ProducerBuilder {
         Self { client, destination, kind: None, limits, delivery_timeout: DELIVERY_TIMEOUT }
     }
 
-    /// Sets how many unconfirmed bytes there may be before [`Producer::send`] waits. Default: 8 MiB. One message always
-    /// has room.
+    /// Sets how many unconfirmed bytes there may be before [`Producer::send`] waits. Default: 8 MiB. An empty window
+    /// always accepts one message.
     #[must_use]
     pub fn window_bytes(mut self, bytes: usize) -> Self {
         self.limits.window_bytes = bytes;
@@ -102,7 +102,8 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets the size of the largest batch in bytes. Default: 256 KiB; at most 4 MiB. A larger message travels alone.
+    /// Sets the size of the largest batch in bytes. Default: 256 KiB; at most 4 MiB. A larger message is sent in a
+    /// batch of its own.
     #[must_use]
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
         self.limits.batch_bytes = bytes.clamp(1, limits::BATCH_BYTES_MAX);
@@ -116,26 +117,26 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how long a message may wait for its confirm, whatever it waits for. Checked in steps of a twentieth of that
-    /// time, at most 250 ms. See [`Producer`] for what happens then. Default: a [stall timeout](Self::stall_timeout) of
-    /// 60 s.
+    /// Sets how long a message may wait for its confirm, whatever the cause of the delay. Checked in steps of a
+    /// twentieth of that time, at most 250 ms. See [`Producer`] for what happens then. Default: a [stall
+    /// timeout](Self::stall_timeout) of 60 s.
     #[must_use]
     pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
         (self.delivery_timeout, self.limits.is_timeout_strict) = (timeout, true);
         self
     }
 
-    /// Like [`Self::delivery_timeout`], which it replaces, but backpressure does not count: the time starts again with
-    /// each confirm, and stands still while a rate quota holds the stream back. Default: 60 s.
+    /// Like [`Self::delivery_timeout`], which it replaces, but backpressure does not count: the timeout restarts with
+    /// each confirm, and does not expire while a rate quota throttles the stream. Default: 60 s.
     #[must_use]
     pub fn stall_timeout(mut self, timeout: Duration) -> Self {
         (self.delivery_timeout, self.limits.is_timeout_strict) = (timeout, false);
         self
     }
 
-    /// Makes the producer close itself when a message fails, and fails everything that waits behind it. So the messages
-    /// before the first that failed are stored, and none after it, unless the outcome is unknown; whoever continues
-    /// knows where. Has no effect on partitioned queues, which have no common order.
+    /// Makes the producer close itself when a message fails, and fail all later messages. Unless an outcome is unknown,
+    /// the messages before the first failure are stored and none after it, so the application knows where to resume.
+    /// Has no effect on partitioned queues, which have no common order.
     #[must_use]
     pub fn until_failure(mut self) -> Self {
         self.limits.until_failure = true;
@@ -185,12 +186,12 @@ impl ProducerBuilder {
         }
         if let Some(whole) = queue.as_ref().filter(|queue| queue.is_partitioned()) {
             let partitions = (whole.settings.partitions.unwrap_or(1), whole.partitioner);
-            // Its streams stay open until all are done: what one partition refuses may go to another.
+            // The streams stay open until all are done: messages that one partition refuses may go to another.
             let settings = (Limits { until_failure: false, ..limits }, delivery_timeout);
             let partitioner = Partitioner::start(client, destination.name, partitions, settings).await?;
             return Ok(Producer { target: Target::Partitions(partitioner), limits_wait });
         }
-        // Below level 4, no name is shared.
+        // Below feature level 4, a queue and a topic cannot share a name.
         let shard = match (queue, kind) {
             (Some(queue), Some(Kind::Queue)) if client.has_level_4() => {
                 destination.queue_id = queue.id.get();
@@ -210,7 +211,7 @@ impl ProducerBuilder {
 }
 
 /// Publishes messages to one queue, or to a topic. A message to a topic is confirmed once every queue that gets it has
-/// stored it; the offsets of such confirms mean nothing.
+/// stored it; the offsets of such confirms are meaningless.
 ///
 /// In a partitioned queue, messages with the same key go to the same partition, and keep their order even when
 /// partitions are added. Messages without a key are spread by their id or, if they have none, go to any partition. Each
@@ -223,21 +224,21 @@ impl ProducerBuilder {
 /// everything unconfirmed again; the cluster stores each message once.
 ///
 /// A message that is not confirmed within the delivery timeout fails: with [`ConfirmError::NotAccepted`] if it never
-/// left this machine, as while its shard has no leader. Otherwise it fails with [`ConfirmError::OutcomeUnknown`],
-/// together with everything else that was sent and not yet confirmed. Messages after that are deduplicated on their
-/// own, and may overtake those that were given up.
+/// left this machine, for example because its shard has no leader. Otherwise it fails with
+/// [`ConfirmError::OutcomeUnknown`], together with everything else that was sent and not yet confirmed. Messages after
+/// that are deduplicated on their own, and may overtake those that were given up.
 ///
-/// When the queue is gone, or takes no more because it is full ([`Reason::QueueFull`]),
-/// everything that waits fails at once: nothing overtakes what was refused, and the publisher learns of it soon. A
-/// batch that does not fit is split first, so that the queue takes as many messages as it has room for.
+/// When the queue is deleted or full ([`Reason::QueueFull`]), all pending messages fail at once, so that none overtakes
+/// a refused message and the publisher learns of the failure promptly. A batch that does not fit is split first, so
+/// that the queue accepts as many messages as fit.
 ///
-/// The same holds for a quota of stored bytes. A rate quota only slows the producer down: [`Producer::send`] waits.
+/// The same applies to a quota of stored bytes. A rate quota only slows the producer down: [`Producer::send`] waits.
 ///
-/// When the cluster refuses the credentials, the permission or the namespace, the producer ends. Messages on their way
+/// When the cluster refuses the credentials, the permission or the namespace, the producer ends. Messages in flight
 /// fail with [`ConfirmError::OutcomeUnknown`], and later ones with [`SendError::Denied`].
 ///
-/// After a producer is dropped, the messages that it has taken are published in the background, as long as the runtime
-/// lives and the delivery timeout allows; [`Producer::close`] waits for that.
+/// After a producer is dropped, the messages that it has accepted are published in the background, as long as the
+/// runtime lives and the delivery timeout allows; [`Producer::close`] waits for that.
 ///
 /// ```no_run
 /// # async fn run(client: skein_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -254,7 +255,7 @@ impl ProducerBuilder {
 #[derive(Debug)]
 pub struct Producer {
     target: Target,
-    /// How long a large message waits for a node to tell its limit.
+    /// How long a large message waits for a node to report its size limit.
     limits_wait: Duration,
 }
 
@@ -267,8 +268,8 @@ enum Target {
 }
 
 impl Producer {
-    /// Takes a message, waiting for room in the window, and returns a future of its offset. The message is on its way
-    /// whether that future is awaited or not.
+    /// Queues a message for sending, waiting for space in the window, and returns a future of its offset. The message
+    /// is sent whether or not that future is awaited.
     ///
     /// # Errors
     /// When the message is too large for the cluster, or the producer is closed or was denied.
@@ -299,7 +300,8 @@ impl Producer {
 
     async fn send_encodable(&self, message: EncodableMessage) -> Result<Confirm, SendError> {
         if message.message_bytes() > limits::MESSAGE_BYTES_MAX_CEILING {
-            // Only some nodes take it. If none answers, it is refused.
+            // Only some nodes accept a message of this size. If no node reports its limit in time, the message is
+            // refused.
             let _ = Box::pin(time::timeout(self.limits_wait, self.wait_for_limits())).await;
         }
         loop {
@@ -311,7 +313,8 @@ impl Producer {
         }
     }
 
-    /// Takes a message if the window has space. Until a node has told its limit, that is taken to be 2 MiB.
+    /// Queues a message for sending if the window has space. Until a node has reported its size limit, 2 MiB is
+    /// assumed.
     ///
     /// # Errors
     /// When the window is full, the message is too large for the cluster, or the producer is closed or was denied.
@@ -323,7 +326,7 @@ impl Producer {
         })
     }
 
-    /// Waits until everything taken so far is confirmed or has failed.
+    /// Waits until all messages accepted so far are confirmed or have failed.
     ///
     /// # Errors
     /// The first failure since the last flush.
@@ -334,7 +337,7 @@ impl Producer {
         }
     }
 
-    /// Returns how many confirmed messages were dropped because no queue of the topic wanted them; 0 for a queue.
+    /// Returns how many confirmed messages were dropped because the topic routed them to no queue; 0 for a queue.
     /// Messages whose confirm was lost with a connection are not counted.
     #[must_use]
     pub fn unrouted_count(&self) -> u64 {
@@ -344,7 +347,7 @@ impl Producer {
         }
     }
 
-    /// Returns how many confirmed messages were not stored, because the queue's dedup window knew their ids; 0 for a
+    /// Returns how many confirmed messages were not stored, because their ids were in the queue's dedup window; 0 for a
     /// topic. Messages whose confirm was lost with a connection are not counted, and older nodes report none.
     #[must_use]
     pub fn discarded_count(&self) -> u64 {

@@ -1,17 +1,18 @@
-//! Decides how long messages may gather behind batches in flight. Pure: time is an argument.
+//! Decides how long messages may accumulate behind batches in flight. Pure: time is an argument.
 
 use std::time::Duration;
 
 use skein_proto::ids::Sequence;
 use tokio::time::Instant;
 
-/// Where a confirm can be faster than this, as on a LAN, messages gather until one arrives.
+/// If the fastest confirm takes less than this, as on a LAN, messages accumulate until a confirm arrives.
 const CONFIRM_TIME_MIN: Duration = Duration::from_millis(10);
 
-/// Otherwise this many batches may leave in the time of a confirm: as many as a leader has entries in flight.
+/// Otherwise this many batches may be sent per confirm round trip: as many as a leader has entries in flight.
 pub(super) const PACED_BATCHES: u32 = 16;
 
-/// The fastest confirm is remembered for one to two such periods, so that a burst of load is not taken for distance.
+/// The fastest confirm is remembered for one to two such periods, so that a burst of load is not mistaken for network
+/// latency.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Times the confirms of one stream, one batch at a time.
@@ -19,7 +20,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct Pacer {
     timed: Option<(Sequence, Instant)>,
     latest: Duration,
-    /// The fastest confirms of the period before and of this one.
+    /// The shortest confirm times of the previous period and of the current one.
     fastest: [Option<Duration>; 2],
     period_end: Option<Instant>,
 }
@@ -39,7 +40,7 @@ impl Pacer {
         self.fastest[1] = Some(self.fastest[1].map_or(self.latest, |fastest| fastest.min(self.latest)));
     }
 
-    /// Returns how long after one batch the next may leave; `None` if it waits for a confirm.
+    /// Returns how long after one batch the next may be sent; `None` if it waits for a confirm.
     pub(super) fn interval(&self) -> Option<Duration> {
         let fastest = self.fastest.into_iter().flatten().min()?;
         // Slower confirms mean queueing, which more batches would make worse.

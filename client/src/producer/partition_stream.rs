@@ -1,4 +1,4 @@
-//! Publishes to one queue, partition or topic: keeps the messages that wait, and runs the task that sends them.
+//! Publishes to one queue, partition or topic: buffers pending messages, and runs the task that sends them.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -73,14 +73,14 @@ impl PartitionStream {
 
     pub(super) async fn wait_for_capacity(&self, message: &EncodableMessage) {
         let mut capacity = std::pin::pin!(self.shared.capacity.notified());
-        // From here on no notification is missed; so look again before waiting.
+        // No notification is missed from here on, so check again before waiting.
         capacity.as_mut().enable();
         if !self.shared.lock().has_capacity(message) {
             capacity.await;
         }
     }
 
-    /// Waits until a node has told its limits, or the stream is closed.
+    /// Waits until a node has reported its limits, or the stream is closed.
     pub(super) async fn wait_for_limits(&self) {
         loop {
             let mut capacity = std::pin::pin!(self.shared.capacity.notified());
@@ -92,7 +92,7 @@ impl PartitionStream {
         }
     }
 
-    /// Returns the outcome that will be known last, if any is still unknown.
+    /// Returns the outcome of the newest batch, if any batch is still pending.
     pub(super) fn last_outcome(&self) -> Option<Arc<BatchOutcome>> {
         self.shared.lock().last_outcome()
     }
@@ -125,7 +125,7 @@ impl PartitionStream {
         self.shared.capacity.notify_waiters();
     }
 
-    /// Waits for the end of the stream, once everything is settled. An orderly end is then optional.
+    /// Waits for the stream to end, once all messages are settled. A clean shutdown is optional by then.
     pub(super) async fn ended(&self) {
         let session = self.session.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(session) = session {
@@ -135,7 +135,7 @@ impl PartitionStream {
 }
 
 impl Drop for PartitionStream {
-    /// Closes the stream. What it has taken is still sent, and then its session ends.
+    /// Closes the stream. Accepted messages are still sent, and then the session ends.
     fn drop(&mut self) {
         self.begin_close();
     }

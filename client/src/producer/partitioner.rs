@@ -1,8 +1,8 @@
 //! Publishes to a partitioned queue: each message goes to the partition of its key, even while partitions are added.
 //!
-//! After partitions were added, an old partition refuses everything from some batch on, until this producer knows of
-//! them. The refused messages are distributed again, in order, before anything else: a key that moves to a new
-//! partition has no messages on their way to the old one any more.
+//! After partitions are added, an old partition refuses all batches from some point on, until this producer knows of
+//! the new partitions. The refused messages are redistributed in order, before any others, so a key that moves to a new
+//! partition has no messages in flight to the old one.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -27,7 +27,7 @@ use crate::{
     routing::LOOKUPS_MAX,
 };
 
-/// This many messages without a key go to one partition before it is the next one's turn, so that they form batches.
+/// This many messages without a key go to one partition before the next one is chosen, so that they form batches.
 const TURN_MESSAGES: u32 = 256;
 
 /// The streams to all partitions of a queue.
@@ -36,15 +36,15 @@ pub(super) struct Partitioner {
     client: Client,
     queue: String,
     settings: (Limits, Duration),
-    /// Notified when any stream has room: a message without a key can go to any of them.
+    /// Notified when any stream has free capacity: a message without a key can go to any of them.
     capacity: Arc<Notify>,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// The number of partitions when the producer was built, and those that partitions have reported since, in rising
-    /// order.
+    /// The number of partitions when the producer was built, and those that partitions have reported since, in
+    /// ascending order.
     counts: Vec<u32>,
     hash: KeyHash,
     streams: Vec<Partition>,
@@ -52,7 +52,7 @@ struct State {
     turn: usize,
     turn_left: u32,
     is_closed: bool,
-    /// How often refused messages were distributed again.
+    /// How often refused messages were redistributed.
     repartition_count: u64,
 }
 
@@ -111,7 +111,7 @@ impl Partitioner {
         stream::iter(streams).buffered(LOOKUPS_MAX).try_collect().await
     }
 
-    /// Takes a message if its partition has room.
+    /// Accepts a message if its partition's window has space.
     pub(super) fn offer(&self, message: &EncodableMessage) -> Result<Confirm, Refusal> {
         // Keep the lock until the message is in its stream, where `repartition` must find it.
         let mut state = self.lock();
@@ -124,7 +124,7 @@ impl Partitioner {
 
     pub(super) async fn wait_for_capacity(&self, message: &EncodableMessage) {
         let mut capacity = std::pin::pin!(self.capacity.notified());
-        // From here on no notification is missed; so look again before waiting.
+        // No notification is missed from here on, so check again before waiting.
         capacity.as_mut().enable();
         let stream = self.lock().stream_for(message);
         if !stream.batcher().has_capacity(message) {
@@ -148,7 +148,7 @@ impl Partitioner {
             for last in pending {
                 confirm::settled(last).await;
             }
-            // Messages that were distributed again meanwhile may be in any stream now, so look again.
+            // Messages that were redistributed meanwhile may be in any stream now, so check again.
             if self.lock().repartition_count == repartition_count {
                 break;
             }
@@ -158,7 +158,7 @@ impl Partitioner {
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Stops taking messages. Streams stay open until all of them are done: what one refuses may go to another.
+    /// Stops accepting messages. Streams stay open until all are done: messages that one refuses may go to another.
     pub(super) fn begin_close(&self) {
         self.lock().is_closed = true;
     }
@@ -189,8 +189,8 @@ impl Partitioner {
     }
 
     /// Distributes the messages that a partition has refused over all current partitions. Returns how many partitions
-    /// there are; `None` if there are no more than were known, for example because the node has not heard of the new
-    /// ones.
+    /// there are; `None` if there are no more than were known, for example because the node does not yet know of the
+    /// new ones.
     pub(super) async fn repartition(self: &Arc<Self>, partition: u32) -> Result<Option<u32>, Error> {
         let now = self.client.get_queue(&partitions::name(&self.queue, partition)).await?;
         let count = now.settings.partitions.unwrap_or_default();
@@ -235,7 +235,7 @@ impl State {
         Arc::clone(&self.streams[place].stream)
     }
 
-    /// Chooses one partition after the other. Skips one without room if another has some.
+    /// Chooses partitions round-robin. Skips one whose window is full if another has space.
     fn place_in_turn(&mut self, message: &EncodableMessage) -> usize {
         let count = self.streams.len();
         if self.turn_left == 0 {
@@ -255,7 +255,7 @@ impl State {
         self.turn_left = TURN_MESSAGES;
     }
 
-    /// Moves all messages of a stream to where they belong now, which may be the same stream.
+    /// Moves all messages of a stream to their current partitions, which may include the same one.
     fn move_unstored(&mut self, from: usize) {
         let unstored = self.streams[from].stream.batcher().take_unstored();
         for RefusedBatch { bytes, created, outcome } in unstored {
@@ -278,12 +278,12 @@ impl State {
     }
 }
 
-/// Returns the partition of a key. That is the one it had with fewer partitions, until that partition reports that
-/// there are more; then the next one in the same way. None is skipped, since each may have messages of the key on their
-/// way.
+/// Returns the partition of a key. A key stays in the partition that it had with fewer partitions, until that partition
+/// reports a higher count; the same then applies to its next partition. No step is skipped, since each of these
+/// partitions may have messages of the key in flight.
 fn place_of(key: &[u8], hash: KeyHash, counts: &[u32], told: impl Fn(usize) -> u32) -> usize {
     let place = |count: u32| hash.partition(key, count) as usize;
-    let (first, later) = counts.split_first().expect("the count at first is there");
+    let (first, later) = counts.split_first().expect("`counts` has the initial count");
     let mut at = place(*first);
     for count in later {
         if told(at) < *count {

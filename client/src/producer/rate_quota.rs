@@ -1,4 +1,4 @@
-//! Tells a node that holds a stream back for a rate quota from one that is stuck.
+//! Distinguishes a node that throttles a stream for a rate quota from one that is stuck.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -7,7 +7,7 @@ use tokio::time::{self, Instant};
 use super::partition_stream::Shared;
 use crate::{access::Quota, client::Client};
 
-/// Quotas are asked for after this part of the timeout, which leaves time for the answer.
+/// Quotas are checked this many times per timeout, which leaves time for the answer.
 const CHECKS_PER_TIMEOUT: u32 = 4;
 
 /// Keeps messages from timing out while their stream is open and a rate quota applies. At a low rate, a single batch

@@ -1,5 +1,4 @@
-//! Keeps a producer's stream open: connects to the leader, sends batches, takes confirms, and starts over when the
-//! stream ends.
+//! Keeps a producer's stream open: connects to the leader, sends batches, receives confirms, and reconnects.
 
 use std::{
     pin::Pin,
@@ -35,7 +34,7 @@ use crate::{
 /// After this many failures, nodes other than the leader are tried. One is enough: moving a producer costs nothing.
 const FORWARD_FROM: u32 = 1;
 
-/// Expired messages are looked for this many times per delivery timeout, within these two limits.
+/// How many times per delivery timeout to check for expired messages. The next two constants bound the interval.
 const EXPIRY_CHECKS: u32 = 20;
 const EXPIRY_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(250);
 const EXPIRY_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(1);
@@ -76,7 +75,7 @@ pub(super) struct Destination {
 enum End {
     /// The producer is closed and everything is settled, and the node does not end the stream.
     Finished,
-    /// There is a better route. What is unconfirmed is sent again, and stored once.
+    /// There is a better route. Unconfirmed batches are resent, and stored once.
     Moved,
     /// The messages that it carried have timed out.
     Expired,
@@ -108,7 +107,7 @@ impl Session {
         }
     }
 
-    /// Runs until the producer is closed and everything it took is settled.
+    /// Runs until the producer is closed and all accepted messages are settled.
     pub(super) async fn run(mut self) {
         loop {
             let renewals = self.client.router().security().renewals();
@@ -131,7 +130,8 @@ impl Session {
         }
     }
 
-    /// Ends the last stream. While the task that sends on it waits, it is only half closed, and the node keeps it.
+    /// Ends the last stream, and wakes the task that sends on it. While that task waits, the stream is only half
+    /// closed, and the node keeps it open.
     fn end_stream(&self) {
         let sender = {
             let mut batcher = self.shared.lock();
@@ -241,7 +241,8 @@ impl Session {
             let settled = self.shared.lock().refuse(&cause);
             publish(&self.shared, settled);
         }
-        // A node waits about as long for a leader as this client waits for the node, so it may never get to say why.
+        // A node waits about as long for a leader as this client waits for the node, so the client may time out before
+        // the node reports the reason.
         let is_leaderless =
             cause.reason == Reason::Unspecified && self.client.router().leader(self.shard).is_none();
         let cause =
@@ -281,7 +282,7 @@ impl Session {
     }
 }
 
-/// Fails the messages that time out, until that or the producer's end is the end of the stream.
+/// Fails messages that time out. Returns when a timeout or the end of the producer requires the stream to end.
 async fn check_expiry(shared: &Shared, interval: Duration) -> End {
     let mut checks = time::interval(interval);
     checks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
@@ -319,13 +320,13 @@ fn stream_ended() -> Cause {
     Cause::from_status(&Status::new(Code::Unavailable, "the node ended the stream"))
 }
 
-/// The requests of one stream. They are taken from the batcher only when the connection can take more, so that batches
-/// grow while it cannot.
+/// The requests of one stream. They are taken from the batcher only when the connection is writable, so that batches
+/// grow while it is not.
 struct Requests {
     shared: Arc<Shared>,
     stream: u64,
     open: Option<node::PublishOpen>,
-    /// Ends when the next batch need not wait for a confirm any longer.
+    /// The pacing timer. When it fires, the next batch need not wait for a confirm.
     due: Option<Pin<Box<Sleep>>>,
 }
 

@@ -1,4 +1,4 @@
-//! Finds out from the given servers which cluster is meant.
+//! Identifies the cluster from the given servers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::{
     topology::Topology,
 };
 
-/// How much longer than the others a server may take that they advertise as one of their nodes. It hardly belongs to
+/// How much longer to wait for a server that the others advertise as one of their nodes. It is unlikely to belong to
 /// another cluster, and if its host has vanished, every new client waits this long.
 const MEMBER_WAIT: Duration = Duration::from_millis(200);
 
@@ -40,13 +40,13 @@ pub(super) async fn find_cluster(
         let failures: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().err()).collect();
         let delay = backoff.next_delay(rand::random());
         let retry_at = Instant::now() + delay;
-        // Another server may yet start, whatever one that is no node says.
+        // Prefer a retryable cause: another server may still start, even if one address is not a node at all.
         let cause =
             *failures.iter().max_by_key(|cause| cause.is_retryable()).ok_or(ConnectError::NoServers)?;
         let is_over = retry_at >= deadline || !cause.is_retryable();
         let barred = servers.iter().zip(&failures).filter(|(_, cause)| cause.bars_connection());
         if let Some((server, cause)) = barred.min_by_key(|(_, cause)| !cause.is_denial()) {
-            // A node that is starting is waited for. Addresses where nothing listens get only the connect timeout.
+            // Wait for a node that is starting. Addresses where nothing listens get only the connect timeout.
             let is_starting = |cause: &&Cause| cause.is_retryable() && !cause.was_never_sent();
             let has_hope = failures.iter().any(is_starting) || retry_at < started + timeouts.connect;
             if is_over || cause.is_denial() || !has_hope {
@@ -60,8 +60,8 @@ pub(super) async fn find_cluster(
     }
 }
 
-/// Asks all servers at once, but for those that have refused the client. After the first answer the others still get
-/// the connect timeout: if the fastest server decided, a list that names two clusters would lead to either.
+/// Asks all servers at once, except those that have refused the client. After the first answer the others still get the
+/// connect timeout: if the fastest server decided, a list that names two clusters would lead to either.
 async fn ask_all(
     servers: &[String],
     answers: &mut [Answer],

@@ -1,7 +1,7 @@
 //! One TCP connection, and the node that is at its other end.
 //!
-//! An address may lead to another node, or another cluster, each time that it is dialled. So a connection asks who is
-//! there before it carries a call, and is never dialled again: the pool opens a new one, which asks again.
+//! An address may lead to another node, or another cluster, each time that it is dialled. So a connection identifies
+//! its node before it carries a call, and never reconnects: the pool opens a new one, which identifies its node again.
 
 use std::{
     env,
@@ -46,8 +46,8 @@ use crate::{
     topology::Topology,
 };
 
-/// How long a connection may be silent before the other end is asked whether it is alive, and how long it may take to
-/// answer. Finds machines that vanish without closing their connections.
+/// How long a connection may be idle before a keepalive ping is sent, and how long the answer may take. Detects
+/// machines that vanish without closing their connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -69,7 +69,7 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub(crate) type Channel = InterceptedService<transport::Channel, CallMetadata>;
 
 /// Adds to each call the credentials, the namespace, and the cluster that it is meant for: a proxy that speaks HTTP/2
-/// may send it to another node than the one that answered first.
+/// may send it to a node other than the one that answered first.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CallMetadata {
     cluster_id: Option<AsciiMetadataValue>,
@@ -108,7 +108,7 @@ pub(super) struct Connection {
 struct State {
     route_count: usize,
     is_monitored: bool,
-    /// A silent connection stays open for the calls that cannot be repeated, and to see when it works again.
+    /// A silent connection stays open for the calls that cannot be repeated, and to detect when it works again.
     is_silent: bool,
     demoted_at: Option<Instant>,
 }
@@ -191,13 +191,13 @@ impl Connection {
         lock(&self.state).demoted_at = Some(Instant::now());
     }
 
-    /// Returns when the node last failed, if that still counts.
+    /// Returns when the node last failed, if that was within `DEMOTED_FOR`.
     pub(super) fn demoted_at(&self) -> Option<Instant> {
         lock(&self.state).demoted_at.filter(|at| at.elapsed() < DEMOTED_FOR)
     }
 
-    /// Resolves when the other end has answered, whatever it says, or the connection has failed. tonic offers no way to
-    /// send a PING.
+    /// Resolves when the other end has sent any response, or the connection has failed. tonic offers no way to send a
+    /// PING.
     pub(super) async fn probe(&self) {
         let request = http::Request::post(PROBE_PATH)
             .version(http::Version::HTTP_2)
@@ -254,7 +254,7 @@ async fn connect_tcp(uri: Uri, timeout: Duration) -> Result<Box<dyn Stream>, Box
     Ok(Box::new(tcp.call(uri).await?.into_inner()))
 }
 
-/// A connector that keeps a channel from reconnecting by itself.
+/// A connector that prevents a channel from reconnecting by itself.
 struct DialOnce {
     tcp: Option<BoxFuture<'static, Result<Box<dyn Stream>, BoxError>>>,
     tls: Option<Tls>,
@@ -274,14 +274,14 @@ impl Service<Uri> for DialOnce {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let Some(tcp) = self.tcp.take() else {
-            // After a GOAWAY the socket stays for the streams that it has, and takes no new ones.
+            // After a GOAWAY the socket stays open for its existing streams, and accepts no new ones.
             self.socket.close();
             return std::future::ready(Err(NotSent(self.afterwards.clone()).into())).boxed();
         };
         let (tls, state) = (self.tls.take(), Arc::clone(&self.socket));
         async move {
             let tcp = tcp.await?;
-            // The channel's task outlives a call that has timed out, so a silent server must not hold it.
+            // The channel's task outlives a call that has timed out, so a silent server must not block it forever.
             let socket = time::timeout(HANDSHAKE_TIMEOUT, Socket::new(tcp, tls, state)).await?;
             Ok(TokioIo::new(Coalescing::new(socket.map_err(NotSent)?, wake_after_turn)))
         }
@@ -289,8 +289,8 @@ impl Service<Uri> for DialOnce {
     }
 }
 
-/// Wakes from a task of its own, which any idle worker can take. A wake-up that is deferred as by `yield_now` stays
-/// with its worker, so that one task of the application that blocks would hold up the whole connection.
+/// Wakes from a separate task, which any idle worker can run. A deferred wake-up, as in `yield_now`, stays on its
+/// worker, so one blocking task of the application would stall the whole connection.
 fn wake_after_turn(waker: &Waker) {
     let waker = waker.clone();
     tokio::spawn(async move { waker.wake() });

@@ -14,23 +14,23 @@ use super::traffic::Traffic;
 /// as long as the cluster takes to replace a vanished leader.
 pub(super) const QUIET: Duration = Duration::from_millis(100);
 
-/// The time between further probes, which still finds a failure within a second.
+/// The interval between later probes of an idle connection, short enough to detect a failure within a second.
 const IDLE_INTERVAL: Duration = Duration::from_millis(600);
 
-/// The time that a probe has on a fast and steady network, before other nodes are asked.
+/// The timeout of a probe on a fast and steady network, after which other nodes are asked.
 const TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
-/// The most that delays add to the timeout. Longer ones hold up the indirect probe too.
+/// The maximum that observed delays add to the timeout. Longer delays affect the indirect probe too.
 const DELAY_MARGIN_MAX: Duration = Duration::from_millis(500);
 
-/// The most that false alarms add. HTTP/2's keepalive takes over from there.
+/// The maximum that false alarms add to the timeout. Beyond that, HTTP/2's keepalive detects the failure.
 const MARGIN_MAX: Duration = Duration::from_secs(5);
 const MARGIN_HALF_LIFE: Duration = Duration::from_secs(10);
 
 /// How far a direct answer may lag behind an indirect one, as when a node wakes from a pause.
 const GRACE: Duration = Duration::from_millis(100);
 
-/// A probe behind this many bytes may still be queued: at 1 Mbit/s they take about as long as a probe may.
+/// A probe behind this many bytes may still be queued: at 1 Mbit/s they take about as long as a probe's timeout.
 const BACKLOG_BYTES_MIN: u64 = 16 << 10;
 
 /// The round trips of a new connection: TCP, up to two for TLS, and a call.
@@ -54,7 +54,7 @@ pub(super) trait Probed {
     /// Resolves when the node has answered, or the connection is closed.
     async fn probe(&self);
 
-    /// Returns whether another node has either reached this one, or has found that it cannot.
+    /// Returns whether another node has either reached this connection's node, or has found that it cannot.
     async fn probe_indirectly(&self) -> bool;
 
     /// Returns whether the node answers on a new connection.
@@ -81,7 +81,7 @@ struct Detector<'a, C> {
 }
 
 impl<C: Probed> Detector<'_, C> {
-    /// Returns when the connection has other traffic than probes, or is closed.
+    /// Returns when the connection has traffic other than probes, or is closed.
     async fn probe_while_idle(&mut self) {
         let activity = &self.connection.traffic().activity;
         while self.connection.is_open() {
@@ -89,7 +89,7 @@ impl<C: Probed> Detector<'_, C> {
                 return activity.notified().await;
             }
             self.check().await;
-            // Forget the probe's own traffic.
+            // Ignore the probe's own traffic.
             activity.notified().now_or_never();
             if time::timeout(IDLE_INTERVAL, activity.notified()).await.is_ok() {
                 return;
@@ -115,7 +115,7 @@ impl<C: Probed> Detector<'_, C> {
         self.arrived_bytes = sent_bytes;
     }
 
-    /// Resolves when the connection should be given up, while a probe is unanswered.
+    /// Resolves when the connection should be marked as silent. Call it while a probe is unanswered.
     async fn wait_silent(&mut self) {
         let traffic = self.connection.traffic();
         loop {
@@ -129,7 +129,8 @@ impl<C: Probed> Detector<'_, C> {
         }
     }
 
-    /// Rules out that the node is slow, that the client is cut off from all nodes, and that an upload is in the way.
+    /// Whether the network path is the likely cause: rules out a slow node, a client that is cut off from all nodes,
+    /// and a probe that is queued behind an upload.
     async fn is_path_suspect(&mut self) -> bool {
         let (connection, asked_at) = (self.connection, Instant::now());
         if !connection.probe_indirectly().await {

@@ -16,7 +16,7 @@ use super::{
     traffic::Traffic,
 };
 
-/// How often an address is dialled whose connection was closed while it was silent.
+/// How often to redial an address whose connection was closed while it was silent.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Monitors all connections as long as it is polled.
@@ -26,7 +26,7 @@ pub(crate) async fn monitor(router: Arc<Router>) {
         let connections = router.open_connections();
         for connection in connections.iter().filter(|connection| connection.begin_monitoring()) {
             detectors.spawn(Monitored { router: Arc::clone(&router), connection: connection.clone() }.run());
-            // A connection that was the only one needs probes from now on.
+            // Wake the detectors: a connection that had no alternative until now needs probes.
             connections.iter().for_each(|other| other.traffic().activity.notify_one());
         }
         drop(connections);
@@ -58,7 +58,8 @@ impl Monitored {
         }
     }
 
-    /// Any response counts, also a refusal, or that of a node too old to pass the question on.
+    /// Probes the node through `other`. Any response counts, even a refusal or one from a node that is too old to
+    /// forward the request.
     async fn probe_through(&self, other: Connection) -> bool {
         let (node, asked_at) = (self.connection.node, Instant::now());
         let mut cluster = ClusterClient::new(other.channel.clone());
@@ -97,7 +98,7 @@ impl Probed for Monitored {
     async fn probe_anew(&self) -> bool {
         let Self { router, connection } = self;
         match Box::pin(Connection::open(&connection.address, router.timeouts, &router.security)).await {
-            // A load balancer may lead to another node, which says nothing against this one unless it is lost.
+            // A load balancer may lead to another node. That counts as success, unless the cluster has lost this node.
             Ok((new, _)) => new.node == connection.node || !router.is_lost(connection.node),
             Err(cause) => cause.reason != Reason::Unspecified,
         }

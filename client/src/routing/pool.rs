@@ -17,18 +17,18 @@ use crate::{
     topology::Topology,
 };
 
-/// How long a leader that is dialled for the first time is waited for, before another node forwards to it. Enough
-/// within a region; from further away, streams move to the leader once it has answered.
+/// How long to wait for the first dial of a leader, before using another node that forwards to it. Enough within a
+/// region; from further away, streams move to the leader once it has answered.
 pub(super) const HEAD_START: Duration = Duration::from_millis(100);
 
-/// The least time between two dials of an address, however many calls would like to go there.
+/// The minimum time between two dials of an address, however many calls need it.
 const REDIAL_AFTER: Duration = Duration::from_millis(100);
 
-/// The least time from a dial that TLS or the login has failed to the next one. Longer than the longest backoff, so
-/// that a call which waits for the dial sees its outcome.
+/// The minimum time before a redial after a TLS or login failure. Longer than the longest backoff, so that a call which
+/// waits for the dial sees its outcome.
 const REDIAL_BARRED_AFTER: Duration = Duration::from_secs(1);
 
-/// The most addresses that are remembered. Beyond that, those that have left the topology are forgotten.
+/// The maximum number of addresses in the pool. Beyond that, those that have left the topology are removed.
 const ADDRESSES_MAX: usize = 256;
 
 /// Holds only connections on which a node of the pinned cluster has answered. Clones share them.
@@ -72,7 +72,8 @@ impl Pool {
         self.entries.borrow().get(address)?.open().cloned()
     }
 
-    /// Returns why the last dial of an address failed, if it did. A refusal does not count while it is being checked.
+    /// Returns why the last dial of an address failed, if it did. A refusal is ignored during a redial, and after the
+    /// token was replaced.
     pub(super) fn failure(&self, address: &str) -> Option<Cause> {
         let entries = self.entries.borrow();
         let entry = entries.get(address)?;
@@ -85,7 +86,7 @@ impl Pool {
         self.dial_after(address, REDIAL_AFTER);
     }
 
-    /// Whether an address is being dialled for the first time, and only since a moment ago.
+    /// Whether the first dial of an address is in progress, and began less than `HEAD_START` ago.
     pub(super) fn has_head_start(&self, address: &str) -> bool {
         self.entries.borrow().get(address).and_then(Entry::head_start_end).is_some()
     }
@@ -96,8 +97,7 @@ impl Pool {
         self.wait_dialled(address, end).await;
     }
 
-    /// Returns the connection to an address. Dials if need be, and waits for that unless the address was silent the
-    /// last time.
+    /// Returns the connection to an address. Dials if need be, and waits for that unless the last dial timed out.
     pub(super) async fn reach(&self, address: &str) -> Option<Connection> {
         self.dial_after(address, Duration::ZERO);
         let end = {
@@ -123,7 +123,7 @@ impl Pool {
         self.topology.send_if_modified(|_| is_news);
     }
 
-    /// Forgets the addresses that are not in use any more, if there are many.
+    /// Removes unused addresses once the pool has `ADDRESSES_MAX` entries.
     pub(super) fn prune(&self, in_use: impl FnOnce() -> Vec<String>) {
         if self.entries.borrow().len() >= ADDRESSES_MAX {
             let in_use = in_use();
@@ -131,7 +131,7 @@ impl Pool {
         }
     }
 
-    /// Refuses a view that the node at `address` gave of another cluster.
+    /// Fails if the view from the node at `address` is of another cluster.
     pub(super) fn check_cluster(&self, address: &str, view: &Topology) -> Result<(), Cause> {
         if *view.cluster_id == *self.cluster_id {
             return Ok(());
@@ -181,7 +181,7 @@ impl Pool {
         let opened = Connection::open(address, self.timeouts, &self.security).await;
         let checked = opened.and_then(|(connection, view)| {
             self.check_cluster(address, &view)?;
-            // The cluster has had the level, so this node is only behind.
+            // The cluster has already reached the level, so this node is only lagging.
             let is_behind = |cause: Cause| Cause::unavailable(cause.message);
             self.security.check_level(address, view.feature_level).map_err(is_behind)?;
             Ok(connection)
@@ -200,7 +200,7 @@ impl Pool {
         let Some(until) = until else { return };
         let mut entries = self.entries.subscribe();
         let dialled = entries.wait_for(|entries| entries.get(address).is_none_or(|entry| !entry.is_dialling));
-        // Whether it ended in time, and how, shows in the entry.
+        // The entry shows whether the dial ended in time, and its result.
         let _ = time::timeout_at(until, dialled).await;
     }
 }

@@ -11,12 +11,13 @@ pub(super) struct Reachability(Vec<Report>);
 #[derive(Debug)]
 struct Report {
     author: NodeId,
-    /// `None` if the author reaches no quorum. Its view then tells only about itself.
+    /// The nodes that the author reaches; `None` if they are no quorum. The report is then evidence only about its
+    /// author.
     reached: Option<Vec<NodeId>>,
 }
 
 impl Reachability {
-    /// Takes a node's view, and returns whether that changes which nodes are lost.
+    /// Records a node's view, and returns whether that changes which nodes are lost.
     pub(super) fn learn(&mut self, author: NodeId, view: &Topology) -> bool {
         let lost = |this: &Self| view.nodes.iter().map(|node| this.is_lost(node.id)).collect::<Vec<_>>();
         let before = lost(self);
@@ -44,7 +45,7 @@ mod tests {
 
     #[test]
     fn a_node_that_reaches_nobody_is_the_one_that_is_lost() {
-        // Who reports, whom it reaches, and who is lost then.
+        // The reporting node, the nodes that it reaches, and the nodes that then count as lost.
         let steps: [(u64, &[u64], &[u64]); 6] = [
             (2, &[1, 2, 3], &[]),
             (1, &[1, 3], &[2]),

@@ -20,7 +20,7 @@ const PASSED_ON_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub(crate) struct Route {
     pub(crate) address: String,
-    /// `None` if no node can be reached: calls on `channel` then fail, and say why.
+    /// `None` if no node can be reached: calls on `channel` then fail, with the cause.
     pub(crate) node: Option<NodeId>,
     pub(crate) channel: Channel,
     /// Whether the node leads the shard, as far as is known. Otherwise it forwards requests.
@@ -47,8 +47,8 @@ impl Route {
         Self { address, node: None, channel, is_leader: false, is_last_resort: true, connection: None }
     }
 
-    /// Resolves when a forwarding node should have answered by now, and returns why to give it up. Never resolves for
-    /// the leader: other nodes tell when the leader does not answer.
+    /// Resolves when a forwarding node is overdue with its answer, and returns the cause for abandoning it. Never
+    /// resolves for the leader: other nodes report when the leader is unresponsive.
     pub(crate) async fn overdue(&self) -> Cause {
         if self.is_leader {
             return std::future::pending().await;
@@ -57,8 +57,8 @@ impl Route {
         Cause::unavailable("the node that should pass the stream on says nothing")
     }
 
-    /// Resolves when what can be repeated should go to another node: this one is silent, or the cluster has lost it
-    /// and it does not lead `shard`.
+    /// Resolves when repeatable calls should go to another node: this one is silent, or the cluster has lost it and it
+    /// does not lead `shard`.
     pub(crate) async fn broken(&self, router: &Router, shard: Option<ShardId>) -> Cause {
         self.fail_when(router, |connection| {
             let node = connection.node;
@@ -74,12 +74,12 @@ impl Route {
         .await
     }
 
-    /// Resolves when no answer is to be expected any more: neither this client nor the cluster hears from the node.
+    /// Resolves when no answer can be expected any more: neither this client nor the cluster reaches the node.
     pub(crate) async fn dead(&self, router: &Router) -> Cause {
         self.fail_when(router, |connection| connection.is_silent() && router.is_lost(connection.node)).await
     }
 
-    /// Probes a quiet connection, while a call that cannot be repeated can still go elsewhere.
+    /// Probes an idle connection before a non-repeatable call is sent, while the call can still go to another node.
     pub(crate) async fn verify(&self, router: &Router, shard: Option<ShardId>) -> Result<(), Cause> {
         let Some(connection) = self.connection() else { return Ok(()) };
         let is_quiet = connection.traffic().received_at().elapsed() >= QUIET;
@@ -94,7 +94,8 @@ impl Route {
         Err(cause.before_sending())
     }
 
-    /// Makes calls for any node prefer others, if `cause` speaks against this one. Returns whether it does.
+    /// Demotes this node if `cause` shows it to be unavailable, so that calls for any node prefer others. Returns
+    /// whether it did.
     pub(super) fn demote_for(&self, cause: &Cause) -> bool {
         let is_unavailable = matches!(cause.code, Code::Unavailable | Code::DeadlineExceeded);
         self.connection().filter(|_| is_unavailable).map(Connection::demote).is_some()

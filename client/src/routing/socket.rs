@@ -1,4 +1,4 @@
-//! The socket of a connection, with or without TLS, and what became of it.
+//! The socket of a connection, with or without TLS, and its state.
 
 use std::{
     io,
@@ -19,7 +19,7 @@ use crate::{
     tls::{self, Tls},
 };
 
-/// A socket that tells when it is closed, and why TLS failed.
+/// A socket that records when it is closed, and why TLS failed.
 pub(super) struct Socket {
     stream: Pin<Box<dyn Stream>>,
     state: Arc<SocketState>,
@@ -69,11 +69,11 @@ impl Socket {
         Ok(Self { stream, state })
     }
 
-    /// Looks for the alert that the other end has sent, if a write fails because it has closed the connection since.
+    /// If a write fails, reads any TLS alert that the peer sent before it closed the connection.
     fn written<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if matches!(polled, Poll::Ready(Err(_))) && !self.state.is_closed() {
             self.state.close();
-            // An empty buffer takes nothing away from the reader.
+            // Reading into an empty buffer consumes none of the reader's data.
             let _ = Pin::new(self).poll_read(cx, &mut ReadBuf::new(&mut []));
         }
         polled

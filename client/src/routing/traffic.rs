@@ -28,7 +28,7 @@ pub(super) struct Traffic {
     pub(super) activity: Notify,
 }
 
-/// A socket that records its traffic. It lies below TLS, where a part of a record counts too.
+/// A socket that records its traffic. It is below TLS, so that partial records count too.
 pub(super) struct Metered {
     pub(super) tcp: Box<dyn Stream>,
     pub(super) traffic: Arc<Traffic>,

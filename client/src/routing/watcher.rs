@@ -1,4 +1,4 @@
-//! Keeps the topology up to date, by following what a few nodes see.
+//! Keeps the topology up to date by watching the views of a few nodes.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -11,16 +11,16 @@ use tokio::time;
 use super::{Router, connection::Connection, lock};
 use crate::{cause::Cause, retry::Backoff};
 
-/// The number of nodes whose view of the cluster is watched at a time, each by one watcher. With three, the news that a
-/// node is dead or cut off depends neither on that node nor on another one that shares its fate.
+/// The number of nodes whose view of the cluster is watched at a time, each by one watcher. With three, the client
+/// learns that a node is dead or cut off even if a second node fails with it.
 pub(crate) const WATCHED_NODES: usize = 3;
 
 /// A watcher that finds no node to watch looks again after this long.
 const WATCH_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 impl Router {
-    /// Follows the topology as long as it is polled, through one node after the other. Skips nodes that another watcher
-    /// has.
+    /// Follows the topology as long as it is polled, and moves to another node when one fails. Skips nodes that another
+    /// watcher has claimed.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut backoff = Backoff::default();
         let mut changes = self.subscribe();
@@ -35,7 +35,7 @@ impl Router {
             let renewals = self.security.renewals();
             let Err(cause) = self.watch_node(&connection, &mut backoff).await;
             if cause.is_denial() {
-                // The node stays taken, so that no other watcher tries it either.
+                // The node stays claimed, so that no other watcher tries it either.
                 self.wait_accepted(renewals).await;
             }
             lock(&self.watched).remove(&connection.node);
@@ -45,7 +45,7 @@ impl Router {
         }
     }
 
-    /// Tells watchers that were denied that the cluster accepts the client.
+    /// Notifies denied watchers that the cluster accepts the client again.
     pub(crate) fn note_accepted(&self) {
         self.accepted.notify_waiters();
     }
@@ -59,7 +59,7 @@ impl Router {
         }
     }
 
-    /// Returns a connection to a node that no watcher has yet, a different one each turn.
+    /// Claims a node that no watcher has claimed, a different one for each `turn`, and returns its connection.
     pub(super) fn take_to_watch(&self, turn: usize) -> Option<Connection> {
         let mut others = self.connections();
         let mut watched = lock(&self.watched);
@@ -69,7 +69,8 @@ impl Router {
         Some(connection)
     }
 
-    /// Dials a few of the addresses without a connection, other ones each turn. Only calls repeat a refused login.
+    /// Dials a few unconnected addresses, different ones for each `turn`. Skips those that refused the login: only
+    /// calls retry it.
     fn dial_some(&self, turn: usize) {
         let mut addresses = self.addresses();
         let is_refusal = |cause: Cause| cause.is_denial() || cause.reason == Reason::QuotaExceeded;

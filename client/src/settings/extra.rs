@@ -7,7 +7,7 @@ use skein_proto::{broker, features::FeatureLevel, limits::TOMBSTONE_MS_DEFAULT, 
 
 use super::long_ms;
 
-/// Where the messages go that a queue gives up. The topic need not exist yet, and may lead back to the same queue.
+/// The route for a queue's dead messages. The topic need not exist yet, and may lead back to the same queue.
 ///
 /// ```
 /// # use skein_client::DeadLetterRoute;
@@ -16,11 +16,11 @@ use super::long_ms;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeadLetterRoute {
-    /// The topic. Empty: the queue that the key names.
+    /// The topic. If it is empty, a dead letter goes to the queue that its key names.
     pub topic: String,
     /// The key that dead letters get; `None` if they keep their keys.
     pub key: Option<Bytes>,
-    /// Whether dead letters that the route leads nowhere are kept until it does. Otherwise they are dropped.
+    /// Whether unroutable dead letters are retained until the route leads to a queue. Otherwise they are dropped.
     pub hold_unroutable: bool,
 }
 
@@ -35,13 +35,13 @@ pub struct DeadLetterRoute {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Compaction {
-    /// How long a tombstone stays after compaction has first seen it. Default: a day.
+    /// How long a tombstone is retained after compaction has first seen it. Default: a day.
     pub tombstone_retention: Duration,
-    /// How long every message stays at least. Default: zero.
+    /// The minimum time for which every message is retained. Default: zero.
     pub min_lag: Duration,
 }
 
-/// Each setting as far as it is named. An inner `None` is the default.
+/// The extra settings that a call specifies. An outer `None` leaves a setting out; an inner `None` is its default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ExtraSettings {
     pub(crate) dead_letter_route: Option<Option<DeadLetterRoute>>,
@@ -50,7 +50,7 @@ pub(crate) struct ExtraSettings {
     pub(crate) compaction: Option<Option<Compaction>>,
     pub(crate) partitioner: KeyHash,
     pub(crate) kafka_config: BTreeMap<String, Option<String>>,
-    /// Whether the entries of `kafka_config` that are not named go.
+    /// Whether existing `kafka_config` entries that are not named here are removed.
     pub(crate) replaces_kafka_config: bool,
 }
 
@@ -61,13 +61,13 @@ impl Compaction {
         Self { tombstone_retention: Duration::from_millis(TOMBSTONE_MS_DEFAULT), min_lag: Duration::ZERO }
     }
 
-    /// Sets how long a tombstone stays, so that readers learn of the deletion.
+    /// Sets how long a tombstone is retained, so that readers learn of the deletion.
     #[must_use]
     pub const fn tombstone_retention(self, tombstone_retention: Duration) -> Self {
         Self { tombstone_retention, ..self }
     }
 
-    /// Sets how long every message stays at least.
+    /// Sets the minimum time for which every message is retained.
     #[must_use]
     pub const fn min_lag(self, min_lag: Duration) -> Self {
         Self { min_lag, ..self }
@@ -93,7 +93,7 @@ impl DeadLetterRoute {
         Self { key: Some(key.into()), ..self }
     }
 
-    /// Keeps dead letters that the route leads nowhere, until it does.
+    /// Retains unroutable dead letters until the route leads to a queue.
     #[must_use]
     pub fn hold_unroutable(self) -> Self {
         Self { hold_unroutable: true, ..self }
@@ -101,7 +101,7 @@ impl DeadLetterRoute {
 }
 
 impl ExtraSettings {
-    /// Returns the feature level that they need, and their names for the error of a cluster that lacks it.
+    /// Returns the feature level that these settings need, and their names for the error if the cluster is below it.
     pub(crate) fn level(&self) -> Option<(FeatureLevel, &'static str)> {
         let names_config = self.replaces_kafka_config || !self.kafka_config.is_empty();
         if self.compaction.is_some() || self.partitioner != KeyHash::Jump || names_config {

@@ -89,22 +89,22 @@ impl QueueUpdate {
         self.reset(Setting::DeadLetterQueue)
     }
 
-    /// Sets how long a consumer may hold a message.
+    /// Sets how long a message is leased to a consumer.
     #[must_use]
     pub fn lease(mut self, lease: Duration) -> Self {
         self.settings.lease = Some(lease);
         self.name(Setting::Lease)
     }
 
-    /// Sets how long a message waits after it came back for the first time, unless its consumer named a delay.
+    /// Sets how long a message waits after it is returned for the first time, unless its consumer specified a delay.
     #[must_use]
     pub fn redelivery_delay(mut self, delay: Duration) -> Self {
         self.settings.redelivery_delay = Some(delay);
         self.name(Setting::RedeliveryDelay)
     }
 
-    /// Removes the redelivery delay: a message that came back is delivered again at once, unless its consumer named a
-    /// delay.
+    /// Removes the redelivery delay, so that the default applies: nacks without a delay back off from the fourth
+    /// attempt on.
     #[must_use]
     pub fn no_redelivery_delay(self) -> Self {
         self.reset(Setting::RedeliveryDelay)
@@ -117,21 +117,21 @@ impl QueueUpdate {
         self.name(Setting::RedeliveryDelayMax)
     }
 
-    /// Sets the factor by which the redelivery delay grows each time a message comes back.
+    /// Sets the factor by which the redelivery delay grows each time a message is returned.
     #[must_use]
     pub fn redelivery_delay_multiplier(mut self, multiplier: u32) -> Self {
         self.settings.redelivery_delay_multiplier = Some(multiplier);
         self.name(Setting::RedeliveryDelayMultiplier)
     }
 
-    /// Sets what becomes of messages that every group has acked.
+    /// Sets the retention policy for messages that every group has acked.
     #[must_use]
     pub fn retention(mut self, retention: Retention) -> Self {
         self.settings.retention = retention;
         self.name(Setting::Retention)
     }
 
-    /// Sets how long messages are kept, with [`Retention::Limits`].
+    /// Sets how long messages are retained, with [`Retention::Limits`].
     #[must_use]
     pub fn max_age(mut self, age: Duration) -> Self {
         self.settings.max_age = Some(age);
@@ -144,7 +144,7 @@ impl QueueUpdate {
         self.reset(Setting::MaxAge)
     }
 
-    /// Sets how many messages are kept at most.
+    /// Sets the maximum number of retained messages.
     #[must_use]
     pub fn max_messages(mut self, messages: u64) -> Self {
         self.settings.max_messages = Some(messages);
@@ -157,7 +157,7 @@ impl QueueUpdate {
         self.reset(Setting::MaxMessages)
     }
 
-    /// Sets how many bytes of messages are kept at most.
+    /// Sets the maximum size of the retained messages in bytes.
     #[must_use]
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.settings.max_bytes = Some(bytes);
@@ -170,21 +170,21 @@ impl QueueUpdate {
         self.reset(Setting::MaxBytes)
     }
 
-    /// Sets what happens when the limit of messages or bytes is reached.
+    /// Sets the behaviour when the limit of messages or bytes is reached.
     #[must_use]
     pub fn overflow(mut self, overflow: Overflow) -> Self {
         self.settings.overflow = Some(overflow);
         self.name(Setting::Overflow)
     }
 
-    /// Sets how long a message may wait before it is given up.
+    /// Sets how long a message may wait before it expires.
     #[must_use]
     pub fn message_ttl(mut self, ttl: Duration) -> Self {
         self.settings.message_ttl = Some(ttl);
         self.name(Setting::MessageTtl)
     }
 
-    /// Removes the limit on waiting, except for messages with a time to live of their own.
+    /// Removes the queue's message TTL. A message's own time to live still applies.
     #[must_use]
     pub fn no_message_ttl(self) -> Self {
         self.reset(Setting::MessageTtl)
@@ -250,7 +250,8 @@ impl QueueUpdate {
         self.name(Setting::Partitions)
     }
 
-    /// Sets what becomes of messages that exhaust their attempts. A new time applies to those that are parked already.
+    /// Sets the handling of messages that exhaust their attempts. A new duration also applies to messages that are
+    /// already parked.
     #[must_use]
     pub const fn parking(mut self, parking: Parking) -> Self {
         self.parking = Some(parking);

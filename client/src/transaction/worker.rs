@@ -18,7 +18,7 @@ use crate::{
 /// Messages that one worker processes at a time.
 const CONCURRENCY: u32 = 64;
 
-/// The pause before a transaction is repeated that found a queue full or unavailable.
+/// The pause before retrying a transaction that found a queue full or unavailable.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl Client {
@@ -26,7 +26,7 @@ impl Client {
     ///
     /// The handler adds its results to a transaction, which is committed with the message's ack. It may run more than
     /// once for a message, but only one run's results are published. If it fails, or the transaction is refused, the
-    /// message is nacked. While a destination is full or unavailable, the worker waits and keeps the message.
+    /// message is nacked. While a destination is full or unavailable, the worker waits and keeps the message leased.
     ///
     /// ```no_run
     /// # async fn run(client: skein_client::Client) -> Result<(), skein_client::ServeError> {
@@ -70,7 +70,8 @@ async fn settle(delivery: &Delivery, handled: Result<Transaction, String>) {
     drop(delivery.nack());
 }
 
-/// A nack would spend the attempts of a message that is not at fault. The ack makes repeating safe.
+/// Retries while a destination is full or unavailable: a nack would use up the attempts of a message that is not at
+/// fault. The transaction's ack makes retries safe.
 async fn commit_patiently(transaction: Transaction) -> Result<(), TransactionError> {
     loop {
         let Err(error) = transaction.clone().commit().await else { return Ok(()) };

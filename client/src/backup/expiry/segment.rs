@@ -1,4 +1,4 @@
-//! Finds the messages of a Kafka topic that are past its retention time, and that its active segment keeps.
+//! Finds the messages of a Kafka topic that are past its retention time, but are retained in its active segment.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,8 @@ pub(super) struct ActiveSegment {
     bytes_max: u64,
     age_ms: u64,
     total_bytes: u64,
-    /// The bytes before each old block in the segment, and its messages. `bytes_max` bounds their number.
+    /// For each too-old block in the segment: the number of bytes before it, and its number of too-old messages.
+    /// `bytes_max` bounds the length.
     old: VecDeque<(u64, u64)>,
     is_newest_old: bool,
 }
@@ -39,7 +40,8 @@ impl ActiveSegment {
         })
     }
 
-    /// Takes the next block, of which so many messages are too old. Returns how many old ones leave the segment.
+    /// Adds the next block, in which `old_count` messages are too old. Returns how many too-old messages leave the
+    /// segment.
     pub(super) fn add(&mut self, block: &BackupBlock, old_count: u64, now_ms: u64) -> u64 {
         let mut left_count = 0;
         self.is_newest_old = old_count > 0;

@@ -16,17 +16,17 @@ use crate::consumer::{offset_set::OffsetSet, ranges::offsets_of};
 pub(in crate::consumer) struct Resumed {
     /// The messages that the node was asked about.
     pub(in crate::consumer) asked: OffsetSet,
-    /// The messages that the consumer still holds.
+    /// The messages that are still leased to the consumer.
     pub(in crate::consumer) unacked: OffsetSet,
     /// The messages that are acked.
     pub(in crate::consumer) settled: OffsetSet,
-    /// The messages that were given up.
+    /// The dead messages, which the group no longer delivers.
     pub(in crate::consumer) given_up: OffsetSet,
 }
 
 impl Settlements {
-    /// Drops unanswered nacks of messages that are delivered again: the node has carried them out, although its answer
-    /// is still on the way. Sent again on another stream, such a nack would end the new delivery.
+    /// Drops the unanswered nacks of redelivered messages: the node has applied them, although its answer is still in
+    /// flight. If such a nack were resent on another stream, it would end the new delivery.
     pub(in crate::consumer) fn on_deliveries(&mut self, deliveries: &[DeliveryBatch]) {
         let again: Vec<_> = deliveries.iter().filter(|batch| batch.attempt > 1).map(offsets_of).collect();
         if again.is_empty() {
@@ -43,8 +43,9 @@ impl Settlements {
         }
     }
 
-    /// Returns the messages whose nacks were sent on a lost stream and not answered. The node must tell them apart from
-    /// later deliveries, perhaps to other consumers: unlike acks, nacks that were carried out leave the message open.
+    /// Returns the messages whose nacks were sent on a lost stream and not answered. The node must distinguish these
+    /// deliveries from later ones, perhaps to other consumers: unlike an ack, an applied nack leaves the message
+    /// deliverable.
     pub(in crate::consumer) fn returned(&self) -> Vec<Returned> {
         let mut returned = Vec::new();
         for Settlement { request, attempts, .. } in self.next.iter().filter(|settlement| settlement.was_sent)
@@ -61,7 +62,7 @@ impl Settlements {
         returned
     }
 
-    /// Continues on another stream. Returns the outcomes of the settlements of which nothing is left to send.
+    /// Resumes on another stream. Returns the outcomes of the settlements that have nothing left to send.
     pub(in crate::consumer) fn resume(&mut self, resumed: &Resumed) -> Vec<Completion> {
         let mut emptied = VecDeque::new();
         for mut settlement in mem::take(&mut self.next).into_iter().chain(self.gathering.take()) {
@@ -97,8 +98,8 @@ impl Settlement {
             let retained = retained.into_iter().map(|offsets| StreamNack { offsets: Some(offsets), ..nack });
             self.request.nacks.extend(retained);
             let open = without(&without(&missing, &resumed.settled), &resumed.given_up);
-            // A nack that was sent needs nothing more: a message that is not held here any more is, or will be,
-            // delivered again.
+            // A nack that was sent needs no further action: a message that is no longer leased to this consumer has
+            // been or will be redelivered.
             if nack.reject || !self.was_sent {
                 self.lose(open, resumed);
             }
@@ -112,7 +113,7 @@ impl Settlement {
         }
     }
 
-    /// Records parts that are neither held nor settled as failures.
+    /// Records failures for parts that are neither leased to this consumer nor settled.
     fn lose(&mut self, parts: impl IntoIterator<Item = OffsetRange>, resumed: &Resumed) {
         for offsets in parts {
             let (reason, message) = match self.was_sent && !resumed.asked.has_all(&offsets) {
@@ -223,7 +224,7 @@ mod tests {
         drop(settlements.add(Settle::Ack, Offset::new(5), 1));
         drop(settlements.add(nack(3), Offset::new(6), 1));
         settlements.next_to_send().unwrap();
-        // One of them has come back already.
+        // One of the messages has already been redelivered.
         settlements.on_deliveries(&[DeliveryBatch {
             first_offset: 1,
             count: 1,

@@ -132,7 +132,7 @@ fn a_closed_consumer_reports_which_messages_were_read() {
     assert_eq!(inbox.take_leave(stream), None, "its acks come first");
     let settled = vec![node::SettleResult { settle_id: sent.settle_id, failures: Vec::new() }];
     inbox.receive(node::ConsumeResponse { settled, ..Default::default() }).0.publish();
-    // What is not acked of the first batch, and three messages of the second.
+    // The unacked messages of the first batch, and three messages of the second.
     let seen = vec![node::OffsetRange { first: 4, count: 9 }];
     assert_eq!(inbox.take_leave(stream), Some(node::Leave { seen }));
     assert_eq!(inbox.take_leave(stream), None, "once");

@@ -1,4 +1,4 @@
-//! Says which messages a refusal applies to.
+//! Determines which messages a refusal applies to.
 
 use skein_proto::broker::Reason;
 
@@ -6,11 +6,11 @@ use skein_proto::broker::Reason;
 pub(super) enum Scope {
     /// The one batch that was refused.
     Batch,
-    /// The one batch that was refused for lack of bindings, which may have been different when it was sent before.
+    /// The one batch that no binding matched. The bindings may have been different when it was sent before.
     Routing,
-    /// The sequences that the cluster remembers of this producer.
+    /// The sequence numbers that the cluster has stored for this producer.
     Sequences,
-    /// The messages from the first one on that the queue has no room for.
+    /// All messages from the first one that does not fit into the queue.
     Capacity,
     /// Everything that is published to the queue.
     Queue,

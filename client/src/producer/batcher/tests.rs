@@ -301,7 +301,8 @@ fn a_lost_or_full_queue_fails_everything_and_tells_what_may_have_been_stored() {
     }
 }
 
-/// Plays a node that takes `capacity` messages, and refuses a batch with more. Returns how many batches were sent.
+/// Simulates a node that accepts `capacity` messages, and refuses a batch with more. Returns how many batches were
+/// sent.
 fn serve_until_settled(batcher: &mut Batcher, capacity: u64, reason: Reason) -> usize {
     let (mut stored, mut sent_count) = (0, 0);
     batcher.begin_stream();
@@ -348,7 +349,7 @@ fn a_batch_that_may_be_stored_is_not_split() {
         let (mut batcher, now) = (batcher(2), Instant::now());
         batcher.opened(&node::PublishOpened { is_topic, ..Default::default() });
         let confirms = [push(&mut batcher, now), push(&mut batcher, now)];
-        // Another queue of a topic may have it; a queue may yet get it from an earlier stream.
+        // Another queue of a topic may have stored the batch; a queue may still receive it from an earlier stream.
         for _ in 0..if is_topic { 1 } else { 2 } {
             batcher.begin_stream();
             sequences(&mut batcher);
@@ -497,11 +498,11 @@ fn a_waiting_stream_is_woken_once_there_is_something() {
 enum Step {
     Push,
     Send,
-    /// The node stores what has arrived up to now, and its confirms arrive.
+    /// The node stores the batches that have arrived, and its confirms are received.
     Confirm,
-    /// The node stores what has arrived up to now, and the confirms are lost with the stream.
+    /// The node stores the batches that have arrived, and the confirms are lost with the stream.
     LoseConfirms,
-    /// The stream is lost, and everything that was on its way.
+    /// The stream is lost, with everything that was in flight.
     LoseStream,
 }
 
@@ -559,7 +560,7 @@ proptest! {
     }
 }
 
-/// A queue as the schema describes it.
+/// A model of a queue that behaves as the schema specifies.
 #[derive(Debug, Default)]
 struct Node {
     arriving: VecDeque<(Sequence, Bytes)>,

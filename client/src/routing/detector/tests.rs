@@ -8,9 +8,9 @@ use super::*;
 struct Fake {
     traffic: Traffic,
     is_unused: Cell<bool>,
-    /// Whether probes on this connection are held up.
+    /// Whether probes on this connection are blocked.
     is_blocked: Cell<bool>,
-    /// Whether indirect probes are held up.
+    /// Whether indirect probes are blocked.
     is_node_paused: Cell<bool>,
     is_client_cut_off: bool,
     takes_connections: Cell<bool>,
@@ -58,12 +58,12 @@ impl Probed for Fake {
 impl Fake {
     async fn watched(&self, test: impl Future<Output = ()>) {
         tokio::select! {
-            () = run(self) => unreachable!("it stays open"),
+            () = run(self) => unreachable!("the connection stays open"),
             ended = time::timeout(Duration::from_secs(600), test) => ended.unwrap(),
         }
     }
 
-    /// Blocks the connection, and returns after how many milliseconds it was given up.
+    /// Blocks the connection, and returns after how many milliseconds it was marked as silent.
     async fn block(&self) -> u128 {
         self.is_blocked.set(true);
         until(|| self.is_silent.get()).await
