@@ -14,11 +14,11 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     if text.starts_with('-') {
         return Err(format!("a duration cannot be negative; {HINT}"));
     }
-    // humantime would take it for months.
+    // humantime would read `M` as months.
     if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
         return Err(format!("\"M\" is not a unit of time; {HINT}"));
     }
-    // humantime knows no bare numbers, and counts milliseconds in nanoseconds, which overflow sooner.
+    // humantime does not accept bare numbers, and counts milliseconds in nanoseconds, which overflow sooner.
     let plain = match text.strip_suffix("ms") {
         Some(number) => number.parse().map(Duration::from_millis),
         None => text.parse().map(Duration::from_secs),
@@ -46,7 +46,7 @@ pub(crate) fn time_to_live(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The error for a setting of 0. On the wire, 0 stands for the default, so it would not mean what it seems to.
+/// The error for a setting of 0. On the wire, 0 stands for the default, so it would not take effect as zero.
 const NO_SETTING: &str = "must be greater than 0; omit it for the default, or reset it with skein queue update QUEUE \
                           --clear SETTING";
 

@@ -1,4 +1,4 @@
-//! Reads and shows how far the groups of all protocols are behind, and which of them are stuck.
+//! Reads and shows the backlogs of the groups of all protocols, and which groups are stuck.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,7 +61,7 @@ pub(crate) async fn list_groups(
     Ok(())
 }
 
-/// For commands that also work without backlogs: returns none unless the cluster can tell all of them at once.
+/// For commands that also work without backlogs: returns none unless the cluster reports all of them promptly.
 pub(crate) async fn if_known(client: &Client, request: ListBacklogsRequest) -> Backlogs {
     match time::timeout(BESIDE_WAIT_MAX, Box::pin(read(client, request))).await {
         Ok(Ok((queues, missing_shards))) if missing_shards.is_empty() => queues,
@@ -80,7 +80,7 @@ pub(crate) const fn name_key(group: &GroupBacklog) -> &'static str {
     if group.kafka { "kafka_group" } else { "group" }
 }
 
-/// Has no space, which would shift the fields of a row for scripts.
+/// Returns a group's label. It adds no space, which would shift the fields of a row for scripts.
 pub(crate) fn label(group: &str, is_kafka: bool) -> String {
     if is_kafka { format!("{group}(Kafka)") } else { group.to_owned() }
 }

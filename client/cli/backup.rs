@@ -89,7 +89,8 @@ pub(crate) fn verify(args: &BackupArgs, output: &Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Keeps the cluster's reason for hints. A broken pipe becomes plain text: here it is a failure.
+/// Converts a backup error. A cluster error keeps its type, for hints. Others become plain text, so that a broken pipe
+/// counts as a failure.
 pub(crate) fn explain(error: BackupError) -> anyhow::Error {
     match error {
         BackupError::Cluster(error) => error.into(),

@@ -15,13 +15,13 @@ pub(crate) struct BodyArgs {
 }
 
 impl BodyArgs {
-    /// Refuses what clap cannot: `--json` may stand before the command.
+    /// Refuses `--raw` with `--json`. clap cannot check that, because `--json` may come before the subcommand.
     pub(crate) fn check(&self, output: &Output) -> anyhow::Result<()> {
         anyhow::ensure!(!(self.raw && output.is_json()), "give --raw or --json, not both");
         Ok(())
     }
 
-    /// Prints a message. Nothing of it stays in a buffer, since it may be acked next.
+    /// Prints a message and flushes it, since it may be acked next.
     pub(crate) fn print(&self, message: &Message, meta: &MessageMeta, output: &Output) -> io::Result<()> {
         if !self.raw {
             return output.message(message, meta);

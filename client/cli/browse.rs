@@ -1,4 +1,4 @@
-//! `skein browse`: reads messages without taking them.
+//! `skein browse`: reads messages without consuming them.
 
 use std::time::SystemTime;
 

@@ -22,7 +22,7 @@ pub(crate) fn run(args: &CompletionsArgs, command: clap::Command) -> io::Result<
     io::stdout().write_all(&script(args.shell, command))
 }
 
-/// Writes to memory, since the generator panics when a reader stops.
+/// Writes to memory, since the generator panics on a broken pipe.
 fn script(shell: Shell, mut command: clap::Command) -> Vec<u8> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, "skein", &mut script);

@@ -1,4 +1,4 @@
-//! Decides how to reach the cluster: flags beat environment variables, and those beat the context.
+//! Decides how to reach the cluster: flags override environment variables, which override the context.
 
 use std::{
     env,
@@ -20,10 +20,11 @@ const SERVERS_DEFAULT: [&str; 3] = ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0
 /// Shorter than the library's default, because a user is waiting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long connecting takes before a note says so. Above the second that a silent server is given beside a live one.
+/// How long connecting may take before a note is printed. Longer than the second that the client waits for an
+/// unresponsive server after another has answered.
 const SILENCE_MAX: Duration = Duration::from_millis(1_200);
 
-/// A year is as good as for ever, and far from where a deadline would overflow.
+/// A year is effectively unlimited, and far below the point at which a deadline would overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// The heading for these options, which are listed below each command's own.
@@ -83,7 +84,7 @@ impl ConnectArgs {
         let given = self.given()?;
         let named = self.context_name();
         let contexts = match Contexts::load() {
-            // A script that names its servers does not depend on that file.
+            // A script that names its servers must not fail because of the contexts file.
             Err(_) if named.is_none() && !given.servers.is_empty() => Contexts::default(),
             loaded => loaded?,
         };
@@ -151,7 +152,7 @@ pub(crate) fn builder(options: &ConnectOptions, timeout: Option<Duration>) -> an
     Ok(options.builder()?.request_timeout(timeout))
 }
 
-/// Connects, and tells a person why that takes long. A cluster that is just starting is waited for.
+/// Connects, and prints a note on a terminal if that takes long. Waits for a cluster that is still starting.
 pub(crate) async fn connect(builder: &ClientBuilder, output: &Output) -> Result<Client, ConnectError> {
     let mut connected = Box::pin(builder.clone().connect());
     if let Ok(connected) = tokio::time::timeout(SILENCE_MAX, &mut connected).await {
@@ -167,7 +168,7 @@ fn timeout(text: &str) -> Result<Duration, String> {
     Ok(args::duration(text)?.min(TIMEOUT_MAX))
 }
 
-/// Asks on the terminal, if a user has nothing to log in with.
+/// Prompts for the password, if a user is named without any credentials.
 pub(crate) fn ask_for_password(options: &mut ConnectOptions) -> anyhow::Result<()> {
     if let ConnectOptions { user: Some(user), password: None, token: None, cert: None, .. } = options {
         let missing =
@@ -177,7 +178,7 @@ pub(crate) fn ask_for_password(options: &mut ConnectOptions) -> anyhow::Result<(
     Ok(())
 }
 
-/// Fills what `upper` leaves open from `lower`. The way of logging in that `upper` chooses is the one that is used.
+/// Fills the unset options of `upper` from `lower`. The login method of `upper` takes precedence.
 pub(crate) fn over(mut upper: ConnectOptions, mut lower: ConnectOptions) -> ConnectOptions {
     let wants_password = upper.user.is_some() || upper.password.is_some();
     if wants_password || upper.cert.is_some() {

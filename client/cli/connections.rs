@@ -1,4 +1,4 @@
-//! `skein connections`: who is connected to the cluster, and how busy each connection is.
+//! `skein connections`: the cluster's client connections, and how busy each connection is.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +55,7 @@ pub(crate) struct ConnectionsArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConnectionsCommand {
-    /// Close a connection. Most clients reconnect; a quota or a permission stops them for good.
+    /// Close a connection. Most clients reconnect; a quota or a permission stops them permanently.
     Close {
         /// The id that skein connections shows.
         id: String,
@@ -93,7 +93,7 @@ pub(crate) async fn run(client: &Client, args: ConnectionsArgs, output: &Output)
     Ok(output.result(&value, || format!("closed connection {}", describe(&closed)))?)
 }
 
-/// Names a connection by its id and, if the cluster can tell, its client.
+/// Names a connection by its id and, if the cluster reports it, its client.
 pub(crate) async fn named(client: &Client, id: &str) -> String {
     let request = ListConnectionTrafficRequest { id: id.to_owned(), ..Default::default() };
     let listed = client.list_connection_traffic(&request).await.unwrap_or_default();
@@ -215,7 +215,7 @@ impl Row {
 }
 
 impl GroupConnections {
-    /// Finds none if the cluster cannot tell at once. `queue` is empty for a Kafka group.
+    /// Finds none unless the cluster answers promptly. `queue` is empty for a Kafka group.
     pub(crate) async fn find(client: &Client, queue: &str, group: &str) -> Self {
         let (queue, group) = (queue.to_owned(), group.to_owned());
         let request = ListConnectionTrafficRequest { queue, group, limit: TRAFFIC_MAX, ..Default::default() };

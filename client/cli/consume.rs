@@ -17,17 +17,17 @@ use crate::{
     text::shell_word,
 };
 
-/// How long no message arrives before the group is asked whether anything is left.
+/// How long to wait for a message before checking whether the group has any left.
 const IDLE: Duration = Duration::from_millis(300);
 
-/// After this many waits in vain, a command that holds messages takes it that the rest waits for these, as messages
-/// with the same key do.
+/// After this many idle waits, a command with unacked messages assumes that they block the remaining ones, as happens
+/// with messages of the same key.
 const IDLE_WHILE_HOLDING_MAX: u32 = 3;
 
-/// The most messages that are held unacked.
+/// The maximum number of unacked messages.
 const CREDIT_MESSAGES: u32 = 1_000;
 
-/// The most other groups that the note about a new one names.
+/// The maximum number of other groups that the note about a new group names.
 const GROUPS_NAMED_MAX: usize = 3;
 
 const EXAMPLES: &str = "\
@@ -118,7 +118,7 @@ impl Printer<'_> {
         Ok(())
     }
 
-    /// Says what is gone: a program that has stopped reading may not have read all that was written.
+    /// Reports how many messages were settled: a program that has stopped reading may not have read all of them.
     fn note_failure(&self, error: &io::Error) {
         let settled = match self.args.settle {
             Settle::Ack => "acked",
@@ -138,7 +138,7 @@ impl Printer<'_> {
     }
 }
 
-/// Warns of a group that is about to be created beside others, since it keeps messages until it is deleted.
+/// Warns if a group is about to be created beside others, since the queue retains messages for it until it is deleted.
 async fn note_new_group(client: &Client, ConsumeArgs { queue, group, .. }: &ConsumeArgs, output: &Output) {
     // Consuming reports the errors that matter.
     let Ok(found) = client.get_queue(queue).await else { return };
@@ -165,7 +165,7 @@ async fn take_all(client: &Client, printer: &mut Printer<'_>) -> anyhow::Result<
     let consumer = if args.exclusive { consumer.exclusive() } else { consumer };
     let mut consumer = consumer.credit_messages(CREDIT_MESSAGES).priority(args.priority).build().await?;
     let printed = print_all(client, &mut consumer, printer).await;
-    // Close even if printing failed, so that messages that were not looked at go back as if they had never come.
+    // Close even if printing failed, so that unread messages are returned without counting as delivered.
     consumer.close().await;
     printed
 }
@@ -194,8 +194,8 @@ async fn print_all(
     Ok(())
 }
 
-/// Takes at most `count` messages, with single calls: a stream would have more messages on their way when it ends,
-/// which would have to be given back.
+/// Takes at most `count` messages, with unary calls: a stream would have more messages in flight when it ends, which
+/// would have to be returned.
 async fn take_so_many(
     client: &Client,
     printer: &mut Printer<'_>,
@@ -293,7 +293,7 @@ async fn is_drained(
 ) -> anyhow::Result<bool> {
     match client.get_group(&args.queue, &args.group).await {
         Ok(group) => Ok(is_drained(&group)),
-        // The subscription that creates the group may still be on its way.
+        // The subscription that creates the group may still be in flight.
         Err(error) if error.reason() == Reason::GroupNotFound => Ok(false),
         Err(error) => Err(error.into()),
     }

@@ -1,4 +1,4 @@
-//! Words the question that a person is asked before a command destroys something.
+//! Builds the confirmation prompt for a destructive command.
 
 use skein_client::{Client, NodeId, Position, Queue, Reason, Retention};
 use skein_proto::broker::ResetKafkaGroupRequest;
@@ -46,7 +46,8 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         Command::Group(GroupCommand::Create { queue, group, start, place, filter })
             if filter.is_some() || place.position_or(*start) != Position::First =>
         {
-            // A queue keeps all its messages until it has a group. Later groups only make it keep more.
+            // A queue retains all its messages until it has a group. Only the first group can cause deletions; later
+            // ones only make it retain more.
             deleting_acked(client, queue).await.filter(|found| found.groups.is_empty())?;
             format!("Create {group:?} as the first group of {queue:?}? {SKIPPED}")
         }
@@ -129,7 +130,7 @@ async fn about_queue(client: &Client, command: &QueueCommand) -> Option<String> 
         return None;
     };
     let queue = match client.get_queue(name).await {
-        // The command will say so.
+        // The command itself reports this error.
         Err(error) if error.reason() == Reason::QueueNotFound => return None,
         found => found.ok(),
     };

@@ -69,7 +69,7 @@ pub(crate) enum GroupCommand {
         #[arg(long, conflicts_with = "filter")]
         no_filter: bool,
     },
-    /// Move a consumer group to another position; its consumers lose the messages that they hold.
+    /// Move a consumer group to another position; its consumers lose their leases.
     #[command(after_help = SEEK_EXAMPLES)]
     Seek {
         /// The queue.
@@ -140,7 +140,7 @@ impl From<Start> for Position {
     }
 }
 
-/// A place in a queue that is neither of its ends.
+/// A position in a queue other than its start or end.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PositionArgs {
     /// Start at the message with this offset, or the next one that is kept.
@@ -153,7 +153,7 @@ pub(crate) struct PositionArgs {
 }
 
 impl PositionArgs {
-    /// Returns the position that is given, or else the end.
+    /// Returns the position that is given, or else `end`, which defaults to the first message.
     pub(crate) fn position_or(&self, end: Option<Start>) -> Position {
         match (self.offset, self.time, end) {
             (Some(offset), _, _) => Position::Offset(Offset::new(offset)),
@@ -285,7 +285,7 @@ async fn show(client: &Client, queue: &str, group: &str, output: &Output) -> any
         }
         text + &parked_note(queue, groups)
     })?;
-    // Scripts read the tables.
+    // Scripts parse the tables, so the sentences go to stderr.
     if !is_terminal && !output.is_json() {
         sentences.iter().for_each(|sentence| output.note(sentence));
     }
@@ -305,7 +305,7 @@ fn consumer_value(consumer: &GroupConsumer, connections: &GroupConnections) -> V
     })
 }
 
-/// Formats a table with one row for each consumer, behind an empty line; nothing if there are none.
+/// Formats a table with one row for each consumer, after an empty line; nothing if there are none.
 fn consumer_table(consumers: &[GroupConsumer], connections: &GroupConnections, is_terminal: bool) -> String {
     if consumers.is_empty() {
         return String::new();

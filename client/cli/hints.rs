@@ -1,4 +1,4 @@
-//! Turns an error into one sentence, with what to do about it.
+//! Turns an error into one sentence with a hint for fixing it.
 
 use skein_client::{ConfirmError, ConnectError, ConsumeError, Error, Reason, RedriveError, SendError};
 
@@ -16,7 +16,7 @@ impl RewordedError {
     }
 }
 
-/// Returns what went wrong, and what to do about it.
+/// Returns the error's message, with a hint for fixing it.
 pub(crate) fn explain(error: &anyhow::Error) -> String {
     let sentence = format!("{error:#}");
     // How tonic reports an answer that is HTTP, but not gRPC.
@@ -84,7 +84,8 @@ fn hint(reason: Reason, sentence: &str) -> Option<&'static str> {
     }
 }
 
-/// Names the option behind a failure of TLS. All of them have one reason, so the sentence has to tell which it is.
+/// Names the option behind a TLS failure. All TLS failures share one reason, so the message text has to distinguish
+/// them.
 fn tls_hint(sentence: &str) -> Option<&'static str> {
     let hints = [
         ("client certificate", "see --cert or SKEIN_CERT"),

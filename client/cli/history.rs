@@ -1,4 +1,4 @@
-//! `skein history` and `skein events`: what the nodes remember of the last hour.
+//! `skein history` and `skein events`: the nodes' records of the last hour.
 
 use std::time::SystemTime;
 
@@ -56,7 +56,7 @@ pub(crate) async fn run(client: &Client, args: HistoryArgs, output: &Output) -> 
 
 pub(crate) async fn events(client: &Client, output: &Output) -> anyhow::Result<()> {
     let mut listed = client.list_events(&ListEventsRequest {}).await?;
-    // As in a log, the newest is next to the prompt.
+    // As in a log, the newest event comes last, next to the prompt.
     listed.events.reverse();
     let severity = |event: &ClusterEvent| enum_word(event.severity().as_str_name(), "EVENT_SEVERITY_");
     let value = |event: &ClusterEvent| json!({ "at_ms": event.at_ms, "severity": severity(event), "text": event.text });

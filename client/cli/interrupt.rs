@@ -14,7 +14,7 @@ const INTERRUPTED_CODE: i32 = 130;
 /// The same for a termination signal.
 const TERMINATED_CODE: i32 = 143;
 
-/// Signals this close together are one: `timeout` sends its signal to the process, and then to the process group.
+/// Signals this close together count as one: `timeout` sends its signal to the process, and then to the process group.
 const SAME_SIGNAL_WITHIN: Duration = Duration::from_millis(100);
 
 /// The exit code of the first signal.
@@ -25,7 +25,7 @@ pub(crate) async fn interrupted() {
     static HEARD: OnceLock<watch::Receiver<bool>> = OnceLock::new();
     let mut heard = HEARD.get_or_init(listen).clone();
     if heard.wait_for(|heard| *heard).await.is_err() {
-        // Signals are not caught, so they end the process by themselves.
+        // The signal handlers are not installed, so a signal ends the process by default.
         std::future::pending::<()>().await;
     }
 }

@@ -18,7 +18,7 @@ use crate::{
 /// How long a command waits for extras that need every node or shard, such as the Kafka groups of a queue.
 pub(crate) const BESIDE_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The note that such a command prints after that.
+/// The note that such a command prints when that wait times out.
 pub(crate) const NOT_KNOWN: &str = "Kafka groups are not known at the moment; see skein kafka-group list";
 
 #[derive(Debug, Subcommand)]
@@ -50,7 +50,7 @@ pub(crate) async fn run(client: &Client, command: KafkaGroupCommand, output: &Ou
         KafkaGroupCommand::Show { group } => {
             let details = client.get_kafka_group(&group).await?;
             let connections = GroupConnections::find(client, "", &group).await;
-            // Scripts read the tables.
+            // Show connections only on a terminal, because scripts parse the tables.
             let shown = output.terminal_size().map(|_| &connections);
             output.result(&details_value(&details, &connections), || details_text(&details, shown))?;
         }
@@ -64,7 +64,7 @@ pub(crate) async fn run(client: &Client, command: KafkaGroupCommand, output: &Ou
     Ok(())
 }
 
-/// Whether a name stands for a Kafka group. A queue's own group of that name comes first.
+/// Whether a name stands for a Kafka group. A queue's own group of that name takes precedence.
 pub(crate) async fn is_meant(client: &Client, queue: &Queue, group: &str) -> bool {
     let lacks_own = queue.has_counts && queue.groups.iter().all(|own| own.name != group);
     lacks_own && client.get_kafka_group(group).await.is_ok()
@@ -98,12 +98,12 @@ pub(crate) async fn seek(
     Ok(output.result(&value, || format!("moved Kafka group {name} in {queue}\n\n{table}"))?)
 }
 
-/// Returns the Kafka groups that read a queue; `None` if the cluster cannot tell at once.
+/// Returns the Kafka groups that read a queue; `None` unless the cluster answers promptly.
 pub(crate) async fn of_queue(client: &Client, queue: &str) -> Option<Vec<KafkaGroup>> {
     tokio::time::timeout(BESIDE_WAIT_MAX, client.list_kafka_groups(Some(queue))).await.ok()?.ok()
 }
 
-/// Formats what [`of_queue`] returned, behind an empty line; nothing if there are no groups.
+/// Formats the result of [`of_queue`], after an empty line; nothing if there are no groups.
 pub(crate) fn beside(groups: Option<&[KafkaGroup]>) -> String {
     match groups {
         Some([]) => String::new(),

@@ -152,7 +152,7 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Load a backup into a new cluster.
     Restore(restore::RestoreArgs),
-    /// Take over the definitions of another broker.
+    /// Import the definitions of another broker.
     #[command(subcommand)]
     Import(import::ImportCommand),
     /// Save connections with their credentials, and switch between them.
@@ -170,7 +170,7 @@ fn main() -> ExitCode {
     times::zone_notes(&arguments).iter().for_each(|note| output.note(note));
     let ran = runtime_for(&cli.command).map_err(anyhow::Error::from).and_then(|runtime| {
         let ran = runtime.block_on(run(cli, &output));
-        // Dropping it would wait for a read of stdin, which may never end.
+        // Dropping the runtime would wait for a read of stdin, which may never end.
         runtime.shutdown_background();
         ran
     });
@@ -198,7 +198,7 @@ fn command() -> clap::Command {
     with_negative_values(Cli::command()).mut_subcommands(|noun| noun.mut_subcommands(with_aliases))
 }
 
-/// Adds what other tools call the same verb.
+/// Adds the names that other tools use for the same verb.
 fn with_aliases(verb: clap::Command) -> clap::Command {
     match verb.get_name() {
         "list" => verb.visible_alias("ls"),
@@ -208,8 +208,8 @@ fn with_aliases(verb: clap::Command) -> clap::Command {
     }
 }
 
-/// Allows values to begin with a minus, so that an error about such a value names its option. Excludes texts and values
-/// that may be left out: the next option would be taken for them.
+/// Allows values to begin with a minus, so that an error about such a value names its option. Excludes strings and
+/// optional values: the next option would be mistaken for their value.
 fn with_negative_values(command: clap::Command) -> clap::Command {
     let texts = [TypeId::of::<String>(), TypeId::of::<PathBuf>()];
     command.mut_subcommands(with_negative_values).mut_args(|argument| {
@@ -244,7 +244,8 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
     if is_cluster_wide(&cli.command) {
         options.namespace = None;
     }
-    // Where a command waits for the cluster to change, the timeout is for that, and each call has the usual one.
+    // If a command waits for the cluster to change, `--timeout` limits that wait, and each call has the default
+    // timeout.
     let waits = matches!(&cli.command, Command::Cluster(command) if command.waits());
     let builder = connect::builder(&options, timeout.filter(|_| !waits))?;
     let client = connect::connect(&builder, output).await?;
@@ -281,7 +282,7 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Restore(args) => restore::run(&client, args, output).await,
         Command::Namespace(command) => namespace::run(&client, command, output).await,
         Command::Context(_) | Command::Completions(_) | Command::Import(_) | Command::Definitions(_) => {
-            unreachable!("it needs no client from here, and has run")
+            unreachable!("these commands are handled earlier")
         }
     }
 }

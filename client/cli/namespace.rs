@@ -44,7 +44,7 @@ pub(crate) enum NamespaceCommand {
     },
 }
 
-/// The settings of a namespace, each as far as it is given.
+/// The settings of a namespace that were given as options.
 #[derive(Debug, Args)]
 pub(crate) struct NamespaceArgs {
     /// The type of the queues that are declared without x-queue-type: classic or quorum [default: classic]

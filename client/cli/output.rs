@@ -44,7 +44,7 @@ impl Output {
         is_attended && !self.assumes_yes && !self.json
     }
 
-    /// Asks a person whether to go on, and fails unless the answer is yes.
+    /// Asks for confirmation, and fails unless the answer is yes.
     pub(crate) fn confirm(&self, question: &str) -> anyhow::Result<()> {
         if self.asks() { question::ask(question, io::stdin().lock(), io::stderr()) } else { Ok(()) }
     }
@@ -105,7 +105,7 @@ impl Output {
     /// Writes to stderr why there is no result, as one JSON value when a program reads the results.
     pub(crate) fn failure(&self, sentence: &str, reason: Option<Reason>) {
         if !self.json {
-            // One line, so that a name in it cannot pass for another message.
+            // Keep it on one line, so that a name with a line break cannot imitate another message.
             return self.error(&visible(sentence));
         }
         let reason =
@@ -114,13 +114,13 @@ impl Output {
         let _ = writeln!(io::stderr().lock(), "{}", visible_json(&value.to_string()));
     }
 
-    /// Writes what went wrong to stderr. If that fails, nothing can be done.
+    /// Writes an error to stderr. A failure to write is ignored.
     pub(crate) fn error(&self, sentence: &str) {
         let _ = writeln!(io::stderr().lock(), "skein: {}", visible_lines(sentence));
     }
 }
 
-/// Escapes what a terminal would obey, and bytes that are not UTF-8. Lines and tabs stay.
+/// Escapes terminal control characters, and bytes that are not UTF-8. Line breaks and tabs are preserved.
 fn visible_body(body: &[u8]) -> String {
     let chunk = |chunk: std::str::Utf8Chunk<'_>| {
         let cells: Vec<_> = chunk.valid().split('\t').map(visible_lines).collect();
@@ -129,7 +129,8 @@ fn visible_body(body: &[u8]) -> String {
     body.utf8_chunks().map(chunk).collect()
 }
 
-/// Escapes the control characters that JSON allows in strings, and that a terminal would obey. The value is the same.
+/// Escapes the control characters that JSON allows in strings, and that a terminal would interpret. The JSON value is
+/// unchanged.
 pub(crate) fn visible_json(json: &str) -> String {
     let mut shown = String::with_capacity(json.len());
     for c in json.chars() {
@@ -157,7 +158,7 @@ pub(crate) fn progress_bar(length: Option<u64>) -> ProgressBar {
     progress_of("messages", length)
 }
 
-/// Like [`progress_bar`], for other things than messages.
+/// Like [`progress_bar`], for things other than messages.
 pub(crate) fn progress_of(things: &str, length: Option<u64>) -> ProgressBar {
     let template = match length {
         Some(_) => "{bar:40} {human_pos}/{human_len} {prefix}, {per_sec:0}, {eta} left",
@@ -171,18 +172,18 @@ pub(crate) fn styled_bar(template: &'static str, length: Option<u64>) -> Progres
     if !io::stderr().is_terminal() {
         return ProgressBar::with_draw_target(length, ProgressDrawTarget::hidden());
     }
-    let style = ProgressStyle::with_template(template).expect("the template is one");
+    let style = ProgressStyle::with_template(template).expect("the template is valid");
     ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr_with_hz(5)).with_style(style)
 }
 
-/// Creates a progress bar over shards, with what is being done about one of them. It is on stderr, and hidden if that
-/// is not a terminal.
+/// Creates a progress bar over shards, with the activity of one of them. It is on stderr, and hidden if that is not a
+/// terminal.
 pub(crate) fn shards_bar() -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden());
     }
     let style = ProgressStyle::with_template("{bar:30} {pos} of {len} shards; {wide_msg}")
-        .expect("the template is one");
+        .expect("the template is valid");
     ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::stderr_with_hz(5)).with_style(style)
 }
 
@@ -251,7 +252,7 @@ pub(crate) fn wall_time(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms)
 }
 
-/// Formats milliseconds since the Unix epoch as a time is written in arguments.
+/// Formats milliseconds since the Unix epoch in the time format of arguments.
 pub(crate) fn timestamp(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
     or_dash(time.map(|time| time.format("%FT%TZ")))

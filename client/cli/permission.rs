@@ -19,7 +19,7 @@ In a pattern, * stands for any text. Each option may be repeated. What is not gi
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PermissionCommand {
-    /// Replace all that a user may do in one namespace.
+    /// Replace a user's permissions in one namespace.
     #[command(after_help = SET_EXAMPLES, group = ArgGroup::new("patterns").required(true).multiple(true))]
     Set {
         /// The user.
@@ -42,7 +42,7 @@ pub(crate) enum PermissionCommand {
         /// Only those of this user.
         user: Option<String>,
     },
-    /// Take away all that a user may do in one namespace.
+    /// Remove a user's permissions in one namespace.
     #[command(after_help = "Example:\n  skein permission clear billing --namespace shop")]
     Clear {
         /// The user.

@@ -40,7 +40,7 @@ pub(crate) enum PolicyCommand {
     },
     /// List policies.
     List,
-    /// Delete a policy, and take back what it has set.
+    /// Delete a policy, and revert its settings.
     Delete {
         /// The policy.
         name: String,

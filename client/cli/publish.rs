@@ -30,7 +30,7 @@ use crate::{
     output::Output,
 };
 
-/// How long confirms may take before the user is told what is missing. Longer than a change of leaders takes.
+/// How long confirms may take before the user gets a note about the delay. Longer than a leader change takes.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
@@ -89,7 +89,7 @@ pub(crate) struct PublishArgs {
     /// Id of the request that the messages reply to.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     correlation_id: String,
-    /// How long the messages may wait for a consumer before they are given up, such as 30s or 5m.
+    /// How long the messages may wait for a consumer before they expire, such as 30s or 5m.
     #[arg(long, value_name = "TIME", value_parser = args::time_to_live)]
     ttl: Option<Duration>,
     /// Deliver the messages only after this time, such as 10m.
@@ -189,7 +189,7 @@ async fn producer(
     args: &PublishArgs,
     timeout: Option<Duration>,
 ) -> anyhow::Result<Producer> {
-    // What comes after a message that failed must not be stored: whoever goes on from there would publish it twice.
+    // Messages after a failed one must not be stored: resuming from the failure would publish them twice.
     let producer = client.producer(&args.queue).until_failure();
     let producer = match args.to {
         Some(To::Queue) => producer.to_queue(),
@@ -234,7 +234,7 @@ async fn check_priority(client: &Client, PublishArgs { queue, priority, .. }: &P
     }
 }
 
-/// Waits for all confirms, and tells the user what is missing if that takes long.
+/// Waits for all confirms, and prints possible causes if that takes long.
 async fn flush(producer: &Producer, output: &Output) -> Result<(), ConfirmError> {
     let mut flushed = std::pin::pin!(producer.flush());
     if let Ok(flushed) = time::timeout(CONFIRMED_WITHIN, &mut flushed).await {

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 
 use crate::text::visible_lines;
 
-/// The most that is read as an answer: a line of a terminal.
+/// The maximum length of an answer: one terminal line.
 const ANSWER_BYTES_MAX: u64 = 4 << 10;
 
 /// Fails unless the answer is yes. The end of the input is a no.

@@ -102,7 +102,7 @@ fn limit(text: &str, number: fn(&str) -> Result<u64, String>) -> Result<Limit, S
     if text == "none" {
         return Ok(Limit(None));
     }
-    // On the wire, 0 means no limit, which is the opposite of what it seems to say.
+    // On the wire, 0 means no limit, which is the opposite of what a user would intend.
     let limit = NonZeroU64::new(number(text)?).ok_or("must be greater than 0; use none for no limit")?;
     Ok(Limit(Some(limit)))
 }

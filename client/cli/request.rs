@@ -92,7 +92,7 @@ fn print(answer: &Message, bodies: &BodyArgs, output: &Output) -> io::Result<()>
     if !output.is_json() {
         return bodies.print(answer, &meta, output);
     }
-    // The reply queue is gone, so the answer has no place to tell of.
+    // The reply queue is deleted, so leave out the answer's offset and publish time.
     let mut value = message_value(answer, &meta);
     if let Some(fields) = value.as_object_mut() {
         fields.retain(|name, _| name != "offset" && name != "published_at_ms");

@@ -90,7 +90,7 @@ pub(crate) async fn run(client: &Client, args: SearchArgs, output: &Output) -> a
     Ok(conclude(found, "; a higher --count searches further")?)
 }
 
-/// Prints a match. For people, its place and its properties come before its body.
+/// Prints a match. For people, its position and its properties come before its body.
 fn print(found: ReceivedMessage, output: &Output) -> io::Result<()> {
     let wire = found.message.unwrap_or_default();
     let meta = MessageMeta {

@@ -1,4 +1,4 @@
-//! Keeps names as text: visible in terminals, aligned in tables, and one word in suggested commands.
+//! Formats names safely: escaped for terminals, aligned in tables, and quoted as one word in suggested commands.
 
 use std::ops::RangeInclusive;
 
@@ -17,7 +17,7 @@ const BLANK: [RangeInclusive<char>; 9] = [
     '\u{e0100}'..='\u{e01ef}',
 ];
 
-/// Escapes what a terminal would hide or obey, such as control characters and changes of direction.
+/// Escapes characters that a terminal would hide or interpret, such as control characters and changes of direction.
 pub(crate) fn visible(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
@@ -36,7 +36,7 @@ pub(crate) fn width(text: &str) -> usize {
     UnicodeWidthStr::width(text)
 }
 
-/// Shortens visible text to so many columns. The middle is left out, since names often differ only at their ends.
+/// Shortens visible text to `columns` columns. The middle is left out, since names often differ only at their ends.
 pub(crate) fn shortened(text: &str, columns: usize) -> String {
     if width(text) <= columns {
         return text.to_owned();
@@ -47,7 +47,7 @@ pub(crate) fn shortened(text: &str, columns: usize) -> String {
     format!("{start}…{}", end.chars().rev().collect::<String>())
 }
 
-/// Returns the first characters, as many as fit into so many columns.
+/// Returns the first characters, as many as fit into `columns` columns.
 pub(crate) fn fitting(characters: impl Iterator<Item = char>, columns: usize) -> String {
     let mut used = 0;
     let fits = |c: &char| {
@@ -83,7 +83,7 @@ fn is_visible(c: char) -> bool {
     if c.is_ascii() {
         return !c.is_ascii_control();
     }
-    // The standard library knows what is printable. Behind a letter, it leaves combining marks as they are.
+    // `escape_debug` leaves printable characters unescaped, including combining marks if they follow a letter.
     String::from_iter(['a', c]).escape_debug().count() == 2 && !BLANK.iter().any(|blank| blank.contains(&c))
 }
 

@@ -6,7 +6,8 @@ use chrono::{DateTime, FixedOffset, Local, Offset as _, Utc};
 use clap::ArgMatches;
 use prost_types::Timestamp;
 
-/// The lengths of Unix times from 2001 to 2286, in seconds and in milliseconds. As spans they would exceed 31 years.
+/// The lengths of Unix times from 2001 to 2286, in seconds and in milliseconds. As durations they would exceed 31
+/// years.
 const UNIX_SECONDS_DIGITS: usize = 10;
 const UNIX_MS_DIGITS: usize = 13;
 
@@ -40,7 +41,7 @@ pub(crate) fn zone_notes(matches: &ArgMatches) -> Vec<String> {
 }
 
 fn zone_note(text: &str, local: FixedOffset) -> Option<String> {
-    // A span has no minus, and a date has two; a third one begins a zone.
+    // A duration has no minus sign, and a date has two; a third one begins a zone offset.
     let lacks_zone = text.matches('-').count() == 2 && !text.contains(['Z', 'z', '+']);
     let written = utc(time(text).ok()?)?.format("%Y-%m-%dT%H:%M:%S");
     (lacks_zone && local.local_minus_utc() != 0)

@@ -1,4 +1,4 @@
-//! Removes the guesses from a usage error that could destroy something if a person follows them.
+//! Removes those suggestions from a usage error that could be destructive if followed.
 
 use clap::error::{ContextKind, ContextValue};
 
@@ -6,7 +6,8 @@ use clap::error::{ContextKind, ContextValue};
 const DESTRUCTIVE: [&str; 9] =
     ["abort", "clear", "close", "delete", "purge", "remove", "revoke", "rm", "seek"];
 
-/// Guesses go by spelling, so they may mean the opposite: `last` for `lowest`. The error lists all values anyway.
+/// Suggestions are based on spelling, so they may mean the opposite: `last` for `lowest`. The error lists all values
+/// anyway.
 pub(crate) fn without_risky_tips(mut error: clap::Error) -> clap::Error {
     error.remove(ContextKind::SuggestedValue);
     if let Some(ContextValue::Strings(mut commands)) = error.remove(ContextKind::SuggestedSubcommand) {

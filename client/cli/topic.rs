@@ -175,7 +175,7 @@ pub(crate) async fn run(client: &Client, command: TopicCommand, output: &Output)
         }
         TopicCommand::Delete { topic } => {
             match client.delete_topic(&topic).await {
-                // The node advises to create it.
+                // The node's error would advise creating the topic.
                 Err(error) if error.reason() == Reason::TopicNotFound => {
                     let sentence = format!("there is no topic {topic:?}; nothing was deleted");
                     return Err(RewordedError::new(sentence, error.reason()).into());
@@ -225,7 +225,7 @@ async fn declared_bindings(client: &Client, topic: Option<&str>) -> anyhow::Resu
     }
 }
 
-/// Fails if the queue has other bindings than the one that is to go: the user would take it for unbound.
+/// Fails if the queue has bindings, but none with this filter: the user would wrongly assume that it is now unbound.
 fn check_bound(topic: &Topic, queue: &str, filter: Option<&Filter>) -> anyhow::Result<()> {
     let of_queue: Vec<_> = topic.bindings.iter().filter(|binding| binding.queue == queue).collect();
     if of_queue.is_empty() || of_queue.iter().any(|binding| binding.filter.as_ref() == filter) {

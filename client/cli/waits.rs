@@ -1,4 +1,4 @@
-//! Says why the messages of a consumer group wait.
+//! Explains why the messages of a consumer group are not being delivered.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,4 @@
-//! Message bodies that tell their producer, sequence and send time.
+//! Message bodies that carry their producer, sequence and send time.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -4,11 +4,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hdrhistogram::Histogram;
 
-/// How many histograms all producers, or all consumers, share: enough that they seldom meet. One takes 270 kB, which
+/// How many histograms all producers, or all consumers, share: enough to make contention rare. One takes 270 kB, which
 /// is too much for each of thousands.
 const STRIPES: u32 = 16;
 
-/// Latencies above this are recorded as this: an hour says enough.
+/// Latencies above this limit, an hour, are clamped to it.
 const LATENCY_NS_MAX: u64 = 3_600 * 1_000_000_000;
 
 /// Latencies of many messages, to three significant digits.

@@ -24,7 +24,7 @@ use super::{
     tally::SequenceSet,
 };
 
-/// How long [`sleep_precisely`] blocks a thread at most. The program cannot end meanwhile.
+/// The longest that [`sleep_precisely`] blocks a thread. The program cannot exit during that time.
 const BLOCKING_SLEEP_MAX: Duration = Duration::from_millis(50);
 
 /// Counts over all producers and consumers so far.
@@ -57,9 +57,9 @@ pub(super) struct Counts {
 pub(super) struct ProducerStats {
     pub(super) producer: u32,
     pub(super) shape: Shape,
-    /// The confirmed messages that groups want.
+    /// The confirmed messages that match the groups' filter.
     pub(super) confirmed: SequenceSet,
-    /// How many messages were not confirmed, and why the first was not.
+    /// How many messages were not confirmed. `failure` is the error of the first.
     pub(super) failed_count: u64,
     pub(super) failure: Option<ConfirmError>,
 }
@@ -113,7 +113,7 @@ impl Counters {
         }
     }
 
-    /// Returns the longest time between two confirms, of whichever producers.
+    /// Returns the longest time between two confirms, across all producers.
     pub(super) fn gap_max(&self) -> Duration {
         Duration::from_nanos(self.gap_ns_max.load(Ordering::Relaxed))
     }
@@ -130,7 +130,7 @@ impl Counters {
     fn on_confirmed(&self, count: u64, now_ns: u64) {
         self.confirmed_count.fetch_add(count, Ordering::Relaxed);
         let last_ns = self.last_confirm_ns.fetch_max(now_ns, Ordering::Relaxed);
-        // The first confirm ends no gap: connecting is not what is measured.
+        // The time before the first confirm is not a gap: connecting is not measured.
         if last_ns > 0 && self.is_measuring() {
             self.gap_ns_max.fetch_max(now_ns.saturating_sub(last_ns), Ordering::Relaxed);
         }
@@ -173,7 +173,8 @@ pub(super) async fn publish(
                 _ = publishing.changed() => break 'publishing,
             }
         }
-        // At a given rate, a message that a full window holds up is late. Without one, it is due when it may go.
+        // At a fixed rate, latency counts from the due time, even if a full window delays the message. Otherwise it
+        // counts from now.
         let sent_at = interval.map_or_else(Instant::now, |_| due);
         due += interval.unwrap_or_default();
         let stamp = Stamp { producer: index, sequence, sent_ns: counters.ns_at(sent_at) };
@@ -186,12 +187,13 @@ pub(super) async fn publish(
     while !waiting.is_empty() {
         wait_for_first(&mut waiting, &mut published, &counters).await;
     }
-    // Messages that failed were not counted as confirmed; closing has nothing to add.
+    // Failures are already counted, so the result of closing adds nothing.
     let _ = producer.close().await;
     Ok(published)
 }
 
-/// Tokio's timer ticks once a millisecond: messages would go late and in bursts, and the delay would count as latency.
+/// Sleeps on a blocking thread for the last part. Tokio's timer ticks once a millisecond: messages would be sent late
+/// and in bursts, and the delay would count as latency.
 async fn sleep_precisely(due: Instant) {
     let left = move || due.saturating_duration_since(Instant::now());
     if let Some(coarse) = left().checked_sub(BLOCKING_SLEEP_MAX) {
@@ -201,19 +203,19 @@ async fn sleep_precisely(due: Instant) {
     let _ = tokio::task::spawn_blocking(move || thread::sleep(left())).await;
 }
 
-/// Waits for the oldest confirm, and takes those that have arrived with it. If it is cut off, nothing is lost.
+/// Waits for the oldest confirm, and records all that have arrived. Cancel safe.
 async fn wait_for_first(
     waiting: &mut VecDeque<(Confirm, Stamp)>,
     published: &mut ProducerStats,
     counters: &Counters,
 ) {
     let Some((confirm, _)) = waiting.front_mut() else { return };
-    // The outcome can be read again.
+    // `take_confirmed` reads the outcome again.
     let _ = confirm.await;
     take_confirmed(waiting, published, counters);
 }
 
-/// Takes the confirms that have arrived, all at one time.
+/// Records the confirms that have arrived, all with the same timestamp.
 fn take_confirmed(
     waiting: &mut VecDeque<(Confirm, Stamp)>,
     published: &mut ProducerStats,

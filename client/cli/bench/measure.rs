@@ -22,11 +22,11 @@ use super::{
 };
 use crate::{interrupt::interrupted, output::Output};
 
-/// How long nothing new may arrive after publishing has ended, before missing messages count as lost. A failover takes
-/// less; longer than the default lease would be too patient for a measurement.
+/// How long to wait without progress after publishing has ended, before missing messages count as lost. A failover
+/// takes less, and waiting out the default lease would take too long for a measurement.
 const DRAIN_IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// How often the drain looks whether everything has arrived.
+/// How often the drain checks whether everything has arrived.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The producers and consumers, before any message is sent.
@@ -46,13 +46,13 @@ struct Load {
     consumers: Vec<JoinSet<anyhow::Result<ConsumerStats>>>,
 }
 
-/// Builds all clients before any of them sends. On a saturated cluster, each would take as long as a confirm.
+/// Builds all clients before any of them sends. On a saturated cluster, building each would take as long as a confirm.
 pub(super) async fn connect(
     builder: &ClientBuilder,
     args: &BenchArgs,
     queues: &Queues,
 ) -> anyhow::Result<Clients> {
-    // Consumers have connections of their own, so that deliveries do not hold up confirms.
+    // Consumers have connections of their own, so that deliveries do not delay confirms.
     let shared = &builder.clone().connect().await?;
     let mut consumers = Vec::new();
     for group in &queues.groups {
@@ -139,7 +139,7 @@ impl Load {
             }
             load.consumers.push(consumers);
         }
-        // Producers take turns, so that a rate does not come in bursts.
+        // Stagger the producers, so that a fixed rate is not sent in bursts.
         let time_for = |messages: u32| args.rate.map(|rate| Duration::from_secs(messages.into()) / rate);
         let (started, interval) = (Instant::now(), time_for(args.producers));
         for (index, producer) in (0..).zip(clients.producers) {

@@ -21,14 +21,14 @@ use skein_proto::limits::LARGE_MESSAGE_BYTES_MAX;
 use self::{body::BODY_BYTES_MIN, queues::Queues, report::Report, shape::Shape};
 use crate::{args, interrupt::interrupted, output::Output};
 
-/// The most queues, producers or consumers. More than one machine can keep busy.
+/// The maximum number of queues, producers or consumers. This is more than one machine can keep busy.
 const PARTS_MAX: i64 = 1_000_000;
 
 /// The longest measurement or warm-up: a year.
 const SECONDS_MAX: u64 = 366 * 24 * 60 * 60;
 
-/// The most bytes that all producers together keep unconfirmed: a second of what a fast cluster takes. Beyond it,
-/// messages would only wait in this process.
+/// The maximum of unconfirmed bytes over all producers: one second of a fast cluster's throughput. Beyond it, messages
+/// would only wait in this process.
 const WINDOWS_BYTES_MAX: usize = 512 << 20;
 
 /// The memory overhead of an unconfirmed message beside its body, roughly.
@@ -174,7 +174,7 @@ fn print(report: &Report, args: &BenchArgs, output: &Output) -> anyhow::Result<(
     Ok(())
 }
 
-/// Tells a person what is taking time.
+/// Shows the current phase, if the output is a terminal.
 fn tell_phase(phase: &str, output: &Output) -> std::io::Result<()> {
     if output.terminal_size().is_some() { output.progress_line(phase) } else { Ok(()) }
 }

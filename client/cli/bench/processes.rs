@@ -14,7 +14,7 @@ pub(super) struct Processes {
     rss_bytes_max: u64,
 }
 
-/// The usage of all processes together at one moment. Processes that have died count as nothing.
+/// The usage of all processes together at one moment. Processes that have died count as zero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Sample {
     cpu: Duration,
@@ -26,7 +26,7 @@ pub(super) struct Sample {
 #[derive(Debug)]
 pub(super) struct Usage {
     pub(super) cpu: Duration,
-    /// The most memory that was seen in use, by all processes together.
+    /// The peak observed memory use of all processes together.
     pub(super) rss_bytes_max: u64,
     pub(super) written_bytes: u64,
 }
@@ -76,7 +76,7 @@ impl Sample {
 }
 
 /// Returns the sum of utime and stime, fields 14 and 15. The name in field 2 may contain anything, so counting starts
-/// behind it.
+/// after it.
 fn cpu_ticks(stat: &str) -> Option<u32> {
     let (_, behind_name) = stat.rsplit_once(')')?;
     let mut fields = behind_name.split_ascii_whitespace().skip(11);

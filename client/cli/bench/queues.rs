@@ -6,7 +6,7 @@ use skein_client::{Client, Error, Position, QueueSettings, Reason, Retention};
 
 use super::{BenchArgs, SETUP_CALLS_MAX};
 
-/// The names of what a measurement uses.
+/// The names of a measurement's queues, groups and topic.
 pub(super) struct Queues {
     pub(super) names: Vec<String>,
     /// The groups of each queue; none if nothing is consumed.
@@ -53,7 +53,7 @@ impl Queues {
             .context("cannot bind the queues")
     }
 
-    /// Deletes what exists, which is not everything if creating has failed or was interrupted.
+    /// Deletes the topic and the queues. Some may not exist, if their creation failed or was interrupted.
     pub(super) async fn delete(&self, client: &Client) -> anyhow::Result<()> {
         if let Some(topic) = &self.topic {
             unless_gone(client.delete_topic(topic).await.map(drop)).context("cannot delete the topic")?;

@@ -1,4 +1,4 @@
-//! Reads everything again that a measurement published, to see how fast one consumer per queue gets through a backlog.
+//! Replays all messages of a measurement, to measure how fast one consumer per queue reads a backlog.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use futures::{StreamExt as _, future, stream::FuturesUnordered};
 use skein_client::{Client, Position};
 
-/// The group that reads again.
+/// The consumer group of the replay.
 const GROUP: &str = "bench-replay";
 
 /// The size and duration of a replay.
@@ -17,7 +17,7 @@ pub(super) struct ReplayStats {
     pub(super) took: Duration,
 }
 
-/// Reads all queues from their beginning, side by side, and acks everything.
+/// Reads all queues from their beginning, concurrently, and acks everything.
 pub(super) async fn replay(client: &Client, queues: &[String], credit: u32) -> anyhow::Result<ReplayStats> {
     let started = Instant::now();
     let read = future::try_join_all(queues.iter().map(|queue| replay_queue(client, queue, credit))).await?;

@@ -8,7 +8,7 @@ use skein_client::ConfirmError;
 use super::{latency::Latency, load::Counts, processes::Usage, replay::ReplayStats, tally::Verdict};
 use crate::output::table;
 
-/// A load that reaches less than this part of `--rate` was held up by more than the timer.
+/// A load below this fraction of `--rate` was limited by more than the timer's precision.
 const RATE_REACHED_MIN: f64 = 0.9;
 
 /// The JSON keys that the table shows beside rates and latencies, with their labels and units.
@@ -41,7 +41,7 @@ pub(super) struct Report {
     /// `None` if no processes were given.
     pub(super) usage: Option<Usage>,
     pub(super) body_bytes: usize,
-    /// `None` if nothing was read again.
+    /// `None` if there was no replay.
     pub(super) replayed: Option<ReplayStats>,
 }
 
@@ -113,7 +113,7 @@ impl Report {
     /// Returns warnings about misleading results. `rate` is the one that was asked for.
     pub(super) fn warnings(&self, rate: Option<u32>) -> impl Iterator<Item = String> {
         let due_count = |rate: u32| f64::from(rate) * self.measured_for.as_secs_f64();
-        // A message at either end may fall outside.
+        // Allow for one message at each end of the measured period.
         let missed =
             rate.filter(|rate| ((self.counts.sent_count + 2) as f64) < due_count(*rate) * RATE_REACHED_MIN);
         let missed = missed.map(|rate| {

@@ -9,7 +9,7 @@ use skein_proto::limits::PARTITIONS_MAX;
 
 use crate::args;
 
-/// The keys of messages that groups want, and of others.
+/// The keys of messages that match the groups' filter, and of those that do not.
 const WANTED: &str = "wanted";
 const OTHER: &str = "other";
 
@@ -85,12 +85,12 @@ impl Shape {
         }
     }
 
-    /// Whether groups want the message with this sequence.
+    /// Whether the message with this sequence matches the groups' filter.
     pub(super) fn wants(&self, sequence: u64) -> bool {
         !self.filter || sequence.is_multiple_of(2)
     }
 
-    /// Returns the filter of the groups; `None` if they want everything.
+    /// Returns the filter of the groups; `None` if they receive all messages.
     pub(super) fn filter(&self) -> Option<Filter> {
         self.filter.then(|| Filter::key_equals(WANTED))
     }

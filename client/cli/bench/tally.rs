@@ -49,7 +49,7 @@ impl SequenceSet {
     }
 }
 
-/// What became of the messages.
+/// The numbers of lost and duplicated messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Verdict {
     /// Confirmed and never received.

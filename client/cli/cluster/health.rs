@@ -1,4 +1,4 @@
-//! Says what is wrong with a cluster, and what it could survive.
+//! Describes a cluster's faults and its fault tolerance.
 
 use skein_client::{MemberState, Node, Topology};
 
@@ -17,7 +17,8 @@ pub(super) fn members(topology: &Topology) -> impl Iterator<Item = &Node> {
     topology.nodes.iter().filter(|node| node.standing == MemberState::Member)
 }
 
-/// Names the addresses of leaders that did not answer, behind a semicolon. They may not be valid where the user is.
+/// Lists the addresses of leaders that did not answer, after a semicolon. They may be unreachable from the user's
+/// network.
 pub(super) fn addresses_tried(topology: &Topology) -> String {
     let is_silent = |node: &&Node| {
         topology.shards.iter().any(|shard| shard.leader == Some(node.id) && !shard.told_by_leader)
@@ -27,7 +28,7 @@ pub(super) fn addresses_tried(topology: &Topology) -> String {
     if tried.is_empty() { String::new() } else { format!("; tried {}", tried.join(", ")) }
 }
 
-/// Says how many replicas each shard has, and what may then be lost.
+/// Describes how many replicas each shard has, and how many node losses it survives.
 pub(crate) fn tolerance(replicas: usize) -> String {
     match (replicas, replicas.saturating_sub(1) / 2) {
         (0 | 1, _) => {

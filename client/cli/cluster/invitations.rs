@@ -1,4 +1,4 @@
-//! Prints join tokens, what has become of them, and which nodes have the CA's key.
+//! Prints join tokens, their states, and which nodes have the CA's key.
 
 use std::time::SystemTime;
 
@@ -11,7 +11,8 @@ use skein_client::{
 
 use crate::output::{Output, age, unix_ms};
 
-/// How the join token of a secure cluster begins. It says where that cluster is, so the new node needs no file.
+/// The prefix of a secure cluster's join token. Such a token contains the cluster's address, so the new node needs no
+/// configuration file.
 const SELF_CONTAINED_TOKEN_PREFIX: &str = "skein1_";
 
 /// Advice for when no node has the CA's key.
@@ -22,7 +23,7 @@ const NO_KEY_ADVICE: &str =
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct TokenFlags {
     /// Send the new node the CA's key, so that it can admit nodes too. The key signs certificates for any node and any
-    /// user, and cannot be taken back.
+    /// user, and cannot be revoked.
     #[arg(long)]
     pub with_ca_key: bool,
 }
@@ -60,12 +61,12 @@ pub(super) async fn reinvite(
     show_ticket(client, &ticket, replaces, flags, output).await
 }
 
-/// Returns a warning if no other node is known to have the CA's key than one that is about to leave.
+/// Returns a warning if the node that is about to leave is the only one known to have the CA's key.
 pub(crate) async fn last_holder_warning(client: &Client, leaving: NodeId) -> Option<String> {
     last_holder_text(&client.invitations().await.ok()?.ca_key?, leaving)
 }
 
-/// Formats one line for each invitation that needs attention and for the CA's key, behind an empty line.
+/// Formats one line for each invitation that needs attention and for the CA's key, after an empty line.
 pub(super) fn text(list: &InvitationList) -> String {
     let holders = list.ca_key.as_ref().map(holders_text);
     let lines = list.invitations.iter().filter_map(invitation_text).chain(holders);
@@ -103,7 +104,7 @@ async fn show_ticket(
     output: &Output,
 ) -> anyhow::Result<()> {
     let (node, token) = (ticket.node, &ticket.join_token);
-    // The token is shown only now, so the rest is left out if it cannot be had.
+    // The token is shown only now, so print it even if the other details cannot be fetched.
     let (topology, list) = tokio::join!(client.topology_of_leaders(), client.invitations());
     let (topology, list) = (topology.ok(), list.ok());
     let up = replaces.filter(|replaced| {

@@ -88,22 +88,22 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         check: bool,
     },
-    /// Let a node join: give out the token that it is started with.
+    /// Invite a node, and print the token to start it with.
     #[command(after_help = ADD_EXAMPLES)]
     Add {
         #[command(flatten)]
         flags: TokenFlags,
     },
-    /// Let a new node take the place of one that is dead, or lost its data: give out the token that it is started with.
+    /// Invite a node to replace one that is dead or has lost its data, and print the token to start it with.
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace {
-        /// The node whose place is taken.
+        /// The node to replace.
         #[arg(value_name = "NODE")]
         node: u64,
         #[command(flatten)]
         flags: TokenFlags,
     },
-    /// Make a new token for a node that has not joined yet, and void the old one.
+    /// Make a new token for a node that has not joined yet, and invalidate the old one.
     #[command(after_help = REINVITE_EXAMPLES)]
     Reinvite {
         /// The invited node.
@@ -112,13 +112,13 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         flags: TokenFlags,
     },
-    /// Let a node leave for good, or take an invitation back, and wait until it is gone.
+    /// Remove a node permanently, or withdraw an invitation, and wait until the node is gone.
     #[command(after_help = REMOVE_EXAMPLES)]
     Remove {
         /// The node that leaves; skein cluster status lists them.
         #[arg(value_name = "NODE")]
         node: u64,
-        /// Let it stay after all, while it is leaving.
+        /// Cancel the removal of a node that is still leaving.
         #[arg(long)]
         undo: bool,
     },
@@ -134,7 +134,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         undo: bool,
     },
-    /// Wait until every shard has the replicas that it is to have.
+    /// Wait until every shard has its desired replicas.
     #[command(after_help = "Example:\n  skein cluster wait --timeout 10m")]
     Wait {
         /// Also wait until skein cluster status --check passes.
@@ -148,13 +148,13 @@ pub(crate) enum ClusterCommand {
         #[arg(value_name = "COUNT")]
         count: u32,
     },
-    /// Say whether a node may be taken down now, as in a rolling restart; ends with an error when none may.
+    /// Check whether a node may be taken down now, as in a rolling restart; ends with an error when none may.
     #[command(after_help = CHECK_EXAMPLES)]
     RollingCheck {
         /// Ask about this node only, such as a sick one.
         #[arg(value_name = "NODE")]
         node: Option<u64>,
-        /// Wait for this long until one may.
+        /// Wait up to this long until a node may be taken down.
         #[arg(long, value_name = "DURATION", value_parser = args::duration)]
         wait: Option<Duration>,
     },
@@ -187,7 +187,7 @@ pub(crate) enum ClusterCommand {
         #[arg(value_name = "COUNT")]
         count: u32,
     },
-    /// Pause repair and balancing, for example during maintenance. Moves that are planned already go on.
+    /// Pause repair and balancing, for example during maintenance. Moves that are already planned continue.
     #[command(after_help = "Example:\n  skein cluster pause --for 4h")]
     Pause {
         /// The length of the pause; at most 30d.
@@ -200,10 +200,10 @@ pub(crate) enum ClusterCommand {
     /// Let another replica lead a shard.
     #[command(after_help = "Example:\n  skein cluster transfer 3 2     node 2 leads shard 3")]
     Transfer {
-        /// The shard; skein cluster status lists them, skein queue show tells a queue's.
+        /// The shard; skein cluster status lists them, skein queue show shows a queue's.
         #[arg(value_name = "SHARD")]
         shard: u32,
-        /// The node that shall lead it.
+        /// The new leader.
         #[arg(value_name = "NODE")]
         node: u64,
     },
@@ -291,7 +291,7 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
     let (survey, placed, security, invited) =
         tokio::join!(Box::pin(survey), placed, client.security(), client.invitations());
     let survey = survey?;
-    // Old nodes do not have these calls, and not every user may make them. The rest is worth showing all the same.
+    // Old nodes lack these calls, and not every user may make them. The rest of the status is still worth showing.
     let is_expected = |error: &Error| matches!(error.reason(), Reason::NodeTooOld | Reason::AccessDenied);
     if let Some(error) = security.as_ref().err().filter(|error| !is_expected(error)) {
         output.note(&format!("security warnings are left out: {error}"));
@@ -315,7 +315,7 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
     value["placement"] = placed.as_ref().map(placement::value).into();
     let faults = survey.faults();
     value["healthy"] = faults.is_none().into();
-    // Scripts count columns.
+    // The extra column is only for terminals, because scripts rely on column positions.
     let with_peers = output.terminal_size().is_some();
     let shown = output.result(&value, || {
         let invited = invited.as_ref().map(invitations::text).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Removes, drains and checks nodes, and shows what is being done while it waits.
+//! Removes, drains and checks nodes, and shows the progress while waiting.
 
 use std::{
     collections::BTreeSet,
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::output::{self, Output};
 
-/// The fewest nodes that go on when one of them fails.
+/// The smallest number of nodes that tolerates the failure of one.
 const NODES_TO_LOSE_ONE: usize = 3;
 
 pub(super) async fn remove(
@@ -205,13 +205,13 @@ pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Resul
     let progress = output::shards_bar();
     progress.set_length(topology.shards.len() as u64);
     let mut leaders = leaders(topology, &placed.shards, &may_lead);
-    // The moves end by themselves: each makes the differences smaller, or prepares one that does.
+    // The loop terminates: each move reduces the imbalance, or prepares a move that does.
     while let Some(Move { shard, from, to }) = next_move(&leaders, &may_lead) {
         progress.set_message(format!("shard {shard} moves to node {to}"));
         client.transfer_leader(shard, to).await?;
         progress.inc(1);
         moved += 1;
-        // Updated here, since not every node has heard of the move yet.
+        // Update the local copy, since not every node knows of the move yet.
         if let Some(led) = leaders.get_mut(&shard) {
             led.leader = to;
             led.successors.remove(&to);
@@ -273,7 +273,7 @@ fn members(topology: &Topology) -> impl Iterator<Item = NodeId> {
     health::members(topology).map(|node| node.id)
 }
 
-/// Waits until `progress_of` returns that everything is done. It also returns how many shards are left to do.
+/// Waits until `progress_of` reports completion. That function also returns how many shards are left.
 async fn wait(
     client: &Client,
     what: &str,
@@ -318,7 +318,7 @@ fn show(progress: &ProgressBar, topology: &Topology, left: usize) {
     progress.set_message(activity(topology).unwrap_or_default());
 }
 
-/// Describes what is being done about the first busy shard, or else which invited node has not come yet.
+/// Describes the activity of the first busy shard, or else names an invited node that has not joined yet.
 fn activity(topology: &Topology) -> Option<String> {
     if let Some(busy) = topology.shards.iter().find(|shard| !shard.activity.is_empty()) {
         return Some(format!("shard {}: {}", busy.id, busy.activity));

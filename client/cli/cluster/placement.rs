@@ -1,4 +1,4 @@
-//! `skein cluster plan`: zones, disk use, moves, blocked repairs, and what the cluster can survive.
+//! `skein cluster plan`: zones, disk use, moves, blocked repairs, and fault tolerance.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,4 @@
-//! `skein cluster status`: nodes, shards, leaders, and what is being done about them.
+//! `skein cluster status`: nodes, shards, leaders, and the changes in progress.
 
 use serde_json::{Value, json};
 use skein_client::{
@@ -100,7 +100,7 @@ fn first_lines(mut lines: impl Iterator<Item = String>) -> String {
     }
 }
 
-/// Formats one line for each warning, behind an empty line; nothing if there are none.
+/// Formats one line for each warning, after an empty line; nothing if there are none.
 pub(super) fn warnings_text(warnings: &[SecurityWarning]) -> String {
     let line = |warning: &SecurityWarning| format!("\nwarning: node {}: {}", warning.node, warning.text);
     let lines: String = warnings.iter().map(line).collect();
@@ -151,7 +151,7 @@ pub(super) fn few_nodes_text(topology: &Topology) -> String {
     )
 }
 
-/// Returns remarks on leaders that are yet to move, and what they wait for.
+/// Returns remarks on leaders that have yet to move, and why they have not.
 fn leaders_text(survey: &Survey, placed: &GetPlacementResponse) -> String {
     let topology = &survey.topology;
     let spared = topology.nodes.iter().filter(|node| node.drained || node.low_on_disk);

@@ -1,4 +1,4 @@
-//! Judges a cluster by its topology and the health of its nodes and links.
+//! Assesses a cluster by its topology and the health of its nodes and links.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ use crate::output;
 /// How often to ask again while waiting for a change.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a check waits for links to come up: twice what they take after a restart.
+/// How long a check waits for links to come up: twice the time that they take after a restart.
 const LINK_GRACE: Duration = Duration::from_secs(2);
 
 /// The cluster at one moment.
@@ -57,7 +57,7 @@ impl Survey {
         }
     }
 
-    /// Returns what keeps the cluster from being healthy.
+    /// Describes the cluster's faults; `None` if it is healthy.
     pub(super) fn faults(&self) -> Option<String> {
         join(health::faults(&self.topology).into_iter().chain(self.health_faults().map(|fault| fault.text)))
     }
@@ -79,7 +79,7 @@ impl Survey {
 
     /// Returns the nodes that have a fault, any one of which may be stopped.
     pub(super) fn stoppable_faulty_nodes(&self) -> Vec<NodeId> {
-        // Such a node is part of every fault, and so of the first.
+        // Such a node must be involved in every fault, so the nodes of the first fault are the only candidates.
         let candidates = self.health_faults().take(1).flat_map(|fault| fault.nodes);
         candidates.filter(|node| self.shutdown_blocker(Some(*node)).is_none()).collect()
     }

@@ -12,10 +12,11 @@ use tokio::{task::JoinHandle, time};
 
 use super::CREDIT_MESSAGES;
 
-/// The lease of a held message, whatever the queue's is: so long it stays away if this process is killed.
+/// The lease of an unacked message, regardless of the queue's. If this process is killed, the message is redelivered
+/// after this time.
 const LEASE: Duration = Duration::from_secs(30);
 
-/// How often leases are extended. Two extensions may come too late.
+/// How often leases are extended. This tolerates two late extensions.
 const EXTEND_EVERY: Duration = Duration::from_secs(10);
 
 /// The shortest lease there is; 0 would stand for the queue's.
@@ -24,7 +25,7 @@ const LEASE_MIN: Duration = Duration::from_millis(1);
 /// The messages that are received and not settled; no more than `--count`.
 pub(super) struct Unacked {
     leases: Arc<Leases>,
-    /// A task of its own, since printing blocks while nobody reads.
+    /// Extends the leases. It is a separate task, since printing blocks while the output is not read.
     extender: JoinHandle<()>,
 }
 
@@ -47,7 +48,8 @@ impl Unacked {
         self.leases.tokens().is_empty()
     }
 
-    /// Holds messages, and returns those that are new. One comes again if its lease was lost with a leader.
+    /// Tracks messages and extends their leases. Returns the new ones: a message is redelivered if its lease was lost
+    /// with a leader.
     pub(super) async fn hold(&self, mut received: Vec<Received>) -> Result<Vec<Received>, Error> {
         let tokens: Vec<_> = received.iter().map(|received| received.lease_token.clone()).collect();
         received.retain(|Received { partition, offset, lease_token, .. }| {
@@ -67,8 +69,8 @@ impl Unacked {
         self.leases.settle(&tokens, how).await
     }
 
-    /// Ends the leases of messages that nobody has seen. A nack would spend an attempt of each, which may be its last;
-    /// an expiry spends only that of the first.
+    /// Lets the leases of unprinted messages expire at once. A nack would use up an attempt of each message, perhaps
+    /// its last; an expiry counts only against the first message.
     pub(super) async fn release(&self, messages: &[Received]) {
         // If this fails, the leases end later.
         let _ = self.finish(messages, |settlement, token| settlement.extend(token, LEASE_MIN)).await;
@@ -85,7 +87,7 @@ impl Leases {
     async fn keep(self: Arc<Self>) {
         loop {
             time::sleep(EXTEND_EVERY).await;
-            // If this fails, the messages come again, and are recognised.
+            // If this fails, the messages are redelivered, and `hold` recognises them.
             let _ = self.settle(&self.all(), extend).await;
         }
     }

@@ -43,11 +43,11 @@ impl Contexts {
         location().map_or_else(|| Ok(Self::default()), |path| Self::read(&path))
     }
 
-    /// Changes the file, all or nothing. Commands that do so at the same time take turns.
+    /// Changes the file atomically. A lock serialises concurrent commands.
     pub(super) fn change(change: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let path = location()
             .context("there is no home directory; set SKEIN_CONTEXTS_FILE to a file for the contexts")?;
-        // A symbolic link stays one.
+        // Resolve a symbolic link, so that its target is replaced and not the link.
         let path = fs::canonicalize(&path).or_else(|_| path::absolute(&path))?;
         let cannot_write = || format!("cannot write {}", path.display());
         let dir = lock_parent(&path).with_context(cannot_write)?;
@@ -78,7 +78,7 @@ impl Contexts {
         Ok(options)
     }
 
-    /// Saves a connection, with paths that hold in any directory.
+    /// Saves a connection, with absolute paths.
     pub(super) fn insert(&mut self, name: &str, options: ConnectOptions) -> io::Result<()> {
         let absolute = |path: Option<PathBuf>| path.map(path::absolute).transpose();
         let exposed = |secret: Option<Secret>| secret.map(|secret| secret.expose().to_owned());
@@ -105,7 +105,7 @@ impl Contexts {
     }
 
     fn read(path: &Path) -> anyhow::Result<Self> {
-        // That includes a home directory that this user may not enter, as after sudo.
+        // `exists` is also false for a home directory that this user may not enter, as after sudo.
         if !path.exists() {
             return Ok(Self::default());
         }
@@ -125,7 +125,7 @@ fn location() -> Option<PathBuf> {
     variable("SKEIN_CONTEXTS_FILE").or_else(|| Some(home?.join("skein/contexts.toml")))
 }
 
-/// Creates and locks the directory of a file. The file itself is replaced, so its lock would exclude nobody.
+/// Creates and locks the directory of a file. The file itself is replaced, so locking it would have no effect.
 fn lock_parent(path: &Path) -> io::Result<File> {
     let parent = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
     DirBuilder::new().recursive(true).mode(0o700).create(parent)?;

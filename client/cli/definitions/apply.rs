@@ -1,4 +1,4 @@
-//! Has a node check the steps of a plan, and takes them.
+//! Has a node check the steps of a plan, and executes them.
 
 use std::{
     collections::BTreeMap,
@@ -47,14 +47,14 @@ pub(super) async fn check(
     let mut faults: Vec<_> = refused.into_iter().map(|(position, cause)| (owners[position], cause)).collect();
     faults.retain(|(step, cause)| !changes::is_harmless(step, cause.reason));
     let is_denied = |cause: &Cause| cause.reason == Reason::AccessDenied;
-    // A monitor reviews changes that somebody else will make.
+    // A monitor may not make changes, but may review those that another user will make.
     if dry_run && faults.iter().any(|(_, cause)| is_denied(cause)) && is_monitor(&client).await? {
         output.note("the node has not checked the changes that you may not make");
         faults.retain(|(_, cause)| !is_denied(cause) && !changes::is_not_found(cause.reason));
     }
     faults.dedup_by(|(step, _), (previous, _)| step.key == previous.key);
     let Some(reason) = faults.first().map(|(_, cause)| cause.reason) else { return Ok(()) };
-    // What needs a refused definition is refused too, which is no fault of its own.
+    // A definition that depends on a refused one is refused too, so leave out these follow-on errors.
     let own =
         faults.iter().enumerate().filter(|(at, (_, cause))| *at == 0 || !changes::is_not_found(cause.reason));
     let sentence =
@@ -66,7 +66,7 @@ async fn is_monitor(client: &Client) -> anyhow::Result<bool> {
     Ok(client.who_am_i().await?.user.is_some_and(|user| user.role == Role::Monitor))
 }
 
-/// Begins no step after one has failed: later ones may depend on it.
+/// Executes the steps. Starts none after one has failed, because later ones may depend on it.
 pub(super) async fn steps(builder: &ClientBuilder, steps: &[Step<'_>]) -> anyhow::Result<()> {
     let (progress, mut done) = (progress_of("changes", Some(steps.len() as u64)), 0_usize);
     let taken = async {
@@ -80,7 +80,7 @@ pub(super) async fn steps(builder: &ClientBuilder, steps: &[Step<'_>]) -> anyhow
                 let (has_failed, mut outcome) = (AtomicBool::new(false), Ok(()));
                 let begun = stream::iter(together).take_while(|_| ready(!has_failed.load(Ordering::Relaxed)));
                 let mut taken = begun.map(|step| Box::pin(take(&client, step))).buffered(AT_ONCE);
-                // Steps that are on their way are awaited, so that each one that is taken is counted.
+                // Await the steps in flight, so that every completed step is counted.
                 while let Some(taken) = taken.next().await {
                     has_failed.fetch_or(taken.is_err(), Ordering::Relaxed);
                     done += usize::from(taken.is_ok());

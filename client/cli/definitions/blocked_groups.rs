@@ -14,11 +14,11 @@ use super::{
     plan::{self, AT_ONCE, Step},
 };
 
-/// How long a group's dead letters may stand still. A node tries a full queue again within a second.
+/// How long the number of a group's waiting dead letters may fail to drop. A node retries a full queue within a second.
 const STALL_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Fails if a group that is changed or deleted has dead letters that stay, and the file makes no room for them.
+/// Fails if a group that is changed or deleted has blocked dead letters, and the file frees no space for them.
 pub(super) async fn check(
     builder: &ClientBuilder,
     steps: &[Step<'_>],
@@ -55,7 +55,7 @@ pub(super) async fn wait_until_drained(client: &Client, group: &Key) -> anyhow::
     }
 }
 
-/// Whether the file's queues, which are changed before its groups, take or drop the dead letters that wait now.
+/// Whether the file's queues, which are changed before its groups, accept or drop the dead letters that wait now.
 fn has_capacity_after(group: &Key, file: &Definitions, live: &LiveState) -> bool {
     let afterwards = |key: &Key| file.get(key).or_else(|| live.definitions.get(key));
     let target_of =

@@ -1,4 +1,4 @@
-//! Turns a step of a plan into the calls that take it. The same calls are checked first, and made then.
+//! Turns a step of a plan into its calls. The same calls are first checked, and then made.
 
 use skein_client::{Change, NewUser, Permission, QueueType, Reason, Setting};
 use skein_proto::names::DEFAULT_NAMESPACE;
@@ -32,7 +32,8 @@ pub(super) const fn is_not_found(reason: Reason) -> bool {
     )
 }
 
-/// Whether a refusal does not matter: queues expire, and an auto-delete topic goes with its last binding.
+/// Whether a refusal is harmless, because the object to delete is already gone: queues expire, and an auto-delete topic
+/// is deleted with its last binding.
 pub(super) const fn is_harmless(step: &Step<'_>, reason: Reason) -> bool {
     step.after.is_none() && is_not_found(reason)
 }
@@ -61,7 +62,7 @@ fn put(key: &Key, before: Option<&Definition>, after: &Definition) -> Vec<Change
         },
         Definition::DeclaredQueue(declaration) => (Change::DeclareQueue(name, declaration), None),
         Definition::Group(filter) if is_new => {
-            // A declaration or a consumer may have created it since, without the filter.
+            // A declaration or a consumer may have created the group meanwhile, without the filter.
             let refilter =
                 filter.is_some().then(|| Change::SetFilter(parent.clone(), name.clone(), filter.clone()));
             (Change::CreateGroup(parent, name, filter), refilter)

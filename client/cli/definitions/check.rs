@@ -1,4 +1,4 @@
-//! Finds the faults of a file that a node cannot see in single calls, before anything is changed.
+//! Finds the errors in a file that a node cannot detect from individual calls, before anything is changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::{import::IMPLICIT_EXCHANGES, queue};
 /// Checks a definition that is to be created or updated.
 pub(super) fn alone(key: &Key, definition: &Definition) -> Result<(), String> {
     match definition {
-        // A node would name fields and milliseconds, which are not what the file has.
+        // A node's error would use wire field names and milliseconds, not the file's names and units.
         Definition::Queue(args) => queue::limits::check(args),
         Definition::Topic { .. } if IMPLICIT_EXCHANGES.contains(&key.name.as_str()) => {
             Err("every namespace has this topic; leave it out".to_owned())
@@ -42,8 +42,8 @@ pub(super) fn group_counts(desired: &Definitions, live: &Definitions) -> Vec<(Ke
         .collect()
 }
 
-/// Whether a cluster has what a file asks for. A declaration without a type fits a queue of the namespace's `default`
-/// type, and a classic one: that may be older than the default, or unable to have another type.
+/// Whether an existing definition satisfies the file's. A declaration without a type matches a queue of the namespace's
+/// `default` type. It also matches a classic queue, which may predate the default, or be unable to have another type.
 pub(super) fn is_met(has: &Definition, desired: &Definition, default: QueueType) -> bool {
     let (Definition::DeclaredQueue(has), Definition::DeclaredQueue(desired)) = (has, desired) else {
         return has.fields() == desired.fields();
@@ -62,7 +62,8 @@ pub(super) fn is_met(has: &Definition, desired: &Definition, default: QueueType)
     is_of_type && without_type(has) == without_type(desired)
 }
 
-/// Checks that what a definition names is among `all`, which the cluster has afterwards.
+/// Checks that the queues and topics that a definition refers to are in `all`, the cluster's definitions after the
+/// change.
 pub(super) fn references(key: &Key, definition: &Definition, all: &Definitions) -> Result<(), String> {
     if let Some(queue) = definition.queues().into_iter().find(|queue| key.scope.queue(all, queue).is_none()) {
         return Err(format!("it needs the queue {queue:?}, which the file lacks"));
@@ -127,7 +128,7 @@ pub(super) fn jwt_subjects<'a>(desired: &'a Definitions, live: &LiveState) -> Ve
     faults
 }
 
-/// Whether a change of a user's JWT subjects takes one away. Until they are set, that is the user's name.
+/// Whether a change of a user's JWT subjects removes one. Until they are set, the only subject is the user's name.
 pub(super) fn takes_a_subject(key: &Key, before: Option<&Definition>, after: Option<&Definition>) -> bool {
     let Some(Definition::JwtSubjects(after)) = after else { return true };
     match before {

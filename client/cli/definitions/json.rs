@@ -1,4 +1,4 @@
-//! Reads JSON strictly: within bounds, with no key twice, and with no key that nobody asks for.
+//! Reads JSON strictly: with a memory limit, and without duplicate or unknown keys.
 
 use std::{cell::Cell, fmt};
 
@@ -6,10 +6,10 @@ use anyhow::{Context as _, anyhow, bail};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// The most memory that a file's values may take: twice what 100,000 queues with a group and a binding each do.
+/// The memory limit for a file's values: twice the need of 100,000 queues with a group and a binding each.
 const MEMORY_BYTES_MAX: usize = 768 << 20;
 
-/// About what a value takes in a list that has just grown, and what the first node of a map takes.
+/// The approximate memory use of a value in a list that has just grown, and of the first node of a map.
 const VALUE_BYTES: usize = 64;
 const OBJECT_BYTES: usize = 640;
 
@@ -23,7 +23,7 @@ pub(super) fn parse_within(text: &str, bytes_max: usize) -> serde_json::Result<V
     deserializer.end().map(|()| value)
 }
 
-/// The fields of an object that are not taken yet. Null counts as absent.
+/// The fields of an object that have not been read yet. Null counts as absent.
 pub(super) struct Fields {
     left: Map<String, Value>,
     asked: Vec<&'static str>,
@@ -79,7 +79,7 @@ impl Fields {
         texts.with_context(|| format!("{key:?} must be a list of strings"))
     }
 
-    /// Refuses keys that were not asked for.
+    /// Refuses the remaining, unknown keys.
     pub(super) fn finish(self) -> anyhow::Result<()> {
         self.left.keys().next().map_or(Ok(()), |key| Err(unknown(key, &self.asked)))
     }
@@ -105,7 +105,7 @@ impl Fields {
     }
 }
 
-/// Cuts text from a file short enough for an error.
+/// Truncates text from a file for use in an error.
 pub(super) fn short(text: &str) -> String {
     const CHARS_MAX: usize = 300;
     text.char_indices()
@@ -125,7 +125,7 @@ fn words_of(key: &str, value: &Value, option: &clap::Arg) -> anyhow::Result<Vec<
             entries.iter().map(|(name, value)| format!("--{key}={name}={}", text(value))).collect()
         }
         Value::String(text) => vec![format!("--{key}={text}")],
-        // JSON elsewhere has milliseconds, and options have seconds.
+        // A bare number is ambiguous: it means milliseconds in other JSON, and seconds in options.
         _ if unit.starts_with("TIME") => bail!("{key:?} must be a string with a unit, such as \"30s\""),
         Value::Number(number) => vec![format!("--{key}={number}")],
         _ => bail!("{key:?} must be a string or a number"),
@@ -202,7 +202,8 @@ impl<'de> Visitor<'de> for Strict<'_> {
         self.charge::<A::Error>(OBJECT_BYTES)?;
         let mut object = Map::new();
         while let Some(key) = access.next_key::<String>()? {
-            // The later one would hide the earlier, and `--prune` would delete what that names.
+            // The later value would hide the earlier one, and `--prune` would delete the definitions in the hidden
+            // value.
             if object.contains_key(&key) {
                 return Err(A::Error::custom(format!("{:?} is given twice", short(&key))));
             }

@@ -10,7 +10,7 @@ use skein_proto::{features::FeatureLevel, names::RESERVED_PREFIX, partitions};
 use super::model::{Definition, Definitions, Key, Kind, QUEUE_TYPE, Scope, default_type, given_type};
 use crate::{import::IMPLICIT_EXCHANGES, output::Output, queue::written};
 
-/// How the queues of requesters begin.
+/// The name prefix of requesters' reply queues.
 const REPLY_PREFIX: &str = "reply.";
 
 /// How many users are asked for their JWT subjects at a time.
@@ -96,7 +96,7 @@ impl LiveState {
         Ok(())
     }
 
-    /// Listings have partitions in place of their queue. The first one stands for it.
+    /// Listings contain a queue's partitions instead of the queue. The first partition represents it.
     async fn add_queue(
         &mut self,
         client: &Client,
@@ -126,7 +126,7 @@ impl LiveState {
         }
         let has_other_default = default_type(&self.definitions, scope) != QueueType::Classic;
         let definition = match queue.declaration.clone() {
-            // Applied to another cluster, it would get the default type.
+            // Make the type explicit: applied to another cluster, the queue would otherwise get the default type.
             Some(declaration) if has_other_default && given_type(&declaration).is_none() => {
                 Definition::DeclaredQueue(declaration.argument(QUEUE_TYPE, QueueType::Classic.name()))
             }

@@ -1,4 +1,4 @@
-//! `skein definitions`: exports what a cluster is set up with, and makes a cluster match such a file.
+//! `skein definitions`: exports a cluster's definitions, and makes a cluster match such a file.
 
 mod apply;
 mod blocked_groups;
@@ -27,7 +27,7 @@ use crate::{
     output::{Output, visible_json},
 };
 
-/// The largest file: several times what 100,000 queues with groups and bindings take.
+/// The largest file: several times the size for 100,000 queues with groups and bindings.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 
 const EXPORT_EXAMPLES: &str = "\
@@ -69,7 +69,7 @@ pub(crate) async fn run(
     flags: &ConnectArgs,
     output: &Output,
 ) -> anyhow::Result<()> {
-    // Only a flag narrows the command: a variable or the context would make it leave things out unnoticed.
+    // Only a flag restricts the command to one namespace: a variable or the context would omit definitions unnoticed.
     options.namespace = None;
     let (builder, only) = (connect::builder(&options, flags.timeout)?, flags.namespace_name.as_deref());
     match command {
@@ -125,7 +125,7 @@ async fn apply_file(
         if plan.steps.iter().any(|step| step.may_destroy(&live)) {
             output.confirm("Apply these changes?")?;
         }
-        // A reader that stops must not keep the changes from being made, since that counts as success.
+        // Apply the changes even if the output pipe is broken, since a broken pipe counts as success.
         apply::steps(builder, &plan.steps).await?;
     }
     let (unchanged, extra) = (plan.unchanged_count, plan.extra_count);

@@ -32,7 +32,7 @@ pub(super) struct Key {
     pub(super) kind: Kind,
     /// The queue of a group, the topic of a binding, the user of a permission; otherwise empty.
     pub(super) parent: String,
-    /// For a permission, its namespace. A binding has no name, and all its other fields stand for one.
+    /// For a permission, its namespace. A binding has no name, so all its other fields together serve as one.
     pub(super) name: String,
 }
 
@@ -57,7 +57,7 @@ pub(super) enum Kind {
 
 #[derive(Debug, Clone)]
 pub(super) enum Definition {
-    /// With its default queue type.
+    /// A namespace's quota and default queue type.
     Namespace(Quota, QueueType),
     Policy(Policy),
     Queue(Box<CreateArgs>),
@@ -73,7 +73,7 @@ pub(super) enum Definition {
     },
     DeclaredBinding(DeclaredBinding),
     User(Role, Quota),
-    /// Those of the user of this name, if they have been set.
+    /// The JWT subjects of the user of this name, if they have been set.
     JwtSubjects(BTreeSet<String>),
     Permission(Permission),
 }

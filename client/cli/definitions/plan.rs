@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{policy, text::visible};
 
-/// How many steps are on their way at a time. They share the catalog's fsyncs.
+/// How many steps are in flight at a time. They share the catalog's fsyncs.
 pub(super) const AT_ONCE: usize = 16;
 
 /// How many faults of a file one error names.
@@ -65,7 +65,8 @@ pub(super) fn plan<'a>(
         if before.is_some_and(|before| check::is_met(before, after, default_type(desired, &key.scope))) {
             plan.unchanged_count += 1;
         } else {
-            // A filtered group acks what it skips, and a queue deletes what all its groups have acked.
+            // Filtered groups come last: such a group acks the messages that it skips, and a queue deletes those that
+            // all its groups have acked.
             let rank = rank.unwrap_or(usize::from(matches!(after, Definition::Group(Some(_)))));
             let step = Step { key, before, after: Some(after), rank, message_count: None };
             checked = checked.and_then(|()| check_step(&step, desired, live));
@@ -103,7 +104,7 @@ pub(super) fn fault(key: &Key, why: &str) -> String {
 }
 
 impl<'a> Step<'a> {
-    /// Steps with the same order may be taken at the same time.
+    /// Steps with the same order may run concurrently.
     pub(super) fn order(&self) -> (&'a Scope, Kind, usize) {
         (&self.key.scope, self.key.kind, self.rank)
     }
@@ -205,14 +206,14 @@ fn check_step(step: &Step<'_>, desired: &Definitions, live: &LiveState) -> Resul
     step.before.map_or(Ok(()), |before| check::change(before, after))
 }
 
-/// Returns the steps that delete what the file lacks, each before those that it depends on.
+/// Returns the steps that delete the definitions that the file lacks, each before those that it depends on.
 fn deletions<'a>(desired: &Definitions, live: &'a LiveState) -> Vec<Step<'a>> {
     let goes_with_parent = |key: &Key| match key.kind {
         Kind::Group => !desired.contains_key(&key.scope.key(Kind::Queue, &key.parent)),
         Kind::Permission => !desired.contains_key(&key.scope.key(Kind::User, &key.parent)),
         _ => false,
     };
-    // To delete JWT subjects is to leave a user without any, which some already are.
+    // Deleting JWT subjects leaves a user with none, so there is nothing to do if the user has none or is deleted.
     let has_nothing_to_delete = |key: &Key, definition: &Definition| {
         matches!(definition, Definition::JwtSubjects(subjects) if subjects.is_empty()
             || !desired.contains_key(&key.scope.key(Kind::User, &key.name)))

@@ -111,7 +111,7 @@ impl Reader {
         if let Definition::DeclaredQueue(declared) = &queue
             && declared.arguments.get(QUEUE_TYPE) != Some(&Argument::from("stream"))
         {
-            // A declaration creates it.
+            // A declaration creates the default group.
             groups.entry(DEFAULT_GROUP).or_insert_with(|| Map::new().into());
         }
         self.file.definitions.insert(key, queue);
@@ -165,7 +165,7 @@ impl Reader {
     }
 }
 
-/// Reads the object of a definition, which errors then name.
+/// Reads the object of a definition, and adds the definition's name to any error.
 fn within<T>(key: &Key, value: Value, read: impl FnOnce(Fields) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let fields = match limits::is_valid_name(&key.name) {
         true => Fields::new(value),

@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{json, live::LiveState, plan, read, write};
 use crate::queue::CreateArgs;
 
-/// Has every key. No queue could have all these settings, but reading does not ask.
+/// A file with every key. No queue could have all these settings, but parsing does not check that.
 const EVERYTHING: &str = r#"{"version": 1, "namespaces": {"shop": {
   "max-queues": 9, "default-queue-type": "quorum",
   "policies": {"p": {"pattern": "^a", "apply-to": "queues", "priority": -1, "definition": {"max-length": 5}}},

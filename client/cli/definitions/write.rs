@@ -1,4 +1,4 @@
-//! Nests definitions as their file has them.
+//! Nests definitions in the structure of their file.
 
 use serde_json::{Map, Value};
 
@@ -14,7 +14,7 @@ pub(super) fn file(definitions: &Definitions, has_users: bool) -> Value {
     if has_users {
         file["users"] = Map::new().into();
     }
-    // Parents sort before what they hold, so nothing is overwritten.
+    // Parents sort before their children, so nothing is overwritten.
     for (key, definition) in definitions {
         let (parent, name, mut fields) = (&key.parent, &key.name, Value::from(definition.fields()));
         let within = match key.scope.namespace() {

@@ -1,4 +1,4 @@
-//! Tells for `--dry-run` which topics, queues and bindings would be new.
+//! Determines for `--dry-run` which topics, queues and bindings would be new.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ type BindingKey = (String, String, bool, Vec<u8>, String);
 
 impl Contents {
     pub(super) async fn load(client: &Client) -> Result<Self, Error> {
-        // Listings have partitions in place of their queue.
+        // Listings contain a queue's partitions instead of the queue.
         let queues = client.list_queues().await?.into_iter().map(|queue| {
             let partition = partitions::parse(&queue.name).filter(|_| queue.settings.partitions.is_some());
             partition.map_or(queue.name.as_str(), |(whole, _)| whole).to_owned()
@@ -32,7 +32,7 @@ impl Contents {
         })
     }
 
-    /// Whether it holds the topic, queue or binding of a step.
+    /// Whether the namespace has the topic, queue or binding of a step.
     pub(super) fn has(&self, step: &Step) -> bool {
         match &step.action {
             Action::Topic(_) => self.topics.contains(&step.name),

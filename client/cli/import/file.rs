@@ -146,7 +146,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Definitions> {
     parse(bytes).with_context(|| format!("nothing was imported from {name}"))
 }
 
-/// Reads a file, or stdin if the path is `-`. Also returns what errors call it.
+/// Reads a file, or stdin if the path is `-`. Also returns its name for error messages.
 pub(crate) fn read_bytes(path: &Path, bytes_max: u64) -> anyhow::Result<(String, Vec<u8>)> {
     let is_stdin = path == Path::new("-");
     let name = if is_stdin { "stdin".to_owned() } else { path.display().to_string() };
@@ -177,7 +177,7 @@ pub(super) fn parse(bytes: Vec<u8>) -> anyhow::Result<Definitions> {
     Ok(definitions)
 }
 
-/// Decodes UTF-8, or the UTF-16 that PowerShell writes. JSON begins with ASCII, so a zero byte tells the byte order.
+/// Decodes UTF-8, or the UTF-16 that PowerShell writes. JSON begins with ASCII, so a zero byte reveals the byte order.
 pub(crate) fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
     let unit: fn([u8; 2]) -> u16 = match bytes[..] {
         [0x1f, 0x8b, ..] => bail!("it is compressed; unpack it with gunzip"),
@@ -207,7 +207,7 @@ fn table<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Map<String, Value
     }
 }
 
-/// A list, or before RabbitMQ 3.9 one text with commas.
+/// Reads tags: a list or, before RabbitMQ 3.9, a comma-separated string.
 fn tags<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     let tags: Vec<String> = match Value::deserialize(deserializer)? {
         Value::Null => Vec::new(),

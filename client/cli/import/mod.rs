@@ -1,4 +1,4 @@
-//! `skein import`: takes over the definitions of another broker.
+//! `skein import`: imports the definitions of another broker.
 
 mod contents;
 mod file;
@@ -41,7 +41,7 @@ pub(crate) enum ImportCommand {
     Rabbitmq {
         /// The exported definitions of a whole broker or of one virtual host; - for stdin.
         file: PathBuf,
-        /// Change nothing, and tell what would happen.
+        /// Change nothing, and show what would happen.
         #[arg(long)]
         dry_run: bool,
     },

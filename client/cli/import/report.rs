@@ -1,4 +1,4 @@
-//! Tells what has become of each definition, and sums it up.
+//! Reports the outcome of each definition, and the totals.
 
 use std::io;
 
@@ -12,10 +12,10 @@ use crate::{output::Output, text::visible};
 /// The actual or predicted outcome of importing a definition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// With a note, perhaps.
+    /// With an optional note.
     Created(Option<&'static str>),
     Updated,
-    /// With a note, perhaps.
+    /// With an optional note.
     Unchanged(Option<&'static str>),
     Skipped(String),
     Failed(String),
@@ -35,7 +35,7 @@ pub(super) struct Report<'a> {
     is_dry_run: bool,
     /// How many have had each outcome, in the order of [`WORDS`].
     counts: [u64; 5],
-    /// Kept for the end: a reader that stops must not leave the import half done.
+    /// Reported at the end: a broken pipe must not leave the import half done.
     written: io::Result<()>,
 }
 
@@ -81,7 +81,7 @@ impl<'a> Report<'a> {
         self.output.note(sentence);
     }
 
-    /// Writes the sums, and fails if the import has stopped or a definition has failed.
+    /// Writes the totals, and fails if the import has stopped or a definition has failed.
     pub(super) fn finish(self, imported: anyhow::Result<()>) -> anyhow::Result<()> {
         let [created, updated, unchanged, skipped, failed] = self.counts;
         if self.counts == [0; 5] && imported.is_err() {

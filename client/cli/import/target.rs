@@ -1,4 +1,4 @@
-//! Takes the steps of an import in a cluster, or only predicts their outcomes.
+//! Executes the steps of an import in a cluster, or only predicts their outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use super::{
     report::{Outcome, Report},
 };
 
-/// How many definitions of one kind are on their way at a time. They share the catalog's fsyncs.
+/// How many definitions of one kind are in flight at a time. They share the catalog's fsyncs.
 const AT_ONCE: usize = 16;
 
 /// The cluster that definitions are imported into.
@@ -27,7 +27,7 @@ pub(super) struct Target {
     /// The namespaces, with their default queue types, and the users that were there before.
     old_namespaces: BTreeMap<String, QueueType>,
     old_users: BTreeMap<String, User>,
-    /// Those that the import has created, or would have.
+    /// The namespaces and users that the import has created, or would create in a dry run.
     new_namespaces: BTreeSet<String>,
     new_users: BTreeSet<String>,
 }
@@ -65,7 +65,7 @@ impl Target {
         })
     }
 
-    /// Goes on after a refusal, and stops when the cluster does not answer.
+    /// Continues after a refusal, and stops when the cluster does not answer.
     pub(super) async fn import(mut self, plan: &Plan, report: &mut Report<'_>) -> anyhow::Result<()> {
         let has_users =
             plan.cluster.iter().any(|step| matches!(step.action, Action::User(..) | Action::Permission(_)));
@@ -152,7 +152,8 @@ impl Target {
                 self.client.create_user(user).await?;
                 let imported = self.client.import_password(name, salt, digest).await;
                 if imported.is_err() {
-                    // The next import would leave it without its password, and says so if this fails too.
+                    // Delete the user, or the next import would leave it without its password. If this fails too, that
+                    // import reports it.
                     let _ = self.client.delete_user(name).await;
                 }
                 imported
@@ -181,7 +182,7 @@ impl Target {
         Ok(Outcome::Created(old_user.map(|_| "it gives more access to a user that existed before")))
     }
 
-    /// Imports what one namespace holds. Only one has a client at a time, since there may be a thousand.
+    /// Imports the contents of one namespace. Only one namespace has a client at a time, since there may be a thousand.
     async fn fill(&self, namespace: &str, steps: &[Step], report: &mut Report<'_>) -> anyhow::Result<()> {
         if !self.has_namespace(namespace) {
             steps.iter().for_each(|step| report.add(step, &left_out(&step.action)));
@@ -247,7 +248,7 @@ impl Target {
         Ok(())
     }
 
-    /// Returns the outcome of a step in a namespace, unless only its declaration can tell.
+    /// Returns the outcome of a step in a namespace, or `None` if only declaring it can determine that.
     fn known_outcome(&self, step: &Step, policies: &[Policy]) -> Option<Outcome> {
         Some(match &step.action {
             Action::DefaultQueueType(_) if self.feature_level < FeatureLevel::SEVENTH.get() => {
@@ -264,7 +265,7 @@ impl Target {
     }
 }
 
-/// Returns the call that takes a step; `None` if its `known` outcome needs none. The plan has checked passwords.
+/// Returns the call that executes a step; `None` if its `known` outcome needs none. The plan has checked passwords.
 fn change(step: &Step, known: Option<&Outcome>) -> Option<Change> {
     if !matches!(known, None | Some(Outcome::Created(_) | Outcome::Updated)) {
         return None;
@@ -297,7 +298,7 @@ fn outcome_of_policy(policy: &Policy, existing: &[Policy]) -> Outcome {
     }
 }
 
-/// Returns the outcome of a step that is not taken: by the plan's decision, or for lack of its namespace.
+/// Returns the outcome of a step that is not executed: by the plan's decision, or for lack of its namespace.
 fn left_out(action: &Action) -> Outcome {
     match action {
         Action::Skip(why) => Outcome::Skipped(why.clone()),
@@ -310,7 +311,8 @@ fn no_namespace() -> Outcome {
     Outcome::Failed("its virtual host is not imported".to_owned())
 }
 
-/// Makes a refusal the outcome of its step. After other errors, each further step would wait for its timeout.
+/// Turns a refusal into the outcome of its step. Other errors abort the import, because each further step would wait
+/// for its timeout.
 fn judged(outcome: Result<Outcome, Error>) -> Result<Outcome, Error> {
     match outcome {
         Err(Error::NotAccepted(cause)) if !cause.is_retryable() => Ok(Outcome::Failed(cause.to_string())),

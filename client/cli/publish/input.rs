@@ -16,8 +16,8 @@ use super::json;
 /// The mark that Windows programs put at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// Ctrl-C also ends the program that writes to a pipe, maybe in the middle of a message. What the end of a pipe ends
-/// is held back for this long, so that the signal is seen first.
+/// Ctrl-C also ends the program that writes to a pipe, maybe in the middle of a message. A message that is terminated
+/// by the end of a pipe is delayed for this long, so that the signal is seen first.
 const SIGNAL_WAIT: Duration = Duration::from_millis(20);
 
 /// How the input is divided into messages.
@@ -38,7 +38,7 @@ pub(super) struct Input {
     format: Format,
     may_be_pipe: bool,
     line: u64,
-    /// Why the input may not be what the user thinks, until that is said.
+    /// A warning about suspicious input, until it has been printed.
     note: Option<String>,
     has_noted: bool,
 }
@@ -87,12 +87,13 @@ impl Input {
         self.note.take()
     }
 
-    /// Reads the next line, or all there is.
+    /// Reads the next line, or the whole input.
     async fn read(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         // In JSON, a byte of a body takes up to six characters.
         let bytes_max = LARGE_MESSAGE_BYTES_MAX * if self.format == Format::Json { 8 } else { 1 };
         let mut bytes = Vec::new();
-        // With room for what is no part of a line, so that only one that is refused can be cut in two.
+        // Allow for a byte order mark and a line ending, so that the limit truncates only a line that is refused
+        // anyway.
         let mut limited = (&mut self.reader).take((BYTE_ORDER_MARK.len() + bytes_max + "\r\n".len()) as u64);
         self.line += 1;
         if self.format == Format::Whole {

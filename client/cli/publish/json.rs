@@ -10,11 +10,11 @@ use skein_client::{Message, Provenance};
 /// The most headers in a line. Each takes about 100 bytes of memory, however short it is.
 const HEADERS_MAX: usize = 100_000;
 
-/// The most bytes of a value that an error repeats.
+/// The most bytes of a value that an error quotes.
 const QUOTED_BYTES_MAX: usize = 60;
 
-/// Reads what [`Output::message`](crate::output::Output::message) writes as JSON, with the properties of `template`
-/// where it has none of its own. Where and when the message was published before is left out.
+/// Reads a message in the JSON format of [`Output::message`](crate::output::Output::message), with the properties of
+/// `template` where it has none of its own. Where and when the message was published before is left out.
 pub(super) fn message(line: &[u8], template: &Message) -> anyhow::Result<(Message, Provenance)> {
     let (mut message, mut provenance) = (template.clone(), Provenance::default());
     let mut names = Vec::new();
@@ -69,14 +69,15 @@ fn members(object: &str) -> impl Iterator<Item = anyhow::Result<(String, &str)>>
     })
 }
 
-/// Splits a text behind the value that it begins with.
+/// Splits a text after its first JSON value.
 fn split_value(text: &str) -> Option<(&str, &str)> {
     let mut values = Deserializer::from_str(text).into_iter::<IgnoredAny>();
     values.next()?.ok()?;
     text.split_at_checked(values.byte_offset())
 }
 
-/// Sets a property unless the value is null. Returns whether there is such a property, or else what it needs.
+/// Sets a property unless the value is null. Returns whether there is such a property. The error describes the expected
+/// value.
 fn set(
     name: &str,
     value: &str,
@@ -145,7 +146,7 @@ fn body_of(value: &str) -> Option<Vec<u8>> {
     if is_json { Some(value.as_bytes().to_vec()) } else { bytes_of(value) }
 }
 
-/// Reads a text, or `{"hex": "..."}` for bytes that are none.
+/// Reads a string, or `{"hex": "..."}` for bytes that are not text.
 fn bytes_of(value: &str) -> Option<Vec<u8>> {
     let Some(hex) = hex_of(value) else { return text_of(value).map(String::into_bytes) };
     let hex = parse::<String>(hex)?;

@@ -1,4 +1,4 @@
-//! Hands messages to a producer at the pace that was asked for, until they are used up or one has failed.
+//! Passes messages to a producer at the requested rate, until the input ends or a message has failed.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::output::{Output, progress_bar};
 /// notices.
 const PACE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Its futures may be dropped at any time: a message that the producer has taken is in the tally.
+/// Its futures are cancel safe: every message that the producer has accepted is in the tally.
 pub(super) struct Publisher<'a> {
     producer: &'a Producer,
     template: Message,

@@ -1,4 +1,4 @@
-//! Says what was published.
+//! Reports the result of publishing.
 
 use serde_json::json;
 use skein_client::Offset;
@@ -12,7 +12,7 @@ pub(super) struct PublishReport {
     pub(super) count: u64,
     pub(super) unrouted_count: u64,
     pub(super) discarded_count: u64,
-    /// The first and the last; `None` if the input was empty.
+    /// The first and the last offset; `None` if the input was empty.
     pub(super) offsets: Option<(Offset, Offset)>,
 }
 

@@ -1,4 +1,4 @@
-//! Tracks what became of the published messages, in order.
+//! Tracks the outcomes of the published messages, in order.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use skein_client::{Confirm, ConfirmError, Offset};
 /// Counts confirms as they come. Only messages in flight wait here, and the producer limits those.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
-    /// With the line that each message came from.
+    /// The pending confirms, each with the line that its message came from.
     open: VecDeque<(Confirm, u64)>,
     pub(super) sent: u64,
     pub(super) confirmed: u64,
@@ -48,7 +48,7 @@ impl Tally {
         }
     }
 
-    /// Waits for all that is in flight.
+    /// Waits for all messages in flight.
     pub(super) async fn finish(&mut self) {
         while let Some((confirm, _)) = self.open.front_mut() {
             let outcome = confirm.await;
@@ -56,7 +56,7 @@ impl Tally {
         }
     }
 
-    /// Says how much was published, for a command that ends early.
+    /// Describes how much was published, for a command that ends early.
     pub(super) fn so_far(&self) -> String {
         match self.confirmed {
             0 => "nothing was published".to_owned(),
@@ -65,7 +65,7 @@ impl Tally {
         }
     }
 
-    /// Returns an error that tells how many messages were confirmed, and which was the first that was not.
+    /// Returns an error that states how many messages were confirmed, and which was the first that was not.
     pub(super) fn take_error(&mut self, unit: &str) -> Option<anyhow::Error> {
         let Failure { line, error } = self.failure.take()?;
         let (confirmed, sent) = (self.confirmed, self.sent);

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::hints::RewordedError;
 
-/// All that a queue is created with, but its name.
+/// All options for creating a queue, except its name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(crate) struct CreateArgs {
     #[command(flatten)]
@@ -49,7 +49,8 @@ pub(super) async fn update(
     updated.map_err(|error| in_terms_of_options(error, || limits::check_ranges(settings)))
 }
 
-/// Nodes decide what is allowed, but name fields and milliseconds, which are not what the user has written.
+/// Rewords a node's refusal of a setting. Nodes decide which values are allowed, but their errors use wire field names
+/// and milliseconds, not the user's options.
 fn in_terms_of_options(error: Error, check: impl FnOnce() -> Result<(), String>) -> anyhow::Error {
     match check() {
         Err(sentence) if error.reason() == Reason::InvalidSetting => {

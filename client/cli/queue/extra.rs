@@ -15,20 +15,20 @@ use crate::{
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(crate) struct ExtraArgs {
-    /// Route messages that are given up through this topic; with '', to the queue that their key names.
+    /// Route dead messages through this topic; with '', to the queue that their key names.
     #[arg(long, value_name = "TOPIC", conflicts_with = "dead_letter_queue")]
     pub(super) dead_letter_route: Option<String>,
     /// With --dead-letter-route: the key that dead letters get [default: they keep theirs]
     #[arg(long, value_name = "KEY", requires = "dead_letter_route")]
     pub(super) dead_letter_key: Option<String>,
-    /// With --dead-letter-route: keep dead letters that it leads nowhere, rather than drop them.
+    /// With --dead-letter-route: keep unroutable dead letters, rather than drop them.
     #[arg(long, requires = "dead_letter_route")]
     pub(super) hold_unroutable: bool,
-    /// The highest priority to tell apart, up to 255; higher ones count as this, and 0 turns priorities off
-    /// [default: 9, and higher ones are refused]
+    /// The highest priority to distinguish, up to 255; higher ones count as this, and 0 turns priorities off [default:
+    /// 9, and higher ones are refused]
     #[arg(long, value_name = "PRIORITY")]
     pub(super) priority_max: Option<u8>,
-    /// Exempt messages that consumers of the group default hold from --max-messages and --max-bytes.
+    /// Exempt messages leased to consumers of the group default from --max-messages and --max-bytes.
     #[arg(long)]
     pub(super) limits_spare_leased: bool,
     /// Keep only the newest message of each key; requires --retention limits.
@@ -41,7 +41,7 @@ pub(crate) struct ExtraArgs {
     #[arg(long, value_name = "TIME", value_parser = args::duration, requires = "compaction")]
     pub(super) compaction_lag: Option<Duration>,
     /// Configuration for Kafka clients, such as max.message.bytes=2000000; may be repeated. Retention and compaction
-    /// also need their own options, which count.
+    /// also need their own options, which take precedence.
     #[arg(long, value_name = "NAME=VALUE", value_parser = args::header)]
     pub(super) kafka_config: Vec<(String, String)>,
 }
@@ -99,7 +99,7 @@ impl ExtraArgs {
     }
 }
 
-/// Returns the name and value of what the queue has of these, for people.
+/// Returns the names and values of the queue's extra settings and declaration, for people.
 pub(super) fn extra_text(queue: &Queue) -> Vec<Vec<String>> {
     let route = queue.dead_letter_route.as_ref().map(|route| {
         let key = route.key.as_ref().map(|key| format!(", key {}", bytes_value(key))).unwrap_or_default();
@@ -133,7 +133,7 @@ pub(super) fn extra_text(queue: &Queue) -> Vec<Vec<String>> {
     rows.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?])).collect()
 }
 
-/// Adds these to an object, for programs.
+/// Adds the queue's extra settings and declaration to a JSON object.
 pub(super) fn add_extra(value: &mut Value, queue: &Queue) {
     let route = queue.dead_letter_route.as_ref().map(|DeadLetterRoute { topic, key, hold_unroutable, .. }| {
         json!({ "topic": topic, "key": key.as_deref().map(bytes_value), "hold_unroutable": hold_unroutable })

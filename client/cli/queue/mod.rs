@@ -164,11 +164,11 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
 
 async fn list(client: &Client, prefix: &str, output: &Output) -> anyhow::Result<()> {
     let queues = client.list_queues_with_prefix(prefix).await?;
-    // Scripts read the table.
+    // Scripts parse the table, so it has no backlog column.
     if !output.is_json() && output.terminal_size().is_none() {
         return Ok(output.line(&view::queue_table(&queues, None))?);
     }
-    // The prefix may reach into the number of a partition.
+    // The prefix may include part of a partition number.
     let contains = prefix.rsplit_once('/').map_or(prefix, |(whole, _)| whole).to_owned();
     let backlogs = backlog::if_known(client, ListBacklogsRequest { contains, ..Default::default() }).await;
     let value = |queue: &_| {

@@ -36,7 +36,7 @@ pub(crate) struct RedriveArgs {
     /// Move only messages with this header; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = args::header, conflicts_with = "parked")]
     headers: Vec<(String, String)>,
-    /// Move only messages given up for this reason.
+    /// Move only messages dead-lettered for this reason.
     #[arg(long, value_enum, conflicts_with = "parked")]
     reason: Option<ReasonArg>,
     /// Move at most this many messages.

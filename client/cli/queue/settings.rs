@@ -13,17 +13,16 @@ use skein_client::{Overflow, Parking, QueueSettings, QueueUpdate, Retention, Set
 use super::extra::ExtraArgs;
 use crate::{args, output::span};
 
-/// Settings, each as far as it is given.
+/// The settings of a queue that were given as options.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(crate) struct SettingsArgs {
-    /// Give up on a message after this many deliveries [default: 20]
+    /// Stop delivering a message after this many deliveries [default: 20]
     #[arg(long, value_name = "COUNT", value_parser = args::set_count)]
     max_deliveries: Option<u32>,
-    /// Queue for messages that are given up; without one, those that exhaust their attempts are parked, and all others
-    /// dropped.
+    /// Queue for dead messages; without one, those that exhaust their attempts are parked, and all others dropped.
     #[arg(long, value_name = "QUEUE")]
     dead_letter_queue: Option<String>,
-    /// How long a consumer may hold a message before it is redelivered [default: 30s]
+    /// How long a message is leased to a consumer before it is redelivered [default: 30s]
     #[arg(long, value_name = "TIME", value_parser = args::set_duration)]
     lease: Option<Duration>,
     /// How long a returned message waits before it is redelivered [default: nacks back off after three attempts]
@@ -50,7 +49,7 @@ pub(crate) struct SettingsArgs {
     /// What to do when the queue is full [default: reject-publish, or drop-oldest with --retention limits]
     #[arg(long, value_enum)]
     overflow: Option<OverflowArg>,
-    /// How long a message may wait for a consumer before it is given up.
+    /// How long a message may wait for a consumer before it expires.
     #[arg(long, value_name = "TIME", value_parser = args::set_duration)]
     message_ttl: Option<Duration>,
     /// Deliver to one consumer of a group at a time; when it leaves, another takes over.

@@ -13,7 +13,7 @@ use crate::{
     text::command_line,
 };
 
-/// Formats a table with one row for each group. Over several partitions, a group has no one offset.
+/// Formats a table with one row for each group. Over several partitions, a group has no single offset.
 pub(crate) fn group_table(groups: &[Group], is_partitioned: bool) -> String {
     let heading = [
         "GROUP",
@@ -61,7 +61,7 @@ pub(crate) fn group_table(groups: &[Group], is_partitioned: bool) -> String {
     wide_table(&rows)
 }
 
-/// Says what can be done with parked messages, behind an empty line; nothing if there are none.
+/// Suggests commands for parked messages, after an empty line; nothing if there are none.
 pub(crate) fn parked_note(queue: &str, groups: &[Group]) -> String {
     let Some(oldest) = groups.iter().filter_map(|group| group.oldest_parked_at).min() else {
         return String::new();

@@ -1,4 +1,4 @@
-//! Makes the table of `skein top` as narrow as its terminal.
+//! Fits the table of `skein top` to the width of its terminal.
 
 use crate::text::{shortened, visible, width};
 
@@ -18,14 +18,14 @@ const NAME_COLUMNS_MIN: usize = 12;
 /// The blanks between two columns of a table.
 const GAP: usize = 2;
 
-/// The room on a terminal.
+/// The size of a terminal.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Screen {
     pub(super) columns: usize,
     pub(super) rows: usize,
 }
 
-/// Shortens names and leaves columns out, as far as it takes and is possible.
+/// Shortens names and omits columns as needed to fit the width, if possible.
 pub(super) fn narrowed(rows: &[Vec<String>], columns: usize) -> Vec<Vec<String>> {
     let mut widths = [0; HEADING.len()];
     for (column, cell) in rows.iter().flat_map(|row| row.iter().enumerate()) {
@@ -42,7 +42,7 @@ pub(super) fn narrowed(rows: &[Vec<String>], columns: usize) -> Vec<Vec<String>>
             shown.retain(|column| *column != dispensable);
         }
     }
-    // Each name has half of the room, and what the other one does not need.
+    // Each name gets half of the space, plus any that the other does not need.
     let room = room_for_names(&shown);
     widths[GROUP] = widths[GROUP].min(room - widths[QUEUE].min(room.div_ceil(2)));
     widths[QUEUE] = room - widths[GROUP];

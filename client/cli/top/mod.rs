@@ -80,7 +80,7 @@ pub(crate) async fn run(client: &Client, args: TopArgs, output: &Output) -> anyh
         watched = watching => watched,
         _ = &mut quit => return Ok(()),
     };
-    // The terminal is in raw mode until the key has come.
+    // The terminal stays in raw mode until the key is pressed.
     if let Err(error) = &watched {
         output.error(&format!("{error:#}; press q"));
     }
@@ -125,7 +125,7 @@ async fn watch(
                 looks += 1;
                 before = sample;
             }
-            // The user may be watching for just this: a cluster without a leader for a moment.
+            // Keep running: a brief loss of a leader may be exactly what the user is watching for.
             Err(error) if error.is_retryable() && args.count.is_none() => {
                 output.error(&format!("{error}; looking again"));
                 time::sleep(args.interval).await;

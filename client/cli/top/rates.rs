@@ -1,4 +1,4 @@
-//! Computes how fast queues and their groups are, from counts at two times.
+//! Computes the rates of queues and their groups from two samples.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ struct QueueCounts {
 pub(super) struct QueueActivity {
     pub(super) name: String,
     pub(super) published_per_s: f64,
-    /// Messages that are kept.
+    /// The number of retained messages.
     pub(super) messages: u64,
     pub(super) bytes: u64,
     pub(super) groups: Vec<GroupActivity>,
@@ -41,7 +41,7 @@ pub(super) struct QueueActivity {
 #[derive(Debug, PartialEq)]
 pub(super) struct GroupActivity {
     pub(super) name: String,
-    /// Messages that were acked or given up, per second.
+    /// Messages that were acked or became dead, per second.
     pub(super) done_per_s: f64,
     pub(super) unacked: u64,
     /// Stats that only the queue's leader has; `None` if it was not asked or did not answer.
@@ -89,7 +89,7 @@ impl QueueActivity {
     }
 }
 
-/// Returns how busy the queues of the later sample were. A new queue starts from nothing.
+/// Returns how busy the queues of the later sample were. A new queue starts from zero.
 pub(super) fn between(before: &Sample, after: &Sample) -> Vec<QueueActivity> {
     let seconds = after.at.saturating_duration_since(before.at).as_secs_f64().max(f64::EPSILON);
     let rate = |count: u64| count as f64 / seconds;
@@ -154,7 +154,7 @@ mod tests {
 
     use super::*;
 
-    /// A queue, how much was published to it, and what its groups have not acked.
+    /// A queue, how much was published to it, and the unacked counts of its groups.
     type QueueInput<'a> = (&'a str, u64, &'a [(&'a str, u64)]);
 
     fn sample(at: Instant, queues: &[QueueInput<'_>]) -> Sample {

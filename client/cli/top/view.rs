@@ -1,4 +1,4 @@
-//! Formats what `skein top` has seen.
+//! Formats the output of `skein top`.
 
 use std::time::SystemTime;
 
@@ -15,7 +15,7 @@ use crate::{
     text::fitting,
 };
 
-/// The lines that are no rows: the cluster, a blank one, the heading, and what is left out.
+/// The lines other than table rows: the cluster summary, a blank line, the heading, and the note on omitted queues.
 const OTHER_LINES: usize = 4;
 
 /// `left_out` queues are not in `queues`. With a screen, those that do not fit are left out too.
@@ -68,7 +68,7 @@ fn short_age(time: SystemTime) -> String {
     format!("{}{unit}", seconds / length)
 }
 
-/// Returns one line about the cluster and what is wrong with it.
+/// Returns one line about the cluster and its faults.
 fn cluster(topology: &Topology) -> String {
     let members: Vec<_> =
         topology.nodes.iter().filter(|node| node.standing != MemberState::Invited).collect();

@@ -28,7 +28,7 @@ pub(crate) enum JwtCommand {
         #[arg(value_parser = subject)]
         subject: String,
     },
-    /// Take a subject away from a user, and end the streams that were opened with it.
+    /// Remove a subject from a user, and end the streams that were opened with it.
     Remove {
         /// The user.
         user: String,
@@ -54,7 +54,7 @@ pub(super) async fn run(client: &Client, command: JwtCommand, output: &Output) -
     Ok(output.result(&value, || format!("JWT subjects of {user}: {}", text(&subjects)))?)
 }
 
-/// Returns the subjects of a user; `None` if the node is too old to tell.
+/// Returns the subjects of a user; `None` if the node is too old to report them.
 pub(super) async fn subjects_of(client: &Client, user: &str) -> Result<Option<Vec<String>>, Error> {
     match client.jwt_subjects(user).await {
         Err(error) if error.reason() == Reason::NodeTooOld => Ok(None),

@@ -102,7 +102,7 @@ pub(crate) enum TokenCommand {
     Create {
         /// The user whom the token logs in as.
         user: String,
-        /// A name to tell the token from the user's others.
+        /// A name that distinguishes the token from the user's others.
         name: String,
         /// How long the token is valid, such as 90d [default: until it is revoked]
         #[arg(long, value_name = "DURATION", value_parser = token_ttl)]
@@ -205,7 +205,8 @@ async fn create(
     if !jwt_subjects.is_empty()
         && let Err(refused) = client.set_jwt_subjects(name, jwt_subjects).await
     {
-        // Otherwise it would have its name as a subject, which these were to replace.
+        // Clear the subjects. Otherwise the user's name would remain a subject, although the given ones were meant to
+        // replace it.
         client.set_jwt_subjects(name, &[] as &[&str]).await.ok();
         return Err(refused).context("the user did not get its JWT subjects; see `skein user jwt add`");
     }

@@ -1,4 +1,5 @@
-//! Plans users and permissions. Where Skein cannot grant exactly what RabbitMQ does, it grants less, or says so.
+//! Plans users and permissions. Where Skein cannot grant the same rights as RabbitMQ, it grants fewer, or reports the
+//! difference.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ pub(in crate::import) enum Password {
     Hashed { salt: Vec<u8>, digest: Vec<u8> },
 }
 
-/// Why a password cannot be taken over.
+/// Why a password cannot be imported.
 enum PasswordError {
     /// Its hash is of this kind.
     Algorithm(String),
@@ -106,7 +107,7 @@ impl Planner<'_> {
             let why = format!("hashes of {algorithm} are not accepted; set one with skein user set-password");
             self.add("password", name, None, Action::Skip(why));
         }
-        // Every user may read the management API, as far as its permissions go.
+        // Every user may read the management API, within its permissions.
         for tag in user
             .tags
             .iter()
@@ -122,7 +123,8 @@ impl Planner<'_> {
     }
 }
 
-/// The hash counts if there are both, as in RabbitMQ. Old releases do not name the algorithm, but the length tells it.
+/// As in RabbitMQ, the hash takes precedence over a plain password. Old releases do not name the algorithm, but the
+/// length identifies it.
 fn password(user: &file::User) -> Result<Option<Password>, PasswordError> {
     let Some(hash) = user.password_hash.as_ref().filter(|hash| !hash.is_empty()) else {
         let password = user.password.clone().filter(|password| !password.is_empty());

@@ -1,4 +1,4 @@
-//! Decides what each definition becomes, or why it does not, without asking the cluster.
+//! Decides how each definition is imported, or why it is not, without asking the cluster.
 
 mod access;
 #[cfg(test)]
@@ -31,10 +31,10 @@ const ABOUT_THE_FILE: [&str; 8] = [
 /// The keys with which the export of one virtual host describes it.
 const ABOUT_THE_VHOST: [&str; 5] = ["metadata", "description", "tags", "default_queue_type", "limits"];
 
-/// All steps, each list in the order in which they are taken.
+/// All steps, each list in execution order.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// Virtual hosts, users, permissions, and what is skipped outside of any virtual host.
+    /// Virtual hosts, users, permissions, and the skipped definitions outside of any virtual host.
     pub(super) cluster: Vec<Step>,
     /// Default queue types, policies, exchanges, queues and bindings, by namespace.
     pub(super) namespaces: BTreeMap<String, Vec<Step>>,
@@ -54,9 +54,9 @@ pub(super) struct Step {
 
 #[derive(PartialEq, Eq)]
 pub(super) enum Action {
-    /// Skein has no such thing, for this reason.
+    /// Skein has no equivalent, for this reason.
     Skip(String),
-    /// Applications would miss it, and it cannot be imported, for this reason.
+    /// Applications need the definition, but it cannot be imported, for this reason.
     Fail(String),
     Namespace,
     DefaultQueueType(QueueType),
@@ -75,7 +75,7 @@ struct Planner<'a> {
     /// Whether the file has both `/` and `default`, which would be one namespace.
     has_clash: bool,
     steps: Vec<Step>,
-    /// Where each step is, by kind, namespace and name.
+    /// The index of each step, by kind, namespace and name.
     places: BTreeMap<(&'static str, Option<String>, String), usize>,
 }
 
@@ -215,7 +215,7 @@ fn vhosts_of(definitions: &Definitions) -> BTreeSet<Option<&str>> {
     all
 }
 
-/// Returns the short name of a queue type, which some releases export as that of its module; `None` if it is not set.
+/// Returns the short name of a queue type, which some releases export as a module name; `None` if it is not set.
 fn queue_type(exported: &str) -> Option<&str> {
     let name = exported.trim_start_matches("rabbit_").trim_end_matches("_queue");
     (!["", "undefined"].contains(&name)).then_some(name)

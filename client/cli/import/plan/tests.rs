@@ -1,4 +1,4 @@
-//! Tests of what definitions become.
+//! Tests how definitions are turned into import steps.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde_json::json;

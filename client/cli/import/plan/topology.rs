@@ -36,7 +36,7 @@ impl Planner<'_> {
         definitions.bindings.iter().flatten().for_each(|binding| self.add_binding(binding));
     }
 
-    /// A policy keeps the keys that Skein supports: queues would otherwise lose these too.
+    /// Imports a policy with the keys that Skein supports. Skipping the whole policy would make queues lose those too.
     fn add_policy(&mut self, defined: &file::Policy) {
         let (vhost, name) = (defined.vhost.as_deref(), &defined.name);
         let (supported, others): (Map<String, Value>, Map<String, Value>) =

@@ -1,4 +1,5 @@
-//! Tells whether new settings may delete messages that a queue has. The console's `deletion.js` has the same rules.
+//! Determines whether new settings may delete messages that a queue has. The console's `deletion.js` has the same
+//! rules.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,9 +22,10 @@ struct RetentionRules {
     parking: Parking,
     max_deliveries: u32,
     has_dead_letter_queue: bool,
-    /// The topic and the key of its dead-letter route, and whether that holds what it leads nowhere.
+    /// The topic and the key of its dead-letter route, and whether the route retains unroutable dead letters.
     route: Option<(String, Option<Vec<u8>>, bool)>,
-    /// Of a queue that may have an active segment, which its limits and compaction spare.
+    /// The Kafka configuration of a queue that may have an active segment, which is exempt from its limits and
+    /// compaction.
     topic_config: Option<BTreeMap<String, String>>,
 }
 

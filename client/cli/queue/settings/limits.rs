@@ -1,4 +1,4 @@
-//! Says which settings nodes refuse, in the names and units of the options.
+//! Explains which settings nodes refuse, in the names and units of the options.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const MULTIPLIER_MAX: u32 = 100;
 pub(crate) fn check(args: &CreateArgs) -> Result<(), String> {
     let (given, extra) = (&args.settings, &args.settings.extra);
     check_ranges(given)?;
-    // Kafka has no limit.
+    // Kafka's `retention.ms` has no upper limit.
     if extra.kafka_config.iter().all(|(name, _)| name != "retention.ms") {
         check_span("max-age", given.max_age, Duration::ZERO, YEAR)?;
     }
@@ -57,7 +57,7 @@ pub(crate) fn check(args: &CreateArgs) -> Result<(), String> {
     refusals.into_iter().find(|(applies, _)| *applies).map_or(Ok(()), |(_, why)| Err(why.to_owned()))
 }
 
-/// Checks what does not depend on other settings.
+/// Checks the range of each setting, independently of the others.
 pub(in crate::queue) fn check_ranges(given: &SettingsArgs) -> Result<(), String> {
     let parking = match given.parking {
         Some(Parking::For(time)) => Some(time),
