@@ -26,8 +26,8 @@ async fn main() -> anyhow::Result<()> {
             batch.message_count(),
             batch.first_offset()
         )?;
-        // Acks the whole batch. Not waiting for the answer lets acks gather; if an ack is lost, its messages come
-        // again.
+        // Acks the whole batch. Not awaiting the answer lets acks be coalesced; if an ack is lost, its messages are
+        // redelivered.
         drop(batch.ack());
     }
     Ok(())

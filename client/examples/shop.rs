@@ -48,7 +48,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates queues that keep everything for the groups that will read them, whether their services are up or not.
+/// Creates queues that retain all messages for the groups that will read them, whether their services are up or not.
 async fn open_queues(client: &Client) -> anyhow::Result<()> {
     for queue in ["shop.orders", "shop.products", "shop.tax"] {
         client.create_queue(queue, QueueSettings::default()).await?;
@@ -104,7 +104,7 @@ async fn take_orders_late(client: Client, group: &'static str) -> anyhow::Result
     take_orders(client, group).await
 }
 
-/// A service that gets only the products that its group wants.
+/// A service that gets only the products that match its group's filter.
 async fn take_products(client: Client, group: &'static str, count: usize) -> anyhow::Result<()> {
     let mut consumer = client.consumer("shop.products", group).build().await?;
     let seen = take(&mut consumer, count).await?;
@@ -160,7 +160,7 @@ async fn take(consumer: &mut Consumer, count: usize) -> anyhow::Result<BTreeSet<
 }
 
 /// Acks a message that was handled. Returns `false` if a node died and the ack may not have counted: the message may
-/// then come again, and is recognized by its offset.
+/// then be redelivered, and is recognized by its offset.
 async fn settle(delivery: &Delivery) -> anyhow::Result<bool> {
     match delivery.ack().await {
         Ok(()) => Ok(true),

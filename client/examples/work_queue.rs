@@ -1,4 +1,4 @@
-//! Workers that share a queue, retry what fails, and give up after five attempts:
+//! Workers that share a queue, retry failed jobs, and dead-letter them after five attempts:
 //! `cargo run --example work_queue -- 127.0.0.1:7101`.
 
 use std::{
@@ -29,7 +29,7 @@ async fn main() -> anyhow::Result<()> {
 
     let mut workers = JoinSet::new();
     for worker in 0..WORKERS {
-        // A worker that takes one picture at a time leaves the others to its colleagues.
+        // With a credit of one, a worker leaves the other pictures to the other workers.
         let consumer = client.consumer("resize", "workers").credit_messages(1).build().await?;
         workers.spawn(work(worker, consumer));
     }

@@ -103,7 +103,7 @@ async fn nodes_come_and_go_and_lead_nothing() {
     let removed = skein_json(&cluster, &["cluster", "remove", "7"]).await;
     assert_eq!(removed, [json!({ "node_id": 7, "removed": true })]);
 
-    // A node was removed while a shard still has a replica there: the wait times out, and tells what is left.
+    // A node was removed while a shard still has a replica there: the wait times out, and reports the remaining work.
     skein(&cluster, &["cluster", "remove", "2"]).await;
     let waited = skein_with_input(&cluster, &["cluster", "wait", "--timeout", "100ms"], "").await;
     let why = String::from_utf8(waited.stderr).unwrap();

@@ -1,4 +1,4 @@
-//! A cluster of two nodes that share one memory: queues, topology, and failures on demand.
+//! A mock cluster of two nodes with shared state: queues, topology, and injected failures.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,12 +29,12 @@ pub(crate) const SHARD: u32 = 1;
 
 pub(crate) type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// State shared by all nodes, and the failures that they were told to cause.
+/// State shared by all nodes, including the failures to inject.
 pub(crate) struct Shared {
     pub(crate) state: Mutex<State>,
-    /// Counts up to end all streams.
+    /// Incremented to end all streams.
     pub(crate) streams_end: watch::Sender<u64>,
-    /// Counts up when there may be something to deliver.
+    /// Incremented when there may be something to deliver.
     pub(crate) changes: watch::Sender<u64>,
     pub(crate) confirms_released: Notify,
     pub(crate) topology: watch::Sender<broker::Topology>,
@@ -49,7 +49,7 @@ pub(crate) struct State {
     pub(crate) holds_confirms: bool,
     /// Whether settlements are carried out but not answered.
     pub(crate) holds_answers: bool,
-    /// Whether leases outlive their stream, for a consumer that comes back.
+    /// Whether leases outlive their stream, for a consumer that reconnects.
     pub(crate) resumes: bool,
     /// The address of every node that a publish stream was opened at, in order.
     pub(crate) publish_streams: Vec<String>,
@@ -92,7 +92,7 @@ pub(crate) struct Group {
     pub(crate) returned: BTreeMap<u64, u32>,
     pub(crate) leased: BTreeMap<u64, u32>,
     pub(crate) acked: Vec<u64>,
-    /// Messages that were given back, with the delay in milliseconds that the consumer asked for.
+    /// Nacked messages, with the delay in milliseconds that the consumer asked for.
     pub(crate) nacked: Vec<(u64, Option<u32>)>,
     /// Messages whose leases were extended, once for each time.
     pub(crate) extended: Vec<u64>,

@@ -1,4 +1,4 @@
-//! How the test's nodes deliver messages.
+//! The delivery of messages by the mock nodes.
 
 use std::cmp::Reverse;
 
@@ -243,7 +243,7 @@ fn serve(
     UnboundedReceiverStream::new(outgoing)
 }
 
-/// Gives back the messages that a leaving consumer has not looked at, as if they had not been delivered to it.
+/// Returns a leaving consumer's unread messages to the queue, as if they had not been delivered.
 fn give_back_unseen(node: &Node, subscribe: &node::Subscribe, leave: &node::Leave, held: &mut Vec<u64>) {
     let mut state = node.shared.state();
     let queue = state.queues.get_mut(&subscribe.queue);
@@ -261,7 +261,7 @@ fn give_back_unseen(node: &Node, subscribe: &node::Subscribe, leave: &node::Leav
     });
 }
 
-/// Returns what became of the messages that a consumer held on a stream that ended.
+/// Returns the current state of the messages that a consumer had unacked on a stream that ended.
 fn subscribed(node: &Node, subscribe: &node::Subscribe, held: &mut Vec<u64>) -> node::Subscribed {
     let state = node.shared.state();
     let queue = state.queues.get(&subscribe.queue);

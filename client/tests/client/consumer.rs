@@ -109,7 +109,7 @@ async fn a_lost_stream_delivers_again_and_old_leases_are_lost() {
         while acked(&cluster).len() < 10 {
             let delivery = next(&mut consumer).await;
             attempts.insert(delivery.offset.get(), delivery.attempt);
-            // Some messages from the lost stream were acked in time; the others come again.
+            // Some messages from the lost stream were acked in time; the others are redelivered.
             let _ = delivery.ack().await;
         }
     })
@@ -247,7 +247,7 @@ async fn a_dropped_consumer_sends_its_acks_and_returns_the_rest() {
         rest.push((delivery.offset.get(), delivery.attempt));
     }
     rest.sort_unstable();
-    // Only the message that was looked at counts as delivered before.
+    // Only the message that was read counts as delivered before.
     let attempt = |offset| if offset == seen.offset.get() { 2 } else { 1 };
     assert_eq!(rest, (2..10).map(|offset| (offset, attempt(offset))).collect::<Vec<_>>());
 }

@@ -1,5 +1,5 @@
-//! Tests the client and the command line against nodes that speak the protocol and misbehave on demand. What real nodes
-//! do is tested elsewhere, with real nodes.
+//! Tests the client and the command line against nodes that speak the protocol and misbehave on demand. The behaviour
+//! of real nodes is tested elsewhere.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

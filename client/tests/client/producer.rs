@@ -138,7 +138,7 @@ async fn a_forwarded_stream_stays_while_its_leader_is_unreachable() {
     cluster.stop(0);
     for round in 1..10 {
         offsets(send(&producer, round..round + 1).await).await;
-        // The other node tells that the stopped node leads again.
+        // The other node reports that the stopped node leads again.
         cluster.set_leader(Some(1), u64::from(round) + 1);
         soon("the news", client.topology()).await.unwrap();
     }

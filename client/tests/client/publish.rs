@@ -1,4 +1,4 @@
-//! How the test's nodes take messages.
+//! The handling of publishes by the mock nodes.
 
 use futures::{Stream, StreamExt};
 use prost::Message as _;

@@ -1,4 +1,4 @@
-//! How the test's nodes keep queues and groups.
+//! The queues and groups of the mock nodes.
 
 use skein_proto::broker::{self, Reason, position, queues_server};
 use tonic::{Code, Request, Response, Status};

@@ -1,5 +1,5 @@
-//! Tests that a client stays with the cluster it was given, among nodes that take any call: those of the first release
-//! do not look at which cluster a call is meant for.
+//! Tests that a client stays with the cluster that it was given, even if nodes accept any call: nodes of the first
+//! release do not check which cluster a call is meant for.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn is_untouched(cluster: &Cluster) -> bool {
     state.queues.get("orders").is_some_and(|queue| queue.batches.is_empty()) && state.subscribed.is_empty()
 }
 
-/// Passes connections on to where `target` says, and closes them when that changes.
+/// Forwards connections to `target`, and closes them when it changes.
 async fn port_forward(listener: TcpListener, mut target: watch::Receiver<String>) {
     let mut connections = JoinSet::new();
     loop {
@@ -51,7 +51,7 @@ async fn advertised_addresses_at_which_another_cluster_listens_are_not_used() {
             node.grpc_address.clone_from(address);
         }
     });
-    // Not the leader, so that the client looks for a better way.
+    // Not the leader, so that the client looks for a better route.
     let client = Client::connect([&meant.addresses[1]]).await.unwrap();
     client.send("orders", vec![Message::new("one")]).await.unwrap();
     let producer = client.producer("orders").build().await.unwrap();

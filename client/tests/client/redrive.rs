@@ -1,4 +1,4 @@
-//! Tests a redrive against nodes that lack the call. What it does is tested with real nodes.
+//! Tests a redrive against nodes that lack the call. The redrive itself is tested with real nodes.
 
 use skein_client::{QueueSettings, Reason, RedriveError, RedriveOptions};
 

@@ -97,7 +97,7 @@ async fn an_answer_that_nobody_waits_for_holds_up_no_server() {
     let (_cluster, client, serving) = start().await;
     let lost = Message::new("a").reply_to("gone");
     client.send("tax", vec![lost, Message::new("b")]).await.unwrap();
-    // The answer is larger than any queue takes.
+    // The answer is larger than any queue accepts.
     client.send("tax", vec![Message::new("long".repeat(700_000)).reply_to("orders")]).await.unwrap();
     let requester = client.requester().await.unwrap();
     let answer = soon("an answer", requester.request("tax", Message::new("c"), TIMEOUT)).await;

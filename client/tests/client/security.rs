@@ -21,7 +21,7 @@ use super::{
     soon,
 };
 
-/// Far beyond the patience of [`soon`]: a failure that is retried until a timeout fails the test.
+/// Far beyond the timeout of [`soon`]: a failure that is retried until a timeout fails the test.
 const NEVER: Duration = Duration::from_secs(3_600);
 
 const HOST: &str = "127.0.0.1";
@@ -29,7 +29,7 @@ const VALID: (i32, i32) = (2000, 4000);
 
 struct Authority(CertifiedIssuer<'static, KeyPair>);
 
-/// Ends TLS in front of a node. Closes its connections when it gets another certificate.
+/// Terminates TLS in front of a node. Closes its connections when it gets another certificate.
 struct Proxy {
     address: String,
     acceptor: watch::Sender<TlsAcceptor>,

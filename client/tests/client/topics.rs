@@ -1,4 +1,4 @@
-//! The test's nodes know no topics. What real nodes do with topics is tested elsewhere, with real nodes.
+//! The mock nodes have no topics. Topics are tested elsewhere, with real nodes.
 
 use skein_proto::broker::{self, Reason, topics_server};
 use tonic::{Code, Request, Response, Status};
