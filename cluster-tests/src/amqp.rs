@@ -1,4 +1,4 @@
-//! Connects to nodes by AMQP, with a client that we did not write.
+//! Connects to nodes over AMQP, with a third-party client.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -8,7 +8,7 @@ use tokio::{io, net::TcpListener, task::JoinSet};
 
 use crate::{cluster::Cluster, tls::Connector};
 
-/// Nodes on a network of their own see the AMQP clients come from another host.
+/// Lets `guest` log in from any host: for nodes on their own network, the AMQP clients are remote.
 pub(crate) const ADMITS_GUEST: &str = "[amqp]\nguest = \"anywhere\"\n";
 
 /// Connects to a node of an open cluster as `guest`.
@@ -29,8 +29,8 @@ pub async fn connect_to(url: &str) -> Result<Connection> {
         .context("cannot connect by AMQP")
 }
 
-/// Returns a local address whose connections reach `node` by TLS, since the client is built without. It lasts as
-/// long as `tasks`.
+/// Returns a local address that tunnels connections to `node` over TLS, since the client is built without TLS. The
+/// tunnel lasts as long as `tasks`.
 ///
 /// # Errors
 /// When no port is free.
@@ -50,7 +50,7 @@ pub async fn tls_tunnel(
                 let mut secure = connector.connect(&node.ip().to_string(), node.port()).await?;
                 anyhow::Ok(io::copy_bidirectional(&mut plain, &mut secure).await?)
             });
-            // The client sees how its connection has ended.
+            // A relay's result can be ignored: the client sees how its connection ended.
             while relays.try_join_next().is_some() {}
         }
     });

@@ -13,7 +13,7 @@ pub const ARRIVES_WITHIN: Duration = Duration::from_secs(15);
 /// How long to wait before concluding that no message comes.
 pub const QUIET: Duration = Duration::from_millis(700);
 
-/// The pause before something that was refused is tried again.
+/// The pause before a refused call is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Returns the next message.
@@ -39,7 +39,7 @@ pub async fn take_bodies(consumer: &mut Consumer, count: usize) -> Result<Vec<St
     Ok(bodies)
 }
 
-/// Returns the bodies of all messages that a queue has, and takes none of them.
+/// Returns the bodies of all messages in a queue, without consuming them.
 ///
 /// # Errors
 /// When they cannot be read.
@@ -70,10 +70,10 @@ pub async fn send(client: &Client, queue: &str, bodies: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Hands the leadership of a shard over, again if the node is not ready for it yet.
+/// Transfers the leadership of a shard to a node, and retries while the node is not ready.
 ///
 /// # Errors
-/// When it does not lead within [`ARRIVES_WITHIN`].
+/// When the transfer does not succeed within [`ARRIVES_WITHIN`].
 pub async fn hand_over(client: &Client, shard: ShardId, to: u64) -> Result<()> {
     let deadline = Instant::now() + ARRIVES_WITHIN;
     loop {

@@ -1,7 +1,8 @@
-//! Injects faults into a cluster under load, judges what its clients saw, and measures how long they waited.
+//! Injects faults into a cluster under load, checks the clients' history, and measures how long the clients waited.
 //!
-//! Faults of every kind are drawn from a seed and happen one after the other, now and then two at once, and one time in
-//! four after some seconds of calm. Or each fault happens alone, in turn, to see what it does to publishers.
+//! Faults of every kind are drawn from a seed and injected one after the other, sometimes two at once, and one time in
+//! four after some seconds without faults. Alternatively, each fault is injected alone, in turn, to measure its effect
+//! on publishers.
 
 mod amqp;
 pub mod contained;
@@ -61,22 +62,22 @@ use crate::{
 #[deprecated(note = "use `FaultPlan`")]
 pub type Course = FaultPlan;
 
-/// Limit for starting, draining and asking every replica, on top of the time of the faults.
+/// Timeout for starting, draining and comparing the replicas, in addition to the time of the faults.
 const OVERHEAD: Duration = Duration::from_secs(240);
 
 /// Publishing resumes within this time after a fault that a majority survived.
 const RESUME_LIMIT: Duration = Duration::from_secs(30);
 
-/// A node that takes another one's place has all its replicas within this time.
+/// A replacement node has all its replicas within this time.
 const REPLACE_LIMIT: Duration = Duration::from_secs(60);
 
-/// Within this time after a fault, all nodes hear each other again, and every shard has a leader.
+/// Within this time after a fault, all nodes reach each other again, and every shard has a leader.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
-/// Confirms to wait for before a fault: enough that it meets publishes, deliveries and acks under way.
+/// Confirms to wait for before a fault: enough that publishes, deliveries and acks are in flight when it begins.
 const WARM_UP_CONFIRMS: usize = 200;
 
-/// This many confirms show that a majority carries on.
+/// This many confirms show that a majority still makes progress.
 const CARRIES_ON_CONFIRMS: usize = 50;
 
 /// Waits are counted from a fault's beginning to this long after it was healed: leaders move then as well.
@@ -88,31 +89,31 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a node runs before it dies again in a restart storm: drawn, so that it dies at any point of its start.
 const STORM_MS: std::ops::Range<u64> = 0..1_000;
 
-/// How far ahead a clock is set; back if negative. A message that is returned meanwhile may wait that long.
+/// The offset of a skewed clock; negative values set it back. A message that is nacked meanwhile may wait that long.
 const CLOCK_AHEAD_MS: std::ops::Range<i64> = -20_000..20_000;
 
-/// How many of a hundred packets a bad switch loses.
+/// The percentage of packets that a bad switch loses.
 const LOST_PERCENT: u8 = 5;
 
 /// Replicas of each shard after [`Fault::Replicas`] has raised their number.
 const MORE_REPLICAS: u32 = 5;
 
-/// The share of deliveries that has to be judged in a run with faults of every kind.
+/// The share of deliveries that must be judged, rather than excused, in a run with faults of every kind.
 const JUDGED_MIN: Floor = Floor::Percent(10);
 
-/// The queues whose leaders are hit.
+/// The queues whose leaders the faults target.
 const QUEUES: [&str; 2] = ["orders", "invoices"];
 
-/// Injects faults under load, and judges what clients saw. The report tells what happened, even if the run failed.
+/// Injects faults under load, and checks the clients' history. Returns a report even if the run failed.
 ///
 /// # Errors
-/// With the violations found, or why the run could not show that all is well.
+/// With the violations found, or the reason why the run was inconclusive.
 pub async fn run(plan: &FaultPlan) -> Result<Report, (Report, String)> {
     run_on(Setup::default(), plan, &[]).await
 }
 
-/// Like [`run`], on a cluster with TLS, where the load is that of users with permissions and no role. Their
-/// tokens expire, and their passwords are rotated.
+/// Like [`run`], on a cluster with TLS, where the clients log in as users with permissions and no role. Their tokens
+/// expire, and their passwords are rotated.
 ///
 /// # Errors
 /// Like [`run`].
@@ -145,7 +146,7 @@ async fn run_on(base: Setup, plan: &FaultPlan, gray: &[GrayFault]) -> Result<Rep
                 work.0.add(&rule.plan(), seed).await?;
             }
         }
-        // A choice of faults may hit every shard all the time.
+        // Only the full set of faults has a floor: a subset may disturb every shard all the time.
         if plan.order == Order::Drawn && plan.faults == Fault::among(plan.nodes) {
             for property in [Property::RedeliveryJustified, Property::DeliveredInOrder] {
                 scenario.recorder.require_judged(property, JUDGED_MIN);
@@ -174,7 +175,7 @@ async fn run_on(base: Setup, plan: &FaultPlan, gray: &[GrayFault]) -> Result<Rep
             rotation.as_ref().map_or(Ok(()), |rotation| rotation.check(plan.length))?;
             gray::run_faults(scenario, gray).await?;
             load.stop().await?;
-            // Everything that was published should be delivered from here on, so it is judged even if another check
+            // From here on, every published message should be delivered, so the history is judged even if another check
             // fails.
             let keyed = chaos.keyed.finish().await.context("the queue with partitions");
             let transacted = transactions.finish(DELIVERY_TIMEOUT / 2).await.context("the transactions");
@@ -197,11 +198,11 @@ async fn run_on(base: Setup, plan: &FaultPlan, gray: &[GrayFault]) -> Result<Rep
 }
 
 fn setup_for(base: Setup, plan: &FaultPlan, jwt_section: &str) -> Setup {
-    // Links, machines and networks take time of their own, so a cluster has only those that its faults need.
+    // Links, machines and networks cost time, so a cluster has only those that its faults need.
     let links = base.links || plan.faults.iter().any(|fault| fault.needs_links());
     let machines = plan.faults.iter().any(|fault| fault.needs_machines());
     let network = base.network || plan.faults.iter().any(|fault| fault.needs_network());
-    // With odd seeds, nodes have no memory for where messages lie, and read that from checkpoints.
+    // With odd seeds, nodes have no page memory, and read the locations of messages from checkpoints.
     let pages = if plan.seed % 2 == 1 { NO_PAGE_MEMORY } else { "" };
     let settings = [pages, ADMITS_GUEST, if base.is_secure() { jwt_section } else { "" }].concat();
     Setup { node_count: plan.nodes, links, machines, network, settings, ..base.with_default_timers() }
@@ -218,7 +219,7 @@ struct Chaos {
     drained: Option<u64>,
     /// Replicas of each shard, once their number was changed.
     replicas: Option<u32>,
-    /// Whether a node has taken another one's place.
+    /// Whether a node has been replaced.
     has_replaced: bool,
     /// A probe for each of [`QUEUES`].
     probes: Vec<Probe>,
@@ -226,7 +227,7 @@ struct Chaos {
 
 /// The nodes that a fault may hit.
 struct Targets {
-    /// The index in [`QUEUES`] of the queue whose leader is hit.
+    /// The index in [`QUEUES`] of the queue whose leader is targeted.
     queue: usize,
     leader: u64,
     follower: u64,
@@ -249,7 +250,7 @@ impl Chaos {
         }
     }
 
-    /// Makes the faults of a plan happen, round by round.
+    /// Injects the faults of a plan, round by round.
     async fn run_faults(
         &mut self,
         scenario: &mut Scenario,
@@ -277,7 +278,7 @@ impl Chaos {
         Ok(())
     }
 
-    /// Makes the faults of one round happen, and heals them.
+    /// Injects the faults of one round, and heals them.
     async fn let_happen(
         &mut self,
         scenario: &mut Scenario,
@@ -290,8 +291,7 @@ impl Chaos {
         if let Some(second) = second {
             let both = || format!("{fault} and {second}");
             match self.inject(scenario, second, random).await {
-                // While the catalog's leader and another node do not hear each other, this fault has to wait: `heal`
-                // repeats it.
+                // This fault may fail while the catalog's leader and another node are partitioned: `heal` repeats it.
                 Err(error) if second.may_have_to_wait() && error.is::<skein_client::Error>() => {}
                 injected => drop(injected.with_context(both)?),
             }
@@ -308,7 +308,7 @@ impl Chaos {
         Ok(Event { fault: Some(fault), second, queue: Some(queue), begun, lifted, ended })
     }
 
-    /// Injects a fault. Returns the index of the queue whose leader is hit.
+    /// Injects a fault. Returns the index of the queue whose leader is targeted.
     async fn inject(
         &mut self,
         scenario: &mut Scenario,
@@ -423,7 +423,7 @@ impl Chaos {
         Ok(scenario.client().await?.set_replicas(replicas).await?)
     }
 
-    /// Ends all faults, and waits until the cluster is whole.
+    /// Ends all faults, and waits until the cluster is healthy.
     async fn heal(&mut self, scenario: &mut Scenario) -> Result<()> {
         let recorder = scenario.recorder.clone();
         for node_id in std::mem::take(&mut self.paused) {

@@ -1,4 +1,4 @@
-//! Makes nodes save checkpoints, compare them and purge their logs at once, which by themselves they do every 30 s.
+//! Makes nodes save checkpoints, compare them and purge their logs now, instead of every 30 s.
 
 use std::{
     collections::BTreeSet,
@@ -18,13 +18,13 @@ use crate::{by_hand::hand_over, cluster::Cluster, wait};
 /// Every replica has saved a checkpoint within this time after it was asked to.
 const SAVE_LIMIT: Duration = Duration::from_secs(20);
 
-/// A leader that was asked for a mark may just have been handing over.
+/// The request for a mark is repeated: the leader may have been transferring its leadership.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(3);
 
 /// Makes a shard's leader write a mark, at which its replicas are compared. Waits until all of them have saved it.
 ///
 /// # Errors
-/// When they do not in time.
+/// When a replica does not save it in time.
 pub async fn mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
     let mut before = 0;
     for node_id in cluster.running() {
@@ -93,7 +93,7 @@ pub async fn compare(cluster: &Cluster) -> Result<()> {
 /// Like [`mark`], without waiting for the checkpoints.
 ///
 /// # Errors
-/// When the shard has no leader, or that does not answer.
+/// When the shard has no leader, or the leader does not answer.
 pub async fn ask_for_mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
     // A leadership transfer returns before the new leader has won, and only a leader writes a mark.
     let leader = wait::until("a leader that a quorum confirms", SAVE_LIMIT, async || {
@@ -115,7 +115,7 @@ pub async fn ask_for_mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
 /// checkpoint.
 ///
 /// # Errors
-/// When a node does not in time.
+/// When a node does not finish in time.
 pub async fn purge(cluster: &Cluster, shard_id: u32) -> Result<()> {
     let client = cluster.admin_client().await?;
     for node_id in cluster.running() {

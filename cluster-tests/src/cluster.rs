@@ -48,28 +48,28 @@ use crate::{
     wait,
 };
 
-/// How many clusters run at a time: two cores carry this many, with three nodes and their load each, without elections
-/// caused by starvation.
+/// How many clusters run at a time: two cores can run this many, with three nodes and their load each, without
+/// elections caused by CPU starvation.
 const CLUSTERS_MAX: usize = 2;
 static CLUSTERS: Semaphore = Semaphore::const_new(CLUSTERS_MAX);
 
-/// A leader exists within this time, as long as a majority is there.
+/// A leader is elected within this time, as long as a majority is running.
 pub const LEADER_LIMIT: Duration = Duration::from_secs(15);
 
-/// A node that was asked to leave has left within this time.
+/// A graceful shutdown takes at most this long.
 pub const LEAVE_LIMIT: Duration = Duration::from_secs(20);
 
-/// The name of the data directory, which lies beside the configuration.
+/// The name of the data directory, which is next to the configuration file.
 const DATA_DIR: &str = "data";
 
 /// Node processes with their directories. Dropping the cluster ends the processes and deletes everything.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The frozen disks, by node. Declared, and so thawed, before the nodes are killed.
+    /// The frozen disks, by node. Declared before `nodes`, so that they are thawed before the nodes are killed.
     frozen: Mutex<BTreeMap<u64, Freeze>>,
     nodes: BTreeMap<u64, Node>,
     links: Option<Links>,
-    /// Declared, and so dropped, after the nodes that run there.
+    /// Declared after `nodes`, so that it is dropped after the processes that use it.
     network: Option<Network>,
     security: Option<Security>,
     dir: TempDir,
@@ -97,7 +97,7 @@ struct Node {
     variables: Vec<(&'static str, &'static str)>,
     /// The node program to run instead of this build's.
     program: Option<PathBuf>,
-    /// The disk that the data directory lies on. Declared, and so dropped, after the process that uses it.
+    /// The disk of the data directory. Declared after `process`, so that it is dropped after the process that uses it.
     mount: Option<Mount>,
 }
 
@@ -151,7 +151,7 @@ impl Cluster {
     /// Makes the directories, configurations and networks of a cluster of this kind, and starts no node.
     ///
     /// # Errors
-    /// When a node's disk cannot be mounted, or the like.
+    /// When a node's disk cannot be mounted, or another part of the setup fails.
     pub async fn prepare(setup: &Setup) -> Result<Self> {
         Self::prepare_seeded(setup, scenario::seed()).await
     }
@@ -237,14 +237,14 @@ impl Cluster {
         self.zones.iter().copied().cycle().nth(usize::try_from(node_id).ok()?.checked_sub(1)?)
     }
 
-    /// Returns the gRPC addresses of all nodes, as clients take them.
+    /// Returns the gRPC addresses of all nodes, in the format that clients accept.
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.values().map(|node| node.grpc.to_string()).collect()
     }
 
-    /// Returns a connection to one node, which comes back by itself after a restart. It speaks TLS if the cluster is
-    /// secure, and has no credentials.
+    /// Returns a channel to one node, which reconnects after a restart. It uses TLS if the cluster is secure, and has
+    /// no credentials.
     ///
     /// # Errors
     /// When there is no such node.
@@ -284,10 +284,10 @@ impl Cluster {
         self.take_process(node_id)?.kill()
     }
 
-    /// Asks a node to drain and leave, and waits until it has ended.
+    /// Shuts a node down gracefully, and waits until it has exited.
     ///
     /// # Errors
-    /// When it is not running, or does not leave within [`LEAVE_LIMIT`].
+    /// When it is not running, or does not exit within [`LEAVE_LIMIT`].
     pub async fn terminate(&mut self, node_id: u64) -> Result<ExitStatus> {
         let process = self.take_process(node_id)?;
         process.terminate(LEAVE_LIMIT).await.with_context(|| format!("node {node_id}"))
@@ -296,7 +296,7 @@ impl Cluster {
     /// Starts a node that is not running, on the data it left.
     ///
     /// # Errors
-    /// When it cannot be started, or runs.
+    /// When it cannot be started, or is already running.
     pub fn restart(&mut self, node_id: u64) -> Result<()> {
         let node = self.nodes.get_mut(&node_id).context("no such node")?;
         node.start(None).with_context(|| format!("node {node_id}"))
@@ -333,7 +333,7 @@ impl Cluster {
     /// Makes a node lead a queue's shard.
     ///
     /// # Errors
-    /// When it does not within [`LEADER_LIMIT`].
+    /// When the node is not the leader within [`LEADER_LIMIT`].
     pub async fn make_leader(&self, queue: &str, node_id: u64) -> Result<()> {
         let shard_id = self.shard_of(queue).await?;
         wait::until(&format!("node {node_id} to lead {queue}"), LEADER_LIMIT, async || {
@@ -406,7 +406,7 @@ impl Cluster {
         Ok(status)
     }
 
-    /// Returns what a node has logged since it was last started.
+    /// Returns a node's log output since it was last started.
     ///
     /// # Errors
     /// When its log cannot be read.
@@ -437,7 +437,7 @@ impl Cluster {
             .with_context(|| format!("node {node_id}"))
     }
 
-    /// Returns the status and the text with which a running node answers a GET of the administrator.
+    /// Sends a GET to a running node as the administrator, and returns the status and the text of the response.
     ///
     /// # Errors
     /// When the node does not answer.
@@ -457,7 +457,7 @@ impl Cluster {
     }
 
     /// Freezes a node's disk, so that its writes block, until [`Cluster::thaw_disk`]. Ending the node, dropping the
-    /// cluster and the death of this process thaw it too. The node's log output lies elsewhere.
+    /// cluster and the death of this process thaw it too. The node's log output is on another disk.
     ///
     /// # Errors
     /// When its disk is not of the kind [`Ext4`](crate::mount::DiskKind::Ext4), or is frozen already.
@@ -489,7 +489,7 @@ impl Cluster {
         node.mount.as_mut().with_context(|| format!("node {node_id} has no disk of its own"))?.remount()
     }
 
-    /// Returns the node that says that it leads a queue's shard, in the newest term that any node knows.
+    /// Returns the node that reports itself as the leader of a queue's shard, in the newest term that any node knows.
     ///
     /// # Errors
     /// When there is none within [`LEADER_LIMIT`].
@@ -546,7 +546,7 @@ impl Cluster {
         let Self { nodes, dir, .. } = self;
         for Node { process, mount, .. } in nodes.into_values() {
             drop(process);
-            // If this fails, there is less to inspect, and no caller to tell.
+            // A failure only leaves less to inspect, and there is no caller to report it to.
             let _ = mount.map(Mount::keep);
         }
         dir.keep()
@@ -582,7 +582,7 @@ impl Cluster {
     fn settings_of(&self, node_id: u64, settings: &str) -> String {
         let settings = if self.has_default_timers { settings } else { &timers::configure(settings) };
         let zone = self.zone(node_id).map(|zone| format!("\n[node]\nzone = {zone:?}\n"));
-        // Tests that read from the disk, or bound memory, must not depend on the machine's.
+        // Tests that read from the disk, or bound memory, must not depend on how much memory the machine has.
         let settings = &setup::add_setting(settings, "log", "cache_bytes = 33554432");
         threads::configure(settings, self.seed, node_id) + &zone.unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! Runs a cluster in containers, as `deploy/` sets it up, disturbs it, and removes it whatever happens.
+//! Runs a cluster in containers, as `deploy/` sets it up, injects faults, and always removes it afterwards.
 
 use std::{
     collections::BTreeMap,
@@ -51,7 +51,7 @@ pub struct Containers {
 /// Everything that must be removed in the end. It is known before any of it exists.
 #[derive(Debug)]
 struct Project {
-    /// The name of the project, of its image, and of the container that takes addresses.
+    /// The name of the project, of its image, and of the container that occupies a freed address.
     name: String,
     compose: &'static [&'static str],
     /// The Compose file, in `deploy/`.
@@ -176,7 +176,7 @@ impl Containers {
         self.nodes.values().map(|node| node.grpc.to_string()).collect()
     }
 
-    /// Returns connections from the host to every node, which come back by themselves. Must run within a tokio runtime.
+    /// Returns channels from the host to every node, which reconnect by themselves. Must run within a tokio runtime.
     ///
     /// # Errors
     /// When an address is invalid.
@@ -204,7 +204,7 @@ impl Containers {
         Ok(())
     }
 
-    /// Returns the node that leads a queue's shard, as a client outside the containers hears.
+    /// Returns the node that leads a queue's shard, as reported to a client outside the containers.
     ///
     /// # Errors
     /// When there is none within [`LEADER_LIMIT`].
@@ -251,8 +251,8 @@ impl Containers {
     /// When it cannot be started, or has the same address.
     pub async fn start_elsewhere(&self, node_id: u64, before: &str) -> Result<()> {
         let Project { name, .. } = &self.project;
-        // This container takes the address that has become free. It runs a whole cluster, for want of a smaller program
-        // that stays.
+        // This container occupies the address that has become free. It runs a one-node cluster, because the image has
+        // no smaller long-running program.
         let taker = ["run", "--detach", "--name", name, "--network", &self.network, "--tmpfs", "/tmp", name];
         self.docker(&[&taker[..], &["dev", "--nodes", "1"]].concat()).await?;
         self.start(node_id).await?;
@@ -273,8 +273,7 @@ impl Containers {
         Ok(address)
     }
 
-    /// Pauses a node without ending it. This takes a signal, since engines that run in a container themselves cannot
-    /// freeze containers.
+    /// Pauses a node. This uses a signal, since engines that run in a container themselves cannot freeze containers.
     ///
     /// # Errors
     /// When it is not running.
@@ -307,7 +306,7 @@ impl Containers {
         self.docker(&["network", "connect", "--alias", &name, &self.network, container]).await
     }
 
-    /// Asks a node to leave, and checks that it ends with exit code 0.
+    /// Shuts a node down gracefully, and checks that it exits with code 0.
     ///
     /// # Errors
     /// When it ends with another code, as when the engine had to kill it.
@@ -318,7 +317,7 @@ impl Containers {
         Ok(())
     }
 
-    /// Removes a node's container and its volume, as if its machine had burnt down.
+    /// Removes a node's container and its volume, as if its machine were lost.
     ///
     /// # Errors
     /// When the engine refuses.
@@ -419,7 +418,7 @@ impl Drop for Project {
         let taker = docker(&["rm", "--force", "--volumes", &self.name]);
         let image = docker(&["rmi", "--force", &self.name]);
         for mut command in [taker, down, image] {
-            // Some of these may not exist, and no caller is left to hear of a failure.
+            // Some of these may not exist, and there is no caller to report a failure to.
             let _ = command.stdin(Stdio::null()).output();
         }
     }
@@ -433,7 +432,7 @@ fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy")
 }
 
-/// Runs a program to its end, and returns what it prints. Its complaints on standard error are part of the error.
+/// Runs a program to completion, and returns its standard output. If it fails, the error includes its standard error.
 async fn run(command: &mut Command) -> Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let arguments: Vec<_> = command.get_args().map(|argument| argument.to_string_lossy()).collect();

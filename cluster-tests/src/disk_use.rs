@@ -1,4 +1,4 @@
-//! Compares the disk space that a node's log takes with what is still needed of the log.
+//! Compares the disk space that a node's log takes with the size of its live data.
 
 use std::{fs, os::unix::fs::MetadataExt as _, time::Duration};
 
@@ -10,12 +10,11 @@ use crate::{cluster::Cluster, wait};
 /// The size of a block in `st_blocks`, whatever the file system's own block size.
 const BLOCK_BYTES: u64 = 512;
 
-/// Segments of which less than half is needed are rewritten, so the log takes at most twice the bytes that are needed.
+/// Segments with less than half live data are compacted, so the log takes at most twice the live bytes.
 const LIVE_FACTOR: u64 = 2;
 
-/// How many segments may stay although they hold nothing that is needed: the segment being written, the one prepared to
-/// follow it, a spare, and one with the last entries of the shards, which raft keeps until it is told that all replicas
-/// have them.
+/// How many segments may remain without live data: the segment being written, the one prepared to follow it, a spare,
+/// and one with the last entries of the shards, which raft retains until it learns that all replicas have them.
 const SEGMENTS_EXTRA: u64 = 4;
 
 /// Returns the bytes that a node's log takes on the disk, reserved space included.
@@ -46,7 +45,7 @@ fn segments(cluster: &Cluster, node_id: u64) -> Result<Vec<u64>> {
     Ok(files.filter_map(|file| file.ok()?.file_name().to_str()?.strip_suffix(".seg")?.parse().ok()).collect())
 }
 
-/// Returns the bytes of all messages that are kept, as a node counts them.
+/// Returns the bytes of all stored messages, as a node counts them.
 ///
 /// # Errors
 /// When it does not answer.
@@ -58,8 +57,8 @@ pub async fn live_bytes(cluster: &Cluster, node_id: u64) -> Result<u64> {
     Ok(answer.queues.into_iter().map(|queue| queue.counts.unwrap_or_default().bytes).sum())
 }
 
-/// Waits until every running node's log takes no more than is promised: twice what is needed, `lag_bytes` for nodes
-/// that are away, and [`SEGMENTS_EXTRA`] segments.
+/// Waits until every running node's log is within its guaranteed size: twice the live bytes, `lag_bytes` for nodes that
+/// are down, and [`SEGMENTS_EXTRA`] segments.
 ///
 /// # Errors
 /// When a log still takes more after `limit`.

@@ -1,5 +1,5 @@
-//! Data directories that earlier versions wrote, each with what that version said about it. Today's node must say the
-//! same.
+//! Data directories that earlier versions wrote, each with that version's answers to a list of queries. The current
+//! node must give the same answers.
 //!
 //! A fixture is a folder in `fixtures/` with an archive and a transcript. The node's clock is set to the time of the
 //! writing, so schedules, times to live and deduplication windows never run out.
@@ -31,13 +31,13 @@ use crate::{
 const ARCHIVE: &str = "data.tar.gz";
 const TRANSCRIPT: &str = "transcript.json";
 
-/// When the writing of every fixture begins by the node's clock: 2026-01-01T00:00:00Z.
+/// The node's time when the writing of every fixture begins: 2026-01-01T00:00:00Z.
 const WRITTEN_AT_MS: i64 = 1_767_225_600_000;
 
-/// By the node's clock, the writing has ended by then.
+/// By the node's clock, writing a fixture ends within this many seconds.
 const HELD_AFTER_S: i64 = 600;
 
-/// A node saves checkpoints every 30 s, and does not tell.
+/// A node saves checkpoints every 30 s, and does not report when it does.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(34);
 
 /// Limit for one command.
@@ -51,7 +51,7 @@ const STRING_BYTES_MAX: usize = 200;
 
 const NODE: u64 = 1;
 
-/// One start of the node, and what it was asked.
+/// One start of the node, and the queries that it answered.
 #[derive(Debug, Serialize, Deserialize)]
 struct Opening {
     /// The node's clock, in seconds after [`WRITTEN_AT_MS`].
@@ -74,10 +74,10 @@ pub fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
 }
 
-/// Opens a fixture with these programs, and compares all that they say with its transcript.
+/// Opens a fixture with these programs, and compares all their answers with its transcript.
 ///
 /// # Errors
-/// When the node does not start, or an answer differs. Keys that were added since are no difference.
+/// When the node does not start, or an answer differs. Keys that were added since do not count as differences.
 pub async fn compare(fixture: &Path, programs: &Programs) -> Result<()> {
     let transcript: Vec<Opening> = serde_json::from_slice(&fs::read(fixture.join(TRANSCRIPT))?)?;
     ensure!(!transcript.is_empty(), "the transcript is empty");
@@ -104,7 +104,7 @@ pub async fn open_held(fixture: &Path) -> Result<Cluster> {
     Ok(node.cluster)
 }
 
-/// Writes a fixture with these programs, as `fixtures/script.txt` says.
+/// Writes a fixture with these programs, by running `fixtures/script.txt`.
 ///
 /// # Errors
 /// When a command fails, or the directory lacks a sealed segment, a checkpoint or a tail of the log.
@@ -152,7 +152,7 @@ impl<'a> LoneNode<'a> {
     async fn prepare(programs: &'a Programs) -> Result<Self> {
         let settings = "[log]\nsegment_bytes = 16777216\n".to_owned();
         let mut setup = Setup { node_count: 1, shards: 2, settings, machines: true, ..Setup::default() };
-        // Older versions would refuse the setting.
+        // An environment variable, because older versions would refuse the setting in the configuration file.
         setup.variables.push(("SKEIN_ZONE", "north"));
         let mut cluster = Cluster::prepare(&setup).await?;
         cluster.set_program(NODE, Some(&programs.node))?;
@@ -188,7 +188,7 @@ impl<'a> LoneNode<'a> {
         self.cluster.terminate(NODE).await?;
         let added = self.cluster.running();
         self.run(command).await?;
-        // A checkpoint, and the purge after it.
+        // Wait for a checkpoint, and for the purge after it.
         time::sleep(2 * CHECKPOINT_WAIT).await;
         self.cluster.heal().await?;
         for node_id in added {
@@ -255,7 +255,7 @@ impl<'a> LoneNode<'a> {
         Ok(())
     }
 
-    /// Returns what `dump` says of the stopped node. It fails if anything is damaged.
+    /// Returns the output of `dump` for the stopped node. Fails if anything is damaged.
     async fn dump(&self) -> Result<Value> {
         let mut dump = Command::new(&self.programs.node);
         dump.args(["dump", "--json"]).arg(self.cluster.data_dir(NODE)?);
@@ -275,7 +275,7 @@ async fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Checks that opening the directory takes a sealed segment, and each shard's checkpoint and the tail of its log.
+/// Checks that opening the directory reads a sealed segment, and each shard's checkpoint and the tail of its log.
 fn check_coverage(dump: &Value) -> Result<()> {
     let all = |key: &str| dump[key].as_array().into_iter().flatten();
     ensure!(all("segments").any(|segment| segment["stage"] == "sealed"), "no segment is sealed: {dump}");
@@ -304,7 +304,7 @@ fn abridge(value: &mut Value, ignored: &[String]) {
     }
 }
 
-/// Returns the path to the first thing in `found` that is not as `recorded`, and how it differs.
+/// Returns the path to the first value in `found` that differs from `recorded`, and how it differs.
 fn difference(recorded: &Value, found: &Value) -> Option<String> {
     match (recorded, found) {
         (Value::Object(recorded), Value::Object(found)) => recorded.iter().find_map(|(key, value)| {

@@ -1,5 +1,5 @@
-//! Holds what a run did and saw: every call as invoke and return on one monotonic clock, every delivery, every fault.
-//! Checks read it; nothing here judges.
+//! The history of a run: every call as invoke and return on one monotonic clock, every delivery, and every fault. This
+//! is only data; the checks read it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,11 +15,11 @@ use crate::{
 /// Time since the run began, on the harness's monotonic clock.
 pub type Moment = Duration;
 
-/// How long the effects of a disturbance may show: reconnects, held back messages, leaders that move home.
+/// How long the effects of a disturbance may last: reconnects, withheld messages, leaders that move back.
 pub const DISTURBANCE_LASTS: Duration = Duration::from_secs(5);
 
-/// After a clock was set, the cluster's time may be wrong for this long. The clock is set right again within seconds,
-/// but the cluster's time never goes back: it stands still until the time that the clock was set to has come.
+/// After a clock was skewed, the cluster's time may be wrong for this long. The clock is corrected within seconds, but
+/// the cluster's time never goes back: it is frozen until real time catches up.
 pub const CLOCKS_WRONG_LAST: Duration = Duration::from_secs(30);
 
 /// A whole run.
@@ -31,31 +31,31 @@ pub struct History {
     pub deliveries: Vec<Delivery>,
     /// Settlements, in the order in which they were invoked.
     pub settlements: Vec<Settlement>,
-    /// Moves of groups, in the order in which they were invoked.
+    /// Seeks of groups, in the order in which they were invoked.
     pub seeks: Vec<Seek>,
-    /// The leaders' views of each queue, once all was calm.
+    /// The leaders' views of each queue, after all activity had stopped.
     pub views: Vec<View>,
-    /// Each node's counts, once all was calm.
+    /// Each node's counts, after all activity had stopped.
     pub counts: Vec<Counts>,
     /// Events after which connections break and leaders change.
     pub disturbances: Vec<FaultEvent>,
-    /// When nodes' clocks were set wrong.
+    /// When nodes' clocks were skewed.
     pub clocks_set: Vec<Moment>,
     /// The additional guarantees of queues.
     pub rules: BTreeMap<String, Rule>,
     /// Groups that read their queue from its first message to its last.
     pub readers: BTreeSet<Reader>,
-    /// Queues that keep every message, since one of their groups never acks.
+    /// Queues that retain every message, since one of their groups never acks.
     pub kept: BTreeSet<String>,
     /// The dead-letter queue of each queue that has one.
     pub dead_letter_queues: BTreeMap<String, String>,
-    /// How long a consumer may hold a message.
+    /// The duration of a consumer's lease on a message.
     pub lease: Duration,
-    /// Faults that the run promised to inject.
+    /// Faults that must happen for the run to pass.
     pub faults_required: BTreeSet<&'static str>,
     /// Faults that happened.
     pub faults_done: BTreeSet<&'static str>,
-    /// Why the run could not be brought to its end, if it could not.
+    /// The reasons why the run could not be completed, if any.
     pub unfinished: Vec<String>,
 }
 
@@ -75,7 +75,7 @@ pub enum Outcome<T> {
 pub struct Publish {
     /// The message.
     pub identity: Identity,
-    /// How it should be handled.
+    /// Its delivery options.
     pub wishes: MessageOptions,
     /// When the call began.
     pub invoked: Moment,
@@ -105,7 +105,7 @@ pub struct Delivery {
     pub offset: u64,
     /// 1 when delivered for the first time.
     pub attempt: u32,
-    /// Which message it is, as its body says.
+    /// The identity that is stamped in its body.
     pub identity: Result<Identity, Garbled>,
     /// When the consumer got it.
     pub received: Moment,
@@ -118,7 +118,7 @@ pub enum SettlementKind {
     Ack,
     /// The message should be delivered again.
     Nack,
-    /// The message is given up, and should never be delivered again.
+    /// The message is dead, and should never be delivered again.
     Reject,
 }
 
@@ -141,7 +141,7 @@ pub struct Settlement {
     pub outcome: Outcome<()>,
 }
 
-/// One move of a group to another place of its queue.
+/// One seek of a group to another offset of its queue.
 #[derive(Debug, Clone)]
 pub struct Seek {
     /// The group.
@@ -156,7 +156,7 @@ pub struct Seek {
     pub outcome: Outcome<()>,
 }
 
-/// A queue as one leader showed it to a browser.
+/// The contents of a queue, as browsed on one leader.
 #[derive(Debug, Clone)]
 pub struct View {
     /// The leader that served it.
@@ -180,12 +180,12 @@ pub struct Counts {
     pub figures: BTreeMap<String, u64>,
 }
 
-/// Something after which connections break and leaders change.
+/// An event after which connections break and leaders change.
 #[derive(Debug, Clone)]
 pub struct FaultEvent {
     /// When it began.
     pub at: Moment,
-    /// What it was.
+    /// Its description.
     pub what: String,
 }
 
@@ -193,7 +193,7 @@ pub struct FaultEvent {
 #[deprecated(note = "use `FaultEvent`")]
 pub type Disturbance = FaultEvent;
 
-/// One statement about which message lies at which offset.
+/// One observation of a message at an offset.
 #[derive(Debug, Clone, Copy)]
 pub struct Sighting<'a> {
     /// The queue in which it was seen.
@@ -202,11 +202,11 @@ pub struct Sighting<'a> {
     pub offset: u64,
     /// The message.
     pub identity: &'a Identity,
-    /// The statement itself.
+    /// The event in which it was seen.
     pub source: SightingSource<'a>,
 }
 
-/// The source of a statement about where a message lies.
+/// The event in which a message was seen at an offset.
 #[derive(Debug, Clone, Copy)]
 pub enum SightingSource<'a> {
     /// The confirm of its publish.
@@ -218,10 +218,10 @@ pub enum SightingSource<'a> {
 }
 
 impl History {
-    /// Returns every statement about which message lies where. Bodies that cannot be read make none.
+    /// Returns every observation of a message at an offset. Bodies that cannot be read are skipped.
     pub fn sightings(&self) -> impl Iterator<Item = Sighting<'_>> {
         let confirms = self.publishes.iter().filter_map(|publish| match publish.outcome {
-            // With message ids, a duplicate is confirmed with an offset at which no message lies.
+            // With message ids, a duplicate is confirmed with an offset at which no message is stored.
             _ if self.rule(&publish.identity.queue) == Some(Rule::Ids) => None,
             Outcome::Ok(offset) => Some(Sighting {
                 queue: &publish.identity.queue,
@@ -258,13 +258,12 @@ impl History {
         self.rules.get(queue).copied()
     }
 
-    /// Returns the queues that promise this.
+    /// Returns the queues that have this guarantee.
     pub fn ruled(&self, rule: Rule) -> impl Iterator<Item = &str> {
         self.rules.iter().filter(move |(_, promised)| **promised == rule).map(|(queue, _)| queue.as_str())
     }
 
-    /// Returns the messages of a queue that were given up, each with its offset among the dead letters, as the last
-    /// node that was asked reported them.
+    /// Returns the dead letters of a queue, each with its offset in the dead-letter queue, from the latest view of it.
     pub fn given_up(&self, queue: &str) -> impl Iterator<Item = (u64, &Identity)> {
         let graveyard = self.dead_letter_queues.get(queue);
         let view = self.views.iter().rev().find(|view| Some(&view.queue) == graveyard);
@@ -272,7 +271,7 @@ impl History {
         contents.filter_map(|(offset, identity)| Some((*offset, identity.as_ref().ok()?)))
     }
 
-    /// Whether a node was asked which messages of a queue were given up.
+    /// Whether the history has a view of a queue's dead-letter queue.
     #[must_use]
     pub fn given_up_is_known(&self, queue: &str) -> bool {
         let graveyard = self.dead_letter_queues.get(queue);

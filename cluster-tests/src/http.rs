@@ -17,7 +17,7 @@ use crate::tls::Connector;
 /// An answer comes within this time.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
-/// The most bytes of an answer: more than a node has to say about 256 shards.
+/// The largest response: more than a node reports about 256 shards.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// How requests are sent. By default in plain text, and without credentials.

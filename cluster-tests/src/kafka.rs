@@ -1,4 +1,4 @@
-//! Speaks Kafka's protocol to nodes, one request at a time, with a codec that we did not write.
+//! A Kafka client that sends one request at a time, with a third-party codec.
 
 mod offsets;
 mod records;
@@ -41,13 +41,13 @@ pub struct Connection {
     received: i32,
 }
 
-/// Returns a text as requests have it.
+/// Converts a string to the type that requests use.
 #[must_use]
 pub fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
-/// Returns the name of a topic as requests have it.
+/// Converts a topic name to the type that requests use.
 #[must_use]
 pub fn topic(name: &str) -> TopicName {
     TopicName(text(name))
@@ -56,7 +56,7 @@ pub fn topic(name: &str) -> TopicName {
 /// Connects to a node, with TLS if the cluster is secure, and does not log in.
 ///
 /// # Errors
-/// When the node takes no connection.
+/// When the node does not accept the connection.
 pub async fn connect(cluster: &Cluster, node_id: u64) -> Result<Connection> {
     let tls = cluster.security().map(|security| security.connector(None)).transpose()?;
     Connection::open(cluster.kafka_address(node_id)?, tls.as_ref()).await
@@ -66,7 +66,7 @@ impl Connection {
     /// Connects to an address.
     ///
     /// # Errors
-    /// When nothing takes the connection.
+    /// When the connection is not accepted.
     pub async fn open(address: SocketAddr, tls: Option<&Connector>) -> Result<Self> {
         let stream: Box<dyn Stream> = match tls {
             Some(tls) => Box::new(tls.connect(&address.ip().to_string(), address.port()).await?),
@@ -98,7 +98,7 @@ impl Connection {
         self.authenticate(format!("\0{user}\0{password}")).await.map(drop)
     }
 
-    /// Logs in by SASL OAUTHBEARER, or logs in again. Returns the milliseconds within which to do that again.
+    /// Logs in by SASL OAUTHBEARER, or reauthenticates. Returns the session's lifetime in milliseconds.
     ///
     /// # Errors
     /// When the node refuses, with its message.
@@ -145,7 +145,7 @@ impl Connection {
         self.send_frame(&frame).await
     }
 
-    /// Reads the next response, which must be to a later request than the last one was.
+    /// Reads the next response, which must answer a later request than the previous response did.
     ///
     /// # Errors
     /// When the connection ends, or the response is malformed.
@@ -162,7 +162,7 @@ impl Connection {
         Ok(response)
     }
 
-    /// Sends any bytes behind their length.
+    /// Sends arbitrary bytes with a length prefix.
     ///
     /// # Errors
     /// When the connection ends.

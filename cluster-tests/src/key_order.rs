@@ -16,8 +16,8 @@ use crate::{by_hand::body, wait};
 /// How long a consumer waits for a message before it checks whether all are done.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Keeps track of which messages of each key are done: a consumer has acked them, and no consumer has got them again
-/// since. Clones are cheap, and share what they know.
+/// Tracks which messages of each key are done: a consumer has acked them, and no consumer has received them again
+/// since. Clones are cheap, and share their state.
 #[derive(Debug, Clone)]
 pub struct KeyOrder {
     keys: usize,
@@ -49,7 +49,7 @@ impl KeyOrder {
         Self { keys, nack_delay: Duration::from_millis(30), allows_stale: false, progress: Arc::default() }
     }
 
-    /// Allows for wrong clocks, by nacking without a delay, and for deposed leaders, whose deliveries undo no ack.
+    /// Tolerates skewed clocks, by nacking without a delay, and deposed leaders, whose deliveries then undo no ack.
     #[must_use]
     pub fn under_any_fault(self) -> Self {
         Self { nack_delay: Duration::ZERO, allows_stale: true, ..self }
@@ -60,16 +60,16 @@ impl KeyOrder {
         self.with(|progress| progress.messages_per_key = Some(messages_per_key));
     }
 
-    /// Returns the messages at a place in the order of their keys, one for each key.
+    /// Returns one message for each key, at position `place` in that key's order.
     pub fn messages(&self, place: usize) -> impl Iterator<Item = Message> + use<> {
         (0..self.keys).map(move |key| Message::new(place.to_string()).key(format!("customer-{key}")))
     }
 
-    /// Publishes each key's messages at these places, with this long between one place and the next. Many are on their
-    /// way at any time.
+    /// Publishes each key's messages at these positions, with `interval` between two positions. It does not wait for
+    /// confirms.
     ///
     /// # Errors
-    /// When the producer takes no more.
+    /// When the producer accepts no more messages.
     pub async fn publish(&self, producer: &Producer, places: Range<usize>, interval: Duration) -> Result<()> {
         for place in places {
             for message in self.messages(place) {
@@ -106,7 +106,7 @@ impl KeyOrder {
         Ok(())
     }
 
-    /// Judges what was delivered since the last call.
+    /// Checks the deliveries since the last call.
     ///
     /// # Errors
     /// When messages came before earlier ones of their keys were done.

@@ -1,6 +1,6 @@
-//! Runs real Skein clusters under faults, and checks what they did.
+//! Runs real Skein clusters under faults, and checks their behaviour.
 //!
-//! A run is a [`history::History`]; [`checks::judge`] decides whether the broker kept its promises in it.
+//! A run is recorded as a [`history::History`]; [`checks::judge`] decides whether the broker met its guarantees in it.
 //! `docs/testing.md` explains how the pieces fit, and how to repeat a run that failed.
 
 pub mod amqp;

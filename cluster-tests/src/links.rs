@@ -1,9 +1,9 @@
 //! Links every node to every other one through this process, so that each direction can be cut or slowed down. No
 //! privileges are needed.
 //!
-//! A cut link is as silent as a cable that was pulled out: bytes and ends of connections are held back, and arrive when
-//! the link is healed, as TCP would send them again. A node whose process has died refuses connections through its
-//! links, too, unless they are told to behave like TCP relays.
+//! A cut link is as silent as an unplugged cable: bytes and connection closes are buffered, and arrive when the link is
+//! healed, as if TCP had retransmitted them. A node whose process has died refuses connections through its links, too,
+//! unless they are set to behave like TCP relays.
 
 use std::{
     collections::BTreeMap,
@@ -27,21 +27,21 @@ use tokio::{
     time::{self, Instant},
 };
 
-/// How often to look at a node that takes no connections.
+/// How often to poll a node that refuses connections.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The most bytes that pass at once.
+/// The most bytes that are forwarded at once.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The most chunks of a connection that are under way in one direction. A sender with more must wait.
+/// The most chunks of a connection that are in flight in one direction. A sender with more must wait.
 const CHUNKS_MAX: usize = 256;
 
-/// How bytes go from one node to another.
+/// The state of a link in one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
-    /// Whether they arrive at all.
+    /// Whether bytes arrive at all.
     pub passes: bool,
-    /// How long they take.
+    /// How long bytes take to arrive.
     pub delay: Duration,
 }
 
@@ -58,7 +58,7 @@ impl Flow {
     }
 }
 
-/// The links between nodes. Dropping this ends all that passes through them.
+/// The links between nodes. Dropping this ends all traffic through them.
 #[derive(Debug)]
 pub struct Links {
     flows: Flows,
@@ -70,7 +70,7 @@ pub struct Links {
     _tasks: JoinSet<()>,
 }
 
-/// How bytes go from one node to another, by the ids of both.
+/// The flow from one node to another, by the ids of both.
 type Flows = Arc<BTreeMap<(u64, u64), watch::Sender<Flow>>>;
 
 /// The link for connections that one node makes to another one.
@@ -120,36 +120,36 @@ impl Links {
         self.addresses.get(&(from, to)).copied()
     }
 
-    /// Sets how bytes go from one node to another, whichever of them has made the connection.
+    /// Sets the flow from one node to another, whichever of them opened the connection.
     pub fn set(&self, from: u64, to: u64, flow: Flow) {
         if let Some(known) = self.flows.get(&(from, to)) {
             known.send_replace(flow);
         }
     }
 
-    /// Sets how bytes go between two nodes, in both directions.
+    /// Sets the flow between two nodes, in both directions.
     pub fn set_both(&self, one: u64, other: u64, flow: Flow) {
         self.set(one, other, flow);
         self.set(other, one, flow);
     }
 
-    /// Sets how bytes go from all other nodes to this one.
+    /// Sets the flow from all other nodes to this one.
     pub fn set_to(&self, node: u64, flow: Flow) {
         self.set_where(|(_, to)| to == node, flow);
     }
 
-    /// Sets how bytes go from this node to all others.
+    /// Sets the flow from this node to all others.
     pub fn set_from(&self, node: u64, flow: Flow) {
         self.set_where(|(from, _)| from == node, flow);
     }
 
-    /// Lets the links go on accepting connections for a node that has died, and close each at once, as sidecars and
+    /// Makes the links keep accepting connections for a node that has died, and close each at once, as sidecars and
     /// load balancers do.
     pub fn act_as_relays(&self) {
         self.are_relays.store(true, Ordering::Relaxed);
     }
 
-    /// Closes the connections that other nodes have made to this one, as a relay does that is reloaded.
+    /// Closes the connections that other nodes have made to this one, as a relay does when it is reloaded.
     pub fn drop_connections_to(&self, node: u64) {
         if let Some(drops) = self.drops.get(&node) {
             drops.send_replace(());
@@ -184,7 +184,7 @@ impl Link {
         }
     }
 
-    /// Passes connections on until the callee refuses one. From then on, callers are refused too, but not by a relay.
+    /// Forwards connections until the callee refuses one. From then on, callers are refused too, except in relay mode.
     async fn serve(&self, listener: TcpListener) {
         let mut connections = JoinSet::new();
         let (gone, mut is_gone) = mpsc::channel(1);
@@ -211,19 +211,19 @@ impl Link {
             }
         }
         drop(listener);
-        // Other connections may still be open: what was sent there has yet to arrive.
+        // Other connections may still be open, with data in flight.
         connections.detach_all();
     }
 }
 
-/// Connects a caller to its callee. An error means that the callee takes no connections.
+/// Connects a caller to its callee. An error means that the callee refuses connections.
 async fn join(
     caller: TcpStream,
     callee: SocketAddr,
     mut there: watch::Receiver<Flow>,
     back: watch::Receiver<Flow>,
 ) -> std::io::Result<()> {
-    // The callee does not hear of a connection while the link is cut.
+    // A new connection does not reach the callee while the link is cut.
     if there.wait_for(|flow| flow.passes).await.is_err() {
         return Ok(());
     }
@@ -243,7 +243,7 @@ async fn join(
     Ok(())
 }
 
-/// Passes bytes on in one direction, and finally the end of the stream.
+/// Forwards bytes in one direction, and finally the end of the stream.
 async fn pass(reads: OwnedReadHalf, mut writes: OwnedWriteHalf, mut flow: watch::Receiver<Flow>) {
     let (chunks, mut under_way) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
     let reader = read(reads, chunks, flow.clone());
@@ -257,7 +257,7 @@ async fn pass(reads: OwnedReadHalf, mut writes: OwnedWriteHalf, mut flow: watch:
                 return;
             }
         }
-        // An error means that the links are gone. The end of the stream is held back like any bytes.
+        // An error means that the links were dropped. A cut link delays the end of the stream like any bytes.
         if flow.wait_for(|flow| flow.passes).await.is_ok() {
             let _ = writes.shutdown().await;
         }
@@ -286,7 +286,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(10);
     const MOMENT: Duration = Duration::from_millis(100);
 
-    /// Returns a link from node 1 to node 2, which sends back what it receives.
+    /// Returns a link from node 1 to node 2, which is an echo server.
     async fn echo() -> (Links, SocketAddr, tokio::task::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let callee = listener.local_addr().unwrap();

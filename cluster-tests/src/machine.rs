@@ -1,5 +1,5 @@
-//! Gives a node a machine whose clock can be set and whose disk can be slowed down. The node itself is unchanged: what
-//! it asks the operating system for is answered by `machine.c`, which is preloaded into it.
+//! Gives a node a machine whose clock can be set and whose disk can be slowed down. The node itself is unchanged:
+//! `machine.c` is preloaded into it, and intercepts its calls to the operating system.
 
 use std::{
     env,
@@ -33,7 +33,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Returns a machine with the right time and an undelayed disk. What is changed later is kept in a file in `dir`.
+    /// Returns a machine with the correct time and an undelayed disk. Its settings are stored in a file in `dir`.
     ///
     /// # Errors
     /// When there is no C compiler, or the file cannot be written.
@@ -94,8 +94,7 @@ fn compile() -> Result<PathBuf> {
     if library.exists() {
         return Ok(library);
     }
-    // Other processes may be compiling it as well. Renaming it into place means that it is there as a whole, or not at
-    // all.
+    // Other processes may be compiling it as well, so it is renamed into place atomically.
     let work = tempfile::tempdir_in(dir).context("cannot make a directory")?;
     let (source, compiled) = (work.path().join("machine.c"), work.path().join("machine.so"));
     fs::write(&source, SOURCE).context("cannot write what is to be compiled")?;
@@ -131,7 +130,7 @@ mod tests {
             machine.set_clock(ahead_ms).unwrap();
             let real = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
             let off = time_on(&machine) - real - ahead_ms as f64 / 1_000.0;
-            // The difference is how long it takes to ask.
+            // The difference is the time that `date` takes to run.
             assert!((0.0..10.0).contains(&off), "{ahead_ms} ms ahead, and {off} s off");
         }
     }

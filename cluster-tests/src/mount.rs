@@ -1,5 +1,4 @@
-//! Mounts file systems for single nodes, to fill them, or make them lose what is not on disk, without harm to the
-//! machine.
+//! Mounts a file system for each node, which can be filled or made to lose unsynced data without harming the machine.
 
 use std::{
     fs::{self, File},
@@ -14,15 +13,15 @@ use anyhow::{Context as _, Result, ensure};
 /// Enough for a file system that is mounted only to see whether that works.
 const TRIAL_BYTES: u64 = 16 << 20;
 
-/// Freezes a file system, says so, and thaws it when standard input ends, as it does when the test is killed. Ten
-/// minutes are more than any test may take.
+/// Freezes a file system, prints an empty line, and thaws it when standard input ends, as it does when the test is
+/// killed. Ten minutes are more than any test may take.
 const FREEZE: &str = r#"trap '' HUP INT PIPE TERM
 fsfreeze --freeze "$0" || exit
 echo
 timeout --foreground --signal KILL 600 cat
 exec fsfreeze --unfreeze "$0""#;
 
-/// The kind of disk that a node's data lies on.
+/// The kind of disk that stores a node's data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DiskKind {
     /// On the disk of the temporary directory, like everything else.
@@ -33,9 +32,9 @@ pub enum DiskKind {
         /// Its size.
         bytes: u64,
     },
-    /// ext4 in a file. It can be frozen, or shut down, while the machine goes on.
+    /// ext4 in a file. It can be frozen, or shut down, without affecting the machine.
     Ext4 {
-        /// Its size. The file takes no more than what was written.
+        /// Its size. The file is sparse.
         bytes: u64,
     },
 }
@@ -92,11 +91,11 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Unmounts the file system and mounts it again, as a machine does that restarts.
+    /// Unmounts the file system and mounts it again, as in a reboot.
     ///
     /// # Errors
-    /// When a process uses it, when it cannot be mounted again, or when it is in memory, where nothing would be left of
-    /// it.
+    /// When a process uses it, when it cannot be mounted again, or when it is in memory, so that its contents would be
+    /// lost.
     pub fn remount(&mut self) -> Result<()> {
         ensure!(self.image.is_some(), "{} is in memory and would be gone", self.at.display());
         self.unmount()?;
@@ -115,7 +114,7 @@ impl Mount {
         let is_own = self.is_mounted && fs::metadata(&self.at)?.dev() != fs::metadata(image)?.dev();
         ensure!(is_own, "{} is not mounted", self.at.display());
         let mut command = Command::new("sh");
-        // In a process group of its own, it outlives a signal to the test's group.
+        // In its own process group, the watchdog survives a signal to the test's group.
         command.args(["-c", FREEZE]).arg(&self.at).process_group(0);
         let watchdog = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut freeze = Freeze { watchdog: watchdog.context("cannot run sh")? };
@@ -156,7 +155,7 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         if self.is_mounted && self.unmount().is_err() {
-            // It is unmounted as soon as no process uses it. No caller is left to hear of a failure.
+            // A lazy unmount completes once no process uses it. There is no caller to report a failure to.
             let _ = run(Command::new("umount").arg("--lazy").arg(&self.at));
         }
     }
@@ -170,12 +169,12 @@ pub(crate) struct Freeze {
 
 impl Drop for Freeze {
     fn drop(&mut self) {
-        // Waiting closes its standard input. It reports a failure itself, on standard error.
+        // Waiting closes the watchdog's standard input. The watchdog reports a failure itself, on standard error.
         let _ = self.watchdog.wait();
     }
 }
 
-/// Runs a program to its end. Its complaints on standard error are part of the error.
+/// Runs a program to completion. If it fails, the error includes its standard error.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {program}"))?;

@@ -1,7 +1,8 @@
-//! Gives each node a host of its own: a network namespace with an address, on one switch, where the kernel drops
-//! packets as it is told to. Lost packets are really lost, and TCP has to find out.
+//! Gives each node a host of its own: a network namespace with an address, on one switch, where the kernel can drop
+//! packets. Dropped packets are really lost, and TCP has to detect that.
 //!
-//! This takes root, `ip` and `nft`. The switch has a namespace as well, so that no rule of this machine is in the way.
+//! This needs root, `ip` and `nft`. The switch has a namespace as well, so that this machine's firewall rules do not
+//! apply.
 
 use std::{
     collections::BTreeMap,
@@ -13,10 +14,10 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-/// The addresses of RFC 2544, which are for measurements and nothing else.
+/// The addresses that RFC 2544 reserves for benchmarks.
 const NETWORK: [u8; 2] = [198, 18];
 
-/// The number of this process in each subnet. Nodes come after it.
+/// The host number of this process in each subnet. The nodes have higher ones.
 const OWN_HOST: u8 = 1;
 const FIRST_NODE: u8 = 10;
 
@@ -27,7 +28,7 @@ pub enum Passing {
     All,
     /// Some are lost, at random.
     Lossy {
-        /// How many of a hundred are lost.
+        /// The percentage that is lost.
         percent: u8,
     },
     /// None arrives.
@@ -58,7 +59,7 @@ pub struct Host {
 }
 
 impl Network {
-    /// Returns why there can be no such network here; `None` if there can.
+    /// Returns why this machine cannot have such a network; `None` if it can.
     #[must_use]
     pub fn unavailable() -> Option<String> {
         let lossy = Passing::Lossy { percent: 1 };
@@ -78,11 +79,11 @@ impl Network {
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let process = std::process::id();
         let [.., low] = process.to_be_bytes();
-        // Two test processes at a time may use the same subnet, one time in 256. Then this fails, and says so.
+        // Two concurrent test processes use the same subnet one time in 256. Then this fails with an error.
         let subnet = low.wrapping_add(number);
         let address = |host| Ipv4Addr::new(NETWORK[0], NETWORK[1], subnet, host);
         let name = |what: &str| format!("skein-{process}-{number}-{what}");
-        // If something fails, this is dropped, which removes what was created until then.
+        // If a step fails, dropping this removes everything that was created before.
         let mut network =
             Self { switch: name("switch"), own_address: address(OWN_HOST), hosts: BTreeMap::new() };
         let switch = network.switch.clone();
@@ -119,7 +120,7 @@ impl Network {
         self.hosts.get(&node_id)
     }
 
-    /// Gives a node's host to the node that takes its place.
+    /// Gives a node's host to the node that replaces it.
     pub fn hand_on(&mut self, gone: u64, node_id: u64) {
         if let Some(host) = self.hosts.remove(&gone) {
             self.hosts.insert(node_id, host);
@@ -154,8 +155,8 @@ impl Network {
         run(nft.args(["-f", "-"]), &rules)
     }
 
-    /// Makes the switch lose this many of a hundred packets on these paths, from sender to receiver, and none on
-    /// others. The sender's kernel does not learn of it, as it does when its own filter drops a packet.
+    /// Makes the switch drop this percentage of packets on these paths, from sender to receiver, and none on others.
+    /// The sender's kernel is not notified, as it would be if its own filter dropped a packet.
     pub(crate) fn lose_in_switch(&self, paths: &[(Party, Party)], percent: u8) -> Result<()> {
         let address = |party| match party {
             Party::Node(node_id) => self.host(node_id).map(Host::address).context("there is no such node"),
@@ -190,8 +191,7 @@ impl Host {
         self.address
     }
 
-    /// Returns a command that runs a program on this host. Its process is the program's own: what ends it ends the
-    /// program.
+    /// Returns a command that runs a program on this host. There is no wrapper process, so signals reach the program.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace]).arg(program);
@@ -215,7 +215,7 @@ fn run(command: &mut Command, input: &str) -> Result<()> {
         .spawn()
         .with_context(|| format!("cannot run {name}"))?;
     let mut stdin = child.stdin.take().context("it was to read")?;
-    // A program that does not read has failed, and says why.
+    // If the write fails, the program has failed, and its standard error has the reason.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let output = child.wait_with_output().with_context(|| format!("cannot wait for {name}"))?;

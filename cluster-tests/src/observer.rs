@@ -11,14 +11,14 @@ use tonic::transport::Channel;
 
 use crate::{recorder::Recorder, scopes::Scope};
 
-/// Often enough that a change is known before its effects have died down, and rarely enough to cost nothing.
+/// Often enough that a change is known before its effects are over, and rarely enough to cost almost nothing.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A change counts as having happened right after the previous look, since its effects may show before the next one. If
-/// a node has not answered for longer than this, the change counts as this old.
+/// A change is dated to the previous poll, since its effects may show before the next one. If a node has not answered
+/// for longer than this, the change is backdated by only this much.
 const UNSEEN_MAX: Duration = Duration::from_secs(1);
 
-/// A watch over the leaders, which ends when it is dropped.
+/// Polls nodes for their leaders until it is dropped.
 #[derive(Debug)]
 pub struct Observer {
     recorder: Recorder,
@@ -26,7 +26,7 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Starts to watch, by asking these nodes.
+    /// Starts polling these nodes.
     #[must_use]
     pub fn start(channels: Vec<Channel>, recorder: &Recorder) -> Self {
         let mut observer = Self { recorder: recorder.clone(), tasks: JoinSet::new() };
@@ -34,7 +34,7 @@ impl Observer {
         observer
     }
 
-    /// Asks another node as well.
+    /// Polls another node as well.
     pub fn add(&mut self, channel: Channel) {
         self.tasks.spawn(watch(channel, self.recorder.clone()));
     }

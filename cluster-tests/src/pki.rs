@@ -31,7 +31,7 @@ pub struct Identity {
     pub key: String,
 }
 
-/// A certificate's fields. Start from [`Profile::node`] or [`Profile::client`], and change what the test is about.
+/// A certificate's fields. Start from [`Profile::node`] or [`Profile::client`], and change the fields under test.
 #[derive(Debug, Clone)]
 pub struct Profile {
     /// The CN of the subject.

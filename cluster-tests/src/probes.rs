@@ -1,7 +1,7 @@
 //! Runs a publisher and a consumer of every protocol on every node, and records when each was served.
 //!
-//! Clients other than Skein's library go to the next node after an error. They time out only on a node that a fault
-//! has silenced, so a node that could send them away and does not holds them for ever.
+//! Clients other than Skein's library switch to the next node after an error. They time out only on a node that a fault
+//! has silenced, so a node that could disconnect them, and does not, blocks them for ever.
 
 mod clients;
 
@@ -31,7 +31,7 @@ const SERVED_MESSAGES: usize = 10;
 /// All clients of a healthy cluster are served within this time.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// The newest messages and errors that a probe remembers: those of ten minutes.
+/// How many messages, and how many errors, a probe remembers: those of the last ten minutes.
 const REMEMBERED_MAX: usize = 30_000;
 
 /// How a probe talks to the cluster.
@@ -86,7 +86,7 @@ struct Probe {
 
 #[derive(Default)]
 struct Track {
-    /// When each message was sent, and when it was confirmed or delivered. Both ascend.
+    /// When each message was sent, and when it was confirmed or delivered. Both times are in ascending order.
     served: VecDeque<(Moment, Moment)>,
     errors: VecDeque<String>,
 }
@@ -128,10 +128,10 @@ impl Probes {
     /// Waits until every client has had confirms or deliveries of messages that are sent from now on.
     ///
     /// # Errors
-    /// With the clients that have not within `limit`, and their last errors.
+    /// With the clients that were not served within `limit`, and their last errors.
     pub async fn wait_served(&self, limit: Duration) -> Result<()> {
         let since = self.clock.now();
-        // Kafka's clients must reach the leader themselves, and no node knows that they cannot.
+        // Kafka's clients must reach the leader directly, and no node can detect that they cannot.
         let excuses_kafka = matches!(*self.fault.borrow(), Some((GrayFault::NoClients, _)));
         wait::until("every client to be served", limit, async || {
             let mut stuck = String::new();
@@ -174,7 +174,7 @@ impl Probe {
         let mut fetch_offset = 0;
         let home = self.nodes.iter().position(|(node_id, _)| *node_id == self.home).unwrap_or_default();
         for &(node_id, address) in self.nodes.iter().cycle().skip(home) {
-            // As a load balancer would, so that no gap has the client's timeout in it twice.
+            // Skip a silent node, as a load balancer would, so that no gap includes the client's timeout twice.
             if is_silent(*self.fault.borrow(), node_id) {
                 continue;
             }
@@ -182,14 +182,14 @@ impl Probe {
             let error = format!("at {:.3?}, through node {node_id}: {error:#}", self.clock.now());
             remember(&mut self.track().errors, error);
             if self.protocol == Protocol::Library {
-                // The library has to get through every fault by itself.
+                // The library must survive every fault by itself, so it gets no new session.
                 return;
             }
             time::sleep(RECONNECT_AFTER).await;
         }
     }
 
-    /// Runs calls to a node, and gives up once that node has been silent for [`CLIENT_TIMEOUT`].
+    /// Runs calls to a node, and fails once that node has been silent for [`CLIENT_TIMEOUT`].
     async fn on_node<T>(&self, node_id: u64, calls: impl Future<Output = Result<T>>) -> Result<T> {
         let timeout = async {
             // An error means that the probes have been dropped.
@@ -202,7 +202,7 @@ impl Probe {
         }
     }
 
-    /// Returns the body of a new message, which says when it is sent.
+    /// Returns the body of a new message: the current time.
     fn body(&self) -> String {
         self.clock.now().as_micros().to_string()
     }

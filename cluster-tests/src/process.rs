@@ -1,4 +1,4 @@
-//! Starts a node process, ends it in every way there is, and never leaves it behind.
+//! Starts a node process, stops it in various ways, and never leaks it.
 
 use std::{
     env,
@@ -17,13 +17,13 @@ use crate::{machine::Machine, network::Host, wait};
 /// The environment variable that names a node program to test instead of the one that belongs to this build.
 const BINARY_VARIABLE: &str = "SKEIN_NODE_BIN";
 
-/// How much a node logs unless `RUST_LOG` says otherwise.
+/// The node's log filter, unless `RUST_LOG` is set.
 const DEFAULT_LOG_FILTER: &str = "info";
 
 /// How many lines at the end of a log are worth printing.
 const LOG_TAIL_LINES: usize = 60;
 
-/// The unit of processes' times, on every Linux.
+/// The unit of a process's CPU times, on every Linux.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// The environment that a node runs in.
@@ -49,7 +49,7 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Returns those of this build, brought up to date.
+    /// Returns the programs of this build, brought up to date.
     ///
     /// # Errors
     /// When they do not build.
@@ -57,7 +57,7 @@ impl Programs {
         Ok(Self { node: node_binary()?.to_owned(), command_line: command_line_binary()? })
     }
 
-    /// Returns those in a directory.
+    /// Returns the programs in a directory.
     ///
     /// # Errors
     /// When one is not there.
@@ -78,8 +78,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a node with this configuration, and with a token if it should join a cluster. Appends what the node logs
-    /// to a file.
+    /// Starts a node with this configuration, and with a token if it should join a cluster. Appends the node's log
+    /// output to a file.
     ///
     /// # Errors
     /// When there is no node binary, or it cannot be started.
@@ -130,10 +130,10 @@ impl Process {
         self.child.id()
     }
 
-    /// Returns how long processors have worked for the process.
+    /// Returns the CPU time that the process has used.
     ///
     /// # Errors
-    /// When the operating system does not say.
+    /// When the operating system does not report it.
     pub fn cpu_time(&self) -> Result<Duration> {
         let stat =
             fs::read_to_string(format!("/proc/{}/stat", self.id())).context("cannot read a node's times")?;
@@ -148,7 +148,7 @@ impl Process {
     /// Returns the exit status, if the process has ended.
     ///
     /// # Errors
-    /// When the operating system does not say.
+    /// When the operating system does not report it.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         self.child.try_wait().context("cannot ask for the end of a process")
     }
@@ -163,10 +163,10 @@ impl Process {
         Ok(())
     }
 
-    /// Asks it to drain and leave (SIGTERM), and waits for its end.
+    /// Shuts the process down gracefully (SIGTERM), and waits until it exits.
     ///
     /// # Errors
-    /// When it is still there after `limit`; it is killed then.
+    /// When it still runs after `limit`; it is killed then.
     pub async fn terminate(mut self, limit: Duration) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
         wait::until("a node that was asked to leave", limit, async || match self.ended()? {
@@ -203,7 +203,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // No caller is left to hear of a failure, and a process that has ended already is none.
+        // There is no caller to report a failure to, and the process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -269,7 +269,7 @@ fn build(kind: Kind, name: &str) -> Result<PathBuf> {
     // Cargo builds no binaries of other packages for a test, and an outdated binary must not be tested.
     if let Some(cargo) = env::var_os("CARGO") {
         let mut build = Command::new(cargo);
-        // Cargo has set these for this test. ring's build script watches them, and all that uses it would be rebuilt.
+        // Cargo has set these for this test. ring's build script watches them, and its dependents would be rebuilt.
         let is_of_package =
             |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
         for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_of_package)) {

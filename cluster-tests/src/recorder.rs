@@ -1,4 +1,4 @@
-//! Writes a history while it happens, from many tasks at once.
+//! Records a history during a run, from many tasks at once.
 
 use std::{
     mem,
@@ -21,7 +21,7 @@ use crate::{
 /// A consumer may go on taking buffered messages for this long after the node has seen its stream break.
 const BREAK_NOTICED_WITHIN: Duration = Duration::from_secs(1);
 
-/// A history under way. Cheap to clone; clones write into the same one.
+/// A history that is being recorded. Cheap to clone; clones write into the same one.
 #[derive(Debug, Clone)]
 pub struct Recorder {
     start: Instant,
@@ -72,14 +72,14 @@ impl Recorder {
         self.context().floors.push((property, floor));
     }
 
-    /// Returns the verdict on what was recorded so far, and how much of it was judged.
+    /// Returns the verdict on the history so far, and how much of it was judged.
     #[must_use]
     pub fn verdict(&self) -> (Verdict, Coverage) {
         let (history, context) = (self.lock(), self.context());
         judge_scoped(&history, &context.scopes, &context.floors)
     }
 
-    /// Judges what was recorded, and prints how much was judged and excused.
+    /// Judges the history, and prints how much was judged and excused.
     ///
     /// # Errors
     /// When the verdict is anything but a pass.
@@ -153,7 +153,7 @@ impl Recorder {
         (settlement.returned, settlement.outcome) = (Some(self.now()), outcome);
     }
 
-    /// Records that the move of a group begins.
+    /// Records that a group's seek begins.
     pub fn seek_invoked(&self, reader: &Reader, to: u64) -> Call {
         let mut history = self.lock();
         let (reader, invoked) = (reader.clone(), self.now());
@@ -161,7 +161,7 @@ impl Recorder {
         Call(history.seeks.len() - 1)
     }
 
-    /// Records that the move of a group has ended.
+    /// Records that a group's seek has ended.
     #[expect(clippy::needless_pass_by_value, reason = "a call ends once")]
     pub fn seek_returned(&self, call: Call, outcome: Outcome<()>) {
         let seek = &mut self.lock().seeks[call.0];
@@ -173,7 +173,7 @@ impl Recorder {
         self.disturbed_at(self.now(), what);
     }
 
-    /// Records that connections may break or leaders change from this moment on, which was noticed later.
+    /// Records, after the fact, that connections may break or leaders change from the moment `at` on.
     pub fn disturbed_at(&self, at: Moment, what: impl Into<String>) {
         self.disturbed_in(Scope::Cluster, at, what);
     }
@@ -189,7 +189,7 @@ impl Recorder {
         self.disturbed_in(Scope::Nodes(node_ids.to_vec()), self.now(), what);
     }
 
-    /// Records the end of the faults of nodes: traffic that was held back arrives, and may have its effects.
+    /// Records the end of the faults of nodes: delayed traffic now arrives, and may have effects.
     pub fn healed(&self, what: impl Into<String>) {
         let node_ids = mem::take(&mut self.context().unhealed);
         self.disturbed_in(Scope::Nodes(node_ids), self.now(), what);
@@ -208,7 +208,7 @@ impl Recorder {
         self.context().scopes.stream_broke(reader, from, self.now());
     }
 
-    /// Records that a node's clock is set wrong, for a few seconds.
+    /// Records that a node's clock is skewed, for a few seconds.
     pub fn clock_set(&self) {
         let at = self.now();
         self.lock().clocks_set.push(at);
@@ -219,7 +219,7 @@ impl Recorder {
         self.lock().faults_done.insert(fault);
     }
 
-    /// Records why the run cannot be brought to its end.
+    /// Records why the run cannot be completed.
     pub fn unfinished(&self, why: impl Into<String>) {
         self.lock().unfinished.push(why.into());
     }

@@ -1,4 +1,4 @@
-//! Asks every node, once all is calm, what it holds.
+//! Reads the counts and the messages of every replica, after all activity has stopped.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,14 +20,14 @@ use crate::{
     stamp, wait,
 };
 
-/// Within this time, followers apply what the leader has applied.
+/// Within this time, followers catch up with the leader's applied index.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
 
-/// Within this time, a node that is made the leader of a queue shows it.
+/// Within this time, a node becomes the leader of a queue and serves a browse of it.
 const SHOW_LIMIT: Duration = Duration::from_secs(60);
 
-/// Records what each node counts, what two leaders of every kept queue show, and what the suspect shows, if there is
-/// one. Nothing may be published or consumed meanwhile. This kills leaders; the cluster is whole again afterwards.
+/// Records each node's counts, and a view of every retaining queue from two leaders and from the suspect, if there is
+/// one. Nothing may be published or consumed meanwhile. This kills leaders; the cluster is healthy again afterwards.
 ///
 /// # Errors
 /// When a node does not answer, or the nodes do not catch up.
@@ -44,7 +44,7 @@ pub async fn compare(cluster: &mut Cluster, recorder: &Recorder, suspect: Option
         first_leaders.insert(queue, view(cluster, recorder, queue).await?);
     }
     if let Some(suspect) = suspect {
-        // The suspect is restarted, so that what it shows comes from its disk.
+        // The suspect is restarted, so that its view comes from its disk.
         faults::kill::kill(cluster, recorder, suspect)?;
         cluster.heal().await?;
         wait_applied(cluster).await?;
@@ -64,7 +64,7 @@ pub async fn compare(cluster: &mut Cluster, recorder: &Recorder, suspect: Option
     Ok(())
 }
 
-/// Records what those replicas of every kept queue show that have not shown it yet.
+/// Records a view of every retaining queue from each replica that the history has no view from yet.
 ///
 /// # Errors
 /// When one of them cannot be made to lead.
@@ -80,9 +80,9 @@ pub async fn view_the_rest(cluster: &Cluster, recorder: &Recorder) -> Result<()>
     Ok(())
 }
 
-/// Makes a node lead a queue, and records what it shows.
+/// Makes a node lead a queue, and records its view of the queue.
 async fn view_on(cluster: &Cluster, recorder: &Recorder, queue: &str, node_id: u64) -> Result<()> {
-    // The cluster may spread its leaders right after that.
+    // Retried, because the cluster may rebalance its leaders right after the transfer.
     wait::until(&format!("node {node_id} to show {queue}"), SHOW_LIMIT, async || {
         cluster.make_leader(queue, node_id).await?;
         let shown_by = view(cluster, recorder, queue).await?;
@@ -92,7 +92,7 @@ async fn view_on(cluster: &Cluster, recorder: &Recorder, queue: &str, node_id: u
     .await
 }
 
-/// Waits until, for each shard, all running nodes that should have a replica have applied the same.
+/// Waits until, for each shard, all running nodes that should have a replica have the same applied index.
 async fn wait_applied(cluster: &Cluster) -> Result<()> {
     wait::until("every node to have applied the same", CATCH_UP_LIMIT, async || {
         let topologies = cluster.topologies().await;
@@ -115,10 +115,10 @@ async fn wait_applied(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-/// Returns what a node counts in each queue. A node without a replica asks another one, and may not know yet which.
+/// Returns a node's counts for each queue. A node without a replica asks another node, and may not know yet which.
 ///
 /// # Errors
-/// When it does not know them in time.
+/// When the node does not have all counts in time.
 pub async fn counts(channel: &Channel, node_id: u64) -> Result<Vec<Counts>> {
     wait::until(&format!("node {node_id} to know all counts"), CATCH_UP_LIMIT, async || {
         let mut queues = QueuesClient::new(channel.clone());
@@ -134,7 +134,8 @@ pub async fn counts(channel: &Channel, node_id: u64) -> Result<Vec<Counts>> {
     .await
 }
 
-/// Returns everything that is replicated, if the node knew it. Leases and consumers are not: only the leader has them.
+/// Returns the queue's replicated figures, if the node knew them. Leases and consumers are left out: only the leader
+/// has them.
 fn figures(queue: &Queue) -> Option<BTreeMap<String, u64>> {
     let counts = queue.counts.clone()?;
     let mut figures: BTreeMap<_, _> = [
@@ -163,14 +164,14 @@ fn figures(queue: &Queue) -> Option<BTreeMap<String, u64>> {
     Some(figures)
 }
 
-/// Browses a queue through its leader, records what it shows, and returns which node that was.
+/// Browses a queue through its leader, records the view, and returns the leader's id.
 pub(crate) async fn view(cluster: &Cluster, recorder: &Recorder, queue: &str) -> Result<u64> {
     let node_id = cluster.leader_of(queue).await?;
     record_view(cluster.admin_channel(node_id)?, node_id, recorder, queue).await?;
     Ok(node_id)
 }
 
-/// Browses a queue through the node that leads it, and records what it shows.
+/// Browses a queue through the node that leads it, and records the view.
 ///
 /// # Errors
 /// When the queue cannot be read.

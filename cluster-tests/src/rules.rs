@@ -1,5 +1,5 @@
-//! Defines queues that promise more than every queue does: how they are set up, what their messages ask for, and how
-//! they are consumed so that a broken promise would show. `checks` judges whether the promises were kept.
+//! Defines queues with additional guarantees: their settings, their messages' options, and how they are consumed so
+//! that a violation would show. `checks` judges whether the guarantees were met.
 
 use std::{fmt, time::Duration};
 
@@ -11,31 +11,31 @@ use crate::{history::SettlementKind, stamp::Identity, workload::Plan};
 /// The only group that reads such a queue.
 const GROUP: &str = "work";
 
-/// How many keys messages have, where those of each key should be handled in order.
+/// How many keys messages have, in a queue that is ordered by key.
 const KEYS: u64 = 8;
 
 /// One message in this many fails whenever it is delivered.
 const FAILS_ONE_IN: u64 = 10;
 
-/// One failing message in this many is rejected; the others come again.
+/// One failing message in this many is rejected; the others are nacked.
 const REJECTED_ONE_IN: u64 = 3;
 
-/// How often a message is delivered before it is given up.
+/// How often a message is delivered before it is dead-lettered.
 pub(crate) const DELIVERIES_MAX: u32 = 3;
 
 /// How long ids are remembered: longer than any run.
 const DEDUP_WINDOW: Duration = Duration::from_secs(3_600);
 
-/// One message in this many is followed by a break, during which others have to wait: so rare that consumers keep up.
+/// A consumer pauses after one message in this many, so that others have to wait. This is rare enough to keep up.
 const BREAK_ONE_IN: u64 = 200;
 
-/// How long after its time to live a message may still arrive: it was on its way by then.
+/// How long after its expiry a message may still arrive, because it was already in flight.
 pub const ON_ITS_WAY: Duration = Duration::from_secs(1);
 
 /// A guarantee of a queue, in addition to those of every queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// No message comes before it is due, nor after its time to live, when it becomes a dead letter.
+    /// No message is delivered before it is due, nor after it expires and becomes a dead letter.
     Timed,
     /// A message that fails too often, or is rejected, becomes a dead letter exactly once, and is not lost.
     GivenUp,
@@ -43,20 +43,20 @@ pub enum Rule {
     Keyed,
     /// A message is stored once, however many producers publish it.
     Ids,
-    /// Of the messages that wait, the most urgent comes first.
+    /// Of the waiting messages, the one with the highest priority is delivered first.
     Urgent,
-    /// A group that is moved continues from its new position.
+    /// After a seek, a group continues from its new position.
     Moved,
 }
 
 /// A message's delivery options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MessageOptions {
-    /// How long it should not be delivered.
+    /// How long its delivery is delayed.
     pub delay: Option<Duration>,
-    /// How long it should wait for a consumer, from when it is due, before it is given up.
+    /// How long it may wait for a consumer, from when it is due, before it expires.
     pub ttl: Option<Duration>,
-    /// How urgent it is; 9 is the most.
+    /// Its priority; 9 is the highest.
     pub priority: u8,
     /// Its key.
     pub key: Option<u64>,
@@ -69,18 +69,18 @@ pub type Wishes = MessageOptions;
 /// How a consumer handles a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Handling {
-    /// How it settles the message instead of acking it, however often the message comes.
+    /// How the consumer settles the message instead of acking it, on every delivery.
     pub fails: Option<SettlementKind>,
-    /// The break that it takes afterwards, if any.
+    /// The consumer's pause afterwards, if any.
     pub pause: Option<Pause>,
 }
 
-/// A break of a consumer.
+/// A pause of a consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pause {
     /// How long it lasts.
     pub lasts: Duration,
-    /// Whether the consumer leaves, so that it holds nothing meanwhile, and comes back.
+    /// Whether the consumer unsubscribes for the pause, so that it has no unacked messages meanwhile.
     pub leaves: bool,
 }
 
@@ -89,7 +89,7 @@ impl Rule {
     pub const ALL: [Self; 6] =
         [Self::Timed, Self::GivenUp, Self::Keyed, Self::Ids, Self::Urgent, Self::Moved];
 
-    /// Returns the queue that promises this.
+    /// Returns the queue that has this guarantee.
     #[must_use]
     pub const fn queue(self) -> &'static str {
         match self {
@@ -102,7 +102,7 @@ impl Rule {
         }
     }
 
-    /// Returns the queue for the messages that this rule's queue gives up.
+    /// Returns the dead-letter queue of this rule's queue.
     #[must_use]
     pub const fn dead_letter_queue(self) -> Option<&'static str> {
         match self {
@@ -131,7 +131,7 @@ impl Rule {
     #[must_use]
     pub fn plan(self) -> Plan {
         let (producers, consumers) = match self {
-            // When the only consumer takes a break, messages wait.
+            // When the only consumer pauses, messages wait.
             Self::Timed | Self::Urgent => (1, 1),
             Self::Ids => (2, 2),
             Self::GivenUp | Self::Keyed | Self::Moved => (1, 3),
@@ -141,7 +141,7 @@ impl Rule {
             rule: Some(self),
             producers,
             groups: vec![GROUP.to_owned()],
-            // A group that never acks would give up every message that has a time to live.
+            // A group that never acks would dead-letter every message that has a time to live.
             keeps: self.dead_letter_queue().is_none(),
             consumers,
             burst_messages: 1,
@@ -149,11 +149,11 @@ impl Rule {
         }
     }
 
-    /// Returns how many messages a consumer may hold, if that is limited.
+    /// Returns how many unacked messages a consumer may have, if that is limited.
     #[must_use]
     pub const fn credit_messages(self) -> Option<u32> {
         match self {
-            // A message that a consumer holds was the most urgent when it was sent, which may be long ago.
+            // A prefetched message had the highest priority when it was sent, which may be long ago.
             Self::Urgent => Some(1),
             Self::Timed | Self::GivenUp | Self::Keyed | Self::Ids | Self::Moved => None,
         }
@@ -165,7 +165,7 @@ impl Rule {
         matches!(self, Self::Ids)
     }
 
-    /// Whether a consumer gets messages in the order in which they were published, as long as none comes back.
+    /// Whether a consumer gets messages in the order in which they were published, as long as none is redelivered.
     #[must_use]
     pub const fn keeps_order(self) -> bool {
         match self {

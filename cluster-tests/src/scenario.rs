@@ -1,4 +1,4 @@
-//! Runs one test against one cluster: bounded in time, judged at the end, and repeatable from what it prints.
+//! Runs one test against one cluster: with a time limit, a verdict at the end, and a printed command to repeat it.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,7 @@ use crate::{
 /// The environment variable with the seed from which everything random in a test is drawn.
 const SEED_VARIABLE: &str = "SKEIN_SEED";
 
-/// The seed unless the environment sets another: a change is judged by what it changes, not by the draw.
+/// The seed unless the environment sets another. It is fixed, so that results depend on the code and not on chance.
 const SEED_DEFAULT: u64 = 1;
 
 /// If this environment variable is set, a test fails instead of being skipped.
@@ -36,27 +36,27 @@ const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
 /// The command that repeats one test. The test's name comes after it.
 const REPEAT_COMMAND: &str = "cargo xtask test";
 
-/// Publishers end within this time once the cluster is whole: all that is in flight is confirmed or refused.
+/// Publishers stop within this time once the cluster is healthy: every message in flight is confirmed or refused.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 /// Groups have acked everything within this time after publishing. Leases of a dead stream may have to run out.
 const DRAIN_LIMIT: Duration = Duration::from_secs(45);
 
-/// The pause between two verdicts on a run under way, each of which reads all of its history.
+/// The pause between two verdicts during a run, each of which reads the whole history.
 const JUDGE_EVERY: Duration = Duration::from_millis(500);
 
-/// A cluster under test and what is known about it.
+/// A cluster under test and its history.
 #[derive(Debug)]
 pub struct Scenario {
     /// All nodes, ready.
     pub cluster: Cluster,
-    /// What has happened so far.
+    /// Records the history of the run.
     pub recorder: Recorder,
     /// The seed of everything random in the test.
     pub seed: u64,
-    /// A node whose replica is in doubt. At the end it is made to lead, and to show every queue that was kept.
+    /// A node whose replica is in doubt. At the end it is made to lead every retaining queue, which is then browsed.
     pub suspect: Option<u64>,
-    /// Whether at the end every replica of a kept queue is made to lead and to show it, and not only two.
+    /// Whether at the end a retaining queue is browsed on every replica, and not only on two.
     pub asks_every_replica: bool,
 }
 
@@ -108,7 +108,7 @@ pub fn seed() -> u64 {
 /// Runs a test against a cluster of this kind.
 ///
 /// # Errors
-/// With what went wrong, what happened to the cluster, the ends of the nodes' logs, and where everything is kept.
+/// With the failure, the cluster's disturbances, the ends of the nodes' logs, and the directory that has all files.
 pub async fn attempt(
     setup: &Setup,
     seed: u64,
@@ -141,7 +141,7 @@ pub async fn attempt(
     Ok(())
 }
 
-/// Reports that this test is not run, and why. Bypasses the capture of output, which hides what a passing test prints.
+/// Reports that this test is skipped, and why. Bypasses output capture, which hides the output of passing tests.
 ///
 /// # Panics
 /// When `SKEIN_NO_SKIP` is set, and when it is not called on the test's own thread.
@@ -180,7 +180,7 @@ impl Scenario {
         Ok((workload, observer))
     }
 
-    /// Promises a fault: a run in which it does not happen is no pass.
+    /// Requires a fault: a run in which it does not happen does not pass.
     pub fn require(&self, fault: &'static str) {
         self.recorder.with(|history| history.faults_required.insert(fault));
     }
@@ -197,7 +197,7 @@ impl Scenario {
     /// Waits until a node has ended because of its disk.
     ///
     /// # Errors
-    /// When it still runs after `limit`, ends as if all were well, or does not say what could not be written.
+    /// When it still runs after `limit`, exits without an error code, or does not log which file it could not write.
     pub async fn wait_stopped_by_disk(&mut self, node_id: u64, limit: Duration) -> Result<()> {
         let dir = self.cluster.data_dir(node_id)?;
         let status = self.cluster.wait_ended(node_id, limit).await?;
@@ -275,8 +275,8 @@ impl Scenario {
         .await
     }
 
-    /// Waits until twice this many more cases of a property are judged, and makes that many the floor of the run: a
-    /// later fault may excuse the last of them after all.
+    /// Waits until `2 * more` further cases of a property are judged, and sets the run's floor to `more`: a later fault
+    /// may still excuse the last of them.
     ///
     /// # Errors
     /// When that takes longer than `limit`.
@@ -300,7 +300,7 @@ impl Scenario {
             .with(|history| history.publishes.iter().filter(|publish| publish.returned.is_none()).count())
     }
 
-    /// Heals the cluster, ends the workload, asks every replica, and judges.
+    /// Heals the cluster, stops the workload, compares the replicas, and judges the history.
     ///
     /// # Errors
     /// When the run is anything but a pass.
@@ -322,7 +322,7 @@ impl Scenario {
         self.judge()
     }
 
-    /// Judges what was recorded.
+    /// Judges the history.
     ///
     /// # Errors
     /// When the run is anything but a pass.

@@ -1,4 +1,4 @@
-//! Says which queues each disturbance of a history could affect, so that it excuses nothing in other queues.
+//! Determines which queues each disturbance of a history could affect, so that it excuses nothing in other queues.
 
 mod leases;
 
@@ -46,12 +46,12 @@ struct Leadership {
 pub struct Excuses(Vec<(Moment, Moment)>);
 
 impl Scopes {
-    /// Narrows the disturbance with this index in [`History::disturbances`].
+    /// Sets the scope of the disturbance with this index in [`History::disturbances`].
     pub fn narrow(&mut self, disturbance: usize, scope: Scope) {
         self.scopes.insert(disturbance, scope);
     }
 
-    /// Makes the checks of deliveries excuse single messages, by what happened to their leases, instead of periods.
+    /// Makes the checks of deliveries excuse single messages, based on their leases, instead of whole periods.
     pub fn set_leases(&mut self, leases: Leases) {
         self.leases = Some(leases);
     }
@@ -66,8 +66,8 @@ impl Scopes {
         self.broken_streams.push((reader.clone(), from, to));
     }
 
-    /// Takes in the term and the leader of a shard as the node `reporter` sees them, and returns whether leadership has
-    /// changed. A follower that has lost sight of the leader, or is behind, changes nothing.
+    /// Records the term and the leader of a shard as the node `reporter` sees them, and returns whether leadership has
+    /// changed. A report from a follower that has lost contact with the leader, or is behind, changes nothing.
     pub fn observe(
         &mut self,
         at: Moment,
@@ -87,11 +87,11 @@ impl Scopes {
         if is_change {
             seen.push(Leadership { since: at, term, node_id: leader });
         }
-        // The first leader that is seen has not changed.
+        // The first observation of a shard is not a change.
         is_change && seen.len() > 1
     }
 
-    /// Returns how long a consumer may hold a message of this queue.
+    /// Returns the lease duration of this queue.
     #[must_use]
     pub fn lease(&self, history: &History, queue: &str) -> Duration {
         self.queues.get(queue).map_or(history.lease, |(_, lease)| *lease)

@@ -27,7 +27,7 @@ pub const CLUSTER_NAME: &str = "test";
 /// The user that a secure cluster starts with.
 pub const ADMIN: &str = "admin";
 
-/// What it takes to use a secure cluster.
+/// The CA and the administrator's password of a secure cluster.
 #[derive(Debug, Clone)]
 pub struct Security {
     authority: Authority,
@@ -141,7 +141,7 @@ impl Security {
         self.authority.issue(&Profile::client(user))
     }
 
-    /// Returns a connector that trusts the CA, and shows this client certificate.
+    /// Returns a connector that trusts the CA, and presents this client certificate.
     ///
     /// # Errors
     /// When the certificate or its key cannot be parsed.

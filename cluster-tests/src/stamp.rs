@@ -1,4 +1,4 @@
-//! Stamps the body of every test message, so that the message can be told from all others, and damage is noticed.
+//! Stamps the body of every test message, so that the message can be identified, and damage is detected.
 
 use std::io::BufRead as _;
 
@@ -28,7 +28,7 @@ pub struct Garbled {
 const MAGIC: [u8; 4] = *b"SKTM";
 const HEADER_BYTES: usize = MAGIC.len() + 4 + 3 * 8 + 2;
 
-/// Returns a body with this identity and a checksum over all of it, filled up to `body_bytes` if it would be shorter.
+/// Returns a body with this identity and a checksum over all of it, padded to `body_bytes` if it would be shorter.
 ///
 /// # Panics
 /// When the queue's name is longer than any name may be.

@@ -1,4 +1,4 @@
-//! Opens TLS connections to nodes, with rustls alone: the client library has no part in them.
+//! Opens TLS connections to nodes with rustls directly, independently of the client library.
 
 use std::{
     io,
@@ -37,7 +37,7 @@ pub struct Connector {
 pub struct Stream(TlsStream<TcpStream>);
 
 impl Connector {
-    /// Returns a connector that trusts these CAs, and shows a client certificate if it is given one.
+    /// Returns a connector that trusts these CAs, and presents a client certificate if it is given one.
     ///
     /// # Errors
     /// When a certificate or the key cannot be parsed.

@@ -38,7 +38,7 @@ const OUTPUT: &str = "bank.output";
 const STEPS: [(&str, &str); 3] =
     [("bank.step-0", "bank.step-1"), ("bank.step-1", "bank.step-2"), ("bank.step-2", OUTPUT)];
 
-/// The queues that keep their messages for the checks.
+/// The queues that retain their messages for the checks.
 const RESULTS: [&str; 4] = [ACCOUNTS[0], ACCOUNTS[1], ACCOUNTS[2], OUTPUT];
 
 /// Refuses every transaction that publishes to it.
@@ -52,7 +52,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(300);
 const TELLERS: usize = 2;
 const TELLER_PAUSE_MAX: Duration = Duration::from_millis(1_500);
 
-/// The workload under way. Dropping it ends it at once.
+/// The running workload. Dropping it stops it at once.
 #[derive(Debug)]
 pub struct TransactionWorkload {
     bank: Arc<Bank>,
@@ -95,7 +95,7 @@ impl TransactionWorkload {
         Ok(Self { bank, stop, tellers, consumers })
     }
 
-    /// Ends the transfers, and judges. The cluster must be whole. Each phase may take up to `limit`.
+    /// Stops the transfers, and checks the results. The cluster must be healthy. Each phase may take up to `limit`.
     ///
     /// # Errors
     /// With the violation.
@@ -104,7 +104,7 @@ impl TransactionWorkload {
         stop.send_replace(true);
         let judging = async {
             time::timeout(limit, join_all(&mut tellers)).await.context("a commit hangs")??;
-            // Anything that stays undecided hides these last transfers, which pass through every account.
+            // These last transfers touch every account, so any transaction that stays undecided would hide them.
             for from in 0..ACCOUNTS.len() {
                 wait::until("a last transfer", limit, async || Ok(bank.transfer(from, false).await?)).await?;
             }
@@ -203,7 +203,8 @@ impl Bank {
         }
     }
 
-    /// Without a lease, the plain ack after a commit fails. So only the transaction prevents a second output.
+    /// The competing worker, which sometimes commits after losing its lease. Without a lease, the plain ack after a
+    /// commit fails, so only the transaction prevents a second output.
     async fn work_late(self: Arc<Self>, input: &'static str, output: &'static str) -> Result<()> {
         let mut consumer = self.subscribe(input, 1).await;
         loop {
@@ -243,7 +244,7 @@ impl Bank {
         }
     }
 
-    /// Fails while work is under way, and for good after a violation.
+    /// Fails while work is in progress, and permanently after a violation.
     async fn audit(&self) -> Result<Counts> {
         for (queue, _) in STEPS {
             let group = self.client.get_group(queue, GROUP).await?;

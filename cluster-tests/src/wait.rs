@@ -1,17 +1,17 @@
-//! Waits for a condition, never for a time: ends as soon as the condition holds, or says what was missing.
+//! Polls a condition instead of sleeping: returns as soon as it holds, or reports why it did not.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use tokio::time::{self, Instant};
 
-/// The time between two polls: short against everything that is waited for, long enough to leave the CPU to the nodes.
+/// The time between two polls: short compared with any wait, and long enough to leave the CPU to the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Calls `look` until it returns a value. Its errors say what is still missing.
+/// Calls `look` until it returns a value. Its errors describe why the condition does not hold yet.
 ///
 /// # Errors
-/// When `limit` has passed, with what was missing last.
+/// When `limit` has passed, with the last error of `look`.
 pub async fn until<T>(what: &str, limit: Duration, mut look: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + limit;
     let mut missing = anyhow!("the first look at it did not end");

@@ -24,7 +24,7 @@ use crate::{
     wait,
 };
 
-/// The group that never acks, so that the queue keeps everything and can be compared between replicas.
+/// The group that never acks, so that the queue retains every message and can be compared between replicas.
 pub const KEEPING_GROUP: &str = "keep";
 
 /// Messages come in bursts, this often.
@@ -33,7 +33,7 @@ const BURST_EVERY: Duration = Duration::from_millis(20);
 /// Longer than any run.
 const NEVER: Duration = Duration::from_secs(1 << 24);
 
-/// How many messages may wait if consumers hold few at a time: more would only show how slow the machine is.
+/// The largest backlog if consumers have little credit: more would only show how slow the machine is.
 const BACKLOG_MAX: u64 = 200;
 
 /// How often a publisher checks how many messages wait, and how long it waits for an answer.
@@ -61,7 +61,7 @@ pub struct Plan {
     pub groups: Vec<String>,
     /// Groups of each queue that read everything too, but not before [`Workload::start_late_groups`].
     pub late_groups: Vec<String>,
-    /// Whether a group that never acks keeps every message. Queues without any group keep them as well.
+    /// Whether a group that never acks makes the queue retain every message. Queues without any group do so as well.
     pub keeps: bool,
     /// Consumers of each group.
     pub consumers: u64,
@@ -71,9 +71,9 @@ pub struct Plan {
     pub messages_max: u64,
     /// The largest body, in bytes; most are small.
     pub body_bytes_max: usize,
-    /// How many of 100 messages may be that large.
+    /// The percentage of messages that may be that large.
     pub large_percent: u32,
-    /// How many of 100 messages are nacked when they are delivered for the first time.
+    /// The percentage of messages that are nacked on their first delivery.
     pub nack_percent: u32,
     /// How long a publish may take before its outcome counts as unknown.
     pub delivery_timeout: Duration,
@@ -89,7 +89,7 @@ impl Default for Plan {
             late_groups: Vec::new(),
             keeps: true,
             consumers: 2,
-            // About 1,000 messages a second in all: enough to be in the way of every fault, little enough to judge.
+            // About 1,000 messages a second in all: enough that every fault affects some, few enough to check.
             burst_messages: 5,
             messages_max: u64::MAX,
             body_bytes_max: 20_000,
@@ -100,7 +100,7 @@ impl Default for Plan {
     }
 }
 
-/// A workload under way. Dropping it ends it at once.
+/// A running workload. Dropping it stops it at once.
 #[derive(Debug)]
 pub struct Workload {
     client: Client,
@@ -196,7 +196,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Ends publishing once every message handed to a producer is confirmed, refused or given up.
+    /// Stops publishing once every message handed to a producer is confirmed, refused or timed out.
     ///
     /// # Errors
     /// When a publisher failed, or this takes longer than `limit`.
@@ -222,7 +222,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Ends publishing, waits until every group has acked what there is, and ends consuming.
+    /// Stops publishing, waits until every group has acked all messages, and stops consuming.
     ///
     /// # Errors
     /// When a publisher or consumer failed, or one of these steps takes longer than `limit`.
@@ -232,7 +232,7 @@ impl Workload {
         self.stop_consuming(limit).await.context("ending consumers")
     }
 
-    /// Ends consuming once every ack is answered or given up.
+    /// Stops consuming once every ack has an outcome.
     ///
     /// # Errors
     /// When a consumer failed, or this takes longer than `limit`.
@@ -281,7 +281,7 @@ impl Workload {
         if let Some(graveyard) = rule.and_then(Rule::dead_letter_queue) {
             self.client.create_queue(graveyard, QueueSettings::default()).await?;
             self.recorder.with(|history| {
-                // Without groups it keeps everything.
+                // Without groups, the dead-letter queue retains every message.
                 history.kept.insert(graveyard.to_owned());
                 history.dead_letter_queues.insert(queue.to_owned(), graveyard.to_owned());
             });
@@ -368,7 +368,7 @@ struct Publisher {
     client: Client,
     producer: Producer,
     schedule: Option<Arc<[Moment]>>,
-    /// Whether few enough messages were waiting to be consumed at the last look.
+    /// Whether the backlog was small enough at the last poll.
     has_capacity: bool,
     look_at: Instant,
     queue: String,
@@ -402,12 +402,12 @@ impl Publisher {
             self.burst(1, &waiting).await?;
         }
         drop(waiting);
-        // Every message that is not confirmed is recorded as such, so the first failure tells nothing new.
+        // Every unconfirmed message is recorded as such, so the error from closing adds nothing.
         let _ = self.producer.close().await;
         confirms.await.context("the task that waits for confirms panicked")
     }
 
-    /// Returns the time until its next turn in the schedule, if it has a schedule.
+    /// Returns the time until this publisher's next burst, if it has a schedule.
     fn scheduled_pause(&self) -> Option<Duration> {
         let turns = if self.plan.rule.is_some_and(Rule::shares_messages) { 1 } else { self.plan.producers };
         let now = self.recorder.now();
@@ -416,7 +416,7 @@ impl Publisher {
         Some(next.map_or(NEVER, |(at, _)| at.saturating_sub(now)))
     }
 
-    /// Whether its queue's groups keep up. While that cannot be found out, the last answer holds.
+    /// Whether the queue's groups keep up. If they cannot be queried, the last result is used.
     async fn has_capacity(&mut self) -> bool {
         let is_bounded = self.schedule.is_none() && self.plan.rule.and_then(Rule::credit_messages).is_some();
         if is_bounded && Instant::now() >= self.look_at {

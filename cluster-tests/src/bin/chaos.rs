@@ -1,5 +1,6 @@
-//! Injects faults of every kind into real clusters under load, for as long as requested, and judges what clients saw;
-//! or measures how long publishers wait when each fault happens alone.
+//! Injects faults of every kind into real clusters under load, and checks the clients' history.
+//!
+//! It runs for as long as requested. Alternatively, it measures how long publishers wait when each fault happens alone.
 //!
 //! `cargo run --release -p skein-cluster-tests --bin chaos -- --seed 1 --minutes 10`
 
@@ -12,13 +13,13 @@ use skein_cluster_tests::{
     faults::gray::GrayFault,
 };
 
-/// Each cluster lives for this long: what clients did must fit into memory when it is judged.
+/// The lifetime of each cluster: its history must fit into memory to be checked.
 const PIECE: Duration = Duration::from_secs(300);
 
 /// How many times each fault happens with `--report`, if no number is given.
 const EVENTS: &str = "30";
 
-/// Injects faults of every kind into real clusters under load, and judges what clients saw.
+/// Injects faults of every kind into real clusters under load, and checks the clients' history.
 #[derive(Parser)]
 #[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
@@ -30,24 +31,24 @@ struct Arguments {
     /// How many nodes each cluster has; with more than three they share the shards.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=7))]
     nodes: u64,
-    /// For how many minutes faults happen, in clusters that live for 5 minutes each.
+    /// For how many minutes to inject faults, in clusters that run for 5 minutes each.
     #[arg(long, value_name = "M", default_value_t = 5, conflicts_with = "report")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     minutes: u32,
-    /// Makes each fault happen alone, in turn, until each has happened this many times: the table then shows what that
-    /// fault alone causes.
+    /// Injects each fault alone, in turn, until each has happened this many times: the table then shows the effect of
+    /// each single fault.
     #[arg(long, value_name = "TIMES", num_args = 0..=1, default_missing_value = EVENTS)]
     report: Option<usize>,
     /// Only these faults, each of which must happen: a run that is too short for one of them fails. Default: all faults
-    /// except those that lose packets, which take root; faults that were not drawn are named at the end. With --report,
-    /// the default is the faults in which one node leaves, dies or is not heard.
+    /// except those that lose packets, which need root; faults that did not happen are listed at the end. With
+    /// --report, the default is the faults in which one node shuts down, dies or is unreachable.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     faults: Vec<Fault>,
-    /// Runs the nodes in containers, as deploy/ sets them up, and kills the leader's container as often as --report
-    /// says.
+    /// Runs the nodes in containers, as deploy/ sets them up, and kills the leader's container as many times as
+    /// --report specifies.
     #[arg(long, requires = "report", conflicts_with_all = ["faults", "nodes", "load"])]
     containers: bool,
-    /// How many messages of 1 KiB a second to publish and consume on top of those that are judged.
+    /// How many messages of 1 KiB a second to publish and consume in addition to those that are checked.
     #[arg(long, value_name = "N", default_value_t = 0)]
     load: u64,
     /// Runs the cluster with TLS and authentication, and the load as a user with permissions and no role.
@@ -57,7 +58,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Mode {
-    /// Injects gray failures under load, checks that all clients are served while each lasts, and judges what they saw.
+    /// Injects gray failures under load, checks that all clients are served during each, and checks their history.
     Gray {
         #[command(flatten)]
         rounds: Rounds,
@@ -71,7 +72,7 @@ enum Mode {
 
 #[derive(Args)]
 struct Rounds {
-    /// Only these faults. Default: all. Those of packets and disks take root.
+    /// Only these faults. Default: all. Packet and disk faults need root.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', hide_default_value = true)]
     #[arg(default_values_t = GrayFault::value_variants().to_vec())]
     faults: Vec<GrayFault>,
@@ -90,7 +91,7 @@ struct Gaps {
     /// How long each fault lasts.
     #[arg(long, value_name = "S", default_value_t = 8, value_parser = clap::value_parser!(u64).range(3..=60))]
     seconds: u64,
-    /// Another node program, which is measured in turn with this build's.
+    /// Another node program, which is measured alternately with this build's.
     #[arg(long, value_name = "NODE")]
     old: Option<PathBuf>,
     /// Keeps the nodes' logs and the clients' errors below this directory.
@@ -259,8 +260,8 @@ impl Arguments {
         }
     }
 
-    /// Returns what the next cluster should go through, given the time left and what has happened so far; `None` if the
-    /// run is complete.
+    /// Returns the fault plan of the next cluster, given the time left and the faults so far; `None` if the run is
+    /// complete.
     fn plan(&self, seed: u64, left: Duration, total: &Report) -> Option<FaultPlan> {
         let (load_per_s, nodes) = (self.load, self.nodes);
         let Some(events) = self.report else {

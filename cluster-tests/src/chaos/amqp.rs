@@ -1,7 +1,7 @@
-//! Publishers and consumers that speak AMQP, and connect to any node again when their connection breaks.
+//! AMQP publishers and consumers, which reconnect to any node when their connection breaks.
 //!
-//! AMQP has no offsets. Until the run ends, the history has each message's uuid in their place; then the queue, which
-//! keeps everything, tells where each lies. From there on the checks are those of every other queue.
+//! AMQP has no offsets, so the history records each message's uuid instead. When the run ends, the queue, which retains
+//! every message, is browsed to replace the uuids by offsets. The checks are then the same as for any queue.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +40,7 @@ use crate::{
 
 const QUEUE: &str = "amqp";
 
-/// Publishers, and as many consumers.
+/// The number of publishers, and also of consumers.
 const CLIENTS: u64 = 2;
 
 const BURST_EVERY: Duration = Duration::from_millis(20);
@@ -49,20 +49,20 @@ const BODY_BYTES_MAX: usize = 2_000;
 const PREFETCH: u16 = 50;
 const NACK_PERCENT: u32 = 3;
 
-/// A node that is paused accepts connections, and says nothing.
+/// A paused node accepts connections, and never responds.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// Publishing ends, and the queue drains, within this time once the cluster is whole.
+/// Publishing ends, and the queue drains, within this time once the cluster is healthy.
 const END_LIMIT: Duration = Duration::from_secs(60);
 
-/// Clients under way. Dropping this ends them at once.
+/// The running clients. Dropping this stops them at once.
 pub(super) struct AmqpWorkload {
     client: Client,
     recorder: Recorder,
     stop_publishing: watch::Sender<bool>,
     publishers: JoinSet<Result<()>>,
-    /// With the tunnels, if there are any.
+    /// Also has the tasks of the TLS tunnels, if there are any.
     consumers: JoinSet<()>,
 }
 
@@ -72,7 +72,7 @@ struct Member {
     secrets: Option<Secrets>,
     recorder: Recorder,
     random: SmallRng,
-    /// Differs for each connection: order is only promised within one.
+    /// The client's id in the history. It changes with each connection: order is only guaranteed within one.
     number: u64,
 }
 
@@ -112,7 +112,7 @@ impl AmqpWorkload {
         Ok(Self { client, recorder: recorder.clone(), stop_publishing, publishers, consumers })
     }
 
-    /// Drains the queue, and puts the offsets into the history. The cluster must be whole.
+    /// Drains the queue, and puts the offsets into the history. The cluster must be healthy.
     pub(super) async fn finish(mut self, cluster: &Cluster) -> Result<()> {
         self.stop_publishing.send_replace(true);
         time::timeout(END_LIMIT, join_all(&mut self.publishers))
@@ -167,7 +167,7 @@ impl Member {
         Ok(())
     }
 
-    /// Publishes some messages, and returns whether the connection has lasted. No fault is a reason for a nack.
+    /// Publishes some messages, and returns whether the connection survived. A nack is an error under any fault.
     async fn burst(&mut self, channel: &Channel, sequence: &mut u64) -> Result<bool> {
         let mut sent = Vec::new();
         for _ in 0..self.random.random_range(1..=BURST_MESSAGES_MAX) {
@@ -198,7 +198,7 @@ impl Member {
     async fn consume(mut self) {
         loop {
             let (_connection, channel) = self.connect().await;
-            // It ends when the connection breaks.
+            // The call returns when the connection breaks.
             let _ = self.consume_on(&channel).await;
         }
     }
@@ -213,7 +213,7 @@ impl Member {
             let identity = stamp::open(&delivery.data);
             let uuid = identity.as_ref().map_or(0, |identity| identity.uuid);
             self.recorder.delivered(who, uuid, 1 + u32::from(delivery.redelivered), identity);
-            // AMQP answers no settlement, so their outcomes stay unknown.
+            // AMQP has no reply to a settlement, so the outcomes stay unknown.
             if !delivery.redelivered && self.random.random_range(0..100) < NACK_PERCENT {
                 let _unanswered = self.recorder.settle_invoked(who, uuid, SettlementKind::Nack);
                 delivery.nack(BasicNackOptions { multiple: false, requeue: true }).await?;
@@ -243,7 +243,7 @@ fn reader() -> Reader {
     Reader { queue: QUEUE.to_owned(), group: DEFAULT_GROUP.to_owned() }
 }
 
-/// A message that the queue lacks keeps its uuid, and is reported as lost.
+/// Replaces uuids by offsets. A message that is missing from the queue keeps its uuid, and is reported as lost.
 fn fill_in_offsets(history: &mut History) {
     let contents = history.views.iter().filter(|view| view.queue == QUEUE).flat_map(|view| &view.contents);
     let offsets: BTreeMap<_, _> =
@@ -262,7 +262,7 @@ fn fill_in_offsets(history: &mut History) {
     }
 }
 
-/// Of the deliveries of one message, all but one must say `redelivered`.
+/// Of the deliveries of one message, at most one may lack the `redelivered` flag.
 fn check_flags(history: &History) -> Result<()> {
     let mut unflagged = BTreeSet::new();
     for delivery in history.deliveries.iter().filter(|delivery| delivery.reader.queue == QUEUE) {

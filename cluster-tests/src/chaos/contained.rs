@@ -1,4 +1,4 @@
-//! Measures how long publishers wait when their leader's container is killed, and judges whether anything is lost.
+//! Measures how long publishers wait when their leader's container is killed, and checks that nothing is lost.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::{
     workload::{Plan, Workload},
 };
 
-/// A node stays away for this long, and calm is measured for as long.
+/// How long a killed node stays down. The baseline without faults is measured for the same time.
 const AWAY: Duration = Duration::from_secs(2);
 
-/// The longest that killing one container takes, including the calm before and after.
+/// The longest that killing one container takes, including the pauses before and after.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Published messages are confirmed, and then acked, within this time.
@@ -26,11 +26,11 @@ const DRAIN_LIMIT: Duration = Duration::from_secs(60);
 /// The queue whose leader is killed.
 const QUEUE: &str = QUEUES[0];
 
-/// Kills the leader's container this many times, each time after a while of calm that is measured as well, and judges
-/// what clients saw. The report tells what happened, even if the run failed.
+/// Kills the leader's container this many times, each time after measuring a period without faults, and checks the
+/// clients' history. Returns a report even if the run failed.
 ///
 /// # Errors
-/// With the violations found, or why the run could not show that all is well.
+/// With the violations found, or the reason why the run was inconclusive.
 pub async fn run(times: usize, seed: u64) -> Result<Report, (Report, String)> {
     let recorder = Recorder::start();
     let mut report = Report::default();

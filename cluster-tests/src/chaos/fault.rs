@@ -4,48 +4,48 @@ use std::{fmt, str::FromStr};
 
 use skein_proto::limits::SHARD_REPLICAS_DEFAULT;
 
-/// Something that happens to a cluster.
+/// A fault that can be injected into a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// The leader of a queue dies.
     KillLeader,
     /// Another node dies.
     KillFollower,
-    /// More nodes die than the cluster can do without.
+    /// A majority of the nodes dies.
     KillMajority,
     /// All nodes die.
     KillAll,
-    /// A node dies again and again as soon as it is back.
+    /// A node is killed and restarted several times in quick succession.
     RestartStorm,
-    /// The leader of a queue stands still.
+    /// The leader of a queue is paused.
     PauseLeader,
-    /// Another node stands still.
+    /// Another node is paused.
     PauseFollower,
     /// The leader of a queue is cut off from all others.
     CutOffLeader,
     /// Another node is cut off from all others.
     CutOffFollower,
-    /// A node is heard by no other.
+    /// No other node receives a node's traffic.
     NotHeard,
-    /// A node hears no other.
+    /// A node receives no traffic from the others.
     HearsNobody,
-    /// Two nodes do not hear each other, and a third one hears both.
+    /// Two nodes cannot reach each other, while a third one reaches both.
     CutPair,
     /// Traffic to and from a node is delayed.
     Slow,
     /// A clock is set, forward or back.
     SetClock,
-    /// A node's writes take long.
+    /// A node's writes are slow.
     SlowDisk,
-    /// A node is asked to leave, and comes back.
+    /// A node is shut down gracefully, and restarted.
     Leave,
-    /// All nodes are asked to leave and come back, one after the other.
+    /// All nodes are shut down gracefully and restarted, one after the other.
     RollingRestart,
-    /// The leader of a queue hands over.
+    /// The leader of a queue transfers its leadership.
     Transfer,
     /// A node is drained: it should lead nothing for a while.
     Drain,
-    /// A node dies for good, and another one takes its place.
+    /// A node dies for good, and is replaced.
     Replace,
     /// A queue gets more partitions.
     Grow,
@@ -53,11 +53,11 @@ pub enum Fault {
     Replicas,
     /// Some of the packets between all nodes are lost.
     LosePackets,
-    /// The cable of a queue's leader is pulled out: packets vanish in both directions, and no node is told.
+    /// The cable of a queue's leader is pulled out: packets are dropped silently in both directions.
     PullCable,
 }
 
-/// The fewest nodes among which replicas can move: one more than a shard has replicas at first.
+/// The fewest nodes among which replicas can move: one more than the default number of replicas.
 const NODES_TO_MOVE_AMONG: u64 = SHARD_REPLICAS_DEFAULT as u64 + 1;
 
 impl Fault {
@@ -102,7 +102,7 @@ impl Fault {
         if matches!(self, Self::Replicas) { NODES_TO_MOVE_AMONG } else { 1 }
     }
 
-    /// The faults that show how long publishers wait when a node leaves, dies or is not heard.
+    /// The faults that show how long publishers wait when a node shuts down, dies or is unreachable.
     pub const MEASURED: [Self; 8] = [
         Self::KillLeader,
         Self::PauseLeader,
@@ -114,7 +114,7 @@ impl Fault {
         Self::CutOffFollower,
     ];
 
-    /// Returns the name that the command line knows the fault by.
+    /// Returns the fault's name on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -145,7 +145,7 @@ impl Fault {
         }
     }
 
-    /// Whether nodes need hosts of their own for this fault, which takes root, and rules out links.
+    /// Whether nodes need hosts of their own for this fault, which needs root, and cannot be combined with links.
     #[must_use]
     pub const fn needs_network(self) -> bool {
         matches!(self, Self::LosePackets | Self::PullCable)
@@ -170,12 +170,12 @@ impl Fault {
         matches!(self, Self::SetClock | Self::SlowDisk)
     }
 
-    /// Whether a majority carries on meanwhile, as long as nothing else happens.
+    /// Whether a majority keeps working during this fault, as long as there is no other.
     pub(super) const fn leaves_majority(self) -> bool {
         !matches!(self, Self::KillMajority | Self::KillAll)
     }
 
-    /// Whether the catalog must agree on this fault, which may have to wait until another fault is over.
+    /// Whether this fault is a change of the catalog, and so may have to wait until another fault is over.
     pub(super) const fn may_have_to_wait(self) -> bool {
         matches!(self, Self::Grow | Self::Replicas)
     }

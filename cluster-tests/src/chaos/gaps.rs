@@ -15,22 +15,22 @@ use crate::{
     recorder::Recorder,
 };
 
-/// Its leader is the victim.
+/// The queue whose leader is the victim.
 const QUEUE: &str = "orders";
 
 /// Long enough for the failure detector to learn what is normal.
 const WARM_UP: Duration = Duration::from_secs(5);
 
-/// The end of a fault, by which service should be as in a healthy cluster.
+/// The last part of a fault, during which service should be as in a healthy cluster.
 const TAIL: Duration = Duration::from_secs(3);
 
 /// 200 messages a second, for [`GrayFault::Latency`].
 const SEND_EVERY: Duration = Duration::from_millis(5);
 
-/// Calls by which the round trip of a link is measured.
+/// The number of calls that measure the round trip of a link.
 const PINGS: usize = 21;
 
-/// Returns the head of the table whose rows [`measure`] returns.
+/// Returns the header of the table whose rows [`measure`] returns.
 #[must_use]
 pub fn heading() -> String {
     let protocols = Protocol::ALL.map(|protocol| format!("{:>17}", format!("{protocol:?}").to_lowercase()));
@@ -44,8 +44,8 @@ pub fn heading() -> String {
     )
 }
 
-/// Holds a fault for a while, and returns a row of the table. The nodes run `program`, or else this build's. Their
-/// logs, and the errors that clients saw, are written to the directory `logs`.
+/// Injects a fault for the time `hold`, and returns a row of the table. The nodes run `program`, or else this build's.
+/// Their logs, and the errors that clients saw, are written to the directory `logs`.
 ///
 /// # Errors
 /// When the cluster does not serve before the fault, or the fault cannot be injected.
@@ -115,7 +115,7 @@ async fn gaps(
     Ok(format!("{}{calm:6}{:10}{leads:6}", cells.concat(), terms.saturating_sub(terms_before)))
 }
 
-/// Publishes without waiting for confirms, and compares their median with the round trip between two nodes.
+/// Publishes without waiting for confirms, and compares the median confirm latency with the round trip between nodes.
 async fn round_trips(cluster: &mut Cluster, hold: Duration) -> Result<String> {
     let producer = cluster.admin_client().await?.producer(QUEUE).build().await?;
     let (terms_before, _) = leadership(cluster, &cluster.node_ids()).await?;
@@ -147,7 +147,7 @@ async fn round_trips(cluster: &mut Cluster, hold: Duration) -> Result<String> {
     ))
 }
 
-/// Returns the sum of all shards' terms, and their leaders, by the newest that these nodes know.
+/// Returns the sum of all shards' terms, and their leaders, using the newest term that any of these nodes reports.
 async fn leadership(cluster: &Cluster, node_ids: &[u64]) -> Result<(u64, Vec<u64>)> {
     let mut newest = BTreeMap::new();
     for node_id in node_ids {

@@ -16,22 +16,22 @@ use crate::{
     scenario::Scenario,
 };
 
-/// The most time that one fault takes, with the recovery from it.
+/// The most time that one fault takes, including recovery.
 pub(super) const ROUND_LIMIT: Duration = Duration::from_secs(180);
 
 /// Every client is served within this time, even by overloaded nodes.
 const SERVED_LIMIT: Duration = Duration::from_secs(30);
 
-/// How long a fault lasts between the two checks: what the nodes do about it must not stop service either.
+/// How long a fault lasts between the two checks: the nodes' reaction to it must not interrupt service either.
 const HOLD_MS: std::ops::Range<u64> = 1_000..8_000;
 
-/// Makes each fault happen once, in a drawn order. Three times in four, the victim leads the probes' queues.
+/// Injects each fault once, in random order. Three times in four, the victim leads the probes' queues.
 pub(super) async fn run_faults(scenario: &mut Scenario, faults: &[GrayFault]) -> Result<()> {
     let Scenario { cluster, recorder, seed, .. } = scenario;
     let (mut random, mut faults) = (SmallRng::seed_from_u64(*seed), faults.to_vec());
     faults.shuffle(&mut random);
     for fault in faults {
-        // New ones, because the last fault has driven clients from its victim.
+        // Start new probes, because the previous fault has made clients leave its victim.
         let probes =
             Probes::start(cluster, recorder, QUEUES[0]).await.with_context(|| format!("before {fault}"))?;
         let leader = cluster.leader_of(QUEUES[0]).await?;
@@ -59,7 +59,7 @@ pub(super) async fn run_faults(scenario: &mut Scenario, faults: &[GrayFault]) ->
     Ok(())
 }
 
-/// A node may send its clients away at any time during a fault, which explains redeliveries.
+/// Records disturbances throughout a fault: a node may disconnect its clients at any time, which causes redeliveries.
 async fn keep_recording(recorder: &Recorder, what: &str) {
     loop {
         recorder.disturbed(what);

@@ -1,6 +1,6 @@
 //! Kafka clients that share a queue with the library's producers and consumers, and follow its leader.
 //!
-//! What they produce is in the history, and is judged like every other publish. What they read is judged in `checks`.
+//! Their publishes are recorded in the history, and checked like all others. Their reads are checked in `checks`.
 
 mod checks;
 mod producer;
@@ -20,21 +20,21 @@ pub use self::{checks::Observations, route::Route};
 use super::logins::Secrets;
 use crate::{cluster::Cluster, history::Outcome, recorder::Recorder, workload::join_all};
 
-/// One of the queues whose leaders are hit. It keeps everything, and Kafka sees it as a topic with one partition.
+/// One of the queues whose leaders the faults target. It retains every message. For Kafka, it has one partition.
 const TOPIC: &str = super::QUEUES[0];
 
-/// Producing ends, and reading catches up, within this time once the cluster is whole.
+/// Producing ends, and reading catches up, within this time once the cluster is healthy.
 const END_LIMIT: Duration = Duration::from_secs(60);
 
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Clients under way. Dropping this ends them at once.
+/// The running clients. Dropping this stops them at once.
 pub struct KafkaWorkload {
     topic: &'static str,
     recorder: Recorder,
     notes: Notes,
     stop_producing: watch::Sender<bool>,
-    /// The offset up to which the reader must come, once that is known.
+    /// The offset that the reader must reach, once it is known.
     end: watch::Sender<Option<i64>>,
     producers: JoinSet<Result<()>>,
     readers: JoinSet<Result<()>>,
@@ -84,7 +84,7 @@ impl KafkaWorkload {
         })
     }
 
-    /// Ends producing, and reads and commits all that is confirmed by then. The cluster must be whole.
+    /// Stops producing, and reads and commits all records that are confirmed by then. The cluster must be healthy.
     ///
     /// # Errors
     /// When a client has failed, or does not end.
@@ -108,10 +108,10 @@ impl Notes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether an error code means success. No fault is a reason for an error that clients do not retry.
+    /// Whether an error code means success. Fails on an error that clients do not retry: no fault justifies one.
     fn is_success(&self, request: &str, code: i16) -> Result<bool> {
         let Some(error) = crate::kafka::ResponseError::try_from_code(code) else { return Ok(true) };
-        // Clients retry this error too, although the codec does not say so.
+        // Clients retry this error too, although the codec does not mark it as retriable.
         let is_busy = error == crate::kafka::ResponseError::ConcurrentTransactions;
         ensure!(error.is_retriable() || is_busy, "{request} was answered with {error:?}");
         self.lock().last_failure = format!("{request}: {error:?}");

@@ -31,7 +31,7 @@ const PARTITIONS_FIRST: u32 = 2;
 /// The most partitions: each is a queue that nodes are asked about, and more would show nothing new.
 const PARTITIONS_MAX: u32 = 48;
 
-/// Once the cluster is whole, all messages are confirmed within this time, and then handled within the same time again.
+/// Once the cluster is healthy, confirming all messages takes at most this long, and so does handling them afterwards.
 const DRAIN_LIMIT: Duration = Duration::from_secs(60);
 
 /// The queue, with its publisher and its consumers.
@@ -74,7 +74,7 @@ impl KeyedWorkload {
         Ok(())
     }
 
-    /// Ends publishing, waits until consumers have handled what is left, and judges. The cluster must be whole.
+    /// Stops publishing, waits until the backlog is handled, and checks the results. The cluster must be healthy.
     pub(super) async fn finish(mut self) -> Result<()> {
         self.stop.send_replace(true);
         let published =

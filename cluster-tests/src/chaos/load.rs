@@ -1,4 +1,4 @@
-//! Publishes and consumes messages that are not judged, only to load the cluster.
+//! Publishes and consumes messages that are not checked, only to load the cluster.
 
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ const BURST_EVERY: Duration = Duration::from_millis(1_000 / BURSTS_PER_S);
 
 const BODY_BYTES: usize = 1_024;
 
-/// Publishers and consumers end within this time once the cluster is whole.
+/// Publishers and consumers stop within this time once the cluster is healthy.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Load under way. Dropping it ends it at once.
+/// The running load. Dropping it stops it at once.
 pub(super) struct Load {
     stop: watch::Sender<bool>,
     tasks: JoinSet<Result<()>>,
@@ -49,7 +49,7 @@ impl Load {
         Ok(Self { stop, tasks })
     }
 
-    /// Ends the load. The cluster must be whole.
+    /// Stops the load. The cluster must be healthy.
     pub(super) async fn stop(mut self) -> Result<()> {
         self.stop.send_replace(true);
         time::timeout(STOP_LIMIT, join_all(&mut self.tasks)).await.context("the load does not end")?
@@ -69,7 +69,7 @@ async fn publish(producer: Producer, burst: u64, mut stop: watch::Receiver<bool>
             drop(producer.send(Message::new(body.clone())).await?);
         }
     }
-    // Messages may have been given up during a long standstill, which does not matter: they are not counted.
+    // Publishes may have timed out during a long outage, which does not matter: they are not counted.
     let _ = producer.close().await;
     Ok(())
 }

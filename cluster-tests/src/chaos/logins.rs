@@ -18,7 +18,7 @@ use crate::{
 /// The user of those clients. It has permissions, and no role.
 pub(super) const USER: &str = "services";
 
-/// With the nodes' leeway, this outlasts the furthest that a fault sets a clock ahead.
+/// Together with the nodes' leeway, this exceeds the largest forward clock skew of any fault.
 const JWT_LIFETIME_S: i64 = 20;
 
 const RENEW_EVERY: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ const ROTATE_EVERY: Duration = Duration::from_secs(4);
 #[derive(Clone)]
 pub(super) struct Secrets {
     issuer: Arc<Issuer>,
-    /// With the number of its rotations.
+    /// The number of rotations so far, and the password.
     password: watch::Receiver<(u64, String)>,
 }
 
@@ -41,15 +41,15 @@ pub(super) struct Rotation {
 
 /// How the clients of a run log in.
 pub(super) struct Logins {
-    /// Its password stays: the checks of redeliveries know no excuse for a stream that ends with its token.
+    /// A client whose password never changes: the redelivery checks do not excuse a stream that ends on token expiry.
     pub(super) client: Client,
-    /// Its JWTs expire.
+    /// A client whose JWTs expire and are renewed.
     pub(super) renewing: Client,
     /// `None` if the cluster is open.
     pub(super) rotation: Option<Rotation>,
 }
 
-/// Returns an issuer, with the directory of its key set and the section of a node that accepts its JWTs.
+/// Returns an issuer, the directory of its key set, and the configuration section that makes a node accept its JWTs.
 pub(super) fn issuer() -> Result<(TempDir, Issuer, String)> {
     let dir = tempfile::tempdir()?;
     let keys = dir.path().join("keys.json");
@@ -85,7 +85,7 @@ impl Secrets {
 }
 
 impl Rotation {
-    /// Creates the user.
+    /// Creates the user, and starts changing its credentials.
     async fn start(cluster: &Cluster, issuer: Issuer) -> Result<Self> {
         let (current, password) = watch::channel((0, new_password()));
         let secrets = Secrets { issuer: Arc::new(issuer), password };
@@ -102,7 +102,7 @@ impl Rotation {
         Ok(Self { secrets, token, _tasks: tasks })
     }
 
-    /// Fails if a run of this length has not changed the password, and so shows nothing about that.
+    /// Fails if the password was never rotated, although the run was long enough.
     pub(super) fn check(&self, length: Duration) -> Result<()> {
         let has_rotated = self.secrets.password.borrow().0 > 0;
         ensure!(has_rotated || length < 10 * ROTATE_EVERY, "the password was never rotated");
@@ -110,7 +110,7 @@ impl Rotation {
     }
 }
 
-/// Sets new passwords: as they are, and as RabbitMQ's hashes in turn.
+/// Rotates the password, setting it alternately as plain text and as a RabbitMQ hash.
 async fn rotate(admin: Client, current: watch::Sender<(u64, String)>) {
     for count in 1.. {
         time::sleep(ROTATE_EVERY).await;

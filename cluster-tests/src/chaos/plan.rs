@@ -9,23 +9,22 @@ use super::Fault;
 /// How long a fault lasts.
 const FAULT_MS: std::ops::Range<u64> = 200..5_000;
 
-/// How long nothing happens, in one round of four.
+/// The length of the pause without faults that precedes one round in four.
 const CALM_MS: std::ops::Range<u64> = 2_000..8_000;
 
-/// How long a fault lasts that happens alone, to show what it does: longer than anyone waits for another leader's
-/// election.
+/// How long a fault lasts that is injected alone, to measure its effect: longer than any wait for a new leader.
 const ALONE_MS: std::ops::Range<u64> = 2_000..3_000;
 
-/// Traffic to a node that has replaced another passes through no link, so no link can be cut from then on. Where both
-/// may happen, nodes are replaced only from this round on: about half of those that a cluster lives through.
+/// Traffic to a replacement node passes through no link, so no link can be cut after a replacement. If a plan has both
+/// kinds of fault, nodes are replaced only from this round on: about halfway through a cluster's lifetime.
 const REPLACE_FROM_ROUND: usize = 25;
 
 /// The order in which faults happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// As they are drawn, now and then two at once, with calm between.
+    /// In random order, sometimes two at once, with pauses in between.
     Drawn,
-    /// One after the other, each alone. Calm has its turn too, and is measured for as long as a fault.
+    /// One after the other, each alone. Each cycle also measures a period without faults, as long as a fault.
     InTurn,
 }
 
@@ -44,7 +43,7 @@ pub struct FaultPlan {
     pub faults: Vec<Fault>,
     /// The order in which they happen.
     pub order: Order,
-    /// How many messages of 1 KiB a second to publish and consume on top of those that are judged.
+    /// How many messages of 1 KiB a second to publish and consume in addition to those that are checked.
     pub load_per_s: u64,
 }
 

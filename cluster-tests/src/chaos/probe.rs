@@ -20,16 +20,16 @@ use crate::{history::Moment, recorder::Recorder, wait};
 /// How often a message is sent.
 const SEND_EVERY: Duration = Duration::from_millis(2);
 
-/// How many confirms can be awaited, in order: more than are under way in any outage.
+/// How many confirms can be awaited, in order: more than are in flight in any outage.
 const WAITING_MAX: usize = 65_536;
 
-/// How many messages the probe's queue keeps.
+/// How many messages the probe's queue retains.
 const RETAINED_MESSAGES: u64 = 1_000;
 
 /// A publisher that runs until it is dropped.
 pub(super) struct Probe {
     confirmed: Arc<Mutex<Vec<Moment>>>,
-    /// Why the first publish has failed. The library retries for longer than any outage.
+    /// The error of the first publish that failed. The library retries for longer than any outage.
     failure: Arc<OnceLock<String>>,
     _tasks: JoinSet<()>,
 }
@@ -76,7 +76,7 @@ impl Probe {
         Ok(Self { confirmed, failure, _tasks: tasks })
     }
 
-    /// Fails if a publish has.
+    /// Fails if any publish has failed.
     pub(super) fn check(&self) -> Result<()> {
         match self.failure.get() {
             Some(why) => bail!("a publish of a probe has failed: {why}"),

@@ -9,26 +9,26 @@ use crate::{
     recorder::Recorder,
 };
 
-/// One fault, and any second one that happened with it, from before it was injected until the cluster was whole again;
-/// or a while in which nothing happened.
+/// One fault, and any second one that overlapped it, from before its injection until the cluster was healthy again; or
+/// a period without faults.
 #[derive(Debug, Clone, Copy)]
 pub struct Event {
-    /// What happened, if anything did.
+    /// The fault, if there was one.
     pub fault: Option<Fault>,
     /// The second fault that happened with it, if any.
     pub second: Option<Fault>,
-    /// The index of the queue whose leader was hit. Publishers to other queues may be affected in another way.
+    /// The index of the queue whose leader was targeted. Publishers to other queues may be affected differently.
     pub queue: Option<usize>,
     /// When it began.
     pub begun: Moment,
-    /// When its cause was taken away: nodes were started or resumed, and links opened.
+    /// When its cause was removed: nodes were started or resumed, and links restored.
     pub lifted: Moment,
-    /// When all was well again.
+    /// When the cluster was healthy again.
     pub ended: Moment,
 }
 
 impl Event {
-    /// Returns a while in which nothing happened.
+    /// Returns a period without faults.
     pub(super) const fn calm(begun: Moment, ended: Moment) -> Self {
         Self { fault: None, second: None, queue: None, begun, lifted: ended, ended }
     }
@@ -37,16 +37,16 @@ impl Event {
 /// The longest waits between two confirms that one event caused.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Waits {
-    /// Of those that began while the fault lasted.
+    /// The longest wait that began during the fault.
     pub fault: Duration,
-    /// Of those that began afterwards, while nodes came back and caught up.
+    /// The longest wait that began afterwards, while nodes came back and caught up.
     pub recovery: Duration,
 }
 
 /// The combined results of runs.
 #[derive(Debug, Clone, Default)]
 pub struct Report {
-    /// What happened.
+    /// The faults, and the measured periods without any.
     pub events: Vec<Event>,
     /// Messages handed to producers.
     pub published: usize,
@@ -54,17 +54,17 @@ pub struct Report {
     pub confirmed: usize,
     /// Messages whose outcome is unknown.
     pub unknown: usize,
-    /// Promises that were broken.
+    /// Violations of guarantees.
     pub violations: usize,
-    /// Runs that broke off: it is unknown whether messages that are missing there were yet to come.
+    /// Runs that were aborted: it is unknown whether their missing messages would still have arrived.
     pub unjudged: usize,
-    /// For each fault that happened alone, the waits in the queue whose leader was hit. The key `None` stands for calm,
-    /// with the waits in the first queue.
+    /// For each fault that happened alone, the waits in the queue whose leader was targeted. The key `None` stands for
+    /// periods without faults, with the waits in the first queue.
     pub waits: BTreeMap<Option<Fault>, Vec<Waits>>,
 }
 
 impl Report {
-    /// Adds the counts of a run, which was judged or broke off before.
+    /// Adds the counts of a run, which was either judged or aborted.
     pub(super) fn take_counts(&mut self, recorder: &Recorder, is_judged: bool) {
         self.unjudged += usize::from(!is_judged);
         recorder.with(|history| {
@@ -84,7 +84,7 @@ impl Report {
         let alone = self.events.iter().zip(next_begun).filter(|(event, _)| event.second.is_none());
         for (event, next_begun) in alone {
             let aftermath = if event.fault.is_some() { AFTERMATH } else { Duration::ZERO };
-            // What happens during the next event is not caused by this one.
+            // A wait during the next event is not caused by this one.
             let until = next_begun.min(event.ended + aftermath);
             let waits = longest_waits(&confirmed[event.queue.unwrap_or_default()], event, until);
             self.waits.entry(event.fault).or_default().push(waits);
@@ -125,7 +125,7 @@ impl Report {
     }
 }
 
-/// Returns the longest waits from an event's beginning up to `until`. A wait that began earlier counts whole, and one
+/// Returns the longest waits from an event's beginning up to `until`. A wait that began earlier counts in full, and one
 /// that ends later, or never, counts up to `until`. The confirms must be in ascending order.
 fn longest_waits(confirms: &[Moment], event: &Event, until: Moment) -> Waits {
     let first = confirms.partition_point(|moment| *moment < event.begun).saturating_sub(1);

@@ -10,9 +10,9 @@ use crate::{
 
 /// Violations: a delivery received after an ok ack or rejection of that offset by that group had returned.
 ///
-/// An ok settlement shows that no other consumer held the message then. So an earlier delivery can still be on its way
-/// only if its lease was lost, in the buffer of a stream that broke. It is recognised by its own settlement, which
-/// fails. If the leases are known, they decide instead.
+/// An ok settlement shows that no other consumer had a lease on the message then. So an earlier delivery can still be
+/// in flight only if its lease was lost, in the buffer of a stream that broke. Such a delivery is recognised by its own
+/// settlement, which fails. If the leases are known, they decide instead.
 pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     let mut acks: BTreeMap<_, &Settlement> = BTreeMap::new();
     let mut attempts: BTreeMap<_, Vec<&Settlement>> = BTreeMap::new();
@@ -38,7 +38,7 @@ pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> 
             });
         settled.is_some_and(|settlement| !settlement.outcome.is_ok())
     };
-    // A group that is moved back gets everything again.
+    // After a seek backwards, the group gets acked messages again.
     let is_moved = |delivery: &&Delivery| history.rule(&delivery.reader.queue) == Some(Rule::Moved);
     history
         .deliveries

@@ -11,14 +11,14 @@ use crate::{
 /// Violations: a confirmed message with a higher offset than one whose publish began after that confirm had come,
 /// whichever producers sent them. The other message's own outcome does not matter: a delivery may show its offset.
 pub(super) fn check(history: &History) -> Vec<Violation> {
-    // With message ids, a duplicate is confirmed with an offset at which no message lies.
+    // With message ids, a duplicate is confirmed with an offset at which no message is stored.
     let is_placed = |publish: &&Publish| history.rule(&publish.identity.queue) != Some(Rule::Ids);
     let published: BTreeMap<u64, &Publish> =
         history.publishes.iter().filter(is_placed).map(|publish| (publish.identity.uuid, publish)).collect();
     let mut stored: BTreeMap<(&str, u64), &Publish> = BTreeMap::new();
     for sighting in history.sightings() {
         let publish = published.get(&sighting.identity.uuid);
-        // Dead letters lie in the order in which they were given up.
+        // Skip dead letters: they are stored in the order in which they were dead-lettered.
         if let Some(publish) = publish.filter(|publish| publish.identity.queue == sighting.queue) {
             stored.entry((sighting.queue, sighting.offset)).or_insert(publish);
         }

@@ -21,16 +21,16 @@ pub struct Cases {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Coverage(BTreeMap<Property, Cases>);
 
-/// The least that a run has to judge of a property to pass.
+/// How many cases of a property a run must judge to pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Floor {
     /// This many cases.
     Cases(usize),
-    /// This many of a hundred cases, and at least one.
+    /// This percentage of the cases, and at least one.
     Percent(usize),
 }
 
-/// Tells checks what is excused, and counts their cases.
+/// Decides for the checks which cases are excused, and counts the cases.
 pub(super) struct Tally<'a> {
     history: &'a History,
     scopes: &'a Scopes,

@@ -9,10 +9,10 @@ use crate::{
 };
 
 /// Violations: a consumer gets a message, and after it an earlier one that no consumer of its group has had yet: the
-/// earlier one was passed over.
+/// earlier one was skipped.
 ///
-/// Deliveries to different consumers cannot be compared, and a disturbance puts messages back: those that were on their
-/// way to a consumer are delivered after later ones.
+/// Deliveries to different consumers cannot be compared, and a disturbance requeues messages: those that were in flight
+/// to a consumer are delivered after later ones.
 pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     let mut delivered = BTreeSet::new();
     let mut newest: BTreeMap<_, &Delivery> = BTreeMap::new();
@@ -38,8 +38,8 @@ pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> 
     violations
 }
 
-/// Whether the group was moved between the two deliveries. If so, a message that was on its way to another consumer may
-/// come to this one, after later messages that it has already taken.
+/// Whether the group had a seek between the two deliveries. If so, a message that was in flight to another consumer may
+/// come to this one, after later messages that it has already received.
 fn is_moved_between(history: &History, from: &Delivery, to: &Delivery) -> bool {
     history.seeks.iter().filter(|seek| seek.reader == to.reader).any(|seek| {
         seek.invoked <= to.received && seek.returned.is_none_or(|returned| returned >= from.received)

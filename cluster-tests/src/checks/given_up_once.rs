@@ -1,4 +1,4 @@
-//! A message that is given up for good is among the dead letters exactly once, and no other message is there.
+//! A dead-lettered message is in the dead-letter queue exactly once, and no other message is there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::{
     scopes::Leases,
 };
 
-/// What a group, the only one of its queue, did with a message.
+/// How the only group of a queue settled a message.
 #[derive(Default)]
 struct Disposition {
     is_acked: bool,
@@ -18,8 +18,8 @@ struct Disposition {
     is_rejected: bool,
 }
 
-/// Violations, in queues that have a dead-letter queue: a message that is among the dead letters twice, although its
-/// ack was answered, or for no reason; a message that was neither acked nor is among the dead letters.
+/// Violations, in queues that have a dead-letter queue: a message that is dead-lettered twice, despite a successful
+/// ack, or for no reason; a message that was neither acked nor dead-lettered.
 pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     history.dead_letter_queues.keys().flat_map(|queue| check_queue(history, queue, tally.leases())).collect()
 }

@@ -8,8 +8,7 @@ use crate::{
     rules::{ON_ITS_WAY, Rule},
 };
 
-/// Tolerance: times on the wire are in whole milliseconds, and the clocks that are compared are read one after the
-/// other.
+/// Tolerance: times on the wire are in whole milliseconds, and the compared clocks are not read at the same instant.
 const ROUNDING: Duration = Duration::from_millis(2);
 
 /// Violations: a delivery before the message's delay has passed since it was handed to its producer, or after its time
@@ -66,7 +65,7 @@ fn lateness(
         tally.count(Property::NotAfterExpiry, true);
         return sent.checked_sub(expired + ON_ITS_WAY);
     }
-    // If a leader stood still after it sent a message, the message arrives only when the leader resumes.
+    // If a leader was paused after it sent a message, the message arrives only when the leader resumes.
     let since = expired.min(delivery.received);
     let is_judged = tally.judges(Property::NotAfterExpiry, &delivery.reader, since, delivery.received);
     delivery.received.checked_sub(expired + ON_ITS_WAY).filter(|_| is_judged)

@@ -50,8 +50,8 @@ fn check_reader(history: &History, reader: &Reader) -> Vec<Violation> {
     violations
 }
 
-/// Returns the key at each offset of a queue, as seen by any client. This includes messages that the group has not got:
-/// they are what this check is about.
+/// Returns the key at each offset of a queue, as seen by any client. This includes messages that the group has not
+/// received, since the check looks for exactly those.
 fn keys_by_offset(history: &History, queue: &str) -> BTreeMap<u64, u64> {
     let published = history.publishes.iter().filter(|publish| publish.identity.queue == queue);
     let keys: BTreeMap<u64, u64> =

@@ -30,12 +30,12 @@ const EVIDENCE_MAX: usize = 12;
 /// The most violations that are printed for one property.
 const PRINTED_PER_PROPERTY_MAX: usize = 5;
 
-/// A guarantee of the broker, as `docs/testing.md` explains it.
+/// A guarantee of the broker, as described in `docs/testing.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Property {
-    /// A confirmed message reaches every group, and stays in a queue that keeps everything.
+    /// A confirmed message reaches every group, and stays in a queue that retains every message.
     NothingLost,
-    /// Only what was published is delivered: unharmed, in its queue, and not before.
+    /// Only published messages are delivered: intact, in their own queue, and not before they were published.
     NoPhantom,
     /// A message whose publish provably failed is never seen.
     FailedStaysHidden,
@@ -49,32 +49,32 @@ pub enum Property {
     DeliveredInOrder,
     /// After an ack was answered, the group does not get the message again.
     AckedStaysAcked,
-    /// A message lies at one offset only, however often its publish was retried.
+    /// A message is stored at one offset only, however often its publish was retried.
     StoredOnce,
-    /// One consumer of a group holds a message at a time: it is delivered again only for a reason.
+    /// A message is leased to one consumer of a group at a time: it is redelivered only for a reason.
     RedeliveryJustified,
     /// After healing, all nodes report the same counts and the same messages.
     ReplicasAgree,
-    /// A delayed message does not come before it is due.
+    /// A delayed message is not delivered before it is due.
     NotBeforeDue,
-    /// A message whose time to live has ended does not come.
+    /// An expired message is not delivered.
     NotAfterExpiry,
-    /// A message that was given up is a dead letter exactly once, and no other message is a dead letter.
+    /// A dead-lettered message is in the dead-letter queue exactly once, and no other message is there.
     GivenUpOnce,
-    /// A message does not come before the earlier ones with its key are done.
+    /// A message is not delivered before the earlier ones with its key are done.
     KeysInOrder,
-    /// Of the messages that wait, the most urgent comes first.
+    /// Of the waiting messages, the one with the highest priority is delivered first.
     MostUrgentFirst,
-    /// A group that is moved continues from its new position.
+    /// After a seek, a group continues from its new position.
     SeeksHonoured,
 }
 
-/// One broken promise.
+/// One violation of a guarantee.
 #[derive(Debug, Clone)]
 pub struct Violation {
-    /// The promise that was broken.
+    /// The guarantee that was violated.
     pub property: Property,
-    /// What happened.
+    /// A description of the violation.
     pub sentence: String,
     /// The events that show it.
     pub evidence: Vec<String>,
@@ -83,15 +83,15 @@ pub struct Violation {
 /// The result of checking a run.
 #[derive(Debug)]
 pub enum Verdict {
-    /// Nothing was broken, and the run was fit to show it.
+    /// No guarantee was violated, and the run was conclusive.
     Passed(Summary),
-    /// Promises were broken.
+    /// Guarantees were violated.
     Violated(Vec<Violation>),
-    /// Nothing was seen to be broken, but the run was not fit to show it. This is not a pass.
+    /// No violation was found, but the run was inconclusive. This is not a pass.
     Unknown(Vec<String>),
 }
 
-/// How much a run did.
+/// The message counts of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
     /// Messages handed to producers.
@@ -184,7 +184,7 @@ impl Violation {
 }
 
 impl Verdict {
-    /// Whether nothing was broken and the run was fit to show it.
+    /// Whether no guarantee was violated and the run was conclusive.
     #[must_use]
     pub const fn is_pass(&self) -> bool {
         matches!(self, Self::Passed(_))

@@ -1,4 +1,4 @@
-//! Of the messages that wait, the most urgent comes first.
+//! Of the waiting messages, the one with the highest priority is delivered first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,8 +15,8 @@ use crate::{
 /// moment later that it can be delivered.
 const NOTICED_WITHIN: Duration = Duration::from_millis(100);
 
-/// Violations: a queue's only consumer, which holds one message at a time, gets a message although a more urgent one
-/// has been waiting since before the consumer got its previous message.
+/// Violations: a queue's only consumer, which has one unacked message at a time, gets a message although one of higher
+/// priority has been waiting since before the consumer got its previous message.
 pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     history.ruled(Rule::Urgent).flat_map(|queue| check_queue(history, queue, tally)).collect()
 }
@@ -48,7 +48,7 @@ fn check_queue(history: &History, queue: &str, tally: &mut Tally<'_>) -> Vec<Vio
         waiting.retain(|uuid, _| !has_come.contains(uuid));
         let Some(priority) = uuid(next).and_then(|uuid| priorities.get(&uuid)) else { continue };
         let passed_over = waiting.values().find(|publish| publish.wishes.priority > *priority);
-        // A new leader holds back for a while the messages that may have been sent already.
+        // For a while, a new leader withholds the messages that may have been sent already.
         let is_judged = tally.judges_delivery(Property::MostUrgentFirst, before.received, next, |leases| {
             let is_missing = |offset| leases.is_missing(history, &next.reader, offset, next.received);
             let mut more_urgent = waiting.values().filter(|publish| publish.wishes.priority > *priority);

@@ -1,4 +1,4 @@
-//! Only what was published is delivered: unharmed, in its queue, and not before it was published.
+//! Only published messages are delivered: intact, in their own queue, and not before they were published.
 
 use std::collections::BTreeMap;
 

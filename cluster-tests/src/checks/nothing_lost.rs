@@ -1,5 +1,5 @@
-//! A confirmed message reaches every group that reads its queue, or is given up where that may happen, and stays in a
-//! queue that keeps everything.
+//! A confirmed message reaches every group that reads its queue, or is dead-lettered where that is allowed, and stays
+//! in a queue that retains every message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::{
     rules::Rule,
 };
 
-/// Violations: a confirmed message that a reader never got, or that a later browse of a kept queue does not show.
+/// Violations: a confirmed message that a reader never got, or that a later browse of a retaining queue does not show.
 pub(super) fn check(history: &History) -> Vec<Violation> {
     if !history.unfinished.is_empty() {
         // Messages that were not drained are not lost. The verdict is "unknown" then.
@@ -23,7 +23,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             delivered.entry(&delivery.reader).or_default().insert(identity.uuid);
         }
     }
-    // A group that is moved may skip messages, which another check judges.
+    // A group with seeks may skip messages; another check covers it.
     let judged = history.readers.iter().filter(|reader| history.rule(&reader.queue) != Some(Rule::Moved));
     for reader in judged {
         let given_up = history.given_up(&reader.queue).map(|(_, identity)| identity.uuid);
@@ -75,8 +75,8 @@ fn confirmed<'a>(history: &'a History, queue: &str) -> Vec<&'a Publish> {
     confirmed.into_iter().map(|(_, publish)| publish).collect()
 }
 
-/// Returns the publishes that were not seen, and where they lie among the others: a lost end has another meaning than a
-/// hole.
+/// Returns the publishes that were not seen, and their position among the others: a lost tail points to another cause
+/// than a hole.
 fn missing<'a>(
     confirmed: &[&'a Publish],
     seen: &BTreeSet<u64>,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, btree_map::Entry};
 use super::{Property, Violation};
 use crate::history::{History, Sighting};
 
-/// Violations: two statements that put different messages at one offset.
+/// Violations: two sightings of different messages at one offset.
 pub(super) fn check(history: &History) -> Vec<Violation> {
     let mut first: BTreeMap<(&str, u64), Sighting<'_>> = BTreeMap::new();
     let mut violations = Vec::new();

@@ -14,7 +14,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     let mut producers: BTreeMap<_, Vec<(u64, u64, &Publish)>> = BTreeMap::new();
     for publish in &history.publishes {
         let identity = &publish.identity;
-        // With message ids, a duplicate is confirmed with an offset at which no message lies.
+        // With message ids, a duplicate is confirmed with an offset at which no message is stored.
         let is_placed = history.rule(&identity.queue) != Some(Rule::Ids);
         if let Outcome::Ok(offset) = publish.outcome
             && is_placed

@@ -1,5 +1,5 @@
-//! One consumer of a group holds a message at a time: it is delivered again only when it was returned, its lease ran
-//! out, or its shard or stream was disturbed.
+//! A message is leased to one consumer of a group at a time: it is redelivered only when it was nacked, its lease
+//! expired, or its shard or stream was disturbed.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -29,12 +29,12 @@ pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> 
     }
     let mut latest: BTreeMap<_, &Delivery> = BTreeMap::new();
     let mut violations = Vec::new();
-    // A group that is moved back gets everything again.
+    // After a seek backwards, the group gets messages again.
     let is_moved = |delivery: &&Delivery| history.rule(&delivery.reader.queue) == Some(Rule::Moved);
     for delivery in history.deliveries.iter().filter(|delivery| !is_moved(delivery)) {
         let key = (&delivery.reader, delivery.offset);
         let before = latest.insert(key, delivery);
-        // A first delivery is a case too: it would have been reported if the message had come just before.
+        // A first delivery is a case too: it would have been a violation if the message had been delivered just before.
         let since = before.unwrap_or(delivery).received;
         let is_judged = tally.judges_delivery(Property::RedeliveryJustified, since, delivery, |leases| {
             // A deposed leader's delivery may arrive second.

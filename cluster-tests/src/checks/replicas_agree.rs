@@ -8,7 +8,7 @@ use crate::history::{History, View};
 /// Violations: two nodes that count differently, or two leaders that show different messages.
 pub(super) fn check(history: &History) -> Vec<Violation> {
     if !history.unfinished.is_empty() {
-        // Messages were still on their way while one node was asked after the other.
+        // Messages were still in flight while the nodes were queried one after the other.
         return Vec::new();
     }
     let mut violations = Vec::new();
@@ -34,7 +34,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     violations
 }
 
-/// Returns the queues about which only one node was asked: its answer can be compared with nothing.
+/// Returns a reason for each queue about which only one node was queried: there is nothing to compare its answer with.
 pub(super) fn reasons_to_doubt(history: &History) -> Vec<String> {
     let mut reasons = Vec::new();
     for (queue, counts) in by_queue(&history.counts, |counts| &counts.queue) {
@@ -58,7 +58,7 @@ fn by_queue<'a, T>(items: &'a [T], queue: impl Fn(&'a T) -> &'a String) -> BTree
     by_queue
 }
 
-/// Returns what two leaders disagree about; `None` if they agree.
+/// Returns the first difference between two leaders' views; `None` if they agree.
 fn difference(one: &View, other: &View) -> Option<Vec<String>> {
     if one.contents == other.contents {
         return None;

@@ -1,4 +1,4 @@
-//! A group that is moved continues from its new position.
+//! After a seek, a group continues from its new position.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,21 +8,21 @@ use crate::{
     rules::Rule,
 };
 
-/// For this long after a group was moved, messages may arrive that were already on their way.
+/// For this long after a seek, messages may arrive that were already in flight.
 const IN_FLIGHT_GRACE: Duration = Duration::from_secs(1);
 
 /// The first message from the new position arrives within this time.
 const COMES_WITHIN: Duration = Duration::from_secs(2);
 
-/// Violations: between one move of a group and the next, a message from before the new position, or no message at that
-/// position; after the last move, a confirmed message from there on that the group did not get.
+/// Violations: between one seek of a group and the next, a message from before the new position, or no message at that
+/// position; after the last seek, a confirmed message from there on that the group did not get.
 pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     let moved = |queue: &str| history.rule(queue) == Some(Rule::Moved);
     let readers: BTreeSet<_> = history.readers.iter().filter(|reader| moved(&reader.queue)).collect();
     let mut violations = Vec::new();
     for reader in readers {
         let seeks: Vec<_> = history.seeks.iter().filter(|seek| seek.reader == *reader).collect();
-        // A move whose outcome is unknown may take effect at any time, so judging ends there.
+        // A seek whose outcome is unknown may take effect at any time, so the check stops there.
         let is_known = |seek: &&&Seek| seek.outcome.is_ok();
         let known = seeks.iter().take_while(is_known).count();
         for (number, seek) in seeks[..known].iter().enumerate() {

@@ -1,12 +1,12 @@
-//! A message lies at one offset only, however often its publish was retried.
+//! A message is stored at one offset only, however often its publish was retried.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
 use super::{Property, Violation};
 use crate::history::{History, Sighting};
 
-/// Violations: two statements that put one message at different offsets of the queue it was published to. A
-/// dead-letter queue may hold it once for every group that gave it up.
+/// Violations: two sightings of one message at different offsets of the queue it was published to. A dead-letter queue
+/// may have it once for every group that dead-lettered it.
 pub(super) fn check(history: &History) -> Vec<Violation> {
     let mut first: BTreeMap<u64, Sighting<'_>> = BTreeMap::new();
     let mut violations = Vec::new();

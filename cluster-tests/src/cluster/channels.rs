@@ -18,7 +18,7 @@ const CALL_LIMIT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Channels {
     pub anonymous: Channel,
-    /// Has a client certificate, so that it outlasts a test that changes the password.
+    /// Uses a client certificate, so that it still works after a test changes the password.
     pub admin: Channel,
     /// Has a node certificate.
     pub peer: Channel,
@@ -40,7 +40,7 @@ impl Channels {
 /// Returns a channel to an address: with TLS if a connector is given, else in plain text.
 ///
 /// # Errors
-/// When the address makes no URI.
+/// When the address is not valid in a URI.
 pub fn channel(address: SocketAddr, tls: Option<&Connector>) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).context("not an address")?;
     let endpoint = endpoint.connect_timeout(CALL_LIMIT).timeout(CALL_LIMIT).tcp_nodelay(true);

@@ -27,7 +27,7 @@ pub struct Invitation {
 }
 
 impl Cluster {
-    /// Invites a node, to take the place of another one if one is named.
+    /// Invites a node, optionally as the replacement of another one.
     ///
     /// # Errors
     /// When the cluster refuses.
@@ -38,8 +38,7 @@ impl Cluster {
             match ClusterClient::new(self.admin_channel(any)?).add_node(request).await {
                 Ok(answer) => Ok(Ok(answer.into_inner())),
                 Err(refused) if is_not_done(&refused) => Err(refused.into()),
-                // The invitation may have been given, and its token lost with the answer: then no node can join with
-                // it.
+                // The invitation may have been issued, and its token lost with the response: then no node can use it.
                 Err(refused) if replaces.is_some() => {
                     self.take_back(request.replaces_node_id).await?;
                     Err(refused.into())
@@ -51,7 +50,7 @@ impl Cluster {
         Ok(Invitation { node_id: answer.node_id, token: answer.join_token })
     }
 
-    /// Takes back the invitation to take a node's place, if there is one.
+    /// Revokes the invitation to replace a node, if there is one.
     async fn take_back(&self, replaced: u64) -> Result<()> {
         for topology in self.topologies().await {
             let invited = topology
@@ -125,7 +124,7 @@ impl Cluster {
         node.channels = Channels::new(invitation.node_id, node.grpc, self.security())?;
         fs::remove_dir_all(data_dir(&node.config)).context("cannot delete a node's data")?;
         self.nodes.insert(invitation.node_id, node);
-        // The old certificate names the old node. The token gets the new one its own.
+        // The old certificate names the old node. The new node gets its own certificate with the token.
         self.set_section(invitation.node_id, "tls", None)?;
         if let Some(network) = &mut self.network {
             network.hand_on(gone, invitation.node_id);
@@ -136,7 +135,7 @@ impl Cluster {
     /// Starts a node that is not running, with a token.
     ///
     /// # Errors
-    /// When it cannot be started, or runs.
+    /// When it cannot be started, or is already running.
     pub fn start_with_token(&mut self, node_id: u64, token: &str) -> Result<()> {
         let node = self.nodes.get_mut(&node_id).context("no such node")?;
         node.start(Some(token)).with_context(|| format!("node {node_id}"))
@@ -153,11 +152,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a removed node has ended, checks that it cannot come back, and forgets it: the cluster goes on
-    /// without it.
+    /// Waits until a removed node has exited, checks that it cannot rejoin, and drops it from this cluster's nodes.
     ///
     /// # Errors
-    /// When it still runs after `limit`, ends as if all were well, or comes back.
+    /// When it still runs after `limit`, exits without the expected error, or rejoins.
     pub async fn wait_removed(&mut self, node_id: u64, limit: Duration) -> Result<()> {
         let status = self.wait_ended(node_id, limit).await?;
         let log = self.log_text(node_id)?;

@@ -11,8 +11,8 @@ use crate::wait;
 pub const READY_LIMIT: Duration = Duration::from_secs(30);
 
 impl Cluster {
-    /// Waits until every running node reports that every shard has a leader, and hears all others: only then does it
-    /// notice when one of them dies.
+    /// Waits until every running node reports that every shard has a leader, and reaches all other nodes: only then
+    /// does it notice when one of them dies.
     ///
     /// # Errors
     /// When a node ended by itself, or is not ready within [`READY_LIMIT`].
@@ -39,7 +39,7 @@ impl Cluster {
         self.wait_whole().await
     }
 
-    /// Waits until all running nodes hear each other.
+    /// Waits until all running nodes reach each other.
     ///
     /// # Errors
     /// When they do not within [`READY_LIMIT`].

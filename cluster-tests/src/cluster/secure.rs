@@ -75,7 +75,7 @@ impl Cluster {
         Ok(self.node(node_id)?.channels.peer.clone())
     }
 
-    /// Returns a new TLS connection to a node, which shows this client certificate.
+    /// Returns a new TLS connection to a node, which presents this client certificate.
     ///
     /// # Errors
     /// When there is no such node, or the cluster is open.
@@ -154,7 +154,8 @@ impl Cluster {
         Ok(TlsFiles::in_dir(self.config_file(node_id)?.parent().context("a file lies in a directory")?))
     }
 
-    /// Returns what the certificate of a node says, unless a test has replaced it.
+    /// Returns the profile of the certificate that the harness issues to a node. A test may have replaced the
+    /// certificate.
     ///
     /// # Errors
     /// When there is no such node.

@@ -10,13 +10,13 @@ const NODES: u64 = 3;
 /// The default number of message shards, which is also the default of the design.
 const SHARDS: u32 = 8;
 
-/// Part of the configuration of a node without memory for where messages lie: it reads all of that from checkpoints.
+/// The settings of a node without page memory: it reads the locations of all messages from checkpoints.
 pub const NO_PAGE_MEMORY: &str = "[runtime]\npage_memory_bytes = 0\n";
 
-/// The environment variable with which a node keeps its cluster at its feature level: the first, if the cluster is new.
+/// The environment variable that keeps a node from raising the feature level. A new cluster stays at the first level.
 pub const HOLD_LEVEL: (&str, &str) = ("SKEIN_AUTO_RAISE_FEATURE_LEVEL", "false");
 
-/// Among a setup's variables, this makes its cluster secure. In the environment of a test, it does so by default.
+/// Among a setup's variables, this makes its cluster secure. In a test's environment, it makes that the default.
 const SECURE: (&str, &str) = ("SKEIN_TEST_SECURE", "1");
 
 /// Among a setup's variables, this keeps the harness from setting `raft.failure_timeout_ms`.
@@ -25,7 +25,7 @@ const DEFAULT_TIMERS: (&str, &str) = ("SKEIN_TEST_DEFAULT_TIMERS", "1");
 /// Among a setup's variables, this lists the zones of its nodes.
 const ZONES: &str = "SKEIN_TEST_ZONES";
 
-/// Longer than any test lets a link be silent.
+/// Longer than any test keeps a link cut.
 const NEVER_MS: u64 = 120_000;
 
 /// The cluster that a test wants.
@@ -37,13 +37,13 @@ pub struct Setup {
     pub shards: u32,
     /// More lines for every node's configuration: keys of `cluster`, then whole sections other than `listen`.
     pub settings: String,
-    /// The kind of disk that each node's data directory lies on.
+    /// The kind of disk for each node's data directory.
     pub disk: DiskKind,
-    /// Whether nodes hear each other through [`Links`](crate::links::Links), which can be cut.
+    /// Whether nodes connect to each other through [`Links`](crate::links::Links), which can be cut.
     pub links: bool,
     /// Whether nodes run on a [`Machine`](crate::machine::Machine) that can be changed.
     pub machines: bool,
-    /// Whether nodes have hosts of their own, on a [`Network`] that loses packets when it is told to.
+    /// Whether nodes have hosts of their own, on a [`Network`] that can drop packets.
     pub network: bool,
     /// Environment variables of the nodes, besides those of this process.
     pub variables: Vec<(&'static str, &'static str)>,
@@ -66,8 +66,8 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// Returns a setup whose nodes hold no election before 6 s of silence: for tests in which no node fails and each
-    /// call is made once. If the machine stands still for a moment, no leader moves.
+    /// Returns a setup with an election timeout of at least 6 s: for tests in which no node fails and no call is
+    /// retried. If the machine freezes for a moment, no leader changes.
     #[must_use]
     pub fn patient() -> Self {
         let settings = "[raft]\nelection_min_ms = 6000\nelection_max_ms = 9000\n".to_owned();
@@ -80,7 +80,7 @@ impl Setup {
         Self::default().secured()
     }
 
-    /// Returns this setup with TLS, and with authentication required. That is noted in `variables`, so set those first.
+    /// Returns this setup with TLS, and with authentication required. This adds to `variables`, so set those first.
     #[must_use]
     pub fn secured(mut self) -> Self {
         self.variables.push(SECURE);
@@ -93,8 +93,8 @@ impl Setup {
         self.variables.contains(&SECURE)
     }
 
-    /// Returns this setup with the failure detector as fast as it is by default. Otherwise nodes get
-    /// `raft.failure_timeout_ms = 1000`, unless `settings` has timers. Set `variables` first: it is noted there.
+    /// Returns this setup with the failure detector's default timers. Otherwise nodes get
+    /// `raft.failure_timeout_ms = 1000`, unless `settings` has timers. This adds to `variables`, so set those first.
     #[must_use]
     pub fn with_default_timers(mut self) -> Self {
         self.variables.push(DEFAULT_TIMERS);
@@ -108,8 +108,8 @@ impl Setup {
         Self { settings: super::timers::with_timeout(&self.settings, NEVER_MS), ..self }
     }
 
-    /// Returns this setup with zones, such as `"a,b,c"`, which nodes take in turn by their ids, also those that join.
-    /// Set `variables` first: it is noted there.
+    /// Returns this setup with zones, such as `"a,b,c"`, which are assigned round-robin by node id, also to nodes that
+    /// join later. This adds to `variables`, so set those first.
     #[must_use]
     pub fn in_zones(mut self, zones: &'static str) -> Self {
         self.variables.push((ZONES, zones));
@@ -125,7 +125,7 @@ impl Setup {
         self.variables.contains(&DEFAULT_TIMERS)
     }
 
-    /// Returns why there can be no such cluster here; `None` if there can.
+    /// Returns why this machine cannot run such a cluster; `None` if it can.
     #[must_use]
     pub fn unavailable(&self) -> Option<String> {
         self.disk.unavailable().or_else(|| self.network.then(Network::unavailable).flatten())

@@ -1,4 +1,4 @@
-//! Slows the nodes' failure detector down, so that leaders stay where a test puts them on a crowded machine.
+//! Slows the nodes' failure detector down, so that leaders stay where a test puts them on a busy machine.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,7 @@ pub(super) fn fit(config: &Path, program: &Path) -> Result<()> {
     static KNOWS_KEY: Mutex<BTreeMap<PathBuf, bool>> = Mutex::new(BTreeMap::new());
     let mut known = KNOWS_KEY.lock().unwrap_or_else(PoisonError::into_inner);
     if !known.contains_key(program) {
-        // No option lists a program's settings, but it contains their names.
+        // No option lists a program's settings, but the binary contains their names.
         let found = Command::new("grep").args(["-qaF", KEY]).arg(program).status();
         known.insert(program.to_owned(), found.context("cannot run grep")?.success());
     }

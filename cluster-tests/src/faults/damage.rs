@@ -34,7 +34,7 @@ const BATCH_LENGTH_AT: usize = 16;
 const BATCH_HEADER_BYTES: usize = 32;
 const RECORD_LENGTH_AT: usize = 4;
 const RECORD_KIND_AT: usize = 8;
-/// Entries, and their kept parts.
+/// The record kinds of entries and of their retained parts.
 const ENTRY_KINDS: [u8; 2] = [1, 6];
 const RECORD_HEADER_BYTES: usize = 32;
 const RECORD_ALIGN_BYTES: usize = 8;
@@ -52,8 +52,8 @@ const PAYLOAD_BYTES_MIN: usize = 1_024;
 pub enum Place {
     /// The oldest sealed segment.
     ColdSegment,
-    /// Entries in the segment that was being written, with sound ones after them. Only their payloads are damaged: if
-    /// the records themselves can no longer be told apart, a node refuses to start, since a vote may be among them.
+    /// Entries in the segment that was being written, with intact ones after them. Only their payloads are damaged: if
+    /// the record boundaries are lost, a node refuses to start, since a vote may be among the records.
     NewestSegment,
     /// The last batch of the segment that was being written.
     LastBatch,
@@ -83,7 +83,7 @@ pub fn flip(cluster: &Cluster, recorder: &Recorder, node_id: u64, place: Place, 
         Place::NewestSegment | Place::LastBatch => segments.last().filter(|segment| !segment.is_sealed),
     };
     let Some(segment) = segment else { return Ok(false) };
-    // The first batch holds what raft knows besides entries, which every segment repeats.
+    // The first batch has raft's state other than entries, which every segment repeats.
     let batches = segment.batches.get(1..).unwrap_or_default();
     if batches.len() < BATCHES_MIN {
         return Ok(false);
@@ -138,7 +138,7 @@ pub fn flip_message(cluster: &Cluster, recorder: &Recorder, node_id: u64, body: 
     Ok(())
 }
 
-/// A data directory that was put away.
+/// A directory that was moved aside.
 #[derive(Debug)]
 pub struct PutAway {
     dir: PathBuf,
@@ -185,7 +185,7 @@ impl PutAway {
 struct Segment {
     path: PathBuf,
     is_sealed: bool,
-    /// Where the records of its batches lie, in order.
+    /// The byte range of each batch's records, in order.
     batches: Vec<Range<usize>>,
 }
 
@@ -213,8 +213,8 @@ fn segments(dir: &Path) -> Result<Vec<Segment>> {
     Ok(segments.into_iter().map(|(_, segment)| segment).collect())
 }
 
-/// Returns where the records of a segment's batches lie. Batches that an earlier use of the file left behind have other
-/// numbers.
+/// Returns the byte range of each batch's records in a segment. Batches that are left over from an earlier use of the
+/// file are recognised by their numbers.
 fn batches(bytes: &[u8]) -> Vec<Range<usize>> {
     let mut batches = Vec::new();
     let (mut at, mut next_number) = (BLOCK_BYTES, None);
@@ -242,7 +242,7 @@ pub fn batch_number(bytes: &[u8]) -> Option<u64> {
     u64_at(bytes, BATCH_NUMBER_AT).filter(|_| bytes.starts_with(BATCH_MAGIC))
 }
 
-/// Returns where the payloads of a segment's entries lie. Other replicas can repair damage there.
+/// Returns the byte ranges of the payloads of a segment's entries. Other replicas can repair damage there.
 #[must_use]
 pub fn entry_payloads(segment: &[u8]) -> Vec<Range<usize>> {
     let all = batches(segment).into_iter().flat_map(|batch| payloads(segment, batch, 1));
@@ -250,7 +250,7 @@ pub fn entry_payloads(segment: &[u8]) -> Vec<Range<usize>> {
         .collect()
 }
 
-/// Returns where a batch's payloads of at least `bytes_min` lie.
+/// Returns the byte ranges of a batch's payloads of at least `bytes_min`.
 fn payloads(bytes: &[u8], batch: Range<usize>, bytes_min: usize) -> Vec<Range<usize>> {
     let mut payloads = Vec::new();
     let mut at = batch.start;

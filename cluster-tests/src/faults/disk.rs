@@ -13,10 +13,10 @@ use rustix::{
 
 use crate::{cluster::Cluster, recorder::Recorder};
 
-/// A disk was filled to the brim.
+/// A disk was filled completely.
 pub const FILL_DISK: &str = "fill a disk";
 
-/// How much is taken at a time; less than this is left free.
+/// How much is allocated at a time; less than this is left free.
 const STEP_BYTES: u64 = 64 << 10;
 
 /// The file that fills a node's disk.

@@ -1,5 +1,5 @@
-//! Damages any file of a data directory in the ways that disks and file systems do, and copies directories to do so
-//! again and again. The node must be down.
+//! Damages any file of a data directory in the ways that disks and file systems do, and copies directories so that this
+//! can be repeated. The node must be down.
 
 use std::{
     fs::{self, OpenOptions},
@@ -17,11 +17,11 @@ const BLOCK_BYTES: usize = 4096;
 pub enum Harm {
     /// One bit changes.
     BitFlip,
-    /// It ends early.
+    /// The file is truncated.
     Truncation,
     /// One block reads as zeros.
     ZeroedBlock,
-    /// It is gone.
+    /// The file is missing.
     Missing,
 }
 
@@ -29,8 +29,8 @@ impl Harm {
     /// Every kind.
     pub const ALL: [Self; 4] = [Self::BitFlip, Self::Truncation, Self::ZeroedBlock, Self::Missing];
 
-    /// Damages a file at a drawn byte that is in use, and returns which. Every other time that is in the last block
-    /// that is in use: the newest write is the one that is hardest to miss.
+    /// Damages a file at a random byte that is in use, and returns its position. Half of the time, the byte is drawn
+    /// from the last block in use: the loss of the newest write is the hardest to detect.
     ///
     /// # Errors
     /// When the file system fails.
@@ -70,8 +70,8 @@ impl Harm {
     }
 }
 
-/// Makes the write with a message the last one of a log, as if the node had died right after it. Returns the segment,
-/// and where the message lies in it.
+/// Erases a log after the write that has this message, as if the node had died right after it. Returns the segment, and
+/// the message's position in it.
 ///
 /// # Errors
 /// When the file system fails, or the log does not have the message.
@@ -85,7 +85,7 @@ pub fn end_log_with(data_dir: &Path, body: &str) -> Result<(PathBuf, usize)> {
     Ok((path, at))
 }
 
-/// Returns the first segment that has a message, and where the message lies in it.
+/// Returns the first segment that has a message, and the message's position in it.
 ///
 /// # Errors
 /// When the file system fails, or the log does not have the message.
@@ -100,7 +100,7 @@ pub fn find_in_log(data_dir: &Path, body: &str) -> Result<(PathBuf, usize)> {
     anyhow::bail!("{} does not have {body:?}", data_dir.display())
 }
 
-/// Returns the paths of all files below a directory, from there, in order.
+/// Returns the relative paths of all files below a directory, sorted.
 ///
 /// # Errors
 /// When the file system fails.
@@ -118,7 +118,7 @@ pub fn files_in(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Makes one directory hold the files of another, and no others.
+/// Replaces the contents of `to` with a copy of the files in `from`.
 ///
 /// # Errors
 /// When the file system fails.

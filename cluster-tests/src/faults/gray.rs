@@ -31,7 +31,7 @@ const ONE_WAY: Duration = Duration::from_millis(20);
 /// How long a node is stopped, and how long it then runs.
 const STUTTER_MS: [u64; 2] = [900, 100];
 
-/// How long an overloaded node runs at a time. It is stopped for twice another such draw.
+/// How long an overloaded node runs at a time. It is stopped for twice as long, on average.
 const OVERLOAD_MS: std::ops::Range<u64> = 50..750;
 
 /// The bulk load: 25 MB/s, for a minute at most.
@@ -41,16 +41,16 @@ const BULK_EVERY: Duration = Duration::from_millis(10);
 const BULK_MESSAGES_MAX: usize = 6_000;
 const BULK_RETAINED_MESSAGES: u64 = 16;
 
-/// Holds all of the bulk load, with room to spare.
+/// Enough for all of the bulk load, with space to spare.
 const DISK_BYTES: u64 = 4 << 30;
 
-/// A fault during which service must go on. Most hit one node, the victim.
+/// A fault during which service must continue. Most affect one node, the victim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[non_exhaustive]
 pub enum GrayFault {
     /// All its packets are lost.
     Vanish,
-    /// Its process is stopped, while its kernel goes on.
+    /// Its process is stopped, while its kernel keeps running.
     Freeze,
     /// Packets between it and its peers are lost.
     CutOff,
@@ -76,7 +76,7 @@ pub enum GrayFault {
     Latency,
 }
 
-/// A fault that lasts. It must be lifted or dropped before a node is ended.
+/// An active fault. It must be lifted or dropped before a node is ended.
 #[derive(Debug)]
 #[must_use = "some faults end when this is dropped"]
 pub struct Injected {
@@ -147,7 +147,7 @@ impl GrayFault {
         Ok(injected)
     }
 
-    /// Whether the victim cannot tell its clients anything, so that only their own timeouts help them.
+    /// Whether the victim cannot notify its clients, so that they depend on their own timeouts.
     pub(crate) const fn silences_victim(self) -> bool {
         matches!(self, Self::Vanish | Self::Freeze | Self::NoClients)
     }

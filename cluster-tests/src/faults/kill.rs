@@ -1,4 +1,4 @@
-//! Kills nodes, asks them to leave, and pauses them.
+//! Kills nodes, shuts them down gracefully, and pauses them.
 
 use anyhow::{Result, anyhow, ensure};
 
@@ -12,11 +12,11 @@ use crate::{
 pub const KILL_LEADER: &str = "kill the leader";
 /// A node that did not lead the queue died.
 pub const KILL_FOLLOWER: &str = "kill a follower";
-/// More nodes died than the cluster can do without.
+/// A majority of the nodes died.
 pub const KILL_MAJORITY: &str = "kill a majority";
 /// Every node died.
 pub const KILL_ALL: &str = "kill every node";
-/// Every node left and came back, one after the other.
+/// Every node was shut down and restarted, one after the other.
 pub const ROLLING_RESTART: &str = "restart one after the other";
 /// A node died while it was receiving a snapshot.
 pub const KILL_RECEIVER: &str = "kill the receiver of a snapshot";
@@ -92,11 +92,11 @@ pub fn kill_all(cluster: &mut Cluster, recorder: &Recorder) -> Result<()> {
     Ok(())
 }
 
-/// Asks each node in turn to drain and leave, and starts it again. Each goes when `skein cluster rolling-check`
-/// would allow it.
+/// Shuts each node down gracefully in turn, and starts it again. Each shutdown waits until
+/// `skein cluster rolling-check` would allow it.
 ///
 /// # Errors
-/// When a node does not leave with exit code 0, or does not come back.
+/// When a node does not exit with code 0, or does not come back.
 pub async fn rolling_restart(cluster: &mut Cluster, recorder: &Recorder) -> Result<()> {
     let client = cluster.admin_client().await?;
     for node_id in cluster.node_ids() {

@@ -1,4 +1,4 @@
-//! Keeps nodes from hearing each other, in every combination, or delays what they hear.
+//! Cuts or delays the traffic between nodes, in every combination of directions.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use anyhow::Result;
 
 use crate::{cluster::Cluster, links::Flow, recorder::Recorder};
 
-/// A node and all others did not hear each other.
+/// A node was cut off from all others, in both directions.
 pub const CUT_OFF: &str = "cut a node off";
-/// A node was not heard by the others, but heard them.
+/// The traffic from a node was cut, but not the traffic to it.
 pub const NOT_HEARD: &str = "let nobody hear a node";
-/// A node did not hear the others, but was heard by them.
+/// The traffic to a node was cut, but not the traffic from it.
 pub const HEARS_NOBODY: &str = "let a node hear nobody";
-/// Two nodes did not hear each other, and a third heard both.
+/// Two nodes could not reach each other, while a third reached both.
 pub const CUT_PAIR: &str = "cut the way between two nodes";
 /// Traffic to and from a node was delayed.
 pub const SLOW: &str = "slow a node's ways down";
@@ -30,7 +30,7 @@ pub fn cut_off(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<(
     Ok(())
 }
 
-/// Keeps the others from hearing a node.
+/// Cuts the traffic from a node to all others.
 ///
 /// # Errors
 /// When the cluster has no links.
@@ -41,7 +41,7 @@ pub fn let_nobody_hear(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> 
     Ok(())
 }
 
-/// Keeps a node from hearing the others.
+/// Cuts the traffic from all other nodes to this one.
 ///
 /// # Errors
 /// When the cluster has no links.

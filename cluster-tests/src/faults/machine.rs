@@ -1,4 +1,4 @@
-//! Sets the clocks of nodes wrong, and slows their disks down.
+//! Skews the clocks of nodes, and slows their disks down.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub fn slow_disk_down(cluster: &Cluster, recorder: &Recorder, node_id: u64, by: 
     Ok(())
 }
 
-/// Sets every clock right, and slows no disk down any more.
+/// Corrects every clock, and removes every disk delay.
 ///
 /// # Errors
 /// When the cluster has no machines.

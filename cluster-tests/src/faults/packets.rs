@@ -6,12 +6,12 @@ use crate::{cluster::Cluster, network::Passing, recorder::Recorder};
 
 /// A part of all packets between nodes was lost.
 pub const LOSE_PACKETS: &str = "lose packets";
-/// A node's cable was pulled out: nothing arrives in either direction, and no node is told.
+/// A node's cable was pulled out: packets are dropped silently in both directions.
 pub const PULL_CABLE: &str = "pull a node's cable out";
-/// Packets to a node were lost, and with them the acknowledgements of what it had sent.
+/// Packets to a node were lost, including the TCP acknowledgements of its own packets.
 pub const DEAFEN: &str = "let no packet arrive at a node";
 
-/// Loses this many of a hundred packets between all nodes.
+/// Loses this percentage of the packets between all nodes.
 ///
 /// # Errors
 /// When nodes have no hosts of their own.

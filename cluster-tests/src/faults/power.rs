@@ -1,8 +1,8 @@
-//! Cuts the power of nodes: what has not reached the disk is gone. The disk itself keeps what it was given.
+//! Cuts the power of nodes: data that has not reached the disk is lost. The disk itself loses nothing.
 //!
-//! The node's file system is shut down under it, without writing down what is in memory: the journal's open
+//! The node's file system is shut down while the node runs, without flushing the state in memory: the journal's open
 //! transaction, dirty pages, sizes of files. Then the node is killed and the file system mounted again, which replays
-//! the journal. What a disk does with its own cache is not simulated.
+//! the journal. The disk's own cache is not simulated.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::{cluster::Cluster, mount, recorder::Recorder};
 
-/// The power of some nodes failed, while others went on.
+/// The power of some nodes failed, while others kept running.
 pub const POWER_LOSS: &str = "cut the power of a node";
 /// The power of every node failed at once.
 pub const POWER_LOSS_ALL: &str = "cut the power of every node";
@@ -41,7 +41,7 @@ pub fn cut(cluster: &mut Cluster, recorder: &Recorder, node_ids: &[u64]) -> Resu
     mount::run(Command::new("python3").args(["-c", SHUT_DOWN]).args(&dirs))
         .context("cannot shut a file system down")?;
     for node_id in node_ids {
-        // The node may have noticed, and ended before.
+        // The node may already have noticed the failure, and exited.
         cluster.kill(*node_id)?;
         recorder.node_disturbed(*node_id, format!("node {node_id} is dead"));
     }

@@ -1,11 +1,11 @@
-//! Draws which node dies when from a seed, so that it can be drawn again.
+//! Draws a reproducible schedule of kills from a seed.
 
 use std::env;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
-/// How often tests kill a node at drawn points of something that takes a while. Few, because every merge waits for
-/// them. For a search, set more in the environment:
+/// How often tests kill a node at random points of a long operation. The number is small, because every merge waits for
+/// these tests. To search for bugs, set more in the environment:
 /// `SKEIN_KILL_POINTS=100 cargo test -p skein-cluster-tests --test cluster die`.
 const KILL_POINTS: u32 = 3;
 
@@ -24,8 +24,8 @@ pub enum Victim {
 /// One kill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Step {
-    /// How many more messages are confirmed before the kill. Progress counts, not time: a fault must meet a cluster
-    /// that works.
+    /// How many more messages are confirmed before the kill. Progress counts, not time: the cluster must be working
+    /// when a fault begins.
     pub after_confirms: usize,
     /// The node that dies.
     pub victim: Victim,
@@ -34,7 +34,7 @@ pub struct Step {
 }
 
 /// Draws this many steps from a seed. Leaders die three times as often as followers. Some kills come right after the
-/// last one has healed, some after a calm.
+/// last one has healed, some after a pause.
 #[must_use]
 pub fn steps(seed: u64, count: usize) -> Vec<Step> {
     let mut random = SmallRng::seed_from_u64(seed);
@@ -44,20 +44,20 @@ pub fn steps(seed: u64, count: usize) -> Vec<Step> {
         down_for_confirms: random.random_range(1..400),
     };
     let mut steps: Vec<_> = (0..count).map(|_| step()).collect();
-    // With every seed, the fault that the schedule is named after happens.
+    // Every seed kills a leader at least once.
     if let Some(first) = steps.first_mut() {
         first.victim = Victim::Leader;
     }
     steps
 }
 
-/// Returns how often to kill at drawn points: [`KILL_POINTS`] times, or as the environment says.
+/// Returns how often to kill at random points: [`KILL_POINTS`] times, unless the environment overrides it.
 #[must_use]
 pub fn kill_points() -> u32 {
     env::var(KILL_POINTS_VARIABLE).ok().and_then(|count| count.parse().ok()).unwrap_or(KILL_POINTS)
 }
 
-/// Draws this many numbers from 0 to 1 from a seed: how far something has come when it is disturbed.
+/// Draws this many numbers from 0 to 1 from a seed: the progress of an operation at which it is interrupted.
 #[must_use]
 pub fn points(seed: u64, count: u32) -> Vec<f64> {
     let mut random = SmallRng::seed_from_u64(seed);

@@ -17,7 +17,7 @@ use kafka_protocol::{
 
 use super::{Connection, text, topic};
 
-/// The place of a batch among those of an idempotent producer.
+/// The position of a batch in an idempotent producer's sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sequenced {
     /// The producer's id.

@@ -30,10 +30,10 @@ pub async fn create_topic(
     Ok(())
 }
 
-/// Waits until a partition has a leader that runs, and returns it with a connection to it.
+/// Waits until a partition has a running leader, and returns its id and a connection to it.
 ///
 /// # Errors
-/// When it gets none.
+/// When the partition has no leader in time.
 pub async fn leader(cluster: &Cluster, name: &str, partition: i32) -> Result<(u64, Connection)> {
     wait::until("a leader for the partition", LIMIT, async || {
         let node_id = any(cluster).await?.leader_of(name, partition).await?;
@@ -42,10 +42,10 @@ pub async fn leader(cluster: &Cluster, name: &str, partition: i32) -> Result<(u6
     .await
 }
 
-/// Waits until a consumer group has a coordinator that runs, and returns it with a connection to it.
+/// Waits until a consumer group has a running coordinator, and returns its id and a connection to it.
 ///
 /// # Errors
-/// When it gets none.
+/// When the group has no coordinator in time.
 pub async fn coordinator(cluster: &Cluster, group: &str) -> Result<(u64, Connection)> {
     wait::until("a coordinator for the group", LIMIT, async || {
         let found =

@@ -27,7 +27,7 @@ impl ShareSession {
     /// The acknowledgement of a record that is to be delivered again.
     pub const RELEASE: i8 = 2;
 
-    /// Returns a session on the first so many partitions, which its first fetch opens.
+    /// Returns a session on the topic's first `partitions` partitions. Its first fetch opens it.
     #[must_use]
     pub fn new(group: &str, member: &str, topic: &str, partitions: i32) -> Self {
         let request = ShareFetchRequest::default().with_group_id(Some(text(group).into()));

@@ -85,7 +85,8 @@ impl Transactional<'_> {
             .error_code)
     }
 
-    /// Returns that offset. The coordinator refuses while a transaction may still change it.
+    /// Returns the group's stable offset for the first partition. The coordinator refuses while a transaction may still
+    /// change it.
     pub async fn stable_offset(self, at: &mut Connection) -> Result<(i16, i64)> {
         at.fetch_offset(self.name, self.topic, 0, true).await
     }

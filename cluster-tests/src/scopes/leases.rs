@@ -1,4 +1,4 @@
-//! Holds what only a simulation knows exactly: when leaders sent each message, and when each stream broke.
+//! Facts that only a simulation knows exactly: when leaders sent each message, and when each stream broke.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -33,7 +33,7 @@ impl Leases {
         self.breaks.entry(consumer).or_default().push(Break { at, resumed: Vec::new() });
     }
 
-    /// Records that a consumer holds these offsets again, after its last break.
+    /// Records that a consumer has resumed its leases on these offsets, after its stream last broke.
     pub fn resumed(&mut self, consumer: u64, offsets: Range<u64>) {
         if let Some(last) = self.breaks.entry(consumer).or_default().last_mut() {
             last.resumed.push(offsets);
@@ -66,7 +66,7 @@ impl Leases {
         let own = settlements.clone().find(|each| each.consumer == consumer && each.invoked >= received);
         let answered = own.and_then(|own| own.returned).unwrap_or(Moment::MAX);
         if !own.is_some_and(|own| own.outcome.is_ok()) {
-            // It may have waited in the consumer's buffer when the stream broke.
+            // The delivery may have been in the consumer's buffer when the stream broke.
             let sent = self.sends(reader, offset, received).next().unwrap_or(received);
             return self.broke_between(consumer, sent, answered.saturating_add(ENDS_WITHIN));
         }

@@ -1,4 +1,4 @@
-//! Records transfers with their outcomes, and compares them with what was stored and delivered.
+//! Records transfers with their outcomes, and compares them with the stored and the delivered messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ pub type Counts = BTreeMap<&'static str, usize>;
 pub(super) struct Ledger {
     /// By number.
     pub(super) transfers: Vec<Transfer>,
-    /// Offsets tell copies from redeliveries.
+    /// The offsets distinguish duplicates from redeliveries.
     pub(super) delivered: BTreeSet<(Entry, Offset)>,
     counts: Counts,
 }

@@ -1,4 +1,4 @@
-//! Runs one consumer of a group: takes what comes, acks most of it, and records both.
+//! Runs one consumer of a group: receives messages, acks most of them, and records deliveries and settlements.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const NACK_DELAY_MS: std::ops::Range<u64> = 0..200;
 /// A consumer sees its stream end within this time after a seek was answered.
 const SEEK_ENDS_STREAMS_WITHIN: Duration = Duration::from_millis(500);
 
-/// With few messages, a larger share of them must be followed by a break.
+/// With few messages, a larger share of them must be followed by a pause.
 const SCHEDULED_BREAK_ONE_IN: u64 = 30;
 
 /// One consumer of one group.
@@ -37,7 +37,7 @@ pub(super) struct Member {
     pub rule: Option<Rule>,
     /// Whether messages come in a few scheduled bursts.
     pub is_scheduled: bool,
-    /// Whether publishing has ended: what is left should be drained without breaks.
+    /// Whether publishing has ended: the backlog should then be drained without pauses.
     pub is_over: watch::Receiver<bool>,
     pub recorder: Recorder,
 }
@@ -90,7 +90,7 @@ impl Member {
         settled.await.context("the task that waits for acks panicked")
     }
 
-    /// Records whether the stream has broken since the last look. Each seek ends it once, which does not count.
+    /// Records whether the stream has broken since the last check. Each seek ends it once, which does not count.
     fn watch_stream(&self, consumer: &Consumer, last: &mut StreamWatch) {
         let now = StreamWatch { interruptions: consumer.interruptions(), looked_at: self.recorder.now() };
         if now.interruptions > last.interruptions {
@@ -109,7 +109,7 @@ impl Member {
         *last = now;
     }
 
-    /// Takes a break, which ends early if the workload stops.
+    /// Pauses the consumer. The pause ends early if the workload stops.
     async fn pause(
         &self,
         consumer: Consumer,
@@ -138,7 +138,7 @@ impl Member {
             }
         });
         self.recorder.delivered(who, offset, delivery.attempt, identity);
-        // Only first deliveries are nacked at random, so that only messages that always fail are given up for good.
+        // Only first deliveries are nacked at random, so that only messages that always fail are dead-lettered.
         let returns = delivery.attempt == 1 && self.random.random_range(0..100) < self.nack_percent;
         let fails = handling.and_then(|handling| handling.fails);
         let otherwise = if returns { SettlementKind::Nack } else { SettlementKind::Ack };

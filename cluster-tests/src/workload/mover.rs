@@ -1,4 +1,4 @@
-//! Moves a group back to messages that it has had, again and again.
+//! Repeatedly seeks a group back to messages that it has already received.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The pause between two moves.
+/// The pause between two seeks.
 const MOVE_EVERY_MS: std::ops::Range<u64> = 2_000..5_000;
 
 /// How many offsets a group goes back at most.
 const BACK_MAX: u64 = 200;
 
-/// Moves one group.
+/// Makes the seeks of one group.
 pub(super) struct Mover {
     pub client: Client,
     pub reader: Reader,
@@ -27,7 +27,7 @@ pub(super) struct Mover {
 }
 
 impl Mover {
-    /// Moves the group until told to stop.
+    /// Seeks repeatedly until `stop` is set.
     pub(super) async fn run(mut self, mut stop: watch::Receiver<bool>) -> Result<()> {
         while !*stop.borrow() {
             let pause = Duration::from_millis(self.random.random_range(MOVE_EVERY_MS));
@@ -46,7 +46,7 @@ impl Mover {
         let position = Position::Offset(Offset::new(to));
         let outcome = match self.client.seek_group(&self.reader.queue, &self.reader.group, position).await {
             Ok(_) => Outcome::Ok(()),
-            // The client tries again within the call, so it is unknown what the first try has done.
+            // The client retries within the call, so the effect of the first attempt is unknown.
             Err(error) => Outcome::Unknown(error.to_string()),
         };
         self.recorder.seek_returned(call, outcome);

@@ -1,4 +1,4 @@
-//! An AMQP client that does as little as it can, so that a benchmark measures the broker.
+//! A minimal AMQP client, so that a benchmark measures the broker and not the client.
 
 use std::net::SocketAddr;
 
@@ -26,7 +26,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects, and opens the channel. Each read has room for `read_bytes`.
+    /// Connects, and opens the channel. Each read reserves `read_bytes` of buffer space.
     pub(crate) async fn connect(address: SocketAddr, read_bytes: usize) -> Result<Self> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
@@ -65,7 +65,7 @@ impl Client {
         Ok(())
     }
 
-    /// Waits for more input. If it is cancelled, nothing is lost.
+    /// Waits for more input. Cancel-safe.
     pub(crate) async fn receive(&mut self) -> Result<()> {
         self.input.reserve(self.read_bytes);
         ensure!(self.socket.read_buf(&mut self.input).await? > 0, "the broker has closed the connection");

@@ -29,19 +29,19 @@ use self::{
     queues::Queues,
 };
 
-/// The property flags and the list that say only: `delivery_mode` 2.
+/// Encoded message properties that set only `delivery_mode` 2.
 const PERSISTENT: &[u8] = &[0x10, 0, 2];
 
-/// How long confirms may stay away after the measured span. A failover takes less.
+/// How long to wait for a confirm after the measured span. A failover takes less.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Loads an AMQP broker. Each publisher and each consumer has its own connection.
 #[derive(Parser)]
 struct Arguments {
-    /// The nodes. Queues are declared through, and used at, one after the other.
+    /// The nodes. Queues are assigned to them round-robin, and each is declared and used through its node.
     #[arg(long, value_delimiter = ',', required = true)]
     nodes: Vec<SocketAddr>,
-    /// What the names of the queues begin with.
+    /// The prefix of the queue names.
     #[arg(long, default_value = "load")]
     name: String,
     /// The number of queues.
@@ -77,10 +77,11 @@ struct Arguments {
     /// Delete the queues afterwards.
     #[arg(long)]
     delete: bool,
-    /// Instead, only declares the queues.
+    /// Only declare the queues, without any load.
     #[arg(long)]
     declare: bool,
-    /// Instead, opens this many connections with a channel each, prints a line, and holds them until the input ends.
+    /// Instead of a load, open this many connections with a channel each, print a line, and keep them open until
+    /// standard input ends.
     #[arg(long)]
     idle: Option<usize>,
 }
@@ -94,7 +95,7 @@ struct Tally {
     gap_max: Duration,
 }
 
-/// When a publisher's next message is due, and the time from each to the next.
+/// When a publisher's next message is due, and the interval between its messages.
 #[derive(Clone, Copy)]
 struct Pace {
     due: Instant,
@@ -154,7 +155,7 @@ async fn start(arguments: &Arguments, tally: &SharedTally) -> Result<JoinSet<Res
     for (index, (client, destinations)) in (0..).zip(publishers) {
         let message = |to| Published::new(to, Bytes::from_static(PERSISTENT), body.clone());
         let messages = destinations.into_iter().map(message).collect();
-        // Publishers take turns, so that a rate does not come in bursts.
+        // Publishers are staggered, so that messages do not come in bursts.
         let step = arguments.rate.map(|rate| Duration::from_secs(1) / rate.get());
         let pace = step.map(|step| Pace { due: started + step * index, interval: step * count });
         tasks.spawn(publish(client, messages, arguments.window, pace, tally.clone()));
@@ -180,7 +181,7 @@ async fn measure(arguments: &Arguments, tally: &SharedTally) -> Result<serde_jso
     };
     let (ended, seconds) = (Instant::now(), begun.elapsed().as_secs_f64());
     mark("end");
-    // A gap that has begun counts in full.
+    // Wait for the next confirm, so that a gap that began in the measured span counts in full.
     while tally.lock().confirm_times.is_empty() {
         ensure!(ended.elapsed() < SILENCE_MAX, "confirms have stopped");
         time::sleep(Duration::from_millis(10)).await;
@@ -247,7 +248,7 @@ fn sleep_precisely(due: Instant) -> JoinHandle<()> {
     task::spawn_blocking(move || thread::sleep(due.saturating_duration_since(Instant::now())))
 }
 
-/// Acks each message by itself, as most applications do.
+/// Acks each message individually, as most applications do.
 async fn consume(mut client: Client, tally: SharedTally) -> Result<()> {
     loop {
         client.exchange().await?;

@@ -57,7 +57,7 @@ impl Queues<'_> {
         Ok(())
     }
 
-    /// Returns a publisher, and where its messages go in turn.
+    /// Returns a publisher, and the destinations that it publishes to in turn.
     pub(crate) async fn publisher(&self, index: usize) -> Result<(Client, Vec<Publish>)> {
         let mut client = Client::connect(self.node(index), 1 << 10).await?;
         client.call(&AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select::default()))).await?;

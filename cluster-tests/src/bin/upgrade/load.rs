@@ -20,7 +20,7 @@ use tokio::{
     time,
 };
 
-/// The queue that keeps all its messages, so that replicas can be compared.
+/// The queue that retains all its messages, so that replicas can be compared.
 pub(crate) const KEPT: &str = "orders";
 
 const SETUP: [&str; 15] = [
@@ -49,8 +49,8 @@ const FLOWS: [(&str, &[&str]); 4] = [
     ("publish later --delay 2s", &["consume later"]),
 ];
 
-/// Calls that are made again and again, with a new queue for `{}` each time. Its message runs out of attempts, which
-/// each feature level has its own way with.
+/// Calls that are repeated, with a new queue for `{}` each time. The queue's message runs out of attempts, which each
+/// feature level handles differently.
 const ROUND: [&str; 8] = [
     "queue create {} --max-deliveries 1",
     "publish {} goose",
@@ -72,10 +72,10 @@ const LINES_EVERY: Duration = Duration::from_millis(20);
 /// The pause between two calls of a round.
 const CALL_PAUSE: Duration = Duration::from_millis(50);
 
-/// Limit for one call, and for consumers to get what was published.
+/// Timeout for one call, and for consumers to receive all published messages.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// A command line, and the nodes that it is given.
+/// A `skein` program, and the node addresses that it connects to.
 #[derive(Clone)]
 pub(crate) struct CommandLine {
     pub(crate) program: PathBuf,
@@ -95,7 +95,7 @@ struct Deliveries {
 /// Publishers, consumers and single calls that run until [`Load::finish`].
 pub(crate) struct Load {
     stop: watch::Sender<bool>,
-    /// Each returns its command, and how many messages or calls it has made.
+    /// Each task returns its command, and how many messages it published or calls it made.
     senders: JoinSet<Result<(&'static str, u64)>>,
     /// These end only if they fail.
     consumers: JoinSet<Result<()>>,
@@ -160,7 +160,7 @@ impl Load {
         .await?
     }
 
-    /// Ends the load and judges it. Returns how many messages [`KEPT`] has.
+    /// Stops the load and checks the results. Returns how many messages [`KEPT`] has.
     pub(crate) async fn finish(mut self) -> Result<u64> {
         self.stop.send_replace(true);
         let mut made = BTreeMap::new();

@@ -18,7 +18,7 @@ enum Arguments {
     Roll {
         /// The directory with the skein-node and skein of a version that has a lower feature level.
         old: PathBuf,
-        /// The directory with those to upgrade to.
+        /// The directory with the programs to upgrade to.
         new: PathBuf,
     },
     /// Writes a data directory and its transcript into a folder of cluster-tests/fixtures.

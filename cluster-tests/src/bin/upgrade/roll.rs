@@ -1,4 +1,4 @@
-//! Rolls a loaded cluster from an earlier version to a new version, back, and up again for good. Then grows it.
+//! Upgrades a loaded cluster node by node, downgrades it, and upgrades it for good. Then adds nodes and shards.
 
 use std::{
     fs,
@@ -23,7 +23,7 @@ const SHARDS: u32 = 4;
 const FIRST: u32 = FeatureLevel::FIRST.get();
 const NEWEST: u32 = FeatureLevel::NEWEST.get();
 
-/// Limit for whatever the cluster does by itself.
+/// Timeout for anything that the cluster does by itself.
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// The first release logs why its calls are refused only among the warnings of its Raft library.
@@ -33,7 +33,7 @@ const LOG_REFUSALS: (&str, &str) = ("SKEIN_LOG", "warn,skein_node=info");
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
     Old,
-    /// The new version, with automatic raising turned off.
+    /// The new version, with automatic raising of the feature level turned off.
     Held,
     New,
 }
@@ -116,7 +116,7 @@ impl Roll {
         self.start(node_id, version, load).await
     }
 
-    /// Starts a node as an operator would, and lets it lead its share under load.
+    /// Starts a node as an operator would, rebalances the leaders, and waits until the load makes progress.
     async fn start(&mut self, node_id: u64, version: Version, load: &mut Load) -> Result<()> {
         self.choose(node_id, version)?;
         self.cluster.heal().await?;
@@ -172,7 +172,8 @@ impl Roll {
         load.wait_progress().await
     }
 
-    /// Tries the old version in the raised cluster: on its node's directory, on a backup, and as a new node.
+    /// Checks that the old version is refused after the feature level was raised: on its node's directory, on a backup,
+    /// and as a new node.
     async fn check_old_refused(&mut self, backup: &Path, load: &mut Load) -> Result<()> {
         self.cluster.terminate(3).await?;
         self.choose(3, Version::Old)?;
@@ -201,7 +202,7 @@ impl Roll {
         self.cluster.remove(node_id).await
     }
 
-    /// The first release runs on when it is refused.
+    /// The first release keeps running when the cluster refuses it, so this checks that it receives no more entries.
     async fn check_shut_out(&mut self, load: &mut Load) -> Result<()> {
         wait::until("node 3 to be shut out", LIMIT, async || {
             ensure!(self.cluster.log_text(3)?.contains("node 3 is too old"), "it does not say why");
@@ -225,8 +226,9 @@ impl Roll {
         Ok(())
     }
 
-    /// Checks that the command is refused with these words, whether node 1, which is new, or one of the first release
-    /// is asked. A later old node may answer that the cluster has all that it knows.
+    /// Checks that `raise-level` is refused with these words, by node 1, which runs the new version, and by nodes of
+    /// the first release. Other old nodes are not asked: they may answer that the cluster has the newest level they
+    /// know.
     async fn check_raise_refused(&self, words: &str) -> Result<()> {
         let asked = if self.old_level == FIRST { usize::MAX } else { 1 };
         for server in self.cluster.addresses().into_iter().take(asked) {
@@ -245,7 +247,7 @@ impl Roll {
         Ok(())
     }
 
-    /// Lets each replica lead the queue that keeps its messages, and show all of them.
+    /// Makes each replica in turn lead the queue that retains its messages, and compares the messages that they have.
     async fn compare_replicas(&self, published: u64) -> Result<()> {
         let mut first = None;
         for node_id in self.cluster.replicas_of(KEPT).await? {

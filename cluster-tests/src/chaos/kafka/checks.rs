@@ -1,4 +1,4 @@
-//! Judges what the Kafka consumer has observed, by the history of the run.
+//! Checks the Kafka consumer's observations against the history of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ pub struct Observations {
     /// The offsets that were refused as out of range. All are valid: nothing is deleted, and none is skipped.
     pub(super) out_of_range: Vec<(Moment, i64)>,
     pub(super) group_calls: Vec<(Moment, GroupCall)>,
-    /// Why any client last had to try again.
+    /// The reason for the latest retry of any client.
     pub(super) last_failure: String,
     /// Whether a producer had no whole burst confirmed before it was told to stop.
     pub(super) has_starved_producer: bool,
@@ -49,7 +49,7 @@ pub(super) enum GroupCall {
 }
 
 impl Observations {
-    /// Judges a run of chaos, whose faults leave every producer time to work.
+    /// Checks a chaos run, whose faults leave every producer time to make progress.
     pub(in crate::chaos) fn check(&self, history: &History) -> Result<()> {
         ensure!(!self.has_starved_producer, "nothing was confirmed while the faults lasted");
         self.check_topic(TOPIC, history)
@@ -92,7 +92,7 @@ impl Observations {
         Ok(())
     }
 
-    /// As far as it has come, the consumer has seen what confirms, deliveries and views show, and nothing else.
+    /// Checks that, up to its last offset, the consumer fetched exactly the messages in confirms, deliveries and views.
     fn check_records(&self, topic: &str, history: &History) -> Result<()> {
         let mut stored = BTreeMap::new();
         for sighting in history.sightings().filter(|sighting| sighting.queue == topic) {

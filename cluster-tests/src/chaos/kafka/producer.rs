@@ -1,7 +1,7 @@
 //! A Kafka producer with several requests in flight.
 //!
-//! An idempotent one resends each batch until it is confirmed. The other kind sends it once, and takes
-//! `NOT_LEADER_OR_FOLLOWER` as a promise that it is not stored.
+//! An idempotent producer resends each batch until it is confirmed. The other kind sends it once, and takes
+//! `NOT_LEADER_OR_FOLLOWER` as a guarantee that the batch is not stored.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -31,10 +31,10 @@ const IN_FLIGHT_MAX: usize = 5;
 const BATCH_RECORDS_MAX: u32 = 3;
 const BODY_BYTES_MAX: usize = 500;
 
-/// The idempotent producer logs in again after about one in so many bursts.
+/// The idempotent producer logs in again after about one burst in this many.
 const RENEWS_EVERY: u64 = 10;
 
-/// Sets the uuids apart from those of other clients that draw from the run's seed.
+/// Makes the uuids differ from those of other clients that use the run's seed.
 const SEED_SALT: u64 = u64::from_be_bytes(*b"producer");
 
 pub(super) struct Producer {
@@ -43,7 +43,7 @@ pub(super) struct Producer {
     random: SmallRng,
     is_idempotent: bool,
     id: Option<(i64, i16)>,
-    /// Its number in the history.
+    /// The producer's id in the history.
     number: u64,
     records_count: u64,
     has_confirms: bool,
@@ -67,7 +67,7 @@ impl Producer {
         }
     }
 
-    /// Produces until it is told to stop, and all of one more burst is confirmed.
+    /// Produces until `stop` is set and one more burst is fully confirmed.
     pub(super) async fn run(mut self, pause: Duration, stop: watch::Receiver<bool>) -> Result<()> {
         loop {
             let mut connection = self.route.connect(None).await;
@@ -86,7 +86,7 @@ impl Producer {
         }
     }
 
-    /// Returns whether it has the id that it needs.
+    /// Requests a producer id if one is needed. Returns whether the producer is ready to send.
     async fn identify(&mut self, connection: &mut Connection) -> Result<bool> {
         if !self.is_idempotent || self.id.is_some() {
             return Ok(true);

@@ -1,4 +1,4 @@
-//! A Kafka consumer that fetches the topic from its beginning, and commits how far it has come.
+//! A Kafka consumer that fetches the topic from its beginning, and commits its position.
 
 use std::time::Duration;
 
@@ -57,7 +57,8 @@ pub(super) async fn fetch(
     }
 }
 
-/// Asks for the committed offset and commits the position, in turn, until the last position is committed and shown.
+/// Alternates between fetching the committed offset and committing the position, until the final position is committed
+/// and read back.
 pub(super) async fn commit(
     mut route: Route,
     recorder: Recorder,

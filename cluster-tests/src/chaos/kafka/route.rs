@@ -18,7 +18,7 @@ use crate::{
     tls::Connector,
 };
 
-/// A node that is paused accepts connections and requests, and says nothing.
+/// A paused node accepts connections and requests, and never responds.
 const ANSWER_LIMIT: Duration = Duration::from_secs(4);
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_millis(100);
@@ -31,13 +31,13 @@ pub struct Route {
     partition: i32,
     /// The kind of coordinator to find: 0 for a group, 1 for a transactional id.
     key_type: i8,
-    /// Replaces TCP.
+    /// If set, opens the connections instead of TCP.
     connector: Option<Arc<dyn connector::Connector>>,
     /// The nodes to ask, in turn. Those that join later are learned from answers.
     known: VecDeque<SocketAddr>,
-    /// On a secure cluster.
+    /// The TLS connector and the credentials, on a secure cluster.
     tls: Option<(Connector, Secrets)>,
-    /// A node that names a leader of an earlier epoch is not believed.
+    /// The newest leader epoch seen. Metadata with an earlier epoch is ignored.
     pub(super) leader_epoch: i32,
 }
 
@@ -82,7 +82,7 @@ impl Route {
         Self { key_type: 1, ..self.clone() }
     }
 
-    /// Returns why this route, or one that was made from it, last had to try again.
+    /// Returns the reason for the latest retry on this route, or on one that was derived from it.
     #[must_use]
     pub fn last_failure(&self) -> String {
         self.notes.lock().last_failure.clone()
@@ -107,7 +107,7 @@ impl Route {
         }
     }
 
-    /// Returns `None` if the connection breaks or stays silent.
+    /// Awaits a call. Returns `None` if the connection breaks or the call times out.
     ///
     /// # Errors
     /// When the response is malformed.
@@ -136,13 +136,13 @@ impl Route {
     /// Connects to one node, whatever it leads.
     ///
     /// # Errors
-    /// When the node takes no connection.
+    /// When the node does not accept the connection.
     pub async fn open(&self, address: SocketAddr) -> Result<Connection> {
         if let Some(connector) = &self.connector {
             return Ok(Connection::over(connector.connect(address.to_string(), CONNECT_LIMIT).await?));
         }
         let mut connection = Connection::open(address, self.tls.as_ref().map(|(tls, _)| tls)).await?;
-        // Unless it is renewed, a JWT lapses under the connection.
+        // Unless it is renewed, a JWT expires while the connection is open.
         match &self.tls {
             Some((_, secrets)) if rand::random() => drop(connection.log_in_by_token(&secrets.jwt()).await?),
             Some((_, secrets)) => connection.log_in(USER, &secrets.password()).await?,
@@ -151,7 +151,7 @@ impl Route {
         Ok(connection)
     }
 
-    /// Logs in again, if the cluster is secure. Returns whether the connection has lasted.
+    /// Logs in again, if the cluster is secure. Returns whether the connection survived.
     pub(super) async fn renew(&self, connection: &mut Connection) -> Result<bool> {
         let Some((_, secrets)) = &self.tls else { return Ok(true) };
         Ok(self
