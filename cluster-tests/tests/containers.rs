@@ -1,6 +1,6 @@
 //! Tests the containers of `deploy/compose.secure.yaml` under load: one is killed and comes back with another address,
-//! one stands still, one is cut off, one is asked to leave, and one is lost with its volume and replaced. Everything
-//! that was confirmed is consumed.
+//! one is paused, one is cut off, one is shut down, and one is lost with its volume and replaced. Every confirmed
+//! message is consumed.
 
 use std::time::Duration;
 
@@ -29,13 +29,13 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(40);
 /// Published messages are confirmed, and then acked, within this time.
 const DRAIN_LIMIT: Duration = Duration::from_secs(40);
 
-/// Enough that faults meet publishes, deliveries and acks under way.
+/// Enough confirms that publishes, deliveries and acks are in flight when a fault begins.
 const WARM_UP_CONFIRMS: usize = 200;
 
-/// The queue whose leader is hit.
+/// The queue whose leader the faults target.
 const QUEUE: &str = "orders";
 
-/// A cluster in containers, and what is known about it.
+/// A cluster in containers, and its history.
 struct Trial {
     containers: Containers,
     client: Client,
@@ -106,7 +106,7 @@ impl Trial {
         self.wait_confirmed(RESUME_LIMIT).await?;
         let start = self.containers.start_elsewhere(leader, &address);
         self.disturb(leader, "comes back with another address", start).await?;
-        // The node is ready only when it has heard from the leaders, which have to find it under its name.
+        // The node is ready only when the leaders have contacted it, for which they have to resolve its name.
         self.containers.wait_ready().await
     }
 
@@ -149,7 +149,7 @@ impl Trial {
         self.containers.wait_ready().await
     }
 
-    /// Does something to a node. This is recorded before and after: the effects may show before it is done.
+    /// Injects a fault into a node. This is recorded before and after: the effects may show before it is done.
     async fn disturb(&self, node_id: u64, what: &str, fault: impl Future<Output = Result<()>>) -> Result<()> {
         self.recorder.node_disturbed(node_id, format!("node {node_id} {what}"));
         let done = fault.await;

@@ -26,7 +26,7 @@ use skein_cluster_tests::{
 };
 use tempfile::TempDir;
 
-/// The most seconds that leaving takes: `raft.drain_ms`, then closing connections and the log.
+/// The most seconds that a graceful shutdown takes: `raft.drain_ms`, then closing connections and the log.
 const LEAVE_S: u64 = 5 + 5;
 
 /// The part of a configuration that depends on the node's surroundings.

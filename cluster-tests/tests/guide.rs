@@ -1,5 +1,4 @@
-//! Tests that what the pages of `docs/guide/` show happens: each `console` block is run against a cluster, line by
-//! line.
+//! Tests the examples in the pages of `docs/guide/`: each `console` block is run against a cluster, line by line.
 //!
 //! A line that begins with `$ ` is a command. The lines up to the next command are what it prints, first on stdout and
 //! then on stderr. `…` stands for anything. A command whose output begins with `skein: ` or `error: ` has to fail, and
@@ -34,7 +33,7 @@ const FENCES: [&str; 11] =
 /// The same limit as for code.
 const LINE_CHARS_MAX: usize = 120;
 
-/// Stands for anything in what a command prints.
+/// The wildcard in a command's expected output.
 const ANYTHING: char = '…';
 
 /// A command of a page, and what it prints.
@@ -125,7 +124,7 @@ async fn run(command: &str, cluster: &Cluster, skein: &Path) -> Result<Outcome> 
     Ok(Outcome { printed, succeeded: output.status.success() })
 }
 
-/// Returns what is wrong with an example; `None` if it is as the page says.
+/// Returns why an example fails; `None` if it behaves as the page says.
 async fn complaint(example: &Example, cluster: &Cluster, skein: &Path) -> Option<String> {
     let Example { command, expected, .. } = example;
     let Outcome { printed, succeeded } = match run(command, cluster, skein).await {

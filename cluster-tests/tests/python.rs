@@ -1,4 +1,4 @@
-//! Tests that the programs of `examples/python/` do what they say on a cluster, a worker even if its node dies.
+//! Tests the programs of `examples/python/` on a cluster, including a worker whose node dies.
 
 use std::{
     collections::BTreeSet,
@@ -22,7 +22,7 @@ use tokio::{
     time,
 };
 
-/// The oldest Python that the pinned packages take.
+/// The oldest Python that the pinned packages support.
 const PYTHON_MIN: (u32, u32) = (3, 10);
 
 /// Limit for making an environment, which takes some seconds, and for installing some ten megabytes.
@@ -185,7 +185,7 @@ async fn worker_outlives_its_node(python: &Python, cluster: &mut Cluster) -> Res
     let publish = ["publisher.py", "--queue", "rush", "--count", &orders];
     python.example(&cluster.addresses(), &publish).await?.succeeded()?;
 
-    // The worker is connected to the node that leads the queue, which knows what the worker holds.
+    // The worker is connected to the node that leads the queue, which has the worker's leases.
     let leader = cluster.leader_of("rush").await?;
     let mut servers = cluster.addresses();
     servers.rotate_left(usize::try_from(leader)? - 1);
@@ -205,7 +205,7 @@ async fn worker_outlives_its_node(python: &Python, cluster: &mut Cluster) -> Res
     Ok(())
 }
 
-/// Returns how many orders the worker says are done.
+/// Parses the number of finished orders from a line of the worker's output.
 fn orders_done(line: &str) -> Option<usize> {
     line.strip_suffix(" orders done")?.parse().ok()
 }
@@ -213,16 +213,16 @@ fn orders_done(line: &str) -> Option<usize> {
 /// An environment with the examples' dependencies.
 struct Python {
     program: PathBuf,
-    /// The code that is generated from the schema. It lies elsewhere than the examples, so that the work tree stays as
-    /// it is.
+    /// The directory of the code that is generated from the schema. It is outside the examples, so that the work tree
+    /// stays clean.
     stubs: PathBuf,
     /// More environment variables for the examples.
     variables: Vec<(&'static str, String)>,
 }
 
 impl Python {
-    /// Makes the environment, or takes that of an earlier run with the same requirements, and generates the stubs. The
-    /// inner error says what this machine lacks.
+    /// Makes the environment, or reuses that of an earlier run with the same requirements, and generates the stubs. The
+    /// inner error names the prerequisite that this machine lacks.
     async fn prepare() -> Result<Result<Self, String>> {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python-examples");
         let venv = dir.join("venv");
@@ -341,7 +341,7 @@ impl Example {
         Ok(Self { child, lines: BufReader::new(stdout).lines(), stdout: String::new() })
     }
 
-    /// Reads lines until one is wanted, or until there are no more.
+    /// Reads lines until one matches `wanted`, or until there are no more.
     async fn read_until(&mut self, wanted: impl Fn(&str) -> bool) -> Result<()> {
         while let Some(line) = self.lines.next_line().await? {
             self.stdout += &line;

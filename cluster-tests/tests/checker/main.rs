@@ -19,7 +19,7 @@ const STEPS: u32 = 300;
 /// Puts a fault into a history. Returns `None` if the history has no place for it.
 type Plant = fn(&mut History) -> Option<()>;
 
-/// Plants one fault in many histories; wherever there is room for it, this property and no other must be broken.
+/// Plants one fault in many histories; in each that it fits, this property and no other must be violated.
 fn check_caught(expected: Property, plant: Plant) {
     let mut planted = 0;
     for seed in 0..20 {
@@ -136,7 +136,7 @@ fn catches_a_message_in_the_wrong_queue() {
 #[test]
 fn catches_a_message_received_before_it_was_published() {
     check_caught(Property::NoPhantom, |history| {
-        // The last message is taken, so that no message that was confirmed lies behind it.
+        // Use the last message, so that no confirmed message has a higher offset.
         let confirmed = |publish: &&mut Publish| publish.outcome.is_ok();
         let published = history.publishes.iter_mut().filter(confirmed).last()?;
         published.invoked += Duration::from_secs(3_600);
@@ -157,7 +157,7 @@ fn catches_a_refused_message_that_shows() {
 #[test]
 fn catches_two_messages_at_one_offset() {
     check_caught(Property::OneMessagePerOffset, |history| {
-        // The second message is never seen elsewhere, so that it breaks no other promise.
+        // The second message is never seen elsewhere, so that it violates no other guarantee.
         let mut publish = history.publishes.last()?.clone();
         publish.identity.uuid = 7;
         publish.identity.sequence += 1;
@@ -202,7 +202,7 @@ fn catches_two_messages_that_changed_places() {
                 *identity = identity_at[other(*offset) as usize].clone();
             }
         }
-        // Exchanged messages may be received before they are published; that is not what is tested here.
+        // Swapped messages may be received before they are published, which is not under test here.
         for publish in &mut history.publishes {
             publish.invoked = Duration::ZERO;
         }
@@ -293,7 +293,7 @@ fn catches_a_replica_that_shows_something_else() {
 fn a_run_that_shows_nothing_is_no_pass() {
     check_unknown(|history| history.unfinished.push("orders/mail was not drained".to_owned()));
     check_unknown(|history| {
-        // Messages that were not drained may move while one node is asked after the other.
+        // Without a drain, the counts may change while the nodes are queried one after the other.
         history.unfinished.push("orders/mail was not drained".to_owned());
         history.counts[1].figures.values_mut().for_each(|figure| *figure += 1);
     });

@@ -1,5 +1,5 @@
-//! Tests the checks on timelines that are built event by event: a promise that is kept is not flagged, and a broken one
-//! is, by the right check only.
+//! Tests the checks on timelines that are built event by event: a guarantee that is met is not flagged, and a violated
+//! one is, by the right check only.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -94,10 +94,10 @@ impl Timeline {
         self
     }
 
-    /// Makes two nodes show these messages among the dead letters.
+    /// Adds views from two nodes that have these messages in the dead-letter queue.
     pub(crate) fn dead_letters(mut self, numbers: &[u64]) -> Self {
         let contents: Vec<_> = (0..).zip(numbers.iter().map(|number| Ok(self.identity(*number)))).collect();
-        let graveyard = self.rule.dead_letter_queue().expect("the queue gives messages up to one");
+        let graveyard = self.rule.dead_letter_queue().expect("the rule has a dead-letter queue");
         for node_id in [1, 2] {
             let queue = graveyard.to_owned();
             self.history.views.push(View {
@@ -146,7 +146,7 @@ fn a_leased_message_goes_to_no_other_consumer() {
     // The message was nacked once, and came to two other consumers.
     let twice = leased().settle(0, 150, SettlementKind::Nack).deliver(0, 200).to(2).deliver(0, 210).to(3);
     twice.expect(Property::RedeliveryJustified);
-    // An ack that is on its way does not end the delivery yet.
+    // An ack that is still in flight does not end the delivery yet.
     let acking = leased().settle(0, 199, SettlementKind::Ack).deliver(0, 200).to(2);
     acking.expect(Property::RedeliveryJustified);
 }
@@ -157,7 +157,7 @@ fn lower_offsets_are_delivered_first() {
     timeline().done(0, 110).expect(Property::DeliveredInOrder);
     timeline().done(0, 110).to(2).expect_pass();
     timeline().disturb(105).done(0, 110).expect_pass();
-    // Message 0 went to another consumer first, and has come back.
+    // Message 0 went to another consumer first, which nacked it.
     let returned = Timeline::of(Rule::Ids).publish(0, 0, plain()).publish(1, 0, plain()).deliver(0, 50).to(2);
     returned.settle(0, 60, SettlementKind::Nack).done(1, 100).done(0, 110).expect_pass();
 }
@@ -221,7 +221,7 @@ fn a_dead_message_is_dead_lettered_once() {
     rejected().dead_letters(&[0]).expect_pass();
     rejected().dead_letters(&[]).expect(Property::GivenUpOnce);
     rejected().deliver(0, 90).dead_letters(&[0]).expect(Property::AckedStaysAcked);
-    // The message was delivered, and neither nacked nor acked: there was no reason to give it up.
+    // The message was delivered, and neither nacked nor acked: there was no reason to dead-letter it.
     let taken = || Timeline::of(Rule::GivenUp).publish(0, 0, plain()).deliver(0, 30);
     taken().dead_letters(&[0]).expect(Property::GivenUpOnce);
 }
@@ -241,7 +241,7 @@ fn a_key_is_handled_in_order() {
 
 #[test]
 fn duplicate_publishes_share_one_offset() {
-    // The second publish is a duplicate, and is confirmed with an offset at which no message lies.
+    // The second publish is a duplicate, and is confirmed with an offset at which no message is stored.
     let timeline = || {
         let mut timeline = Timeline::of(Rule::Ids).publish(0, 0, plain()).publish(0, 50, plain());
         timeline.history.publishes[1].outcome = Outcome::Ok(1);
@@ -267,7 +267,7 @@ fn the_most_urgent_that_waits_comes_first() {
     timeline().done(2, 1_010).done(1, 1_020).expect_pass();
     timeline().done(1, 1_010).done(2, 1_020).expect(Property::MostUrgentFirst);
     timeline().disturb(900).done(1, 1_010).done(2, 1_020).expect_pass();
-    // The more urgent message was published while the other one was on its way.
+    // The more urgent message was published while the other one was in flight.
     let late = Timeline::of(Rule::Urgent).publish(0, 0, plain()).publish(1, 0, plain()).done(0, 30);
     late.publish(2, 30, MessageOptions { priority: 9, ..plain() }).done(1, 50).done(2, 60).expect_pass();
 }
@@ -283,7 +283,7 @@ fn a_group_goes_on_from_where_it_is_moved_to() {
     timeline().done(2, 1_020).expect(Property::SeeksHonoured);
     timeline().expect(Property::SeeksHonoured);
     timeline().done(2, 1_020).done(3, 1_030).done(1, 2_500).expect(Property::SeeksHonoured);
-    // Messages that were on their way still arrive, and what comes after the next move is not judged by this one.
+    // Messages that were in flight still arrive, and deliveries after the next seek are not checked against this one.
     timeline().done(1, 1_200).done(2, 1_300).done(3, 1_310).expect_pass();
     let again = timeline().done(2, 1_020).seek(1, 5_000);
     again.done(1, 5_020).done(2, 5_030).done(3, 5_040).expect_pass();

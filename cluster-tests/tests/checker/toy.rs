@@ -1,4 +1,4 @@
-//! Simulates a queue that keeps every promise, in thirty lines of state. Its histories must never be flagged, and
+//! Simulates a queue that meets every guarantee, in thirty lines of state. Its histories must never be flagged, and
 //! faults are planted in them.
 
 use std::{
@@ -26,7 +26,7 @@ pub(crate) fn reader(group: &str) -> Reader {
     Reader { queue: QUEUE.to_owned(), group: group.to_owned() }
 }
 
-/// Returns a history of a correct queue: `steps` random steps, then everything is drained and every node asked.
+/// Returns a history of a correct queue: `steps` random steps, then a drain, and a view from every node.
 pub(crate) fn history(seed: u64, steps: u32) -> History {
     let mut toy = Toy::new(seed);
     for _ in 0..steps {
@@ -39,7 +39,7 @@ struct Toy {
     random: SmallRng,
     now: Moment,
     log: Vec<Identity>,
-    /// Messages that are stored some time after their publish was given up as unknown.
+    /// Messages that are stored some time after their publish ended with an unknown outcome.
     late: Vec<Identity>,
     sequences: BTreeMap<u64, u64>,
     groups: BTreeMap<&'static str, Group>,
@@ -49,7 +49,7 @@ struct Toy {
 #[derive(Default)]
 struct Group {
     next: u64,
-    /// The next attempt of each message that came back, by offset.
+    /// The next attempt of each message that was requeued, by offset.
     returned: BTreeMap<u64, u32>,
     /// The consumer that has each message, and the attempt, by offset.
     leases: BTreeMap<u64, (u64, u32)>,
@@ -201,7 +201,7 @@ impl Toy {
     }
 
     fn finish(mut self) -> History {
-        // At least one message, so that the history is fit to show something.
+        // At least one message, so that the history is conclusive.
         while self.history.confirmed_count() == 0 {
             self.publish();
         }

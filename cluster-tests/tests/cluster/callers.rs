@@ -1,4 +1,4 @@
-//! Plain generated clients that call as some user, in some namespace.
+//! Tests use these plain generated clients to make calls as a given user, in a given namespace.
 
 use std::time::Duration;
 
@@ -135,7 +135,7 @@ impl Caller {
         answer(&mut responses).await?;
         let send = move |body: &str| {
             let batch = PublishBatch { batch: Some(batch(body)), ..PublishBatch::default() };
-            // The stream may have been ended, which its responses tell.
+            // If the stream has been ended, its responses report that.
             let _ = requests.send(PublishRequest { request: Some(publish_request::Request::Batch(batch)) });
         };
         Ok((send, responses))
@@ -180,7 +180,7 @@ pub(crate) async fn answer<T>(answers: &mut Streaming<T>) -> Result<T> {
     time::timeout(ANSWER_LIMIT, answers.message()).await.context("no answer")??.context("the stream ended")
 }
 
-/// Reads a stream until it fails, and returns how.
+/// Reads a stream until it fails, and returns the status.
 pub(crate) async fn failure<T>(mut answers: Streaming<T>) -> Result<Status> {
     loop {
         if let Err(error) = answer(&mut answers).await {
@@ -193,7 +193,7 @@ pub(crate) fn reason(status: &Status) -> Option<Reason> {
     Reason::from_str_name(status.metadata().get(REASON_TRAILER)?.to_str().ok()?)
 }
 
-/// Checks that a call is refused for this reason, and returns the sentence.
+/// Checks that a call is refused for this reason, and returns the error message.
 pub(crate) fn refused<T>(result: Result<T, Status>, expected: Reason) -> Result<String> {
     let status = result.err().with_context(|| format!("the call was not refused with {expected:?}"))?;
     ensure!(reason(&status) == Some(expected), "expected {expected:?}: {status}");

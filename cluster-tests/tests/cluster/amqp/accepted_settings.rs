@@ -1,4 +1,4 @@
-//! RabbitMQ's arguments and fields about durability and retention take effect, or are refused.
+//! Tests that RabbitMQ's arguments and fields about durability and retention take effect, or are refused.
 
 use std::time::Duration;
 

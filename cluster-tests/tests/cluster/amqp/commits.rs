@@ -1,4 +1,4 @@
-//! AMQP commits that are too large, or whose queues have changed since their messages were published.
+//! Tests AMQP commits that are too large, or whose queues have changed since their messages were published.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ async fn a_commit_routes_again_returns_or_is_refused_whole() {
 }
 
 async fn queues_that_are_declared_anew(plain: &Channel, tx: &Channel, client: &Client) -> Result<()> {
-    // One message needs no transaction of the shards.
+    // A single message is committed without a shard transaction.
     for bodies in [&["alone"][..], &["one", "two"]] {
         declare(plain, "results", &[]).await?;
         for body in bodies {
@@ -85,7 +85,7 @@ async fn sizes(plain: &Channel, tx: &Channel, client: &Client) -> Result<()> {
     }
     ensure!(commit(tx).await?.is_empty() && declare(plain, "large", &[]).await? == 2);
 
-    // Each id counts in each queue, and a shard takes 250,000.
+    // Each message id counts once for each queue, and a shard accepts 250,000.
     let settings = QueueSettings { dedup_window: Some(Duration::from_secs(600)), ..QueueSettings::default() };
     let queues: Vec<_> = (0..50).map(|number| format!("copy.{number}")).collect();
     for queue in &queues {
@@ -120,13 +120,13 @@ async fn declare(channel: &Channel, queue: &str, keys: &[&str]) -> Result<u32> {
     Ok(ready)
 }
 
-/// A channel serves its requests in order, so its messages have been routed by then.
+/// Deletes a queue. A channel serves its requests in order, so its messages have been routed by then.
 async fn delete_after_routing(tx: &Channel, queue: &str) -> Result<()> {
     tx.queue_delete(queue.into(), Default::default()).await?;
     Ok(())
 }
 
-/// The message's id is the beginning of its body.
+/// Publishes a message whose id is the beginning of its body.
 async fn send(tx: &Channel, (exchange, key): (&str, &str), body: &str, mandatory: bool) -> Result<()> {
     let options = BasicPublishOptions { mandatory, immediate: false };
     let properties = BasicProperties::default().with_message_id(body[..body.len().min(16)].into());

@@ -1,4 +1,4 @@
-//! AMQP connections and channels: their handshakes, their limits, and what they make of bad input.
+//! Tests AMQP connections and channels: their handshakes, their limits, and their handling of bad input.
 
 mod raw;
 
@@ -100,7 +100,7 @@ async fn a_stock_client_declares_publishes_and_gets(cluster: &Cluster) -> Result
         .await?;
     let queue = channel.queue_declare("".into(), QueueDeclareOptions::exclusive(), none()).await?;
     ensure!(queue.name().as_str().starts_with("amq.gen-"), "{queue:?}");
-    // Both the queue and the key are those of the last declaration.
+    // The empty queue name and the empty key both stand for the queue that was declared last.
     channel.queue_bind("".into(), "logs".into(), "".into(), QueueBindOptions::default(), none()).await?;
     let body: Vec<_> = (0..MESSAGE_BYTES_MAX).map(|at| (at % 251) as u8).collect();
     let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
@@ -149,7 +149,7 @@ async fn handshakes_are_refused(address: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-/// Returns `basic.publish` to the default exchange, and a content header that announces so many bytes.
+/// Returns `basic.publish` to the default exchange, and a content header that announces `body_bytes`.
 fn announce(channel: u16, key: u8, immediate: bool, body_bytes: u64) -> [Vec<u8>; 2] {
     let header = [&[0, 60, 0, 0][..], &body_bytes.to_be_bytes(), &[0, 0]].concat();
     [
@@ -166,7 +166,7 @@ async fn bad_frames_close_the_connection(address: SocketAddr) -> Result<()> {
     let deep = [&[0, 50, 0, 10, 0, 0, 1, b'q', 0][..], &(table.len() as u32).to_be_bytes(), &table].concat();
     let flow = AMQPClass::Channel(channel::AMQPMethod::Flow(channel::Flow { active: false }));
     let cases = [
-        // Only the head of a frame of 4 GiB.
+        // Only the header of a frame of 4 GiB.
         (vec![3, 0, 1, 255, 255, 255, 255], "501"),
         (vec![8, 0, 0, 0, 0, 0, 0, 0], "501"),
         (frame(9, 1, b"?"), "501"),
@@ -196,7 +196,7 @@ async fn bad_frames_close_the_connection(address: SocketAddr) -> Result<()> {
         raw.call(4, open_channel()).await,
         "channel 0: 530 in 0.0: NOT_ALLOWED - number of channels opened (3)",
     )?;
-    // Until its answer, the node ignores all else.
+    // Until it receives `close-ok`, the node ignores everything else.
     let close_ok = AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {}));
     raw.write(&[method(1, &declare(named("ignored"))), method(0, &close_ok)].concat()).await?;
     ensure!(raw.rest().await?.is_empty(), "something has followed the close");
@@ -277,7 +277,7 @@ async fn closes_cross_and_wait(address: SocketAddr) -> Result<()> {
     raw.call(1, declare(queue::Declare { exclusive: true, ..named("own") })).await?;
     refused(other.count("own").await, "channel 1: 405")?;
     other.reopen().await?;
-    // Two channels take turns with the frames of their messages.
+    // Two channels interleave the frames of their messages.
     raw.call(2, open_channel()).await?;
     let ([first, first_header], [second, second_header]) =
         (announce(1, b'k', false, 2), announce(2, b'k', false, 1));
@@ -293,7 +293,7 @@ async fn nothing_that_was_read_is_lost(address: SocketAddr) -> Result<()> {
     const COUNT: u32 = 3_000;
     let (mut raw, mut other) = (Raw::guest(address).await?, Raw::guest(address).await?);
     raw.call(1, declare(named("left"))).await?;
-    // More than a connection lets wait, and then half a message.
+    // More messages than a connection buffers, and then part of a message.
     raw.write(&publish(1, "", "left", &[7; 500]).repeat(COUNT as usize)).await?;
     raw.write(&publish(1, "", "left", &[7; 500])[..100]).await?;
     drop(raw);
@@ -393,7 +393,7 @@ async fn a_full_disk_blocks_only_publishers_and_loses_nothing() {
         publisher.write(&publish(1, "", "q", b"waits").repeat(2)).await?;
         let notice = publisher.answer().await?;
         ensure!(matches!(notice, AMQPClass::Connection(connection::AMQPMethod::Blocked(_))), "{notice:?}");
-        // Longer than a client that is listened to may be silent.
+        // Stay silent for longer than the heartbeat timeout of a client that is not blocked.
         for _ in 0..8 {
             ensure!(publisher.frame().await?.context("it is dropped")?.payload == Payload::Heartbeat);
         }
@@ -439,7 +439,7 @@ async fn dev_gives_an_older_directory_an_amqp_port_and_keeps_it() -> Result<()> 
             Ok(address.to_owned())
         };
         let address = Box::pin(test).await;
-        // Also after a failure: if it were killed, its node would stay.
+        // Shut down gracefully even after a failure: killing `dev` would leave its node running.
         dev.terminate(STEP_LIMIT).await?;
         addresses.push(address?);
         let (text, line) = (fs::read_to_string(&config)?, format!("amqp = \"{}\"\n", addresses[round]));

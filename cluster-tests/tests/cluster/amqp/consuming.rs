@@ -1,4 +1,4 @@
-//! Consuming by AMQP: deliveries, settlements, prefetch and cancellation.
+//! Tests consuming over AMQP: deliveries, settlements, prefetch and cancellation.
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
@@ -87,7 +87,7 @@ impl TestQueue {
         Ok(self.channel.basic_get(self.queue.into(), BasicGetOptions::default()).await?)
     }
 
-    /// Gets all that is ready. Returns the numbers, and whether they are flagged as redelivered.
+    /// Gets all ready messages. Returns their numbers, and whether they are flagged as redelivered.
     async fn get_all(&self) -> Result<Vec<(u64, bool)>> {
         let mut all = Vec::new();
         while let Some(BasicGetMessage { delivery, .. }) = self.get().await? {
@@ -104,7 +104,7 @@ impl TestQueue {
         Ok(self.channel.basic_nack(tag, BasicNackOptions { multiple: false, requeue }).await?)
     }
 
-    /// Returns the ready messages and the consumers.
+    /// Returns the number of ready messages and of consumers.
     async fn counts(&self) -> Result<(u32, u32)> {
         let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
         let queue = self.channel.queue_declare(self.queue.into(), options, FieldTable::default()).await?;
@@ -162,7 +162,7 @@ async fn prefetch_bounds_what_is_unacked_and_a_requeued_message_comes_first(
     assert_eq!((again.delivery_tag, number(&again)?, again.redelivered), (6, 3, true));
     assert_eq!(again.properties.headers(), &Some(table("x-delivery-count", AMQPValue::LongLongInt(1))));
 
-    // What a cancelled consumer was delivered can still be settled, and closing the channel requeues the rest.
+    // A cancelled consumer's deliveries can still be settled, and closing the channel requeues the rest.
     fixture.cancel(&consumer).await?;
     fixture.ack(3, false).await?;
     assert_eq!(fixture.counts().await?, (5, 0));
@@ -275,7 +275,7 @@ async fn the_next_active_consumer_begins_with_what_a_closed_channel_held(
 }
 
 async fn an_unknown_tag_closes_the_channel_and_no_ack_needs_no_tags(connection: &Connection) -> Result<()> {
-    // More than the first window.
+    // More messages than the first credit window.
     let fixture = TestQueue::filled(connection, "no-ack", FieldTable::default(), 1_000).await?;
     fixture.qos(1, false).await?;
     let no_ack = BasicConsumeOptions { no_ack: true, ..BasicConsumeOptions::default() };
@@ -311,7 +311,7 @@ async fn a_partitioned_queue_is_consumed_under_one_tag(
     Ok(())
 }
 
-/// The consumer timeout of one queue is the clock that shows that the lease of another has been renewed.
+/// Waiting for the consumer timeout of one queue takes long enough to show that the lease of another was renewed.
 async fn the_node_renews_leases_and_times_consumers_out(
     connection: &Connection,
     client: &Client,

@@ -80,7 +80,7 @@ async fn unroutable_letters_are_dropped(client: &Client<'_>) -> Result<()> {
         let group = client.until_moved(queue).await?.groups.remove(0);
         ensure!((group.dropped_total, group.dead_lettered_total) == (1, 0), "{queue}: {group:?}");
     }
-    // A full queue gets what fits, and holds up nobody.
+    // A full queue gets the messages that fit, and blocks no other queue.
     client.fan_out("both", [("small", bounded(3)), ("large", FieldTable::default())]).await?;
     client.declare("busy", at_once(route("both", None))).await?;
     client.publish_numbers("busy", 20).await?;
@@ -117,8 +117,8 @@ async fn a_held_letter_blocks_no_other(client: &Client<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A full target keeps the letters in their queue while another target has them already. So the next leader sends
-/// them again for certain.
+/// A full target blocks the dead letters in their source queue after another target has received them. So the next
+/// leader is certain to send them again.
 async fn each_target_gets_a_letter_once_across_a_failover(cluster: &mut Cluster) -> Result<()> {
     const COUNT: u64 = 100;
     let connection = amqp::connect(cluster, 1).await?;
@@ -241,7 +241,7 @@ fn route(exchange: &str, key: Option<&str>) -> FieldTable {
     key.into_iter().fold(arguments, |arguments, key| with(arguments, "x-dead-letter-routing-key", text(key)))
 }
 
-/// Lets messages expire as they arrive.
+/// Adds a time to live of 0, so that messages expire as they arrive.
 fn at_once(arguments: FieldTable) -> FieldTable {
     with(arguments, "x-message-ttl", AMQPValue::LongInt(0))
 }

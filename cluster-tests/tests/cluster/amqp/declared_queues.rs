@@ -1,4 +1,4 @@
-//! Declared queues: their arguments, policies and lifetimes.
+//! Tests declared queues: their arguments, policies and lifetimes.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ use tonic::Code;
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Less than the silence after which a node loses its exclusive queues, so that only a proof of its death passes.
+/// Shorter than the timeout after which a silent node loses its exclusive queues, so that the test passes only if the
+/// node's death is proven.
 const VERDICT_LIMIT: Duration = Duration::from_secs(20);
 
 /// The node that leads everything, and the two that clients use.
@@ -71,7 +72,7 @@ async fn a_client_whose_node_dies_gets_the_name_of_its_exclusive_queue_back() {
         publish(&doomed, "lost", 1).await?;
         cluster.kill(LEADER)?;
 
-        // The first call meets the failover of both shards, and does not show it.
+        // The first call is made during the failover of both shards, and still succeeds.
         declare(&home, "during", QueueDeclareOptions::durable(), &[]).await?;
         let again = wait::until("the name to be free", VERDICT_LIMIT, async || {
             Ok(declare(&home, "lost", QueueDeclareOptions::exclusive(), &[]).await?)
@@ -80,7 +81,7 @@ async fn a_client_whose_node_dies_gets_the_name_of_its_exclusive_queue_back() {
         refused(describe(&home, "kept").await, LOCKED, "locked queue 'kept'")?;
         describe(&other, "kept").await?;
 
-        // No node that could act on it sees this death. The owner's node finds the queue of its earlier start.
+        // No node that could react sees this death. The owner's node finds the queue from before its restart.
         [HOME, OTHER].into_iter().try_for_each(|node_id| cluster.kill(node_id))?;
         [HOME, LEADER, OTHER].into_iter().try_for_each(|node_id| cluster.restart(node_id))?;
         let again = connect(cluster, LEADER).await?;
@@ -111,7 +112,7 @@ async fn a_queue_goes_to_a_shard_that_its_clients_node_leads() {
             .await?
             .exchange_declare("both".into(), ExchangeKind::Direct, options, arguments)
             .await?;
-        // Empty shards come first, and the emptiest takes a queue that is named like an exchange.
+        // Empty shards are filled first, and a queue with the name of an exchange goes to the emptiest shard.
         for (name, expected) in [("first", 1), ("second", 2), ("near", 2), ("both", 1), ("nearer", 2)] {
             declare(&home, name, QueueDeclareOptions::durable(), &[]).await?;
             let mut queues = QueuesClient::new(cluster.channel(LEADER)?);
@@ -289,7 +290,7 @@ async fn exclusive_queues_end_with_their_connections(
     refused(describe(other, &replies).await, NOT_FOUND, "no queue 'amq.gen-")?;
     declare(other, "mine", exclusive, &[]).await?;
 
-    // A gRPC connection owns queues as well, and just goes away.
+    // A gRPC connection can own queues as well. This one is dropped without a close.
     let request = |declaration| DeclareQueueRequest { name: "by-grpc".into(), declaration };
     let mut owner = DeclarationsClient::new(channel(cluster.grpc_address(HOME)?, None)?);
     let declaration = QueueDeclaration { exclusive: true, ..QueueDeclaration::default() };
@@ -321,7 +322,7 @@ async fn lead_all(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Uses a channel of its own, since a refusal closes it.
+/// Declares a queue on a new channel, since a refusal closes the channel.
 async fn declare(
     connection: &Connection,
     name: &str,

@@ -11,7 +11,7 @@ use skein_proto::broker::{
     self as wire, DeclareTopicRequest, RemoveTopicRequest, declarations_client::DeclarationsClient,
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Moving in from RabbitMQ: importing its definitions, reading the management API, and using the same natively.
+//! Tests migration from RabbitMQ: importing its definitions, the management API, and native use of the same features.
 
 use std::{path::PathBuf, process::Stdio, sync::LazyLock, time::Duration};
 
@@ -37,7 +37,7 @@ const APP: (&str, &str) = ("app", "geese");
 const WATCHER: (&str, &str) = ("watcher", "swans");
 
 /// The command line. Building it does not count towards a test's limit.
-static SKEIN: LazyLock<PathBuf> = LazyLock::new(|| command_line_binary().expect("it builds"));
+static SKEIN: LazyLock<PathBuf> = LazyLock::new(|| command_line_binary().expect("the command line builds"));
 
 #[tokio::test]
 async fn imported_definitions_serve_amqp_clients_and_the_management_api() {
@@ -62,7 +62,7 @@ async fn imported_definitions_serve_amqp_clients_and_the_management_api() {
             "an empty pattern allows it"
         );
 
-        // The policy lets the queue take three.
+        // The policy limits the queue to three messages.
         let (channel, mut acks) = (amqp::confirming_channel(&connection).await?, Vec::new());
         for _ in 0..4 {
             acks.push(publish(&channel, "events", "order.placed", BasicProperties::default()).await?);
@@ -228,7 +228,7 @@ async fn a_dry_run_foresees_the_import(cluster: &Cluster, admin: &Client) -> Res
     Ok(())
 }
 
-/// That the password stays is seen when the user logs in.
+/// A later login checks that the password is unchanged.
 async fn existing_users_are_unchanged(cluster: &Cluster, admin: &Client) -> Result<()> {
     let wider = json!({
         "users": [
@@ -265,7 +265,7 @@ async fn a_follower_counts_and_lists(cluster: &Cluster, node_id: u64) -> Result<
         "{orders}"
     );
 
-    // As KEDA asks. The rates are those since the first look.
+    // The same request as KEDA's. The rates are measured since the first request.
     let path = "queues/%2F?page=1&use_regex=true&pagination=false&name=%5Ejo&page_size=100";
     ensure!(get(path).await?["items"][0]["messages"] == 0);
     let admin = cluster.admin_client().await?;
@@ -442,7 +442,7 @@ async fn import(cluster: &Cluster, definitions: &Value, is_dry_run: bool) -> Res
     Ok((has_succeeded, lines))
 }
 
-/// Runs the command line as the administrator. Returns whether it has succeeded, and all that it has written.
+/// Runs the command line as the administrator. Returns whether it succeeded, and its stdout and stderr.
 pub(crate) async fn skein(cluster: &Cluster, arguments: &[&str], input: &str) -> Result<(bool, String)> {
     let mut command = Command::new(&*SKEIN);
     command.envs(cluster.security().into_iter().flat_map(Security::admin_variables));

@@ -1,4 +1,4 @@
-//! Publishing by AMQP: confirms, returns, transactions and direct replies.
+//! Tests publishing over AMQP: confirms, returns, transactions and direct replies.
 
 use std::time::Duration;
 
@@ -129,13 +129,13 @@ async fn check_full_queues(channel: &Channel, client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Nothing orders two channels, but applications rely on a broker that is quicker than they are.
+/// AMQP guarantees no order between two channels, but applications rely on the broker being faster than they are.
 async fn check_unconfirmed(connection: &Connection, reader: &Channel) -> Result<()> {
     let writer = connection.create_channel().await?;
     declare(&writer, "hasty", &[]).await?;
     for _ in 0..10 {
         send(&writer, ("", "hasty"), "got").await?;
-        // Its answer shows that the node has taken the message, and does not wait for it to be stored.
+        // The reply shows that the node has accepted the message, without waiting for it to be stored.
         writer.basic_qos(1, Default::default()).await?;
         let got = reader.basic_get("hasty".into(), BasicGetOptions { no_ack: true }).await?;
         ensure!(got.is_some_and(|got| got.delivery.data == b"got"));
@@ -375,7 +375,7 @@ async fn change_leaders(cluster: &mut Cluster, rounds: &watch::Sender<usize>) ->
     Ok(())
 }
 
-/// Publishes numbered messages until it is told to stop, and returns how many.
+/// Publishes numbered messages until `stop` is set, and returns how many.
 async fn load(
     channel: &Channel,
     key: &str,

@@ -26,7 +26,7 @@ struct Queue {
     name: &'static str,
 }
 
-/// A consume stream that its node carries across leader changes.
+/// A consume stream that its node resumes after leader changes.
 struct Stream(mpsc::UnboundedSender<ConsumeRequest>, Streaming<ConsumeResponse>);
 
 impl Queue {
@@ -45,7 +45,7 @@ impl Queue {
         Ok(Self { channel: channel.clone(), name })
     }
 
-    /// Returns the ready messages and the consumers; `None` if there is no such queue.
+    /// Returns the number of ready messages and of consumers; `None` if there is no such queue.
     async fn counts(&self) -> Result<Option<(u64, u32)>> {
         let request = DeclareQueueRequest { name: self.name.to_owned(), declaration: None };
         match DeclarationsClient::new(self.channel.clone()).declare_queue(request).await {
@@ -86,7 +86,7 @@ impl Queue {
 }
 
 impl Stream {
-    /// Polls or cancels. Returns the offsets that come up to the answer, and whether they may have been delivered.
+    /// Polls or cancels. Returns the offsets that arrive up to the response, and whether each may be a redelivery.
     async fn ask(&mut self, request: Ask) -> Result<Vec<(u64, bool)>> {
         self.0.send(ConsumeRequest { request: Some(request) })?;
         let mut got = Vec::new();

@@ -1,5 +1,6 @@
-//! Tests requests that a node should refuse: it answers with a gRPC code, a reason for programs and a sentence for
-//! people, and goes on working.
+//! Tests requests that a node must refuse.
+//!
+//! The node answers with a gRPC code, a reason for programs and a sentence for people, and keeps working.
 
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ const QUEUE: &str = "orders";
 /// Names that no queue or group may have.
 const BAD_NAMES: [&str; 5] = ["", "a\nb", "\0", "\u{1b}[2J", "\u{1f}shop\u{1f}orders"];
 
-/// Runs a test with a patient setup: no node fails here, and each call is made once.
+/// Runs a test with long election timeouts: no node fails here, and no call is retried.
 async fn run(test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {
     scenario::run_with(&Setup::patient(), LIMIT, test).await;
 }
@@ -303,7 +304,7 @@ async fn consuming_refuses_what_was_never_delivered() {
             acks: tokens.map(str::to_owned).into(),
             ..SettleRequest::default()
         };
-        // A group is created by the first consumer in its name, not by settling.
+        // A group is created by its first consumer, not by a settlement.
         let request_receive = ReceiveRequest {
             queue: QUEUE.to_owned(),
             group: "other".to_owned(),
@@ -321,7 +322,7 @@ async fn consuming_refuses_what_was_never_delivered() {
     .await;
 }
 
-/// Acks offsets that do not exist, on a stream that goes on afterwards.
+/// Acks offsets that do not exist, on a stream that stays open afterwards.
 async fn acks_never_delivered(broker: &mut BrokerClient<Channel>) -> Result<()> {
     let settle = |settle_id, first, count| {
         let acks = vec![OffsetRange { first, count }];

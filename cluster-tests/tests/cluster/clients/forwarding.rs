@@ -1,4 +1,4 @@
-//! Tests a plain generated client at a node that does not lead: the node passes everything on.
+//! Tests a plain generated client at a node that does not lead: the node forwards every call.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ const QUEUE: &str = "orders";
 /// How often a queue is deleted and created again.
 const ROUNDS: u32 = 20;
 
-/// Runs a test with a patient setup: no node fails here, and each call is made once.
+/// Runs a test with long election timeouts: no node fails here, and no call is retried.
 async fn run(test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {
     scenario::run_with(&Setup::patient(), LIMIT, test).await;
 }
@@ -92,14 +92,15 @@ async fn streams_work_through_any_node() {
     .await;
 }
 
-/// A queue that is deleted and created again may be in another shard. The leader of the old one must not take messages
-/// for a queue that is gone.
+/// A queue that is deleted and created again may be in another shard. The old shard's leader must not accept messages
+/// for the deleted queue.
 #[tokio::test]
 async fn a_queue_that_is_created_again_has_what_any_node_confirms() {
     run(async |scenario| {
         let client = scenario.client().await?;
         for round in 0..ROUNDS {
-            // Queues go where the fewest are, so the second one is elsewhere, and its successor is not.
+            // A queue goes to the shard with the fewest queues, so creating another one first makes it change shards
+            // when it is created again.
             for name in ["in-the-way", QUEUE] {
                 client.create_queue(name, QueueSettings::default()).await?;
             }
@@ -211,7 +212,7 @@ async fn unary_calls_work_through_any_node() {
         let failures = broker.settle(request).await?.into_inner().failures;
         ensure!(failures.is_empty(), "{failures:?}");
 
-        // Browses what is not acked: a second batch.
+        // Browses the unacked messages: a second batch.
         let request =
             SendRequest { queue: QUEUE.to_owned(), batch: Some(batch(&["c"])), ..SendRequest::default() };
         broker.send(request).await?;

@@ -125,7 +125,7 @@ async fn check_messages_and_redrive(cluster: &Cluster, api: &Api) -> Result<()> 
     })
     .await?;
 
-    // This group keeps the dead letters, and yet they are not moved again.
+    // This group retains the dead letters, which must still not be redriven twice.
     api.call("POST /queues/dead/groups", r#"{"group": "keeper"}"#).await?;
     let redrive = "POST /queues/dead/redrive";
     let done = api.call(redrive, r#"{"headers": {"kind": "goose"}}"#).await?;

@@ -1,4 +1,4 @@
-//! Tests that clients cannot hurt each other: with generated gRPC clients, through a node that does not lead.
+//! Tests that clients cannot disrupt each other: with generated gRPC clients, through a node that does not lead.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,7 +26,7 @@ use tonic::{
 
 const LIMIT: Duration = Duration::from_secs(150);
 
-/// A call that is not held up is answered within this time.
+/// A call that is not blocked is answered within this time.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 
 const QUEUE: &str = "orders";
@@ -61,7 +61,7 @@ fn one_shard() -> Setup {
     Setup { shards: 1, ..Setup::patient() }
 }
 
-/// Returns a client with a connection of its own, and the window of a stream that HTTP/2 begins with.
+/// Returns a client with its own connection, and HTTP/2's default stream window.
 async fn connect(scenario: &Scenario, node: u64) -> Result<Broker> {
     let endpoint = Endpoint::from_shared(format!("http://{}", scenario.cluster.grpc_address(node)?))?;
     Ok(BrokerClient::new(endpoint.initial_stream_window_size(65_535).connect().await?))
@@ -148,7 +148,7 @@ async fn wait_metric(scenario: &Scenario, node: u64, name: &str, holds: impl Fn(
     .await
 }
 
-/// Shows what a node has used at most. This is a measurement, which no test judges.
+/// Prints a node's peak memory. This is only a measurement, which no test checks.
 #[allow(clippy::print_stdout, reason = "shown with --nocapture")]
 fn show_peak_memory(scenario: &Scenario, role: &str, node: u64) -> Result<()> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", scenario.cluster.process(node)?.id()));
@@ -172,7 +172,7 @@ async fn clients_that_pause_while_they_browse_hold_up_no_other() {
                 time::timeout(ANSWER_LIMIT, responses.message()).await.context("a browser is held up")??;
             paused.push((first.context("the queue is empty")?, responses));
         }
-        // One reads all of the queue, while the others have time to fill whatever they can fill.
+        // One client reads the whole queue, while the others have time to fill their buffers.
         let (first, rest) = paused.pop().context("there are eight")?;
         let batches = stream::iter([Ok(first)]).chain(rest).map_ok(|response| response.batches).try_concat();
         let batches = time::timeout(ANSWER_LIMIT, batches).await.context("a browser is held up")??;
@@ -253,7 +253,7 @@ async fn consumers_that_stop_reading_stay_within_the_budget_and_starve_nobody() 
         for connection in 0..200 {
             let broker = connect(scenario, if connection % 2 == 0 { leader } else { follower }).await?;
             let group = format!("sleepy-{}", connection % 16);
-            // Those that were evicted already fail.
+            // Subscribing fails for consumers that have already been evicted.
             sleepers.push(future::join_all((0..8).map(|_| subscribe(broker.clone(), &group, 200))).await);
         }
         let awake = async {

@@ -1,4 +1,4 @@
-//! Tests the ways in: generated stubs, the library, HTTP and the command line, and clients that misbehave.
+//! Tests the client interfaces: generated stubs, the library, HTTP and the command line, and clients that misbehave.
 
 mod bad_input;
 mod forwarding;

@@ -1,4 +1,4 @@
-//! The commands that move messages keep their promises in pipes, under signals and without a quorum.
+//! Tests the commands that move messages: in pipes, under signals and without a quorum.
 
 use std::{
     env,
@@ -21,7 +21,7 @@ use tokio::{
     time,
 };
 
-/// Limit for a step whose speed is not in question.
+/// Timeout for a step whose speed is not under test.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
 /// Runs scripts in which `skein` talks to one cluster.
@@ -100,7 +100,7 @@ async fn publishing_ends_while_stdin_is_open(shell: &Shell, client: &Client) -> 
 async fn a_slow_reader_gets_each_message_once(shell: &Shell, client: &Client) -> Result<()> {
     shell.run("skein queue create slow --lease 1s; seq -f %01000g 300 | skein publish slow").await?;
     let child = shell.start("exec skein consume slow --count 300")?;
-    // Nothing reads its output until a lease that began after its own has expired.
+    // Its output is not read until a lease that began after its own has expired.
     wait::until("the leases", STEP_LIMIT, async || {
         ensure!(client.get_group("slow", "default").await?.leased_count == 300);
         Ok(())
@@ -167,7 +167,7 @@ async fn without_a_quorum_a_message_is_known_not_to_be_stored() -> Result<()> {
     let survivor = cluster.follower_of("orders").await?;
     let shell = Shell { servers: cluster.grpc_address(survivor)?.to_string() };
     let leader = cluster.leader_of("orders").await?;
-    // The leader goes last, so that the survivor is never elected.
+    // The leader is killed last, so that the survivor is never elected.
     for node in
         cluster.node_ids().into_iter().filter(|node| ![survivor, leader].contains(node)).chain([leader])
     {

@@ -1,5 +1,6 @@
-//! Sends a node with 1 GiB the largest form of every request of every protocol, sixteen at a time, as a user with all
-//! rights and as one with none. It must stay ready, and within its memory.
+//! Tests that the largest form of every request of every protocol leaves a node ready, and within its memory.
+//!
+//! The node has 1 GiB. Requests are sent sixteen at a time, as a user with all rights and as one with none.
 //!
 //! The requests are made from the tables of calls, so a new call is covered without a change here. Sixteen copies of
 //! one request are sent only for the costliest. With `SKEIN_SWEEP_CASES=all` they are sent for all, and nested parts
@@ -48,7 +49,7 @@ const PASSWORD: &str = "a password for all";
 const KNOWN: &str = "known";
 const KNOWN_TOPIC: &str = "events";
 
-/// A request, which is made when its turn comes.
+/// A request, whose body is built only when it is sent.
 struct Case {
     name: String,
     /// The method and the path, where the protocol has them.
@@ -56,7 +57,7 @@ struct Case {
     body: Box<dyn Fn() -> Bytes>,
 }
 
-/// Sends a request as a user, and returns the bytes of its answer.
+/// Sends a request as a user, and returns the size of the response.
 trait Sender: AsyncFn(&Cluster, &Case, Bytes, &'static str) -> Result<usize> {}
 impl<T: AsyncFn(&Cluster, &Case, Bytes, &'static str) -> Result<usize>> Sender for T {}
 
@@ -71,7 +72,7 @@ async fn no_kafka_request_takes_a_node_down() {
             let alone = wave(cluster, &[case], &[ADMIN], &kafka::send).await?;
             ensure!(alone[0].1 > 0, "{} is not answered even alone", case.name);
         }
-        // These ask for a right on the group, and then for one on each topic.
+        // These requests need a permission on the group, and then one on each topic.
         let of_shares: Vec<_> = cases.iter().filter(|case| case.name.contains("ShareGroupOffsets")).collect();
         wave(cluster, &of_shares, &[LIMITED], &kafka::send).await?;
         kafka::check_closings(cluster)?;
@@ -138,8 +139,8 @@ async fn probe(cluster: &Cluster) -> Result<Infallible> {
     }
 }
 
-/// Sends each request as both users. Then sends sixteen of the largest request, and of that with the largest answer.
-/// Returns the sizes as [`wave`] does.
+/// Sends each request as both users. Then sends sixteen copies of the largest request, and of the one with the largest
+/// response. Returns the sizes as [`wave`] does.
 async fn sweep(cluster: &Cluster, cases: &[Case], send: impl Sender) -> Result<Vec<(usize, usize)>> {
     let mut sizes = Vec::new();
     for some in cases.chunks(AT_ONCE / 2) {
@@ -157,7 +158,7 @@ async fn sweep(cluster: &Cluster, cases: &[Case], send: impl Sender) -> Result<V
     Ok(sizes)
 }
 
-/// Sends each request as each user, all at once. Returns the bytes of each request, and of its largest answer.
+/// Sends each request as each user, all at once. Returns the size of each request, and of its largest response.
 async fn wave(
     cluster: &Cluster,
     cases: &[&Case],
@@ -178,7 +179,7 @@ async fn wave(
     sizes
 }
 
-/// Checks that the whole node has never taken more than its budgets may.
+/// Checks that the peak memory of the whole node is within the sum of its budgets.
 fn check_budgets(cluster: &Cluster) -> Result<()> {
     let peak = peak_bytes(cluster)?;
     ensure!(peak <= MEMORY_BYTES / 2, "the node has taken {} MiB", peak >> 20);
@@ -209,7 +210,7 @@ async fn create_users(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Creates what requests name, since earlier ones may have deleted it.
+/// Creates the objects that requests name, since earlier requests may have deleted them.
 async fn create_known(cluster: &Cluster) -> Result<()> {
     let mut objects = vec![
         (format!("vhosts/{KNOWN}"), "{}"),
@@ -228,7 +229,7 @@ async fn create_known(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Returns what exists for a field or a parameter that names something.
+/// Returns the name of an existing object for a field or a parameter that takes a name.
 fn known(field: &str) -> Option<&'static str> {
     match field {
         "name" | "queue" | "group" | "user" | "destination" => Some(KNOWN),

@@ -1,4 +1,4 @@
-//! A client talks to the cluster that it was given, through whatever lies in between.
+//! Tests that a client talks to the cluster that it was given, through load balancers and despite wrong addresses.
 
 use std::{
     fs,
@@ -40,7 +40,7 @@ use tonic::{
 /// The time limit for a command while advertised addresses drop packets. It takes a tenth of that.
 const COMMAND_LIMIT: Duration = Duration::from_secs(3);
 
-/// Limit for a command whose speed is not in question.
+/// Timeout for a command whose speed is not under test.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 
 /// On loopback, a connection that takes this long has lost its first packet.
@@ -82,7 +82,7 @@ impl Skein {
     }
 }
 
-/// Starts three nodes that tell clients these addresses.
+/// Starts three nodes that advertise these addresses to clients.
 async fn advertising(addresses: &[String]) -> Result<Cluster> {
     let mut cluster = Cluster::prepare(&Setup { shards: 3, ..Setup::patient() }).await?;
     for node_id in cluster.node_ids() {
@@ -100,7 +100,8 @@ async fn advertising(addresses: &[String]) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Returns a listener whose backlog is full, so that the kernel drops what is sent to it, and what fills the backlog.
+/// Returns a listener whose backlog is full, so that the kernel drops new connections, and the connections that fill
+/// it.
 async fn dropping_packets() -> Result<(TcpListener, Vec<TcpStream>)> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(([127, 0, 0, 1], 0).into())?;
@@ -113,7 +114,7 @@ async fn dropping_packets() -> Result<(TcpListener, Vec<TcpStream>)> {
     Ok((listener, backlog))
 }
 
-/// Passes each connection on to the next of `targets`.
+/// Forwards each connection to the next of `targets`.
 async fn balance(listener: TcpListener, targets: Vec<String>) -> Result<()> {
     let mut connections = JoinSet::new();
     for target in targets.into_iter().cycle() {
@@ -203,7 +204,7 @@ async fn every_command_works_through_a_load_balancer_while_advertised_addresses_
         ("consume orders --group mail --count 1", "o"),
         ("consume orders --group mail", "o"),
         ("cluster status", "NODE"),
-        // These need the word of every leader.
+        // These commands need a response from every leader.
         ("cluster rolling-check --wait 2s", ""),
         ("cluster wait", "on the nodes 1, 2, 3"),
         ("queue purge orders", "orders"),
@@ -239,7 +240,7 @@ async fn a_starting_node_is_not_serving_and_describes_itself_in_both_versions_of
     let channel = cluster.channel(1)?;
     let health =
         async || anyhow::Ok(call(channel.clone(), "/grpc.health.v1.Health/Check", None, "").await?.1);
-    // It waits for the others to form the cluster.
+    // The node waits for the others to form the cluster.
     cluster.restart(1)?;
     let first = wait::until("an answer", READY_LIMIT, async || health().await).await?;
     ensure!(first == not_serving, "{first:?}");
@@ -272,7 +273,7 @@ async fn commands_lose_no_message_and_store_all_that_fit() -> Result<()> {
     ensure!(complaint.contains("line 101") && complaint.contains("QUEUE_FULL"), "{complaint}");
     ensure!(skein.run("browse small", "").await? == lines(100));
 
-    // The command outlasts the lease, and keys hold back what comes after them.
+    // The command outlasts the lease, and with order by key a message blocks the later ones of its key.
     for (queue, seen) in [("plain", lines(3)), ("keyed --order-by-key", lines(1))] {
         skein.run(&format!("queue create {queue} --lease 250ms --max-deliveries 2"), "").await?;
         let queue = queue.split(' ').next().context("no name")?;

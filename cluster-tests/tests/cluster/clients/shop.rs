@@ -9,7 +9,7 @@ use skein_cluster_tests::{
     scenario, wait,
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// The shop is open, and then sold out, within this time.

@@ -1,4 +1,4 @@
-//! Tests a client that stops reading: it holds no other client up, and loses what it holds to others of its group.
+//! Tests a client that stops reading: it blocks no other client, and loses its leases to others of its group.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -43,7 +43,7 @@ async fn a_client_that_stops_reading_stops_nobody_else() {
         let unread = broker.consume(requests).await?.into_inner();
 
         publish_and_consume(&client).await?;
-        // When the leases end, what the sleeper holds goes to the next consumer of its group, though the sleeper is
+        // When the leases end, the stalled consumer's messages go to the next consumer of its group, although it is
         // still connected.
         let mut awake = client.consumer("orders", "sleepy").build().await?;
         let mut missing: BTreeSet<u64> = (0..MESSAGES as u64).collect();
@@ -63,7 +63,7 @@ async fn a_client_that_stops_reading_stops_nobody_else() {
     .await;
 }
 
-/// Publishes messages, and checks that another group gets all of them while the first one sleeps.
+/// Publishes messages, and checks that another group gets all of them while the first one is stalled.
 async fn publish_and_consume(client: &Client) -> Result<()> {
     let body = vec![b'x'; BODY_BYTES - 1_000];
     let producer = client.producer("orders").build().await?;

@@ -22,7 +22,7 @@ use tonic::{Status, transport::Channel};
 
 use crate::messaging::parking::wait_parking;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 const QUEUE: &str = "orders";

@@ -1,4 +1,6 @@
-//! Tests a minute of faults of every kind, on a secure cluster. For more time, and for more nodes:
+//! Tests a minute of faults of every kind, on a secure cluster.
+//!
+//! For more time, and for more nodes:
 //! `cargo run --release -p skein-cluster-tests --bin chaos -- --secure --minutes 60`.
 
 use std::time::Duration;

@@ -14,13 +14,13 @@ use skein_cluster_tests::{
 use skein_proto::broker::{self, SendRequest, broker_client::BrokerClient};
 use tokio::time;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// A message is delivered within this time.
 const DELIVERY_LIMIT: Duration = Duration::from_secs(10);
 
-/// A message that is held comes to no other consumer within this time.
+/// How long to check that a leased message goes to no other consumer.
 const QUIET: Duration = Duration::from_secs(3);
 
 /// Longer than any lease here.
@@ -34,7 +34,7 @@ const VERY_SLOW: Duration = Duration::from_millis(450);
 const SENDS: u32 = 400;
 const SEND_EVERY: Duration = Duration::from_millis(20);
 
-/// A majority of sound disks confirms this many messages within this time. If all of them had to wait in turn for the
+/// A majority of healthy disks confirms this many messages within this time. If all of them had to wait in turn for the
 /// slow disk, it would take twice as long.
 const CONFIRMS: usize = 2_000;
 const CONFIRM_LIMIT: Duration = Duration::from_secs(20);
@@ -149,7 +149,7 @@ async fn a_node_stops_when_its_log_cannot_be_synced() {
     the_leaders_syncs_fail(false).await;
 }
 
-/// A log that is written directly needs no syncs, so a checkpoint meets the failure.
+/// A log with direct I/O needs no syncs, so the first sync to fail is a checkpoint's.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_stops_when_its_checkpoints_cannot_be_synced() {
     the_leaders_syncs_fail(true).await;

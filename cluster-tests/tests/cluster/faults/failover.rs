@@ -1,4 +1,4 @@
-//! Tests nodes that die under load, in every way that Skein promises to survive. The histories are judged.
+//! Tests nodes that die under load, in every way that Skein guarantees to survive. The histories are checked.
 
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ use skein_cluster_tests::{
 };
 use tokio::time;
 
-/// A whole test: starting, faults, draining, asking every replica.
+/// Timeout for a whole test: starting, faults, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(150);
 
 /// Publishing resumes within this time after a fault that a majority survived. Elections by timers alone take 1.5 s,
-/// and longer on a machine that does something else as well.
+/// and longer on a busy machine.
 const RESUME_LIMIT: Duration = Duration::from_secs(20);
 
-/// Enough that a fault meets publishes, deliveries and acks under way.
+/// Enough confirms that publishes, deliveries and acks are in flight when a fault begins.
 const WARM_UP_CONFIRMS: usize = 300;
 
-/// The queue whose leader is hit.
+/// The queue whose leader the faults target.
 const QUEUE: &str = "orders";
 
 /// How many nodes are killed in the test that kills again and again.
@@ -38,8 +38,8 @@ const ALARMS: [&str; 2] = ["the node's process has ended", " ERROR "];
 /// How many of the calls that should not have failed are shown.
 const FAILED_SHOWN_MAX: usize = 10;
 
-/// How long nodes are watched that have nothing to do, and how long processors may work for one meanwhile. The limit is
-/// generous, for builds without optimisations, and far below the work of a node that keeps a processor busy.
+/// How long idle nodes are observed, and how much CPU time each may use meanwhile. The limit is generous, for builds
+/// without optimisations, and far below the CPU time of a node that busy-waits.
 const IDLE: Duration = Duration::from_secs(3);
 const IDLE_WORK_MAX: Duration = Duration::from_millis(750);
 
@@ -50,7 +50,7 @@ async fn the_leader_dies() {
         let work = scenario.start(&Plan::default()).await?;
         scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
         let dead = kill_leader(&mut scenario.cluster, &scenario.recorder, QUEUE).await?;
-        // The cluster goes on without it.
+        // The cluster keeps working without the dead node.
         scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
         let leader = scenario.cluster.leader_of(QUEUE).await?;
         ensure!(leader != dead, "a dead node leads");
@@ -101,7 +101,7 @@ async fn nodes_leave_and_return_one_after_the_other() {
         let work = scenario.start(&Plan::default()).await?;
         scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
         rolling_restart(&mut scenario.cluster, &scenario.recorder).await?;
-        // Each node has seen the nodes leave that came after it.
+        // Each node has seen the shutdown of the nodes that were restarted after it.
         for node_id in scenario.cluster.running() {
             let log = scenario.cluster.log_text(node_id)?;
             let alarms: Vec<_> =

@@ -1,5 +1,6 @@
-//! Tests that clients and operators are served while a node is silent, sick or partly cut off. No fault is lifted
-//! before they have been. All but the test of the relay take root.
+//! Tests that clients and operators are served while a node is silent, sick or partly cut off.
+//!
+//! No fault is lifted before they have been served. All tests but that of the relay need root.
 
 use std::time::Duration;
 
@@ -24,14 +25,14 @@ use tokio::{
 
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// For each thing that must happen during a fault.
+/// Timeout for each step that must succeed during a fault.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
-/// It leads the catalog and all queues when the fault begins. Clients ask it first.
+/// The node that leads the catalog and all queues when the fault begins. Clients contact it first.
 const VICTIM: u64 = 1;
 const SURVIVOR: u64 = 2;
 
-/// It stays empty. The probes' queues are in its shard.
+/// A queue that stays empty. The probes' queues are in its shard.
 const QUEUE: &str = "orders";
 
 const PASSWORD: &str = "two geese in a row";
@@ -39,7 +40,7 @@ const PASSWORD: &str = "two geese in a row";
 /// AMQP's reply code that tells a client to connect again.
 const CONNECTION_FORCED: u16 = 320;
 
-/// Injects a fault, and checks that all clients are served before and after `meanwhile`. That gets an idle AMQP
+/// Injects a fault, and checks that all clients are served before and after `meanwhile`, which is given an idle AMQP
 /// consumer on the victim.
 async fn during(
     fault: GrayFault,

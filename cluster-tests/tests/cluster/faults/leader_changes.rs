@@ -1,4 +1,4 @@
-//! Tests changes of leader, which wait for no timers but take a majority, and what they mean for consumers at work.
+//! Tests changes of leader, which wait for no timers but need a majority, and their effect on active consumers.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -19,28 +19,28 @@ use skein_cluster_tests::{
 };
 use tokio::time;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Work goes on again within this time; the timers below take three times as long.
+/// Work resumes within this time; the timers below take three times as long.
 const RESUME_LIMIT: Duration = Duration::from_secs(6);
 
-/// A message that is held comes to no other consumer within this time. Longer than a new leader holds messages back.
+/// How long to check that a leased message goes to no other consumer. Longer than a new leader withholds messages.
 const QUIET: Duration = Duration::from_secs(4);
 
-/// All nodes but the leader stood still.
+/// The name of the fault in which all nodes but the leader are paused.
 const PAUSE_FOLLOWERS: &str = "stop the followers for a while";
 
-/// A client that asks a cluster without a majority gives up after this time: long enough for each node that it asks to
-/// have looked for a leader.
+/// The timeout of a client whose cluster has no majority: long enough for each node that it asks to have looked for a
+/// leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 
 const QUEUE: &str = "orders";
 const GROUP: &str = "mail";
 const MESSAGES: usize = 200;
 
-/// How often leadership is handed over while messages are settled one by one, and the pause between: a new leader holds
-/// messages back for a moment.
+/// How often leadership is transferred while messages are settled one by one, and the pause between transfers: a new
+/// leader withholds messages for a moment.
 const TRANSFERS: u64 = 30;
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -100,11 +100,11 @@ async fn consumers_keep_their_leases_when_the_leader_steps_down_for_a_while() {
     .await;
 }
 
-/// Messages are in every state when the leader dies: on their way, in a buffer, held, and acked without an answer.
+/// Messages are in every state when the leader dies: in flight, buffered, unacked, and acked without a response.
 #[tokio::test]
 async fn busy_consumers_get_nothing_twice_when_the_leader_dies() {
     const TOTAL: usize = 20_000;
-    // However busy the machine is, all consumers are back within the grace.
+    // However busy the machine is, all consumers are back within the grace period.
     let setup = Setup { settings: "[raft]\ngrace_ms = 32000\n".to_owned(), ..Setup::default() };
     scenario::run_with(&setup, LIMIT, async |scenario| {
         let client = scenario.client().await?;
@@ -155,7 +155,7 @@ async fn consumers_keep_their_leases(
         }
 
         disturb(scenario).await?;
-        // No other consumer gets what the two hold, and they may still ack it.
+        // No other consumer gets the messages that these two have leased, and they may still ack them.
         let mut idle = build().await?;
         let disturbed = time::timeout(QUIET, idle.next()).await;
         ensure!(disturbed.is_err(), "what somebody holds was delivered again: {disturbed:?}");
@@ -205,7 +205,7 @@ async fn no_settlement_fails_because_leadership_is_handed_over() {
     .await;
 }
 
-/// Makes one node lead after the other.
+/// Transfers leadership to one node after the other.
 async fn hand_over_again_and_again(client: Client) -> Result<()> {
     let shard = client.get_queue(QUEUE).await?.shard;
     for handover in 0..TRANSFERS {
@@ -286,7 +286,7 @@ async fn without_a_majority_everybody_is_told_so_and_may_still_look() {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
         publish(&client, 3).await?;
-        // The leader has all that it confirmed. Others may not have heard yet that it was.
+        // The leader has every entry that it confirmed. Followers may not know yet that those are committed.
         let kept = scenario.cluster.leader_of(QUEUE).await?;
         for node_id in scenario.cluster.running().into_iter().filter(|node_id| *node_id != kept) {
             kill::kill(&mut scenario.cluster, &scenario.recorder, node_id)?;

@@ -1,4 +1,4 @@
-//! Tests nodes that do not hear each other under load, in every combination. The histories are judged.
+//! Tests network partitions under load, in every combination. The histories are checked.
 
 use std::time::Duration;
 
@@ -21,23 +21,23 @@ use skein_proto::{
 };
 use tokio::time;
 
-/// A whole test: starting, faults, draining, asking every replica.
+/// Timeout for a whole test: starting, faults, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(150);
 
 /// Publishing resumes within this time after a fault that a majority survived: nodes elect by timers, and clients have
 /// to notice that their leader no longer leads.
 const RESUME_LIMIT: Duration = Duration::from_secs(25);
 
-/// Enough that a fault meets publishes, deliveries and acks under way.
+/// Enough confirms that publishes, deliveries and acks are in flight when a fault begins.
 const WARM_UP_CONFIRMS: usize = 300;
 
 /// This many confirms of each publisher show that none is stuck.
 const EACH_CONFIRMS: usize = 50;
 
-/// Longer than any timer of raft and of connections: a leader that would be deposed by then, is.
+/// Longer than any timer of raft and of connections: any leader that a timer would depose is deposed by then.
 const LONG: Duration = Duration::from_secs(6);
 
-/// How long traffic to and from a node takes: each answer comes later than a heartbeat waits for it.
+/// The delay of traffic to and from a node: every response arrives after the heartbeat's timeout.
 const LATE: Duration = Duration::from_millis(150);
 
 /// How long a client gives a node to answer.
@@ -46,26 +46,26 @@ const ANSWER_LIMIT: Duration = Duration::from_millis(3_300);
 /// The message that a node logs each time that it begins to lead a shard.
 const LEADS: &str = "server: serving as leader";
 
-/// Longer than a cluster must be quiet before leaders are spread.
+/// Longer than a cluster must be quiet before leaders are rebalanced.
 const SPREAD: Duration = Duration::from_secs(20);
 
-/// The queue whose leader is hit.
+/// The queue whose leader the faults target.
 const QUEUE: &str = "orders";
 
-/// A node hears all others again within this time.
+/// A node reaches all others again within this time.
 const BACK_LIMIT: Duration = Duration::from_secs(20);
 
 fn linked() -> Setup {
     Setup { links: true, ..Setup::default() }
 }
 
-/// Runs a test on nodes whose links can be cut, under load that has begun when the test does.
+/// Runs a test on nodes whose links can be cut. The load is already running when the test begins.
 async fn run(fault: &'static str, test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {
     // Raft has to cope with a broken link by itself too, where no node relays.
     let setup = if fault == CUT_PAIR { linked().without_failure_timeout() } else { linked() };
     scenario::run_with(&setup, LIMIT, async |scenario| {
         scenario.require(fault);
-        // With a single queue, every confirm goes through the leader that is hit.
+        // With a single queue, every confirm goes through the targeted leader.
         let plan = Plan { queues: vec![QUEUE.to_owned()], ..Plan::default() };
         let work = scenario.start(&plan).await?;
         scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
@@ -78,7 +78,7 @@ async fn run(fault: &'static str, test: impl AsyncFnOnce(&mut Scenario) -> Resul
     .await;
 }
 
-/// Waits until every node hears every other one, and knows a leader of each shard.
+/// Waits until every node reaches every other one, and knows a leader of each shard.
 async fn wait_whole(cluster: &Cluster) -> Result<()> {
     wait::until("all to hear each other", BACK_LIMIT, async || {
         for node_id in cluster.running() {
@@ -130,7 +130,7 @@ async fn two_that_hear_only_a_third_do_not_depose_each_other_for_ever() {
             anyhow::Ok(led.map(|shard| shard.term).max().unwrap_or_default())
         };
         cut_pair(&scenario.cluster, &scenario.recorder, leader, follower.unwrap_or_default())?;
-        // A node that both hear may be elected once. After that, there has to be peace.
+        // A node that both reach may be elected once. After that, leadership must be stable.
         time::sleep(LONG).await;
         let settled = term(&scenario.cluster).await?;
         scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
@@ -142,7 +142,7 @@ async fn two_that_hear_only_a_third_do_not_depose_each_other_for_ever() {
     .await;
 }
 
-/// Waits until a node no longer hears another one.
+/// Waits until node `by` reports node `missed` as unreachable.
 async fn wait_missed(cluster: &Cluster, missed: u64, by: u64) -> Result<()> {
     wait::until(&format!("node {by} to miss node {missed}"), BACK_LIMIT, async || {
         let nodes = cluster.topology(by).await?.nodes;
@@ -153,8 +153,8 @@ async fn wait_missed(cluster: &Cluster, missed: u64, by: u64) -> Result<()> {
     .await
 }
 
-/// While nothing is published, only heartbeats show who leads. On a busy machine, the failure detector would stretch
-/// the lease until the answers are in time.
+/// While nothing is published, only heartbeats maintain leadership. The failure detector is off: on a busy machine, it
+/// would stretch the leader lease until the responses are in time.
 #[tokio::test]
 async fn a_leader_that_is_answered_too_late_gives_way_and_gets_nothing_to_lead() {
     scenario::run_with(&linked().without_failure_timeout(), LIMIT, async |scenario| {
@@ -174,7 +174,7 @@ async fn a_leader_that_is_answered_too_late_gives_way_and_gets_nothing_to_lead()
         let times_led = || Ok::<_, anyhow::Error>(scenario.cluster.log_text(leader)?.matches(LEADS).count());
         let before = times_led()?;
         ensure!(before > 0, "it never led");
-        // Leaders are spread when a cluster has been quiet for a while, but not to a node that cannot lead.
+        // Leaders are rebalanced when a cluster has been quiet for a while, but not to a node that cannot lead.
         time::sleep(SPREAD).await;
         ensure!(times_led()? == before, "it was given something to lead");
         let refused = client.transfer_leader(ShardId::new(0), NodeId::new(leader)).await;
@@ -184,7 +184,7 @@ async fn a_leader_that_is_answered_too_late_gives_way_and_gets_nothing_to_lead()
     .await;
 }
 
-/// The catalog's leader and the leader of the queue's shard do not hear each other. A third node hears both, and
+/// The catalog's leader and the leader of the queue's shard cannot reach each other. A third node reaches both, and
 /// deposes neither.
 #[tokio::test]
 async fn a_queue_whose_shard_does_not_hear_of_it_is_there_once_it_does() {
@@ -206,7 +206,7 @@ async fn a_queue_whose_shard_does_not_hear_of_it_is_there_once_it_does() {
             let refused = answer.with_context(|| format!("node {node_id} does not answer"))?.err();
             refused.with_context(|| format!("node {node_id} says that it is there"))
         };
-        // The answer may be late once, if a node stands still at that moment.
+        // The response may be late once, if a node freezes at that moment.
         let refused =
             |node_id| wait::until("an answer in time", RESUME_LIMIT, async move || refused(node_id).await);
         let (created, not_heard) = tokio::join!(refused(1), refused(2));
@@ -252,7 +252,7 @@ async fn a_call_that_succeeds_on_only_some_partitions_has_an_unknown_outcome() {
     .await;
 }
 
-/// Publishers and consumers end when a queue does not exist, and ask another node when this one cannot know.
+/// Publishers and consumers end when a queue does not exist, but try another node when this one cannot know.
 #[tokio::test]
 async fn a_node_that_is_cut_off_does_not_say_that_a_queue_does_not_exist() {
     scenario::run_with(&linked(), LIMIT, async |scenario| {

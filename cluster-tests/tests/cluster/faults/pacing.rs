@@ -1,4 +1,4 @@
-//! Tests that nothing is missed of what a leader holds back: commit notices, and the entries of its spare follower.
+//! Tests that nothing is lost when a leader defers commit notices, and the entries for its spare follower.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::time::{self, Instant};
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// A confirm comes within this time. The election timers take three times as long, so they cannot be what helps.
+/// A confirm comes within this time. The election timers take three times as long, so they cannot be the cause.
 const CONFIRM_LIMIT: Duration = Duration::from_secs(6);
 
 /// A node waits this long for a failover before it describes a queue from its own replica.

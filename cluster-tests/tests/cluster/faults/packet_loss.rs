@@ -1,5 +1,4 @@
-//! Tests packets that are really lost, between nodes on hosts of their own, under load. The histories are judged. This
-//! takes root.
+//! Tests real packet loss under load, between nodes on hosts of their own. The histories are checked. This needs root.
 
 use std::time::Duration;
 
@@ -16,35 +15,35 @@ use skein_cluster_tests::{
 };
 use tokio::time;
 
-/// A whole test: starting, faults, draining, asking every replica.
+/// Timeout for a whole test: starting, faults, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(150);
 
 /// Publishing resumes within this time after a fault that a majority survived: nodes elect by timers, and clients have
 /// to notice that their leader no longer leads.
 const RESUME_LIMIT: Duration = Duration::from_secs(25);
 
-/// Enough that a fault meets publishes, deliveries and acks under way.
+/// Enough confirms that publishes, deliveries and acks are in flight when a fault begins.
 const WARM_UP_CONFIRMS: usize = 300;
 
 /// This many confirms of each publisher show that none is stuck.
 const EACH_CONFIRMS: usize = 50;
 
-/// How many of a hundred packets a bad switch loses. TCP sends a lost packet again after 200 ms at the earliest, so
-/// that heartbeats are late.
+/// The percentage of packets that a bad switch loses. TCP retransmits a lost packet after 200 ms at the earliest, so
+/// heartbeats are late.
 const LOST_PERCENT: u8 = 5;
 
 /// Longer than any timer of raft and of connections.
 const LONG: Duration = Duration::from_secs(6);
 
-/// The queue whose leader is hit.
+/// The queue whose leader the faults target.
 const QUEUE: &str = "orders";
 
-/// Runs a test on nodes that have hosts of their own, under load that has begun when the test does.
+/// Runs a test on nodes that have hosts of their own. The load is already running when the test begins.
 async fn run(faults: &[&'static str], test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {
     let setup = Setup { network: true, ..Setup::default() };
     scenario::run_with(&setup, LIMIT, async |scenario| {
         faults.iter().for_each(|fault| scenario.require(fault));
-        // With a single queue, every confirm goes through the leader that is hit.
+        // With a single queue, every confirm goes through the targeted leader.
         let plan = Plan { queues: vec![QUEUE.to_owned()], ..Plan::default() };
         let work = scenario.start(&plan).await?;
         scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
@@ -71,7 +70,8 @@ async fn lost_packets_lose_nothing_else() {
     .await;
 }
 
-/// No connection ends by it: each side has to notice by itself, and half-open connections must do no harm later.
+/// No connection is closed: each side has to detect the failure itself, and half-open connections must do no harm
+/// later.
 #[tokio::test]
 async fn a_leader_whose_cable_is_pulled_out_is_followed() {
     run(&[PULL_CABLE], async |scenario| {
@@ -85,14 +85,14 @@ async fn a_leader_whose_cable_is_pulled_out_is_followed() {
         })
         .await?;
         time::sleep(LONG).await;
-        // The cable is plugged in again, whatever the old leader takes itself for.
+        // The cable is plugged in again, whether or not the old leader has stepped down.
         heal(&scenario.cluster, &scenario.recorder)?;
         scenario.wait_each_confirmed(EACH_CONFIRMS, RESUME_LIMIT).await
     })
     .await;
 }
 
-/// Acknowledgements do not arrive there either, nor does the end of a connection.
+/// The leader receives no TCP acknowledgements either, and no connection closes.
 #[tokio::test]
 async fn a_leader_at_which_nothing_arrives_is_followed() {
     run(&[DEAFEN], async |scenario| {

@@ -33,8 +33,8 @@ async fn last_log_index(cluster: &Cluster, node_id: u64) -> Result<u64> {
     Ok(answer.standings.first().and_then(|replica| replica.last_log_id).context("there is no log")?.index)
 }
 
-/// The first late answer commits the entry. The second one must not count for the commit notice, which is younger than
-/// the read: by then the followers may have elected another leader.
+/// The first late response commits the entry. The second one must not count for the commit notice, which was sent after
+/// the read began: by then the followers may have elected another leader.
 #[tokio::test]
 async fn answers_to_what_was_sent_before_a_read_do_not_confirm_it() {
     scenario::run_with(&Setup { links: true, shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {
@@ -108,7 +108,7 @@ async fn a_leader_that_is_cut_off_does_not_say_that_a_queue_or_a_group_is_missin
     .await;
 }
 
-/// The answers to entries keep such a leader in office, although every heartbeat is answered late.
+/// The responses to entries keep such a leader in power, although every heartbeat is answered late.
 #[tokio::test]
 async fn a_busy_leader_whose_round_trip_is_longer_than_a_heartbeat_confirms_reads() {
     scenario::run_with(&Setup { links: true, shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {

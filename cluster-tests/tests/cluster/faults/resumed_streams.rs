@@ -1,4 +1,4 @@
-//! Tests streams that their node carries across leader changes, with a generated client that never reconnects.
+//! Tests streams that their node resumes after leader changes, with a generated client that never reconnects.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -36,7 +36,7 @@ const HOME: u64 = 1;
 /// The batches that the publisher keeps in flight.
 const WINDOW: u64 = 20;
 
-/// The consumer acks the first messages last, so it holds them across all changes.
+/// The consumer acks this many first messages last, so they are unacked across all changes.
 const UNACKED: u32 = 5;
 
 type Duplex<Q, A> = (mpsc::UnboundedSender<Q>, Streaming<A>);
@@ -62,7 +62,7 @@ fn numbered(number: u64) -> PublishRequest {
     PublishRequest { request: Some(publish_request::Request::Batch(batch)) }
 }
 
-/// Publishes 0, 1, 2 and so on until it is told to stop. Returns how many were confirmed.
+/// Publishes 0, 1, 2 and so on until `stop` is set. Returns how many were confirmed.
 async fn publish(
     (requests, mut responses): Duplex<PublishRequest, PublishResponse>,
     stop: watch::Receiver<bool>,

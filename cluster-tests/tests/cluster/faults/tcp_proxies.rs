@@ -11,10 +11,10 @@ use skein_cluster_tests::{
 };
 use tokio::{net::TcpStream, time};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Work goes on again within this time; the timers below take three times as long.
+/// Work resumes within this time; the timers below take three times as long.
 const RESUME_LIMIT: Duration = Duration::from_secs(6);
 
 /// The message that a node logs when it considers a peer dead.
@@ -77,7 +77,7 @@ async fn a_leader_whose_relays_drop_its_connections_and_slow_it_down_is_not_take
             .await
         };
 
-        // Its greeting takes twice as long as a dead node is given to accept a connection.
+        // The leader's greeting is delayed for twice the timeout in which a node must accept a connection.
         links.set_from(leader, Flow::slow(Duration::from_millis(200)));
         links.drop_connections_to(leader);
         wait_seen(false).await?;

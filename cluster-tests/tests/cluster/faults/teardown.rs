@@ -1,4 +1,4 @@
-//! Tests the process that shares a node's memory: it holds nothing else of the node, and is never left behind.
+//! Tests the process that shares a node's memory: it has none of the node's files open, and ends when the node does.
 
 use std::{
     fs,
@@ -12,13 +12,13 @@ use skein_cluster_tests::{
     scenario, wait,
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// The process has begun, or ended, within this time.
 const PROCESS_LIMIT: Duration = Duration::from_secs(10);
 
-/// Returns what the kernel says about a process; nothing if it is gone.
+/// Returns the `status` file of a process in `/proc`; empty if the process is gone.
 fn status(process: &Path) -> String {
     fs::read_to_string(process.join("status")).unwrap_or_default()
 }
@@ -44,7 +44,7 @@ fn open_files(process: &Path) -> Result<Vec<PathBuf>> {
 async fn the_second_process_holds_no_file_of_the_node_and_ends_with_it() {
     scenario::run_with(&Setup { node_count: 1, ..Setup::default() }, LIMIT, async |scenario| {
         let process = companion(&scenario.cluster).await?;
-        // Whatever started this test may have passed files on.
+        // This test may have inherited open files, which the node inherits too.
         let passed_on = open_files(Path::new("/proc/self"))?;
         let mut held = open_files(&process)?;
         held.retain(|file| !passed_on.contains(file) && !file.to_string_lossy().starts_with("pipe:"));

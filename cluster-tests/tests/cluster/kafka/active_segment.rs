@@ -71,7 +71,7 @@ async fn the_active_segment_is_not_compacted(cluster: &Cluster, client: &Client)
     for name in ["default", "brief", "small", "adopted", "native"] {
         produce(&mut leader, name, &changes).await?;
     }
-    // The native queue comes last, and takes two passes. So the cleaner has had its chance with the others.
+    // The native queue comes last, and takes two passes. So by then the cleaner has also visited the others.
     for (name, expected) in [
         ("native", vec![1]),
         ("brief", vec![1, 4]),

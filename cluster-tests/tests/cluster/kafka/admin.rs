@@ -48,7 +48,7 @@ const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 
-// Where a value comes from.
+// The sources of a configuration value.
 const OWN: i8 = 1;
 const DEFAULT: i8 = 5;
 
@@ -88,7 +88,8 @@ async fn topics_are_changed_through_a_failover_and_known_without_a_quorum() {
         ensure!(grow(&mut connection, "during", 3).await?.is_none());
 
         cluster.kill(third)?;
-        // A node that is alone may close its connections, but must not deny what it cannot know.
+        // A node without a quorum may close its connections, but must not report a topic as missing when it cannot
+        // know.
         let request = MetadataRequest::default().with_topics(Some(vec![named("before"), named("never")]));
         if let Ok(answer) = connection.call(12, &request).await {
             let topics: Vec<_> =
@@ -307,7 +308,7 @@ async fn configurations_are_settings(connection: &mut Connection, client: &Clien
     ensure!(queue.compaction.is_some() && queue.settings.max_age.is_none(), "{queue:?}");
     ensure!(config(connection, resource, "segment.bytes").await? == ("52428800".to_owned(), OWN));
 
-    // What MirrorMaker sends from Kafka 3, or from another vendor's broker.
+    // Changes that MirrorMaker sends when it mirrors Kafka 3, or another vendor's broker.
     for change in [("confluent.tier.enable", DELETE, ""), ("message.format.version", SET, "2.8-IV1")] {
         ensure!(alter(connection, resource, change, false).await?.is_none(), "{change:?}");
     }

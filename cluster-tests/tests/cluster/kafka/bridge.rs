@@ -33,7 +33,7 @@ const LIMIT: Duration = Duration::from_secs(25);
 /// The node that native and AMQP clients are connected to. It stays up.
 const HOME: u64 = 1;
 
-/// A compressed batch inflates to more than a response holds, and another has more records than a native batch.
+/// One compressed batch inflates to more than fits a response, and another has more records than a native batch.
 const LARGE_COUNT: u64 = 3_000;
 const LARGE_BYTES: usize = 2_000;
 const ALL_COUNT: u64 = LARGE_COUNT + limits::BATCH_MESSAGES_MAX as u64 + 500;
@@ -195,7 +195,8 @@ async fn compacts(cluster: &mut Cluster) -> Result<()> {
     flag.insert("skein-tombstone".into(), AMQPValue::Boolean(true));
     ensure!(publish(&channel, ("changes", "d"), b"", BasicProperties::default().with_headers(flag)).await?);
     cluster.make_leader("table", 2).await?;
-    // The tombstone of `c` stays for the block that `pin` keeps, and the dead letter without a key is left alone.
+    // The tombstone of `c` stays because `pin` keeps the older block alive. The dead letter without a key is not
+    // compacted.
     until_retained(cluster, &[(2, "c"), (3, "pin"), (4, ""), (6, "a"), (9, "c")]).await?;
 
     send(cluster, to("table", &["pin", "a"])).await?;
@@ -334,7 +335,7 @@ async fn fetch(cluster: &Cluster, name: &str, partition: i32) -> Result<Vec<Reco
     kafka::records_in(&fetched)
 }
 
-/// Compresses a batch with zstd, of which it uses only plain blocks and those that repeat one byte.
+/// Compresses a batch in zstd's format, using only raw and run-length blocks.
 fn compressed(batch: &[u8]) -> Bytes {
     let (head, records) = batch.split_at(61);
     // The magic number, no options, and a window of 128 KiB.

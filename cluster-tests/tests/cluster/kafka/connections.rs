@@ -1,4 +1,4 @@
-//! Kafka connections: order, bad requests, logins and namespaces.
+//! Tests Kafka connections: the order of responses, bad requests, logins and namespaces.
 
 use std::time::Duration;
 
@@ -130,7 +130,7 @@ async fn users_log_in_over_tls_choose_a_namespace_and_are_closed_when_they_lose_
     })
     .await?;
 
-    // The first version of SASL has no requests around its messages.
+    // The first version of the SASL handshake sends bare tokens, which are not wrapped in requests.
     let mut bare = connect().await;
     bare.call(0, &SaslHandshakeRequest::default().with_mechanism(text("PLAIN"))).await?;
     bare.send_frame(format!("\0admin\0{}", cluster.security().unwrap().admin_password()).as_bytes()).await?;

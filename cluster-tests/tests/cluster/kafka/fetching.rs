@@ -143,7 +143,7 @@ async fn old_records_are_read_ahead_evenly_and_survive_a_seek() {
                 let records = batch(&[record(None, Some(&value(partition, offset)))], None)?;
                 ensure!(client.produce(TOPIC, partition, records).await?.base_offset == offset);
             }
-            // The response has room for three records of each partition.
+            // The response has space for three records of each partition.
             for from in (0..RECORDS - 6).step_by(3).chain([7, 8, 100]) {
                 let wanted =
                     request(&[0, 1, 2, 3].map(|partition| (partition, from))).with_max_bytes(800 << 10);

@@ -20,10 +20,10 @@ use tokio::time;
 
 use crate::kafka::records::{delete_records, expect, fetch_request, list_isolated, produce_request, timed};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Less than a Fetch waits.
+/// Shorter than the wait time of a Fetch.
 const PROMPT: Duration = Duration::from_secs(15);
 
 const UNCOMMITTED: i8 = 0;
@@ -111,7 +111,7 @@ impl Producer {
         Ok(Self { name, coordinator, leader, next })
     }
 
-    /// Sends so many batches, each of them twice, before it reads any answer.
+    /// Sends `count` batches, each of them twice, before it reads any response.
     async fn pipeline(&mut self, count: usize) -> Result<()> {
         for _ in 0..count {
             let request = request_of(self.name, self.next, false)?;

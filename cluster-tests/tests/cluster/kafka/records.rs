@@ -28,16 +28,16 @@ use skein_proto::{
 };
 use tokio::time;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Less than the Fetches that must end early would wait.
+/// Shorter than the wait time of the Fetches that must return early.
 const PROMPT: Duration = Duration::from_secs(15);
 const LONG_WAIT_MS: i32 = 30_000;
 
 const TOPIC: &str = "orders";
 
-/// The timestamps that stand for special offsets.
+/// The special timestamps that request particular offsets.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;

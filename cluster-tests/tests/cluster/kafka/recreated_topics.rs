@@ -1,4 +1,4 @@
-//! Tests what Kafka clients get that keep running while their topic is created again or restored.
+//! Tests Kafka clients that keep running while their topic is recreated or restored.
 
 use std::{cell::Cell, time::Duration};
 
@@ -29,13 +29,14 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 const TOPIC: &str = "orders";
 
-/// Of two shards, the second coordinates it.
+/// A group whose coordinator is the second of two shards.
 const GROUP: &str = "readers";
 
 /// Every batch has this many records.
 const BATCH_RECORDS: i32 = 10;
 
-/// Restored queues are opened by name, so these come after those of [`BULK`]. Each is read in one way.
+/// Restored queues are opened in the order of their names, so these come after [`BULK`]. Each is read by another kind
+/// of call.
 const WATCHED: [&str; 4] = ["x-fetched", "x-listed", "x-shown", "x-counted"];
 const BULK: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -57,7 +58,7 @@ async fn a_topic_that_is_created_again_has_a_higher_epoch_and_lets_producers_go_
         let refused = produce(&mut kafka::connect(&cluster, node_id).await?, busy, 10).await?;
         ensure!(refused.0 == ResponseError::UnknownTopicOrPartition.code(), "{refused:?}");
     }
-    // It takes the shard with the higher term.
+    // This topic takes the shard with the higher term.
     kafka::create_topic(&cluster, "other", 1, &[]).await?;
     kafka::create_topic(&cluster, TOPIC, 1, &[]).await?;
     let mut at = kafka::leader(&cluster, TOPIC, 0).await?.1;
@@ -184,7 +185,7 @@ async fn restore_while_reading(target: &Cluster, client: &Client, file: &BackupF
     Ok(())
 }
 
-/// Reads until there is a number of records, which must be all of them.
+/// Repeats a read until it returns a count of records, which must be the full count.
 async fn watch(
     call: &str,
     is_restored: &Cell<bool>,
@@ -224,7 +225,7 @@ async fn produce(at: &mut Connection, producer: i64, sequence: i32) -> Result<(i
     Ok((answer.error_code, answer.base_offset))
 }
 
-/// Asks as a producer does, which wants a missing topic created.
+/// Requests a topic's metadata as a producer does, with automatic creation allowed.
 async fn metadata(at: &mut Connection, name: &str) -> Result<MetadataResponseTopic> {
     let requested = vec![MetadataRequestTopic::default().with_name(Some(topic(name)))];
     let request =

@@ -169,7 +169,7 @@ async fn check_repeated_and_delayed_ends(cluster: &Cluster, at: &mut Connection)
     first.produce(at).await?;
     let second = first.end(at, NEW, true).await?;
     ensure!(second.epoch == 1 && first.end(at, NEW, true).await? == second);
-    // A restored Flink job does this.
+    // A restored Flink job repeats its commit like this.
     first.end(at, OLD, true).await?;
     second.produce(at).await?;
     refused(first.end(at, NEW, true).await, Code::ProducerFenced);

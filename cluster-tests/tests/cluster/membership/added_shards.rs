@@ -1,4 +1,4 @@
-//! Tests shards that are added to a running cluster: its clients, its backups, and nodes that miss or forget them.
+//! Tests shards that are added to a running cluster: with clients, in backups, and on nodes that miss or forget them.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 

@@ -20,7 +20,7 @@ const CONFIRM_LIMIT: Duration = Duration::from_secs(10);
 async fn the_shards_of_a_founder_that_is_lost_at_once_are_formed_by_the_others() -> Result<()> {
     let setup = Setup::default();
     let mut cluster = Cluster::prepare(&setup).await?;
-    // The node finds out that it cannot have a log only after all founders have agreed on the cluster.
+    // The node fails to create its log only after all founders have agreed on the cluster.
     let in_the_way = cluster.data_dir(LOST)?.join("log");
     fs::create_dir_all(cluster.data_dir(LOST)?)?;
     fs::write(&in_the_way, "")?;
@@ -33,13 +33,13 @@ async fn the_shards_of_a_founder_that_is_lost_at_once_are_formed_by_the_others()
     cluster.wait_ready().await?;
     publish_everywhere(&cluster, setup.shards, "without").await?;
 
-    // When its disk is in order, it takes its place.
+    // Once its disk is repaired, the node rejoins.
     fs::remove_file(&in_the_way)?;
     cluster.heal().await?;
     publish_everywhere(&cluster, setup.shards, "with").await
 }
 
-/// Publishes to every message shard, in new queues whose names begin like this.
+/// Publishes to every message shard, in new queues with the prefix `name`.
 async fn publish_everywhere(cluster: &Cluster, shards: u32, name: &str) -> Result<()> {
     let client = Client::connect(cluster.addresses()).await?;
     let mut used = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Tests feature levels: when a cluster raises its level, and what becomes of nodes that are too old for it.
+//! Tests feature levels: when a cluster raises its level, and what happens to nodes that are too old for it.
 
 use std::{fs, time::Duration};
 
@@ -27,10 +27,10 @@ use tonic::{
     transport::Server,
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Nodes hear of each other, and act on it, within this time.
+/// Nodes learn of each other's state, and act on it, within this time.
 const NOTICE_LIMIT: Duration = Duration::from_secs(20);
 
 const NEWEST: u32 = FeatureLevel::NEWEST.get();
@@ -43,7 +43,7 @@ fn held() -> Setup {
     Setup { variables: vec![HOLD_LEVEL], ..small() }
 }
 
-/// Waits until every running node reports this level, and a reason for it that begins like this.
+/// Waits until every running node reports this level, and a reason for it that starts with `waits_for`.
 async fn wait_level(cluster: &Cluster, level: u32, waits_for: &str) -> Result<()> {
     wait::until(&format!("level {level}, waiting for {waits_for:?}"), NOTICE_LIMIT, async || {
         for node_id in cluster.running() {
@@ -113,7 +113,7 @@ async fn the_level_rises_by_itself_once_no_node_holds_it_and_none_is_away() {
             cluster.heal().await?;
         }
         wait_level(cluster, 1, "node 3 has automatic raising turned off").await?;
-        // What it has reported no longer counts: it may come back with any version.
+        // The level that node 3 reported no longer counts: it may come back with any version.
         cluster.terminate(3).await?;
         wait_level(cluster, 1, "node 3 does not answer").await?;
         cluster.wait_ready().await?;
@@ -188,7 +188,7 @@ async fn kafka_and_compaction_are_refused_with_a_sentence_until_the_fifth_level(
         ensure!(refused.to_string().contains("need feature level 5, and the cluster is at 4"), "{refused}");
     }
 
-    // Only a login can be answered with a sentence. Other clients are disconnected, and the log has it.
+    // Only a login can be answered with an error message. Other clients are disconnected, and the reason is logged.
     let sentence = "Kafka's protocol needs feature level 5, and the cluster has 4";
     ensure!(kafka::create_topic(&cluster, "stock", 1, &[]).await.is_err(), "a topic was created");
     wait::until("the reason in the log", NOTICE_LIMIT, async || {
@@ -278,7 +278,7 @@ async fn a_node_stops_with_a_sentence_if_its_directory_or_a_peer_names_a_later_l
         let sentence = format!("levels up to {NEWEST}, and its cluster has level {later}; upgrade it");
         ensure!(status.code() == Some(1) && said.contains(&sentence), "{status}: {said}");
 
-        // No later version exists, so this stands in for it at node 3's address.
+        // No later version exists, so this server stands in for one at node 3's address.
         let refuse = move |_: Request<()>| {
             let mut refusal = Status::permission_denied("too old");
             refusal.metadata_mut().insert("skein-node-too-old", later.into());

@@ -1,4 +1,4 @@
-//! Tests what a join token is good for, who gets the CA's key, and the names in a new node's certificate.
+//! Tests what a join token allows, which nodes get the CA's key, and the names in a new node's certificate.
 
 use std::{fs, time::Duration};
 
@@ -28,15 +28,15 @@ use tonic::{Code, Status};
 
 use crate::callers::{reason, refused};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(150);
 
-/// One step of a test.
+/// Timeout for one step of a test.
 const STEP_LIMIT: Duration = Duration::from_secs(40);
 
 const MINUTE_MS: i64 = 60_000;
 
-/// What the certificates of `deploy/kubernetes-cert-manager` share, and what an operator may add to all of them.
+/// The name that the certificates of `deploy/kubernetes-cert-manager` share, and names that an operator may add to all.
 const SERVICE: &str = "skein.skein.svc";
 const WILDCARD: &str = "*.queue.example";
 const BALANCER_IP: &str = "192.0.2.7";
@@ -167,7 +167,7 @@ async fn a_token_enrolls_one_key_through_any_node_and_across_a_failover() {
         }
         cluster.heal().await?;
 
-        // The node that the token was meant for finds it used, and gets one that voids the other's certificate.
+        // The intended node finds its token used, and gets a new one that voids the other applicant's certificate.
         cluster.join(&four, "")?;
         check_refused(cluster, 4, "has been used by another node").await?;
         let (five, notes) = invite(cluster, "reinvite 4").await?;
@@ -275,7 +275,7 @@ async fn a_node_gets_the_key_of_the_ca_only_on_request_and_any_holder_signs() {
         cluster.join(&six, "")?;
         check_refused(cluster, 6, "copy the CA's key to tls.ca_key of one member").await?;
 
-        // That needs no restart, and the refusal has not used up the token.
+        // Copying the key needs no restart, and the refusal has not used up the token.
         fs::write(cluster.tls_files(2)?.ca_key, security(cluster)?.authority().key_pem())?;
         cluster.start_with_token(6, &six.token)?;
         cluster.wait_settled(STEP_LIMIT).await
@@ -324,7 +324,8 @@ async fn start_with_foreign_ca(node_count: u64) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Checks on every port for clients that a node is accepted under the shared names and `own`, and as no founder.
+/// Checks on every client port that a node's certificate is valid for the shared names and `own`, and for no founder's
+/// name.
 async fn check_names(cluster: &Cluster, node_id: u64, own: &str) -> Result<()> {
     let security = security(cluster)?;
     let (grpc, connector) = (cluster.grpc_address(node_id)?, security.connector(None)?);

@@ -15,10 +15,10 @@ use skein_proto::broker::{
 };
 use tonic::Code;
 
-/// A whole test: starting, load, joining and leaving, draining, asking every replica.
+/// Timeout for a whole test: starting, load, joining and leaving, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// A node has come, or gone, within this time, under load.
+/// A node has joined, or left, within this time, under load.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
 /// A node that was refused, or removed, has ended within this time.
@@ -27,11 +27,11 @@ const END_LIMIT: Duration = Duration::from_secs(20);
 /// The exit code of a node that was removed.
 const REMOVED_EXIT: i32 = 3;
 
-/// This many confirms show that the cluster carries on.
+/// This many confirms show that the cluster makes progress.
 const PROGRESS_CONFIRMS: usize = 300;
 const CARRY_ON_LIMIT: Duration = Duration::from_secs(30);
 
-/// Leaders are spread again within this time: the cluster must have been quiet for 15 s before.
+/// Leaders are rebalanced within this time: the cluster must have been quiet for 15 s before.
 const BALANCE_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,7 +52,7 @@ async fn a_node_that_lost_its_data_is_replaced_and_the_others_can_then_fail() {
         load.1.add(scenario.cluster.channel(4)?);
         scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
 
-        // The new node counts: with it, the cluster can do without either of the others.
+        // The new node is a voter: with it, the cluster survives the loss of either of the others.
         for node_id in [1, 2] {
             kill(&mut scenario.cluster, &scenario.recorder, node_id)?;
             scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
@@ -243,7 +243,7 @@ async fn a_node_that_was_removed_while_it_was_away_stays_out() {
         scenario.client().await?.remove_node(NodeId::new(node_id)).await?;
         scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
 
-        // The others tell the node that it was removed, and it knows from then on.
+        // The others notify the node that it was removed, and it remembers that.
         for why in ["was removed from the cluster", "was removed from its cluster and cannot come back"] {
             scenario.cluster.restart(node_id)?;
             let ended = refused_to_start(&mut scenario.cluster, node_id, why).await?;
@@ -261,7 +261,7 @@ async fn a_node_that_is_leaving_may_stay_after_all() {
         let load = scenario.start(&Plan::default()).await?;
         scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         let client = scenario.client().await?;
-        // Node 3 gives up some of its leaderships and replicas. The rest is needed as long as node 2 is away.
+        // Node 3 loses some of its leaderships and replicas. The rest are needed as long as node 2 is down.
         kill(&mut scenario.cluster, &scenario.recorder, 2)?;
         client.remove_node(NodeId::new(3)).await?;
         wait_led(&scenario.cluster, |leads| leads[2] == 0, END_LIMIT).await?;

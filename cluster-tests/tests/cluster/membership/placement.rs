@@ -1,5 +1,6 @@
-//! Tests a cluster with more nodes than a shard has replicas: shards are spread over the nodes, every node serves all
-//! of them, and replicas that are taken from a node come back to it.
+//! Tests a cluster with more nodes than a shard has replicas.
+//!
+//! Shards are spread over the nodes, every node serves all of them, and replicas that are removed from a node return.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,19 +26,19 @@ use skein_proto::{
 };
 use tonic::transport::Channel;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(240);
 
 /// Replicas are where they belong within this time, under load.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
-/// The number of replicas has changed within this time: before the next regular checkpoint, which would help it along.
+/// The number of replicas has changed within this time: before the next regular checkpoint, which would speed it up.
 const PROMPT_LIMIT: Duration = Duration::from_secs(25);
 
-/// All nodes have heard the same within this time.
+/// All nodes have the same view within this time.
 const SOON: Duration = Duration::from_secs(15);
 
-/// This many confirms show that the cluster carries on.
+/// This many confirms show that the cluster makes progress.
 const PROGRESS_CONFIRMS: usize = 300;
 const CARRY_ON_LIMIT: Duration = Duration::from_secs(30);
 
@@ -66,7 +67,7 @@ async fn counts(channel: &Channel) -> Result<BTreeMap<String, u64>> {
     listed.queues.into_iter().map(count).collect()
 }
 
-/// Publishes a message to a queue through one node, and takes it through another.
+/// Publishes a message to a queue through one node, and consumes it through another.
 async fn passes_through(publisher: &Channel, worker: &Channel, queue: &str) -> Result<()> {
     let batch = MessageBatch { messages: vec![Message { body: "hello".into(), ..Message::default() }] };
     let send = SendRequest { queue: queue.to_owned(), batch: Some(batch), ..SendRequest::default() };
@@ -263,8 +264,8 @@ async fn leaders_die_while_replicas_come_and_go() {
         let client = scenario.client().await?;
         for (round, replicas) in (0..).zip([5, 3, 5, 3, 5, 3, 5, 3]) {
             client.set_replicas(replicas).await?;
-            // The leader dies a little later each time: some replicas have been taken away by then, and are not
-            // discarded yet.
+            // The leader dies a little later each time: some replicas have been removed by then, and are not discarded
+            // yet.
             scenario.wait_confirmed(LATER_BY * round, CARRY_ON_LIMIT).await?;
             let dead = kill_leader(&mut scenario.cluster, &scenario.recorder, "orders").await?;
             scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
@@ -277,7 +278,7 @@ async fn leaders_die_while_replicas_come_and_go() {
     .await;
 }
 
-/// Returns the nodes whose raft leads others in a shard, whatever they tell clients.
+/// Returns the nodes that are raft leaders of a shard with followers, whatever they report to clients.
 async fn leads(scenario: &Scenario, shard_id: u32) -> Result<Vec<u64>> {
     let follower = format!("skein_shard_follower_lag_entries{{shard=\"{shard_id}\",");
     let mut leaders = Vec::new();
@@ -289,8 +290,8 @@ async fn leads(scenario: &Scenario, shard_id: u32) -> Result<Vec<u64>> {
     Ok(leaders)
 }
 
-/// Shard 15 lies on nodes 1, 4 and 5. By a list without nodes 1 and 4, it would lie on nodes 2, 3 and 5, and node 2
-/// would form it: neither node 2 nor node 3 has anything of the shard that would speak against that.
+/// Shard 15 is on nodes 1, 4 and 5. By a member list without nodes 1 and 4, it would be on nodes 2, 3 and 5, and node 2
+/// would form it: neither node 2 nor node 3 has any data of the shard that would prevent that.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_has_one_leader_when_founders_are_no_longer_listed() {
     let setup = Setup { shards: 16, ..five() };

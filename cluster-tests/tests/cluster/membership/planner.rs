@@ -135,7 +135,7 @@ async fn a_node_whose_disk_stays_stalled_is_dead_until_it_recovers() -> Result<(
     }
     let cluster = Cluster::start_with(&setup).await?;
     cluster.freeze_disk(3)?;
-    // Only a write shows the stall.
+    // Only a write reveals the stall.
     says(&cluster, "resume", true, &[]).await?;
     has_metrics(&cluster, &[("dead_nodes", 1), ("repairs_blocked", 2), ("node_failures_tolerated", 0)])
         .await?;

@@ -1,5 +1,6 @@
-//! Tests, under load, when replicas move without an operator and when they must stay: after the loss of nodes or of a
-//! zone, during maintenance, and in an upgrade.
+//! Tests, under load, when replicas move without an operator and when they must stay.
+//!
+//! The cases are the loss of nodes or of a zone, maintenance, and an upgrade.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,10 +17,10 @@ use skein_proto::broker::{
     GetPlacementRequest, GetPlacementResponse, PausePlannerRequest, RepairObstacle, ResumePlannerRequest,
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// One step of a test.
+/// Timeout for one step of a test.
 const STEP_LIMIT: Duration = Duration::from_secs(90);
 
 /// Each call asks every node for a report, and reports are cached for longer than this.
@@ -33,7 +34,7 @@ fn setup(node_count: u64) -> Setup {
     Setup { node_count, shards: SHARDS, settings: SETTINGS.to_owned(), ..Setup::default() }
 }
 
-/// Returns a light load on the first so many shards.
+/// Returns a light load on the first `queue_count` shards.
 fn plan(queue_count: u32) -> Plan {
     let queues = (1..=queue_count).map(|number| format!("queue-{number}")).collect();
     let groups = vec!["mail".to_owned()];

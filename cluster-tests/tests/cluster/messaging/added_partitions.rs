@@ -1,5 +1,6 @@
-//! Tests groups of a queue that gets more partitions: they are created, moved and deleted meanwhile, even if the node
-//! that leads the new partitions lags.
+//! Tests the groups of a queue that gets more partitions.
+//!
+//! Groups are created, moved by seeks and deleted meanwhile, even if the node that leads the new partitions lags.
 
 use std::{ops::Range, time::Duration};
 
@@ -13,7 +14,7 @@ use skein_cluster_tests::{
 };
 use tokio::task::JoinHandle;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(150);
 
 const QUEUE: &str = "orders";
@@ -21,18 +22,18 @@ const GROUP: &str = "stock";
 
 const KEYS: usize = 10;
 
-/// The node that leads the partitions that were there from the beginning. It is not node 1, which clients ask for what
-/// concerns the whole queue: then all of that would come late.
+/// The node that leads the original partitions. It is not node 1, which clients call for operations on the whole queue:
+/// otherwise all of those would be delayed.
 const AHEAD: u64 = 2;
 
-/// The node that leads the new partitions. It hears late what [`AHEAD`] says, and no third node holds it up: clients
-/// come to it before it has heard of what they did at the other one.
+/// The node that leads the new partitions. Traffic from [`AHEAD`] reaches it late, and no third node makes it wait:
+/// clients reach it before it learns of their calls to the other node.
 const LAGGING: u64 = 3;
 
-/// How late it hears: not late enough to keep it from following.
+/// The delay of that traffic: short enough that the node stays a follower.
 const LAG: Duration = Duration::from_millis(150);
 
-/// The publisher's pace: it should go on while partitions are added.
+/// The publisher's pace: it should still be publishing while partitions are added.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 
 fn linked() -> Setup {
@@ -45,7 +46,7 @@ async fn create_queue(client: &Client, partitions: u32) -> Result<()> {
     Ok(())
 }
 
-/// Creates a group that never acks, so that other groups find all messages there ever were.
+/// Creates a group that never acks, so that other groups find every message that was ever published.
 async fn keep_everything(client: &Client) -> Result<()> {
     client.create_group(QUEUE, "away", Position::First).await?;
     Ok(())

@@ -7,7 +7,7 @@ use skein_client::{Message, QueueSettings, Reason};
 use skein_cluster_tests::{scenario, wait};
 use skein_proto::broker::{self, broker_client::BrokerClient};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// How many leaders die while both queues are published to.
@@ -46,12 +46,12 @@ async fn several_queues_get_their_batches_or_none_does() {
             anyhow::Ok((orders, client.get_queue("payments").await?.message_count))
         };
         ensure!(counts().await? == (2, 1), "{:?}", counts().await?);
-        // The second queue has room for one more message.
+        // The second queue has space for one more message.
         let full = client.send_atomic([("orders", batch(&["d"])), ("payments", batch(&["e", "f"]))]).await;
         ensure!(full.is_err_and(|error| error.reason() == Reason::QueueFull), "it had room");
         ensure!(counts().await? == (2, 1), "one has got its batch: {:?}", counts().await?);
 
-        // Each batch would be taken by itself.
+        // Each batch alone would be accepted.
         let large = || vec![Message::new(vec![7; 900_000]); 3];
         let too_large = client.send_atomic([("orders", large()), ("payments", large())]).await;
         ensure!(too_large.is_err_and(|error| error.reason() == Reason::BatchTooLarge), "they were taken");

@@ -1,5 +1,7 @@
-//! Tests deduplication by message id: within the window, a message is stored once, whichever publishers send it through
-//! whichever node. After the window, it is stored again.
+//! Tests deduplication by message id.
+//!
+//! Within the window, a message is stored once, whichever publishers send it through whichever node. After the window,
+//! it is stored again.
 
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use skein_cluster_tests::{
 };
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 const QUEUE: &str = "orders";
@@ -23,7 +25,7 @@ const WINDOW: Duration = Duration::from_secs(120);
 
 const PUBLISHERS: usize = 4;
 
-/// How much the load goes on between two events of a test, in messages.
+/// How many messages the load publishes between two events of a test.
 const SOME: u64 = 100;
 
 fn message(id: &str, text: &str) -> Message {
@@ -81,7 +83,7 @@ async fn a_message_is_stored_once_within_the_window() {
     .await;
 }
 
-/// Publishes messages with the ids 0, 1, 2 and so on, as others do at the same time, until told to stop. Returns how
+/// Publishes messages with the ids 0, 1, 2 and so on, as others do at the same time, until `stop` is set. Returns how
 /// many there are, all of them confirmed.
 async fn publish_until(client: Client, stop: watch::Receiver<bool>) -> Result<usize> {
     let producer = client.producer(QUEUE).batch_messages(10).build().await?;
@@ -138,7 +140,7 @@ async fn several_publishers_of_the_same_ids_store_each_once_through_failovers() 
         found.sort_unstable();
         ensure!(found == (0..most).collect::<Vec<_>>(), "of {most} messages these are stored: {found:?}");
 
-        // A node that was away knows all the ids as well: it answers the same when it leads.
+        // A node that was down knows all the ids as well: as a leader, it detects the same duplicates.
         scenario.lose_leader(QUEUE).await?;
         let again = (0..most).map(|number| message(&number.to_string(), "again")).collect();
         client.send(QUEUE, again).await?;

@@ -1,4 +1,4 @@
-//! With default settings, workers that die, fail or are slow destroy no work.
+//! Tests that, with default settings, no work is lost when workers die, fail or are slow.
 //!
 //! Queues have a dead-letter queue, only so that the tests see the dead messages.
 
@@ -26,7 +26,7 @@ use tokio::{
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
-/// A whole test, on a machine that does something else as well.
+/// Timeout for a whole test, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
 
 const QUEUE: &str = "orders";
@@ -35,7 +35,7 @@ const DEAD: &str = "dead";
 
 const ATTEMPTS_DEFAULT: u32 = 20;
 
-/// A worker on a consume stream, with nothing but what gRPC generates.
+/// A worker on a consume stream, which uses only generated gRPC code.
 struct PlainWorker {
     requests: mpsc::UnboundedSender<ConsumeRequest>,
     responses: Streaming<ConsumeResponse>,
@@ -97,7 +97,7 @@ async fn fill(scenario: &Scenario, settings: QueueSettings, count: u64) -> Resul
     Ok(client)
 }
 
-/// Waits until the group is done, and checks that it has given up exactly these messages.
+/// Waits until the group is done, and checks that it has dead-lettered exactly these messages.
 async fn ends_with_dead_letters(client: &Client, expected: &[u64]) -> Result<()> {
     wait::until("the group to be done", ARRIVES_WITHIN, async || {
         let group = client.get_group(QUEUE, GROUP).await?;
@@ -128,7 +128,7 @@ async fn a_message_that_kills_its_worker_takes_no_other_along() {
                 ensure!(attempt == 1, "message {offset} has spent attempts: it came in attempt {attempt}");
                 handled += 1;
                 worker.ack(offset)?;
-                // No ack may be on its way when the worker dies.
+                // No ack may be in flight when the worker dies.
                 while deaths < ATTEMPTS_DEFAULT && !worker.read().await? {}
             }
         }
@@ -165,7 +165,7 @@ async fn a_message_that_fails_its_whole_batch_is_singled_out() {
     .await;
 }
 
-/// The worker settles what it has received together. Only its silence shows that it died.
+/// The worker settles all received messages together. Only the expiry of its leases shows that it died.
 #[tokio::test]
 async fn a_message_that_kills_a_worker_without_a_stream_takes_no_other_along() {
     scenario::run_with(&Setup::patient(), LIMIT, async |scenario| {
@@ -268,7 +268,7 @@ async fn jobs_that_wait_in_a_stream_do_not_expire_while_their_worker_acks() {
     .await;
 }
 
-/// The messages fill all buffers on the way, and the worker reads nothing for longer than a stalled one may.
+/// The messages fill all buffers on the way, and the worker reads nothing for longer than the stall timeout.
 #[tokio::test]
 async fn acks_count_while_their_worker_is_too_busy_to_read() {
     scenario::run_with(&Setup::patient(), LIMIT, async |scenario| {
@@ -353,7 +353,7 @@ async fn other_keys_flow_past_a_stuck_key_with_a_long_backlog() {
                 delivery.ack().await?;
             }
         }
-        // Far enough to leave what the leader has in memory.
+        // Far enough to get past the messages that the leader has in memory.
         for place in 1..600 {
             drop(stuck.ack());
             stuck = next(&mut consumer).await?;

@@ -1,4 +1,4 @@
-//! Tests what consumers get, end to end and without faults.
+//! Tests delivery to consumers, end to end and without faults.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use skein_cluster_tests::{
 };
 use tokio::time::{self, Instant};
 
-/// A whole test, on a machine that does something else as well.
+/// Timeout for a whole test, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
 async fn publish(client: &Client, queue: &str, count: u64) -> Result<()> {
@@ -64,7 +64,8 @@ async fn every_group_gets_everything_in_order() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
         client.create_queue("orders", QueueSettings::default()).await?;
-        // One group is there before the messages, one comes between them, and one when all are there and none is freed.
+        // One group is created before the messages, one between them, and one after all are stored and before any is
+        // deleted.
         client.create_group("orders", "early", Position::First).await?;
         publish(&client, "orders", 300).await?;
         client.create_group("orders", "late", Position::Next).await?;
@@ -230,7 +231,7 @@ async fn a_lease_that_runs_out_gives_the_message_to_the_next() {
         let _ = late_ack.await;
         ensure!(client.get_group("orders", "mail").await?.unacked_count == 0, "the ack was not kept");
 
-        // A lease that is not extended lasts as long as the queue says.
+        // A lease that is not extended lasts as long as the queue's setting.
         let began = Instant::now();
         publish(&client, "orders", 1).await?;
         let mut unacked = Vec::new();
@@ -275,7 +276,7 @@ async fn unary_calls_do_what_streams_do() {
             again.iter().map(|message| (message.offset.get(), message.attempt)).collect();
         ensure!(again.contains(&(1, 2)), "given back, it is not there: {again:?}");
 
-        // Message 2 was held too long: its token is worth nothing any more.
+        // The lease of message 2 has expired: its token is no longer valid.
         if !again.contains(&(2, 2)) {
             let again = client.receive("orders", "mail", 10, wait).await?;
             ensure!(
@@ -360,7 +361,7 @@ async fn a_lease_of_one_group_settles_nothing_in_another() {
         let refused = client.settle("orders", "search", Settlement::new().ack(token.clone())).await?;
         ensure!(refused.len() == 1 && refused[0].reason == Reason::LeaseLost, "{refused:?}");
 
-        // Both groups still have the message: one holds it, the other has yet to get it.
+        // Both groups still have the message: it is leased in one, and not yet delivered in the other.
         let refused = client.settle("orders", "mail", Settlement::new().ack(token)).await?;
         ensure!(refused.is_empty(), "{refused:?}");
         ensure!(client.receive("orders", "search", 1, wait).await?.len() == 1, "it is gone from the other");
@@ -396,7 +397,7 @@ async fn the_largest_message_fits_its_dead_letter_queue_wherever_that_is() {
     .await;
 }
 
-/// The node that leads a batch's queue logs each stage of the batch's way.
+/// The node that leads a batch's queue logs each stage of the batch.
 #[tokio::test]
 async fn a_batch_is_followed_from_its_publish_to_its_ack() {
     let setup = Setup { variables: vec![("SKEIN_TRACE_ONE_IN", "1")], ..Setup::default() };
@@ -428,7 +429,7 @@ async fn a_batch_is_followed_from_its_publish_to_its_ack() {
     .await;
 }
 
-/// A call's credit has room for more messages than its answer.
+/// A call's credit allows more messages than fit its response.
 #[tokio::test]
 async fn messages_that_do_not_fit_a_response_count_as_undelivered() {
     scenario::run(LIMIT, async |scenario| {
@@ -452,7 +453,7 @@ async fn messages_that_do_not_fit_a_response_count_as_undelivered() {
     .await;
 }
 
-/// Workers are restarted more often than a message may be delivered, each while it holds all messages that wait.
+/// Workers are restarted more often than a message may be delivered, each while it has all waiting messages leased.
 #[tokio::test]
 async fn unread_messages_of_a_leaving_consumer_count_as_undelivered() {
     scenario::run(LIMIT, async |scenario| {

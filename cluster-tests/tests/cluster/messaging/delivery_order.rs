@@ -1,5 +1,4 @@
-//! Tests which message comes when, and to which consumer: delays, priorities, filters, a single active consumer.
-//! Leaders die in between.
+//! Tests the order of deliveries across leader deaths: delays, priorities, filters, and a single active consumer.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,10 +10,10 @@ use skein_cluster_tests::{
 };
 use tokio::time::{self, Instant};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// A message that is due comes within this time, even if a leader has died and the next one holds messages back.
+/// A message that is due comes within this time, even if a leader has died and the next one withholds messages.
 const LATE_MAX: Duration = Duration::from_secs(5);
 
 const QUEUE: &str = "orders";
@@ -60,11 +59,11 @@ async fn scheduled_messages_come_when_they_are_due() {
         for message in
             [Message::new("far").delay(year), Message::new("far").deliver_at(SystemTime::now() + year)]
         {
-            let refused = client.send(QUEUE, vec![message]).await.expect_err("it is too far off");
+            let refused = client.send(QUEUE, vec![message]).await.expect_err("the delay is too long");
             ensure!(refused.reason() == Reason::InvalidProperty, "{refused}");
         }
         let refused =
-            client.send(QUEUE, vec![Message::new("x").priority(10)]).await.expect_err("9 is the most");
+            client.send(QUEUE, vec![Message::new("x").priority(10)]).await.expect_err("the maximum is 9");
         ensure!(refused.reason() == Reason::InvalidProperty, "{refused}");
         Ok(())
     })
@@ -157,8 +156,7 @@ async fn a_group_gets_only_messages_that_match_its_filter() {
         .await?;
         ensure!(client.get_group(QUEUE, "all").await?.unacked_count == 5, "other groups want them");
 
-        // The new filter applies at once, without the consumer having to come again, and to calls without a stream as
-        // well.
+        // The new filter applies at once, without a new subscription, and to calls without a stream as well.
         client.set_filter(QUEUE, GROUP, Some(Filter::key_prefix("invoices."))).await?;
         client.send(QUEUE, batch.clone()).await?;
         ensure!(take_bodies(&mut consumer, 1).await? == ["4"], "it is wanted now");
@@ -186,7 +184,7 @@ async fn messages_filtered_out_by_a_group_without_consumers_free_capacity() {
         let wanted = |text: &'static str| Message::new(text).key("wanted");
         client.send(QUEUE, vec![wanted("first")]).await?;
         for batch in 0..10 {
-            // Once the messages before them are passed over, there is room for these.
+            // Once the earlier messages are skipped, there is space for these.
             wait::until("room for others", LATE_MAX * 4, async || {
                 let others = vec![Message::new("other").key("other"); 15];
                 Ok(client.send(QUEUE, others).await?)
@@ -223,7 +221,7 @@ async fn only_one_consumer_is_active_and_another_takes_over() {
         send(&client, QUEUE, &["2", "3"]).await?;
         ensure!(take_bodies(&mut first, 1).await? == ["2"], "they come in order");
         expect_nothing(&mut second).await?;
-        // The first consumer holds a message when it goes, has another one that it has not looked at, and more wait.
+        // When the first consumer leaves, it has one message unacked and another one unread, and more are waiting.
         let unacked = next(&mut first).await?;
         ensure!(body(&unacked.message) == "3", "{unacked:?}");
         send(&client, QUEUE, &["4", "5", "6"]).await?;

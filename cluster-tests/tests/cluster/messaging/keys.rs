@@ -1,5 +1,6 @@
-//! Tests order by key: no message is delivered before the earlier ones with its key are done, even if consumers
-//! compete, come, leave and nack messages, and the leader dies.
+//! Tests order by key: no message is delivered before the earlier ones with its key are done.
+//!
+//! That must hold even if consumers compete, join, leave and nack messages, and the leader dies.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use skein_cluster_tests::{
 };
 use tokio::task::JoinSet;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 const QUEUE: &str = "orders";

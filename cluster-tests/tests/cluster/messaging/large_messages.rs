@@ -64,7 +64,7 @@ async fn check(cluster: &mut Cluster) -> Result<()> {
     ensure!(large.data == body, "it has {} bytes, or others", large.data.len());
     ensure!(take(&channel, "large").await?.data == b"after");
 
-    // The node that was away gets the dead letter as the first entry of a stream, and then has to serve it.
+    // The node that was down gets the dead letter as the first entry of a stream, and then has to serve it.
     large.acker.reject(BasicRejectOptions { requeue: false }).await?;
     cluster.heal().await?;
     cluster.make_leader("dead", 2).await?;

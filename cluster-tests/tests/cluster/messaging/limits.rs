@@ -1,5 +1,4 @@
-//! Tests what a queue keeps and for how long: changed settings, full queues, times to live, and what becomes of
-//! messages that are given up. Leaders die in between.
+//! Tests a queue's limits across leader deaths: changed settings, full queues, times to live, and dead messages.
 
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use skein_cluster_tests::{
 use skein_proto::broker::{self, broker_client::BrokerClient};
 use tokio::time::{self, Instant};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// Work in the background is done within this time.
@@ -43,7 +42,7 @@ async fn settings_of_a_living_queue_change() {
         let updated = client.update_queue(QUEUE, update).await?;
         ensure!(updated.settings.max_deliveries == Some(2), "{updated:?}");
         scenario.lose_leader(QUEUE).await?;
-        // This nack is the second one, so the message is given up.
+        // This nack is the second one, so the message is dead-lettered.
         next(&mut consumer).await?.nack().await?;
         let mut graves = client.consumer(DLQ, "undertaker").build().await?;
         ensure!(body(&next(&mut graves).await?.message) == "poison", "another message was given up");
@@ -65,7 +64,7 @@ async fn settings_of_a_living_queue_change() {
             (QueueUpdate::new().dead_letter_queue(QUEUE), Reason::InvalidSetting, "dead_letter_queue"),
             (QueueUpdate::new().dead_letter_queue("unknown"), Reason::QueueNotFound, "unknown"),
         ] {
-            let refused = client.update_queue(QUEUE, update).await.expect_err("it contradicts itself");
+            let refused = client.update_queue(QUEUE, update).await.expect_err("the update is invalid");
             ensure!(refused.reason() == reason && refused.to_string().contains(part), "{refused}");
         }
         let cycle = QueueUpdate::new().dead_letter_queue(QUEUE);
@@ -123,7 +122,7 @@ async fn a_full_queue_refuses_or_lets_the_oldest_go() {
 async fn expired_messages_become_dead() {
     scenario::run(LIMIT, async |scenario| {
         let client = scenario.client().await?;
-        // However slow the machine is, the first message is taken within this time.
+        // However slow the machine is, the first message is delivered within this time.
         let ttl = Duration::from_secs(3);
         client.create_queue(DLQ, QueueSettings::default()).await?;
         let settings = QueueSettings {
@@ -133,14 +132,14 @@ async fn expired_messages_become_dead() {
         };
         client.create_queue(QUEUE, settings).await?;
         client.create_group(QUEUE, "mail", Position::First).await?;
-        // Messages that this group does not want are no dead letters, whether they expire or are passed over before.
+        // Messages that this group filters out are not dead-lettered, whether they expire or are skipped first.
         client.create_filtered_group(QUEUE, "none", Position::First, Filter::key_equals("none")).await?;
         let message = |text: &'static str| Message::new(text);
         let brief = message("brief").ttl(Duration::from_millis(200));
         let mut consumer = client.consumer(QUEUE, "mail").credit_messages(1).build().await?;
         client.send(QUEUE, vec![message("held"), message("long"), brief]).await?;
 
-        // A message that is held does not expire: its consumer may be almost done with it.
+        // A leased message does not expire: its consumer may be almost done with it.
         let unacked = next(&mut consumer).await?;
         ensure!(body(&unacked.message) == "held", "{unacked:?}");
         let mut graves = client.consumer(DLQ, "undertaker").build().await?;
@@ -217,7 +216,7 @@ async fn dead_letters_go_back_to_where_they_came_from() {
     .await;
 }
 
-/// There are more dead letters than are moved at once, and room for fewer than are moved at once.
+/// There are more dead letters than are moved in one batch, and the target has space for less than a batch.
 #[tokio::test]
 async fn dead_letters_wait_in_order_until_there_is_room() {
     scenario::run(LIMIT, async |scenario| {
@@ -242,7 +241,7 @@ async fn dead_letters_wait_in_order_until_there_is_room() {
     .await;
 }
 
-/// The messages are given up again as soon as they are back.
+/// The messages are dead-lettered again as soon as they are redriven.
 #[tokio::test]
 async fn a_redrive_moves_only_messages_present_at_its_start() {
     scenario::run(LIMIT, async |scenario| {
@@ -259,7 +258,7 @@ async fn a_redrive_moves_only_messages_present_at_its_start() {
     .await;
 }
 
-/// The message is given up in its dead-letter queue as well, and moved back the same way.
+/// The message is dead-lettered from its dead-letter queue as well, and redriven back the same way.
 #[tokio::test]
 async fn a_message_dead_lettered_twice_keeps_its_first_origin() {
     scenario::run(LIMIT, async |scenario| {
@@ -327,7 +326,7 @@ async fn dead_letters_that_a_full_queue_refuses_stay_dead_letters() {
     .await;
 }
 
-/// Creates a queue with a group that gives up every message at once.
+/// Creates a queue with a group that dead-letters every message at once.
 async fn create_hopeless_queue(client: &Client) -> Result<()> {
     let settings = QueueSettings {
         message_ttl: Some(Duration::from_millis(1)),

@@ -281,7 +281,7 @@ async fn commits_need_their_level_and_outlast_leaders_and_callers() {
         scenario.cluster.make_leader("b", 2).await?;
         let texts: Vec<_> = (0..40).map(|number| number.to_string()).collect();
         for (sequence, text) in (1..).zip(&texts) {
-            // The caller gives up at different steps, and sends the transaction again.
+            // The caller times out at different steps, and sends the transaction again.
             let (batches, patience) = (both(text), std::time::Duration::from_millis(sequence % 8));
             let _ = tokio::time::timeout(patience, commit(&caller, sequence, &batches, &[])).await;
             if sequence == 19 {

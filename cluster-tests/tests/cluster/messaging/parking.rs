@@ -19,7 +19,7 @@ use skein_proto::broker::{
     RaiseFeatureLevelRequest, UnparkRequest, cluster_client::ClusterClient, queues_client::QueuesClient,
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Work in the background is done within this time.
@@ -41,7 +41,7 @@ pub(super) async fn wait_parking(client: &Client, queue: &str) -> Result<()> {
     .await
 }
 
-/// Takes messages one by one, and returns each.
+/// Receives `count` messages one by one, and nacks each.
 async fn nack(client: &Client, queue: &str, group: &str, count: usize) -> Result<()> {
     for _ in 0..count {
         let received = client.receive(queue, group, 1, ARRIVES_WITHIN).await?;

@@ -1,5 +1,6 @@
-//! Tests partitions of a queue: keys keep their order while partitions are added and leaders die, and groups that read
-//! all partitions miss nothing.
+//! Tests partitioned queues, while partitions are added and leaders die.
+//!
+//! Keys keep their order, and groups that read all partitions miss nothing.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -21,7 +22,7 @@ use skein_proto::broker::{self, broker_client::BrokerClient};
 use tokio::{sync::oneshot, task::JoinSet, time};
 use tonic::Code;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(120);
 
 pub(super) const QUEUE: &str = "orders";
@@ -36,7 +37,7 @@ const MEANWHILE_PER_KEY: usize = 70;
 /// How many messages [`grow_under_keys`] publishes.
 pub(super) const ALL_KEYED: u64 = (KEYS * MESSAGES_PER_KEY) as u64;
 
-/// The publisher's pace: it should go on while partitions are added and leaders die.
+/// The publisher's pace: it should still be publishing while partitions are added and leaders die.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How many partitions there are in the end, in the test that adds them one by one.
@@ -49,9 +50,9 @@ pub(super) fn partitions(count: u32) -> QueueSettings {
     QueueSettings { partitions: Some(count), ..QueueSettings::default() }
 }
 
-/// Publishes messages of many keys to the queue, or to a topic that passes them on to it, while the queue grows to nine
+/// Publishes messages of many keys to the queue, or to a topic that routes them to it, while the queue grows to nine
 /// partitions and the leader of the first one dies, and some more afterwards. One consumer for each number in
-/// `count_max` handles up to that many messages. Returns how many messages each partition has got.
+/// `count_max` handles up to that many messages. Returns how many messages each partition has received.
 pub(super) async fn grow_under_keys(
     scenario: &mut Scenario,
     destination: &str,
@@ -81,7 +82,7 @@ pub(super) async fn grow_under_keys(
     other.update_queue(QUEUE, QueueUpdate::new().partitions(6)).await?;
     scenario.cluster.restart(dead)?;
     other.update_queue(QUEUE, QueueUpdate::new().partitions(9)).await?;
-    // The publisher waits for this, unless it has failed, which it says below.
+    // The publisher waits for this, unless it has failed, which is reported below.
     let _ = grown.send(());
     publishing.await??;
     while let Some(worker) = workers.join_next().await {
@@ -283,7 +284,7 @@ async fn single_calls_need_not_know_of_partitions() {
         }
         let used = published(&client, 4).await?;
         ensure!(used.iter().sum::<u64>() == 80 && used[2] + used[3] > 0, "{used:?}");
-        // This holds even right after a queue's creation, when not every node has heard of all partitions.
+        // This holds even right after a queue's creation, when not every node knows all partitions yet.
         for queue in (0..20).map(|number| format!("{QUEUE}-{number}")) {
             client.create_queue(&queue, partitions(8)).await?;
             for (producer_id, key) in (1..).zip(&keys) {
@@ -300,7 +301,7 @@ async fn single_calls_need_not_know_of_partitions() {
     .await;
 }
 
-/// Producers are refused in the middle of what they send, while they wait for room, and when they are already closed.
+/// Producers are refused in the middle of a send, while they wait for their window, and when they are already closed.
 #[tokio::test]
 async fn producers_that_come_and_go_while_partitions_become_more_lose_nothing() {
     scenario::run(LIMIT, async |scenario| {
@@ -336,7 +337,7 @@ async fn producers_that_come_and_go_while_partitions_become_more_lose_nothing() 
     .await;
 }
 
-/// Messages are given up in one partitioned queue, kept in another one, which grows meanwhile, and moved back.
+/// Messages are dead-lettered from one partitioned queue to another one, which grows meanwhile, and are redriven.
 #[tokio::test]
 async fn dead_letters_go_from_partitions_to_partitions_and_back() {
     scenario::run(LIMIT, async |scenario| {

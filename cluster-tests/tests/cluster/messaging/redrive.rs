@@ -23,7 +23,7 @@ use skein_cluster_tests::{
 };
 use tokio::process::Command;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Work in the background is done within this time.
@@ -173,7 +173,7 @@ async fn expired_or_overflowed_messages_go_to_the_groups_that_missed_them(client
 
 #[tokio::test]
 async fn every_kind_of_dead_letter_queue_gives_up_each_message_once() {
-    command_line_binary().expect("it builds");
+    command_line_binary().expect("the command line builds");
     run(async |scenario| {
         let client = scenario.client().await?;
         client.create_queue("work", QueueSettings::default()).await?;
@@ -255,7 +255,7 @@ async fn while_they_expire(client: &Client) -> Result<()> {
     ensure!(redrive(client, "brief", RedriveOptions::new()).await? == (0, 1), "it is taken from its worker");
     unacked.ack().await?;
     worker.close().await;
-    // The last ones expire first, and so meet the redrive.
+    // The last ones expire first, and so race with the redrive.
     let letters = (0..COUNT).zip(slow_letters("back", 0..COUNT));
     let letters = letters.map(|(number, letter)| letter.ttl(Duration::from_millis(3 * (COUNT - number))));
     client.send("brief", letters.collect()).await?;
@@ -277,7 +277,7 @@ async fn retained_by_limits(scenario: &mut Scenario, client: &Client) -> Result<
     ensure!(redrive(client, "log", RedriveOptions::new().messages_max(1)).await? == (1, 2));
     scenario.lose_leader("log/0").await?;
     ensure!(redrive(client, "log", RedriveOptions::new()).await? == (2, 0));
-    // Another target has not seen their producers.
+    // A different target has not seen their producers, so it could not deduplicate them.
     ensure!(redrive(client, "log", RedriveOptions::new().to("back")).await? == (0, 0));
     let log = client.get_queue("log").await?;
     ensure!(log.groups.is_empty() && stored_bodies(client, "log").await?.len() == 3, "{log:?}");
@@ -285,7 +285,7 @@ async fn retained_by_limits(scenario: &mut Scenario, client: &Client) -> Result<
     Ok(())
 }
 
-/// Runs a test on a cluster whose queues lie in different shards, and in which only a death moves a leader.
+/// Runs a test on a cluster whose queues are in different shards, and in which only a death moves a leader.
 async fn run(test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {
     scenario::run_with(&Setup { shards: 2, variables: Vec::new(), ..Setup::patient() }, LIMIT, test).await;
 }
@@ -340,7 +340,7 @@ async fn reject(client: &Client, queue: &str, group: &str, count: usize) -> Resu
     .await
 }
 
-/// Takes all that a group has not acked.
+/// Consumes all messages that a group has not acked, and returns their bodies.
 async fn drain(client: &Client, queue: &str, group: &str) -> Result<Vec<String>> {
     let counts = wait::until("what is unacked to be ready", SOON, async || {
         let counts = client.get_group(queue, group).await?;

@@ -1,5 +1,4 @@
-//! Tests reading a queue again that keeps what was acked: by new groups, by groups that are moved, and by browsing.
-//! Leaders die in between.
+//! Tests rereading a queue that retains acked messages, across leader deaths: by new groups, by seeks, and by browsing.
 
 use std::time::{Duration, SystemTime};
 
@@ -22,7 +21,7 @@ use skein_proto::{
 use tokio::time;
 use tonic::{Status, Streaming, transport::Channel};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// Work in the background is done within this time.
@@ -80,7 +79,7 @@ async fn a_group_goes_on_from_wherever_it_is_moved() {
             let wanted: Vec<_> = (expected..5).map(|number| number.to_string()).collect();
             ensure!(bodies == wanted, "after {position:?} came {bodies:?}");
         }
-        // A move of the group voids everything that is held, whether its consumer has looked at it or not.
+        // A seek voids all leases of the group, whether the consumer has read the message or not.
         client.seek_group(QUEUE, "shop", Position::Offset(Offset::new(3))).await?;
         let held = next(&mut consumer).await?;
         client.seek_group(QUEUE, "shop", Position::Offset(Offset::new(3))).await?;
@@ -114,7 +113,7 @@ async fn a_group_goes_on_from_wherever_it_is_moved() {
     .await;
 }
 
-/// Opens a consumer's stream as it is on the wire, so that it can be lost and resumed at will.
+/// Opens a raw consume stream, so that it can be dropped and resumed at will.
 async fn consume(channel: &Channel, resume: Option<Resume>) -> Result<Streaming<ConsumeResponse>, Status> {
     let (queue, group) = (QUEUE.to_owned(), "shop".to_owned());
     let subscribe = Subscribe { queue, group, resume, ..Subscribe::default() };
@@ -124,7 +123,7 @@ async fn consume(channel: &Channel, resume: Option<Resume>) -> Result<Streaming<
     Ok(broker.consume(requests).await?.into_inner())
 }
 
-/// Returns the consumer's identity, once it holds this many messages, whether resumed or delivered.
+/// Returns the consumer's identity, once it has this many messages leased, whether resumed or delivered.
 async fn who_holds(stream: &mut Streaming<ConsumeResponse>, messages: u32) -> Result<Subscribed> {
     let (mut who, mut held) = (None, 0);
     while held < messages {

@@ -1,5 +1,4 @@
-//! Tests questions that are asked and answered over queues, while the leader of either queue dies, and work that takes
-//! long.
+//! Tests request and reply over queues while the leader of either queue dies, and long-running work.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
@@ -17,13 +16,13 @@ use skein_cluster_tests::{
 };
 use tokio::time;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Every question is answered within this time, whichever node dies meanwhile.
+/// Every request is answered within this time, whichever node dies meanwhile.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 
-/// How many questions are asked at a time, and in how many rounds.
+/// How many requests are made at a time, and in how many rounds.
 const AT_ONCE: usize = 8;
 const ROUNDS: usize = 40;
 
@@ -31,12 +30,12 @@ const ROUNDS: usize = 40;
 const DIES_AT: usize = ROUNDS / 4;
 const COMES_BACK_AT: usize = 3 * ROUNDS / 4;
 
-/// The pause between rounds, so that some of them meet a leader that is just dying.
+/// The pause between rounds, so that some of them coincide with a leader's death.
 const PAUSE: Duration = Duration::from_millis(5);
 
 const QUESTIONS: &str = "tax";
 
-/// The lease of queues whose consumers take long. Nobody stands still for that long.
+/// The lease of queues whose consumers are slow. No process freezes for that long.
 const LEASE: Duration = Duration::from_secs(3);
 
 /// How many messages wait in a consumer, and how long it takes for each: for all of them, longer than a lease.
@@ -60,8 +59,7 @@ async fn every_question_is_answered_while_leaders_of_either_queue_die() {
     .await;
 }
 
-/// However many messages a consumer is sent ahead, and however long it takes, each of them is its own until it has
-/// settled it.
+/// However many messages a consumer has prefetched, and however long it takes, it keeps each lease until it settles.
 #[tokio::test]
 async fn work_that_takes_longer_than_a_lease_is_done_once() {
     scenario::run_with(&Setup::patient(), LIMIT, async |scenario| {
@@ -133,7 +131,8 @@ async fn an_answer_waits_for_room_in_its_queue() {
     .await;
 }
 
-/// Asks in two phases: the leader of the questions' queue dies in the first, that of the answers' queue in the second.
+/// Makes requests in two phases: the leader of the request queue dies in the first, that of the reply queue in the
+/// second.
 async fn ask_all(scenario: &mut Scenario, client: &Client) -> Result<()> {
     let requester = client.requester().await?;
     for queue in [QUESTIONS, requester.reply_queue()] {

@@ -1,5 +1,6 @@
-//! Tests topics that pass messages on to queues with partitions, while partitions are added: each message is stored
-//! once, and keys keep their order.
+//! Tests topics that route to partitioned queues, while partitions are added.
+//!
+//! Each message is stored once, and keys keep their order.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,7 +10,7 @@ use skein_cluster_tests::{by_hand::stored_bodies, faults::kill::KILL_LEADER, sce
 
 use crate::messaging::queue_partitions::{ALL_KEYED, QUEUE, grow_under_keys, partitions};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(120);
 
 const TOPIC: &str = "events";

@@ -1,4 +1,4 @@
-//! Tests topics with several queues in each shard: their shares travel together, and each has its own outcome.
+//! Tests topics with several queues in each shard: their shares are sent together, and each has its own outcome.
 
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ async fn publish(
     Ok(broker.publish(stream::iter(requests).chain(stream::pending())).await?.into_inner())
 }
 
-/// Reads so many confirms. Returns the copies of each, and whether it is a duplicate.
+/// Reads `count` confirms. Returns the number of copies of each, and whether it is a duplicate.
 async fn confirms(answers: &mut Streaming<PublishResponse>, count: usize) -> Result<Vec<(u32, bool)>> {
     let mut confirms: Vec<Confirm> = Vec::new();
     while confirms.len() < count {
@@ -87,7 +87,7 @@ async fn a_publisher_has_a_stream_for_each_shard_and_each_queue_stores_its_share
         for node_id in scenario.cluster.node_ids() {
             streams += scenario.cluster.metric(node_id, "skein_streams").await?;
         }
-        // The publisher's own, one for each shard, and the client's watch of the topology on each node.
+        // The publisher's own stream, one for each shard, and the client's watch of the topology on each node.
         let streams_max = 1 + u64::from(SHARDS) + scenario.cluster.node_ids().len() as u64;
         ensure!((1..=streams_max).contains(&streams), "{streams} streams are open");
 

@@ -1,5 +1,6 @@
-//! Tests topics: what a binding wants reaches its queue once and in order, whichever node it was published to and
-//! whichever node dies, and while bindings change.
+//! Tests topics: a message that matches a binding reaches its queue once and in order.
+//!
+//! That must hold whichever node it was published to, whichever node dies, and while bindings change.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,7 +18,7 @@ use skein_cluster_tests::{
 };
 use tokio::{sync::watch, time::Instant};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 const TOPIC: &str = "events";
@@ -26,7 +27,7 @@ const GROUP: &str = "all";
 /// How many messages of the load may be unconfirmed.
 const WINDOW_MESSAGES: usize = 200;
 
-/// How much the load goes on between two events of a test, in messages.
+/// How many messages the load publishes between two events of a test.
 const SOME: u64 = 300;
 
 /// The keys of the load, in turn.
@@ -137,8 +138,8 @@ async fn invalid_topic_requests_are_refused_with_a_reason() {
     .await;
 }
 
-/// Publishes messages of all kinds until told to stop, as many at a time as a window has room for. Returns how many
-/// there are, all of them confirmed.
+/// Publishes messages of all kinds until `stop` is set, with a full window in flight. Returns how many there are, all
+/// of them confirmed.
 async fn publish_until(client: Client, stop: watch::Receiver<bool>) -> Result<usize> {
     let producer = client.producer(TOPIC).batch_messages(20).build().await?;
     let mut confirms = VecDeque::new();
@@ -237,7 +238,7 @@ async fn bindings_change_without_losing_or_doubling_a_message() {
         scenario.require(KILL_LEADER);
         for round in 0..8 {
             grow(&client, "steady", SOME).await?;
-            // One of the two has every order at any time: the new one is bound before the old one is unbound.
+            // At any time, one of the two queues gets every order: the new one is bound before the old one is unbound.
             let (from, to) = if round % 2 == 0 { ("going", "coming") } else { ("coming", "going") };
             client.bind(TOPIC, to, Some(Filter::key_matches("orders.*"))).await?;
             client.unbind(TOPIC, from, Some(Filter::key_matches("orders.*"))).await?;
@@ -320,7 +321,7 @@ async fn a_publish_that_only_one_queue_refuses_has_an_unknown_outcome() {
         client.bind(TOPIC, "open", None).await?;
         client.bind(TOPIC, "full", Some(Filter::key_equals("both"))).await?;
         client.publish_to_topic_mandatory(TOPIC, vec![message("both", "0")]).await?;
-        // Each time, both queues are asked, and one of them takes the message.
+        // Each time, the message is routed to both queues, and one of them accepts it.
         let refused = client.publish_to_topic_mandatory(TOPIC, vec![message("both", "1")]).await;
         ensure!(
             matches!(&refused, Err(Error::OutcomeUnknown(cause)) if cause.reason == Reason::QueueFull),
@@ -338,7 +339,7 @@ async fn a_publish_that_only_one_queue_refuses_has_an_unknown_outcome() {
             matches!(&refused, Err(ConfirmError::OutcomeUnknown(cause)) if cause.reason == Reason::QueueFull),
             "{refused:?}"
         );
-        // The producer goes on with messages that the full queue does not get.
+        // The producer continues with messages that are not routed to the full queue.
         producer.send(message("one", "3")).await?.await?;
         ensure!(producer.close().await.is_err(), "not all was published");
         ensure!(stored_bodies(&client, "full").await? == ["0"], "it takes no more");

@@ -1,4 +1,4 @@
-//! Administering with the command line: definitions, questions on a terminal, and a cluster with a dead node.
+//! Tests administration with the command line: definitions, prompts on a terminal, and a cluster with a dead node.
 
 use std::{path::PathBuf, process::Stdio, time::Duration};
 
@@ -63,7 +63,7 @@ async fn a_file_that_a_node_would_refuse_changes_nothing() -> Result<()> {
     Box::pin(a_change_that_fails_after_all_is_counted_right(&skein)).await
 }
 
-/// Each gets the queue `a` as well.
+/// Returns definitions of namespaces that are refused, with the expected errors. Each gets the queue `a` as well.
 fn refused_namespaces() -> Vec<(Value, &'static str)> {
     let declared =
         |arguments: Value| json!({ "queues": { "b": { "declared": { "arguments": arguments } } } });
@@ -140,7 +140,7 @@ async fn a_group_with_waiting_dead_letters_is_refused_first(skein: &Skein) -> Re
     skein.refuses(" --prune", &file(json!({ "other": {} })), why).await?;
     skein.refuses("", &file(json!({ "g": { "filter": "key = a" }, "other": {} })), why).await?;
 
-    // A file may make room itself, if that is enough for all of them.
+    // The same file may raise the dead-letter queue's limit, if that is enough for all waiting dead letters.
     skein.succeed("publish jobs -n lab", "three\n").await?;
     skein.succeed("consume jobs -n lab --group g --count 1 --settle reject", "").await?;
     let with_capacity_for = |count: u64| {
@@ -155,7 +155,7 @@ async fn a_group_with_waiting_dead_letters_is_refused_first(skein: &Skein) -> Re
     Ok(())
 }
 
-/// Somebody else creates one of the queues while the command waits for its answer.
+/// Another client creates one of the queues while the command waits at its prompt.
 async fn a_change_that_fails_after_all_is_counted_right(skein: &Skein) -> Result<()> {
     let queues = json!({ "b": { "groups": { "g": {} } }, "c": {}, "mine": { "lease": "1m" } });
     let file = tempfile::NamedTempFile::new()?;
@@ -268,7 +268,7 @@ pub(crate) struct Skein {
 }
 
 impl Skein {
-    /// Listings may lag a moment behind.
+    /// Waits until the export matches `expected`: listings may lag a moment behind.
     async fn exports(&self, expected: &Value) -> Result<()> {
         wait::until("the export to match", WAIT, async || {
             let exported: Value = serde_json::from_str(&self.succeed("definitions export", "").await?)?;
@@ -297,7 +297,7 @@ impl Skein {
         Ok(said)
     }
 
-    /// Returns whether it has succeeded, and all that it has written.
+    /// Runs a command. Returns whether it succeeded, and its stdout and stderr.
     pub(crate) async fn run(&self, line: &str, input: &str) -> Result<(bool, String)> {
         self.finish(Command::new(&self.program).args(line.split(' ')), input).await
     }
@@ -306,7 +306,7 @@ impl Skein {
         self.finish(&mut self.in_terminal(line), typed).await
     }
 
-    /// util-linux's `script` gives it a pseudo-terminal.
+    /// Returns a command that runs on a pseudo-terminal, through util-linux's `script`.
     fn in_terminal(&self, line: &str) -> Command {
         let mut script = Command::new("script");
         script.env("PROGRAM", &self.program).env("SHELL", "/bin/sh");

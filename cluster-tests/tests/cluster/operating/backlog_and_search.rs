@@ -1,4 +1,4 @@
-//! Tests two questions of an incident for all protocols: which groups are behind, and where one message is.
+//! Tests backlog listings and message search, for all protocols: which groups are behind, and where one message is.
 
 use std::time::Duration;
 
@@ -249,7 +249,7 @@ async fn expect_overview(cluster: &Cluster, deepest: &[(&str, u64)], consumers: 
     .await
 }
 
-/// Searches to the end, with each call on another node, and checks the progress and the places of the matches.
+/// Searches to the end, with each call on another node, and checks the progress and the positions of the matches.
 async fn expect_found(
     cluster: &Cluster,
     mut request: SearchMessagesRequest,

@@ -63,7 +63,7 @@ async fn a_stalled_disk_is_reported_also_by_its_own_node() -> Result<()> {
     }
     let cluster = Cluster::start_with(&setup).await?;
     cluster.freeze_disk(1)?;
-    // Only a write shows the stall. This one changes nothing.
+    // Only a write reveals the stall. This one changes nothing.
     succeeds(&cluster, "drain 3 --undo").await?;
 
     for path in ["/readyz", "/api/health/checks/alarms", "/api/aliveness-test/%2F"] {

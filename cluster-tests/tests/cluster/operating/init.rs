@@ -25,7 +25,7 @@ use skein_proto::{
 use tempfile::TempDir;
 use tonic::Code;
 
-/// One step of a test.
+/// Timeout for one step of a test.
 const LIMIT: Duration = Duration::from_secs(40);
 
 const QUEUE: &str = "orders";
@@ -245,7 +245,7 @@ async fn renew_and_issue(work_dir: &WorkDir, file: &ClusterFile, host: Ipv4Addr)
     assert!(look_at_queue(renewed()?).await.is_err());
     let key = fs::read(work_dir.path("out/node-1/node.key"))?;
     work_dir.node(&format!("certificate --ca out --node 1 --hosts {host},renewed.example"))?;
-    // Without --hosts, they are kept.
+    // Without --hosts, the certificate keeps its hosts.
     assert!(work_dir.node("certificate --ca out/node-1 --node 1 --days 5")?.starts_with("Renewed"));
     assert_eq!(fs::read(work_dir.path("out/node-1/node.key"))?, key);
     wait::until("the renewed certificate", LIMIT, async || look_at_queue(renewed()?).await).await?;
@@ -472,7 +472,7 @@ async fn dev_secure_is_ready_when_the_admin_can_log_in_and_continues_in_its_dire
             Ok(())
         };
         let result = Box::pin(test).await;
-        // Also after a failure: if it were killed, its nodes would stay.
+        // Shut down gracefully even after a failure: killing `dev` would leave its nodes running.
         let status = dev.terminate(LIMIT).await;
         work_dir.explain(result)?;
         assert!(status?.success());

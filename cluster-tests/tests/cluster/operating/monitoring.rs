@@ -8,7 +8,7 @@ use skein_client::{Message, QueueSettings};
 use skein_cluster_tests::{cluster::Setup, scenario};
 use skein_proto::broker::{WatchClusterRequest, cluster_client::ClusterClient};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test]

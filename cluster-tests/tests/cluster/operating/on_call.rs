@@ -181,7 +181,7 @@ async fn check_kafka_group(cluster: &Cluster, skein: &Skein) -> Result<()> {
     shows(skein, top, "/queues/0/queue", "orders").await
 }
 
-/// The guard admits everybody in the namespace to this call, so the table of permissions cannot show this.
+/// The guard admits every user of the namespace to this call, so the table of permissions cannot test this.
 async fn check_history_is_private(cluster: &Cluster, skein: &Skein) -> Result<()> {
     skein.succeed("user create ann --password-stdin", "geese").await?;
     skein.succeed("permission set ann --consume copies", "").await?;
@@ -215,7 +215,7 @@ async fn first(skein: &Skein, line: &str) -> Result<Value> {
     serde_json::from_str(said.lines().next().unwrap_or_default()).with_context(|| format!("{line}: {said}"))
 }
 
-/// Repeats a command until one of its values has what is expected.
+/// Repeats a command until one of the JSON values that it prints has `expected` at `pointer`.
 async fn shows(skein: &Skein, line: &str, pointer: &str, expected: impl Into<Value>) -> Result<()> {
     let expected = expected.into();
     wait::until(line, WAIT, async || {

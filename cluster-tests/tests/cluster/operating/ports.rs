@@ -1,4 +1,4 @@
-//! Tests the listener for peers, the ways from one port to two, and that clients cannot use up the peers' connections.
+//! Tests the peer listener, migrations from one port to two, and that clients cannot use up the peers' connections.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,19 +28,19 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// One step of a test.
+/// Timeout for one step of a test.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
-/// This many confirms show that the cluster carries on.
+/// This many confirms show that the cluster makes progress.
 const PROGRESS_CONFIRMS: usize = 100;
 
 /// The nodes' limit of connections in the tests that reach it.
 const CONNECTIONS_MAX: usize = 30;
 
-/// The connections that a flood holds to each node: more than its limit and its reserve for peers.
+/// The connections that a flood keeps open to each node: more than its limit and its reserve for peers.
 const FLOOD_CONNECTIONS: usize = 120;
 
 const QUEUE: &str = "orders";
@@ -162,7 +162,7 @@ async fn a_rolling_restart_leaves_the_old_port_to_peers_and_gives_clients_a_new_
     scenario::run_with(&small(), LIMIT, async |scenario| {
         let load = scenario.start(&Plan::default()).await?;
         let clients = second_ports(&scenario.cluster, &[1, 2, 3])?;
-        // One node after the other first opens its new port, and later tells clients of all new ports.
+        // One node after the other first opens its new port, and later advertises all new ports to clients.
         for (tells_all, node_id) in [false, true].into_iter().flat_map(|all| [1, 2, 3].map(|id| (all, id))) {
             let cluster = &mut scenario.cluster;
             let (old, new) = (cluster.grpc_address(node_id)?, clients[&node_id]);
@@ -211,7 +211,7 @@ async fn a_node_does_not_start_if_clients_or_peers_would_be_sent_to_the_wrong_po
         let said = refusal(cluster).await?;
         ensure!(said.contains("SKEIN_LISTEN_PEER") && said.contains("peers would be sent to"), "{said}");
 
-        // The file is right in itself, but the catalog has the address that the node joined with.
+        // The configuration is consistent, but the catalog has the address that the node joined with.
         cluster.set_variables(2, &[("SKEIN_LISTEN_PEER", "")])?;
         move_peers(cluster, 2, &peers)?;
         let said = refusal(cluster).await?;
@@ -256,7 +256,7 @@ async fn flood(addresses: [SocketAddr; 2]) -> Result<()> {
     loop {
         for address in addresses {
             let mut stream = TcpStream::connect(address).await?;
-            // A connection that says nothing takes no slot.
+            // A connection that sends nothing takes no slot.
             stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await?;
             held.push_back(stream);
             if held.len() > addresses.len() * FLOOD_CONNECTIONS {
@@ -267,7 +267,7 @@ async fn flood(addresses: [SocketAddr; 2]) -> Result<()> {
     }
 }
 
-/// Restarts node 3 once the others are full. To see them and to lead, it has to open connections to them.
+/// Restarts node 3 once the others are at their connection limit. To reach them and to lead, it has to connect to them.
 async fn restart_and_lead(cluster: &mut Cluster, full: [SocketAddr; 2]) -> Result<()> {
     let wait_refused = async || {
         for address in full {

@@ -1,4 +1,4 @@
-//! Tests what a node says about its configuration before it starts, and what it logs when it stops.
+//! Tests a node's check of its configuration before it starts, and its log output when it stops.
 
 use std::{fs, time::Duration};
 

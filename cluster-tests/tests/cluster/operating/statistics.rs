@@ -1,4 +1,4 @@
-//! Tests what a cluster tells about its work: why groups wait, sums, connections and counters of traffic.
+//! Tests a cluster's statistics: why groups wait, totals, connections and traffic counters.
 
 use std::time::Duration;
 
@@ -93,7 +93,7 @@ async fn check_counters(cluster: &Cluster, client: &Client) -> Result<()> {
         ("skein_messages_published_total{", 9),
         ("skein_messages_delivered_total{", 2),
         ("skein_messages_acked_total{", 2),
-        // Only the leader reports these, and it has not counted what the other one stored.
+        // Only the leader reports these, and it has not counted the messages that the other leader stored.
         (r#"skein_queue_published_total{queue="orders"}"#, 3),
         (r#"skein_group_acked_total{queue="orders",group="mail"}"#, 2),
     ] {

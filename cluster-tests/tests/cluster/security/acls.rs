@@ -1,4 +1,4 @@
-//! ACLs in every protocol, and the users and quotas that Kafka's admin clients manage.
+//! Tests ACLs in every protocol, and the users and quotas that Kafka's admin clients manage.
 
 use std::num::NonZeroU32;
 
@@ -59,7 +59,7 @@ pub(crate) fn acls(list: &str) -> Vec<Acl> {
     list.split(", ").map(read).collect()
 }
 
-/// Returns the errors.
+/// Creates ACLs through Kafka's protocol, and returns the errors.
 pub(crate) async fn create(at: &mut Connection, list: &str) -> Result<Vec<ResponseError>> {
     let creations = acls(list).into_iter().map(|acl| {
         AclCreation::default()

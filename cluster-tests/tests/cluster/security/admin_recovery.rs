@@ -23,7 +23,7 @@ use skein_proto::broker::{
 use tokio::{io::AsyncWriteExt as _, process::Command};
 use tonic::Code;
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// Nodes act on a change within this time.
@@ -120,7 +120,7 @@ async fn a_lost_password_is_reset_through_a_follower_without_a_restart() {
 /// Checks the calls that could shut the administrator out or open the cluster, and a repeated creation of a user.
 async fn check_no_lockout(cluster: &Cluster, node_id: u64) -> Result<()> {
     let mut access = AccessClient::new(cluster.admin_channel(node_id)?);
-    // The nodes have auth.required, which one of them brings into the catalog. This waits for that.
+    // The nodes have auth.required, which one of them writes to the catalog. This call waits for that.
     access.require_authentication(RequireAuthenticationRequest { required: true }).await?;
     let refused =
         access.delete_user(DeleteUserRequest { name: ADMIN.into() }).await.err().context("it is gone")?;
@@ -141,7 +141,7 @@ async fn check_no_lockout(cluster: &Cluster, node_id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Stops the other nodes, and checks the request that then waits in vain.
+/// Stops the other nodes, and checks the request that then times out.
 async fn check_withdrawn_without_quorum(cluster: &mut Cluster, node_id: u64) -> Result<()> {
     for other in cluster.node_ids().into_iter().filter(|other| *other != node_id) {
         cluster.kill(other)?;

@@ -1,4 +1,4 @@
-//! Tests that the audit log has all of each change, and stays small where nothing changes.
+//! Tests that the audit log records each change in full, and stays small when nothing changes.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -115,7 +115,7 @@ async fn manage(cluster: &Cluster, call: &str, body: &Value) -> Result<u16> {
     Ok(caller.send(request.header("content-type", "application/json"), body.to_string().into()).await?.0)
 }
 
-/// Waits until so many lines of the audit log have all these words.
+/// Waits until exactly `count` lines of the audit log have all these words.
 async fn expect(cluster: &Cluster, words: &[&str], count: usize) -> Result<()> {
     wait::until("the audit log", ANSWER_LIMIT, async || {
         let log = cluster.log_text(1)?;

@@ -57,7 +57,7 @@ impl Site {
     }
 
     fn admin_password(&self) -> &str {
-        self.cluster.security().expect("it is secure").admin_password()
+        self.cluster.security().expect("the cluster is secure").admin_password()
     }
 
     async fn kafka(&self, node_id: u64, user: &str, password: &str) -> Result<kafka::Connection> {
@@ -253,14 +253,14 @@ async fn stale_clients_lock_nobody_out_and_a_throttled_client_is_told_to_retry()
         }
         let (status, answer) = site.api_as("app", "first", "GET whoami", Value::Null).await?;
         ensure!(status == 503 && answer.contains("try again in"), "{status} {answer}");
-        // Only after `connection.tune` do clients not take it for a wrong password.
+        // Clients would take a refusal before `connection.tune` for a wrong password.
         let refusal = format!("{:#}", connect("app:first".to_owned()).await.err().context("it is admitted")?);
         ensure!(refusal.contains("CONNECTION_FORCED") && refusal.contains("try again in"), "{refusal}");
         Ok(())
     })
     .await?;
     connect("new:secret".to_owned()).await?;
-    // The library waits for its turn.
+    // The library waits until the throttle ends.
     let client = site.cluster.client_builder().password("app", "first").connect().await?;
     client.who_am_i().await?;
     let wrong = site.cluster.client_builder().password("new", "wrong").connect().await;

@@ -72,7 +72,7 @@ async fn shell(cluster: &Cluster, dir: &Path, line: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Checks that a JWT is refused, and runs the command that the refusal has.
+/// Checks that a JWT is refused, and runs the command that the error message suggests.
 async fn follow_advice(cluster: &Cluster, jwt: &str) -> Result<()> {
     let refusal = format!("{:#}", user_of(cluster, jwt).await.err().context("the JWT was accepted")?);
     let advice = refusal.split('`').nth(1).with_context(|| format!("no advice in: {refusal}"))?;

@@ -27,7 +27,7 @@ use tonic::{
     transport::Channel,
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Within this time a token expires, a key set is read again, or a throttle begins or ends.
@@ -65,7 +65,7 @@ impl Caller<'_> {
     }
 
     fn token(&mut self, token: &str) -> Header {
-        // The last part is the secret one, of an API token and of a JWT.
+        // The last part of an API token, and of a JWT, is the secret.
         let separator = if token.starts_with("skein_") { '_' } else { '.' };
         self.secrets.extend(token.rsplit(separator).next().map(str::to_owned));
         bearer(token)

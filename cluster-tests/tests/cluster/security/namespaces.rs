@@ -1,4 +1,4 @@
-//! Tests that namespaces keep the same names apart, and that names of any text stay what they are.
+//! Tests that namespaces keep equal names apart, and that names with any characters are preserved.
 
 use anyhow::{Context as _, Result, ensure};
 use skein_cluster_tests::wait;
@@ -79,7 +79,7 @@ async fn check_indirect_ways(caller: &Caller, namespace: &str) -> Result<()> {
     Ok(())
 }
 
-/// Tries the form that names have inside a node.
+/// Checks that a qualified name, as nodes store it, does not reach another namespace.
 async fn check_no_way_out(caller: &Caller) -> Result<()> {
     let inside = names::qualify("shop", "_schemas");
     refused(caller.send(&inside, "m").await, Reason::InvalidName)?;

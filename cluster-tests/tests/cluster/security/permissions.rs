@@ -30,7 +30,7 @@ const CONSUMERS: &str = "r cr pr cpr admin";
 const MOVERS: &str = "pr cpr admin";
 const ADMIN: &str = "admin";
 
-/// A call, its first message, who may make it, and how it fails for them if it does.
+/// A call, its first message, the callers who may make it, and the error that they get, if any.
 struct Row(&'static str, Vec<u8>, &'static str, Option<Reason>);
 
 macro_rules! rows {
@@ -358,7 +358,7 @@ async fn prepare(cluster: &Cluster) -> Result<Vec<(&'static str, Caller)>> {
         .queues()
         .create_group(CreateGroupRequest { queue: "q".into(), group: "g".into(), ..Default::default() })
         .await?;
-    // A namesake of a partition that `parts` does not have.
+    // A topic with the name of a partition that `parts` does not have.
     admin.topics().create_topic(CreateTopicRequest { name: "parts/7".into(), ..Default::default() }).await?;
     admin.create_queue("parts", QueueSettings { partitions: 2, ..Default::default() }).await?;
     for name in ["dead", "other", "other/1"] {
@@ -426,7 +426,7 @@ async fn check_listings(callers: &[(&str, Caller)]) -> Result<()> {
             find(callers, name)?.access().list_namespaces(ListNamespacesRequest {}).await?.into_inner();
         ensure!(listed.namespaces.iter().map(|namespace| &namespace.name).eq(expected), "{name}: {listed:?}");
     }
-    // Whether a namespace exists is told only to those who may see all.
+    // Only users who may see all namespaces learn whether one exists.
     let list = async |caller: &Caller| {
         caller.within("gone").queues().list_queues(ListQueuesRequest::default()).await
     };
@@ -568,7 +568,7 @@ fn check_audit_log(log: &str) -> Result<()> {
 async fn call(caller: &Caller, method: &str, request: Vec<u8>) -> Result<(), Status> {
     let mut grpc = Grpc::new(caller.service());
     grpc.ready().await.map_err(|error| Status::unknown(error.to_string()))?;
-    let path = format!("/skein.broker.v1.{method}").parse().expect("a path");
+    let path = format!("/skein.broker.v1.{method}").parse().expect("the path is valid");
     let request = Request::new(tokio_stream::once(Bytes::from(request)));
     grpc.streaming(request, path, RawCodec).await?.into_inner().message().await.map(drop)
 }

@@ -68,7 +68,7 @@ async fn check_rate(cluster: &Cluster, name: &str, tenant: &Caller, other: &Call
     let (send, mut confirms) = tenant.publish("q").await?;
     send(&body);
     other.send("q", &body).await?;
-    // This waits a second for its turn behind the stream's batch.
+    // This call waits for a second behind the stream's batch.
     refused(tenant.send("q", &body).await, Reason::OverBudget)?;
     let listed =
         tenant.queues().list_queues(ListQueuesRequest { prefix: "q".into(), ..Default::default() }).await?;
@@ -127,7 +127,7 @@ async fn stored_bytes_are_added_up_over_all_shards() {
     .await;
 }
 
-/// Each group makes its own copy of a message that it gives up.
+/// Each group makes its own copy of a message that it dead-letters.
 #[tokio::test]
 async fn dead_letters_do_not_multiply_stored_bytes_without_bound() {
     run(1, async |scenario| {

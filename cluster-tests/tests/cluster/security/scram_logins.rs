@@ -1,4 +1,4 @@
-//! Tests what SCRAM tells a client that has not logged in, and that a client with a wrong password locks nobody out.
+//! Tests what SCRAM reveals to a client that has not logged in, and that wrong passwords lock no other client out.
 
 use anyhow::{Context as _, Result, ensure};
 use skein_cluster_tests::{
@@ -27,7 +27,7 @@ async fn an_unknown_users_salt_is_the_same_on_all_nodes_after_new_passwords_and_
     for (made_up, real) in made_up.iter().zip(&real) {
         ensure!(made_up.len() == real.len() && made_up.ends_with("==,i=100000"), "{made_up} beside {real}");
     }
-    // It comes first by name.
+    // This user sorts first by name.
     cluster.create_user("aaron", "first", &[]).await?;
     cluster.admin_client().await?.set_password("aaron", Some("second")).await?;
     cluster.terminate(3).await?;

@@ -33,7 +33,7 @@ struct Skein {
 }
 
 impl Skein {
-    /// Knows nothing about the cluster, and keeps its contexts in the cluster's directory.
+    /// Returns a command line without servers or credentials, which keeps its contexts in the cluster's directory.
     fn new(program: PathBuf, cluster: &Cluster) -> Self {
         let config = cluster.dir().join("config").display().to_string();
         Self { program, dir: cluster.dir().to_owned(), variables: vec![("XDG_CONFIG_HOME", config)] }

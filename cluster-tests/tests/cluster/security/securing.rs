@@ -1,5 +1,6 @@
-//! Tests the procedures of `deploy/RUNBOOK.md` that secure a running cluster and rotate its CA, with their commands,
-//! under applications that see no failure.
+//! Tests the procedures of `deploy/RUNBOOK.md` that secure a running cluster and rotate its CA.
+//!
+//! The test runs their commands, while applications must see no failure.
 
 use std::{
     collections::BTreeSet,
@@ -27,13 +28,13 @@ use skein_cluster_tests::{
 use skein_proto::broker::{GetSecurityRequest, Reason, WhoAmIRequest, access_client::AccessClient};
 use tokio::{io::AsyncWriteExt as _, process::Command, sync::watch, task::JoinSet, time};
 
-/// The whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// One step of it.
+/// Timeout for one step of a test.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
-/// This many messages show that an application carries on.
+/// This many messages show that an application makes progress.
 const PROGRESS_MESSAGES: usize = 20;
 
 const PUBLISH_EVERY: Duration = Duration::from_millis(5);
@@ -214,7 +215,7 @@ impl Operator<'_> {
         Ok((out, security))
     }
 
-    /// Runs the command line: as the administrator, once the harness is.
+    /// Runs the command line, as the administrator if the cluster is already secured.
     async fn skein(&self, arguments: &[&str], input: &str) -> Result<String> {
         let mut skein = Command::new(&self.programs.command_line);
         skein.envs(self.cluster().security().into_iter().flat_map(Security::admin_variables));

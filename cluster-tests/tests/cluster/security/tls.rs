@@ -1,4 +1,4 @@
-//! Tests the transport of a secure cluster: who may call what, changing certificates, and connections that say nothing.
+//! Tests a secure cluster's transport: who may call what, changing certificates, and silent connections.
 
 use std::{
     fs,
@@ -36,13 +36,13 @@ use tokio::{
 };
 use tonic::{Code, Request, Status, transport::Channel};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// One step of a test.
+/// Timeout for one step of a test.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
-/// This many confirms show that the cluster carries on.
+/// This many confirms show that the cluster makes progress.
 const PROGRESS_CONFIRMS: usize = 100;
 
 /// The connections of a flood, if the test may open as many files.
@@ -86,7 +86,7 @@ async fn only_the_nodes_of_the_cluster_are_peers_and_plain_text_is_told_why_it_i
         check_large_requests(cluster).await?;
         check_health(cluster)?;
 
-        // On its way to TLS, a node serves peers in plain text, and still no stranger with TLS.
+        // While it migrates to TLS, a node serves peers in plain text, but still refuses unknown callers with TLS.
         cluster.set_section(1, "tls", Some(&cluster.tls_files(1)?.section("allow")))?;
         cluster.kill(1)?;
         cluster.restart(1)?;
@@ -198,7 +198,7 @@ async fn certificates_and_the_ca_are_replaced_under_load_without_a_restart() {
         let client = client.password(ADMIN, old.admin_password()).connect().await?;
         let running = scenario.start_as(client, &Plan::default()).await?;
         let cluster = &scenario.cluster;
-        // Whether each node shows a certificate of `trusted`, and takes one of `signer` for a node's.
+        // Whether each node presents a certificate from `trusted`, and accepts one from `signer` as a node's.
         let wait_all = async |trusted: &str, signer: &Authority, is_peer: bool| {
             let connector =
                 Connector::new(trusted, Some(&signer.issue(&Profile::node(CLUSTER_NAME, 1, &[]))?))?;
@@ -256,7 +256,7 @@ async fn certificates_and_the_ca_are_replaced_under_load_without_a_restart() {
     .await;
 }
 
-/// Kills and restarts a node, so that all its connections are made anew. The others must find it gone by their probes.
+/// Kills and restarts a node, so that all its connections are made anew. The others must detect its death by probing.
 async fn fail_over(scenario: &mut Scenario) -> Result<()> {
     let leader = kill_leader(&mut scenario.cluster, &scenario.recorder, "orders").await?;
     wait::until("its peers to find the node gone", STEP_LIMIT, async || {
@@ -290,10 +290,10 @@ async fn ten_thousand_connections_that_stop_early_disturb_nobody() {
             ensure!(scenario.cluster.get(1, "/livez").await?.0 == 200);
             // The restarted node needs new connections to node 1.
             scenario.cluster.heal().await?;
-            // With or without a reset.
+            // The node closes the connection, with or without a reset.
             let _closed = time::timeout(STEP_LIMIT, flood[1].read_to_end(&mut Vec::new())).await?;
         }
-        // Its stream would have ended with its connection.
+        // The watch stream would have ended if its connection had been closed.
         while let Ok(message) = time::timeout(Duration::ZERO, watched.message()).await {
             message?.context("the stream has ended")?;
         }
@@ -310,7 +310,7 @@ async fn flood(ports: [SocketAddr; 2], count: u64, first_bytes: &[u8]) -> Result
     let mut all = Vec::new();
     for number in 0..count {
         let mut stream = TcpStream::connect(ports[usize::from(number % 10 == 0)]).await?;
-        // So that no port of this machine is left waiting afterwards.
+        // Close with a reset, so that no local port is left in TIME_WAIT.
         stream.set_zero_linger()?;
         stream.write_all(first_bytes).await?;
         all.push(stream);

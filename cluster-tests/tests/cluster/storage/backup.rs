@@ -28,7 +28,7 @@ const LIMIT: Duration = Duration::from_secs(45);
 /// With this environment variable, the backup of [`FILL`] is saved in `fixtures/`, under the name that is its value.
 const RECORD_VARIABLE: &str = "SKEIN_RECORD_BACKUP";
 
-/// Nothing here runs out with time, so that a recorded backup stays as it is.
+/// Nothing here expires, so that a recorded backup stays valid.
 const FILL: &str = r#"
 skein queue create dead
 skein queue create orders --max-deliveries 3 --dead-letter-queue dead
@@ -133,7 +133,7 @@ async fn a_backup_outlives_a_leader_and_restores_into_other_clusters() -> Result
     let messages = shell.run(&source, MESSAGES).await?;
     Box::pin(back_up_while_the_leader_dies(&shell, &mut source)).await?;
 
-    // Two nodes are left, so both have all that is confirmed from now on.
+    // Two nodes are left, so both have everything that is confirmed from now on.
     shell
         .run(&source, "skein queue delete bulk && skein queue create last && skein publish last words")
         .await?;
@@ -209,7 +209,7 @@ async fn fill_and_check_files(shell: &Shell, source: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Reads through a node that does not lead the large queue, and kills the one that does while the queue is on its way.
+/// Reads through a node that does not lead the large queue, and kills its leader while the queue is being transferred.
 async fn back_up_while_the_leader_dies(shell: &Shell, source: &mut Cluster) -> Result<()> {
     shell.run(source, "skein queue create bulk").await?;
     let admin = source.admin_client().await?;

@@ -1,5 +1,4 @@
-//! Tests how nodes that were away catch up: by the log, or by a snapshot if the others have discarded what they need of
-//! it.
+//! Tests how nodes that were down catch up: by the log, or by a snapshot if the others have purged the needed entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +21,7 @@ use skein_cluster_tests::{
 use skein_proto::broker::Topology;
 use tokio::time;
 
-/// A whole test: starting, load, catching up, draining, asking every replica.
+/// Timeout for a whole test: starting, load, catching up, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(240);
 
 /// Limit for each kill, with the restart after it.
@@ -48,26 +47,26 @@ const FILLER_ROUNDS_MAX: usize = 6;
 const FILLER_MESSAGES: usize = 800;
 const FILLER_BODY_BYTES: usize = 100_000;
 
-/// How many segments must be gone: more than the one or two that go because all that they held was acked.
+/// How many segments must be gone: more than the one or two that are freed because all their messages were acked.
 const SEGMENTS_GONE_MIN: u64 = 4;
 
-/// The queues with what a snapshot must bring besides the state. Queues are placed on the shards in turn.
+/// The queues whose messages a snapshot must carry besides the state. Queues are placed on the shards in turn.
 const BULK_QUEUES: [&str; 4] = ["bulk-0", "bulk-1", "bulk-2", "bulk-3"];
 const BULK_MESSAGES: u64 = 500;
 const BULK_BODY_BYTES_MAX: usize = 100_000;
 
-/// The size of all bodies, about. Each has any size up to the largest.
+/// The approximate size of all bodies. Each has a random size up to the largest.
 const BULK_BYTES: u64 = BULK_QUEUES.len() as u64 * BULK_MESSAGES * BULK_BODY_BYTES_MAX as u64 / 2;
 
-/// How much longer each write and sync takes while a node is to be killed as it installs a snapshot, and how many of
-/// them that takes, about.
+/// The delay of each write and sync while a node is to be killed during a snapshot's installation, and roughly how many
+/// writes an installation takes.
 const SLOW_DISK: Duration = Duration::from_millis(20);
 const INSTALL_WRITES: u32 = 10;
 
-/// How long slow snapshots take to bring the bulk, for each kill that is to meet them.
+/// How long slow snapshots take to transfer the bulk, for each kill that must interrupt them.
 const SENDING_PER_KILL: Duration = Duration::from_secs(4);
 
-/// The last index that was applied, by shard.
+/// The applied index, by shard.
 type AppliedIndexes = BTreeMap<u32, u64>;
 
 /// Returns a setup with small segments, and the lowest limit on replica lag that may be configured.
@@ -99,7 +98,7 @@ fn bulk() -> Plan {
     }
 }
 
-/// Publishes messages that are not judged.
+/// Publishes messages that are not recorded in the history.
 async fn publish_unrecorded(
     scenario: &Scenario,
     queue: &str,
@@ -142,13 +141,13 @@ async fn missing(scenario: &Scenario, node_id: u64, target: &AppliedIndexes) -> 
     Ok(target.iter().filter(is_missing).map(|(shard, _)| *shard).collect())
 }
 
-/// Waits until a node has applied what the others had applied when this was called. They go on meanwhile.
+/// Waits until a node reaches the applied indexes that the others had when this was called. They advance meanwhile.
 async fn wait_caught_up(scenario: &Scenario, node_id: u64) -> Result<()> {
     wait_caught_up_within(scenario, node_id, CATCH_UP_LIMIT).await
 }
 
-/// Ends the load, which could outrun slow snapshots, and waits until a node has got them. What the load has added
-/// may take as long as the bulk.
+/// Stops the load, which could outrun slow snapshots, and waits until a node has received them. The messages that the
+/// load has added may take as long as the bulk.
 async fn wait_slowly_caught_up(scenario: &mut Scenario, workload: &mut Workload, node_id: u64) -> Result<()> {
     workload.stop_publishing(LOAD_LIMIT).await?;
     wait_caught_up_within(scenario, node_id, CATCH_UP_LIMIT + 2 * SENDING_PER_KILL * kill_points()).await?;
@@ -165,9 +164,9 @@ async fn wait_caught_up_within(scenario: &Scenario, node_id: u64, limit: Duratio
     .await
 }
 
-/// Makes the running nodes discard what a node that is away would need of their logs. Only the segments that go show
-/// that this has happened: what filled them is purged from its queue, but only raft can discard its entries, and it
-/// does so for all shards in one round.
+/// Makes the running nodes purge the log entries that a node that is down would need. Only retired segments show that
+/// this has happened: the filler is purged from its queue, but only raft can purge its entries, and it does so for all
+/// shards in one round.
 async fn wait_let_go(scenario: &Scenario) -> Result<()> {
     let client = scenario.client().await?;
     let mut gone_before = BTreeMap::new();
@@ -192,7 +191,8 @@ async fn wait_let_go(scenario: &Scenario) -> Result<()> {
     wait::until("old segments to go", LOG_PURGE_LIMIT, look).await
 }
 
-/// Kills a node, publishes much that must be kept, and makes the others discard their logs. Returns the dead node.
+/// Kills a node, publishes many messages that must be retained, and makes the others purge their logs. Returns the dead
+/// node.
 async fn leave_far_behind(scenario: &mut Scenario, workload: &mut Workload) -> Result<u64> {
     scenario.wait_confirmed(300, LOAD_LIMIT).await?;
     let away = kill_follower(&mut scenario.cluster, &scenario.recorder, QUEUE).await?;
@@ -221,7 +221,7 @@ async fn wait_written(
     .await
 }
 
-/// Returns a bulk queue that lies on one of these shards.
+/// Returns a bulk queue that is on one of these shards.
 async fn bulk_queue_on(scenario: &Scenario, shards: &BTreeSet<u32>) -> Result<&'static str> {
     let client = scenario.client().await?;
     for queue in BULK_QUEUES {
@@ -308,7 +308,7 @@ async fn the_only_node_is_replaced_and_nothing_is_left_behind_with_it() {
         let all = BULK_QUEUES.len() * usize::try_from(BULK_MESSAGES)?;
         scenario.wait_confirmed_in(&bulk().queues, all, LOAD_LIMIT).await?;
         wait_let_go(scenario).await?;
-        // Shards are copied one by one: the new node leads the catalog long before it has heard of the other shards.
+        // Shards are copied one by one: the new node leads the catalog long before it has received the other shards.
         let invitation = scenario.cluster.invite(Some(1)).await?;
         scenario.cluster.join(&invitation, &impatient().settings)?;
         work.1.add(scenario.cluster.channel(invitation.node_id)?);
@@ -317,7 +317,7 @@ async fn the_only_node_is_replaced_and_nothing_is_left_behind_with_it() {
         let installed =
             scenario.cluster.metric(invitation.node_id, "skein_snapshots_installed_total").await?;
         ensure!(installed > 0, "no snapshot was needed");
-        // What the new node holds is compared with what two other nodes then get from it.
+        // The new node's messages are compared with the copies that two other nodes then get from it.
         for _ in 0..2 {
             let invitation = scenario.cluster.invite(None).await?;
             scenario.cluster.join(&invitation, &impatient().settings)?;
@@ -329,7 +329,7 @@ async fn the_only_node_is_replaced_and_nothing_is_left_behind_with_it() {
     .await;
 }
 
-/// The record belongs to a group to which many messages were returned, each with a delay of its own.
+/// The record belongs to a group with many nacked messages, each with a delay of its own.
 #[tokio::test]
 async fn a_record_that_is_larger_than_a_piece_comes_whole() {
     let setup = Setup { node_count: 1, shards: 1, ..impatient() };
@@ -371,7 +371,7 @@ async fn the_receiver_of_a_snapshot_dies_again_and_again() {
         let target = furthest(scenario).await;
         for point in points(scenario.seed, kill_points()) {
             scenario.cluster.restart(away)?;
-            // What has arrived is not written again, so the points come one after another.
+            // Data that has arrived is not written again, so each kill comes later in the transfer.
             let missing = wait_written(scenario, away, step_bytes(point), &target).await?;
             bulk_queue_on(scenario, &missing).await?;
             kill(&mut scenario.cluster, &scenario.recorder, away)?;
@@ -395,7 +395,7 @@ async fn the_sender_of_a_snapshot_dies_again_and_again() {
         scenario.cluster.restart(away)?;
         let mut bytes = 0;
         for point in points(scenario.seed, kill_points()) {
-            // The receiver continues where it is, so the points come one after another.
+            // The receiver resumes the transfer, so each kill comes later in it.
             bytes += step_bytes(point);
             let missing = wait_written(scenario, away, bytes, &target).await?;
             let queue = bulk_queue_on(scenario, &missing).await?;
@@ -427,7 +427,7 @@ async fn a_node_dies_again_and_again_while_it_installs_a_snapshot() {
         let away = kill_follower(&mut scenario.cluster, &scenario.recorder, QUEUE).await?;
         scenario.cluster.machine(away)?.slow_disk_down(SLOW_DISK)?;
         for mut point in points(scenario.seed, kill_points()) {
-            // Only a kill that meets an installation counts. After one that came too late, the next comes sooner.
+            // Only a kill during an installation counts. After one that came too late, the next comes sooner.
             loop {
                 wait_let_go(scenario).await?;
                 scenario.cluster.restart(away)?;

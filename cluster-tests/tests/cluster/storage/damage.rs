@@ -1,5 +1,7 @@
-//! Tests disks that change what was written, and directories that are lost. A node notices damage, and fetches what is
-//! damaged from the others. Without its directory, it refuses to start, and says how to go on.
+//! Tests damaged logs and lost directories.
+//!
+//! A node detects damage, and fetches the damaged entries from the others. Without its directory, it refuses to start,
+//! and explains how to recover.
 
 use std::time::Duration;
 
@@ -19,16 +21,16 @@ use skein_cluster_tests::{
 use skein_proto::broker::{Message, MessageBatch, ReceiveRequest, SendRequest, broker_client::BrokerClient};
 use tokio::time;
 
-/// A whole test: starting, load, damage, repair, draining, asking every replica.
+/// Timeout for a whole test: starting, load, damage, repair, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Limit for publishing what a step needs.
+/// Timeout for publishing the messages of one step.
 const LOAD_LIMIT: Duration = Duration::from_secs(60);
 
 /// Enough that the newest segment has batches in its middle.
 const WARM_UP_CONFIRMS: usize = 300;
 
-/// How often a node is killed at most until its newest segment holds enough to be damaged.
+/// How often a node is killed at most until its newest segment has enough data to be damaged.
 const TRIES_MAX: usize = 5;
 
 /// Damage is found and repaired within this time. At the configured speed the log is read through in two seconds.
@@ -46,7 +48,7 @@ const FILLER_BYTES: usize = 1_000_000;
 /// Nodes that join have replicas of everything within this time.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
-/// The queue whose follower is hit.
+/// The queue whose follower the faults target.
 const QUEUE: &str = "orders";
 
 /// A queue that gets messages meanwhile.
@@ -61,7 +63,8 @@ fn watchful() -> Setup {
     Setup { settings, ..Setup::default() }
 }
 
-/// Returns a load that keeps everything, so that whatever is damaged is needed. One group starts only after the damage.
+/// Returns a load that retains every message, so that any damaged data is needed. One group starts only after the
+/// damage.
 fn plan() -> Plan {
     Plan { late_groups: vec!["late".to_owned()], large_percent: 100, ..Plan::default() }
 }
@@ -81,7 +84,7 @@ async fn damage(scenario: &mut Scenario, place: Place) -> Result<u64> {
     bail!("{TRIES_MAX} times a node died just when it had begun a segment");
 }
 
-/// Waits until a node has found what is damaged, and repaired all of it.
+/// Waits until a node has found the damage, and repaired all of it.
 async fn wait_repaired(scenario: &Scenario, node_id: u64) -> Result<()> {
     wait::until(&format!("node {node_id} to repair its log"), REPAIR_LIMIT, async || {
         let repaired = scenario.cluster.metric(node_id, "skein_log_repaired_entries_total").await?;
@@ -149,7 +152,7 @@ async fn damage_in_the_newest_batch_loses_nothing_that_the_others_have() {
     .await;
 }
 
-/// Starts a node that has lost a directory. It must refuse, and say what to do. Then the directory is restored.
+/// Starts a node that has lost a directory. It must refuse, and explain what to do. Then the directory is restored.
 async fn refuses(scenario: &mut Scenario, node_id: u64, lost: PutAway) -> Result<()> {
     scenario.cluster.restart(node_id)?;
     let status = scenario.cluster.wait_ended(node_id, REFUSE_LIMIT).await?;
@@ -197,7 +200,7 @@ async fn a_node_whose_log_alone_is_gone_refuses_to_start() {
     .await;
 }
 
-/// Returns what a group gets that begins with the first message, up to this many messages.
+/// Returns the bodies that a group receives from the first message on, up to `messages_max`.
 async fn receive(scenario: &Scenario, group: &str, messages_max: u32) -> Result<Vec<String>> {
     let (queue, group) = (QUEUE.to_owned(), group.to_owned());
     let request = ReceiveRequest { queue, group, messages_max, wait_ms: 5_000, ..ReceiveRequest::default() };
@@ -215,7 +218,7 @@ async fn send_some(scenario: &Scenario) -> Result<Vec<String>> {
         let (queue, batch) = (QUEUE.to_owned(), Some(MessageBatch { messages }));
         let send = SendRequest { queue, batch, ..SendRequest::default() };
         BrokerClient::new(scenario.cluster.channel(1)?).send(send).await?;
-        // Otherwise a follower may get many in its last write, which damage to one of them cuts off as a whole.
+        // Otherwise a follower may get many messages in its last write, and damage to one of them truncates them all.
         scenario.cluster.wait_replicated().await?;
     }
     Ok(bodies)
@@ -227,7 +230,7 @@ async fn nodes_that_start_together_repair_each_other() {
         let bodies = send_some(scenario).await?;
         let count = u32::try_from(bodies.len())?;
 
-        // Without node 3, each node has to start although a message is damaged that only the other one has.
+        // Without node 3, each node has to start with a damaged message of which only the other has an intact copy.
         for node_id in [1, 2, 3] {
             kill(&mut scenario.cluster, &scenario.recorder, node_id)?;
         }
@@ -239,7 +242,7 @@ async fn nodes_that_start_together_repair_each_other() {
         ensure!(receive(scenario, "first", count).await? == bodies, "something is missing");
         scenario.cluster.heal().await?;
 
-        // What two of three have lost comes from the third.
+        // A message that two of three nodes have lost is fetched from the third.
         for node_id in [1, 2] {
             kill(&mut scenario.cluster, &scenario.recorder, node_id)?;
             damage::flip_message(&scenario.cluster, &scenario.recorder, node_id, &bodies[7])?;
@@ -282,7 +285,7 @@ async fn data_damaged_on_every_node_is_refused_and_blocks_nothing_else() {
             damage::flip_message(&scenario.cluster, &scenario.recorder, node_id, lost)?;
         }
         scenario.cluster.heal().await?;
-        // Until then they may hand leadership over, and the next leader delivers the messages once more.
+        // Until then, the nodes may transfer leadership, and the next leader delivers the messages once more.
         wait::until("every node to give the entry up", REPAIR_LIMIT, async || {
             for node_id in [1, 2, 3] {
                 let lost = scenario.cluster.metric(node_id, "skein_log_lost_entries").await?;
@@ -304,7 +307,7 @@ async fn data_damaged_on_every_node_is_refused_and_blocks_nothing_else() {
         ensure!((group.unacked_count, group.dropped_count) == (2, 0), "{group:?}");
         consumer.close().await;
 
-        // It is given up like any other message. What remains of it holds up no dead letters either.
+        // The lost message is dead-lettered like any other. Its remains block no other dead letters either.
         client.create_queue(DLQ, QueueSettings::default()).await?;
         let short = Duration::from_millis(1);
         client.update_queue(QUEUE, QueueUpdate::new().dead_letter_queue(DLQ).message_ttl(short)).await?;

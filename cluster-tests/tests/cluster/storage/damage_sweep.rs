@@ -1,5 +1,7 @@
-//! Damages every file of a data directory in every way, with the third replica current or behind and the leader up or
-//! away. The cluster ends up right, or unavailable until the leader returns; it is never wrong.
+//! Tests every kind of damage to every file of a data directory.
+//!
+//! The third replica is current or behind, and the leader up or down. The cluster ends up correct, or unavailable until
+//! the leader returns; it is never wrong.
 
 use std::{
     env,
@@ -25,13 +27,13 @@ use crate::storage::lost_writes::send_once;
 const CASES_VARIABLE: &str = "SKEIN_SWEEP_CASES";
 const CASES_DEFAULT: usize = 4;
 
-/// A whole test, with all cases.
+/// Timeout for a whole test, with all cases.
 const LIMIT: Duration = Duration::from_secs(1_800);
 
 /// Two nodes that may elect a leader have usually done so within this time.
 const ELECTS_WITHIN: Duration = Duration::from_millis(2_500);
 
-/// So many messages of this size seal a segment.
+/// This many messages of this size seal a segment.
 const FILLERS: usize = 17;
 const FILLER_BYTES: usize = 1_000_000;
 
@@ -42,7 +44,7 @@ const LEADER: u64 = 1;
 const VICTIM: u64 = 2;
 const THIRD: u64 = 3;
 
-/// The data directories of a cluster that was killed, and what it had confirmed.
+/// The data directories of a cluster that was killed, and the messages that it had confirmed.
 struct Start {
     dirs: tempfile::TempDir,
     confirmed: Vec<String>,
@@ -56,7 +58,7 @@ struct Case<'a> {
 }
 
 impl Start {
-    /// Has a last message confirmed, kills all nodes, and copies their directories.
+    /// Publishes one last message, kills all nodes, and copies their directories.
     async fn take(cluster: &mut Cluster, confirmed: &mut Vec<String>, is_third_behind: bool) -> Result<Self> {
         let client = Client::connect(cluster.addresses()).await?;
         if is_third_behind {
@@ -66,7 +68,8 @@ impl Start {
         let last = format!("message {}", confirmed.len());
         send(&client, QUEUE, &[&last]).await?;
         confirmed.push(last);
-        // With the third node away, the confirm says that the victim has it. Otherwise either follower may lack it.
+        // With the third node down, the confirm proves that the victim has the message. Otherwise either follower may
+        // lack it.
         if !is_third_behind {
             cluster.wait_replicated().await?;
         }
@@ -105,7 +108,7 @@ async fn prepare(cluster: &mut Cluster) -> Result<[Start; 2]> {
     Ok([behind, Start::take(cluster, &mut confirmed, false).await?])
 }
 
-/// Returns whether the victim takes part again. If it does not, it must have said why.
+/// Returns whether the victim has rejoined. If it has not, it must have logged why.
 async fn wait_victim(cluster: &mut Cluster) -> Result<bool> {
     let ended = wait::until("the victim to be ready, or to refuse", READY_LIMIT, async || {
         if let Ok(status) = cluster.wait_ended(VICTIM, Duration::from_millis(1)).await {

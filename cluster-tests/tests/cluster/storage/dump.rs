@@ -1,4 +1,4 @@
-//! Tests `skein-node dump` on what a node left: it tells sound from damaged, and leaves every byte as it is.
+//! Tests `skein-node dump` on a stopped node's data: it tells intact data from damaged, and changes no byte.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use skein_cluster_tests::{
     scenario, wait,
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// Within this time, so much is published that the node saves a checkpoint: four segments.
@@ -30,7 +30,7 @@ const BODY_BYTES: usize = 500_000;
 
 const QUEUE: &str = "orders";
 
-/// Its records are in the log and in the checkpoint, and nothing of them is printed.
+/// A user whose records are in the log and in the checkpoint. None of them may be printed.
 const USER: &str = "somebody";
 
 /// The contents of a directory: when each file was changed last, and its bytes.
@@ -88,7 +88,7 @@ async fn a_dump_tells_sound_from_damaged_and_writes_nothing() {
             sent_count += 1;
             let pages = scenario.cluster.metric(1, "skein_page_memory_bytes").await?;
             ensure!(pages > 0, "there is none yet");
-            // Raft lets go of entries once a checkpoint has taken their place.
+            // Raft purges entries once a checkpoint covers them.
             let in_log = scenario.cluster.metric(1, "skein_log_entries").await?;
             ensure!(in_log < sent_count, "the log still begins at its beginning");
             Ok(())

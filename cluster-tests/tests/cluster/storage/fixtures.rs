@@ -1,4 +1,4 @@
-//! Tests that the data directories in `fixtures/`, which earlier versions wrote, open whole.
+//! Tests that the data directories in `fixtures/`, which earlier versions wrote, are read in full.
 
 use std::fs;
 
@@ -20,7 +20,7 @@ async fn data_of_every_format_is_read_in_full() -> Result<()> {
     Ok(())
 }
 
-/// The comparison is worth something only if it notices what is missing or changed.
+/// The comparison is only useful if it detects missing or changed data.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fixture_that_lacks_what_its_transcript_has_is_noticed() -> Result<()> {
     let (original, copy) = (fixture::directory().join("format-1"), tempfile::tempdir()?);

@@ -1,5 +1,7 @@
-//! Tests disks that fill up: publishes are refused in time, everything else goes on, and room that is made is used. If
-//! another program takes the room, a node stops rather than lose anything.
+//! Tests disks that fill up.
+//!
+//! Publishes are refused in time, everything else keeps working, and freed space is used. If another program takes the
+//! free space, a node stops rather than lose anything.
 
 use std::time::Duration;
 
@@ -20,29 +22,29 @@ use skein_proto::{
     broker::{PublishOpen, PublishRequest, Reason, broker_client::BrokerClient, publish_request},
 };
 
-/// A whole test: starting, filling, draining, asking every replica.
+/// Timeout for a whole test: starting, filling, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(400);
 
 /// The disk is full within this time.
 const FILL_LIMIT: Duration = Duration::from_secs(90);
 
-/// Within this time, groups have acked what was published.
+/// Within this time, groups have acked all published messages.
 const ACK_LIMIT: Duration = Duration::from_secs(60);
 
-/// Publishing has resumed within this time after room was made: a node whose disk is low frees log space every 2 s, and
-/// what raft discards in one round is freed in the next.
+/// Publishing has resumed within this time after space was freed: a node whose disk is low frees log space every 2 s,
+/// and entries that raft purges in one round are freed in the next.
 const RESUME_LIMIT: Duration = Duration::from_secs(120);
 
 /// A node whose disk is full has noticed within this time.
 const NOTICE_LIMIT: Duration = Duration::from_secs(60);
 
-/// Enough that faults meet publishes, deliveries and acks under way.
+/// Enough confirms that publishes, deliveries and acks are in flight when a fault begins.
 const WARM_UP_CONFIRMS: usize = 300;
 
-/// For this long, no message may be confirmed while nothing makes room.
+/// For this long, no message may be confirmed while no space is freed.
 const SILENCE: Duration = Duration::from_secs(3);
 
-/// Twelve segments: the four that the mark leaves free, and eight to fill.
+/// Twelve segments: the four that the disk watermark leaves free, and eight to fill.
 const DISK_BYTES: u64 = 192 << 20;
 const SEGMENT_BYTES: u64 = 16 << 20;
 
@@ -55,8 +57,8 @@ fn setup(disk_low_bytes: u64) -> Setup {
     Setup { settings, disk: DiskKind::Tmpfs { bytes: DISK_BYTES }, ..Setup::default() }
 }
 
-/// Returns a load of large messages, which two groups ack as they come and a third one much later. Publishers have
-/// patience.
+/// Returns a load of large messages, which two groups ack at once and a third one much later. Publishers have a long
+/// timeout.
 fn plan() -> Plan {
     Plan {
         late_groups: vec!["late".to_owned()],
@@ -67,7 +69,7 @@ fn plan() -> Plan {
     }
 }
 
-/// Asks a queue's leader to take publishes, without sending one. Returns the reason if it refuses.
+/// Opens a publish stream to a queue's leader, without sending a message. Returns the reason if it is refused.
 async fn refusal(cluster: &Cluster, queue: &str) -> Result<Option<String>> {
     let leader = cluster.leader_of(queue).await?;
     let open = PublishOpen { queue: queue.to_owned(), ..PublishOpen::default() };
@@ -83,7 +85,7 @@ async fn refusal(cluster: &Cluster, queue: &str) -> Result<Option<String>> {
     Ok(Some(reason.with_context(|| format!("no reason is given: {status}"))?.to_owned()))
 }
 
-/// Waits until publishes to a queue are refused for want of room.
+/// Waits until publishes to a queue are refused for lack of disk space.
 async fn wait_refused(scenario: &Scenario, queue: &str, limit: Duration) -> Result<()> {
     wait::until(&format!("publishes to {queue} to be refused"), limit, async || {
         let reason = refusal(&scenario.cluster, queue).await?;
@@ -95,14 +97,14 @@ async fn wait_refused(scenario: &Scenario, queue: &str, limit: Duration) -> Resu
 
 #[tokio::test]
 async fn full_disks_refuse_publishes_until_there_is_room() {
-    // 0 stands for the mark that suits the disk: four segments.
+    // 0 selects a disk watermark that suits the disk: four segments.
     scenario::run_with(&setup(0), LIMIT, async |scenario| {
         let mut work = scenario.start(&plan()).await?;
         for queue in &plan().queues {
             wait_refused(scenario, queue, FILL_LIMIT).await?;
         }
 
-        // Publishes under way may still be confirmed. Consuming and acking go on until there is nothing left.
+        // Publishes in flight may still be confirmed. Consuming and acking continue until there is nothing left.
         work.0.drain(ACK_LIMIT).await?;
         let since = scenario.recorder.now();
         wait::until("publishers to try in vain", ACK_LIMIT, async || {
@@ -125,7 +127,7 @@ async fn full_disks_refuse_publishes_until_there_is_room() {
     .await;
 }
 
-/// The log that would be kept for the absent node is larger than the disks.
+/// The log that would be retained for the absent node is larger than the disks.
 #[tokio::test]
 async fn full_disks_drain_although_a_node_is_away() {
     scenario::run_with(&setup(0), LIMIT, async |scenario| {
@@ -159,8 +161,8 @@ async fn full_disks_drain_although_a_node_is_away() {
 
 /// Fills one node's disk, as another program might, and checks that nothing is lost.
 async fn somebody_fills_the_disk(of_leader: bool) {
-    // The lowest mark that is allowed: it is passed long before the disk is full, but acks and other nodes' publishes
-    // go on.
+    // The lowest disk watermark that is allowed: it is passed long before the disk is full, but acks and other nodes'
+    // publishes continue.
     scenario::run_with(&setup(SEGMENT_BYTES), LIMIT, async |scenario| {
         scenario.require(FILL_DISK);
         let plan = Plan { queues: vec![QUEUE.to_owned()], producers: 4, ..plan() };
@@ -175,7 +177,7 @@ async fn somebody_fills_the_disk(of_leader: bool) {
         if of_leader {
             wait_taken_elsewhere(&scenario.cluster, victim).await?;
         }
-        // It is sent more than fits.
+        // The victim is sent more than fits on its disk.
         scenario.wait_stopped_by_disk(victim, NOTICE_LIMIT).await?;
         filler.make_room(&scenario.recorder)?;
         work.0.start_late_groups().await?;
@@ -187,8 +189,8 @@ async fn somebody_fills_the_disk(of_leader: bool) {
     .await;
 }
 
-/// Waits until another node leads the queue in place of the node whose disk is full, and takes publishes: the other
-/// nodes have room.
+/// Waits until another node leads the queue in place of the node whose disk is full, and accepts publishes: the other
+/// nodes have free space.
 async fn wait_taken_elsewhere(cluster: &Cluster, victim: u64) -> Result<()> {
     wait::until(&format!("publishes to {QUEUE} to be taken elsewhere"), NOTICE_LIMIT, async || {
         let leader = cluster.leader_of(QUEUE).await?;

@@ -1,4 +1,4 @@
-//! Counts the bytes of snapshots: a replica is sent only what it lacks, also after an interruption.
+//! Tests incremental snapshots: a replica is sent only the data that it lacks, also after an interruption.
 
 use std::{ops::Range, time::Duration};
 
@@ -13,7 +13,7 @@ use skein_cluster_tests::{
 };
 
 const LIMIT: Duration = Duration::from_secs(300);
-/// Longer than two compaction passes take to come.
+/// Longer than the wait for two compaction passes.
 const STEP_LIMIT: Duration = Duration::from_secs(90);
 
 const QUEUE: &str = "orders";

@@ -1,4 +1,4 @@
-//! Tests that log space comes back, however old the oldest message is, and that nodes that die meanwhile lose nothing.
+//! Tests that log space is freed, however old the oldest message is, and that nodes that die meanwhile lose nothing.
 
 use std::time::Duration;
 
@@ -16,20 +16,20 @@ use skein_cluster_tests::{
 };
 use tokio::time;
 
-/// A whole test: starting, load, settling, dying, draining, asking every replica.
+/// Timeout for a whole test: starting, load, settling, dying, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// Limit for each kill, with what leads to it and the restart after it.
+/// Timeout for each kill, including its preparation and the restart after it.
 const KILL_LIMIT: Duration = Duration::from_secs(90);
 
 /// Limit for publishing the load of a test, and for acking it.
 const LOAD_LIMIT: Duration = Duration::from_secs(120);
 
-/// Space has come back within this time after the last ack: a node frees space every 30 s, and what raft discards in
-/// one round is freed in the next.
+/// Space is freed within this time after the last ack: a node frees space every 30 s, and entries that raft purges in
+/// one round are freed in the next.
 const GIVE_BACK_LIMIT: Duration = Duration::from_secs(120);
 
-/// Each kill leaves up to four more segments to be rewritten, and a node that is at rest rewrites four every 30 s.
+/// Each kill leaves up to four more segments to be rewritten, and an idle node rewrites four every 30 s.
 const GIVE_BACK_LIMIT_PER_KILL: Duration = Duration::from_secs(30);
 
 /// A node that is written to rewrites segments within this time: it looks for some after every fourth segment.
@@ -37,7 +37,7 @@ const REWRITE_LIMIT: Duration = Duration::from_secs(60);
 
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// How much of the log is kept for a node that is away, in the test in which one is.
+/// How much of the log is retained for a node that is down, in the tests that limit this.
 const LAG_BYTES: u64 = 2 * SEGMENT_BYTES;
 
 /// A slow node runs less than 1 % of the time. Its pauses stay well below the timeout of calls between nodes.
@@ -56,7 +56,7 @@ const ARCHIVED: u64 = 50;
 /// The metric of how much a node has written to its log since it started.
 const WRITTEN: &str = "skein_log_written_bytes_total";
 
-/// What a node logs when it has rewritten a segment.
+/// The message that a node logs when it has rewritten a segment.
 const REWRITTEN: &str = "was rewritten";
 
 fn setup() -> Setup {
@@ -66,13 +66,13 @@ fn setup() -> Setup {
     }
 }
 
-/// Returns a setup that keeps little of the log for a node that is away.
+/// Returns a setup that retains little of the log for a node that is down.
 fn impatient() -> Setup {
     let settings = format!("[log]\nsegment_bytes = {SEGMENT_BYTES}\nlag_bytes_max = {LAG_BYTES}\n");
     Setup { settings, ..Setup::default() }
 }
 
-/// Returns a light load, of which a node that is away never lacks much. It never pauses, so that every segment has
+/// Returns a light load, of which a node that is down never misses much. It never pauses, so that every segment has
 /// some.
 fn trickle() -> Plan {
     Plan {
@@ -90,7 +90,7 @@ fn load() -> Plan {
     Plan { keeps: false, burst_messages: 10, large_percent: 100, ..Plan::default() }
 }
 
-/// Returns a load of one old message, and a group that comes for it much later.
+/// Returns a load of one old message, and a group that consumes it much later.
 fn forgotten() -> Plan {
     Plan {
         queues: vec!["forgotten".to_owned()],
@@ -103,7 +103,7 @@ fn forgotten() -> Plan {
     }
 }
 
-/// Returns a load for a queue without groups, which keeps everything.
+/// Returns a load for a queue without groups, which retains every message.
 fn archive(messages_max: u64) -> Plan {
     Plan {
         queues: vec!["archive".to_owned()],
@@ -170,7 +170,7 @@ async fn a_node_that_is_away_holds_back_no_more_of_the_log_than_it_may() {
     .await;
 }
 
-/// Each pause is a disturbance: clients leave a silent node, and what they held may be delivered again.
+/// Each pause is a disturbance: clients leave a silent node, and their unacked messages may be delivered again.
 async fn stutter(scenario: &Scenario, node_id: u64) -> Result<()> {
     let process = scenario.cluster.process(node_id)?;
     loop {
@@ -182,7 +182,7 @@ async fn stutter(scenario: &Scenario, node_id: u64) -> Result<()> {
     }
 }
 
-/// The slow node stands still most of the time, but goes on often enough to be sent entries without end.
+/// The slow node is paused most of the time, but runs often enough that the leader keeps sending it entries.
 #[tokio::test]
 async fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
     scenario::run_with(&impatient(), LIMIT, async |scenario| {
@@ -222,7 +222,7 @@ async fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
         .await?;
         work.0.stop_publishing(LOAD_LIMIT).await?;
         work.0.drain(LOAD_LIMIT).await?;
-        // A snapshot in transit pins the sender's log, so the space is promised only from here on.
+        // A snapshot in transit pins the sender's log, so the space is guaranteed only from here on.
         wait_given_back_on(&scenario.cluster, &fast, SEGMENT_BYTES, LAG_BYTES, GIVE_BACK_LIMIT).await?;
         scenario.suspect = Some(slow);
         scenario.finish(work).await
@@ -262,7 +262,7 @@ async fn nodes_die_while_they_rewrite_segments() {
         scenario.require(KILL_REWRITER);
         let mut work = scenario.start(&forgotten()).await?;
         work.0.add(&load(), scenario.seed).await?;
-        // Some of every segment stays, so that all segments must be rewritten.
+        // Part of every segment stays live, so that all segments must be rewritten.
         work.0.add(&archive(u64::MAX), scenario.seed + 1).await?;
         let victims = scenario.cluster.node_ids();
         for (victim, point) in victims.into_iter().cycle().zip(points(scenario.seed, kill_points())) {

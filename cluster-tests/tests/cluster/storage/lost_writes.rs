@@ -13,7 +13,7 @@ use skein_cluster_tests::{
 };
 use skein_proto::broker::{Message, MessageBatch, SendRequest, broker_client::BrokerClient};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// Two nodes that may elect a leader have done so within this time.
@@ -42,7 +42,7 @@ pub(crate) async fn send_once(cluster: &Cluster, node_id: u64, queue: &str, body
     Ok(sent.confirm.context("there is no confirm")?.first_offset)
 }
 
-/// Has a message confirmed by the leader and one follower alone, and kills that follower.
+/// Publishes a message that only the leader and one follower store, and kills that follower.
 async fn confirm_by_two(scenario: &mut Scenario) -> Result<()> {
     let client = scenario.client().await?;
     client.create_queue(QUEUE, QueueSettings::default()).await?;
@@ -128,7 +128,7 @@ async fn a_leader_makes_up_for_a_lost_write_while_the_third_replica_stays_away()
     .await;
 }
 
-/// The write that is torn everywhere was never confirmed. Each node waits for the others to say that they lack it.
+/// The write that is torn everywhere was never confirmed. Each node waits for the others to report that they lack it.
 #[tokio::test]
 async fn a_cluster_whose_last_writes_are_all_torn_recovers_by_itself() {
     scenario::run_with(&one_shard(), LIMIT, async |scenario| {
@@ -144,7 +144,7 @@ async fn a_cluster_whose_last_writes_are_all_torn_recovers_by_itself() {
             })
             .await?;
         }
-        // All stand still first, or the others would hold an election and write more.
+        // Pause all nodes first, or the others would hold an election and write more.
         cluster.node_ids().into_iter().try_for_each(|node_id| cluster.process(node_id)?.pause())?;
         for node_id in cluster.node_ids() {
             cluster.kill(node_id)?;
@@ -186,7 +186,7 @@ async fn a_lone_node_that_lost_a_confirmed_write_says_so_and_how_to_go_on() {
     .await;
 }
 
-/// Two faults together hide the loss, and the two other nodes go on. Then the old leader returns.
+/// Two faults together hide the loss, and the two other nodes continue. Then the old leader returns.
 #[tokio::test]
 async fn a_replica_stops_when_a_leader_contradicts_what_it_has_committed() {
     scenario::run_with(&one_shard(), LIMIT, async |scenario| {

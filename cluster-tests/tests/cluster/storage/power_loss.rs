@@ -1,4 +1,4 @@
-//! Tests power failures: what a node was told is on disk must be there when the power is back.
+//! Tests power failures: data that a node has synced must be there when the power is back.
 
 use std::{
     fs::{self, File},
@@ -20,7 +20,7 @@ use skein_cluster_tests::{
     workload::Plan,
 };
 
-/// A whole test: starting, draining, asking every replica.
+/// Timeout for a whole test: starting, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(150);
 
 /// Limit for each cut, with the restart after it.
@@ -32,7 +32,7 @@ const RESUME_LIMIT: Duration = Duration::from_secs(20);
 /// Each cut comes after 1 to this many more confirmed messages.
 const CONFIRMS_MAX: f64 = 1_500.0;
 
-/// Room for everything that is published until the end, far from the mark at which publishes would be refused.
+/// Space for everything that is published until the end, far from the disk watermark.
 const DISK_BYTES: u64 = 768 << 20;
 
 /// How often the power is cut right after the log was purged.
@@ -46,7 +46,7 @@ const DELAYED: usize = 10_000;
 const PURGE_LIMIT: Duration = Duration::from_secs(60);
 const FILLER_BYTES: usize = 1_000_000;
 
-/// The queue whose leader or follower is hit.
+/// The queue whose leader or follower the faults target.
 const QUEUE: &str = "orders";
 
 fn setup(direct_io: bool) -> Setup {
@@ -54,7 +54,8 @@ fn setup(direct_io: bool) -> Setup {
     Setup { settings, disk: DiskKind::Ext4 { bytes: DISK_BYTES }, ..Setup::default() }
 }
 
-/// Returns a load with messages so large that segments are begun under way: then a file system has most in memory.
+/// Returns a load with messages so large that new segments are started during the test: that is when a file system has
+/// the most unsynced state.
 fn plan() -> Plan {
     Plan { large_percent: 30, ..Plan::default() }
 }
@@ -77,7 +78,7 @@ async fn one_node_loses_its_power(setup: &Setup) {
             let is_victim = |node_id: &u64| (*node_id == leader) == number.is_multiple_of(2);
             let victims: Vec<_> = scenario.cluster.running().into_iter().filter(is_victim).take(1).collect();
             power::cut(&mut scenario.cluster, &scenario.recorder, &victims)?;
-            // The others go on without it.
+            // The other nodes keep working without it.
             scenario.wait_confirmed(confirms(point / 4.0), RESUME_LIMIT).await?;
             scenario.cluster.heal().await?;
             scenario.suspect = victims.first().copied();
@@ -121,7 +122,7 @@ async fn all_nodes_lose_their_power_at_once_with_a_page_cache_between() {
     all_nodes_lose_their_power(&setup(false)).await;
 }
 
-/// One record of the checkpoint is a file of its own then, and what it replaces in the log is gone.
+/// One record of the checkpoint is then a file of its own, and the log entries that it replaces are gone.
 #[tokio::test]
 async fn the_checkpoint_of_a_purged_log_survives_power_loss() {
     if let Some(why) = power::unavailable() {
@@ -163,7 +164,7 @@ async fn the_checkpoint_of_a_purged_log_survives_power_loss() {
     .await;
 }
 
-/// After a failed sync, the kernel has pages that it takes for written and that the disk lacks. A node that built on
+/// After a failed sync, the kernel has pages that it considers written and that the disk lacks. A node that relied on
 /// them would lose its checkpoints with the next power cut. Here the disk is changed behind the kernel's back instead.
 #[tokio::test]
 async fn a_node_starts_from_what_its_disk_has_and_not_from_the_page_cache() {

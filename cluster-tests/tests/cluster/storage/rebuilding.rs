@@ -1,4 +1,4 @@
-//! Tests replicas whose checkpoints are damaged, or whose state is not that of the others: they are rebuilt.
+//! Tests replicas whose checkpoints are damaged, or whose state differs from that of the others: they are rebuilt.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -16,14 +16,14 @@ use skein_cluster_tests::{
 };
 use skein_proto::storage::{CatalogQueueRecord, GroupRecord, OffsetRange, PositionRecord};
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(120);
 
 const QUEUE: &str = "orders";
 const GROUP: &str = "mail";
 const BODIES: [&str; 3] = ["one", "two", "three"];
 
-/// So many pages that a start reads only their heads.
+/// Enough batches for so many pages that a start reads only their heads.
 const BACKLOG_BATCHES: usize = 130 * 256;
 
 const CATALOG: u32 = 0;
@@ -52,7 +52,7 @@ async fn fill(scenario: &Scenario) -> Result<()> {
 
 /// Changes the checkpoint of a shard behind the back of a node that is down.
 fn tamper(data_dir: &Path, shard_id: u32, change: impl FnOnce(&sled::Tree) -> Result<()>) -> Result<()> {
-    // In a copy, since sled's threads hold on to its lock for a while.
+    // Work on a copy, since sled's threads keep its lock for a while.
     let (store, copy) = (data_dir.join("checkpoint"), tempfile::tempdir()?);
     ensure!(!store.join("copies").exists(), "sled's writes do not call the hooks in this program");
     copy_files(&store, copy.path())?;
@@ -63,7 +63,7 @@ fn tamper(data_dir: &Path, shard_id: u32, change: impl FnOnce(&sled::Tree) -> Re
     copy_files(copy.path(), &store)
 }
 
-/// Changes a record so that nothing on the node itself shows it: the checkpoint is left without a digest, as those of
+/// Changes a record so that the node itself cannot detect it: the checkpoint is left without a digest, as those of
 /// format 1 are.
 fn falsify<R>(tree: &sled::Tree, key: &[u8], change: impl FnOnce(&mut R)) -> Result<()>
 where
@@ -206,7 +206,7 @@ async fn a_replica_that_differs_from_its_quorum_stops_serving_and_is_rebuilt() {
             falsify(tree, CATALOG_QUEUE_KEY, |queue: &mut CatalogQueueRecord| queue.name = "odres".to_owned())
         })?;
         cluster.heal().await?;
-        // One of its wrong replicas leads. Its catalog does not know the queue by name.
+        // One of the victim's falsified replicas becomes leader. Its catalog does not know the queue by name.
         hand_over(&Client::connect(cluster.addresses()).await?, ShardId::new(SHARD), VICTIM).await?;
         for (count, shard_id) in (1..).zip([SHARD, CATALOG]) {
             checkpoints::ask_for_mark(cluster, shard_id).await?;

@@ -1,5 +1,6 @@
-//! Tests a backlog without memory for where its messages lie: nodes read that from checkpoints again, whatever has
-//! happened to them.
+//! Tests a backlog on nodes without page memory.
+//!
+//! They read the locations of its messages from checkpoints again, whatever has happened to them.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,7 +14,7 @@ use skein_cluster_tests::{
     scenario, wait,
 };
 
-/// A whole test.
+/// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(180);
 
 const QUEUE: &str = "backlog";

@@ -1,4 +1,4 @@
-//! An AMQP client that sends whatever it is told to.
+//! Tests use this raw AMQP client to send arbitrary frames.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,7 +15,7 @@ use tokio::{
     time,
 };
 
-/// Any one answer.
+/// Timeout for any one response.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 
 pub(super) const TUNED: connection::TuneOk =
@@ -110,7 +110,7 @@ impl Raw {
         }
     }
 
-    /// Returns the next frame; `None` once the node has hung up.
+    /// Returns the next frame; `None` once the node has closed the connection.
     pub(super) async fn frame(&mut self) -> Result<Option<Frame>> {
         loop {
             if let Some(frame) = skein_amqp::decode(&mut self.received, FRAME_BYTES_MAX)? {
@@ -122,7 +122,7 @@ impl Raw {
         }
     }
 
-    /// Returns all that comes until the node hangs up.
+    /// Returns all bytes that arrive until the node closes the connection.
     pub(super) async fn rest(&mut self) -> Result<Bytes> {
         while self.read().await? {}
         Ok(self.received.split().freeze())
@@ -149,7 +149,7 @@ impl Raw {
     }
 }
 
-/// Checks that something has failed, with a text that begins like this.
+/// Checks that `outcome` is an error whose text starts with `beginning`.
 pub(super) fn refused<T: std::fmt::Debug>(outcome: Result<T>, beginning: &str) -> Result<()> {
     match outcome {
         Ok(answer) => bail!("expected {beginning:?}, got {answer:?}"),

@@ -1,4 +1,4 @@
-//! AMQP's methods. They and their fields are found by trying what the codec parses.
+//! Tests the cost of AMQP's methods. The methods and their fields are discovered by probing the codec.
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -16,7 +16,7 @@ use tokio::{
 
 use super::{Case, KNOWN, PASSWORD};
 
-/// The bytes of a frame that are left beside the longest strings.
+/// The space left in a frame after the longest strings.
 const TABLE_BYTES: usize = FRAME_BYTES_MAX as usize - 1_100;
 
 pub(super) fn cases() -> Result<Vec<Case>> {
@@ -57,7 +57,7 @@ fn filled(empty: &[u8], name: &str, table: &[u8]) -> Vec<u8> {
         let changed = [&payload[..at], with, payload.get(at + bytes..)?].concat();
         parse_class(&changed[..]).is_ok_and(|(rest, _)| rest.is_empty()).then_some(changed)
     };
-    // From the end, so that the positions before stay.
+    // Work from the end, so that earlier positions stay valid.
     let mut has_table = false;
     for at in (4..empty.len()).rev() {
         let is_zero = payload.get(at..at + 4) == Some(&[0; 4]);
@@ -104,7 +104,7 @@ pub(super) async fn send(cluster: &Cluster, _: &Case, frames: Bytes, user: &'sta
     let opened = call(&mut stream, &out).await?;
     ensure!(opened.starts_with(&channel::CLASS_ID.to_be_bytes()), "no channel is opened: {opened:?}");
 
-    // The node may hang up at any point, or close the connection itself and wait for the answer.
+    // The node may disconnect at any point, or send its own close and wait for the reply.
     let close = encoded(Method::Close(connection::Close::default()));
     let all = [&frames[..], &close, &encoded(Method::CloseOk(connection::CloseOk {}))].concat();
     let (mut answer_bytes, _) = (0, stream.write_all(&all).await);

@@ -1,4 +1,4 @@
-//! Limits a node's memory with a cgroup below that of the test.
+//! Tests use this to limit a node's memory, with a cgroup below that of the test.
 
 use std::{
     fs,
@@ -33,13 +33,13 @@ impl Cgroup {
         })
     }
 
-    /// Restarts node 1 within it: a node reads its limit when it starts.
+    /// Restarts node 1 inside the cgroup: a node reads its limit when it starts.
     pub(super) async fn restart_within(&self, cluster: &mut Cluster) -> Result<()> {
         let (script, procs) = (cluster.dir().join("capped"), self.0.join("cgroup.procs"));
         fs::write(&script, format!("#!/bin/sh\necho $$ > {procs:?} && exec {:?} \"$@\"\n", node_binary()?))?;
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
         cluster.kill(1)?;
-        // It is busy for a moment if another test has forked while it was written.
+        // The script is busy for a moment if another test forked while it was being written.
         let limit = std::time::Duration::from_secs(10);
         wait::until("the script", limit, async || cluster.set_program(1, Some(&script))).await?;
         cluster.restart(1)?;

@@ -1,4 +1,4 @@
-//! The gRPC calls, from the descriptors of the schema.
+//! Tests the cost of the gRPC calls, which are generated from the descriptors of the schema.
 
 use std::future::poll_fn;
 
@@ -28,11 +28,11 @@ use super::{
     shape::{self, Format, Shape},
 };
 
-/// The services that take large messages, and the limit of the others.
+/// The services that accept large messages, and the size limit of the others.
 const TAKE_LARGE: [&str; 3] = ["Broker", "Backups", "Transactions"];
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// Just as many elements as a node decodes, and as many as fit.
+/// The element counts to try: the most that a node decodes, and as many as fit.
 const COUNTS: &[usize] = &[196_000, usize::MAX];
 
 pub(super) fn cases() -> Result<Vec<Case>> {
@@ -73,7 +73,7 @@ pub(super) async fn check_refusal_in_stream(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A type that contains itself is empty there.
+/// Returns the shape of a message type. A recursive occurrence of a type is left empty.
 fn shape_of(message: &MessageDescriptor, around: &[&str]) -> Shape {
     if around.contains(&message.name()) {
         return Shape::Record(Vec::new());
@@ -117,7 +117,7 @@ pub(super) async fn send(
         ensure!(message.len() <= ERROR_BYTES_MAX && code != Code::Unimplemented, "{code:?}: {message:.500}");
         return Ok(0);
     }
-    // A stream may have nothing to say, so this takes only what has come with its head.
+    // A stream may never send a message, so this reads only the data that arrived with its headers.
     let first = futures::future::poll_immediate(body.frame()).await.flatten().transpose()?;
     Ok(first.and_then(|frame| frame.into_data().ok()).map_or(0, |data| data.len()))
 }

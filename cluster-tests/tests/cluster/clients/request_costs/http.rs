@@ -1,4 +1,4 @@
-//! The routes of the HTTP API, from the OpenAPI document that a node makes of its table of routes.
+//! Tests the cost of the HTTP API's routes, which are read from the OpenAPI document that a node generates.
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -49,7 +49,8 @@ pub(super) async fn cases(cluster: &Cluster) -> Result<Vec<Case>> {
     Ok(cases)
 }
 
-/// Fills the parameters of a route with names that exist. Also returns it with each of them as long as possible.
+/// Fills the parameters of a route with names that exist. Also returns a variant for each parameter, in which that
+/// parameter is as long as possible.
 pub(super) fn targets(route: &str) -> (String, Vec<String>) {
     let segments: Vec<_> = route.split('/').collect();
     let with_long = |long_at: Option<usize>| {
@@ -76,7 +77,8 @@ fn resolve<'a>(document: &'a Value, item: &'a Value) -> &'a Value {
     item["$ref"].as_str().and_then(|reference| document.pointer(&reference[1..])).unwrap_or(item)
 }
 
-/// Of alternatives, it takes the last that is not null, except for bytes. A type that contains itself is a scalar.
+/// Returns the shape of a schema. Of alternatives, it takes the last that is not null, except for bytes. A recursive
+/// occurrence of a type becomes a scalar.
 fn shape_of(document: &Value, schema: &Value, around: &[&str]) -> Shape {
     let inner = |schema| shape_of(document, schema, around);
     if let Some(reference) = schema["$ref"].as_str() {

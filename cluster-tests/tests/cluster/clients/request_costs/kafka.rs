@@ -1,4 +1,4 @@
-//! Kafka's requests, from the table of APIs and their shapes.
+//! Tests the cost of Kafka's requests, which are generated from the table of APIs and their shapes.
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use super::{Case, KNOWN, PASSWORD, is_long_form};
 const PRODUCE_BYTES_MAX: usize = 100 << 20;
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// An answer has the names of its request, and at most this much more: 65,536 elements with a message each.
+/// A response repeats the names in its request, and adds at most this much: 65,536 elements with a message each.
 const ADDED_BYTES_MAX: usize = 24 << 20;
 
 pub(super) async fn cases(cluster: &Cluster) -> Result<Vec<Case>> {
@@ -44,13 +44,13 @@ pub(super) async fn send(cluster: &Cluster, _: &Case, frame: Bytes, user: &'stat
     Ok(answer_bytes)
 }
 
-/// Whether a node that has nothing else to do must answer: all but false logins, and a Produce of 100 MiB of names.
+/// Whether an idle node must answer this request. Invalid logins, and a Produce of 100 MiB of names, are exempt.
 pub(super) fn is_served(case: &Case) -> bool {
     let is_all_names = case.name.starts_with("Produce ") && case.name.ends_with("LongWithin in array 0");
     !case.name.starts_with("Sasl") && !is_all_names
 }
 
-/// Checks that no request was beyond a limit or malformed, and so missed its handler. A login may fail.
+/// Checks that every request reached its handler: none was over a limit or malformed. A login may fail.
 pub(super) fn check_closings(cluster: &Cluster) -> Result<()> {
     let log = cluster.log_text(1)?;
     for closing in log.lines().filter(|line| line.contains("a Kafka connection is closed")) {

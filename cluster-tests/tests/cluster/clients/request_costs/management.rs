@@ -1,5 +1,6 @@
-//! The routes of RabbitMQ's management API. Their table is a `match`, so they are read from its source, and so are the
-//! fields that handlers take from a body.
+//! Tests the cost of the routes of RabbitMQ's management API.
+//!
+//! The routing table is a `match`, so the routes are read from its source, as are the body fields that handlers use.
 
 use std::{collections::BTreeMap, fs};
 
@@ -38,7 +39,7 @@ pub(super) fn cases() -> Result<Vec<Case>> {
     Ok(cases)
 }
 
-/// Checks that filters still select, and that one which runs away is refused instead of hiding names.
+/// Checks that filters still select names, and that a runaway regex is refused instead of hiding names.
 pub(super) async fn check_filters(cluster: &Cluster) -> Result<()> {
     let list = async |filter: &str, user| {
         let target = format!("GET /api/queues/%2F?page=1&use_regex=true&name={filter}");
@@ -82,7 +83,7 @@ fn routes() -> Result<Vec<String>> {
     Ok(routes)
 }
 
-/// Returns what one element of a slice pattern matches.
+/// Returns the path segments that one element of a slice pattern matches.
 fn segments(pattern: &str) -> Vec<String> {
     match pattern {
         _ if pattern.contains('"') => {

@@ -1,17 +1,17 @@
-//! Makes the extreme values of a schema, in protobuf or in JSON: one text is as long as fits, or one list.
+//! Tests use this to build the extreme values of a schema, in protobuf or JSON: one text or list is as long as fits.
 
 use bytes::Bytes;
 use prost::encoding::encode_varint;
 
 use super::{Case, is_long_form, known};
 
-/// So many elements with names pass the limits of most calls.
+/// This many named elements are within the limits of most calls.
 const NAMED_ELEMENTS: usize = 10_000;
 
-/// The empty elements of a list that is not tried at its limit.
+/// The number of empty elements in a list that is not tested at its limit.
 const SHORTENED_ELEMENTS: usize = 30_000;
 
-/// Room for the lengths that grow around the large part.
+/// Space for the length prefixes around the large part, which grow with it.
 const SLACK_BYTES: usize = 64;
 
 /// A type of a schema.
@@ -52,7 +52,7 @@ enum Sample {
     Record(Vec<(Key, Sample)>),
 }
 
-/// A sample with the path to its large part, and the most characters or elements of that.
+/// A sample, the path to its large part, and that part's maximum number of characters or elements.
 struct Extreme {
     path: String,
     sample: Sample,
@@ -74,7 +74,7 @@ pub(super) fn plain(shape: &Shape, format: Format) -> Bytes {
 }
 
 fn extremes(shape: &Shape, format: Format, depth: usize) -> Vec<Extreme> {
-    // Nested parts are many, and would take most of the time. So would the maps of JSON.
+    // Nested parts are shortened: there are many, and they would take most of the time. So would JSON's maps.
     let is_shortened = !is_long_form() && (depth > 1 || format.is_json && matches!(shape, Shape::Map(_)));
     match shape {
         Shape::Scalar => Vec::new(),

@@ -1,4 +1,4 @@
-//! Redrives of queues that AMQP clients use.
+//! Tests redrives of queues that AMQP clients use.
 
 use anyhow::{Context as _, Result, ensure};
 use lapin::{
@@ -71,7 +71,7 @@ async fn dead_letters_leave_and_handled_ones_stay_away(client: &Client, channel:
     ensure!(client.get_group("dlq", "default").await?.unacked_count == 0);
     wait_stored(client, "dlq", 0).await?;
 
-    // Of the next four, one is acked, one is held, one is purged, and one is left.
+    // Of the next four, one is acked, one stays unacked, one is purged, and one is left.
     for _ in 0..3 {
         let back = fail(channel, "work").await?;
         ensure!((back.exchange.as_str(), back.routing_key.as_str()) == ("ev", "order.paid"), "{back:?}");

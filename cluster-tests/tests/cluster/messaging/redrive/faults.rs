@@ -1,4 +1,4 @@
-//! Redrives that are interrupted, or that run at the same time.
+//! Tests redrives that are interrupted, or that run at the same time.
 
 use anyhow::{Context as _, Result, ensure};
 use skein_client::{Client, QueueSettings, RedriveOptions};
@@ -15,7 +15,7 @@ const STAGE: u64 = 300;
 
 #[tokio::test]
 async fn nothing_is_lost_or_stored_twice_when_nodes_die_and_callers_leave() {
-    command_line_binary().expect("it builds");
+    command_line_binary().expect("the command line builds");
     run(async |scenario| {
         let client = scenario.client().await?;
         create_with_groups(&client, QUEUE, QueueSettings::default()).await?;
@@ -74,7 +74,7 @@ async fn kill_during<T>(
     Ok(done)
 }
 
-/// Moves a stage as HTTP clients do, who leave failovers to their node.
+/// Moves a stage as HTTP clients do: without retries, leaving failovers to their node.
 async fn without_retries(channel: tonic::transport::Channel) -> Result<()> {
     let (mut dead_letters, mut cursor, mut room) = (DeadLettersClient::new(channel), String::new(), STAGE);
     while room > 0 {

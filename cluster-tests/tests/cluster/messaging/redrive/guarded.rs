@@ -1,4 +1,4 @@
-//! Redrives under permissions, in namespaces and under quotas, of dead letters with forged headers.
+//! Tests redrives under permissions, in namespaces and under quotas, of dead letters with forged headers.
 
 use std::{num::NonZeroU64, time::Duration};
 

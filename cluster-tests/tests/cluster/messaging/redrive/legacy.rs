@@ -1,4 +1,4 @@
-//! Redrives in clusters with a past: groups that earlier versions have left, and a feature level that is held.
+//! Tests redrives in upgraded clusters: with groups that earlier versions have left, and with a held feature level.
 
 use anyhow::{Context as _, Result, ensure};
 use skein_client::{Client, Position, QueueSettings, REDRIVE_GROUP, RedriveOptions, Retention};
@@ -125,7 +125,7 @@ async fn fill(client: &Client, queue: &str) -> Result<()> {
     Ok(())
 }
 
-/// Leaves what an earlier version left after it had moved `b`.
+/// Creates the state that an earlier version left after it had moved `b`.
 async fn ack_as_earlier_versions(client: &Client, queue: &str) -> Result<()> {
     let mut consumer = client.consumer(queue, REDRIVE_GROUP).build().await?;
     next(&mut consumer).await?;
