@@ -27,14 +27,14 @@ pub(crate) const NODE: Prerequisite<'_> = (
 );
 const CHROMIUM: Prerequisite<'_> = ("Chromium", &["sh", "-c", r#""${SKEIN_CHROMIUM:-chromium}" --version"#]);
 
-/// Returns the job of `cargo xtask test`, which is a run of [`test()`].
+/// Returns the job for `cargo xtask test`, which runs [`test()`].
 pub(crate) fn job() -> Result<Job> {
     let mut command = Command::new(env::current_exe()?);
     command.arg("console-job");
     Ok(Job::new("console/chromium".to_owned(), command))
 }
 
-/// Tests the console of the node that was built for the tests, unless this machine cannot.
+/// Tests the console of the node that was built for the tests. Skipped if a prerequisite is missing.
 pub(crate) fn test(root: &Path) -> Result<ExitCode> {
     if outside::lacks("console", &[NODE, CHROMIUM])? {
         return Ok(ExitCode::SUCCESS);
@@ -50,7 +50,7 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
     exit_code(Command::new("npm").args(["run", "--silent", "lint"]).current_dir(install(root)?))
 }
 
-/// Installs the tools, once for all who ask together, and returns the package's directory.
+/// Installs the tools, only once for concurrent callers, and returns the package's directory.
 fn install(root: &Path) -> Result<PathBuf> {
     let lock = File::create(target_dir()?.join("console.lock"))?;
     lock.lock()?;

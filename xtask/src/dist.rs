@@ -21,7 +21,7 @@ const CHART: &str = "deploy/helm/skein";
 /// Writes `dist` in the target directory, from a release build or from the programs in a directory.
 pub(crate) fn write(root: &Path, programs: Option<&str>) -> Result<ExitCode> {
     ensure!(cfg!(target_os = "linux"), "the image needs programs for Linux; run this there");
-    // Only a complete set gets the name `dist`.
+    // The directory is renamed to `dist` only when all files are written.
     let (dist, work) = (target_dir()?.join("dist"), target_dir()?.join("dist-work"));
     for dir in [&dist, &work].into_iter().filter(|dir| dir.exists()) {
         fs::remove_dir_all(dir)?;
@@ -42,7 +42,7 @@ pub(crate) fn write(root: &Path, programs: Option<&str>) -> Result<ExitCode> {
     succeed(tar(&work, 0).arg("-czf").arg(out.join(&archive)).arg(&name))?;
     write_image(root, &files, &out.join(&image))?;
 
-    // By name, so that a chart or a wheel of another version is an error.
+    // The files are listed by name, so that a chart or a wheel of another version is an error.
     let (chart, wheel) = (format!("skein-{VERSION}.tgz"), format!("skein_client-{VERSION}-py3-none-any.whl"));
     let sums = output(Command::new("sha256sum").args([archive, image, chart, wheel]).current_dir(&out))?;
     fs::write(out.join("SHA256SUMS"), &sums)?;
@@ -144,7 +144,7 @@ fn image_config(dockerfile: &str) -> Result<String> {
     Ok(format!(r#"{{"Env":["PATH=/bin"],{}}}"#, fields.collect::<Result<Vec<_>>>()?.join(",")))
 }
 
-/// The same files give the same archive, whoever packs them and whenever.
+/// Returns a `tar` command that makes reproducible archives: they depend on neither the user nor the time.
 fn tar(dir: &Path, owner: u32) -> Command {
     let mut tar = Command::new("tar");
     tar.args(["--sort=name", "--mtime=2000-01-01T00:00Z", "--mode=a+rX", "--numeric-owner"]);

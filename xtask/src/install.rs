@@ -44,10 +44,10 @@ const CRATES: [&str; 25] = [
     "skein-node",
 ];
 
-/// Those with a program, and its name.
+/// The crates that have a program, each with the program's name.
 const PROGRAMS: [(&str, &str); 2] = [("skein-node", "skein-node"), ("skein-client", "skein")];
 
-/// Packages the crates and checks what is in them, without compiling.
+/// Packages the crates and checks their contents, without compiling.
 pub(crate) fn package(root: &Path) -> Result<ExitCode> {
     unpack(root, &target_dir()?.join("package/unpacked"))?;
     Ok(ExitCode::SUCCESS)
@@ -56,7 +56,7 @@ pub(crate) fn package(root: &Path) -> Result<ExitCode> {
 /// Installs the programs from the last commit, and from the packages with the portable system calls. Runs the demo
 /// with each.
 pub(crate) fn install(root: &Path) -> Result<ExitCode> {
-    // Below the checkout, Cargo would follow its settings and find its workspace.
+    // Inside the checkout, Cargo would use the checkout's settings and workspace.
     let outside = env::temp_dir().join(format!("skein-install-{}", process::id()));
     fs::create_dir(&outside)?;
     let installed = from_git(root, &outside).and_then(|()| from_packages(root, &outside));
@@ -75,7 +75,7 @@ fn from_git(root: &Path, outside: &Path) -> Result<()> {
 fn from_packages(root: &Path, outside: &Path) -> Result<()> {
     let (prefix, sources) = (outside.join("packages"), outside.join("sources"));
     let dirs = unpack(root, &sources)?;
-    // In place of a registry that has them.
+    // These patches stand in for a registry that has the crates.
     let patches = CRATES.iter().zip(&dirs).map(|(name, dir)| format!("{name}.path = {dir:?}\n"));
     fs::create_dir(sources.join(".cargo"))?;
     fs::write(
@@ -106,7 +106,7 @@ fn try_programs(prefix: &Path) -> Result<()> {
     succeed(demo.args(["demo", "--seconds", "12", "--json"]).current_dir(prefix))
 }
 
-/// Returns the directory of each of [`CRATES`].
+/// Packages and unpacks the crates, and returns the directory of each of [`CRATES`].
 fn unpack(root: &Path, into: &Path) -> Result<Vec<PathBuf>> {
     let mut package = suite::cargo();
     package.args([
@@ -118,7 +118,7 @@ fn unpack(root: &Path, into: &Path) -> Result<Vec<PathBuf>> {
         "--no-metadata",
         "--target-dir",
     ]);
-    // `target_dir` is locked while anything is built.
+    // A separate directory, because `target_dir` is locked during any build.
     let packaged = target_dir()?.join("package");
     succeed(package.arg(&packaged).args(CRATES.iter().flat_map(|name| ["-p", name])).current_dir(root))?;
     if into.exists() {
@@ -147,8 +147,9 @@ fn unpack(root: &Path, into: &Path) -> Result<Vec<PathBuf>> {
     Ok(dirs)
 }
 
-/// Both installs share most dependencies, so their settings are made alike: a package has no profile. Nothing is
-/// kept for the next run, since Cargo would not notice that the sources have changed.
+/// Returns a `cargo` command for an install. Both installs share most dependencies, so they get the same settings: a
+/// package has no profile. Nothing is cached for the next run, since Cargo would not notice that the sources have
+/// changed.
 fn cargo(outside: &Path, dir: &Path) -> Command {
     let mut cargo = suite::cargo();
     cargo.env("CARGO_TARGET_DIR", outside.join("target")).env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "1");

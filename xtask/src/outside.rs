@@ -25,19 +25,19 @@ const CLIENT_DIR: &str = "client/python";
 /// The test of the Go, Java and TypeScript examples, which also runs their linters.
 const STUBS_DIR: &str = "cluster-tests/stubs";
 
-/// What a check needs, and a command that succeeds where that is installed.
+/// The name of a tool that a check needs, and a command that succeeds if it is installed.
 pub(crate) type Prerequisite<'a> = (&'a str, &'a [&'a str]);
 
-/// The folder with what the checks of both protocols share.
+/// The folder with the code that the checks of both protocols share.
 const HARNESS: &str = "harness";
 
-/// The folders of [`DIR`] with Python.
+/// The folders of [`DIR`] that have Python code.
 const PYTHON_DIRS: [&str; 4] = [HARNESS, "amqp", "bench", "kafka"];
 
-/// What the benchmark runs.
+/// The programs that the benchmark runs.
 const BENCH_PROGRAMS: [&str; 3] = ["skein-node", "skein", "amqp-load"];
 
-/// Succeeds where librdkafka can be built.
+/// A shell command that succeeds if librdkafka can be built.
 const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
@@ -91,7 +91,8 @@ pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     let only_prints =
         value("--render").is_some() || arguments.contains(&"--help") || arguments.contains(&"-h");
     if !only_prints && value("--programs").is_none() {
-        // First, because it takes its programs out of the directory in which this tree's are built.
+        // Build the old release first: its build takes its programs out of the directory in which this tree's are
+        // built.
         let wants_old = value("--systems").is_none_or(|systems| systems.split(',').any(|name| name == "old"));
         if wants_old && !arguments.contains(&"--cores") && value("--old").is_none() {
             command.arg("--old").arg(upgrade::latest_release(root, Profile::Release)?);
@@ -101,7 +102,7 @@ pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     exit_code(command.args(arguments))
 }
 
-/// Returns the parts that run with the other tests. Each is a run of [`job`].
+/// Returns the jobs that run with the other tests. Each runs [`job`].
 pub(crate) fn jobs() -> Result<Vec<Job>> {
     let job = |(name, arguments): (&str, &str)| {
         let mut command = Command::new(env::current_exe()?);
@@ -111,7 +112,7 @@ pub(crate) fn jobs() -> Result<Vec<Job>> {
     JOBS.into_iter().map(job).collect()
 }
 
-/// Runs a check with the programs that were built for the tests, unless this machine cannot.
+/// Runs a check with the programs that were built for the tests. Skipped if a prerequisite is missing.
 pub(crate) fn job(root: &Path, protocol: &str, arguments: &[&str]) -> Result<ExitCode> {
     if is_skipped(arguments.first().copied().unwrap_or_default())? {
         return Ok(ExitCode::SUCCESS);
@@ -156,7 +157,7 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Says so if something is missing that `command` needs.
+/// Whether `command` is skipped because a prerequisite is missing. If so, prints which.
 fn is_skipped(command: &str) -> Result<bool> {
     let python = ["python3", "-c", "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"];
     let network = ["unshare", "--map-root-user", "--net", "ip", "link", "set", "lo", "up"];
@@ -196,7 +197,7 @@ fn is_skipped(command: &str) -> Result<bool> {
     lacks(command, &needs.collect::<Vec<_>>())
 }
 
-/// Whether `command` is skipped because one of these is missing, which it then says.
+/// Whether `command` is skipped because one of these prerequisites is missing. If so, prints which.
 pub(crate) fn lacks(command: &str, prerequisites: &[Prerequisite<'_>]) -> Result<bool> {
     let works = |probe: &[&str]| {
         Command::new(probe[0]).args(&probe[1..]).output().is_ok_and(|ran| ran.status.success())
@@ -262,7 +263,7 @@ fn environment(root: &Path) -> Result<PathBuf> {
     Ok(python)
 }
 
-/// Returns where what is fetched is kept.
+/// Returns the directory for downloaded tools.
 fn tools_dir() -> Result<PathBuf> {
     Ok(target_dir()?.join("outside"))
 }

@@ -40,7 +40,7 @@ pub(crate) fn read(root: &Path) -> Result<Repository> {
     let mut repository = Repository { files: Vec::new(), paths: BTreeSet::new() };
     // Sorted and deduplicated: git lists a file once per stage while a merge is under way.
     for path in listed.split_terminator('\0').collect::<BTreeSet<_>>() {
-        // The file is deleted but that is not staged yet, or it is a link that leads nowhere.
+        // The file is deleted but the deletion is not staged yet, or it is a dangling symlink.
         let Ok(bytes) = fs::read(root.join(path)) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! Decides which tests run side by side, from what `xtask/schedule.txt` says that they need.
+//! Decides which tests run in parallel, based on their resource needs in `xtask/schedule.txt`.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -6,13 +6,13 @@ use anyhow::{Context as _, Result, bail};
 
 const FILE: &str = "xtask/schedule.txt";
 
-/// The load that one core carries. The rest is left for the peaks of tests, whose loads are averages.
+/// The load to schedule on one core, in percent. The rest is headroom for peaks, since the tests' loads are averages.
 const LOAD_PER_CORE: u32 = 80;
 
-/// The load of a heavy test: two cores carry two of them, without elections caused by starvation.
+/// The load of a heavy test: two cores can run two of them, without elections caused by CPU starvation.
 const HEAVY: u32 = LOAD_PER_CORE;
 
-/// The least that a test counts as: starting a cluster takes more than the average of one that waits.
+/// The minimum load that a test counts as: starting a cluster needs more than the average of a test that mostly waits.
 const LOAD_MIN: u32 = 20;
 
 /// A test with less load than this is light, unless it is bursty.
@@ -24,7 +24,7 @@ const CORES_MAX: u32 = 4;
 /// How long a test is expected to take if the schedule does not list it.
 const UNLISTED_SECONDS: u32 = 30;
 
-/// What a job needs.
+/// The resources that a job needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Need {
     pub(super) seconds: u32,
@@ -35,11 +35,11 @@ pub(super) struct Need {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Class {
-    /// Runs beside whatever fits.
+    /// Runs beside any job, as long as the total load fits.
     Shared,
-    /// Is heavy for a while and then waits, so that its average load says too little.
+    /// Is heavy for a while and then waits, so that its average load understates its need.
     Bursty,
-    /// Has a timing premise, and runs beside light tests only.
+    /// Depends on timing, and runs beside light tests only.
     Timed,
     /// Takes a subnet of the machine, and runs beside no other test that does.
     Subnet,
@@ -70,13 +70,13 @@ impl Schedule {
         fs::write(root.join(FILE), self.text()).context(FILE)
     }
 
-    /// Returns what a job needs. An unlisted cluster test counts as heavy, and an unlisted program runs alone.
+    /// Returns a job's needs. An unlisted cluster test counts as heavy, and an unlisted program runs alone.
     pub(super) fn need(&self, job: &str) -> Need {
         let class = if job.contains("::") { Class::Shared } else { Class::Alone };
         self.needs.get(job).copied().unwrap_or(Need { seconds: UNLISTED_SECONDS, load: HEAVY, class })
     }
 
-    /// Takes in what a job was measured to need. Its class stays.
+    /// Records a job's measured duration and load. Its class is unchanged.
     pub(super) fn record(&mut self, job: &str, seconds: u32, load: u32) {
         self.needs.insert(job.to_owned(), Need { seconds, load, ..self.need(job) });
     }

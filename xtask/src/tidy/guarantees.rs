@@ -1,4 +1,4 @@
-//! Checks that the tests exist which the guarantees name.
+//! Checks that every test named in `docs/guarantees.md` exists.
 
 use super::Finding;
 use crate::repository::Repository;

@@ -9,7 +9,7 @@ use super::{Finding, source::Source};
 
 /// A path that only some files of the node may name.
 struct Restriction {
-    /// A crate stands for its companions too: `tonic` for `tonic_health`.
+    /// The path. A crate's name also covers its companion crates: `tonic` covers `tonic_health`.
     path: &'static str,
     /// The files that may name it, as prefixes of paths below `node/`.
     allowed_in: &'static [&'static str],
@@ -18,7 +18,7 @@ struct Restriction {
 const RESTRICTIONS: [Restriction; 9] = [
     Restriction { path: "openraft", allowed_in: &["raft/"] },
     Restriction { path: "sled", allowed_in: &["storage/src/checkpoint/"] },
-    // The two halves of the core meet only in the shard.
+    // The two halves of the core, broker and dispatch, are combined only in the shard.
     Restriction {
         path: "crate::broker",
         allowed_in: &["core/src/broker/", "core/src/batch", "core/src/planner", "listeners/grpc/"],
@@ -33,7 +33,7 @@ const RESTRICTIONS: [Restriction; 9] = [
         path: "skein_proto::node",
         allowed_in: &["service/", "listeners/", "src/joining", "src/node/services.rs"],
     },
-    // gRPC is one protocol among others: its listener, the peer protocol, start-up, and the connector below them.
+    // gRPC is one protocol among others. Only its listener, the peer protocol, start-up and their connector may use it.
     Restriction {
         path: "tonic",
         allowed_in: &[

@@ -5,7 +5,8 @@ use super::{
     source::{Source, word_positions},
 };
 
-/// The most lines in a file, before its tests. A file is split when it has a second job; this only catches the rest.
+/// The most lines in a file, before its tests. A file should be split when it has a second job; this is only a
+/// backstop.
 const FILE_LINES_MAX: usize = 800;
 /// The line with which the tests at the end of a file begin.
 const TESTS: &str = "#[cfg(test)]\nmod tests {";
@@ -60,7 +61,7 @@ fn functions(source: &Source<'_>) -> Vec<Function> {
         let rest = &source.code[at + "fn".len()..];
         let name: String =
             rest.trim_start().chars().take_while(|char| char.is_alphanumeric() || *char == '_').collect();
-        // A function pointer type has no name, a trait's declaration no body.
+        // A function pointer type has no name, and a trait's method declaration has no body.
         if name.is_empty() {
             continue;
         }
@@ -74,7 +75,7 @@ fn functions(source: &Source<'_>) -> Vec<Function> {
     functions
 }
 
-/// Returns the place of the brace that closes the function's body; `None` if a semicolon comes before the body.
+/// Returns the position of the brace that closes the function's body; `None` if a semicolon comes before the body.
 fn body_end(rest: &str) -> Option<usize> {
     let mut braces = 0_usize;
     let mut brackets = 0_usize;

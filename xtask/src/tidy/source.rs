@@ -21,7 +21,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Returns every place in `line` where `word` stands by itself.
+/// Returns every position in `line` where `word` occurs as a whole word.
 pub(crate) fn word_positions<'a>(line: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
     let is_part = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     line.match_indices(word).map(|(at, _)| at).filter(move |&at| {
@@ -150,7 +150,7 @@ impl Masker {
     }
 
     fn follows_a_word(&self) -> bool {
-        // `b` and `c` make byte and C strings of raw ones.
+        // The prefixes `b` and `c` make raw byte strings and raw C strings, so they do not count as a word.
         self.at > 0 && {
             let before = self.input[self.at - 1];
             before.is_alphanumeric() && !matches!(before, 'b' | 'c') || before == '_'

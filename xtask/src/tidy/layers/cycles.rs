@@ -21,10 +21,10 @@ struct Scope<'s> {
     src: &'s str,
 }
 
-/// Its conversions of nested JSON call each other.
+/// This crate is exempt: its conversions of nested JSON call each other.
 const EXEMPT: &str = "node/listeners/http/src/";
 
-/// Stands for the items that the parent defines itself.
+/// The graph node for the items that the parent defines itself.
 const PARENT: &str = "(parent)";
 
 /// A file of a scope, without its test code.
@@ -175,7 +175,7 @@ fn without_tests(mut code: String) -> (String, Vec<String>) {
     (code, modules)
 }
 
-/// Blanks `use` items: to re-export something is not to depend on it.
+/// Blanks `use` items: a re-export is not a dependency.
 fn without_imports(code: &str) -> String {
     let mut rest = code.to_owned();
     for at in word_positions(code, "use") {
@@ -184,13 +184,13 @@ fn without_imports(code: &str) -> String {
     rest
 }
 
-/// Replaces code with spaces. Lines and places stay as they are.
+/// Replaces code with spaces. Line numbers and positions are unchanged.
 fn blank(code: &mut String, from: usize, to: usize) {
     let spaces: String = code[from..to].bytes().map(|byte| if byte == b'\n' { '\n' } else { ' ' }).collect();
     code.replace_range(from..to, &spaces);
 }
 
-/// Returns the modules on a shortest way from one to another, both included.
+/// Returns the modules on a shortest path from one to another, both included.
 fn shortest_way<'a>(graph: &'a Graph<'_>, from: &'a str, to: &str) -> Option<Vec<&'a str>> {
     let mut seen = BTreeSet::from([from]);
     let mut ways = VecDeque::from([vec![from]]);

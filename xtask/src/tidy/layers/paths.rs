@@ -13,7 +13,7 @@ pub(super) struct Named {
     pub alias: Option<String>,
 }
 
-/// Returns the module that a file is, given its path below `src`.
+/// Returns the module path of a file, given its path below `src`.
 pub(super) fn module_of(file: &str) -> Vec<&str> {
     let mut module: Vec<_> = file.trim_end_matches(".rs").split('/').collect();
     if matches!(module[..], [.., "mod"] | ["lib" | "main"]) {
@@ -28,7 +28,7 @@ pub(super) fn named(code: &str, module: &[&str], is_root: impl Fn(&str) -> bool)
     let mut found = Vec::new();
     for (at, word) in words(code) {
         let (before, after) = (&code[..at], &code[at + word.len()..]);
-        // Otherwise it is a variable, a visibility or the like.
+        // Otherwise the word is a variable, a visibility or the like.
         let is_path = after.starts_with("::") || before.ends_with("use ");
         let continues = before.strip_suffix("::").is_some_and(|before| before.ends_with(is_word_part));
         let is_relative = matches!(word, "self" | "super");
@@ -58,14 +58,14 @@ pub(super) fn tree_at(code: &str, at: usize) -> Vec<Named> {
     found
 }
 
-/// Returns every identifier and keyword, with its place.
+/// Returns every identifier and keyword, with its position.
 pub(super) fn words(code: &str) -> impl Iterator<Item = (usize, &str)> {
     let starts =
         code.char_indices().filter(|&(at, char)| is_word_part(char) && !code[..at].ends_with(is_word_part));
     starts.map(|(at, _)| (at, first_word(&code[at..])))
 }
 
-/// Returns the place after the item, field or statement that begins at `at`.
+/// Returns the position after the item, field or statement that begins at `at`.
 pub(super) fn item_end(code: &str, at: usize) -> usize {
     let mut depth = 0_usize;
     for (offset, char) in code[at..].char_indices() {
