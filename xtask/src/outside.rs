@@ -32,7 +32,7 @@ pub(crate) type Prerequisite<'a> = (&'a str, &'a [&'a str]);
 const HARNESS: &str = "harness";
 
 /// The folders of [`DIR`] that have Python code.
-const PYTHON_DIRS: [&str; 4] = [HARNESS, "amqp", "bench", "kafka"];
+const PYTHON_DIRS: [&str; 5] = [HARNESS, "amqp", "bench", "kafka", "released"];
 
 /// The programs that the benchmark runs.
 const BENCH_PROGRAMS: [&str; 3] = ["skein-node", "skein", "amqp-load"];
