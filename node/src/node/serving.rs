@@ -40,12 +40,16 @@ impl ServiceDeps<'_> {
     ) -> HttpState {
         let Self { authenticator, slot, health, is_founding, owner } = self;
         let (handles, has_joined) = (Arc::clone(handles), owner.has_joined());
-        let mut service =
-            Service::with_auth(Arc::clone(&handles), config.service_limits, &config.auth, authenticator);
         let (measured, segment_bytes) = (log.clone(), config.base.log.segment_bytes);
         let log_size = move || measured.stats().segment_count as u64 * segment_bytes;
-        service.configure_placement(config.placement.clone(), Box::new(log_size));
-        let service = Arc::new(service);
+        let service = Arc::new(Service::with_placement(
+            Arc::clone(&handles),
+            config.service_limits,
+            &config.auth,
+            authenticator,
+            config.placement.clone(),
+            Box::new(log_size),
+        ));
         service.register_metrics(&metrics);
         let open_amqp = config.amqp.listen.filter(|_| config.amqp.guest == Guest::Anywhere);
         let listeners = [config.base.listen_grpc, config.base.listen_http].into_iter();

@@ -3,9 +3,9 @@
 use anyhow::{Result, ensure};
 use skein_cluster_tests::{cluster::Cluster, wait};
 use skein_proto::broker::{
-    BindRequest, CreateTopicRequest, DeleteQueueRequest, ListQueuesRequest, PurgeQueueRequest, QueueSettings,
-    Quota, Reason, ReceiveRequest, Retention, Role, SettleRequest, TokenNack, UpdateNamespaceRequest,
-    UpdateUserRequest,
+    BindRequest, CreateQueueRequest, CreateTopicRequest, DeleteQueueRequest, ListQueuesRequest,
+    PurgeQueueRequest, QueueBatch, QueueSettings, Quota, Reason, ReceiveRequest, Retention, Role,
+    SendRequest, SettleRequest, TokenNack, UpdateNamespaceRequest, UpdateUserRequest,
 };
 
 use crate::callers::{ANSWER_LIMIT, Caller, answer, permission, refused, run};
@@ -118,6 +118,15 @@ async fn stored_bytes_are_added_up_over_all_shards() {
                 let is_refused = async || refused(tenant.send(queue, "").await, Reason::QuotaExceeded);
                 wait::until("a refusal", ANSWER_LIMIT, is_refused).await?;
             }
+            // The quota comes before the check of the batches, which are empty here.
+            let colocated =
+                CreateQueueRequest { name: "e".into(), settings: None, colocated_with: "a".into() };
+            tenant.queues().create_queue(colocated).await?;
+            let also = vec![QueueBatch { queue: "e".into(), batch: None }];
+            let atomic = SendRequest { queue: "a".into(), also, ..Default::default() };
+            let is_refused =
+                async || refused(tenant.broker().send(atomic.clone()).await, Reason::QuotaExceeded);
+            wait::until("a refusal of an atomic publish", ANSWER_LIMIT, is_refused).await?;
             admin.send("q", "m").await?;
             tenant.queues().purge_queue(PurgeQueueRequest { name: "b".into() }).await?;
             wait::until("room", ANSWER_LIMIT, async || Ok(tenant.send("a", "m").await?)).await?;

@@ -27,21 +27,41 @@ const TARGETS: [(&str, &str); 23] = [
     ("tls", "tls"),
 ];
 
-/// Returns the filter with an added directive for each inner crate that one of its targets covers.
+/// The released targets of the service's modules that log and are now in another crate, and their present targets.
+const MOVED: [(&str, &str); 6] = [
+    ("skein_node_service::backup", "skein_node_service_native::backup"),
+    ("skein_node_service::publish::replies", "skein_node_service_amqp::publish::reply_relay"),
+    ("skein_node_service::publish::replies", "skein_node_service_writer::replies"),
+    ("skein_node_service::publish::shared", "skein_node_service_amqp::publish"),
+    ("skein_node_service::publish::topic", "skein_node_service_writer::topic"),
+    ("skein_node_service_admin::declarations", "skein_node_service_amqp::declarations"),
+];
+
+/// Returns the filter with an added directive for each inner crate or moved module that one of its targets covers.
 pub(super) fn with_inner_crates(filter: &str) -> String {
+    let filter = with_translated(filter, ("skein_node::", "skein_node_"), &TARGETS);
+    with_translated(&filter, ("", ""), &MOVED)
+}
+
+/// Adds directives for the targets of a table, whose two columns omit these prefixes.
+fn with_translated(filter: &str, (old_prefix, new_prefix): (&str, &str), table: &[(&str, &str)]) -> String {
     let mut directives = vec![filter.to_owned()];
     let mut released: Vec<_> = filter
         .split(',')
-        .filter_map(|directive| directive.trim().strip_prefix("skein_node::"))
+        .filter_map(|directive| directive.trim().strip_prefix(old_prefix))
         .map(|directive| directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len())))
         .collect();
     // Of two directives for one crate the later wins, so the more specific one comes last.
     released.sort_by_key(|(given, _)| given.len());
     for (given, rest) in released {
-        for (module, target) in TARGETS {
+        for (module, target) in table {
             // Targets match by prefix, so `listener` covers `listener::amqp`.
-            if let Some(below) = given.strip_prefix(module).or(module.starts_with(given).then_some("")) {
-                directives.push(format!("skein_node_{target}{below}{rest}"));
+            let Some(below) = given.strip_prefix(module).or(module.starts_with(given).then_some("")) else {
+                continue;
+            };
+            let target = format!("{new_prefix}{target}{below}");
+            if !target.starts_with(&format!("{old_prefix}{given}")) {
+                directives.push(format!("{target}{rest}"));
             }
         }
     }
@@ -62,6 +82,14 @@ mod tests {
             (
                 "skein_node::log=off,skein_node::lo=info",
                 ",skein_node_storage::log=info,skein_node_storage::log=off",
+            ),
+            (
+                "skein_node_service=debug,skein_node_service_admin=off",
+                ",skein_node_service_amqp::declarations=off",
+            ),
+            (
+                "skein_node::service::backup",
+                ",skein_node_service::backup,skein_node_service_base::backup,skein_node_service_native::backup",
             ),
             ("skein_node::listener", ",skein_node_amqp,skein_node_grpc,skein_node_http,skein_node_kafka"),
         ] {

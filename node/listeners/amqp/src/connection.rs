@@ -297,7 +297,7 @@ impl Connection {
 
     /// Blocks the connection if the node is short of disk or memory, and returns whether it has.
     fn block_if_short(&mut self) -> bool {
-        let Some(reason) = self.context.service.pressure() else { return false };
+        let Some(reason) = self.context.service.amqp().pressure() else { return false };
         self.blocked = Some(GaugeGuard::new(&self.shared.blocked));
         if self.context.client.capabilities.connection_blocked {
             self.send(Method::Blocked(connection::Blocked { reason: ShortString::truncated(reason) }));
@@ -350,7 +350,7 @@ impl Connection {
             if self.has_published && !self.channels.has_capacity() {
                 self.block_if_short();
             }
-        } else if self.context.service.pressure().is_none() {
+        } else if self.context.service.amqp().pressure().is_none() {
             self.blocked = None;
             if self.context.client.capabilities.connection_blocked {
                 self.send(Method::Unblocked(connection::Unblocked {}));
@@ -375,7 +375,7 @@ impl Connection {
                 Step::Release => {
                     self.channels.abort();
                     let ChannelContext { service, request, .. } = self.context.clone();
-                    let release = async move { service.close_connection(&request).await };
+                    let release = async move { service.amqp().close_connection(&request).await };
                     self.events
                         .push(time::timeout(RELEASE_WAIT_MAX, release).map(|_| Event::Released).boxed());
                 }

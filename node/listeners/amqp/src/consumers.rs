@@ -199,13 +199,15 @@ impl Consumers {
         let queue = get.queue.as_str();
         let (service, request) = (Arc::clone(&self.context.service), Arc::clone(&self.context.request));
         // Begun before the poll, so that no publish slips between the two.
-        let mut publishes = pin!(maybe_done(service.wait_for_publishes(&request, queue)));
+        let mut publishes = pin!(maybe_done(service.amqp().wait_for_publishes(&request, queue)));
         let _ = futures::poll!(publishes.as_mut());
         let mut id = self.poll_queue(queue).await?;
         if self.streams.get(id).is_none_or(|getter| getter.backlog_count() == 0) {
             publishes.as_mut().await;
             let sources = mem::take(&mut self.streams.sources);
-            if service.await_dead_letters(&request, sources).await || publishes.take_output() == Some(true) {
+            if service.amqp().await_dead_letters(&request, sources).await
+                || publishes.take_output() == Some(true)
+            {
                 id = self.poll_queue(queue).await?;
             }
         }
@@ -372,7 +374,8 @@ impl Consumers {
         let mut id = self.streams.add(terms.clone());
         let mut failure = self.run_until(id, Consumer::is_answered).await?;
         let is_of_other_kind = |Failure { error, terms, .. }: &Failure| {
-            let is_stream = self.context.service.is_stream(&self.context.request, &terms.subscribe.queue);
+            let is_stream =
+                self.context.service.amqp().is_stream(&self.context.request, &terms.subscribe.queue);
             error.reason() == Some(Reason::Partitioned) || (is_stream && terms.as_stream.is_none())
         };
         if failure.as_ref().is_some_and(is_of_other_kind) {
@@ -386,9 +389,9 @@ impl Consumers {
             return Err(refusal(&error, &self.context, Subject::Queue(queue)));
         }
         if let Some(consumer) = self.streams.get_mut(id) {
-            let of_queue = || service.consumer_timeout(request, queue);
+            let of_queue = || service.amqp().consumer_timeout(request, queue);
             consumer.terms.timeout = terms.timeout.or_else(of_queue).or(client.consumer_timeout);
-            consumer.counts_deliveries = service.is_quorum_queue(request, queue);
+            consumer.counts_deliveries = service.amqp().is_quorum_queue(request, queue);
             // Only now, so that a client without permission learns nothing about the queue.
             arguments::check_stream(consumer, self.context.vhost())?;
             if let Some(options) = &mut consumer.terms.as_stream {

@@ -55,7 +55,7 @@ pub(super) struct Capabilities {
 impl ChannelContext {
     /// Shows its connection in the list of connections, until the result is dropped.
     pub(super) fn add_to_list(&self, is_tls: bool) -> ListedConnection {
-        let listed = self.service.add_to_list(&self.request, ClientProtocol::Amqp, is_tls);
+        let listed = self.service.list_connection(&self.request, ClientProtocol::Amqp, is_tls);
         let Client { name, product, .. } = &*self.client;
         listed.set_client_name(if name.is_empty() { product } else { name });
         listed

@@ -45,7 +45,7 @@ impl Declarations {
     /// Waits briefly for other channels' in-flight publishes to a queue. Applications publish without confirms on one
     /// channel and count or purge on another, which works with RabbitMQ.
     pub(super) async fn wait_for_publishes(&self, queue: &str) {
-        Box::pin(self.context.service.wait_for_publishes(&self.context.request, queue)).await;
+        Box::pin(self.context.service.amqp().wait_for_publishes(&self.context.request, queue)).await;
     }
 
     pub(super) async fn exchange(&self, method: exchange::AMQPMethod) -> Answer {
@@ -110,7 +110,7 @@ impl Declarations {
             self.must_be_possible("exchange", &name)?;
         }
         let request = node::DeclareTopicRequest { name: name.clone(), declaration };
-        let declared = self.context.service.declare_topic(&self.context.request, request).await;
+        let declared = self.context.service.amqp().declare_topic(&self.context.request, request).await;
         declared.map(drop).map_err(|error| self.refusal(&error, Subject::Exchange(&name)))
     }
 
@@ -120,7 +120,7 @@ impl Declarations {
             return Ok(());
         }
         let request = node::RemoveTopicRequest { name: name.clone(), if_unused: delete.if_unused };
-        let removed = self.context.service.remove_topic(&self.context.request, request).await;
+        let removed = self.context.service.amqp().remove_topic(&self.context.request, request).await;
         removed.map(drop).map_err(|error| self.refusal(&error, Subject::Exchange(&name)))
     }
 
@@ -129,7 +129,7 @@ impl Declarations {
         let name = stripped(&declare.queue);
         if name.starts_with(DIRECT_REPLY_TO) {
             self.must_be_possible("queue", &name)?;
-            if name != DIRECT_REPLY_TO && !service.is_reply_address_alive(caller, &name).await {
+            if name != DIRECT_REPLY_TO && !service.amqp().is_reply_address_alive(caller, &name).await {
                 return Err(self.not_found("queue", &name));
             }
             return Ok(queue::DeclareOk {
@@ -149,7 +149,7 @@ impl Declarations {
         });
         self.wait_for_publishes(&name).await;
         let request = node::DeclareQueueRequest { name: name.clone(), declaration };
-        let declared = service.declare_queue(caller, request).await;
+        let declared = service.amqp().declare_queue(caller, request).await;
         let declared = declared.map_err(|error| self.refusal(&error, Subject::Queue(&name)))?;
         Ok(queue::DeclareOk {
             queue: ShortString::truncated(declared.name),
@@ -162,7 +162,7 @@ impl Declarations {
         self.must_be_possible("queue", name)?;
         self.wait_for_publishes(name).await;
         let request = node::DiscardReadyRequest { queue: name.to_owned() };
-        match self.context.service.discard_ready(&self.context.request, request).await {
+        match self.context.service.amqp().discard_ready(&self.context.request, request).await {
             Ok(discarded) => Ok(count(discarded.discarded_messages)),
             Err(error) => Err(self.refusal(&error, Subject::Queue(name))),
         }
@@ -179,7 +179,7 @@ impl Declarations {
             if_unused: delete.if_unused,
             if_empty: delete.if_empty,
         };
-        match self.context.service.remove_queue(&self.context.request, request).await {
+        match self.context.service.amqp().remove_queue(&self.context.request, request).await {
             Ok(removed) => Ok(count(removed.ready_messages)),
             Err(error) => Err(self.refusal(&error, Subject::Queue(&name))),
         }
@@ -210,7 +210,7 @@ impl Declarations {
         self.must_be_possible("exchange", &binding.source)?;
         self.must_be_possible(if binding.to_topic { "exchange" } else { "queue" }, &binding.destination)?;
         let request = node::DeclareBindingRequest { binding: Some(binding.clone()) };
-        let declared = self.context.service.declare_binding(&self.context.request, request).await;
+        let declared = self.context.service.amqp().declare_binding(&self.context.request, request).await;
         declared.map(drop).map_err(|error| self.refusal(&error, subject_of(&error, &binding)))
     }
 
@@ -219,7 +219,7 @@ impl Declarations {
             return Ok(());
         }
         let request = node::RemoveBindingRequest { binding: Some(binding.clone()) };
-        let removed = self.context.service.remove_binding(&self.context.request, request).await;
+        let removed = self.context.service.amqp().remove_binding(&self.context.request, request).await;
         removed.map(drop).map_err(|error| self.refusal(&error, subject_of(&error, &binding)))
     }
 

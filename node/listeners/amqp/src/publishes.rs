@@ -287,7 +287,7 @@ impl Confirms {
 }
 
 fn publisher<'a>(slot: &'a mut Option<Box<Publisher>>, context: &ChannelContext) -> &'a mut Publisher {
-    slot.get_or_insert_with(|| Box::new(context.service.publisher(&context.request)))
+    slot.get_or_insert_with(|| Box::new(context.service.amqp().publisher(&context.request)))
 }
 
 /// Checks a message's sender properties, appends it to the buffer, and returns its CC and BCC keys.

@@ -26,7 +26,7 @@ impl DirectReplies {
         } else if self.consumer.is_some() {
             return Err(Exception::new(Code::PreconditionFailed, "reply consumer already set"));
         }
-        let mailbox = self.context.service.open_reply_mailbox(&self.context.request);
+        let mailbox = self.context.service.amqp().open_reply_mailbox(&self.context.request);
         self.context.set_reply_address(Some(Bytes::copy_from_slice(mailbox.address().as_bytes())));
         self.consumer = Some((tag.to_owned(), mailbox));
         Ok(())

@@ -56,10 +56,10 @@ pub(super) struct NamespacesService(pub ServiceSlot);
 /// Certificates for nodes that join.
 pub(super) struct EnrollmentService(pub ServiceSlot);
 
-/// Implements a gRPC service whose unary methods each call the method of the same name in the service layer.
+/// Implements a gRPC service whose unary methods each call the method of the same name on `native()` or `amqp()`.
 macro_rules! unary_calls {
     (
-        $trait:ident for $type:ident {
+        $trait:ident for $type:ident by $service:ident {
             $($method:ident($request:ident) -> $response:ident;)*
         }
         $($other:tt)*
@@ -78,7 +78,7 @@ macro_rules! unary_calls {
                     mut request: Request<node::$request>,
                 ) -> Result<Response<node::$response>, Status> {
                     let context = context_of(&mut request)?;
-                    Ok(Response::new(slot.service()?.$method(&context, request.into_inner()).await?))
+                    Ok(Response::new(slot.service()?.$service().$method(&context, request.into_inner()).await?))
                 }
                 serve(&self.0, request)
             })*
@@ -91,7 +91,7 @@ macro_rules! unary_calls {
 pub(super) use unary_calls;
 
 unary_calls! {
-    Queues for QueuesService {
+    Queues for QueuesService by native {
         create_queue(CreateQueueRequest) -> CreateQueueResponse;
         update_queue(UpdateQueueRequest) -> UpdateQueueResponse;
         delete_queue(DeleteQueueRequest) -> DeleteQueueResponse;
@@ -108,7 +108,7 @@ unary_calls! {
 }
 
 unary_calls! {
-    Declarations for DeclarationsService {
+    Declarations for DeclarationsService by amqp {
         declare_queue(DeclareQueueRequest) -> DeclareQueueResponse;
         remove_queue(RemoveQueueRequest) -> RemoveQueueResponse;
         discard_ready(DiscardReadyRequest) -> DiscardReadyResponse;
@@ -124,7 +124,7 @@ unary_calls! {
 }
 
 unary_calls! {
-    KafkaGroups for KafkaGroupsService {
+    KafkaGroups for KafkaGroupsService by native {
         list_kafka_groups(ListKafkaGroupsRequest) -> ListKafkaGroupsResponse;
         get_kafka_group(GetKafkaGroupRequest) -> GetKafkaGroupResponse;
         delete_kafka_group(DeleteKafkaGroupRequest) -> DeleteKafkaGroupResponse;
@@ -132,13 +132,13 @@ unary_calls! {
 }
 
 unary_calls! {
-    DeadLetters for DeadLettersService {
+    DeadLetters for DeadLettersService by native {
         redrive(RedriveCall) -> RedriveResult;
     }
 }
 
 unary_calls! {
-    Topics for TopicsService {
+    Topics for TopicsService by native {
         create_topic(CreateTopicRequest) -> CreateTopicResponse;
         update_topic(UpdateTopicRequest) -> UpdateTopicResponse;
         delete_topic(DeleteTopicRequest) -> DeleteTopicResponse;
@@ -150,7 +150,7 @@ unary_calls! {
 }
 
 unary_calls! {
-    Cluster for ClusterService {
+    Cluster for ClusterService by native {
         add_node(AddNodeRequest) -> AddNodeResponse;
         join_node(JoinNodeRequest) -> JoinNodeResponse;
         remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
@@ -170,8 +170,8 @@ unary_calls! {
     ) -> Result<Response<node::GetClusterResponse>, Status> {
         let (service, context) = (self.0.service()?, context_of(&mut request)?);
         let answer = match asked_node(&request)? {
-            Some(node) => service.get_cluster_from(&context, node).await,
-            None => service.get_cluster(&context, request.into_inner()).await,
+            Some(node) => service.native().get_cluster_from(&context, node).await,
+            None => service.native().get_cluster(&context, request.into_inner()).await,
         };
         Ok(Response::new(answer?))
     }
@@ -181,18 +181,18 @@ unary_calls! {
         mut request: Request<node::WatchClusterRequest>,
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
         let context = context_of(&mut request)?;
-        Ok(status::stream(self.0.service()?.watch_cluster(&context, request.into_inner()).await?))
+        Ok(status::stream(self.0.service()?.native().watch_cluster(&context, request.into_inner()).await?))
     }
 }
 
 unary_calls! {
-    Health for HealthService {
+    Health for HealthService by native {
         get_health(GetHealthRequest) -> GetHealthResponse;
     }
 }
 
 unary_calls! {
-    Access for AccessService {
+    Access for AccessService by native {
         who_am_i(WhoAmIRequest) -> WhoAmIResponse;
         get_security(GetSecurityRequest) -> GetSecurityResponse;
         require_authentication(RequireAuthenticationRequest) -> RequireAuthenticationResponse;
@@ -213,34 +213,34 @@ unary_calls! {
 }
 
 unary_calls! {
-    Passwords for AccessService {
+    Passwords for AccessService by native {
         rotate_password(RotatePasswordRequest) -> RotatePasswordResponse;
     }
 }
 
 unary_calls! {
-    Labels for AccessService {
+    Labels for AccessService by native {
         get_labels(GetLabelsRequest) -> GetLabelsResponse;
         set_labels(SetLabelsRequest) -> SetLabelsResponse;
     }
 }
 
 unary_calls! {
-    Acls for AccessService {
+    Acls for AccessService by native {
         list_acls(ListAclsRequest) -> ListAclsResponse;
         change_acls(ChangeAclsRequest) -> ChangeAclsResponse;
     }
 }
 
 unary_calls! {
-    JwtSubjects for JwtSubjectsService {
+    JwtSubjects for JwtSubjectsService by native {
         get_jwt_subjects(GetJwtSubjectsRequest) -> GetJwtSubjectsResponse;
         set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse;
     }
 }
 
 unary_calls! {
-    Invitations for InvitationsService {
+    Invitations for InvitationsService by native {
         invite_node(InviteNodeRequest) -> AddNodeResponse;
         renew_invitation(RenewInvitationRequest) -> AddNodeResponse;
         list_invitations(ListInvitationsRequest) -> ListInvitationsResponse;
@@ -248,14 +248,14 @@ unary_calls! {
 }
 
 unary_calls! {
-    Namespaces for NamespacesService {
+    Namespaces for NamespacesService by native {
         set_default_queue_type(SetDefaultQueueTypeRequest) -> SetDefaultQueueTypeResponse;
         list_default_queue_types(ListDefaultQueueTypesRequest) -> ListDefaultQueueTypesResponse;
     }
 }
 
 unary_calls! {
-    Enrollment for EnrollmentService {
+    Enrollment for EnrollmentService by native {
         enroll_node(EnrollNodeRequest) -> EnrollNodeResponse;
     }
 }

@@ -11,7 +11,7 @@ use super::{admin::unary_calls, request::context_of, status};
 pub(super) struct BackupsService(pub ServiceSlot);
 
 unary_calls! {
-    Backups for BackupsService {
+    Backups for BackupsService by native {
         prepare_backup(PrepareBackupRequest) -> PrepareBackupResponse;
         begin_restore(BeginRestoreRequest) -> BeginRestoreResponse;
         restore_piece(RestorePieceRequest) -> RestorePieceResponse;
@@ -26,6 +26,6 @@ unary_calls! {
         mut request: Request<node::ReadShardRequest>,
     ) -> Result<Response<Self::ReadShardStream>, Status> {
         let context = context_of(&mut request)?;
-        Ok(status::stream(self.0.service()?.read_shard(&context, request.into_inner()).await?))
+        Ok(status::stream(self.0.service()?.native().read_shard(&context, request.into_inner()).await?))
     }
 }

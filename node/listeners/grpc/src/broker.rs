@@ -41,7 +41,8 @@ impl Broker for BrokerService {
         else {
             return Err(wrong_first_message("a publish stream begins with open; send PublishOpen first"));
         };
-        let responses = failure.after(self.0.service()?.publish(&context, open, batches, failover).await?);
+        let responses =
+            failure.after(self.0.service()?.native().publish(&context, open, batches, failover).await?);
         Ok(status::stream(if may_be_library {
             responses.map_err(status::forgotten_as_gap).boxed()
         } else {
@@ -60,13 +61,13 @@ impl Broker for BrokerService {
         else {
             return Err(wrong_first_message("a consume stream begins with subscribe; send Subscribe first"));
         };
-        let responses = self.0.service()?.consume(&context, subscribe, requests, failover).await?;
+        let responses = self.0.service()?.native().consume(&context, subscribe, requests, failover).await?;
         Ok(deliveries(body, failure.after(responses)))
     }
 
     async fn send(&self, mut request: Request<SendRequest>) -> Result<Response<SendResponse>, Status> {
         let context = context_of(&mut request)?;
-        Ok(Response::new(self.0.service()?.send(&context, request.into_inner()).await?))
+        Ok(Response::new(self.0.service()?.native().send(&context, request.into_inner()).await?))
     }
 
     async fn receive(
@@ -74,7 +75,7 @@ impl Broker for BrokerService {
         mut request: Request<ReceiveRequest>,
     ) -> Result<Response<ReceiveResponse>, Status> {
         let (context, body) = (context_of(&mut request)?, BodySlot::of(&request));
-        let received = self.0.service()?.receive(&context, request.into_inner()).await?;
+        let received = self.0.service()?.native().receive(&context, request.into_inner()).await?;
         let Some(body) = body else { return Ok(Response::new(received.response)) };
         body.fill(stream::iter([Ok(received)]).boxed());
         Ok(Response::new(ReceiveResponse::default()))
@@ -82,7 +83,7 @@ impl Broker for BrokerService {
 
     async fn settle(&self, mut request: Request<SettleRequest>) -> Result<Response<SettleResponse>, Status> {
         let context = context_of(&mut request)?;
-        Ok(Response::new(self.0.service()?.settle(&context, request.into_inner()).await?))
+        Ok(Response::new(self.0.service()?.native().settle(&context, request.into_inner()).await?))
     }
 
     async fn browse(
@@ -90,7 +91,7 @@ impl Broker for BrokerService {
         mut request: Request<BrowseRequest>,
     ) -> Result<Response<Self::BrowseStream>, Status> {
         let (context, body) = (context_of(&mut request)?, BodySlot::of(&request));
-        Ok(deliveries(body, self.0.service()?.browse(&context, request.into_inner()).await?))
+        Ok(deliveries(body, self.0.service()?.native().browse(&context, request.into_inner()).await?))
     }
 }
 

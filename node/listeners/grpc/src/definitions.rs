@@ -23,6 +23,6 @@ impl Definitions for DefinitionsService {
             Error::new(ErrorKind::InvalidArgument, Reason::InvalidSetting, message)
         };
         let changes = request.into_inner().map_err(unreadable).boxed();
-        Ok(Response::new(self.0.service()?.check_changes(&context, changes).await?))
+        Ok(Response::new(self.0.service()?.native().check_changes(&context, changes).await?))
     }
 }

@@ -31,7 +31,7 @@ impl Listing {
     pub fn note_call(&self, service: &Service, context: &mut RequestContext, headers: &HeaderMap) {
         context.stats = Some(Arc::clone(&self.stats));
         let listed = self.listed.get_or_init(|| {
-            let listed = service.add_to_list(context, self.protocol, self.is_tls);
+            let listed = service.list_connection(context, self.protocol, self.is_tls);
             if let Some(agent) = headers.get(USER_AGENT) {
                 listed.set_client_name(&String::from_utf8_lossy(agent.as_bytes()));
             }

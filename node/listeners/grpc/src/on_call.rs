@@ -14,7 +14,7 @@ use super::{admin::unary_calls, delivery_body::BodySlot, request::context_of};
 pub(super) struct OnCallService(pub ServiceSlot);
 
 unary_calls! {
-    Connections for OnCallService {
+    Connections for OnCallService by native {
         list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse;
         list_channels(ListChannelsRequest) -> ListChannelsResponse;
     }
@@ -24,33 +24,33 @@ unary_calls! {
         mut request: Request<node::CloseConnectionRequest>,
     ) -> Result<Response<node::CloseConnectionResponse>, Status> {
         let context = context_of(&mut request)?;
-        Ok(Response::new(self.0.service()?.disconnect_client(&context, request.into_inner()).await?))
+        Ok(Response::new(self.0.service()?.native().disconnect_client(&context, request.into_inner()).await?))
     }
 }
 
 unary_calls! {
-    Backlogs for OnCallService {
+    Backlogs for OnCallService by native {
         list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse;
         reset_kafka_group(ResetKafkaGroupRequest) -> ResetKafkaGroupResponse;
     }
 }
 
 unary_calls! {
-    OpenTransactions for OnCallService {
+    OpenTransactions for OnCallService by native {
         list_open_transactions(ListOpenTransactionsRequest) -> ListOpenTransactionsResponse;
         abort_transaction(AbortTransactionRequest) -> AbortTransactionResponse;
     }
 }
 
 unary_calls! {
-    History for OnCallService {
+    History for OnCallService by native {
         get_history(GetHistoryRequest) -> GetHistoryResponse;
         list_events(ListEventsRequest) -> ListEventsResponse;
     }
 }
 
 unary_calls! {
-    Placement for OnCallService {
+    Placement for OnCallService by native {
         get_placement(GetPlacementRequest) -> GetPlacementResponse;
         set_shard_count(SetShardCountRequest) -> SetShardCountResponse;
         pause_planner(PausePlannerRequest) -> PausePlannerResponse;
@@ -66,7 +66,7 @@ impl Search for OnCallService {
         mut request: Request<node::SearchMessagesRequest>,
     ) -> Result<Response<node::SearchMessagesResponse>, Status> {
         let (context, body) = (context_of(&mut request)?, BodySlot::of(&request));
-        let found = self.0.service()?.search_messages(&context, request.into_inner()).await?;
+        let found = self.0.service()?.native().search_messages(&context, request.into_inner()).await?;
         let Some(body) = body else { return Ok(Response::new(found.response)) };
         body.fill(stream::iter([Ok(found)]).boxed());
         Ok(Response::new(node::SearchMessagesResponse::default()))

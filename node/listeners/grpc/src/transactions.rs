@@ -10,7 +10,7 @@ use super::{admin::unary_calls, request::context_of};
 pub(super) struct TransactionsService(pub ServiceSlot);
 
 unary_calls! {
-    Transactions for TransactionsService {
+    Transactions for TransactionsService by native {
         commit(CommitRequest) -> CommitResponse;
     }
 }

@@ -67,24 +67,26 @@ impl Call<'_> {
         let (response, charge): (Bytes, _) = match route.action {
             Action::Browse => {
                 share.grow(RESPONSE_BYTES_MAX)?;
-                let page = browse_page::read(&service, &context, BrowsePageRequest::decode(request)?).await?;
+                let page = browse_page::read(service.native(), &context, BrowsePageRequest::decode(request)?)
+                    .await?;
                 return api
                     .budget
                     .convert(page.bytes(), move || Ok(to_json::text(&messages::write_page(page)).into()))
                     .await;
             }
             Action::Redrive => {
-                let result = service.redrive(&context, RedriveCall::decode(request)?).await?;
+                let result = service.native().redrive(&context, RedriveCall::decode(request)?).await?;
                 (progress_of(result)?.encode_to_vec().into(), Charge::default())
             }
             // Not through gRPC, so that the messages count against the delivery budget until they are written.
             Action::Receive => {
-                let receiving = service.receive(&context, ReceiveRequest::decode(request)?);
+                let receiving = service.native().receive(&context, ReceiveRequest::decode(request)?);
                 let Charged { response, charge } = Box::pin(receiving).await?;
                 (response.encode_to_vec().into(), charge)
             }
             Action::Search => {
-                let searching = service.search_messages(&context, SearchMessagesRequest::decode(request)?);
+                let searching =
+                    service.native().search_messages(&context, SearchMessagesRequest::decode(request)?);
                 let Charged { response, charge } = searching.await?;
                 (response.encode_to_vec().into(), charge)
             }

@@ -124,8 +124,11 @@ async fn list(call: &Call<'_>) -> Result<Vec<Acl>, Refusal> {
     call.service.kafka().refresh_topics().await;
     let mut acls = Vec::new();
     loop {
-        let page =
-            call.service.list_acls(call.context, ListAclsRequest { after: acls.last().cloned() }).await?;
+        let page = call
+            .service
+            .native()
+            .list_acls(call.context, ListAclsRequest { after: acls.last().cloned() })
+            .await?;
         call.charge(page.acls.len(), page.acls.iter().map(|acl| acl.user.len() + acl.name.len()).sum()).await;
         acls.extend(page.acls);
         if !page.more {
@@ -136,7 +139,7 @@ async fn list(call: &Call<'_>) -> Result<Vec<Acl>, Refusal> {
 
 async fn change(call: &Call<'_>, add: Vec<Acl>, remove: Vec<Acl>) -> Result<(), Refusal> {
     let request = ChangeAclsRequest { add, remove };
-    retry_while_unavailable(|| call.service.change_acls(call.context, request.clone())).await?;
+    retry_while_unavailable(|| call.service.native().change_acls(call.context, request.clone())).await?;
     Ok(())
 }
 

@@ -96,7 +96,7 @@ impl<'a> Connection<'a> {
     ) -> Self {
         let (backlog, hurry) = (Semaphore::new(SMALL_BYTES_MAX), watch::Sender::new(false));
         let elements = Semaphore::new(ELEMENTS_MAX);
-        let (listed, named) = (service.add_to_list(context, ClientProtocol::Kafka, is_tls), Once::new());
+        let (listed, named) = (service.list_connection(context, ClientProtocol::Kafka, is_tls), Once::new());
         Self {
             service,
             context,

@@ -44,7 +44,7 @@ use skein_proto::{
 use tokio::sync::Mutex;
 
 pub use self::convert::{checked_acl, describe_user};
-pub(crate) use self::refusals::refused_name;
+pub use self::refusals::refused_name;
 use self::{reconciler::AccessReconciler, writer::AccessWriter};
 
 /// The most users in one page of the list.

@@ -38,7 +38,7 @@ impl CatalogWriter {
     }
 
     #[boxed]
-    pub(crate) async fn propose(&self, command: &CatalogCommand) -> Result<CatalogOutcome, Error> {
+    pub async fn propose(&self, command: &CatalogCommand) -> Result<CatalogOutcome, Error> {
         let outcome = self.handles.groups.catalog().propose(ProposedCommand::catalog(command)).await;
         match outcome.map_err(errors::from_propose)? {
             CommandOutcome::Catalog(CatalogOutcome::Restore(_)) => Err(errors::restore_in_progress()),
@@ -107,7 +107,7 @@ impl CatalogWriter {
 
     /// Waits until the leader of a deleted queue's shard has closed it.
     #[boxed]
-    pub(crate) async fn wait_closed(&self, queue: &QueueRef) {
+    pub async fn wait_closed(&self, queue: &QueueRef) {
         loop {
             match (self.shards.leader_of(queue.shard), self.handles.groups.get(queue.shard)) {
                 (Some(leader), Some(group)) if leader == self.handles.node => {

@@ -373,7 +373,7 @@ impl GroupAdmin {
 }
 
 /// Checks a change of a group in a dry run. Only the queue's shard knows which groups there are.
-pub(crate) fn try_change(
+pub fn try_change(
     scratch: &ScratchCatalog,
     queue: &str,
     group: &str,

@@ -11,8 +11,7 @@ pub mod catalog_writer;
 mod client_connections;
 mod cluster;
 mod cluster_view;
-mod declarations;
-mod dry_run;
+pub mod dry_run;
 mod enrollment;
 mod every_node;
 mod group_waits;
@@ -27,7 +26,6 @@ mod nodes;
 mod open_transactions;
 mod overview;
 mod placement;
-pub(crate) mod policies;
 pub(crate) mod queues;
 mod scratch_catalog;
 mod security;
@@ -35,14 +33,11 @@ mod shard_topology;
 mod tls_files;
 pub(crate) mod topics;
 
-pub(crate) use self::scratch_catalog::ScratchCatalog;
 pub use self::{
-    access::{AccessAdmin, checked_acl, configure_group, describe_user},
+    access::{AccessAdmin, checked_acl, configure_group, describe_user, refused_name},
     backlogs::BacklogAdmin,
     client_connections::{ConnectionAdmin, ListedConnection},
     cluster::ClusterAdmin,
-    declarations::{DeadLetterSources, QueueDeclarations, route_of_refused},
-    dry_run::DryRuns,
     enrollment::EnrollmentAdmin,
     groups::GroupAdmin,
     health::HealthAdmin,
@@ -53,8 +48,8 @@ pub use self::{
     open_transactions::TransactionAdmin,
     overview::OverviewAdmin,
     placement::{LogSize, PlacementAdmin},
-    policies::PolicyAdmin,
-    queues::QueueAdmin,
+    queues::{QueueAdmin, known_parts},
+    scratch_catalog::ScratchCatalog,
     security::SecurityAdmin,
-    topics::TopicAdmin,
+    topics::{TopicAdmin, declaration as topic_declaration, topology},
 };

@@ -75,8 +75,11 @@ impl PlacementAdmin {
         }
     }
 
-    pub fn configure(&mut self, config: PlacementConfig, log_size: LogSize) {
+    /// Sets the node's zone, the planner's settings, and how the log is measured.
+    #[must_use]
+    pub fn configured(mut self, config: PlacementConfig, log_size: LogSize) -> Self {
         (self.reporter.config, self.reporter.log_size) = (config, Some(log_size));
+        self
     }
 
     pub fn register_metrics(&self, metrics: &Metrics) {

@@ -285,7 +285,7 @@ impl QueueAdmin {
 }
 
 /// Returns the queue of this name, or its partitions; empty if there is none.
-pub(crate) fn known_parts(resolver: &Resolver, name: &str) -> Vec<QueueRef> {
+pub fn known_parts(resolver: &Resolver, name: &str) -> Vec<QueueRef> {
     let names = match resolver.known_partitions(name) {
         Some(count) => (0..count).map(|partition| partitions::name(name, partition)).collect(),
         None => vec![name.to_owned()],

@@ -7,7 +7,7 @@ use skein_node_service_base::{Error, ErrorKind, NodeHandles, errors, resolver::R
 use skein_proto::ids::ShardId;
 
 /// Stands in for the catalog's Raft group: it applies commands at once, and for nobody else to see.
-pub(crate) struct ScratchCatalog {
+pub struct ScratchCatalog {
     pub catalog: Catalog,
     pub shard_count: u32,
     entry: EntryMeta,
@@ -15,7 +15,7 @@ pub(crate) struct ScratchCatalog {
 
 impl ScratchCatalog {
     /// Copies the catalog, with every change that was confirmed before the call.
-    pub(crate) async fn copy(handles: &NodeHandles) -> Result<Self, Error> {
+    pub async fn copy(handles: &NodeHandles) -> Result<Self, Error> {
         let resolver = Resolver::new(handles);
         if !resolver.catch_up_catalog().await {
             return Err(errors::no_leader(ShardId::CATALOG));
@@ -29,7 +29,7 @@ impl ScratchCatalog {
     }
 
     /// Fails where proposing the command would.
-    pub(crate) fn apply(&mut self, command: CatalogCommand) -> Result<CatalogOutcome, Error> {
+    pub fn apply(&mut self, command: CatalogCommand) -> Result<CatalogOutcome, Error> {
         let (needed, cluster) =
             (ProposedCommand::catalog(&command).cluster_level_needed(), self.catalog.feature_level());
         if needed > cluster {

@@ -1,18 +1,15 @@
 //! Creates, changes and binds topics.
 
 pub(crate) mod changes;
-pub(crate) mod declarations;
-mod listing;
-mod rules;
+pub mod declaration;
+pub mod topology;
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::sync::Arc;
 
 use skein_node_core::broker::{Catalog, CatalogCommand, Topic};
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
-    Error, NodeHandles, RequestContext,
-    catch_up::SharedCatchUp,
-    errors, filter,
+    Error, NodeHandles, RequestContext, errors, filter,
     guard::Rights,
     resolver::{self, Resolver},
     response_size,
@@ -26,6 +23,7 @@ use skein_proto::node::{
     UpdateTopicResponse,
 };
 
+use self::topology::TopologyWriter;
 use super::catalog_writer::CatalogWriter;
 
 /// The default and the largest number of topics in one page of a list.
@@ -41,21 +39,18 @@ pub struct TopicAdmin {
     resolver: Resolver,
     router: Router,
     catalog: CatalogWriter,
-    catch_ups: SharedCatchUp,
-    /// The newest revision of the catalog for which this node has waited until the others had it.
-    propagated: AtomicU64,
+    topology: Arc<TopologyWriter>,
 }
 
 impl TopicAdmin {
-    pub fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+    pub fn new(handles: &Arc<NodeHandles>, router: &Router, topology: &Arc<TopologyWriter>) -> Self {
         let (resolver, catalog) = (Resolver::new(handles), CatalogWriter::new(handles));
         Self {
             handles: Arc::clone(handles),
             resolver,
             router: router.clone(),
             catalog,
-            catch_ups: SharedCatchUp::new(handles),
-            propagated: AtomicU64::new(0),
+            topology: Arc::clone(topology),
         }
     }
 
@@ -173,7 +168,7 @@ impl TopicAdmin {
     async fn store_if_implicit(&self, name: &str) -> Result<(), Error> {
         if let Some(command) = self.resolver.with_catalog(|catalog| changes::storing_implicit(catalog, name))
         {
-            self.propose(&command).await?;
+            self.topology.propose(&command).await?;
         }
         Ok(())
     }
@@ -233,7 +228,7 @@ impl TopicAdmin {
             None => catalog.topic_declaration(name).map(|implicit| TopicInfo {
                 name: name.to_owned(),
                 shard_id: entry_shard(name, self.handles.shard_count).get(),
-                declaration: Some(rules::describe(implicit)),
+                declaration: Some(declaration::describe(implicit)),
                 ..TopicInfo::default()
             }),
         });
@@ -255,7 +250,7 @@ impl TopicAdmin {
             shard_id: entry_shard(&topic.name, self.handles.shard_count).get(),
             declaration: catalog
                 .is_declared_topic(topic.id)
-                .then(|| rules::describe(catalog.declaration_of(topic))),
+                .then(|| declaration::describe(catalog.declaration_of(topic))),
         }
     }
 }

@@ -26,12 +26,12 @@ use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{
     ChangeQueuesRequest, ChangeQueuesResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
 };
+use skein_node_service_admin::{ScratchCatalog, known_parts};
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, arguments, errors,
     feature_levels::{require_declarations, require_level},
     health::Health,
-    policy_matcher,
-    policy_matcher::Matcher,
+    policy_matcher::{self, Matcher},
     replicas,
     resolver::{self, QueueRef, Resolver},
     retry,
@@ -40,25 +40,23 @@ use skein_node_service_base::{
 use skein_proto::{
     arguments::REJECT_PUBLISH_DLX,
     features::FeatureLevel,
-    names,
-    names::RESERVED_PREFIX,
+    names::{self, DEFAULT_GROUP, RESERVED_PREFIX},
     node::{
         DeclareQueueRequest, DeclareQueueResponse, DiscardReadyRequest, DiscardReadyResponse, Policy,
-        QueueDeclaration as Declaration, Reason, RemoveQueueRequest, RemoveQueueResponse,
+        QueueDeclaration as Declaration, Reason, RemoveQueueRequest, RemoveQueueResponse, Subscribe,
     },
 };
 
+pub use self::dead_letter_sources::DeadLetterSources;
 use self::{
     catalog_calls::CatalogCalls,
     exclusive::ExclusiveQueues,
     shard_calls::{ShardCalls, request},
 };
-pub use self::{dead_letter_sources::DeadLetterSources, effective::route_of_refused};
 pub(crate) use self::{
-    effective::with_policy,
+    effective::{route_of_refused, with_policy},
     queue_arguments::{check_policy_value, type_of},
 };
-use super::{ScratchCatalog, queues::known_parts};
 
 /// The calls on declared queues.
 pub struct QueueDeclarations {
@@ -85,7 +83,7 @@ impl QueueDeclarations {
     }
 
     /// Creates a queue unless an equivalent one exists, or only describes it.
-    pub async fn declare(
+    pub(crate) async fn declare(
         &self,
         context: &RequestContext,
         DeclareQueueRequest { name, declaration }: DeclareQueueRequest,
@@ -109,7 +107,7 @@ impl QueueDeclarations {
     }
 
     /// Makes a declaration in a dry run.
-    pub(crate) fn dry_run(
+    pub fn dry_run(
         &self,
         scratch: &mut ScratchCatalog,
         context: &RequestContext,
@@ -141,7 +139,7 @@ impl QueueDeclarations {
     }
 
     /// Deletes the queue that has the name when the call begins, and never a later one.
-    pub async fn remove(
+    pub(crate) async fn remove(
         &self,
         context: &RequestContext,
         RemoveQueueRequest { name, if_unused, if_empty }: RemoveQueueRequest,
@@ -171,7 +169,7 @@ impl QueueDeclarations {
     }
 
     /// Discards the ready messages that the queue has when the call begins, and never later ones.
-    pub async fn discard_ready(
+    pub(crate) async fn discard_ready(
         &self,
         context: &RequestContext,
         DiscardReadyRequest { queue: name }: DiscardReadyRequest,
@@ -192,14 +190,18 @@ impl QueueDeclarations {
 
     /// Waits briefly until these queues have moved their dead letters. Returns whether any may have had some.
     #[boxed]
-    pub async fn await_dead_letters(&self, context: &RequestContext, sources: DeadLetterSources) -> bool {
+    pub(crate) async fn await_dead_letters(
+        &self,
+        context: &RequestContext,
+        sources: DeadLetterSources,
+    ) -> bool {
         let queues = sources.resolve(&self.resolver, &context.namespace);
         future::join_all(queues.iter().map(|queue| self.shards.await_dead_letters(context, queue))).await;
         !queues.is_empty()
     }
 
     /// Refuses a queue that is exclusive to another connection, according to this node's catalog.
-    pub(crate) fn check_owner(&self, context: &RequestContext, name: &str) -> Result<(), Error> {
+    pub fn check_owner(&self, context: &RequestContext, name: &str) -> Result<(), Error> {
         let catalog = self.handles.groups.catalog().replica();
         let settings =
             catalog.with_catalog(|catalog| catalog.queue(name).map(|queue| Arc::clone(&queue.settings)));
@@ -208,7 +210,7 @@ impl QueueDeclarations {
 
     /// Deletes the exclusive queues of a connection that is closing.
     #[boxed]
-    pub async fn release(&self, context: &RequestContext) {
+    pub(crate) async fn release(&self, context: &RequestContext) {
         self.exclusive.release(context).await;
     }
 
@@ -359,6 +361,17 @@ impl QueueDeclarations {
         self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.is_needed(name))
     }
 
+    /// Refuses a consumer that the declaration of its queue does not allow.
+    pub async fn check_consumer(&self, context: &RequestContext, subscribe: &Subscribe) -> Result<(), Error> {
+        self.refuse_locked(context, &subscribe.queue).await?;
+        // An AMQP consumer whose node has learned of the stream only now. It must not create a group.
+        if subscribe.counts_prefetched && subscribe.group == DEFAULT_GROUP && self.is_stream(&subscribe.queue)
+        {
+            return Err(errors::invalid_setting("a stream has no default group; name another"));
+        }
+        Ok(())
+    }
+
     /// Refuses a queue, given by its qualified name, that is exclusive to another connection.
     pub async fn refuse_locked(&self, context: &RequestContext, queue: &str) -> Result<(), Error> {
         let is_known = self
@@ -375,7 +388,7 @@ impl QueueDeclarations {
     }
 
     /// Refuses a reserved name only by a catalog that has caught up.
-    pub async fn refuse_reserved(&self, qualified: &str) -> Result<(), Error> {
+    pub(crate) async fn refuse_reserved(&self, qualified: &str) -> Result<(), Error> {
         let check = |catalog: &Catalog| check_not_reserved(catalog, qualified);
         if !names::local(qualified).starts_with(RESERVED_PREFIX) || self.resolver.with_catalog(check).is_ok()
         {
@@ -385,21 +398,21 @@ impl QueueDeclarations {
         self.resolver.with_catalog(check)
     }
 
-    pub fn consumer_timeout(&self, queue: &str) -> Option<Duration> {
+    pub(crate) fn consumer_timeout(&self, queue: &str) -> Option<Duration> {
         effective::consumer_timeout(&self.declaration_of(queue)?)
     }
 
     /// Returns the policy that applies to the declared queue of this qualified name.
-    pub fn policy_of(&self, queue: &str) -> Option<Policy> {
+    pub(crate) fn policy_of(&self, queue: &str) -> Option<Policy> {
         let queue_type = self.type_of(queue)?;
         Matcher::beside(&self.handles.groups, queue).of_queue(queue, queue_type).map(policy_matcher::to_wire)
     }
 
-    pub fn is_stream(&self, queue: &str) -> bool {
+    pub(crate) fn is_stream(&self, queue: &str) -> bool {
         self.resolver.known_queue(queue).is_some_and(|queue| queue.settings.is_stream())
     }
 
-    pub fn type_of(&self, queue: &str) -> Option<QueueType> {
+    pub(crate) fn type_of(&self, queue: &str) -> Option<QueueType> {
         Some(type_of(&arguments::decode(&self.declaration_of(queue)?.arguments)))
     }
 
@@ -456,7 +469,7 @@ impl ExistingQueue {
 }
 
 /// Refuses to create a queue with a reserved name. One that exists may be declared again.
-pub(crate) fn check_not_reserved(catalog: &Catalog, qualified: &str) -> Result<(), Error> {
+pub fn check_not_reserved(catalog: &Catalog, qualified: &str) -> Result<(), Error> {
     let name = names::local(qualified);
     if name.starts_with(RESERVED_PREFIX) && catalog.queue(qualified).is_none() {
         return Err(errors::reserved(format!(

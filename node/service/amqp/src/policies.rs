@@ -8,11 +8,11 @@ use skein_node_core::broker::{
     AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, Policy, TopologyCommand, TopologyOutcome,
 };
 use skein_node_env::tasks::boxed;
+use skein_node_service_admin::{ScratchCatalog, catalog_writer::CatalogWriter, refused_name};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, arguments, errors,
     feature_levels::{require_declarations, require_level},
-    policy_matcher::check_room,
-    policy_matcher::to_wire,
+    policy_matcher::{check_room, to_wire},
     regex, replicas,
     resolver::Resolver,
     retry,
@@ -30,7 +30,7 @@ use skein_proto::{
 use tokio::time;
 
 use self::reconciler::PolicyReconciler;
-use super::{ScratchCatalog, access, catalog_writer::CatalogWriter, declarations::check_policy_value};
+use super::declarations::check_policy_value;
 
 /// The valid targets of a policy.
 const KINDS: [&str; 6] = ["all", "queues", "classic_queues", "quorum_queues", "streams", "exchanges"];
@@ -95,7 +95,7 @@ impl PolicyAdmin {
     }
 
     /// Lists the policies of the caller's namespace, by their local names. Without a leader, they may be stale.
-    pub async fn list(
+    pub(crate) async fn list(
         &self,
         context: &RequestContext,
         _: ListPoliciesRequest,
@@ -126,13 +126,13 @@ impl PolicyAdmin {
     }
 }
 
-pub(crate) fn try_set(scratch: &mut ScratchCatalog, request: &SetPolicyRequest) -> Result<(), Error> {
+pub fn try_set(scratch: &mut ScratchCatalog, request: &SetPolicyRequest) -> Result<(), Error> {
     let (name, command) = setting(request)?;
     check_replicas(&scratch.catalog, request)?;
     changed(&scratch.apply(CatalogCommand::Topology(command))?, name).map(drop)
 }
 
-pub(crate) fn try_delete(scratch: &mut ScratchCatalog, request: &DeletePolicyRequest) -> Result<(), Error> {
+pub fn try_delete(scratch: &mut ScratchCatalog, request: &DeletePolicyRequest) -> Result<(), Error> {
     changed(&scratch.apply(CatalogCommand::Topology(deletion(request)))?, &request.name).map(drop)
 }
 
@@ -168,7 +168,7 @@ fn changed(outcome: &CatalogOutcome, name: &str) -> Result<bool, Error> {
             Err(Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, message))
         }
         CatalogOutcome::Topology(TopologyOutcome::NamespaceNotFound) => {
-            Err(access::refused_name(&AccessOutcome::NamespaceNotFound, name))
+            Err(refused_name(&AccessOutcome::NamespaceNotFound, name))
         }
         outcome => unreachable!("a change of policies came out as {outcome:?}"),
     }

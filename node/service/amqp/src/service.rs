@@ -1,19 +1,140 @@
-//! The calls of `Declarations` that need more than a rule of the guard: reserved names, and exclusive queues.
+//! The calls of AMQP's clients. Each passes the guard, and then goes to the part that serves it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use skein_node_core::broker::QueueType;
-use skein_node_env::tasks::boxed;
-use skein_node_service_base::{Error, RequestContext, errors, guard::Localize as _};
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_service_base::{
+    Charged, Error, NodeHandles, RequestContext, Requests, Responses, errors,
+    guard::{Guard, Localize as _},
+    health::Pauses,
+    quota::Quotas,
+    router::Router,
+    shards::LocalShards,
+};
+use skein_node_service_reader::{ConsumeService, StreamOptions};
+use skein_node_service_writer::{PublishService, Replies, ReplyMailbox};
 use skein_proto::{
+    ids::ShardId,
     names::{self, RESERVED_PREFIX},
     node,
 };
 
-use crate::{DeadLetterSources, Service};
+use crate::{
+    DeadLetterSources, PolicyAdmin, Publisher, QueueDeclarations, TopicDeclarations, publish::SharedProducers,
+};
 
-impl Service {
+/// The calls of one node for AMQP, and for the declarations and policies that other protocols offer too. Its parts are
+/// private, so that no listener gets around the guard.
+pub struct AmqpService {
+    handles: Arc<NodeHandles>,
+    guard: Arc<Guard>,
+    producers: Arc<SharedProducers>,
+    replies: Arc<Replies>,
+    consuming: ConsumeService,
+    declarations: Arc<QueueDeclarations>,
+    topics: Arc<TopicDeclarations>,
+    policies: Arc<PolicyAdmin>,
+}
+
+/// The parts that an [`AmqpService`] shares with the rest of the service. None of them passes the guard.
+pub struct AmqpDeps<'a> {
+    pub handles: &'a Arc<NodeHandles>,
+    pub router: &'a Router,
+    pub quotas: &'a Arc<Quotas>,
+    pub publishing: &'a PublishService,
+    pub consuming: &'a ConsumeService,
+    pub declarations: &'a Arc<QueueDeclarations>,
+    pub topics: &'a Arc<TopicDeclarations>,
+    pub policies: &'a Arc<PolicyAdmin>,
+}
+
+impl AmqpService {
+    pub fn new(guard: &Arc<Guard>, deps: &AmqpDeps<'_>) -> Self {
+        Self {
+            handles: Arc::clone(deps.handles),
+            guard: Arc::clone(guard),
+            producers: Arc::new(SharedProducers::new(
+                deps.handles,
+                deps.router,
+                deps.quotas,
+                deps.publishing,
+            )),
+            replies: Arc::clone(deps.publishing.replies()),
+            consuming: deps.consuming.clone(),
+            declarations: Arc::clone(deps.declarations),
+            topics: Arc::clone(deps.topics),
+            policies: Arc::clone(deps.policies),
+        }
+    }
+
+    /// Returns a publisher for a client. Its rights are checked for each topic, and again whenever they change.
+    #[must_use]
+    pub fn publisher(&self, context: &Arc<RequestContext>) -> Publisher {
+        Publisher::new(&self.producers, &self.guard, context)
+    }
+
+    /// Waits briefly for the messages that this node's publishers have under way to a queue, and returns whether there
+    /// were any. Applications that publish without confirms expect to find a message at once, by any channel.
+    pub async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
+        self.producers.wait_for_publishes(context, queue).await
+    }
+
+    /// Returns a new address for direct replies to a client, in its namespace.
+    #[must_use]
+    pub fn open_reply_mailbox(&self, context: &RequestContext) -> ReplyMailbox {
+        self.replies.open(&context.namespace)
+    }
+
+    /// Whether a requester receives the replies to this address, as far as its node can be asked.
+    #[boxed]
+    pub async fn is_reply_address_alive(&self, context: &RequestContext, name: &str) -> bool {
+        self.replies.is_alive(&context.namespace, name).await
+    }
+
+    /// Deletes the queues that are exclusive to a connection.
+    #[boxed]
+    pub async fn close_connection(&self, context: &RequestContext) {
+        self.declarations.release(context).await;
+    }
+
+    /// Joins a consumer group. This node carries the stream across leader changes.
+    #[boxed]
+    pub(crate) async fn consume(
+        &self,
+        context: &RequestContext,
+        mut subscribe: node::Subscribe,
+        requests: Requests<node::ConsumeRequest>,
+    ) -> Result<Responses<Charged<node::ConsumeResponse>>, Error> {
+        let mut call = self.guard.open(context, "Consume", &mut subscribe).await?;
+        if let Err(refused) = self.declarations.check_consumer(context, &subscribe).await {
+            return call.responses(Err(refused));
+        }
+        let requests = call.requests(requests);
+        call.responses(self.consuming.consume_across_leaders(context, subscribe, requests).await)
+    }
+
+    /// Like [`Self::consume`], for a consumer that reads a retained queue by itself.
+    #[boxed]
+    pub(crate) async fn consume_stream(
+        &self,
+        context: &RequestContext,
+        mut subscribe: node::Subscribe,
+        options: StreamOptions,
+        requests: Requests<node::ConsumeRequest>,
+    ) -> Result<Responses<Charged<node::ConsumeResponse>>, Error> {
+        // It needs the permission to browse, and none for a group.
+        let mut browse = node::BrowseRequest { queue: subscribe.queue.clone(), ..Default::default() };
+        let call = self.guard.open(context, "Consume", &mut browse).await?;
+        (subscribe.queue, subscribe.group) = (browse.queue, String::new());
+        let opening = async {
+            self.declarations.refuse_locked(context, &subscribe.queue).await?;
+            self.consuming.consume_stream(context, subscribe, options, requests).await
+        };
+        call.responses(opening.await)
+    }
+
     /// Serves a [`node::DeclareQueueRequest`].
     ///
     /// # Errors
@@ -152,8 +273,71 @@ impl Service {
     }
 }
 
-/// Facts about a queue for which the caller has passed the guard.
-impl Service {
+/// Defines the unary calls that need only their rule of the guard.
+macro_rules! unary_calls {
+    ($($name:ident($request:ident) -> $response:ident = $part:ident.$call:ident;)*) => {
+        impl AmqpService {$(
+            #[doc = concat!("Serves a [`node::", stringify!($request), "`].")]
+            ///
+            /// # Errors
+            /// See [`Error`].
+            #[boxed]
+            pub async fn $name(
+                &self,
+                context: &RequestContext,
+                request: node::$request,
+            ) -> Result<node::$response, Error> {
+                let call = stringify!($request).trim_end_matches("Request");
+                let serve = |request| self.$part.$call(context, request);
+                self.guard.unary(context, call, request, serve).await
+            }
+        )*}
+    };
+}
+
+unary_calls! {
+    remove_queue(RemoveQueueRequest) -> RemoveQueueResponse = declarations.remove;
+    discard_ready(DiscardReadyRequest) -> DiscardReadyResponse = declarations.discard_ready;
+    set_policy(SetPolicyRequest) -> SetPolicyResponse = policies.set;
+    delete_policy(DeletePolicyRequest) -> DeletePolicyResponse = policies.delete;
+    list_policies(ListPoliciesRequest) -> ListPoliciesResponse = policies.list;
+}
+
+/// Facts about the node, and about a queue for which the caller has passed the guard.
+impl AmqpService {
+    /// Returns how many partitions a queue has, as far as this node knows; `None` if it has none. For a listener whose
+    /// consumer was refused with `PARTITIONED`.
+    pub fn partition_count(&self, context: &RequestContext, queue: &str) -> Option<u32> {
+        self.consuming.partition_count(context, queue)
+    }
+
+    /// Returns why publishes wait now, if they do.
+    #[must_use]
+    pub fn pressure(&self) -> Option<&'static str> {
+        let admission = &self.handles.admission;
+        if self.is_short_of_disk() {
+            Some("low on disk")
+        } else if admission.in_flight_bytes() >= admission.budget_bytes() as usize {
+            Some("low on memory")
+        } else {
+            self.producers.pressure()
+        }
+    }
+
+    /// Whether a shard's leader, or half of the reachable nodes, is below the disk watermark.
+    fn is_short_of_disk(&self) -> bool {
+        let mut low = self.handles.sightings.current().low_on_disk.clone();
+        low.extend(self.handles.disk.current().is_low.then_some(self.handles.node));
+        if low.is_empty() {
+            return false;
+        }
+        let shards = LocalShards::new(&self.handles);
+        let mut leaders = (1..=self.handles.groups.formed_shard_count())
+            .filter_map(|shard| shards.leader_of(ShardId::new(shard)));
+        2 * low.len() >= Pauses::new(&self.handles).present().len()
+            || leaders.any(|leader| low.contains(&leader))
+    }
+
     /// Returns how long a consumer may hold a message of a queue, if an argument or a policy says so.
     #[must_use]
     pub fn consumer_timeout(&self, context: &RequestContext, queue: &str) -> Option<Duration> {
@@ -161,7 +345,6 @@ impl Service {
     }
 
     /// Waits briefly for the dead letters that the caller has caused. Returns whether there may have been any.
-    #[doc(hidden)]
     pub async fn await_dead_letters(&self, context: &RequestContext, sources: DeadLetterSources) -> bool {
         self.declarations.await_dead_letters(context, sources).await
     }

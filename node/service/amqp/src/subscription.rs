@@ -14,6 +14,7 @@ use std::{
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use skein_node_core::offsets::{OffsetRange, OffsetSet};
 use skein_node_service_base::{Charged, Error, RequestContext, Responses};
+pub use skein_node_service_reader::StreamOptions;
 use skein_proto::{
     ids::Offset,
     limits::{CREDIT_MESSAGES_MAX, RESUME_RANGES_MAX, SETTLE_RANGES_MAX},
@@ -26,8 +27,7 @@ use tokio::time::Instant;
 
 pub use self::backlog::{Backlog, History, offsets_of};
 use self::mailbox::Mailbox;
-pub use crate::consume::StreamOptions;
-use crate::{FailoverBy, Service};
+use crate::AmqpService;
 
 /// The leader may run ahead of the socket by about this many bytes, within the bounds on messages. That covers a round
 /// trip at full speed, and is all that a slow reader keeps from others.
@@ -139,7 +139,7 @@ pub struct Subscription {
 impl Subscription {
     /// Begins to subscribe, for at most `allowance` messages. The first response tells whether that has worked.
     pub fn open(
-        service: &Arc<Service>,
+        service: &Arc<AmqpService>,
         context: &Arc<RequestContext>,
         source: Source,
         mut subscribe: Subscribe,
@@ -154,7 +154,7 @@ impl Subscription {
         let opening = async move {
             match as_stream {
                 Some(options) => service.consume_stream(&request, subscribe, options, requests).await,
-                None => service.consume(&request, subscribe, requests, FailoverBy::Node).await,
+                None => service.consume(&request, subscribe, requests).await,
             }
         };
         let subscription = Self {

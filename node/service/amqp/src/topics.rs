@@ -1,18 +1,27 @@
 //! Declares and removes topics and bindings. The calls are idempotent, and are retried across changes of leader.
 
-use std::{sync::atomic::Ordering, time::Duration};
+mod listing;
+mod rules;
 
-use skein_node_core::broker::{
-    AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, TopicDeclaration, TopologyCommand,
-    TopologyOutcome,
-};
+use std::{sync::Arc, time::Duration};
+
+use skein_node_core::broker::{Catalog, TopicDeclaration, TopologyCommand};
 use skein_node_env::tasks::boxed;
+use skein_node_service_admin::{
+    ScratchCatalog,
+    topic_declaration::check_equivalent,
+    topology::{self, TopologyWriter},
+};
 use skein_node_service_base::{
-    Error, RequestContext, arguments, errors,
+    Error, NodeHandles, RequestContext, arguments,
+    catch_up::SharedCatchUp,
+    errors,
     feature_levels::{require_declarations, require_level},
     forwarding::Call,
     guard::Rights,
+    resolver::Resolver,
     retry,
+    router::Router,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -26,14 +35,30 @@ use skein_proto::{
     routing::CONSISTENT_HASH,
 };
 
-use super::{TopicAdmin, listing, rules};
-use crate::{ScratchCatalog, access};
-
 /// How long a listing waits for a leader of the catalog: longer than a failover takes, and less than the
 /// command line waits for one node.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
-impl TopicAdmin {
+/// The calls on declared topics and bindings.
+pub struct TopicDeclarations {
+    handles: Arc<NodeHandles>,
+    resolver: Resolver,
+    router: Router,
+    topology: Arc<TopologyWriter>,
+    catch_ups: SharedCatchUp,
+}
+
+impl TopicDeclarations {
+    pub fn new(handles: &Arc<NodeHandles>, router: &Router, topology: &Arc<TopologyWriter>) -> Self {
+        Self {
+            handles: Arc::clone(handles),
+            resolver: Resolver::new(handles),
+            router: router.clone(),
+            topology: Arc::clone(topology),
+            catch_ups: SharedCatchUp::new(handles),
+        }
+    }
+
     /// Declares a topic, or checks that it exists.
     #[boxed]
     pub async fn declare(
@@ -100,7 +125,7 @@ impl TopicAdmin {
 
     /// Lists one page of declared bindings.
     #[boxed]
-    pub async fn list_bindings(
+    pub(crate) async fn list_bindings(
         &self,
         context: &RequestContext,
         request: ListBindingsRequest,
@@ -152,7 +177,7 @@ impl TopicAdmin {
             if self.is_no_op(command).await? {
                 return Ok(respond(false));
             }
-            let propose = |_| async { self.propose(command).await.map(respond) };
+            let propose = |_| async { self.topology.propose(command).await.map(respond) };
             let response = self.router.on_catalog(context, request.clone(), propose).await?;
             // The leader waits for this node only for a while, and the client may publish here next.
             if self.no_op_result(command) != Some(Ok(false)) {
@@ -174,31 +199,13 @@ impl TopicAdmin {
             return Ok(false);
         }
         // The change may be that of a concurrent call, or of an attempt whose leader has died.
-        self.propagate().await;
+        self.topology.propagate().await;
         Ok(true)
     }
 
     /// Returns the answer to a command that would change nothing in the catalog as this node has it.
     fn no_op_result(&self, command: &TopologyCommand) -> Option<Result<bool, Error>> {
         self.resolver.with_catalog(|catalog| answer_without_change(catalog, command))
-    }
-
-    /// Returns whether the command has changed anything. This node leads the catalog.
-    #[boxed]
-    pub(super) async fn propose(&self, command: &TopologyCommand) -> Result<bool, Error> {
-        let changed =
-            applied(command, self.catalog.propose(&CatalogCommand::Topology(command.clone())).await?)?;
-        self.propagate().await;
-        Ok(changed)
-    }
-
-    /// Waits for a while until every reachable node has this node's catalog, unless that was done for this revision.
-    async fn propagate(&self) {
-        let revision = self.handles.groups.catalog().replica().with_catalog(Catalog::revision);
-        if self.propagated.load(Ordering::Relaxed) < revision {
-            self.catalog.propagate().await;
-            self.propagated.fetch_max(revision, Ordering::Relaxed);
-        }
     }
 
     async fn catch_up(&self) -> Result<(), Error> {
@@ -213,7 +220,7 @@ impl TopicAdmin {
     }
 }
 
-pub(crate) fn try_declare(
+pub fn try_declare(
     scratch: &mut ScratchCatalog,
     DeclareTopicRequest { name, declaration }: DeclareTopicRequest,
 ) -> Result<(), Error> {
@@ -226,75 +233,39 @@ pub(crate) fn try_declare(
     }
 }
 
-pub(crate) fn try_bind(scratch: &mut ScratchCatalog, request: &DeclareBindingRequest) -> Result<(), Error> {
+pub fn try_bind(scratch: &mut ScratchCatalog, request: &DeclareBindingRequest) -> Result<(), Error> {
     try_command(scratch, &TopologyCommand::DeclareBinding(rules::binding(request.binding.as_ref())?))
 }
 
-pub(crate) fn try_unbind(scratch: &mut ScratchCatalog, request: &RemoveBindingRequest) -> Result<(), Error> {
+pub fn try_unbind(scratch: &mut ScratchCatalog, request: &RemoveBindingRequest) -> Result<(), Error> {
     try_command(scratch, &TopologyCommand::RemoveBinding(rules::binding(request.binding.as_ref())?))
 }
 
-pub(super) fn try_command(scratch: &mut ScratchCatalog, command: &TopologyCommand) -> Result<(), Error> {
+fn try_command(scratch: &mut ScratchCatalog, command: &TopologyCommand) -> Result<(), Error> {
     match answer_without_change(&scratch.catalog, command) {
         Some(answer) => answer.map(drop),
-        None => applied(command, scratch.apply(CatalogCommand::Topology(command.clone()))?).map(drop),
+        None => topology::try_command(scratch, command),
     }
 }
 
 /// Returns the answer to a command that need not be proposed, since it is refused or changes nothing.
 fn answer_without_change(catalog: &Catalog, command: &TopologyCommand) -> Option<Result<bool, Error>> {
     if let Some(outcome) = catalog.outcome_without_change(command) {
-        return Some(answer(command, outcome));
+        return Some(topology::answer(command, outcome));
     }
     let TopologyCommand::DeclareBinding(binding) = command else { return None };
     rules::check_for_source(binding, catalog.topic_declaration(&binding.source)?).err().map(Err)
 }
 
-fn applied(command: &TopologyCommand, outcome: CatalogOutcome) -> Result<bool, Error> {
-    match outcome {
-        CatalogOutcome::Topology(outcome) => answer(command, outcome),
-        outcome => unreachable!("a declaration came out as {outcome:?}"),
-    }
-}
-
 /// Checks that a topic exists, and is equivalent to the declaration, which only a reserved name comes with.
 fn check_existing(catalog: &Catalog, name: &str, received: Option<&TopicDeclaration>) -> Result<(), Error> {
     match (catalog.topic_declaration(name), received) {
-        (Some(current), Some(received)) => rules::check_equivalent(name, received, current),
+        (Some(current), Some(received)) => check_equivalent(name, received, current),
         (Some(_), None) => Ok(()),
-        (None, None) => Err(rules::no_exchange(name)),
+        (None, None) => Err(topology::no_exchange(name)),
         (None, Some(_)) => {
             let name = names::local(name);
             Err(rules::reserved(format!("exchange name '{name}' contains reserved prefix 'amq.*'")))
         }
     }
-}
-
-/// Returns whether a command has changed anything, or why it was refused.
-fn answer(command: &TopologyCommand, outcome: TopologyOutcome) -> Result<bool, Error> {
-    use TopologyCommand::{DeclareBinding, DeclareTopic, RemoveTopic};
-    Err(match (outcome, command) {
-        (TopologyOutcome::Changed, _) => return Ok(true),
-        (TopologyOutcome::Unchanged, _) => return Ok(false),
-        (TopologyOutcome::TopicExists(current), DeclareTopic { name, declaration }) => {
-            return rules::check_equivalent(name, declaration, &current).map(|()| false);
-        }
-        (TopologyOutcome::TopicInUse, RemoveTopic { name, .. }) => rules::in_use(name),
-        (TopologyOutcome::SourceNotFound, DeclareBinding(binding)) => rules::no_exchange(&binding.source),
-        (TopologyOutcome::DestinationNotFound, DeclareBinding(binding)) if binding.to_topic => {
-            rules::no_exchange(&binding.destination)
-        }
-        (TopologyOutcome::DestinationNotFound, DeclareBinding(binding)) => {
-            rules::no_queue(&binding.destination)
-        }
-        (TopologyOutcome::IsPartition { of }, DeclareTopic { name, .. }) => errors::is_a_partition(name, &of),
-        (TopologyOutcome::IsPartition { of }, DeclareBinding(binding)) => {
-            errors::is_a_partition(&binding.destination, &of)
-        }
-        (TopologyOutcome::NamespaceNotFound, DeclareTopic { name, .. }) => {
-            access::refused_name(&AccessOutcome::NamespaceNotFound, name)
-        }
-        (TopologyOutcome::TooMany(limit), _) => rules::too_many(limit),
-        (outcome, _) => unreachable!("a declaration came out as {outcome:?}"),
-    })
 }

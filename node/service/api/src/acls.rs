@@ -9,8 +9,8 @@ use crate::Service;
 
 #[doc(hidden)]
 impl Service {
-    /// Says why [`Self::change_acls`] would not add an ACL. The answer shows which users exist.
+    /// Says why `ChangeAcls` would not add an ACL. The answer shows which users exist.
     pub fn check_new_acl(&self, context: &RequestContext, acl: node::Acl) -> Result<(), &'static str> {
-        Acls::check_new(&checked_acl(acl)?, &context.namespace, &self.guard.access())
+        Acls::check_new(&checked_acl(acl)?, &context.namespace, &self.parts.guard.access())
     }
 }

@@ -8,7 +8,7 @@ use crate::Service;
 impl Service {
     /// Logs the login of a request to an API that keeps no track of connections, unless it repeats a recent one.
     pub fn audit_login(&self, api: &'static str, context: &RequestContext) {
-        self.guard.audit().login_to(api, context);
+        self.parts.guard.audit().login_to(api, context);
     }
 
     /// Logs that a caller has read the definitions of a namespace, or else of all.
@@ -24,6 +24,6 @@ impl Service {
         change: String,
         making: impl Future<Output = Result<A, Error>>,
     ) -> Result<A, Error> {
-        self.guard.audited(context, call, change, making).await
+        self.parts.guard.audited(context, call, change, making).await
     }
 }

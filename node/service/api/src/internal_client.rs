@@ -12,6 +12,7 @@ use skein_node_service_base::{
     filter::{self, Filter},
     resolver::Resolver,
 };
+use skein_node_service_writer::PublishService;
 use skein_node_shard::{
     DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError,
     dead_letters::{RouteOutcome, RoutedLetters},
@@ -22,7 +23,7 @@ use skein_proto::{
 };
 
 use self::dead_letter_route::RouteFollower;
-use super::{PublishService, Service};
+use super::Service;
 
 /// The most messages on their way to partitions at once.
 const SENDS_MAX: usize = 32;
@@ -33,8 +34,8 @@ impl InternalClient for Service {
         queue: String,
         letters: DeadLetterBatch,
     ) -> BoxFuture<'static, Result<(), InternalClientError>> {
-        let publishing = self.publishing.clone();
-        let is_partitioned = Resolver::new(&self.handles).known_partitions(&queue).is_some();
+        let publishing = self.parts.publishing.clone();
+        let is_partitioned = Resolver::new(&self.parts.handles).known_partitions(&queue).is_some();
         async move {
             let sent = if is_partitioned {
                 send_to_partitions(&publishing, &queue, &letters).await
@@ -53,7 +54,7 @@ impl InternalClient for Service {
         &self,
         letters: RoutedLetters,
     ) -> BoxFuture<'static, Result<Vec<RouteOutcome>, InternalClientError>> {
-        RouteFollower { handles: Arc::clone(&self.handles), publishing: self.publishing.clone() }
+        RouteFollower { handles: Arc::clone(&self.parts.handles), publishing: self.parts.publishing.clone() }
             .follow(letters)
             .boxed()
     }
@@ -65,11 +66,12 @@ impl InternalClient for Service {
     }
 
     fn is_needed(&self, queue: &str) -> bool {
-        self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.is_needed(queue))
+        self.parts.handles.groups.catalog().replica().with_catalog(|catalog| catalog.is_needed(queue))
     }
 
     fn delete(&self, name: String, queue: QueueId) -> BoxFuture<'static, Result<(), InternalClientError>> {
-        let (queues, request) = (self.queues.clone(), DeleteQueueRequest { name, queue_id: queue.get() });
+        let (queues, request) =
+            (self.parts.queues.clone(), DeleteQueueRequest { name, queue_id: queue.get() });
         async move {
             let deleted = queues.delete(&RequestContext::internal(), request).await;
             deleted.map(drop).map_err(|error| InternalClientError(error.to_string()))

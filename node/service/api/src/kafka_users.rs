@@ -41,7 +41,7 @@ impl Service {
     /// Refuses a caller without the role admin, before a request with many changes is looked at.
     #[boxed]
     pub async fn require_admin(&self, context: &RequestContext, call: &'static str) -> Result<(), Error> {
-        self.guard.require(context, call, Requirement::Role(Role::Admin)).await
+        self.parts.guard.require(context, call, Requirement::Role(Role::Admin)).await
     }
 
     /// Sets or removes one credential.
@@ -76,8 +76,8 @@ impl Service {
         call: &'static str,
         command: &AccessCommand,
     ) -> Result<(), Error> {
-        let serve = |_| self.access.change_kafka_user(context, command);
-        self.guard.unary(context, call, ChangeUser(format!("{command:?}")), serve).await
+        let serve = |_| self.parts.access.change_kafka_user(context, command);
+        self.parts.guard.unary(context, call, ChangeUser(format!("{command:?}")), serve).await
     }
 
     async fn read_users<T>(
@@ -92,8 +92,8 @@ impl Service {
             DEFAULT_NAMESPACE => Requirement::Cluster(action, Role::Admin),
             _ => Requirement::Role(Role::Admin),
         };
-        self.guard.require(context, call, need).await?;
-        let access = self.access.read(context).await?;
+        self.parts.guard.require(context, call, need).await?;
+        let access = self.parts.access.read(context).await?;
         Ok(access.users().filter_map(|user| Some((user.name.clone(), read(user)?))).collect())
     }
 }

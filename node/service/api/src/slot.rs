@@ -3,7 +3,10 @@
 use std::sync::{Arc, OnceLock};
 
 use skein_node_config::AuthConfig;
+use skein_node_env::tasks;
+use skein_node_peer::forward::{ForwardHandler, IncomingCall};
 use skein_node_service_base::{Error, NodeHandles, errors};
+use skein_node_service_native::serve_forwarded;
 
 use super::{Service, ServiceLimits};
 
@@ -25,7 +28,7 @@ impl ServiceSlot {
     #[must_use]
     pub fn requires_authentication(&self) -> bool {
         self.is_authentication_required
-            || self.service.get().is_some_and(|service| service.guard.requires_authentication())
+            || self.service.get().is_some_and(|service| service.parts.guard.requires_authentication())
     }
 
     /// Opens the node to clients, with the default limits.
@@ -64,5 +67,14 @@ impl ServiceSlot {
     /// While the node is starting.
     pub fn shared(&self) -> Result<Arc<Service>, Error> {
         self.service.get().cloned().ok_or_else(errors::starting)
+    }
+}
+
+impl ForwardHandler for ServiceSlot {
+    fn serve(&self, call: IncomingCall) {
+        let slot = self.clone();
+        tasks::spawn(
+            async move { serve_forwarded(slot.service().map(|service| &*service.parts), call).await },
+        );
     }
 }

@@ -17,11 +17,11 @@ use tokio::task::coop::cooperative;
 const IDLE_CAPACITY_MAX: usize = 64;
 
 /// The end that adds requests, for one task. Dropping it ends the [`Outcomes`] after the last one.
-pub(super) struct InFlight<F: Future>(Arc<Mutex<State<F>>>);
+pub struct InFlight<F: Future>(Arc<Mutex<State<F>>>);
 
 /// The end that takes outcomes, in the order of their requests. Only the oldest future is polled, so each must only
 /// wait for work that is driven elsewhere.
-pub(super) struct Outcomes<F: Future>(Arc<Mutex<State<F>>>);
+pub struct Outcomes<F: Future>(Arc<Mutex<State<F>>>);
 
 struct State<F: Future> {
     requests: VecDeque<MaybeDone<F>>,
@@ -32,7 +32,7 @@ struct State<F: Future> {
     writer: Option<Waker>,
 }
 
-pub(super) fn channel<F: Future>(requests_max: usize) -> (InFlight<F>, Outcomes<F>) {
+pub fn channel<F: Future>(requests_max: usize) -> (InFlight<F>, Outcomes<F>) {
     let state =
         State { requests: VecDeque::new(), requests_max, is_closed: false, reader: None, writer: None };
     let state = Arc::new(Mutex::new(state));
@@ -41,23 +41,23 @@ pub(super) fn channel<F: Future>(requests_max: usize) -> (InFlight<F>, Outcomes<
 
 impl<F: Future + Unpin> InFlight<F> {
     /// Waits for capacity for one request. Returns false if the reader of the outcomes is gone.
-    pub(super) async fn wait_for_capacity(&self) -> bool {
+    pub async fn wait_for_capacity(&self) -> bool {
         // A stream that always finds requests must still let other tasks run.
         cooperative(poll_fn(|cx| self.poll_until(cx, |state| !state.is_full()))).await
     }
 
     /// Waits until nobody takes outcomes any more.
-    pub(super) async fn closed(&self) {
+    pub async fn closed(&self) {
         poll_fn(|cx| self.poll_until(cx, |_| false)).await;
     }
 
     /// Adds a request, for which the caller has waited for [capacity](Self::wait_for_capacity).
-    pub(super) fn push(&self, request: F) {
+    pub fn push(&self, request: F) {
         self.add(MaybeDone::Future(request));
     }
 
     /// Adds a final outcome, regardless of capacity.
-    pub(super) fn end_with(self, outcome: F::Output) {
+    pub fn end_with(self, outcome: F::Output) {
         self.add(MaybeDone::Done(outcome));
     }
 
@@ -85,7 +85,7 @@ impl<F: Future + Unpin> InFlight<F> {
 
 impl<F: Future + Unpin> Outcomes<F> {
     /// Takes the oldest request's outcome; `None` if no more will come. The task is also woken when the other end goes.
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<F::Output>> {
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<F::Output>> {
         let mut state = lock(&self.0);
         register(&mut state.reader, cx);
         let Some(oldest) = state.requests.front_mut() else {
@@ -103,17 +103,17 @@ impl<F: Future + Unpin> Outcomes<F> {
     }
 
     /// Changes how many requests may wait here.
-    pub(super) fn limit(&self, requests_max: usize) {
+    pub fn limit(&self, requests_max: usize) {
         let writer = lock(&self.0).change_and_unblock(|state| state.requests_max = requests_max);
         wake(writer);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         lock(&self.0).requests.is_empty()
     }
 
     /// Whether no more requests are added.
-    pub(super) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         lock(&self.0).is_closed
     }
 }

@@ -32,7 +32,8 @@ impl Default for Meter {
 }
 
 impl Meter {
-    pub(crate) fn new(limit: usize) -> Self {
+    /// Creates a meter with this limit.
+    pub fn new(limit: usize) -> Self {
         Self(Arc::new(Counter { limit, used: AtomicUsize::new(0), freed: Notify::new() }))
     }
 
@@ -48,16 +49,16 @@ impl Meter {
         self.0.used.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn is_used_up(&self) -> bool {
+    pub fn is_used_up(&self) -> bool {
         self.used() >= self.0.limit
     }
 
-    pub(crate) fn is_half_used(&self) -> bool {
+    pub fn is_half_used(&self) -> bool {
         self.used() >= self.0.limit / 2
     }
 
     /// Waits until the sum is below the limit.
-    pub(crate) async fn available(&self) {
+    pub async fn available(&self) {
         loop {
             let freed = self.0.freed.notified();
             if !self.is_used_up() {

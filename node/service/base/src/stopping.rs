@@ -9,7 +9,7 @@ use tokio::sync::watch;
 /// Once the node is stopping, `work` takes no further step. All streams end then, one after the other, and none may
 /// react to the end of another: a consumer that was told that it is alone now would say so to the next leader, which
 /// would then wait for no other consumer.
-pub(super) async fn unless_stopping<T>(
+pub async fn unless_stopping<T>(
     stopping: &mut watch::Receiver<bool>,
     work: impl Future<Output = T>,
 ) -> Option<T> {

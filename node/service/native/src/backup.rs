@@ -6,13 +6,17 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
-use skein_node_env::{blocking, tasks, tasks::boxed};
+use skein_node_env::{
+    blocking,
+    tasks::{self, boxed},
+};
 use skein_node_raft::{FreezeError, FrozenError, Remedy, Repairs, Section};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, errors,
     forwarding::{ConfirmPreparedRequest, ConfirmPreparedResponse, READ_SHARD},
     router::{Route, Router},
     shards::LocalShards,
+    stopping::unless_stopping,
     stream::Responder,
     transactions::Transactions,
 };
@@ -24,8 +28,6 @@ use skein_proto::{
     },
 };
 use tokio::{runtime::Handle, sync::Semaphore, time};
-
-use super::stopping::unless_stopping;
 
 /// How long a client may ask for no piece. Each shard of the cluster adds a second, since they take turns: so a client
 /// that reads 1 MiB a second is always fast enough.
@@ -41,7 +43,7 @@ const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(5);
 const READS_AT_ONCE: usize = 2;
 
 /// Serves the reading side of backups.
-pub(super) struct BackupReads {
+pub struct BackupReads {
     handles: Arc<NodeHandles>,
     router: Router,
     shards: LocalShards,
@@ -60,7 +62,7 @@ struct ShardBackupSender {
 }
 
 impl BackupReads {
-    pub(super) fn new(
+    pub fn new(
         handles: &Arc<NodeHandles>,
         router: &Router,
         streams: &StreamLimit,

@@ -15,7 +15,7 @@ use skein_proto::{
     partitions,
 };
 
-use crate::Service;
+use crate::NativeService;
 
 pub(crate) const MESSAGES_DEFAULT: u32 = 100;
 pub(crate) const MESSAGES_MAX: u32 = 1_000;
@@ -46,7 +46,7 @@ struct Entry {
 /// Reads a page with the rights of the caller.
 #[boxed]
 pub async fn read(
-    service: &Service,
+    service: &NativeService,
     context: &RequestContext,
     request: BrowsePageRequest,
 ) -> Result<Page, Error> {
@@ -92,7 +92,7 @@ pub async fn read(
 }
 
 pub(crate) async fn describe(
-    service: &Service,
+    service: &NativeService,
     context: &RequestContext,
     name: &str,
 ) -> Result<Queue, Error> {
@@ -112,16 +112,20 @@ pub(crate) fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
 
 /// Returns the offset up to which a queue without partitions can be read. A cursor beyond it would skip the messages of
 /// an open transaction.
-pub(crate) async fn end_of(service: &Service, context: &RequestContext, queue: &Queue) -> Result<u64, Error> {
+pub(crate) async fn end_of(
+    service: &NativeService,
+    context: &RequestContext,
+    queue: &Queue,
+) -> Result<u64, Error> {
     let next_offset = queue.counts.as_ref().map(|counts| counts.next_offset).ok_or_else(|| {
         let message = format!("no node that stores {:?} can be reached; try again", queue.name);
         Error::new(ErrorKind::Unavailable, Reason::NoLeader, message)
     })?;
-    if service.handles.groups.catalog().feature_level() < FeatureLevel::EIGHTH {
+    if service.parts.handles.groups.catalog().feature_level() < FeatureLevel::EIGHTH {
         return Ok(next_offset);
     }
     let request = StableOffsetRequest { queue: names::qualify(&context.namespace, &queue.name) };
-    Ok(service.consuming.stable_offset(context, request).await?.offset)
+    Ok(service.parts.consuming.stable_offset(context, request).await?.offset)
 }
 
 fn needs_partition(queue: &str) -> Error {
@@ -132,7 +136,7 @@ fn needs_partition(queue: &str) -> Error {
 
 async fn read_into(
     page: &mut Page,
-    service: &Service,
+    service: &NativeService,
     context: &RequestContext,
     request: BrowseRequest,
     partition: Option<u32>,

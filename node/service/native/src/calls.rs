@@ -1,30 +1,24 @@
-//! The calls that listeners make. Each passes the guard, and then goes to the part that serves it.
+//! The streams, and the other calls that the table of unary calls cannot express.
 
-mod acls;
-mod audit;
-mod commit;
-mod connections;
-mod declarations;
-mod forwarded;
-mod kafka_users;
-mod unary;
+use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
-use skein_node_auth::{Credentials, LoginError};
+use futures::{StreamExt as _, future, stream};
+use skein_node_core::broker::{Labelled, Labels};
 use skein_node_env::tasks::boxed;
 use skein_node_service_admin::describe_user;
-use skein_node_service_base::{
-    Charged, Error, RequestContext, Requests, Responses, errors,
-    guard::{Rights, Scrape},
-};
+use skein_node_service_base::{Charged, Error, RequestContext, Requests, Responses, guard::Rights};
+use skein_node_service_writer::check_commit;
 use skein_proto::{
     ids::NodeId,
-    names::DEFAULT_GROUP,
-    node::{self, publish_request::Request::Batch},
+    node::{
+        self, CommitRequest, CommitResponse, SettleRequest, TransactionAcks, publish_request::Request::Batch,
+    },
 };
 
-pub use self::connections::OpenConnection;
-use super::{Labelled, Labels, Service, consume::StreamOptions};
+use crate::NativeService;
+
+/// How long the node tries to end the leases of a committed transaction. Otherwise they expire.
+const END_LEASES_MAX: Duration = Duration::from_secs(5);
 
 /// The side that resumes a stream after a leader change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,29 +29,7 @@ pub enum FailoverBy {
     Node,
 }
 
-impl Service {
-    /// Authenticates a client. Every call begins with this, before its request is read.
-    ///
-    /// # Errors
-    /// When the credentials are wrong, or missing where they are required, or the user has too many connections.
-    #[boxed]
-    pub async fn authenticate(
-        &self,
-        context: RequestContext,
-        credentials: Option<Result<Credentials, LoginError>>,
-    ) -> Result<RequestContext, Error> {
-        self.guard.authenticate(context, credentials).await
-    }
-
-    /// Allows a caller to see this node's metrics.
-    ///
-    /// # Errors
-    /// When it lacks the role.
-    #[boxed]
-    pub async fn authorize_scrape(&self, context: &RequestContext) -> Result<(), Error> {
-        self.guard.unary(context, "Metrics", Scrape, async |_| Ok(())).await
-    }
-
+impl NativeService {
     /// Opens a stream of batches to a queue or topic. They are confirmed in order. The first refusal ends the stream.
     ///
     /// # Errors
@@ -70,9 +42,9 @@ impl Service {
         batches: Requests<node::PublishRequest>,
         failover: FailoverBy,
     ) -> Result<Responses<node::PublishResponse>, Error> {
-        let mut call = self.guard.open(context, "Publish", &mut open).await?;
+        let mut call = self.parts.guard.open(context, "Publish", &mut open).await?;
         // The state is moved several times for each batch.
-        let state = (batches, self.quotas.clone(), Box::new(context.clone()));
+        let state = (batches, self.parts.quotas.clone(), Box::new(context.clone()));
         let paced = stream::unfold(state, |(mut batches, quotas, context)| async move {
             let request = batches.next().await?;
             if let Some(Batch(node::PublishBatch { batch, .. })) = &request.request {
@@ -82,8 +54,8 @@ impl Service {
         });
         let batches = call.requests(paced.fuse().boxed());
         call.responses(match failover {
-            FailoverBy::Client => self.publishing.publish(context, open, batches).await,
-            FailoverBy::Node => self.publishing.publish_across_leaders(context, open, batches).await,
+            FailoverBy::Client => self.parts.publishing.publish(context, open, batches).await,
+            FailoverBy::Node => self.parts.publishing.publish_across_leaders(context, open, batches).await,
         })
     }
 
@@ -99,43 +71,17 @@ impl Service {
         requests: Requests<node::ConsumeRequest>,
         failover: FailoverBy,
     ) -> Result<Responses<Charged<node::ConsumeResponse>>, Error> {
-        let mut call = self.guard.open(context, "Consume", &mut subscribe).await?;
-        if let Err(locked) = self.declarations.refuse_locked(context, &subscribe.queue).await {
-            return call.responses(Err(locked));
-        }
-        // An AMQP consumer whose node has learned of the stream only now. It must not create a group.
-        if subscribe.counts_prefetched
-            && subscribe.group == DEFAULT_GROUP
-            && self.declarations.is_stream(&subscribe.queue)
-        {
-            return call
-                .responses(Err(errors::invalid_setting("a stream has no default group; name another")));
+        let mut call = self.parts.guard.open(context, "Consume", &mut subscribe).await?;
+        if let Err(refused) = self.parts.declarations.check_consumer(context, &subscribe).await {
+            return call.responses(Err(refused));
         }
         let requests = call.requests(requests);
         call.responses(match failover {
-            FailoverBy::Client => self.consuming.consume(context, subscribe, requests).await,
-            FailoverBy::Node => self.consuming.consume_across_leaders(context, subscribe, requests).await,
+            FailoverBy::Client => self.parts.consuming.consume(context, subscribe, requests).await,
+            FailoverBy::Node => {
+                self.parts.consuming.consume_across_leaders(context, subscribe, requests).await
+            }
         })
-    }
-
-    /// Like [`Self::consume`], for a consumer that reads a retained queue by itself.
-    #[boxed]
-    pub(crate) async fn consume_stream(
-        &self,
-        context: &RequestContext,
-        mut subscribe: node::Subscribe,
-        options: StreamOptions,
-        requests: Requests<node::ConsumeRequest>,
-    ) -> Result<Responses<Charged<node::ConsumeResponse>>, Error> {
-        // It needs the permission to browse, and none for a group.
-        let mut browse = node::BrowseRequest { queue: subscribe.queue.clone(), ..Default::default() };
-        let call = self.guard.open(context, "Consume", &mut browse).await?;
-        (subscribe.queue, subscribe.group) = (browse.queue, String::new());
-        let opening = async {
-            self.declarations.refuse_locked(context, &subscribe.queue).await?;
-            self.consuming.consume_stream(context, subscribe, options, requests).await
-        };
-        call.responses(opening.await)
     }
 
     /// Fetches messages from a position on, without consuming them.
@@ -148,10 +94,10 @@ impl Service {
         context: &RequestContext,
         mut request: node::BrowseRequest,
     ) -> Result<Responses<Charged<node::BrowseResponse>>, Error> {
-        let call = self.guard.open(context, "Browse", &mut request).await?;
+        let call = self.parts.guard.open(context, "Browse", &mut request).await?;
         let opening = async {
-            self.declarations.refuse_locked(context, &request.queue).await?;
-            self.consuming.browse(context, request).await
+            self.parts.declarations.refuse_locked(context, &request.queue).await?;
+            self.parts.consuming.browse(context, request).await
         };
         call.responses(Box::pin(opening).await)
     }
@@ -166,12 +112,44 @@ impl Service {
         context: &RequestContext,
         mut request: node::ReceiveRequest,
     ) -> Result<Charged<node::ReceiveResponse>, Error> {
-        let call = self.guard.open(context, "Receive", &mut request).await?;
+        let call = self.parts.guard.open(context, "Receive", &mut request).await?;
         let receiving = async {
-            self.declarations.refuse_locked(context, &request.queue).await?;
-            self.consuming.receive(context, request).await
+            self.parts.declarations.refuse_locked(context, &request.queue).await?;
+            self.parts.consuming.receive(context, request).await
         };
         call.answer(receiving).await
+    }
+
+    /// Acks and publishes messages atomically.
+    ///
+    /// # Errors
+    /// The kind `Aborted` is a refusal that holds for every copy of the request. For others, see [`Error::effect`].
+    #[boxed]
+    pub async fn commit(
+        &self,
+        context: &RequestContext,
+        request: CommitRequest,
+    ) -> Result<CommitResponse, Error> {
+        // This bounds the guard's work.
+        check_commit(&request)?;
+        let serve = |request: CommitRequest| async move {
+            let mut settles = Vec::new();
+            for TransactionAcks { queue, group, lease_tokens, .. } in &request.acks {
+                if lease_tokens.is_empty() {
+                    self.parts.declarations.refuse_locked(context, queue).await?;
+                } else {
+                    let (queue, group, acks) = (queue.clone(), group.clone(), lease_tokens.clone());
+                    settles.push(SettleRequest { queue, group, acks, ..SettleRequest::default() });
+                }
+            }
+            let (consuming, delegated) = (self.parts.consuming.clone(), context.delegated());
+            let end_leases = async move {
+                let context = delegated.with_timeout(Some(END_LEASES_MAX));
+                future::join_all(settles.into_iter().map(|settle| consuming.settle(&context, settle))).await;
+            };
+            self.parts.publishing.commit(context, request, end_leases).await
+        };
+        self.parts.guard.unary(context, "Commit", request, serve).await
     }
 
     /// Describes the cluster as another node sees it.
@@ -184,8 +162,8 @@ impl Service {
         context: &RequestContext,
         node: NodeId,
     ) -> Result<node::GetClusterResponse, Error> {
-        let serve = |_| self.cluster.get_from(context, node);
-        self.guard.unary(context, "GetCluster", node::GetClusterRequest {}, serve).await
+        let serve = |_| self.parts.cluster.get_from(context, node);
+        self.parts.guard.unary(context, "GetCluster", node::GetClusterRequest {}, serve).await
     }
 
     /// Streams the topology: now, and again whenever it changes.
@@ -198,7 +176,11 @@ impl Service {
         context: &RequestContext,
         mut request: node::WatchClusterRequest,
     ) -> Result<Responses<node::WatchClusterResponse>, Error> {
-        self.guard.open(context, "WatchCluster", &mut request).await?.responses(self.cluster.watch(context))
+        self.parts
+            .guard
+            .open(context, "WatchCluster", &mut request)
+            .await?
+            .responses(self.parts.cluster.watch(context))
     }
 
     /// Describes the caller.
@@ -213,16 +195,15 @@ impl Service {
     ) -> Result<node::WhoAmIResponse, Error> {
         let describe = async |_| {
             let Some(login) = &context.login else { return Ok(node::WhoAmIResponse::default()) };
-            let user = self.guard.access().user_by_id(login.user_id()).map(describe_user);
+            let user = self.parts.guard.access().user_by_id(login.user_id()).map(describe_user);
             Ok(node::WhoAmIResponse { user, method: login.method().to_owned() })
         };
-        self.guard.unary(context, "WhoAmI", request, describe).await
+        self.parts.guard.unary(context, "WhoAmI", request, describe).await
     }
 
     /// Returns the labels of a user or a namespace that the guard has let the caller see.
-    #[doc(hidden)]
     pub fn labels_of(&self, of: &Labelled<String, String>) -> Labels {
-        self.guard.access().labels(of).unwrap_or_default()
+        self.parts.guard.access().labels(of).unwrap_or_default()
     }
 
     /// Lists the default queue types of the namespaces that the caller may know of.
@@ -235,9 +216,9 @@ impl Service {
         context: &RequestContext,
         request: node::ListDefaultQueueTypesRequest,
     ) -> Result<node::ListDefaultQueueTypesResponse, Error> {
-        let serve = |request| self.access.list_default_queue_types(context, request);
-        let mut listed = self.guard.unary(context, "ListDefaultQueueTypes", request, serve).await?;
-        let access = self.guard.access();
+        let serve = |request| self.parts.access.list_default_queue_types(context, request);
+        let mut listed = self.parts.guard.unary(context, "ListDefaultQueueTypes", request, serve).await?;
+        let access = self.parts.guard.access();
         listed.namespaces.retain(|namespace| Rights::of(context, &access).may_enter(&namespace.name));
         Ok(listed)
     }
@@ -252,9 +233,9 @@ impl Service {
         context: &RequestContext,
         request: node::ListNamespacesRequest,
     ) -> Result<node::ListNamespacesResponse, Error> {
-        let serve = |request| self.access.list_namespaces(context, request);
-        let mut listed = self.guard.unary(context, "ListNamespaces", request, serve).await?;
-        let access = self.guard.access();
+        let serve = |request| self.parts.access.list_namespaces(context, request);
+        let mut listed = self.parts.guard.unary(context, "ListNamespaces", request, serve).await?;
+        let access = self.parts.guard.access();
         listed.namespaces.retain(|namespace| Rights::of(context, &access).may_enter(&namespace.name));
         Ok(listed)
     }
@@ -266,8 +247,8 @@ impl Service {
         context: &RequestContext,
         mut request: node::ReadShardRequest,
     ) -> Result<Responses<node::ReadShardResponse>, Error> {
-        let call = self.guard.open(context, "ReadShard", &mut request).await?;
-        call.responses(Box::pin(self.backups.read(context, request)).await)
+        let call = self.parts.guard.open(context, "ReadShard", &mut request).await?;
+        call.responses(Box::pin(self.parts.backups.read(context, request)).await)
     }
 
     /// Serves `Definitions.CheckChanges`.
@@ -276,7 +257,7 @@ impl Service {
         context: &RequestContext,
         changes: Requests<Result<node::CheckChangesRequest, Error>>,
     ) -> Result<node::CheckChangesResponse, Error> {
-        self.dry_runs.run(context, changes).await
+        self.parts.dry_runs.run(context, changes).await
     }
 
     /// Serves a [`node::RedriveCall`].
@@ -289,7 +270,7 @@ impl Service {
         context: &RequestContext,
         request: node::RedriveCall,
     ) -> Result<node::RedriveResult, Error> {
-        let serve = |request| context.until_deadline(self.redriver.run(context, request));
-        self.guard.unary(context, "Redrive", request, serve).await
+        let serve = |request| context.until_deadline(self.parts.redriver.run(context, request));
+        self.parts.guard.unary(context, "Redrive", request, serve).await
     }
 }

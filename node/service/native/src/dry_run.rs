@@ -6,6 +6,8 @@ use futures::StreamExt as _;
 use prost::Message as _;
 use skein_node_core::broker::Role;
 use skein_node_env::tasks::boxed;
+use skein_node_service_admin::{ScratchCatalog, dry_run as admin};
+use skein_node_service_amqp::{QueueDeclarations, dry_run as amqp};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, Requests, errors,
     guard::{Guard, Requirement, localize_error},
@@ -20,9 +22,6 @@ use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{self, Instant},
 };
-
-use super::{QueueDeclarations, declarations::check_not_reserved};
-use crate::{ScratchCatalog, access::dry_run as access, groups, policies, queues, topics};
 
 /// The most dry runs of a node at a time, since each holds a copy of the catalog. Others wait.
 const RUNS_MAX: usize = 2;
@@ -81,7 +80,7 @@ impl DryRuns {
 
     /// Passes each change through the guard, and returns those that would be refused.
     #[boxed]
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         context: &RequestContext,
         mut changes: Requests<Result<CheckChangesRequest, Error>>,
@@ -158,38 +157,38 @@ impl DryRuns {
             };
         }
         dispatch! {
-            CreateNamespace(create) => access::create_namespace(scratch, create),
-            UpdateNamespace(update) => access::update_namespace(scratch, update),
-            SetDefaultQueueType(set) => access::set_default_queue_type(scratch, set),
-            SetPolicy(set) => policies::try_set(scratch, &set),
-            DeletePolicy(delete) => policies::try_delete(scratch, &delete),
-            CreateQueue(create) => queues::changes::try_create(scratch, context, &create),
-            UpdateQueue(update) => queues::changes::try_update(scratch, &update),
+            CreateNamespace(create) => admin::create_namespace(scratch, create),
+            UpdateNamespace(update) => admin::update_namespace(scratch, update),
+            SetDefaultQueueType(set) => admin::set_default_queue_type(scratch, set),
+            SetPolicy(set) => amqp::set_policy(scratch, &set),
+            DeletePolicy(delete) => amqp::delete_policy(scratch, &delete),
+            CreateQueue(create) => admin::create_queue(scratch, context, &create),
+            UpdateQueue(update) => admin::update_queue(scratch, &update),
             DeclareQueue(declare) => {
-                check_not_reserved(&scratch.catalog, &declare.name)?;
+                amqp::check_not_reserved(&scratch.catalog, &declare.name)?;
                 self.declarations.dry_run(scratch, context, declare)
             },
-            DeleteQueue(delete) => queues::changes::try_delete(scratch, &delete),
-            CreateGroup(create) => groups::try_change(scratch, &create.queue, &create.group, create.filter.as_ref()),
-            UpdateGroup(update) => groups::try_change(scratch, &update.queue, &update.group, update.filter.as_ref()),
-            DeleteGroup(delete) => groups::try_change(scratch, &delete.queue, &delete.group, None),
-            CreateTopic(create) => topics::changes::try_create(scratch, &create),
-            UpdateTopic(update) => topics::changes::try_update(scratch, &update),
-            DeclareTopic(declare) => topics::declarations::try_declare(scratch, declare),
-            DeleteTopic(delete) => topics::changes::try_delete(scratch, &delete),
-            Bind(bind) => topics::changes::try_bind(scratch, &bind),
-            Unbind(unbind) => topics::changes::try_unbind(scratch, &unbind),
+            DeleteQueue(delete) => admin::delete_queue(scratch, &delete),
+            CreateGroup(create) => admin::change_group(scratch, &create.queue, &create.group, create.filter.as_ref()),
+            UpdateGroup(update) => admin::change_group(scratch, &update.queue, &update.group, update.filter.as_ref()),
+            DeleteGroup(delete) => admin::change_group(scratch, &delete.queue, &delete.group, None),
+            CreateTopic(create) => admin::create_topic(scratch, &create),
+            UpdateTopic(update) => admin::update_topic(scratch, &update),
+            DeclareTopic(declare) => amqp::declare_topic(scratch, declare),
+            DeleteTopic(delete) => admin::delete_topic(scratch, &delete),
+            Bind(bind) => admin::bind(scratch, &bind),
+            Unbind(unbind) => admin::unbind(scratch, &unbind),
             DeclareBinding(bind) => {
                 let to_queue = bind.binding.as_ref().filter(|binding| !binding.to_topic);
                 to_queue.map_or(Ok(()), |binding| self.declarations.check_owner(context, &binding.destination))?;
-                topics::declarations::try_bind(scratch, &bind)
+                amqp::declare_binding(scratch, &bind)
             },
-            RemoveBinding(unbind) => topics::declarations::try_unbind(scratch, &unbind),
-            CreateUser(create) => access::create_user(scratch, create),
-            UpdateUser(update) => access::update_user(scratch, update),
-            DeleteUser(delete) => access::delete_user(scratch, delete),
-            SetJwtSubjects(set) => access::set_jwt_subjects(scratch, set),
-            SetPermission(set) => access::set_permission(scratch, set),
+            RemoveBinding(unbind) => amqp::remove_binding(scratch, &unbind),
+            CreateUser(create) => admin::create_user(scratch, create),
+            UpdateUser(update) => admin::update_user(scratch, update),
+            DeleteUser(delete) => admin::delete_user(scratch, delete),
+            SetJwtSubjects(set) => admin::set_jwt_subjects(scratch, set),
+            SetPermission(set) => admin::set_permission(scratch, set),
         }
     }
 }

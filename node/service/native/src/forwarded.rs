@@ -3,17 +3,16 @@
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use prost::Message;
-use skein_node_env::tasks;
 use skein_node_peer::forward::{
     self, AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest,
-    CheckCaKeyRequest, ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest,
-    ProposeRestoreRequest, RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
+    CheckCaKeyRequest, IncomingCall, NodeOverviewRequest, ProposeAccessRequest, ProposeRestoreRequest,
+    RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
 };
 use skein_node_service_base::{
     Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors,
     forwarding::{
-        BROWSE, CONSUME, Call, CatalogRevisionRequest, ClaimGroupRequest, ConfirmPreparedRequest, PUBLISH,
-        PUBLISH_SHARES, READ_SHARD, READ_STREAM, StableOffsetRequest,
+        BROWSE, CONSUME, Call as _, CatalogRevisionRequest, ClaimGroupRequest, ConfirmPreparedRequest,
+        PUBLISH, PUBLISH_SHARES, READ_SHARD, READ_STREAM, StableOffsetRequest,
     },
 };
 use skein_proto::node::{
@@ -21,26 +20,22 @@ use skein_proto::node::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{Service, ServiceSlot};
+use crate::ServiceParts;
 
-impl ForwardHandler for ServiceSlot {
-    fn serve(&self, call: IncomingCall) {
-        tasks::spawn(serve(self.clone(), call));
-    }
-}
-
-async fn serve(slot: ServiceSlot, IncomingCall { header, mut requests, mut replies }: IncomingCall) {
+/// Serves a call to its end. `parts` is an error while the node is starting.
+pub async fn serve_forwarded(parts: Result<&ServiceParts, Error>, call: IncomingCall) {
+    let IncomingCall { header, mut requests, mut replies } = call;
     let evict = CancellationToken::new();
     let context = context_of(&header, evict.clone());
     let serving = async {
-        let service = slot.service()?;
+        let parts = parts?;
         // These prove their right with a join token.
         if ![node::JoinNodeRequest::METHOD, node::EnrollNodeRequest::METHOD].contains(&header.method.as_str())
         {
-            service.guard.admit_forwarded(&context)?;
+            parts.guard.admit_forwarded(&context)?;
         }
         let first = requests.message().await.ok_or_else(|| malformed("it has no request"))?;
-        let call = ForwardedCall { service, context: &context, replies: &replies };
+        let call = ForwardedCall { parts, context: &context, replies: &replies };
         call.start(&header, first, requests)?.await
     };
     let outcome = tokio::select! {
@@ -65,7 +60,7 @@ fn context_of(header: &CallHeader, evict: CancellationToken) -> RequestContext {
 /// One forwarded call.
 #[derive(Clone, Copy)]
 pub(super) struct ForwardedCall<'a> {
-    pub(super) service: &'a Service,
+    pub(super) parts: &'a ServiceParts,
     pub(super) context: &'a RequestContext,
     replies: &'a CallSender,
 }
@@ -75,59 +70,55 @@ pub(super) type CallFuture<'a> = BoxFuture<'a, Result<(), Error>>;
 
 impl<'a> ForwardedCall<'a> {
     fn start(self, header: &CallHeader, first: Bytes, rest: CallReceiver) -> Result<CallFuture<'a>, Error> {
-        let Self { service, context, .. } = self;
+        let Self { parts, context, .. } = self;
         Ok(match header.method.as_str() {
             PUBLISH => {
                 let PublishRequest { request: Some(Open(open)) } = decode(first)? else {
                     return Err(malformed("it does not begin with open"));
                 };
-                let opened = service.publishing.publish(context, open, decoded(rest));
+                let opened = parts.publishing.publish(context, open, decoded(rest));
                 self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
             }
             PUBLISH_SHARES => {
-                let opened = service.publishing.store_shares(context, decode(first)?, decoded(rest));
+                let opened = parts.publishing.store_shares(context, decode(first)?, decoded(rest));
                 self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
             }
             CONSUME => {
                 let ConsumeRequest { request: Some(Subscribe(subscribe)) } = decode(first)? else {
                     return Err(malformed("it does not begin with subscribe"));
                 };
-                self.stream(service.consuming.consume(context, subscribe, decoded(rest)))
+                self.stream(parts.consuming.consume(context, subscribe, decoded(rest)))
             }
-            BROWSE => self.stream(service.consuming.browse(context, decode(first)?)),
-            READ_STREAM => self.stream(service.consuming.read_stream(context, decode(first)?)),
+            BROWSE => self.stream(parts.consuming.browse(context, decode(first)?)),
+            READ_STREAM => self.stream(parts.consuming.read_stream(context, decode(first)?)),
             READ_SHARD => {
-                let opened = service.backups.read(context, decode(first)?);
+                let opened = parts.backups.read(context, decode(first)?);
                 self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
             }
-            node::ReceiveRequest::METHOD => self.answer(service.consuming.receive(context, decode(first)?)),
+            node::ReceiveRequest::METHOD => self.answer(parts.consuming.receive(context, decode(first)?)),
             node::SendRequest::METHOD if header.dead_letter => {
-                self.unary(service.publishing.send_dead_letters(context, decode(first)?))
+                self.unary(parts.publishing.send_dead_letters(context, decode(first)?))
             }
-            RedriveRoundRequest::METHOD => self.unary(service.redriver.rounds.run(context, decode(first)?)),
+            RedriveRoundRequest::METHOD => self.unary(parts.redriver.rounds.run(context, decode(first)?)),
             SendToGroupRequest::METHOD => {
                 let SendToGroupRequest { send, group } = decode(first)?;
                 let send = decode(send)?;
-                self.unary(async move { service.publishing.send_to_group(context, send, &group).await })
+                self.unary(async move { parts.publishing.send_to_group(context, send, &group).await })
             }
-            ProposeAccessRequest::METHOD => self.unary(service.access.propose(context, decode(first)?)),
-            NodeOverviewRequest::METHOD => self.unary(service.overview.of_node(context, decode(first)?)),
+            ProposeAccessRequest::METHOD => self.unary(parts.access.propose(context, decode(first)?)),
+            NodeOverviewRequest::METHOD => self.unary(parts.overview.of_node(context, decode(first)?)),
             ProposeRestoreRequest::METHOD => {
-                self.unary(service.restorer.propose_restore(context, decode(first)?))
+                self.unary(parts.restorer.propose_restore(context, decode(first)?))
             }
-            RecordEnrollmentRequest::METHOD => {
-                self.unary(service.invitations.record(context, decode(first)?))
-            }
-            CatalogRevisionRequest::METHOD => {
-                self.unary(service.publishing.router().catalog_revision(context))
-            }
-            CheckCaKeyRequest::METHOD => self.unary(service.enrollment.check_ca_key(decode(first)?)),
+            RecordEnrollmentRequest::METHOD => self.unary(parts.invitations.record(context, decode(first)?)),
+            CatalogRevisionRequest::METHOD => self.unary(parts.router.catalog_revision(context)),
+            CheckCaKeyRequest::METHOD => self.unary(parts.enrollment.check_ca_key(decode(first)?)),
             ChangeQueuesRequest::METHOD => {
-                self.unary(service.declarations.change_queues(context, decode(first)?))
+                self.unary(parts.declarations.change_queues(context, decode(first)?))
             }
-            UseQueueRequest::METHOD => self.unary(service.declarations.use_queue(context, decode(first)?)),
+            UseQueueRequest::METHOD => self.unary(parts.declarations.use_queue(context, decode(first)?)),
             AllocateProducerIdsRequest::METHOD => {
-                self.unary(service.kafka.allocate_producer_ids(context, decode(first)?))
+                self.unary(parts.kafka.allocate_producer_ids(context, decode(first)?))
             }
             method => return self.start_unary(method, first),
         })
@@ -138,7 +129,7 @@ impl<'a> ForwardedCall<'a> {
             ($($request:ty => $part:ident.$call:ident,)*) => {
                 match method {
                     $(<$request>::METHOD => {
-                        Ok(self.unary(self.service.$part.$call(self.context, decode(request)?)))
+                        Ok(self.unary(self.parts.$part.$call(self.context, decode(request)?)))
                     })*
                     _ => self.start_from_table(method, request),
                 }
@@ -153,10 +144,12 @@ impl<'a> ForwardedCall<'a> {
             node::SendRequest => publishing.send,
             forward::StageSharesRequest => publishing.stage_shares,
             node::ListQueuesRequest => queues.list,
-            node::DeclareTopicRequest => topics.declare,
-            node::RemoveTopicRequest => topics.remove,
-            node::DeclareBindingRequest => topics.declare_binding,
-            node::RemoveBindingRequest => topics.remove_binding,
+            node::DeclareTopicRequest => declared_topics.declare,
+            node::RemoveTopicRequest => declared_topics.remove,
+            node::DeclareBindingRequest => declared_topics.declare_binding,
+            node::RemoveBindingRequest => declared_topics.remove_binding,
+            node::SetPolicyRequest => policies.set,
+            node::DeletePolicyRequest => policies.delete,
             node::ShardUsageRequest => quotas.shard_usage,
             forward::NodeConnectionsRequest => clients.traffic_of_node,
             forward::NodeHistoryRequest => history.of_node,

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{RedriveRoundRequest, RedriveRoundResponse};
-use skein_node_service_admin::QueueDeclarations;
+use skein_node_service_amqp::QueueDeclarations;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, errors,
     failover::Failover,
@@ -27,7 +27,7 @@ use skein_proto::{
 use tokio::time::{self, Instant};
 
 use self::cursor::{Cursor, Span};
-pub(super) use self::round::Rounds;
+pub use self::round::Rounds;
 
 /// The most messages that one call moves.
 const MESSAGES_MAX: u32 = 1_000;
@@ -41,7 +41,7 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(10);
 const ROUND_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Serves redrives.
-pub(crate) struct Redriver {
+pub struct Redriver {
     pub handles: Arc<NodeHandles>,
     pub guard: Arc<Guard>,
     pub quotas: Arc<Quotas>,

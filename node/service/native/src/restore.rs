@@ -11,7 +11,7 @@ use futures::{StreamExt as _, stream};
 use skein_node_core::broker::{
     BackupPiece, Catalog, CatalogCommand, RestoreHead, RestoreStage, RestoreStep, restored_shard,
 };
-use skein_node_env::{tasks, tasks::boxed};
+use skein_node_env::tasks::{self, boxed};
 use skein_node_peer::forward::ProposeRestoreResponse;
 use skein_node_raft::ProposedCommand;
 use skein_node_service_admin::catalog_writer::CatalogWriter;
@@ -23,6 +23,7 @@ use skein_node_service_base::{
     router::Router,
 };
 use skein_node_service_kafka::NativeCalls;
+use skein_node_service_writer::WritePath;
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
@@ -49,9 +50,10 @@ const OPEN_WAITS_MAX: usize = 64;
 const USERS_NAMED_MAX: usize = 100;
 
 /// The calls that restore a backup.
-pub(crate) struct Restorer {
+pub struct Restorer {
     pub handles: Arc<NodeHandles>,
     pub router: Router,
+    pub path: Arc<WritePath>,
     pub kafka: NativeCalls,
 }
 

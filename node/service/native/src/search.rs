@@ -18,7 +18,7 @@ use skein_proto::{
 use tokio::time::Instant;
 
 use crate::{
-    Service,
+    NativeService,
     browse_page::{MESSAGES_DEFAULT, MESSAGES_MAX, describe, end_of, parts_of, undecodable},
 };
 
@@ -43,7 +43,7 @@ struct Scan<'a> {
     matched_bytes: usize,
 }
 
-impl Service {
+impl NativeService {
     /// Scans the next part of a queue for messages, with the rights of the caller.
     ///
     /// # Errors
@@ -85,7 +85,10 @@ impl Service {
         }
         let response = scan.into_response(&ranges);
         let bytes = response.encoded_len();
-        Ok(Charged { response, charge: self.deliveries.reserve(bytes).await?.hand_over(bytes, context) })
+        Ok(Charged {
+            response,
+            charge: self.parts.deliveries.reserve(bytes).await?.hand_over(bytes, context),
+        })
     }
 }
 
@@ -157,7 +160,11 @@ impl<'a> Scan<'a> {
     }
 }
 
-async fn stored_range(service: &Service, context: &RequestContext, name: &str) -> Result<Range<u64>, Error> {
+async fn stored_range(
+    service: &NativeService,
+    context: &RequestContext,
+    name: &str,
+) -> Result<Range<u64>, Error> {
     let queue = describe(service, context, name).await?;
     Ok(queue.counts.as_ref().map_or(0, |counts| counts.first_offset)
         ..end_of(service, context, &queue).await?)

@@ -5,13 +5,15 @@ use skein_node_env::tasks::boxed;
 use skein_node_service_base::{Error, RequestContext, errors, forwarding::Call as _, guard::Localize};
 use skein_proto::{names, node};
 
-use super::forwarded::{CallFuture, ForwardedCall, decode};
-use crate::Service;
+use crate::{
+    NativeService,
+    forwarded::{CallFuture, ForwardedCall, decode},
+};
 
 /// Defines unary calls. `localizing` names the field of the response that has qualified names.
 macro_rules! unary_calls {
     ($($name:ident($request:ident) -> $response:ident = $part:ident.$call:ident $(localizing $field:ident)?;)*) => {
-        impl Service {$(
+        impl NativeService {$(
             #[doc = concat!("Serves a [`node::", stringify!($request), "`].")]
             ///
             /// # Errors
@@ -23,8 +25,8 @@ macro_rules! unary_calls {
                 request: node::$request,
             ) -> Result<node::$response, Error> {
                 let call = stringify!($request).trim_end_matches("Request");
-                let serve = |request| self.$part.$call(context, request);
-                let answer = self.guard.unary(context, call, request, serve).await;
+                let serve = |request| self.parts.$part.$call(context, request);
+                let answer = self.parts.guard.unary(context, call, request, serve).await;
                 $(let answer = answer.map(|mut response| {
                     response.$field.iter_mut().for_each(Localize::localize);
                     response
@@ -44,7 +46,7 @@ macro_rules! forwarded_calls {
             pub(super) fn start_from_table(self, method: &str, request: Bytes) -> Result<CallFuture<'a>, Error> {
                 match method {
                     $(node::$request::METHOD => {
-                        Ok(self.unary(self.service.$part.$call(self.context, decode(request)?)))
+                        Ok(self.unary(self.parts.$part.$call(self.context, decode(request)?)))
                     })*
                     _ => Err(errors::unknown_method(method)),
                 }
@@ -56,9 +58,6 @@ macro_rules! forwarded_calls {
 unary_calls! {
     send(SendRequest) -> SendResponse = publishing.send_paced;
     get_topic(GetTopicRequest) -> GetTopicResponse = topics.get localizing topic;
-    remove_queue(RemoveQueueRequest) -> RemoveQueueResponse = declarations.remove;
-    discard_ready(DiscardReadyRequest) -> DiscardReadyResponse = declarations.discard_ready;
-    list_policies(ListPoliciesRequest) -> ListPoliciesResponse = policies.list;
     get_health(GetHealthRequest) -> GetHealthResponse = health.get;
     get_placement(GetPlacementRequest) -> GetPlacementResponse = placement.get;
     get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
@@ -102,9 +101,6 @@ forwarded_calls! {
     delete_topic(DeleteTopicRequest) -> DeleteTopicResponse = topics.delete;
     bind(BindRequest) -> BindResponse = topics.bind;
     unbind(UnbindRequest) -> UnbindResponse = topics.unbind;
-
-    set_policy(SetPolicyRequest) -> SetPolicyResponse = policies.set;
-    delete_policy(DeletePolicyRequest) -> DeletePolicyResponse = policies.delete;
 
     get_cluster(GetClusterRequest) -> GetClusterResponse = cluster.get;
     list_connections(ListConnectionsRequest) -> ListConnectionsResponse = clients.list;
@@ -155,7 +151,7 @@ forwarded_calls! {
 /// Defines the listings of a namespace. Each listing's handler omits the items that the caller may not see.
 macro_rules! listings {
     ($($name:ident($request:ident) -> $response:ident = $part:ident;)*) => {
-        impl Service {$(
+        impl NativeService {$(
             #[doc = concat!("Serves a [`node::", stringify!($request), "`].")]
             ///
             /// # Errors
@@ -170,10 +166,10 @@ macro_rules! listings {
                     let namespace = &*context.namespace;
                     let after = names::qualify(namespace, &request.after).max(names::before_namespace(namespace));
                     let prefix = names::qualify(namespace, &request.prefix);
-                    self.$part.list(context, node::$request { prefix, after, ..request })
+                    self.parts.$part.list(context, node::$request { prefix, after, ..request })
                 };
                 let call = stringify!($request).trim_end_matches("Request");
-                let mut page = self.guard.unary(context, call, request, serve).await?;
+                let mut page = self.parts.guard.unary(context, call, request, serve).await?;
                 page.$part.iter_mut().for_each(Localize::localize);
                 Ok(page)
             }

@@ -10,12 +10,15 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use skein_node_service_base::{Error, response_size};
+use skein_node_service_base::{
+    Error,
+    in_flight::{self, InFlight, Outcomes},
+    response_size,
+};
 use skein_node_shard::{SettleError, UnsettledRange};
 use skein_proto::{limits, node::SettleResult};
 
 use super::wire::settle_result;
-use crate::in_flight::{self, InFlight, Outcomes};
 
 /// The most answers and failures in them that wait for a client: an answer for each message that it can hold.
 const UNREAD_MAX: usize = limits::CREDIT_MESSAGES_MAX as usize;

@@ -13,6 +13,7 @@ use skein_node_service_base::{
     Charged, Error, RequestContext, errors,
     partition::PartitionCount,
     response_size::{self, MatchedMessages, Packer, SETTLED_BYTES, STREAMED_BYTES},
+    stopping::unless_stopping,
     stream::Responder,
 };
 use skein_node_shard::{GroupUpdate, GroupUpdates, OutboxItem, Subscription};
@@ -24,7 +25,6 @@ use tokio::time::{self, Instant};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{answers::Answers, filtered_reader::FilteredReader, subscriptions::Subscriptions};
-use crate::stopping::unless_stopping;
 
 /// A consumer that is behind, and neither reads nor settles for the time of a lease, has stalled. The bounds are there
 /// because a lease may be shorter than a pause of the network, or too long to tell anything about a client.

@@ -9,8 +9,8 @@ use futures::StreamExt as _;
 use skein_node_core::dispatch::{ConsumerId, GroupKey};
 use skein_node_env::tasks;
 use skein_node_service_base::{
-    Charged, Error, RequestContext, Requests, Responses, errors, partition::PartitionCount,
-    resolver::QueueRef, stream::Responder,
+    Charged, Error, RequestContext, Requests, Responses, errors, in_flight::InFlight,
+    partition::PartitionCount, resolver::QueueRef, stream::Responder,
 };
 use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode};
 use skein_proto::{
@@ -29,7 +29,6 @@ use super::{
     subscriptions::Subscriptions,
     wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
 };
-use crate::in_flight::InFlight;
 
 /// The most polls and cancels that wait for the sender. Beyond them, the client's requests wait.
 const ORDERED_REQUESTS_MAX: usize = 16;

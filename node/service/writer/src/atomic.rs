@@ -19,7 +19,10 @@ use skein_proto::{
     node::{Confirm, Reason, SendRequest, SendResponse},
 };
 
-use super::queue_writer::{QueueWriter, Rules, require_keys};
+use super::{
+    queue_writer::{QueueWriter, Rules, require_keys},
+    write_path::{BatchOrigin, WriteCommand},
+};
 
 /// Publishes a batch to each of several queues, of which `first` is one. This node leads their shard.
 pub(super) async fn send(
@@ -45,20 +48,21 @@ pub(super) async fn send(
         return Err(too_large());
     }
     let group = writer.prepare(first, 0).await?;
-    let permit = writer.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
-    let mut parts = Vec::with_capacity(queues.len());
-    for (queue, batch) in queues.iter().zip(batches) {
-        let rules = writer.rules(&permit, group, queue, writer.message_bytes_max, ignore_message_ids);
-        parts.push(part(queue, batch, &rules)?);
-    }
-    if parts.iter().map(|(_, count, ..)| *count as usize).sum::<usize>() > limits::BATCH_MESSAGES_MAX {
-        return Err(too_large());
-    }
-    writer.watermark.admit(group)?;
-    queues.iter().try_for_each(|queue| writer.quotas.admit_bytes(queue))?;
-    let producer = (producer_id != 0).then(|| (ProducerId::new(producer_id), Sequence::new(sequence)));
-    let proposed = ProposedCommand::publish_together(producer, parts);
-    let outcome = group.propose_later(proposed, Some(permit)).await;
+    let within_quota =
+        writer.path().begin(group, queues.iter().map(|queue| (queue, BatchOrigin::Publisher)))?;
+    let check = || {
+        let mut parts = Vec::with_capacity(queues.len());
+        for (queue, batch) in queues.iter().zip(batches) {
+            let rules = writer.rules(group, queue, writer.message_bytes_max, ignore_message_ids);
+            parts.push(part(queue, batch, &rules)?);
+        }
+        if parts.iter().map(|(_, count, ..)| *count as usize).sum::<usize>() > limits::BATCH_MESSAGES_MAX {
+            return Err(too_large());
+        }
+        let producer = (producer_id != 0).then(|| (ProducerId::new(producer_id), Sequence::new(sequence)));
+        Ok(WriteCommand { command: ProposedCommand::publish_together(producer, parts), traced: None })
+    };
+    let outcome = within_quota.admit(1, bytes).await?.check(check)?.propose().await;
     let outcome = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
     match outcome.map_err(errors::from_propose)? {
         CommandOutcome::Shard(Outcome::PublishedTogether { batches, duplicate }) => {

@@ -133,7 +133,7 @@ impl DestinationQuery {
     }
 }
 
-pub(super) fn internal_topic(name: &str) -> Error {
+pub fn internal_topic(name: &str) -> Error {
     let message = format!("topic {name:?} is internal; publish to a topic that is bound to it");
     Error::new(ErrorKind::PermissionDenied, Reason::Reserved, message)
 }

@@ -1,4 +1,4 @@
-//! Checks, admits and proposes batches for the queues that this node leads.
+//! Checks batches of native messages, and takes them along the write path to the queues that this node leads.
 
 use std::sync::Arc;
 
@@ -6,21 +6,15 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use skein_node_core::{
     batch::{self, Allowances, CheckedBatch, Fields, MessageLimits},
-    broker::{self, BatchRun, IdHash, MessageMeta, Outcome},
+    broker::{self, BatchRun, IdHash, MessageMeta, Outcome, Ticket},
     offsets::OffsetSet,
 };
-use skein_node_env::{
-    clock::Clock,
-    telemetry::{TRACES, TraceId},
-};
+use skein_node_env::clock::Clock;
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_node_service_base::{
-    Admission, Error, ErrorKind, NodeHandles,
-    disk_watermark::DiskWatermark,
-    errors,
+    Error, ErrorKind, NodeHandles, errors,
     filter::{self, Filter},
     partition::Expansion,
-    quota::Quotas,
     resolver::QueueRef,
     shards::LocalShards,
     trace_parents::trace_parents,
@@ -31,7 +25,8 @@ use skein_proto::{
     limits,
     node::{Confirm, Reason, Routed, RoutedBatch, SendRequest, SendResponse},
 };
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::write_path::{BatchOrigin, PendingOutcome, TracedBatch, WriteCommand, WritePath};
 
 /// A batch to store.
 pub(crate) struct Submission {
@@ -44,19 +39,7 @@ pub(crate) struct Submission {
     pub partitions: u32,
     /// Whether its messages are stored whatever their ids.
     pub ignores_ids: bool,
-    pub source: Source,
-}
-
-/// Where a batch comes from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
-    Publisher,
-    /// A publisher for which a full queue stores the first messages that fit.
-    PartialPublisher,
-    /// They have grown by the headers that say where they come from.
-    DeadLetters,
-    /// A redrive to one group. It has the limits of a publisher, who could have written the dead letters.
-    Redrive,
+    pub origin: BatchOrigin,
 }
 
 /// The rules for a batch, derived from its queue's settings.
@@ -74,24 +57,24 @@ pub(crate) struct QueueWriter {
     shards: LocalShards,
     expansion: Expansion,
     clock: Clock,
-    pub admission: Admission,
-    pub watermark: DiskWatermark,
-    pub quotas: Arc<Quotas>,
+    path: Arc<WritePath>,
     /// The largest message that clients may publish.
     pub message_bytes_max: usize,
 }
 
 impl QueueWriter {
-    pub(crate) fn new(handles: &NodeHandles, expansion: &Expansion, quotas: &Arc<Quotas>) -> Self {
+    pub(crate) fn new(handles: &NodeHandles, expansion: &Expansion, path: &Arc<WritePath>) -> Self {
         Self {
             shards: LocalShards::new(handles),
             expansion: expansion.clone(),
             clock: handles.clock.clone(),
-            admission: handles.admission.clone(),
-            watermark: DiskWatermark::new(handles),
-            quotas: Arc::clone(quotas),
+            path: Arc::clone(path),
             message_bytes_max: handles.message_bytes_max,
         }
+    }
+
+    pub(crate) fn path(&self) -> &WritePath {
+        &self.path
     }
 
     /// Makes a queue ready for a publisher that knows of so many partitions, and returns its shard's group.
@@ -107,7 +90,7 @@ impl QueueWriter {
         &self,
         queue: &QueueRef,
         request: SendRequest,
-        source: Source,
+        origin: BatchOrigin,
         recipient: Option<&str>,
     ) -> Result<SendResponse, Error> {
         let SendRequest { producer_id: producer, sequence, batch, partitions, routed, .. } = request;
@@ -116,18 +99,17 @@ impl QueueWriter {
         if let Some(recipient) = recipient {
             require_filter_match(group, queue, recipient, &batch)?;
         }
-        let submission = Submission { producer, sequence, batch, routed, partitions, ignores_ids, source };
+        let submission = Submission { producer, sequence, batch, routed, partitions, ignores_ids, origin };
         let pending = self.submit(group, queue, submission, recipient).await?;
         let outcome = pending.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
         let confirm = confirm(sequence, outcome, &queue.name)?;
         Ok(SendResponse { confirm: Some(confirm), also: Vec::new() })
     }
 
-    /// Returns the rules for the messages of a batch. They are checked one by one if their ids count. Takes the
-    /// batch's permit, so that the queue's settings are read after the wait for it, during which they may change.
+    /// Returns the rules for the messages of a batch. They are checked one by one if their ids count. Call it in
+    /// the check of the write path, which comes after the wait for memory.
     pub(crate) fn rules(
         &self,
-        _admitted: &OwnedSemaphorePermit,
         group: &RaftGroup,
         queue: &QueueRef,
         bytes_max: usize,
@@ -152,115 +134,96 @@ impl QueueWriter {
         })
     }
 
-    /// Checks and admits a batch, and proposes it.
+    /// Takes a batch along the write path.
     pub(crate) async fn submit(
         &self,
         group: &RaftGroup,
         queue: &QueueRef,
         submission: Submission,
         recipient: Option<&str>,
-    ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
-        self.admit_to_quota(queue, submission.source)?;
-        let permit = self.admission.admit(submission.bytes()).await.map_err(errors::from_over_budget)?;
-        let (publish, trace) = self.command(&permit, group, queue, submission)?;
-        let publish = match recipient {
-            Some(recipient) => publish.only_for(recipient),
-            None => publish,
+    ) -> Result<PendingOutcome, Error> {
+        let admitted =
+            self.path.begin(group, [(queue, submission.origin)])?.admit(1, submission.bytes()).await?;
+        let check = || {
+            let mut write = self.check(group, queue, submission)?;
+            if let Some(recipient) = recipient {
+                write.command = write.command.only_for(recipient);
+            }
+            Ok(write)
         };
-        Ok(group.propose_followed(publish, permit, trace).await)
+        let proposing = admitted.check(check)?.propose();
+        Ok(proposing.await)
     }
 
     /// Like [`Self::submit`], for batches to several queues of a shard. They share an admission and an entry, and have
-    /// an outcome each. None is proposed if one is refused here.
+    /// an outcome each. None is proposed if one is refused here. In a transaction, they are staged after its acks.
     pub(crate) async fn submit_all(
         &self,
         group: &RaftGroup,
         submissions: Vec<(Arc<QueueRef>, Submission)>,
-    ) -> Result<oneshot::Receiver<Result<Vec<CommandOutcome>, ProposeError>>, Error> {
-        let (commands, permit) = self.admit_all(group, submissions).await?;
-        Ok(group.propose_all(commands, permit).await)
-    }
-
-    /// Checks and admits batches. Returns their commands and traces, to be proposed at once with the permit.
-    pub(super) async fn admit_all(
-        &self,
-        group: &RaftGroup,
-        submissions: Vec<(Arc<QueueRef>, Submission)>,
-    ) -> Result<(Vec<(ProposedCommand, Option<TraceId>)>, OwnedSemaphorePermit), Error> {
-        let mut bytes = 0;
-        for (queue, submission) in &submissions {
-            self.admit_to_quota(queue, submission.source)?;
-            bytes += submission.bytes();
+        transaction: Option<(Ticket, Vec<ProposedCommand>)>,
+    ) -> Result<PendingOutcome<Vec<CommandOutcome>>, Error> {
+        let (mut ticket, mut acks) = (None, Vec::new());
+        if let Some((of_transaction, settles)) = transaction {
+            ticket = Some(of_transaction);
+            acks.extend(settles.into_iter().map(|settle| (settle.staged(of_transaction), None)));
         }
-        let permit =
-            self.admission.admit_all(submissions.len(), bytes).await.map_err(errors::from_over_budget)?;
-        let mut commands = Vec::with_capacity(submissions.len());
-        for (queue, submission) in submissions {
-            match self.command(&permit, group, &queue, submission) {
-                Ok(command) => commands.push(command),
-                Err(refused) => {
-                    commands.into_iter().filter_map(|(_, trace)| trace).for_each(|id| TRACES.give_up(id));
-                    return Err(refused);
-                }
+        let bytes = submissions.iter().map(|(_, submission)| submission.bytes()).sum();
+        let within_quota =
+            self.path.begin(group, submissions.iter().map(|(queue, it)| (&**queue, it.origin)))?;
+        let admitted = within_quota.admit(submissions.len(), bytes).await?;
+        let proposing = admitted.check_and_propose_all(acks, submissions, |queue, submission| {
+            let mut write = self.check(group, queue, submission)?;
+            if let Some(ticket) = ticket {
+                write.command = write.command.staged(ticket);
             }
-        }
-        Ok((commands, permit))
+            Ok(write)
+        });
+        proposing.await
     }
 
-    fn admit_to_quota(&self, queue: &QueueRef, source: Source) -> Result<(), Error> {
-        match source {
-            Source::Publisher | Source::PartialPublisher | Source::Redrive => self.quotas.admit_bytes(queue),
-            Source::DeadLetters => self.quotas.admit_dead_letters(queue),
-        }
-    }
-
-    /// Checks an admitted batch. Returns the command that stores it, and its trace if it is traced.
-    fn command(
+    /// Checks an admitted batch, and returns the command that stores it.
+    fn check<'q>(
         &self,
-        permit: &OwnedSemaphorePermit,
         group: &RaftGroup,
-        queue: &QueueRef,
+        queue: &'q QueueRef,
         submission: Submission,
-    ) -> Result<(ProposedCommand, Option<TraceId>), Error> {
-        let Submission { producer, sequence, batch, routed, partitions, ignores_ids, source } = submission;
-        let message_bytes_max = match source {
-            Source::Publisher | Source::PartialPublisher | Source::Redrive => self.message_bytes_max,
-            Source::DeadLetters => DEAD_LETTER_BYTES_MAX,
+    ) -> Result<WriteCommand<'q>, Error> {
+        let Submission { producer, sequence, batch, routed, partitions, ignores_ids, origin } = submission;
+        let message_bytes_max = match origin {
+            BatchOrigin::Publisher | BatchOrigin::PartialPublisher | BatchOrigin::Redrive => {
+                self.message_bytes_max
+            }
+            BatchOrigin::DeadLetters => DEAD_LETTER_BYTES_MAX,
         };
         let Rules { limits: mut message_limits, allowances, compacts, rejects_when_full, counts_body_bytes } =
-            self.rules(permit, group, queue, message_bytes_max, ignores_ids);
-        let allowances = Allowances { is_dead_letter: source == Source::DeadLetters, ..allowances };
+            self.rules(group, queue, message_bytes_max, ignores_ids);
+        let allowances = Allowances { is_dead_letter: origin == BatchOrigin::DeadLetters, ..allowances };
         let dedups = message_limits.one_by_one;
-        let is_partial = source == Source::PartialPublisher && rejects_when_full;
+        let is_partial = origin == BatchOrigin::PartialPublisher && rejects_when_full;
         message_limits.one_by_one |= routed.is_some() || is_partial || counts_body_bytes || compacts;
-        message_limits.one_by_one |= source == Source::Redrive;
+        message_limits.one_by_one |= origin == BatchOrigin::Redrive;
         let one_by_one = message_limits.one_by_one;
         let CheckedBatch { count, runs } =
             batch::check_with(&batch, &message_limits, allowances).map_err(errors::from_batch)?;
         // A dead letter has nobody to be refused to. Without a key it is stored, and compaction leaves it alone.
-        if compacts && source != Source::DeadLetters {
+        if compacts && origin != BatchOrigin::DeadLetters {
             require_keys(&batch, &queue.name)?;
         }
-        self.watermark.admit(group)?;
         let producer = (producer != 0).then(|| (ProducerId::new(producer), Sequence::new(sequence)));
-        let take_trace = |batch: &Bytes| {
-            TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), batch.len(), trace_parents(batch))
-        };
+        let traced = Some(TracedBatch { queue, bytes: batch.len(), parents: trace_parents(&batch) });
         if !one_by_one {
-            let trace = take_trace(&batch);
-            return Ok((
-                ProposedCommand::publish(queue.id, producer, count, batch, &runs, partitions),
-                trace,
-            ));
+            let command = ProposedCommand::publish(queue.id, producer, count, batch, &runs, partitions);
+            return Ok(WriteCommand { command, traced });
         }
         let follows = |routed: &Routed| (routed.follows != 0).then(|| Sequence::new(routed.follows));
-        let origin = routed.as_ref().map(|routed| broker::Routed { follows: follows(routed) });
+        let sequencing = routed.as_ref().map(|routed| broker::Routed { follows: follows(routed) });
         let places = routed.map_or_else(|| (0..count).collect(), |routed| routed.places);
         let messages = each_message(&places, &runs, &batch, dedups)?;
-        let trace = take_trace(&batch);
         let body_lengths = if counts_body_bytes { body_lengths(&batch) } else { Vec::new() };
-        let publish = ProposedCommand::publish_each(queue.id, producer, batch, &messages, origin, partitions);
-        Ok((publish.fitted(is_partial, body_lengths), trace))
+        let publish =
+            ProposedCommand::publish_each(queue.id, producer, batch, &messages, sequencing, partitions);
+        Ok(WriteCommand { command: publish.fitted(is_partial, body_lengths), traced })
     }
 }
 
@@ -341,7 +304,7 @@ pub(super) fn require_keys(batch: &[u8], queue: &str) -> Result<(), Error> {
     batch::encoded_messages(batch).position(lacks_key).map_or(Ok(()), |position| Err(no_key(position, queue)))
 }
 
-pub(super) fn no_key(position: usize, queue: &str) -> Error {
+pub fn no_key(position: usize, queue: &str) -> Error {
     let message = format!(
         "message {position} of the batch has no key, and queue {queue:?} is compacted by key; give each message a key"
     );

@@ -11,22 +11,22 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use skein_node_core::batch::{self, Allowances, CheckedBatch, MessageLimits};
-use skein_node_env::tasks;
 use skein_node_service_base::{
-    Error, NodeHandles, RequestContext, Requests, Responses, errors, health::Pauses, router::Router,
+    Error, NodeHandles, RequestContext, Requests, Responses, errors,
+    health::Pauses,
+    meter::{Charge, Meter},
+    router::Router,
+    stopping::unless_stopping,
     topic_routing::entry_shard,
 };
 use skein_proto::{
     ids::{NodeId, ShardId},
+    limits,
     names::{self, DIRECT_REPLY_TO},
-    node::{Confirm, PublishOpened, PublishRequest, PublishResponse, QueueBatch, SendRequest, SendResponse},
+    node::{Confirm, PublishOpened, PublishRequest, PublishResponse, SendRequest, SendResponse},
 };
 
-use super::{session, shared::Run};
-use crate::{
-    meter::{Charge, Meter},
-    stopping::unless_stopping,
-};
+use super::session;
 
 /// A requester that has this many bytes unread gets no more replies.
 const MAILBOX_BYTES_MAX: usize = 16 << 20;
@@ -38,32 +38,24 @@ const NODE_BYTES: usize = 64 << 20;
 /// The overhead charged per reply, in addition to its bytes.
 const REPLY_OVERHEAD_BYTES: usize = 64;
 
-/// No more replies are added to a call to another node once it would exceed this size.
-const CALL_BYTES_MAX: usize = 1 << 20;
-
 /// How long another node may take to accept replies. Their publishers' confirms wait for that.
 const CALL_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The qualified name `amq.rabbitmq.reply-to.NODE.BOOT.TOKEN`. Whoever knows it can reply.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ReplyAddress {
-    pub(super) node: NodeId,
-    name: Arc<str>,
+pub struct ReplyAddress {
+    pub node: NodeId,
+    pub name: Arc<str>,
 }
 
-/// Replies, with the qualified name of their address.
-type AddressedReplies = (Arc<str>, Run);
-
 /// The direct replies of one node.
-pub(super) struct Replies {
+pub struct Replies {
     handles: Arc<NodeHandles>,
     router: Router,
     /// Tells this run of the node from its others.
     boot: u64,
     mailboxes: Mutex<BTreeMap<Arc<str>, Arc<Mutex<UnreadReplies>>>>,
     unread: Meter,
-    /// Replies queued behind the call in flight to each node. Bounded by their publishers' windows.
-    outgoing: Mutex<BTreeMap<NodeId, VecDeque<AddressedReplies>>>,
 }
 
 /// Receives the replies to one address, until it is dropped.
@@ -83,7 +75,7 @@ struct UnreadReplies {
 
 impl ReplyAddress {
     /// Returns `None` for a qualified name that no node can have made.
-    pub(super) fn parse(name: &str) -> Option<Self> {
+    pub fn parse(name: &str) -> Option<Self> {
         let suffix = names::local(name).strip_prefix(DIRECT_REPLY_TO)?.strip_prefix('.')?;
         let (node, rest) = suffix.split_once('.')?;
         let (boot, token) = rest.split_once('.')?;
@@ -102,11 +94,10 @@ impl Replies {
             boot: handles.connections.env().random().u64(),
             mailboxes: Mutex::default(),
             unread: Meter::new(2 * NODE_BYTES),
-            outgoing: Mutex::default(),
         })
     }
 
-    pub(super) fn open(self: &Arc<Self>, namespace: &str) -> ReplyMailbox {
+    pub fn open(self: &Arc<Self>, namespace: &str) -> ReplyMailbox {
         let token = self.handles.connections.env().random().name();
         let address = format!("{DIRECT_REPLY_TO}.{}.{:016x}.{token}", self.handles.node, self.boot);
         let (name, unread) = (Arc::<str>::from(names::qualify(namespace, &address)), Arc::default());
@@ -114,21 +105,12 @@ impl Replies {
         ReplyMailbox { replies: Arc::clone(self), name, unread }
     }
 
-    /// Passes checked replies on, in the order of the calls.
-    pub(super) fn relay(self: &Arc<Self>, address: &ReplyAddress, runs: &mut dyn Iterator<Item = Run>) {
-        if address.node == self.handles.node {
-            for run in runs {
-                self.deliver(&address.name, &run.bytes);
-                run.finish(None);
-            }
-            return;
-        }
-        let mut outgoing = lock(&self.outgoing);
-        let is_first = !outgoing.contains_key(&address.node);
-        outgoing.entry(address.node).or_default().extend(runs.map(|run| (Arc::clone(&address.name), run)));
-        drop(outgoing);
-        if is_first {
-            tasks::spawn(Arc::clone(self).relay_to(address.node));
+    /// Whether a requester receives the replies to this address, as far as its node can be asked.
+    pub async fn is_alive(&self, namespace: &str, name: &str) -> bool {
+        let name = limits::is_valid_name(name).then(|| names::qualify(namespace, name));
+        match name.as_deref().and_then(ReplyAddress::parse) {
+            Some(address) => self.send(&address, Bytes::new()).await,
+            None => false,
         }
     }
 
@@ -176,7 +158,7 @@ impl Replies {
     }
 
     /// Passes a checked batch on, which may be empty, and returns whether the requester was reached.
-    pub(super) async fn send(&self, address: &ReplyAddress, batch: Bytes) -> bool {
+    async fn send(&self, address: &ReplyAddress, batch: Bytes) -> bool {
         if address.node == self.handles.node {
             return self.deliver(&address.name, &batch);
         }
@@ -193,33 +175,8 @@ impl Replies {
         SendResponse { confirm: is_here.then(Confirm::default), also: Vec::new() }
     }
 
-    /// One call at a time keeps the order, and lets replies gather.
-    async fn relay_to(self: Arc<Self>, node: NodeId) {
-        while let Some(runs) = self.next_runs(node) {
-            if let Err(error) = self.call(node, request_for(&runs)).await {
-                tracing::debug!(%node, %error, "direct replies may be lost");
-            }
-            runs.into_iter().for_each(|(_, run)| run.finish(None));
-        }
-    }
-
-    fn next_runs(&self, node: NodeId) -> Option<Vec<AddressedReplies>> {
-        let mut outgoing = lock(&self.outgoing);
-        let waiting = outgoing.get_mut(&node)?;
-        if waiting.is_empty() {
-            outgoing.remove(&node);
-            return None;
-        }
-        let mut bytes = 0;
-        let fitting = waiting.iter().take_while(|(name, run)| {
-            bytes += name.len() + run.bytes.len();
-            bytes <= CALL_BYTES_MAX
-        });
-        let count = fitting.count().max(1);
-        Some(waiting.drain(..count).collect())
-    }
-
-    async fn call(&self, node: NodeId, request: SendRequest) -> Result<SendResponse, Error> {
+    /// Passes checked replies to the node of their requesters.
+    pub async fn call(&self, node: NodeId, request: SendRequest) -> Result<SendResponse, Error> {
         if !Pauses::new(&self.handles).wait_out(node).await {
             return Err(errors::leader_unresponsive(self.handles.node, node));
         }
@@ -228,8 +185,8 @@ impl Replies {
         context.until_deadline(Box::pin(remote.call(&context, request))).await
     }
 
-    /// Returns whether the requester is here.
-    fn deliver(&self, name: &str, batch: &[u8]) -> bool {
+    /// Puts checked replies into their mailbox, and returns whether the requester is on this node.
+    pub fn deliver(&self, name: &str, batch: &[u8]) -> bool {
         let Some(unread) = lock(&self.mailboxes).get(name).cloned() else { return false };
         let mut unread = lock(&unread);
         batch::encoded_messages(batch).for_each(|(_, message)| unread.push(message, &self.unread));
@@ -286,13 +243,6 @@ impl Drop for ReplyMailbox {
     fn drop(&mut self) {
         lock(&self.replies.mailboxes).remove(&self.name);
     }
-}
-
-fn request_for(runs: &[AddressedReplies]) -> SendRequest {
-    let mut batches =
-        runs.iter().map(|(name, run)| QueueBatch { queue: name.to_string(), batch: run.bytes.clone() });
-    let QueueBatch { queue, batch } = batches.next().unwrap_or_default();
-    SendRequest { queue, batch, also: batches.collect(), ..SendRequest::default() }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

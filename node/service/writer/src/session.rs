@@ -10,8 +10,12 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use skein_node_core::batch::Allowances;
 use skein_node_env::tasks;
-use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
-use skein_node_service_base::{Error, NodeHandles, Requests, Responses, errors, resolver::QueueRef};
+use skein_node_raft::{ProposeError, RaftGroup};
+use skein_node_service_base::{
+    Error, NodeHandles, Requests, Responses, errors,
+    in_flight::{self, InFlight, Outcomes},
+    resolver::QueueRef,
+};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits,
@@ -21,11 +25,13 @@ use skein_proto::{
     },
     runtime::WhenWoken,
 };
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::queue_writer::{QueueWriter, Source, Submission, confirm, routed_by};
-use crate::in_flight::{self, InFlight, Outcomes};
+use super::{
+    queue_writer::{QueueWriter, Submission, confirm, routed_by},
+    write_path::{BatchOrigin, PendingOutcome},
+};
 
 /// The most responses queued for a client that has not read them yet. Further confirms gather in the next response.
 const RESPONSES_MAX: usize = 16;
@@ -40,7 +46,7 @@ pub(super) type Confirms = mpsc::Sender<Result<PublishResponse, Error>>;
 struct Pending {
     sequence: u64,
     queue: Arc<str>,
-    outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>>,
+    outcome: PendingOutcome,
 }
 
 impl Future for Pending {
@@ -64,7 +70,7 @@ pub(super) struct Session {
     queue: QueueRef,
     producer: u64,
     partitions: u32,
-    source: Source,
+    origin: BatchOrigin,
 }
 
 impl Session {
@@ -78,19 +84,17 @@ impl Session {
     ) -> Result<Responses<PublishResponse>, Error> {
         let PublishOpen { producer_id: producer, partitions, .. } = open;
         let group = Arc::clone(writer.prepare(&queue, partitions).await?);
-        // Check before the client sends its batches, which would be refused again and again.
-        writer.watermark.admit(&group)?;
-        writer.quotas.admit_bytes(&queue)?;
+        writer.path().check_stream(&group, Some(&queue))?;
         let routed = if partitions == 0 { Vec::new() } else { routed_by(&group, &queue, producer) };
         let message_bytes_max =
             Allowances::new(None, group.feature_level()).bytes_max(writer.message_bytes_max, false);
         let opened = PublishOpened { routed, ..opened(queue.shard, message_bytes_max) };
         let (pending, waiting) = in_flight::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
         let responses = answers(opened, waiting);
-        let source = if open.partial { Source::PartialPublisher } else { Source::Publisher };
+        let origin = if open.partial { BatchOrigin::PartialPublisher } else { BatchOrigin::Publisher };
         let (node, stopping, writer) = (handles.node, handles.stopping.clone(), Arc::clone(writer));
         tasks::spawn(
-            Self { node, stopping, writer, group, queue, producer, partitions, source }
+            Self { node, stopping, writer, group, queue, producer, partitions, origin }
                 .take(inbound, pending),
         );
         Ok(responses)
@@ -135,10 +139,10 @@ impl Session {
         sequence: u64,
         batch: Bytes,
         routed: Option<Routed>,
-    ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
-        let Self { producer, partitions, source, .. } = *self;
+    ) -> Result<PendingOutcome, Error> {
+        let Self { producer, partitions, origin, .. } = *self;
         let ignores_ids = false;
-        let submission = Submission { producer, sequence, batch, routed, partitions, ignores_ids, source };
+        let submission = Submission { producer, sequence, batch, routed, partitions, ignores_ids, origin };
         self.writer.submit(&self.group, &self.queue, submission, None).await
     }
 

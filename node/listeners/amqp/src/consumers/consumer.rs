@@ -97,8 +97,14 @@ impl Consumer {
         }
         let source = Source { consumer: self.id, partition };
         let as_stream = self.terms.as_stream.clone();
-        let (subscription, feed) =
-            Subscription::open(&context.service, &context.request, source, subscribe, as_stream, allowance);
+        let (subscription, feed) = Subscription::open(
+            context.service.amqp(),
+            &context.request,
+            source,
+            subscribe,
+            as_stream,
+            allowance,
+        );
         self.subscriptions.push(subscription);
         feed
     }

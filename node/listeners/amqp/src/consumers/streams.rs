@@ -65,11 +65,12 @@ impl Streams {
 
     /// Begins to open the streams of a new consumer.
     pub(super) fn add(&mut self, mut terms: ConsumerSettings) -> u64 {
-        if self.context.service.is_stream(&self.context.request, &terms.subscribe.queue) {
+        if self.context.service.amqp().is_stream(&self.context.request, &terms.subscribe.queue) {
             terms.as_stream.get_or_insert_default();
         }
         self.last_id += 1;
-        let partitions = self.context.service.partition_count(&self.context.request, &terms.subscribe.queue);
+        let partitions =
+            self.context.service.amqp().partition_count(&self.context.request, &terms.subscribe.queue);
         let mut consumer = Consumer::new(self.last_id, terms, partitions.is_some());
         let allowance = consumer.allowance(self.allowance());
         for _ in 0..partitions.unwrap_or(1) {

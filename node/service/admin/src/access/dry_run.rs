@@ -14,35 +14,32 @@ use super::{
 use crate::ScratchCatalog;
 
 /// The password is checked, and not hashed: no later change depends on it.
-pub(crate) fn create_user(scratch: &mut ScratchCatalog, request: CreateUserRequest) -> Result<(), Error> {
+pub fn create_user(scratch: &mut ScratchCatalog, request: CreateUserRequest) -> Result<(), Error> {
     convert::check_user_name(&request.name)?;
     convert::check_password(&request.password)?;
     let (role, quota) = (convert::role(request.role)?, convert::quota(request.quota));
     apply(scratch, &AccessCommand::CreateUser { name: request.name, role, password: None, quota })
 }
 
-pub(crate) fn update_user(scratch: &mut ScratchCatalog, request: UpdateUserRequest) -> Result<(), Error> {
+pub fn update_user(scratch: &mut ScratchCatalog, request: UpdateUserRequest) -> Result<(), Error> {
     convert::check_user_name(&request.name)?;
     let role = request.role.map(convert::role).transpose()?;
     let quota = request.quota.map(|quota| convert::quota(Some(quota)));
     apply(scratch, &AccessCommand::UpdateUser { name: request.name, role, quota })
 }
 
-pub(crate) fn delete_user(scratch: &mut ScratchCatalog, request: DeleteUserRequest) -> Result<(), Error> {
+pub fn delete_user(scratch: &mut ScratchCatalog, request: DeleteUserRequest) -> Result<(), Error> {
     convert::check_user_name(&request.name)?;
     apply(scratch, &AccessCommand::DeleteUser { name: request.name })
 }
 
-pub(crate) fn set_permission(
-    scratch: &mut ScratchCatalog,
-    request: SetPermissionRequest,
-) -> Result<(), Error> {
+pub fn set_permission(scratch: &mut ScratchCatalog, request: SetPermissionRequest) -> Result<(), Error> {
     convert::check_user_name(&request.user)?;
     let (namespace, permission) = convert::permission(request.permission.as_ref())?;
     apply(scratch, &AccessCommand::SetPermission { user: request.user, namespace, permission })
 }
 
-pub(crate) fn set_jwt_subjects(
+pub fn set_jwt_subjects(
     scratch: &mut ScratchCatalog,
     SetJwtSubjectsRequest { user, subjects }: SetJwtSubjectsRequest,
 ) -> Result<(), Error> {
@@ -51,7 +48,7 @@ pub(crate) fn set_jwt_subjects(
     apply(scratch, &AccessCommand::SetJwtSubjects { user, subjects })
 }
 
-pub(crate) fn create_namespace(
+pub fn create_namespace(
     scratch: &mut ScratchCatalog,
     CreateNamespaceRequest { name, quota }: CreateNamespaceRequest,
 ) -> Result<(), Error> {
@@ -59,7 +56,7 @@ pub(crate) fn create_namespace(
     apply(scratch, &AccessCommand::CreateNamespace { name, quota: convert::quota(quota) })
 }
 
-pub(crate) fn update_namespace(
+pub fn update_namespace(
     scratch: &mut ScratchCatalog,
     UpdateNamespaceRequest { name, quota }: UpdateNamespaceRequest,
 ) -> Result<(), Error> {
@@ -67,7 +64,7 @@ pub(crate) fn update_namespace(
     apply(scratch, &AccessCommand::UpdateNamespace { name, quota: convert::quota(quota) })
 }
 
-pub(crate) fn set_default_queue_type(
+pub fn set_default_queue_type(
     scratch: &mut ScratchCatalog,
     SetDefaultQueueTypeRequest { name, default_queue_type }: SetDefaultQueueTypeRequest,
 ) -> Result<(), Error> {

@@ -116,7 +116,7 @@ pub(super) fn result_of(outcome: &AccessOutcome, subject: Subject<'_>) -> Result
 }
 
 /// Translates the refusal of a queue or a topic, by its qualified name.
-pub(crate) fn refused_name(outcome: &AccessOutcome, name: &str) -> Error {
+pub fn refused_name(outcome: &AccessOutcome, name: &str) -> Error {
     let subject = Subject { namespace: names::split(name).0, ..Subject::default() };
     let not_refused =
         || Error::without_reason(ErrorKind::Internal, format!("the catalog answered {outcome:?}"));

@@ -13,7 +13,7 @@ use skein_proto::{
 
 use crate::{ScratchCatalog, access};
 
-pub(crate) fn try_create(
+pub fn try_create(
     scratch: &mut ScratchCatalog,
     context: &RequestContext,
     request: &CreateQueueRequest,
@@ -23,13 +23,13 @@ pub(crate) fn try_create(
     created(&scratch.catalog, outcome, request, &settings).map(drop)
 }
 
-pub(crate) fn try_update(scratch: &mut ScratchCatalog, request: &UpdateQueueRequest) -> Result<(), Error> {
+pub fn try_update(scratch: &mut ScratchCatalog, request: &UpdateQueueRequest) -> Result<(), Error> {
     let (command, settings) = update(&scratch.catalog, scratch.shard_count, request)?;
     let outcome = scratch.apply(command)?;
     updated(&scratch.catalog, &outcome, &request.name, &settings).map(drop)
 }
 
-pub(crate) fn try_delete(scratch: &mut ScratchCatalog, request: &DeleteQueueRequest) -> Result<(), Error> {
+pub fn try_delete(scratch: &mut ScratchCatalog, request: &DeleteQueueRequest) -> Result<(), Error> {
     let outcome = scratch.apply(deletion(request)?)?;
     deleted(&scratch.catalog, outcome, &request.name)
 }

@@ -9,34 +9,34 @@ use skein_proto::{
     node::{BindRequest, CreateTopicRequest, DeleteTopicRequest, Reason, UnbindRequest, UpdateTopicRequest},
 };
 
-use super::declarations::try_command;
+use super::topology::try_command;
 use crate::{ScratchCatalog, access};
 
 /// The maximum encoding overhead of a binding in a response, excluding its name and its filter.
 const BINDING_BYTES: usize = 12;
 
-pub(crate) fn try_create(scratch: &mut ScratchCatalog, request: &CreateTopicRequest) -> Result<(), Error> {
+pub fn try_create(scratch: &mut ScratchCatalog, request: &CreateTopicRequest) -> Result<(), Error> {
     let outcome = scratch.apply(creation(request)?)?;
     created(&scratch.catalog, outcome, request).map(drop)
 }
 
-pub(crate) fn try_update(scratch: &mut ScratchCatalog, request: &UpdateTopicRequest) -> Result<(), Error> {
+pub fn try_update(scratch: &mut ScratchCatalog, request: &UpdateTopicRequest) -> Result<(), Error> {
     let command = update(request)?;
     try_storing_implicit(scratch, &request.name)?;
     try_change(scratch, command, &request.name, &request.alternate_queue)
 }
 
-pub(crate) fn try_delete(scratch: &mut ScratchCatalog, request: &DeleteTopicRequest) -> Result<(), Error> {
+pub fn try_delete(scratch: &mut ScratchCatalog, request: &DeleteTopicRequest) -> Result<(), Error> {
     try_change(scratch, deletion(request)?, &request.name, "")
 }
 
-pub(crate) fn try_bind(scratch: &mut ScratchCatalog, request: &BindRequest) -> Result<(), Error> {
+pub fn try_bind(scratch: &mut ScratchCatalog, request: &BindRequest) -> Result<(), Error> {
     let command = binding(&scratch.catalog, request)?;
     try_storing_implicit(scratch, &request.topic)?;
     try_change(scratch, command, &request.topic, &request.queue)
 }
 
-pub(crate) fn try_unbind(scratch: &mut ScratchCatalog, request: &UnbindRequest) -> Result<(), Error> {
+pub fn try_unbind(scratch: &mut ScratchCatalog, request: &UnbindRequest) -> Result<(), Error> {
     try_change(scratch, unbinding(request)?, &request.topic, &request.queue)
 }
 

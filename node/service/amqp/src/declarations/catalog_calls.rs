@@ -8,6 +8,7 @@ use skein_node_core::broker::{
 };
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::forward::{ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, QueueToDelete};
+use skein_node_service_admin::{catalog_writer::CatalogWriter, known_parts, refused_name};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, arguments, errors,
     policy_matcher::Matcher,
@@ -21,7 +22,6 @@ use skein_proto::{
 use tokio::time;
 
 use super::{effective, locality::Locality, queue_arguments::type_of, refusals};
-use crate::{access, catalog_writer::CatalogWriter, queues::known_parts};
 
 /// The most queues that one call deletes.
 const DELETIONS_MAX: usize = 1_000;
@@ -208,7 +208,7 @@ pub(super) fn created(outcome: CatalogOutcome, name: &str) -> Result<bool, Error
         CatalogOutcome::Created { .. } => Ok(true),
         CatalogOutcome::Exists { .. } | CatalogOutcome::ExistsDifferent { .. } => Ok(false),
         CatalogOutcome::IsPartition { of } => Err(errors::is_a_partition(name, &of)),
-        CatalogOutcome::Access(refused) => Err(access::refused_name(&refused, name)),
+        CatalogOutcome::Access(refused) => Err(refused_name(&refused, name)),
         outcome => Err(unexpected(&outcome)),
     }
 }

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use skein_node_core::broker::{Overflow, Settings};
+use skein_node_service_admin::known_parts;
 use skein_node_service_base::resolver::{QueueRef, Resolver};
 use skein_proto::{ids::QueueId, names};
-
-use crate::queues::known_parts;
 
 /// The most queues that are remembered of each kind, and the most leaders' answers that one read waits for.
 const QUEUES_MAX: usize = 64;

@@ -106,7 +106,7 @@ pub(super) fn consumer_timeout(declaration: &QueueDeclaration) -> Option<Duratio
 }
 
 /// Returns the route of the messages that a full queue refuses, if it dead-letters them.
-pub fn route_of_refused(settings: &Settings) -> Option<&DeadLetterRoute> {
+pub(crate) fn route_of_refused(settings: &Settings) -> Option<&DeadLetterRoute> {
     let route = settings.dead_letter_route.as_ref()?;
     Sources::of(settings.declaration.as_ref()?).dead_letters_refused().then_some(route)
 }

@@ -8,16 +8,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures::future;
 use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, Settings};
 use skein_node_env::tasks::boxed;
+use skein_node_service_admin::catalog_writer::CatalogWriter;
 use skein_node_service_base::{
     Error, NodeHandles, arguments, policy_matcher::Matcher, resolver::Resolver, time_slice::TimeSlice,
 };
 use skein_proto::{ids::QueueId, names};
 use tokio::time;
 
-use crate::{
-    catalog_writer::CatalogWriter,
-    declarations::{type_of, with_policy},
-};
+use crate::declarations::{type_of, with_policy};
 
 /// How often to look without a change of the catalog: this node may have begun to lead, or a round may have failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,6 +7,7 @@ mod overflow;
 mod pending_confirms;
 mod producer;
 mod publisher;
+mod reply_relay;
 mod reroute;
 mod routes;
 mod staging;
@@ -19,15 +20,16 @@ use std::{
 };
 
 use skein_node_env::telemetry::LogLimit;
-use skein_node_service_base::{NodeHandles, RequestContext, catch_up::SharedCatchUp, router::Router};
+use skein_node_service_base::{
+    NodeHandles, RequestContext, catch_up::SharedCatchUp, meter::Meter, quota::Quotas, resolver::Resolver,
+    router::Router,
+};
+use skein_node_service_writer::{PublishService, ReplyAddress};
 use skein_proto::{ids::QueueId, limits, names};
 use tokio::time;
 
-pub(super) use self::pending_confirms::Run;
-use self::producer::Producer;
 pub use self::{outbox::PublishOutcomes, pending_confirms::Refusal, publisher::Publisher};
-use super::{PublishService, replies::ReplyAddress};
-use crate::meter::Meter;
+use self::{pending_confirms::Run, producer::Producer, reply_relay::ReplyRelay};
 
 /// How long messages wait for a leader before their publisher learns that their outcome is unknown.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -48,8 +50,14 @@ enum Target {
     Reply(ReplyAddress),
 }
 
-/// The producers of one node.
-pub(super) struct SharedProducers {
+/// The producers of one node, and the state that they share with its publishers.
+pub(crate) struct SharedProducers {
+    handles: Arc<NodeHandles>,
+    resolver: Resolver,
+    router: Router,
+    quotas: Arc<Quotas>,
+    publishing: PublishService,
+    replies: Arc<ReplyRelay>,
     registry: Mutex<Registry>,
     /// The messages that wait for their confirm.
     unconfirmed: Meter,
@@ -72,9 +80,20 @@ struct Registry {
 }
 
 impl SharedProducers {
-    pub(super) fn new(handles: &NodeHandles) -> Self {
+    pub(crate) fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        quotas: &Arc<Quotas>,
+        publishing: &PublishService,
+    ) -> Self {
         let bytes_max = handles.admission.budget_bytes() as usize;
         Self {
+            handles: Arc::clone(handles),
+            resolver: Resolver::new(handles),
+            router: router.clone(),
+            quotas: Arc::clone(quotas),
+            publishing: publishing.clone(),
+            replies: ReplyRelay::new(handles.node, publishing.replies()),
             registry: Mutex::default(),
             unconfirmed: Meter::new(bytes_max),
             uncommitted: Meter::new(bytes_max.max(outbox::TRANSACTION_BYTES_MAX)),
@@ -87,30 +106,43 @@ impl SharedProducers {
     }
 
     /// Returns why messages have to wait now, if they do.
-    pub(super) fn pressure(&self) -> Option<&'static str> {
+    pub(crate) fn pressure(&self) -> Option<&'static str> {
         if self.waiting_for_disk.is_used_up() {
             return Some("low on disk");
         }
         (self.waiting_for_memory.is_used_up() || self.unconfirmed.is_used_up()).then_some("low on memory")
     }
 
+    /// Waits briefly for the messages that are under way to a queue, and returns whether there were any.
+    pub(crate) async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
+        let confirms = limits::is_valid_name(queue).then(|| {
+            let name = names::qualify(&context.namespace, queue);
+            let id = self.resolver.with_catalog(|catalog| Some(catalog.queue(&name)?.queue))?;
+            let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+            registry.producers.get(&(id, true))?.last_pending_confirms()
+        });
+        let Some(confirms) = confirms.flatten() else { return false };
+        let _ = time::timeout(READER_WAIT_MAX, confirms.finished()).await;
+        true
+    }
+
     /// Sends messages to a target, ordered after its earlier messages.
-    fn send(&self, publishing: &PublishService, target: Target, runs: &mut dyn Iterator<Item = Run>) {
+    fn send(self: &Arc<Self>, target: Target, runs: &mut dyn Iterator<Item = Run>) {
         let (queue, is_whole) = match target {
             Target::Queue(queue) => (queue, true),
             Target::Partition(queue) => (queue, false),
-            Target::Reply(address) => return publishing.0.replies.relay(&address, runs),
+            Target::Reply(address) => return self.replies.relay(&address, runs),
         };
-        self.producer(&publishing.0.handles, queue, is_whole).push(publishing, runs);
+        self.producer(queue, is_whole).push(self, runs);
     }
 
-    fn producer(&self, handles: &NodeHandles, queue: QueueId, is_whole: bool) -> Arc<Producer> {
+    fn producer(&self, queue: QueueId, is_whole: bool) -> Arc<Producer> {
         let mut registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(producer) = registry.producers.get(&(queue, is_whole)) {
             return Arc::clone(producer);
         }
         if registry.producers.len() >= SWEEP_PRODUCERS_MIN.max(2 * registry.swept_count) {
-            handles.groups.catalog().replica().with_catalog(|catalog| {
+            self.handles.groups.catalog().replica().with_catalog(|catalog| {
                 let is_in_use = |producer: &Arc<Producer>| Arc::strong_count(producer) > 1;
                 registry
                     .producers
@@ -119,23 +151,5 @@ impl SharedProducers {
             registry.swept_count = registry.producers.len();
         }
         Arc::clone(registry.producers.entry((queue, is_whole)).or_insert(Producer::new(queue, is_whole)))
-    }
-}
-
-impl PublishService {
-    pub(crate) fn router(&self) -> &Router {
-        &self.0.router
-    }
-
-    pub(crate) async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
-        let confirms = limits::is_valid_name(queue).then(|| {
-            let name = names::qualify(&context.namespace, queue);
-            let id = self.0.resolver.with_catalog(|catalog| Some(catalog.queue(&name)?.queue))?;
-            let registry = self.0.shared.registry.lock().unwrap_or_else(PoisonError::into_inner);
-            registry.producers.get(&(id, true))?.last_pending_confirms()
-        });
-        let Some(confirms) = confirms.flatten() else { return false };
-        let _ = time::timeout(READER_WAIT_MAX, confirms.finished()).await;
-        true
     }
 }

@@ -9,22 +9,19 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use skein_node_service_base::{Error, ErrorKind, RequestContext};
+use skein_node_service_base::{Error, ErrorKind, RequestContext, meter::Charge};
+use skein_node_service_writer::RunAcks;
 use skein_proto::{broker::Message, node::Reason};
 
 use super::{
-    Target,
+    SharedProducers, Target,
     pending_confirms::{PendingConfirms, Refusal},
     reroute,
     routes::Routes,
     staging::{Chunk, Staging},
     uncommitted::Uncommitted,
 };
-use crate::{
-    DeadLetterSources,
-    meter::Charge,
-    publish::{PublishService, RunAcks},
-};
+use crate::DeadLetterSources;
 
 /// The most unconfirmed bytes per publisher: enough for 100 MB/s while a slow fsync takes 80 ms.
 const WINDOW_BYTES: usize = 8 << 20;
@@ -43,7 +40,7 @@ pub struct PublishOutcomes {
 }
 
 pub(super) struct Outbox {
-    publishing: PublishService,
+    shared: Arc<SharedProducers>,
     pub(super) staging: Staging,
     /// Oldest first.
     in_flight: VecDeque<InFlightChunk>,
@@ -60,24 +57,16 @@ struct InFlightChunk {
 }
 
 impl Outbox {
-    pub(super) fn new(publishing: PublishService) -> Self {
+    pub(super) fn new(shared: Arc<SharedProducers>) -> Self {
         let (staging, in_flight, sources) = Default::default();
-        Self {
-            publishing,
-            staging,
-            in_flight,
-            in_flight_cost: 0,
-            finished_number: 0,
-            transaction: None,
-            sources,
-        }
+        Self { shared, staging, in_flight, in_flight_cost: 0, finished_number: 0, transaction: None, sources }
     }
 
     /// Takes the message that was appended to the staging buffer.
     pub(super) fn accept(&mut self, targets: &[Target], is_mandatory: bool) -> Result<(), Error> {
         if let Some(transaction) = &mut self.transaction {
             check_transaction_size(transaction.cost + self.staging.cost() + self.staging.entry().len())?;
-            if self.publishing.0.shared.uncommitted.is_used_up() {
+            if self.shared.uncommitted.is_used_up() {
                 return Err(too_large("the open transactions on this node hold limits.in_flight_bytes_max"));
             }
             if is_mandatory && !targets.is_empty() {
@@ -96,7 +85,7 @@ impl Outbox {
         let Some(chunk) = self.staging.take() else { return };
         note_targets(&mut self.sources, &chunk);
         let Some(transaction) = &mut self.transaction else { return self.launch(chunk) };
-        let charge = self.publishing.0.shared.uncommitted.charge(chunk.cost);
+        let charge = self.shared.uncommitted.charge(chunk.cost);
         transaction.cost += chunk.cost;
         transaction.chunks.push((chunk, charge));
     }
@@ -124,11 +113,12 @@ impl Outbox {
     /// See [`reroute::after_deletions`].
     pub(super) async fn reroute(&mut self, routes: &mut Routes) -> Result<Vec<Message>, Error> {
         self.hand_over();
-        let (Some(transaction), node) = (&mut self.transaction, &*self.publishing.0) else {
+        let Some(transaction) = &mut self.transaction else {
             return Ok(Vec::new());
         };
         let unroutable =
-            reroute::after_deletions(transaction, routes, &node.resolver, &node.shared.uncommitted).await?;
+            reroute::after_deletions(transaction, routes, &self.shared.resolver, &self.shared.uncommitted)
+                .await?;
         transaction.chunks.iter().for_each(|(chunk, _)| note_targets(&mut self.sources, chunk));
         Ok(unroutable)
     }
@@ -152,7 +142,7 @@ impl Outbox {
         self.hand_over();
         let batches = self.transaction.as_ref().map(Uncommitted::batches).unwrap_or_default();
         if !batches.is_empty() || !acks.is_empty() {
-            Box::pin(self.publishing.commit_routed(context, batches, acks)).await?;
+            self.shared.publishing.commit_routed(context, batches, acks).await?;
         }
         for (mut chunk, _charge) in self.end_transaction() {
             if chunk.retain_replies() {
@@ -174,7 +164,7 @@ impl Outbox {
     /// Publishers that have nothing in flight get the second half of the node's budget, so that publishers waiting for
     /// one shard do not block all others.
     pub(super) fn has_capacity(&self) -> bool {
-        let budget = &self.publishing.0.shared.unconfirmed;
+        let budget = &self.shared.unconfirmed;
         if self.in_flight.is_empty() {
             !budget.is_used_up()
         } else {
@@ -190,7 +180,7 @@ impl Outbox {
     pub(super) async fn wait(&mut self) -> PublishOutcomes {
         self.hand_over();
         if self.in_flight.is_empty() {
-            self.publishing.0.shared.unconfirmed.available().await;
+            self.shared.unconfirmed.available().await;
             return PublishOutcomes { last_number: self.finished_number, refusals: Vec::new() };
         }
         poll_fn(|context| self.poll_finished(context)).await
@@ -230,9 +220,9 @@ impl Outbox {
     }
 
     fn launch(&mut self, chunk: Chunk) {
-        let (shared, last_number, cost) = (&self.publishing.0.shared, chunk.last_number, chunk.cost);
+        let (shared, last_number, cost) = (&self.shared, chunk.last_number, chunk.cost);
         let charge = shared.unconfirmed.charge(cost);
-        let confirms = chunk.launch(Some(charge), |target, runs| shared.send(&self.publishing, target, runs));
+        let confirms = chunk.launch(Some(charge), |target, runs| shared.send(target, runs));
         self.in_flight_cost += cost;
         self.in_flight.push_back(InFlightChunk { confirms, last_number, cost });
     }

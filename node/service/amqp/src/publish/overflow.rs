@@ -12,12 +12,11 @@ use skein_node_core::{
     batch,
     broker::{DeadLetterRoute, Outcome},
 };
-use skein_node_service_admin::route_of_refused;
-use skein_node_service_base::{errors, resolver::QueueRef, topic_routing::queues_named};
+use skein_node_service_base::{errors, meter::Charge, resolver::QueueRef, topic_routing::queues_named};
 use skein_proto::{broker::Message, dead_letter::REASON_OVERFLOW, ids::QueueId, names};
 
-use super::{Run, Target};
-use crate::{meter::Charge, publish::PublishService};
+use super::{Run, SharedProducers, Target};
+use crate::declarations::route_of_refused;
 
 /// An encoded dead letter, which is charged for as long as a producer has it.
 struct Letter {
@@ -25,34 +24,35 @@ struct Letter {
     _charge: Charge,
 }
 
-pub(super) fn refuse(publishing: &PublishService, queue: QueueId, name: &str, runs: Vec<Run>) {
-    if let Ok(queue) = publishing.0.resolver.known_queue_with_id(queue)
+pub(super) fn refuse(shared: &Arc<SharedProducers>, queue: QueueId, name: &str, runs: Vec<Run>) {
+    if let Ok(queue) = shared.resolver.known_queue_with_id(queue)
         && let Some(route) = route_of_refused(&queue.settings)
     {
-        runs.iter().for_each(|run| dead_letter(publishing, &queue, route, run));
+        runs.iter().for_each(|run| dead_letter(shared, &queue, route, run));
     }
     let full = Arc::new(errors::from_outcome(&Outcome::QueueFull, names::local(name)));
     runs.into_iter().for_each(|run| run.finish(Some(&full)));
 }
 
-fn dead_letter(publishing: &PublishService, source: &QueueRef, route: &DeadLetterRoute, run: &Run) {
-    let (parts, (namespace, queue)) = (&*publishing.0, names::split(&source.name));
+fn dead_letter(shared: &Arc<SharedProducers>, source: &QueueRef, route: &DeadLetterRoute, run: &Run) {
+    let (namespace, queue) = names::split(&source.name);
     let topic = names::qualify(namespace, &route.topic);
-    let is_delayed =
-        parts.resolver.with_catalog(|catalog| catalog.topic_declaration(&topic).is_some_and(|it| it.delayed));
+    let is_delayed = shared
+        .resolver
+        .with_catalog(|catalog| catalog.topic_declaration(&topic).is_some_and(|it| it.delayed));
     let mut targets = Vec::new();
     for (number, encoded) in (run.first..).zip(batch::messages(&run.bytes)) {
         // A refused dead letter is dropped. Among several full queues, it would multiply.
         let Some(mut message) = Message::decode(encoded).ok().filter(|it| it.deaths.is_empty()) else {
             continue;
         };
-        if parts.shared.dead_letters.is_used_up() {
-            if parts.shared.drop_log.allows() {
+        if shared.dead_letters.is_used_up() {
+            if shared.drop_log.allows() {
                 tracing::warn!(namespace, queue, "low on memory: refused messages are not dead-lettered");
             }
             return;
         }
-        record_death(&mut message, queue, REASON_OVERFLOW, parts.handles.clock.wall_ms());
+        record_death(&mut message, queue, REASON_OVERFLOW, shared.handles.clock.wall_ms());
         message.topic.clone_from(&route.topic);
         if let Some(key) = &route.key {
             (message.key, message.extra_keys) = (key.clone(), Vec::new());
@@ -61,15 +61,15 @@ fn dead_letter(publishing: &PublishService, source: &QueueRef, route: &DeadLette
             delay_by_header(&mut message);
         }
         let encoded = message.encode_to_vec();
-        parts.resolver.with_catalog(|catalog| match route.topic.is_empty() {
+        shared.resolver.with_catalog(|catalog| match route.topic.is_empty() {
             true => queues_named(catalog, namespace, &message, &mut targets),
-            false => _ = parts.handles.routing_tables.route(catalog, &topic, &encoded, &mut targets),
+            false => _ = shared.handles.routing_tables.route(catalog, &topic, &encoded, &mut targets),
         });
-        let charge = parts.shared.dead_letters.charge(encoded.len() + targets.len() * size_of::<Run>());
+        let charge = shared.dead_letters.charge(encoded.len() + targets.len() * size_of::<Run>());
         let letter = Bytes::from_owner(Letter { batch: batch::single(&encoded, &[]), _charge: charge });
         for &target in targets.iter().filter(|target| **target != source.id) {
             let copy = run.dead_letter(number, letter.clone());
-            parts.shared.send(publishing, Target::Queue(target), &mut iter::once(copy));
+            shared.send(Target::Queue(target), &mut iter::once(copy));
         }
     }
 }

@@ -13,10 +13,8 @@ use std::{
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use skein_node_core::batch;
-use skein_node_service_base::Error;
+use skein_node_service_base::{Error, meter::Charge};
 use tokio::sync::watch;
-
-use crate::meter::Charge;
 
 /// Messages of a publisher that a queue has not stored. If the error is of the kind `Unavailable`, it may have.
 #[derive(Debug, Clone)]
@@ -45,9 +43,9 @@ struct State {
 }
 
 /// Consecutive messages for one queue, with their pending confirms. It must be finished: dropping it is no answer.
-pub(in crate::publish) struct Run {
+pub(super) struct Run {
     /// The messages, as a batch.
-    pub(in crate::publish) bytes: Bytes,
+    pub(super) bytes: Bytes,
     pub(super) first: u64,
     pub(super) count: usize,
     pub(super) confirms: Arc<PendingConfirms>,
@@ -92,7 +90,7 @@ impl PendingConfirms {
 
 impl Run {
     /// Answers for the messages: without a refusal, they are stored.
-    pub(in crate::publish) fn finish(self, refusal: Option<&Arc<Error>>) {
+    pub(super) fn finish(self, refusal: Option<&Arc<Error>>) {
         let Self { first, count, confirms, is_dead_letter, .. } = self;
         if let Some(error) = refusal.filter(|_| !is_dead_letter) {
             let numbers = first..first + count as u64;

@@ -14,13 +14,13 @@ use skein_node_core::broker::Overflow;
 use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_raft::Leadership;
 use skein_node_service_base::{
-    Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
-    health::Health, resolver::QueueRef,
+    Admission, Error, ErrorKind, Requests, Responses, errors, failover::Failover, health::Health,
+    meter::Charge, resolver::QueueRef,
 };
 use skein_proto::{
     ids::{NodeId, QueueId},
     names,
-    node::{Confirm, PublishOpen, PublishRequest, PublishResponse, Reason, publish_request::Request},
+    node::{Confirm, PublishRequest, PublishResponse, Reason, publish_request::Request},
 };
 use tokio::{
     sync::watch,
@@ -28,12 +28,11 @@ use tokio::{
 };
 
 use super::{
-    OUTAGE_MAX,
+    OUTAGE_MAX, SharedProducers,
     backlog::Backlog,
     overflow,
     pending_confirms::{PendingConfirms, Run},
 };
-use crate::{meter::Charge, publish::PublishService};
 
 /// A stream ends after a whole period without a message. Opening another one costs a round trip.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
@@ -75,7 +74,7 @@ struct State {
 /// The task of a producer that has messages.
 struct Driver {
     producer: Arc<Producer>,
-    publishing: PublishService,
+    shared: Arc<SharedProducers>,
     failover: Failover,
     /// The queue's qualified name; empty until the catalog has shown it.
     name: String,
@@ -91,16 +90,16 @@ impl Producer {
     }
 
     /// Appends messages to the backlog.
-    pub(super) fn push(self: Arc<Self>, publishing: &PublishService, runs: &mut dyn Iterator<Item = Run>) {
+    pub(super) fn push(self: Arc<Self>, shared: &Arc<SharedProducers>, runs: &mut dyn Iterator<Item = Run>) {
         let mut state = self.state();
         runs.for_each(|run| state.backlog.push(run));
         let was_running = std::mem::replace(&mut state.is_running, true);
         wake_stream(state);
         if !was_running {
-            let failover = Failover::with_outage_max(publishing.0.handles.stopping.clone(), OUTAGE_MAX);
-            let (publishing, name) = (publishing.clone(), String::new());
+            let failover = Failover::with_outage_max(shared.handles.stopping.clone(), OUTAGE_MAX);
+            let (shared, name) = (Arc::clone(shared), String::new());
             let driver =
-                Driver { producer: self, publishing, failover, name, is_partitioned: false, pressure: None };
+                Driver { producer: self, shared, failover, name, is_partitioned: false, pressure: None };
             tasks::spawn(driver.run());
         }
     }
@@ -222,12 +221,12 @@ impl Driver {
     /// Runs one stream until it is idle or fails.
     async fn serve(&mut self) -> Result<(), Error> {
         let queue = self.look_up()?;
-        let group = self.publishing.0.handles.groups.get(queue.shard).filter(|_| !self.is_partitioned);
+        let group = self.shared.handles.groups.get(queue.shard).filter(|_| !self.is_partitioned);
         let leadership = group.map(|group| group.leadership());
         let leader_now = || leadership.as_ref().and_then(|leadership| leadership.current().leader);
         let (leader_before, shard) = (leader_now(), queue.shard);
         let opening = time::timeout(IDLE_PERIOD * SILENT_PERIODS_MAX, Box::pin(self.open(queue)));
-        let stopping = self.publishing.0.handles.stopping.clone();
+        let stopping = self.shared.handles.stopping.clone();
         let replaced = superseded(leader_before.and(leadership.clone()), leader_before, stopping.clone());
         let mut responses = tokio::select! {
             biased;
@@ -265,7 +264,7 @@ impl Driver {
     }
 
     fn look_up(&mut self) -> Result<QueueRef, Error> {
-        let queue = self.publishing.0.resolver.known_queue_with_id(self.producer.queue)?;
+        let queue = self.shared.resolver.known_queue_with_id(self.producer.queue)?;
         let whole = queue.as_partition().filter(|_| self.producer.is_whole).map(|(whole, _)| whole);
         self.is_partitioned = whole.is_some();
         whole.unwrap_or(&queue.name).clone_into(&mut self.name);
@@ -276,22 +275,17 @@ impl Driver {
     }
 
     async fn open(&self, queue: QueueRef) -> Result<Responses<PublishResponse>, Error> {
-        let (parts, context) = (&*self.publishing.0, RequestContext::internal());
+        let shared = &*self.shared;
         let producer_id = {
             let mut state = self.producer.state();
             if state.producer_id == 0 {
-                state.producer_id = parts.handles.connections.env().random().u64().max(1);
+                state.producer_id = shared.handles.connections.env().random().u64().max(1);
             }
             state.producer_id
         };
-        let batches =
-            Arc::clone(&self.producer).requests(parts.retained.clone(), parts.router.health().clone());
-        let open = PublishOpen { queue: queue.name.clone(), producer_id, ..PublishOpen::default() };
-        if self.is_partitioned {
-            return Ok(parts.topics.publish_to_partitions(&context, queue.id, open, batches));
-        }
-        let open = PublishOpen { queue_id: queue.id.get(), partial: true, ..open };
-        self.publishing.open_queue(&context, queue, open, batches).await
+        let batches = Arc::clone(&self.producer)
+            .requests(shared.publishing.retained_budget().clone(), shared.router.health().clone());
+        shared.publishing.publish_for_node(queue, self.is_partitioned, producer_id, batches).await
     }
 
     fn confirm(&mut self, confirms: &[Confirm]) {
@@ -302,24 +296,24 @@ impl Driver {
             confirms.iter().flat_map(|confirm| state.backlog.confirm(confirm.count as usize)).collect();
         wake_stream(state);
         if !refused.is_empty() {
-            overflow::refuse(&self.publishing, self.producer.queue, &self.name, refused);
+            overflow::refuse(&self.shared, self.producer.queue, &self.name, refused);
         }
     }
 
     /// Whether another queue may have the name of the deleted one. The messages may then be meant for that one, and
     /// have been routed by a catalog that lagged.
     async fn may_have_successor(&self) -> bool {
-        let parts = &*self.publishing.0;
+        let shared = &*self.shared;
         let is_replaced = || {
-            let now = parts.resolver.known_queue(&self.name);
+            let now = shared.resolver.known_queue(&self.name);
             now.is_some_and(|now| now.id != self.producer.queue)
         };
-        !self.name.is_empty() && (!parts.shared.catch_up.catch_up().await || is_replaced())
+        !self.name.is_empty() && (!shared.catch_up.catch_up().await || is_replaced())
     }
 
     /// Decides what becomes of the backlog after a stream has failed, and pauses before the next one.
     async fn recover(&mut self, error: Error) {
-        let shared = &self.publishing.0.shared;
+        let shared = &self.shared;
         self.pressure = match error.reason() {
             Some(Reason::DiskFull) => Some(shared.waiting_for_disk.charge(1)),
             Some(Reason::OverBudget) => Some(shared.waiting_for_memory.charge(1)),
@@ -337,7 +331,7 @@ impl Driver {
             }
             Step::Refuse if self.is_partitioned => self.producer.state().backlog.refuse_first(error),
             Step::Refuse => self.producer.state().refuse(error),
-            Step::Wait if !*self.publishing.0.handles.stopping.current() => {
+            Step::Wait if !*self.shared.handles.stopping.current() => {
                 self.failover.recovered();
                 time::sleep(BACKPRESSURE_PAUSE).await;
             }

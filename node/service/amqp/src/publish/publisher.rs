@@ -12,17 +12,15 @@ use skein_node_core::{
     offsets::OffsetSet,
 };
 use skein_node_service_base::{Error, RequestContext, errors, guard::Guard};
+use skein_node_service_writer::RunAcks;
 use skein_proto::{broker::Message, features::FeatureLevel, node::GroupRun};
 
 use super::{
-    Target,
+    SharedProducers, Target,
     outbox::{Outbox, PublishOutcomes},
     routes::{Keys, Routes},
 };
-use crate::{
-    DeadLetterSources,
-    publish::{PublishService, RunAcks},
-};
+use crate::DeadLetterSources;
 
 /// A client whose input is never drained has its messages counted for its connection after this many.
 const UNCOUNTED_MAX: u64 = 256;
@@ -33,7 +31,7 @@ const UNCOUNTED_MAX: u64 = 256;
 /// A message takes three steps: [`Self::select_topic`], appending it to [`Self::buffer`], and [`Self::publish`].
 /// Messages gather until [`Self::flush`].
 pub struct Publisher {
-    publishing: PublishService,
+    shared: Arc<SharedProducers>,
     context: Arc<RequestContext>,
     routes: Routes,
     outbox: Outbox,
@@ -45,15 +43,15 @@ pub struct Publisher {
 
 impl Publisher {
     pub(crate) fn new(
-        publishing: &PublishService,
+        shared: &Arc<SharedProducers>,
         guard: &Arc<Guard>,
         context: &Arc<RequestContext>,
     ) -> Self {
         Self {
-            publishing: publishing.clone(),
+            shared: Arc::clone(shared),
             context: Arc::clone(context),
-            routes: Routes::new(publishing, guard, context),
-            outbox: Outbox::new(publishing.clone()),
+            routes: Routes::new(shared, guard, context),
+            outbox: Outbox::new(Arc::clone(shared)),
             targets: Vec::new(),
             uncounted: 0,
         }
@@ -89,11 +87,11 @@ impl Publisher {
     ) -> Result<bool, Error> {
         let entry = self.outbox.staging.entry();
         // Here, so that the batch which it will share is not refused for it.
-        let limits = MessageLimits::up_to(self.publishing.0.handles.message_bytes_max);
+        let limits = MessageLimits::up_to(self.shared.handles.message_bytes_max);
         batch::check_with(entry, &limits, Allowances::new(None, FeatureLevel::FOURTH))
             .map_err(errors::from_batch)?;
         if self.routes.is_paced() {
-            let pace = self.publishing.0.writer.quotas.pace_message(&self.context, entry.len());
+            let pace = self.shared.quotas.pace_message(&self.context, entry.len());
             Box::pin(self.outbox.waiting_for(pace)).await;
         }
         let keys = Keys { key, extra: extra_keys };
@@ -188,7 +186,7 @@ impl Publisher {
     /// Whether the cluster's feature level allows [`Self::commit_with`].
     #[doc(hidden)]
     pub fn can_commit_atomically(&self) -> bool {
-        self.publishing.0.handles.groups.catalog().feature_level() >= FeatureLevel::EIGHTH
+        self.shared.handles.groups.catalog().feature_level() >= FeatureLevel::EIGHTH
     }
 
     /// Whether any message of the open transaction has a target.

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message as _;
-use skein_node_service_base::{Error, resolver::Resolver};
+use skein_node_service_base::{Error, meter::Meter, resolver::Resolver};
+use skein_node_service_writer::is_not_found;
 use skein_proto::{
     broker::{Message, MessageBatch},
     node::Reason,
@@ -17,7 +18,6 @@ use super::{
     routes::{Keys, Routes},
     uncommitted::Uncommitted,
 };
-use crate::{meter::Meter, publish::topic::is_not_found};
 
 /// Gives each message that has lost a queue the targets that it would get now, beside those that remain. Returns the
 /// mandatory messages that are left without any.

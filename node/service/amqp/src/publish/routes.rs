@@ -6,6 +6,7 @@ use skein_node_core::{batch, broker::Catalog};
 use skein_node_service_base::{
     Error, RequestContext, errors, failover::Failover, guard::Guard, quota::Quotas,
 };
+use skein_node_service_writer::{ReplyAddress, UNROUTED, internal_topic, no_key};
 use skein_proto::{
     ids::{QueueId, ShardId},
     limits, names,
@@ -14,8 +15,7 @@ use skein_proto::{
 };
 use tokio::sync::watch;
 
-use super::{OUTAGE_MAX, Target};
-use crate::publish::{PublishService, UNROUTED, internal_topic, queue_writer, replies::ReplyAddress};
+use super::{OUTAGE_MAX, SharedProducers, Target};
 
 /// The most topics that are remembered. Another one costs a check of the client's rights.
 const TOPICS_MAX: usize = 32;
@@ -41,7 +41,7 @@ pub(super) enum RouteMiss {
 }
 
 pub(super) struct Routes {
-    publishing: PublishService,
+    shared: Arc<SharedProducers>,
     guard: Arc<Guard>,
     context: Arc<RequestContext>,
     catalog_changes: watch::Receiver<u64>,
@@ -70,15 +70,15 @@ struct Topic {
 
 impl Routes {
     pub(super) fn new(
-        publishing: &PublishService,
+        shared: &Arc<SharedProducers>,
         guard: &Arc<Guard>,
         context: &Arc<RequestContext>,
     ) -> Self {
         Self {
-            publishing: publishing.clone(),
+            shared: Arc::clone(shared),
             guard: Arc::clone(guard),
             context: Arc::clone(context),
-            catalog_changes: publishing.0.resolver.catalog_changes(),
+            catalog_changes: shared.resolver.catalog_changes(),
             topics: Vec::new(),
             selected: 0,
             remembered: 0,
@@ -137,7 +137,7 @@ impl Routes {
             self.require_key(keys, targets)?;
             return Ok(route_miss);
         }
-        if !self.bindings_checked && self.publishing.router().may_miss_changes() {
+        if !self.bindings_checked && self.shared.router.may_miss_changes() {
             return Ok(Some(RouteMiss::Sick));
         }
         self.bindings_checked = true;
@@ -146,7 +146,7 @@ impl Routes {
             None => self.route_by_bindings(entry, keys, targets)?,
         }
         if targets.is_empty() && !self.has_caught_up && !self.quorum_checked {
-            if self.publishing.0.handles.is_cut_off() {
+            if self.shared.handles.is_cut_off() {
                 return Ok(Some(RouteMiss::CutOff));
             }
             self.quorum_checked = true;
@@ -155,7 +155,7 @@ impl Routes {
     }
 
     pub(super) async fn resolve(&mut self, route_miss: RouteMiss) -> Result<(), Error> {
-        if matches!(route_miss, RouteMiss::Sick) && self.publishing.router().check_catalog().await.is_ok() {
+        if matches!(route_miss, RouteMiss::Sick) && self.shared.router.check_catalog().await.is_ok() {
             self.bindings_checked = true;
             self.forget_keys();
             return Ok(());
@@ -188,7 +188,7 @@ impl Routes {
     /// Counts a message of the selected topic that is dropped.
     pub(super) fn count_unrouted(&self) {
         if let Some(topic) = self.topics.get(self.selected) {
-            UNROUTED.add(&topic.name, 1, self.publishing.0.handles.clock.monotonic());
+            UNROUTED.add(&topic.name, 1, self.shared.handles.clock.monotonic());
         }
     }
 
@@ -242,7 +242,7 @@ impl Routes {
         keys: Keys<'_>,
         targets: &mut Vec<Target>,
     ) -> Result<(), Error> {
-        let (topic, tables) = (&self.topics[self.selected], &self.publishing.0.handles.routing_tables);
+        let (topic, tables) = (&self.topics[self.selected], &self.shared.handles.routing_tables);
         let mut queues: Vec<QueueId> = Vec::new();
         let (exists, is_by_key) = self.with_catalog(|catalog| {
             if keys.extra.is_empty()
@@ -275,7 +275,7 @@ impl Routes {
             targets.iter().find_map(|target| {
                 let (Target::Queue(queue) | Target::Partition(queue)) = target else { return None };
                 catalog.queue(catalog.queue_name(*queue)?)?.settings.compaction.as_ref()?;
-                Some(queue_writer::no_key(0, names::local(catalog.target_name(*queue)?)))
+                Some(no_key(0, names::local(catalog.target_name(*queue)?)))
             })
         });
         refusal.map_or(Ok(()), Err)
@@ -292,9 +292,9 @@ impl Routes {
 
     async fn catch_up(&mut self) -> Result<(), Error> {
         let mut failover = self.failover();
-        while !self.publishing.0.shared.catch_up.catch_up().await {
-            if self.publishing.router().health().is_stalled() {
-                self.publishing.router().check_catalog().await?;
+        while !self.shared.catch_up.catch_up().await {
+            if self.shared.router.health().is_stalled() {
+                self.shared.router.check_catalog().await?;
                 break;
             }
             failover.pause_after(errors::no_leader(ShardId::CATALOG)).await?;
@@ -304,7 +304,7 @@ impl Routes {
     }
 
     fn failover(&self) -> Failover {
-        Failover::with_outage_max(self.publishing.0.handles.stopping.clone(), OUTAGE_MAX)
+        Failover::with_outage_max(self.shared.handles.stopping.clone(), OUTAGE_MAX)
     }
 
     fn remember(&mut self, key: Box<[u8]>, targets: Box<[Target]>) {
@@ -318,7 +318,7 @@ impl Routes {
     }
 
     fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
-        self.publishing.0.handles.groups.catalog().replica().with_catalog(read)
+        self.shared.resolver.with_catalog(read)
     }
 }
 

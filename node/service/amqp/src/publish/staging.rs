@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, mem, ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use skein_node_core::batch;
+use skein_node_service_base::meter::Charge;
 
 use super::{
     Target,
     backlog::BATCH_BYTES,
     pending_confirms::{PendingConfirms, Run},
 };
-use crate::meter::Charge;
 
 /// The most messages of a chunk: a quarter of a batch's limit, so that several runs share a batch.
 const CHUNK_MESSAGES_MAX: u64 = 4_096;
@@ -237,7 +237,7 @@ mod tests {
     use skein_proto::ids::QueueId;
 
     use super::*;
-    use crate::meter::Meter;
+    use skein_node_service_base::meter::Meter;
 
     fn stage(staging: &mut Staging, message: &[u8], queues: &[u64]) {
         staging.buffer().extend_from_slice(&batch::single(message, &[]));

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use skein_node_service_base::meter::Charge;
+use skein_node_service_writer::RoutedMessages;
 use skein_proto::limits::BATCH_MESSAGES_MAX;
 
 use super::{Target, backlog::BATCH_BYTES_MAX, staging::Chunk};
-use crate::{meter::Charge, publish::RoutedMessages};
 
 #[derive(Default)]
 pub(super) struct Uncommitted {

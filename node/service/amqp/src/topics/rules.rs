@@ -1,6 +1,7 @@
 //! Checks declarations of topics and bindings by RabbitMQ's rules. Refusals have its texts, which clients match.
 
-use skein_node_core::broker::{NamedBinding, Routing, TopicDeclaration, TopologyLimit};
+use skein_node_core::broker::{NamedBinding, Routing, TopicDeclaration};
+use skein_node_service_admin::topic_declaration::ALTERNATE;
 use skein_node_service_base::{
     Error, ErrorKind,
     arguments::{self, resource},
@@ -10,10 +11,8 @@ use skein_node_service_base::{
 use skein_proto::{
     names,
     node::{self as wire, Arguments, Reason, Value, value::Kind},
-    routing::{CONSISTENT_HASH, CONSISTENT_HASH_MARKER, exchange_type},
+    routing::{CONSISTENT_HASH, CONSISTENT_HASH_MARKER},
 };
-
-const ALTERNATE: &str = "alternate-exchange";
 
 /// The longest key of a binding: AMQP's short string.
 const KEY_BYTES_MAX: usize = 255;
@@ -67,51 +66,6 @@ pub(super) fn declaration(name: &str, declared: &wire::TopicDeclaration) -> Resu
     };
     let arguments = arguments::encode(Some(&arguments))?;
     Ok(TopicDeclaration { routing, durable, auto_delete, internal, delayed, alternate, arguments })
-}
-
-/// Describes a stored declaration.
-pub(super) fn describe(declaration: &TopicDeclaration) -> wire::TopicDeclaration {
-    let &TopicDeclaration { durable, auto_delete, internal, delayed, .. } = declaration;
-    let (routing, mut arguments) = (routing_of(declaration), arguments::decode(&declaration.arguments));
-    arguments.values.remove(CONSISTENT_HASH_MARKER);
-    let arguments = (!arguments.values.is_empty()).then_some(arguments);
-    wire::TopicDeclaration { routing, durable, auto_delete, internal, delayed, arguments }
-}
-
-/// Refuses a declaration that differs from the current one in its type, a flag, or its alternate exchange.
-pub(super) fn check_equivalent(
-    name: &str,
-    received: &TopicDeclaration,
-    current: &TopicDeclaration,
-) -> Result<(), Error> {
-    let exchange = resource("exchange", name);
-    let check = |key: &str, received: &str, current: &str| match received == current {
-        true => Ok(()),
-        false => {
-            Err(arguments::inequivalent(&exchange, key, &format!("'{received}'"), &format!("'{current}'")))
-        }
-    };
-    let type_of = |declaration: &TopicDeclaration| match declaration.delayed {
-        true => "x-delayed-message",
-        false => exchange_type(routing_of(declaration)),
-    };
-    check("type", type_of(received), type_of(current))?;
-    arguments::check_flag(&exchange, "durable", received.durable, current.durable)?;
-    arguments::check_flag(&exchange, "auto_delete", received.auto_delete, current.auto_delete)?;
-    arguments::check_flag(&exchange, "internal", received.internal, current.internal)?;
-    check("x-delayed-type", exchange_type(routing_of(received)), exchange_type(routing_of(current)))?;
-    let (received, current) = (arguments::decode(&received.arguments), arguments::decode(&current.arguments));
-    arguments::check_equivalent(&exchange, &[ALTERNATE], &received, &current)
-}
-
-fn routing_of(declaration: &TopicDeclaration) -> i32 {
-    match declaration.routing {
-        Routing::Direct if is_consistent_hash(declaration) => CONSISTENT_HASH,
-        Routing::Topic => wire::Routing::Topic.into(),
-        Routing::Direct => wire::Routing::Direct.into(),
-        Routing::Fanout => wire::Routing::Fanout.into(),
-        Routing::Headers => wire::Routing::Headers.into(),
-    }
 }
 
 fn check_hash_arguments(arguments: &Arguments) -> Result<(), Error> {
@@ -179,28 +133,4 @@ fn check_match_mode(arguments: &Arguments) -> Result<(), Error> {
             format!("Invalid x-match field type {kind} (value {shown}); expected longstr")
         }
     }))
-}
-
-pub(super) fn no_exchange(name: &str) -> Error {
-    Error::new(ErrorKind::NotFound, Reason::TopicNotFound, format!("no {}", resource("exchange", name)))
-}
-
-pub(super) fn no_queue(name: &str) -> Error {
-    Error::new(ErrorKind::NotFound, Reason::QueueNotFound, format!("no {}", resource("queue", name)))
-}
-
-pub(super) fn in_use(name: &str) -> Error {
-    let message = format!("{} in use", resource("exchange", name));
-    Error::new(ErrorKind::FailedPrecondition, Reason::TopicInUse, message)
-}
-
-pub(super) fn too_many(limit: TopologyLimit) -> Error {
-    let what = match limit {
-        TopologyLimit::Topics => "declared exchanges in a cluster",
-        TopologyLimit::Bindings => "declared bindings in a cluster",
-        TopologyLimit::Policies => "policies in a namespace",
-        TopologyLimit::Bytes => "bytes of binding keys, arguments and policies in a cluster",
-    };
-    let message = format!("the limit of {} {what} is reached; delete some first", limit.max());
-    Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, message)
 }

@@ -10,6 +10,7 @@ use skein_node_core::batch;
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, resolver::Resolver, topic_routing::queues_named,
 };
+use skein_node_service_writer::PublishService;
 use skein_node_shard::{
     DeadLetterBatch, InternalClientError,
     dead_letters::{RouteOutcome, RoutedLetters, send_wait_max},
@@ -22,7 +23,6 @@ use skein_proto::{
 };
 
 use super::{as_one, send_to_partitions};
-use crate::PublishService;
 
 /// The most queues that are sent to at once, and the most bytes on their way unless it is a single message.
 const TARGETS_AT_ONCE: usize = 32;

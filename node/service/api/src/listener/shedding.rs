@@ -69,7 +69,7 @@ impl ShedWatch {
     pub async fn watch(&self, slot: &ServiceSlot, policy: ShedPolicy) {
         let handles = loop {
             match slot.service() {
-                Ok(service) => break &service.handles,
+                Ok(service) => break &service.parts.handles,
                 Err(_) => time::sleep(CHECK_INTERVAL).await,
             }
         };
@@ -119,7 +119,7 @@ impl ShedWatch {
     /// refusal: a client with other addresses goes on to those, and one without gets in at its next attempt.
     pub fn refusal(&self, service: &Service, host: IpAddr) -> Option<String> {
         // Open connections outlast a short stall, but a new one needs a current catalog to log in and to declare.
-        let stalled = || Health::new(&service.handles).is_stalled().then(|| sick(Symptom::DiskStalled));
+        let stalled = || Health::new(&service.parts.handles).is_stalled().then(|| sick(Symptom::DiskStalled));
         self.take_refusal(host).or_else(stalled)
     }
 

@@ -21,6 +21,7 @@ use skein_node_service_base::{
     router::Router,
     shards::LocalShards,
 };
+use skein_node_service_writer::PublishService;
 use skein_node_shard::{BodyError, Suspension};
 use skein_proto::{
     broker::Message,
@@ -35,7 +36,6 @@ use tokio::{
 };
 
 use super::{interrupted, letter, saturated};
-use crate::PublishService;
 
 /// This many messages with consecutive offsets share a producer: a queue remembers 10,000 producers. It is also the
 /// most that a round moves. This and the two salts match older clients, whose moves are thus recognised.
@@ -62,7 +62,7 @@ const ROUNDS_AT_ONCE: usize = 16;
 
 /// Runs the rounds of all redrives. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Rounds {
+pub struct Rounds {
     router: Router,
     resolver: Resolver,
     shards: LocalShards,
@@ -101,7 +101,7 @@ struct Letter {
 }
 
 impl Rounds {
-    pub(crate) fn new(handles: &NodeHandles, router: &Router, publishing: &PublishService) -> Self {
+    pub fn new(handles: &NodeHandles, router: &Router, publishing: &PublishService) -> Self {
         Self {
             resolver: Resolver::new(handles),
             shards: LocalShards::new(handles),

@@ -5,9 +5,9 @@ use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse};
 use skein_node_raft::{CommandOutcome, ProposedCommand};
 use skein_node_service_base::{
-    Error, ErrorKind, RequestContext, disk_watermark::DiskWatermark, errors, retry::across_leaders,
-    shards::LocalShards,
+    Error, ErrorKind, RequestContext, errors, retry::across_leaders, shards::LocalShards,
 };
+use skein_node_service_writer::WriteCommand;
 use skein_proto::{ids::ShardId, node::Reason};
 
 use super::Restorer;
@@ -35,17 +35,18 @@ impl Restorer {
         let local = |request: ProposeRestoreRequest| async move {
             let shards = LocalShards::new(&self.handles);
             let group = shards.group(shard)?;
-            let admitted = self.handles.admission.admit(request.command.len()).await;
-            let _permit = admitted.map_err(errors::from_over_budget)?;
-            // An entry that replicas cannot decode would stop them all.
-            let step = ProposedCommand::restore_from_bytes(shard, &request.command);
-            let step = step.map_err(|error| invalid(&error.to_string()))?;
+            // No quota limits a restore.
+            let admitted = self.path.begin(group, None)?.admit(1, request.command.len()).await?;
+            let accepted = admitted.check(|| {
+                // An entry that replicas cannot decode would stop them all.
+                let step = ProposedCommand::restore_from_bytes(shard, &request.command);
+                Ok(WriteCommand { command: step.map_err(|error| invalid(&error.to_string()))?, traced: None })
+            })?;
             if shard != ShardId::CATALOG {
-                DiskWatermark::new(&self.handles).admit(group)?;
                 shards.delivery(shard).await?;
                 shards.server(shard)?.ensure_feature_level().await.map_err(errors::from_propose)?;
             }
-            let outcome = match group.propose(step).await.map_err(errors::from_propose)? {
+            let outcome = match accepted.propose_and_wait().await.map_err(errors::from_propose)? {
                 CommandOutcome::Shard(Outcome::Restore(outcome))
                 | CommandOutcome::Catalog(CatalogOutcome::Restore(outcome)) => outcome,
                 outcome => unreachable!("a step of a restore came out as {outcome:?}"),

@@ -10,35 +10,35 @@ use skein_proto::ids::QueueId;
 
 /// A batch, divided among queues.
 #[derive(Debug)]
-pub(in crate::publish) struct FanOut {
+pub(crate) struct FanOut {
     batch: Bytes,
     /// Where each message lies in the batch.
     messages: Vec<Range<usize>>,
     /// The messages that each queue gets.
-    pub(in crate::publish) selections: BTreeMap<QueueId, Selection>,
+    pub(crate) selections: BTreeMap<QueueId, Selection>,
     /// How many messages no queue gets.
-    pub(in crate::publish) unrouted: u32,
+    pub(crate) unrouted: u32,
 }
 
 /// Some messages of a batch, one bit for each. As lists of indexes, those of a full batch for all queues of a topic
 /// would take 625 MiB.
 #[derive(Debug, Default)]
-pub(in crate::publish) struct Selection(BitSet);
+pub(crate) struct Selection(BitSet);
 
 impl Selection {
-    pub(in crate::publish) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.0.len()
     }
 
     /// Returns the indexes of the messages, in rising order.
-    pub(in crate::publish) fn indexes(&self) -> Vec<u32> {
+    pub(crate) fn indexes(&self) -> Vec<u32> {
         self.0.iter().map(|index| u32::try_from(index).expect("a checked batch has few messages")).collect()
     }
 }
 
 impl FanOut {
     /// Divides a checked batch among the queues of a topic. `route` sets the queues that get an encoded message.
-    pub(in crate::publish) fn of(batch: Bytes, mut route: impl FnMut(&[u8], &mut Vec<QueueId>)) -> Self {
+    pub(crate) fn of(batch: Bytes, mut route: impl FnMut(&[u8], &mut Vec<QueueId>)) -> Self {
         let (mut fan_out, mut queues) = (Self::undivided(batch), Vec::new());
         for (whole, message) in batch::encoded_messages(&fan_out.batch.clone()) {
             route(message, &mut queues);
@@ -79,7 +79,7 @@ impl FanOut {
     }
 
     /// Gives all messages of a checked batch to one queue.
-    pub(in crate::publish) fn for_queue(batch: Bytes, queue: QueueId) -> Self {
+    pub(crate) fn for_queue(batch: Bytes, queue: QueueId) -> Self {
         Self::of(batch, |_, queues| {
             queues.clear();
             queues.push(queue);
@@ -87,7 +87,7 @@ impl FanOut {
     }
 
     /// Returns the size of the messages at these indexes.
-    pub(in crate::publish) fn share_bytes(&self, indexes: &[u32]) -> usize {
+    pub(crate) fn share_bytes(&self, indexes: &[u32]) -> usize {
         indexes.iter().map(|&index| self.messages[index as usize].len()).sum()
     }
 
@@ -99,7 +99,7 @@ impl FanOut {
     }
 
     /// Returns a batch of just the messages at these indexes. For all indexes, that is the batch itself, uncopied.
-    pub(in crate::publish) fn share(&self, indexes: &[u32]) -> Bytes {
+    pub(crate) fn share(&self, indexes: &[u32]) -> Bytes {
         if indexes.len() == self.messages.len() {
             return self.batch.clone();
         }

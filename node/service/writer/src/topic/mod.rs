@@ -10,11 +10,10 @@ mod target;
 mod unconfirmed;
 mod unrouted;
 
-pub use self::unrouted::UNROUTED;
 pub(super) use self::{
     fan_out::{FanOut, Selection},
     partitioner::Partitioner,
     publish::{TopicPublisher, not_routed},
     queue_sink::known_partitions,
-    target::is_not_found,
 };
+pub use self::{target::is_not_found, unrouted::UNROUTED};

@@ -11,7 +11,7 @@ use super::fan_out::FanOut;
 
 /// Spreads messages over the partitions of one queue.
 #[derive(Debug)]
-pub(in crate::publish) struct Partitioner {
+pub(crate) struct Partitioner {
     partitions: u32,
     hash: KeyHash,
     /// The indexes of the messages that the partitions have already, by the sequence of the batch. If there were fewer
@@ -23,7 +23,7 @@ pub(in crate::publish) struct Partitioner {
 
 /// The messages of a batch that the partitions get.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::publish) struct Shares {
+pub(crate) struct Shares {
     /// The indexes of the messages for each partition, in rising order.
     pub indexes: BTreeMap<u32, Vec<u32>>,
     /// How many messages a partition has already.
@@ -37,7 +37,7 @@ impl Partitioner {
     }
 
     /// Returns the number of partitions.
-    pub(in crate::publish) const fn partitions(&self) -> u32 {
+    pub(crate) const fn partitions(&self) -> u32 {
         self.partitions
     }
 
@@ -50,7 +50,7 @@ impl Partitioner {
 
     /// Divides the messages at these indexes among the partitions. The same batch is always divided in the same way,
     /// except for the messages that a partition has already.
-    pub(in crate::publish) fn share(&mut self, sequence: u64, indexes: &[u32], batch: &FanOut) -> Shares {
+    pub(crate) fn share(&mut self, sequence: u64, indexes: &[u32], batch: &FanOut) -> Shares {
         let mut shares = Shares { indexes: BTreeMap::new(), stored: 0 };
         for &index in indexes {
             if self.stored.get(&sequence).is_some_and(|stored| stored.contains(&index)) {

@@ -34,13 +34,13 @@ use super::{
     target::{ConfirmFuture, Connector},
     unconfirmed::ConfirmedCount,
 };
-use crate::publish::{
+use crate::{
     queue_writer::{self, QueueWriter},
     session::{self, Confirms},
 };
 
 /// Publishes to topics. Any node can do so.
-pub(in crate::publish) struct TopicPublisher {
+pub(crate) struct TopicPublisher {
     pub handles: Arc<NodeHandles>,
     pub router: Router,
     pub writer: Arc<QueueWriter>,
@@ -80,7 +80,7 @@ struct SentShares {
 
 impl TopicPublisher {
     /// Publishes one batch.
-    pub(in crate::publish) async fn send(
+    pub(crate) async fn send(
         &self,
         context: &RequestContext,
         request: SendRequest,
@@ -99,7 +99,7 @@ impl TopicPublisher {
     }
 
     /// Serves a publish stream.
-    pub(in crate::publish) fn publish(
+    pub(crate) fn publish(
         &self,
         context: &RequestContext,
         open: PublishOpen,
@@ -109,7 +109,7 @@ impl TopicPublisher {
     }
 
     /// Serves a publish stream as a topic would that is bound to one partitioned queue, given by its first partition.
-    pub(in crate::publish) fn publish_to_partitions(
+    pub(crate) fn publish_to_partitions(
         &self,
         context: &RequestContext,
         queue: QueueId,
@@ -121,7 +121,7 @@ impl TopicPublisher {
     }
 
     /// Serves a stream of shares that another node has routed to a shard which this node leads.
-    pub(in crate::publish) async fn store_shares(
+    pub(crate) async fn store_shares(
         &self,
         context: &RequestContext,
         open: PublishSharesRequest,
@@ -370,7 +370,7 @@ impl TopicSession {
     }
 }
 
-pub(in crate::publish) fn not_routed(topic: &str, unrouted: u32) -> Error {
+pub(crate) fn not_routed(topic: &str, unrouted: u32) -> Error {
     let message = format!(
         "topic {topic:?} has no binding and no alternate queue for {unrouted} of the messages, and the publisher asked \
          to be told; nothing of the batch was stored. Bind a queue ({}), name an alternate \

@@ -148,7 +148,7 @@ impl Channel {
 }
 
 /// Returns a queue, or its partitions and how messages are spread over them, as far as this node knows.
-pub(in crate::publish) fn known_partitions(
+pub(crate) fn known_partitions(
     groups: &RaftGroups,
     queue: QueueId,
 ) -> Option<(Vec<QueueRef>, Option<Partitioner>)> {

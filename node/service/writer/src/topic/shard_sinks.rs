@@ -13,7 +13,7 @@ use super::{
     target::{ConfirmFuture, Connector, Upstream},
     unconfirmed::{ConfirmedCount, UnconfirmedBatches},
 };
-use crate::publish::queue_writer;
+use crate::queue_writer;
 
 /// The most bytes of shares per request, unless a single share is larger: the target size of a log entry. Fan-out to
 /// many queues multiplies a batch's size.

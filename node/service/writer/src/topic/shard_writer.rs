@@ -20,7 +20,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::target::{ConfirmFuture, is_not_found};
-use crate::publish::queue_writer::{self, QueueWriter, Source, Submission};
+use crate::{
+    queue_writer::{self, QueueWriter, Submission},
+    write_path::BatchOrigin,
+};
 
 /// The most queues that a writer remembers as open. Beyond that some were unbound, and it forgets them all.
 const OPEN_QUEUES_MAX: usize = limits::TOPIC_BINDINGS_MAX + 1;
@@ -48,7 +51,7 @@ impl ShardWriter {
         producer: u64,
     ) -> Result<Self, Error> {
         let group = Arc::clone(handles.groups.get(shard).ok_or_else(|| errors::no_leader(shard))?);
-        writer.watermark.admit(&group)?;
+        writer.path().check_stream(&group, None)?;
         let (handles, writer) = (Arc::clone(handles), Arc::clone(writer));
         Ok(Self { handles, writer, group, producer, open_queues: BTreeMap::new(), sweep_at: SWEEP_AT_MIN })
     }
@@ -124,12 +127,12 @@ impl ShardWriter {
                 routed: Some(Routed { follows, places }),
                 partitions: 0,
                 ignores_ids: false,
-                source: Source::Publisher,
+                origin: BatchOrigin::Publisher,
             };
             submissions.push((Arc::clone(&queue), submission));
             queues.push((queue, copies));
         }
-        let outcomes = self.writer.submit_all(&self.group, submissions).await?;
+        let outcomes = self.writer.submit_all(&self.group, submissions, None).await?;
         let confirm = async move {
             let outcomes = outcomes.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
             let confirm = confirm_all(sequence, &queues, outcomes.map_err(errors::from_propose)?)?;

@@ -23,7 +23,10 @@ use skein_proto::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::publish::queue_writer::{self, QueueWriter, Submission};
+use crate::{
+    queue_writer::{self, QueueWriter, Submission},
+    write_path::BatchOrigin,
+};
 
 /// The most batches queued for the stream.
 const REQUESTS_MAX: usize = 16;
@@ -141,7 +144,7 @@ impl Target {
                     routed: Some(routed),
                     partitions: *partitions,
                     ignores_ids: false,
-                    source: queue_writer::Source::Publisher,
+                    origin: BatchOrigin::Publisher,
                 };
                 let outcome = writer.submit(group, queue, submission, None).await?;
                 let name = queue.name.clone();
@@ -178,7 +181,7 @@ impl<Q> Upstream<Q> {
 }
 
 /// Whether a queue was deleted a moment ago, with its bindings. Its share is dropped then.
-pub(in crate::publish) fn is_not_found(error: &Error) -> bool {
+pub fn is_not_found(error: &Error) -> bool {
     error.reason() == Some(Reason::QueueNotFound)
 }
 

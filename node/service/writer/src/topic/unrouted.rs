@@ -23,7 +23,7 @@ impl Unrouted {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).0
     }
 
-    pub(crate) fn add(&self, topic: &str, count: u32, now: Duration) {
+    pub fn add(&self, topic: &str, count: u32, now: Duration) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (total, quiet_until) = *state;
         let (total, is_due) = (total + u64::from(count), now >= quiet_until);

@@ -61,7 +61,7 @@ pub(super) async fn create(
         properties_key(&binding).replace('%', "%25").replace('+', "%2B")
     );
     let request = DeclareBindingRequest { binding: Some(binding) };
-    caller.service.declare_binding(&caller.context_of(vhost), request).await?;
+    caller.service.amqp().declare_binding(&caller.context_of(vhost), request).await?;
     Ok(Answer::CreatedAt(location))
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn delete(
     key: &str,
 ) -> Outcome {
     let binding = Some(with_key(between(caller, vhost, Some(from), Some(to)).await?, key)?);
-    caller.service.remove_binding(&caller.context_of(vhost), RemoveBindingRequest { binding }).await?;
+    caller.service.amqp().remove_binding(&caller.context_of(vhost), RemoveBindingRequest { binding }).await?;
     Ok(Answer::Done)
 }
 

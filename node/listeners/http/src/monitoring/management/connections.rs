@@ -63,7 +63,8 @@ pub(super) async fn close(caller: &Caller<'_>, path: &[&str]) -> Outcome {
     let (selected, is_whole) = select(caller, path).await?;
     for connection in selected {
         let request = CloseConnectionRequest { id: connection.traffic.id, reason: reason.to_owned() };
-        match caller.service.disconnect_client(&caller.context, request).await.map_err(Refusal::from) {
+        match caller.service.native().disconnect_client(&caller.context, request).await.map_err(Refusal::from)
+        {
             Err(refusal) if refusal != Refusal::not_found() => return Err(refusal),
             _ => {}
         }
@@ -118,7 +119,7 @@ async fn of_node(caller: &Caller<'_>, node: &Node) -> Option<Vec<Connection>> {
         let after_connection_id = all.last().map_or(0, |last| last.client.connection_id);
         let request = ListChannelsRequest { node_id: node.node_id, after_connection_id };
         let context = caller.context.clone().with_timeout(Some(PAGE_WITHIN));
-        let page = caller.service.list_channels(&context, request).await.ok()?;
+        let page = caller.service.native().list_channels(&context, request).await.ok()?;
         for ConnectionChannels { traffic, channels } in page.connections {
             let mut traffic = ConnectionTraffic { uses: Vec::new(), ..traffic.unwrap_or_default() };
             let client = traffic.connection.take().unwrap_or_default();

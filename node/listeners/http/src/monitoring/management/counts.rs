@@ -150,7 +150,8 @@ impl Counter<'_> {
     ) -> Result<Option<Queue>, Refusal> {
         let deadline = self.clock.monotonic() + FAILOVER_WAIT_MAX;
         loop {
-            let answer = self.service.get_queue(context, GetQueueRequest { name: name.to_owned() }).await;
+            let answer =
+                self.service.native().get_queue(context, GetQueueRequest { name: name.to_owned() }).await;
             let why = match answer.map(|answer| answer.queue) {
                 Ok(Some(queue)) if queue.queue_id == 0 || queue.leader_node_id != 0 => {
                     return Ok(Some(queue));

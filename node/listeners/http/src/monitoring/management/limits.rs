@@ -73,10 +73,14 @@ pub(super) async fn set_all(caller: &Caller<'_>, holder: Holder, name: &str, lim
     let (name, old) = quotas(caller, holder, Some(name)).await?.pop().ok_or_else(Refusal::not_found)?;
     let quota = Some(holder.with_limits(old, limits)?);
     if holder == Holder::User {
-        caller.service.update_user(&caller.context, UpdateUserRequest { name, role: None, quota }).await?;
+        caller
+            .service
+            .native()
+            .update_user(&caller.context, UpdateUserRequest { name, role: None, quota })
+            .await?;
     } else {
         let request = UpdateNamespaceRequest { name: vhosts::namespace(&name)?, quota };
-        caller.service.update_namespace(&caller.context, request).await?;
+        caller.service.native().update_namespace(&caller.context, request).await?;
     }
     Ok(Answer::Done)
 }
@@ -90,7 +94,8 @@ async fn quotas(
         let users = users::find(caller, name).await?.into_iter();
         return Ok(users.map(|user| (user.name, user.quota.unwrap_or_default())).collect());
     }
-    let all = caller.service.list_namespaces(&caller.context, ListNamespacesRequest {}).await?.namespaces;
+    let all =
+        caller.service.native().list_namespaces(&caller.context, ListNamespacesRequest {}).await?.namespaces;
     let all = all.iter().map(|each| (names::vhost(&each.name).to_owned(), each.quota.unwrap_or_default()));
     Ok(all.filter(|(vhost, _)| name.is_none_or(|name| name == vhost)).collect())
 }

@@ -43,7 +43,7 @@ pub(super) async fn publish(caller: &Caller<'_>, vhost: &str, exchange: &str, bo
     let context = Arc::new(caller.context_of(vhost));
     // Checks the feature level.
     caller.service.open_connection(&context).await?;
-    let mut publisher = caller.service.publisher(&context);
+    let mut publisher = caller.service.amqp().publisher(&context);
     while !publisher.has_room() {
         publisher.wait().await;
     }
@@ -75,13 +75,13 @@ pub(super) async fn get(caller: &Caller<'_>, vhost: &str, queue: &str, body: Fie
     let messages_max = body.integer("count")?.unwrap_or(1).min(GET_MESSAGES_MAX);
     let (service, context) = (caller.service, &caller.context_of(vhost));
     let passive = DeclareQueueRequest { name: queue.to_owned(), declaration: None };
-    let mut ready_count = service.declare_queue(context, passive).await?.ready_messages;
-    if service.is_stream(context, queue) {
+    let mut ready_count = service.amqp().declare_queue(context, passive).await?.ready_messages;
+    if service.amqp().is_stream(context, queue) {
         return Err(Refusal::invalid("a stream can only be consumed"));
     } else if messages_max == 0 {
         return Ok(json!([]).into());
     }
-    let is_quorum = service.is_quorum_queue(context, queue);
+    let is_quorum = service.amqp().is_quorum_queue(context, queue);
     // In RabbitMQ, a look at a message uses up a delivery only in a quorum queue.
     if !is_quorum && nack.as_ref().is_some_and(|nack| !nack.reject) {
         let settings = caller.counter().describe(context, queue).await?.and_then(|queue| queue.settings);
@@ -103,7 +103,7 @@ pub(super) async fn get(caller: &Caller<'_>, vhost: &str, queue: &str, body: Fie
         bytes_max: 0,
         wait_ms: 0,
     };
-    let (received, mut listed) = (service.receive(context, request).await?, Vec::new());
+    let (received, mut listed) = (service.native().receive(context, request).await?, Vec::new());
     for each in &received.response.messages {
         let earlier = if is_quorum { each.attempt.saturating_sub(1) } else { 0 };
         let message = Outgoing::of(&each.message).in_queue(queue).with_delivery_count(earlier.into());
@@ -117,8 +117,9 @@ pub(super) async fn get(caller: &Caller<'_>, vhost: &str, queue: &str, body: Fie
         }
     }
     let change = format!("queue: {queue:?}, ackmode: {ackmode:?}, count: {}", listed.len());
-    let settling =
-        async { if listed.is_empty() { Ok(()) } else { service.settle(context, settle).await.map(drop) } };
+    let settling = async {
+        if listed.is_empty() { Ok(()) } else { service.native().settle(context, settle).await.map(drop) }
+    };
     service.audited(context, "GetMessages", change, settling).await?;
     Ok(Value::Array(listed).into())
 }

@@ -61,8 +61,13 @@ pub(super) async fn overview(caller: &Caller<'_>) -> Result<Value, Refusal> {
 pub(super) async fn get(caller: &Caller<'_>, name: Option<&str>) -> Result<Value, Refusal> {
     let nodes = topology(caller).await?.nodes;
     let context = caller.context.clone().with_timeout(Some(PLACEMENT_WITHIN));
-    let reports =
-        caller.service.get_placement(&context, GetPlacementRequest {}).await.unwrap_or_default().nodes;
+    let reports = caller
+        .service
+        .native()
+        .get_placement(&context, GetPlacementRequest {})
+        .await
+        .unwrap_or_default()
+        .nodes;
     let describe = |node: &Node| {
         let (mut value, api) = (describe(node), &caller.state.api);
         if let Some(report) = reports.iter().find(|report| report.node_id == node.node_id && report.reporting)
@@ -85,7 +90,13 @@ pub(super) async fn get(caller: &Caller<'_>, name: Option<&str>) -> Result<Value
 }
 
 pub(super) async fn topology(caller: &Caller<'_>) -> Result<Topology, Refusal> {
-    Ok(caller.service.get_cluster(&caller.context, GetClusterRequest {}).await?.topology.unwrap_or_default())
+    Ok(caller
+        .service
+        .native()
+        .get_cluster(&caller.context, GetClusterRequest {})
+        .await?
+        .topology
+        .unwrap_or_default())
 }
 
 pub(super) fn feature_flags(caller: &Caller<'_>) -> Value {
@@ -119,9 +130,8 @@ pub(super) async fn check(caller: &Caller<'_>, check: &[&str]) -> Result<Value, 
     let (api, listeners) = (&caller.state.api, &caller.state.listeners);
     let no_listener = |is_found: bool| (!is_found).then(|| "No active listener".to_owned());
     passed(match *check {
-        ["alarms"] => {
-            why_sick(api).or_else(|| caller.service.pressure().map(|why| format!("the cluster is {why}")))
-        }
+        ["alarms"] => why_sick(api)
+            .or_else(|| caller.service.amqp().pressure().map(|why| format!("the cluster is {why}"))),
         ["local-alarms"] => why_sick(api).or_else(|| why_disk_is_low(api)),
         ["virtual-hosts" | "is-in-service" | "ready-to-serve-clients"] => why_not_serving(caller.state),
         ["node-is-quorum-critical"] => why_critical(&topology(caller).await?),

@@ -66,7 +66,7 @@ pub(super) async fn delete(caller: &Caller<'_>, vhost: &str, user: &str) -> Outc
 async fn replace(caller: &Caller<'_>, user: &str, new: Permission) -> Result<bool, Refusal> {
     let old = list(caller, Some(names::vhost(&new.namespace)), Some(user)).await?;
     let request = SetPermissionRequest { user: user.to_owned(), permission: Some(new) };
-    caller.service.set_permission(&caller.context, request).await?;
+    caller.service.native().set_permission(&caller.context, request).await?;
     Ok(!old.is_empty())
 }
 

@@ -111,7 +111,13 @@ impl Caller<'_> {
             return Ok(objects::exchange(vhost, name, &objects::plain(routing)));
         }
         let request = GetTopicRequest { name: name.to_owned() };
-        let topic = self.service.get_topic(&self.context_of(vhost), request).await?.topic.unwrap_or_default();
+        let topic = self
+            .service
+            .native()
+            .get_topic(&self.context_of(vhost), request)
+            .await?
+            .topic
+            .unwrap_or_default();
         Ok(objects::exchange(
             vhost,
             name,
@@ -169,7 +175,7 @@ impl Caller<'_> {
     }
 
     fn policy_of(&self, context: &RequestContext, queue: &Queue) -> Option<Policy> {
-        self.service.policy_of(&names::qualify(&context.namespace, &queue.name))
+        self.service.amqp().policy_of(&names::qualify(&context.namespace, &queue.name))
     }
 
     /// Returns the page of queues after a name, and moves that on; `None` at the end.
@@ -180,8 +186,11 @@ impl Caller<'_> {
     ) -> Result<Option<Vec<Queue>>, Refusal> {
         let Some(after) = next.take() else { return Ok(None) };
         task::yield_now().await;
-        let page =
-            self.service.list_queues(context, ListQueuesRequest { after, ..Default::default() }).await?;
+        let page = self
+            .service
+            .native()
+            .list_queues(context, ListQueuesRequest { after, ..Default::default() })
+            .await?;
         *next = page.queues.last().filter(|_| page.more).map(|last| last.name.clone());
         Ok(Some(page.queues))
     }
@@ -194,7 +203,7 @@ impl Caller<'_> {
     ) -> Result<Option<Vec<DeclaredBinding>>, Refusal> {
         let Some(request) = next.take() else { return Ok(None) };
         let source = request.source.clone();
-        let page = match self.service.list_bindings(context, request).await {
+        let page = match self.service.amqp().list_bindings(context, request).await {
             Err(error)
                 if matches!(error.reason(), Some(Reason::FeatureLevelTooLow | Reason::TopicNotFound)) =>
             {
@@ -216,7 +225,7 @@ impl Caller<'_> {
         let mut next = Some(String::new());
         while let Some(after) = next.take() {
             let request = ListTopicsRequest { after, page_size: u32::MAX, prefix: String::new() };
-            let page = self.service.list_topics(context, request).await?;
+            let page = self.service.native().list_topics(context, request).await?;
             next = page.topics.last().filter(|_| page.more).map(|last| last.name.clone());
             for topic in page.topics {
                 exchanges
@@ -228,7 +237,7 @@ impl Caller<'_> {
     }
 
     pub(super) async fn policies_in(&self, context: &RequestContext) -> Result<Vec<Policy>, Refusal> {
-        Ok(self.service.list_policies(context, ListPoliciesRequest {}).await?.policies)
+        Ok(self.service.amqp().list_policies(context, ListPoliciesRequest {}).await?.policies)
     }
 
     /// Returns the context of one virtual host, or of each that the caller may see, by name.
@@ -237,7 +246,7 @@ impl Caller<'_> {
             return Ok(vec![self.context_of(vhost)]);
         }
         let namespaces =
-            self.service.list_namespaces(&self.context, ListNamespacesRequest {}).await?.namespaces;
+            self.service.native().list_namespaces(&self.context, ListNamespacesRequest {}).await?.namespaces;
         let mut contexts: Vec<_> =
             namespaces.into_iter().map(|namespace| self.context_in(namespace.name)).collect();
         contexts.sort_by(|left, right| vhost_of(left).cmp(vhost_of(right)));

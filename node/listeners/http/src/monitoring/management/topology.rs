@@ -34,18 +34,18 @@ pub(super) async fn put_queue(caller: &Caller<'_>, vhost: &str, name: &str, body
         arguments: Some(arguments),
     });
     let request = DeclareQueueRequest { name: name.to_owned(), declaration };
-    Ok(Answer::put(caller.service.declare_queue(&caller.context_of(vhost), request).await?.created))
+    Ok(Answer::put(caller.service.amqp().declare_queue(&caller.context_of(vhost), request).await?.created))
 }
 
 pub(super) async fn delete_queue(caller: &Caller<'_>, vhost: &str, name: &str) -> Outcome {
     let (if_unused, if_empty) = (caller.has_flag("if-unused"), caller.has_flag("if-empty"));
     let request = RemoveQueueRequest { name: name.to_owned(), if_unused, if_empty };
-    Answer::deleted(caller.service.remove_queue(&caller.context_of(vhost), request).await?.removed)
+    Answer::deleted(caller.service.amqp().remove_queue(&caller.context_of(vhost), request).await?.removed)
 }
 
 pub(super) async fn purge(caller: &Caller<'_>, vhost: &str, name: &str) -> Outcome {
     let request = DiscardReadyRequest { queue: name.to_owned() };
-    caller.service.discard_ready(&caller.context_of(vhost), request).await?;
+    caller.service.amqp().discard_ready(&caller.context_of(vhost), request).await?;
     Ok(Answer::Done)
 }
 
@@ -63,13 +63,13 @@ pub(super) async fn put_exchange(caller: &Caller<'_>, vhost: &str, name: &str, b
         arguments: Some(body.table("arguments")?),
     });
     let request = DeclareTopicRequest { name: topic_name(name).to_owned(), declaration };
-    Ok(Answer::put(caller.service.declare_topic(&caller.context_of(vhost), request).await?.created))
+    Ok(Answer::put(caller.service.amqp().declare_topic(&caller.context_of(vhost), request).await?.created))
 }
 
 pub(super) async fn delete_exchange(caller: &Caller<'_>, vhost: &str, name: &str) -> Outcome {
     let request =
         RemoveTopicRequest { name: topic_name(name).to_owned(), if_unused: caller.has_flag("if-unused") };
-    Answer::deleted(caller.service.remove_topic(&caller.context_of(vhost), request).await?.removed)
+    Answer::deleted(caller.service.amqp().remove_topic(&caller.context_of(vhost), request).await?.removed)
 }
 
 pub(super) async fn put_policy(caller: &Caller<'_>, vhost: &str, name: &str, body: Fields<'_>) -> Outcome {
@@ -82,11 +82,11 @@ pub(super) async fn put_policy(caller: &Caller<'_>, vhost: &str, name: &str, bod
     });
     let context = caller.context_of(vhost);
     let is_new = caller.policies_in(&context).await?.iter().all(|policy| policy.name != name);
-    caller.service.set_policy(&context, SetPolicyRequest { policy }).await?;
+    caller.service.amqp().set_policy(&context, SetPolicyRequest { policy }).await?;
     Ok(Answer::put(is_new))
 }
 
 pub(super) async fn delete_policy(caller: &Caller<'_>, vhost: &str, name: &str) -> Outcome {
     let request = DeletePolicyRequest { name: name.to_owned() };
-    Answer::deleted(caller.service.delete_policy(&caller.context_of(vhost), request).await?.removed)
+    Answer::deleted(caller.service.amqp().delete_policy(&caller.context_of(vhost), request).await?.removed)
 }

@@ -32,7 +32,7 @@ const SALT_BYTES: usize = 4;
 const ROLE_TAGS: [(Role, &str); 2] = [(Role::Admin, "administrator"), (Role::Monitor, "monitoring")];
 
 pub(super) async fn whoami(caller: &Caller<'_>) -> Result<Value, Refusal> {
-    let Some(user) = caller.service.who_am_i(&caller.context, WhoAmIRequest {}).await?.user else {
+    let Some(user) = caller.service.native().who_am_i(&caller.context, WhoAmIRequest {}).await?.user else {
         return Ok(json!({ "name": GUEST, "tags": ["administrator"] }));
     };
     let tags = with_role(labels(caller, &user.name).tags, user.role());
@@ -54,7 +54,11 @@ pub(super) async fn get(caller: &Caller<'_>, name: &str) -> Result<Value, Refusa
 /// Returns the user of a name if there is one, or all users.
 pub(super) async fn find(caller: &Caller<'_>, name: Option<&str>) -> Result<Vec<User>, Refusal> {
     if let Some(name) = name {
-        return match caller.service.get_user(&caller.context, GetUserRequest { name: name.to_owned() }).await
+        return match caller
+            .service
+            .native()
+            .get_user(&caller.context, GetUserRequest { name: name.to_owned() })
+            .await
         {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             answer => Ok(Vec::from_iter(answer?.user)),
@@ -63,7 +67,7 @@ pub(super) async fn find(caller: &Caller<'_>, name: Option<&str>) -> Result<Vec<
     let mut users = Vec::<User>::new();
     loop {
         let after = users.last().map(|last| last.name.clone()).unwrap_or_default();
-        let page = caller.service.list_users(&caller.context, ListUsersRequest { after }).await?;
+        let page = caller.service.native().list_users(&caller.context, ListUsersRequest { after }).await?;
         users.extend(page.users);
         if !page.more {
             return Ok(users);
@@ -94,15 +98,23 @@ pub(super) async fn put(caller: &Caller<'_>, name: &str, body: Fields<'_>) -> Ou
         let password = password.take_if(|set| set.imported_hash.is_none()).unwrap_or_default().password;
         let request =
             CreateUserRequest { name: name.to_owned(), password, role: Role::None.into(), quota: None };
-        service.create_user(context, request).await?;
+        service.native().create_user(context, request).await?;
     }
     let old_role = old.as_ref().map_or(Role::None, User::role);
     // As natively, no JWT is a new user with a role just by its name. One without permissions may be half made.
     let is_new = old.as_ref().is_none_or(|old| old_role == Role::None && old.permissions.is_empty());
     if is_new && role != Role::None && level >= FeatureLevel::SEVENTH {
         let user = name.to_owned();
-        if service.get_jwt_subjects(context, GetJwtSubjectsRequest { user: user.clone() }).await?.is_default {
-            service.set_jwt_subjects(context, SetJwtSubjectsRequest { user, subjects: Vec::new() }).await?;
+        if service
+            .native()
+            .get_jwt_subjects(context, GetJwtSubjectsRequest { user: user.clone() })
+            .await?
+            .is_default
+        {
+            service
+                .native()
+                .set_jwt_subjects(context, SetJwtSubjectsRequest { user, subjects: Vec::new() })
+                .await?;
         }
     }
     // The caller's own password changes last, since that may end its login.
@@ -114,12 +126,12 @@ pub(super) async fn put(caller: &Caller<'_>, name: &str, body: Fields<'_>) -> Ou
     }
     if has_new_tags {
         let request = SetLabelsRequest { kind: "users".to_owned(), name: name.to_owned(), tags, description };
-        service.set_labels(context, request).await?;
+        service.native().set_labels(context, request).await?;
     }
     if (old_role, old_quota) != (role, quota) {
         let quota = (quota != old_quota).then_some(quota);
         let request = UpdateUserRequest { name: name.to_owned(), role: Some(role.into()), quota };
-        service.update_user(context, request).await?;
+        service.native().update_user(context, request).await?;
     }
     if let Some(request) = password {
         rotate_password(caller, request).await?;
@@ -153,7 +165,7 @@ pub(super) async fn refuse_redacted(
 }
 
 pub(super) async fn delete(caller: &Caller<'_>, name: &str) -> Outcome {
-    caller.service.delete_user(&caller.context, DeleteUserRequest { name: name.to_owned() }).await?;
+    caller.service.native().delete_user(&caller.context, DeleteUserRequest { name: name.to_owned() }).await?;
     Ok(Answer::Done)
 }
 
@@ -181,9 +193,9 @@ pub(super) fn is_default_guest(name: &str, body: Fields<'_>) -> bool {
 async fn replace_password(caller: &Caller<'_>, request: SetPasswordRequest) -> Result<(), Refusal> {
     if request.imported_hash.is_some() {
         let removal = SetPasswordRequest { user: request.user.clone(), ..SetPasswordRequest::default() };
-        caller.service.set_password(&caller.context, removal).await?;
+        caller.service.native().set_password(&caller.context, removal).await?;
     }
-    Ok(caller.service.set_password(&caller.context, request).await.map(drop)?)
+    Ok(caller.service.native().set_password(&caller.context, request).await.map(drop)?)
 }
 
 /// Ends no connections, unless the cluster is too old for that.
@@ -191,13 +203,13 @@ async fn rotate_password(caller: &Caller<'_>, request: SetPasswordRequest) -> Re
     if request.imported_hash.is_none() {
         let rotation =
             RotatePasswordRequest { user: request.user.clone(), password: request.password.clone() };
-        match caller.service.rotate_password(&caller.context, rotation).await {
+        match caller.service.native().rotate_password(&caller.context, rotation).await {
             Err(error) if matches!(error.reason(), Some(Reason::FeatureLevelTooLow | Reason::NodeTooOld)) => {
             }
             rotated => return Ok(rotated.map(drop)?),
         }
     }
-    Ok(caller.service.set_password(&caller.context, request).await.map(drop)?)
+    Ok(caller.service.native().set_password(&caller.context, request).await.map(drop)?)
 }
 
 /// Returns the change of the password; `None` if its hash is redacted. As in RabbitMQ, a body without one removes it.
@@ -229,7 +241,7 @@ fn describe(caller: &Caller<'_>, user: &User) -> Value {
 }
 
 fn labels(caller: &Caller<'_>, user: &str) -> Labels {
-    caller.service.labels_of(&Labelled::User(user.to_owned()))
+    caller.service.native().labels_of(&Labelled::User(user.to_owned()))
 }
 
 fn role_of(tags: &[String]) -> Role {

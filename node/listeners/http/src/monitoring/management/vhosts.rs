@@ -25,7 +25,7 @@ pub(super) async fn get(caller: &Caller<'_>, vhost: &str) -> Result<Value, Refus
     // Every user of a namespace may list its topics, and no other.
     let request = ListTopicsRequest { page_size: 1, ..ListTopicsRequest::default() };
     let context = caller.context_of(vhost);
-    caller.service.list_topics(&context, request).await?;
+    caller.service.native().list_topics(&context, request).await?;
     Ok(describe(caller, &context))
 }
 
@@ -44,21 +44,21 @@ pub(super) async fn put(caller: &Caller<'_>, vhost: &str, body: Fields<'_>) -> O
         Some(_) => return Err(Refusal::invalid("default_queue_type must be classic or quorum")),
     };
     let (service, context) = (caller.service, &caller.context_of(vhost));
-    let old = service.labels_of(&Labelled::Namespace(name.clone()));
+    let old = service.native().labels_of(&Labelled::Namespace(name.clone()));
     let tags = metadata.tags()?.or(body.tags()?).unwrap_or_else(|| old.tags.clone());
     let description = text("description")?.unwrap_or(&old.description).to_owned();
 
     let request = CreateNamespaceRequest { name: name.clone(), quota: None };
-    let is_new = service.create_namespace(context, request).await?.created;
+    let is_new = service.native().create_namespace(context, request).await?.created;
     if let Some(new) =
-        queue_type.filter(|new| (*new == QueueType::Quorum) != service.defaults_to_quorum(context))
+        queue_type.filter(|new| (*new == QueueType::Quorum) != service.amqp().defaults_to_quorum(context))
     {
         let request = SetDefaultQueueTypeRequest { name: name.clone(), default_queue_type: new.into() };
-        service.set_default_queue_type(context, request).await?;
+        service.native().set_default_queue_type(context, request).await?;
     }
     if tags != old.tags || description != old.description {
         let request = SetLabelsRequest { kind: "namespaces".to_owned(), name, tags, description };
-        service.set_labels(context, request).await?;
+        service.native().set_labels(context, request).await?;
     }
     Ok(Answer::put(is_new))
 }
@@ -68,7 +68,12 @@ pub(super) async fn delete(caller: &Caller<'_>, vhost: &str) -> Outcome {
     let (name, context) = (namespace(vhost)?, &caller.context_of(vhost));
     let mut passes_left = if name == DEFAULT_NAMESPACE { 0 } else { PASSES_MAX };
     loop {
-        match caller.service.delete_namespace(context, DeleteNamespaceRequest { name: name.clone() }).await {
+        match caller
+            .service
+            .native()
+            .delete_namespace(context, DeleteNamespaceRequest { name: name.clone() })
+            .await
+        {
             Ok(_) => return Ok(Answer::Done),
             Err(error) if error.reason() == Some(Reason::NamespaceInUse) && passes_left > 0 => {
                 passes_left -= 1;
@@ -93,7 +98,7 @@ pub(super) fn namespace(vhost: &str) -> Result<String, Refusal> {
 async fn empty(caller: &Caller<'_>, context: &RequestContext) -> Result<(), Refusal> {
     for name in caller.exchanges_in(context).await?.into_keys() {
         if !objects::is_implicit(&name) {
-            caller.service.delete_topic(context, DeleteTopicRequest { name }).await.ok();
+            caller.service.native().delete_topic(context, DeleteTopicRequest { name }).await.ok();
         }
     }
     let mut after = Some(String::new());
@@ -105,16 +110,21 @@ async fn empty(caller: &Caller<'_>, context: &RequestContext) -> Result<(), Refu
                 Some((whole, 0)) => whole.to_owned(),
                 Some(_) => continue,
             };
-            caller.service.delete_queue(context, DeleteQueueRequest { name, queue_id: 0 }).await.ok();
+            caller
+                .service
+                .native()
+                .delete_queue(context, DeleteQueueRequest { name, queue_id: 0 })
+                .await
+                .ok();
         }
     }
     Ok(())
 }
 
 fn describe(caller: &Caller<'_>, context: &RequestContext) -> Value {
-    let queue_type = if caller.service.defaults_to_quorum(context) { "quorum" } else { "classic" };
+    let queue_type = if caller.service.amqp().defaults_to_quorum(context) { "quorum" } else { "classic" };
     let Labels { tags, description } =
-        caller.service.labels_of(&Labelled::Namespace(context.namespace.to_string()));
+        caller.service.native().labels_of(&Labelled::Namespace(context.namespace.to_string()));
     json!({
         "name": names::vhost(&context.namespace), "tracing": false, "protected_from_deletion": false,
         "description": description, "tags": tags, "default_queue_type": queue_type,

@@ -54,7 +54,7 @@ const POOL_MAX: usize = 1_024;
 
 /// Idle producer ids with their next sequences, for callers that have none. Homes remember each id, so they are reused.
 #[derive(Default)]
-pub(in crate::publish) struct ProducerPool(Mutex<Vec<(ProducerId, u64)>>);
+pub(crate) struct ProducerPool(Mutex<Vec<(ProducerId, u64)>>);
 
 impl ProducerPool {
     fn idle(&self) -> MutexGuard<'_, Vec<(ProducerId, u64)>> {

@@ -21,7 +21,8 @@ use skein_proto::{
     },
 };
 
-use super::{ConsumeService, browse};
+use super::ConsumeService;
+use crate::browse;
 
 /// A response has as many messages as the consumer may hold, or this many. The rest waits on disk, not in memory.
 const RESPONSE_MESSAGES_MIN: u32 = 32;

@@ -20,9 +20,9 @@ use skein_proto::{
 };
 
 use super::{interrupted, malformed_token, other_run, too_large};
-use crate::publish::{
-    Parts,
+use crate::{
     destination::{DestinationQuery, ResolvedDestination},
+    publish::Parts,
     topic::{FanOut, Partitioner, Selection, UNROUTED, is_not_found, known_partitions, not_routed},
 };
 
@@ -33,7 +33,7 @@ const COPIES_BYTES_MAX: usize = 256 << 20;
 const SHARE_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// A checked batch whose queue is known.
-pub(crate) struct RoutedMessages {
+pub struct RoutedMessages {
     pub queue: QueueId,
     /// Whether the id of a first partition stands for its whole queue.
     pub is_whole: bool,
@@ -41,7 +41,7 @@ pub(crate) struct RoutedMessages {
 }
 
 /// Messages that one of this node's own streams has received.
-pub(crate) struct RunAcks {
+pub struct RunAcks {
     pub run: GroupRun,
     pub messages: OffsetSet,
     /// Whether messages that cannot be acked any more are left out. Otherwise they refuse the transaction.

@@ -23,9 +23,10 @@ use skein_proto::{
 };
 
 use super::{interrupted, malformed_token, not_open, other_run, too_large, too_many};
-use crate::publish::{
-    Parts,
-    queue_writer::{self, Source, Submission},
+use crate::{
+    publish::Parts,
+    queue_writer::{self, Submission},
+    write_path::BatchOrigin,
 };
 
 /// Stages acks and shares with one log entry.
@@ -45,26 +46,20 @@ pub(super) async fn on_leader(
         let queue = find_queue(node, acks.queue_id).await?;
         shards.open(&queue).await?;
         if let Some(settle) = settle(&shards, &queue, acks).await? {
-            settles.push((ProposedCommand::shard(&settle), None));
+            settles.push(ProposedCommand::shard(&settle));
             queues.push(queue);
         }
     }
     for ShareToStage { queue_id, batch, partitions, ignore_message_ids: ignores_ids } in shares {
-        let (queue, source) = (find_queue(node, queue_id).await?, Source::Publisher);
+        let (queue, origin) = (find_queue(node, queue_id).await?, BatchOrigin::Publisher);
         node.writer.prepare(&queue, partitions).await?;
         let submission =
-            Submission { producer: 0, sequence: 0, batch, routed: None, partitions, ignores_ids, source };
+            Submission { producer: 0, sequence: 0, batch, routed: None, partitions, ignores_ids, origin };
         submissions.push((Arc::clone(&queue), submission));
         queues.push(queue);
     }
-    let (publishes, permit) = node.writer.admit_all(group, submissions).await?;
-    let commands = settles
-        .into_iter()
-        .chain(publishes)
-        .map(|(command, trace)| (command.staged(ticket), trace))
-        .collect();
-    let outcomes =
-        group.propose_all(commands, permit).await.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
+    let outcomes = node.writer.submit_all(group, submissions, Some((ticket, settles))).await?;
+    let outcomes = outcomes.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
     let mut shares = Vec::new();
     for (queue, outcome) in queues.iter().zip(outcomes.map_err(errors::from_propose)?) {
         shares.extend(staged(outcome, &queue.name)?);

@@ -7,6 +7,7 @@ mod stage;
 
 use futures::{FutureExt as _, future};
 use prost::Message as _;
+use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{StageSharesRequest, StageSharesResponse};
 use skein_node_service_base::{Error, ErrorKind, RequestContext, errors, resolver};
 use skein_proto::{
@@ -17,8 +18,9 @@ use skein_proto::{
 
 pub(super) use self::attempts::ProducerPool;
 use self::plan::Changes;
-pub(crate) use self::plan::{RoutedMessages, RunAcks};
-use super::{PublishService, traffic};
+pub use self::plan::{RoutedMessages, RunAcks};
+use super::PublishService;
+use crate::traffic;
 
 /// The most batches of a request, and the most groups that it acks for.
 const REQUEST_PARTS_MAX: usize = 1_024;
@@ -31,7 +33,7 @@ impl PublishService {
     ///
     /// # Errors
     /// The kind [`ErrorKind::Aborted`] is a refusal that holds for every copy of the request.
-    pub(crate) async fn commit(
+    pub async fn commit(
         &self,
         context: &RequestContext,
         request: CommitRequest,
@@ -42,7 +44,7 @@ impl PublishService {
         let CommitRequest { producer_id, sequence, batches, acks } = request;
         if !batches.is_empty() {
             let encoded: Vec<_> = batches.iter().map(|batch| &*batch.batch).collect();
-            self.0.writer.quotas.pace_briefly(context, &encoded).await?;
+            self.0.quotas.pace_briefly(context, &encoded).await?;
         }
         let _permit = permit.await.map_err(errors::from_over_budget)?;
         let producer = (producer_id != 0).then(|| (ProducerId::new(producer_id), sequence));
@@ -58,7 +60,8 @@ impl PublishService {
     ///
     /// # Errors
     /// See [`Error::effect`] for whether it may have committed.
-    pub(crate) async fn commit_routed(
+    #[boxed]
+    pub async fn commit_routed(
         &self,
         context: &RequestContext,
         messages: Vec<RoutedMessages>,
@@ -70,7 +73,7 @@ impl PublishService {
     }
 
     /// Stages a part of a transaction on its shard's leader.
-    pub(crate) async fn stage_shares(
+    pub async fn stage_shares(
         &self,
         context: &RequestContext,
         request: StageSharesRequest,
@@ -81,7 +84,7 @@ impl PublishService {
 }
 
 /// Refuses a request that no node would commit in any state.
-pub(crate) fn check_commit(request: &CommitRequest) -> Result<(), Error> {
+pub fn check_commit(request: &CommitRequest) -> Result<(), Error> {
     let CommitRequest { producer_id, sequence, batches, acks } = request;
     if *producer_id != 0 && *sequence == 0 {
         let message = "the transaction has a producer_id and no sequence; count from 1, or leave both out";

@@ -16,7 +16,8 @@ use skein_proto::{
 };
 use tokio::time::Instant;
 
-use super::{ConsumeService, receive::WAIT_MAX, subscriptions::Subscriptions};
+use super::ConsumeService;
+use crate::{receive::WAIT_MAX, subscriptions::Subscriptions};
 
 /// The shortest pause before a call that waits for a message looks again.
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(50);

@@ -19,7 +19,8 @@ use skein_proto::node::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{ConsumeService, ledger::Ledger};
+use super::ConsumeService;
+use crate::ledger::Ledger;
 
 /// The most requests queued for the leader.
 const REQUESTS_MAX: usize = 16;

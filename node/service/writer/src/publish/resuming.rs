@@ -21,10 +21,8 @@ use skein_proto::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::{
-    PublishService,
-    session::{self, Confirms},
-};
+use super::PublishService;
+use crate::session::{self, Confirms};
 
 /// The client's batches, each with its share of the node's budget.
 type AdmittedBatches = BoxStream<'static, Result<(PublishBatch, OwnedSemaphorePermit), Error>>;

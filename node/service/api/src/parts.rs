@@ -1,0 +1,103 @@
+//! Builds the parts of the service, and connects them.
+
+use std::sync::Arc;
+
+use skein_node_auth::Authenticator;
+use skein_node_config::{AuthConfig, ServiceLimits};
+use skein_node_service_admin::{
+    AccessAdmin, BacklogAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, HealthAdmin,
+    HistoryAdmin, InvitationAdmin, NodeAdmin, OverviewAdmin, PlacementAdmin, QueueAdmin, SecurityAdmin,
+    TopicAdmin, TransactionAdmin, topology::TopologyWriter,
+};
+use skein_node_service_amqp::{PolicyAdmin, QueueDeclarations, TopicDeclarations};
+use skein_node_service_base::{
+    DeliveryBudget, NodeHandles, StreamLimit, guard::Guard, partition::Expansion, quota::Quotas,
+    router::Router, transactions::Transactions,
+};
+use skein_node_service_kafka::{KafkaService, NativeCalls};
+use skein_node_service_native::{BackupReads, DryRuns, Redriver, Restorer, Rounds, ServiceParts};
+use skein_node_service_reader::ConsumeService;
+use skein_node_service_writer::{PublishService, WritePath};
+
+pub(crate) fn build(
+    handles: Arc<NodeHandles>,
+    limits: ServiceLimits,
+    auth: &AuthConfig,
+    authenticator: Authenticator,
+) -> ServiceParts {
+    let (router, expansion) = (Router::new(&handles), Expansion::new(&handles));
+    let streams = StreamLimit::new(limits.streams_max);
+    let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
+    let quotas = Arc::new(Quotas::new(&handles, &router));
+    let path = Arc::new(WritePath::new(&handles, &quotas));
+    let transactions = Transactions::new(&handles, &router);
+    let groups = GroupAdmin::new(&handles, &router, &expansion);
+    let publishing =
+        PublishService::new(&handles, &router, &expansion, &streams, &quotas, &transactions, &path);
+    let queues = QueueAdmin::new(&handles, &router, &expansion);
+    let declarations = Arc::new(QueueDeclarations::new(&handles, &router));
+    let topology = Arc::new(TopologyWriter::new(&handles));
+    let access = AccessAdmin::new(&handles, &router, auth, authenticator.passwords());
+    let security = SecurityAdmin::new(&handles, &router, auth, &authenticator);
+    let guard = Arc::new(Guard::new(&handles, &router, auth, authenticator, Arc::clone(&quotas)));
+    let kafka = KafkaService::new(&handles, &router, &guard, &quotas, &deliveries, &queues, &transactions);
+    let kafka = NativeCalls(Arc::new(kafka));
+    ServiceParts {
+        redriver: Redriver {
+            handles: Arc::clone(&handles),
+            guard: Arc::clone(&guard),
+            quotas: Arc::clone(&quotas),
+            declarations: Arc::clone(&declarations),
+            rounds: Rounds::new(&handles, &router, &publishing),
+        },
+        publishing,
+        consuming: ConsumeService::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
+        policies: Arc::new(PolicyAdmin::new(&handles, &router)),
+        groups,
+        topics: TopicAdmin::new(&handles, &router, &topology),
+        declared_topics: Arc::new(TopicDeclarations::new(&handles, &router, &topology)),
+        cluster: ClusterAdmin::new(&handles, &router, &streams),
+        health: HealthAdmin::new(&handles),
+        overview: OverviewAdmin::new(&handles, &router, Arc::new(kafka.clone())),
+        backlogs: BacklogAdmin::new(&handles, &router, Arc::new(kafka.clone())),
+        open_transactions: TransactionAdmin::new(&handles, &router, &transactions),
+        history: history(&handles, &router, Arc::clone(&kafka.0)),
+        clients: ConnectionAdmin::new(&handles, &router),
+        nodes: NodeAdmin::new(&handles, &router),
+        placement: PlacementAdmin::new(&handles, &router),
+        invitations: InvitationAdmin::new(&handles, &router),
+        enrollment: EnrollmentAdmin::new(&handles, &router, auth),
+        backups: BackupReads::new(&handles, &router, &streams, &transactions),
+        restorer: Restorer {
+            handles: Arc::clone(&handles),
+            router: router.clone(),
+            path,
+            kafka: kafka.clone(),
+        },
+        dry_runs: DryRuns::new(&handles, &guard, &declarations),
+        queues,
+        declarations,
+        access,
+        security,
+        kafka,
+        guard,
+        quotas,
+        transactions,
+        streams,
+        deliveries,
+        handles,
+        router,
+    }
+}
+
+fn history(handles: &Arc<NodeHandles>, router: &Router, kafka: Arc<KafkaService>) -> HistoryAdmin {
+    HistoryAdmin::new(
+        handles,
+        router,
+        Arc::new(NativeCalls(Arc::clone(&kafka))),
+        Box::new(move |count| {
+            let kafka = Arc::clone(&kafka);
+            Box::pin(async move { kafka.groups_by_lag(count).await })
+        }),
+    )
+}
