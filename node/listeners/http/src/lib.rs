@@ -16,6 +16,7 @@ pub mod monitoring;
 mod openapi;
 mod origin;
 mod publish;
+mod rabbitmq;
 mod request;
 mod routes;
 mod schema;

@@ -12,8 +12,7 @@ use super::{
     shape::{self, Format, Shape},
 };
 
-const SOURCES: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../node/listeners/http/src/monitoring/management");
+const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../node/listeners/http/src/rabbitmq");
 
 /// The limits of bodies with definitions or a message, and of others.
 const LARGE_BODY_BYTES_MAX: usize = 20_000_000;

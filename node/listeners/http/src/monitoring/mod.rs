@@ -1,9 +1,8 @@
-//! Health, metrics and the management API over HTTP, for probes, scrapers and autoscalers.
+//! Health and metrics over HTTP, for probes, scrapers and autoscalers. The routes include RabbitMQ's management API.
 
 mod health;
 mod kafka_groups;
 mod login;
-mod management;
 mod metrics;
 mod queues;
 mod scrape;
@@ -29,7 +28,7 @@ use skein_node_raft::RaftGroup;
 use skein_node_service::{NodeHandles, ServiceSlot};
 use skein_node_storage::log::Log;
 
-use self::management::{GuestRule, Management};
+use crate::rabbitmq::{self, GuestRule, Management};
 
 /// The state that the handlers read.
 #[derive(Clone)]
@@ -38,13 +37,13 @@ pub struct HttpState {
     pub api: Arc<NodeHandles>,
     /// The node's log.
     pub log: Log,
-    clients: Option<ServiceSlot>,
+    pub(crate) clients: Option<ServiceSlot>,
     metrics: Metrics,
     /// Whether all replicas of this node have caught up since it started. Others may come and go after that.
     has_caught_up: Arc<AtomicBool>,
-    management: Arc<Management>,
-    admits_guest: GuestRule,
-    listeners: Arc<[(&'static str, SocketAddr)]>,
+    pub(crate) management: Arc<Management>,
+    pub(crate) admits_guest: GuestRule,
+    pub(crate) listeners: Arc<[(&'static str, SocketAddr)]>,
 }
 
 impl HttpState {
@@ -109,7 +108,7 @@ pub fn router(state: HttpState) -> Router {
         .route_layer(middleware::from_fn_with_state(state.clone(), login::require_monitor))
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))
-        .route("/api/{*resource}", any(management::serve))
+        .route("/api/{*resource}", any(rabbitmq::serve))
         .with_state(state)
 }
 
@@ -126,11 +125,11 @@ async fn ready(State(state): State<HttpState>, RawQuery(query): RawQuery) -> (St
     }
 }
 
-fn why_not_ready(state: &HttpState) -> Option<String> {
+pub(crate) fn why_not_ready(state: &HttpState) -> Option<String> {
     why_not_serving(state).or_else(|| why_disk_is_low(&state.api))
 }
 
-fn why_not_serving(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> Option<String> {
+pub(crate) fn why_not_serving(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> Option<String> {
     if *api.stopping.current() {
         return Some("the node is stopping".to_owned());
     }
@@ -169,7 +168,7 @@ fn why_not_serving(HttpState { api, clients, has_caught_up, .. }: &HttpState) ->
     None
 }
 
-fn why_disk_is_low(api: &NodeHandles) -> Option<String> {
+pub(crate) fn why_disk_is_low(api: &NodeHandles) -> Option<String> {
     let disk = *api.disk.current();
     disk.is_low.then(|| {
         let (free, mark) = (disk.free_bytes, disk.resume_bytes());
@@ -177,6 +176,6 @@ fn why_disk_is_low(api: &NodeHandles) -> Option<String> {
     })
 }
 
-fn why_sick(api: &NodeHandles) -> Option<String> {
+pub(crate) fn why_sick(api: &NodeHandles) -> Option<String> {
     health::sickness(&api.connections.health().current(), api.node)
 }

@@ -16,13 +16,14 @@ use skein_proto::{
 use tokio::task;
 
 use super::{
-    HttpState, connections,
+    connections,
     counts::{Counter, Counts, QueueToCount},
     listing::{Listing, PAGE_ITEMS_MAX, Query},
     objects::{self, IMPLICIT_EXCHANGES},
     refusal::Refusal,
     vhosts,
 };
+use crate::monitoring::HttpState;
 
 pub(super) struct Caller<'a> {
     pub(super) service: &'a Arc<Service>,

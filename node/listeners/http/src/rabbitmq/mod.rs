@@ -39,8 +39,7 @@ use skein_proto::names::namespace_of_vhost;
 use tokio::{sync::Semaphore, time};
 
 use self::{counts::Sampler, fields::Fields, reads::Caller, refusal::Refusal};
-use super::HttpState;
-use crate::{HttpApi, HttpConnection, body, origin};
+use crate::{HttpApi, HttpConnection, body, monitoring::HttpState, origin};
 
 /// The longest that a read takes. Counting 10,000 queues takes a fraction of it.
 const READ_WITHIN: Duration = Duration::from_secs(10);
@@ -64,10 +63,10 @@ const VALUE_BYTES: usize = 128;
 const LISTINGS_MAX: usize = 8;
 
 /// Decides by its address whether a client may call itself `guest`.
-pub(super) type GuestRule = Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>;
+pub(crate) type GuestRule = Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>;
 
 /// State shared by all management requests to a node.
-pub(super) struct Management {
+pub(crate) struct Management {
     sampler: Sampler,
     listings: Semaphore,
 }
@@ -87,7 +86,7 @@ enum Answer {
     Done,
 }
 
-pub(super) async fn serve(State(state): State<HttpState>, request: Request) -> Response {
+pub(crate) async fn serve(State(state): State<HttpState>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let segments = segments(head.uri.path()).unwrap_or_default();
     let path: Vec<&str> = segments.iter().map(String::as_str).collect();

@@ -10,13 +10,13 @@ use skein_proto::{
 };
 
 use super::{
-    super::{why_disk_is_low, why_not_ready, why_not_serving, why_sick},
     Answer, Outcome, connections,
     objects::{self, node_name},
     reads::Caller,
     refusal::Refusal,
     vhosts,
 };
+use crate::monitoring::{why_disk_is_low, why_not_ready, why_not_serving, why_sick};
 
 /// The flags that tools ask for, and the feature level that each stands for.
 const FEATURE_FLAGS: [(&str, FeatureLevel); 5] = [
