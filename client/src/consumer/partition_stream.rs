@@ -15,7 +15,7 @@ use super::{
     CLOSE_TIMEOUT, ConsumerBuilder,
     delivery::{BatchCursor, Delivery, DeliveryBatch},
     inbox::{Answers, Inbox},
-    session::Session,
+    session::ConsumerSession,
 };
 use crate::error::{Cause, ConsumeError};
 
@@ -60,7 +60,7 @@ impl PartitionStream {
     pub(super) fn start(settings: ConsumerBuilder, partition: Option<u32>, shard: ShardId) -> Self {
         let (queue, group) = (settings.queue.clone(), settings.group.clone());
         let shared = Arc::new(Shared { partition, queue, group, ..Shared::default() });
-        let session = Session::new(settings, shard, Arc::clone(&shared));
+        let session = ConsumerSession::new(settings, shard, Arc::clone(&shared));
         Self { shared, current: None, current_epoch: 0, session: Some(tokio::spawn(session.run())) }
     }
 

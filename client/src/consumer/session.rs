@@ -41,7 +41,7 @@ const FORWARD_FROM: u32 = 5;
 const EXTENSIONS_PER_LEASE: u32 = 3;
 
 /// The task behind one consumer.
-pub(super) struct Session {
+pub(super) struct ConsumerSession {
     client: Client,
     subscribe: node::Subscribe,
     shard: ShardId,
@@ -55,7 +55,7 @@ pub(super) struct Session {
     extensions: Option<Interval>,
 }
 
-impl Session {
+impl ConsumerSession {
     pub(super) fn new(settings: ConsumerBuilder, shard: ShardId, shared: Arc<Shared>) -> Self {
         let ConsumerBuilder {
             client,

@@ -17,7 +17,7 @@ use super::{
     batcher::{Batcher, Limits, Refusal},
     confirm::{self, BatchOutcome},
     partitioner::Partitioner,
-    session::{Destination, Session},
+    session::{Destination, ProducerSession},
 };
 use crate::{client::Client, error::ConfirmError, message::EncodableMessage};
 
@@ -49,8 +49,14 @@ impl PartitionStream {
     ) -> Self {
         let batcher = Mutex::new(Batcher::new(limits, delivery_timeout));
         let shared = Arc::new(Shared { batcher, capacity });
-        let session =
-            Session::new(client, destination, shard, Arc::clone(&shared), delivery_timeout, partitioner);
+        let session = ProducerSession::new(
+            client,
+            destination,
+            shard,
+            Arc::clone(&shared),
+            delivery_timeout,
+            partitioner,
+        );
         Self { shared, session: Mutex::new(Some(tokio::spawn(session.run()))) }
     }
 

@@ -42,7 +42,7 @@ const EXPIRY_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const NO_LEADER: &str = "the shard has no leader now";
 
 /// The task behind one producer.
-pub(super) struct Session {
+pub(super) struct ProducerSession {
     client: Client,
     destination: Destination,
     shard: ShardId,
@@ -82,7 +82,7 @@ enum End {
     Failed(Cause),
 }
 
-impl Session {
+impl ProducerSession {
     pub(super) fn new(
         client: Client,
         destination: Destination,
@@ -263,7 +263,7 @@ impl Session {
     }
 }
 
-impl Session {
+impl ProducerSession {
     /// Distributes refused messages again over the current partitions. Returns `false` if no new partitions are known.
     async fn repartition(&mut self) -> bool {
         let Some(partitioner) = &self.partitioner else { return false };

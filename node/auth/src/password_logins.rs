@@ -21,7 +21,7 @@ use super::{
     error::LoginError,
     fingerprint::{Fingerprint, FingerprintKey},
     login::{Login, Proof},
-    passwords::{Passwords, Source},
+    passwords::{HashOrigin, Passwords},
     scram::{Answer, Challenge, Mechanism},
     throttle::Address,
 };
@@ -201,7 +201,7 @@ impl PasswordLogins {
         if let Some(is_empty) = self.state().is_empty.get(&fingerprint) {
             return Ok(*is_empty);
         }
-        let (ticket, verifier) = (self.passwords.enqueue(Source::Login(address))?, verifier.clone());
+        let (ticket, verifier) = (self.passwords.enqueue(HashOrigin::Login(address))?, verifier.clone());
         let is_empty = ticket.run(move || Mechanism::of(&verifier).verify_password(&verifier, "")).await?;
         self.state().is_empty.insert(fingerprint, is_empty);
         Ok(is_empty)
@@ -217,7 +217,7 @@ impl PasswordLogins {
         password: &str,
     ) -> Result<PendingLogin, LoginError> {
         let attempt = admitted.attempt;
-        let ticket = self.passwords.enqueue(Source::Login(attempt.address))?;
+        let ticket = self.passwords.enqueue(HashOrigin::Login(attempt.address))?;
         let (verifier, password) = (verifier.clone(), password.to_owned());
         let (this, (sender, pending)) = (Arc::clone(self), watch::channel(None));
         state.hashing.insert(attempt.credentials, pending.clone());

@@ -40,7 +40,7 @@ pub struct Passwords {
 
 /// The origin of a hash request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Source {
+pub(super) enum HashOrigin {
     Login(Address),
     NewPassword,
 }
@@ -48,12 +48,12 @@ pub(super) enum Source {
 /// A place in the queue, which is freed when this is dropped.
 pub(super) struct Ticket {
     queue: Arc<Queue>,
-    source: Source,
+    source: HashOrigin,
 }
 
 struct Queue {
     threads: Arc<Semaphore>,
-    tickets: Mutex<BTreeMap<Source, usize>>,
+    tickets: Mutex<BTreeMap<HashOrigin, usize>>,
 }
 
 /// Returns the verifier of a password, with new salts. Blocks: a running node uses [`Passwords::hash`].
@@ -94,7 +94,7 @@ impl Passwords {
         password: &str,
         current: Option<&PasswordVerifier>,
     ) -> Result<PasswordVerifier, Busy> {
-        let ticket = self.enqueue(Source::NewPassword)?;
+        let ticket = self.enqueue(HashOrigin::NewPassword)?;
         let (password, iterations) = (password.to_owned(), self.iterations);
         let is_own = |current: &&PasswordVerifier| {
             [current.sha256.iterations, current.sha512.iterations] == [iterations; 2]
@@ -115,7 +115,7 @@ impl Passwords {
     #[boxed]
     pub async fn verify(&self, password: &str, verifier: &PasswordVerifier) -> Result<bool, Busy> {
         let (password, verifier) = (password.to_owned(), verifier.for_plain().clone());
-        self.enqueue(Source::NewPassword)?
+        self.enqueue(HashOrigin::NewPassword)?
             .run(move || Mechanism::of(&verifier).verify_password(&verifier, &password))
             .await
     }
@@ -127,7 +127,7 @@ impl Passwords {
         ScramVerifier { iterations, salt: bytes(SALT_BYTES), stored_key: bytes(32), server_key: bytes(32) }
     }
 
-    pub(super) fn enqueue(&self, source: Source) -> Result<Ticket, Busy> {
+    pub(super) fn enqueue(&self, source: HashOrigin) -> Result<Ticket, Busy> {
         let mut tickets = self.queue.tickets.lock().unwrap_or_else(PoisonError::into_inner);
         if tickets.values().sum::<usize>() >= QUEUED_MAX
             || tickets.get(&source).is_some_and(|count| *count >= QUEUED_PER_SOURCE_MAX)

@@ -23,7 +23,7 @@ use tonic::transport::server::Connected as _;
 
 use super::{
     connection::Connection,
-    connection_limit::{Admission, Slots},
+    connection_limit::{ConnectionClaim, Slots},
     opening::{Encryption, Opener},
     pending::{Pending, PendingPool},
 };
@@ -186,7 +186,7 @@ impl AcceptState {
         remote_addr: SocketAddr,
         closed: &CancellationToken,
         deadline: Instant,
-    ) -> Option<(Admission, Instant)> {
+    ) -> Option<(ConnectionClaim, Instant)> {
         let pending = || self.speaking.enter(remote_addr.ip(), closed);
         let (slots, requires_authentication) = match &self.serves {
             ListenerKind::Grpc { slots, requires_authentication }

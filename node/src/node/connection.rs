@@ -24,7 +24,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use super::{
-    connection_limit::Admission,
+    connection_limit::ConnectionClaim,
     opening::{Encryption, OpenedSocket},
 };
 
@@ -52,7 +52,7 @@ pub(super) struct Connection {
 pub(super) struct ConnectionContext {
     pub(super) info: ConnectionInfo,
     pub(super) encryption: Encryption,
-    pub(super) admission: Arc<Admission>,
+    pub(super) admission: Arc<ConnectionClaim>,
     /// Used only on gRPC and HTTP ports.
     pub(super) listing: Listing,
 }
@@ -79,7 +79,7 @@ impl Connection {
         opened: OpenedSocket,
         remote_addr: SocketAddr,
         closed: CancellationToken,
-        admission: Admission,
+        admission: ConnectionClaim,
     ) -> Self {
         let OpenedSocket { socket, received, encryption } = opened;
         let client_certificate = match &encryption {
@@ -125,7 +125,7 @@ impl Drop for Connection {
 
 /// Closes with a FIN, which TCP retransmits. A reset is sent only once: if a lossy network drops it, a client that
 /// waits for a response never notices. Unread input would cause a reset too, so it is discarded.
-async fn close_gracefully(mut socket: Box<dyn Socket>, admission: Arc<Admission>) {
+async fn close_gracefully(mut socket: Box<dyn Socket>, admission: Arc<ConnectionClaim>) {
     let closed = async {
         socket.shutdown().await?;
         tokio::io::copy(&mut socket, &mut tokio::io::sink()).await

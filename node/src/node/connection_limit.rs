@@ -41,7 +41,7 @@ pub(super) struct Slots {
 }
 
 /// One connection's claim on its listener's capacity. Its calls decide whether it gets a slot.
-pub(super) struct Admission {
+pub(super) struct ConnectionClaim {
     state: Mutex<AdmissionState>,
     slots: Slots,
     /// Whether only an authenticated call earns it a slot.
@@ -58,7 +58,7 @@ pub(super) struct Admission {
 }
 
 /// A call on a pending connection, until it is answered.
-pub(super) struct PendingCall(Arc<Admission>);
+pub(super) struct PendingCall(Arc<ConnectionClaim>);
 
 enum AdmissionState {
     Pending {
@@ -108,18 +108,18 @@ impl Slots {
     }
 
     /// Admits a connection at once, if a regular slot is free.
-    pub(super) fn try_admit(&self) -> Option<Admission> {
+    pub(super) fn try_admit(&self) -> Option<ConnectionClaim> {
         let admission = self.admission(self.take_regular()?, false);
         admission.admitted.cancel();
         Some(admission)
     }
 
-    pub(super) fn pending(&self, pending: Pending, needs_authentication: bool) -> Admission {
+    pub(super) fn pending(&self, pending: Pending, needs_authentication: bool) -> ConnectionClaim {
         self.admission(AdmissionState::Pending { _pending: pending }, needs_authentication)
     }
 
-    fn admission(&self, state: AdmissionState, needs_authentication: bool) -> Admission {
-        Admission {
+    fn admission(&self, state: AdmissionState, needs_authentication: bool) -> ConnectionClaim {
+        ConnectionClaim {
             state: Mutex::new(state),
             slots: self.clone(),
             needs_authentication,
@@ -144,7 +144,7 @@ impl Slots {
     }
 }
 
-impl Admission {
+impl ConnectionClaim {
     /// Moves a pending connection into the reserve for peers or, if that is full, into a regular slot.
     pub(super) fn admit_peer(&self) {
         let mut state = self.state();

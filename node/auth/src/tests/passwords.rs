@@ -12,7 +12,7 @@ use crate::{
     Busy, Credentials, Login, LoginError,
     attempts::{ADDRESS_FAILURES, USER_FAILURES},
     hash_password,
-    passwords::{QUEUED_MAX, QUEUED_PER_SOURCE_MAX, Source, Ticket},
+    passwords::{HashOrigin, QUEUED_MAX, QUEUED_PER_SOURCE_MAX, Ticket},
     scram::Mechanism,
     throttle::Address,
 };
@@ -28,7 +28,7 @@ fn throttled_for(seconds: u64) -> Result<Login, LoginError> {
 }
 
 fn enqueue(fixture: &Fixture, remote: &str) -> Result<Ticket, Busy> {
-    fixture.authenticator.passwords().enqueue(Source::Login(Address::of(remote.parse().ok())))
+    fixture.authenticator.passwords().enqueue(HashOrigin::Login(Address::of(remote.parse().ok())))
 }
 
 /// While the tickets are held, whatever needs a hash is refused as busy.

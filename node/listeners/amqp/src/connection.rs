@@ -17,7 +17,7 @@ use skein_amqp::{
 use skein_node_service::{
     Error, ErrorKind,
     listener::{GaugeGuard, Shed},
-    meter::Charge,
+    meter::MeterCharge,
 };
 use tokio::time::{self, Instant, Sleep};
 
@@ -59,7 +59,7 @@ pub(super) struct Connection {
     liveness: Liveness,
     timer: Pin<Box<Sleep>>,
     ticked_at: Instant,
-    overrun: Charge,
+    overrun: MeterCharge,
     has_published: bool,
     blocked: Option<GaugeGuard>,
     /// The publish that has found the node short of disk or memory.

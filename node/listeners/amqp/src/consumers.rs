@@ -27,7 +27,7 @@ use skein_amqp::{
 use skein_node_core::offsets::OffsetSet;
 use skein_node_service::{
     DeadLetterSources, Error, ErrorKind,
-    subscription::{Settle, Subscription},
+    subscription::{AmqpSubscription, Settle},
 };
 use skein_proto::{
     limits::CREDIT_MESSAGES_MAX,
@@ -167,7 +167,7 @@ impl Consumers {
                     break;
                 };
                 consumer.leave_backlog();
-                consumer.subscriptions.iter_mut().for_each(Subscription::send_settlements);
+                consumer.subscriptions.iter_mut().for_each(AmqpSubscription::send_settlements);
                 if consumer.is_answered() {
                     consumer.state = State::Cancelled;
                     break;
@@ -193,7 +193,7 @@ impl Consumers {
     pub(super) async fn get(&mut self, get: basic::Get) -> Result<(), Exception> {
         self.drain_until(|consumer| match consumer.terms.tag {
             Some(_) => consumer.is_answered(),
-            None => consumer.subscriptions.iter().all(Subscription::has_returned_all),
+            None => consumer.subscriptions.iter().all(AmqpSubscription::has_returned_all),
         })
         .await?;
         let queue = get.queue.as_str();
@@ -297,7 +297,8 @@ impl Consumers {
     /// Carries out the nacks and rejects of a transaction that has committed. Its acks only end their leases.
     pub(super) async fn on_committed(&mut self) -> Result<(), Exception> {
         self.tags.commit().into_iter().for_each(|(_, run, how)| self.streams.settle(run, how));
-        self.drain_until(|consumer| consumer.subscriptions.iter().all(Subscription::has_returned_all)).await
+        self.drain_until(|consumer| consumer.subscriptions.iter().all(AmqpSubscription::has_returned_all))
+            .await
     }
 
     pub(super) fn rollback(&mut self) {
@@ -459,7 +460,7 @@ impl Consumers {
             let received_count = getter.subscriptions[partition].received_count;
             getter.used_at = Instant::now();
             getter.subscriptions[partition].poll();
-            let is_polled = |getter: &Consumer| !getter.subscriptions.iter().any(Subscription::is_asking);
+            let is_polled = |getter: &Consumer| !getter.subscriptions.iter().any(AmqpSubscription::is_asking);
             if let Some(failure) = self.run_until(id, is_polled).await? {
                 return Ok(Err(failure.error));
             }

@@ -10,7 +10,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, future::BoxFuture};
 use skein_amqp::{Code, ContentHeader, Exception, Payload, Publish, Published, protocol::basic};
-use skein_node_service::meter::{Charge, Meter};
+use skein_node_service::meter::{Meter, MeterCharge};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{self, Instant},
@@ -50,7 +50,7 @@ pub(super) struct PartialMessage {
     /// Whether its parts have been copied out of the buffers that they were read into.
     is_detached: bool,
     permit: Option<OwnedSemaphorePermit>,
-    _charge: Charge,
+    _charge: MeterCharge,
 }
 
 /// The memory of one connection's unfinished messages.
@@ -233,7 +233,7 @@ impl ContentMemory {
     }
 
     /// `None` if the message is refused. It may have to wait for its permit.
-    fn reserve(&mut self, bytes: usize) -> Option<(Charge, Option<OwnedSemaphorePermit>)> {
+    fn reserve(&mut self, bytes: usize) -> Option<(MeterCharge, Option<OwnedSemaphorePermit>)> {
         let others = self.used.used();
         if others == 0 {
             self.due = None;

@@ -12,7 +12,7 @@ use skein_amqp::{
     protocol::{basic, exchange, queue},
     types::{AMQPValue, FieldTable},
 };
-use skein_node_service::meter::{Charge, Meter};
+use skein_node_service::meter::{Meter, MeterCharge};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// The cost of a request besides its bytes.
@@ -45,12 +45,12 @@ pub(super) struct Burst {
     /// Whether no others will follow.
     pub(super) is_last: bool,
     /// Their part of the connection's backlog.
-    pub(super) charge: Charge,
+    pub(super) charge: MeterCharge,
 }
 
 struct State {
     requests: Vec<Request>,
-    charge: Charge,
+    charge: MeterCharge,
     /// `Some` while the channel has nothing to do.
     idle: Option<Waker>,
     is_busy: bool,

@@ -59,12 +59,12 @@ enum Path {
 
 /// The leader's side of a call. Dropping it cancels the call.
 pub struct Replies {
-    source: Source,
+    source: ReplyStream,
     /// Set if the requests were cut off before one that the leader may be too old for.
     refusal: Arc<OnceLock<ForwardError>>,
 }
 
-enum Source {
+enum ReplyStream {
     Link(CallReceiver),
     Legacy(Box<Streaming<Bytes>>),
 }
@@ -103,12 +103,12 @@ impl Forwarder {
                 if let Some(rest) = rest {
                     tasks::spawn(pump(rest, sender));
                 }
-                Ok(Replies { source: Source::Link(receiver), refusal })
+                Ok(Replies { source: ReplyStream::Link(receiver), refusal })
             }
             Path::Legacy { .. } => {
                 let channel = self.connections.clients(node).ok_or(ForwardError::Unreachable)?;
                 let replies = Box::pin(legacy::call(channel, &header, first, rest)).await?;
-                Ok(Replies { source: Source::Legacy(Box::new(replies)), refusal })
+                Ok(Replies { source: ReplyStream::Legacy(Box::new(replies)), refusal })
             }
             Path::Unreachable => Err(ForwardError::Unreachable),
         }
@@ -217,8 +217,8 @@ impl Replies {
     /// When it refuses the call.
     pub async fn accepted(&mut self) -> Result<(), ForwardError> {
         match &mut self.source {
-            Source::Link(receiver) => receiver.accepted().await,
-            Source::Legacy(_) => Ok(()),
+            ReplyStream::Link(receiver) => receiver.accepted().await,
+            ReplyStream::Legacy(_) => Ok(()),
         }
     }
 
@@ -228,8 +228,8 @@ impl Replies {
     /// When the call has failed, after the messages that came before.
     pub async fn next(&mut self) -> Result<CallEvent, ForwardError> {
         let next = match &mut self.source {
-            Source::Link(receiver) => receiver.next().await?,
-            Source::Legacy(replies) => legacy::next(replies).await?,
+            ReplyStream::Link(receiver) => receiver.next().await?,
+            ReplyStream::Legacy(replies) => legacy::next(replies).await?,
         };
         match (next, self.refusal.get()) {
             (CallEvent::End, Some(refusal)) => Err(refusal.clone()),
@@ -239,7 +239,7 @@ impl Replies {
 
     /// Ends a unary call that has its answer.
     pub async fn finish(self) {
-        if let Source::Legacy(mut replies) = self.source {
+        if let ReplyStream::Legacy(mut replies) = self.source {
             // Dropped before its trailers, the stream would be reset, and HTTP/2 ends a connection with many resets.
             let _ = replies.trailers().await;
         }
@@ -247,7 +247,7 @@ impl Replies {
 
     /// Grants the leader credit for the bytes that it has announced.
     pub fn grant(&self) {
-        if let Source::Link(receiver) = &self.source {
+        if let ReplyStream::Link(receiver) = &self.source {
             receiver.grant();
         }
     }

@@ -40,7 +40,7 @@ use skein_proto::{
 use tokio::{sync::Mutex, time::Instant};
 
 pub use self::reporter::LogSize;
-use self::{driver::Driver, gauges::Gauges, reporter::Reporter, survey::Survey};
+use self::{driver::PlannerDriver, gauges::Gauges, reporter::Reporter, survey::Survey};
 use crate::catalog_writer::CatalogWriter;
 
 /// Callers share a survey for this long, so that polling does not multiply the calls between nodes.
@@ -90,7 +90,7 @@ impl PlacementAdmin {
     #[boxed]
     pub async fn run(&self) {
         let Self { handles, router, reporter, gauges, .. } = self;
-        let driver = Driver { handles, router, reporter, blocked_count: &gauges.repairs_blocked };
+        let driver = PlannerDriver { handles, router, reporter, blocked_count: &gauges.repairs_blocked };
         tokio::join!(reporter.run(), driver.run(), gauges.follow(handles));
     }
 

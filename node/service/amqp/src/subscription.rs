@@ -25,7 +25,7 @@ use skein_proto::{
 };
 use tokio::time::Instant;
 
-pub use self::backlog::{Backlog, History, offsets_of};
+pub use self::backlog::{DeliveryBacklog, History, offsets_of};
 use self::mailbox::Mailbox;
 use crate::AmqpService;
 
@@ -61,7 +61,7 @@ pub struct Allowance {
 
 /// Which stream a message came on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Source {
+pub struct DeliverySource {
     /// The listener's number for the consumer.
     pub consumer: u64,
     /// 0 for a queue without partitions.
@@ -82,7 +82,7 @@ pub enum Settle {
 /// The responses of one stream.
 pub struct Feed {
     /// The stream that they belong to.
-    pub source: Source,
+    pub source: DeliverySource,
     responses: Responses<Charged<ConsumeResponse>>,
 }
 
@@ -95,13 +95,13 @@ impl Stream for Feed {
 }
 
 /// A stream to one queue or partition. The service carries it across leader changes.
-pub struct Subscription {
+pub struct AmqpSubscription {
     /// `None` once this side has ended.
     requests: Option<Mailbox>,
     /// The responses, while they are not read because of the backlog.
     pub paused: Option<Feed>,
     /// The messages that wait for the client.
-    pub backlog: Backlog,
+    pub backlog: DeliveryBacklog,
     /// The offsets delivered to the client whose settlement has not been sent yet.
     delivered: OffsetSet,
     /// How many of those the client has not settled.
@@ -136,12 +136,12 @@ pub struct Subscription {
     pub has_ended: bool,
 }
 
-impl Subscription {
+impl AmqpSubscription {
     /// Begins to subscribe, for at most `allowance` messages. The first response tells whether that has worked.
     pub fn open(
         service: &Arc<AmqpService>,
         context: &Arc<RequestContext>,
-        source: Source,
+        source: DeliverySource,
         mut subscribe: Subscribe,
         as_stream: Option<StreamOptions>,
         allowance: u64,
@@ -160,7 +160,7 @@ impl Subscription {
         let subscription = Self {
             requests: Some(mailbox),
             paused: None,
-            backlog: Backlog::default(),
+            backlog: DeliveryBacklog::default(),
             delivered: OffsetSet::new(),
             unacked_count: 0,
             received_end: Offset::ZERO,
@@ -367,7 +367,7 @@ impl Subscription {
 
     /// Gives back the messages not yet sent to the client, as if they had never been delivered. Deliveries stop.
     pub fn leave(&mut self) {
-        (self.backlog, self.has_left) = (Backlog::default(), true);
+        (self.backlog, self.has_left) = (DeliveryBacklog::default(), true);
         let seen = self.delivered.iter().map(on_wire).take(RESUME_RANGES_MAX).collect();
         self.send(Request::Leave(Leave { seen }));
         // Its answer shows that the leave is done too.
@@ -383,7 +383,7 @@ impl Subscription {
         self.send_settlements();
         self.unsent.extend(self.delivered.iter().map(|range| (range, Settle::Requeue)));
         self.send_settlements();
-        (self.backlog, self.has_left, self.unacked_count) = (Backlog::default(), true, 0);
+        (self.backlog, self.has_left, self.unacked_count) = (DeliveryBacklog::default(), true, 0);
         self.send(Request::Leave(Leave::default()));
         if is_consuming {
             // Until this is answered, the stream is carried to a new leader, which then learns of the leave too.

@@ -20,7 +20,7 @@ struct Counter {
 
 /// An amount that counts until this is dropped.
 #[derive(Debug)]
-pub struct Charge {
+pub struct MeterCharge {
     meter: Meter,
     amount: usize,
 }
@@ -38,8 +38,8 @@ impl Meter {
     }
 
     /// Adds an amount, even beyond the limit.
-    pub fn charge(&self, amount: usize) -> Charge {
-        let mut charge = Charge { meter: self.clone(), amount: 0 };
+    pub fn charge(&self, amount: usize) -> MeterCharge {
+        let mut charge = MeterCharge { meter: self.clone(), amount: 0 };
         charge.set(amount);
         charge
     }
@@ -69,7 +69,7 @@ impl Meter {
     }
 }
 
-impl Charge {
+impl MeterCharge {
     /// Returns this charge's part of the sum.
     pub const fn amount(&self) -> usize {
         self.amount
@@ -94,7 +94,7 @@ impl Charge {
     }
 }
 
-impl Drop for Charge {
+impl Drop for MeterCharge {
     fn drop(&mut self) {
         self.set(0);
     }

@@ -28,7 +28,7 @@ use skein_proto::{
 
 use self::partitioned::AllPartitions;
 pub use self::stream_reader::StreamOptions;
-use crate::{browse, session::Session, subscriptions::Subscriptions};
+use crate::{browse, session::ConsumeSession, subscriptions::Subscriptions};
 
 /// The calls of consumers. Cheap to clone.
 #[derive(Clone)]
@@ -224,7 +224,7 @@ impl ConsumeService {
         let queue = local.resolver.find_queue(&subscribe.queue).await?;
         match router.route(context, queue.shard).await? {
             Route::Local => {
-                Session {
+                ConsumeSession {
                     subscriptions: Arc::clone(local),
                     context: context.clone(),
                     queue,

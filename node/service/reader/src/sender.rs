@@ -40,7 +40,7 @@ const ITEMS_PER_TURN: usize = 512;
 type Deliveries = Responder<Charged<ConsumeResponse>>;
 
 /// The sending task of one stream. When it ends, so does the subscription.
-pub(super) struct Sender {
+pub(super) struct DeliverySender {
     pub subscriptions: Arc<Subscriptions>,
     pub context: RequestContext,
     pub subscription: Subscription,
@@ -96,7 +96,7 @@ pub(super) fn updates_of(group: GroupUpdates, partitions: PartitionCount) -> Box
     stream::unfold((group, partitions), next).boxed()
 }
 
-impl Sender {
+impl DeliverySender {
     pub(super) async fn run(mut self, mut responder: Deliveries) {
         responder.send(Charged::free(mem::take(&mut self.next)));
         let (mut stopping, gone) = (self.subscriptions.handles.stopping.clone(), responder.closed());

@@ -1,7 +1,7 @@
 //! A consume stream on the leader: deliveries out, acks in.
 //!
 //! A stream has two tasks, so that a client that is slow to read can still settle: one receives the client's requests,
-//! and a [`Sender`] sends deliveries and answers.
+//! and a [`DeliverySender`] sends deliveries and answers.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     answers::{Answers, SettlementFuture},
-    sender::{OrderedRequest, Sender, stalled_after, updates_of},
+    sender::{DeliverySender, OrderedRequest, stalled_after, updates_of},
     subscriptions::Subscriptions,
     wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
 };
@@ -34,7 +34,7 @@ use super::{
 const ORDERED_REQUESTS_MAX: usize = 16;
 
 /// A stream that has not joined its group yet.
-pub(super) struct Session {
+pub(super) struct ConsumeSession {
     pub subscriptions: Arc<Subscriptions>,
     pub context: RequestContext,
     pub queue: QueueRef,
@@ -42,7 +42,7 @@ pub(super) struct Session {
     pub inbound: Requests<ConsumeRequest>,
 }
 
-impl Session {
+impl ConsumeSession {
     /// Serves the stream, for a queue whose shard this node leads.
     pub(super) async fn open(mut self) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
         let (mut responder, responses) = Responder::new();
@@ -74,7 +74,7 @@ impl Session {
     }
 
     /// Joins the group, and begins to take the client's requests.
-    async fn join(self) -> Result<Sender, Error> {
+    async fn join(self) -> Result<DeliverySender, Error> {
         let Self { subscriptions, context, queue, subscribe, inbound } = self;
         let credit =
             subscribe.credit.filter(|_| !subscribe.polls).map_or(Ok(CREDIT_DEFAULT), check_credit)?;
@@ -105,7 +105,7 @@ impl Session {
         let (settling, answers) = Answers::new();
         let reader = subscriptions.reader(&queue, key, delivery.clone())?;
         let (ordered_sender, ordered_requests) = mpsc::channel(ORDERED_REQUESTS_MAX);
-        let receiver = Receiver {
+        let receiver = RequestReceiver {
             delivery,
             key,
             consumer,
@@ -115,7 +115,7 @@ impl Session {
             subscriptions: Arc::clone(&subscriptions),
         };
         tasks::spawn(receiver.run(inbound));
-        Ok(Sender {
+        Ok(DeliverySender {
             subscriptions,
             context,
             subscription,
@@ -134,7 +134,7 @@ impl Session {
 
 /// Receives the client's requests. When it ends, for whatever reason, the channel to the sender closes, which ends the
 /// sender as well.
-struct Receiver {
+struct RequestReceiver {
     delivery: DeliveryHandle,
     key: GroupKey,
     consumer: ConsumerId,
@@ -144,7 +144,7 @@ struct Receiver {
     subscriptions: Arc<Subscriptions>,
 }
 
-impl Receiver {
+impl RequestReceiver {
     async fn run(self, mut inbound: Requests<ConsumeRequest>) {
         if let Err(refused) = self.take_requests(&mut inbound).await {
             self.settling.end_with(Err(refused));

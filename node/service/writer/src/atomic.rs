@@ -20,7 +20,7 @@ use skein_proto::{
 };
 
 use super::{
-    queue_writer::{QueueWriter, Rules, require_keys},
+    queue_writer::{QueueRules, QueueWriter, require_keys},
     write_path::{BatchOrigin, WriteCommand},
 };
 
@@ -132,7 +132,7 @@ fn too_large() -> Error {
 fn part(
     queue: &QueueRef,
     batch: Bytes,
-    rules: &Rules,
+    rules: &QueueRules,
 ) -> Result<(QueueId, u32, Bytes, Vec<BatchRun>), Error> {
     if rules.limits.one_by_one {
         let message = format!(

@@ -34,7 +34,7 @@ use crate::{
     partitioned::PartitionSender,
     queue_writer::QueueWriter,
     replies::{Replies, ReplyAddress},
-    session::Session,
+    session::PublishSession,
     topic::TopicPublisher,
     traffic,
     write_path::{BatchOrigin, WritePath},
@@ -304,7 +304,7 @@ impl PublishService {
     ) -> Result<Responses<PublishResponse>, Error> {
         let Parts { handles, router, writer, .. } = &*self.0;
         match router.route(context, queue.shard).await? {
-            Route::Local => Session::open(handles, writer, queue, open, batches).await,
+            Route::Local => PublishSession::open(handles, writer, queue, open, batches).await,
             Route::Remote(leader) => {
                 leader
                     .stream(

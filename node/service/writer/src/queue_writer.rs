@@ -43,7 +43,7 @@ pub(crate) struct Submission {
 }
 
 /// The rules for a batch, derived from its queue's settings.
-pub(crate) struct Rules {
+pub(crate) struct QueueRules {
     pub limits: MessageLimits,
     pub allowances: Allowances,
     /// Whether messages need a key, and each becomes a block of its own.
@@ -114,12 +114,12 @@ impl QueueWriter {
         queue: &QueueRef,
         bytes_max: usize,
         ignores_ids: bool,
-    ) -> Rules {
+    ) -> QueueRules {
         let (deliver_at_ms_max, level) = (self.clock.wall_ms() + limits::DELAY_MS_MAX, group.feature_level());
         group.replica().with_messages(|shard| {
             let settings = shard.queue(queue.id).map_or(&*queue.settings, broker::Queue::settings);
             let one_by_one = settings.dedup_window_ms.is_some() && !ignores_ids;
-            Rules {
+            QueueRules {
                 limits: MessageLimits {
                     bytes_max,
                     deliver_at_ms_max,
@@ -196,8 +196,13 @@ impl QueueWriter {
             }
             BatchOrigin::DeadLetters => DEAD_LETTER_BYTES_MAX,
         };
-        let Rules { limits: mut message_limits, allowances, compacts, rejects_when_full, counts_body_bytes } =
-            self.rules(group, queue, message_bytes_max, ignores_ids);
+        let QueueRules {
+            limits: mut message_limits,
+            allowances,
+            compacts,
+            rejects_when_full,
+            counts_body_bytes,
+        } = self.rules(group, queue, message_bytes_max, ignores_ids);
         let allowances = Allowances { is_dead_letter: origin == BatchOrigin::DeadLetters, ..allowances };
         let dedups = message_limits.one_by_one;
         let is_partial = origin == BatchOrigin::PartialPublisher && rejects_when_full;

@@ -14,7 +14,7 @@ use skein_node_core::batch::{self, Allowances, CheckedBatch, MessageLimits};
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, Requests, Responses, errors,
     health::Pauses,
-    meter::{Charge, Meter},
+    meter::{Meter, MeterCharge},
     router::Router,
     stopping::unless_stopping,
     topic_routing::entry_shard,
@@ -67,7 +67,7 @@ pub struct ReplyMailbox {
 
 #[derive(Default)]
 struct UnreadReplies {
-    messages: VecDeque<(Bytes, Charge)>,
+    messages: VecDeque<(Bytes, MeterCharge)>,
     bytes: usize,
     reader: Option<Waker>,
     has_dropped: bool,

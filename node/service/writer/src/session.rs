@@ -62,7 +62,7 @@ impl Future for Pending {
 }
 
 /// One open publish stream.
-pub(super) struct Session {
+pub(super) struct PublishSession {
     node: NodeId,
     stopping: watch::Receiver<bool>,
     writer: Arc<QueueWriter>,
@@ -73,7 +73,7 @@ pub(super) struct Session {
     origin: BatchOrigin,
 }
 
-impl Session {
+impl PublishSession {
     /// Serves a publish stream for a queue whose shard this node leads.
     pub(super) async fn open(
         handles: &NodeHandles,

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use skein_amqp::{Framing, Outgoing, types::ShortString};
-use skein_node_service::subscription::{Allowance, Feed, Settle, Source, StreamOptions, Subscription};
+use skein_node_service::subscription::{
+    Allowance, AmqpSubscription, DeliverySource, Feed, Settle, StreamOptions,
+};
 use skein_proto::{limits::CREDIT_MESSAGES_MAX, node::Subscribe, partitions};
 use tokio::time::Instant;
 
 use super::{
     super::context::ChannelContext,
     delivery_writer::DeliveryWriter,
-    tags::{Deadline, Run, Tags},
+    tags::{Deadline, TagRun, Tags},
 };
 
 /// A consumer's turn ends after this many bytes.
@@ -49,7 +51,7 @@ pub(super) struct Consumer {
     id: u64,
     pub(super) terms: ConsumerSettings,
     pub(super) state: State,
-    pub(super) subscriptions: Vec<Subscription>,
+    pub(super) subscriptions: Vec<AmqpSubscription>,
     pub(super) is_partitioned: bool,
     /// Whether its queue is a quorum queue, whose messages say how often they were delivered.
     pub(super) counts_deliveries: bool,
@@ -95,9 +97,9 @@ impl Consumer {
             subscribe.queue =
                 partitions::name(&subscribe.queue, u32::try_from(partition).unwrap_or(u32::MAX));
         }
-        let source = Source { consumer: self.id, partition };
+        let source = DeliverySource { consumer: self.id, partition };
         let as_stream = self.terms.as_stream.clone();
-        let (subscription, feed) = Subscription::open(
+        let (subscription, feed) = AmqpSubscription::open(
             context.service.amqp(),
             &context.request,
             source,
@@ -115,7 +117,7 @@ impl Consumer {
     }
 
     pub(super) fn unacked_count(&self) -> u64 {
-        self.subscriptions.iter().map(Subscription::unacked_count).sum()
+        self.subscriptions.iter().map(AmqpSubscription::unacked_count).sum()
     }
 
     pub(super) fn backlog_count(&self) -> u64 {
@@ -123,7 +125,7 @@ impl Consumer {
     }
 
     pub(super) fn is_answered(&self) -> bool {
-        self.subscriptions.iter().all(Subscription::is_answered)
+        self.subscriptions.iter().all(AmqpSubscription::is_answered)
     }
 
     /// Returns how many partitions to serve between two sums over all, so that the work stays linear.
@@ -177,7 +179,7 @@ impl Consumer {
         let partition = in_turn.find(|partition| self.subscriptions[*partition].backlog.count() > 0)?;
         self.next_partition = (partition + 1) % count;
         let (source, subscription) =
-            (Source { consumer: self.id, partition }, &mut self.subscriptions[partition]);
+            (DeliverySource { consumer: self.id, partition }, &mut self.subscriptions[partition]);
         let ConsumerSettings { subscribe, as_stream, no_ack, timeout, .. } = &self.terms;
         let deadline = timeout.filter(|_| !no_ack).map(|timeout| Deadline { since: Instant::now(), timeout });
         let mut bytes_left = TURN_BYTES;
@@ -203,7 +205,7 @@ impl Consumer {
                     tags.skip(offsets.count);
                     subscription.settle(offsets, Settle::Ack);
                 } else {
-                    tags.push(Run { source, offsets, deadline });
+                    tags.push(TagRun { source, offsets, deadline });
                 }
                 Some(charge)
             });
@@ -217,14 +219,14 @@ impl Consumer {
             self.state = State::Cancelling;
             // The cancel activates the next single active consumer, which must find these messages.
             self.leave_backlog();
-            self.subscriptions.iter_mut().for_each(Subscription::cancel);
+            self.subscriptions.iter_mut().for_each(AmqpSubscription::cancel);
         }
     }
 
     /// Gives back the messages that the client has not been sent.
     pub(super) fn leave_backlog(&mut self) {
         let waiting = self.subscriptions.iter_mut().filter(|subscription| subscription.backlog.count() > 0);
-        waiting.for_each(Subscription::leave);
+        waiting.for_each(AmqpSubscription::leave);
     }
 
     /// Requeues all that the client has not settled, and ends the streams.

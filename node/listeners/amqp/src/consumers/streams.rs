@@ -14,7 +14,7 @@ use futures::{
 };
 use skein_node_service::{
     Charged, DeadLetterSources, Error, ErrorKind,
-    subscription::{Allowance, Feed, History, Settle, Source, Subscription, offsets_of},
+    subscription::{Allowance, AmqpSubscription, DeliverySource, Feed, History, Settle, offsets_of},
 };
 use skein_proto::node::{ConsumeResponse, Reason};
 use tokio::time::{self, Instant, Sleep};
@@ -22,7 +22,7 @@ use tokio::time::{self, Instant, Sleep};
 use super::{
     super::context::ChannelContext,
     consumer::{Consumer, ConsumerSettings, State},
-    tags::{Run, Tags},
+    tags::{TagRun, Tags},
 };
 
 /// How long the stream that serves `basic.get` stays open without messages, in case there is another.
@@ -31,7 +31,7 @@ const GETTER_IDLE_MAX: Duration = Duration::from_secs(5);
 /// An event returned by [`Streams::next`].
 pub(super) enum Event {
     Response(Feed, Box<Charged<ConsumeResponse>>),
-    End(Source, Option<Error>),
+    End(DeliverySource, Option<Error>),
     Tick,
 }
 
@@ -107,7 +107,7 @@ impl Streams {
     }
 
     /// Notes a settlement. The messages of a stream that has ended are not the client's any more.
-    pub(super) fn settle(&mut self, run: Run, how: Settle) {
+    pub(super) fn settle(&mut self, run: TagRun, how: Settle) {
         if how != Settle::Ack
             && let Some(consumer) = self.consumers.get(&run.source.consumer)
         {
@@ -151,7 +151,7 @@ impl Streams {
     /// Sends the acks that a flush has left waiting. Returns the consumers that wait for answers.
     pub(super) fn send_settlements(&mut self) -> Vec<u64> {
         let subscriptions = self.consumers.values_mut().flat_map(|consumer| &mut consumer.subscriptions);
-        subscriptions.for_each(Subscription::send_settlements);
+        subscriptions.for_each(AmqpSubscription::send_settlements);
         self.consumers.iter().filter(|(_, consumer)| !consumer.is_answered()).map(|(id, _)| *id).collect()
     }
 
@@ -217,7 +217,7 @@ impl Streams {
     }
 
     /// Notes the end of a stream, which is a failure unless its consumer was released.
-    pub(super) fn on_end(&mut self, source: Source, error: Option<Error>) -> Option<Failure> {
+    pub(super) fn on_end(&mut self, source: DeliverySource, error: Option<Error>) -> Option<Failure> {
         let consumer = self.get_mut(source.consumer)?;
         consumer.subscriptions[source.partition].has_ended = true;
         let failure = (consumer.state != State::Released).then(|| {
@@ -255,7 +255,7 @@ impl Streams {
 
     /// Moves the tags of messages that come again to the stream that has their leases now. The client has them still
     /// if their first stream came too late to a new leader.
-    fn adopt(&mut self, source: Source, response: &ConsumeResponse, tags: &mut Tags) {
+    fn adopt(&mut self, source: DeliverySource, response: &ConsumeResponse, tags: &mut Tags) {
         let again = response.deliveries.iter().filter(|delivery| History::of(delivery).is_redelivered);
         for offsets in again.map(offsets_of) {
             let Some(own) =
@@ -267,7 +267,7 @@ impl Streams {
             let mut adopted = Vec::new();
             for (&consumer, other) in &mut self.consumers {
                 for (partition, subscription) in other.subscriptions.iter_mut().enumerate() {
-                    let from = Source { consumer, partition };
+                    let from = DeliverySource { consumer, partition };
                     if from != source && subscription.run == Some(run) {
                         adopted.extend(subscription.disown(offsets).into_iter().map(|part| (from, part)));
                     }

@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, mem, time::Duration};
 
 use skein_node_core::offsets::OffsetRange;
-use skein_node_service::subscription::{Settle, Source};
+use skein_node_service::subscription::{DeliverySource, Settle};
 use tokio::time::Instant;
 
 /// Deliveries whose deadlines are this close share a run, and the later deadline.
 const DEADLINE_SLACK: Duration = Duration::from_millis(500);
 
 /// The source of messages that went back to their queue when their stream failed. No consumer has this number.
-pub(super) const LOST: Source = Source { consumer: 0, partition: 0 };
+pub(super) const LOST: DeliverySource = DeliverySource { consumer: 0, partition: 0 };
 
 /// When a consumer timeout ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,8 +21,8 @@ pub(super) struct Deadline {
 
 /// Messages with consecutive offsets and consecutive tags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Run {
-    pub(super) source: Source,
+pub(super) struct TagRun {
+    pub(super) source: DeliverySource,
     pub(super) offsets: OffsetRange,
     pub(super) deadline: Option<Deadline>,
 }
@@ -36,9 +36,9 @@ pub(super) struct UnknownTag;
 pub(super) struct Tags {
     last: u64,
     /// By the last tag of each run, so that an ack of its first message changes it in place.
-    unacked: BTreeMap<u64, Run>,
+    unacked: BTreeMap<u64, TagRun>,
     /// The open transaction's settlements, with the last tag of each run. `None` without transactions.
-    uncommitted: Option<Vec<(u64, Run, Settle)>>,
+    uncommitted: Option<Vec<(u64, TagRun, Settle)>>,
 }
 
 impl Deadline {
@@ -48,7 +48,7 @@ impl Deadline {
     }
 }
 
-impl Run {
+impl TagRun {
     /// Returns the first `count` messages, and the others.
     fn split(self, count: u64) -> (Self, Self) {
         let (before, after) = self.offsets.split_at(self.offsets.first.plus(count));
@@ -76,7 +76,7 @@ impl Tags {
     }
 
     /// Gives the next tags to these messages.
-    pub(super) fn push(&mut self, mut run: Run) {
+    pub(super) fn push(&mut self, mut run: TagRun) {
         let count = run.offsets.count;
         if let Some(newest) = self.unacked.last_entry()
             && *newest.key() == self.last
@@ -96,7 +96,7 @@ impl Tags {
         tag: u64,
         multiple: bool,
         how: Settle,
-        mut apply: impl FnMut(Run, Settle),
+        mut apply: impl FnMut(TagRun, Settle),
     ) -> Result<(), UnknownTag> {
         let Self { unacked, uncommitted, .. } = self;
         let mut settle = |last, run| match uncommitted {
@@ -132,7 +132,7 @@ impl Tags {
     }
 
     /// Takes all unacked runs, even during a transaction. The transaction's settlements remain until its commit.
-    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Run> + use<> {
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = TagRun> + use<> {
         mem::take(&mut self.unacked).into_values()
     }
 
@@ -141,7 +141,7 @@ impl Tags {
     }
 
     /// Returns the messages that the transaction acks.
-    pub(super) fn uncommitted_acks(&self) -> impl Iterator<Item = Run> {
+    pub(super) fn uncommitted_acks(&self) -> impl Iterator<Item = TagRun> {
         self.uncommitted.iter().flatten().filter(|(.., how)| *how == Settle::Ack).map(|(_, run, _)| *run)
     }
 
@@ -153,7 +153,7 @@ impl Tags {
     }
 
     /// Takes the transaction's settlements.
-    pub(super) fn commit(&mut self) -> Vec<(u64, Run, Settle)> {
+    pub(super) fn commit(&mut self) -> Vec<(u64, TagRun, Settle)> {
         self.uncommitted.as_mut().map(mem::take).unwrap_or_default()
     }
 
@@ -164,8 +164,8 @@ impl Tags {
     }
 
     /// Lets the tags of these messages settle them on another stream, which has been delivered them again.
-    pub(super) fn repoint(&mut self, from: Source, offsets: OffsetRange, to: Source) {
-        let parts = |last: u64, run: Run| {
+    pub(super) fn repoint(&mut self, from: DeliverySource, offsets: OffsetRange, to: DeliverySource) {
+        let parts = |last: u64, run: TagRun| {
             let moved = run.offsets.intersect(offsets);
             if run.source != from || moved.is_empty() {
                 return vec![(last, run)];
@@ -175,7 +175,7 @@ impl Tags {
             let inside_last = last - after.offsets.count;
             let parts = [
                 (inside_last - moved.count, before),
-                (inside_last, Run { source: to, ..inside }),
+                (inside_last, TagRun { source: to, ..inside }),
                 (last, after),
             ];
             parts.into_iter().filter(|(_, part)| !part.offsets.is_empty()).collect()
@@ -204,15 +204,19 @@ mod tests {
 
     use super::*;
 
-    fn source(consumer: u64) -> Source {
-        Source { consumer, partition: 0 }
+    fn source(consumer: u64) -> DeliverySource {
+        DeliverySource { consumer, partition: 0 }
     }
 
-    fn run(consumer: u64, first: u64, count: u64) -> Run {
-        Run { source: source(consumer), offsets: OffsetRange::new(Offset::new(first), count), deadline: None }
+    fn run(consumer: u64, first: u64, count: u64) -> TagRun {
+        TagRun {
+            source: source(consumer),
+            offsets: OffsetRange::new(Offset::new(first), count),
+            deadline: None,
+        }
     }
 
-    fn ack(tags: &mut Tags, tag: u64, multiple: bool) -> Result<Vec<Run>, UnknownTag> {
+    fn ack(tags: &mut Tags, tag: u64, multiple: bool) -> Result<Vec<TagRun>, UnknownTag> {
         let mut acked = Vec::new();
         tags.settle(tag, multiple, Settle::Ack, |run, _| acked.push(run)).map(|()| acked)
     }
@@ -251,7 +255,8 @@ mod tests {
                         let named: Vec<_> = model.keys().copied().filter(is_named).collect();
                         named.iter().filter_map(|tag| model.remove(tag)).collect::<Vec<_>>()
                     });
-                    let singles = |run: Run| (0..run.offsets.count).map(move |n| run.split(n).1.split(1).0);
+                    let singles =
+                        |run: TagRun| (0..run.offsets.count).map(move |n| run.split(n).1.split(1).0);
                     let acked = ack(&mut tags, tag, multiple).ok();
                     assert_eq!(
                         acked.map(|runs| runs.into_iter().flat_map(singles).collect::<Vec<_>>()),
@@ -294,7 +299,7 @@ mod tests {
         let (mut tags, start, timeout) = (Tags::default(), Instant::now(), Duration::from_secs(60));
         let later = start + Duration::from_secs(10);
         for (offset, since) in [(0, start), (1, later)] {
-            tags.push(Run { deadline: Some(Deadline { since, timeout }), ..run(1, offset, 1) });
+            tags.push(TagRun { deadline: Some(Deadline { since, timeout }), ..run(1, offset, 1) });
         }
         assert_eq!(tags.first_deadline(), Some((start + timeout + DEADLINE_SLACK, timeout)));
         ack(&mut tags, 1, false).unwrap();

@@ -29,14 +29,14 @@ const FIRST_REPORTS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 type Blocked = BTreeMap<(ShardId, NodeId), Obstacle>;
 
-pub(super) struct Driver<'a> {
+pub(super) struct PlannerDriver<'a> {
     pub handles: &'a Arc<NodeHandles>,
     pub router: &'a Router,
     pub reporter: &'a Reporter,
     pub blocked_count: &'a Gauge,
 }
 
-impl Driver<'_> {
+impl PlannerDriver<'_> {
     pub(super) async fn run(&self) {
         let mut leadership = self.handles.groups.catalog().leadership();
         loop {

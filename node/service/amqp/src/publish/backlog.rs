@@ -11,7 +11,7 @@ use skein_proto::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::pending_confirms::{PendingConfirms, Run};
+use super::pending_confirms::{MessageRun, PendingConfirms};
 
 /// So many bytes are sent without waiting for a confirm, as a shard's proposer does it.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
@@ -24,7 +24,7 @@ const SENT_BYTES_MAX: usize = 8 << 20;
 
 /// Messages in the order in which the queue stores them.
 #[derive(Default)]
-pub(super) struct Backlog {
+pub(super) struct ProducerBacklog {
     /// These have a sequence, which never stands for other messages under the same producer id.
     batches: VecDeque<Batch>,
     last_sequence: u64,
@@ -32,7 +32,7 @@ pub(super) struct Backlog {
     sent: usize,
     sent_bytes: usize,
     /// These are in no batch yet.
-    waiting: VecDeque<Run>,
+    waiting: VecDeque<MessageRun>,
     waiting_bytes: usize,
     /// Whether a confirm has come since they began to wait.
     is_due: bool,
@@ -47,7 +47,7 @@ pub(super) struct Backlog {
 
 struct Batch {
     sequence: u64,
-    runs: Vec<Run>,
+    runs: Vec<MessageRun>,
     bytes: usize,
     count: usize,
     /// Whether it was in flight when a stream broke.
@@ -56,8 +56,8 @@ struct Batch {
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Backlog {
-    pub(super) fn push(&mut self, run: Run) {
+impl ProducerBacklog {
+    pub(super) fn push(&mut self, run: MessageRun) {
         self.waiting_bytes += run.bytes.len();
         self.waiting.push_back(run);
     }
@@ -115,7 +115,7 @@ impl Backlog {
 
     /// Answers for the oldest batch, of which the queue has stored the first `stored` messages. Returns those that
     /// it is too full for, which the caller answers for.
-    pub(super) fn confirm(&mut self, stored: usize) -> Vec<Run> {
+    pub(super) fn confirm(&mut self, stored: usize) -> Vec<MessageRun> {
         let Some(batch) = self.batches.pop_front_if(|_| self.sent > 0) else { return Vec::new() };
         self.sent -= 1;
         self.sent_bytes -= batch.bytes;
@@ -206,7 +206,7 @@ impl Backlog {
     }
 
     /// Takes the messages of a batch from the first one that did not fit, and returns those that are not sent again.
-    fn overflow(&mut self, mut rest: VecDeque<Run>) -> Vec<Run> {
+    fn overflow(&mut self, mut rest: VecDeque<MessageRun>) -> Vec<MessageRun> {
         if !self.has_byte_limit || !self.batches.is_empty() {
             return rest.into();
         }
@@ -228,7 +228,7 @@ impl Backlog {
         refused
     }
 
-    fn put_back(&mut self, runs: Vec<Run>) {
+    fn put_back(&mut self, runs: Vec<MessageRun>) {
         for run in runs.into_iter().rev() {
             self.waiting_bytes += run.bytes.len();
             self.waiting.push_front(run);
@@ -248,7 +248,7 @@ impl Batch {
 }
 
 /// Takes the first run, or its first `count_max` messages. `None` if that is nothing.
-fn take(runs: &mut VecDeque<Run>, count_max: usize) -> Option<Run> {
+fn take(runs: &mut VecDeque<MessageRun>, count_max: usize) -> Option<MessageRun> {
     let first = runs.front_mut().filter(|_| count_max > 0)?;
     if first.count > count_max { Some(first.split_to(count_max)) } else { runs.pop_front() }
 }
@@ -261,10 +261,10 @@ mod tests {
     use super::*;
 
     /// Adds one run of messages of these sizes, numbered from 1.
-    fn push(backlog: &mut Backlog, sizes: &[usize]) -> Arc<PendingConfirms> {
+    fn push(backlog: &mut ProducerBacklog, sizes: &[usize]) -> Arc<PendingConfirms> {
         let bytes: Vec<u8> = sizes.iter().flat_map(|size| batch::single(&vec![0; *size], &[])).collect();
         let confirms = PendingConfirms::new(sizes.len(), None);
-        backlog.push(Run {
+        backlog.push(MessageRun {
             bytes: bytes.into(),
             first: 1,
             count: sizes.len(),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     /// Returns the sequence of the next batch, and the sizes of its messages.
-    fn send(backlog: &mut Backlog) -> Option<(u64, Vec<usize>)> {
+    fn send(backlog: &mut ProducerBacklog) -> Option<(u64, Vec<usize>)> {
         backlog.prepare()?;
         let PublishBatch { sequence, batch, .. } = backlog.send(None)?;
         Some((sequence, batch::messages(&batch).map(|message| message.len()).collect()))
@@ -286,13 +286,13 @@ mod tests {
         confirms.take_refusals().into_iter().flat_map(|refusal| refusal.numbers).collect()
     }
 
-    fn confirm(backlog: &mut Backlog, stored: usize) {
+    fn confirm(backlog: &mut ProducerBacklog, stored: usize) {
         backlog.confirm(stored).into_iter().for_each(|run| run.finish(Some(&Arc::new(errors::stalled()))));
     }
 
     #[test]
     fn messages_gather_while_a_batch_is_in_flight_until_its_confirm_or_a_full_batch() {
-        let mut backlog = Backlog::default();
+        let mut backlog = ProducerBacklog::default();
         let first = push(&mut backlog, &[1]);
         assert_eq!(send(&mut backlog), Some((1, vec![1])));
         let second = push(&mut backlog, &[2, 3]);
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn a_reader_waits_for_the_messages_before_it_and_not_for_later_ones() {
-        let mut backlog = Backlog::default();
+        let mut backlog = ProducerBacklog::default();
         assert!(backlog.last_pending_confirms().is_none());
         push(&mut backlog, &[1]);
         send(&mut backlog);
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn a_batch_is_sent_again_as_it_was() {
-        let mut backlog = Backlog::default();
+        let mut backlog = ProducerBacklog::default();
         push(&mut backlog, &[1, 2]);
         let sent = send(&mut backlog);
         push(&mut backlog, &[3]);
@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn only_what_does_not_fit_is_refused() {
-        let mut backlog = Backlog::default();
+        let mut backlog = ProducerBacklog::default();
         let pending = [push(&mut backlog, &[1]), push(&mut backlog, &[9, 9, 1]), push(&mut backlog, &[1])];
         send(&mut backlog);
         confirm(&mut backlog, 2);
@@ -362,7 +362,7 @@ mod tests {
 
     #[test]
     fn a_bad_message_is_singled_out_of_its_batch() {
-        let mut backlog = Backlog::default();
+        let mut backlog = ProducerBacklog::default();
         let (good, mixed) = (push(&mut backlog, &[1]), push(&mut backlog, &[66, 2]));
         send(&mut backlog);
         backlog.disconnect(false);
@@ -383,7 +383,7 @@ mod tests {
 
     #[test]
     fn an_overdue_confirm_lets_one_more_batch_go() {
-        let mut backlog = Backlog::default();
+        let mut backlog = ProducerBacklog::default();
         push(&mut backlog, &[1]);
         send(&mut backlog);
         backlog.is_overdue = true;

@@ -29,7 +29,7 @@ use skein_proto::{ids::QueueId, limits, names};
 use tokio::time;
 
 pub use self::{outbox::PublishOutcomes, pending_confirms::Refusal, publisher::Publisher};
-use self::{pending_confirms::Run, producer::Producer, reply_relay::ReplyRelay};
+use self::{pending_confirms::MessageRun, producer::SharedProducer, reply_relay::ReplyRelay};
 
 /// How long messages wait for a leader before their publisher learns that their outcome is unknown.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -74,7 +74,7 @@ pub(crate) struct SharedProducers {
 
 #[derive(Default)]
 struct Registry {
-    producers: BTreeMap<(QueueId, bool), Arc<Producer>>,
+    producers: BTreeMap<(QueueId, bool), Arc<SharedProducer>>,
     /// How many the last sweep has left.
     swept_count: usize,
 }
@@ -127,7 +127,7 @@ impl SharedProducers {
     }
 
     /// Sends messages to a target, ordered after its earlier messages.
-    fn send(self: &Arc<Self>, target: Target, runs: &mut dyn Iterator<Item = Run>) {
+    fn send(self: &Arc<Self>, target: Target, runs: &mut dyn Iterator<Item = MessageRun>) {
         let (queue, is_whole) = match target {
             Target::Queue(queue) => (queue, true),
             Target::Partition(queue) => (queue, false),
@@ -136,20 +136,22 @@ impl SharedProducers {
         self.producer(queue, is_whole).push(self, runs);
     }
 
-    fn producer(&self, queue: QueueId, is_whole: bool) -> Arc<Producer> {
+    fn producer(&self, queue: QueueId, is_whole: bool) -> Arc<SharedProducer> {
         let mut registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(producer) = registry.producers.get(&(queue, is_whole)) {
             return Arc::clone(producer);
         }
         if registry.producers.len() >= SWEEP_PRODUCERS_MIN.max(2 * registry.swept_count) {
             self.handles.groups.catalog().replica().with_catalog(|catalog| {
-                let is_in_use = |producer: &Arc<Producer>| Arc::strong_count(producer) > 1;
+                let is_in_use = |producer: &Arc<SharedProducer>| Arc::strong_count(producer) > 1;
                 registry
                     .producers
                     .retain(|(id, _), producer| is_in_use(producer) || catalog.queue_name(*id).is_some());
             });
             registry.swept_count = registry.producers.len();
         }
-        Arc::clone(registry.producers.entry((queue, is_whole)).or_insert(Producer::new(queue, is_whole)))
+        Arc::clone(
+            registry.producers.entry((queue, is_whole)).or_insert(SharedProducer::new(queue, is_whole)),
+        )
     }
 }

@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use skein_node_service_base::{Error, ErrorKind, RequestContext, meter::Charge};
+use skein_node_service_base::{Error, ErrorKind, RequestContext, meter::MeterCharge};
 use skein_node_service_writer::RunAcks;
 use skein_proto::{broker::Message, node::Reason};
 
@@ -18,7 +18,7 @@ use super::{
     pending_confirms::{PendingConfirms, Refusal},
     reroute,
     routes::Routes,
-    staging::{Chunk, Staging},
+    staging::{Chunk, MessageStaging},
     uncommitted::Uncommitted,
 };
 use crate::DeadLetterSources;
@@ -39,9 +39,9 @@ pub struct PublishOutcomes {
     pub refusals: Vec<Refusal>,
 }
 
-pub(super) struct Outbox {
+pub(super) struct PublisherOutbox {
     shared: Arc<SharedProducers>,
-    pub(super) staging: Staging,
+    pub(super) staging: MessageStaging,
     /// Oldest first.
     in_flight: VecDeque<InFlightChunk>,
     in_flight_cost: usize,
@@ -56,7 +56,7 @@ struct InFlightChunk {
     cost: usize,
 }
 
-impl Outbox {
+impl PublisherOutbox {
     pub(super) fn new(shared: Arc<SharedProducers>) -> Self {
         let (staging, in_flight, sources) = Default::default();
         Self { shared, staging, in_flight, in_flight_cost: 0, finished_number: 0, transaction: None, sources }
@@ -214,7 +214,7 @@ impl Outbox {
         Ok(())
     }
 
-    fn end_transaction(&mut self) -> Vec<(Chunk, Charge)> {
+    fn end_transaction(&mut self) -> Vec<(Chunk, MeterCharge)> {
         self.hand_over();
         self.transaction.as_mut().map(mem::take).unwrap_or_default().chunks
     }
@@ -229,7 +229,7 @@ impl Outbox {
 }
 
 /// A client that publishes and disconnects at once loses nothing.
-impl Drop for Outbox {
+impl Drop for PublisherOutbox {
     fn drop(&mut self) {
         self.hand_over();
     }

@@ -12,19 +12,19 @@ use skein_node_core::{
     batch,
     broker::{DeadLetterRoute, Outcome},
 };
-use skein_node_service_base::{errors, meter::Charge, resolver::QueueRef, topic_routing::queues_named};
+use skein_node_service_base::{errors, meter::MeterCharge, resolver::QueueRef, topic_routing::queues_named};
 use skein_proto::{broker::Message, dead_letter::REASON_OVERFLOW, ids::QueueId, names};
 
-use super::{Run, SharedProducers, Target};
+use super::{MessageRun, SharedProducers, Target};
 use crate::declarations::route_of_refused;
 
 /// An encoded dead letter, which is charged for as long as a producer has it.
 struct Letter {
     batch: Bytes,
-    _charge: Charge,
+    _charge: MeterCharge,
 }
 
-pub(super) fn refuse(shared: &Arc<SharedProducers>, queue: QueueId, name: &str, runs: Vec<Run>) {
+pub(super) fn refuse(shared: &Arc<SharedProducers>, queue: QueueId, name: &str, runs: Vec<MessageRun>) {
     if let Ok(queue) = shared.resolver.known_queue_with_id(queue)
         && let Some(route) = route_of_refused(&queue.settings)
     {
@@ -34,7 +34,7 @@ pub(super) fn refuse(shared: &Arc<SharedProducers>, queue: QueueId, name: &str, 
     runs.into_iter().for_each(|run| run.finish(Some(&full)));
 }
 
-fn dead_letter(shared: &Arc<SharedProducers>, source: &QueueRef, route: &DeadLetterRoute, run: &Run) {
+fn dead_letter(shared: &Arc<SharedProducers>, source: &QueueRef, route: &DeadLetterRoute, run: &MessageRun) {
     let (namespace, queue) = names::split(&source.name);
     let topic = names::qualify(namespace, &route.topic);
     let is_delayed = shared
@@ -65,7 +65,7 @@ fn dead_letter(shared: &Arc<SharedProducers>, source: &QueueRef, route: &DeadLet
             true => queues_named(catalog, namespace, &message, &mut targets),
             false => _ = shared.handles.routing_tables.route(catalog, &topic, &encoded, &mut targets),
         });
-        let charge = shared.dead_letters.charge(encoded.len() + targets.len() * size_of::<Run>());
+        let charge = shared.dead_letters.charge(encoded.len() + targets.len() * size_of::<MessageRun>());
         let letter = Bytes::from_owner(Letter { batch: batch::single(&encoded, &[]), _charge: charge });
         for &target in targets.iter().filter(|target| **target != source.id) {
             let copy = run.dead_letter(number, letter.clone());

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use skein_node_core::batch;
-use skein_node_service_base::{Error, meter::Charge};
+use skein_node_service_base::{Error, meter::MeterCharge};
 use tokio::sync::watch;
 
 /// Messages of a publisher that a queue has not stored. If the error is of the kind `Unavailable`, it may have.
@@ -37,13 +37,13 @@ pub(super) struct PendingConfirms {
 struct State {
     refusals: Vec<Refusal>,
     /// Released by the last answer, whether or not the publisher looks.
-    charge: Option<Charge>,
+    charge: Option<MeterCharge>,
     /// For others than the publisher. The last answer drops it.
     watched: Option<watch::Sender<()>>,
 }
 
 /// Consecutive messages for one queue, with their pending confirms. It must be finished: dropping it is no answer.
-pub(super) struct Run {
+pub(super) struct MessageRun {
     /// The messages, as a batch.
     pub(super) bytes: Bytes,
     pub(super) first: u64,
@@ -54,7 +54,7 @@ pub(super) struct Run {
 }
 
 impl PendingConfirms {
-    pub(super) fn new(copies: usize, charge: Option<Charge>) -> Arc<Self> {
+    pub(super) fn new(copies: usize, charge: Option<MeterCharge>) -> Arc<Self> {
         let state =
             Mutex::new(State { refusals: Vec::new(), charge: charge.filter(|_| copies > 0), watched: None });
         Arc::new(Self { unanswered: AtomicUsize::new(copies), waker: AtomicWaker::new(), state })
@@ -88,7 +88,7 @@ impl PendingConfirms {
     }
 }
 
-impl Run {
+impl MessageRun {
     /// Answers for the messages: without a refusal, they are stored.
     pub(super) fn finish(self, refusal: Option<&Arc<Error>>) {
         let Self { first, count, confirms, is_dead_letter, .. } = self;

@@ -15,7 +15,7 @@ use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_raft::Leadership;
 use skein_node_service_base::{
     Admission, Error, ErrorKind, Requests, Responses, errors, failover::Failover, health::Health,
-    meter::Charge, resolver::QueueRef,
+    meter::MeterCharge, resolver::QueueRef,
 };
 use skein_proto::{
     ids::{NodeId, QueueId},
@@ -29,9 +29,9 @@ use tokio::{
 
 use super::{
     OUTAGE_MAX, SharedProducers,
-    backlog::Backlog,
+    backlog::ProducerBacklog,
     overflow,
-    pending_confirms::{PendingConfirms, Run},
+    pending_confirms::{MessageRun, PendingConfirms},
 };
 
 /// A stream ends after a whole period without a message. Opening another one costs a round trip.
@@ -53,7 +53,7 @@ const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(3);
 const BATCHES_PER_ROUND_TRIP: u32 = 16;
 
 /// The producer of one queue.
-pub(super) struct Producer {
+pub(super) struct SharedProducer {
     queue: QueueId,
     /// Whether the id, if it is that of a first partition, stands for the whole queue.
     is_whole: bool,
@@ -62,7 +62,7 @@ pub(super) struct Producer {
 
 #[derive(Default)]
 struct State {
-    backlog: Backlog,
+    backlog: ProducerBacklog,
     /// 0 until one is drawn. It outlives the task: a queue remembers each id for a day.
     producer_id: u64,
     is_running: bool,
@@ -72,8 +72,8 @@ struct State {
 }
 
 /// The task of a producer that has messages.
-struct Driver {
-    producer: Arc<Producer>,
+struct ProducerDriver {
+    producer: Arc<SharedProducer>,
     shared: Arc<SharedProducers>,
     failover: Failover,
     /// The queue's qualified name; empty until the catalog has shown it.
@@ -81,16 +81,20 @@ struct Driver {
     /// Whether the stream spreads each batch over partitions, so that some may have a batch that another refuses.
     is_partitioned: bool,
     /// Held while the leader pushes back, so that the node tells its clients.
-    pressure: Option<Charge>,
+    pressure: Option<MeterCharge>,
 }
 
-impl Producer {
+impl SharedProducer {
     pub(super) fn new(queue: QueueId, is_whole: bool) -> Arc<Self> {
         Arc::new(Self { queue, is_whole, state: Mutex::default() })
     }
 
     /// Appends messages to the backlog.
-    pub(super) fn push(self: Arc<Self>, shared: &Arc<SharedProducers>, runs: &mut dyn Iterator<Item = Run>) {
+    pub(super) fn push(
+        self: Arc<Self>,
+        shared: &Arc<SharedProducers>,
+        runs: &mut dyn Iterator<Item = MessageRun>,
+    ) {
         let mut state = self.state();
         runs.for_each(|run| state.backlog.push(run));
         let was_running = std::mem::replace(&mut state.is_running, true);
@@ -98,8 +102,14 @@ impl Producer {
         if !was_running {
             let failover = Failover::with_outage_max(shared.handles.stopping.clone(), OUTAGE_MAX);
             let (shared, name) = (Arc::clone(shared), String::new());
-            let driver =
-                Driver { producer: self, shared, failover, name, is_partitioned: false, pressure: None };
+            let driver = ProducerDriver {
+                producer: self,
+                shared,
+                failover,
+                name,
+                is_partitioned: false,
+                pressure: None,
+            };
             tasks::spawn(driver.run());
         }
     }
@@ -206,7 +216,7 @@ impl State {
     }
 }
 
-impl Driver {
+impl ProducerDriver {
     async fn run(mut self) {
         while !self.producer.stop_if_idle() {
             let error = self.serve().await.err();

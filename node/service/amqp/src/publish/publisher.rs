@@ -17,7 +17,7 @@ use skein_proto::{broker::Message, features::FeatureLevel, node::GroupRun};
 
 use super::{
     SharedProducers, Target,
-    outbox::{Outbox, PublishOutcomes},
+    outbox::{PublishOutcomes, PublisherOutbox},
     routes::{Keys, Routes},
 };
 use crate::DeadLetterSources;
@@ -34,7 +34,7 @@ pub struct Publisher {
     shared: Arc<SharedProducers>,
     context: Arc<RequestContext>,
     routes: Routes,
-    outbox: Outbox,
+    outbox: PublisherOutbox,
     /// The current message's targets.
     targets: Vec<Target>,
     /// The messages that the connection's counter lacks.
@@ -51,7 +51,7 @@ impl Publisher {
             shared: Arc::clone(shared),
             context: Arc::clone(context),
             routes: Routes::new(shared, guard, context),
-            outbox: Outbox::new(Arc::clone(shared)),
+            outbox: PublisherOutbox::new(Arc::clone(shared)),
             targets: Vec::new(),
             uncounted: 0,
         }

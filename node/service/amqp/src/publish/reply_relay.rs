@@ -12,13 +12,13 @@ use skein_proto::{
     node::{QueueBatch, SendRequest},
 };
 
-use super::pending_confirms::Run;
+use super::pending_confirms::MessageRun;
 
 /// No more replies are added to a call to another node once it would exceed this size.
 const CALL_BYTES_MAX: usize = 1 << 20;
 
 /// Replies, with the qualified name of their address.
-type AddressedReplies = (Arc<str>, Run);
+type AddressedReplies = (Arc<str>, MessageRun);
 
 /// The direct replies that this node's publishers have under way.
 pub(super) struct ReplyRelay {
@@ -34,7 +34,11 @@ impl ReplyRelay {
     }
 
     /// Passes checked replies on, in the order of the calls.
-    pub(super) fn relay(self: &Arc<Self>, address: &ReplyAddress, runs: &mut dyn Iterator<Item = Run>) {
+    pub(super) fn relay(
+        self: &Arc<Self>,
+        address: &ReplyAddress,
+        runs: &mut dyn Iterator<Item = MessageRun>,
+    ) {
         if address.node == self.node {
             for run in runs {
                 self.replies.deliver(&address.name, &run.bytes);

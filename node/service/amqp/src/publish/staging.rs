@@ -4,12 +4,12 @@ use std::{collections::BTreeMap, mem, ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use skein_node_core::batch;
-use skein_node_service_base::meter::Charge;
+use skein_node_service_base::meter::MeterCharge;
 
 use super::{
     Target,
     backlog::BATCH_BYTES,
-    pending_confirms::{PendingConfirms, Run},
+    pending_confirms::{MessageRun, PendingConfirms},
 };
 
 /// The most messages of a chunk: a quarter of a batch's limit, so that several runs share a batch.
@@ -27,7 +27,7 @@ const COPY_COST_DIVISOR: usize = 8;
 
 /// The messages since the last chunk.
 #[derive(Default)]
-pub(super) struct Staging {
+pub(super) struct MessageStaging {
     /// The accepted messages, and behind them the one that is being routed. Empty without a buffer while idle.
     buffer: BytesMut,
     accepted_bytes: usize,
@@ -56,7 +56,7 @@ struct Span {
     count: usize,
 }
 
-impl Staging {
+impl MessageStaging {
     /// Returns the buffer to which the next message is appended. Discards one that was not accepted.
     pub(super) fn buffer(&mut self) -> &mut BytesMut {
         self.discard_entry();
@@ -193,13 +193,13 @@ impl Chunk {
     /// Gives each target its runs, in order, and returns their pending confirms.
     pub(super) fn launch(
         self,
-        charge: Option<Charge>,
-        mut send: impl FnMut(Target, &mut dyn Iterator<Item = Run>),
+        charge: Option<MeterCharge>,
+        mut send: impl FnMut(Target, &mut dyn Iterator<Item = MessageRun>),
     ) -> Arc<PendingConfirms> {
         let confirms =
             PendingConfirms::new(self.spans.values().flatten().map(|span| span.count).sum(), charge);
         for (target, spans) in self.spans {
-            let run = |Span { bytes, first, count }| Run {
+            let run = |Span { bytes, first, count }| MessageRun {
                 bytes: self.bytes.slice(bytes),
                 first,
                 count,
@@ -239,12 +239,15 @@ mod tests {
     use super::*;
     use skein_node_service_base::meter::Meter;
 
-    fn stage(staging: &mut Staging, message: &[u8], queues: &[u64]) {
+    fn stage(staging: &mut MessageStaging, message: &[u8], queues: &[u64]) {
         staging.buffer().extend_from_slice(&batch::single(message, &[]));
         staging.accept(&queues.iter().map(|id| Target::Queue(QueueId::new(*id))).collect::<Vec<_>>());
     }
 
-    fn launch(staging: &mut Staging, charge: Option<Charge>) -> (Arc<PendingConfirms>, Vec<Run>) {
+    fn launch(
+        staging: &mut MessageStaging,
+        charge: Option<MeterCharge>,
+    ) -> (Arc<PendingConfirms>, Vec<MessageRun>) {
         let mut all = Vec::new();
         let confirms = staging.take().unwrap().launch(charge, |_, runs| all.extend(runs));
         (confirms, all)
@@ -252,12 +255,13 @@ mod tests {
 
     #[test]
     fn each_queue_gets_its_messages_in_runs_and_the_last_answer_finishes_the_pending_confirms() {
-        let (mut staging, budget) = (Staging::default(), Meter::new(1));
+        let (mut staging, budget) = (MessageStaging::default(), Meter::new(1));
         for (message, queues) in [(b"a", &[1, 2][..]), (b"b", &[1]), (b"c", &[]), (b"d", &[1, 2])] {
             stage(&mut staging, message, queues);
         }
         let (confirms, runs) = launch(&mut staging, Some(budget.charge(1)));
-        let text = |run: &Run| batch::messages(&run.bytes).flatten().map(char::from).collect::<String>();
+        let text =
+            |run: &MessageRun| batch::messages(&run.bytes).flatten().map(char::from).collect::<String>();
         let described: Vec<_> = runs.iter().map(|run| format!("{}:{}", run.first, text(run))).collect();
         assert_eq!(described, ["1:ab", "4:d", "1:a", "4:d"]);
         for run in runs {
@@ -270,20 +274,20 @@ mod tests {
 
     #[test]
     fn a_message_that_is_being_routed_stays_and_a_large_one_has_its_own_run() {
-        let mut staging = Staging::default();
+        let mut staging = MessageStaging::default();
         stage(&mut staging, b"a", &[1]);
         staging.buffer().extend_from_slice(b"refused");
         stage(&mut staging, &vec![0; BATCH_BYTES], &[1]);
         assert!(staging.is_full());
         staging.buffer().extend_from_slice(b"next");
-        let counts = |run: &Run| (run.count, batch::messages(&run.bytes).count());
+        let counts = |run: &MessageRun| (run.count, batch::messages(&run.bytes).count());
         assert_eq!(launch(&mut staging, None).1.iter().map(counts).collect::<Vec<_>>(), [(1, 1), (1, 1)]);
         assert_eq!((staging.entry(), staging.last_number()), (&b"next"[..], 2));
     }
 
     #[test]
     fn a_wide_fan_out_fills_a_chunk_with_few_bytes() {
-        let (mut staging, queues) = (Staging::default(), (0..10_000).collect::<Vec<_>>());
+        let (mut staging, queues) = (MessageStaging::default(), (0..10_000).collect::<Vec<_>>());
         stage(&mut staging, &[0; 1_024], &queues);
         assert!(staging.is_full());
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use skein_node_service_base::meter::Charge;
+use skein_node_service_base::meter::MeterCharge;
 use skein_node_service_writer::RoutedMessages;
 use skein_proto::limits::BATCH_MESSAGES_MAX;
 
@@ -11,7 +11,7 @@ use super::{Target, backlog::BATCH_BYTES_MAX, staging::Chunk};
 
 #[derive(Default)]
 pub(super) struct Uncommitted {
-    pub(super) chunks: Vec<(Chunk, Charge)>,
+    pub(super) chunks: Vec<(Chunk, MeterCharge)>,
     pub(super) cost: usize,
     /// The numbers of the routed messages that are mandatory, in order.
     pub(super) mandatory: Vec<u64>,

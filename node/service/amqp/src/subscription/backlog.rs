@@ -10,7 +10,7 @@ use skein_proto::{ids::Offset, node::DeliveryBatch};
 
 /// One stream's messages, in the order of their delivery.
 #[derive(Default)]
-pub struct Backlog {
+pub struct DeliveryBacklog {
     batches: VecDeque<Batch>,
     count: u64,
     bytes: usize,
@@ -40,7 +40,7 @@ impl History {
     }
 }
 
-impl Backlog {
+impl DeliveryBacklog {
     /// Returns the number of messages.
     pub const fn count(&self) -> u64 {
         self.count
@@ -134,7 +134,7 @@ mod tests {
         let batch = (10..17).flat_map(|offset| [0x0a, 1, offset]).collect::<Vec<u8>>().into();
         let delivery =
             DeliveryBatch { first_offset: 10, count: 7, attempt: 2, batch, ..DeliveryBatch::default() };
-        let mut backlog = Backlog::default();
+        let mut backlog = DeliveryBacklog::default();
         backlog.push(delivery, &Charge::default(), &[range(9, 2), range(14, 1)].into_iter().collect());
         assert_eq!((backlog.count(), backlog.bytes()), (5, 15));
 

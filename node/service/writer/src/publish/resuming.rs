@@ -27,7 +27,7 @@ use crate::session::{self, Confirms};
 /// The client's batches, each with its share of the node's budget.
 type AdmittedBatches = BoxStream<'static, Result<(PublishBatch, OwnedSemaphorePermit), Error>>;
 
-struct Publisher {
+struct ResumingPublisher {
     publishing: PublishService,
     context: RequestContext,
     open: PublishOpen,
@@ -64,7 +64,7 @@ pub(super) async fn start(
     open: PublishOpen,
     batches: Requests<PublishRequest>,
 ) -> Result<Responses<PublishResponse>, Error> {
-    let mut publisher = Publisher {
+    let mut publisher = ResumingPublisher {
         publishing: publishing.clone(),
         context: context.clone(),
         owns_producer: open.producer_id == 0,
@@ -95,7 +95,7 @@ fn admitted(batches: Requests<PublishRequest>, budget: Admission) -> AdmittedBat
     stream::try_unfold((batches, budget), next).boxed()
 }
 
-impl Publisher {
+impl ResumingPublisher {
     async fn run(mut self, mut upstream: Upstream, mut batches: AdmittedBatches, confirms: Confirms) {
         let carrying = async {
             while let Err(error) = self.relay(&mut upstream, &mut batches, &confirms).await {
