@@ -10,7 +10,7 @@ pub(crate) const PROTOCOL_TYPE: &str = "consumer";
 /// Partitions by topic name.
 pub(crate) type NamedPartitions = Vec<(String, Vec<i32>)>;
 
-pub(crate) struct Subscription {
+pub(crate) struct ClassicSubscription {
     pub topics: Vec<String>,
     pub has_user_data: bool,
     /// What a cooperative member goes on consuming while it joins.
@@ -23,14 +23,14 @@ pub(crate) fn subscription(mut bytes: &[u8]) -> Option<Vec<String>> {
     list(&mut bytes, string)
 }
 
-pub(crate) fn whole_subscription(mut bytes: &[u8]) -> Option<Subscription> {
+pub(crate) fn whole_subscription(mut bytes: &[u8]) -> Option<ClassicSubscription> {
     let version = i16::from_be_bytes(take(&mut bytes)?);
     let topics = list(&mut bytes, string)?;
     let user_data_bytes = usize::try_from(i32::from_be_bytes(take(&mut bytes)?)).unwrap_or(0);
     bytes.split_off(..user_data_bytes)?;
     // Some clients call it version 1, and end here.
     let owned = if version < 1 || bytes.is_empty() { Vec::new() } else { partitions(&mut bytes)? };
-    Some(Subscription { topics, has_user_data: user_data_bytes > 0, owned })
+    Some(ClassicSubscription { topics, has_user_data: user_data_bytes > 0, owned })
 }
 
 pub(crate) fn assignment(mut bytes: &[u8]) -> Option<NamedPartitions> {

@@ -38,7 +38,7 @@ const DESCRIBE_NOT_FOUND_VERSION: i16 = 6;
 pub struct Coordinator {
     settings: Settings,
     random: Random,
-    groups: BTreeMap<String, Slot>,
+    groups: BTreeMap<String, GroupSlot>,
     /// The earliest deadline of each group.
     timers: Timers<String>,
     /// Of all groups.
@@ -48,7 +48,7 @@ pub struct Coordinator {
 }
 
 #[derive(Debug, Default)]
-struct Slot {
+struct GroupSlot {
     group: Group,
     weight: usize,
     /// The shard knows the group. Any other is dropped as soon as it is unused.
@@ -381,7 +381,12 @@ impl Coordinator {
     }
 
     /// Runs `act` on a group, or on an empty one if it is unknown, and records the effects.
-    fn step<T>(&mut self, name: &str, now_ms: u64, act: impl FnOnce(&mut Slot, &mut Context<'_>) -> T) -> T {
+    fn step<T>(
+        &mut self,
+        name: &str,
+        now_ms: u64,
+        act: impl FnOnce(&mut GroupSlot, &mut Context<'_>) -> T,
+    ) -> T {
         let name = name.to_owned();
         let slot = self.groups.entry(name.clone()).or_default();
         let free = self.settings.bytes_max.saturating_sub(self.weight);

@@ -9,7 +9,7 @@ use skein_kafka::{
 use crate::{
     Caller, Request, Response, RestoreError, Summary,
     classic::ClassicGroup,
-    consumer::{ConsumerGroup, Refusal},
+    consumer::{ConsumerGroup, HeartbeatRefusal},
     context::Context,
     refusal, stored,
 };
@@ -180,7 +180,7 @@ fn upgrade(
     context: &mut Context<'_>,
     caller: &Caller<'_>,
     request: &ConsumerGroupHeartbeatRequest,
-) -> Result<(ConsumerGroup, ConsumerGroupHeartbeatResponse), Refusal> {
+) -> Result<(ConsumerGroup, ConsumerGroupHeartbeatResponse), HeartbeatRefusal> {
     if request.member_epoch != 0 {
         return Err((ResponseError::UnknownMemberId, "the group has no such member; join again".into()));
     }

@@ -48,7 +48,7 @@ use skein_node_service_base::{
     guard::Guard, partition::Expansion, quota::Quotas, router::Router, transactions::Transactions,
 };
 pub use skein_node_service_kafka::api as kafka;
-use skein_node_service_kafka::{KafkaService, NativeCalls};
+use skein_node_service_kafka::{KafkaService, UnguardedCalls};
 
 use self::{
     backup::BackupReads,
@@ -92,7 +92,8 @@ pub struct Service {
     backups: BackupReads,
     restorer: Restorer,
     dry_runs: DryRuns,
-    kafka: NativeCalls,
+    kafka: UnguardedCalls,
+    kafka_clients: Arc<KafkaService>,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
     handles: Arc<NodeHandles>,
@@ -127,7 +128,7 @@ impl Service {
         let access = AccessAdmin::new(&handles, &router, auth, authenticator.passwords());
         let security = SecurityAdmin::new(&handles, &router, auth, &authenticator);
         let guard = Arc::new(Guard::new(&handles, &router, auth, authenticator, Arc::clone(&quotas)));
-        let kafka = NativeCalls(Arc::new(KafkaService::new(
+        let (kafka_clients, kafka) = skein_node_service_kafka::assemble(
             &handles,
             &router,
             &guard,
@@ -135,7 +136,7 @@ impl Service {
             &deliveries,
             &queues,
             &transactions,
-        )));
+        );
         Self {
             redriver: Redriver {
                 handles: Arc::clone(&handles),
@@ -154,7 +155,7 @@ impl Service {
             overview: OverviewAdmin::new(&handles, &router, Arc::new(kafka.clone())),
             backlogs: BacklogAdmin::new(&handles, &router, Arc::new(kafka.clone())),
             open_transactions: TransactionAdmin::new(&handles, &router, &transactions),
-            history: history(&handles, &router, Arc::clone(&kafka.0)),
+            history: history(&handles, &router, kafka.clone(), Arc::clone(&kafka_clients)),
             clients: ConnectionAdmin::new(&handles, &router),
             nodes: NodeAdmin::new(&handles, &router),
             placement: PlacementAdmin::new(&handles, &router),
@@ -168,6 +169,7 @@ impl Service {
             access,
             security,
             kafka,
+            kafka_clients,
             guard,
             quotas,
             transactions,
@@ -234,18 +236,23 @@ impl Service {
     /// Returns the calls of Kafka's clients.
     #[doc(hidden)]
     pub fn kafka(&self) -> &KafkaService {
-        &self.kafka.0
+        &self.kafka_clients
     }
 }
 
-fn history(handles: &Arc<NodeHandles>, router: &Router, kafka: Arc<KafkaService>) -> HistoryAdmin {
+fn history(
+    handles: &Arc<NodeHandles>,
+    router: &Router,
+    readers: UnguardedCalls,
+    kafka: Arc<KafkaService>,
+) -> HistoryAdmin {
     HistoryAdmin::new(
         handles,
         router,
-        Arc::new(NativeCalls(Arc::clone(&kafka))),
+        Arc::new(readers),
         Box::new(move |count| {
             let kafka = Arc::clone(&kafka);
-            Box::pin(async move { kafka.groups_by_lag(count).await })
+            Box::pin(async move { kafka.lags().groups_by_lag(count).await })
         }),
     )
 }

@@ -22,7 +22,7 @@ use skein_node_service_base::{
     retry::across_leaders,
     router::Router,
 };
-use skein_node_service_kafka::NativeCalls;
+use skein_node_service_kafka::UnguardedCalls;
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
@@ -52,7 +52,7 @@ const USERS_NAMED_MAX: usize = 100;
 pub(crate) struct Restorer {
     pub handles: Arc<NodeHandles>,
     pub router: Router,
-    pub kafka: NativeCalls,
+    pub kafka: UnguardedCalls,
 }
 
 impl Restorer {

@@ -2,7 +2,7 @@
 
 use skein_kafka::ResponseError;
 
-use super::{ConsumerGroup, Partitions, Refusal, classic_members::profile_of, member::Member};
+use super::{ConsumerGroup, HeartbeatRefusal, Partitions, classic_members::profile_of, member::Member};
 use crate::{
     Topics,
     consumer_protocol::{self, NamedPartitions, PROTOCOL_TYPE},
@@ -17,7 +17,7 @@ impl ConsumerGroup {
         classic: &ClassicGroup,
         context: &Context<'_>,
         topics: &dyn Topics,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, HeartbeatRefusal> {
         let unsupported = || {
             let message = "the group's classic members have an assignor of their own; stop them all, or set \
                            group.protocol=classic";

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, mem};
 
 use skein_kafka::{ResponseError, StrBytes, messages::ConsumerGroupHeartbeatRequest};
 
-use super::{Partitions, Refusal, assignors::Assignor};
+use super::{HeartbeatRefusal, Partitions, assignors::Assignor};
 use crate::{
     Caller, NAME_BYTES_MAX,
     context::{Context, label},
@@ -41,7 +41,7 @@ impl Member {
         self.profile.classic.is_some()
     }
 
-    pub(super) fn check_epoch(&self, epoch: i32, owned: Option<&Partitions>) -> Result<(), Refusal> {
+    pub(super) fn check_epoch(&self, epoch: i32, owned: Option<&Partitions>) -> Result<(), HeartbeatRefusal> {
         let is_its_own = |partition| self.assigned.contains(partition) || self.revoking.contains(partition);
         let has_missed_reply = self.epoch != AWAY_EPOCH
             && epoch == self.previous_epoch
@@ -76,7 +76,10 @@ impl Member {
     }
 }
 
-pub(super) fn check_request(request: &ConsumerGroupHeartbeatRequest, version: i16) -> Result<(), Refusal> {
+pub(super) fn check_request(
+    request: &ConsumerGroupHeartbeatRequest,
+    version: i16,
+) -> Result<(), HeartbeatRefusal> {
     let is_joining = request.member_epoch == 0;
     let topics = request.subscribed_topic_names.iter().flatten().map(|name| &name.0);
     let names = topics.chain([&request.member_id]).chain(&request.instance_id).chain(&request.rack_id);

@@ -57,7 +57,7 @@ type Partition = (Uuid, u32);
 type Partitions = BTreeSet<Partition>;
 
 /// An error with its message.
-pub(crate) type Refusal = (ResponseError, String);
+pub(crate) type HeartbeatRefusal = (ResponseError, String);
 
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerGroup {
@@ -164,7 +164,7 @@ impl ConsumerGroup {
         context: &mut Context<'_>,
         caller: &Caller<'_>,
         request: &ConsumerGroupHeartbeatRequest,
-    ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+    ) -> Result<ConsumerGroupHeartbeatResponse, HeartbeatRefusal> {
         member::check_request(request, caller.version)?;
         match request.member_epoch {
             LEAVE_EPOCH | AWAY_EPOCH => self.depart(context, request),
@@ -177,7 +177,7 @@ impl ConsumerGroup {
         context: &mut Context<'_>,
         caller: &Caller<'_>,
         request: &ConsumerGroupHeartbeatRequest,
-    ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+    ) -> Result<ConsumerGroupHeartbeatResponse, HeartbeatRefusal> {
         let (is_joining, owned) = (request.member_epoch == 0, member::owned(request));
         let id = match request.member_id.as_str() {
             "" => context.new_member_id(caller.client_id),
@@ -231,7 +231,7 @@ impl ConsumerGroup {
         context: &Context<'_>,
         id: &str,
         instance: Option<&str>,
-    ) -> Result<Option<String>, Refusal> {
+    ) -> Result<Option<String>, HeartbeatRefusal> {
         if let Some(member) = self.members.get(id) {
             if member.profile.instance_id.as_deref() != instance {
                 return Err((
@@ -265,7 +265,7 @@ impl ConsumerGroup {
         said: Option<&Profile>,
         id: &str,
         place: Option<&str>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), HeartbeatRefusal> {
         let earlier = place.and_then(|place| self.members.get(place)).map(|member| &member.profile);
         let Some(profile) = said.or(earlier) else { return Ok(()) };
         let is_same = place == Some(id) && earlier == Some(profile);
@@ -373,7 +373,7 @@ impl ConsumerGroup {
         &mut self,
         context: &mut Context<'_>,
         request: &ConsumerGroupHeartbeatRequest,
-    ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+    ) -> Result<ConsumerGroupHeartbeatResponse, HeartbeatRefusal> {
         let id = request.member_id.as_str();
         self.member(id, request.instance_id.as_deref())?;
         match self.members.get_mut(id).filter(|_| request.member_epoch == AWAY_EPOCH) {
@@ -495,7 +495,7 @@ impl ConsumerGroup {
             && member.assigned == member.target
     }
 
-    fn member(&self, id: &str, instance: Option<&str>) -> Result<&Member, Refusal> {
+    fn member(&self, id: &str, instance: Option<&str>) -> Result<&Member, HeartbeatRefusal> {
         let unknown = || (ResponseError::UnknownMemberId, "the group has no such member; join again".into());
         if let Some(instance) = instance
             && self.instances.get(instance).ok_or_else(unknown)? != id

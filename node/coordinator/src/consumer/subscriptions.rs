@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skein_kafka::ResponseError;
 
-use super::{Refusal, member::NAME_OVERHEAD_BYTES};
+use super::{HeartbeatRefusal, member::NAME_OVERHEAD_BYTES};
 use crate::{Topic, Topics, stored::Profile};
 
 /// Covers a topic's id and numbers in the stored form.
@@ -51,7 +51,7 @@ impl Subscriptions {
         view: &dyn Topics,
         caller: &'a Profile,
         others: impl Iterator<Item = &'a Profile>,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, HeartbeatRefusal> {
         let version = view.version();
         let is_behind = version < self.newest_version;
         let mut next = Self {

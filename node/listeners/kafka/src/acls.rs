@@ -22,7 +22,7 @@ use skein_proto::{
 
 use super::{
     call::Call,
-    refusal::{Refusal, status},
+    refusal::{AccessRefusal, status},
 };
 
 /// In any numeric field of a filter.
@@ -101,7 +101,7 @@ pub(super) async fn delete(call: &Call<'_>, request: DeleteAclsRequest) -> Delet
 async fn delete_matching(
     call: &Call<'_>,
     filters: &[Filter],
-) -> Result<Vec<Result<Vec<Acl>, Refusal>>, Refusal> {
+) -> Result<Vec<Result<Vec<Acl>, AccessRefusal>>, AccessRefusal> {
     call.service.require_admin(call.context, "DeleteAcls").await?;
     let (mut acls, mut results) = (list(call).await?, Vec::new());
     if filters.len() * acls.len() > ACL_CHANGES_MAX * ACLS_MAX {
@@ -120,8 +120,8 @@ async fn delete_matching(
     Ok(results)
 }
 
-async fn list(call: &Call<'_>) -> Result<Vec<Acl>, Refusal> {
-    call.service.kafka().refresh_topics().await;
+async fn list(call: &Call<'_>) -> Result<Vec<Acl>, AccessRefusal> {
+    call.service.kafka().catalog().refresh().await;
     let mut acls = Vec::new();
     loop {
         let page =
@@ -134,13 +134,13 @@ async fn list(call: &Call<'_>) -> Result<Vec<Acl>, Refusal> {
     }
 }
 
-async fn change(call: &Call<'_>, add: Vec<Acl>, remove: Vec<Acl>) -> Result<(), Refusal> {
+async fn change(call: &Call<'_>, add: Vec<Acl>, remove: Vec<Acl>) -> Result<(), AccessRefusal> {
     let request = ChangeAclsRequest { add, remove };
     retry_while_unavailable(|| call.service.change_acls(call.context, request.clone())).await?;
     Ok(())
 }
 
-fn take_matching(acls: &mut Vec<Acl>, filter: &Filter) -> Result<Vec<Acl>, Refusal> {
+fn take_matching(acls: &mut Vec<Acl>, filter: &Filter) -> Result<Vec<Acl>, AccessRefusal> {
     if filter.resource_type_filter.min(filter.operation) < ANY
         || !(ANY..=PREFIXED).contains(&filter.pattern_type_filter)
         || !(ANY..=ALLOW).contains(&filter.permission_type)
@@ -169,7 +169,7 @@ fn is_match(filter: &Filter, acl: &Acl) -> bool {
         && filter.host_filter.as_deref().is_none_or(|host| host == acl.host)
 }
 
-fn from_kafka(call: &Call<'_>, new: &AclCreation) -> Result<Acl, Refusal> {
+fn from_kafka(call: &Call<'_>, new: &AclCreation) -> Result<Acl, AccessRefusal> {
     if !matches!((new.resource_pattern_type, new.permission_type), (LITERAL | PREFIXED, ALLOW | DENY)) {
         return Err(invalid(
             "an ACL's pattern type is LITERAL or PREFIXED, and its permission type ALLOW or DENY",
@@ -200,6 +200,6 @@ fn to_kafka(acl: Acl) -> DeleteAclsMatchingAcl {
         .with_permission_type(if acl.deny { DENY } else { ALLOW })
 }
 
-fn invalid(message: &'static str) -> Refusal {
-    Refusal::new(ResponseError::InvalidRequest, message)
+fn invalid(message: &'static str) -> AccessRefusal {
+    AccessRefusal::new(ResponseError::InvalidRequest, message)
 }

@@ -29,7 +29,7 @@ pub(super) fn describe(
     call: &Call<'_>,
     (resource_type, name): (i8, &str),
 ) -> Result<Vec<DescribeConfigsResourceResult>, TopicError> {
-    let this = call.service.kafka().cluster().this.to_string();
+    let this = call.service.kafka().leaders().cluster().this.to_string();
     match (resource_type, name) {
         (BROKER, "") => Ok(tunings(call, name).collect()),
         (BROKER | BROKER_LOGGER, _) if name != this => {
@@ -55,7 +55,7 @@ pub(super) async fn alter(
     (changes, replaces): (&[ConfigChange<'_>], bool),
     validate_only: bool,
 ) -> Result<(), TopicError> {
-    call.service.kafka().allow_cluster(context, "AlterConfigs", ClusterAccess::AlterConfigs).await?;
+    call.service.kafka().admin().allow_cluster(context, "AlterConfigs", ClusterAccess::AlterConfigs).await?;
     let described = describe(call, (resource_type, resource))?;
     let (fixed, tunings) =
         if resource_type == BROKER { (settings(call), BROKER_TUNINGS) } else { (described, &[][..]) };
@@ -81,7 +81,7 @@ pub(super) async fn alter(
     if validate_only {
         return Ok(());
     }
-    call.service.kafka().tune_broker(context, resource, values).await
+    call.service.kafka().admin().tune_broker(context, resource, values).await
 }
 
 fn advice(resource_type: i8, name: &str) -> String {
@@ -97,8 +97,8 @@ fn advice(resource_type: i8, name: &str) -> String {
 fn tunings(call: &Call<'_>, broker: &str) -> impl Iterator<Item = DescribeConfigsResourceResult> {
     let kafka = call.service.kafka();
     BROKER_TUNINGS.iter().filter_map(move |tuning| {
-        let own = kafka.broker_tuning(broker, tuning.name).filter(|_| !broker.is_empty());
-        let shared = || Some((kafka.broker_tuning("", tuning.name)?, FROM_ALL_BROKERS));
+        let own = kafka.admin().broker_tuning(broker, tuning.name).filter(|_| !broker.is_empty());
+        let shared = || Some((kafka.admin().broker_tuning("", tuning.name)?, FROM_ALL_BROKERS));
         let (value, source) = own.map(|value| (value, FROM_BROKER)).or_else(shared)?;
         Some(entry(tuning, StrBytes::from_string(value), source, false))
     })
@@ -106,12 +106,12 @@ fn tunings(call: &Call<'_>, broker: &str) -> impl Iterator<Item = DescribeConfig
 
 /// Returns this node's settings under Kafka's names, and the defaults of topics and groups.
 fn settings(call: &Call<'_>) -> Vec<DescribeConfigsResourceResult> {
-    let cluster = call.service.kafka().cluster();
+    let cluster = call.service.kafka().leaders().cluster();
     let rack = cluster.broker(cluster.this).and_then(|broker| broker.rack.clone());
     let own = [
         ("auto.create.topics.enable", call.config.auto_create_topics.to_string(), Boolean),
         ("broker.id", cluster.this.to_string(), Int),
-        ("default.replication.factor", call.service.kafka().replication_factor().to_string(), Int),
+        ("default.replication.factor", call.service.kafka().admin().replication_factor().to_string(), Int),
         ("delete.topic.enable", true.to_string(), Boolean),
         // Kafka 4 has dropped it, but older web UIs take the version from it.
         ("inter.broker.protocol.version", RELEASE.to_owned(), ConfigType::String),

@@ -59,12 +59,21 @@ pub(super) async fn list_resources(
     if types.is_empty() && call.version > 0 {
         types.extend([TOPIC, BROKER, BROKER_LOGGER, GROUP]);
     }
-    kafka.refresh_topics().await;
+    kafka.catalog().refresh().await;
     for resource_type in types {
         let names: Vec<String> = match resource_type {
-            TOPIC => kafka.list_topics(call.context).await.into_iter().flatten().map(|of| of.name).collect(),
-            BROKER | BROKER_LOGGER => kafka.cluster().brokers.iter().map(|of| of.id.to_string()).collect(),
-            GROUP => kafka.configured_groups(call.context),
+            TOPIC => kafka
+                .admin()
+                .list_topics(call.context)
+                .await
+                .into_iter()
+                .flatten()
+                .map(|of| of.name)
+                .collect(),
+            BROKER | BROKER_LOGGER => {
+                kafka.leaders().cluster().brokers.iter().map(|of| of.id.to_string()).collect()
+            }
+            GROUP => kafka.admin().configured_groups(call.context),
             CLIENT_METRICS => Vec::new(),
             _ => return response.with_error_code(ResponseError::UnsupportedVersion.code()),
         };
@@ -149,16 +158,17 @@ async fn describe(
 ) -> DescribeConfigsResult {
     let name = resource.resource_name.as_str();
     let described: Result<Vec<_>, _> = if resource.resource_type == TOPIC {
-        let overrides = call.service.kafka().topic_config(context, name).await;
+        let overrides = call.service.kafka().admin().topic_config(context, name).await;
         overrides.map(|set| set.described().map(|definition| topic_entry(definition, &set)).collect())
     } else if resource.resource_type == GROUP && !name.is_empty() {
-        let config = call.service.kafka().describe_group_config(context, name).await;
+        let config = call.service.kafka().admin().describe_group_config(context, name).await;
         config.map(|set| GROUP_CONFIGS.iter().map(|definition| group_entry(definition, &set)).collect())
     } else {
-        call.service.kafka().refresh_topics().await;
+        call.service.kafka().catalog().refresh().await;
         let allowed = call
             .service
             .kafka()
+            .admin()
             .allow_cluster(context, "DescribeConfigs", ClusterAccess::DescribeConfigs)
             .await;
         allowed.and_then(|()| broker_configs::describe(call, (resource.resource_type, name)))
@@ -219,12 +229,18 @@ async fn alter(
     let alteration = alteration.once()?;
     let (name, changes) = (alteration.name.as_str(), alteration.checked()?);
     if alteration.resource_type == GROUP && !name.is_empty() {
-        return call.service.kafka().configure_group(context, name, &changes, replaces, validate_only).await;
+        return call
+            .service
+            .kafka()
+            .admin()
+            .configure_group(context, name, &changes, replaces, validate_only)
+            .await;
     }
     if alteration.resource_type == TOPIC {
         return call
             .service
             .kafka()
+            .admin()
             .configure_topic(context, name, (&changes, replaces), validate_only)
             .await;
     }

@@ -61,16 +61,16 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
     let forgotten: Vec<_> = forgotten
         .map(|gone| (topic_key(&gone.topic, gone.topic_id, is_by_id), &gone.partitions[..]))
         .collect();
-    let (kafka, fetcher, named) =
-        (call.service.kafka(), &mut *call.fetcher.lock().await, (&keys[..], &froms[..]));
-    match kafka.update_session(fetcher, (request.session_id, request.session_epoch), named, &forgotten) {
+    let (fetches, fetcher, named) =
+        (call.service.kafka().fetching(), &mut *call.fetcher.lock().await, (&keys[..], &froms[..]));
+    match fetches.update_session(fetcher, (request.session_id, request.session_epoch), named, &forgotten) {
         Ok(0) => {
-            let (results, charge) = kafka.fetch(call.context, fetcher, named, limits, call.hurried()).await;
+            let (results, charge) = fetches.fetch(call.context, fetcher, named, limits, call.hurried()).await;
             let partitions = keys.iter().map(|key| (key.topic, key.index)).collect();
             (response(call, partitions, results).await, vec![charge])
         }
         Ok(id) => {
-            let fetching = kafka.fetch_in_session(call.context, fetcher, limits, call.hurried());
+            let fetching = fetches.fetch_in_session(call.context, fetcher, limits, call.hurried());
             let ((changed, results), charge) = Box::pin(fetching).await;
             let partitions = changed.iter().map(SessionPartition::key).collect();
             (response(call, partitions, results).await.with_session_id(id), vec![charge])

@@ -52,7 +52,7 @@ use self::{
     closing::Closing,
     connection::Connection,
     frames::{FrameMemory, Reader, Writer},
-    login::{Login, Session},
+    login::{AdmittedConnection, Login},
     ranks::Ranks,
 };
 
@@ -144,7 +144,7 @@ impl KafkaListener {
         // Boxed, so that an open connection does not keep the memory of its login.
         let login =
             Box::pin(Login::run(&self.env, &self.slot, &info, &*admit, &mut reader, &mut writer)).await;
-        let Session { service, mut context, mut admitted } = match login {
+        let AdmittedConnection { service, mut context, mut admitted } = match login {
             Ok(logged_in) => logged_in,
             Err(closing) => return closing,
         };

@@ -35,7 +35,7 @@ const LINGER_MAX: Duration = Duration::from_millis(250);
 const LIFETIME_MAX: Duration = Duration::from_hours(24);
 
 /// A connection that is admitted to its namespace.
-pub(super) struct Session {
+pub(super) struct AdmittedConnection {
     pub(super) service: Arc<Service>,
     pub(super) context: RequestContext,
     pub(super) admitted: OpenConnection,
@@ -53,31 +53,31 @@ pub(super) struct Login<'a, 'm, R, W> {
 
 /// The parts of a new connection that admit it.
 #[derive(Clone, Copy)]
-struct Admission<'a> {
+struct ConnectionGate<'a> {
     info: &'a ConnectionInfo,
     admit: &'a (dyn Fn() -> bool + Send + Sync),
 }
 
 /// Why a client is not admitted.
-enum Failure {
+enum LoginFailure {
     /// For a reason that will not pass, and that clients do not retry.
     Denied(String),
     Closing(Closing),
 }
 
-impl From<Closing> for Failure {
+impl From<Closing> for LoginFailure {
     fn from(closing: Closing) -> Self {
         Self::Closing(closing)
     }
 }
 
-impl From<sasl::MalformedSasl> for Failure {
+impl From<sasl::MalformedSasl> for LoginFailure {
     fn from(malformed: sasl::MalformedSasl) -> Self {
         Self::Denied(malformed.to_string())
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for LoginFailure {
     fn from(error: Error) -> Self {
         // A throttle is among these: another client at the same address may have caused it.
         match error.kind() {
@@ -97,11 +97,11 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         admit: &'a (dyn Fn() -> bool + Send + Sync),
         reader: &'a mut Reader<'m, R>,
         writer: &'a mut Writer<'m, W>,
-    ) -> Result<Session, Closing> {
+    ) -> Result<AdmittedConnection, Closing> {
         let service = retry_while_unavailable(|| future::ready(slot.shared())).await;
         let service = service.map_err(|error| Closing::Refused(error.to_string()))?;
         let mut login = Self { env, service, reader, writer, asked: None };
-        let outcome = login.log_in(slot, Admission { info, admit }).await;
+        let outcome = login.log_in(slot, ConnectionGate { info, admit }).await;
         login.conclude(outcome).await
     }
 
@@ -119,11 +119,11 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
     }
 
     /// Tells a client that is denied why that is.
-    async fn conclude<T>(mut self, outcome: Result<T, Failure>) -> Result<T, Closing> {
+    async fn conclude<T>(mut self, outcome: Result<T, LoginFailure>) -> Result<T, Closing> {
         match outcome {
             Ok(logged_in) => Ok(logged_in),
-            Err(Failure::Closing(closing)) => Err(closing),
-            Err(Failure::Denied(why)) => {
+            Err(LoginFailure::Closing(closing)) => Err(closing),
+            Err(LoginFailure::Denied(why)) => {
                 if let Some(header) = self.asked.take() {
                     let refusal = SaslAuthenticateResponse::default()
                         .with_error_code(ResponseError::SaslAuthenticationFailed.code())
@@ -136,13 +136,17 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         }
     }
 
-    async fn log_in(&mut self, slot: &ServiceSlot, admission: Admission<'_>) -> Result<Session, Failure> {
+    async fn log_in(
+        &mut self,
+        slot: &ServiceSlot,
+        gate: ConnectionGate<'_>,
+    ) -> Result<AdmittedConnection, LoginFailure> {
         // A client may keep a connection in reserve, and say no more than ApiVersions for minutes. If it needs no
         // SASL, that must not run into the deadline for logins.
-        let certificate = admission.info.client_certificate.clone().map(Credentials::Certificate);
+        let certificate = gate.info.client_certificate.clone().map(Credentials::Certificate);
         let claim = certificate.map(|credentials| Claim { credentials, namespace: None });
         let needs_sasl = claim.is_none() && slot.requires_authentication();
-        let mut implicit = if needs_sasl { None } else { Some(self.enter(admission, claim).await) };
+        let mut implicit = if needs_sasl { None } else { Some(self.enter(gate, claim).await) };
         loop {
             let frame = time::timeout(IDLE_MAX, self.reader.next(matches!(implicit, Some(Ok(_))))).await;
             let frame = frame.unwrap_or(Err(Closing::Ended))?;
@@ -150,7 +154,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
                 self.reader.put_back(frame);
                 let missing =
                     "the cluster requires a login; set security.protocol to SASL_SSL, with a mechanism";
-                return implicit.take().unwrap_or_else(|| Err(Failure::Denied(missing.to_owned())));
+                return implicit.take().unwrap_or_else(|| Err(LoginFailure::Denied(missing.to_owned())));
             }
             match dispatch::decode(&self.service, frame.bytes).map_err(Closing::from)? {
                 DecodedFrame::Answered(header, response) => self.respond(&header, response).await?,
@@ -158,7 +162,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
                     drop(implicit);
                     let by_sasl = async {
                         let (claim, last_word) = self.exchange(&header, &request.mechanism).await?;
-                        let session = self.enter(admission, Some(claim)).await?;
+                        let session = self.enter(gate, Some(claim)).await?;
                         self.send(last_word, self.service.login_lifetime(&session.context)).await?;
                         Ok(session)
                     };
@@ -171,7 +175,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         }
     }
 
-    async fn log_in_again(&mut self, context: &RequestContext) -> Result<(), Failure> {
+    async fn log_in_again(&mut self, context: &RequestContext) -> Result<(), LoginFailure> {
         let frame = self.reader.next(false).await?.bytes;
         let (header, Request::SaslHandshake(request)) =
             skein_kafka::decode_request(frame).map_err(Closing::from)?
@@ -181,7 +185,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         let (Claim { credentials, namespace }, last_word) =
             self.exchange(&header, &request.mechanism).await?;
         if namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE) != context.namespace {
-            return Err(Failure::Denied("a connection cannot change its namespace".to_owned()));
+            return Err(LoginFailure::Denied("a connection cannot change its namespace".to_owned()));
         }
         let service = Arc::clone(&self.service);
         retry_while_unavailable(|| service.renew_login_with(context, &credentials)).await?;
@@ -189,14 +193,14 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
     }
 
     /// Returns the client's claim, and the last message, which is sent once the claim is verified.
-    async fn exchange(&mut self, handshake: &Header, name: &str) -> Result<(Claim, String), Failure> {
+    async fn exchange(&mut self, handshake: &Header, name: &str) -> Result<(Claim, String), LoginFailure> {
         let mechanism = Mechanism::named(name);
         let error_code = mechanism.map_or(ResponseError::UnsupportedSaslMechanism.code(), |_| 0);
         let offered = Mechanism::ALL.map(|(name, _)| StrBytes::from_static_str(name)).to_vec();
         let response = SaslHandshakeResponse::default().with_error_code(error_code).with_mechanisms(offered);
         self.respond(handshake, response.into()).await?;
         let mechanism =
-            mechanism.ok_or_else(|| Failure::Denied("the SASL mechanism is unknown".to_owned()))?;
+            mechanism.ok_or_else(|| LoginFailure::Denied("the SASL mechanism is unknown".to_owned()))?;
         let is_bare = handshake.version == 0;
         let first = self.receive(is_bare).await?;
         Ok(match mechanism {
@@ -220,9 +224,9 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
 
     async fn enter(
         &mut self,
-        Admission { info, admit }: Admission<'_>,
+        ConnectionGate { info, admit }: ConnectionGate<'_>,
         claim: Option<Claim>,
-    ) -> Result<Session, Failure> {
+    ) -> Result<AdmittedConnection, LoginFailure> {
         let mut anonymous = RequestContext::client(Principal::Anonymous, Some(info.remote_addr));
         anonymous.is_kafka = true;
         anonymous.evict = Some(info.closed.clone());
@@ -243,7 +247,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
             )
             .into());
         }
-        Ok(Session { service, context, admitted })
+        Ok(AdmittedConnection { service, context, admitted })
     }
 
     /// Reads the client's next SASL message.

@@ -25,20 +25,20 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
     // In version 0, an empty list stands for all topics.
     let asked = request.topics.as_deref().filter(|topics| call.version > 0 || !topics.is_empty());
     let keys = asked.map(distinct_keys);
-    let is_current = keys.as_ref().is_some_and(Vec::is_empty) || service.kafka().refresh_topics().await;
+    let is_current = keys.as_ref().is_some_and(Vec::is_empty) || service.kafka().catalog().refresh().await;
     let found = match &keys {
         Some(keys) => {
             let creates = request.allow_auto_topic_creation && config.auto_create_topics;
             let partitions = creates.then_some(config.default_partitions);
-            service.kafka().find_topics(context, keys, is_current, partitions).await
+            service.kafka().admin().find_topics(context, keys, is_current, partitions).await
         }
         // A caller that may not enter its namespace sees no topics.
-        None => service.kafka().list_topics(context).await.into_iter().flatten().map(Ok).collect(),
+        None => service.kafka().admin().list_topics(context).await.into_iter().flatten().map(Ok).collect(),
     };
     call.charge(found.iter().flatten().map(|topic| 1 + topic.partitions.len()).sum(), 0).await;
     let shards =
         found.iter().flatten().flat_map(|topic| &topic.partitions).map(|placement| placement.shard).collect();
-    let cluster = service.kafka().settled_cluster(shards).await;
+    let cluster = service.kafka().leaders().settled_cluster(shards).await;
 
     let mut response = MetadataResponse::default();
     let mut keys = keys.into_iter().flatten();
@@ -47,7 +47,7 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
             (Ok(topic), _) => {
                 let operations = request
                     .include_topic_authorized_operations
-                    .then(|| call.service.kafka().operations_on_topic(call.context, &topic.name));
+                    .then(|| call.service.kafka().admin().operations_on_topic(call.context, &topic.name));
                 described(topic, &cluster, operations)
             }
             (Err(error), key) => refused(&error, key, call.version),
@@ -64,7 +64,8 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
     response.cluster_id = Some(StrBytes::from_string(cluster.cluster_id.clone()));
     response.controller_id = controller(&cluster);
     if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = call.service.kafka().operations_on_cluster(call.context);
+        response.cluster_authorized_operations =
+            call.service.kafka().admin().operations_on_cluster(call.context);
     }
     response
 }
@@ -86,7 +87,7 @@ pub(super) async fn describe_cluster(
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_static_str(message)));
     }
-    let cluster = call.service.kafka().settled_cluster(BTreeSet::new()).await;
+    let cluster = call.service.kafka().leaders().settled_cluster(BTreeSet::new()).await;
     let brokers = cluster.brokers.iter().map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(BrokerId(broker.id))
@@ -98,7 +99,8 @@ pub(super) async fn describe_cluster(
     response.cluster_id = StrBytes::from_string(cluster.cluster_id.clone());
     response.controller_id = controller(&cluster);
     if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = call.service.kafka().operations_on_cluster(call.context);
+        response.cluster_authorized_operations =
+            call.service.kafka().admin().operations_on_cluster(call.context);
     }
     response
 }

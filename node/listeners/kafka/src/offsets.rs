@@ -27,8 +27,13 @@ pub(super) async fn list_offsets(call: &Call<'_>, request: ListOffsetsRequest) -
         }
     }
     let isolation = isolation_of(request.isolation_level);
-    let mut results =
-        call.service.kafka().list_offsets(call.context, &keys, queries, isolation).await.into_iter();
+    let mut results = call
+        .service
+        .kafka()
+        .offsets()
+        .list_offsets(call.context, &keys, queries, isolation)
+        .await
+        .into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             let answer =
@@ -59,7 +64,7 @@ pub(super) async fn offset_for_leader_epoch(
             keys.push(PartitionKey { topic: TopicKey::Name(bounded(&requested.topic)), index, leader_epoch });
         }
     }
-    let mut results = call.service.kafka().epoch_ends(call.context, &keys).await.into_iter();
+    let mut results = call.service.kafka().offsets().epoch_ends(call.context, &keys).await.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             let answer = EpochEndOffset::default().with_partition(partition.partition);
@@ -88,8 +93,12 @@ pub(super) async fn delete_records(call: &Call<'_>, request: DeleteRecordsReques
             offsets.push(partition.offset);
         }
     }
-    let deleting =
-        call.service.kafka().delete_records(call.context, &keys, offsets, timeout_of(request.timeout_ms));
+    let deleting = call.service.kafka().offsets().delete_records(
+        call.context,
+        &keys,
+        offsets,
+        timeout_of(request.timeout_ms),
+    );
     let mut results = deleting.await.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {

@@ -33,7 +33,8 @@ impl Hints {
         let moved: BTreeSet<_> =
             results.iter().filter_map(|result| Some(result.as_ref().err()?.moved()?.shard)).collect();
         let is_needed = supports_hints && !moved.is_empty();
-        let cluster = if is_needed { Some(service.kafka().settled_cluster(moved).await) } else { None };
+        let cluster =
+            if is_needed { Some(service.kafka().leaders().settled_cluster(moved).await) } else { None };
         Self { cluster, named: Vec::new() }
     }
 

@@ -55,7 +55,8 @@ pub(super) async fn produce(
     call.context.count_inbound(batches.iter().map(|batch| record_count(batch)).sum());
     let keys = keys_of(&request, call.version);
     let (transaction, timeout) = (transaction_of(&request, call.version), timeout_of(request.timeout_ms));
-    let proposed = call.service.kafka().produce(call.context, &keys, batches, transaction, timeout).await;
+    let proposed =
+        call.service.kafka().producing().produce(call.context, &keys, batches, transaction, timeout).await;
     response.throttle_time_ms = i32::try_from(proposed.throttle.as_millis()).unwrap_or(i32::MAX);
     let (service, has_hints) = (Arc::clone(call.service), call.version >= HINTS_FROM && request.acks != 0);
     async move {
@@ -72,7 +73,7 @@ pub(super) async fn init_producer_id(call: &Call<'_>) -> InitProducerIdResponse 
     let refused = |error: ResponseError| {
         InitProducerIdResponse::default().with_error_code(error.code()).with_producer_epoch(-1)
     };
-    match call.service.kafka().producer_id(call.context).await {
+    match call.service.kafka().producer_ids().issue(call.context).await {
         Ok(id) => InitProducerIdResponse::default().with_producer_id(id.cast_signed().into()),
         Err(error) => refused(match error.kind() {
             ErrorKind::PermissionDenied | ErrorKind::Unauthenticated | ErrorKind::NotFound => {

@@ -6,15 +6,15 @@ use skein_proto::node::Reason;
 
 /// An error with its message. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Refusal(ResponseError, StrBytes);
+pub(super) struct AccessRefusal(ResponseError, StrBytes);
 
-impl Refusal {
+impl AccessRefusal {
     pub(super) fn new(code: ResponseError, message: &'static str) -> Self {
         Self(code, StrBytes::from_static_str(message))
     }
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for AccessRefusal {
     fn from(error: Error) -> Self {
         let code = match error.kind() {
             _ if error.reason() == Some(Reason::FeatureLevelTooLow) => ResponseError::UnsupportedVersion,
@@ -31,6 +31,9 @@ impl From<Error> for Refusal {
 }
 
 /// Returns the error code and the message of a response.
-pub(super) fn status<T>(result: &Result<T, Refusal>) -> (i16, Option<StrBytes>) {
-    result.as_ref().err().map_or((0, None), |Refusal(code, message)| (code.code(), Some(message.clone())))
+pub(super) fn status<T>(result: &Result<T, AccessRefusal>) -> (i16, Option<StrBytes>) {
+    result
+        .as_ref()
+        .err()
+        .map_or((0, None), |AccessRefusal(code, message)| (code.code(), Some(message.clone())))
 }

@@ -49,11 +49,11 @@ pub(super) async fn describe_log_dirs(
     let kafka = call.service.kafka();
     let mut directory = DescribeLogDirsResult::default()
         .with_log_dir(StrBytes::from_static_str(LOG_DIR))
-        .with_usable_bytes(i64::try_from(kafka.free_bytes()).unwrap_or(-1));
+        .with_usable_bytes(i64::try_from(kafka.admin().free_bytes()).unwrap_or(-1));
     let named = request.topics.map(|topics| topics.into_iter().map(|of| (of.topic, of.partitions)).collect());
     for Selection { name, topic, partitions } in select(call, named).await {
         let described = partitions.into_iter().filter_map(|index| {
-            let bytes = kafka.replica_bytes(call.context, topic.as_ref()?, index)?.cast_signed();
+            let bytes = kafka.admin().replica_bytes(call.context, topic.as_ref()?, index)?.cast_signed();
             Some(DescribeLogDirsPartition::default().with_partition_index(index).with_partition_size(bytes))
         });
         directory
@@ -88,7 +88,7 @@ pub(super) async fn elect_leaders(call: &Call<'_>, request: ElectLeadersRequest)
         .topic_partitions
         .map(|topics| topics.into_iter().map(|of| (of.topic, of.partitions)).collect());
     let is_for_all = named.is_none();
-    let (selections, cluster) = (select(call, named).await, call.service.kafka().cluster());
+    let (selections, cluster) = (select(call, named).await, call.service.kafka().leaders().cluster());
     let mut response = ElectLeadersResponse::default();
     for selection in selections {
         let results = selection.shards().filter_map(|(index, shard)| {
@@ -122,12 +122,12 @@ pub(super) async fn list_reassignments(
     }
     let named =
         request.topics.map(|topics| topics.into_iter().map(|of| (of.name, of.partition_indexes)).collect());
-    let (mut selections, cluster) = (select(call, named).await, call.service.kafka().cluster());
+    let (mut selections, cluster) = (select(call, named).await, call.service.kafka().leaders().cluster());
     // Tools would take a move of replicas that Metadata omits for a change of the replication factor.
     selections.retain(|of| of.topic.as_ref().is_some_and(|topic| topic.listed_replicas.is_none()));
     let move_of = |shard| {
         let current: BTreeSet<_> = cluster.replicas(shard).iter().copied().collect();
-        let desired = call.service.kafka().desired_replicas(shard);
+        let desired = call.service.kafka().admin().desired_replicas(shard);
         let brokers = |ids: BTreeSet<i32>| ids.into_iter().map(BrokerId).collect();
         (current != desired && !current.is_empty() && !desired.is_empty()).then(|| {
             OngoingPartitionReassignment::default()
@@ -161,8 +161,12 @@ pub(super) async fn alter_reassignments(
             .iter()
             .map(|of| (of.partition_index, of.replicas.as_deref().map(node_ids)))
             .collect();
-        let outcome =
-            call.service.kafka().reassign_topic(context, topic.name.as_str(), &targets, may_resize).await;
+        let outcome = call
+            .service
+            .kafka()
+            .admin()
+            .reassign_topic(context, topic.name.as_str(), &targets, may_resize)
+            .await;
         let (code, message) = outcome_of(&outcome);
         let partitions = targets.keys().map(|index| {
             let result =
@@ -190,7 +194,8 @@ pub(super) async fn describe_quorum(
         return response.with_error_code(ResponseError::UnknownTopicOrPartition.code());
     };
     let leaderless = || PartitionData::default().with_error_code(ResponseError::NotLeaderOrFollower.code());
-    let quorum = call.service.kafka().quorum().await.unwrap_or_else(leaderless).with_error_message(None);
+    let quorum =
+        call.service.kafka().admin().quorum().await.unwrap_or_else(leaderless).with_error_message(None);
     response.with_topics(vec![
         TopicData::default().with_topic_name(topic.topic_name).with_partitions(vec![quorum]),
     ])
@@ -198,8 +203,8 @@ pub(super) async fn describe_quorum(
 
 /// Returns each named partition once. `None` names all that the caller may know of.
 async fn select(call: &Call<'_>, named: Option<Vec<(TopicName, Vec<i32>)>>) -> Vec<Selection> {
-    call.service.kafka().refresh_topics().await;
-    let topics = call.service.kafka().list_topics(call.context).await.unwrap_or_default();
+    call.service.kafka().catalog().refresh().await;
+    let topics = call.service.kafka().admin().list_topics(call.context).await.unwrap_or_default();
     let mut topics: BTreeMap<_, _> = topics
         .into_iter()
         .map(|topic| (TopicName(StrBytes::from_string(topic.name.clone())), topic))

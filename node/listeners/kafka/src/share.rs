@@ -68,12 +68,16 @@ pub(super) async fn fetch(call: &Call<'_>, request: ShareFetchRequest) -> (Share
     };
     let (request, fetcher) = (share_request!(call, request), &mut *call.fetcher.lock().await);
     let mut response = ShareFetchResponse::default();
-    let served =
-        match call.service.kafka().share_fetch(call.context, fetcher, &request, &fetch, call.hurried()).await
-        {
-            Ok(served) => served,
-            Err(error) => return (response.with_error_code(error.code()), Vec::new()),
-        };
+    let served = match call
+        .service
+        .kafka()
+        .share_fetching()
+        .share_fetch(call.context, fetcher, &request, &fetch, call.hurried())
+        .await
+    {
+        Ok(served) => served,
+        Err(error) => return (response.with_error_code(error.code()), Vec::new()),
+    };
     let (mut hints, mut topics) = (hints_for(call, &served).await, BTreeMap::<_, Vec<_>>::new());
     let mut messages = Messages::default();
     for ((topic, index), outcome) in served.partitions {
@@ -101,7 +105,7 @@ pub(super) async fn acknowledge(
     request: ShareAcknowledgeRequest,
 ) -> ShareAcknowledgeResponse {
     let (request, mut response) = (share_request!(call, request), ShareAcknowledgeResponse::default());
-    let served = match call.service.kafka().share_acknowledge(call.context, &request).await {
+    let served = match call.service.kafka().share_fetching().share_acknowledge(call.context, &request).await {
         Ok(served) => served,
         Err(error) => return response.with_error_code(error.code()),
     };

@@ -43,7 +43,12 @@ pub(super) async fn describe(
                 |index| *index,
             )
         });
-        let found = call.service.kafka().describe_share_offsets(call.context, &asked.group_id, topics).await;
+        let found = call
+            .service
+            .kafka()
+            .share_groups()
+            .describe_share_offsets(call.context, &asked.group_id, topics)
+            .await;
         if asked.topics.is_none() {
             call.charge(found.iter().flatten().map(|topic| 1 + topic.partitions.len()).sum(), 0).await;
         }
@@ -83,7 +88,13 @@ pub(super) async fn alter(
     });
     let topics = distinct(topics.collect(), |(index, _): &(i32, i64)| *index);
     let (response, mut messages) = (AlterShareGroupOffsetsResponse::default(), Messages::default());
-    match call.service.kafka().alter_share_offsets(call.context, &request.group_id, topics).await {
+    match call
+        .service
+        .kafka()
+        .share_groups()
+        .alter_share_offsets(call.context, &request.group_id, topics)
+        .await
+    {
         Ok(topics) => {
             response.with_responses(topics.into_iter().map(|topic| altered(topic, &mut messages)).collect())
         }
@@ -109,11 +120,16 @@ pub(super) async fn delete(
     request.topics.retain(|topic| seen.insert(topic.topic_name.clone()));
     let names: Vec<_> = request.topics.iter().map(|topic| bounded(&topic.topic_name)).collect();
     let response = DeleteShareGroupOffsetsResponse::default();
-    let results =
-        match call.service.kafka().delete_share_offsets(call.context, &request.group_id, &names).await {
-            Ok(results) => results,
-            Err(error) => return response.with_error_code(error.code()),
-        };
+    let results = match call
+        .service
+        .kafka()
+        .share_groups()
+        .delete_share_offsets(call.context, &request.group_id, &names)
+        .await
+    {
+        Ok(results) => results,
+        Err(error) => return response.with_error_code(error.code()),
+    };
     let topics = request.topics.into_iter().zip(results).map(|(asked, result)| {
         let mut topic = DeletedTopic::default().with_topic_name(asked.topic_name);
         (topic.error_code, topic.error_message) = status(&result, &mut messages);

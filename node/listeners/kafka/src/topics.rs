@@ -116,7 +116,7 @@ pub(super) async fn cluster_refusal(
     api: &'static str,
     access: ClusterAccess,
 ) -> Option<i16> {
-    let refusal = call.service.kafka().allow_cluster(call.context, api, access).await.err()?;
+    let refusal = call.service.kafka().admin().allow_cluster(call.context, api, access).await.err()?;
     Some(status_of(&refusal).0.code())
 }
 
@@ -159,7 +159,8 @@ async fn create_topic(
             return Err(TopicError::refused(ResponseError::PolicyViolation, message));
         }
         let new = new_topic(topic.once()?, call.config.default_partitions)?;
-        let (id, overrides) = call.service.kafka().create_topic(context, &new, request.validate_only).await?;
+        let (id, overrides) =
+            call.service.kafka().admin().create_topic(context, &new, request.validate_only).await?;
         Ok((id, overrides, new.partitions, new.requested_factor()))
     };
     let created = creating.await;
@@ -167,11 +168,11 @@ async fn create_topic(
     (result.error_code, result.error_message) = outcome_of(&created);
     if let Ok((id, overrides, partitions, factor)) = created {
         result.topic_id = id;
-        if !call.service.kafka().may_describe_config(context, &topic.item.name) {
+        if !call.service.kafka().admin().may_describe_config(context, &topic.item.name) {
             return result.with_topic_config_error_code(ResponseError::TopicAuthorizationFailed.code());
         }
         result.num_partitions = partitions;
-        result.replication_factor = call.service.kafka().listed_factor(factor);
+        result.replication_factor = call.service.kafka().admin().listed_factor(factor);
         result.configs = Some(configs(&overrides));
     }
     result
@@ -240,7 +241,7 @@ async fn delete_topic(
         _ => Err(invalid_request("give either the name of a topic or its id")),
     });
     let deleted = match key {
-        Ok(key) => call.service.kafka().delete_topic(context, key).await,
+        Ok(key) => call.service.kafka().admin().delete_topic(context, key).await,
         Err(error) => Err(error),
     };
     let mut result = DeletableTopicResult::default();
@@ -265,6 +266,7 @@ async fn grow(
         Ok(_) => {
             call.service
                 .kafka()
+                .admin()
                 .grow_topic(context, (name.as_str(), *count), &assignments, validate_only)
                 .await
         }

@@ -34,8 +34,12 @@ pub(super) async fn init_producer_id(
 ) -> InitProducerIdResponse {
     let name = &request.transactional_id.unwrap_or_default();
     let producer = TransactionalProducer { name, id: request.producer_id.0, epoch: request.producer_epoch };
-    let next =
-        call.service.kafka().init_transactional(call.context, producer, request.transaction_timeout_ms).await;
+    let next = call
+        .service
+        .kafka()
+        .transactions()
+        .init_transactional(call.context, producer, request.transaction_timeout_ms)
+        .await;
     let (id, epoch) = next.unwrap_or((-1, -1));
     InitProducerIdResponse::default()
         .with_error_code(fenced_code_of(&next, call.version >= INIT_FENCED_SINCE))
@@ -56,7 +60,7 @@ pub(super) async fn add_partitions(
     for topic in &request.v3_and_below_topics {
         partitions.extend(topic.partitions.iter().map(|index| (bounded(&topic.name), *index)));
     }
-    let added = call.service.kafka().add_partitions(call.context, producer, &partitions).await;
+    let added = call.service.kafka().transactions().add_partitions(call.context, producer, &partitions).await;
     let mut verdicts = added.unwrap_or_else(|error| vec![Err(error); partitions.len()]).into_iter();
     let topics = request.v3_and_below_topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut verdicts).map(|(index, verdict)| {
@@ -74,15 +78,20 @@ pub(super) async fn add_partitions(
 pub(super) async fn add_offsets(call: &Call<'_>, request: AddOffsetsToTxnRequest) -> AddOffsetsToTxnResponse {
     let name = &request.transactional_id;
     let producer = TransactionalProducer { name, id: request.producer_id.0, epoch: request.producer_epoch };
-    let added = call.service.kafka().add_offsets(call.context, producer, &request.group_id).await;
+    let added =
+        call.service.kafka().transactions().add_offsets(call.context, producer, &request.group_id).await;
     AddOffsetsToTxnResponse::default().with_error_code(conclude(call, producer, &added))
 }
 
 pub(super) async fn end(call: &Call<'_>, request: EndTxnRequest) -> EndTxnResponse {
     let (name, bumps_epoch) = (&request.transactional_id, call.version >= BUMPS_EPOCH_SINCE);
     let producer = TransactionalProducer { name, id: request.producer_id.0, epoch: request.producer_epoch };
-    let next =
-        call.service.kafka().end_transaction(call.context, producer, request.committed, bumps_epoch).await;
+    let next = call
+        .service
+        .kafka()
+        .transactions()
+        .end_transaction(call.context, producer, request.committed, bumps_epoch)
+        .await;
     let (id, epoch) = next.unwrap_or((-1, -1));
     EndTxnResponse::default()
         .with_error_code(conclude(call, producer, &next))
@@ -99,7 +108,7 @@ pub(super) async fn describe(
     ids.retain(|id| seen.insert(id.0.clone()));
     let mut response = DescribeTransactionsResponse::default();
     for id in ids {
-        let described = call.service.kafka().describe_transaction(call.context, &id).await;
+        let described = call.service.kafka().transactions().describe_transaction(call.context, &id).await;
         let (code, state) = (code_of(&described), described.unwrap_or_default());
         call.charge_for(state.topics.len(), &state).await;
         response.transaction_states.push(state.with_error_code(code).with_transactional_id(id));
@@ -108,7 +117,7 @@ pub(super) async fn describe(
 }
 
 pub(super) async fn list(call: &Call<'_>, request: ListTransactionsRequest) -> ListTransactionsResponse {
-    let listed = call.service.kafka().list_transactions(call.context, request).await;
+    let listed = call.service.kafka().transactions().list_transactions(call.context, request).await;
     let response =
         listed.unwrap_or_else(|error| ListTransactionsResponse::default().with_error_code(error.code()));
     call.charge_for(response.transaction_states.len(), &response).await;
@@ -121,7 +130,7 @@ pub(super) async fn describe_producers(
 ) -> DescribeProducersResponse {
     let keys: Vec<_> =
         request.topics.iter().flat_map(|of| keys_of(&of.name, &of.partition_indexes)).collect();
-    let described = call.service.kafka().describe_producers(call.context, &keys).await;
+    let described = call.service.kafka().producing().describe_producers(call.context, &keys).await;
     call.charge(described.iter().flatten().map(Vec::len).sum(), 0).await;
     let mut described = described.into_iter();
     let topics = request.topics.iter().map(|topic| {
@@ -152,7 +161,7 @@ pub(super) async fn write_markers(
                 Err(ResponseError::ClusterAuthorizationFailed)
             }
             true => Err(ResponseError::InvalidRequest),
-            false => call.service.kafka().abort_transaction(context, producer, &keys).await,
+            false => call.service.kafka().producing().abort_transaction(context, producer, &keys).await,
         };
         let (of_all, mut verdicts) = (code_of(&aborted), aborted.unwrap_or_default().into_iter());
         let topics = marker.topics.iter().map(|topic| {

@@ -22,7 +22,7 @@ use skein_proto::limits::is_valid_user_name;
 
 use super::{
     call::Call,
-    refusal::{Refusal, status},
+    refusal::{AccessRefusal, status},
 };
 
 const SHA_256: i8 = 1;
@@ -83,7 +83,7 @@ pub(super) async fn alter_credentials(
     let mut response = AlterUserScramCredentialsResponse::default();
     for (name, change) in by_user(deletions.chain(upsertions)) {
         let altering = async {
-            let user = users.as_ref().map_err(Refusal::clone)?.get(name.as_str());
+            let user = users.as_ref().map_err(AccessRefusal::clone)?.get(name.as_str());
             alter_credential(call, &name, user.map(Vec::as_slice).unwrap_or_default(), change?).await
         };
         let mut result = AlterUserScramCredentialsResult::default();
@@ -97,8 +97,8 @@ pub(super) async fn describe_quotas(
     call: &Call<'_>,
     request: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
-    call.service.kafka().refresh_topics().await;
-    let rates = call.service.publish_rates(call.context).await.map_err(Refusal::from);
+    call.service.kafka().catalog().refresh().await;
+    let rates = call.service.publish_rates(call.context).await.map_err(AccessRefusal::from);
     let mut response = DescribeClientQuotasResponse::default();
     (response.error_code, response.error_message) = status(&rates);
     let is_match = |name: &str| match request.components.as_slice() {
@@ -124,7 +124,8 @@ pub(super) async fn alter_quotas(
     call: &Call<'_>,
     request: AlterClientQuotasRequest,
 ) -> AlterClientQuotasResponse {
-    let allowed = call.service.require_admin(call.context, "AlterClientQuotas").await.map_err(Refusal::from);
+    let allowed =
+        call.service.require_admin(call.context, "AlterClientQuotas").await.map_err(AccessRefusal::from);
     let mut response = AlterClientQuotasResponse::default();
     for change in request.entries {
         let altering = async {
@@ -146,8 +147,8 @@ pub(super) async fn alter_quotas(
     response
 }
 
-async fn scram_users(call: &Call<'_>) -> Result<BTreeMap<String, Vec<(Mechanism, u32)>>, Refusal> {
-    call.service.kafka().refresh_topics().await;
+async fn scram_users(call: &Call<'_>) -> Result<BTreeMap<String, Vec<(Mechanism, u32)>>, AccessRefusal> {
+    call.service.kafka().catalog().refresh().await;
     Ok(call.service.scram_users(call.context).await?)
 }
 
@@ -156,13 +157,18 @@ async fn alter_credential(
     name: &str,
     current: &[(Mechanism, u32)],
     (mechanism, new): (i8, Option<ScramCredentialUpsertion>),
-) -> Result<(), Refusal> {
-    let unacceptable = |message| Err(Refusal::new(ResponseError::UnacceptableCredential, message));
+) -> Result<(), AccessRefusal> {
+    let unacceptable = |message| Err(AccessRefusal::new(ResponseError::UnacceptableCredential, message));
     let (mechanism, key_bytes) = match mechanism {
         _ if !is_valid_user_name(name) => return unacceptable(BAD_NAME),
         SHA_256 => (Mechanism::Sha256, 32),
         SHA_512 => (Mechanism::Sha512, 64),
-        _ => return Err(Refusal::new(ResponseError::UnsupportedSaslMechanism, "the mechanism is unknown")),
+        _ => {
+            return Err(AccessRefusal::new(
+                ResponseError::UnsupportedSaslMechanism,
+                "the mechanism is unknown",
+            ));
+        }
     };
     let verifier = match new {
         Some(new) if !ITERATIONS.contains(&new.iterations) => {
@@ -182,8 +188,8 @@ async fn alter_credential(
 }
 
 /// Returns a user and its rate, where 0 is no limit. `None` if the change only removes quotas that cannot exist.
-fn new_rate(change: &QuotaChange) -> Result<Option<(&str, u64)>, Refusal> {
-    let invalid = |message| Err(Refusal::new(ResponseError::InvalidRequest, message));
+fn new_rate(change: &QuotaChange) -> Result<Option<(&str, u64)>, AccessRefusal> {
+    let invalid = |message| Err(AccessRefusal::new(ResponseError::InvalidRequest, message));
     let user = match change.entity.as_slice() {
         [only] if only.entity_type.as_str() == USER => only.entity_name.as_deref(),
         _ => None,
@@ -206,8 +212,9 @@ fn new_rate(change: &QuotaChange) -> Result<Option<(&str, u64)>, Refusal> {
 }
 
 /// Like Kafka, refuses a user that a request names twice, even with different mechanisms.
-fn by_user<T>(items: impl Iterator<Item = (StrBytes, T)>) -> BTreeMap<StrBytes, Result<T, Refusal>> {
-    let twice = || Refusal::new(ResponseError::DuplicateResource, "a request may name each user only once");
+fn by_user<T>(items: impl Iterator<Item = (StrBytes, T)>) -> BTreeMap<StrBytes, Result<T, AccessRefusal>> {
+    let twice =
+        || AccessRefusal::new(ResponseError::DuplicateResource, "a request may name each user only once");
     let mut by_user = BTreeMap::new();
     for (user, item) in items {
         by_user.entry(user).and_modify(|first| *first = Err(twice())).or_insert(Ok(item));
@@ -215,6 +222,6 @@ fn by_user<T>(items: impl Iterator<Item = (StrBytes, T)>) -> BTreeMap<StrBytes, 
     by_user
 }
 
-fn no_credential() -> Refusal {
-    Refusal::new(ResponseError::ResourceNotFound, "the user has no such SCRAM credential")
+fn no_credential() -> AccessRefusal {
+    AccessRefusal::new(ResponseError::ResourceNotFound, "the user has no such SCRAM credential")
 }

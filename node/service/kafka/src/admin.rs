@@ -1,16 +1,21 @@
-//! Describes, creates, changes and deletes topics. Changes take the native calls, with their guard, audit and quotas.
+//! Describes and changes topics, configurations and brokers. Changes take the native calls, with their guard, audit
+//! and quotas.
 
 mod brokers;
 mod changes;
+mod groups;
 mod lookup;
 mod overrides;
 mod replicas;
 
+use std::sync::Arc;
+
 use skein_kafka::ResponseError;
-use skein_node_service_base::Error;
+use skein_node_service_admin::QueueAdmin;
 pub use skein_node_service_base::kafka_config::{
     ConfigDefinition, ConfigType, TOPIC_CONFIGS, broker::BROKER_TUNINGS, group::GROUP_CONFIGS,
 };
+use skein_node_service_base::{Error, NodeHandles, guard::Guard, router::Router};
 
 pub(crate) use self::overrides::TopicConfig;
 pub use self::{
@@ -19,10 +24,37 @@ pub use self::{
     lookup::TopicView,
     overrides::{ConfigChange, ConfigOperation, ConfigOverrides},
 };
-use super::TopicKey;
+use crate::{
+    authorizer::Authorizer, catalog::TopicCatalog, cluster::Leaders, shared::SharedParts, topics::TopicKey,
+};
 
 /// How many topics of one request are served at once. They share entries of the catalog, and questions to its leader.
 pub const TOPICS_AT_ONCE: usize = 32;
+
+/// Serves the requests about topics, configurations and brokers.
+pub struct Administration {
+    handles: Arc<NodeHandles>,
+    router: Router,
+    guard: Arc<Guard>,
+    queues: QueueAdmin,
+    catalog: Arc<TopicCatalog>,
+    authorizer: Arc<Authorizer>,
+    leaders: Arc<Leaders>,
+}
+
+impl Administration {
+    pub(crate) fn new(shared: &SharedParts) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            router: shared.router.clone(),
+            guard: Arc::clone(&shared.guard),
+            queues: shared.queues.clone(),
+            catalog: Arc::clone(&shared.catalog),
+            authorizer: Arc::clone(&shared.authorizer),
+            leaders: Arc::clone(&shared.leaders),
+        }
+    }
+}
 
 /// Why a topic was not described or changed.
 #[derive(Debug, Clone, PartialEq)]

@@ -19,7 +19,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{KafkaService, epochs::Placement};
+use crate::epochs::Placement;
 
 /// How long a probe waits for a leader. A dead process refuses at once; one that is only slow keeps its shards.
 const PROBE_WAIT_MAX: Duration = Duration::from_millis(50);
@@ -69,8 +69,8 @@ struct ShardView {
     replicas: Vec<i32>,
 }
 
-/// Finds out which leaders are dead, with few probes for many callers.
-pub(crate) struct LeaderProbes {
+/// Tracks the leaders of shards, and finds out which are dead, with few probes for many callers.
+pub struct Leaders {
     handles: Arc<NodeHandles>,
     last_probes: Mutex<BTreeMap<NodeId, Arc<LastProbe>>>,
     changes: watch::Sender<u64>,
@@ -78,41 +78,6 @@ pub(crate) struct LeaderProbes {
 
 /// When a node's last probe began, and whether the node refused it.
 type LastProbe = Mutex<Option<(Instant, bool)>>;
-
-impl KafkaService {
-    /// Returns the cluster as this node knows it now.
-    pub fn cluster(&self) -> ClusterView {
-        ClusterView::of(&self.handles, &BTreeSet::new())
-    }
-
-    /// Returns the cluster once each of these shards has a leader that is alive, or after a second.
-    /// An isolated node does not answer: clients would forget the brokers that serve. It closes their connections.
-    #[boxed]
-    pub async fn settled_cluster(&self, shards: BTreeSet<ShardId>) -> ClusterView {
-        let dead = Box::pin(self.leaders.settle(&shards)).await;
-        ClusterView::of(&self.handles, &dead)
-    }
-
-    /// Returns a watch that changes when a shard's leader does, and when a node dies or comes back.
-    pub(crate) fn leader_changes(&self) -> watch::Receiver<u64> {
-        self.leaders.changes.subscribe()
-    }
-
-    /// Feeds [`Self::leader_changes`] for as long as the node runs.
-    pub(crate) async fn watch_leaders(&self) {
-        let (mut leaders, mut health) =
-            (self.handles.groups.leader_changes(), self.handles.sightings.clone());
-        loop {
-            self.records.note_terms(&self.handles);
-            tokio::select! {
-                Ok(()) = leaders.changed() => {}
-                Ok(()) = health.changed() => {}
-                else => return,
-            }
-            self.leaders.changes.send_modify(|count| *count += 1);
-        }
-    }
-}
 
 impl ClusterView {
     fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>) -> Self {
@@ -200,9 +165,42 @@ pub(crate) fn broker_id(node: NodeId) -> i32 {
     i32::try_from(node.get()).unwrap_or(i32::MAX)
 }
 
-impl LeaderProbes {
+impl Leaders {
     pub(crate) fn new(handles: &Arc<NodeHandles>) -> Self {
         Self { handles: Arc::clone(handles), last_probes: Mutex::default(), changes: watch::Sender::new(0) }
+    }
+
+    /// Returns the cluster as this node knows it now.
+    pub fn cluster(&self) -> ClusterView {
+        ClusterView::of(&self.handles, &BTreeSet::new())
+    }
+
+    /// Returns the cluster once each of these shards has a leader that is alive, or after a second.
+    /// An isolated node does not answer: clients would forget the brokers that serve. It closes their connections.
+    #[boxed]
+    pub async fn settled_cluster(&self, shards: BTreeSet<ShardId>) -> ClusterView {
+        let dead = Box::pin(self.settle(&shards)).await;
+        ClusterView::of(&self.handles, &dead)
+    }
+
+    /// Returns a watch that changes when a shard's leader does, and when a node dies or comes back.
+    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// Feeds [`Self::changes`] for as long as the node runs. Calls `observe` at once, and after each change.
+    pub(crate) async fn watch(&self, observe: impl Fn()) {
+        let (mut leaders, mut health) =
+            (self.handles.groups.leader_changes(), self.handles.sightings.clone());
+        loop {
+            observe();
+            tokio::select! {
+                Ok(()) = leaders.changed() => {}
+                Ok(()) = health.changed() => {}
+                else => return,
+            }
+            self.changes.send_modify(|count| *count += 1);
+        }
     }
 
     /// Waits a while for these shards to have a live leader. Returns the leaders that were found dead.

@@ -1,34 +1,43 @@
 //! The calls of Kafka clients. They find leaders themselves, so nothing on a message's path is forwarded.
 
 mod admin;
+mod authorizer;
+mod catalog;
 mod cluster;
 mod epochs;
+mod group_service;
 mod groups;
-mod native;
+mod producer_ids;
 mod records;
+mod shared;
 mod topics;
 mod transactions;
+mod unguarded;
 
 use std::sync::Arc;
 
 use skein_node_service_admin::QueueAdmin;
 use skein_node_service_base::{
-    DeliveryBudget, Error, NodeHandles, RequestContext,
-    catch_up::SharedCatchUp,
-    guard::{Action, Guard, Requirement, Resource},
-    quota::Quotas,
-    router::Router,
+    DeliveryBudget, NodeHandles, guard::Guard, partition::Expansion, quota::Quotas, router::Router,
     transactions::Transactions,
 };
-use tokio::task;
 
 use self::{
-    cluster::LeaderProbes,
-    groups::Coordinators,
-    records::Records,
-    topics::{ClusterTag, TopicKey, Topics, is_topic_name},
+    admin::Administration,
+    authorizer::Authorizer,
+    catalog::TopicCatalog,
+    cluster::Leaders,
+    group_service::GroupService,
+    groups::{Coordinators, GroupLags, ShareGroups},
+    producer_ids::ProducerIds,
+    records::{
+        Compressor, FetchService, FetchState, FollowerReads, Inflater, LocalPartitions, PartitionOffsets,
+        ProduceService, ShareFetchService,
+    },
+    shared::SharedParts,
+    transactions::TransactionCoordinator,
 };
-pub use self::{groups::shard_of as coordinator_shard, native::NativeCalls};
+pub use self::{groups::shard_of as coordinator_shard, unguarded::UnguardedCalls};
 
 /// The part of this crate that listeners may use.
 pub mod api {
@@ -39,94 +48,156 @@ pub mod api {
     pub use crate::{
         KafkaService,
         admin::*,
+        catalog::TopicCatalog,
         cluster::*,
         epochs::Placement,
-        groups::{
-            FetchedOffset, GroupConfig, GroupQuery, OFFSET_RETENTION, OffsetToCommit, ShareOffset, ShareTopic,
-        },
+        group_service::{FetchedOffset, GroupQuery, GroupService, OffsetToCommit},
+        groups::{GroupConfig, GroupLags, OFFSET_RETENTION, ShareGroups, ShareOffset, ShareTopic},
+        producer_ids::ProducerIds,
         records::*,
         topics::TopicKey,
-        transactions::{TRANSACTION_TIMEOUT_MAX_MS, TransactionalProducer},
+        transactions::{TRANSACTION_TIMEOUT_MAX_MS, TransactionCoordinator, TransactionalProducer},
     };
 }
 
-/// The calls of Kafka's clients on one node. Those that take a context check the caller's rights.
+/// Holds the types that serve Kafka's clients on one node. Their calls that take a context check the caller's rights.
 pub struct KafkaService {
-    handles: Arc<NodeHandles>,
-    router: Router,
-    guard: Arc<Guard>,
-    quotas: Arc<Quotas>,
-    deliveries: DeliveryBudget,
-    queues: QueueAdmin,
-    transactions: Transactions,
-    tag: ClusterTag,
-    catch_up: SharedCatchUp,
-    leaders: LeaderProbes,
-    records: Records,
-    groups: Coordinators,
+    catalog: Arc<TopicCatalog>,
+    leaders: Arc<Leaders>,
+    admin: Administration,
+    producer_ids: Arc<ProducerIds>,
+    producing: Arc<ProduceService>,
+    fetching: FetchService,
+    share_fetching: ShareFetchService,
+    offsets: Arc<PartitionOffsets>,
+    groups: GroupService,
+    share_groups: Arc<ShareGroups>,
+    lags: Arc<GroupLags>,
+    transactions: Arc<TransactionCoordinator>,
+}
+
+/// Creates the calls for listeners and those for the rest of the service, from parts that they share with it.
+pub fn assemble(
+    handles: &Arc<NodeHandles>,
+    router: &Router,
+    guard: &Arc<Guard>,
+    quotas: &Arc<Quotas>,
+    deliveries: &DeliveryBudget,
+    queues: &QueueAdmin,
+    transactions: &Transactions,
+) -> (Arc<KafkaService>, UnguardedCalls) {
+    let catalog = Arc::new(TopicCatalog::new(handles));
+    let shared = SharedParts {
+        handles: Arc::clone(handles),
+        router: router.clone(),
+        guard: Arc::clone(guard),
+        quotas: Arc::clone(quotas),
+        deliveries: deliveries.clone(),
+        queues: queues.clone(),
+        homes: transactions.clone(),
+        expansion: Expansion::new(handles),
+        authorizer: Arc::new(Authorizer::new(guard, &catalog)),
+        catalog,
+        leaders: Arc::new(Leaders::new(handles)),
+    };
+
+    let coordinators = Arc::new(Coordinators::new(&shared));
+    let lags = Arc::new(GroupLags::new(&shared, &coordinators));
+    let share_groups = Arc::new(ShareGroups::new(&shared, &coordinators));
+    let producer_ids = Arc::new(ProducerIds::new(&shared));
+    let transactions = Arc::new(TransactionCoordinator::new(&shared, &coordinators, &producer_ids));
+
+    let partitions = Arc::new(LocalPartitions::new(&shared));
+    let followers = Arc::new(FollowerReads::new(&shared));
+    let (fetches, inflater, compressor) =
+        (Arc::new(FetchState::default()), Inflater::new(), Compressor::new());
+    let producing = Arc::new(ProduceService::new(&shared, &partitions, &followers, &transactions, &inflater));
+    let offsets = Arc::new(PartitionOffsets::new(&shared, &partitions, &inflater));
+
+    let unguarded = UnguardedCalls::new(
+        &shared,
+        &coordinators,
+        &lags,
+        &share_groups,
+        &producer_ids,
+        &producing,
+        &offsets,
+    );
+    let service = KafkaService {
+        admin: Administration::new(&shared),
+        fetching: FetchService::new(&shared, &partitions, &followers, &fetches, &compressor),
+        share_fetching: ShareFetchService::new(&shared, &partitions, &share_groups, &fetches, &compressor),
+        groups: GroupService::new(&shared, &coordinators, &share_groups, &transactions),
+        catalog: shared.catalog,
+        leaders: shared.leaders,
+        producer_ids,
+        producing,
+        offsets,
+        share_groups,
+        lags,
+        transactions,
+    };
+    (Arc::new(service), unguarded)
 }
 
 impl KafkaService {
-    /// Creates it from parts that it shares with the rest of the service.
-    pub fn new(
-        handles: &Arc<NodeHandles>,
-        router: &Router,
-        guard: &Arc<Guard>,
-        quotas: &Arc<Quotas>,
-        deliveries: &DeliveryBudget,
-        queues: &QueueAdmin,
-        transactions: &Transactions,
-    ) -> Self {
-        Self {
-            handles: Arc::clone(handles),
-            router: router.clone(),
-            guard: Arc::clone(guard),
-            quotas: Arc::clone(quotas),
-            deliveries: deliveries.clone(),
-            queues: queues.clone(),
-            transactions: transactions.clone(),
-            tag: ClusterTag::of(&handles.cluster_id),
-            catch_up: SharedCatchUp::new(handles),
-            leaders: LeaderProbes::new(handles),
-            records: Records::new(handles),
-            groups: Coordinators::new(handles),
-        }
+    /// Returns this node's catalog.
+    pub fn catalog(&self) -> &TopicCatalog {
+        &self.catalog
     }
 
-    /// Reads the topics of the caller's namespace, under the catalog's lock. Checks no permission.
-    fn with_topics<T>(&self, context: &RequestContext, read: impl FnOnce(Topics<'_>) -> T) -> T {
-        let catalog = self.handles.groups.catalog().replica();
-        catalog.with_catalog(|catalog| read(Topics::new(catalog, &context.namespace, self.tag)))
+    /// Returns the live brokers and the leaders among them.
+    pub fn leaders(&self) -> &Leaders {
+        &self.leaders
     }
 
-    /// Waits until the catalog has every topic that was created before. False if its leader does not answer.
-    async fn catch_up_topics(&self) -> bool {
-        self.catch_up.catch_up().await
+    /// Returns the calls about topics, configurations and brokers.
+    pub const fn admin(&self) -> &Administration {
+        &self.admin
     }
 
-    /// Allows an action on a topic, given by its name in the caller's namespace.
-    async fn allow(
-        &self,
-        context: &RequestContext,
-        call: &'static str,
-        action: Action,
-        name: &str,
-    ) -> Result<(), Error> {
-        // A request may name thousands, and the guard rarely waits.
-        task::consume_budget().await;
-        self.guard.require(context, call, Requirement::On(action, name.to_owned())).await
+    /// Returns the source of producer ids.
+    pub fn producer_ids(&self) -> &ProducerIds {
+        &self.producer_ids
     }
 
-    /// The same for a group or a transactional id.
-    async fn allow_on(
-        &self,
-        context: &RequestContext,
-        call: &'static str,
-        resource: Resource,
-        action: Action,
-        name: &str,
-    ) -> Result<(), Error> {
-        task::consume_budget().await;
-        self.guard.require(context, call, Requirement::OnResource(resource, action, name.to_owned())).await
+    /// Returns the calls that store records, and those about their producers.
+    pub fn producing(&self) -> &ProduceService {
+        &self.producing
+    }
+
+    /// Returns the calls that read records by offset.
+    pub const fn fetching(&self) -> &FetchService {
+        &self.fetching
+    }
+
+    /// Returns the calls that acquire and settle records for share groups.
+    pub const fn share_fetching(&self) -> &ShareFetchService {
+        &self.share_fetching
+    }
+
+    /// Returns the calls about the offsets of partitions.
+    pub fn offsets(&self) -> &PartitionOffsets {
+        &self.offsets
+    }
+
+    /// Returns the calls about the members and the committed offsets of groups.
+    pub const fn groups(&self) -> &GroupService {
+        &self.groups
+    }
+
+    /// Returns the calls about the offsets of share groups.
+    pub fn share_groups(&self) -> &ShareGroups {
+        &self.share_groups
+    }
+
+    /// Returns the figures of groups, for metrics.
+    pub fn lags(&self) -> &GroupLags {
+        &self.lags
+    }
+
+    /// Returns the calls about transactional ids.
+    pub fn transactions(&self) -> &TransactionCoordinator {
+        &self.transactions
     }
 }

@@ -20,6 +20,9 @@ pub enum TopicKey<'a> {
     Id(Uuid),
 }
 
+/// A topic's name, and the number of a partition.
+pub(crate) type TopicPartition<'a> = (&'a str, i32);
+
 /// A queue as Kafka clients see it.
 #[derive(Debug, Clone)]
 pub(crate) struct Topic {

@@ -2,20 +2,28 @@
 
 mod listing;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use skein_kafka::ResponseError;
 use skein_node_core::broker::{HomeCommand, Owner, ProducerEpoch, Scope, Ticket, TransactionOutcome};
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
-    ErrorKind, RequestContext,
-    guard::{Action, Resource},
-    router::Route,
+    ErrorKind, NodeHandles, RequestContext,
+    guard::{Action, Guard, Resource},
+    router::{Route, Router},
     shards::LocalShards,
+    transactions::Transactions,
 };
 use skein_proto::{features::FeatureLevel, ids::ShardId, limits, names};
 
-use crate::{KafkaService, cluster::Broker};
+use crate::{
+    authorizer::Authorizer,
+    catalog::TopicCatalog,
+    cluster::{Broker, Leaders},
+    groups::Coordinators,
+    producer_ids::ProducerIds,
+    shared::SharedParts,
+};
 
 /// The longest timeout of a transaction, which is Flink's default.
 pub const TRANSACTION_TIMEOUT_MAX_MS: u32 = 3_600_000;
@@ -43,7 +51,38 @@ impl TransactionalProducer<'_> {
     }
 }
 
-impl KafkaService {
+/// Serves the requests about transactional ids, and gets participants their tickets.
+pub struct TransactionCoordinator {
+    handles: Arc<NodeHandles>,
+    router: Router,
+    guard: Arc<Guard>,
+    homes: Transactions,
+    catalog: Arc<TopicCatalog>,
+    authorizer: Arc<Authorizer>,
+    leaders: Arc<Leaders>,
+    coordinators: Arc<Coordinators>,
+    producer_ids: Arc<ProducerIds>,
+}
+
+impl TransactionCoordinator {
+    pub(crate) fn new(
+        shared: &SharedParts,
+        coordinators: &Arc<Coordinators>,
+        producer_ids: &Arc<ProducerIds>,
+    ) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            router: shared.router.clone(),
+            guard: Arc::clone(&shared.guard),
+            homes: shared.homes.clone(),
+            catalog: Arc::clone(&shared.catalog),
+            authorizer: Arc::clone(&shared.authorizer),
+            leaders: Arc::clone(&shared.leaders),
+            coordinators: Arc::clone(coordinators),
+            producer_ids: Arc::clone(producer_ids),
+        }
+    }
+
     /// Whether the feature level allows transactions, as far as this node knows.
     pub fn has_transactions(&self) -> bool {
         self.handles.groups.catalog().feature_level() >= FeatureLevel::EIGHTH
@@ -64,7 +103,7 @@ impl KafkaService {
             return vec![Err(retriable(error)); ids.len()];
         }
         let shard_of = |id: &&str| self.home_of(&names::qualify(&context.namespace, id));
-        let cluster = self.settled_cluster(ids.iter().map(shard_of).collect()).await;
+        let cluster = self.leaders.settled_cluster(ids.iter().map(shard_of).collect()).await;
         let mut found = Vec::with_capacity(ids.len());
         for id in ids {
             let leader = cluster.leader(shard_of(id));
@@ -112,7 +151,7 @@ impl KafkaService {
     ) -> Result<Vec<Result<(), ResponseError>>, ResponseError> {
         const CALL: &str = "AddPartitionsToTxn";
         let (name, home) = self.enter_home(context, CALL, Action::Publish, producer.name).await?;
-        let found = self.allowed_queues(context, CALL, Action::Publish, partitions).await?;
+        let found = self.authorizer.allowed_queues(context, CALL, Action::Publish, partitions).await?;
         let mut verdict = Err(ResponseError::OperationNotAttempted);
         if !found.is_empty() && found.iter().all(Result::is_ok) {
             let (shards, queues) = found.iter().flatten().copied().unzip();
@@ -132,7 +171,8 @@ impl KafkaService {
     ) -> Result<(), ResponseError> {
         const CALL: &str = "AddOffsetsToTxn";
         let (name, home) = self.enter_home(context, CALL, Action::Publish, producer.name).await?;
-        let scope = self.scope_of_group(&self.allow_group(context, CALL, Action::Consume, group).await?);
+        let scope =
+            self.scope_of_group(&self.authorizer.allow_group(context, CALL, Action::Consume, group).await?);
         self.enlist(home, HomeCommand::Enlist { name, producer: producer.instance()?, scope }).await
     }
 
@@ -170,7 +210,7 @@ impl KafkaService {
         if !limits::is_valid_name(id) {
             return Err(ResponseError::InvalidRequest);
         }
-        self.allow_on(context, call, Resource::TransactionalId, action, id).await.map_err(
+        self.authorizer.allow_on(context, call, Resource::TransactionalId, action, id).await.map_err(
             |error| match error.kind() {
                 ErrorKind::PermissionDenied | ErrorKind::Unauthenticated | ErrorKind::NotFound => denied,
                 _ => ResponseError::CoordinatorLoadInProgress,
@@ -192,20 +232,20 @@ impl KafkaService {
         let context = context.clone().with_timeout(Some(HOME_WAIT_MAX));
         let outcome = if enlists {
             let enlist = HomeCommand::Enlist { name: name.to_owned(), producer, scope };
-            context.until_deadline(self.transactions.execute(&context, self.home_of(name), enlist)).await
+            context.until_deadline(self.homes.execute(&context, self.home_of(name), enlist)).await
         } else {
-            context.until_deadline(self.transactions.verify(&context, name, producer, scope)).await
+            context.until_deadline(self.homes.verify(&context, name, producer, scope)).await
         };
         ticket_in(outcome.map_err(|_| ResponseError::CoordinatorLoadInProgress)?)
     }
 
     pub(crate) fn scope_of_group(&self, qualified: &str) -> Scope {
-        Scope { shards: [self.shard_of_group(qualified)].into(), queues: BTreeSet::new() }
+        Scope { shards: [self.coordinators.shard_of_group(qualified)].into(), queues: BTreeSet::new() }
     }
 
     /// Clients take the refusal as fatal, so a catalog that is only behind must not cause it.
     async fn require_level(&self, refusal: ResponseError) -> Result<(), ResponseError> {
-        if !self.has_transactions() && !self.catch_up_topics().await {
+        if !self.has_transactions() && !self.catalog.catch_up().await {
             return Err(ResponseError::CoordinatorLoadInProgress);
         }
         if self.has_transactions() { Ok(()) } else { Err(refusal) }
@@ -241,8 +281,11 @@ impl KafkaService {
     ) -> Result<(i64, i16), ResponseError> {
         let mut outcome = self.execute_here(home, command(None), waits_until_resolved).await?;
         if outcome == TransactionOutcome::NeedsProducerId {
-            let fresh_id =
-                self.producer_id(context).await.map_err(|_| ResponseError::CoordinatorLoadInProgress)?;
+            let fresh_id = self
+                .producer_ids
+                .issue(context)
+                .await
+                .map_err(|_| ResponseError::CoordinatorLoadInProgress)?;
             outcome = self.execute_here(home, command(Some(fresh_id)), waits_until_resolved).await?;
         }
         match outcome {
@@ -261,9 +304,9 @@ impl KafkaService {
     ) -> Result<TransactionOutcome, ResponseError> {
         let context = RequestContext::internal().with_timeout(Some(HOME_WAIT_MAX));
         let outcome = if waits_until_resolved {
-            context.until_deadline(self.transactions.execute_resolved(&context, home, command)).await
+            context.until_deadline(self.homes.execute_resolved(&context, home, command)).await
         } else {
-            context.until_deadline(self.transactions.execute(&context, home, command)).await
+            context.until_deadline(self.homes.execute(&context, home, command)).await
         };
         outcome.map_err(|_| match LocalShards::new(&self.handles).leader_of(home) {
             Some(leader) if leader == self.handles.node => ResponseError::ConcurrentTransactions,
@@ -272,7 +315,7 @@ impl KafkaService {
     }
 
     fn home_of(&self, qualified: &str) -> ShardId {
-        self.transactions.home_of(&Owner::Kafka(qualified.to_owned()))
+        self.homes.home_of(&Owner::Kafka(qualified.to_owned()))
     }
 }
 

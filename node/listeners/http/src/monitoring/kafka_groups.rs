@@ -7,7 +7,7 @@ use super::scrape::{Kind, Scrape};
 
 /// Adds the metrics of groups, those with the greatest lag first.
 pub(super) async fn add_kafka_groups(scrape: &mut Scrape, service: &Service, groups_max: usize) {
-    let groups = service.kafka().groups_by_lag(groups_max).await;
+    let groups = service.kafka().lags().groups_by_lag(groups_max).await;
     let mut by_group = |name, help, value: fn(&KafkaGroup) -> u64| {
         scrape.family(
             name,
@@ -20,7 +20,12 @@ pub(super) async fn add_kafka_groups(scrape: &mut Scrape, service: &Service, gro
     by_group("skein_kafka_group_lag_messages", help, |group| group.lag);
     by_group("skein_kafka_group_members", "Members of the Kafka group.", |group| group.members.into());
     let help = "Rebalances of the Kafka groups that this node has coordinated.";
-    scrape.single("skein_kafka_rebalances_total", Kind::Counter, help, service.kafka().rebalances_total());
+    scrape.single(
+        "skein_kafka_rebalances_total",
+        Kind::Counter,
+        help,
+        service.kafka().lags().rebalances_total(),
+    );
 }
 
 /// As for queues, only a group outside the default namespace has `queue_namespace`.

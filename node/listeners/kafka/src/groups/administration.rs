@@ -12,7 +12,7 @@ use super::code_of;
 use crate::call::Call;
 
 pub(crate) async fn list_groups(call: &Call<'_>, request: ListGroupsRequest) -> ListGroupsResponse {
-    let listed = call.service.kafka().list_coordinated(call.context, &request).await;
+    let listed = call.service.kafka().groups().list_coordinated(call.context, &request).await;
     let response = ListGroupsResponse::default().with_error_code(code_of(&listed));
     let response = response.with_groups(listed.unwrap_or_default());
     call.charge_for(response.groups.len(), &response).await;
@@ -25,12 +25,14 @@ pub(crate) async fn describe_groups(
 ) -> DescribeGroupsResponse {
     let mut response = DescribeGroupsResponse::default();
     for id in distinct(request.groups) {
-        let described = call.service.kafka().describe_classic_group(call.context, &id, call.version).await;
+        let described =
+            call.service.kafka().groups().describe_classic_group(call.context, &id, call.version).await;
         let mut group = described.unwrap_or_else(|error| {
             describe_groups_response::DescribedGroup::default().with_error_code(error.code())
         });
         if request.include_authorized_operations && group.error_code == 0 {
-            group.authorized_operations = call.service.kafka().operations_on_group(call.context, &id);
+            group.authorized_operations =
+                call.service.kafka().groups().operations_on_group(call.context, &id);
         }
         call.charge_for(group.members.len(), &group).await;
         response.groups.push(group.with_group_id(id));
@@ -44,12 +46,13 @@ pub(crate) async fn consumer_group_describe(
 ) -> ConsumerGroupDescribeResponse {
     let mut response = ConsumerGroupDescribeResponse::default();
     for id in distinct(request.group_ids) {
-        let described = call.service.kafka().describe_consumer_group(call.context, &id).await;
+        let described = call.service.kafka().groups().describe_consumer_group(call.context, &id).await;
         let mut group = described.unwrap_or_else(|error| {
             consumer_group_describe_response::DescribedGroup::default().with_error_code(error.code())
         });
         if request.include_authorized_operations && group.error_code == 0 {
-            group.authorized_operations = call.service.kafka().operations_on_group(call.context, &id);
+            group.authorized_operations =
+                call.service.kafka().groups().operations_on_group(call.context, &id);
         }
         call.charge_for(group.members.len(), &group).await;
         response.groups.push(group.with_group_id(id));
@@ -60,7 +63,7 @@ pub(crate) async fn consumer_group_describe(
 pub(crate) async fn delete_groups(call: &Call<'_>, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
     let mut response = DeleteGroupsResponse::default();
     for id in distinct(request.groups_names) {
-        let deleted = call.service.kafka().delete_coordinated(call.context, &id).await;
+        let deleted = call.service.kafka().groups().delete_coordinated(call.context, &id).await;
         response
             .results
             .push(DeletableGroupResult::default().with_group_id(id).with_error_code(code_of(&deleted)));

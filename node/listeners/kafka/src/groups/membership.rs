@@ -31,8 +31,10 @@ pub(crate) async fn find_coordinator(
     let keys = if is_batched { request.coordinator_keys } else { vec![request.key] };
     let names: Vec<&str> = keys.iter().map(StrBytes::as_str).collect();
     let found = match request.key_type {
-        GROUP => call.service.kafka().find_coordinators(call.context, &names).await,
-        TRANSACTION => call.service.kafka().find_transaction_coordinators(call.context, &names).await,
+        GROUP => call.service.kafka().groups().find_coordinators(call.context, &names).await,
+        TRANSACTION => {
+            call.service.kafka().transactions().find_transaction_coordinators(call.context, &names).await
+        }
         _ => vec![Err(ResponseError::UnsupportedVersion); names.len()],
     };
     let mut coordinators = found.into_iter().map(|found| match found {
@@ -84,7 +86,7 @@ macro_rules! coordinated {
             let client = (call.version, call.client_id.as_str());
             let request = Request::$kind(request);
             let member = member_of(&request);
-            let response = Box::pin(call.service.kafka().coordinate(call.context, client, request)).await;
+            let response = Box::pin(call.service.kafka().groups().coordinate(call.context, client, request)).await;
             let Response::$kind(response) = response else { unreachable!("a response is of its request's kind") };
             if let Some((group, member)) = member.filter(|_| response.error_code == 0) {
                 note_member(call, &group, &member);

@@ -48,13 +48,16 @@ pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest)
         }));
     }
     // Versions 2 to 4 can ask for their own retention.
-    let committed = if u128::try_from(request.retention_time_ms)
-        .is_ok_and(|ms| ms > OFFSET_RETENTION.as_millis())
-    {
-        Err(ResponseError::PolicyViolation)
-    } else {
-        call.service.kafka().commit_offsets(call.context, &request.group_id, &committer, None, &offsets).await
-    };
+    let committed =
+        if u128::try_from(request.retention_time_ms).is_ok_and(|ms| ms > OFFSET_RETENTION.as_millis()) {
+            Err(ResponseError::PolicyViolation)
+        } else {
+            call.service
+                .kafka()
+                .groups()
+                .commit_offsets(call.context, &request.group_id, &committer, None, &offsets)
+                .await
+        };
     let of_group = code_of(&committed);
     let mut verdicts = committed.unwrap_or_default().into_iter();
     let topics = request.topics.iter().map(|topic| {
@@ -91,8 +94,12 @@ pub(crate) async fn txn_offset_commit(
             metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
         }));
     }
-    let staged =
-        call.service.kafka().commit_offsets(call.context, group, &committer, Some(producer), &offsets).await;
+    let staged = call
+        .service
+        .kafka()
+        .groups()
+        .commit_offsets(call.context, group, &committer, Some(producer), &offsets)
+        .await;
     let mut verdicts = staged.unwrap_or_else(|error| vec![Err(error); offsets.len()]).into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut verdicts).map(|(partition, verdict)| {
@@ -111,7 +118,8 @@ pub(crate) async fn offset_fetch(call: &Call<'_>, request: OffsetFetchRequest) -
     let queries = queries_of(&request, call.version);
     let mut groups = Vec::new();
     for some in queries.chunks(GROUPS_AT_ONCE) {
-        let answers = call.service.kafka().fetch_offsets(call.context, some, request.require_stable).await;
+        let answers =
+            call.service.kafka().groups().fetch_offsets(call.context, some, request.require_stable).await;
         for (query, answer) in some.iter().zip(answers) {
             let offsets = answer.as_deref().unwrap_or_default();
             let unnamed = if query.partitions.is_none() { offsets.len() } else { 0 };
@@ -132,11 +140,16 @@ pub(crate) async fn offset_delete(call: &Call<'_>, request: OffsetDeleteRequest)
             topic.partitions.iter().map(|partition| (bounded(&topic.name), partition.partition_index)),
         );
     }
-    let mut verdicts =
-        match call.service.kafka().delete_offsets(call.context, &request.group_id, &partitions).await {
-            Ok(verdicts) => verdicts.into_iter(),
-            Err(error) => return OffsetDeleteResponse::default().with_error_code(error.code()),
-        };
+    let mut verdicts = match call
+        .service
+        .kafka()
+        .groups()
+        .delete_offsets(call.context, &request.group_id, &partitions)
+        .await
+    {
+        Ok(verdicts) => verdicts.into_iter(),
+        Err(error) => return OffsetDeleteResponse::default().with_error_code(error.code()),
+    };
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut verdicts).map(|(partition, verdict)| {
             OffsetDeleteResponsePartition::default()

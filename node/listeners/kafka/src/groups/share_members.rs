@@ -26,7 +26,7 @@ pub(crate) async fn share_group_heartbeat(
             .with_rack_id(request.rack_id)
             .with_subscribed_topic_names(request.subscribed_topic_names);
     let client = (call.version, call.client_id.as_str());
-    let response = call.service.kafka().share_heartbeat(call.context, client, heartbeat).await;
+    let response = call.service.kafka().groups().share_heartbeat(call.context, client, heartbeat).await;
     if response.error_code == 0 {
         note_member(call, &request.group_id, &request.member_id);
     }
@@ -52,12 +52,13 @@ pub(crate) async fn share_group_describe(
 ) -> ShareGroupDescribeResponse {
     let mut response = ShareGroupDescribeResponse::default();
     for id in distinct(request.group_ids) {
-        let mut group = match call.service.kafka().describe_share_group(call.context, &id).await {
+        let mut group = match call.service.kafka().groups().describe_share_group(call.context, &id).await {
             Ok(group) => described_group(group),
             Err(error) => share::DescribedGroup::default().with_error_code(error.code()),
         };
         if request.include_authorized_operations && group.error_code == 0 {
-            group.authorized_operations = call.service.kafka().operations_on_group(call.context, &id);
+            group.authorized_operations =
+                call.service.kafka().groups().operations_on_group(call.context, &id);
         }
         call.charge_for(group.members.len(), &group).await;
         response.groups.push(group.with_group_id(id));

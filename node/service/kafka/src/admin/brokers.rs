@@ -11,8 +11,7 @@ use skein_node_service_base::{
     guard::{Action, Requirement},
 };
 
-use super::TopicError;
-use crate::KafkaService;
+use super::{Administration, TopicError};
 
 /// What a request does with the cluster. Unless an ACL says otherwise, any user describes, and administrators alter.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +26,7 @@ pub enum ClusterAccess {
     AlterConfigs,
 }
 
-impl KafkaService {
+impl Administration {
     /// Allows a request about the cluster.
     #[boxed]
     pub async fn allow_cluster(

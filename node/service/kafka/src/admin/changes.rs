@@ -22,8 +22,10 @@ use skein_proto::{
     node::{CreateQueueRequest, DeleteQueueRequest, QueueSettings, Reason, UpdateQueueRequest},
 };
 
-use super::{ConfigChange, ConfigOperation, ConfigOverrides, TopicError, TopicKey, lookup::view};
-use crate::{KafkaService, is_topic_name, topics::Topic};
+use super::{
+    Administration, ConfigChange, ConfigOperation, ConfigOverrides, TopicError, TopicKey, lookup::view,
+};
+use crate::topics::{Topic, is_topic_name};
 
 /// A topic to create.
 #[derive(Debug)]
@@ -47,7 +49,7 @@ impl NewTopic<'_> {
     }
 }
 
-impl KafkaService {
+impl Administration {
     /// Creates a topic, and returns its id and its configuration. Without a topic to show, the id is nil.
     #[boxed]
     pub async fn create_topic(
@@ -114,7 +116,7 @@ impl KafkaService {
             }
             Err(error) => return Err(error.into()),
         }
-        self.refresh_topics().await;
+        self.catalog.refresh().await;
         Ok((topic.name, topic.id))
     }
 
@@ -193,7 +195,7 @@ impl KafkaService {
             .topic_to_change(context, ("AlterConfigs", Action::AlterConfigs), TopicKey::Name(name))
             .await?;
         let (shown, cluster) =
-            (self.with_topics(context, |topics| view(topics, topic.clone())), self.cluster());
+            (self.catalog.with_topics(context, |topics| view(topics, topic.clone())), self.leaders.cluster());
         let listed = |index: &i32| Some(cluster.listed_replicas(shown.shard(*index)?, shown.listed_replicas));
         let Some(current) = targets.keys().map(listed).collect::<Option<Vec<_>>>() else {
             return refused(
@@ -225,7 +227,10 @@ impl KafkaService {
                 factor > self.replication_factor(),
                 "a topic cannot have more replicas than the cluster's shards",
             ),
-            (self.cluster_level() < FeatureLevel::TENTH, "this needs feature level 10; finish the upgrade"),
+            (
+                self.catalog.feature_level() < FeatureLevel::TENTH,
+                "this needs feature level 10; finish the upgrade",
+            ),
         ];
         if let Some((_, message)) = obstacles.into_iter().find(|(applies, _)| *applies) {
             return refused(ResponseError::InvalidReplicationFactor, message);
@@ -239,7 +244,7 @@ impl KafkaService {
     /// Returns the replication factor that a topic shows if its creator asks for this one. Tools that apply a desired
     /// state must read back what they wrote, but no topic claims more replicas than it has.
     pub fn listed_factor(&self, requested: i16) -> i16 {
-        let is_recorded = requested > 0 && self.cluster_level() >= FeatureLevel::TENTH;
+        let is_recorded = requested > 0 && self.catalog.feature_level() >= FeatureLevel::TENTH;
         self.replication_factor().min(if is_recorded { requested } else { i16::MAX })
     }
 
@@ -275,7 +280,7 @@ impl KafkaService {
     /// Waits until this node's catalog is up to date, also through a failover.
     pub(super) async fn wait_for_catalog(&self, context: &RequestContext) -> Result<(), Error> {
         let catching_up = across_leaders(&self.handles, context, || async {
-            if self.catch_up_topics().await { Ok(()) } else { Err(errors::no_leader(ShardId::CATALOG)) }
+            if self.catalog.catch_up().await { Ok(()) } else { Err(errors::no_leader(ShardId::CATALOG)) }
         });
         Box::pin(catching_up).await
     }
@@ -297,7 +302,7 @@ impl KafkaService {
             self.guard.unary(context, "UpdateQueue", request.clone(), serve).await.map(drop)
         });
         Box::pin(updating).await?;
-        self.refresh_topics().await;
+        self.catalog.refresh().await;
         Ok(())
     }
 

@@ -16,19 +16,12 @@ use skein_proto::{
     ids::ShardId,
     node::{AclOperation, Reason},
 };
-use tokio::time;
 
-use super::{ConfigOverrides, TOPICS_AT_ONCE, TopicError, TopicKey};
+use super::{Administration, ConfigOverrides, TOPICS_AT_ONCE, TopicError, TopicKey};
 use crate::{
-    KafkaService,
     epochs::Placement,
-    is_topic_name,
-    topics::{Topic, Topics},
+    topics::{Topic, Topics, is_topic_name},
 };
-
-/// How long an answer about known topics waits for the catalog's leader: many round trips, and less than a failover may
-/// cost a producer.
-const REFRESH_MAX: Duration = Duration::from_millis(200);
 
 /// How long one request may spend on permissions and on creating topics. The client then asks again.
 const LOOKUP_MAX: Duration = Duration::from_secs(3);
@@ -68,27 +61,21 @@ const TOPIC_OPERATIONS: [(AclOperation, Action); 8] = [
     (AclOperation::AlterConfigs, Action::AlterConfigs),
 ];
 
-impl KafkaService {
-    /// Lets the catalog catch up, but not for long. Returns whether it has.
-    #[boxed]
-    pub async fn refresh_topics(&self) -> bool {
-        time::timeout(REFRESH_MAX, self.catch_up_topics()).await.unwrap_or(false)
-    }
-
+impl Administration {
     /// Returns the topics that the caller may know of.
     #[boxed]
     pub async fn list_topics(&self, context: &RequestContext) -> Result<Vec<TopicView>, Error> {
         self.guard.require(context, "Metadata", Requirement::Namespace).await?;
         let views = |topics: Topics<'_>| topics.all().into_iter().map(|topic| view(topics, topic)).collect();
-        let mut views: Vec<TopicView> = self.with_topics(context, views);
+        let mut views: Vec<TopicView> = self.catalog.with_topics(context, views);
         let access = self.guard.access();
         let rights = Rights::of(context, &access);
         views.retain(|topic| rights.may(Action::Describe, &context.namespace, &topic.name));
         Ok(views)
     }
 
-    /// Returns the topic of each key. `is_current` is the answer of [`Self::refresh_topics`]. With
-    /// `new_partitions`, missing topics are created.
+    /// Returns the topic of each key. `is_current` is the answer of [`crate::catalog::TopicCatalog::refresh`].
+    /// With `new_partitions`, missing topics are created.
     #[boxed]
     pub async fn find_topics(
         &self,
@@ -100,7 +87,7 @@ impl KafkaService {
         let context = &context.clone().with_timeout(Some(LOOKUP_MAX));
         // Known topics do not wait for a catalog without a leader.
         if !is_current && keys.iter().all(|key| self.known_topic(context, *key).is_none()) {
-            is_current = self.catch_up_topics().await;
+            is_current = self.catalog.catch_up().await;
         }
         let (mut found, mut creations) = (Vec::with_capacity(keys.len()), 0);
         for keys in keys.chunks(TOPICS_AT_ONCE) {
@@ -133,7 +120,7 @@ impl KafkaService {
         // As it is now, if the catalog has a leader; else as it is known.
         let known = self.known_topic(context, TopicKey::Name(name)).is_some();
         if known {
-            self.refresh_topics().await;
+            self.catalog.refresh().await;
         } else {
             self.wait_for_catalog(context).await?;
         }
@@ -179,7 +166,7 @@ impl KafkaService {
     }
 
     pub(super) fn known_topic(&self, context: &RequestContext, key: TopicKey<'_>) -> Option<Topic> {
-        self.with_topics(context, |topics| look_up(topics, key))
+        self.catalog.with_topics(context, |topics| look_up(topics, key))
     }
 
     /// Checks the name, and then the permission.
@@ -193,7 +180,7 @@ impl KafkaService {
         if !is_topic_name(name) {
             return Err(TopicError::invalid_name());
         }
-        Ok(context.until_deadline(Box::pin(self.allow(context, call, action, name))).await?)
+        Ok(context.until_deadline(Box::pin(self.authorizer.allow(context, call, action, name))).await?)
     }
 
     /// Like [`Self::allow_topic`]. A caller that gave only an id does not learn the name from a refusal.
@@ -221,7 +208,7 @@ impl KafkaService {
         key: TopicKey<'_>,
         missing: MissingTopicAction,
     ) -> Result<TopicView, TopicError> {
-        let known = || self.with_topics(context, |topics| Some(view(topics, look_up(topics, key)?)));
+        let known = || self.catalog.with_topics(context, |topics| Some(view(topics, look_up(topics, key)?)));
         let need = ("Metadata", Action::Describe);
         if let Some(topic) = known() {
             self.allow_topic_by_key(context, need, key, &topic.name).await?;
@@ -239,7 +226,7 @@ impl KafkaService {
                     // The backup may have the topic.
                     Err(error) if error.reason() == Some(Reason::RestoreInProgress) => Err(not_yet()),
                     Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error.into()),
-                    _ if !self.catch_up_topics().await => known().ok_or_else(not_yet),
+                    _ if !self.catalog.catch_up().await => known().ok_or_else(not_yet),
                     Ok(_) => known().ok_or_else(not_yet),
                     // A native topic, or an exclusive queue, has the name.
                     Err(taken) => known().ok_or_else(|| {

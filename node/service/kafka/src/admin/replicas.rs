@@ -7,28 +7,20 @@ use skein_kafka::messages::describe_quorum_response::{PartitionData, ReplicaStat
 use skein_node_core::broker::Queue;
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_service_base::RequestContext;
-use skein_proto::{
-    features::FeatureLevel,
-    ids::{NodeId, ShardId},
-};
+use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
 
-use super::TopicView;
-use crate::{KafkaService, cluster::broker_id};
+use super::{Administration, TopicView};
+use crate::cluster::broker_id;
 
 /// How long a replica has to report the end of its log: several round trips between regions.
 const STATUS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-impl KafkaService {
-    /// Returns the cluster's feature level.
-    pub fn cluster_level(&self) -> FeatureLevel {
-        self.handles.groups.catalog().feature_level()
-    }
-
+impl Administration {
     /// Returns the stored bytes of a partition, if this node has a replica of it.
     pub fn replica_bytes(&self, context: &RequestContext, topic: &TopicView, partition: i32) -> Option<u64> {
         let partition = u32::try_from(partition).ok()?;
-        let queue = self.with_topics(context, |topics| topics.partition(&topic.name, partition))?;
+        let queue = self.catalog.with_topics(context, |topics| topics.partition(&topic.name, partition))?;
         let group = self.handles.groups.get(queue.shard).filter(|group| group.is_here())?;
         Some(group.replica().with_messages(|shard| shard.queue(queue.id).map_or(0, Queue::kept_bytes)))
     }
@@ -46,7 +38,7 @@ impl KafkaService {
     /// Describes the catalog's Raft group. `None` if its leader does not answer.
     #[boxed]
     pub async fn quorum(&self) -> Option<PartitionData> {
-        if !self.catch_up_topics().await {
+        if !self.catalog.catch_up().await {
             return None;
         }
         let catalog = self.handles.groups.catalog();

@@ -3,31 +3,40 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use prometheus_client::metrics::counter::Counter;
+use skein_coordinator::RegexToMatch;
 use skein_kafka::ResponseError;
 use skein_node_env::{
     tasks::TaskGroup,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
-use skein_node_service_base::{NodeHandles, router::Router, shards::LEADER_WAIT_MAX};
+use skein_node_service_base::{
+    NodeHandles, RequestContext, guard::Action, router::Router, shards::LEADER_WAIT_MAX,
+};
 use skein_node_shard::ShardServer;
 use skein_proto::ids::ShardId;
 use tokio::{sync::watch, time};
 
-use super::{matcher::Matcher, term::Term};
+use super::{matcher::Matcher, shard_of, term::Term};
+use crate::{authorizer::Authorizer, shared::SharedParts};
 
 /// The pause before a coordinator that could not replicate begins again in the same term.
 const BEGIN_AGAIN_AFTER: Duration = Duration::from_millis(20);
 
+/// The longest regular expression, as for a subscription.
+const PATTERN_BYTES_MAX: usize = 1_024;
+
 /// The coordinators of one node.
 pub(crate) struct Coordinators {
-    slots: BTreeMap<ShardId, Arc<Slot>>,
+    slots: BTreeMap<ShardId, Arc<CoordinatorSlot>>,
+    shard_count: u32,
+    authorizer: Arc<Authorizer>,
     rebalances: Counter,
     router: Router,
-    pub(super) matcher: Matcher,
+    matcher: Matcher,
 }
 
 /// The slot for one shard's coordinator.
-struct Slot {
+struct CoordinatorSlot {
     handles: Arc<NodeHandles>,
     server: Arc<ShardServer>,
     /// Whether a request has ever needed it.
@@ -36,12 +45,12 @@ struct Slot {
 }
 
 /// Ends the term of a slot, however its task ends.
-struct TermGuard<'a>(&'a Slot);
+struct TermGuard<'a>(&'a CoordinatorSlot);
 
 impl Coordinators {
-    pub(crate) fn new(handles: &Arc<NodeHandles>) -> Self {
+    pub(crate) fn new(SharedParts { handles, authorizer, .. }: &SharedParts) -> Self {
         let slots = handles.initial_shards().map(|server| {
-            let slot = Slot {
+            let slot = CoordinatorSlot {
                 handles: Arc::clone(handles),
                 server: Arc::clone(server),
                 is_requested: watch::Sender::new(false),
@@ -51,20 +60,63 @@ impl Coordinators {
         });
         Self {
             slots: slots.collect(),
+            shard_count: handles.shard_count,
+            authorizer: Arc::clone(authorizer),
             rebalances: Counter::default(),
             router: Router::new(handles),
             matcher: Matcher::new(handles.clock.clone()),
         }
     }
 
-    pub(super) fn start(&self, tasks: &TaskGroup) {
+    /// Coordinates the groups of each shard while this node leads it. Never returns.
+    pub(crate) async fn run(&self) {
+        let tasks = TaskGroup::default();
         for slot in self.slots.values() {
             tasks.spawn(Arc::clone(slot).run(self.rebalances.clone()));
         }
+        std::future::pending::<()>().await;
+    }
+
+    /// Allows an action on a group. Returns its qualified name, and its coordinator, which must be on this node.
+    pub(crate) async fn enter(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        action: Action,
+        group: &str,
+    ) -> Result<(String, Arc<Term>), ResponseError> {
+        let qualified = self.authorizer.allow_group(context, call, action, group).await?;
+        let term = self.serving(self.shard_of_group(&qualified)).await?;
+        Ok((qualified, term))
+    }
+
+    /// Tells a shard's coordinator, if it is running, of the groups that a restore has stored behind its back.
+    pub(crate) fn adopt_groups(&self, shard: ShardId) {
+        for term in self.running().iter().filter(|term| term.raft.shard() == shard) {
+            term.adopt_stored();
+        }
+    }
+
+    /// Returns the names that a regular expression matches, with the syntax and the limits of a subscription.
+    pub(crate) async fn names_matching(
+        &self,
+        pattern: &str,
+        names: Vec<String>,
+    ) -> Result<Vec<String>, ResponseError> {
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(ResponseError::InvalidRegularExpression);
+        }
+        let mut query = RegexToMatch::default();
+        query.regex = pattern.to_owned();
+        self.matcher.matching(query, names).await?.map_err(|_| ResponseError::InvalidRegularExpression)
+    }
+
+    pub(crate) fn shard_of_group(&self, qualified: &str) -> ShardId {
+        shard_of(qualified, self.shard_count)
     }
 
     /// Returns the coordinator of a shard, and starts it if need be. Waits briefly if this node may be about to lead.
-    pub(super) async fn serving(&self, shard: ShardId) -> Result<Arc<Term>, ResponseError> {
+    pub(crate) async fn serving(&self, shard: ShardId) -> Result<Arc<Term>, ResponseError> {
         let slot = self.slots.get(&shard).ok_or(ResponseError::NotCoordinator)?;
         if let Some(term) = slot.current() {
             return Ok(term);
@@ -76,7 +128,7 @@ impl Coordinators {
     }
 
     /// Like [`Self::serving`], but starts no coordinator for a shard without groups, and returns `None` for it.
-    pub(super) async fn unless_idle(&self, shard: ShardId) -> Result<Option<Arc<Term>>, ResponseError> {
+    pub(crate) async fn unless_idle(&self, shard: ShardId) -> Result<Option<Arc<Term>>, ResponseError> {
         let slot = self.slots.get(&shard).ok_or(ResponseError::NotCoordinator)?;
         if let Some(term) = slot.current() {
             return Ok(Some(term));
@@ -102,8 +154,12 @@ impl Coordinators {
         self.slots.values().filter_map(|slot| slot.current()).collect()
     }
 
-    pub(super) const fn router(&self) -> &Router {
+    pub(crate) const fn router(&self) -> &Router {
         &self.router
+    }
+
+    pub(crate) const fn matcher(&self) -> &Matcher {
+        &self.matcher
     }
 
     pub(super) fn rebalances_total(&self) -> u64 {
@@ -111,7 +167,7 @@ impl Coordinators {
     }
 }
 
-impl Slot {
+impl CoordinatorSlot {
     async fn run(self: Arc<Self>, rebalances: Counter) {
         let mut leadership = self.server.group().leadership();
         loop {

@@ -7,7 +7,7 @@ use skein_node_env::clock::millis;
 use skein_node_service_base::NodeHandles;
 use skein_proto::ids::QueueId;
 
-use super::term::{Groups, Term};
+use super::term::{ShardGroups, Term};
 
 /// Kafka's default of `offsets.retention.minutes`.
 pub const OFFSET_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -46,7 +46,7 @@ pub(super) fn sweep(term: &Term, handles: &NodeHandles) {
 }
 
 impl Sweep {
-    fn visit(&self, term: &Term, groups: &mut Groups, name: &str) {
+    fn visit(&self, term: &Term, groups: &mut ShardGroups, name: &str) {
         // Its state is in native groups, which do not expire.
         if groups.coordinator.is_share_group(name) {
             return;

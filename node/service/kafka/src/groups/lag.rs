@@ -3,6 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -11,23 +12,23 @@ use skein_coordinator::Summary;
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::QueueBoundsResponse;
 use skein_node_service_base::{
-    Error, RequestContext, guard::Rights, shards::LocalShards, stats::message_end,
+    Error, NodeHandles, RequestContext, guard::Rights, shards::LocalShards, stats::message_end,
 };
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
     node::{KafkaGroup, QueueEndsRequest},
 };
 
-use super::{readers::ReadTopic, term::Term};
-use crate::KafkaService;
+use super::{coordinators::Coordinators, term::Term};
+use crate::{catalog::TopicCatalog, shared::SharedParts};
 
 /// How long to wait for the leader of a queue's shard. A replica here answers in its place.
 const ENDS_WAIT_MAX: Duration = Duration::from_millis(500);
 
-pub(super) type EndOffsets = BTreeMap<QueueId, Bounds>;
+pub(crate) type EndOffsets = BTreeMap<QueueId, QueueEnds>;
 
 /// The offsets at both ends of a queue.
-pub(super) struct Bounds {
+pub(crate) struct QueueEnds {
     /// Older nodes do not tell it.
     first: Option<u64>,
     /// See [`message_end`].
@@ -36,7 +37,7 @@ pub(super) struct Bounds {
 }
 
 /// A group at one moment.
-pub(super) struct Progress {
+pub(crate) struct GroupProgress {
     /// Qualified.
     pub name: String,
     pub summary: Summary,
@@ -45,20 +46,42 @@ pub(super) struct Progress {
     pub topics: Vec<ReadTopic>,
 }
 
+/// A topic that a group reads.
+pub(crate) struct ReadTopic {
+    pub partitions: Vec<QueueId>,
+    /// How many members have some of them.
+    pub member_count: usize,
+}
+
 /// The preferred source of a queue's end offset.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum EndOffsetSource {
+pub(crate) enum EndOffsetSource {
     Leader,
     /// This node's replica, if there is one.
     Replica,
 }
 
-impl KafkaService {
+/// Measures the groups that this node coordinates.
+pub struct GroupLags {
+    handles: Arc<NodeHandles>,
+    catalog: Arc<TopicCatalog>,
+    coordinators: Arc<Coordinators>,
+}
+
+impl GroupLags {
+    pub(crate) fn new(shared: &SharedParts, coordinators: &Arc<Coordinators>) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            catalog: Arc::clone(&shared.catalog),
+            coordinators: Arc::clone(coordinators),
+        }
+    }
+
     /// Returns up to `count_max` of the groups that this node coordinates, by qualified name and greatest lag first.
     #[boxed]
     pub async fn groups_by_lag(&self, count_max: usize) -> Vec<KafkaGroup> {
         let mut groups = Vec::new();
-        for term in self.groups.running() {
+        for term in self.coordinators.running() {
             groups.extend(
                 term.names("").unwrap_or_default().iter().filter_map(|name| self.progress_of(&term, name)),
             );
@@ -71,7 +94,7 @@ impl KafkaService {
 
     /// Returns how many generations and epochs this node's coordinators have begun.
     pub fn rebalances_total(&self) -> u64 {
-        self.groups.rebalances_total()
+        self.coordinators.rebalances_total()
     }
 
     /// Tells where queues end, by this node's replica of their shard.
@@ -83,20 +106,39 @@ impl KafkaService {
         context.until_deadline(async { Ok(self.ends_here(&request).unwrap_or_default()) }).await
     }
 
+    /// Returns a group with all topics in which it has a committed offset or an assignment.
+    /// `None` if there is no such group, or the term has ended.
+    pub(crate) fn progress_of(&self, term: &Term, name: &str) -> Option<GroupProgress> {
+        let (mut progress, members) = (GroupProgress::without_topics(term, name)?, term.members(name));
+        progress.topics = self.catalog.with_topics_of_group(name, |topics| {
+            let committed = progress.offsets.keys().filter_map(|queue| topics.topic_partition_of(*queue));
+            let mut counts: BTreeMap<&str, usize> = committed.map(|(topic, _)| (topic, 0)).collect();
+            for (topic, partitions) in members.iter().flat_map(|member| &member.assignment) {
+                *counts.entry(topic).or_default() += usize::from(!partitions.is_empty());
+            }
+            let read = counts.into_iter().map(|(topic, member_count)| {
+                let partitions = (0..).map_while(|number| Some(topics.partition(topic, number)?.id));
+                ReadTopic { partitions: partitions.collect(), member_count }
+            });
+            read.collect()
+        });
+        Some(progress)
+    }
+
     /// Describes groups with their lag in the queues that the caller may see.
-    pub(super) async fn with_lags(
+    pub(crate) async fn with_lags(
         &self,
         context: &RequestContext,
-        groups: &[Progress],
+        groups: &[GroupProgress],
         ask: EndOffsetSource,
     ) -> Vec<KafkaGroup> {
-        let queues = groups.iter().flat_map(Progress::queues).collect();
+        let queues = groups.iter().flat_map(GroupProgress::queues).collect();
         let ends = self.ends_of(&self.visible_queues(context, &queues), ask).await;
         groups.iter().map(|group| group.describe(&ends, self.handles.node)).collect()
     }
 
     /// Returns those of the queues that exist and that the caller may see, with their shards.
-    pub(super) fn visible_queues(
+    pub(crate) fn visible_queues(
         &self,
         context: &RequestContext,
         queues: &BTreeSet<QueueId>,
@@ -112,7 +154,7 @@ impl KafkaService {
     }
 
     /// Asks once for each shard, and leaves out the queues of those that do not answer.
-    pub(super) async fn ends_of(
+    pub(crate) async fn ends_of(
         &self,
         queues: &BTreeMap<QueueId, ShardId>,
         ask: EndOffsetSource,
@@ -132,7 +174,7 @@ impl KafkaService {
             for (queue, next) in next_offsets {
                 let first = first_offsets.get(&queue).copied();
                 let message_end = message_ends.get(&queue).copied().unwrap_or(next);
-                ends.insert(QueueId::new(queue), Bounds { first, message_end, next });
+                ends.insert(QueueId::new(queue), QueueEnds { first, message_end, next });
             }
         }
         ends
@@ -149,7 +191,7 @@ impl KafkaService {
         }
         let context = RequestContext::internal().with_timeout(Some(ENDS_WAIT_MAX));
         let local = |request| self.queue_ends(&context, request);
-        let router = self.groups.router();
+        let router = self.coordinators.router();
         router.on_shard(&context, ShardId::new(request.shard_id), request, local).await.ok().or(here)
     }
 
@@ -169,9 +211,9 @@ impl KafkaService {
     }
 }
 
-impl Progress {
+impl GroupProgress {
     /// `None` if there is no such group, or the term has ended.
-    pub(super) fn without_topics(term: &Term, name: &str) -> Option<Self> {
+    pub(crate) fn without_topics(term: &Term, name: &str) -> Option<Self> {
         let summary = term.with(|groups| Ok(groups.coordinator.summary(name))).ok()??;
         let offsets = term.stored(name, |stored| {
             // Clients commit a negative offset to say that there is none.
@@ -189,23 +231,23 @@ impl Progress {
     }
 
     /// Returns the partitions that it reads.
-    pub(super) fn queues(&self) -> impl Iterator<Item = QueueId> {
+    pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> {
         self.topics.iter().flat_map(|topic| &topic.partitions).copied()
     }
 
     /// Leaves out other partitions, and then the topics without any.
-    pub(super) fn retain_queues(&mut self, keep: impl Fn(&QueueId) -> bool) {
+    pub(crate) fn retain_queues(&mut self, keep: impl Fn(&QueueId) -> bool) {
         self.topics.iter_mut().for_each(|topic| topic.partitions.retain(&keep));
         self.topics.retain(|topic| !topic.partitions.is_empty());
     }
 
     /// Without a commit, all that the partition has is unread.
-    pub(super) fn lag_in(&self, queue: QueueId, ends: &EndOffsets) -> Option<u64> {
-        let Bounds { first, message_end: end, .. } = *ends.get(&queue)?;
+    pub(crate) fn lag_in(&self, queue: QueueId, ends: &EndOffsets) -> Option<u64> {
+        let QueueEnds { first, message_end: end, .. } = *ends.get(&queue)?;
         Some(end.saturating_sub(self.offsets.get(&queue).map(|(offset, _)| *offset).or(first)?))
     }
 
-    pub(super) fn describe(&self, ends: &EndOffsets, coordinator: NodeId) -> KafkaGroup {
+    pub(crate) fn describe(&self, ends: &EndOffsets, coordinator: NodeId) -> KafkaGroup {
         KafkaGroup {
             name: self.name.clone(),
             state: self.summary.state.to_owned(),

@@ -34,12 +34,12 @@ const MATCHING_MAX: Duration = Duration::from_secs(5);
 const COUNTED_FOR_SLICE_MAX: Duration = Duration::from_millis(200);
 
 /// The names that match, or why the expression is refused.
-pub(super) type MatchResult = Result<Vec<String>, String>;
+pub(crate) type MatchResult = Result<Vec<String>, String>;
 
 type Predicate = Box<dyn Fn(&str) -> bool + Send>;
 
 /// Matches the expressions of all groups that a node coordinates.
-pub(super) struct Matcher {
+pub(crate) struct Matcher {
     clock: Clock,
     first_slices: Arc<AsyncMutex<()>>,
     further_slices: Arc<AsyncMutex<()>>,
@@ -65,7 +65,7 @@ impl Matcher {
     }
 
     /// Waits until no other member of a group is matching. Most members then find that the work is done.
-    pub(super) async fn lock_group(&self, group: &str) -> OwnedMutexGuard<()> {
+    pub(crate) async fn lock_group(&self, group: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.group_locks.lock().unwrap_or_else(PoisonError::into_inner);
             locks.retain(|_, lock| lock.strong_count() > 0);
@@ -77,7 +77,7 @@ impl Matcher {
     }
 
     /// Returns those of the names that an expression matches as a whole. Fails only when the node stops.
-    pub(super) async fn matching(
+    pub(crate) async fn matching(
         &self,
         regex_query: RegexToMatch,
         names: Vec<String>,
@@ -164,7 +164,7 @@ mod tests {
 
     use super::*;
 
-    async fn matching(matcher: &Matcher, regex: &str, is_in_use: bool) -> MatchResult {
+    pub(crate) async fn matching(matcher: &Matcher, regex: &str, is_in_use: bool) -> MatchResult {
         let mut regex_query = RegexToMatch::default();
         (regex_query.regex, regex_query.is_in_use) = (regex.to_owned(), is_in_use);
         let names = ["orders", "orders.dead", "mail"].map(str::to_owned).into();

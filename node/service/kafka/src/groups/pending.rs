@@ -23,7 +23,7 @@ type ChangeResult = Result<(), ResponseError>;
 
 /// A queue of changes. Each is proposed, and then settled, in order.
 #[derive(Default)]
-pub(super) struct PendingChanges {
+pub(crate) struct PendingChanges {
     changes: VecDeque<Change>,
     /// The number of the first one.
     first: u64,
@@ -35,7 +35,7 @@ pub(super) struct PendingChanges {
 }
 
 /// Tells whether a change was replicated.
-pub(super) struct Receipt(watch::Receiver<Option<ChangeResult>>);
+pub(crate) struct Receipt(watch::Receiver<Option<ChangeResult>>);
 
 /// A change whose outcome is known.
 pub(super) struct SettledChange {
@@ -65,16 +65,16 @@ struct GroupChanges {
 
 impl PendingChanges {
     /// Refuses while too much waits. Clients then ask the same node again.
-    pub(super) const fn admit(&self) -> ChangeResult {
+    pub(crate) const fn admit(&self) -> ChangeResult {
         if self.bytes < PENDING_BYTES_MAX { Ok(()) } else { Err(ResponseError::CoordinatorLoadInProgress) }
     }
 
-    pub(super) fn push(&mut self, group: &str, content: Coordination) -> Receipt {
+    pub(crate) fn push(&mut self, group: &str, content: Coordination) -> Receipt {
         self.push_in(None, group, content)
     }
 
     /// Adds a change, which belongs to a transaction if there is a ticket.
-    pub(super) fn push_in(&mut self, ticket: Option<Ticket>, group: &str, content: Coordination) -> Receipt {
+    pub(crate) fn push_in(&mut self, ticket: Option<Ticket>, group: &str, content: Coordination) -> Receipt {
         let (bytes, is_store) = (size_of_change(&content), matches!(content, Coordination::Store { .. }));
         self.bytes += bytes;
         if let Some(index) = self.last_state(group).filter(|_| is_store)
@@ -155,13 +155,13 @@ impl PendingChanges {
 
 impl Receipt {
     /// Waits for the outcome. If the term ends first, the change may have been made or not.
-    pub(super) async fn replicated(mut self) -> ChangeResult {
+    pub(crate) async fn replicated(mut self) -> ChangeResult {
         let verdict = self.0.wait_for(Option::is_some).await.ok().and_then(|verdict| *verdict);
         verdict.unwrap_or(Err(ResponseError::NotCoordinator))
     }
 }
 
-pub(super) fn size_of_offset(offset: &CommittedOffset) -> usize {
+pub(crate) fn size_of_offset(offset: &CommittedOffset) -> usize {
     OFFSET_BYTES + offset.metadata.as_ref().map_or(0, String::len)
 }
 

@@ -1,9 +1,49 @@
-//! The topics of a share group, in whose partitions it has native groups.
+//! Keeps the topics of a share group, in whose partitions it has native groups.
+
+mod access;
+mod offsets;
+
+use std::sync::Arc;
 
 use skein_coordinator::Coordinator;
 use skein_kafka::ResponseError;
+use skein_node_service_admin::{GroupAdmin, QueueAdmin};
+use skein_node_service_base::{NodeHandles, guard::Guard, partition::Expansion, router::Router};
 
-use super::term::Term;
+pub use self::offsets::{ShareOffset, ShareTopic};
+use super::{coordinators::Coordinators, term::Term};
+use crate::{authorizer::Authorizer, catalog::TopicCatalog, shared::SharedParts};
+
+/// Maps share groups to native groups: who may use those, and where they are in their partitions.
+pub struct ShareGroups {
+    handles: Arc<NodeHandles>,
+    router: Router,
+    guard: Arc<Guard>,
+    queues: QueueAdmin,
+    expansion: Expansion,
+    catalog: Arc<TopicCatalog>,
+    authorizer: Arc<Authorizer>,
+    coordinators: Arc<Coordinators>,
+}
+
+impl ShareGroups {
+    pub(crate) fn new(shared: &SharedParts, coordinators: &Arc<Coordinators>) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            router: shared.router.clone(),
+            guard: Arc::clone(&shared.guard),
+            queues: shared.queues.clone(),
+            expansion: shared.expansion.clone(),
+            catalog: Arc::clone(&shared.catalog),
+            authorizer: Arc::clone(&shared.authorizer),
+            coordinators: Arc::clone(coordinators),
+        }
+    }
+
+    fn native_groups(&self) -> GroupAdmin {
+        GroupAdmin::new(&self.handles, &self.router, &self.expansion)
+    }
+}
 
 /// Returns the topics that a share group has been assigned, or has been given offsets in.
 pub(super) fn topics(term: &Term, group: &str) -> Result<Vec<String>, ResponseError> {

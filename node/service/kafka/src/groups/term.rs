@@ -10,7 +10,7 @@ use std::{
 
 use futures::{StreamExt as _, stream::FuturesOrdered};
 use prometheus_client::metrics::counter::Counter;
-use skein_coordinator::{Coordinator, Effect, Response, Settings, Ticket};
+use skein_coordinator::{Coordinator, Effect, MemberSummary, Response, Settings, Ticket};
 use skein_kafka::{ResponseError, messages::ListGroupsRequest};
 use skein_node_core::broker::{self, Command, CoordinatedGroup, Coordination, Outcome, TransactionOutcome};
 use skein_node_env::clock::millis;
@@ -27,21 +27,21 @@ use super::{
 };
 
 /// A reply, and the store that must be replicated before it is sent.
-pub(super) type DeferredReply = (Response, Option<Receipt>);
+pub(crate) type DeferredReply = (Response, Option<Receipt>);
 
 /// The coordinator of a shard that this node leads.
-pub(super) struct Term {
+pub(crate) struct Term {
     pub raft: Arc<RaftGroup>,
     handles: Arc<NodeHandles>,
     number: u64,
     /// `None` once the term has ended.
-    groups: Mutex<Option<Groups>>,
+    groups: Mutex<Option<ShardGroups>>,
     /// Wakes the task, for a change to propose or an earlier deadline.
     wake: Notify,
 }
 
 /// The groups of a shard, ahead of its log by the pending changes.
-pub(super) struct Groups {
+pub(crate) struct ShardGroups {
     pub coordinator: Coordinator,
     pub pending: PendingChanges,
     /// The requests waiting for a reply. The coordinator keeps at most a few tickets for each member.
@@ -67,7 +67,7 @@ impl Term {
         let stored: Vec<_> = raft.replica().with_messages(|shard| {
             shard.coordinated_groups().map(|group| (group.name().to_owned(), group.state().clone())).collect()
         });
-        let mut groups = Groups {
+        let mut groups = ShardGroups {
             coordinator: Coordinator::new(Settings::default(), handles.connections.env().random().u64()),
             pending: PendingChanges::default(),
             tickets: BTreeMap::new(),
@@ -85,9 +85,9 @@ impl Term {
     }
 
     /// Reads or changes the groups, and carries out the decisions that the coordinator made meanwhile.
-    pub(super) fn with<T>(
+    pub(crate) fn with<T>(
         &self,
-        act: impl FnOnce(&mut Groups) -> Result<T, ResponseError>,
+        act: impl FnOnce(&mut ShardGroups) -> Result<T, ResponseError>,
     ) -> Result<T, ResponseError> {
         let mut locked = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         let groups = locked.as_mut().ok_or(ResponseError::NotCoordinator)?;
@@ -101,11 +101,26 @@ impl Term {
     }
 
     /// Returns the names of the groups that begin with a prefix, sorted.
-    pub(super) fn names(&self, prefix: &str) -> Result<BTreeSet<String>, ResponseError> {
+    pub(crate) fn names(&self, prefix: &str) -> Result<BTreeSet<String>, ResponseError> {
         let all = ListGroupsRequest::default();
         self.with(|groups| {
             Ok(groups.coordinator.list(prefix, &all).map(|(name, _)| name.to_owned()).collect())
         })
+    }
+
+    /// Returns the members of a group; none if the term has ended.
+    pub(crate) fn members(&self, group: &str) -> Vec<MemberSummary> {
+        self.with(|groups| Ok(groups.coordinator.members(group))).unwrap_or_default()
+    }
+
+    /// Deletes a group that has no members, and waits until that is replicated.
+    pub(crate) async fn delete_group(&self, group: &str) -> Result<(), ResponseError> {
+        let receipt = self.with(|groups| {
+            groups.pending.admit()?;
+            groups.coordinator.check_delete(group)?;
+            Ok(groups.delete(group))
+        })?;
+        receipt.replicated().await
     }
 
     /// Takes on the stored groups that it does not know. They have offsets and no members.
@@ -125,12 +140,12 @@ impl Term {
     }
 
     /// Reads a group's replicated state from the shard.
-    pub(super) fn stored<T>(&self, group: &str, read: impl FnOnce(&CoordinatedGroup) -> T) -> Option<T> {
+    pub(crate) fn stored<T>(&self, group: &str, read: impl FnOnce(&CoordinatedGroup) -> T) -> Option<T> {
         self.raft.replica().with_messages(|shard| shard.coordinated_group(group).map(read))
     }
 
     /// The time for the coordinator's timers.
-    pub(super) fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         millis(self.handles.clock.monotonic())
     }
 
@@ -186,9 +201,9 @@ impl Term {
     }
 }
 
-impl Groups {
+impl ShardGroups {
     /// Returns a ticket for a request, and where its reply arrives.
-    pub(super) fn ticket(&mut self) -> (Ticket, oneshot::Receiver<DeferredReply>) {
+    pub(crate) fn ticket(&mut self) -> (Ticket, oneshot::Receiver<DeferredReply>) {
         let (ticket, (reply, replied)) = (Ticket(self.next_ticket), oneshot::channel());
         self.next_ticket += 1;
         self.tickets.insert(ticket, reply);

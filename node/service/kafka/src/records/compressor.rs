@@ -14,10 +14,11 @@ const COMPRESSIONS_MAX: usize = 4;
 const INLINE_BYTES_MAX: usize = 8 << 10;
 
 /// Has its own slots: producers hold theirs while they wait for memory, which must not hold up consumers.
-pub(super) struct Compressor(Arc<Semaphore>);
+#[derive(Clone)]
+pub(crate) struct Compressor(Arc<Semaphore>);
 
 impl Compressor {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Arc::new(Semaphore::new(COMPRESSIONS_MAX)))
     }
 

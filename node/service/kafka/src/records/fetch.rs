@@ -1,6 +1,7 @@
 //! Serves a Fetch: one wait over many partitions, and then one read of their available records.
 
 mod cold;
+mod sessions;
 
 use std::{
     pin::{Pin, pin},
@@ -15,22 +16,28 @@ use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, future};
 use skein_node_core::broker::Queue;
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
-use skein_node_service_base::{Charge, RequestContext, errors, guard::Action, kafka_config::LISTED_REPLICAS};
+use skein_node_service_base::{
+    Charge, DeliveryBudget, NodeHandles, RequestContext, errors,
+    guard::{Action, Guard},
+    kafka_config::LISTED_REPLICAS,
+};
 use skein_node_shard::BodyError;
 use tokio::{
     sync::Notify,
     time::{self, Instant},
 };
 
-pub(super) use self::cold::ReadAhead;
+use self::sessions::FetchSessions;
+pub use self::sessions::{SessionChanges, SessionPartition};
+pub(super) use self::{cold::ReadAhead, sessions::FetchSession};
 use super::{
-    FetchFrom, Fetcher, Isolation, PartitionError, PartitionKey,
+    Compressor, FetchFrom, Fetcher, FollowerReads, Isolation, LocalPartitions, PartitionError, PartitionKey,
     followers::{CHECK_EVERY, Redirects},
-    partitions::{Bounds, LocalPartition, deposed},
-    plan::{Part, Plan, Share, fair_shares, parts_of, until_bytes},
+    partitions::{LocalPartition, PartitionBounds, deposed},
+    plan::{Allotment, FetchPlan, Part, fair_shares, parts_of, until_bytes},
     writer::RecordWriter,
 };
-use crate::KafkaService;
+use crate::{cluster::Leaders, shared::SharedParts};
 
 /// The most bytes of a response, besides a first batch that is larger. More would cost memory and gain no throughput.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
@@ -78,18 +85,18 @@ pub struct FetchedRecords {
 }
 
 /// A Fetch that has waited and chosen its blocks.
-pub(super) struct PlannedFetch<'a> {
+struct PlannedFetch<'a> {
     /// In the order of the request. Those with a cursor are still empty.
     results: Vec<Result<FetchedRecords, PartitionError>>,
-    cursors: Vec<Cursor<'a>>,
-    plan: Plan,
+    cursors: Vec<FetchCursor<'a>>,
+    plan: FetchPlan,
     may_read: bool,
     is_old_client: bool,
 }
 
 /// State shared by all Fetches on one node.
 #[derive(Default)]
-pub(super) struct FetchState {
+pub(crate) struct FetchState {
     served: AtomicU64,
     moves: Mutex<LeaderChangeTracker>,
 }
@@ -103,15 +110,15 @@ struct LeaderChangeTracker {
 }
 
 /// One partition of a Fetch.
-struct Cursor<'a> {
+struct FetchCursor<'a> {
     /// Its index in the request.
     request_index: usize,
     local: LocalPartition<'a>,
     from: FetchFrom,
     isolation: Isolation,
     /// As of the last round; `None` if its shard has closed the queue.
-    bounds: Option<Bounds>,
-    share: Share,
+    bounds: Option<PartitionBounds>,
+    allotment: Allotment,
     /// Its limit in a response that cannot take all that the partitions have.
     fair_bytes: usize,
     /// The follower that the client is redirected to.
@@ -119,7 +126,40 @@ struct Cursor<'a> {
     failure: Option<PartitionError>,
 }
 
-impl KafkaService {
+/// Serves Fetch, with or without a session.
+pub struct FetchService {
+    handles: Arc<NodeHandles>,
+    guard: Arc<Guard>,
+    deliveries: DeliveryBudget,
+    leaders: Arc<Leaders>,
+    partitions: Arc<LocalPartitions>,
+    followers: Arc<FollowerReads>,
+    fetches: Arc<FetchState>,
+    compressor: Compressor,
+    sessions: FetchSessions,
+}
+
+impl FetchService {
+    pub(crate) fn new(
+        shared: &SharedParts,
+        partitions: &Arc<LocalPartitions>,
+        followers: &Arc<FollowerReads>,
+        fetches: &Arc<FetchState>,
+        compressor: &Compressor,
+    ) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            guard: Arc::clone(&shared.guard),
+            deliveries: shared.deliveries.clone(),
+            leaders: Arc::clone(&shared.leaders),
+            partitions: Arc::clone(partitions),
+            followers: Arc::clone(followers),
+            fetches: Arc::clone(fetches),
+            compressor: compressor.clone(),
+            sessions: FetchSessions::new(),
+        }
+    }
+
     /// Reads from each key's partition, and waits for records until `hurried` resolves at the latest.
     pub async fn fetch(
         &self,
@@ -137,7 +177,7 @@ impl KafkaService {
     }
 
     /// Cancel-safe. Returns in the same poll in which it last looks at the partitions.
-    pub(super) async fn plan_fetch(
+    async fn plan_fetch(
         &self,
         context: &RequestContext,
         redirects: &mut Redirects,
@@ -145,17 +185,16 @@ impl KafkaService {
         limits: FetchLimits<'_>,
         hurried: impl Future<Output = ()> + Send,
     ) -> PlannedFetch<'_> {
-        let (state, access, mut changes) =
-            (&self.records.fetches, self.guard.access(), self.leader_changes());
+        let (state, access, mut changes) = (&self.fetches, self.guard.access(), self.leaders.changes());
         let mut wait = limits.wait.min(state.wait_max(*changes.current_and_update(), false));
-        let is_near = self.is_in_rack(self.handles.node, limits.rack);
-        let found = self.find_partitions(context, ("Fetch", Action::Consume), keys, is_near).await;
-        let found = self.open_found(found).await;
+        let is_near = self.followers.is_in_rack(self.handles.node, limits.rack);
+        let found = self.partitions.find_partitions(context, ("Fetch", Action::Consume), keys, is_near).await;
+        let found = self.partitions.open_found(found).await;
         let (mut results, mut cursors) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
         for (request_index, (found, &from)) in found.into_iter().zip(froms).enumerate() {
             results.push(found.map(|local| {
                 wait = wait.min(renew(&local));
-                cursors.push(Cursor::new(request_index, local, from, limits.isolation));
+                cursors.push(FetchCursor::new(request_index, local, from, limits.isolation));
                 FetchedRecords::default()
             }));
         }
@@ -180,7 +219,7 @@ impl KafkaService {
                 }
             }
         });
-        let mut plan = Plan::new(self.response_bytes_max(limits.bytes_max));
+        let mut plan = FetchPlan::new(response_bytes_max(&self.deliveries, limits.bytes_max));
         self.await_records(&mut cursors, &mut plan, if is_urgent { 0 } else { limits.bytes_min }, ended)
             .await;
         // The caller may have lost its rights meanwhile. It asks again at once.
@@ -188,11 +227,7 @@ impl KafkaService {
         PlannedFetch { results, cursors, plan, may_read, is_old_client: limits.is_old_client }
     }
 
-    pub(super) fn response_bytes_max(&self, requested: usize) -> usize {
-        requested.min(RESPONSE_BYTES_MAX).min(self.deliveries.bytes_max() / BUDGET_PARTS)
-    }
-
-    pub(super) async fn read_planned(
+    async fn read_planned(
         &self,
         context: &RequestContext,
         planned: PlannedFetch<'_>,
@@ -207,16 +242,16 @@ impl KafkaService {
         let mut bytes = 0;
         for cursor in &mut cursors {
             let mut compression = None;
-            if reservation.is_some() && cursor.failure.is_none() && cursor.share != Share::Nothing {
+            if reservation.is_some() && cursor.failure.is_none() && cursor.allotment != Allotment::Nothing {
                 let bytes_left = plan.bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
                 let mut writer = RecordWriter::new(&mut out, bytes_left, bytes == 0);
                 cursor.failure =
                     cursor.write(&plan.parts, &mut blocks, &mut writer, is_old_client).await.err();
                 compression = writer.compression;
             }
-            let Bounds { start, stable, end } = cursor.bounds.unwrap_or_default();
+            let PartitionBounds { start, stable, end } = cursor.bounds.unwrap_or_default();
             bytes += out.len();
-            let batches = self.records.compressor.compress(out.split(), compression).await;
+            let batches = self.compressor.compress(out.split(), compression).await;
             // Return the batches read before a damaged block. The next Fetch begins with that block.
             let failure = cursor.failure.take().filter(|_| batches.is_empty());
             results[cursor.request_index] = match failure {
@@ -229,11 +264,13 @@ impl KafkaService {
     }
 
     /// Names a follower in the client's rack for the partitions that have one. Returns whether any has.
-    fn redirect(&self, cursors: &mut [Cursor<'_>], rack: &str, redirects: &mut Redirects) -> bool {
-        for of_shard in cursors.chunk_by_mut(Cursor::shares_shard) {
+    fn redirect(&self, cursors: &mut [FetchCursor<'_>], rack: &str, redirects: &mut Redirects) -> bool {
+        for of_shard in cursors.chunk_by_mut(FetchCursor::shares_shard) {
             let group = of_shard[0].local.server.group();
-            let follower =
-                self.follower_in(rack, group).filter(|_| redirects.allows(group.shard(), Instant::now()));
+            let follower = self
+                .followers
+                .follower_in(rack, group)
+                .filter(|_| redirects.allows(group.shard(), Instant::now()));
             of_shard
                 .iter_mut()
                 .filter(|cursor| !cursor.expires())
@@ -245,31 +282,36 @@ impl KafkaService {
     }
 
     /// Refuses the partitions that this node follows and may not serve.
-    async fn check_followed(&self, cursors: &mut [Cursor<'_>]) {
+    async fn check_followed(&self, cursors: &mut [FetchCursor<'_>]) {
         let mut checks = Vec::new();
-        for of_shard in cursors.chunk_by_mut(Cursor::shares_shard).filter(|all| all[0].local.is_follower) {
+        for of_shard in cursors.chunk_by_mut(FetchCursor::shares_shard).filter(|all| all[0].local.is_follower)
+        {
             checks.push(async move {
-                let may_serve = self.may_serve(of_shard[0].local.server.group()).await;
-                of_shard.iter_mut().filter(|cursor| !may_serve || cursor.expires()).for_each(Cursor::refuse);
+                let may_serve = self.followers.may_serve(of_shard[0].local.server.group()).await;
+                of_shard
+                    .iter_mut()
+                    .filter(|cursor| !may_serve || cursor.expires())
+                    .for_each(FetchCursor::refuse);
             });
         }
         future::join_all(checks).await;
     }
 
     /// Brings each shard with an offset out of range up to date, or else refuses its partitions.
-    async fn confirm_out_of_range(&self, cursors: &mut [Cursor<'_>]) {
+    async fn confirm_out_of_range(&self, cursors: &mut [FetchCursor<'_>]) {
         let mut checks = Vec::new();
-        for of_shard in
-            cursors.chunk_by_mut(Cursor::shares_shard).filter(|all| all.iter().any(Cursor::is_out_of_range))
+        for of_shard in cursors
+            .chunk_by_mut(FetchCursor::shares_shard)
+            .filter(|all| all.iter().any(FetchCursor::is_out_of_range))
         {
             checks.push(async move {
                 let LocalPartition { server, is_follower, .. } = of_shard[0].local;
                 let is_current = match is_follower {
-                    true => self.catch_up_follower(server.group()).await,
+                    true => self.followers.catch_up_follower(server.group()).await,
                     false => deposed(server).await.is_none(),
                 };
                 if !is_current {
-                    of_shard.iter_mut().for_each(Cursor::refuse);
+                    of_shard.iter_mut().for_each(FetchCursor::refuse);
                 }
             });
         }
@@ -279,8 +321,8 @@ impl KafkaService {
     /// Plans again whenever a partition has grown, until the plan is large enough, one fails, or the wait has `ended`.
     async fn await_records(
         &self,
-        cursors: &mut [Cursor<'_>],
-        plan: &mut Plan,
+        cursors: &mut [FetchCursor<'_>],
+        plan: &mut FetchPlan,
         bytes_min: usize,
         mut ended: Pin<&mut (dyn Future<Output = ()> + Send + '_)>,
     ) {
@@ -292,7 +334,7 @@ impl KafkaService {
             if plan.is_full && cursors.len() > 1 {
                 Self::plan_fairly(cursors, plan);
             }
-            if cursors.iter().any(Cursor::is_out_of_range) {
+            if cursors.iter().any(FetchCursor::is_out_of_range) {
                 if !is_confirmed {
                     // A client takes this error for lost records, so a leader that is behind must not give it.
                     Box::pin(self.confirm_out_of_range(cursors)).await;
@@ -310,7 +352,7 @@ impl KafkaService {
             let Some(appended) = &waiter else {
                 // Another round follows, for records appended since the last one.
                 let appended = Arc::new(Notify::new());
-                for of_shard in cursors.chunk_by(Cursor::shares_shard) {
+                for of_shard in cursors.chunk_by(FetchCursor::shares_shard) {
                     let queues = of_shard.iter().map(|cursor| cursor.local.queue.id);
                     watches.push(of_shard[0].local.server.group().replica().watch_appends(queues, &appended));
                 }
@@ -326,8 +368,8 @@ impl KafkaService {
     }
 
     /// Plans a full response again, with a share for each partition.
-    fn plan_fairly(cursors: &mut [Cursor<'_>], plan: &mut Plan) {
-        let lags: Vec<_> = cursors.iter().map(Cursor::lag).collect();
+    fn plan_fairly(cursors: &mut [FetchCursor<'_>], plan: &mut FetchPlan) {
+        let lags: Vec<_> = cursors.iter().map(FetchCursor::lag).collect();
         for (cursor, bytes) in cursors.iter_mut().zip(fair_shares(plan.bytes_max, &lags)) {
             cursor.fair_bytes = bytes;
         }
@@ -341,9 +383,9 @@ impl KafkaService {
     }
 
     /// Looks at all partitions, with one lock of each shard's state.
-    fn plan_round(cursors: &mut [Cursor<'_>], plan: &mut Plan) {
+    fn plan_round(cursors: &mut [FetchCursor<'_>], plan: &mut FetchPlan) {
         plan.clear();
-        for of_shard in cursors.chunk_by_mut(Cursor::shares_shard) {
+        for of_shard in cursors.chunk_by_mut(FetchCursor::shares_shard) {
             let group = of_shard[0].local.server.group();
             group.replica().with_messages(|shard| {
                 for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
@@ -365,9 +407,10 @@ impl KafkaService {
 
 impl PlannedFetch<'_> {
     /// Returns the partitions that need no look until their next append, each with its index in the request.
-    pub(super) fn idle(&self) -> impl Iterator<Item = (usize, &LocalPartition<'_>)> {
-        let is_idle = |cursor: &&Cursor<'_>| {
-            let is_at_end = |Bounds { stable, end, .. }| stable == end && cursor.offset() == Some(end);
+    fn idle(&self) -> impl Iterator<Item = (usize, &LocalPartition<'_>)> {
+        let is_idle = |cursor: &&FetchCursor<'_>| {
+            let is_at_end =
+                |PartitionBounds { stable, end, .. }| stable == end && cursor.offset() == Some(end);
             cursor.bounds.is_some_and(is_at_end)
                 && cursor.failure.is_none()
                 && cursor.redirect.is_none()
@@ -377,7 +420,7 @@ impl PlannedFetch<'_> {
     }
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> FetchCursor<'a> {
     const fn new(
         request_index: usize,
         local: LocalPartition<'a>,
@@ -390,7 +433,7 @@ impl<'a> Cursor<'a> {
             from,
             isolation,
             bounds: None,
-            share: Share::Nothing,
+            allotment: Allotment::Nothing,
             fair_bytes: usize::MAX,
             redirect: None,
             failure: None,
@@ -412,7 +455,7 @@ impl<'a> Cursor<'a> {
 
     /// Returns the offset to read from, if the partition has it.
     fn offset(&self) -> Option<u64> {
-        let Bounds { start, end, .. } = self.bounds.unwrap_or_default();
+        let PartitionBounds { start, end, .. } = self.bounds.unwrap_or_default();
         u64::try_from(self.from.offset).ok().filter(|offset| (start..=end).contains(offset))
     }
 
@@ -429,15 +472,15 @@ impl<'a> Cursor<'a> {
         self.failure.is_none() && self.offset().is_none()
     }
 
-    fn locate(&mut self, queue: Option<&Queue>, plan: &mut Plan) {
-        (self.bounds, self.share) = (queue.map(Bounds::of), Share::Nothing);
+    fn locate(&mut self, queue: Option<&Queue>, plan: &mut FetchPlan) {
+        (self.bounds, self.allotment) = (queue.map(PartitionBounds::of), Allotment::Nothing);
         let end = self.end();
         if let (Some(queue), Some(offset)) = (queue, self.offset())
             && offset < end
             && self.redirect.is_none()
         {
             let parts = until_bytes(parts_of(queue, offset..end, self.isolation), self.fair_bytes);
-            self.share = plan.add(parts, offset..end, self.from.bytes_max);
+            self.allotment = plan.add(parts, offset..end, self.from.bytes_max);
         }
     }
 
@@ -449,14 +492,14 @@ impl<'a> Cursor<'a> {
         is_old_client: bool,
     ) -> Result<(), PartitionError> {
         let (mut result, settings) = (Ok(()), &*self.local.queue.settings);
-        match &self.share {
-            Share::Nothing => {}
-            Share::Hole(hole) => {
+        match &self.allotment {
+            Allotment::Nothing => {}
+            Allotment::Hole(hole) => {
                 let has_transactions =
                     self.local.read(|queue| queue.hidden_batches().is_some())? == Some(true);
                 writer.cover(hole, is_old_client, has_transactions, settings);
             }
-            Share::Parts(range) => {
+            Allotment::Parts(range) => {
                 let mut reader = self.local.server.bodies().reader();
                 for (place, part) in parts[range.clone()].iter().enumerate() {
                     let slice = match part {
@@ -523,6 +566,11 @@ impl FetchState {
         let turn = self.served.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         (turn >> 40) as usize % count.max(1)
     }
+}
+
+/// Returns the most bytes of a response whose client asks for so many.
+pub(super) fn response_bytes_max(deliveries: &DeliveryBudget, requested: usize) -> usize {
+    requested.min(RESPONSE_BYTES_MAX).min(deliveries.bytes_max() / BUDGET_PARTS)
 }
 
 /// Counts a Fetch as a use of a queue that expires. Returns how long it may wait before the queue needs the next.

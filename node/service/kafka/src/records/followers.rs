@@ -5,17 +5,17 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_raft::RaftGroup;
-use skein_node_service_base::shards::LEADER_WAIT_MAX;
+use skein_node_service_base::{NodeHandles, router::Router, shards::LEADER_WAIT_MAX};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time::{self, Instant};
 
-use crate::{KafkaService, cluster::broker_id};
+use crate::{cluster::broker_id, shared::SharedParts};
 
 /// How often a serving follower catches up with a read index of its leader, and the longest that it holds a Fetch.
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -31,19 +31,34 @@ const AWAY_MIN: Duration = Duration::from_secs(120);
 
 /// When the last check of each followed shard began, and when the last successful one did.
 #[derive(Default)]
-pub(super) struct FollowerChecks(Mutex<BTreeMap<ShardId, (Instant, Instant)>>);
+struct FollowerChecks(Mutex<BTreeMap<ShardId, (Instant, Instant)>>);
 
 /// What the leader of each shard last did with one connection's Fetches.
 #[derive(Default)]
-pub(super) struct Redirects(BTreeMap<ShardId, Phase>);
+pub(super) struct Redirects(BTreeMap<ShardId, RedirectPhase>);
 
 #[derive(Clone, Copy)]
-enum Phase {
+enum RedirectPhase {
     Redirecting { since: Instant },
     Serving { until: Instant },
 }
 
-impl KafkaService {
+/// Tells which follower may serve a consumer, and whether this node may.
+pub(crate) struct FollowerReads {
+    handles: Arc<NodeHandles>,
+    router: Router,
+    checks: FollowerChecks,
+}
+
+impl FollowerReads {
+    pub(crate) fn new(shared: &SharedParts) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            router: shared.router.clone(),
+            checks: FollowerChecks::default(),
+        }
+    }
+
     pub(super) fn is_in_rack(&self, node: NodeId, rack: &str) -> bool {
         let catalog = self.handles.groups.catalog().replica();
         !rack.is_empty()
@@ -68,11 +83,11 @@ impl KafkaService {
         !self.router.health().is_sick(self.handles.node)
             && group.is_here()
             && !group.is_rebuilding()
-            && (self.records.followers.skips_check(group.shard()) || self.catch_up_follower(group).await)
+            && (self.checks.skips_check(group.shard()) || self.catch_up_follower(group).await)
     }
 
     pub(super) async fn catch_up_follower(&self, group: &RaftGroup) -> bool {
-        let (began_at, checks) = (Instant::now(), &self.records.followers);
+        let (began_at, checks) = (Instant::now(), &self.checks);
         let has_caught_up =
             time::timeout(LEADER_WAIT_MAX, group.catch_up(&*self.handles.transport)).await == Ok(true);
         if has_caught_up {
@@ -102,16 +117,16 @@ impl FollowerChecks {
 impl Redirects {
     /// Whether to redirect a Fetch for a shard that has a fit follower.
     pub(super) fn allows(&mut self, shard: ShardId, now: Instant) -> bool {
-        let phase = self.0.entry(shard).or_insert(Phase::Redirecting { since: now });
+        let phase = self.0.entry(shard).or_insert(RedirectPhase::Redirecting { since: now });
         *phase = match *phase {
-            Phase::Redirecting { since } if now < since + REDIRECT_FOR => *phase,
-            Phase::Redirecting { since } if now < since + AWAY_MIN => {
-                Phase::Serving { until: now + SERVE_FOR }
+            RedirectPhase::Redirecting { since } if now < since + REDIRECT_FOR => *phase,
+            RedirectPhase::Redirecting { since } if now < since + AWAY_MIN => {
+                RedirectPhase::Serving { until: now + SERVE_FOR }
             }
-            Phase::Serving { until } if now < until => *phase,
-            _ => Phase::Redirecting { since: now },
+            RedirectPhase::Serving { until } if now < until => *phase,
+            _ => RedirectPhase::Redirecting { since: now },
         };
-        matches!(phase, Phase::Redirecting { .. })
+        matches!(phase, RedirectPhase::Redirecting { .. })
     }
 }
 

@@ -1,24 +1,28 @@
 //! Tells the offsets of partitions, and deletes their oldest records. Each call asks a quorum first: a consumer that
 //! is told an old end reads records again.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures::future;
 use skein_node_core::broker::{Command, Outcome, QueueChange};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{FindOffsetRequest, FindOffsetResponse};
 use skein_node_service_base::{
-    Error, RequestContext, errors, guard::Action, resolver::QueueRef, shards::LocalShards,
+    Error, NodeHandles, RequestContext, errors,
+    guard::{Action, Guard},
+    resolver::QueueRef,
+    router::Router,
+    shards::LocalShards,
 };
 use skein_proto::{ids::Offset, names};
 use tokio::time::{self, Instant};
 
 use super::{
-    Isolation, PartitionError, PartitionKey,
+    Inflater, Isolation, LocalPartitions, PartitionError, PartitionKey,
     partitions::{LocalPartition, PartitionLookup, confirm_partitions, deposed_among, refuse_repeated},
-    search::Hit,
+    search::{Hit, TimeSearch},
 };
-use crate::{KafkaService, admin::TopicConfig, epochs::Placement};
+use crate::{admin::TopicConfig, epochs::Placement, shared::SharedParts};
 
 /// How long all searches of one request may take: less than clients wait for an answer.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(20);
@@ -47,7 +51,26 @@ pub struct ListedOffset {
     pub timestamp_ms: Option<i64>,
 }
 
-impl KafkaService {
+/// Serves the requests about the offsets of partitions.
+pub struct PartitionOffsets {
+    handles: Arc<NodeHandles>,
+    router: Router,
+    guard: Arc<Guard>,
+    partitions: Arc<LocalPartitions>,
+    search: TimeSearch,
+}
+
+impl PartitionOffsets {
+    pub(crate) fn new(shared: &SharedParts, partitions: &Arc<LocalPartitions>, inflater: &Inflater) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            router: shared.router.clone(),
+            guard: Arc::clone(&shared.guard),
+            partitions: Arc::clone(partitions),
+            search: TimeSearch::new(inflater),
+        }
+    }
+
     /// Answers a query for each key; `None` where no record matches.
     #[boxed]
     pub async fn list_offsets(
@@ -57,7 +80,8 @@ impl KafkaService {
         queries: Vec<OffsetQuery>,
         isolation: Isolation,
     ) -> Vec<Result<Option<ListedOffset>, PartitionError>> {
-        let mut found = self.open_partitions(context, ("ListOffsets", Action::Describe), keys).await;
+        let mut found =
+            self.partitions.open_partitions(context, ("ListOffsets", Action::Describe), keys).await;
         refuse_repeated(&mut found);
         confirm_partitions(&mut found).await;
         let (mut listed, deadline) = (Vec::with_capacity(found.len()), Instant::now() + SEARCH_TIME_MAX);
@@ -77,7 +101,8 @@ impl KafkaService {
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
     ) -> Vec<Result<(i32, u64), PartitionError>> {
-        let mut found = self.open_partitions(context, ("OffsetForLeaderEpoch", Action::Describe), keys).await;
+        let mut found =
+            self.partitions.open_partitions(context, ("OffsetForLeaderEpoch", Action::Describe), keys).await;
         confirm_partitions(&mut found).await;
         found
             .into_iter()
@@ -96,7 +121,8 @@ impl KafkaService {
         timeout: Duration,
     ) -> Vec<Result<u64, PartitionError>> {
         let deadline = Instant::now() + timeout;
-        let mut found = self.open_partitions(context, ("DeleteRecords", Action::Delete), keys).await;
+        let mut found =
+            self.partitions.open_partitions(context, ("DeleteRecords", Action::Delete), keys).await;
         refuse_repeated(&mut found);
         confirm_partitions(&mut found).await;
         let mut trims = Vec::with_capacity(found.len());
@@ -140,7 +166,7 @@ impl KafkaService {
         let local = LocalPartition { queue, placement, server, term, is_follower: false };
         let bounds = local.bounds()?;
         let found_offset = match timestamp_ms {
-            Some(timestamp_ms) => self.records.first_from(&local, timestamp_ms).await?.map(|hit| hit.offset),
+            Some(timestamp_ms) => self.search.first_from(&local, timestamp_ms).await?.map(|hit| hit.offset),
             None => None,
         };
         Ok(FindOffsetResponse { first_offset: bounds.start, next_offset: bounds.end, found_offset })
@@ -153,13 +179,13 @@ impl KafkaService {
         isolation: Isolation,
     ) -> Result<Option<ListedOffset>, PartitionError> {
         let local = found?;
-        let (records, bounds) = (&self.records, local.bounds()?);
+        let bounds = local.bounds()?;
         let end = bounds.end_for(isolation);
         let hit = match query {
             OffsetQuery::Start => return Ok(Some(ListedOffset { offset: bounds.start, timestamp_ms: None })),
             OffsetQuery::End => return Ok(Some(ListedOffset { offset: end, timestamp_ms: None })),
-            OffsetQuery::Time(timestamp_ms) => records.first_from(&local, timestamp_ms).await?,
-            OffsetQuery::GreatestTime => records.greatest(&local).await?,
+            OffsetQuery::Time(timestamp_ms) => self.search.first_from(&local, timestamp_ms).await?,
+            OffsetQuery::GreatestTime => self.search.greatest(&local).await?,
             OffsetQuery::Unknown => return Err(PartitionError::UnknownQuery),
         };
         let hit = hit.filter(|hit| isolation == Isolation::Uncommitted || hit.offset < end);

@@ -1,13 +1,13 @@
 //! Finds the partitions that a request names, and makes sure that the caller may use them and this node leads them.
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use futures::future;
 use skein_node_core::broker::Queue;
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_node_raft::Leadership;
 use skein_node_service_base::{
-    RequestContext, errors,
+    NodeHandles, RequestContext, errors,
     guard::Action,
     resolver::QueueRef,
     shards::{LEADER_WAIT_MAX, LocalShards},
@@ -21,8 +21,10 @@ use tokio::time::{self, Instant};
 
 use super::PartitionError;
 use crate::{
-    KafkaService,
+    authorizer::Authorizer,
+    catalog::TopicCatalog,
     epochs::Placement,
+    shared::SharedParts,
     topics::{TopicKey, Topics, is_topic_name},
 };
 
@@ -59,7 +61,7 @@ pub enum Isolation {
 
 /// The offsets that a partition has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Bounds {
+pub(super) struct PartitionBounds {
     pub(super) start: u64,
     pub(super) stable: u64,
     pub(super) end: u64,
@@ -73,7 +75,7 @@ struct SharedWaits {
     leader_deadline: Option<Instant>,
 }
 
-impl Bounds {
+impl PartitionBounds {
     pub(super) fn of(queue: &Queue) -> Self {
         Self {
             start: queue.log_start_offset().get(),
@@ -101,12 +103,27 @@ impl LocalPartition<'_> {
     }
 
     /// Returns the offsets of a partition that was opened, as far as this node has applied the log.
-    pub(super) fn bounds(&self) -> Result<Bounds, PartitionError> {
-        self.read(Bounds::of)?.ok_or(PartitionError::UnknownPartition)
+    pub(super) fn bounds(&self) -> Result<PartitionBounds, PartitionError> {
+        self.read(PartitionBounds::of)?.ok_or(PartitionError::UnknownPartition)
     }
 }
 
-impl KafkaService {
+/// Finds the partitions that this node may serve.
+pub(crate) struct LocalPartitions {
+    handles: Arc<NodeHandles>,
+    catalog: Arc<TopicCatalog>,
+    authorizer: Arc<Authorizer>,
+}
+
+impl LocalPartitions {
+    pub(crate) fn new(shared: &SharedParts) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            catalog: Arc::clone(&shared.catalog),
+            authorizer: Arc::clone(&shared.authorizer),
+        }
+    }
+
     /// Returns the partitions in the order of their keys.
     pub(super) async fn find_partitions(
         &self,
@@ -128,7 +145,7 @@ impl KafkaService {
                     }
                     // The name may have passed to a new topic meanwhile.
                     if let TopicKey::Id(id) = first.topic
-                        && self.with_topics(context, |topics| topics.by_id(id)).is_none()
+                        && self.catalog.with_topics(context, |topics| topics.by_id(id)).is_none()
                     {
                         found
                             .iter_mut()
@@ -199,7 +216,7 @@ impl KafkaService {
         if !is_topic_name(&name) {
             return Err(PartitionError::UnknownPartition);
         }
-        self.allow(context, call, action, &name).await?;
+        self.authorizer.allow(context, call, action, &name).await?;
         match call {
             "Produce" => context.note_use(UseKind::PublishQueue, &name),
             "Fetch" | "ShareFetch" => context.note_use(UseKind::Consume, &name),
@@ -253,13 +270,13 @@ impl KafkaService {
         look_up: impl Fn(Topics<'_>) -> Option<T>,
     ) -> Result<Option<T>, PartitionError> {
         loop {
-            match (self.with_topics(context, &look_up), waits.has_caught_up) {
+            match (self.catalog.with_topics(context, &look_up), waits.has_caught_up) {
                 (Some(found), _) => return Ok(Some(found)),
                 (None, Some(true)) => return Ok(None),
                 (None, Some(false)) => return Err(errors::no_leader(ShardId::CATALOG).into()),
                 (None, None) => {}
             }
-            waits.has_caught_up = Some(self.catch_up_topics().await);
+            waits.has_caught_up = Some(self.catalog.catch_up().await);
         }
     }
 

@@ -33,7 +33,7 @@ pub(super) enum Part {
 
 /// The parts of all partitions of a response.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct FetchPlan {
     pub(super) parts: Vec<Part>,
     /// Their size as they are stored.
     pub(super) bytes: usize,
@@ -46,7 +46,7 @@ pub(super) struct Plan {
 
 /// One partition's part of a response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) enum Share {
+pub(super) enum Allotment {
     #[default]
     Nothing,
     /// These of the plan's parts.
@@ -55,7 +55,7 @@ pub(super) enum Share {
     Hole(Range<u64>),
 }
 
-impl Plan {
+impl FetchPlan {
     pub(super) const fn new(bytes_max: usize) -> Self {
         Self { parts: Vec::new(), bytes: 0, is_full: false, unused_bytes: 0, bytes_max }
     }
@@ -78,10 +78,10 @@ impl Plan {
         parts: impl Iterator<Item = Part>,
         requested: Range<u64>,
         bytes_max: usize,
-    ) -> Share {
+    ) -> Allotment {
         // Finding a block may mean reading its page from disk, with the shard's state locked.
         if self.is_full {
-            return Share::Nothing;
+            return Allotment::Nothing;
         }
         let (first, before_bytes) = (self.parts.len(), self.bytes);
         let mut is_hole = true;
@@ -101,9 +101,9 @@ impl Plan {
         if is_hole && !requested.is_empty() && (self.bytes == 0 || self.bytes + COVER_BYTES <= self.bytes_max)
         {
             self.bytes += COVER_BYTES;
-            return Share::Hole(requested);
+            return Allotment::Hole(requested);
         }
-        if self.parts.len() == first { Share::Nothing } else { Share::Parts(first..self.parts.len()) }
+        if self.parts.len() == first { Allotment::Nothing } else { Allotment::Parts(first..self.parts.len()) }
     }
 }
 

@@ -1,17 +1,25 @@
 //! Admits and proposes the batches of a Produce request, in their order, and waits for their outcomes.
 
+mod producers;
+mod resumption;
+mod tickets;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use skein_kafka::records::RECORDS_MAX;
 use skein_node_core::broker::{Command, Outcome, Queue, QueueChange, Ticket};
-use skein_node_env::{tasks::boxed, telemetry::TRACES};
+use skein_node_env::{tasks::boxed, telemetry::TRACES, watches::ReadWatch as _};
 use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
 use skein_node_service_base::{
-    RequestContext, errors,
-    guard::Action,
+    NodeHandles, RequestContext,
+    disk_watermark::DiskWatermark,
+    errors,
+    guard::{Action, Guard},
+    partition::Expansion,
     quota::Quotas,
     shards::{LEADER_WAIT_MAX, LocalShards},
+    transactions::Transactions,
 };
 use skein_proto::features::FeatureLevel;
 use tokio::{
@@ -19,14 +27,17 @@ use tokio::{
     time::{self, Instant},
 };
 
+pub use self::tickets::ProduceTransaction;
+use self::{
+    resumption::{Resumptions, SequencedBatch},
+    tickets::staging_error,
+};
 use super::{
-    PartitionError, PartitionKey,
+    FollowerReads, Inflater, LocalPartitions, PartitionError, PartitionKey,
     intake::BatchRules,
     partitions::{LocalPartition, refuse_repeated},
-    resumption::SequencedBatch,
-    tickets::{ProduceTransaction, staging_error},
 };
-use crate::{KafkaService, epochs::Placement};
+use crate::{epochs::Placement, shared::SharedParts, transactions::TransactionCoordinator};
 
 /// The longest throttle time that is reported. Clients pause for it once more, and a quota saves up only this much.
 const THROTTLE_REPORTED_MAX: Duration = Duration::from_secs(1);
@@ -41,7 +52,7 @@ const COUNT_POSITION: usize = 57;
 pub struct ProposedBatches {
     /// How long a quota has delayed them.
     pub throttle: Duration,
-    batches: Vec<Result<InFlight, PartitionError>>,
+    batches: Vec<Result<InFlightBatch, PartitionError>>,
     deadline: Instant,
 }
 
@@ -56,7 +67,7 @@ pub struct StoredBatch {
     pub append_time_ms: Option<i64>,
 }
 
-struct InFlight {
+struct InFlightBatch {
     outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>>,
     group: Arc<RaftGroup>,
     placement: Placement,
@@ -77,7 +88,44 @@ struct ProduceContext {
     ahead: Option<SequencedBatch>,
 }
 
-impl KafkaService {
+/// Serves Produce, and the requests about the producers of partitions.
+pub struct ProduceService {
+    handles: Arc<NodeHandles>,
+    guard: Arc<Guard>,
+    quotas: Arc<Quotas>,
+    homes: Transactions,
+    expansion: Expansion,
+    partitions: Arc<LocalPartitions>,
+    followers: Arc<FollowerReads>,
+    transactions: Arc<TransactionCoordinator>,
+    inflater: Inflater,
+    watermark: DiskWatermark,
+    resumptions: Resumptions,
+}
+
+impl ProduceService {
+    pub(crate) fn new(
+        shared: &SharedParts,
+        partitions: &Arc<LocalPartitions>,
+        followers: &Arc<FollowerReads>,
+        transactions: &Arc<TransactionCoordinator>,
+        inflater: &Inflater,
+    ) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            guard: Arc::clone(&shared.guard),
+            quotas: Arc::clone(&shared.quotas),
+            homes: shared.homes.clone(),
+            expansion: shared.expansion.clone(),
+            partitions: Arc::clone(partitions),
+            followers: Arc::clone(followers),
+            transactions: Arc::clone(transactions),
+            inflater: inflater.clone(),
+            watermark: DiskWatermark::new(&shared.handles),
+            resumptions: Resumptions::default(),
+        }
+    }
+
     /// Proposes a batch for each key. Batches that are proposed after this returns are stored after these.
     #[boxed]
     pub async fn produce(
@@ -88,7 +136,8 @@ impl KafkaService {
         transaction: Option<ProduceTransaction<'_>>,
         timeout: Duration,
     ) -> ProposedBatches {
-        let mut found = self.find_partitions(context, ("Produce", Action::Publish), keys, false).await;
+        let mut found =
+            self.partitions.find_partitions(context, ("Produce", Action::Publish), keys, false).await;
         refuse_repeated(&mut found);
         let mut throttle = Duration::ZERO;
         if Quotas::limits_rate(context, &self.guard.access()) {
@@ -113,11 +162,20 @@ impl KafkaService {
                 Err(error) => Err(error),
             };
             if let Some(refused) = sequenced.filter(|_| in_flight.is_err()) {
-                self.records.resumptions.note_refusal(key, refused);
+                self.resumptions.note_refusal(key, refused);
             }
             proposed.push(in_flight);
         }
         ProposedBatches { throttle, batches: proposed, deadline }
+    }
+
+    /// Call it whenever a shard's leader may have changed.
+    pub(crate) fn note_terms(&self) {
+        let next_queue = self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.next_queue());
+        for group in self.handles.groups.iter() {
+            let term = group.leadership().current().term;
+            self.resumptions.note_term(group.shard(), term, next_queue);
+        }
     }
 
     /// Waits until the caller's quotas allow the records, and returns the throttle time to report.
@@ -133,8 +191,8 @@ impl KafkaService {
         key: &PartitionKey<'_>,
         batch: Bytes,
         ticket: Option<Ticket>,
-    ) -> Result<InFlight, PartitionError> {
-        let (records, group) = (&self.records, local.server.group());
+    ) -> Result<InFlightBatch, PartitionError> {
+        let group = local.server.group();
         self.quotas.admit_bytes(&local.queue)?;
         let ProduceContext { mut intake, start, ahead } = match self.prepare_batch(&local, &batch, false)? {
             Some(prepared) => prepared,
@@ -143,7 +201,7 @@ impl KafkaService {
         intake.ticket = ticket;
         let append_time_ms = intake.append_time_ms;
         let (mut accepted, slot) = if intake.is_heavy(&batch) {
-            let (accepted, slot) = records.inflating(move || intake.accept(batch)).await;
+            let (accepted, slot) = self.inflater.run(move || intake.accept(batch)).await;
             (accepted?, Some(slot))
         } else {
             (intake.accept(batch)?, None)
@@ -151,7 +209,7 @@ impl KafkaService {
         let permit =
             self.handles.admission.admit(accepted.cost_bytes).await.map_err(errors::from_over_budget)?;
         drop(slot);
-        records.watermark.admit(group)?;
+        self.watermark.admit(group)?;
         let ahead = ahead.filter(|_| group.feature_level() >= FeatureLevel::SEVENTH);
         if let Some(ahead) = ahead {
             Box::pin(self.resume_producer(&local, key, ahead)).await?;
@@ -161,7 +219,16 @@ impl KafkaService {
         let trace = TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), bytes, parents);
         let outcome = group.propose_followed(accepted.into_command(queue.id), permit, trace).await;
         let (group, may_resume) = (Arc::clone(group), ahead.is_some());
-        Ok(InFlight { outcome, group, placement, term, queue: queue.name, start, append_time_ms, may_resume })
+        Ok(InFlightBatch {
+            outcome,
+            group,
+            placement,
+            term,
+            queue: queue.name,
+            start,
+            append_time_ms,
+            may_resume,
+        })
     }
 
     /// Lets a producer go on with this batch, unless that may have overtaken an earlier one. It is proposed in either
@@ -172,7 +239,7 @@ impl KafkaService {
         key: &PartitionKey<'_>,
         batch: SequencedBatch,
     ) -> Result<(), PartitionError> {
-        let (resumptions, queue) = (&self.records.resumptions, &local.queue);
+        let (resumptions, queue) = (&self.resumptions, &local.queue);
         if !resumptions.is_oldest(key, batch, (queue.shard, local.term), queue.id) {
             resumptions.note_refusal(key, batch);
             return Ok(());
@@ -211,7 +278,7 @@ impl KafkaService {
         batch: &[u8],
     ) -> Result<ProduceContext, PartitionError> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
-        while let Err(error) = self.records.expansion.ensure_open(&local.queue).await {
+        while let Err(error) = self.expansion.ensure_open(&local.queue).await {
             if !errors::is_partition_count_pending(&error) || Instant::now() >= deadline {
                 return Err(PartitionError::in_shard(local.placement, error));
             }
@@ -235,7 +302,7 @@ impl ProposedBatches {
     }
 }
 
-impl InFlight {
+impl InFlightBatch {
     async fn stored(self, deadline: Instant) -> Result<StoredBatch, PartitionError> {
         let Self { outcome, group, placement, term, queue, start, append_time_ms, may_resume } = self;
         let outcome = time::timeout_at(deadline, outcome).await.map_err(|_| errors::deadline_passed())?;

@@ -9,8 +9,12 @@ use skein_node_core::{
 use skein_node_service_base::{Error, ErrorKind, errors};
 use skein_node_shard::BodyError;
 use skein_proto::{ids::Offset, node::Reason};
+use tokio::sync::Semaphore;
 
-use super::{PartitionError, Records, partitions::LocalPartition, plan::slice_from};
+use super::{Inflater, PartitionError, partitions::LocalPartition, plan::slice_from};
+
+/// The most searches by time at once. Each holds a block and its read-ahead, and may read for long.
+const SEARCHES_MAX: usize = 8;
 
 /// The most blocks that are located at a time, with the shard's state locked.
 const BLOCKS_PER_TURN: usize = 256;
@@ -30,7 +34,17 @@ pub(super) enum SearchMode {
     Greatest,
 }
 
-impl Records {
+/// Runs a bounded number of searches at once.
+pub(super) struct TimeSearch {
+    turns: Semaphore,
+    inflater: Inflater,
+}
+
+impl TimeSearch {
+    pub(super) fn new(inflater: &Inflater) -> Self {
+        Self { turns: Semaphore::new(SEARCHES_MAX), inflater: inflater.clone() }
+    }
+
     /// Returns the first record with this timestamp or a later one.
     pub(super) async fn first_from(
         &self,
@@ -54,7 +68,7 @@ impl Records {
         mut least_ms: i64,
         goal: SearchMode,
     ) -> Result<Option<Hit>, PartitionError> {
-        let _turn = self.searches.acquire().await;
+        let _turn = self.turns.acquire().await;
         // Producers may be faster than the search.
         let end = local.read(Queue::next_offset)?.unwrap_or(Offset::ZERO);
         let (mut reader, mut best) = (local.server.bodies().reader(), None);
@@ -99,7 +113,7 @@ impl Records {
             is_compressed = records::is_compressed(&block);
         }
         let work = move || find_in(&slice, &block, least_ms, goal);
-        let found = if is_compressed { self.inflating(work).await.0 } else { work() };
+        let found = if is_compressed { self.inflater.run(work).await.0 } else { work() };
         found.map_err(|error| {
             Error::new(
                 ErrorKind::DataLoss,

@@ -5,19 +5,30 @@ mod consumer;
 mod read;
 mod sessions;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future;
 use skein_kafka::{ResponseError, Uuid};
 use skein_node_core::offsets::OffsetRange;
-use skein_node_service_base::{Charge, RequestContext, feature_levels, guard::Action};
+use skein_node_service_base::{
+    Charge, DeliveryBudget, NodeHandles, RequestContext, feature_levels,
+    guard::{Action, Guard},
+    partition::Expansion,
+};
 use skein_proto::{features::FeatureLevel, limits, node::Reason};
 
-use self::sessions::{CLOSING_EPOCH, OPENING_EPOCH, Session};
-pub(super) use self::sessions::{OwnedSession, ShareSessions};
-use super::{Fetcher, PartitionError, PartitionKey};
-use crate::{KafkaService, TopicKey, groups::GroupConfig};
+pub(super) use self::sessions::OwnedShareSession;
+use self::sessions::{CLOSING_EPOCH, OPENING_EPOCH, ShareSession, ShareSessionKey, ShareSessions};
+use super::{Compressor, FetchState, Fetcher, LocalPartitions, PartitionError, PartitionKey};
+use crate::{
+    authorizer::Authorizer,
+    catalog::TopicCatalog,
+    cluster::Leaders,
+    groups::{GroupConfig, ShareGroups},
+    shared::SharedParts,
+    topics::TopicKey,
+};
 
 /// A topic's id, and the index of a partition.
 pub type SharePartition = (Uuid, i32);
@@ -87,7 +98,46 @@ pub struct ShareOutcome {
     pub acquired: Vec<(OffsetRange, u32)>,
 }
 
-impl KafkaService {
+/// Serves the requests with which members of share groups acquire and settle records.
+pub struct ShareFetchService {
+    handles: Arc<NodeHandles>,
+    guard: Arc<Guard>,
+    deliveries: DeliveryBudget,
+    expansion: Expansion,
+    catalog: Arc<TopicCatalog>,
+    authorizer: Arc<Authorizer>,
+    leaders: Arc<Leaders>,
+    partitions: Arc<LocalPartitions>,
+    share_groups: Arc<ShareGroups>,
+    fetches: Arc<FetchState>,
+    compressor: Compressor,
+    sessions: ShareSessions,
+}
+
+impl ShareFetchService {
+    pub(crate) fn new(
+        shared: &SharedParts,
+        partitions: &Arc<LocalPartitions>,
+        share_groups: &Arc<ShareGroups>,
+        fetches: &Arc<FetchState>,
+        compressor: &Compressor,
+    ) -> Self {
+        Self {
+            handles: Arc::clone(&shared.handles),
+            guard: Arc::clone(&shared.guard),
+            deliveries: shared.deliveries.clone(),
+            expansion: shared.expansion.clone(),
+            catalog: Arc::clone(&shared.catalog),
+            authorizer: Arc::clone(&shared.authorizer),
+            leaders: Arc::clone(&shared.leaders),
+            partitions: Arc::clone(partitions),
+            share_groups: Arc::clone(share_groups),
+            fetches: Arc::clone(fetches),
+            compressor: compressor.clone(),
+            sessions: ShareSessions::new(),
+        }
+    }
+
     /// Settles records, and then acquires more. Waits for some until `hurried` resolves at the latest.
     pub async fn share_fetch(
         &self,
@@ -98,7 +148,7 @@ impl KafkaService {
         hurried: impl Future<Output = ()> + Send,
     ) -> Result<ShareResponse, ResponseError> {
         let key = self.allow_member(context, "ShareFetch", request).await?;
-        let (config, sessions) = (self.group_config(&key.0), &self.records.share_sessions);
+        let (config, sessions) = (GroupConfig::of(&self.guard, &key.0), &self.sessions);
         if request.epoch == OPENING_EPOCH {
             if request.acknowledging().next().is_some() {
                 return Err(ResponseError::InvalidRequest);
@@ -129,10 +179,11 @@ impl KafkaService {
         if request.epoch == OPENING_EPOCH {
             return Err(ResponseError::InvalidShareSessionEpoch);
         }
-        let session = self.records.share_sessions.find(&key).ok_or(ResponseError::ShareSessionNotFound)?;
+        let session = self.sessions.find(&key).ok_or(ResponseError::ShareSessionNotFound)?;
         let mut session = session.lock().await;
         session.advance(request.epoch)?;
-        let response = self.acknowledge(context, &mut session, request, &self.group_config(&key.0)).await;
+        let response =
+            self.acknowledge(context, &mut session, request, &GroupConfig::of(&self.guard, &key.0)).await;
         Ok(ShareResponse { lease_ms: session.lease_ms(), ..response })
     }
 
@@ -142,7 +193,7 @@ impl KafkaService {
         context: &RequestContext,
         call: &'static str,
         request: &ShareRequest<'_>,
-    ) -> Result<sessions::Key, ResponseError> {
+    ) -> Result<ShareSessionKey, ResponseError> {
         let level = feature_levels::require_level(&self.handles, FeatureLevel::TENTH, "a share group").await;
         level.map_err(|error| match error.reason() {
             Some(Reason::FeatureLevelTooLow) => ResponseError::UnsupportedVersion,
@@ -152,7 +203,7 @@ impl KafkaService {
         if !(1..=limits::NAME_BYTES_MAX).contains(&request.member.len()) {
             return Err(ResponseError::InvalidRequest);
         }
-        let group = self.allow_group(context, call, Action::Consume, request.group).await?;
+        let group = self.authorizer.allow_group(context, call, Action::Consume, request.group).await?;
         Ok((group, request.member.to_owned()))
     }
 
@@ -160,13 +211,15 @@ impl KafkaService {
     async fn acknowledge(
         &self,
         context: &RequestContext,
-        session: &mut Session,
+        session: &mut ShareSession,
         request: &ShareRequest<'_>,
         config: &GroupConfig,
     ) -> ShareResponse {
         let named: Vec<_> = request.acknowledging().collect();
-        let mut found =
-            self.find_partitions(context, ("ShareAcknowledge", Action::Consume), &keys(&named), false).await;
+        let mut found = self
+            .partitions
+            .find_partitions(context, ("ShareAcknowledge", Action::Consume), &keys(&named), false)
+            .await;
         self.allow_groups(context, ("ShareAcknowledge", request.group), session, &named, &mut found).await;
         let mut settling = Vec::new();
         for (partition, found) in named.iter().zip(found) {

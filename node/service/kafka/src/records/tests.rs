@@ -19,7 +19,7 @@ use super::{
     PartitionError, RecordFault,
     intake::BatchRules,
     partitions::check_epoch,
-    plan::{Part, Plan, Share, fair_shares, slice_from, until_bytes},
+    plan::{Allotment, FetchPlan, Part, fair_shares, slice_from, until_bytes},
     search::{SearchMode, find_in},
     writer::RecordWriter,
 };
@@ -146,39 +146,42 @@ fn append_time_replaces_the_timestamps_of_the_producer() {
 #[test]
 fn only_the_first_block_of_a_response_exceeds_its_limits() {
     let blocks = || (0..10).map(|number| part(number * 5, 5, 100));
-    let mut plan = Plan::new(450);
-    assert_eq!(plan.add(blocks(), 3..50, 10), Share::Parts(0..1));
-    assert_eq!(plan.add(blocks(), 0..50, 10), Share::Nothing);
-    assert_eq!((plan.add(blocks(), 0..50, 250), plan.is_full), (Share::Parts(1..3), false));
-    assert_eq!((plan.add(blocks(), 0..50, 1_000), plan.is_full, plan.bytes), (Share::Parts(3..4), true, 400));
-    assert_eq!(Plan::new(0).add(blocks(), 0..50, 0), Share::Parts(0..1));
+    let mut plan = FetchPlan::new(450);
+    assert_eq!(plan.add(blocks(), 3..50, 10), Allotment::Parts(0..1));
+    assert_eq!(plan.add(blocks(), 0..50, 10), Allotment::Nothing);
+    assert_eq!((plan.add(blocks(), 0..50, 250), plan.is_full), (Allotment::Parts(1..3), false));
+    assert_eq!(
+        (plan.add(blocks(), 0..50, 1_000), plan.is_full, plan.bytes),
+        (Allotment::Parts(3..4), true, 400)
+    );
+    assert_eq!(FetchPlan::new(0).add(blocks(), 0..50, 0), Allotment::Parts(0..1));
 }
 
 #[test]
 fn a_partition_with_more_than_its_limit_counts_with_that_limit() {
     let blocks = |count: u64| (0..count).map(|number| part(number * 5, 5, 100));
-    let mut plan = Plan::new(10_000);
-    assert_eq!(plan.add(blocks(3), 0..15, 250), Share::Parts(0..2));
+    let mut plan = FetchPlan::new(10_000);
+    assert_eq!(plan.add(blocks(3), 0..15, 250), Allotment::Parts(0..2));
     assert!(plan.reaches(250) && !plan.reaches(251));
     plan.clear();
-    assert_eq!(plan.add(blocks(2), 0..10, 250), Share::Parts(0..2));
+    assert_eq!(plan.add(blocks(2), 0..10, 250), Allotment::Parts(0..2));
     assert!(plan.reaches(200) && !plan.reaches(201));
 }
 
 #[test]
 fn a_full_response_looks_for_no_more_blocks() {
-    let mut plan = Plan::new(50);
-    assert_eq!(plan.add([part(0, 1, 100)].into_iter(), 0..1, 1_000), Share::Parts(0..1));
+    let mut plan = FetchPlan::new(50);
+    assert_eq!(plan.add([part(0, 1, 100)].into_iter(), 0..1, 1_000), Allotment::Parts(0..1));
     let unread = std::iter::from_fn(|| -> Option<Part> { panic!("a block was looked for") });
-    assert_eq!(plan.add(unread, 0..1, 1_000), Share::Nothing);
+    assert_eq!(plan.add(unread, 0..1, 1_000), Allotment::Nothing);
 }
 
 #[test]
 fn a_hole_is_covered_only_where_no_block_follows() {
-    let mut plan = Plan::new(1_000);
-    assert_eq!(plan.add([part(20, 1, 100)].into_iter(), 3..30, 1_000), Share::Parts(0..1));
-    assert_eq!(plan.add(std::iter::empty(), 21..30, 1_000), Share::Hole(21..30));
-    assert_eq!(plan.add(std::iter::empty(), 30..30, 1_000), Share::Nothing);
+    let mut plan = FetchPlan::new(1_000);
+    assert_eq!(plan.add([part(20, 1, 100)].into_iter(), 3..30, 1_000), Allotment::Parts(0..1));
+    assert_eq!(plan.add(std::iter::empty(), 21..30, 1_000), Allotment::Hole(21..30));
+    assert_eq!(plan.add(std::iter::empty(), 30..30, 1_000), Allotment::Nothing);
 }
 
 #[test]

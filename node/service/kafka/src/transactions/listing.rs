@@ -23,7 +23,7 @@ use skein_proto::{
 };
 use tokio::time;
 
-use crate::KafkaService;
+use super::TransactionCoordinator;
 
 /// The states that a filter may name. The last two never occur here.
 const STATES: [&str; 8] = [
@@ -37,7 +37,7 @@ const STATES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
-impl KafkaService {
+impl TransactionCoordinator {
     /// Describes a transactional id, with those of its topics that the caller may see.
     #[boxed]
     pub async fn describe_transaction(
@@ -75,7 +75,7 @@ impl KafkaService {
         request: ListTransactionsRequest,
     ) -> Result<ListTransactionsResponse, ResponseError> {
         let (mut found, now_ms) = (BTreeMap::new(), self.handles.clock.wall_ms());
-        for shard in self.groups.leader_shards() {
+        for shard in self.coordinators.leader_shards() {
             let listed =
                 self.read_home(shard, |home| filtered(home, &context.namespace, &request, now_ms)).await;
             // A shard that has just moved may be missing from its new leader's answer, so the client must ask again.
@@ -89,7 +89,7 @@ impl KafkaService {
             .cloned()
             .collect();
         if let Some(pattern) = request.transactional_id_pattern.filter(|pattern| !pattern.is_empty()) {
-            ids = self.names_matching(&pattern, ids).await?;
+            ids = self.coordinators.names_matching(&pattern, ids).await?;
         }
         let listed = ids.into_iter().map(|id| {
             let (producer_id, state) = found[&id];
@@ -113,7 +113,7 @@ impl KafkaService {
 
     fn topic_data(&self, context: &RequestContext, queues: &BTreeSet<QueueId>) -> Vec<TopicData> {
         let mut found = BTreeMap::<String, Vec<i32>>::new();
-        self.with_topics(context, |topics| {
+        self.catalog.with_topics(context, |topics| {
             for (topic, partition) in queues.iter().filter_map(|queue| topics.topic_partition_of(*queue)) {
                 found.entry(topic.to_owned()).or_default().push(partition.cast_signed());
             }

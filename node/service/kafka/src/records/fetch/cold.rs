@@ -11,10 +11,10 @@ use skein_proto::ids::{Offset, QueueId, ShardId};
 use tokio::{sync::oneshot, time};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Cursor;
+use super::FetchCursor;
 use crate::records::{
     Isolation,
-    plan::{Part, Plan, Share, parts_of, until_bytes},
+    plan::{Allotment, FetchPlan, Part, parts_of, until_bytes},
 };
 
 /// The most spilled pages that a Fetch waits for. A response seldom has room for more partitions.
@@ -47,14 +47,14 @@ struct Continuation {
 }
 
 /// Waits for the spilled pages that planning would otherwise read from disk with their shard's state locked.
-pub(super) async fn prefetch_pages(cursors: &[Cursor<'_>]) {
+pub(super) async fn prefetch_pages(cursors: &[FetchCursor<'_>]) {
     let mut pages_left = PREFETCHED_PAGES_MAX;
-    for of_shard in cursors.chunk_by(Cursor::shares_shard) {
+    for of_shard in cursors.chunk_by(FetchCursor::shares_shard) {
         let server = of_shard[0].local.server;
         let pages: Vec<_> = server.group().replica().with_messages(|shard| {
             let reading =
                 of_shard.iter().filter(|cursor| cursor.failure.is_none() && cursor.redirect.is_none());
-            let first_page = |cursor: &Cursor<'_>| {
+            let first_page = |cursor: &FetchCursor<'_>| {
                 let from = Offset::new(u64::try_from(cursor.from.offset).ok()?);
                 shard.queue(cursor.local.queue.id)?.spilled_at(from)
             };
@@ -69,11 +69,11 @@ impl ReadAhead {
     /// Returns the planned blocks that it could read from disk, by their places in the plan. Then reads ahead again.
     pub(super) async fn read(
         &mut self,
-        cursors: &[Cursor<'_>],
-        plan: &Plan,
+        cursors: &[FetchCursor<'_>],
+        plan: &FetchPlan,
         budget: &DeliveryBudget,
     ) -> Vec<Option<Bytes>> {
-        let mut by_shard: BTreeMap<ShardId, Vec<&Cursor<'_>>> = BTreeMap::new();
+        let mut by_shard: BTreeMap<ShardId, Vec<&FetchCursor<'_>>> = BTreeMap::new();
         for cursor in cursors.iter().filter(|cursor| !cursor.planned().is_empty()) {
             by_shard.entry(cursor.local.queue.shard).or_default().push(cursor);
         }
@@ -111,7 +111,7 @@ impl ReadAhead {
 
 impl ShardReadAhead {
     /// Begins to read the blocks after the planned ones, unless the shard is busy or memory is short.
-    fn start(cursors: &[&Cursor<'_>], plan: &Plan, budget: DeliveryBudget) -> Self {
+    fn start(cursors: &[&FetchCursor<'_>], plan: &FetchPlan, budget: DeliveryBudget) -> Self {
         let server = cursors[0].local.server;
         let (group, bodies) = (Arc::clone(server.group()), server.bodies().clone());
         let next: Vec<_> = cursors.iter().filter_map(|cursor| cursor.continuation(plan)).collect();
@@ -164,17 +164,17 @@ impl Continuation {
     }
 }
 
-impl Cursor<'_> {
+impl FetchCursor<'_> {
     /// Returns the places of its parts in the plan.
     fn planned(&self) -> Range<usize> {
-        match &self.share {
-            Share::Parts(places) if self.failure.is_none() => places.clone(),
+        match &self.allotment {
+            Allotment::Parts(places) if self.failure.is_none() => places.clone(),
             _ => 0..0,
         }
     }
 
     /// Expects the same limits as in this Fetch, and at most twice as many blocks.
-    fn continuation(&self, plan: &Plan) -> Option<Continuation> {
+    fn continuation(&self, plan: &FetchPlan) -> Option<Continuation> {
         let planned = &plan.parts[self.planned()];
         let last = planned.iter().rev().find_map(Part::slice)?;
         Some(Continuation {

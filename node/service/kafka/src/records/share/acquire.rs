@@ -9,26 +9,25 @@ use skein_node_service_base::RequestContext;
 use tokio::time;
 
 use super::{
-    ShareFetch, ShareResponse,
-    read::{Capacity, Source},
+    ShareFetch, ShareFetchService, ShareResponse,
+    read::{Capacity, ShareSource},
 };
-use crate::{KafkaService, records::PartitionError};
+use crate::records::{PartitionError, fetch::response_bytes_max};
 
 /// The most records of a response, as for the native Receive.
 const RECORDS_MAX: u32 = 10_000;
 
-impl KafkaService {
+impl ShareFetchService {
     /// Adds the records that are ready to a response, or else the first that come.
     pub(super) async fn acquire(
         &self,
         context: &RequestContext,
-        mut sources: Vec<Source<'_>>,
+        mut sources: Vec<ShareSource<'_>>,
         fetch: &ShareFetch,
         hurried: impl Future<Output = ()> + Send,
         response: &mut ShareResponse,
     ) {
-        let (state, access, mut changes) =
-            (&self.records.fetches, self.guard.access(), self.leader_changes());
+        let (state, access, mut changes) = (&self.fetches, self.guard.access(), self.leaders.changes());
         // The client can mend other errors by looking up leaders. After these, it would only ask again.
         let is_urgent = |error: &PartitionError| !matches!(error, PartitionError::Failed(_));
         let has_failed =
@@ -43,7 +42,7 @@ impl KafkaService {
             }
         });
         let (records, bytes_max) =
-            (fetch.records_max.min(RECORDS_MAX), self.response_bytes_max(fetch.bytes_max));
+            (fetch.records_max.min(RECORDS_MAX), response_bytes_max(&self.deliveries, fetch.bytes_max));
         loop {
             // Each partition is sometimes the first, so none starves behind others that fill the response.
             let first = state.first_of(sources.len());
@@ -61,7 +60,7 @@ impl KafkaService {
             for source in &mut sources {
                 if !source.items.is_empty() {
                     let outcome = response.partitions.entry(source.partition).or_default();
-                    has_unmatched |= source.read(&self.records, &mut capacity, outcome).await;
+                    has_unmatched |= source.read(&self.compressor, &mut capacity, outcome).await;
                 }
             }
             if capacity.used_bytes > 0 || !has_unmatched || has_ended || (&mut ended).now_or_never().is_some()
@@ -76,7 +75,7 @@ impl KafkaService {
 
 /// Offers the credit to one partition after the other, and waits if none takes any. Records that arrive in several
 /// partitions at once may exceed it. Returns whether the wait has `ended`.
-async fn lease(sources: &mut [Source<'_>], credit: Credit, ended: impl Future<Output = ()>) -> bool {
+async fn lease(sources: &mut [ShareSource<'_>], credit: Credit, ended: impl Future<Output = ()>) -> bool {
     let (mut left, mut started, mut has_ended) = (credit, 0, false);
     for source in &mut *sources {
         started += 1;
@@ -92,7 +91,7 @@ async fn lease(sources: &mut [Source<'_>], credit: Credit, ended: impl Future<Ou
     }
     if left == credit {
         let mut arrivals = FuturesUnordered::new();
-        for Source { consumer, items, .. } in &mut *sources {
+        for ShareSource { consumer, items, .. } in &mut *sources {
             arrivals.push(consumer.subscription.outbox().receive(items, 1));
         }
         tokio::select! {

@@ -20,10 +20,10 @@ use skein_node_shard::{
 use skein_proto::{ids::ShardId, names};
 
 use super::{
-    Acknowledgement, SharePartition, ShareRequest, ShareResponse, keys, read::Source, sessions::Session,
+    Acknowledgement, ShareFetchService, SharePartition, ShareRequest, ShareResponse, keys, read::ShareSource,
+    sessions::ShareSession,
 };
 use crate::{
-    KafkaService,
     epochs::Placement,
     groups::{GroupConfig, ShareStart},
     records::{
@@ -39,7 +39,7 @@ const UNACKED_DEFAULT: u32 = 2_000;
 const NO_CREDIT: Credit = Credit { messages: 0, bytes: 0 };
 
 /// A member in one partition. Dropping it releases its records.
-pub(super) struct Consumer {
+pub(super) struct ShareConsumer {
     pub(super) subscription: Subscription,
     pub(super) limits: PullLimits,
     /// Set after a record that had to go alone: the next probably has to as well.
@@ -49,20 +49,22 @@ pub(super) struct Consumer {
     has_ended: bool,
 }
 
-impl KafkaService {
+impl ShareFetchService {
     /// Returns the partitions of a session that may be fetched from, and notes the errors of the others.
     pub(super) async fn join_partitions<'a>(
         &'a self,
         context: &RequestContext,
-        session: &'a mut Session,
+        session: &'a mut ShareSession,
         request: &ShareRequest<'_>,
         config: &GroupConfig,
         response: &mut ShareResponse,
-    ) -> Vec<Source<'a>> {
+    ) -> Vec<ShareSource<'a>> {
         let wanted = session.partitions.iter().filter(|(_, slot)| !slot.is_forgotten);
         let partitions: Vec<_> = wanted.map(|(partition, _)| *partition).collect();
-        let mut found =
-            self.open_partitions(context, ("ShareFetch", Action::Consume), &keys(&partitions)).await;
+        let mut found = self
+            .partitions
+            .open_partitions(context, ("ShareFetch", Action::Consume), &keys(&partitions))
+            .await;
         self.allow_groups(context, ("ShareFetch", request.group), session, &partitions, &mut found).await;
         let wanted = session.partitions.values_mut().filter(|slot| !slot.is_forgotten);
         let consumers: Vec<_> = wanted.map(|slot| &mut slot.consumer).collect();
@@ -78,7 +80,7 @@ impl KafkaService {
                 }
                 Ok(consumer.as_mut().map(|consumer| {
                     consumer.limits = limits_of(config, &local.queue.settings);
-                    Source { partition, local, consumer, items: Vec::new() }
+                    ShareSource { partition, local, consumer, items: Vec::new() }
                 }))
             });
         }
@@ -97,7 +99,7 @@ impl KafkaService {
         &self,
         context: &RequestContext,
         (call, group): (&'static str, &str),
-        session: &mut Session,
+        session: &mut ShareSession,
         partitions: &[SharePartition],
         found: &mut [PartitionLookup<'_>],
     ) {
@@ -108,8 +110,11 @@ impl KafkaService {
                 slot.is_claimed && slot.consumer.as_ref().is_some_and(|known| known.is_in(local));
             let verdict = match verdicts.entry((partition.0, is_claimed)) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new
-                    .insert(self.allow_native_group(context, call, (&local.queue, group), is_claimed).await),
+                Entry::Vacant(new) => new.insert(
+                    self.share_groups
+                        .allow_native_group(context, call, (&local.queue, group), is_claimed)
+                        .await,
+                ),
             };
             match verdict {
                 Ok(is_claimed) => slot.is_claimed = *is_claimed,
@@ -131,16 +136,16 @@ impl KafkaService {
         context: &RequestContext,
         LocalPartition { queue, server, .. }: &LocalPartition<'_>,
         request: &ShareRequest<'_>,
-    ) -> Result<Option<Consumer>, Error> {
-        self.records.expansion.ensure_open(queue).await?;
+    ) -> Result<Option<ShareConsumer>, Error> {
+        self.expansion.ensure_open(queue).await?;
         let shards = LocalShards::new(&self.handles);
         let delivery = shards.delivery(queue.shard).await?;
         server.ensure_feature_level().await.map_err(errors::from_propose)?;
         // With a stale configuration, a new group could skip the backlog for good.
-        if shards.find_group(queue, request.group).is_err() && !self.catch_up_topics().await {
+        if shards.find_group(queue, request.group).is_err() && !self.catalog.catch_up().await {
             return Err(errors::no_leader(ShardId::CATALOG));
         }
-        let config = &self.group_config(&names::qualify(&context.namespace, request.group));
+        let config = &GroupConfig::of(&self.guard, &names::qualify(&context.namespace, request.group));
         let start = match (queue.settings.retention, config.start()) {
             // A work queue deletes what its only group skips.
             (Retention::UntilAcked, _) | (_, ShareStart::Earliest) => Position::First,
@@ -158,7 +163,7 @@ impl KafkaService {
                 outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
             };
         let is_ordered = queue.settings.order_by_key || queue.settings.single_active_consumer;
-        if is_ordered && self.records.expansion.is_behind_older(queue, request.group).await {
+        if is_ordered && self.expansion.is_behind_older(queue, request.group).await {
             return Ok(None);
         }
         let name = context.consumer_name(request.client_id);
@@ -166,7 +171,7 @@ impl KafkaService {
         let joined = delivery.subscribe_with(key, NO_CREDIT, mode, ConsumerOptions::default()).await;
         let subscription =
             joined.map_err(|error| errors::from_subscribe(error, &queue.name, request.group))?;
-        Ok(Some(Consumer {
+        Ok(Some(ShareConsumer {
             subscription,
             limits: limits_of(config, &queue.settings),
             delivery,
@@ -176,7 +181,7 @@ impl KafkaService {
     }
 }
 
-impl Consumer {
+impl ShareConsumer {
     /// Whether it still is a consumer of the partition, under its present leader.
     fn is_in(&self, local: &LocalPartition<'_>) -> bool {
         !self.has_ended && self.delivery.term() == local.term

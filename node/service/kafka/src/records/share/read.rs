@@ -14,17 +14,17 @@ use skein_node_service_base::{
 use skein_node_shard::{BodyError, BodyReader, OutboxItem, SettleKind};
 use skein_proto::ids::Offset;
 
-use super::{ShareOutcome, SharePartition, consumer::Consumer};
-use crate::records::{Records, partitions::LocalPartition, writer::RecordWriter};
+use super::{ShareOutcome, SharePartition, consumer::ShareConsumer};
+use crate::records::{Compressor, partitions::LocalPartition, writer::RecordWriter};
 
 /// The redelivery delay for records that no replica can read, as for other consumers.
 const UNREADABLE_AGAIN_AFTER_MS: u32 = 60_000;
 
 /// One partition of a ShareFetch.
-pub(super) struct Source<'a> {
+pub(super) struct ShareSource<'a> {
     pub(super) partition: SharePartition,
     pub(super) local: LocalPartition<'a>,
-    pub(super) consumer: &'a mut Consumer,
+    pub(super) consumer: &'a mut ShareConsumer,
     /// Leased, and not read yet.
     pub(super) items: Vec<OutboxItem>,
 }
@@ -37,7 +37,7 @@ pub(super) struct Capacity {
 }
 
 /// One pass over a partition's leased records, in the order of their offsets.
-struct Pass<'a> {
+struct ReadPass<'a> {
     local: &'a LocalPartition<'a>,
     reader: BodyReader,
     writer: RecordWriter<'a>,
@@ -53,7 +53,7 @@ struct Pass<'a> {
     settled: Vec<(OffsetRange, SettleKind)>,
 }
 
-impl Source<'_> {
+impl ShareSource<'_> {
     pub(super) fn take_waiting(&mut self) {
         while self.consumer.subscription.outbox().take_waiting(&mut self.items) {}
     }
@@ -61,7 +61,7 @@ impl Source<'_> {
     /// Empties `items`. Returns whether it has settled some records itself, so that others may be ready.
     pub(super) async fn read(
         &mut self,
-        records: &Records,
+        compressor: &Compressor,
         capacity: &mut Capacity,
         outcome: &mut ShareOutcome,
     ) -> bool {
@@ -73,7 +73,7 @@ impl Source<'_> {
         // As in Kafka, low limits are exempt: most deliveries would be alone.
         let lone_attempt = if last_attempt > 2 { last_attempt } else { u32::MAX };
         self.consumer.takes_one = items.first().is_some_and(|item| item.delivery.attempt >= lone_attempt);
-        let mut pass = Pass {
+        let mut pass = ReadPass {
             local: &self.local,
             reader: self.local.server.bodies().reader(),
             writer: RecordWriter::new(&mut out, bytes_left, capacity.used_bytes == 0),
@@ -89,7 +89,7 @@ impl Source<'_> {
         let result = pass.write_all(&items).await;
         pass.writer.finish();
         let compression = pass.writer.compression;
-        let Pass { records_left, acquired, settled, .. } = { pass };
+        let ReadPass { records_left, acquired, settled, .. } = { pass };
         (capacity.records, capacity.used_bytes) = (records_left, capacity.used_bytes + out.len());
         let mut unsent: OffsetSet = items.iter().map(range_of).collect();
         for (range, _) in &acquired {
@@ -97,7 +97,7 @@ impl Source<'_> {
         }
         let failure = result.err().filter(|_| acquired.is_empty());
         outcome.fetch_error = failure.map(|error| errors::from_body(&error).into());
-        (outcome.batches, outcome.acquired) = (records.compressor.compress(out, compression).await, acquired);
+        (outcome.batches, outcome.acquired) = (compressor.compress(out, compression).await, acquired);
         let has_settled = !settled.is_empty();
         if has_settled {
             // If that cannot be replicated, the next leader reads them again.
@@ -108,7 +108,7 @@ impl Source<'_> {
     }
 }
 
-impl Pass<'_> {
+impl ReadPass<'_> {
     async fn write_all(&mut self, items: &[OutboxItem]) -> Result<(), BodyError> {
         for item in items {
             // A short lease may have ended during the request, and have been granted again.

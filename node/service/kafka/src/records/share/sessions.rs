@@ -9,7 +9,7 @@ use skein_kafka::ResponseError;
 use skein_node_core::broker::Settings;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-use super::{SharePartition, consumer::Consumer};
+use super::{SharePartition, consumer::ShareConsumer};
 
 pub(super) const OPENING_EPOCH: i32 = 0;
 pub(super) const CLOSING_EPOCH: i32 = -1;
@@ -22,44 +22,44 @@ const PARTITIONS_MAX: usize = 1 << 17;
 const SESSION_PARTITIONS_MAX: usize = PARTITIONS_MAX / 16;
 
 /// A group's qualified name, and a member's id.
-pub(super) type Key = (String, String);
+pub(super) type ShareSessionKey = (String, String);
 
 /// The sessions of a node.
-pub(crate) struct ShareSessions {
+pub(super) struct ShareSessions {
     /// A member may acknowledge on another connection. Ended sessions stay listed until their place is needed.
-    by_member: sync::Mutex<BTreeMap<Key, Weak<Mutex<Session>>>>,
+    by_member: sync::Mutex<BTreeMap<ShareSessionKey, Weak<Mutex<ShareSession>>>>,
     partitions: Arc<Semaphore>,
 }
 
 /// The session of a connection.
-pub(crate) struct OwnedSession {
-    pub(super) key: Key,
-    pub(super) session: Arc<Mutex<Session>>,
+pub(crate) struct OwnedShareSession {
+    pub(super) key: ShareSessionKey,
+    pub(super) session: Arc<Mutex<ShareSession>>,
 }
 
-pub(super) struct Session {
+pub(super) struct ShareSession {
     /// `None` once it is closed.
     next_epoch: Option<i32>,
-    pub(super) partitions: BTreeMap<SharePartition, Slot>,
+    pub(super) partitions: BTreeMap<SharePartition, PartitionSlot>,
 }
 
 /// A partition of a session.
-pub(super) struct Slot {
+pub(super) struct PartitionSlot {
     /// Whether it stays only for the records that the member still holds.
     pub(super) is_forgotten: bool,
-    pub(super) consumer: Option<Consumer>,
+    pub(super) consumer: Option<ShareConsumer>,
     /// Whether the group that the consumer has joined is known to be the share group's.
     pub(super) is_claimed: bool,
     _permit: OwnedSemaphorePermit,
 }
 
 impl ShareSessions {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { by_member: sync::Mutex::default(), partitions: Arc::new(Semaphore::new(PARTITIONS_MAX)) }
     }
 
     /// Opens a session in place of the member's former one.
-    pub(super) fn open(&self, key: Key) -> Result<OwnedSession, ResponseError> {
+    pub(super) fn open(&self, key: ShareSessionKey) -> Result<OwnedShareSession, ResponseError> {
         let mut by_member = self.by_member.lock().unwrap_or_else(PoisonError::into_inner);
         // One that is in a request ends with its connection, and its leases expire.
         if let Some(former) = by_member.remove(&key).and_then(|former| former.upgrade())
@@ -73,20 +73,22 @@ impl ShareSessions {
         if by_member.len() >= SESSIONS_MAX {
             return Err(ResponseError::ShareSessionLimitReached);
         }
-        let session =
-            Arc::new(Mutex::new(Session { next_epoch: Some(OPENING_EPOCH), partitions: BTreeMap::new() }));
+        let session = Arc::new(Mutex::new(ShareSession {
+            next_epoch: Some(OPENING_EPOCH),
+            partitions: BTreeMap::new(),
+        }));
         by_member.insert(key.clone(), Arc::downgrade(&session));
-        Ok(OwnedSession { key, session })
+        Ok(OwnedShareSession { key, session })
     }
 
-    pub(super) fn find(&self, key: &Key) -> Option<Arc<Mutex<Session>>> {
+    pub(super) fn find(&self, key: &ShareSessionKey) -> Option<Arc<Mutex<ShareSession>>> {
         self.by_member.lock().unwrap_or_else(PoisonError::into_inner).get(key)?.upgrade()
     }
 
     /// Changes the partitions of a session, or closes it if they are too many.
     pub(super) fn update<'a>(
         &self,
-        session: &mut Session,
+        session: &mut ShareSession,
         added: impl Iterator<Item = &'a SharePartition>,
         forgotten: &[SharePartition],
     ) -> Result<(), ResponseError> {
@@ -100,7 +102,7 @@ impl ShareSessions {
                         session.close();
                         return Err(ResponseError::ShareSessionLimitReached);
                     };
-                    slot.insert(Slot {
+                    slot.insert(PartitionSlot {
                         is_forgotten: false,
                         consumer: None,
                         is_claimed: false,
@@ -116,7 +118,7 @@ impl ShareSessions {
     }
 }
 
-impl Session {
+impl ShareSession {
     /// Checks the epoch of a request, and expects the next.
     pub(super) fn advance(&mut self, epoch: i32) -> Result<(), ResponseError> {
         let expected = self.next_epoch.ok_or(ResponseError::ShareSessionNotFound)?;

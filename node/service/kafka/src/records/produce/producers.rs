@@ -13,13 +13,16 @@ use skein_node_service_base::{
 };
 use skein_proto::ids::{Offset, QueueId};
 
-use super::{
-    PartitionError, PartitionKey,
-    partitions::{LocalPartition, confirm_partitions, deposed, refuse_repeated},
+use super::ProduceService;
+use crate::{
+    authorizer::refusal,
+    records::{
+        PartitionError, PartitionKey,
+        partitions::{LocalPartition, confirm_partitions, deposed, refuse_repeated},
+    },
 };
-use crate::KafkaService;
 
-impl KafkaService {
+impl ProduceService {
     /// Returns the idempotent and transactional producers that each partition remembers.
     #[boxed]
     pub async fn describe_producers(
@@ -29,8 +32,11 @@ impl KafkaService {
     ) -> Vec<Result<Vec<ProducerState>, PartitionError>> {
         // Followers answer too: `kafka-transactions find-hanging` asks a broker about all its replicas.
         let mut found = self
+            .partitions
             .open_found(
-                self.find_partitions(context, ("DescribeProducers", Action::Consume), keys, true).await,
+                self.partitions
+                    .find_partitions(context, ("DescribeProducers", Action::Consume), keys, true)
+                    .await,
             )
             .await;
         refuse_repeated(&mut found);
@@ -39,7 +45,7 @@ impl KafkaService {
         for (shard, local) in shards {
             let group = local.server.group();
             let is_current = if local.is_follower {
-                group.is_here() && self.catch_up_follower(group).await
+                group.is_here() && self.followers.catch_up_follower(group).await
             } else {
                 deposed(local.server).await.is_none()
             };
@@ -67,7 +73,7 @@ impl KafkaService {
     ) -> Result<Vec<Result<(), PartitionError>>, ResponseError> {
         let (producer_id, epoch) = instance;
         let allowed = self.guard.require(context, "WriteTxnMarkers", Requirement::Role(Role::Admin)).await;
-        allowed.map_err(|error| crate::groups::refusal(&error, ResponseError::ClusterAuthorizationFailed))?;
+        allowed.map_err(|error| refusal(&error, ResponseError::ClusterAuthorizationFailed))?;
         let newest = |shard: &Shard, queue| {
             open_in(shard, queue).filter(|(_, producer, _)| producer.id.cast_signed() == producer_id).last()
         };
@@ -95,7 +101,7 @@ impl KafkaService {
         producer: ProducerEpoch,
     ) -> Result<(), PartitionError> {
         let abort = HomeCommand::Decide { serial: id.serial, ending: Ending::Abort };
-        let aborting = context.until_deadline(self.transactions.execute(context, id.home, abort));
+        let aborting = context.until_deadline(self.homes.execute(context, id.home, abort));
         let change = format!("producer: {}, epoch: {}", producer.id, producer.epoch);
         match self.guard.audited(context, "WriteTxnMarkers", change, aborting).await? {
             TransactionOutcome::Done => Ok(()),
@@ -110,7 +116,7 @@ impl KafkaService {
         keys: &[PartitionKey<'_>],
         read: impl Fn(&Shard, QueueId) -> T,
     ) -> Vec<Result<T, PartitionError>> {
-        let mut found = self.open_partitions(context, need, keys).await;
+        let mut found = self.partitions.open_partitions(context, need, keys).await;
         refuse_repeated(&mut found);
         confirm_partitions(&mut found).await;
         let read = |local: LocalPartition<'_>| {

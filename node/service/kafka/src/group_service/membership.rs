@@ -13,12 +13,12 @@ use skein_node_service_base::{
 };
 use skein_proto::features::FeatureLevel;
 
-use super::{matcher::MatchResult, term::Term};
-use crate::KafkaService;
+use super::GroupService;
+use crate::groups::{GroupConfig, MatchResult, Term};
 
 /// The topics of a caller's namespace.
 struct CallerTopics<'a> {
-    service: &'a KafkaService,
+    service: &'a GroupService,
     context: &'a RequestContext,
     /// The catalog's revision when the request came. Later lookups are at least as new.
     version: u64,
@@ -26,7 +26,7 @@ struct CallerTopics<'a> {
     matched: Option<(String, MatchResult)>,
 }
 
-impl KafkaService {
+impl GroupService {
     /// Serves a request about membership. Its answer tells of nothing that the next coordinator would not know.
     pub async fn coordinate(
         &self,
@@ -71,23 +71,23 @@ impl KafkaService {
     ) -> Result<Response, ResponseError> {
         let (call, group) = call_and_group(request);
         let call = if is_share { "ShareGroupHeartbeat" } else { call };
-        let (group, term) = self.enter_group(context, call, Action::Consume, group).await?;
+        let (group, term) = self.coordinators.enter(context, call, Action::Consume, group).await?;
         if let Request::ConsumerGroupHeartbeat(heartbeat) = request {
             let topics = heartbeat.subscribed_topic_names.as_deref().unwrap_or_default();
             for topic in topics {
-                self.allow_for_group(context, call, Action::Subscribe, topic).await?;
+                self.authorizer.allow_for_group(context, call, Action::Subscribe, topic).await?;
             }
             if is_share && heartbeat.member_epoch >= 0 {
                 let added = self.added_share_topics(context, &term, &group, heartbeat)?;
-                self.allow_share_subscription(context, &heartbeat.group_id, &added).await?;
+                self.share_groups.allow_share_subscription(context, &heartbeat.group_id, &added).await?;
             }
         }
         let host =
             context.remote_addr.map(|from| format!("/{}", from.ip().to_canonical())).unwrap_or_default();
         let revision = self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.revision());
         let mut topics = CallerTopics { service: self, context, version: revision, matched: None };
-        let mut options = self.group_config(&group).options(is_share);
-        options.may_mix_protocols = self.has_tenth_level();
+        let mut options = GroupConfig::of(&self.guard, &group).options(is_share);
+        options.may_mix_protocols = self.catalog.feature_level() >= FeatureLevel::TENTH;
         let mut group_lock = None;
         let replied = loop {
             let handled = term.with(|groups| {
@@ -110,7 +110,7 @@ impl KafkaService {
             match handled {
                 Ok(replied) => break replied,
                 Err(_) if group_lock.is_none() => {
-                    group_lock = Some(self.groups.matcher.lock_group(&group).await);
+                    group_lock = Some(self.coordinators.matcher().lock_group(&group).await);
                 }
                 Err(regex_query) => topics.find_matches(regex_query).await?,
             }
@@ -141,7 +141,7 @@ impl KafkaService {
         }
         let member = heartbeat.member_id.as_str();
         let mut added = term.with(|groups| Ok(groups.coordinator.awaited_share_topics(group, member)))?;
-        added.retain(|name| self.with_topics(context, |topics| topics.by_name(name)).is_some());
+        added.retain(|name| self.catalog.with_topics(context, |topics| topics.by_name(name)).is_some());
         Ok(added)
     }
 }
@@ -149,9 +149,9 @@ impl KafkaService {
 impl CallerTopics<'_> {
     async fn find_matches(&mut self, regex_query: RegexToMatch) -> Result<(), ResponseError> {
         let (service, context, regex) = (self.service, self.context, regex_query.regex.clone());
-        let all = service.with_topics(context, |topics| topics.all());
+        let all = service.catalog.with_topics(context, |topics| topics.all());
         let names = all.into_iter().map(|topic| topic.name).collect();
-        let mut matched = service.groups.matcher.matching(regex_query, names).await?;
+        let mut matched = service.coordinators.matcher().matching(regex_query, names).await?;
         if let Ok(names) = &mut matched {
             let access = service.guard.access();
             let rights = Rights::of(context, &access);
@@ -172,7 +172,7 @@ impl Topics for CallerTopics<'_> {
     }
 
     fn find(&self, name: &str) -> Option<Topic> {
-        let topic = self.service.with_topics(self.context, |topics| topics.by_name(name))?;
+        let topic = self.service.catalog.with_topics(self.context, |topics| topics.by_name(name))?;
         Some(Topic { id: topic.id, partitions: topic.partitions })
     }
 

@@ -15,7 +15,7 @@ use bytes::Buf as _;
 use skein_node_core::broker::RecordProducer;
 use skein_proto::ids::{QueueId, ShardId};
 
-use super::PartitionKey;
+use crate::records::PartitionKey;
 
 /// The most refused batches that are remembered, in about 2 MiB. Each is needed only for one backoff of its client.
 const REFUSALS_MAX: usize = 65_536;
@@ -36,10 +36,10 @@ pub(super) struct SequencedBatch {
 
 /// One node's record of batches that may have been overtaken.
 #[derive(Default)]
-pub(super) struct Resumptions(Mutex<State>);
+pub(super) struct Resumptions(Mutex<ResumptionState>);
 
 #[derive(Default)]
-struct State {
+struct ResumptionState {
     /// The first sequence and the count of the last refused batch, by a hash of its producer and partition.
     refusals: BTreeMap<u64, (u32, u32)>,
     /// The term of each shard, and the first queue that was created in it. Older queues have had another leader.
@@ -103,7 +103,7 @@ impl Resumptions {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ResumptionState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -111,7 +111,7 @@ impl Resumptions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::TopicKey;
+    use crate::topics::TopicKey;
 
     const KEY: PartitionKey<'static> =
         PartitionKey { topic: TopicKey::Name("orders"), index: 0, leader_epoch: -1 };

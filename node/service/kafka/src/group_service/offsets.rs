@@ -12,16 +12,18 @@ use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext,
     guard::{Action, DeleteOffsets, Rights},
-    resolver::QueueRef,
-    shards::LocalShards,
 };
 use skein_proto::{
     ids::{QueueId, ShardId},
     names,
 };
 
-use super::{pending::size_of_offset, term::Term};
-use crate::{KafkaService, transactions::TransactionalProducer};
+use super::GroupService;
+use crate::{
+    groups::{Term, size_of_offset},
+    topics::TopicPartition,
+    transactions::TransactionalProducer,
+};
 
 /// Kafka's default of `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4_096;
@@ -35,15 +37,12 @@ const ENLISTS_SINCE: i16 = 5;
 /// The version of OffsetCommit that members of both protocols may send.
 const ANY_MEMBER_VERSION: i16 = 9;
 
-/// A topic's name, and the number of a partition.
-type Partition<'a> = (&'a str, i32);
-
 type Verdict = Result<(), ResponseError>;
 
 /// One offset of a commit.
 pub struct OffsetToCommit<'a> {
     /// The topic name and partition index.
-    pub partition: Partition<'a>,
+    pub partition: TopicPartition<'a>,
     /// The offset at which the group will resume.
     pub offset: i64,
     /// The leader epoch of the last consumed record; -1 if unknown.
@@ -61,7 +60,7 @@ pub struct GroupQuery<'a> {
     /// The caller's member epoch; -1 if it gave none.
     pub member_epoch: i32,
     /// `None`: all for which the group has an offset.
-    pub partitions: Option<Vec<Partition<'a>>>,
+    pub partitions: Option<Vec<TopicPartition<'a>>>,
 }
 
 /// A partition's committed offset. Without one, the numbers are -1.
@@ -80,7 +79,7 @@ pub struct FetchedOffset {
     pub error: Option<ResponseError>,
 }
 
-impl KafkaService {
+impl GroupService {
     /// Commits offsets, in the transaction of `producer` if there is one. Returns how each has fared.
     #[boxed]
     pub async fn commit_offsets(
@@ -92,13 +91,13 @@ impl KafkaService {
         offsets: &[OffsetToCommit<'_>],
     ) -> Result<Vec<Verdict>, ResponseError> {
         let call = if producer.is_some() { "TxnOffsetCommit" } else { "OffsetCommit" };
-        let (group, term) = self.enter_group(context, call, Action::Consume, group).await?;
+        let (group, term) = self.coordinators.enter(context, call, Action::Consume, group).await?;
         let ticket = match producer {
             Some(producer) => Some(self.offsets_ticket(context, producer, &group, committer.version).await?),
             None => None,
         };
         let partitions: Vec<_> = offsets.iter().map(|offset| offset.partition).collect();
-        let mut queues = self.allowed_queues(context, call, Action::Consume, &partitions).await?;
+        let mut queues = self.authorizer.allowed_queues(context, call, Action::Consume, &partitions).await?;
         let mut accepted = Vec::new();
         for (queue, &OffsetToCommit { offset, leader_epoch, metadata, .. }) in queues.iter_mut().zip(offsets)
         {
@@ -138,7 +137,7 @@ impl KafkaService {
         requires_stable: bool,
     ) -> Vec<Result<Vec<FetchedOffset>, ResponseError>> {
         // A topic may have been replaced. If the catalog stays behind, `read_offsets` sees whether that matters.
-        self.catch_up_topics().await;
+        self.catalog.catch_up().await;
         let (mut confirmed, mut answers) = (BTreeMap::new(), Vec::new());
         for query in queries {
             answers
@@ -153,14 +152,14 @@ impl KafkaService {
         &self,
         context: &RequestContext,
         group: &str,
-        partitions: &[Partition<'_>],
+        partitions: &[TopicPartition<'_>],
     ) -> Result<Vec<Verdict>, ResponseError> {
         let topics = by_topic(partitions.iter().copied());
         let request = DeleteOffsets { group: group.to_owned(), topics: format!("{topics:?}") };
         let serve = |request: DeleteOffsets| async move {
             Box::pin(self.remove_offsets(context, &request.group, partitions)).await
         };
-        Box::pin(self.change_group(context, "OffsetDelete", request, serve)).await
+        Box::pin(self.authorizer.change_group(context, "OffsetDelete", request, serve)).await
     }
 
     /// Tells a tool's reset from the commits of a consumer that assigns itself partitions, which would flood the audit
@@ -209,10 +208,12 @@ impl KafkaService {
         group: &str,
         version: i16,
     ) -> Result<Ticket, ResponseError> {
-        let name =
-            self.allow_transactional(context, "TxnOffsetCommit", Action::Publish, producer.name).await?;
-        let (scope, enlists) = (self.scope_of_group(group), version >= ENLISTS_SINCE);
-        match self.ticket_from_home(context, &name, producer.instance()?, scope, enlists).await {
+        let name = self
+            .transactions
+            .allow_transactional(context, "TxnOffsetCommit", Action::Publish, producer.name)
+            .await?;
+        let (scope, enlists) = (self.transactions.scope_of_group(group), version >= ENLISTS_SINCE);
+        match self.transactions.ticket_from_home(context, &name, producer.instance()?, scope, enlists).await {
             // Not all clients expect this error from a group's coordinator.
             Err(ResponseError::ConcurrentTransactions) => Err(ResponseError::CoordinatorLoadInProgress),
             other => other,
@@ -223,10 +224,11 @@ impl KafkaService {
         &self,
         context: &RequestContext,
         group: &str,
-        partitions: &[Partition<'_>],
+        partitions: &[TopicPartition<'_>],
     ) -> Result<Vec<Verdict>, ResponseError> {
-        let term = self.groups.serving(self.shard_of_group(group)).await?;
-        let mut queues = self.allowed_queues(context, "OffsetDelete", Action::Consume, partitions).await?;
+        let term = self.coordinators.serving(self.coordinators.shard_of_group(group)).await?;
+        let mut queues =
+            self.authorizer.allowed_queues(context, "OffsetDelete", Action::Consume, partitions).await?;
         let receipt = term.with(|groups| {
             groups.pending.admit()?;
             let subscribed = groups.coordinator.subscribed_topics(group)?;
@@ -251,7 +253,8 @@ impl KafkaService {
         requires_stable: bool,
         confirmed: &mut BTreeMap<ShardId, bool>,
     ) -> Result<Vec<FetchedOffset>, ResponseError> {
-        let (group, term) = self.enter_group(context, "OffsetFetch", Action::Describe, query.group).await?;
+        let (group, term) =
+            self.coordinators.enter(context, "OffsetFetch", Action::Describe, query.group).await?;
         let leads = match confirmed.get(&term.raft.shard()).copied() {
             Some(leads) => leads,
             None => term.raft.confirm_leadership().await,
@@ -269,11 +272,11 @@ impl KafkaService {
         let Some(partitions) = &query.partitions else {
             return Ok(self.all_offsets(context, &self.read_offsets(&term, &group)?, &unstable));
         };
-        let allowed = self.allow_each(context, "OffsetFetch", Action::Describe, partitions).await;
+        let allowed = self.authorizer.allow_each(context, "OffsetFetch", Action::Describe, partitions).await;
         let offsets = self.read_offsets(&term, &group)?;
         let mut topic: Arc<str> = Arc::default();
-        let fetched =
-            partitions.iter().zip(self.queues_of(context, partitions)).map(|((name, partition), queue)| {
+        let fetched = partitions.iter().zip(self.catalog.queues_of(context, partitions)).map(
+            |((name, partition), queue)| {
                 if *topic != **name {
                     topic = Arc::from(*name);
                 }
@@ -281,7 +284,8 @@ impl KafkaService {
                 let error = error.or_else(|| refusal_if_unstable(&unstable, queue?.1));
                 let offset = queue.and_then(|(_, queue)| offsets.get(&queue));
                 FetchedOffset::new(Arc::clone(&topic), *partition, offset, error)
-            });
+            },
+        );
         Ok(fetched.collect())
     }
 
@@ -310,7 +314,7 @@ impl KafkaService {
         offsets: &BTreeMap<QueueId, CommittedOffset>,
         unstable: &BTreeSet<QueueId>,
     ) -> Vec<FetchedOffset> {
-        let mut fetched: Vec<_> = self.with_topics(context, |topics| {
+        let mut fetched: Vec<_> = self.catalog.with_topics(context, |topics| {
             let fetched = offsets.iter().filter_map(|(queue, offset)| {
                 let (topic, partition) = topics.topic_partition_of(*queue)?;
                 let error = refusal_if_unstable(unstable, *queue);
@@ -323,66 +327,6 @@ impl KafkaService {
         fetched.retain(|offset| rights.may(Action::Describe, &context.namespace, &offset.topic));
         fetched.sort_by(|left, right| (&left.topic, left.partition).cmp(&(&right.topic, right.partition)));
         fetched
-    }
-
-    /// Returns the shard and queue of each partition, if it exists and the caller may act on it.
-    pub(crate) async fn allowed_queues(
-        &self,
-        context: &RequestContext,
-        call: &'static str,
-        action: Action,
-        partitions: &[Partition<'_>],
-    ) -> Result<Vec<Result<(ShardId, QueueId), ResponseError>>, ResponseError> {
-        let allowed = self.allow_each(context, call, action, partitions).await;
-        let look_up = || -> Vec<_> {
-            let found =
-                partitions.iter().zip(self.queues_of(context, partitions)).map(|((topic, _), queue)| {
-                    allowed.get(topic).copied().unwrap_or(Err(ResponseError::TopicAuthorizationFailed))?;
-                    queue.ok_or(ResponseError::UnknownTopicOrPartition)
-                });
-            found.collect()
-        };
-        let queues = look_up();
-        if !queues.contains(&Err(ResponseError::UnknownTopicOrPartition)) {
-            return Ok(queues);
-        }
-        if self.catch_up_topics().await {
-            Ok(look_up())
-        } else {
-            Err(ResponseError::CoordinatorLoadInProgress)
-        }
-    }
-
-    /// Decides once for each topic.
-    async fn allow_each<'a>(
-        &self,
-        context: &RequestContext,
-        call: &'static str,
-        action: Action,
-        partitions: &[Partition<'a>],
-    ) -> BTreeMap<&'a str, Verdict> {
-        let topics: BTreeSet<&str> = partitions.iter().map(|(topic, _)| *topic).collect();
-        let mut verdicts = BTreeMap::new();
-        for topic in topics {
-            verdicts.insert(topic, self.allow_for_group(context, call, action, topic).await);
-        }
-        verdicts
-    }
-
-    /// Omits queues that their shards have closed, which only a lagging catalog still lists.
-    fn queues_of(
-        &self,
-        context: &RequestContext,
-        partitions: &[Partition<'_>],
-    ) -> Vec<Option<(ShardId, QueueId)>> {
-        let queues: Vec<Option<QueueRef>> = self.with_topics(context, |topics| {
-            let find =
-                |(topic, partition): &Partition<'_>| topics.partition(topic, u32::try_from(*partition).ok()?);
-            partitions.iter().map(find).collect()
-        });
-        let shards = LocalShards::new(&self.handles);
-        let open = |queue: QueueRef| (!shards.has_closed(&queue)).then_some((queue.shard, queue.id));
-        queues.into_iter().map(|queue| queue.and_then(open)).collect()
     }
 }
 

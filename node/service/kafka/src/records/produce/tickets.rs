@@ -7,12 +7,14 @@ use skein_node_service_base::{RequestContext, guard::Action};
 use skein_proto::features::FeatureLevel;
 use tokio::time::{self, Instant};
 
-use super::{
-    PartitionError,
-    partitions::{LocalPartition, PartitionLookup},
-    resumption::SequencedBatch,
+use super::{ProduceService, resumption::SequencedBatch};
+use crate::{
+    records::{
+        PartitionError,
+        partitions::{LocalPartition, PartitionLookup},
+    },
+    transactions::refusal_of,
 };
-use crate::{KafkaService, transactions::refusal_of};
 
 /// Kafka's answer while a coordinator is unavailable. Every client sends the same batch again.
 const RETRY: ResponseError = ResponseError::NotEnoughReplicas;
@@ -28,7 +30,7 @@ pub struct ProduceTransaction<'a> {
     pub knows_abortable: bool,
 }
 
-impl KafkaService {
+impl ProduceService {
     /// Returns a ticket for each transactional batch, or refuses its partition. Asks the home at most once.
     pub(super) async fn tickets(
         &self,
@@ -39,7 +41,11 @@ impl KafkaService {
         deadline: Instant,
     ) -> Vec<Option<Ticket>> {
         let mut tickets = vec![None; found.len()];
-        let name = match self.allow_transactional(context, "Produce", Action::Publish, transaction.id).await {
+        let name = match self
+            .transactions
+            .allow_transactional(context, "Produce", Action::Publish, transaction.id)
+            .await
+        {
             Ok(name) => name,
             Err(code) => {
                 found.fill_with(|| Err(refused(code)));
@@ -65,7 +71,8 @@ impl KafkaService {
             }
         }
         if let Some(producer) = sender.filter(|_| !lacking.is_empty()) {
-            let asking = self.ticket_from_home(context, &name, producer, scope, transaction.enlists);
+            let asking =
+                self.transactions.ticket_from_home(context, &name, producer, scope, transaction.enlists);
             let answer = time::timeout_at(deadline, asking).await.unwrap_or(Err(RETRY));
             for (partition, ticket) in lacking {
                 match answer {

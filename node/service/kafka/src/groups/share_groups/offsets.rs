@@ -5,20 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future;
 use skein_kafka::{ResponseError, Uuid};
 use skein_node_env::tasks::boxed;
-use skein_node_service_admin::GroupAdmin;
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext, errors,
     guard::{Action, Rights, localize_error},
 };
 use skein_proto::{
+    features::FeatureLevel,
     names,
     node::{
         CreateGroupRequest, DeleteGroupRequest, GetGroupRequest, Position, Reason, SeekGroupRequest, position,
     },
 };
 
-use super::{refusal, share_groups};
-use crate::{KafkaService, is_topic_name};
+use super::ShareGroups;
+use crate::{
+    authorizer::refusal,
+    groups::{Term, share_groups},
+    topics::is_topic_name,
+};
 
 const DESCRIBE: &str = "DescribeShareGroupOffsets";
 const ALTER: &str = "AlterShareGroupOffsets";
@@ -47,7 +51,7 @@ pub struct ShareTopic<T> {
     pub partitions: Vec<(i32, Result<T, Error>)>,
 }
 
-impl KafkaService {
+impl ShareGroups {
     /// Returns the progress in these partitions, or in all of the group's that the caller may see. It is `None` where
     /// the group has not begun.
     #[boxed]
@@ -57,8 +61,8 @@ impl KafkaService {
         group: &str,
         topics: Option<Vec<(String, Vec<i32>)>>,
     ) -> Result<Vec<ShareTopic<Option<ShareOffset>>>, ResponseError> {
-        let (qualified, term) = self.enter_group(context, DESCRIBE, Action::Describe, group).await?;
-        self.know_all_topics().await?;
+        let (qualified, term) = self.coordinators.enter(context, DESCRIBE, Action::Describe, group).await?;
+        self.catalog.require_caught_up().await?;
         let topics = match (topics, share_groups::topics(&term, &qualified)) {
             (Some(topics), _) => topics,
             (None, Err(ResponseError::GroupIdNotFound)) => Vec::new(),
@@ -94,9 +98,9 @@ impl KafkaService {
         group: &str,
         topics: Vec<(String, Vec<(i32, i64)>)>,
     ) -> Result<Vec<ShareTopic<()>>, ResponseError> {
-        let (qualified, term) = self.enter_group(context, ALTER, Action::Consume, group).await?;
-        self.know_all_topics().await?;
-        if !self.has_tenth_level() {
+        let (qualified, term) = self.coordinators.enter(context, ALTER, Action::Consume, group).await?;
+        self.catalog.require_caught_up().await?;
+        if self.catalog.feature_level() < FeatureLevel::TENTH {
             return Err(ResponseError::UnsupportedVersion);
         }
         let mut named = BTreeMap::<_, BTreeMap<_, _>>::new();
@@ -141,8 +145,8 @@ impl KafkaService {
         group: &str,
         topics: &[&str],
     ) -> Result<Vec<Result<Uuid, Error>>, ResponseError> {
-        let (qualified, term) = self.enter_group(context, DELETE, Action::Delete, group).await?;
-        self.know_all_topics().await?;
+        let (qualified, term) = self.coordinators.enter(context, DELETE, Action::Delete, group).await?;
+        self.catalog.require_caught_up().await?;
         let known = share_groups::topics_of_empty(&term, &qualified)?;
         let named = known.iter().filter(|known| topics.contains(&known.as_str()));
         let queues = named.flat_map(|topic| self.queues_of_topic(&qualified, topic)).collect();
@@ -163,23 +167,27 @@ impl KafkaService {
         share_groups::change_topics(&term, &qualified, &[], &removed).await.map(|()| results)
     }
 
-    /// Deletes the native group in one topic of a share group that is being deleted.
-    pub(super) async fn delete_native_group(
+    /// Deletes the native groups of a share group that is being deleted, unless it has members or consumers.
+    pub(crate) async fn delete_native_groups(
         &self,
         context: &RequestContext,
+        term: &Term,
+        qualified: &str,
         group: &str,
-        topic: &str,
     ) -> Result<(), ResponseError> {
-        let deleted = self.delete_in_topic(context, "DeleteGroups", group, topic).await;
-        deleted.map_err(|error| refusal(&error, ResponseError::TopicAuthorizationFailed))
+        let topics = share_groups::topics_of_empty(term, qualified)?;
+        self.catalog.require_caught_up().await?;
+        let queues = topics.iter().flat_map(|topic| self.queues_of_topic(qualified, topic)).collect();
+        self.refuse_if_consumed(queues, group).await?;
+        for topic in topics {
+            let deleted = self.delete_in_topic(context, "DeleteGroups", group, &topic).await;
+            deleted.map_err(|error| refusal(&error, ResponseError::TopicAuthorizationFailed))?;
+        }
+        Ok(())
     }
 
     /// Refuses a change while a native group has consumers, of any protocol, in one of these queues.
-    pub(super) async fn refuse_if_consumed(
-        &self,
-        queues: BTreeSet<String>,
-        group: &str,
-    ) -> Result<(), ResponseError> {
+    async fn refuse_if_consumed(&self, queues: BTreeSet<String>, group: &str) -> Result<(), ResponseError> {
         match self.has_native_group(&Vec::from_iter(queues), group, 1).await {
             Ok(false) => Ok(()),
             Ok(true) => Err(ResponseError::NonEmptyGroup),
@@ -254,7 +262,8 @@ impl KafkaService {
         topic: &str,
     ) -> Result<(), Error> {
         self.allow_name(context, call, Action::Consume, topic).await?;
-        let first = self.with_topics(context, |topics| topics.partition(topic, 0)).ok_or_else(unknown)?;
+        let first =
+            self.catalog.with_topics(context, |topics| topics.partition(topic, 0)).ok_or_else(unknown)?;
         self.allow_native_group(context, call, (&first, group), false).await.map(drop)
     }
 
@@ -266,12 +275,18 @@ impl KafkaService {
         action: Action,
         topic: &str,
     ) -> Result<(), Error> {
-        if is_topic_name(topic) { self.allow(context, call, action, topic).await } else { Err(unknown()) }
+        if is_topic_name(topic) {
+            self.authorizer.allow(context, call, action, topic).await
+        } else {
+            Err(unknown())
+        }
     }
 
     /// Returns the qualified name of a partition's queue.
     fn partition_queue(&self, context: &RequestContext, topic: &str, index: i32) -> Option<String> {
-        Some(self.with_topics(context, |topics| topics.partition(topic, index.try_into().ok()?))?.name)
+        Some(
+            self.catalog.with_topics(context, |topics| topics.partition(topic, index.try_into().ok()?))?.name,
+        )
     }
 
     fn visible_partitions(&self, context: &RequestContext, topics: Vec<String>) -> Vec<(String, Vec<i32>)> {
@@ -279,7 +294,8 @@ impl KafkaService {
         let rights = Rights::of(context, &access);
         let visible =
             topics.into_iter().filter(|name| rights.may(Action::Describe, &context.namespace, name));
-        let found = visible.filter_map(|name| self.with_topics(context, |topics| topics.by_name(&name)));
+        let found =
+            visible.filter_map(|name| self.catalog.with_topics(context, |topics| topics.by_name(&name)));
         found.map(|topic| (topic.name, (0..topic.partitions.cast_signed()).collect())).collect()
     }
 
@@ -298,15 +314,7 @@ impl KafkaService {
     }
 
     fn id_of_topic(&self, context: &RequestContext, name: &str) -> Uuid {
-        self.with_topics(context, |topics| topics.by_name(name)).map_or(Uuid::nil(), |topic| topic.id)
-    }
-
-    pub(super) async fn know_all_topics(&self) -> Result<(), ResponseError> {
-        self.catch_up_topics().await.then_some(()).ok_or(ResponseError::CoordinatorLoadInProgress)
-    }
-
-    pub(super) fn native_groups(&self) -> GroupAdmin {
-        GroupAdmin::new(&self.handles, &self.router, &self.records.expansion)
+        self.catalog.with_topics(context, |topics| topics.by_name(name)).map_or(Uuid::nil(), |topic| topic.id)
     }
 }
 

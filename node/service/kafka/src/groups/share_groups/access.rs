@@ -19,13 +19,13 @@ use skein_proto::{
     node::{GetGroupRequest, GetQueueRequest, Reason},
 };
 
-use super::{refusal, share_groups, share_offsets::unless_absent};
-use crate::KafkaService;
+use super::{ShareGroups, offsets::unless_absent};
+use crate::{authorizer::refusal, groups::share_groups};
 
 /// How many of a queue's groups ACLs cannot take, so that other protocols can still create theirs.
 const GROUPS_RESERVED: usize = 64;
 
-impl KafkaService {
+impl ShareGroups {
     /// Allows a caller that may read a topic and a group to use the native group of that name in the topic, of which
     /// `queue` is a partition. Takes and returns whether that group is known to be the share group's.
     pub(crate) async fn allow_native_group(
@@ -52,7 +52,7 @@ impl KafkaService {
 
     /// Allows a member's subscription to topics, which makes the native groups there the share group's.
     #[boxed]
-    pub(super) async fn allow_share_subscription(
+    pub(crate) async fn allow_share_subscription(
         &self,
         context: &RequestContext,
         group: &str,
@@ -63,10 +63,10 @@ impl KafkaService {
         let mut by_acl: BTreeSet<_> = topics.iter().map(String::as_str).collect();
         by_acl.retain(|topic| !rights.is_permitted(Action::Consume, &context.namespace, topic));
         if !by_acl.is_empty() {
-            self.know_all_topics().await?;
+            self.catalog.require_caught_up().await?;
         }
         for topic in by_acl {
-            let Some(first) = self.with_topics(context, |topics| topics.partition(topic, 0)) else {
+            let Some(first) = self.catalog.with_topics(context, |topics| topics.partition(topic, 0)) else {
                 continue;
             };
             let allowed =
@@ -82,9 +82,9 @@ impl KafkaService {
         context: &RequestContext,
         request: ClaimGroupRequest,
     ) -> Result<ClaimGroupResponse, Error> {
-        let shard = self.shard_of_group(&request.group);
+        let shard = self.coordinators.shard_of_group(&request.group);
         let local = |ClaimGroupRequest { group, topic }| async move {
-            let term = self.groups.serving(shard).await.map_err(|_| errors::no_leader(shard))?;
+            let term = self.coordinators.serving(shard).await.map_err(|_| errors::no_leader(shard))?;
             let is_claimed = || match share_groups::topics(&term, &group) {
                 Ok(topics) => Ok(topics.contains(&topic)),
                 Err(ResponseError::GroupIdNotFound) => Ok(false),
@@ -108,7 +108,7 @@ impl KafkaService {
                 Err(_) => Err(errors::no_leader(shard)),
             }
         };
-        self.groups.router().on_shard(context, shard, request, local).await
+        self.coordinators.router().on_shard(context, shard, request, local).await
     }
 
     /// Whether a native group exists in any of these queues, given by their qualified names, with so many consumers.
@@ -142,7 +142,7 @@ impl KafkaService {
 
     /// Returns the qualified names of the partitions of a topic in the namespace of a group.
     pub(super) fn queues_of_topic(&self, qualified_group: &str, topic: &str) -> Vec<String> {
-        self.with_topics_of_group(qualified_group, |topics| {
+        self.catalog.with_topics_of_group(qualified_group, |topics| {
             (0..).map_while(|index| topics.partition(topic, index)).map(|queue| queue.name).collect()
         })
     }
@@ -170,7 +170,7 @@ impl KafkaService {
 
     #[boxed]
     async fn survey(&self, qualified_group: &str, topic: &str) -> Result<ClaimGroupResponse, Error> {
-        let queues = match self.catch_up_topics().await {
+        let queues = match self.catalog.catch_up().await {
             true => self.queues_of_topic(qualified_group, topic),
             false => return Err(errors::catalog_behind(topic)),
         };

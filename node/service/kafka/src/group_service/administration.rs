@@ -15,13 +15,12 @@ use skein_node_service_base::{
 };
 use skein_proto::{names, node::DeleteKafkaGroupRequest};
 
-use super::{share_groups, term::Term};
-use crate::KafkaService;
+use super::GroupService;
 
 /// The numbers of Kafka's operations on a group, with the actions that allow them: READ, DELETE and DESCRIBE.
 const OPERATIONS: [(u8, Action); 3] = [(3, Action::Consume), (6, Action::Delete), (8, Action::Describe)];
 
-impl KafkaService {
+impl GroupService {
     /// Lists the groups that this node coordinates and the caller may see. Clients ask every node.
     #[boxed]
     pub async fn list_coordinated(
@@ -30,10 +29,10 @@ impl KafkaService {
         request: &ListGroupsRequest,
     ) -> Result<Vec<ListedGroup>, ResponseError> {
         let (prefix, mut listed) = (names::qualify(&context.namespace, ""), Vec::new());
-        for shard in self.groups.leader_shards() {
+        for shard in self.coordinators.leader_shards() {
             // A shard that has just moved may be missing from its new leader's answer, so the client must ask again.
             let again = |_| ResponseError::CoordinatorLoadInProgress;
-            let Some(term) = self.groups.unless_idle(shard).await.map_err(again)? else { continue };
+            let Some(term) = self.coordinators.unless_idle(shard).await.map_err(again)? else { continue };
             let found = term.with(|groups| {
                 for (name, group) in groups.coordinator.list(&prefix, request) {
                     let (namespace, name) = names::split(name);
@@ -63,7 +62,8 @@ impl KafkaService {
         group: &str,
         version: i16,
     ) -> Result<describe_groups_response::DescribedGroup, ResponseError> {
-        let (group, term) = self.enter_group(context, "DescribeGroups", Action::Describe, group).await?;
+        let (group, term) =
+            self.coordinators.enter(context, "DescribeGroups", Action::Describe, group).await?;
         term.with(|groups| Ok(groups.coordinator.describe(&group, version)))
     }
 
@@ -75,7 +75,7 @@ impl KafkaService {
         group: &str,
     ) -> Result<consumer_group_describe_response::DescribedGroup, ResponseError> {
         let (group, term) =
-            self.enter_group(context, "ConsumerGroupDescribe", Action::Describe, group).await?;
+            self.coordinators.enter(context, "ConsumerGroupDescribe", Action::Describe, group).await?;
         self.if_topics_visible(context, term.with(|groups| Ok(groups.coordinator.describe_consumer(&group)))?)
     }
 
@@ -86,7 +86,8 @@ impl KafkaService {
         context: &RequestContext,
         group: &str,
     ) -> Result<consumer_group_describe_response::DescribedGroup, ResponseError> {
-        let (group, term) = self.enter_group(context, "ShareGroupDescribe", Action::Describe, group).await?;
+        let (group, term) =
+            self.coordinators.enter(context, "ShareGroupDescribe", Action::Describe, group).await?;
         self.if_topics_visible(context, term.with(|groups| Ok(groups.coordinator.describe_share(&group)))?)
     }
 
@@ -124,30 +125,14 @@ impl KafkaService {
         group: &str,
     ) -> Result<(), ResponseError> {
         let serve = |request: DeleteKafkaGroupRequest| async move {
-            let term = self.groups.serving(self.shard_of_group(&request.name)).await?;
+            let term = self.coordinators.serving(self.coordinators.shard_of_group(&request.name)).await?;
             // The native groups go first, so that a retry still finds their topics.
             if term.with(|groups| Ok(groups.coordinator.is_share_group(&request.name)))? {
-                let topics = share_groups::topics_of_empty(&term, &request.name)?;
-                self.know_all_topics().await?;
-                let queues =
-                    topics.iter().flat_map(|topic| self.queues_of_topic(&request.name, topic)).collect();
-                self.refuse_if_consumed(queues, group).await?;
-                for topic in topics {
-                    self.delete_native_group(context, group, &topic).await?;
-                }
+                self.share_groups.delete_native_groups(context, &term, &request.name, group).await?;
             }
-            delete(&term, &request.name).await
+            term.delete_group(&request.name).await
         };
         let request = DeleteKafkaGroupRequest { name: group.to_owned() };
-        Box::pin(self.change_group(context, "DeleteGroups", request, serve)).await
+        Box::pin(self.authorizer.change_group(context, "DeleteGroups", request, serve)).await
     }
-}
-
-pub(super) async fn delete(term: &Term, group: &str) -> Result<(), ResponseError> {
-    let receipt = term.with(|groups| {
-        groups.pending.admit()?;
-        groups.coordinator.check_delete(group)?;
-        Ok(groups.delete(group))
-    })?;
-    receipt.replicated().await
 }

@@ -26,12 +26,11 @@ use tokio::{
     time::Instant,
 };
 
-use super::{
-    FetchFrom, FetchLimits, FetchedRecords, PartitionError, PartitionKey,
-    fetch::{PlannedFetch, ReadAhead},
-    followers::{CHECK_EVERY, Redirects},
+use super::{FetchLimits, FetchService, FetchedRecords, PlannedFetch};
+use crate::{
+    records::{FetchFrom, Fetcher, PartitionError, PartitionKey, followers::CHECK_EVERY},
+    topics::{NAME_BYTES_MAX, TopicKey},
 };
-use crate::{KafkaService, TopicKey, topics::NAME_BYTES_MAX};
 
 /// Fewer partitions get no session. It would save little, and is woken by every append to its shards.
 const PARTITIONS_MIN: usize = 64;
@@ -42,19 +41,10 @@ const NODE_PARTITIONS_MAX: usize = 4 * ELEMENTS_MAX;
 /// How often idle partitions are looked at, for changes that are no append, such as retention.
 const FULL_SCAN_EVERY: Duration = Duration::from_secs(5);
 
-/// The state of one connection's Fetches.
-#[derive(Default)]
-pub struct Fetcher {
-    session: Option<Session>,
-    pub(super) redirects: Redirects,
-    pub(super) read_ahead: ReadAhead,
-    pub(super) share_session: Option<super::share::OwnedSession>,
-}
-
 /// A partition of a session.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionPartition {
-    topic: Topic,
+    topic: SessionTopic,
     index: i32,
 }
 
@@ -62,21 +52,21 @@ pub struct SessionPartition {
 pub type SessionChanges = (Vec<SessionPartition>, Vec<Result<FetchedRecords, PartitionError>>);
 
 /// What the sessions of a node share.
-pub(super) struct Sessions {
+pub(super) struct FetchSessions {
     partitions: Arc<Semaphore>,
     opened_count: AtomicU32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Topic {
+enum SessionTopic {
     Name(Arc<str>),
     Id(Uuid),
 }
 
-struct Session {
+pub(in crate::records) struct FetchSession {
     id: i32,
     next_epoch: i32,
-    positions: BTreeMap<SessionPartition, Position>,
+    positions: BTreeMap<SessionPartition, FetchPosition>,
     /// One permit for each position.
     permits: OwnedSemaphorePermit,
     active: BTreeSet<SessionPartition>,
@@ -86,7 +76,7 @@ struct Session {
 }
 
 #[derive(Clone, Copy)]
-struct Position {
+struct FetchPosition {
     from: FetchFrom,
     leader_epoch: i32,
     /// The start, the stable offset and the end that the client knows.
@@ -101,7 +91,7 @@ struct IdleShard {
     partitions: BTreeMap<QueueId, SessionPartition>,
 }
 
-impl KafkaService {
+impl FetchService {
     /// Opens, changes or closes a connection's session, as a request says. Returns its id, or 0 if there is none.
     pub fn update_session(
         &self,
@@ -110,7 +100,7 @@ impl KafkaService {
         named: (&[PartitionKey<'_>], &[FetchFrom]),
         forgotten: &[(TopicKey<'_>, &[i32])],
     ) -> Result<i32, ResponseError> {
-        let (current, sessions) = (fetcher.session.take().filter(|_| epoch > 0), &self.records.sessions);
+        let (current, sessions) = (fetcher.session.take().filter(|_| epoch > 0), &self.sessions);
         let session = match current.filter(|session| session.id == id) {
             Some(session) if session.next_epoch != epoch => {
                 return Err(ResponseError::InvalidFetchSessionEpoch);
@@ -161,11 +151,11 @@ impl KafkaService {
     }
 
     /// Activates all idle partitions if they may have moved, gone or been forbidden. Returns how long a Fetch may wait.
-    async fn review_idle(&self, session: &mut Session) -> Duration {
+    async fn review_idle(&self, session: &mut FetchSession) -> Duration {
         let revision = self.handles.groups.catalog().replica().with_catalog(Catalog::revision);
-        let versions = [*self.leader_changes().current(), revision];
+        let versions = [*self.leaders.changes().current(), revision];
         let followed = session.idle.values().filter(|shard| !shard.group.is_leader());
-        let checks: Vec<_> = followed.map(|shard| self.may_serve(&shard.group)).collect();
+        let checks: Vec<_> = followed.map(|shard| self.followers.may_serve(&shard.group)).collect();
         let may_serve = future::join_all(checks).await;
         let (scanned, scanned_at) = session.scanned;
         if scanned != versions || scanned_at.elapsed() >= FULL_SCAN_EVERY || may_serve.contains(&false) {
@@ -181,13 +171,13 @@ impl SessionPartition {
     /// Returns its topic and its index.
     pub fn key(&self) -> (TopicKey<'_>, i32) {
         match &self.topic {
-            Topic::Name(name) => (TopicKey::Name(name), self.index),
-            Topic::Id(id) => (TopicKey::Id(*id), self.index),
+            SessionTopic::Name(name) => (TopicKey::Name(name), self.index),
+            SessionTopic::Id(id) => (TopicKey::Id(*id), self.index),
         }
     }
 }
 
-impl Topic {
+impl SessionTopic {
     /// `None` for an impossible name, which could take much memory.
     fn of(key: TopicKey<'_>) -> Option<Self> {
         match key {
@@ -197,16 +187,16 @@ impl Topic {
     }
 }
 
-impl Sessions {
+impl FetchSessions {
     pub(super) fn new() -> Self {
         Self { partitions: Arc::new(Semaphore::new(NODE_PARTITIONS_MAX)), opened_count: AtomicU32::new(0) }
     }
 
-    fn open(&self) -> Option<Session> {
+    fn open(&self) -> Option<FetchSession> {
         let id = self.opened_count.fetch_add(1, Ordering::Relaxed).cast_signed().rem_euclid(i32::MAX) + 1;
         let permits = Arc::clone(&self.partitions).try_acquire_many_owned(0).ok()?;
         let (positions, active, idle) = Default::default();
-        Some(Session {
+        Some(FetchSession {
             id,
             next_epoch: 0,
             positions,
@@ -218,7 +208,7 @@ impl Sessions {
     }
 }
 
-impl Session {
+impl FetchSession {
     /// Applies a request. `None` if the session would exceed a limit.
     fn updated(
         mut self,
@@ -227,19 +217,19 @@ impl Session {
     ) -> Option<Self> {
         self.next_epoch = self.next_epoch.checked_add(1).unwrap_or(1);
         for &(topic, indexes) in forgotten {
-            let topic = Topic::of(topic)?;
+            let topic = SessionTopic::of(topic)?;
             for &index in indexes {
                 self.remove(&SessionPartition { topic: topic.clone(), index });
             }
         }
         let mut froms = froms.iter();
         for of_topic in keys.chunk_by(|left, right| left.topic == right.topic) {
-            let topic = Topic::of(of_topic[0].topic)?;
+            let topic = SessionTopic::of(of_topic[0].topic)?;
             for (&PartitionKey { index, leader_epoch, .. }, &from) in of_topic.iter().zip(&mut froms) {
                 let partition = SessionPartition { topic: topic.clone(), index };
                 let reported = self.remove(&partition).and_then(|before| before.reported);
                 self.positions
-                    .insert(partition.clone(), Position { from, leader_epoch, reported, queue: None });
+                    .insert(partition.clone(), FetchPosition { from, leader_epoch, reported, queue: None });
                 self.active.insert(partition);
             }
         }
@@ -250,7 +240,7 @@ impl Session {
         Some(self)
     }
 
-    fn remove(&mut self, partition: &SessionPartition) -> Option<Position> {
+    fn remove(&mut self, partition: &SessionPartition) -> Option<FetchPosition> {
         let position = self.positions.remove(partition)?;
         self.active.remove(partition);
         if let Some((shard, queue)) = position.queue
@@ -262,7 +252,7 @@ impl Session {
     }
 
     fn request_of<'a>(&self, partition: &'a SessionPartition) -> (PartitionKey<'a>, FetchFrom) {
-        let (Position { from, leader_epoch, .. }, (topic, index)) =
+        let (FetchPosition { from, leader_epoch, .. }, (topic, index)) =
             (self.positions[partition], partition.key());
         (PartitionKey { topic, index, leader_epoch }, from)
     }
@@ -328,7 +318,7 @@ mod tests {
 
     const TOPIC: TopicKey<'static> = TopicKey::Id(Uuid::nil());
 
-    fn with(session: Option<Session>, indexes: Range<i32>) -> Option<Session> {
+    fn with(session: Option<FetchSession>, indexes: Range<i32>) -> Option<FetchSession> {
         let keys: Vec<_> =
             indexes.map(|index| PartitionKey { topic: TOPIC, index, leader_epoch: -1 }).collect();
         session?.updated((&keys, &vec![FetchFrom { offset: 0, bytes_max: 1 }; keys.len()]), &[])
@@ -336,7 +326,7 @@ mod tests {
 
     #[test]
     fn sessions_stay_within_their_limits_and_give_back_what_they_held() {
-        let sessions = Sessions { partitions: Arc::new(Semaphore::new(100)), ..Sessions::new() };
+        let sessions = FetchSessions { partitions: Arc::new(Semaphore::new(100)), ..FetchSessions::new() };
         let first = with(sessions.open(), 0..60).unwrap();
         assert!(with(sessions.open(), 0..41).is_none());
         let first = first.updated((&[], &[]), &[(TOPIC, &[7, 70])]);
@@ -344,7 +334,7 @@ mod tests {
         assert!(with(first, 0..60).is_none());
         assert_eq!(sessions.partitions.available_permits(), 59);
 
-        let largest = with(Sessions::new().open(), 0..65_536);
+        let largest = with(FetchSessions::new().open(), 0..65_536);
         assert!(largest.is_some() && with(largest, -1..0).is_none());
     }
 }

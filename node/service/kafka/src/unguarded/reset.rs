@@ -4,6 +4,7 @@ use futures::future::try_join_all;
 use skein_coordinator::Coordinator;
 use skein_kafka::ResponseError;
 use skein_node_core::broker::{CommittedOffset, Coordination, Outcome, Position};
+use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{FindOffsetRequest, FindOffsetResponse};
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext, errors, position,
@@ -15,11 +16,13 @@ use skein_proto::{
     node::{KafkaOffsetReset, Reason, ResetKafkaGroupRequest, ResetKafkaGroupResponse},
 };
 
-use super::{lag::Progress, term::Term, view::not_found};
-use crate::KafkaService;
+use super::{UnguardedCalls, groups::not_found};
+use crate::groups::{GroupProgress, Term};
 
-impl KafkaService {
-    pub(crate) async fn reset_offsets(
+impl UnguardedCalls {
+    /// Resets a group's offsets, on its coordinator.
+    #[boxed]
+    pub async fn reset_group(
         &self,
         context: &RequestContext,
         request: ResetKafkaGroupRequest,
@@ -27,13 +30,13 @@ impl KafkaService {
         if !self.may_have_kafka_groups() {
             return Err(not_found(&request.name));
         }
-        let shard = self.shard_of_group(&request.name);
+        let shard = self.coordinators.shard_of_group(&request.name);
         let local = |request: ResetKafkaGroupRequest| async move {
-            let term = self.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
+            let term = self.coordinators.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
             let term = term.ok_or_else(|| not_found(&request.name))?;
             self.reset_here(&term, request).await
         };
-        self.groups.router().on_shard(context, shard, request, local).await
+        self.coordinators.router().on_shard(context, shard, request, local).await
     }
 
     async fn reset_here(
@@ -51,11 +54,12 @@ impl KafkaService {
         let (context, mut asking) = (RequestContext::internal(), Vec::new());
         for (_, queue) in &partitions {
             asking.push(
-                self.find_offset(&context, FindOffsetRequest { queue: queue.name.clone(), timestamp_ms }),
+                self.offsets
+                    .find_offset(&context, FindOffsetRequest { queue: queue.name.clone(), timestamp_ms }),
             );
         }
         let found = try_join_all(asking).await?;
-        let before = Progress::without_topics(term, &name).ok_or_else(errors::leader_moved)?.offsets;
+        let before = GroupProgress::without_topics(term, &name).ok_or_else(errors::leader_moved)?.offsets;
         let (mut changes, mut offsets) = (Vec::new(), Vec::new());
         for ((partition, queue), found) in partitions.into_iter().zip(found) {
             let offset = choose(to, found).ok_or_else(|| {
@@ -100,8 +104,9 @@ impl KafkaService {
         let mut partitions = Vec::new();
         for partition in resolver.partition_names(name).await.unwrap_or_else(|| vec![name.to_owned()]) {
             let queue = resolver.find_queue(&partition).await?;
-            let number =
-                self.with_topics_of_group(group, |topics| Some(topics.topic_partition_of(queue.id)?.1));
+            let number = self
+                .catalog
+                .with_topics_of_group(group, |topics| Some(topics.topic_partition_of(queue.id)?.1));
             let hidden =
                 || errors::invalid_setting(format!("Kafka clients cannot read queue {name:?}; name a topic"));
             partitions.push((number.ok_or_else(hidden)?, queue));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::try_join_all;
 use skein_coordinator::MemberSummary;
 use skein_kafka::ResponseError;
+use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext, errors,
     guard::{Action, Localize as _, Resource, Rights},
@@ -22,14 +23,16 @@ use skein_proto::{
     },
 };
 
-use super::{administration, lag::EndOffsetSource, term::Term};
-use crate::{KafkaService, topics::Topics};
+use super::UnguardedCalls;
+use crate::groups::{EndOffsetSource, Term};
 
 /// The most groups in one page of a list. With the longest names, they take less than 2 MiB.
 const PAGE_MAX: u32 = 1_000;
 
-impl KafkaService {
-    pub(crate) async fn view_group(
+impl UnguardedCalls {
+    /// Describes a group, on its coordinator.
+    #[boxed]
+    pub async fn get_group(
         &self,
         context: &RequestContext,
         request: GetKafkaGroupRequest,
@@ -37,16 +40,18 @@ impl KafkaService {
         if !self.may_have_kafka_groups() {
             return Err(not_found(&request.name));
         }
-        let shard = self.shard_of_group(&request.name);
+        let shard = self.coordinators.shard_of_group(&request.name);
         let local = |request: GetKafkaGroupRequest| async move {
-            let term = self.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
+            let term = self.coordinators.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
             let term = term.ok_or_else(|| not_found(&request.name))?;
             self.view_here(context, &term, &request.name).await
         };
-        self.groups.router().on_shard(context, shard, request, local).await
+        self.coordinators.router().on_shard(context, shard, request, local).await
     }
 
-    pub(crate) async fn remove_group(
+    /// Deletes a group, on its coordinator.
+    #[boxed]
+    pub async fn delete_group(
         &self,
         context: &RequestContext,
         request: DeleteKafkaGroupRequest,
@@ -54,36 +59,39 @@ impl KafkaService {
         if !self.may_have_kafka_groups() {
             return Ok(DeleteKafkaGroupResponse::default());
         }
-        let shard = self.shard_of_group(&request.name);
+        let shard = self.coordinators.shard_of_group(&request.name);
         let local = |DeleteKafkaGroupRequest { name }: DeleteKafkaGroupRequest| async move {
-            let term = self.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
+            let term = self.coordinators.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
             let Some(term) = term else { return Ok(DeleteKafkaGroupResponse::default()) };
-            match administration::delete(&term, &name).await {
+            match term.delete_group(&name).await {
                 Ok(()) => Ok(DeleteKafkaGroupResponse { deleted: true }),
                 Err(ResponseError::GroupIdNotFound) => Ok(DeleteKafkaGroupResponse::default()),
                 Err(error) => Err(not_deleted(&name, shard, error)),
             }
         };
-        self.groups.router().on_shard(context, shard, request, local).await
+        self.coordinators.router().on_shard(context, shard, request, local).await
     }
 
     /// Lists a page of the groups that one shard's leader coordinates.
-    pub(crate) async fn groups_of_shard(
+    #[boxed]
+    pub async fn groups_of_shard(
         &self,
         context: &RequestContext,
         request: ShardKafkaGroupsRequest,
     ) -> Result<ListKafkaGroupsResponse, Error> {
         let shard = ShardId::new(request.shard_id);
         let local = |request: ShardKafkaGroupsRequest| async move {
-            match self.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))? {
+            match self.coordinators.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))? {
                 Some(term) => self.list_here(context, &term, request).await,
                 None => Ok(ListKafkaGroupsResponse::default()),
             }
         };
-        self.groups.router().on_shard(context, shard, request, local).await
+        self.coordinators.router().on_shard(context, shard, request, local).await
     }
 
-    pub(crate) async fn merge_groups(
+    /// Lists the groups of all shards that the caller may know of.
+    #[boxed]
+    pub async fn list_groups(
         &self,
         context: &RequestContext,
         list: ListKafkaGroupsRequest,
@@ -114,7 +122,7 @@ impl KafkaService {
             let is_listed = of == namespace
                 && local > list.after.as_str()
                 && rights.may_on(Resource::Group, Action::Describe, of, local);
-            let Some(mut group) = is_listed.then(|| self.progress_of(term, &name)).flatten() else {
+            let Some(mut group) = is_listed.then(|| self.lags.progress_of(term, &name)).flatten() else {
                 continue;
             };
             if let Some(queues) = &queues {
@@ -130,7 +138,7 @@ impl KafkaService {
         }
         let more = page.len() > page_size(&list);
         page.truncate(page_size(&list));
-        let mut groups = self.with_lags(context, &page, EndOffsetSource::Leader).await;
+        let mut groups = self.lags.with_lags(context, &page, EndOffsetSource::Leader).await;
         groups.iter_mut().for_each(|group| group.name.localize());
         Ok(ListKafkaGroupsResponse { groups, more })
     }
@@ -141,17 +149,18 @@ impl KafkaService {
         term: &Term,
         name: &str,
     ) -> Result<GetKafkaGroupResponse, Error> {
-        let (progress, members) = (self.progress_of(term, name), members_of(term, name));
+        let (progress, members) = (self.lags.progress_of(term, name), term.members(name));
         term.with(|_| Ok(())).map_err(|_| errors::leader_moved())?;
         let progress = progress.ok_or_else(|| not_found(name))?;
-        let queues = self.visible_queues(context, &progress.queues().collect());
-        let ends = self.ends_of(&queues, EndOffsetSource::Leader).await;
-        let by_partition: BTreeMap<(String, u32), QueueId> = self.with_topics_of_group(name, |topics| {
-            let with_partition = |queue: &QueueId| {
-                topics.topic_partition_of(*queue).map(|(of, number)| ((of.to_owned(), number), *queue))
-            };
-            queues.keys().filter_map(with_partition).collect()
-        });
+        let queues = self.lags.visible_queues(context, &progress.queues().collect());
+        let ends = self.lags.ends_of(&queues, EndOffsetSource::Leader).await;
+        let by_partition: BTreeMap<(String, u32), QueueId> =
+            self.catalog.with_topics_of_group(name, |topics| {
+                let with_partition = |queue: &QueueId| {
+                    topics.topic_partition_of(*queue).map(|(of, number)| ((of.to_owned(), number), *queue))
+                };
+                queues.keys().filter_map(with_partition).collect()
+            });
         let visible: BTreeSet<&str> = by_partition.keys().map(|(topic, _)| topic.as_str()).collect();
         let offsets = by_partition.iter().map(|((topic, partition), queue)| KafkaOffset {
             queue: topic.clone(),
@@ -187,20 +196,10 @@ impl KafkaService {
         }))
     }
 
-    /// A forwarded call has its namespace only in the group's qualified name.
-    pub(super) fn with_topics_of_group<T>(&self, group: &str, read: impl FnOnce(Topics<'_>) -> T) -> T {
-        let catalog = self.handles.groups.catalog().replica();
-        catalog.with_catalog(|catalog| read(Topics::new(catalog, names::split(group).0, self.tag)))
-    }
-
     /// Below that level, other nodes may not know the calls.
     pub(super) fn may_have_kafka_groups(&self) -> bool {
         self.handles.groups.catalog().feature_level() >= FeatureLevel::FIFTH
     }
-}
-
-pub(super) fn members_of(term: &Term, group: &str) -> Vec<MemberSummary> {
-    term.with(|groups| Ok(groups.coordinator.members(group))).unwrap_or_default()
 }
 
 fn describe_member(member: MemberSummary, visible: &BTreeSet<&str>) -> KafkaMember {
