@@ -53,6 +53,7 @@ pub struct Service {
     parts: Arc<ServiceParts>,
     native: NativeService,
     amqp: Arc<AmqpService>,
+    kafka: Arc<KafkaService>,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
 }
@@ -74,7 +75,8 @@ impl Service {
         auth: &AuthConfig,
         authenticator: Authenticator,
     ) -> Self {
-        Self::of(parts::build(handles, limits, auth, authenticator))
+        let (parts, kafka) = parts::build(handles, limits, auth, authenticator);
+        Self::of(parts, kafka)
     }
 
     /// Like [`Self::with_auth`], with the node's zone, the planner's settings, and a way to measure the log.
@@ -87,12 +89,12 @@ impl Service {
         placement: PlacementConfig,
         log_size: LogSize,
     ) -> Self {
-        let mut parts = parts::build(handles, limits, auth, authenticator);
+        let (mut parts, kafka) = parts::build(handles, limits, auth, authenticator);
         parts.placement = parts.placement.configured(placement, log_size);
-        Self::of(parts)
+        Self::of(parts, kafka)
     }
 
-    fn of(parts: ServiceParts) -> Self {
+    fn of(parts: ServiceParts, kafka: Arc<KafkaService>) -> Self {
         let ServiceParts { handles, router, quotas, publishing, consuming, declarations, policies, .. } =
             &parts;
         let topics = &parts.declared_topics;
@@ -100,7 +102,7 @@ impl Service {
             AmqpDeps { handles, router, quotas, publishing, consuming, declarations, topics, policies };
         let (amqp, parts) = (Arc::new(AmqpService::new(&parts.guard, &deps)), Arc::new(parts));
         let (streams, deliveries) = (parts.streams.clone(), parts.deliveries.clone());
-        Self { native: NativeService::new(Arc::clone(&parts)), amqp, streams, deliveries, parts }
+        Self { native: NativeService::new(Arc::clone(&parts)), amqp, kafka, streams, deliveries, parts }
     }
 
     /// Returns the calls of Skein's own protocol.
@@ -118,7 +120,7 @@ impl Service {
     /// Returns the calls of Kafka's clients.
     #[doc(hidden)]
     pub fn kafka(&self) -> &KafkaService {
-        &self.parts.kafka.0
+        &self.kafka
     }
 
     /// Ends streams that have lost their rights, keeps quotas and policies, and resets passwords. Never returns.

@@ -14,7 +14,7 @@ use skein_node_service_base::{
     DeliveryBudget, NodeHandles, StreamLimit, guard::Guard, partition::Expansion, quota::Quotas,
     router::Router, transactions::Transactions,
 };
-use skein_node_service_kafka::{KafkaService, NativeCalls};
+use skein_node_service_kafka::{KafkaService, UnguardedCalls};
 use skein_node_service_native::{BackupReads, DryRuns, Redriver, Restorer, Rounds, ServiceParts};
 use skein_node_service_reader::ConsumeService;
 use skein_node_service_writer::{PublishService, WritePath};
@@ -24,7 +24,7 @@ pub(crate) fn build(
     limits: ServiceLimits,
     auth: &AuthConfig,
     authenticator: Authenticator,
-) -> ServiceParts {
+) -> (ServiceParts, Arc<KafkaService>) {
     let (router, expansion) = (Router::new(&handles), Expansion::new(&handles));
     let streams = StreamLimit::new(limits.streams_max);
     let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
@@ -40,9 +40,16 @@ pub(crate) fn build(
     let access = AccessAdmin::new(&handles, &router, auth, authenticator.passwords());
     let security = SecurityAdmin::new(&handles, &router, auth, &authenticator);
     let guard = Arc::new(Guard::new(&handles, &router, auth, authenticator, Arc::clone(&quotas)));
-    let kafka = KafkaService::new(&handles, &router, &guard, &quotas, &deliveries, &queues, &transactions);
-    let kafka = NativeCalls(Arc::new(kafka));
-    ServiceParts {
+    let (kafka_clients, kafka) = skein_node_service_kafka::assemble(
+        &handles,
+        &router,
+        &guard,
+        &quotas,
+        &deliveries,
+        &queues,
+        &transactions,
+    );
+    let parts = ServiceParts {
         redriver: Redriver {
             handles: Arc::clone(&handles),
             guard: Arc::clone(&guard),
@@ -61,7 +68,7 @@ pub(crate) fn build(
         overview: OverviewAdmin::new(&handles, &router, Arc::new(kafka.clone())),
         backlogs: BacklogAdmin::new(&handles, &router, Arc::new(kafka.clone())),
         open_transactions: TransactionAdmin::new(&handles, &router, &transactions),
-        history: history(&handles, &router, Arc::clone(&kafka.0)),
+        history: history(&handles, &router, kafka.clone(), Arc::clone(&kafka_clients)),
         clients: ConnectionAdmin::new(&handles, &router),
         nodes: NodeAdmin::new(&handles, &router),
         placement: PlacementAdmin::new(&handles, &router),
@@ -87,17 +94,23 @@ pub(crate) fn build(
         deliveries,
         handles,
         router,
-    }
+    };
+    (parts, kafka_clients)
 }
 
-fn history(handles: &Arc<NodeHandles>, router: &Router, kafka: Arc<KafkaService>) -> HistoryAdmin {
+fn history(
+    handles: &Arc<NodeHandles>,
+    router: &Router,
+    readers: UnguardedCalls,
+    kafka: Arc<KafkaService>,
+) -> HistoryAdmin {
     HistoryAdmin::new(
         handles,
         router,
-        Arc::new(NativeCalls(Arc::clone(&kafka))),
+        Arc::new(readers),
         Box::new(move |count| {
             let kafka = Arc::clone(&kafka);
-            Box::pin(async move { kafka.groups_by_lag(count).await })
+            Box::pin(async move { kafka.lags().groups_by_lag(count).await })
         }),
     )
 }

@@ -29,7 +29,7 @@ use skein_node_service_base::{
     DeliveryBudget, NodeHandles, StreamLimit, guard::Guard, quota::Quotas, router::Router,
     transactions::Transactions,
 };
-use skein_node_service_kafka::NativeCalls;
+use skein_node_service_kafka::UnguardedCalls;
 use skein_node_service_reader::ConsumeService;
 use skein_node_service_writer::PublishService;
 
@@ -77,7 +77,7 @@ pub struct ServiceParts {
     pub backups: BackupReads,
     pub restorer: Restorer,
     pub dry_runs: DryRuns,
-    pub kafka: NativeCalls,
+    pub kafka: UnguardedCalls,
     pub streams: StreamLimit,
     pub deliveries: DeliveryBudget,
     pub handles: Arc<NodeHandles>,

@@ -22,7 +22,7 @@ use skein_node_service_base::{
     retry::across_leaders,
     router::Router,
 };
-use skein_node_service_kafka::NativeCalls;
+use skein_node_service_kafka::UnguardedCalls;
 use skein_node_service_writer::WritePath;
 use skein_proto::{
     features::FeatureLevel,
@@ -54,7 +54,7 @@ pub struct Restorer {
     pub handles: Arc<NodeHandles>,
     pub router: Router,
     pub path: Arc<WritePath>,
-    pub kafka: NativeCalls,
+    pub kafka: UnguardedCalls,
 }
 
 impl Restorer {
