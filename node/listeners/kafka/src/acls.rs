@@ -102,7 +102,7 @@ async fn delete_matching(
     call: &Call<'_>,
     filters: &[Filter],
 ) -> Result<Vec<Result<Vec<Acl>, AccessRefusal>>, AccessRefusal> {
-    call.service.require_admin(call.context, "DeleteAcls").await?;
+    call.service.kafka().users().require_admin(call.context, "DeleteAcls").await?;
     let (mut acls, mut results) = (list(call).await?, Vec::new());
     if filters.len() * acls.len() > ACL_CHANGES_MAX * ACLS_MAX {
         return Err(invalid("the request has too many filters for so many ACLs; send 1000 at a time"));
@@ -188,7 +188,7 @@ fn from_kafka(call: &Call<'_>, new: &AclCreation) -> Result<Acl, AccessRefusal> 
         host: new.host.to_string(),
         deny: new.permission_type == DENY,
     };
-    call.service.check_new_acl(call.context, acl.clone()).map(|()| acl).map_err(invalid)
+    call.service.kafka().users().check_new_acl(call.context, acl.clone()).map(|()| acl).map_err(invalid)
 }
 
 fn to_kafka(acl: Acl) -> DeleteAclsMatchingAcl {

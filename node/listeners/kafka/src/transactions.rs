@@ -157,7 +157,7 @@ pub(super) async fn write_markers(
             marker.topics.iter().flat_map(|of| keys_of(&of.name, &of.partition_indexes)).collect();
         let producer = (marker.producer_id.0, marker.producer_epoch);
         let aborted = match marker.transaction_result {
-            true if call.service.require_admin(context, "WriteTxnMarkers").await.is_err() => {
+            true if call.service.kafka().users().require_admin(context, "WriteTxnMarkers").await.is_err() => {
                 Err(ResponseError::ClusterAuthorizationFailed)
             }
             true => Err(ResponseError::InvalidRequest),

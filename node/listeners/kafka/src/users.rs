@@ -74,10 +74,11 @@ pub(super) async fn alter_credentials(
     call: &Call<'_>,
     request: AlterUserScramCredentialsRequest,
 ) -> AlterUserScramCredentialsResponse {
-    let users = match call.service.require_admin(call.context, "AlterUserScramCredentials").await {
-        Ok(()) => scram_users(call).await,
-        Err(error) => Err(error.into()),
-    };
+    let users =
+        match call.service.kafka().users().require_admin(call.context, "AlterUserScramCredentials").await {
+            Ok(()) => scram_users(call).await,
+            Err(error) => Err(error.into()),
+        };
     let deletions = request.deletions.into_iter().map(|old| (old.name, (old.mechanism, None)));
     let upsertions = request.upsertions.into_iter().map(|new| (new.name.clone(), (new.mechanism, Some(new))));
     let mut response = AlterUserScramCredentialsResponse::default();
@@ -98,7 +99,7 @@ pub(super) async fn describe_quotas(
     request: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
     call.service.kafka().catalog().refresh().await;
-    let rates = call.service.publish_rates(call.context).await.map_err(AccessRefusal::from);
+    let rates = call.service.kafka().users().publish_rates(call.context).await.map_err(AccessRefusal::from);
     let mut response = DescribeClientQuotasResponse::default();
     (response.error_code, response.error_message) = status(&rates);
     let is_match = |name: &str| match request.components.as_slice() {
@@ -124,14 +125,22 @@ pub(super) async fn alter_quotas(
     call: &Call<'_>,
     request: AlterClientQuotasRequest,
 ) -> AlterClientQuotasResponse {
-    let allowed =
-        call.service.require_admin(call.context, "AlterClientQuotas").await.map_err(AccessRefusal::from);
+    let allowed = call
+        .service
+        .kafka()
+        .users()
+        .require_admin(call.context, "AlterClientQuotas")
+        .await
+        .map_err(AccessRefusal::from);
     let mut response = AlterClientQuotasResponse::default();
     for change in request.entries {
         let altering = async {
             allowed.clone()?;
             if let Some((user, rate)) = new_rate(&change)?.filter(|_| !request.validate_only) {
-                retry_while_unavailable(|| call.service.set_publish_rate(call.context, user, rate)).await?;
+                retry_while_unavailable(|| {
+                    call.service.kafka().users().set_publish_rate(call.context, user, rate)
+                })
+                .await?;
             }
             Ok(())
         };
@@ -149,7 +158,7 @@ pub(super) async fn alter_quotas(
 
 async fn scram_users(call: &Call<'_>) -> Result<BTreeMap<String, Vec<(Mechanism, u32)>>, AccessRefusal> {
     call.service.kafka().catalog().refresh().await;
-    Ok(call.service.scram_users(call.context).await?)
+    Ok(call.service.kafka().users().scram_users(call.context).await?)
 }
 
 async fn alter_credential(
@@ -183,7 +192,8 @@ async fn alter_credential(
         None if current.iter().any(|(has, _)| *has == mechanism) => None,
         None => return Err(no_credential()),
     };
-    let set = || call.service.set_scram_credential(call.context, name, mechanism, verifier.clone());
+    let set =
+        || call.service.kafka().users().set_scram_credential(call.context, name, mechanism, verifier.clone());
     Ok(retry_while_unavailable(set).await?)
 }
 

@@ -7,9 +7,11 @@
     reason = "a released type of the schema is the live one only until its message gains a field"
 )]
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use skein_node_auth::scram::Mechanism;
+use skein_node_core::broker::ScramVerifier;
 use skein_node_env::tasks::boxed;
 use skein_proto::{ids::NodeId, node};
 
@@ -326,6 +328,59 @@ impl Service {
     #[must_use]
     pub fn policy_of(&self, queue: &str) -> Option<node::Policy> {
         self.amqp().policy_of(queue).map(Into::into)
+    }
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "call it on `kafka().users()`")]
+impl Service {
+    /// See [`crate::kafka::KafkaUsers::scram_users`].
+    #[inline]
+    #[boxed]
+    pub async fn scram_users(
+        &self,
+        context: &RequestContext,
+    ) -> Result<BTreeMap<String, Vec<(Mechanism, u32)>>, Error> {
+        self.kafka().users().scram_users(context).await
+    }
+
+    /// See [`crate::kafka::KafkaUsers::publish_rates`].
+    #[inline]
+    #[boxed]
+    pub async fn publish_rates(&self, context: &RequestContext) -> Result<BTreeMap<String, u64>, Error> {
+        self.kafka().users().publish_rates(context).await
+    }
+
+    /// See [`crate::kafka::KafkaUsers::require_admin`].
+    #[inline]
+    #[boxed]
+    pub async fn require_admin(&self, context: &RequestContext, call: &'static str) -> Result<(), Error> {
+        self.kafka().users().require_admin(context, call).await
+    }
+
+    /// See [`crate::kafka::KafkaUsers::set_scram_credential`].
+    #[inline]
+    #[boxed]
+    pub async fn set_scram_credential(
+        &self,
+        context: &RequestContext,
+        user: &str,
+        mechanism: Mechanism,
+        verifier: Option<ScramVerifier>,
+    ) -> Result<(), Error> {
+        self.kafka().users().set_scram_credential(context, user, mechanism, verifier).await
+    }
+
+    /// See [`crate::kafka::KafkaUsers::set_publish_rate`].
+    #[inline]
+    #[boxed]
+    pub async fn set_publish_rate(
+        &self,
+        context: &RequestContext,
+        user: &str,
+        bytes_per_s: u64,
+    ) -> Result<(), Error> {
+        self.kafka().users().set_publish_rate(context, user, bytes_per_s).await
     }
 }
 

@@ -7,12 +7,10 @@
 //!
 //! Requests and responses are the schema's messages as plain data; batches stay encoded.
 
-mod acls;
 mod audit;
 mod compat;
 mod connections;
 mod internal_client;
-mod kafka_users;
 pub mod listener;
 mod parts;
 mod slot;

@@ -14,7 +14,7 @@ use skein_node_service_base::{
     DeliveryBudget, NodeHandles, StreamLimit, guard::Guard, partition::Expansion, quota::Quotas,
     router::Router, transactions::Transactions,
 };
-use skein_node_service_kafka::{KafkaService, UnguardedCalls};
+use skein_node_service_kafka::{KafkaDeps, KafkaService, UnguardedCalls};
 use skein_node_service_native::{BackupReads, DryRuns, Redriver, Restorer, Rounds, ServiceParts};
 use skein_node_service_reader::ConsumeService;
 use skein_node_service_writer::{PublishService, WritePath};
@@ -37,18 +37,20 @@ pub(crate) fn build(
     let queues = QueueAdmin::new(&handles, &router, &expansion);
     let declarations = Arc::new(QueueDeclarations::new(&handles, &router));
     let topology = Arc::new(TopologyWriter::new(&handles));
-    let access = AccessAdmin::new(&handles, &router, auth, authenticator.passwords());
+    let access = Arc::new(AccessAdmin::new(&handles, &router, auth, authenticator.passwords()));
     let security = SecurityAdmin::new(&handles, &router, auth, &authenticator);
     let guard = Arc::new(Guard::new(&handles, &router, auth, authenticator, Arc::clone(&quotas)));
-    let (kafka_clients, kafka) = skein_node_service_kafka::assemble(
-        &handles,
-        &router,
-        &guard,
-        &quotas,
-        &deliveries,
-        &queues,
-        &transactions,
-    );
+    let deps = KafkaDeps {
+        handles: &handles,
+        router: &router,
+        quotas: &quotas,
+        path: &path,
+        deliveries: &deliveries,
+        queues: &queues,
+        access: &access,
+        transactions: &transactions,
+    };
+    let (kafka_clients, kafka) = skein_node_service_kafka::assemble(&guard, &deps);
     let parts = ServiceParts {
         redriver: Redriver {
             handles: Arc::clone(&handles),

@@ -13,14 +13,16 @@ mod shared;
 mod topics;
 mod transactions;
 mod unguarded;
+mod users;
 
 use std::sync::Arc;
 
-use skein_node_service_admin::QueueAdmin;
+use skein_node_service_admin::{AccessAdmin, QueueAdmin};
 use skein_node_service_base::{
     DeliveryBudget, NodeHandles, guard::Guard, partition::Expansion, quota::Quotas, router::Router,
     transactions::Transactions,
 };
+use skein_node_service_writer::WritePath;
 
 use self::{
     admin::Administration,
@@ -36,6 +38,7 @@ use self::{
     },
     shared::SharedParts,
     transactions::TransactionCoordinator,
+    users::KafkaUsers,
 };
 pub use self::{groups::shard_of as coordinator_shard, unguarded::UnguardedCalls};
 
@@ -57,6 +60,7 @@ pub mod api {
         records::*,
         topics::TopicKey,
         transactions::{TRANSACTION_TIMEOUT_MAX_MS, TransactionCoordinator, TransactionalProducer},
+        users::KafkaUsers,
     };
 }
 
@@ -65,6 +69,7 @@ pub struct KafkaService {
     catalog: Arc<TopicCatalog>,
     leaders: Arc<Leaders>,
     admin: Administration,
+    users: KafkaUsers,
     producer_ids: Arc<ProducerIds>,
     producing: Arc<ProduceService>,
     fetching: FetchService,
@@ -76,22 +81,36 @@ pub struct KafkaService {
     transactions: Arc<TransactionCoordinator>,
 }
 
-/// Creates the calls for listeners and those for the rest of the service, from parts that they share with it.
-pub fn assemble(
-    handles: &Arc<NodeHandles>,
-    router: &Router,
-    guard: &Arc<Guard>,
-    quotas: &Arc<Quotas>,
-    deliveries: &DeliveryBudget,
-    queues: &QueueAdmin,
-    transactions: &Transactions,
-) -> (Arc<KafkaService>, UnguardedCalls) {
+/// The parts that this crate shares with the rest of the service.
+pub struct KafkaDeps<'a> {
+    /// The parts of the node.
+    pub handles: &'a Arc<NodeHandles>,
+    /// Finds the leaders of shards.
+    pub router: &'a Router,
+    /// Paces publishers.
+    pub quotas: &'a Arc<Quotas>,
+    /// Stores records.
+    pub path: &'a Arc<WritePath>,
+    /// Bounds the memory of fetches.
+    pub deliveries: &'a DeliveryBudget,
+    /// Creates, changes and deletes topics.
+    pub queues: &'a QueueAdmin,
+    /// Reads and changes users.
+    pub access: &'a Arc<AccessAdmin>,
+    /// Runs the steps of transactions.
+    pub transactions: &'a Transactions,
+}
+
+/// Creates the calls for listeners, and those for the rest of the service.
+pub fn assemble(guard: &Arc<Guard>, deps: &KafkaDeps<'_>) -> (Arc<KafkaService>, UnguardedCalls) {
+    let KafkaDeps { handles, router, quotas, path, deliveries, queues, access, transactions } = *deps;
     let catalog = Arc::new(TopicCatalog::new(handles));
     let shared = SharedParts {
         handles: Arc::clone(handles),
         router: router.clone(),
         guard: Arc::clone(guard),
         quotas: Arc::clone(quotas),
+        path: Arc::clone(path),
         deliveries: deliveries.clone(),
         queues: queues.clone(),
         homes: transactions.clone(),
@@ -125,6 +144,7 @@ pub fn assemble(
     );
     let service = KafkaService {
         admin: Administration::new(&shared),
+        users: KafkaUsers::new(guard, access),
         fetching: FetchService::new(&shared, &partitions, &followers, &fetches, &compressor),
         share_fetching: ShareFetchService::new(&shared, &partitions, &share_groups, &fetches, &compressor),
         groups: GroupService::new(&shared, &coordinators, &share_groups, &transactions),
@@ -154,6 +174,11 @@ impl KafkaService {
     /// Returns the calls about topics, configurations and brokers.
     pub const fn admin(&self) -> &Administration {
         &self.admin
+    }
+
+    /// Returns the calls about users and their ACLs.
+    pub const fn users(&self) -> &KafkaUsers {
+        &self.users
     }
 
     /// Returns the source of producer ids.

@@ -7,6 +7,7 @@ use skein_node_service_base::{
     DeliveryBudget, NodeHandles, guard::Guard, partition::Expansion, quota::Quotas, router::Router,
     transactions::Transactions,
 };
+use skein_node_service_writer::WritePath;
 
 use crate::{authorizer::Authorizer, catalog::TopicCatalog, cluster::Leaders};
 
@@ -16,6 +17,7 @@ pub(crate) struct SharedParts {
     pub router: Router,
     pub guard: Arc<Guard>,
     pub quotas: Arc<Quotas>,
+    pub path: Arc<WritePath>,
     pub deliveries: DeliveryBudget,
     pub queues: QueueAdmin,
     /// Runs the steps of transactions on their home shards.

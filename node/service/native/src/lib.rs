@@ -72,7 +72,7 @@ pub struct ServiceParts {
     pub placement: PlacementAdmin,
     pub invitations: InvitationAdmin,
     pub enrollment: EnrollmentAdmin,
-    pub access: AccessAdmin,
+    pub access: Arc<AccessAdmin>,
     pub security: SecurityAdmin,
     pub backups: BackupReads,
     pub restorer: Restorer,

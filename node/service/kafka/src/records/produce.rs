@@ -9,23 +9,19 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use skein_kafka::records::RECORDS_MAX;
 use skein_node_core::broker::{Command, Outcome, Queue, QueueChange, Ticket};
-use skein_node_env::{tasks::boxed, telemetry::TRACES, watches::ReadWatch as _};
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
 use skein_node_service_base::{
-    NodeHandles, RequestContext,
-    disk_watermark::DiskWatermark,
-    errors,
+    NodeHandles, RequestContext, errors,
     guard::{Action, Guard},
     partition::Expansion,
     quota::Quotas,
     shards::{LEADER_WAIT_MAX, LocalShards},
     transactions::Transactions,
 };
+use skein_node_service_writer::{BatchOrigin, PendingOutcome, TracedBatch, WriteCommand, WritePath};
 use skein_proto::features::FeatureLevel;
-use tokio::{
-    sync::oneshot,
-    time::{self, Instant},
-};
+use tokio::time::{self, Instant};
 
 pub use self::tickets::ProduceTransaction;
 use self::{
@@ -68,7 +64,7 @@ pub struct StoredBatch {
 }
 
 struct InFlightBatch {
-    outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>>,
+    outcome: PendingOutcome,
     group: Arc<RaftGroup>,
     placement: Placement,
     term: u64,
@@ -99,7 +95,7 @@ pub struct ProduceService {
     followers: Arc<FollowerReads>,
     transactions: Arc<TransactionCoordinator>,
     inflater: Inflater,
-    watermark: DiskWatermark,
+    path: Arc<WritePath>,
     resumptions: Resumptions,
 }
 
@@ -121,7 +117,7 @@ impl ProduceService {
             followers: Arc::clone(followers),
             transactions: Arc::clone(transactions),
             inflater: inflater.clone(),
-            watermark: DiskWatermark::new(&shared.handles),
+            path: Arc::clone(&shared.path),
             resumptions: Resumptions::default(),
         }
     }
@@ -193,31 +189,33 @@ impl ProduceService {
         ticket: Option<Ticket>,
     ) -> Result<InFlightBatch, PartitionError> {
         let group = local.server.group();
-        self.quotas.admit_bytes(&local.queue)?;
+        let within_quota = self.path.begin(group, [(&local.queue, BatchOrigin::Publisher)])?;
         let ProduceContext { mut intake, start, ahead } = match self.prepare_batch(&local, &batch, false)? {
             Some(prepared) => prepared,
             None => Box::pin(self.open_for_records(&local, &batch)).await?,
         };
         intake.ticket = ticket;
         let append_time_ms = intake.append_time_ms;
+        // A batch's cost is known only once it is inflated. Until it is admitted, its slot bounds that memory.
         let (mut accepted, slot) = if intake.is_heavy(&batch) {
             let (accepted, slot) = self.inflater.run(move || intake.accept(batch)).await;
             (accepted?, Some(slot))
         } else {
             (intake.accept(batch)?, None)
         };
-        let permit =
-            self.handles.admission.admit(accepted.cost_bytes).await.map_err(errors::from_over_budget)?;
+        let admitted = within_quota.admit(1, accepted.cost_bytes).await?;
         drop(slot);
-        self.watermark.admit(group)?;
+        let write = admitted.check(|| {
+            let (bytes, parents) = (accepted.batch.len(), std::mem::take(&mut accepted.parents));
+            let traced = Some(TracedBatch { queue: &local.queue, bytes, parents });
+            Ok(WriteCommand { command: accepted.into_command(local.queue.id), traced })
+        })?;
         let ahead = ahead.filter(|_| group.feature_level() >= FeatureLevel::SEVENTH);
         if let Some(ahead) = ahead {
             Box::pin(self.resume_producer(&local, key, ahead)).await?;
         }
+        let outcome = write.propose().await;
         let LocalPartition { queue, placement, term, .. } = local;
-        let (bytes, parents) = (accepted.batch.len(), std::mem::take(&mut accepted.parents));
-        let trace = TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), bytes, parents);
-        let outcome = group.propose_followed(accepted.into_command(queue.id), permit, trace).await;
         let (group, may_resume) = (Arc::clone(group), ahead.is_some());
         Ok(InFlightBatch {
             outcome,

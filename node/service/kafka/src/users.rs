@@ -1,20 +1,28 @@
 //! Users as Kafka administers them: a credential for each SCRAM mechanism, and a publish rate.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use skein_node_auth::scram::Mechanism;
-use skein_node_core::broker::{AccessCommand, Role, ScramVerifier, User};
+use skein_node_core::broker::{AccessCommand, Acls, Role, ScramVerifier, User};
 use skein_node_env::tasks::boxed;
+use skein_node_service_admin::{AccessAdmin, checked_acl};
 use skein_node_service_base::{
     Error, RequestContext,
-    guard::{Action, ChangeUser, Requirement},
+    guard::{Action, ChangeUser, Guard, Requirement},
 };
-use skein_proto::names::DEFAULT_NAMESPACE;
+use skein_proto::{names::DEFAULT_NAMESPACE, node};
 
-use crate::Service;
+/// The calls about users and their ACLs.
+pub struct KafkaUsers {
+    guard: Arc<Guard>,
+    access: Arc<AccessAdmin>,
+}
 
-#[doc(hidden)]
-impl Service {
+impl KafkaUsers {
+    pub(crate) fn new(guard: &Arc<Guard>, access: &Arc<AccessAdmin>) -> Self {
+        Self { guard: Arc::clone(guard), access: Arc::clone(access) }
+    }
+
     /// Returns the users that can log in by SCRAM, with the iterations of each mechanism.
     #[boxed]
     pub async fn scram_users(
@@ -41,7 +49,7 @@ impl Service {
     /// Refuses a caller without the role admin, before a request with many changes is looked at.
     #[boxed]
     pub async fn require_admin(&self, context: &RequestContext, call: &'static str) -> Result<(), Error> {
-        self.parts.guard.require(context, call, Requirement::Role(Role::Admin)).await
+        self.guard.require(context, call, Requirement::Role(Role::Admin)).await
     }
 
     /// Sets or removes one credential.
@@ -70,14 +78,19 @@ impl Service {
         self.change_kafka_user(context, "AlterClientQuotas", &command).await
     }
 
+    /// Says why `ChangeAcls` would not add an ACL. The answer shows which users exist.
+    pub fn check_new_acl(&self, context: &RequestContext, acl: node::Acl) -> Result<(), &'static str> {
+        Acls::check_new(&checked_acl(acl)?, &context.namespace, &self.guard.access())
+    }
+
     async fn change_kafka_user(
         &self,
         context: &RequestContext,
         call: &'static str,
         command: &AccessCommand,
     ) -> Result<(), Error> {
-        let serve = |_| self.parts.access.change_kafka_user(context, command);
-        self.parts.guard.unary(context, call, ChangeUser(format!("{command:?}")), serve).await
+        let serve = |_| self.access.change_kafka_user(context, command);
+        self.guard.unary(context, call, ChangeUser(format!("{command:?}")), serve).await
     }
 
     async fn read_users<T>(
@@ -92,8 +105,8 @@ impl Service {
             DEFAULT_NAMESPACE => Requirement::Cluster(action, Role::Admin),
             _ => Requirement::Role(Role::Admin),
         };
-        self.parts.guard.require(context, call, need).await?;
-        let access = self.parts.access.read(context).await?;
+        self.guard.require(context, call, need).await?;
+        let access = self.access.read(context).await?;
         Ok(access.users().filter_map(|user| Some((user.name.clone(), read(user)?))).collect())
     }
 }
