@@ -236,7 +236,7 @@ impl Channel {
             let (committed, interruption) =
                 complete(pin!(publisher.commit_with(acks)), keep_delivering(&mut self.consumers)).await;
             let Err(error) = committed else { break interruption };
-            match error.reason().filter(|_| interruption.is_none()) {
+            match error.reason_code().filter(|_| interruption.is_none()) {
                 Some(Reason::LeaseLost | Reason::GroupMoved) if check_count < LEASE_CHECKS_MAX => {
                     check_count += 1;
                     self.consumers.check_leases().await?;

@@ -377,7 +377,7 @@ impl Consumers {
         let is_of_other_kind = |Failure { error, terms, .. }: &Failure| {
             let is_stream =
                 self.context.service.amqp().is_stream(&self.context.request, &terms.subscribe.queue);
-            error.reason() == Some(Reason::Partitioned) || (is_stream && terms.as_stream.is_none())
+            error.reason_code() == Some(Reason::Partitioned) || (is_stream && terms.as_stream.is_none())
         };
         if failure.as_ref().is_some_and(is_of_other_kind) {
             // This node has learned of the queue only now.
@@ -531,7 +531,7 @@ impl Consumers {
         let Failure { terms, was_active, error, .. } = failure;
         let Some(consumer_tag) = terms.tag.filter(|_| was_active) else { return Ok(()) };
         self.by_tag.remove(&consumer_tag);
-        let is_cancelled = voids_deliveries(&error) || error.reason() == Some(Reason::ConsumerExclusive);
+        let is_cancelled = voids_deliveries(&error) || error.reason_code() == Some(Reason::ConsumerExclusive);
         if !is_cancelled {
             return Err(refusal(&error, &self.context, Subject::Queue(&terms.subscribe.queue)));
         }
@@ -614,7 +614,7 @@ impl Consumers {
 
 /// Whether a stream has ended because its queue or group was deleted, or its group was moved.
 fn voids_deliveries(error: &Error) -> bool {
-    error.kind() == ErrorKind::NotFound || error.reason() == Some(Reason::GroupMoved)
+    error.kind() == ErrorKind::NotFound || error.reason_code() == Some(Reason::GroupMoved)
 }
 
 fn subscribe_to(queue: &str) -> Subscribe {

@@ -287,7 +287,7 @@ fn subject_of<'a>(error: &Error, binding: &'a node::DeclaredBinding) -> Subject<
     let names = |name: &str| {
         error.message().contains(&format!("{name:?}")) || error.message().contains(&format!("'{name}'"))
     };
-    let is_destination = match error.reason() {
+    let is_destination = match error.reason_code() {
         Some(Reason::QueueNotFound | Reason::QueueLocked) => true,
         Some(Reason::TopicNotFound) if !to_topic => false,
         _ => names(destination) && !names(source),

@@ -22,7 +22,7 @@ pub(super) fn refusal(error: &Error, context: &ChannelContext, subject: Subject<
         Subject::Exchange(name) => format!("exchange '{name}' in vhost '{}'", context.vhost()),
         Subject::None => return Exception::new(code, error),
     };
-    let explanation = match (error.reason(), subject) {
+    let explanation = match (error.reason_code(), subject) {
         (Some(Reason::QueueNotFound), Subject::Queue(_))
         | (Some(Reason::TopicNotFound), Subject::Exchange(_)) => {
             format!("no {resource}")
@@ -61,7 +61,7 @@ pub(super) fn go_elsewhere(reason: &str) -> Exception {
 }
 
 fn code_of(error: &Error) -> Code {
-    match (error.reason(), error.kind()) {
+    match (error.reason_code(), error.kind()) {
         (Some(Reason::QueueLocked), _) => Code::ResourceLocked,
         (Some(Reason::ConsumerExclusive | Reason::Reserved), _) => Code::AccessRefused,
         (Some(Reason::OverBudget | Reason::DiskFull), _) => Code::ResourceError,

@@ -302,7 +302,7 @@ async fn log_in(
         retry_while_unavailable(|| service.log_in(anonymous.clone(), credentials.clone(), admits_guest))
             .await;
     let request = request.map_err(|error| match error.kind() {
-        _ if error.reason() == Some(Reason::LoginThrottled) => {
+        _ if error.reason_code() == Some(Reason::LoginThrottled) => {
             Exception::new(Code::ConnectionForced, error).into()
         }
         ErrorKind::Unavailable => Exception::new(Code::ConnectionForced, error).into(),
@@ -335,7 +335,7 @@ async fn enter(
     request.namespace = namespace.to_owned().into();
     let request = &*request;
     retry_while_unavailable(|| service.open_connection(request)).await.map_err(|error| {
-        match (error.reason(), error.kind()) {
+        match (error.reason_code(), error.kind()) {
             (Some(Reason::NamespaceNotFound), _) => not_found(),
             (_, ErrorKind::Unavailable) => Exception::new(Code::ConnectionForced, error),
             _ => {

@@ -256,7 +256,7 @@ impl Publishes {
             Mode::Plain | Mode::Confirms(_) => {}
         }
         errors
-            .find(|error| !matches!(error.reason(), Some(Reason::QueueFull | Reason::QueueNotFound)))
+            .find(|error| !matches!(error.reason_code(), Some(Reason::QueueFull | Reason::QueueNotFound)))
             .map_or(Ok(()), |error| Err(close(error)))
     }
 }
@@ -316,7 +316,7 @@ fn append<'a>(
 }
 
 fn refused(error: &Error, context: &ChannelContext, exchange: &str) -> Exception {
-    if error.reason() == Some(Reason::Reserved) {
+    if error.reason_code() == Some(Reason::Reserved) {
         let why = format!("cannot publish to internal exchange '{exchange}' in vhost '{}'", context.vhost());
         return Exception::new(Code::AccessRefused, why);
     }

@@ -11,7 +11,7 @@ pub(super) fn stream<T: 'static>(responses: Responses<T>) -> Response<BoxStream<
 
 /// Gives a forgotten producer the reason that the first release has for it. Other errors stay as they are.
 pub(super) fn forgotten_as_gap(error: Error) -> Error {
-    match error.reason() {
+    match error.reason_code() {
         Some(Reason::ProducerForgotten) => Error::new(error.kind(), Reason::SequenceGap, error.message()),
         _ => error,
     }

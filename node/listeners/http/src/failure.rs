@@ -50,7 +50,7 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let reason = error.reason().filter(|reason| *reason != Reason::Unspecified);
+        let reason = error.reason_code().filter(|reason| *reason != Reason::Unspecified);
         Self {
             status: status_and_code(error.kind()).0,
             kind: error.kind(),

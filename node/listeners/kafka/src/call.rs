@@ -90,7 +90,7 @@ pub(super) fn error_of(error: &Error) -> ResponseError {
     if error.effect() == Effect::Unknown {
         return ResponseError::RequestTimedOut;
     }
-    match (error.reason(), error.kind()) {
+    match (error.reason_code(), error.kind()) {
         (Some(Reason::DiskFull | Reason::MessageDamaged), _) | (_, ErrorKind::DataLoss) => {
             ResponseError::KafkaStorageError
         }

@@ -17,7 +17,7 @@ impl AccessRefusal {
 impl From<Error> for AccessRefusal {
     fn from(error: Error) -> Self {
         let code = match error.kind() {
-            _ if error.reason() == Some(Reason::FeatureLevelTooLow) => ResponseError::UnsupportedVersion,
+            _ if error.reason_code() == Some(Reason::FeatureLevelTooLow) => ResponseError::UnsupportedVersion,
             ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => {
                 ResponseError::ClusterAuthorizationFailed
             }

@@ -160,7 +160,9 @@ impl GroupAdmin {
             for (queue, answer) in next.iter().zip(answers) {
                 match answer {
                     Ok(_) => {}
-                    Err(error) if error.reason() == Some(Reason::GroupNotFound) => not_found = Some(error),
+                    Err(error) if error.reason_code() == Some(Reason::GroupNotFound) => {
+                        not_found = Some(error)
+                    }
                     Err(refused) if found => return Err(errors::partly_done(queue, refused)),
                     Err(refused) => return Err(refused),
                 }
@@ -199,7 +201,7 @@ impl GroupAdmin {
                     unparked_messages += answer.unparked_messages;
                 }
                 // A partition that was added has no groups until it is first used.
-                Err(refused) if refused.reason() == Some(Reason::GroupNotFound) => {
+                Err(refused) if refused.reason_code() == Some(Reason::GroupNotFound) => {
                     not_found = Some(refused);
                 }
                 Err(refused) if unparked_messages > 0 => return Err(errors::partly_done(&queue, refused)),

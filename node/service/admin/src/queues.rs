@@ -153,7 +153,7 @@ impl QueueAdmin {
         let refused = loop {
             match self.router.on_queue(context, request.clone(), local).await {
                 Err(refused)
-                    if refused.reason() == Some(Reason::NoLeader) && context.origin != Origin::Peer =>
+                    if refused.reason_code() == Some(Reason::NoLeader) && context.origin != Origin::Peer =>
                 {
                     if Instant::now() >= deadline {
                         break refused;

@@ -329,7 +329,9 @@ impl QueueDeclarations {
                     QueueToDelete { name: name.to_owned(), queue_id: first.id.get(), is_retired: true };
                 match self.catalog.delete(&[gone]).await {
                     // Its shard revives a queue that others need.
-                    Err(error) if error.reason() == Some(Reason::QueueInUse) => Err(refusals::changing(name)),
+                    Err(error) if error.reason_code() == Some(Reason::QueueInUse) => {
+                        Err(refusals::changing(name))
+                    }
                     deleted => deleted.map(|()| None),
                 }
             }

@@ -68,10 +68,14 @@ pub enum Effect {
 impl Error {
     /// Creates an error. Its effect follows from the reason. A message of more than 4 KiB loses its middle.
     #[must_use]
-    pub fn new(kind: ErrorKind, reason: Reason, message: impl Into<String>) -> Self {
+    pub fn new(kind: ErrorKind, reason: impl Into<Reason>, message: impl Into<String>) -> Self {
+        Self::with_reason(kind, reason.into(), message.into())
+    }
+
+    fn with_reason(kind: ErrorKind, reason: Reason, message: String) -> Self {
         let is_unknown = matches!(reason, Reason::OutcomeUnknown | Reason::StillOpen);
         let effect = if is_unknown { Effect::Unknown } else { Effect::NotApplied };
-        Self(Arc::new(Details { kind, reason: Some(reason), effect, message: shortened(message.into()) }))
+        Self(Arc::new(Details { kind, reason: Some(reason), effect, message: shortened(message) }))
     }
 
     #[doc(hidden)]
@@ -101,8 +105,20 @@ impl Error {
 
     /// Returns the machine-readable reason.
     #[must_use]
-    pub fn reason(&self) -> Option<Reason> {
+    pub fn reason_code(&self) -> Option<Reason> {
         self.0.reason
+    }
+
+    /// Like [`Self::reason_code`], as the schema's released type.
+    #[deprecated(since = "0.2.0", note = "use `reason_code`")]
+    #[allow(
+        clippy::useless_conversion,
+        reason = "the released type is the live one only until it gains a value"
+    )]
+    #[inline]
+    #[must_use]
+    pub fn reason(&self) -> Option<Reason> {
+        self.reason_code().map(Into::into)
     }
 
     /// Returns the effect of the call.

@@ -115,7 +115,7 @@ pub fn catalog_behind(name: &str) -> Error {
 
 /// Whether a partition asked for another try, having stored nothing.
 pub fn is_partition_count_pending(error: &Error) -> bool {
-    error.kind() == ErrorKind::Unavailable && error.reason() == Some(Reason::Busy)
+    error.kind() == ErrorKind::Unavailable && error.reason_code() == Some(Reason::Busy)
 }
 
 pub fn partitions_changed(queue: &str) -> Error {

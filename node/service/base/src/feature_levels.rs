@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn only_a_current_catalog_shows_that_the_level_is_too_low() {
-        let reason = |level| refusal("AMQP", FeatureLevel::FOURTH, level).reason();
+        let reason = |level| refusal("AMQP", FeatureLevel::FOURTH, level).reason_code();
         assert_eq!(reason(Some(FeatureLevel::FIRST)), Some(Reason::FeatureLevelTooLow));
         assert_eq!(reason(None), Some(Reason::NoLeader));
     }

@@ -111,7 +111,8 @@ impl Resolver {
     /// Checks a shard's answer that it has no such queue. This node's catalog may lag, and the name may belong to a new
     /// queue or topic by now: the refusal then becomes one that clients retry.
     pub async fn recheck<T>(&self, name: &str, id: QueueId, answer: Result<T, Error>) -> Result<T, Error> {
-        let is_missing = answer.as_ref().is_err_and(|error| error.reason() == Some(Reason::QueueNotFound));
+        let is_missing =
+            answer.as_ref().is_err_and(|error| error.reason_code() == Some(Reason::QueueNotFound));
         let is_reused = |catalog: &Catalog| {
             catalog.queue(name).map_or_else(
                 || catalog.means_topic(name) || catalog.partitions(name).is_some(),

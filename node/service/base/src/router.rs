@@ -193,7 +193,7 @@ impl Router {
             match self.route(context, shard).await? {
                 Route::Local => {
                     let refusal = match local(request).await {
-                        Err(refusal) if refusal.reason() == Some(Reason::GroupNotFound) => refusal,
+                        Err(refusal) if refusal.reason_code() == Some(Reason::GroupNotFound) => refusal,
                         answer => return answer,
                     };
                     // A successor may have created the group.

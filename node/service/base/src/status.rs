@@ -8,7 +8,7 @@ use crate::Error;
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
         let mut status = Self::new(Code::from_i32(error.kind() as i32), error.message());
-        if let Some(reason) = error.reason() {
+        if let Some(reason) = error.reason_code() {
             status.metadata_mut().insert(REASON_TRAILER, MetadataValue::from_static(reason.as_str_name()));
         }
         status

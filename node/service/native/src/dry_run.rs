@@ -194,7 +194,7 @@ impl DryRuns {
 }
 
 fn describe(index: u32, error: &Error) -> RefusedChange {
-    let reason = error.reason().unwrap_or_default().into();
+    let reason = error.reason_code().unwrap_or_default().into();
     RefusedChange { index, code: error.kind() as i32, reason, message: error.message().to_owned() }
 }
 

@@ -220,7 +220,7 @@ impl Redrive<'_> {
             }
         };
         let error = localize_error(error, &context.namespace);
-        let (code, reason) = (error.kind() as i32, error.reason().unwrap_or_default().into());
+        let (code, reason) = (error.kind() as i32, error.reason_code().unwrap_or_default().into());
         Ok(Some(RedriveRefusal {
             offset: round.next_offset,
             to,

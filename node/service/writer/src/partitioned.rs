@@ -56,7 +56,7 @@ impl PartitionSender<'_> {
                 let queue = partitions::name(&request.queue, partition);
                 let of_partition = SendRequest { queue, partitions, ..request.clone() };
                 match send(of_partition).await {
-                    Err(error) if error.reason() == Some(Reason::PartitionsChanged) => {
+                    Err(error) if error.reason_code() == Some(Reason::PartitionsChanged) => {
                         refused = error;
                     }
                     sent => return sent,

@@ -206,7 +206,10 @@ impl Caller<'_> {
         let source = request.source.clone();
         let page = match self.service.amqp().list_bindings(context, request).await {
             Err(error)
-                if matches!(error.reason(), Some(Reason::FeatureLevelTooLow | Reason::TopicNotFound)) =>
+                if matches!(
+                    error.reason_code(),
+                    Some(Reason::FeatureLevelTooLow | Reason::TopicNotFound)
+                ) =>
             {
                 return Ok(None);
             }

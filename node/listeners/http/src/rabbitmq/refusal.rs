@@ -89,7 +89,7 @@ impl Refusal {
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         match error.kind() {
-            _ if error.reason() == Some(Reason::LoginThrottled) => Self::unavailable(error.message()),
+            _ if error.reason_code() == Some(Reason::LoginThrottled) => Self::unavailable(error.message()),
             // RabbitMQ spells the two differently, and answers both with 401.
             ErrorKind::Unauthenticated => {
                 Self::new(StatusCode::UNAUTHORIZED, "not_authorized", error.message())

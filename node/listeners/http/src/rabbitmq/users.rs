@@ -204,8 +204,8 @@ async fn rotate_password(caller: &Caller<'_>, request: SetPasswordRequest) -> Re
         let rotation =
             RotatePasswordRequest { user: request.user.clone(), password: request.password.clone() };
         match caller.service.native().rotate_password(&caller.context, rotation).await {
-            Err(error) if matches!(error.reason(), Some(Reason::FeatureLevelTooLow | Reason::NodeTooOld)) => {
-            }
+            Err(error)
+                if matches!(error.reason_code(), Some(Reason::FeatureLevelTooLow | Reason::NodeTooOld)) => {}
             rotated => return Ok(rotated.map(drop)?),
         }
     }

@@ -75,7 +75,7 @@ pub(super) async fn delete(caller: &Caller<'_>, vhost: &str) -> Outcome {
             .await
         {
             Ok(_) => return Ok(Answer::Done),
-            Err(error) if error.reason() == Some(Reason::NamespaceInUse) && passes_left > 0 => {
+            Err(error) if error.reason_code() == Some(Reason::NamespaceInUse) && passes_left > 0 => {
                 passes_left -= 1;
             }
             Err(error) => return Err(error.into()),

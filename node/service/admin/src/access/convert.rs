@@ -214,7 +214,7 @@ mod tests {
     fn bad_input_is_refused_without_repeating_a_secret() {
         for name in ["", "a\nb", "alice:hunter2", &"a".repeat(256)] {
             let refused = check_user_name(name).unwrap_err();
-            assert_eq!(refused.reason(), Some(Reason::InvalidName), "{name:?}");
+            assert_eq!(refused.reason_code(), Some(Reason::InvalidName), "{name:?}");
             assert!(!refused.message().contains("hunter2") && !refused.message().contains('\n'));
         }
         assert_eq!(check_user_name("Jörg van Dam@example.org"), Ok(()));

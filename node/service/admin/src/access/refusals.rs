@@ -124,7 +124,7 @@ pub fn refused_name(outcome: &AccessOutcome, name: &str) -> Error {
 }
 
 pub(super) fn is_user_exists(error: &Error) -> bool {
-    error.reason() == Some(Reason::UserExists)
+    error.reason_code() == Some(Reason::UserExists)
 }
 
 pub(super) fn user_not_found(name: &str) -> Error {
@@ -167,7 +167,7 @@ pub(super) fn hashing_busy() -> Error {
 
 /// Replaces the advice for publishers that the general sentence has.
 pub(super) fn explain_unknown(error: Error) -> Error {
-    if (error.kind(), error.reason()) != (ErrorKind::Unavailable, Some(Reason::OutcomeUnknown)) {
+    if (error.kind(), error.reason_code()) != (ErrorKind::Unavailable, Some(Reason::OutcomeUnknown)) {
         return error;
     }
     let message = "the catalog's leader was lost while the call was in flight: the change may have been made or not; \

@@ -8,7 +8,7 @@ pub(super) fn not_found(name: &str) -> Error {
 }
 
 pub(super) fn is_not_found(error: &Error) -> bool {
-    error.reason() == Some(Reason::QueueNotFound)
+    error.reason_code() == Some(Reason::QueueNotFound)
 }
 
 pub(super) fn locked(name: &str) -> Error {

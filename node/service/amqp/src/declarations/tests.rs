@@ -150,7 +150,7 @@ fn a_bad_or_unsupported_argument_is_refused_by_name() {
 fn declarations_agree_in_their_flags_and_known_arguments() {
     let differing = |received: &Declaration, current: &Settings| {
         let refusal = queue_arguments::check_equivalent("q", received, current).err()?;
-        assert_eq!(refusal.reason(), Some(Reason::DeclarationDiffers), "{refusal}");
+        assert_eq!(refusal.reason_code(), Some(Reason::DeclarationDiffers), "{refusal}");
         refusal.message().split('\'').nth(1).map(str::to_owned)
     };
     let declared = settings("x-message-ttl=5 mine=1", "max-length=1");

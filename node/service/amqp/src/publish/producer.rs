@@ -205,7 +205,7 @@ impl State {
     /// Takes the leader's final refusal of the oldest batch, behind which it has stored nothing either.
     fn refuse(&mut self, error: Error) {
         let is_about_sequence = matches!(
-            error.reason(),
+            error.reason_code(),
             Some(Reason::ProducerForgotten | Reason::SequenceGap | Reason::SequenceTooOld)
         );
         let is_about_one_message = error.kind() == ErrorKind::InvalidArgument && self.backlog.suspect_first();
@@ -324,7 +324,7 @@ impl ProducerDriver {
     /// Decides what becomes of the backlog after a stream has failed, and pauses before the next one.
     async fn recover(&mut self, error: Error) {
         let shared = &self.shared;
-        self.pressure = match error.reason() {
+        self.pressure = match error.reason_code() {
             Some(Reason::DiskFull) => Some(shared.waiting_for_disk.charge(1)),
             Some(Reason::OverBudget) => Some(shared.waiting_for_memory.charge(1)),
             _ => None,
@@ -373,7 +373,7 @@ enum Step {
 }
 
 fn next_step(error: &Error, has_unknown_outcome: bool, is_partitioned: bool) -> Step {
-    match error.reason() {
+    match error.reason_code() {
         Some(Reason::QueueNotFound) => Step::Discard,
         Some(Reason::DiskFull | Reason::OverBudget | Reason::TooMany) => Step::Wait,
         _ if error.kind() == ErrorKind::Unavailable => Step::FailOver,
@@ -430,7 +430,7 @@ mod tests {
             (forgotten, Step::Refuse, Step::FailOver),
         ] {
             let steps = (next_step(&error, false, false), next_step(&error, true, false));
-            assert_eq!(steps, (first_attempt, after_a_broken_stream), "{:?}", error.reason());
+            assert_eq!(steps, (first_attempt, after_a_broken_stream), "{:?}", error.reason_code());
         }
     }
 }

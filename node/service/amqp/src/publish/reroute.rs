@@ -48,7 +48,7 @@ pub(super) async fn after_deletions(
             if !deleted_topics.contains(&message.topic) {
                 match targets_now(routes, &message, &entry).await {
                     Ok(targets) => chunk.add_targets(*number, place, targets),
-                    Err(error) if error.reason() == Some(Reason::TopicNotFound) => {
+                    Err(error) if error.reason_code() == Some(Reason::TopicNotFound) => {
                         deleted_topics.insert(message.topic);
                     }
                     Err(error) => return Err(error),

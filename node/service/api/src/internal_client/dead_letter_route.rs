@@ -155,8 +155,10 @@ impl RouteFollower {
             let sent = tokio::time::timeout(wait_max, self.send(queue, target, batch)).await;
             match sent.map_err(|_| failed("no answer in time"))? {
                 Ok(()) => (rest, count) = (after, 2 * part.len()),
-                Err(error) if !matches!(error.reason(), Some(Reason::QueueFull | Reason::QuotaExceeded)) => {
-                    if error.reason() == Some(Reason::QueueNotFound) {
+                Err(error)
+                    if !matches!(error.reason_code(), Some(Reason::QueueFull | Reason::QuotaExceeded)) =>
+                {
+                    if error.reason_code() == Some(Reason::QueueNotFound) {
                         // The next attempt follows the route without it.
                         Resolver::new(&self.handles).catch_up_catalog().await;
                     }

@@ -307,6 +307,6 @@ mod tests {
         let small: Vec<_> = std::iter::from_fn(|| budget.reserve(SMALL_BYTES).now_or_never()).collect();
         assert_eq!((small.len(), budget.used_bytes()), (MIB / SMALL_BYTES, 8 * MIB));
         assert!(budget.reserve_spare(1).is_none());
-        assert_eq!(large.await.err().unwrap().reason(), Some(Reason::OverBudget));
+        assert_eq!(large.await.err().unwrap().reason_code(), Some(Reason::OverBudget));
     }
 }

@@ -194,7 +194,7 @@ impl From<ForwardError> for Error {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let reason = error.reason().map_or("", |reason| reason.as_str_name()).to_owned();
+        let reason = error.reason_code().map_or("", |reason| reason.as_str_name()).to_owned();
         Self { code: error.kind() as i32, reason, message: error.message().to_owned() }
     }
 }

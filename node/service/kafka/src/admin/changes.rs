@@ -109,7 +109,7 @@ impl Administration {
         });
         match Box::pin(deleting).await {
             Ok(_) => {}
-            Err(error) if error.reason() == Some(Reason::QueueNotFound) => {
+            Err(error) if error.reason_code() == Some(Reason::QueueNotFound) => {
                 if !may_be_done.load(Ordering::Relaxed) {
                     return Err(TopicError::unknown(key));
                 }
@@ -146,7 +146,7 @@ impl Administration {
         let update =
             (QueueSettings { partitions, ..QueueSettings::default() }, vec!["partitions".to_owned()]);
         self.update_topic_queue(context, &topic, update, validate_only).await.map_err(|error| {
-            match error.reason() {
+            match error.reason_code() {
                 // Another caller has added more.
                 Some(Reason::InvalidSetting) => {
                     TopicError::refused(ResponseError::InvalidPartitions, error.message())

@@ -224,7 +224,7 @@ impl Administration {
                 let created = Box::pin(self.create_topic_queue(context, name, settings)).await;
                 match created {
                     // The backup may have the topic.
-                    Err(error) if error.reason() == Some(Reason::RestoreInProgress) => Err(not_yet()),
+                    Err(error) if error.reason_code() == Some(Reason::RestoreInProgress) => Err(not_yet()),
                     Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error.into()),
                     _ if !self.catalog.catch_up().await => known().ok_or_else(not_yet),
                     Ok(_) => known().ok_or_else(not_yet),

@@ -109,7 +109,7 @@ impl PartitionError {
     /// Converts an error of a shard, so that the client can be told its leader.
     pub(super) fn in_shard(placement: Placement, error: Error) -> Self {
         let is_moved =
-            matches!(error.reason(), Some(Reason::NoLeader | Reason::NotLeader | Reason::ShuttingDown));
+            matches!(error.reason_code(), Some(Reason::NoLeader | Reason::NotLeader | Reason::ShuttingDown));
         if is_moved && error.effect() == Effect::NotApplied {
             Self::NotLeader(placement)
         } else {

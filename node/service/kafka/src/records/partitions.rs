@@ -190,7 +190,7 @@ impl LocalPartitions {
         let shards = LocalShards::new(&self.handles);
         let error = match time::timeout(LEADER_WAIT_MAX, shards.open_if_absent(&local.queue)).await {
             Ok(Ok(())) => return,
-            Ok(Err(error)) if error.reason() == Some(Reason::QueueNotFound) => {
+            Ok(Err(error)) if error.reason_code() == Some(Reason::QueueNotFound) => {
                 PartitionError::UnknownPartition
             }
             _ => PartitionError::NotLeader(local.placement),

@@ -195,7 +195,7 @@ impl ShareFetchService {
         request: &ShareRequest<'_>,
     ) -> Result<ShareSessionKey, ResponseError> {
         let level = feature_levels::require_level(&self.handles, FeatureLevel::TENTH, "a share group").await;
-        level.map_err(|error| match error.reason() {
+        level.map_err(|error| match error.reason_code() {
             Some(Reason::FeatureLevelTooLow) => ResponseError::UnsupportedVersion,
             // This node's catalog may be behind. The client opens a new session.
             _ => ResponseError::ShareSessionNotFound,

@@ -234,7 +234,7 @@ impl Round {
         let found = resolver.find_queue(partitions.first().unwrap_or(&name)).await;
         let target = match found {
             Ok(queue) => Some(Arc::new(Target { name, queue })),
-            Err(error) if error.reason() == Some(Reason::QueueNotFound) => None,
+            Err(error) if error.reason_code() == Some(Reason::QueueNotFound) => None,
             Err(error) => return Err(error),
         };
         self.targets.insert(local_name.to_owned(), target.clone());
@@ -314,7 +314,7 @@ impl Round {
         done.blocked_by.clear();
         if let Some(error) = refusal {
             names::local(&letter.target.name).clone_into(&mut done.blocked_by);
-            (done.code, done.reason) = (error.kind() as i32, error.reason().unwrap_or_default().into());
+            (done.code, done.reason) = (error.kind() as i32, error.reason_code().unwrap_or_default().into());
             error.message().clone_into(&mut done.message);
         }
     }
@@ -367,7 +367,7 @@ impl Round {
         let has_level = resolver.with_catalog(|catalog| catalog.feature_level() >= FeatureLevel::SEVENTH);
         if let Some(group) = group.filter(|_| has_level) {
             let sent = Box::pin(publishing.send_to_group(context, request.clone(), group)).await;
-            let lacks_group = sent.as_ref().is_err_and(|it| it.reason() == Some(Reason::GroupNotFound));
+            let lacks_group = sent.as_ref().is_err_and(|it| it.reason_code() == Some(Reason::GroupNotFound));
             // A caller that names the queue wants the message there, even if its group is gone.
             if !lacks_group || self.request.to.is_empty() || count > 1 {
                 return sent;
@@ -408,7 +408,7 @@ impl Letter {
 
 fn is_transient(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
-        || error.reason() == Some(Reason::OverBudget)
+        || error.reason_code() == Some(Reason::OverBudget)
 }
 
 fn part_of(offset: Offset) -> u64 {

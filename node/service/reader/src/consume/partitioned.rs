@@ -202,7 +202,7 @@ fn tokens_of(request: &SettleRequest) -> impl Iterator<Item = String> + use<> {
 }
 
 fn failed(lease_token: String, error: &Error) -> TokenFailure {
-    let reason = error.reason().unwrap_or(Reason::OutcomeUnknown).into();
+    let reason = error.reason_code().unwrap_or(Reason::OutcomeUnknown).into();
     TokenFailure { lease_token, reason, message: error.message().to_owned() }
 }
 

@@ -167,7 +167,7 @@ impl ResumingPublisher {
     }
 
     async fn reconnect(&mut self, error: Error) -> Result<Upstream, Error> {
-        let is_forgotten = self.owns_producer && error.reason() == Some(Reason::ProducerForgotten);
+        let is_forgotten = self.owns_producer && error.reason_code() == Some(Reason::ProducerForgotten);
         // Other queues of a topic may have the batches, and would store them again under a new id.
         if is_forgotten && !self.has_unknown_outcome() && !self.is_topic {
             self.renew_producer();

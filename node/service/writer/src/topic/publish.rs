@@ -89,7 +89,7 @@ impl TopicPublisher {
         for _ in 1..EXPANSIONS_MAX {
             let mut session = self.session(context, topic.clone(), producer_id, mandatory);
             match session.route(sequence, batch.clone()).await?.await {
-                Err(error) if error.reason() == Some(Reason::PartitionsChanged) => {
+                Err(error) if error.reason_code() == Some(Reason::PartitionsChanged) => {
                     Resolver::new(&self.handles).catch_up_catalog().await;
                 }
                 confirm => return Ok(SendResponse { confirm: Some(confirm?), also: Vec::new() }),
@@ -245,7 +245,7 @@ impl TopicSession {
         let queue_confirms = future::join_all(confirmed);
         let confirm = async move {
             let confirms = queue_confirms.await.into_iter().collect::<Result<Vec<_>, Error>>();
-            let confirms = confirms.map_err(|refused| match refused.reason() {
+            let confirms = confirms.map_err(|refused| match refused.reason_code() {
                 // If the batch is sent again, it is spread over all partitions that there are, except for the messages
                 // that some of them have already.
                 Some(Reason::PartitionsChanged) if is_found_again => refused,
@@ -401,7 +401,7 @@ fn is_internal(topic: &str) -> Error {
 /// Translates the refusal of one queue when others may have their share. A temporary refusal must not suggest that
 /// nothing was stored. Any other, such as that the queue is full, keeps its reason.
 fn partly(refused: Error) -> Error {
-    match refused.reason() {
+    match refused.reason_code() {
         Some(
             Reason::NoLeader
             | Reason::NotLeader
@@ -427,7 +427,7 @@ async fn answer(waiting: mpsc::Receiver<ConfirmFuture>, responses: Confirms, con
             match outcome {
                 Ok(confirm) if refused.is_none() => confirms.push(confirm),
                 Ok(_) => {}
-                Err(error) if error.reason() == Some(Reason::PartitionsChanged) => {
+                Err(error) if error.reason_code() == Some(Reason::PartitionsChanged) => {
                     refused = refused.or_else(|| Some(errors::partly_stored(&error)));
                 }
                 Err(error) => refused = refused.or(Some(error)),

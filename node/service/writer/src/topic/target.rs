@@ -182,7 +182,7 @@ impl<Q> Upstream<Q> {
 
 /// Whether a queue was deleted a moment ago, with its bindings. Its share is dropped then.
 pub fn is_not_found(error: &Error) -> bool {
-    error.reason() == Some(Reason::QueueNotFound)
+    error.reason_code() == Some(Reason::QueueNotFound)
 }
 
 /// Hands out the answers of another node. When the stream ends, the batches without an answer fail for the same reason.

@@ -163,7 +163,7 @@ impl ShareGroups {
             )),
             Ok(found) => Ok(found.is_crowded.then_some("it has almost as many groups as a queue can have")),
             // Share consumers go on during an upgrade. The older node lets any member claim any group anyway.
-            Err(error) if error.reason() == Some(Reason::NodeTooOld) => Ok(None),
+            Err(error) if error.reason_code() == Some(Reason::NodeTooOld) => Ok(None),
             Err(error) => Err(error),
         }
     }

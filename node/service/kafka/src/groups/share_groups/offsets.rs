@@ -330,7 +330,7 @@ fn unknown() -> Error {
 
 pub(super) fn unless_absent<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
-        Err(error) if matches!(error.reason(), Some(Reason::QueueNotFound | Reason::GroupNotFound)) => {
+        Err(error) if matches!(error.reason_code(), Some(Reason::QueueNotFound | Reason::GroupNotFound)) => {
             Ok(None)
         }
         other => other.map(Some),

@@ -279,7 +279,7 @@ impl Attempts {
         let forgotten = "an earlier call with this sequence got the reason; go on with the next sequence";
         let cause = self.refusal.as_ref().map_or(forgotten, Error::message);
         let message = format!("the transaction was refused without effect: {cause}");
-        match self.refusal.as_ref().and_then(Error::reason) {
+        match self.refusal.as_ref().and_then(Error::reason_code) {
             Some(reason) => Error::new(ErrorKind::Aborted, reason, message),
             None => Error::without_reason(ErrorKind::Aborted, message),
         }
@@ -287,11 +287,11 @@ impl Attempts {
 }
 
 fn is_stale_route(error: &Error) -> bool {
-    matches!(error.reason(), Some(Reason::QueueNotFound | Reason::PartitionsChanged))
+    matches!(error.reason_code(), Some(Reason::QueueNotFound | Reason::PartitionsChanged))
 }
 
 fn is_pushback(error: &Error) -> bool {
-    matches!(error.reason(), Some(Reason::OverBudget | Reason::DiskFull | Reason::TooMany))
+    matches!(error.reason_code(), Some(Reason::OverBudget | Reason::DiskFull | Reason::TooMany))
 }
 
 fn is_temporary(error: &Error) -> bool {
