@@ -15,7 +15,7 @@ use skein_node_service_base::{
     router::Router, transactions::Transactions,
 };
 use skein_node_service_kafka::{KafkaDeps, KafkaService, UnguardedCalls};
-use skein_node_service_native::{BackupReads, DryRuns, Redriver, Restorer, Rounds, ServiceParts};
+use skein_node_service_native::{BackupReads, DryRuns, Redriver, Restorer, ServiceParts};
 use skein_node_service_reader::ConsumeService;
 use skein_node_service_writer::{PublishService, WritePath};
 
@@ -52,13 +52,7 @@ pub(crate) fn build(
     };
     let (kafka_clients, kafka) = skein_node_service_kafka::assemble(&guard, &deps);
     let parts = ServiceParts {
-        redriver: Redriver {
-            handles: Arc::clone(&handles),
-            guard: Arc::clone(&guard),
-            quotas: Arc::clone(&quotas),
-            declarations: Arc::clone(&declarations),
-            rounds: Rounds::new(&handles, &router, &publishing),
-        },
+        redriver: Redriver::new(&handles, &router, &guard, &quotas, &declarations, &publishing),
         publishing,
         consuming: ConsumeService::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
         policies: Arc::new(PolicyAdmin::new(&handles, &router)),
@@ -77,12 +71,7 @@ pub(crate) fn build(
         invitations: InvitationAdmin::new(&handles, &router),
         enrollment: EnrollmentAdmin::new(&handles, &router, auth),
         backups: BackupReads::new(&handles, &router, &streams, &transactions),
-        restorer: Restorer {
-            handles: Arc::clone(&handles),
-            router: router.clone(),
-            path,
-            kafka: kafka.clone(),
-        },
+        restorer: Restorer::new(&handles, &router, &path, &kafka),
         dry_runs: DryRuns::new(&handles, &guard, &declarations),
         queues,
         declarations,

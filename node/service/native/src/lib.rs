@@ -34,11 +34,7 @@ use skein_node_service_reader::ConsumeService;
 use skein_node_service_writer::PublishService;
 
 pub use self::{
-    backup::BackupReads,
-    calls::FailoverBy,
-    dry_run::DryRuns,
-    forwarded::serve_forwarded,
-    redrive::{Redriver, Rounds},
+    backup::BackupReads, calls::FailoverBy, dry_run::DryRuns, forwarded::serve_forwarded, redrive::Redriver,
     restore::Restorer,
 };
 

@@ -18,7 +18,9 @@ use skein_node_service_base::{
     guard::{Action, Guard, Rights, localize_error},
     quota::Quotas,
     resolver::Resolver,
+    router::Router,
 };
+use skein_node_service_writer::PublishService;
 use skein_proto::{
     dead_letter::REASONS,
     names,
@@ -27,7 +29,7 @@ use skein_proto::{
 use tokio::time::{self, Instant};
 
 use self::cursor::{Cursor, Span};
-pub use self::round::Rounds;
+pub(crate) use self::round::Rounds;
 
 /// The most messages that one call moves.
 const MESSAGES_MAX: u32 = 1_000;
@@ -42,11 +44,11 @@ const ROUND_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Serves redrives.
 pub struct Redriver {
-    pub handles: Arc<NodeHandles>,
-    pub guard: Arc<Guard>,
-    pub quotas: Arc<Quotas>,
-    pub declarations: Arc<QueueDeclarations>,
-    pub rounds: Rounds,
+    handles: Arc<NodeHandles>,
+    guard: Arc<Guard>,
+    quotas: Arc<Quotas>,
+    declarations: Arc<QueueDeclarations>,
+    pub(crate) rounds: Rounds,
 }
 
 /// One call.
@@ -63,6 +65,23 @@ struct Redrive<'a> {
 }
 
 impl Redriver {
+    pub fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        guard: &Arc<Guard>,
+        quotas: &Arc<Quotas>,
+        declarations: &Arc<QueueDeclarations>,
+        publishing: &PublishService,
+    ) -> Self {
+        Self {
+            handles: Arc::clone(handles),
+            guard: Arc::clone(guard),
+            quotas: Arc::clone(quotas),
+            declarations: Arc::clone(declarations),
+            rounds: Rounds::new(handles, router, publishing),
+        }
+    }
+
     #[boxed]
     pub(crate) async fn run(
         &self,

@@ -51,13 +51,27 @@ const USERS_NAMED_MAX: usize = 100;
 
 /// The calls that restore a backup.
 pub struct Restorer {
-    pub handles: Arc<NodeHandles>,
-    pub router: Router,
-    pub path: Arc<WritePath>,
-    pub kafka: UnguardedCalls,
+    handles: Arc<NodeHandles>,
+    router: Router,
+    path: Arc<WritePath>,
+    kafka: UnguardedCalls,
 }
 
 impl Restorer {
+    pub fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        path: &Arc<WritePath>,
+        kafka: &UnguardedCalls,
+    ) -> Self {
+        Self {
+            handles: Arc::clone(handles),
+            router: router.clone(),
+            path: Arc::clone(path),
+            kafka: kafka.clone(),
+        }
+    }
+
     pub(crate) async fn begin(
         &self,
         context: &RequestContext,

@@ -62,7 +62,7 @@ const ROUNDS_AT_ONCE: usize = 16;
 
 /// Runs the rounds of all redrives. Cheap to clone.
 #[derive(Clone)]
-pub struct Rounds {
+pub(crate) struct Rounds {
     router: Router,
     resolver: Resolver,
     shards: LocalShards,
@@ -101,7 +101,7 @@ struct Letter {
 }
 
 impl Rounds {
-    pub fn new(handles: &NodeHandles, router: &Router, publishing: &PublishService) -> Self {
+    pub(crate) fn new(handles: &NodeHandles, router: &Router, publishing: &PublishService) -> Self {
         Self {
             resolver: Resolver::new(handles),
             shards: LocalShards::new(handles),
