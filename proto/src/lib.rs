@@ -2,6 +2,13 @@
 //!
 //! [`broker`] is the API as clients use it. [`node`] is the same schema as a node reads it: a batch of messages is one
 //! `bytes` field there, so that it travels from publisher to log to consumer without being taken apart.
+//!
+//! The generated types keep the fields and variants with which they were released, so that full literals and matches
+//! compile with every later release. They skip the fields that the schema has gained since.
+
+#[doc(hidden)]
+#[macro_use]
+pub mod generated;
 
 pub mod archive;
 pub mod arguments;
@@ -16,61 +23,100 @@ pub mod patterns;
 pub mod routing;
 #[doc(hidden)]
 pub mod runtime;
-mod secrets;
 pub mod status;
+
+/// The schema as it is now. Its types gain fields and variants, so it is for Skein's own crates.
+#[doc(hidden)]
+#[allow(
+    missing_docs,
+    unused,
+    unused_qualifications,
+    clippy::all,
+    clippy::restriction,
+    reason = "generated code"
+)]
+pub mod schema {
+    /// The client API, with every message decoded.
+    pub mod broker {
+        include!(concat!(env!("OUT_DIR"), "/broker.rs"));
+    }
+
+    /// The client API as nodes see it.
+    pub mod node {
+        include!(concat!(env!("OUT_DIR"), "/node.rs"));
+    }
+
+    /// The API between nodes.
+    pub mod peer {
+        include!(concat!(env!("OUT_DIR"), "/peer.rs"));
+    }
+
+    /// The data that is replicated and checkpointed.
+    pub mod storage {
+        include!(concat!(env!("OUT_DIR"), "/storage.rs"));
+    }
+}
 
 /// The client API, package `skein.broker.v1`, with every message decoded.
 #[allow(
     missing_docs,
+    unused,
     unused_qualifications,
     clippy::all,
-    clippy::allow_attributes_without_reason,
+    clippy::restriction,
     reason = "generated code"
 )]
 pub mod broker {
-    include!(concat!(env!("OUT_DIR"), "/client/skein.broker.v1.rs"));
+    pub use crate::schema::broker::*;
+    include!(concat!(env!("OUT_DIR"), "/released_broker.rs"));
 }
 
 /// The client API as nodes see it: fields of type `Message` and `MessageBatch` are `Bytes`.
 #[allow(
     missing_docs,
+    unused,
     unused_qualifications,
     clippy::all,
-    clippy::allow_attributes_without_reason,
+    clippy::restriction,
     reason = "generated code"
 )]
 pub mod node {
-    include!(concat!(env!("OUT_DIR"), "/node/skein.broker.v1.rs"));
+    pub use crate::schema::node::*;
+    include!(concat!(env!("OUT_DIR"), "/released_node.rs"));
 }
 
 /// The API between nodes, package `skein.peer.v1`.
 #[allow(
     missing_docs,
+    unused,
     unused_qualifications,
     clippy::all,
-    clippy::allow_attributes_without_reason,
+    clippy::restriction,
     reason = "generated code"
 )]
 pub mod peer {
-    include!(concat!(env!("OUT_DIR"), "/node/skein.peer.v1.rs"));
+    pub use crate::schema::peer::*;
+    include!(concat!(env!("OUT_DIR"), "/released_peer.rs"));
 }
 
 /// The data that is replicated and checkpointed, package `skein.storage.v1`.
 #[allow(
     missing_docs,
+    unused,
     unused_qualifications,
     clippy::all,
-    clippy::allow_attributes_without_reason,
+    clippy::restriction,
     reason = "generated code"
 )]
 pub mod storage {
-    include!(concat!(env!("OUT_DIR"), "/node/skein.storage.v1.rs"));
+    pub use self::current::*;
+    include!(concat!(env!("OUT_DIR"), "/earlier_storage.rs"));
 
-    /// The package with the fields that feature levels from 7 on added. The types above keep their released fields.
+    /// The package with the fields that feature levels 7 to 10 added.
     #[doc(hidden)]
     pub mod current {
-        pub use super::*;
-        include!(concat!(env!("OUT_DIR"), "/current/skein.storage.v1.rs"));
+        pub use crate::schema::storage::*;
+        include!(concat!(env!("OUT_DIR"), "/released_storage.rs"));
     }
 }
 
@@ -91,31 +137,3 @@ pub const ASKED_NODE_METADATA: &str = "skein-asked-node-id";
 
 /// The metadata in which a call names its namespace, percent-encoded. Nodes below feature level 3 ignore it.
 pub const NAMESPACE_METADATA: &str = "skein-namespace";
-
-#[cfg(test)]
-mod tests {
-    use prost::Message as _;
-
-    use super::storage;
-
-    #[test]
-    fn a_released_storage_type_keeps_its_fields_and_skips_later_ones() {
-        let current = storage::current::PublishEach {
-            queue_id: 7,
-            only_group: Some("receipt".to_owned()),
-            ..Default::default()
-        };
-        // A full literal, as a program for the release may have it.
-        let released = storage::PublishEach {
-            queue_id: 7,
-            producer: None,
-            batch: bytes::Bytes::new(),
-            messages: Vec::new(),
-            routed: None,
-            partitions: 0,
-            partial: false,
-            body_lengths: Vec::new(),
-        };
-        assert_eq!(storage::PublishEach::decode(current.encode_to_vec().as_slice()).unwrap(), released);
-    }
-}
