@@ -183,7 +183,7 @@ impl Client {
     /// When there is no such user, the digest has another length, the caller is no administrator, or the cluster is
     /// below feature level 4.
     pub async fn import_password(&self, user: &str, salt: &[u8], digest: &[u8]) -> Result<(), Error> {
-        self.require_level_4("imported passwords").await?;
+        self.require_amqp_level("imported passwords").await?;
         let hash = broker::ImportedHash { salt: salt.to_vec().into(), digest: digest.to_vec().into() };
         let request = broker::SetPasswordRequest {
             user: user.to_owned(),
@@ -201,7 +201,7 @@ impl Client {
     /// When there is no such user or namespace, or the caller is no administrator.
     pub async fn set_permission(&self, user: &str, permission: Permission) -> Result<(), Error> {
         if permission.regex {
-            self.require_level_4("regular expressions in permissions").await?;
+            self.require_amqp_level("regular expressions in permissions").await?;
         }
         let request =
             broker::SetPermissionRequest { user: user.to_owned(), permission: Some(permission.into()) };
@@ -284,7 +284,7 @@ impl Client {
         namespace: &str,
         queue_type: QueueType,
     ) -> Result<Namespace, Error> {
-        self.require_level(FeatureLevel::SEVENTH, "default queue types").await?;
+        self.require_level(FeatureLevel::DEFAULT_QUEUE_TYPES, "default queue types").await?;
         let answer = self.call(Repeat::Always, None, |channel| {
             let default_queue_type = broker::QueueType::from(queue_type).into();
             let request =

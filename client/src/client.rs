@@ -158,16 +158,16 @@ impl Client {
     }
 
     /// Whether the cluster has reached feature level 4, according to the cached topology.
-    pub(crate) fn has_level_4(&self) -> bool {
-        self.router().subscribe().borrow().feature_level >= FeatureLevel::FOURTH.get()
+    pub(crate) fn has_amqp_level(&self) -> bool {
+        self.router().subscribe().borrow().feature_level >= FeatureLevel::AMQP.get()
     }
 
     /// Fails below feature level 4, where nodes would ignore the fields that they do not know.
-    pub(crate) async fn require_level_4(&self, what: &str) -> Result<(), Error> {
-        self.require_level(FeatureLevel::FOURTH, what).await
+    pub(crate) async fn require_amqp_level(&self, what: &str) -> Result<(), Error> {
+        self.require_level(FeatureLevel::AMQP, what).await
     }
 
-    /// Like [`Self::require_level_4`], for any level.
+    /// Like [`Self::require_amqp_level`], for any level.
     pub(crate) async fn require_level(&self, needed: FeatureLevel, what: &str) -> Result<(), Error> {
         let known = self.router().subscribe().borrow().feature_level;
         if known >= needed.get() {

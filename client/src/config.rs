@@ -47,13 +47,13 @@ impl Security {
 
     /// Refuses a node that may ignore the namespace, and would then use the default one.
     pub(crate) fn check_level(&self, address: &str, feature_level: u32) -> Result<(), Cause> {
-        if self.namespace.is_none() || feature_level >= FeatureLevel::THIRD.get() {
+        if self.namespace.is_none() || feature_level >= FeatureLevel::USERS.get() {
             return Ok(());
         }
         let sentence = format!(
             "the cluster at {address} has feature level {feature_level}, and namespaces need level {}; upgrade it, \
              or use the default namespace",
-            FeatureLevel::THIRD
+            FeatureLevel::USERS
         );
         Err(Cause::new(Code::FailedPrecondition, Reason::NamespaceNotFound, sentence))
     }

@@ -157,7 +157,7 @@ impl Client {
         request: R,
         call: impl Fn(DeclarationsClient<Channel>, R) -> F,
     ) -> Result<T, Error> {
-        self.require_level_4("declarations and policies").await?;
+        self.require_amqp_level("declarations and policies").await?;
         let client = |channel| {
             DeclarationsClient::new(channel).max_decoding_message_size(limits::GRPC_MESSAGE_BYTES_MAX)
         };

@@ -92,7 +92,7 @@ impl Client {
     pub async fn list_kafka_groups(&self, queue: Option<&str>) -> Result<Vec<KafkaGroup>, Error> {
         let mut groups: Vec<KafkaGroup> = Vec::new();
         let known_level = self.router().subscribe().borrow().feature_level;
-        let needed = FeatureLevel::FIFTH.get();
+        let needed = FeatureLevel::KAFKA.get();
         // Older nodes do not know the call.
         if known_level < needed && self.topology().await?.feature_level < needed {
             return Ok(groups);

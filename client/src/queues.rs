@@ -541,7 +541,7 @@ impl Client {
 
     /// Older nodes do not report how many messages are ready.
     fn estimate_ready(&self, group: &mut Group) {
-        if !self.has_level_4() {
+        if !self.has_amqp_level() {
             let others = group.leased_count + group.delayed_count + group.dead_letters_waiting_count;
             group.ready_count = group.unacked_count.saturating_sub(others);
         }

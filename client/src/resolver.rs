@@ -61,7 +61,8 @@ impl Client {
 
     /// Whether a name is an AMQP requester's direct reply-to address, which is neither a queue nor a topic.
     fn is_reply_address(&self, name: &str) -> bool {
-        name.strip_prefix(DIRECT_REPLY_TO).is_some_and(|suffix| suffix.starts_with('.')) && self.has_level_4()
+        name.strip_prefix(DIRECT_REPLY_TO).is_some_and(|suffix| suffix.starts_with('.'))
+            && self.has_amqp_level()
     }
 
     /// Returns the shard whose leader is the best one to take publishes to a topic.

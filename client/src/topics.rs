@@ -205,7 +205,7 @@ impl Client {
         messages: Vec<Message>,
         options: SendOptions,
     ) -> Result<TopicPublishResult, Error> {
-        let to_topic = self.has_level_4();
+        let to_topic = self.has_amqp_level();
         let sent =
             self.send_batch(topic, messages.clone(), SendOptions { to_topic, ..options.clone() }).await;
         let confirm = match sent {

@@ -93,7 +93,7 @@ impl Transaction {
         if request.batches.is_empty() && request.acks.is_empty() {
             return Ok(());
         }
-        let level = client.require_level(FeatureLevel::EIGHTH, "transactions").await;
+        let level = client.require_level(FeatureLevel::TRANSACTIONS, "transactions").await;
         level.map_err(|error| TransactionError::NotAccepted(error.cause().clone()))?;
 
         (request.producer_id, request.sequence) =

@@ -198,7 +198,7 @@ impl Client {
         options: SendOptions,
     ) -> Result<node::Confirm, Error> {
         // A large message is sent in a batch of its own. Whether it is accepted depends on the node's settings.
-        let is_alone = messages.len() == 1 && self.has_level_4();
+        let is_alone = messages.len() == 1 && self.has_amqp_level();
         let bytes_max = if is_alone { limits::LARGE_MESSAGE_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
         let batch = encode_batch(messages, bytes_max)?;
         let request = node::SendRequest {

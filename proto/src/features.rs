@@ -13,25 +13,25 @@ impl FeatureLevel {
     /// The level of the first release, whose nodes report none.
     pub const FIRST: Self = Self(1);
     /// Parks messages that exhaust their attempts, instead of dropping them.
-    pub const SECOND: Self = Self(2);
+    pub const PARKING: Self = Self(2);
     /// Has users, namespaces and quotas, and names of any text.
-    pub const THIRD: Self = Self(3);
-    /// Has declared queues, topics and bindings, policies, dead-letter routes and large messages: what AMQP needs.
-    pub const FOURTH: Self = Self(4);
+    pub const USERS: Self = Self(3);
+    /// Has what AMQP needs: declarations, policies, dead-letter routes, large messages and imported passwords.
+    pub const AMQP: Self = Self(4);
     /// Has Kafka's record batches, producers and consumer groups, and compaction by key.
-    pub const FIFTH: Self = Self(5);
+    pub const KAFKA: Self = Self(5);
     /// Restores backups.
-    pub const SIXTH: Self = Self(6);
-    /// Redrives to one group, and has expiring join tokens, users for JWTs and default queue types.
-    pub const SEVENTH: Self = Self(7);
+    pub const BACKUPS: Self = Self(6);
+    /// Redrives to the group that failed a message.
+    pub const GROUP_REDRIVE: Self = Self(7);
     /// Has transactions.
-    pub const EIGHTH: Self = Self(8);
-    /// Stores the placement of replicas, adds shards, and allows more nodes and partitions.
-    pub const NINTH: Self = Self(9);
-    /// Has ACLs, share groups, group settings, stream queues and consistent hashing.
-    pub const TENTH: Self = Self(10);
+    pub const TRANSACTIONS: Self = Self(8);
+    /// Stores the placement of replicas, adds shards, and allows more nodes.
+    pub const PLACEMENT: Self = Self(9);
+    /// Has ACLs.
+    pub const ACLS: Self = Self(10);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::TENTH;
+    pub const NEWEST: Self = Self(10);
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]
@@ -50,6 +50,76 @@ impl FeatureLevel {
     pub const fn stored(self) -> u32 {
         if self.0 == Self::FIRST.0 { 0 } else { self.0 }
     }
+}
+
+/// Further features, which share a level with one above. Code names the feature that it needs.
+#[doc(hidden)]
+impl FeatureLevel {
+    /// Stores join tokens, which expire.
+    pub const INVITATIONS: Self = Self(7);
+    /// Stores JWT subjects, replaced passwords and the secret for SCRAM's decoy salts.
+    pub const LOGIN_RECORDS: Self = Self(7);
+    /// Stores a namespace's default queue type.
+    pub const DEFAULT_QUEUE_TYPES: Self = Self(7);
+    /// Retention spares a Kafka partition's active segment.
+    pub const KAFKA_SEGMENTS: Self = Self(7);
+    /// Kafka's producers and leader epochs carry on after a restore.
+    pub const KAFKA_RECOVERY: Self = Self(7);
+    /// Snapshots carry only what a replica lacks, and resume.
+    pub const INCREMENTAL_SNAPSHOTS: Self = Self(9);
+    /// A queue may have more than 256 partitions.
+    pub const MORE_PARTITIONS: Self = Self(9);
+    /// Stores users' tags and namespaces' descriptions.
+    pub const LABELS: Self = Self(10);
+    /// Sets single SCRAM credentials and quotas, as Kafka's API does.
+    pub const SCRAM_CREDENTIALS: Self = Self(10);
+    /// Has Kafka's share groups.
+    pub const SHARE_GROUPS: Self = Self(10);
+    /// Stores the configurations of Kafka groups and brokers, and groups with members of both protocols.
+    pub const GROUP_CONFIGS: Self = Self(10);
+    /// Stores the replication factor that a Kafka client asked for.
+    pub const LISTED_REPLICAS: Self = Self(10);
+    /// Has stream queues.
+    pub const STREAMS: Self = Self(10);
+    /// Has consistent-hash topics.
+    pub const CONSISTENT_HASH: Self = Self(10);
+    /// Has the overflow behaviour `reject-publish-dlx`.
+    pub const REJECT_PUBLISH_DLX: Self = Self(10);
+}
+
+/// The level of the last release.
+const LAST_RELEASED: u32 = 10;
+const _: () = assert!(FeatureLevel::NEWEST.0 <= LAST_RELEASED + 1, "unreleased features share one level");
+
+/// The released names of levels.
+impl FeatureLevel {
+    /// Level 2.
+    #[deprecated = "renamed to `PARKING`"]
+    pub const SECOND: Self = Self::PARKING;
+    /// Level 3.
+    #[deprecated = "renamed to `USERS`"]
+    pub const THIRD: Self = Self::USERS;
+    /// Level 4.
+    #[deprecated = "renamed to `AMQP`"]
+    pub const FOURTH: Self = Self::AMQP;
+    /// Level 5.
+    #[deprecated = "renamed to `KAFKA`"]
+    pub const FIFTH: Self = Self::KAFKA;
+    /// Level 6.
+    #[deprecated = "renamed to `BACKUPS`"]
+    pub const SIXTH: Self = Self::BACKUPS;
+    /// Level 7.
+    #[deprecated = "renamed to `GROUP_REDRIVE`"]
+    pub const SEVENTH: Self = Self::GROUP_REDRIVE;
+    /// Level 8.
+    #[deprecated = "renamed to `TRANSACTIONS`"]
+    pub const EIGHTH: Self = Self::TRANSACTIONS;
+    /// Level 9.
+    #[deprecated = "renamed to `PLACEMENT`"]
+    pub const NINTH: Self = Self::PLACEMENT;
+    /// Level 10.
+    #[deprecated = "renamed to `ACLS`"]
+    pub const TENTH: Self = Self::ACLS;
 }
 
 impl fmt::Display for FeatureLevel {

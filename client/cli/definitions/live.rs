@@ -43,7 +43,7 @@ impl LiveState {
         let client = crate::connect::connect(builder, output).await?;
         let level = client.topology().await?.feature_level;
         ensure!(
-            level >= FeatureLevel::FOURTH.get(),
+            level >= FeatureLevel::AMQP.get(),
             "definitions need feature level 4, and the cluster is at {level}; upgrade every node"
         );
         let identity = client.who_am_i().await?;
@@ -63,7 +63,7 @@ impl LiveState {
         }
         if is_selected(&Scope::Users) {
             live.add_users(&client, output).await?;
-            live.has_jwt_subjects = level >= FeatureLevel::SEVENTH.get();
+            live.has_jwt_subjects = level >= FeatureLevel::LOGIN_RECORDS.get();
             if live.has_jwt_subjects {
                 live.add_jwt_subjects(&client).await?;
             }

@@ -46,7 +46,7 @@ impl Target {
         let client = builder.clone().connect().await?;
         let level = client.topology().await?.feature_level;
         ensure!(
-            level >= FeatureLevel::FOURTH.get(),
+            level >= FeatureLevel::AMQP.get(),
             "an import needs feature level 4, and the cluster is at {level}; upgrade every node"
         );
         let namespaces = client.list_namespaces().await?.into_iter();
@@ -251,7 +251,7 @@ impl Target {
     /// Returns the outcome of a step in a namespace, or `None` if only declaring it can determine that.
     fn known_outcome(&self, step: &Step, policies: &[Policy]) -> Option<Outcome> {
         Some(match &step.action {
-            Action::DefaultQueueType(_) if self.feature_level < FeatureLevel::SEVENTH.get() => {
+            Action::DefaultQueueType(_) if self.feature_level < FeatureLevel::DEFAULT_QUEUE_TYPES.get() => {
                 Outcome::Skipped("it needs feature level 7; upgrade every node, and import again".to_owned())
             }
             Action::DefaultQueueType(desired) => {

@@ -66,7 +66,7 @@ pub(super) async fn subjects_of(client: &Client, user: &str) -> Result<Option<Ve
 pub(super) async fn require_level(client: &Client) -> anyhow::Result<()> {
     let level = client.topology().await?.feature_level;
     ensure!(
-        level >= FeatureLevel::SEVENTH.get(),
+        level >= FeatureLevel::LOGIN_RECORDS.get(),
         "JWT subjects need feature level 7, and the cluster is at {level}; see `skein cluster status`"
     );
     Ok(())

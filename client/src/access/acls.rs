@@ -16,7 +16,7 @@ impl Client {
     /// # Errors
     /// When the caller has no role, or the cluster is below feature level 10.
     pub async fn list_acls(&self) -> Result<Vec<Acl>, Error> {
-        self.require_level(FeatureLevel::TENTH, "ACLs").await?;
+        self.require_level(FeatureLevel::ACLS, "ACLs").await?;
         let mut acls = Vec::new();
         loop {
             let answer = self.call(Repeat::Reads, None, |channel| {
@@ -37,7 +37,7 @@ impl Client {
     /// When an ACL is invalid, there would be too many, the caller is no administrator, or the cluster is below feature
     /// level 10.
     pub async fn change_acls(&self, add: &[Acl], remove: &[Acl]) -> Result<bool, Error> {
-        self.require_level(FeatureLevel::TENTH, "ACLs").await?;
+        self.require_level(FeatureLevel::ACLS, "ACLs").await?;
         let answer = self.call(Repeat::Always, None, |channel| {
             let request = ChangeAclsRequest { add: add.to_vec(), remove: remove.to_vec() };
             async move { AclsClient::new(channel).change_acls(request).await }

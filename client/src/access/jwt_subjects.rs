@@ -53,7 +53,7 @@ impl Client {
     pub async fn set_jwt_subjects(&self, user: &str, subjects: &[impl AsRef<str>]) -> Result<(), Error> {
         let subjects = subjects.iter().map(|subject| subject.as_ref().to_owned()).collect();
         let request = broker::SetJwtSubjectsRequest { user: user.to_owned(), subjects };
-        self.require_level(FeatureLevel::SEVENTH, "JWT subjects").await?;
+        self.require_level(FeatureLevel::LOGIN_RECORDS, "JWT subjects").await?;
         let answer = self.call(Repeat::Always, None, |channel| {
             let request = request.clone();
             async move { JwtSubjectsClient::new(channel).set_jwt_subjects(request).await }

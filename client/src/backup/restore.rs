@@ -58,7 +58,7 @@ impl Client {
         file: &BackupFile,
         on_progress: impl FnMut(u64) + Send,
     ) -> Result<Restored, BackupError> {
-        self.require_level(FeatureLevel::SIXTH, "restores").await?;
+        self.require_level(FeatureLevel::BACKUPS, "restores").await?;
         let backup_id = &file.summary().id;
         let begin = |channel| {
             let request = BeginRestoreRequest { backup_id: backup_id.clone() };
@@ -84,7 +84,7 @@ impl Client {
     /// # Errors
     /// When the caller is no administrator, or the cluster does not answer.
     pub async fn abort_restore(&self) -> Result<bool, Error> {
-        self.require_level(FeatureLevel::SIXTH, "restores").await?;
+        self.require_level(FeatureLevel::BACKUPS, "restores").await?;
         let abort =
             |channel| async move { BackupsClient::new(channel).abort_restore(AbortRestoreRequest {}).await };
         Ok(self

@@ -133,7 +133,7 @@ impl ConsumerBuilder {
     /// When the queue does not exist, or the cluster does not answer.
     pub async fn build(self) -> Result<Consumer, Error> {
         if self.exclusive {
-            self.client.require_level_4("exclusive consumers").await?;
+            self.client.require_amqp_level("exclusive consumers").await?;
         }
         // The queue may have been recreated, with or without partitions.
         self.client.router().forget_shard(&self.queue);

@@ -105,7 +105,7 @@ impl ConsumerSession {
             !is_over && time::timeout(CLOSE_TIMEOUT, going_on).await.is_ok()
         };
         if !is_in_time {
-            tracing::trace!(target: "leases", consumer = %self.subscribe.name, "leases suspended");
+            tracing::trace!(name: "suspended", target: "leases", consumer = %self.subscribe.name, "leases suspended");
             self.lose(&closed());
         }
     }
@@ -117,7 +117,7 @@ impl ConsumerSession {
             let cause = self.stream().await;
             self.shared.interruptions.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(queue = self.subscribe.queue, %cause, "the consume stream ended");
-            tracing::trace!(target: "leases", consumer = %self.subscribe.name, "leases suspended");
+            tracing::trace!(name: "suspended", target: "leases", consumer = %self.subscribe.name, "leases suspended");
             if self.shared.lock().is_over() {
                 return self.lose(&cause);
             }
@@ -223,7 +223,8 @@ impl ConsumerSession {
         }
         if let Some(subscribed) = &response.subscribed {
             for node::OffsetRange { first, count } in &subscribed.resumed {
-                tracing::trace!(target: "leases", consumer = %self.subscribe.name, first, count, "leases resumed");
+                let consumer = &self.subscribe.name;
+                tracing::trace!(name: "resumed", target: "leases", %consumer, first, count, "leases resumed");
             }
             self.shard = ShardId::new(subscribed.shard_id);
             self.client.router().remember_shard(&self.subscribe.queue, self.shard);

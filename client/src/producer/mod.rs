@@ -193,13 +193,13 @@ impl ProducerBuilder {
         }
         // Below feature level 4, a queue and a topic cannot share a name.
         let shard = match (queue, kind) {
-            (Some(queue), Some(Kind::Queue)) if client.has_level_4() => {
+            (Some(queue), Some(Kind::Queue)) if client.has_amqp_level() => {
                 destination.queue_id = queue.id.get();
                 queue.shard
             }
             (Some(queue), _) => queue.shard,
             (None, Some(_)) => {
-                destination.to_topic = client.has_level_4();
+                destination.to_topic = client.has_amqp_level();
                 ShardId::new(client.look_up_topic(&destination.name).await?.shard_id)
             }
             (None, None) => client.shard_to_publish_to(&destination.name).await?,

@@ -105,10 +105,10 @@ impl ExtraSettings {
     pub(crate) fn level(&self) -> Option<(FeatureLevel, &'static str)> {
         let names_config = self.replaces_kafka_config || !self.kafka_config.is_empty();
         if self.compaction.is_some() || self.partitioner != KeyHash::Jump || names_config {
-            return Some((FeatureLevel::FIFTH, "compaction, partitioner and kafka_config"));
+            return Some((FeatureLevel::KAFKA, "compaction, partitioner and kafka_config"));
         }
         (!self.is_empty())
-            .then_some((FeatureLevel::FOURTH, "dead-letter routes, priority_max and limits_spare_leased"))
+            .then_some((FeatureLevel::AMQP, "dead-letter routes, priority_max and limits_spare_leased"))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -43,7 +43,7 @@ impl Client {
         H: Fn(Message, Transaction) -> F,
         F: Future<Output = Result<Transaction, HandlerError>>,
     {
-        self.require_level(FeatureLevel::EIGHTH, "transactions").await?;
+        self.require_level(FeatureLevel::TRANSACTIONS, "transactions").await?;
         let consumer = self.consumer(queue, group).credit_messages(CONCURRENCY).auto_extend().build().await?;
         let processing = consumer.try_for_each_concurrent(CONCURRENCY as usize, |delivery| {
             let handled = handler(delivery.message.clone(), self.transaction());
