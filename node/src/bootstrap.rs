@@ -23,7 +23,7 @@ use skein_node_peer::{Connections, Identity, says_removed, says_too_old};
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
     ids::NodeId,
-    peer::{HelloRequest, HelloResponse, StandingsRequest},
+    schema::peer::{HelloRequest, HelloResponse, StandingsRequest},
 };
 use tokio::sync::watch;
 

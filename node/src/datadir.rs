@@ -528,14 +528,14 @@ mod tests {
         let data_dir = open();
         data_dir.claim(&owner).unwrap();
         assert_eq!(format(), 1, "the first release opens it");
-        data_dir.raise_feature_level(FeatureLevel::SECOND).unwrap();
+        data_dir.raise_feature_level(FeatureLevel::PARKING).unwrap();
         data_dir.claim(&owner).unwrap();
         assert_eq!(format(), 2, "the first release refuses it");
         drop(data_dir);
 
         let data_dir = open();
         assert_eq!(data_dir.owner(one, 8).unwrap(), Some(owner));
-        assert_eq!(data_dir.feature_level(), FeatureLevel::SECOND);
+        assert_eq!(data_dir.feature_level(), FeatureLevel::PARKING);
         data_dir.raise_feature_level(FeatureLevel::new(FeatureLevel::NEWEST.get() + 1)).unwrap();
         assert!(matches!(data_dir.owner(one, 8), Err(DataDirError::TooOld { .. })));
     }

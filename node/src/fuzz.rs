@@ -16,7 +16,7 @@ use skein_node_core::batch::{self, CheckedBatch, MessageLimits};
 use skein_node_peer as peer;
 use skein_node_raft as raft;
 use skein_node_storage::log;
-use skein_proto::{broker::MessageBatch, ids::ShardId};
+use skein_proto::{ids::ShardId, schema::broker::MessageBatch};
 
 /// The size of the length before each part, in bytes.
 const LENGTH_BYTES: usize = 2;

@@ -17,7 +17,7 @@ use skein_node_tls::{NodeTls, pki::JoinToken};
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
-    node::{JoinNodeRequest, JoinNodeResponse, cluster_client::ClusterClient},
+    schema::node::{JoinNodeRequest, JoinNodeResponse, cluster_client::ClusterClient},
 };
 use tonic::transport::Channel;
 

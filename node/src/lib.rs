@@ -5,17 +5,13 @@
 //!
 //! This crate wires the node's parts, which are the crates `skein-node-…`. ARCHITECTURE.md describes them.
 
-#[deprecated(since = "0.2.0", note = "use `service` and `listener::grpc`")]
-#[doc(hidden)]
-pub mod api;
 #[doc(hidden)]
 pub mod bootstrap;
+mod compat;
 #[doc(hidden)]
 pub mod controller;
 #[doc(hidden)]
 pub mod datadir;
-#[doc(hidden)]
-pub mod formation;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -24,6 +20,5 @@ pub mod joining;
 pub mod node;
 #[doc(hidden)]
 pub mod program;
-mod released;
 
-pub use self::released::*;
+pub use self::compat::*;

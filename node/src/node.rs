@@ -490,14 +490,8 @@ fn build_handles(
     let shards =
         Arc::new(ShardServers::new_in(groups, log, &clock, connections.env().random(), config.grace));
     let owner = controllers.owner.clone();
-    let (sightings, activities) = controllers.start(
-        groups,
-        &connections,
-        &transport,
-        log,
-        &watches.disk,
-        node_config.failure_timeout(),
-    );
+    let (sightings, activities) =
+        controllers.start(groups, &connections, &transport, log, &watches.disk, node_config);
     let in_flight_bytes_max = config.limits.in_flight_bytes_max;
     // The backlog includes this node's writes as a follower, which must not make it refuse publishes as a leader.
     let followed_bytes_max = u64::from(owner.shards) * FOLLOWED_BYTES_MAX;

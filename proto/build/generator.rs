@@ -63,7 +63,7 @@ impl Generator {
                 (Kind::Service, _) => {}
                 (_, false) => _ = config.extern_path(&full_name, format!("{newer}::{name}")),
                 (Kind::Message, true) => {
-                    conversions += &format!("convert!(message {name}, {newer}::{name});\n")
+                    conversions += &format!("convert!(message {name}, {newer}::{name});\n");
                 }
                 (Kind::Enum, true) => conversions += &format!("convert!(enum {name}, {newer}::{name});\n"),
             }

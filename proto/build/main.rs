@@ -66,6 +66,7 @@ const RELEASED: &str = include_str!("released.txt");
 /// The messages that `storage` has in an earlier form than `storage::current`.
 const RELEASED_STORAGE: &str = include_str!("released_storage.txt");
 
+#[expect(clippy::print_stdout, reason = "a build script talks to Cargo this way")]
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={SCHEMA}");
     let for_clients = protox::compile(FILES, [SCHEMA])?;
@@ -73,7 +74,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (out, release) = (PathBuf::from(env::var("OUT_DIR")?), Release::parse(RELEASED));
     fs::write(out.join("descriptors.bin"), for_clients.encode_to_vec())?;
     // `cargo xtask record-api` appends this to the list.
-    fs::write(out.join("unreleased.txt"), release.list_missing_types(&for_clients))?;
+    fs::write(out.join("unreleased.txt"), release.list_unreleased(&for_clients))?;
 
     let (released_for_clients, released_for_nodes) = (release.cut(&for_clients)?, release.cut(&for_nodes)?);
     for (module, package, live, released) in [

@@ -1,7 +1,7 @@
 //! Cuts the schema back to the members that were released, and finds the types that this changes.
 //!
 //! A release is listed with a line for each type: its full name, and then its fields or values as `name=number`, or
-//! its methods.
+//! its methods. A further line of a type has members of a later release, which its released Rust type lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,15 @@ mod path {
 }
 
 /// The members of each released type.
-pub(crate) struct Release(BTreeMap<&'static str, BTreeSet<&'static str>>);
+#[derive(Default)]
+pub(crate) struct Release {
+    /// Those of its first release.
+    first: Members,
+    /// Those of all releases.
+    all: Members,
+}
+
+type Members = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
 /// The schema without the members that were added to released types.
 pub(crate) struct ReleasedSchema {
@@ -38,16 +46,24 @@ type Visitor<'a> = dyn FnMut(&str, &[String]) -> Vec<usize> + 'a;
 
 impl Release {
     pub(crate) fn parse(listing: &'static str) -> Self {
-        let lines = listing.lines().filter(|line| !line.starts_with('#')).map(str::split_whitespace);
-        Self(lines.filter_map(|mut words| Some((words.next()?, words.collect()))).collect())
+        let mut release = Self::default();
+        for mut words in listing.lines().filter(|line| !line.starts_with('#')).map(str::split_whitespace) {
+            let Some(name) = words.next() else { continue };
+            release.first.entry(name).or_insert_with(|| words.clone().collect());
+            release.all.entry(name).or_default().extend(words);
+        }
+        release
     }
 
-    /// Lists the types that are not released yet.
-    pub(crate) fn list_missing_types(&self, descriptors: &FileDescriptorSet) -> String {
+    /// Lists the types and members that are not released yet.
+    pub(crate) fn list_unreleased(&self, descriptors: &FileDescriptorSet) -> String {
         let mut listing = String::new();
         visit(&mut descriptors.clone(), &mut |name, members| {
-            if !self.0.contains_key(name) {
-                listing += format!("{name} {}", members.join(" ")).trim_end();
+            let released = self.all.get(name);
+            let is_new = |member: &&str| released.is_none_or(|released| !released.contains(member));
+            let new: Vec<_> = members.iter().map(String::as_str).filter(is_new).collect();
+            if released.is_none() || !new.is_empty() {
+                listing += format!("{name} {}", new.join(" ")).trim_end();
                 listing.push('\n');
             }
             Vec::new()
@@ -58,10 +74,10 @@ impl Release {
     /// Fails if a released type or member is gone or has another number, which would also break clients on the wire.
     pub(crate) fn cut(&self, descriptors: &FileDescriptorSet) -> Result<ReleasedSchema, String> {
         let (mut descriptors, mut changed, mut missing) =
-            (descriptors.clone(), BTreeSet::new(), self.0.clone());
+            (descriptors.clone(), BTreeSet::new(), self.all.clone());
         visit(&mut descriptors, &mut |name, members| {
-            let Some(released) = self.0.get(name) else { return Vec::new() };
-            if released.iter().all(|member| members.iter().any(|found| found == member)) {
+            let Some(released) = self.first.get(name) else { return Vec::new() };
+            if self.all[name].iter().all(|member| members.iter().any(|found| found == member)) {
                 missing.remove(name);
             }
             let added: Vec<_> = (0..members.len()).filter(|at| !released.contains(&*members[*at])).collect();

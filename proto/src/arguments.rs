@@ -23,7 +23,7 @@ pub const QUEUE_POLICY_KEYS: &[&str] = &[
     "max-age",
 ];
 
-/// The policy keys of streams, which need the tenth feature level.
+/// The policy keys of streams, which need feature level 10.
 #[doc(hidden)]
 pub const ONLY_FOR_STREAMS: [&str; 4] =
     ["max-age", "initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"];

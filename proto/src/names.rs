@@ -75,7 +75,7 @@ pub fn before_namespace(namespace: &str) -> String {
     }
 }
 
-/// Whether nodes below the third feature level accept this name: 1 to 200 of `a-z A-Z 0-9 . _ - : /`, beginning with a
+/// Whether nodes below feature level 3 accept this name: 1 to 200 of `a-z A-Z 0-9 . _ - : /`, beginning with a
 /// letter or a digit. No name outside the default namespace is plain.
 #[must_use]
 pub fn is_plain(name: &str) -> bool {

@@ -16,7 +16,7 @@ use crate::{
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The crates that are published.
-const CRATES: [&str; 25] = [
+const CRATES: [&str; 29] = [
     "skein-proto",
     "skein-amqp",
     "skein-kafka",

@@ -243,7 +243,7 @@ fn is_settled(topology: &Topology, members: &[u64], replicas: u32, has_zones: bo
         let (voters, learners) = (&shard.replica_node_ids, &shard.learner_node_ids);
         let wanted = &shard.wanted_node_ids;
         let counts: &[u32] = match (shard.shard_id, members.len()) {
-            (0, _) if topology.feature_level < FeatureLevel::NINTH.get() => &[u32::MAX],
+            (0, _) if topology.feature_level < FeatureLevel::PLACEMENT.get() => &[u32::MAX],
             (0, ..5) => &[3],
             // Three voters may survive the loss of a zone where five would not.
             (0, _) if has_zones => &[3, 5],

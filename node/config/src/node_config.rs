@@ -2,6 +2,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use skein_proto::features::FeatureLevel;
+
 use super::{
     AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, PlacementConfig, TlsConfig,
     memory::{BUDGET_BYTES_MAX, LISTENER_HALVES, Memory},
@@ -33,6 +35,9 @@ pub struct NodeConfig {
     /// Whether ports on 127.0.0.1 are also opened on `::1`, as for `skein-node dev`.
     #[doc(hidden)]
     pub ipv6_loopback: bool,
+    /// The highest feature level that the cluster takes without a command. The simulator lowers it to a release's.
+    #[doc(hidden)]
+    pub automatic_level_max: FeatureLevel,
     pub(super) failure_timeout: Option<Duration>,
     pub(super) memory: Memory,
     listen_peer: Option<SocketAddr>,
@@ -75,6 +80,7 @@ impl From<Config> for NodeConfig {
             http: HttpConfig::default(),
             placement: PlacementConfig::default(),
             ipv6_loopback: false,
+            automatic_level_max: FeatureLevel::NEWEST,
             failure_timeout: None,
             memory,
             listen_peer: None,

@@ -379,7 +379,7 @@ mod tests {
 
     use proptest::{collection, prelude::*};
     use prost::Message as _;
-    use skein_proto::broker::{Death, KafkaHeader, KafkaRecord, Message, MessageBatch};
+    use skein_proto::schema::broker::{Death, KafkaHeader, KafkaRecord, Message, MessageBatch};
 
     use super::*;
 

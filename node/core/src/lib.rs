@@ -5,6 +5,7 @@
 
 pub mod batch;
 pub mod broker;
+pub mod compat;
 pub mod dispatch;
 mod invariants;
 pub mod offsets;

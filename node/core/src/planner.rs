@@ -89,7 +89,7 @@ pub enum Obstacle {
     NoSpace,
 }
 
-/// Plans the next layout. The catalog must list its nodes, and have the ninth feature level.
+/// Plans the next layout. The catalog must list its nodes, and have feature level 9.
 #[must_use]
 pub fn plan(catalog: &Catalog, observed: &Observation, options: Options) -> Plan {
     let stored = catalog.layout();

@@ -16,7 +16,7 @@ use skein_node_tls::{self as tls, NodeTls};
 use skein_proto::{
     ids::NodeId,
     limits::{CONNECTION_WINDOW_BYTES, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
-    peer::{
+    schema::peer::{
         HelloRequest, forwarding_client::ForwardingClient, links_client::LinksClient, peer_client::PeerClient,
     },
 };

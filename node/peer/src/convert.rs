@@ -10,7 +10,7 @@ use skein_node_raft::{
 use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{
     ids::{NodeId, ShardId},
-    peer,
+    schema::peer,
 };
 
 /// The error for a peer's message that lacks a required field.

@@ -168,7 +168,7 @@ mod tests {
         testing::{Files, IssuedCertificate},
     };
     use skein_proto::{
-        peer::{HelloRequest, peer_client::PeerClient},
+        schema::peer::{HelloRequest, peer_client::PeerClient},
         status::was_never_sent,
     };
     use tokio::time::Instant;

@@ -22,7 +22,7 @@ use skein_node_raft::RaftGroups;
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
-    peer::{AttendRequest, AttendResponse, HelloRequest},
+    schema::peer::{AttendRequest, AttendResponse, HelloRequest},
 };
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use prost::Message;
 use skein_node_raft::wire::{AppendRequest, SnapshotPiece};
-use skein_proto::peer;
+use skein_proto::schema::peer;
 
 use super::{convert, snapshots};
 

@@ -13,7 +13,7 @@ use skein_node_env::{
 };
 use skein_node_raft::RaftGroups;
 use skein_node_storage::log::Log;
-use skein_proto::{ids::NodeId, limits::CLUSTER_MEMBERS_MAX, peer::WatchLinkRequest};
+use skein_proto::{ids::NodeId, limits::CLUSTER_MEMBERS_MAX, schema::peer::WatchLinkRequest};
 use tokio::{sync::mpsc, time};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};

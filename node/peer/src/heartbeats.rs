@@ -18,7 +18,7 @@ use skein_node_raft::{
 };
 use skein_proto::{
     ids::NodeId,
-    peer::{AppendEachRequest, AppendEachResponse, AppendRequest as AppendMessage, AppendResponse},
+    schema::peer::{AppendEachRequest, AppendEachResponse, AppendRequest as AppendMessage, AppendResponse},
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -185,7 +185,7 @@ mod tests {
     use futures::{FutureExt as _, future, stream};
     use skein_node_raft::wire::Vote;
     use skein_node_storage::log::EntryId;
-    use skein_proto::{ids::ShardId, peer::append_response};
+    use skein_proto::{ids::ShardId, schema::peer::append_response};
 
     use super::*;
 

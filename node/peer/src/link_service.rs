@@ -8,7 +8,7 @@ use skein_node_env::tasks;
 use skein_proto::{
     ids::NodeId,
     limits::{CLUSTER_MEMBERS_MAX, NODE_TEXT_BYTES_MAX},
-    peer::{LinkHeartbeat, RelayChunk, WatchLinkRequest, links_server::Links},
+    schema::peer::{LinkHeartbeat, RelayChunk, WatchLinkRequest, links_server::Links},
 };
 use tokio::{sync::Semaphore, time};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};

@@ -6,7 +6,7 @@ use skein_node_core::broker::PartitionProgress;
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
-    peer::{LookAtPartitionRequest, WaitOpenRequest},
+    schema::peer::{LookAtPartitionRequest, WaitOpenRequest},
 };
 
 use super::{Connections, convert};

@@ -13,7 +13,7 @@ use skein_node_raft::{
 };
 use skein_proto::{
     ids::{QueueId, ShardId},
-    peer::{
+    schema::peer::{
         self, AppendEachRequest, AppendEachResponse, AppendRequest, AppendResponse, AttendRequest,
         AttendResponse, HelloRequest, HelloResponse, LookAtPartitionRequest, LookAtPartitionResponse,
         ReadIndexRequest, ReadIndexResponse, StandingsRequest, StandingsResponse, StandpointRequest,

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use skein_node_raft::wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, StoredRecord};
 use skein_node_storage::log::{Parts, RetainedEntry};
-use skein_proto::{ids::ShardId, peer};
+use skein_proto::{ids::ShardId, schema::peer};
 use tonic::Status;
 
 use super::convert::{MissingField, required, vote_from_proto, vote_to_proto};

@@ -10,7 +10,7 @@ use skein_node_env::{
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_raft::RaftGroups;
-use skein_proto::peer::AttendResponse;
+use skein_proto::schema::peer::AttendResponse;
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 

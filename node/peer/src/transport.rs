@@ -18,7 +18,7 @@ use skein_node_raft::{
 use skein_node_storage::log::RetainedEntry;
 use skein_proto::{
     ids::{NodeId, ShardId},
-    peer,
+    schema::peer,
 };
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Status};

@@ -7,7 +7,7 @@ use futures::{Stream, StreamExt as _, stream};
 use skein_node_env::tasks;
 use skein_proto::{
     ids::NodeId,
-    peer::{RelayChunk, links_client::LinksClient},
+    schema::peer::{RelayChunk, links_client::LinksClient},
 };
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 use tonic::{Streaming, service::interceptor::InterceptedService, transport::Channel};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skein_node_core::broker::{Catalog, MemberState};
-use skein_proto::{features::FeatureLevel, ids::NodeId, limits::NODE_TEXT_BYTES_MAX, peer};
+use skein_proto::{features::FeatureLevel, ids::NodeId, limits::NODE_TEXT_BYTES_MAX, schema::peer};
 
 /// The most characters of a version that are kept: more than any release has.
 const VERSION_CHARS_MAX: usize = 64;
@@ -185,7 +185,7 @@ mod tests {
             assert_eq!(survey.automatic_raise(), raise.map(FeatureLevel::new), "{survey:?}");
             assert_eq!(survey.waits_for().as_deref(), waits_for, "{survey:?}");
         }
-        assert_eq!(survey(1, &[new, held]).obstacles(FeatureLevel::SECOND), None, "a command may raise it");
+        assert_eq!(survey(1, &[new, held]).obstacles(FeatureLevel::PARKING), None, "a command may raise it");
     }
 
     #[test]

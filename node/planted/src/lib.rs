@@ -3,6 +3,8 @@
 //! An ordinary build has none: [`is_planted`] is a constant there, and the code behind it is left out.
 //! `docs/testing.md` lists which test catches which bug.
 
+pub mod compat;
+
 /// A bug that can be planted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "planted-bugs", derive(clap::ValueEnum))]
@@ -67,13 +69,6 @@ pub enum Bug {
     NewPartitionForgets,
     /// A node relies on what it has heard of older partitions, and does not ask their leaders.
     OlderNotAsked,
-}
-
-/// More bugs that can be planted. New ones go here, because [`Bug`] was released as an exhaustive enum.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(feature = "planted-bugs", derive(clap::ValueEnum))]
-#[non_exhaustive]
-pub enum ExtraBug {
     /// A read relies on openraft's check of leadership, which a deposed leader can pass on late answers.
     DeposedLeaderReads,
     /// The messages of an aborted transaction are delivered.
@@ -92,15 +87,6 @@ pub enum ExtraBug {
     SnapshotVoidsBase,
 }
 
-#[cfg(not(feature = "planted-bugs"))]
-impl ExtraBug {
-    /// Whether this bug is planted in this process.
-    #[must_use]
-    pub const fn is_planted(self) -> bool {
-        false
-    }
-}
-
 /// Whether a bug is planted in this process.
 #[cfg(not(feature = "planted-bugs"))]
 #[must_use]
@@ -117,30 +103,21 @@ mod planting {
 
     use clap::ValueEnum as _;
 
-    use super::{Bug, ExtraBug};
+    use super::Bug;
 
     /// The bug to plant, by its name with hyphens; none if it is not set.
     const VARIABLE: &str = "SKEIN_PLANTED_BUG";
 
-    static PLANTED: LazyLock<(Option<Bug>, Option<ExtraBug>)> = LazyLock::new(|| {
-        let Some(name) = env::var(VARIABLE).ok().filter(|name| !name.is_empty()) else { return (None, None) };
-        let named = (Bug::from_str(&name, false).ok(), ExtraBug::from_str(&name, false).ok());
-        assert!(named != (None, None), "{VARIABLE}: there is no bug {name:?}");
+    static PLANTED: LazyLock<Option<Bug>> = LazyLock::new(|| {
+        let name = env::var(VARIABLE).ok().filter(|name| !name.is_empty())?;
+        let bug =
+            Bug::from_str(&name, false).unwrap_or_else(|_| panic!("{VARIABLE}: there is no bug {name:?}"));
         tracing::error!(bug = name, "a bug is planted in this process");
-        named
+        Some(bug)
     });
 
     /// Whether a bug is planted in this process.
-    #[must_use]
     pub fn is_planted(bug: Bug) -> bool {
-        PLANTED.0 == Some(bug)
-    }
-
-    impl ExtraBug {
-        /// Whether this bug is planted in this process.
-        #[must_use]
-        pub fn is_planted(self) -> bool {
-            PLANTED.1 == Some(self)
-        }
+        *PLANTED == Some(bug)
     }
 }

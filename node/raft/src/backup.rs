@@ -176,8 +176,12 @@ mod tests {
         let (group, freezer) = (node.group(), node.group().freezer());
         let settings = Settings::default();
         let open = Command::OpenQueue { queue: QUEUE, name: "orders".into(), settings, revision: 1 };
-        group.propose(ProposedCommand::shard(&open)).await.unwrap();
-        group.propose(ProposedCommand::publish(QUEUE, None, 1, "two geese".into(), &[], 0)).await.unwrap();
+        group.proposals().propose(ProposedCommand::for_shard(&open)).await.unwrap();
+        group
+            .proposals()
+            .propose(ProposedCommand::publish(QUEUE, None, 1, "two geese".into(), &[], 0))
+            .await
+            .unwrap();
 
         freezer.prepare(1).unwrap();
         assert!(matches!(freezer.freeze(2).await, Err(FreezeError::NotPrepared)));
@@ -187,7 +191,11 @@ mod tests {
         assert!(removal.now_or_never().is_some() && freezer.allow_removal().now_or_never().is_some());
         assert!(matches!(freezer.prepare(3), Err(FreezeError::InUse)));
 
-        group.propose(ProposedCommand::publish(QUEUE, None, 1, "later".into(), &[], 0)).await.unwrap();
+        group
+            .proposals()
+            .propose(ProposedCommand::publish(QUEUE, None, 1, "later".into(), &[], 0))
+            .await
+            .unwrap();
         group.checkpoint().await.unwrap();
         frozen.verify().unwrap();
         let page = frozen.record(RecordKey::Queue { queue: QUEUE, part: QueuePart::Page(0) }).unwrap();

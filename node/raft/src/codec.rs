@@ -26,15 +26,16 @@ mod transaction_record;
 pub use access::{decode_access_command, encode_access_command};
 pub use backup::PieceEncoder;
 use bytes::Bytes;
+pub(crate) use catalog::{decode_catalog_access, encode_catalog_access};
 pub use entry::{Commands, DecodedEntry, EntryHead, ProposedCommand, decode_entry, encode_entry};
 pub(crate) use record::decode_key;
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};
 pub use restore::decode_piece;
 use skein_node_core::{
-    broker::{BlockSpan, CommittedOffset, IdHash, Return},
+    broker::{BlockSpan, CommittedOffset, IdHash, Return, ReturnKind},
     offsets::OffsetRange,
 };
-use skein_proto::{features::FeatureLevel, ids::Offset, storage::current as wire};
+use skein_proto::{features::FeatureLevel, ids::Offset, schema::storage as wire};
 
 /// Why bytes cannot be decoded as an entry or a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -108,14 +109,28 @@ fn span_in(payload: &Bytes, batch: &Bytes) -> Result<BlockSpan, DecodeError> {
     Ok(BlockSpan { position: as_u32(position)?, length: as_u32(batch.len())? })
 }
 
+/// Stands for the last attempt of a consumer, in a rejection. Other rejections have no time.
+const NEVER_DUE_MS: u64 = u64::MAX;
+
 fn return_to_wire(back: Return) -> wire::Return {
-    let Return { range, attempt, not_before_ms, rejected } = back;
-    wire::Return { range: Some(range_to_wire(range)), attempt, not_before_ms, rejected }
+    let (not_before_ms, rejected) = match back.kind {
+        ReturnKind::Redeliver { not_before_ms } => (not_before_ms, false),
+        ReturnKind::Rejected => (0, true),
+        ReturnKind::Exhausted => (NEVER_DUE_MS, true),
+    };
+    wire::Return { range: Some(range_to_wire(back.range)), attempt: back.attempt, not_before_ms, rejected }
 }
 
 fn return_from_wire(back: wire::Return) -> Result<Return, DecodeError> {
-    let wire::Return { range, attempt, not_before_ms, rejected } = back;
-    Ok(Return { range: required_range(range)?, attempt, not_before_ms, rejected })
+    Ok(Return { range: required_range(back.range)?, attempt: back.attempt, kind: kind_of_return(&back) })
+}
+
+const fn kind_of_return(back: &wire::Return) -> ReturnKind {
+    match *back {
+        wire::Return { rejected: true, not_before_ms: NEVER_DUE_MS, .. } => ReturnKind::Exhausted,
+        wire::Return { rejected: true, .. } => ReturnKind::Rejected,
+        wire::Return { not_before_ms, .. } => ReturnKind::Redeliver { not_before_ms },
+    }
 }
 
 fn offset_to_wire(committed: &CommittedOffset) -> wire::CommittedOffset {

@@ -13,23 +13,17 @@ use futures::{
     stream::{self, BoxStream},
 };
 use skein_node_env::{
-    clock::Clock,
-    free_space::DiskState,
-    tasks,
-    tasks::boxed,
-    telemetry::{Histogram, TraceId},
-    watches::ReadWatch as _,
+    clock::Clock, free_space::DiskState, tasks, tasks::boxed, telemetry::Histogram, watches::ReadWatch as _,
 };
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
 };
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
 use super::{
     adapter::{handle::RaftHandle, self_vote::SelfVote},
     backup::Freezer,
-    codec::ProposedCommand,
     election::{
         eligibility::Eligibility,
         leader_hints::{LeaderAnnouncement, LeaderHints},
@@ -46,7 +40,8 @@ use super::{
         pacing::Pacer,
         pause::pause,
         progress::{FollowerLag, Progress},
-        proposer::{CommandOutcome, MAILBOX_MAX, Proposal, ProposeError, Proposer, Reply},
+        proposals::Proposals,
+        proposer::{MAILBOX_MAX, Proposer},
         purge::Purger,
     },
     snapshot::{OutgoingSnapshots, ReceiveError, SnapshotProgress, SnapshotReceiver, Throttle},
@@ -60,8 +55,6 @@ use super::{
     },
 };
 
-/// How long a proposal waits for a quorum to acknowledge a new leader, for which it has just voted.
-const QUORUM_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long to wait until this replica has applied the leader's read index.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -86,7 +79,7 @@ pub(super) struct GroupDeps {
 pub struct RaftGroup {
     pub(super) handle: Arc<RaftHandle>,
     catalog: Arc<Replica>,
-    proposals: mpsc::Sender<Proposal>,
+    proposals: Proposals,
     follower: Follower,
     pub(super) progress: Progress,
     pub(super) purger: Purger,
@@ -156,7 +149,7 @@ impl RaftGroup {
     ) -> Self {
         let handle = || Arc::clone(&shared);
         let progress = Progress::new(handle());
-        let (proposals, mailbox) = mpsc::channel(MAILBOX_MAX);
+        let (sender, mailbox) = mpsc::channel(MAILBOX_MAX);
         let (pause, pause_watch) = pause();
         let proposer = Proposer::new(
             handle(),
@@ -181,7 +174,7 @@ impl RaftGroup {
         let is_being_removed = Arc::<AtomicBool>::default();
         Self {
             catalog: Arc::clone(&deps.catalog),
-            proposals,
+            proposals: Proposals::new(handle(), Arc::clone(&deps.catalog), sender),
             follower: Follower {
                 handle: handle(),
                 lost: eligibility.lost(),
@@ -304,64 +297,9 @@ impl RaftGroup {
 
 /// Proposals and linearizable reads.
 impl RaftGroup {
-    /// Queues a command to be proposed, in the order of calls, and returns a channel for its outcome. Waits while the
-    /// proposer's mailbox is full. `permit` is held until the outcome is known.
-    pub async fn propose_later(
-        &self,
-        proposed: ProposedCommand,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
-        self.submit(proposed, permit, false, None).await
-    }
-
-    /// Like [`propose_later`](Self::propose_later), for a batch that may be traced.
-    pub async fn propose_followed(
-        &self,
-        proposed: ProposedCommand,
-        permit: OwnedSemaphorePermit,
-        trace: Option<TraceId>,
-    ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
-        self.submit(proposed, Some(permit), false, trace).await
-    }
-
-    /// Like [`propose_followed`](Self::propose_followed), for commands that go into one entry, in this order. Each has
-    /// its own outcome.
-    pub async fn propose_all(
-        &self,
-        mut commands: Vec<(ProposedCommand, Option<TraceId>)>,
-        permit: OwnedSemaphorePermit,
-    ) -> oneshot::Receiver<Result<Vec<CommandOutcome>, ProposeError>> {
-        let (reply, outcomes) = oneshot::channel();
-        match commands.pop() {
-            Some((proposed, trace)) => {
-                let (reply, permit) = (Reply::All(reply), Some(permit));
-                self.enqueue(Proposal { before: commands, proposed, reply, permit, patient: false, trace })
-                    .await;
-            }
-            None => Reply::All(reply).send(std::iter::empty()),
-        }
-        outcomes
-    }
-
-    /// Like [`propose_later`](Self::propose_later), for a command that is not urgent: it may wait a moment for others
-    /// to share its entry.
-    pub async fn propose_patiently(
-        &self,
-        proposed: ProposedCommand,
-    ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
-        self.submit(proposed, None, true, None).await
-    }
-
-    /// Proposes a command and waits for its outcome.
-    ///
-    /// # Errors
-    /// See [`ProposeError`], which tells "was not proposed" from "unknown".
-    #[boxed]
-    pub async fn propose(&self, proposed: ProposedCommand) -> Result<CommandOutcome, ProposeError> {
-        // Without a quorum, openraft refuses the proposal.
-        let _ = tokio::time::timeout(QUORUM_WAIT_MAX, self.handle.wait_for_quorum()).await;
-        let outcome = self.propose_later(proposed, None).await;
-        outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
+    /// Returns the way to propose commands to this group.
+    pub const fn proposals(&self) -> &Proposals {
+        &self.proposals
     }
 
     /// Confirms with a quorum that this node leads, and waits until its state holds everything confirmed before the
@@ -390,30 +328,6 @@ impl RaftGroup {
         let Some(index) = index else { return false };
         let wait = APPLY_WAIT_MAX + transport.condition(leader).grace;
         tokio::time::timeout(wait, self.replica().wait_applied(index)).await.is_ok()
-    }
-
-    async fn submit(
-        &self,
-        proposed: ProposedCommand,
-        permit: Option<OwnedSemaphorePermit>,
-        patient: bool,
-        trace: Option<TraceId>,
-    ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
-        let (reply, outcome) = oneshot::channel();
-        let reply = Reply::One(reply);
-        self.enqueue(Proposal { before: Vec::new(), proposed, reply, permit, patient, trace }).await;
-        outcome
-    }
-
-    async fn enqueue(&self, proposal: Proposal) {
-        let cluster = self.feature_level();
-        let needed = proposal.commands().map(ProposedCommand::cluster_level_needed).fold(cluster, Ord::max);
-        if needed > cluster {
-            proposal.reply.refuse(ProposeError::FeatureLevelTooLow { needed, cluster });
-        } else if let Err(refused) = self.proposals.send(proposal).await {
-            // Tells the caller even if the proposer is gone.
-            refused.0.reply.refuse(ProposeError::Stopped);
-        }
     }
 }
 

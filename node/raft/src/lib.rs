@@ -1,6 +1,6 @@
 //! The only user of openraft: groups that agree on commands, keep them in the node's log, and apply them.
 //!
-//! The path of a command: [`RaftGroup::propose_later`] → [`replication::proposer`] batches queued commands into one
+//! The path of a command: [`Proposals::propose_later`] → [`replication::proposer`] batches queued commands into one
 //! entry → openraft appends the entry ([`adapter::log_store`]) and sends it to the followers
 //! ([`replication::network`]) → once a quorum has fsynced it, [`adapter::state_machine`] applies it to the [`Replica`]
 //! on every node → the proposer delivers the outcomes.
@@ -9,6 +9,7 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | [`compat`] | released types and methods, which the node does not use |
 //! | [`failover`] | elects new leaders for a dead node's shards without waiting for timeouts |
 //! | [`registry`] | opens, holds and closes all groups of the node |
 //! | [`maintenance`] | checkpoints, compaction, scrubbing, repair, comparing and rebuilding replicas |
@@ -29,6 +30,7 @@
 mod adapter;
 mod backup;
 pub mod codec;
+pub mod compat;
 mod election;
 mod error;
 mod failover;
@@ -54,8 +56,6 @@ pub use election::{leader_hints::LeaderAnnouncement, transfer::TransferError};
 pub use error::{GroupError, GroupFailure};
 pub use failover::FastFailover;
 pub use group::RaftGroup;
-/// Deprecated name of [`MaintenanceError`]. Not a type alias, through which variants could not be imported.
-pub use maintenance::MaintenanceError as UpkeepFailure;
 pub use maintenance::{
     MaintenanceError,
     comparison::Comparisons,
@@ -67,6 +67,7 @@ pub use registry::{OpenGroupsError, RaftGroups, RegistryDeps};
 pub use replication::{
     follower::NeedsSnapshot,
     progress::FollowerLag,
+    proposals::Proposals,
     proposer::{CommandOutcome, ProposeError},
 };
 pub use shard_table::ShardTable;
@@ -88,15 +89,3 @@ pub use topology::{LeaderChanges, Leadership, ReplicaSet};
 pub use transport::{
     AppendRequests, AppendResults, PeerCondition, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
 };
-
-/// Deprecated name of [`RegistryDeps`].
-#[deprecated(note = "use `RegistryDeps`")]
-pub type GroupsParts = RegistryDeps;
-
-/// Deprecated name of [`LeaderAnnouncement`].
-#[deprecated(note = "use `LeaderAnnouncement`")]
-pub type Led = LeaderAnnouncement;
-
-/// Deprecated name of [`FastFailover`].
-#[deprecated(note = "use `FastFailover`")]
-pub type Succession = FastFailover;

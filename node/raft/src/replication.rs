@@ -7,5 +7,6 @@ pub(super) mod network;
 pub(super) mod pacing;
 pub(super) mod pause;
 pub(super) mod progress;
+pub(super) mod proposals;
 pub(super) mod proposer;
 pub(super) mod purge;

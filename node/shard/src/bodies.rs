@@ -76,7 +76,7 @@ pub struct Piece {
 }
 
 /// The block of a slice.
-enum Source {
+enum BlockSource {
     Native(Bytes),
     Kafka(Arc<ConvertedBatch>),
 }
@@ -289,8 +289,10 @@ impl BodyReader {
     /// See [`BodyError`].
     pub async fn read(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Bytes, BodyError> {
         match self.source(queue, slice).await? {
-            Source::Native(block) => self.cut(block, slice),
-            Source::Kafka(converted) => converted.cut(slice.skip, slice.take).ok_or(self.mismatch(slice)),
+            BlockSource::Native(block) => self.cut(block, slice),
+            BlockSource::Kafka(converted) => {
+                converted.cut(slice.skip, slice.take).ok_or(self.mismatch(slice))
+            }
         }
     }
 
@@ -303,10 +305,10 @@ impl BodyReader {
         converted_bytes_max: usize,
     ) -> Result<Piece, BodyError> {
         let converted = match self.source(queue, slice).await? {
-            Source::Native(block) => {
+            BlockSource::Native(block) => {
                 return Ok(Piece { count: slice.take, batch: self.cut(block, slice)?, next_bytes: None });
             }
-            Source::Kafka(converted) => converted,
+            BlockSource::Kafka(converted) => converted,
         };
         let count = converted.fitting(slice.skip, slice.take, converted_bytes_max);
         let batch = converted.cut(slice.skip, count).ok_or(self.mismatch(slice))?;
@@ -314,20 +316,20 @@ impl BodyReader {
         Ok(Piece { count, batch, next_bytes: Some(next_bytes) })
     }
 
-    async fn source(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Source, BodyError> {
+    async fn source(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<BlockSource, BodyError> {
         let id = (self.bodies.group.shard(), slice.index, slice.position);
         let converted = match self.bodies.conversions.cached(id) {
             Some(converted) => Some(converted),
             None => {
                 let block = self.read_stored(queue, slice).await?;
                 if !records::is_record_batch(&block) {
-                    return Ok(Source::Native(block));
+                    return Ok(BlockSource::Native(block));
                 }
                 Box::pin(self.bodies.conversions.convert(id, block)).await
             }
         };
         let converted = converted.filter(|converted| converted.count() == slice.block_count as usize);
-        converted.map(Source::Kafka).ok_or(self.mismatch(slice))
+        converted.map(BlockSource::Kafka).ok_or(self.mismatch(slice))
     }
 
     fn mismatch(&self, slice: &BlockSlice) -> BodyError {

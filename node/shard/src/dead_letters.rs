@@ -25,11 +25,11 @@ use skein_node_env::telemetry::LogLimit;
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::{ProposeError, ProposedCommand, RaftGroup};
 use skein_proto::{
-    broker::Message,
     dead_letter,
     ids::{ProducerId, QueueId, Sequence},
     limits::{self, NAME_BYTES_MAX},
     names, partitions,
+    schema::broker::Message,
 };
 use tokio::{
     sync::mpsc,
@@ -294,7 +294,7 @@ async fn move_round(
     }
     let moved = Command::DeadLettersMoved { queue: key.queue, group: key.group, up_to };
     group.freezer().allow_removal().await;
-    within(STEP_WAIT_MAX, group.propose(ProposedCommand::shard(&moved))).await?;
+    within(STEP_WAIT_MAX, group.proposals().propose(ProposedCommand::for_shard(&moved))).await?;
     Ok(RoundOutcome { up_to: Some(up_to), is_progress: true, ..RoundOutcome::default() })
 }
 
@@ -331,9 +331,9 @@ async fn route_round(
         let (unroutable, postponed) =
             (std::mem::take(&mut verdict.dropped), std::mem::take(&mut verdict.postponed));
         let change = QueueChange::DeadLettersRouted { group: key.group, up_to, unroutable, postponed };
-        let routed = ProposedCommand::shard(&Command::Change { queue: key.queue, change });
+        let routed = ProposedCommand::for_shard(&Command::Change { queue: key.queue, change });
         group.freezer().allow_removal().await;
-        within(STEP_WAIT_MAX, group.propose(routed)).await?;
+        within(STEP_WAIT_MAX, group.proposals().propose(routed)).await?;
     }
     Ok(verdict)
 }

@@ -722,6 +722,7 @@ impl Deliverer {
                 outbox.set_delivered_below(delivered_below);
             }
             tracing::trace!(
+                name: "granted",
                 target: "leases",
                 queue = %queue.name(),
                 group = %queue.group(delivery.key.group).map_or("", broker::Group::name),

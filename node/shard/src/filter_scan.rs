@@ -148,7 +148,7 @@ mod tests {
     }
 
     fn apply(shard: &mut Shard, index: u64, commands: &[Command]) {
-        shard.apply(EntryMeta { index, leader_time_ms: 1, replicated_index: 0 }, commands);
+        shard.apply_entry(EntryMeta { index, leader_time_ms: 1, replicated_index: 0 }, commands);
     }
 
     fn ack(shard: &mut Shard, acks: Vec<OffsetRange>) {

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     group_updates::GroupUpdates,
-    outbox::{Outbox, OutboxItem},
+    outbox::{DeliveryOutbox, OutboxItem},
     questions::{Answer, ReadyCounts, ReadyError, RetireIf},
     redrive::Suspension,
 };
@@ -62,7 +62,7 @@ impl JoinError {
 }
 
 /// A consumer of a group. Dropping it returns its unacked messages; detaching it does not.
-pub struct Subscription {
+pub struct LeaderSubscription {
     subscribed: SubscribeReply,
     delivery: DeliveryHandle,
 }
@@ -219,7 +219,7 @@ pub struct Inspection {
 pub(super) struct SubscribeReply {
     pub(super) consumer: ConsumerId,
     pub(super) run: GroupRun,
-    pub(super) outbox: Outbox,
+    pub(super) outbox: DeliveryOutbox,
     pub(super) resumed: ResumedMessages,
     /// `None` for a consumer that takes messages only once.
     pub(super) updates: Option<GroupUpdates>,
@@ -383,7 +383,7 @@ impl DeliveryHandle {
         key: GroupKey,
         credit: Credit,
         mode: JoinMode,
-    ) -> Result<Subscription, SubscribeError> {
+    ) -> Result<LeaderSubscription, SubscribeError> {
         self.subscribe_with(key, credit, mode, ConsumerOptions::default()).await.map_err(
             |error| match error {
                 // A group with an exclusive consumer has as many as it may.
@@ -404,11 +404,11 @@ impl DeliveryHandle {
         credit: Credit,
         mode: JoinMode,
         options: ConsumerOptions,
-    ) -> Result<Subscription, JoinError> {
+    ) -> Result<LeaderSubscription, JoinError> {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Subscribe(Subscribe { key, credit, mode, options, reply })).await;
         let subscribed = answer.await.unwrap_or(Err(JoinError::Other(SubscribeError::Ended)))?;
-        Ok(Subscription { subscribed, delivery: self.clone() })
+        Ok(LeaderSubscription { subscribed, delivery: self.clone() })
     }
 
     /// Changes a consumer's credit.
@@ -641,7 +641,7 @@ impl DeliveryHandle {
     }
 }
 
-impl Subscription {
+impl LeaderSubscription {
     /// Returns the consumer's id.
     #[must_use]
     pub fn consumer(&self) -> ConsumerId {
@@ -666,7 +666,7 @@ impl Subscription {
         self.subscribed.updates.clone()
     }
 
-    /// The former name of [`Subscription::group_updates`].
+    /// The former name of [`LeaderSubscription::group_updates`].
     #[deprecated(since = "0.2.0", note = "use `group_updates`")]
     #[must_use]
     pub fn news(&self) -> Option<GroupUpdates> {
@@ -680,12 +680,12 @@ impl Subscription {
     }
 
     /// Returns the outbox with the messages that were handed to the consumer.
-    pub fn outbox(&mut self) -> &mut Outbox {
+    pub fn outbox(&mut self) -> &mut DeliveryOutbox {
         &mut self.subscribed.outbox
     }
 
     /// Ends the deliveries. Messages that were handed out stay leased, and are in the outbox that is returned.
-    pub async fn detach(self) -> Outbox {
+    pub async fn detach(self) -> DeliveryOutbox {
         let SubscribeReply { consumer, mut outbox, .. } = self.subscribed;
         let (done, detached) = oneshot::channel();
         self.delivery.send(Request::Detach { consumer, done }).await;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use skein_proto::{
-    broker::Message,
     ids::{ProducerId, QueueId, Sequence},
+    schema::broker::Message,
 };
 
 /// The node's own client: reaches queues wherever their leaders are. The layer above implements it.

@@ -287,8 +287,8 @@ impl Scan<'_> {
     async fn propose(&mut self, dead: Vec<OffsetRange>, cleaned_below: Offset) -> Result<(), PassError> {
         self.with_queue(|_| ())?;
         let change = QueueChange::Compact { dead, cleaned_below };
-        let proposed = ProposedCommand::shard(&Command::Change { queue: self.queue, change });
-        match self.cleaner.group.propose(proposed).await? {
+        let proposed = ProposedCommand::for_shard(&Command::Change { queue: self.queue, change });
+        match self.cleaner.group.proposals().propose(proposed).await? {
             CommandOutcome::Shard(Outcome::Trimmed) => self.with_queue(|_| ()),
             _ => Err(PassError::Changed),
         }

@@ -9,6 +9,7 @@
 
 mod apply_events;
 mod bodies;
+pub mod compat;
 pub mod dead_letters;
 mod deletions;
 mod delivery;
@@ -35,12 +36,12 @@ mod tracked_group;
 pub use bodies::{Bodies, BodyError, BodyReader, Piece};
 pub use group_updates::{GroupUpdate, GroupUpdates};
 pub use handle::{
-    DeliveryHandle, GroupConsumer, GroupCounts, Inspection, JoinError, JoinMode, ResumedMessages,
-    SettleError, SettleItem, SettleKind, SubscribeError, Subscription, UnsettledRange,
+    DeliveryHandle, GroupConsumer, GroupCounts, Inspection, JoinError, JoinMode, LeaderSubscription,
+    ResumedMessages, SettleError, SettleItem, SettleKind, SubscribeError, UnsettledRange,
 };
 pub use internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError};
 pub use leases::{LeaseToken, MalformedToken};
-pub use outbox::{Outbox, OutboxItem};
+pub use outbox::{DeliveryOutbox, OutboxItem};
 pub use questions::{ReadyCounts, ReadyError, RetireIf};
 pub use redrive::Suspension;
 pub use server::{ShardServer, ShardServers, raise_of};

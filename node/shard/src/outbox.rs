@@ -144,7 +144,7 @@ pub(super) struct OutboxSender {
 
 /// The consumer's end of an outbox. Dropping it, at whatever point, tells the delivery task that the consumer is gone
 /// and that its leases can be released.
-pub struct Outbox {
+pub struct DeliveryOutbox {
     consumer: ConsumerId,
     shared: Arc<SharedState>,
     gone: Option<mpsc::UnboundedSender<ConsumerId>>,
@@ -153,11 +153,11 @@ pub struct Outbox {
 pub(super) fn outbox(
     consumer: ConsumerId,
     gone: mpsc::UnboundedSender<ConsumerId>,
-) -> (OutboxSender, Outbox) {
+) -> (OutboxSender, DeliveryOutbox) {
     let shared = Arc::<SharedState>::default();
     (
         OutboxSender { shared: Arc::clone(&shared), lapsed_below: Arc::default() },
-        Outbox { consumer, shared, gone: Some(gone) },
+        DeliveryOutbox { consumer, shared, gone: Some(gone) },
     )
 }
 
@@ -187,7 +187,7 @@ impl Drop for OutboxSender {
     }
 }
 
-impl Outbox {
+impl DeliveryOutbox {
     /// Waits for deliveries and takes up to `items_max` of what is there into `items`. Returns how many; 0 when the
     /// shard's leader has stopped serving.
     pub async fn receive(&mut self, items: &mut Vec<OutboxItem>, items_max: usize) -> usize {
@@ -218,7 +218,7 @@ impl Outbox {
     }
 }
 
-impl Drop for Outbox {
+impl Drop for DeliveryOutbox {
     fn drop(&mut self) {
         if let Some(gone) = &self.gone {
             // Fails when the delivery task has ended, and every lease with it.

@@ -24,7 +24,7 @@ pub(super) async fn run(group: Arc<RaftGroup>, clock: Clock) {
     loop {
         time::sleep(CHECK_EVERY).await;
         let due = group.replica().with_messages(|shard| shard.parking_due(clock.wall_ms()));
-        let trim = |queue| group.propose(ProposedCommand::shard(&Command::Trim { queue }));
+        let trim = |queue| group.proposals().propose(ProposedCommand::for_shard(&Command::Trim { queue }));
         // A queue whose trim fails is still due at the next check.
         future::join_all(due.into_iter().take(TRIMS_MAX).map(trim)).await;
         if clock.monotonic() >= quiet_until && report(&group) {

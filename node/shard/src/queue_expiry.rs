@@ -117,7 +117,7 @@ async fn delete(
 ) -> Result<bool, InternalClientError> {
     let &UnusedQueue { ref name, queue, used_index, is_retired } = unused;
     let propose = async |command| {
-        let outcome = group.propose(ProposedCommand::shard(&command)).await;
+        let outcome = group.proposals().propose(ProposedCommand::for_shard(&command)).await;
         outcome.map_err(|error| InternalClientError(error.to_string()))
     };
     if client.is_needed(name) {
@@ -149,7 +149,7 @@ mod tests {
             revision: 0,
         };
         let commands: Vec<_> = queues.iter().map(open).collect();
-        shard.apply(EntryMeta { index: 1, leader_time_ms: 500, replicated_index: 0 }, &commands);
+        shard.apply_entry(EntryMeta { index: 1, leader_time_ms: 500, replicated_index: 0 }, &commands);
     }
 
     fn ids(unused: &[UnusedQueue]) -> Vec<u64> {
@@ -189,8 +189,8 @@ mod tests {
         let mut shard = Shard::new();
         open(&mut shard, &[(1, Some(100))]);
         let retire = Command::RetireQueue { queue: QueueId::new(1), used_index: 1 };
-        shard.apply(EntryMeta { index: 2, leader_time_ms: 500, replicated_index: 0 }, &[retire]);
-        let shard = Shard::restore(shard.records()).unwrap();
+        shard.apply_entry(EntryMeta { index: 2, leader_time_ms: 500, replicated_index: 0 }, &[retire]);
+        let shard = Shard::from_records(shard.all_records()).unwrap();
         let unused = IdleQueues::default().check(shard.queues(), |_| false, 1_000);
         assert!(matches!(unused[..], [UnusedQueue { is_retired: true, .. }]), "{unused:?}");
     }

@@ -109,7 +109,7 @@ impl Suspension {
         Ok(())
     }
 
-    /// Below the seventh feature level, only a group's acks can tell that a kept message was moved.
+    /// Below feature level 7, only a group's acks can tell that a kept message was moved.
     async fn remove_by_acks(&mut self, moved: &OffsetSet) -> Result<(), ProposeError> {
         self.ack(moved).await?;
         if self.read(|queue| queue.legacy_group().is_none() && queue.has_waiting_without_legacy_group(moved))
@@ -135,7 +135,7 @@ impl Suspension {
     }
 
     fn can_mark(&self) -> bool {
-        self.group.feature_level() >= FeatureLevel::SEVENTH
+        self.group.feature_level() >= FeatureLevel::GROUP_REDRIVE
     }
 
     /// Returns the default value if the queue is gone.
@@ -144,7 +144,7 @@ impl Suspension {
     }
 
     async fn propose(&self, command: &Command) -> Result<Outcome, ProposeError> {
-        match self.group.propose(ProposedCommand::shard(command)).await? {
+        match self.group.proposals().propose(ProposedCommand::for_shard(command)).await? {
             CommandOutcome::Shard(outcome) => Ok(outcome),
             CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),
         }

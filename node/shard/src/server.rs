@@ -3,7 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Command, Outcome, Position, Shard};
-use skein_node_env::{clock::Clock, random::Random, tasks, tasks::boxed, watches::UpdateWatch as _};
+use skein_node_env::{
+    clock::Clock, random::Random, tasks, tasks::boxed, telemetry::events, watches::UpdateWatch as _,
+};
 use skein_node_raft::{
     CommandOutcome, Leadership, ProposeError, ProposedCommand, RaftGroup, RaftGroups, ShardTable,
 };
@@ -64,7 +66,7 @@ impl ShardServer {
     /// # Errors
     /// When the command could not be replicated.
     #[boxed]
-    pub async fn ensure_group(
+    pub async fn find_or_create_group(
         &self,
         queue: QueueId,
         name: &str,
@@ -78,7 +80,7 @@ impl ShardServer {
             return Ok(known);
         }
         let create = Command::CreateGroup { queue, name: name.to_owned(), start, filter: Vec::new() };
-        match self.group.propose(ProposedCommand::shard(&create)).await? {
+        match self.group.proposals().propose(ProposedCommand::for_shard(&create)).await? {
             CommandOutcome::Shard(outcome) => Ok(outcome),
             CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),
         }
@@ -91,7 +93,7 @@ impl ShardServer {
     #[boxed]
     pub async fn ensure_feature_level(&self) -> Result<(), ProposeError> {
         match raise_of(&self.group) {
-            Some(raise) => self.group.propose(ProposedCommand::shard(&raise)).await.map(drop),
+            Some(raise) => self.group.proposals().propose(ProposedCommand::for_shard(&raise)).await.map(drop),
             None => Ok(()),
         }
     }
@@ -126,7 +128,10 @@ impl ShardServer {
             () = self.group.replica().wait_applied(proposed) => {}
             _ = leadership.wait_for(|now| *now != initial) => return,
         }
-        tracing::info!(shard = %self.group.shard(), term = initial.term, "serving as leader");
+        tracing::info!(
+            name: events::LEADER_STARTED, shard = %self.group.shard(), term = initial.term,
+            "serving as leader"
+        );
         let (dead_letters, pending) = mpsc::unbounded_channel();
         let (unused, to_delete) = watch::channel(Vec::new());
         let (depose, deposed) = oneshot::channel();
@@ -170,7 +175,10 @@ impl ShardServer {
             let _ = task.await;
         }
         self.group.replica().with_messages(|shard| shard.observe(false));
-        tracing::info!(shard = %self.group.shard(), term = initial.term, "stopped serving as leader");
+        tracing::info!(
+            name: events::LEADER_STOPPED, shard = %self.group.shard(), term = initial.term,
+            "stopped serving as leader"
+        );
     }
 
     fn cleaner(&self) -> Cleaner {

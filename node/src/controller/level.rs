@@ -6,6 +6,7 @@ use skein_node_core::broker::{CatalogCommand, NodeCommand};
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_peer::{Identity, LevelSurvey, PeerHealth};
 use skein_node_raft::{ProposedCommand, RaftGroups};
+use skein_proto::features::FeatureLevel;
 use tokio::sync::watch;
 
 /// How often to reconcile without a cause: this node may have begun to lead, or its proposal may have failed.
@@ -23,13 +24,18 @@ pub struct LevelReconciler {
 
 impl LevelReconciler {
     /// Runs for the node's life.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        self.run_up_to(FeatureLevel::NEWEST).await;
+    }
+
+    /// Like [`Self::run`], and leaves the levels above `highest` to the operator.
+    pub(crate) async fn run_up_to(mut self, highest: FeatureLevel) {
         let catalog = self.groups.catalog();
         let mut applied = catalog.replica().applied_index();
         loop {
             self.identity.send_if_modified(|identity| identity.learn_level(catalog.feature_level()));
             if catalog.is_leader() {
-                self.raise().await;
+                self.raise(highest).await;
             }
             let changed = tokio::select! {
                 changed = applied.changed() => changed,
@@ -43,13 +49,16 @@ impl LevelReconciler {
         }
     }
 
-    async fn raise(&self) {
+    async fn raise(&self, highest: FeatureLevel) {
         let catalog = self.groups.catalog();
         let reports = self.sightings.current().versions.clone();
         let survey = catalog.replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports));
-        let Some(level) = survey.automatic_raise() else { return };
+        let level = survey.automatic_raise().map(|level| level.min(highest));
+        let Some(level) = level.filter(|level| *level > survey.current) else { return };
         let raise = NodeCommand::RaiseFeatureLevel { level, nodes: survey.nodes() };
-        if let Err(error) = catalog.propose(ProposedCommand::catalog(&CatalogCommand::Node(raise))).await {
+        if let Err(error) =
+            catalog.proposals().propose(ProposedCommand::for_catalog(&CatalogCommand::Node(raise))).await
+        {
             // The next round proposes it again.
             tracing::debug!(%error, "the feature level was not raised");
         }

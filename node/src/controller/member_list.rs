@@ -6,8 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{
-    AccessCommand, Catalog, CatalogCommand, ClusterNode, InvitationChange, InvitationCommand, MemberState,
-    NodeCommand,
+    Catalog, CatalogCommand, ClusterNode, InvitationChange, InvitationCommand, MemberState, NodeCommand,
 };
 use skein_node_peer::{Connections, Identity, MemberList, Members};
 use skein_node_raft::{ProposedCommand, RaftGroups, Transport};
@@ -123,7 +122,7 @@ impl MemberListReconciler {
             tracing::info!(%node, "the node has not joined before its token expired: its certificate is revoked");
             let revoke =
                 InvitationCommand { token: String::new(), change: InvitationChange::Revoke { node } };
-            self.propose(CatalogCommand::Access(AccessCommand::Invitation(revoke))).await;
+            self.propose(CatalogCommand::Invitation(revoke)).await;
         }
     }
 
@@ -141,8 +140,8 @@ impl MemberListReconciler {
     }
 
     async fn propose(&self, command: CatalogCommand) {
-        let proposed = ProposedCommand::catalog(&command);
-        if let Err(error) = self.groups.catalog().propose(proposed).await {
+        let proposed = ProposedCommand::for_catalog(&command);
+        if let Err(error) = self.groups.catalog().proposals().propose(proposed).await {
             // The next round proposes it again if the catalog still lacks it.
             tracing::debug!(%error, "the catalog's member list was not updated");
         }

@@ -152,11 +152,12 @@ async fn reconcile_shard(
         }
     });
     let commands: Vec<_> = raise_of(group).into_iter().chain(commands).collect();
-    let outcomes =
-        stream::iter(commands.iter().map(ProposedCommand::shard).map(|proposed| group.propose(proposed)))
-            .buffered(IN_FLIGHT_MAX)
-            .collect::<Vec<_>>()
-            .await;
+    let outcomes = stream::iter(
+        commands.iter().map(ProposedCommand::for_shard).map(|proposed| group.proposals().propose(proposed)),
+    )
+    .buffered(IN_FLIGHT_MAX)
+    .collect::<Vec<_>>()
+    .await;
     let all_at = before.filter(|_| changed.is_some()).map_or(now, |before| before.all_at);
     outcomes.iter().all(is_done).then_some(ReconciledRevision { term, revision, retired, all_at })
 }
@@ -247,7 +248,7 @@ mod tests {
     }
 
     async fn change_catalog(groups: &RaftGroups, command: CatalogCommand) {
-        groups.catalog().propose(ProposedCommand::catalog(&command)).await.unwrap();
+        groups.catalog().proposals().propose(ProposedCommand::for_catalog(&command)).await.unwrap();
     }
 
     /// The clock stands still, so that nobody looks at all queues again.
@@ -264,7 +265,8 @@ mod tests {
             shard_count: 1,
             colocated_with: None,
         };
-        let propose = async |command| shard.propose(ProposedCommand::shard(&command)).await.unwrap();
+        let propose =
+            async |command| shard.proposals().propose(ProposedCommand::for_shard(&command)).await.unwrap();
         let used = async {
             change_catalog(&groups, create("orders")).await;
             shard.replica().wait_open(QUEUE, 1).await;

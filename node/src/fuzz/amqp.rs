@@ -8,7 +8,7 @@ use skein_amqp::{
     protocol::{AMQPClass, queue},
 };
 use skein_node_core::batch::{self, Allowances, MessageLimits};
-use skein_proto::{broker::MessageBatch, features::FeatureLevel};
+use skein_proto::{features::FeatureLevel, schema::broker::MessageBatch};
 
 const FRAMING: Framing = Framing { channel: 1, frame_max: FRAME_BYTES_MIN };
 
@@ -48,7 +48,7 @@ fn stored(published: &Published, is_delayed: bool) -> bool {
     let message_bytes = prepared.encode_entry(&mut entry);
     assert_eq!(entry.len(), prepared.entry_bytes());
     let checked =
-        batch::check_with(&entry, &MessageLimits::up_to(1), Allowances::new(None, FeatureLevel::FOURTH));
+        batch::check_with(&entry, &MessageLimits::up_to(1), Allowances::new(None, FeatureLevel::AMQP));
     assert_eq!(checked.map(|checked| checked.count), Ok(1));
     let (properties, body) = delivered(&entry[entry.len() - message_bytes..]);
     assert_eq!(body, published.body);

@@ -7,7 +7,7 @@ use skein_kafka::{
     records::{self, Builder},
 };
 use skein_node_core::batch;
-use skein_proto::broker::MessageBatch;
+use skein_proto::schema::broker::MessageBatch;
 
 /// Where a batch has its CRC, which covers all that follows.
 const CRC: std::ops::Range<usize> = 17..21;

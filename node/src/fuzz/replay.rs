@@ -106,7 +106,7 @@ fn kafka_requests() {
 /// Returns batches of messages, as clients encode them.
 fn messages() -> Vec<bytes::Bytes> {
     use prost::Message as _;
-    use skein_proto::broker::{Message, MessageBatch};
+    use skein_proto::schema::broker::{Message, MessageBatch};
     let headers = [("trace".to_owned(), bytes::Bytes::from_static(b"1"))].into();
     let message = Message { body: "body".into(), key: "key".into(), headers, ..Message::default() };
     let other = Message { message_id: "id".to_owned(), ..message.clone() };

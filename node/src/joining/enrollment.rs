@@ -19,7 +19,7 @@ use skein_node_env::{
 use skein_node_tls::pki::{Certificate, Host, JoinToken, NodeName, PkiError, PrivateKey, files};
 use skein_proto::{
     ids::NodeId,
-    node::{EnrollNodeRequest, EnrollNodeResponse, enrollment_client::EnrollmentClient},
+    schema::node::{EnrollNodeRequest, EnrollNodeResponse, enrollment_client::EnrollmentClient},
 };
 use tonic::{Code, transport::Channel};
 
@@ -39,7 +39,7 @@ const TLS_DIR: &str = "tls";
 /// The node's key until its enrollment is recorded, in the data directory.
 const PENDING_KEY_FILE: &str = "enrolling.key";
 
-/// The most hosts that a member below the seventh feature level accepts, and how it says so.
+/// The most hosts that a member below feature level 7 accepts, and how it says so.
 const OLDER_HOSTS_MAX: usize = 3;
 const OLDER_HOSTS_REFUSAL: &str = "at most 3 hosts";
 

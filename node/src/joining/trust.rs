@@ -21,7 +21,7 @@ use skein_node_tls::{
     self as tls,
     pki::{Certificate, JoinToken},
 };
-use skein_proto::node::{EnrollNodeRequest, enrollment_client::EnrollmentClient};
+use skein_proto::schema::node::{EnrollNodeRequest, enrollment_client::EnrollmentClient};
 use tonic::transport::Channel;
 
 use super::members::{CALL_TIMEOUT, Failure, endpoint};

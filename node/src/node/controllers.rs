@@ -1,7 +1,8 @@
 //! Starts the controllers: tasks that keep the queues, the nodes, the replicas and the leaders as they should be.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
+use skein_node_config::NodeConfig;
 use skein_node_env::{free_space::DiskState, tasks::TaskGroup, watches::ReadWatch as _};
 use skein_node_peer::{Connections, FailureDetector, HealthMonitor, Identity, PeerHealth, RemovalNotice};
 use skein_node_raft::{FastFailover, RaftGroups, Transport};
@@ -40,7 +41,7 @@ impl Controllers<'_> {
         transport: &Arc<dyn Transport>,
         log: &Log,
         disk: &watch::Receiver<DiskState>,
-        failure_timeout: Duration,
+        config: &NodeConfig,
     ) -> (watch::Receiver<PeerHealth>, watch::Receiver<Activities>) {
         let (node, tasks, clock) = (self.owner.node(), self.tasks, connections.env().clock());
         let (activities, activities_watch) = watch::channel(Activities::new());
@@ -58,7 +59,7 @@ impl Controllers<'_> {
         tasks.spawn(FastFailover::new(node, Arc::clone(groups), Arc::clone(transport)).run(failed));
         let monitor = HealthMonitor {
             node,
-            timeout_min: failure_timeout,
+            timeout_min: config.failure_timeout(),
             connections: Arc::clone(connections),
             groups: Arc::clone(groups),
             log: log.clone(),
@@ -70,7 +71,7 @@ impl Controllers<'_> {
             sightings: health.clone(),
             identity: self.identity,
         };
-        tasks.spawn(level.run());
+        tasks.spawn(level.run_up_to(config.automatic_level_max));
         let steady = ReachableSince::follow(health.clone(), clock.clone());
         let replicas = ReplicaReconciler {
             node,

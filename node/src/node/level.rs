@@ -19,8 +19,8 @@ const REPORTS_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The pause after the data directory could not be written.
 pub(super) const RECORD_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// Waits until a cluster that was just formed has the newest level, or is not going to get it by itself.
-pub(super) async fn wait_first_raise(handles: Arc<NodeHandles>) {
+/// Waits until a cluster that was just formed has the `highest` level, or is not going to get it by itself.
+pub(super) async fn wait_first_raise(handles: Arc<NodeHandles>, highest: FeatureLevel) {
     let catalog = handles.groups.catalog();
     let (mut applied, mut sightings) = (catalog.replica().applied_index(), handles.sightings.clone());
     let founded =
@@ -29,7 +29,7 @@ pub(super) async fn wait_first_raise(handles: Arc<NodeHandles>) {
     let decided = async {
         loop {
             let survey = handles.level_survey();
-            if survey.current >= FeatureLevel::NEWEST || survey.needs_operator(FeatureLevel::NEWEST) {
+            if survey.current >= highest || survey.needs_operator(highest) {
                 return;
             }
             // Errors mean that the node is stopping.

@@ -16,8 +16,10 @@ use skein_node_service::{NodeHandles, Service, ServiceSlot};
 use skein_proto::{
     DESCRIPTORS,
     limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
-    node::Reason,
-    peer::{forwarding_server::ForwardingServer, links_server::LinksServer, peer_server::PeerServer},
+    schema::{
+        node::Reason,
+        peer::{forwarding_server::ForwardingServer, links_server::LinksServer, peer_server::PeerServer},
+    },
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -197,7 +199,7 @@ mod tests {
     use skein_proto::{
         features::FeatureLevel,
         ids::NodeId,
-        peer::{HelloRequest, peer_client::PeerClient},
+        schema::peer::{HelloRequest, peer_client::PeerClient},
     };
     use tokio::sync::mpsc;
     use tonic::{Request, body::Body, codegen::http, transport::Endpoint};

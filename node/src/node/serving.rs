@@ -58,9 +58,10 @@ impl ServiceDeps<'_> {
         handles.shards.start(&(Arc::clone(&service) as Arc<dyn InternalClient>));
         tasks.spawn(Arc::clone(&service).run(config.base.data_dir.clone()));
         let http = HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(slot.clone());
+        let highest_level = config.automatic_level_max;
         tasks.spawn(async move {
             if is_founding {
-                level::wait_first_raise(Arc::clone(&handles)).await;
+                level::wait_first_raise(Arc::clone(&handles), highest_level).await;
                 let _ = tokio::time::timeout(FIRST_ADMIN_WAIT_MAX, service.wait_first_admin()).await;
             }
             open_to_clients(service, handles, has_joined, slot, health).await;

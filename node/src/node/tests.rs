@@ -10,7 +10,7 @@ use skein_node_env::{
     random::Random,
 };
 use skein_node_peer::dial;
-use skein_proto::broker::{
+use skein_proto::schema::broker::{
     CreateQueueRequest, GetClusterRequest, Message, MessageBatch, ReceiveRequest, SendRequest,
     broker_client::BrokerClient, cluster_client::ClusterClient, queues_client::QueuesClient,
 };
@@ -191,7 +191,9 @@ async fn a_node_joins_over_the_network_that_it_is_given() {
     let world = World::new(1);
     let (founder, _) = world.start(1, 1, None).await;
     let invited = until_ok(async || {
-        ClusterClient::new(world.channel(1)).add_node(skein_proto::broker::AddNodeRequest::default()).await
+        ClusterClient::new(world.channel(1))
+            .add_node(skein_proto::schema::broker::AddNodeRequest::default())
+            .await
     });
     let token = invited.await.into_inner().join_token;
     let (joined, disk) = world.start(2, 1, Some(&token)).await;

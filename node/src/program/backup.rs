@@ -12,9 +12,9 @@ use skein_client::{BackupSummary, BackupWriter};
 use skein_node_env::{clock::Clock, random::Random};
 use skein_node_raft::{Remedy, ReplayedShard, Section};
 use skein_proto::{
-    broker::{BackupHead, ShardSummary},
     ids::ShardId,
     names,
+    schema::broker::{BackupHead, ShardSummary},
 };
 
 use super::stopped::{self, StoppedDir};

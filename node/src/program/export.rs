@@ -17,9 +17,9 @@ use skein_node_core::{
 };
 use skein_node_raft::FrozenState;
 use skein_proto::{
-    broker as wire,
     ids::{Offset, QueueId},
     names, partitions,
+    schema::broker as wire,
 };
 
 use super::stopped::{self, StoppedDir};

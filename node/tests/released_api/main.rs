@@ -54,6 +54,17 @@ macro_rules! api {
         api!(@ $parameters $predicates fn $($path)::+ ($($inputs)*) -> impl Future<Output = $output>);
     };
     (@ [$($parameters:tt)*] [$($predicates:tt)*]
+        const_fn $($path:ident)::+ ($($input:ident: $type:ty),*) -> $($output:tt)+
+    ) => {
+        api!(@ [$($parameters)*] [$($predicates)*] fn $($path)::+ ($($input: $type),*) -> $($output)+);
+        const _: () = {
+            const fn check<$($parameters)*>($($input: $type),*) where $($predicates)* {
+                let value: $($output)+ = $($path)::+($($input),*);
+                std::mem::forget(value);
+            }
+        };
+    };
+    (@ [$($parameters:tt)*] [$($predicates:tt)*]
         fn $($path:ident)::+ ($($input:ident: $type:ty),*) -> $($output:tt)+
     ) => {
         const _: () = {

@@ -15,24 +15,47 @@ struct Restriction {
     allowed_in: &'static [&'static str],
 }
 
-const RESTRICTIONS: [Restriction; 9] = [
+/// The files that keep released names and signatures.
+const COMPAT: &[&str] = &[
+    "src/compat/",
+    "raft/src/compat",
+    "raft/src/codec/tests",
+    "raft/src/state/load.rs",
+    "shard/src/compat",
+    "service/api/src/compat",
+];
+
+const RESTRICTIONS: [Restriction; 15] = [
     Restriction { path: "openraft", allowed_in: &["raft/"] },
     Restriction { path: "sled", allowed_in: &["storage/src/checkpoint/"] },
     // The two halves of the core, broker and dispatch, are combined only in the shard.
     Restriction {
         path: "crate::broker",
-        allowed_in: &["core/src/broker/", "core/src/batch", "core/src/planner", "listeners/grpc/"],
+        allowed_in: &[
+            "core/src/broker/",
+            "core/src/batch",
+            "core/src/compat",
+            "core/src/planner",
+            "listeners/grpc/",
+        ],
     },
     Restriction { path: "crate::dispatch", allowed_in: &["core/src/dispatch/", "listeners/kafka/"] },
-    Restriction { path: "skein_proto::storage", allowed_in: &["raft/src/codec"] },
+    Restriction { path: "skein_proto::schema::storage", allowed_in: &["raft/src/codec"] },
     Restriction {
-        path: "skein_proto::peer",
+        path: "skein_proto::schema::peer",
         allowed_in: &["peer/", "src/bootstrap.rs", "src/node/services.rs"],
     },
     Restriction {
-        path: "skein_proto::node",
+        path: "skein_proto::schema::node",
         allowed_in: &["service/", "listeners/", "src/joining", "src/node/services.rs"],
     },
+    // Released types are for programs; the node uses the live ones.
+    Restriction { path: "skein_proto::node", allowed_in: COMPAT },
+    Restriction { path: "skein_proto::peer", allowed_in: COMPAT },
+    Restriction { path: "skein_proto::storage", allowed_in: COMPAT },
+    Restriction { path: "skein_node_core::compat", allowed_in: COMPAT },
+    Restriction { path: "skein_node_raft::compat", allowed_in: COMPAT },
+    Restriction { path: "skein_node_shard::compat", allowed_in: COMPAT },
     // gRPC is one protocol among others. Only its listener, the peer protocol, start-up and their connector may use it.
     Restriction {
         path: "tonic",
@@ -65,8 +88,9 @@ pub(super) fn check(source: &Source<'_>, findings: &mut Vec<Finding>) {
     let (Some(inner), Some((_, in_crate))) = (path.strip_prefix("node/"), path.split_once("/src/")) else {
         return;
     };
-    let is_root =
-        |word: &str| word == "skein_proto" || RESTRICTIONS.iter().any(|restriction| restriction.covers(word));
+    let is_root = |word: &str| {
+        word.starts_with("skein_") || RESTRICTIONS.iter().any(|restriction| restriction.covers(word))
+    };
     for paths::Named { line, path: named, .. } in
         paths::named(&source.code, &paths::module_of(in_crate), is_root)
     {
@@ -97,14 +121,21 @@ mod tests {
             ("node/shard/src/lib.rs", "use openraft::Raft;", vec!["2:layers"]),
             ("node/storage/src/checkpoint/mod.rs", "use sled::Db;", vec![]),
             ("node/storage/src/log/mod.rs", "fn a(db: &sled::Db) {}", vec!["2:layers"]),
-            ("node/raft/src/codec.rs", "use skein_proto::{ids::NodeId, storage::EntryBody};", vec![]),
+            ("node/raft/src/codec.rs", "use skein_proto::{ids::NodeId, schema::storage::EntryBody};", vec![]),
             (
                 "node/raft/src/types.rs",
-                "use skein_proto::{ids::NodeId, storage::EntryBody};",
+                "use skein_proto::{ids::NodeId, schema::storage::EntryBody};",
                 vec!["2:layers"],
             ),
-            ("node/service/api/src/lib.rs", "use skein_proto::{node as wire, peer};", vec!["2:layers"]),
-            ("node/shard/src/lib.rs", "use skein_proto::node::Topology;", vec!["2:layers"]),
+            (
+                "node/service/api/src/lib.rs",
+                "use skein_proto::schema::{node as wire, peer};",
+                vec!["2:layers"],
+            ),
+            ("node/shard/src/lib.rs", "use skein_proto::schema::node::Topology;", vec!["2:layers"]),
+            ("node/service/src/lib.rs", "use skein_proto::node::Topology;", vec!["2:layers"]),
+            ("node/shard/src/lib.rs", "use skein_node_core::compat::Command;", vec!["2:layers"]),
+            ("node/shard/src/compat.rs", "use skein_node_core::compat::Command;", vec![]),
             ("node/shard/src/lib.rs", "use skein_proto::ids::NodeId;", vec![]),
             ("node/listeners/grpc/src/status.rs", "use tonic::Status;", vec![]),
             ("node/peer/src/service.rs", "#[tonic::async_trait]", vec![]),

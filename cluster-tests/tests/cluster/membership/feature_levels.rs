@@ -65,8 +65,8 @@ async fn skein(cluster: &Cluster, node_id: u64, arguments: &[&str]) -> Result<St
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Makes calls that need the third level, and returns why each was refused.
-async fn use_third_level(client: &Client) -> Vec<Option<Reason>> {
+/// Makes calls that need level 3, and returns why each was refused.
+async fn use_users_and_namespaces(client: &Client) -> Vec<Option<Reason>> {
     let results = [
         client.create_user(NewUser::new("ann")).await.map(drop),
         client.create_namespace("shop", Quota::default()).await.map(drop),
@@ -142,7 +142,7 @@ async fn a_command_raises_a_held_level_unless_a_node_is_silent() {
         let client = scenario.client().await?;
         let cluster = &mut scenario.cluster;
         client.create_queue("plain", QueueSettings::default()).await?;
-        let reasons = use_third_level(&client).await;
+        let reasons = use_users_and_namespaces(&client).await;
         ensure!(reasons.iter().all(|reason| *reason == Some(Reason::FeatureLevelTooLow)), "{reasons:?}");
         cluster.terminate(3).await?;
         wait_level(cluster, 1, "node 3 does not answer").await?;
@@ -157,7 +157,7 @@ async fn a_command_raises_a_held_level_unless_a_node_is_silent() {
             ensure!(said == format!("the cluster has feature level {NEWEST}\n"), "{said}");
         }
         wait_level(cluster, NEWEST, "").await?;
-        let reasons = use_third_level(&client).await;
+        let reasons = use_users_and_namespaces(&client).await;
         ensure!(reasons.iter().all(Option::is_none), "{reasons:?}");
         for node_id in cluster.node_ids() {
             cluster.kill(node_id)?;
@@ -170,7 +170,7 @@ async fn a_command_raises_a_held_level_unless_a_node_is_silent() {
 }
 
 #[tokio::test]
-async fn kafka_and_compaction_are_refused_with_a_sentence_until_the_fifth_level() -> Result<()> {
+async fn kafka_and_compaction_are_refused_with_a_sentence_until_level_5() -> Result<()> {
     let cluster = fixture::open_held(&fixture::directory().join("level-4")).await?;
     let client = cluster.admin_client().await?;
     let create = async || {
@@ -206,7 +206,7 @@ async fn kafka_and_compaction_are_refused_with_a_sentence_until_the_fifth_level(
 }
 
 #[tokio::test]
-async fn consistent_hashing_and_reject_publish_dlx_need_the_tenth_level() -> Result<()> {
+async fn consistent_hashing_and_reject_publish_dlx_need_level_10() -> Result<()> {
     let cluster = fixture::open_held(&fixture::directory().join("level-9")).await?;
     let client = cluster.admin_client().await?;
     let reasons = async || {

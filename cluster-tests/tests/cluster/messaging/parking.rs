@@ -33,7 +33,7 @@ fn one_attempt() -> QueueSettings {
 }
 
 /// Waits until the cluster has the feature level for parking.
-pub(super) async fn wait_parking(client: &Client, queue: &str) -> Result<()> {
+pub(crate) async fn wait_parking(client: &Client, queue: &str) -> Result<()> {
     wait::until("the cluster to park", SOON, async || {
         ensure!(client.get_queue(queue).await?.parking != Parking::Off, "its level is too low");
         Ok(())

@@ -346,7 +346,7 @@ async fn a_file_that_stays_broken_keeps_no_key_valid() {
 
 #[tokio::test(start_paused = true)]
 async fn a_login_ends_with_its_subject_and_a_refusal_has_the_command_that_allows_it() {
-    let (signer, mut catalog) = (Signer::new(1), Catalog::held_at(FeatureLevel::SEVENTH));
+    let (signer, mut catalog) = (Signer::new(1), Catalog::held_at(FeatureLevel::LOGIN_RECORDS));
     let mut fixture = trusting(&[signer.jwk()]).await;
     let of = |subject: &str| signer.sign(&with(claims(), "sub", subject.into()));
     let give = |subject: &str| AccessCommand::SetJwtSubjects {

@@ -84,9 +84,9 @@ impl Node {
 
 #[tokio::test(start_paused = true)]
 async fn an_unknown_user_looks_like_a_real_one_whatever_becomes_of_passwords() {
-    for level in [FeatureLevel::SIXTH, FeatureLevel::SEVENTH] {
+    for level in [FeatureLevel::BACKUPS, FeatureLevel::LOGIN_RECORDS] {
         let mut node = Node::at(level).await;
-        if level == FeatureLevel::SEVENTH {
+        if level == FeatureLevel::LOGIN_RECORDS {
             let by_cluster_id = node.salt("eve", Mechanism::Sha256, "cluster");
             let secret = node.fixture.authenticator.passwords().new_decoy_secret();
             node.change(AccessCommand::SetDecoySecret { secret });
@@ -111,7 +111,7 @@ async fn an_unknown_user_looks_like_a_real_one_whatever_becomes_of_passwords() {
 
 #[tokio::test(start_paused = true)]
 async fn replaced_passwords_are_refused_and_lock_nobody_out() {
-    let mut node = Node::at(FeatureLevel::SEVENTH).await;
+    let mut node = Node::at(FeatureLevel::LOGIN_RECORDS).await;
     node.set_password("second").await;
     node.set_password("third").await;
     for _ in 0..2 * ADDRESS_FAILURES {
@@ -127,7 +127,7 @@ async fn replaced_passwords_are_refused_and_lock_nobody_out() {
 
 #[tokio::test(start_paused = true)]
 async fn clients_that_retry_a_wrong_password_for_ever_lock_no_other_client_out() {
-    let node = Node::at(FeatureLevel::SIXTH).await;
+    let node = Node::at(FeatureLevel::BACKUPS).await;
     for second in (0..1_800).step_by(10) {
         for number in 0..40 {
             assert!(node.log_in(&format!("wrong {number}"), "ann", "typo").await.is_err());
@@ -141,7 +141,7 @@ async fn clients_that_retry_a_wrong_password_for_ever_lock_no_other_client_out()
 
 #[tokio::test(start_paused = true)]
 async fn a_scram_client_of_an_imported_password_does_not_lock_out_those_that_send_it() {
-    let mut node = Node::at(FeatureLevel::SEVENTH).await;
+    let mut node = Node::at(FeatureLevel::LOGIN_RECORDS).await;
     let hash = digest::digest(&digest::SHA256, b"saltmoved in").as_ref().to_vec();
     let password = Some(PasswordVerifier::imported(b"salt".to_vec(), hash));
     node.change(AccessCommand::SetPassword { user: "ann".into(), password });
@@ -154,7 +154,7 @@ async fn a_scram_client_of_an_imported_password_does_not_lock_out_those_that_sen
 #[tokio::test(start_paused = true)]
 async fn neither_new_client_ids_nor_right_logins_beside_it_let_a_guesser_go_faster() {
     let guesses_in_ten_minutes = async |changes_id: bool| {
-        let (node, mut count) = (Node::at(FeatureLevel::SEVENTH).await, 0_u32);
+        let (node, mut count) = (Node::at(FeatureLevel::LOGIN_RECORDS).await, 0_u32);
         node.log_in("app", "ann", "first").await.unwrap();
         for _ in 0..600 {
             let id = |count: u32| if changes_id { count.to_string() } else { String::new() };
@@ -177,7 +177,7 @@ async fn neither_new_client_ids_nor_right_logins_beside_it_let_a_guesser_go_fast
 
 #[tokio::test(start_paused = true)]
 async fn instances_with_a_new_credential_get_in_beside_stale_ones_of_the_same_id() {
-    let mut node = Node::at(FeatureLevel::TENTH).await;
+    let mut node = Node::at(FeatureLevel::SCRAM_CREDENTIALS).await;
     node.log_in("app", "ann", "first").await.unwrap();
     node.set_credential("second");
     for _ in 0..100 {
@@ -201,7 +201,7 @@ async fn instances_with_a_new_credential_get_in_beside_stale_ones_of_the_same_id
 
 #[tokio::test(start_paused = true)]
 async fn any_number_of_stale_ids_locks_out_neither_known_ids_nor_other_protocols() {
-    let node = Node::at(FeatureLevel::TENTH).await;
+    let node = Node::at(FeatureLevel::SCRAM_CREDENTIALS).await;
     node.log_in("app", "ann", "first").await.unwrap();
     for number in 0..2 * ADDRESS_FAILURES {
         assert!(node.log_in(&format!("adminclient-{number}"), "ann", "old").await.is_err());
@@ -212,14 +212,14 @@ async fn any_number_of_stale_ids_locks_out_neither_known_ids_nor_other_protocols
 
 #[tokio::test(start_paused = true)]
 async fn a_credential_of_the_empty_password_logs_nobody_in() {
-    let mut node = Node::at(FeatureLevel::TENTH).await;
+    let mut node = Node::at(FeatureLevel::SCRAM_CREDENTIALS).await;
     node.set_credential("");
     assert_invalid(node.log_in("app", "ann", "").await, WRONG);
 }
 
 #[tokio::test(start_paused = true)]
 async fn logins_outlive_any_number_of_rotations_and_end_with_a_password_that_skein_sets() {
-    let mut node = Node::at(FeatureLevel::TENTH).await;
+    let mut node = Node::at(FeatureLevel::SCRAM_CREDENTIALS).await;
     // The last password is the one before all rotations, whose keys must not keep later logins alive.
     let original = node.fixture.access.user("ann").unwrap().password.clone();
     let mut logins = vec![node.log_in("app", "ann", "first").await.unwrap()];
@@ -245,7 +245,7 @@ async fn logins_outlive_any_number_of_rotations_and_end_with_a_password_that_ske
 
 #[tokio::test(start_paused = true)]
 async fn an_answer_that_is_presented_again_counts_once() {
-    let node = Node::at(FeatureLevel::SEVENTH).await;
+    let node = Node::at(FeatureLevel::LOGIN_RECORDS).await;
     let wrong = node.answer(Mechanism::Sha512, "app", "ann", "typo");
     for _ in 0..2 * ADDRESS_FAILURES {
         assert_invalid(node.fixture.login(wrong.clone(), HERE).await, WRONG);

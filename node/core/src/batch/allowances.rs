@@ -20,7 +20,7 @@ impl Allowances {
     /// Returns the allowances for what a client publishes to a queue.
     #[must_use]
     pub fn new(priority_max: Option<u8>, level: FeatureLevel) -> Self {
-        Self { priority_max, is_level_four: level >= FeatureLevel::FOURTH, is_dead_letter: false }
+        Self { priority_max, is_level_four: level >= FeatureLevel::AMQP, is_dead_letter: false }
     }
 
     /// Returns the size of the largest message, given the limit for native ones. The AMQP listener has its own limit.
@@ -57,14 +57,15 @@ impl Allowances {
 mod tests {
     use bytes::Bytes;
     use prost::Message as _;
-    use skein_proto::broker::{Message, MessageBatch};
+    use skein_proto::schema::broker::{Message, MessageBatch};
 
     use super::*;
     use crate::batch::{BatchError, CheckedBatch, MessageLimits, check_with, single};
 
-    const THIRD: Allowances = Allowances { priority_max: None, is_level_four: false, is_dead_letter: false };
-    const FOURTH: Allowances = Allowances { is_level_four: true, ..THIRD };
-    const DEAD: Allowances = Allowances { is_dead_letter: true, ..FOURTH };
+    const BEFORE_AMQP: Allowances =
+        Allowances { priority_max: None, is_level_four: false, is_dead_letter: false };
+    const WITH_AMQP: Allowances = Allowances { is_level_four: true, ..BEFORE_AMQP };
+    const DEAD: Allowances = Allowances { is_dead_letter: true, ..WITH_AMQP };
 
     fn from_amqp() -> Message {
         Message { amqp_properties: Bytes::from_static(&[0, 0]), ..Message::default() }
@@ -85,25 +86,25 @@ mod tests {
             let runs = checked(&[&Message { priority, ..message }], 100, allowances).ok()?.runs;
             Some(runs.first().map_or(0, |run| run.properties.priority))
         };
-        let up_to = |priority_max| Allowances { priority_max: Some(priority_max), ..FOURTH };
-        assert_eq!(stored(Message::default(), 10, FOURTH), None);
+        let up_to = |priority_max| Allowances { priority_max: Some(priority_max), ..WITH_AMQP };
+        assert_eq!(stored(Message::default(), 10, WITH_AMQP), None);
         assert_eq!(stored(Message::default(), 200, up_to(255)), Some(200));
         assert_eq!(stored(Message::default(), 200, up_to(3)), Some(3));
         assert_eq!(stored(Message::default(), 5, up_to(0)), Some(0));
         assert_eq!(stored(Message::default(), 256, up_to(255)), None);
         assert_eq!(stored(Message::default(), 200, DEAD), Some(9));
-        assert_eq!(stored(from_amqp(), 200, FOURTH), Some(9));
-        assert_eq!(stored(from_amqp(), 200, THIRD), None);
+        assert_eq!(stored(from_amqp(), 200, WITH_AMQP), Some(9));
+        assert_eq!(stored(from_amqp(), 200, BEFORE_AMQP), None);
     }
 
     #[test]
     fn only_messages_from_amqp_wait_for_years() {
         let (ttl_ms, delay_ms) = (limits::LONG_DELAY_MS_MAX, limits::LONG_DELAY_MS_MAX);
         let patient = Message { ttl_ms, delay_ms, ..from_amqp() };
-        assert!(checked(&[&patient], 100, FOURTH).is_ok());
-        assert!(checked(&[&patient], 100, THIRD).is_err());
-        assert!(checked(&[&Message { ttl_ms, ..Message::default() }], 100, FOURTH).is_err());
-        assert!(checked(&[&Message { ttl_ms: ttl_ms + 1, ..patient }], 100, FOURTH).is_err());
+        assert!(checked(&[&patient], 100, WITH_AMQP).is_ok());
+        assert!(checked(&[&patient], 100, BEFORE_AMQP).is_err());
+        assert!(checked(&[&Message { ttl_ms, ..Message::default() }], 100, WITH_AMQP).is_err());
+        assert!(checked(&[&Message { ttl_ms: ttl_ms + 1, ..patient }], 100, WITH_AMQP).is_err());
     }
 
     #[test]
@@ -114,15 +115,15 @@ mod tests {
         let (default, raised) = (limits::MESSAGE_BYTES_MAX_DEFAULT, limits::LARGE_MESSAGE_BYTES_MAX);
         let is_batch_too_large = |result| matches!(result, Err(BatchError::TooManyBytes { .. }));
         let is_too_large = |result| matches!(result, Err(BatchError::MessageTooLarge { .. }));
-        assert!(checked(&[&native], raised, FOURTH).is_ok());
-        assert!(checked(&[&amqp], default, FOURTH).is_ok());
+        assert!(checked(&[&native], raised, WITH_AMQP).is_ok());
+        assert!(checked(&[&amqp], default, WITH_AMQP).is_ok());
         assert!(checked(&[&native], default, DEAD).is_ok());
-        assert!(is_batch_too_large(checked(&[&native], default, FOURTH)));
-        assert!(is_batch_too_large(checked(&[&amqp], raised, THIRD)));
-        assert!(is_batch_too_large(checked(&[&amqp, &from_amqp()], raised, FOURTH)));
-        assert!(is_too_large(checked(&[&native], body.len(), FOURTH)));
+        assert!(is_batch_too_large(checked(&[&native], default, WITH_AMQP)));
+        assert!(is_batch_too_large(checked(&[&amqp], raised, BEFORE_AMQP)));
+        assert!(is_batch_too_large(checked(&[&amqp, &from_amqp()], raised, WITH_AMQP)));
+        assert!(is_too_large(checked(&[&native], body.len(), WITH_AMQP)));
         let medium = Message { body: body.slice(..3 << 20), ..Message::default() };
-        assert!(is_too_large(checked(&[&medium], raised, THIRD)));
+        assert!(is_too_large(checked(&[&medium], raised, BEFORE_AMQP)));
     }
 
     #[test]
@@ -130,7 +131,7 @@ mod tests {
         // A topic that is not UTF-8, one that is a number, cut properties, and a death whose queue is a number.
         for junk in [&[0x62, 1, 0xff][..], &[0x60, 1], &[0x72, 2, 0x80, 0], &[0x7a, 2, 0x08, 1]] {
             let check = |allowances| check_with(&single(junk, &[]), &MessageLimits::up_to(100), allowances);
-            assert_eq!(check(FOURTH), Err(BatchError::Malformed { position: 0 }), "{junk:?}");
+            assert_eq!(check(WITH_AMQP), Err(BatchError::Malformed { position: 0 }), "{junk:?}");
             assert!(check(DEAD).is_ok(), "{junk:?}");
             assert_eq!(
                 crate::batch::without_later_fields(&[junk, &[0x12, 1, b'k']].concat()),

@@ -43,7 +43,7 @@ impl BackupItem {
         }
     }
 
-    /// Whether it tells which messages were redriven, which needs the seventh feature level.
+    /// Whether it tells which messages were redriven, which needs feature level 7.
     pub fn is_about_redrives(&self) -> bool {
         matches!(self, Self::Record(RecordKey::Queue { part, .. }, _) if *part == QueuePart::Group(REDRIVEN_RECORD))
     }
@@ -131,13 +131,11 @@ impl Exporter {
             (
                 RecordKey::Catalog
                 | RecordKey::CatalogNode { .. }
-                | RecordKey::Access(
-                    AccessKey::DecoySecret
-                    | AccessKey::FormerPasswords(_)
-                    | AccessKey::Invitation(_)
-                    | AccessKey::Layout,
-                )
-                | RecordKey::Kafka(KafkaKey::Coordinator | KafkaKey::Transaction(_))
+                | RecordKey::Invitation { .. }
+                | RecordKey::Layout
+                | RecordKey::Access(AccessKey::DecoySecret | AccessKey::FormerPasswords(_))
+                | RecordKey::Kafka(KafkaKey::Coordinator)
+                | RecordKey::Transaction(_)
                 | RecordKey::Restore(_),
                 _,
             ) => Vec::new(),

@@ -115,7 +115,7 @@ impl Catalog {
     }
 
     /// Applies one entry, and returns one outcome for each command, in order. Entries come in the order of the log.
-    pub fn apply(&mut self, entry: EntryMeta, commands: &[CatalogCommand]) -> Vec<CatalogOutcome> {
+    pub fn apply_entry(&mut self, entry: EntryMeta, commands: &[CatalogCommand]) -> Vec<CatalogOutcome> {
         self.replicated_index = self.replicated_index.max(entry.replicated_index);
         self.head_changed = true;
         commands
@@ -152,10 +152,8 @@ impl Catalog {
                     CatalogOutcome::ProducerIds { first }
                 }
                 CatalogCommand::Node(command) => self.change_nodes(command, entry.leader_time_ms),
-                CatalogCommand::Access(AccessCommand::Invitation(command)) => {
-                    self.change_invitation(command, entry.leader_time_ms)
-                }
-                CatalogCommand::Access(AccessCommand::SetLayout(layout)) => self.set_layout(layout),
+                CatalogCommand::Invitation(command) => self.change_invitation(command, entry.leader_time_ms),
+                CatalogCommand::SetLayout(layout) => self.set_layout(layout),
                 CatalogCommand::Access(command) => {
                     CatalogOutcome::Access(self.change_access(command, entry.leader_time_ms))
                 }
@@ -264,13 +262,13 @@ impl Catalog {
         self.nodes.get(id)
     }
 
-    /// Returns the stored placement. There is none below the ninth feature level, or before the planner has run.
+    /// Returns the stored placement. There is none below feature level 9, or before the planner has run.
     #[must_use]
     pub const fn layout(&self) -> Option<&Layout> {
         self.nodes.layout()
     }
 
-    /// Returns the terms of a node's join token. `None` for a founder, and below the seventh feature level.
+    /// Returns the terms of a node's join token. `None` for a founder, and below feature level 7.
     pub fn invitation(&self, node: NodeId) -> Option<&Invitation> {
         self.invitations.get(node)
     }
@@ -498,7 +496,7 @@ impl Catalog {
 
     fn change_nodes(&mut self, command: &NodeCommand, now_ms: u64) -> CatalogOutcome {
         if let Some(refusal) = self.invitations.refuse(&self.nodes, command, now_ms) {
-            return CatalogOutcome::Access(AccessOutcome::Invitation(refusal));
+            return CatalogOutcome::Invitation(refusal);
         }
         let outcome = self.nodes.apply(command);
         if matches!(outcome, NodeOutcome::Changed | NodeOutcome::Invited(_) | NodeOutcome::Joined(_)) {
@@ -511,7 +509,7 @@ impl Catalog {
     fn set_layout(&mut self, layout: &Layout) -> CatalogOutcome {
         let is_set = self.nodes.set_layout(layout);
         self.revision += u64::from(is_set);
-        CatalogOutcome::Access(if is_set { AccessOutcome::Changed } else { AccessOutcome::Unchanged })
+        if is_set { CatalogOutcome::LayoutSet } else { CatalogOutcome::LayoutOutdated }
     }
 
     fn change_invitation(&mut self, command: &InvitationCommand, now_ms: u64) -> CatalogOutcome {
@@ -521,7 +519,7 @@ impl Catalog {
         {
             self.revision += 1;
         }
-        CatalogOutcome::Access(AccessOutcome::Invitation(outcome))
+        CatalogOutcome::Invitation(outcome)
     }
 
     fn change_access(&mut self, command: &AccessCommand, now_ms: u64) -> AccessOutcome {

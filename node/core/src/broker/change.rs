@@ -1,11 +1,11 @@
-//! Queue changes from the fourth feature level on, and the consumer summary that a leader leaves its successor.
+//! Changes of one queue, and the consumer summary that a leader leaves its successor.
 
 use skein_proto::ids::{GroupId, Offset, ProducerId, Sequence};
 
 use super::{BlockSpan, MessageMeta, RecordProducer, Routed};
 use crate::offsets::OffsetRange;
 
-/// A change of one queue. Needs the fourth feature level, unless it says otherwise.
+/// A change of one queue. Needs feature level 4, unless it says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QueueChange {
     /// Appends messages like [`Command::PublishEach`](super::Command::PublishEach), with a closer look at the limits.
@@ -42,15 +42,15 @@ pub enum QueueChange {
         /// Retires the queue only if this is its next offset. `None`: regardless of any publishes.
         if_ends_at: Option<Offset>,
     },
-    /// Appends a batch of a Kafka producer. Needs the fifth feature level.
+    /// Appends a batch of a Kafka producer. Needs feature level 5.
     PublishRecords(RecordsPublish),
-    /// Deletes the messages before an offset, for all groups. Needs the fifth feature level.
+    /// Deletes the messages before an offset, for all groups. Needs feature level 5.
     TrimBefore {
         /// At most the offset of the next message. It may lie within a block.
         offset: Offset,
     },
     /// Drops messages that compaction has found dead, and acks them for all groups. Does nothing in a queue without
-    /// compaction. Needs the fifth feature level.
+    /// compaction. Needs feature level 5.
     Compact {
         /// The blocks go whose kept messages are all among these.
         dead: Vec<OffsetRange>,
@@ -58,17 +58,17 @@ pub enum QueueChange {
         cleaned_below: Offset,
     },
     /// Makes this sequence the next of a Kafka producer that the queue does not know, or knows only from a backup. Does
-    /// nothing for any other. Needs the seventh feature level.
+    /// nothing for any other. Needs feature level 7.
     ResumeProducer(RecordProducer),
     /// Appends messages like [`QueueChange::Publish`], and acks them for all groups but one. Nothing is appended if the
-    /// queue has only other groups. Needs the seventh feature level.
+    /// queue has only other groups. Needs feature level 7.
     PublishToGroup {
         /// The messages.
         publish: FittedPublish,
         /// The name of the group that gets them.
         group: String,
     },
-    /// Removes messages that a redrive has moved, so that no later one moves them. Needs the seventh feature level.
+    /// Removes messages that a redrive has moved, so that no later one moves them. Needs feature level 7.
     Redriven {
         /// Which messages.
         ranges: Vec<OffsetRange>,

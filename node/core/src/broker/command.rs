@@ -6,8 +6,9 @@ use skein_proto::{
 };
 
 use super::{
-    AccessCommand, BackupPiece, BatchRun, Coordination, Decision, HomeCommand, IdHash, NodeCommand,
-    Properties, QueueChange, RestoreStep, Settings, Ticket, TopologyCommand, TransactionId,
+    AccessCommand, BackupPiece, BatchRun, Coordination, Decision, HomeCommand, IdHash, InvitationCommand,
+    Layout, NodeCommand, Properties, QueueChange, RestoreStep, Settings, Ticket, TopologyCommand,
+    TransactionId,
 };
 use crate::offsets::OffsetRange;
 
@@ -24,7 +25,7 @@ pub struct EntryMeta {
 
 /// A change of a shard that carries messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
+#[expect(clippy::large_enum_variant, reason = "commands are decoded into one list, and never moved")]
 pub enum Command {
     /// Opens a queue that the catalog placed here. A queue that is already open takes the name and settings, if they
     /// are not older than its own. A queue that was closed stays closed.
@@ -176,27 +177,29 @@ pub enum Command {
         /// Which messages, and what becomes of them.
         unpark: Unpark,
     },
-    /// Changes a queue in one of the ways that were added from the fourth feature level on.
+    /// Changes one open queue.
     Change {
         /// The queue.
         queue: QueueId,
         /// The change to apply.
         change: QueueChange,
     },
-    /// Changes the stored state of Kafka groups that this shard's leader coordinates. Needs the fifth feature level.
+    /// Changes the stored state of Kafka groups that this shard's leader coordinates. Needs feature level 5.
     Coordinate {
         /// The coordinator's raft term. Nothing happens if an earlier command had a higher one.
         term: u64,
         /// The change to apply.
         change: Coordination,
     },
-    /// Stores a piece of a backup in queues that [`Command::OpenQueue`] opens later. Needs the sixth feature level.
+    /// Stores a piece of a backup in queues that [`Command::OpenQueue`] opens later. Needs feature level 6.
     Restore {
         /// As in [`RestoreHead`](super::RestoreHead); 0 if the piece has only Kafka's offsets, which need no order.
         attempt: u64,
         /// Its queues have the ids of this cluster, and its blocks lie in the entry that carries this command.
         piece: BackupPiece,
     },
+    /// Takes a step of a transaction, of any protocol.
+    Transaction(Box<TransactionCommand>),
 }
 
 /// A step of a transaction.
@@ -227,10 +230,9 @@ pub enum TransactionCommand {
     },
 }
 
-/// [`Command`] was released as exhaustive, so transactions travel in a part of it that may grow.
 impl From<TransactionCommand> for Command {
     fn from(command: TransactionCommand) -> Self {
-        Self::Coordinate { term: 0, change: Coordination::Transaction(Box::new(command)) }
+        Self::Transaction(Box::new(command))
     }
 }
 
@@ -313,32 +315,32 @@ pub struct Return {
     pub range: OffsetRange,
     /// The number of the attempt that ended: 1 for the first delivery.
     pub attempt: u32,
-    /// The earliest wall-clock time to deliver them again; 0 for at once.
-    pub not_before_ms: u64,
-    /// Whether they were rejected, and must not be delivered again.
-    pub rejected: bool,
+    /// What becomes of them.
+    pub kind: ReturnKind,
 }
 
-impl Return {
-    /// Returns it as the last attempt, whatever the queue allows. From feature level 10 on, that is stored as a
-    /// rejection that is never due; other rejections have no time.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn exhausted(self) -> Self {
-        Self { not_before_ms: u64::MAX, rejected: true, ..self }
-    }
+/// What becomes of messages that come back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReturnKind {
+    /// They are delivered again, unless this was the last attempt that the queue allows.
+    Redeliver {
+        /// The earliest wall-clock time for that; 0 for at once.
+        not_before_ms: u64,
+    },
+    /// The consumer has rejected them, so they are dead.
+    Rejected,
+    /// This was the last attempt that their consumer allows, so they are dead whatever the queue allows.
+    Exhausted,
+}
 
-    /// Whether it was made by [`Self::exhausted`].
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn is_exhausted(&self) -> bool {
-        self.rejected && self.not_before_ms == u64::MAX
-    }
+impl ReturnKind {
+    /// They are delivered again without a delay.
+    pub const AT_ONCE: Self = Self::Redeliver { not_before_ms: 0 };
 }
 
 /// A change of the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
+#[expect(clippy::large_enum_variant, reason = "the catalog changes rarely")]
 pub enum CatalogCommand {
     /// Creates a queue and places it, unless one of that name exists.
     CreateQueue {
@@ -408,6 +410,10 @@ pub enum CatalogCommand {
     },
     /// Changes the cluster's nodes.
     Node(NodeCommand),
+    /// Changes the invitation of a node.
+    Invitation(InvitationCommand),
+    /// Replaces the layout of replicas, if it follows the stored one.
+    SetLayout(Layout),
     /// Changes the users or the namespaces.
     Access(AccessCommand),
     /// Like [`CatalogCommand::CreateQueue`], for a user against whose quota the queue counts.
@@ -425,12 +431,12 @@ pub enum CatalogCommand {
     },
     /// Changes the declared topology.
     Topology(TopologyCommand),
-    /// Reserves ids for Kafka producers. Needs the fifth feature level.
+    /// Reserves ids for Kafka producers. Needs feature level 5.
     AllocateProducerIds {
         /// How many.
         count: u32,
     },
-    /// Takes a step in restoring a backup. Needs the sixth feature level.
+    /// Takes a step in restoring a backup. Needs feature level 6.
     Restore {
         /// The id of the backup.
         backup: String,

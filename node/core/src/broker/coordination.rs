@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use skein_proto::ids::QueueId;
 
-use super::{KafkaKey, KafkaStateRecord, Outcome, Record, RecordKey, RestoreError, TransactionCommand};
+use super::{KafkaKey, KafkaStateRecord, Outcome, Record, RecordKey, RestoreError};
 
 /// The most Kafka groups in a shard. A new coordinator restores all of them before it answers.
 pub const COORDINATED_GROUPS_MAX: usize = 20_000;
@@ -47,8 +47,6 @@ pub enum Coordination {
         /// The group.
         group: String,
     },
-    /// A step of a transaction, of any protocol. It has no term, and needs the eighth feature level.
-    Transaction(Box<TransactionCommand>),
 }
 
 /// Where a Kafka group continues in a queue. It holds no messages.
@@ -139,7 +137,7 @@ impl CoordinatedGroups {
             self.changed.insert(KafkaKey::Coordinator);
         }
         match change {
-            Coordination::Fence | Coordination::Transaction(_) => {}
+            Coordination::Fence => {}
             Coordination::Store { group, state } => return self.store(group, state, now_ms),
             Coordination::Commit { group, offsets } => return self.commit(group, offsets, now_ms),
             Coordination::DeleteOffsets { group, queues } => self.delete_offsets(group, queues),
@@ -346,7 +344,7 @@ impl CoordinatedGroups {
             KafkaKey::Group { number, queue: Some(queue) } => {
                 KafkaStateRecord::Offset(self.groups.get(&number)?.offsets.get(&queue)?.clone())
             }
-            KafkaKey::Queue { .. } | KafkaKey::ProducerIds | KafkaKey::Transaction(_) => return None,
+            KafkaKey::Queue { .. } | KafkaKey::ProducerIds => return None,
         }))
     }
 }

@@ -15,7 +15,7 @@ pub use self::{
     dead_letters::{DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun},
     parked::PARKED_RANGES_MAX,
 };
-use super::{DropCounts, DropReason, GroupRecord, Loss, Return};
+use super::{DropCounts, DropReason, GroupRecord, Loss, Return, ReturnKind};
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
 /// A named reader of a queue.
@@ -306,14 +306,16 @@ impl Group {
         let open: OffsetSet = self.open_in(back.range).collect();
         taken.dead.extend(open.gaps(back.range));
         let range = back.range.intersect(OffsetRange::between(self.acked_floor, next_offset));
-        for (range, returned) in self.merge_attempts(back, range) {
-            let is_worn = returned.attempts >= policy.max_deliveries;
-            if is_worn || back.rejected {
-                let reason = if back.rejected && !back.is_exhausted() {
-                    DeadLetterReason::Rejected
-                } else {
-                    DeadLetterReason::MaxDeliveries
-                };
+        let (not_before_ms, reason) = match back.kind {
+            ReturnKind::Redeliver { not_before_ms } => (not_before_ms, None),
+            ReturnKind::Rejected => (0, Some(DeadLetterReason::Rejected)),
+            ReturnKind::Exhausted => (0, Some(DeadLetterReason::MaxDeliveries)),
+        };
+        for (range, returned) in
+            self.merge_attempts(Returned { attempts: back.attempt, not_before_ms }, range)
+        {
+            let is_exhausted = returned.attempts >= policy.max_deliveries;
+            if let Some(reason) = reason.or(is_exhausted.then_some(DeadLetterReason::MaxDeliveries)) {
                 self.declare_part_dead(range, returned.attempts, reason, next_offset, policy, taken);
             } else {
                 self.returned.insert(range, returned);
@@ -333,8 +335,7 @@ impl Group {
     ) {
         let range = range.intersect(OffsetRange::between(self.acked_floor, next_offset));
         // Attempt 0 means no delivery, so the attempt count of earlier deliveries applies.
-        let back = Return { range, attempt: 0, not_before_ms: 0, rejected: false };
-        for (range, returned) in self.merge_attempts(back, range) {
+        for (range, returned) in self.merge_attempts(Returned { attempts: 0, not_before_ms: 0 }, range) {
             self.declare_part_dead(range, returned.attempts, reason, next_offset, policy, taken);
         }
     }
@@ -534,10 +535,9 @@ impl Group {
         self.acked.gaps(range)
     }
 
-    /// Returns the parts of `range` that are neither acked nor dead, with their redelivery state after this return. An
-    /// older return that arrives late changes nothing.
-    fn merge_attempts(&self, back: Return, range: OffsetRange) -> Vec<(OffsetRange, Returned)> {
-        let new = Returned { attempts: back.attempt, not_before_ms: back.not_before_ms };
+    /// Returns the parts of `range` that are neither acked nor dead, with their redelivery state after a return
+    /// with the state `new`. An older return that arrives late changes nothing.
+    fn merge_attempts(&self, new: Returned, range: OffsetRange) -> Vec<(OffsetRange, Returned)> {
         let mut merged = Vec::new();
         for part in self.open_in(range) {
             let mut reached = part.first;

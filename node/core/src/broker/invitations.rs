@@ -1,6 +1,6 @@
 //! The terms of each join token: when it expires, whether it grants the CA's key, and who has used it.
 //!
-//! From the seventh feature level on, every invited node has an [`Invitation`]. Below that level none has.
+//! From feature level 7 on, every invited node has an [`Invitation`]. Below that level none has.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +41,7 @@ pub struct Enrollment {
     pub address: String,
 }
 
-/// One change of an invitation. Needs the seventh feature level.
+/// One change of an invitation. Needs feature level 7.
 #[derive(Clone, PartialEq, Eq)]
 pub struct InvitationCommand {
     /// The secret of the join token: a new one, except for an enrollment. Empty for a revocation.
@@ -196,9 +196,9 @@ impl Invitations {
         self.get(node)?.refuse_join(node, directory, now_ms)
     }
 
-    /// Follows a change of the nodes. A token from before the seventh level begins its hour when the level is raised.
+    /// Follows a change of the nodes. A token from before level 7 begins its hour when the level is raised.
     pub(super) fn reconcile(&mut self, nodes: &Nodes, now_ms: u64) {
-        if nodes.feature_level() < FeatureLevel::SEVENTH {
+        if nodes.feature_level() < FeatureLevel::INVITATIONS {
             return;
         }
         for (id, node) in nodes.iter() {

@@ -1,9 +1,9 @@
-//! The records that the fifth feature level has added. A state that has not used that level has none of them.
+//! The records of the state that Kafka's clients need. A state that has served none has none of them.
 
 use bytes::Bytes;
 use skein_proto::ids::{Offset, QueueId};
 
-use super::{CommittedOffset, PublishedBatch, TimeSpan, TransactionKey, TransactionRecord};
+use super::{CommittedOffset, PublishedBatch, TimeSpan};
 use crate::offsets::OffsetRange;
 
 /// The name of a [`KafkaStateRecord`]. Parts sort after what they belong to.
@@ -27,8 +27,6 @@ pub enum KafkaKey {
     },
     /// The catalog's [`KafkaStateRecord::ProducerIds`].
     ProducerIds,
-    /// A [`KafkaStateRecord::Transaction`].
-    Transaction(TransactionKey),
 }
 
 /// One piece of the state that Kafka clients need.
@@ -61,8 +59,6 @@ pub enum KafkaStateRecord {
         /// How many, which is also the highest.
         allocated_count: u64,
     },
-    /// State of transactions, of any protocol. Needs the eighth feature level.
-    Transaction(TransactionRecord),
 }
 
 /// A queue's Kafka state, stored beside its [`QueueRecord`](super::QueueRecord).

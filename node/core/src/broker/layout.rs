@@ -116,7 +116,7 @@ impl Layout {
         let is_retained = |(shard, old): (&ShardId, &Assignment)| {
             self.shards.get(shard).is_some_and(|new| new.founders.is_empty() || new.founders == old.founders)
         };
-        nodes.feature_level() >= FeatureLevel::NINTH
+        nodes.feature_level() >= FeatureLevel::PLACEMENT
             && self.version.checked_sub(1) == Some(current.map_or(0, |current| current.version))
             && (1..=SHARDS_MAX).contains(&self.shard_count())
             && (0..).zip(&self.shards).all(is_valid)

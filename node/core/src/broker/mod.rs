@@ -57,8 +57,8 @@ pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
 pub use change::{ConsumerSummary, FittedPublish, QueueChange, RecordsPublish};
 pub use command::{
-    BlockSpan, CatalogCommand, Command, EntryMeta, MessageMeta, Position, PublishPart, Return, Routed,
-    TransactionCommand, Unpark,
+    BlockSpan, CatalogCommand, Command, EntryMeta, MessageMeta, Position, PublishPart, Return, ReturnKind,
+    Routed, TransactionCommand, Unpark,
 };
 pub use coordination::{
     COMMITTED_OFFSETS_MAX, COORDINATED_BYTES_MAX, COORDINATED_GROUPS_MAX, CommittedOffset, CoordinatedGroup,

@@ -393,7 +393,11 @@ impl Nodes {
 
     fn is_full(&self) -> bool {
         self.count()
-            >= if self.feature_level >= FeatureLevel::NINTH { CLUSTER_MEMBERS_MAX } else { CLUSTER_NODES_MAX }
+            >= if self.feature_level >= FeatureLevel::PLACEMENT {
+                CLUSTER_MEMBERS_MAX
+            } else {
+                CLUSTER_NODES_MAX
+            }
     }
 
     /// Returns how many nodes the cluster has, counting those that were invited and not those that are leaving.

@@ -3,7 +3,8 @@
 use skein_proto::ids::{GroupId, Offset, QueueId, Sequence, ShardId};
 
 use super::{
-    AccessOutcome, NodeOutcome, PublishedBatch, RestoreOutcome, Settings, TopologyOutcome, TransactionOutcome,
+    AccessOutcome, InvitationOutcome, NodeOutcome, PublishedBatch, RestoreOutcome, Settings, TopologyOutcome,
+    TransactionOutcome,
 };
 
 /// The outcome of a [`Command`](super::Command).
@@ -122,25 +123,19 @@ pub enum Outcome {
     CoordinatorFenced,
     /// The outcome of a piece of a backup.
     Restore(RestoreOutcome),
+    /// The outcome of a step of a transaction, or its refusal of a staged command.
+    Transaction(TransactionOutcome),
 }
 
-/// [`Outcome`] was released as exhaustive, and [`RestoreOutcome`] is the only part of it that may grow.
 impl From<TransactionOutcome> for Outcome {
     fn from(outcome: TransactionOutcome) -> Self {
-        Self::Restore(RestoreOutcome::Transaction(outcome))
-    }
-}
-
-impl Outcome {
-    /// Returns the outcome of a step of a transaction, if it is one.
-    pub const fn of_transaction(&self) -> Option<TransactionOutcome> {
-        if let Self::Restore(RestoreOutcome::Transaction(outcome)) = self { Some(*outcome) } else { None }
+        Self::Transaction(outcome)
     }
 }
 
 /// The outcome of a [`CatalogCommand`](super::CatalogCommand).
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
+#[expect(clippy::large_enum_variant, reason = "the catalog changes rarely")]
 pub enum CatalogOutcome {
     /// The queue was created.
     Created {
@@ -235,6 +230,12 @@ pub enum CatalogOutcome {
     TooManyBindings,
     /// The outcome of a [`NodeCommand`](super::NodeCommand).
     Node(NodeOutcome),
+    /// The outcome of an [`InvitationCommand`](super::InvitationCommand), or the refusal of a node that joins.
+    Invitation(InvitationOutcome),
+    /// The layout was replaced.
+    LayoutSet,
+    /// The layout does not follow the stored one; nothing happened.
+    LayoutOutdated,
     /// The outcome of an [`AccessCommand`](super::AccessCommand), or the refusal of a queue or topic by its namespace
     /// or a quota.
     Access(AccessOutcome),

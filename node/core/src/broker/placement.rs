@@ -54,7 +54,7 @@ impl Catalog {
     /// Whether the layout does not yet reflect the members or the replica count, so that more moves may follow.
     #[must_use]
     pub fn awaits_plan(&self) -> bool {
-        self.layout().map_or(self.feature_level() >= FeatureLevel::NINTH, |layout| {
+        self.layout().map_or(self.feature_level() >= FeatureLevel::PLACEMENT, |layout| {
             layout.replica_count != self.shard_replicas() || !self.members().eq(layout.nodes.keys().copied())
         })
     }

@@ -71,7 +71,7 @@ pub struct Queue {
     growths: Vec<Growth>,
     /// That of its shard.
     feature_level: FeatureLevel,
-    /// Saved only from the second feature level on.
+    /// Saved only from feature level 2 on.
     drops: DropCounts,
     /// `None` until there is something in it; then it has a record for good.
     ready: Option<Box<ReadyState>>,
@@ -345,7 +345,7 @@ impl Queue {
 
     /// Returns its drop counts and whether it has forgotten a producer, if checkpoints at its level store them.
     fn saved_losses(&self) -> (DropCounts, bool) {
-        let is_saved = self.feature_level >= FeatureLevel::SECOND;
+        let is_saved = self.feature_level >= FeatureLevel::PARKING;
         if is_saved { (self.drops, self.producers.has_forgotten) } else { Default::default() }
     }
 

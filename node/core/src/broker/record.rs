@@ -1,5 +1,7 @@
 //! The state cut into keyed records, so that a checkpoint rewrites only what changed.
 
+use std::cmp::Ordering;
+
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId},
@@ -7,13 +9,14 @@ use skein_proto::{
 
 use super::{
     AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts, Growth,
-    IdHash, KafkaKey, KafkaStateRecord, LogTime, PublishedBatch, RestoreKey, RestoreRecord, Returned,
-    Settings, TopologyKey, TopologyRecord, TransactionKey, TransactionRecord,
+    IdHash, Invitation, KafkaKey, KafkaStateRecord, Layout, LogTime, PublishedBatch, RestoreKey,
+    RestoreRecord, Returned, Settings, TopologyKey, TopologyRecord, TransactionKey, TransactionRecord,
 };
 use crate::offsets::OffsetRange;
 
-/// The name of a record. Keys sort so that the parts of a queue lie together, its [`QueuePart::Head`] first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The name of a record. Keys sort as they are stored: the parts of a queue lie together, its [`QueuePart::Head`]
+/// first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordKey {
     /// The one [`ShardRecord`].
     Shard,
@@ -41,6 +44,13 @@ pub enum RecordKey {
         /// The node.
         node: NodeId,
     },
+    /// An [`Invitation`].
+    Invitation {
+        /// The invited node.
+        node: NodeId,
+    },
+    /// The one [`Layout`].
+    Layout,
     /// An [`AccessRecord`].
     Access(AccessKey),
     /// A [`TopologyRecord`].
@@ -52,8 +62,64 @@ pub enum RecordKey {
     },
     /// A [`KafkaStateRecord`].
     Kafka(KafkaKey),
+    /// A [`TransactionRecord`].
+    Transaction(TransactionKey),
     /// A [`RestoreRecord`].
     Restore(RestoreKey),
+}
+
+/// The keys in the order of their stored bytes, in which invitations and the layout lie among the keys of access.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum StoredOrder {
+    Shard,
+    Queue(QueueId, QueuePart),
+    Catalog,
+    CatalogQueue(QueueId),
+    CatalogTopic(TopicId),
+    CatalogNode(NodeId),
+    AccessBeforeAcls(AccessKey),
+    Invitation(NodeId),
+    Layout,
+    Access(AccessKey),
+    Topology(TopologyKey),
+    Ready(QueueId),
+    Kafka(KafkaKey),
+    Transaction(TransactionKey),
+    Restore(RestoreKey),
+}
+
+impl RecordKey {
+    fn stored_order(self) -> StoredOrder {
+        match self {
+            Self::Shard => StoredOrder::Shard,
+            Self::Queue { queue, part } => StoredOrder::Queue(queue, part),
+            Self::Catalog => StoredOrder::Catalog,
+            Self::CatalogQueue { queue } => StoredOrder::CatalogQueue(queue),
+            Self::CatalogTopic { topic } => StoredOrder::CatalogTopic(topic),
+            Self::CatalogNode { node } => StoredOrder::CatalogNode(node),
+            Self::Invitation { node } => StoredOrder::Invitation(node),
+            Self::Layout => StoredOrder::Layout,
+            Self::Access(key) if key < AccessKey::Acl(0) => StoredOrder::AccessBeforeAcls(key),
+            Self::Access(key) => StoredOrder::Access(key),
+            Self::Topology(key) => StoredOrder::Topology(key),
+            Self::Ready { queue } => StoredOrder::Ready(queue),
+            Self::Kafka(key) => StoredOrder::Kafka(key),
+            Self::Transaction(key) => StoredOrder::Transaction(key),
+            Self::Restore(key) => StoredOrder::Restore(key),
+        }
+    }
+}
+
+impl Ord for RecordKey {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.stored_order().cmp(&other.stored_order())
+    }
+}
+
+impl PartialOrd for RecordKey {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 /// The parts that a queue is cut into.
@@ -96,26 +162,31 @@ pub enum Record {
     CatalogTopic(CatalogTopicRecord),
     /// Under [`RecordKey::CatalogNode`].
     CatalogNode(ClusterNode),
+    /// Under [`RecordKey::Invitation`].
+    Invitation(Invitation),
+    /// Under [`RecordKey::Layout`].
+    Layout(Layout),
     /// Under [`RecordKey::Access`].
     Access(AccessRecord),
     /// Under [`RecordKey::Topology`].
     Topology(TopologyRecord),
     /// Under [`RecordKey::Kafka`].
     Kafka(KafkaStateRecord),
+    /// Under [`RecordKey::Transaction`].
+    Transaction(TransactionRecord),
     /// Under [`RecordKey::Restore`].
     Restore(RestoreRecord),
 }
 
-/// [`RecordKey`] and [`Record`] were released as exhaustive, so transactions are stored in parts that may grow.
 impl From<TransactionKey> for RecordKey {
     fn from(key: TransactionKey) -> Self {
-        Self::Kafka(KafkaKey::Transaction(key))
+        Self::Transaction(key)
     }
 }
 
 impl From<TransactionRecord> for Record {
     fn from(record: TransactionRecord) -> Self {
-        Self::Kafka(KafkaStateRecord::Transaction(record))
+        Self::Transaction(record)
     }
 }
 
@@ -130,7 +201,7 @@ pub struct ShardRecord {
     pub closed_queues: Vec<(QueueId, QueueId)>,
     /// The level whose rules the shard applies.
     pub feature_level: FeatureLevel,
-    /// Its queues' drop counts since the second feature level.
+    /// Its queues' drop counts since feature level 2.
     pub drops: DropCounts,
 }
 
@@ -163,9 +234,9 @@ pub struct QueueRecord {
     pub first_id: u64,
     /// All additions of partitions to its whole queue, first to last.
     pub growths: Vec<Growth>,
-    /// Its drop counts since the second feature level.
+    /// Its drop counts since feature level 2.
     pub drops: DropCounts,
-    /// Whether it has forgotten a producer since the second feature level.
+    /// Whether it has forgotten a producer since feature level 2.
     pub has_forgotten_producers: bool,
 }
 
@@ -226,7 +297,7 @@ pub struct IdsRecord {
     pub ids: Vec<(u64, IdHash)>,
 }
 
-/// The state needed to identify and size a queue's ready messages. Absent before the fourth feature level.
+/// The state needed to identify and size a queue's ready messages. Absent before feature level 4.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadyRecord {
     /// The replicated consumer summaries, in ascending order of group.

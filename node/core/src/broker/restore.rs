@@ -1,4 +1,4 @@
-//! The commands, outcomes and records with which a backup is restored. All of them need the sixth feature level.
+//! The commands, outcomes and records with which a backup is restored. All of them need feature level 6.
 //!
 //! Pieces come from a file. Their content is checked as it is applied, and a refusal leaves a state that can be saved.
 
@@ -72,8 +72,6 @@ pub enum RestoreOutcome {
     OutOfOrder,
     /// The piece is refused, for this reason.
     Invalid(String),
-    /// Not about a restore: see [`Outcome::of_transaction`](super::Outcome::of_transaction).
-    Transaction(super::TransactionOutcome),
 }
 
 /// A shard's report, used to keep Kafka's offsets within their restored partitions.

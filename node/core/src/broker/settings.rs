@@ -85,7 +85,7 @@ impl Settings {
         self.dead_letter_queue.is_some() || self.dead_letter_route.is_some()
     }
 
-    /// Whether it was declared as a stream, which is possible from the tenth feature level on, and still retains.
+    /// Whether it was declared as a stream, which is possible from feature level 10 on, and still retains.
     #[must_use]
     pub fn is_stream(&self) -> bool {
         let declared = self.declaration.as_ref().filter(|_| self.retention == Retention::Limits);

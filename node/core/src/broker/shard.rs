@@ -92,7 +92,7 @@ impl Shard {
     }
 
     /// Applies one entry, and returns one outcome for each command, in order. Entries come in the order of the log.
-    pub fn apply(&mut self, entry: EntryMeta, commands: &[Command]) -> Vec<Outcome> {
+    pub fn apply_entry(&mut self, entry: EntryMeta, commands: &[Command]) -> Vec<Outcome> {
         self.time = self.time.at(entry.leader_time_ms);
         self.replicated_index = self.replicated_index.max(entry.replicated_index);
         self.head_changed = true;
@@ -317,7 +317,8 @@ impl Shard {
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(*level),
             Command::Unpark { queue, unpark } => self.unpark(*queue, *unpark),
             Command::Change { queue, change } => self.apply_change(index, *queue, change),
-            Command::Coordinate { term, change } => self.coordinate(index, *term, change),
+            Command::Coordinate { term, change } => self.coordinate(*term, change),
+            Command::Transaction(step) => self.take_transaction_step(index, step),
             Command::Restore { attempt, piece } => Outcome::Restore(self.stage(index, *attempt, piece)),
         }
     }

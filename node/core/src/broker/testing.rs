@@ -9,14 +9,14 @@ use super::{
 };
 
 impl Catalog {
-    /// Returns a catalog at the fourth feature level with these queues, whose ids count from 1.
+    /// Returns a catalog at feature level 4 with these queues, whose ids count from 1.
     pub fn with_queues(names: &[&str]) -> Self {
         let (mut catalog, node) = (Self::new(), NodeId::new(1));
         catalog
             .run(CatalogCommand::Node(NodeCommand::Found { nodes: vec![(node, NodeAddresses::default())] }));
-        let raise = NodeCommand::RaiseFeatureLevel { level: FeatureLevel::FOURTH, nodes: [node].into() };
+        let raise = NodeCommand::RaiseFeatureLevel { level: FeatureLevel::AMQP, nodes: [node].into() };
         catalog.run(CatalogCommand::Node(raise));
-        assert_eq!(catalog.feature_level(), FeatureLevel::FOURTH);
+        assert_eq!(catalog.feature_level(), FeatureLevel::AMQP);
         for name in names {
             catalog.declare_queue(name, Settings::default());
         }
@@ -25,7 +25,7 @@ impl Catalog {
 
     /// Applies one command, as entry 1 at time 0, and returns its outcome.
     pub fn run(&mut self, command: CatalogCommand) -> CatalogOutcome {
-        self.apply(EntryMeta { index: 1, leader_time_ms: 0, replicated_index: 0 }, &[command]).remove(0)
+        self.apply_entry(EntryMeta { index: 1, leader_time_ms: 0, replicated_index: 0 }, &[command]).remove(0)
     }
 
     /// Declares a queue without an owner, with a shard count of 1.

@@ -27,8 +27,8 @@ use skein_proto::ids::{GroupId, Offset, ProducerId, QueueId, Sequence};
 use self::model::Model;
 use super::{
     BatchRun, BlockSpan, Command, EntryMeta, IdHash, MessageMeta, Outcome, Overflow, PRODUCER_IDLE_MAX_MS,
-    PageRecord, Position, Properties, PublishPart, QueuePart, Record, RecordKey, Retention, Return, Routed,
-    SavedPages, Settings, Shard, Spill,
+    PageRecord, Position, Properties, PublishPart, QueuePart, Record, RecordKey, Retention, Return,
+    ReturnKind, Routed, SavedPages, Settings, Shard, Spill,
 };
 use crate::offsets::OffsetRange;
 
@@ -41,7 +41,7 @@ struct CheckpointedShard {
 
 impl CheckpointedShard {
     fn checkpoint(&mut self) {
-        for (key, record) in self.shard.take_changes() {
+        for (key, record) in self.shard.take_changed_records() {
             match record {
                 Some(record) => self.store.insert(key, record),
                 None => self.store.remove(&key),
@@ -49,9 +49,9 @@ impl CheckpointedShard {
         }
         let stored: Vec<_> = self.store.keys().copied().filter(|key| *key != RecordKey::Shard).collect();
         let live: Vec<_> =
-            self.shard.records().map(|(key, _)| key).filter(|key| *key != RecordKey::Shard).collect();
+            self.shard.all_records().map(|(key, _)| key).filter(|key| *key != RecordKey::Shard).collect();
         assert_eq!(stored, live, "the checkpoint holds other records than the state");
-        assert!(self.shard.take_changes().is_empty(), "a checkpoint leaves changes behind");
+        assert!(self.shard.take_changed_records().is_empty(), "a checkpoint leaves changes behind");
         self.shard.spill(&self.spill());
     }
 
@@ -59,7 +59,7 @@ impl CheckpointedShard {
         self.checkpoint();
         let records = self.store.clone().into_iter();
         self.shard =
-            Shard::restore_within(Some(&self.spill()), records).expect("a checkpoint can be restored");
+            Shard::from_records_within(Some(&self.spill()), records).expect("a checkpoint can be restored");
     }
 
     /// Returns a spill that keeps nothing in memory that can be spilled.
@@ -96,7 +96,7 @@ enum AfterEntry {
 }
 
 fn dump(shard: &Shard) -> Vec<(RecordKey, Record)> {
-    shard.records().collect()
+    shard.all_records().collect()
 }
 
 fn settings(max_deliveries: u32, dead_letter_queue: Option<&str>) -> Settings {
@@ -248,11 +248,12 @@ fn publish_each() -> impl Strategy<Value = Command> {
 }
 
 fn command() -> impl Strategy<Value = Command> {
-    let rejected = prop::bool::weighted(0.2);
-    let back =
-        (range(), 1..5_u32, 0..3_u64, rejected).prop_map(|(range, attempt, not_before_ms, rejected)| {
-            Return { range, attempt, not_before_ms, rejected }
-        });
+    let kind = prop_oneof![
+        16 => (0..3_u64).prop_map(|not_before_ms| ReturnKind::Redeliver { not_before_ms }),
+        3 => Just(ReturnKind::Rejected),
+        1 => Just(ReturnKind::Exhausted),
+    ];
+    let back = (range(), 1..5_u32, kind).prop_map(|(range, attempt, kind)| Return { range, attempt, kind });
     let settle = (queue_id(), group_id(), vec(range(), 0..3), vec(back, 0..3), vec(range(), 0..2), 0..9_u32);
     prop_oneof![
         2 => (queue_id(), "[ab]", any_settings(), 0..3_u64).prop_map(|(queue, name, settings, revision)| {
@@ -334,13 +335,13 @@ proptest! {
         let mut model = Model::default();
         for (index, step) in (1..).zip(&steps) {
             for command in step.commands.chunks(1) {
-                let outcomes = core.shard.apply(meta(index, step.time_ms), command);
+                let outcomes = core.shard.apply_entry(meta(index, step.time_ms), command);
                 let expected: Vec<_> = model.apply(index, step.time_ms, command);
                 prop_assert_eq!(outcomes, expected, "entry {}", index);
                 model.check(&core.shard, &entries);
             }
             match step.after {
-                AfterEntry::Nothing => model.check(&Shard::restore(core.shard.records()).unwrap(), &entries),
+                AfterEntry::Nothing => model.check(&Shard::from_records(core.shard.all_records()).unwrap(), &entries),
                 AfterEntry::Checkpoint => core.checkpoint(),
                 AfterEntry::Restart => core.restart(),
             }
@@ -354,9 +355,9 @@ proptest! {
         steady.observe(true);
         let mut restarted = CheckpointedShard::default();
         for (index, step) in (1..).zip(&steps) {
-            let outcomes = steady.apply(meta(index, step.time_ms), &step.commands);
+            let outcomes = steady.apply_entry(meta(index, step.time_ms), &step.commands);
             steady.take_events();
-            prop_assert_eq!(restarted.shard.apply(meta(index, step.time_ms), &step.commands), outcomes);
+            prop_assert_eq!(restarted.shard.apply_entry(meta(index, step.time_ms), &step.commands), outcomes);
             match step.after {
                 AfterEntry::Nothing => {}
                 AfterEntry::Checkpoint => restarted.checkpoint(),
@@ -366,7 +367,7 @@ proptest! {
         }
         restarted.restart();
         prop_assert_eq!(dump(&steady), dump(&restarted.shard));
-        let copy = Shard::restore(steady.records()).unwrap();
+        let copy = Shard::from_records(steady.all_records()).unwrap();
         prop_assert_eq!(dump(&steady), dump(&copy));
     }
 
@@ -378,15 +379,15 @@ proptest! {
         let mut restarted = CheckpointedShard::default();
         let open = Command::OpenQueue { queue, name: "a".into(), settings: settings(9, None), revision: 0 };
         let create = Command::CreateGroup { queue, name: "a".into(), start: Position::First, filter: Vec::new() };
-        restarted.shard.apply(meta(1, 0), &[open, create]);
+        restarted.shard.apply_entry(meta(1, 0), &[open, create]);
         for (index, (blocks, acked, after)) in (2..).zip(steps) {
             let block = BlockSpan { position: 7, length: 10 };
             let publish = Command::Publish { queue, producer: None, count: 2, block, runs: Vec::new(), partitions: 0 };
-            restarted.shard.apply(meta(index, index), &vec![publish; blocks as usize]);
+            restarted.shard.apply_entry(meta(index, index), &vec![publish; blocks as usize]);
             let floor = restarted.shard.queue(queue).unwrap().first_offset();
             let acks = vec![OffsetRange::new(floor, acked)];
             let settle = acks_of(queue, group, acks);
-            restarted.shard.apply(meta(index, index), &[settle]);
+            restarted.shard.apply_entry(meta(index, index), &[settle]);
             match after {
                 0 => restarted.checkpoint(),
                 1 => restarted.restart(),
@@ -411,5 +412,5 @@ proptest! {
 
 /// Applies one command in an entry of its own.
 fn apply_one(shard: &mut Shard, index: u64, time_ms: u64, command: Command) -> Outcome {
-    shard.apply(meta(index, time_ms), &[command]).remove(0)
+    shard.apply_entry(meta(index, time_ms), &[command]).remove(0)
 }

@@ -1,4 +1,4 @@
-//! Transactions across shards: their commands, outcomes and limits. They need the eighth feature level.
+//! Transactions across shards: their commands, outcomes and limits. They need feature level 8.
 //!
 //! A transaction begins and is decided in its *home*, the shard that its *owner* hashes to. Each shard that it changes
 //! is a *participant*: it stages ordinary commands, and resolves them when the home tells it the decision. The home

@@ -33,7 +33,7 @@ pub trait SavedRecords {
     /// When their record cannot be read.
     fn undecided(&self, queue: QueueId) -> Result<OffsetSet, Self::Error> {
         Ok(match self.at(TransactionKey::Queue(queue).into())? {
-            Some(Record::Kafka(KafkaStateRecord::Transaction(TransactionRecord::Queue(stored)))) => {
+            Some(Record::Transaction(TransactionRecord::Queue(stored))) => {
                 stored.open.values().flat_map(|changes| changes.messages.iter()).collect()
             }
             _ => OffsetSet::new(),

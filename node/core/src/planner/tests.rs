@@ -5,8 +5,7 @@ use skein_proto::features::FeatureLevel;
 
 use super::*;
 use crate::broker::{
-    AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, EntryMeta, MoveReason, NodeAddresses,
-    NodeCommand, NodeOutcome,
+    CatalogCommand, CatalogOutcome, EntryMeta, MoveReason, NodeAddresses, NodeCommand, NodeOutcome,
 };
 
 const GIB: u64 = 1 << 30;
@@ -31,7 +30,7 @@ impl Cluster {
         let nodes: BTreeSet<_> = cluster.zones.keys().copied().collect();
         cluster.change(NodeCommand::Found { nodes: nodes.iter().map(|id| (*id, addresses(*id))).collect() });
         nodes.iter().for_each(|node| cluster.start(node.get()));
-        cluster.change(NodeCommand::RaiseFeatureLevel { level: FeatureLevel::NINTH, nodes });
+        cluster.change(NodeCommand::RaiseFeatureLevel { level: FeatureLevel::PLACEMENT, nodes });
         cluster.carry_out();
         cluster
     }
@@ -44,7 +43,7 @@ impl Cluster {
 
     fn apply(&mut self, command: CatalogCommand) -> CatalogOutcome {
         let entry = EntryMeta { index: 1, leader_time_ms: 0, replicated_index: 0 };
-        self.catalog.apply(entry, &[command]).remove(0)
+        self.catalog.apply_entry(entry, &[command]).remove(0)
     }
 
     fn change(&mut self, command: NodeCommand) -> CatalogOutcome {
@@ -52,8 +51,7 @@ impl Cluster {
     }
 
     fn store(&mut self, layout: Layout) -> bool {
-        self.apply(CatalogCommand::Access(AccessCommand::SetLayout(layout)))
-            == CatalogOutcome::Access(AccessOutcome::Changed)
+        self.apply(CatalogCommand::SetLayout(layout)) == CatalogOutcome::LayoutSet
     }
 
     fn edit(&mut self, edit: impl FnOnce(&mut Layout)) -> bool {
@@ -353,8 +351,9 @@ fn the_catalog_refuses_a_layout_that_is_stale_or_unsafe() {
         |layout| layout.shards.values_mut().for_each(|shard| shard.founders.extend([NodeId::new(1)])),
     ];
     assert_eq!(edits.map(|edit| cluster.edit(edit)), [false; 5]);
-    let saved = cluster.catalog.take_changes().into_iter().filter_map(|(key, record)| Some((key, record?)));
-    assert_eq!(Catalog::restore(saved).unwrap().layout(), Some(cluster.layout()));
+    let saved =
+        cluster.catalog.take_changed_records().into_iter().filter_map(|(key, record)| Some((key, record?)));
+    assert_eq!(Catalog::from_records(saved).unwrap().layout(), Some(cluster.layout()));
 }
 
 proptest! {

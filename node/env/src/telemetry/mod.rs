@@ -1,5 +1,6 @@
 //! The node's telemetry: log lines, traces for stderr and for OTLP, and its registry of metrics.
 
+pub mod events;
 mod histogram;
 mod log_filter;
 mod log_limit;

@@ -10,7 +10,7 @@ use skein_amqp::{
     protocol::{access, basic, channel, confirm, tx},
 };
 use skein_node_service::subscription::Settle;
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 use tokio::task::consume_budget;
 
 use super::{

@@ -32,7 +32,7 @@ use skein_node_service::{
 use skein_proto::{
     limits::CREDIT_MESSAGES_MAX,
     names::{DEFAULT_GROUP, DIRECT_REPLY_TO},
-    node::{GroupRun, Reason, Subscribe, position::Position},
+    schema::node::{GroupRun, Reason, Subscribe, position::Position},
 };
 use tokio::time::Instant;
 

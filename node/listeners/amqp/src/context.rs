@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use skein_node_env::Env;
 use skein_node_service::{ListedConnection, RequestContext, Service, channel_stats::ChannelStats};
-use skein_proto::{names, node::ClientProtocol};
+use skein_proto::{names, schema::node::ClientProtocol};
 
 use super::output::Output;
 

@@ -10,8 +10,8 @@ use skein_node_service::Error;
 use skein_proto::{
     limits::is_valid_name,
     names::DIRECT_REPLY_TO,
-    node::{self, Reason},
     routing,
+    schema::node::{self, Reason},
 };
 
 use super::{

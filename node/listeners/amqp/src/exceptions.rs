@@ -2,7 +2,7 @@
 
 use skein_amqp::{Code, Exception};
 use skein_node_service::{Effect, Error, ErrorKind};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 use super::context::ChannelContext;
 

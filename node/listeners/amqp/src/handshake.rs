@@ -14,7 +14,7 @@ use skein_node_service::{
     connection_stats::ConnectionStats,
     listener::{IncomingConnection, retry_while_unavailable},
 };
-use skein_proto::{limits, names, node::Reason};
+use skein_proto::{limits, names, schema::node::Reason};
 use tokio::time;
 
 use super::{

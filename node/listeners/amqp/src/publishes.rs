@@ -5,7 +5,7 @@ use std::{future::poll_fn, ops::Range, sync::Arc};
 use bytes::BytesMut;
 use skein_amqp::{Code, Exception, Framing, Prepared, Published, encode};
 use skein_node_service::{DeadLetterSources, Error, ErrorKind, PublishOutcomes, Publisher};
-use skein_proto::{names::DIRECT_REPLY_TO, node::Reason};
+use skein_proto::{names::DIRECT_REPLY_TO, schema::node::Reason};
 
 use super::{
     context::ChannelContext,

@@ -5,7 +5,7 @@ use skein_node_service::ServiceSlot;
 use skein_proto::{
     ASKED_NODE_METADATA,
     ids::NodeId,
-    node::{
+    schema::node::{
         self, access_server::Access, acls_server::Acls, cluster_server::Cluster,
         dead_letters_server::DeadLetters, declarations_server::Declarations, enrollment_server::Enrollment,
         health_server::Health, invitations_server::Invitations, jwt_subjects_server::JwtSubjects,

@@ -2,7 +2,7 @@
 
 use futures::stream::BoxStream;
 use skein_node_service::ServiceSlot;
-use skein_proto::node::{self, backups_server::Backups};
+use skein_proto::schema::node::{self, backups_server::Backups};
 use tonic::{Request, Response, Status};
 
 use super::{admin::unary_calls, request::context_of, status};

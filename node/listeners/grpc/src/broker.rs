@@ -2,7 +2,7 @@
 
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use skein_node_service::{Charged, Responses, ServiceSlot};
-use skein_proto::node::{
+use skein_proto::schema::node::{
     BrowseRequest, BrowseResponse, ConsumeRequest, ConsumeResponse, PublishRequest, PublishResponse,
     ReceiveRequest, ReceiveResponse, SendRequest, SendResponse, SettleRequest, SettleResponse,
     broker_server::Broker, consume_request::Request::Subscribe, publish_request::Request::Open,

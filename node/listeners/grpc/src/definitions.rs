@@ -2,7 +2,9 @@
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use skein_node_service::{Error, ErrorKind, ServiceSlot};
-use skein_proto::node::{CheckChangesRequest, CheckChangesResponse, Reason, definitions_server::Definitions};
+use skein_proto::schema::node::{
+    CheckChangesRequest, CheckChangesResponse, Reason, definitions_server::Definitions,
+};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::request::context_of;

@@ -5,7 +5,7 @@ use http_body_util::{BodyExt as _, Full};
 use skein_node_env::net::ConnectionInfo;
 use skein_node_peer::Identity;
 use skein_node_service::{Error, ErrorKind, RequestContext, ServiceSlot};
-use skein_proto::{ASKED_NODE_METADATA, REASON_TRAILER, node::Reason};
+use skein_proto::{ASKED_NODE_METADATA, REASON_TRAILER, schema::node::Reason};
 use tokio::sync::watch;
 use tonic::{
     Code, Extensions, Status,

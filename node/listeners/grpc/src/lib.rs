@@ -21,7 +21,7 @@ use skein_node_service::{Error, ErrorKind, ServiceLimits, ServiceSlot, StreamLim
 use skein_proto::{
     CLUSTER_ID_METADATA,
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
-    node::{
+    schema::node::{
         Reason, access_server::AccessServer, acls_server::AclsServer, backlogs_server::BacklogsServer,
         backups_server::BackupsServer, broker_server::BrokerServer, cluster_server::ClusterServer,
         connections_server::ConnectionsServer, dead_letters_server::DeadLettersServer,

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use skein_node_service::{ListedConnection, RequestContext, Service, connection_stats::ConnectionStats};
-use skein_proto::node::ClientProtocol;
+use skein_proto::schema::node::ClientProtocol;
 use tonic::codegen::http::{HeaderMap, header::USER_AGENT};
 
 /// Shared by a connection and its requests. The connection leaves the list with the last clone.

@@ -2,7 +2,7 @@
 
 use futures::{StreamExt as _, stream};
 use skein_node_service::ServiceSlot;
-use skein_proto::node::{
+use skein_proto::schema::node::{
     self, backlogs_server::Backlogs, connections_server::Connections, history_server::History,
     open_transactions_server::OpenTransactions, placement_server::Placement, search_server::Search,
 };

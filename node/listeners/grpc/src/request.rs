@@ -10,7 +10,7 @@ use percent_encoding::percent_decode;
 use skein_node_env::net::ConnectionInfo;
 use skein_node_service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests, Responses};
 use skein_proto::{
-    FAILOVER_METADATA, NAMESPACE_METADATA, REASON_TRAILER, limits::is_valid_name, node::Reason,
+    FAILOVER_METADATA, NAMESPACE_METADATA, REASON_TRAILER, limits::is_valid_name, schema::node::Reason,
 };
 use tokio::sync::oneshot;
 use tonic::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use skein_node_service::{Error, ErrorKind};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 /// So many bytes of a connection's calls together are not charged, so others cannot keep out its ordinary requests.
 const CONNECTION_FREE_BYTES: usize = 4 << 20;

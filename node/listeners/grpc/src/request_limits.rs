@@ -13,7 +13,7 @@ use skein_node_service::{Error, ErrorKind};
 use skein_proto::{
     DESCRIPTORS,
     limits::{BATCH_BYTES_MAX, RESUME_RANGES_MAX},
-    node::Reason,
+    schema::node::Reason,
 };
 use tokio::time::{self, Instant};
 use tonic::{Status, body::Body, codegen::http::request::Parts};
@@ -264,7 +264,7 @@ impl Scanner {
 #[cfg(test)]
 mod tests {
     use prost::Message;
-    use skein_proto::node::{CommitRequest, OffsetRange, TransactionAcks, TransactionBatch};
+    use skein_proto::schema::node::{CommitRequest, OffsetRange, TransactionAcks, TransactionBatch};
 
     use super::*;
 

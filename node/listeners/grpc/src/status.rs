@@ -2,7 +2,7 @@
 
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use skein_node_service::{Error, Responses};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 use tonic::{Response, Status};
 
 pub(super) fn stream<T: 'static>(responses: Responses<T>) -> Response<BoxStream<'static, Result<T, Status>>> {

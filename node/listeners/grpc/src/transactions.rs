@@ -1,7 +1,7 @@
 //! The gRPC service `Transactions`.
 
 use skein_node_service::ServiceSlot;
-use skein_proto::node::{self, transactions_server::Transactions};
+use skein_proto::schema::node::{self, transactions_server::Transactions};
 use tonic::{Request, Response, Status};
 
 use super::{admin::unary_calls, request::context_of};

@@ -1,7 +1,7 @@
 //! The arguments of declarations and policies as plain JSON objects.
 
 use serde_json::{Map, Value as Json};
-use skein_proto::broker::{Arguments, Value, ValueList, value::Kind};
+use skein_proto::schema::broker::{Arguments, Value, ValueList, value::Kind};
 
 use super::{from_json, to_json};
 

@@ -8,7 +8,7 @@ use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use serde_json::Value as Json;
 use skein_node_service::ErrorKind;
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 use tokio::time::{self, Instant};
 
 use super::{budget::Share, failure::Failure};

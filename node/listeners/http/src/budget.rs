@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use skein_node_env::tasks;
 use skein_node_service::ErrorKind;
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 use tokio::sync::Semaphore;
 
 use super::failure::Failure;

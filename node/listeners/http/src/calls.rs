@@ -9,7 +9,7 @@ use prost_reflect::DynamicMessage;
 use skein_node_service::{Charge, Charged, ErrorKind, RequestContext, browse_page};
 use skein_proto::{
     limits::RESPONSE_BYTES_MAX,
-    node::{
+    schema::node::{
         BrowsePageRequest, Reason, ReceiveRequest, RedriveCall, RedriveProgress, RedriveResult,
         SearchMessagesRequest,
     },

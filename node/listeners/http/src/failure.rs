@@ -9,7 +9,7 @@ use axum::{
 };
 use serde_json::json;
 use skein_node_service::{Error, ErrorKind};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 /// The longest message about a request, in characters. It may quote the request.
 pub(super) const MESSAGE_CHARS_MAX: usize = 1_000;

@@ -5,7 +5,7 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Va
 use serde_json::{Map, Value as Json};
 use skein_client::{Filter, gateway};
 use skein_node_service::ErrorKind;
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 use super::{arguments, failure::Failure, messages};
 

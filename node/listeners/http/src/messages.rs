@@ -6,7 +6,7 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Map, Value as Json};
 use skein_client::{Provenance, gateway};
 use skein_node_service::browse_page::Page;
-use skein_proto::broker::{Death, Message, ReceivedMessage};
+use skein_proto::schema::broker::{Death, Message, ReceivedMessage};
 
 use super::{
     arguments,

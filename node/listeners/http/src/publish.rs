@@ -3,7 +3,7 @@
 use axum::http::{HeaderMap, header::CONTENT_TYPE};
 use bytes::Bytes;
 use serde_json::{Map, Value as Json};
-use skein_proto::broker::{CommitRequest, Message, SendRequest};
+use skein_proto::schema::broker::{CommitRequest, Message, SendRequest};
 
 use super::{
     body, failure::Failure, from_json::must_be, messages::PLAIN_KEYS, request::RequestInput, routes::Action,

@@ -6,7 +6,7 @@ use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use skein_node_service::ErrorKind;
 use skein_proto::{
     limits::{BATCH_BYTES_MAX, LARGE_BATCH_BYTES_MAX},
-    node::Reason,
+    schema::node::Reason,
 };
 
 use super::{PREFIX, failure::Failure, schema};

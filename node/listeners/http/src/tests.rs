@@ -6,7 +6,7 @@ use axum::http::HeaderMap;
 use prost::Message as _;
 use prost_reflect::DynamicMessage;
 use serde_json::Value as Json;
-use skein_proto::broker::{KafkaRecord, Message, ReceivedMessage, SendRequest};
+use skein_proto::schema::broker::{KafkaRecord, Message, ReceivedMessage, SendRequest};
 
 use super::{
     failure::Failure,

@@ -17,7 +17,7 @@ use skein_kafka::{
 use skein_node_service::{Acls, listener::retry_while_unavailable};
 use skein_proto::{
     limits::{ACL_CHANGES_MAX, ACLS_MAX},
-    node::{Acl, ChangeAclsRequest, ListAclsRequest},
+    schema::node::{Acl, ChangeAclsRequest, ListAclsRequest},
 };
 
 use super::{

@@ -6,7 +6,7 @@ use kafka_protocol::protocol::Encodable;
 use skein_kafka::{ResponseError, StrBytes, messages::describe_configs_response::DescribeConfigsResult};
 use skein_node_config::KafkaConfig;
 use skein_node_service::{Effect, Error, ErrorKind, RequestContext, Service, kafka::Fetcher};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 use tokio::{
     sync::{Mutex, watch},
     time,

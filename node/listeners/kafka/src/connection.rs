@@ -16,7 +16,7 @@ use skein_kafka::{
 };
 use skein_node_config::KafkaConfig;
 use skein_node_service::{Charge, ListedConnection, RequestContext, Service, kafka::Fetcher};
-use skein_proto::node::ClientProtocol;
+use skein_proto::schema::node::ClientProtocol;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::{Mutex, Semaphore, SemaphorePermit, mpsc, watch},

@@ -73,7 +73,7 @@ pub(super) async fn update_features(
 /// Returns the epoch and its features, which are the same on nodes of all versions.
 fn finalized(service: &Service) -> (i64, &'static [Feature]) {
     match service.kafka() {
-        kafka if kafka.catalog().feature_level() >= FeatureLevel::TENTH => (2, FEATURES),
+        kafka if kafka.catalog().feature_level() >= FeatureLevel::SHARE_GROUPS => (2, FEATURES),
         kafka if kafka.transactions().has_transactions() => (1, &FEATURES[..1]),
         _ => (-1, &[]),
     }

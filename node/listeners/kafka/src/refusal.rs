@@ -2,7 +2,7 @@
 
 use skein_kafka::{ResponseError, StrBytes};
 use skein_node_service::{Error, ErrorKind};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 /// An error with its message. Cheap to clone.
 #[derive(Clone)]

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use skein_node_env::clock::millis;
-use skein_proto::peer::{ForwardEnd, ForwardOpen};
+use skein_proto::schema::peer::{ForwardEnd, ForwardOpen};
 
 /// The longest text of a failure, in bytes. It may quote the client's input.
 const MESSAGE_BYTES_MAX: usize = 8 << 10;

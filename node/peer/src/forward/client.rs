@@ -14,11 +14,10 @@ use futures::{
 };
 use skein_node_env::tasks;
 use skein_proto::{
-    broker::Reason,
     features::FeatureLevel,
     ids::{NodeId, ShardId},
     limits::{BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX},
-    peer::ForwardFrames,
+    schema::{broker::Reason, peer::ForwardFrames},
 };
 use tokio::time::{self, Instant};
 use tonic::{Code, Streaming};
@@ -149,8 +148,7 @@ impl Path {
 
 /// Refuses a request that a leader from before feature level 4 would answer by closing the link, with all its calls.
 fn check_size(connections: &Connections, request: &Bytes) -> Result<(), ForwardError> {
-    if request.len() <= GRPC_MESSAGE_BYTES_MAX || connections.identity().cluster_level >= FeatureLevel::FOURTH
-    {
+    if request.len() <= GRPC_MESSAGE_BYTES_MAX || connections.identity().cluster_level >= FeatureLevel::AMQP {
         return Ok(());
     }
     Err(ForwardError::Refused(Failure {

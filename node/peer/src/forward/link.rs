@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures::{Stream, stream};
 use prost::Message as _;
-use skein_proto::peer::{ForwardEnd, ForwardFrame, ForwardFrames, ForwardOpen};
+use skein_proto::schema::peer::{ForwardEnd, ForwardFrame, ForwardFrames, ForwardOpen};
 use tokio_util::sync::CancellationToken;
 
 use super::{

@@ -13,7 +13,7 @@ mod tests;
 mod window;
 
 use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
-pub use skein_proto::peer::{
+pub use skein_proto::schema::peer::{
     AbsenceReport, AcksToStage, AllocateProducerIdsRequest, AllocateProducerIdsResponse, BlockingTransaction,
     ChangeQueuesRequest, ChangeQueuesResponse, CheckCaKeyRequest, CheckCaKeyResponse, FindOffsetRequest,
     FindOffsetResponse, HomeStepRequest, HomeTransactionsRequest, KafkaCommit, KafkaReader,

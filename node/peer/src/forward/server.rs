@@ -6,7 +6,7 @@ use futures::{StreamExt as _, stream::BoxStream};
 use skein_node_env::tasks;
 use skein_proto::{
     ids::NodeId,
-    peer::{ForwardFrames, forwarding_server::Forwarding},
+    schema::peer::{ForwardFrames, forwarding_server::Forwarding},
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

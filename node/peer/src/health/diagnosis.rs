@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use skein_proto::peer::{HealthReport, LinkContact, LinkReport, ReportedSymptom};
+use skein_proto::schema::peer::{HealthReport, LinkContact, LinkReport, ReportedSymptom};
 
 use super::history::{Peak, Streak, micros};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skein_proto::{
     ids::NodeId,
-    peer::{HealthReport, HeartbeatEcho, LinkContact, LinkHeartbeat, LinkPace, LinkReport},
+    schema::peer::{HealthReport, HeartbeatEcho, LinkContact, LinkHeartbeat, LinkPace, LinkReport},
 };
 
 use super::history::{Peak, micros};

@@ -9,7 +9,7 @@ use skein_node_raft::PeerCondition;
 use skein_proto::{
     ids::NodeId,
     limits::CLUSTER_NODES_MAX,
-    peer::{HealthReport, LinkContact, LinkHeartbeat, LinkReport, ReportedSymptom},
+    schema::peer::{HealthReport, LinkContact, LinkHeartbeat, LinkReport, ReportedSymptom},
 };
 
 pub(crate) use super::diagnosis::Sample;

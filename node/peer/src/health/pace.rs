@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use skein_proto::{ids::NodeId, limits::CLUSTER_NODES_MAX, peer::LinkPace};
+use skein_proto::{ids::NodeId, limits::CLUSTER_NODES_MAX, schema::peer::LinkPace};
 
 use super::{
     diagnosis::LOSSY_SHARE,

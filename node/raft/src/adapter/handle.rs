@@ -7,7 +7,7 @@ use openraft::{
     errors::Fatal, raft::linearizable_read::Linearizer,
 };
 use skein_node_env::{clock::Clock, watches::ReadWatch as _};
-use skein_node_planted::ExtraBug;
+use skein_node_planted::{Bug, is_planted};
 use skein_node_storage::log::EntryId;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
@@ -146,7 +146,7 @@ impl RaftHandle {
             // This sends heartbeats. If they are lost, the ticker sends the next ones.
             let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
             let since = Stamp { term: entry_id(linearizer.read_log_id().log_id()).term, round };
-            if !ExtraBug::DeposedLeaderReads.is_planted() {
+            if !is_planted(Bug::DeposedLeaderReads) {
                 self.heartbeat_acks.wait_for_quorum(self.node, &self.replica_set(), since).await;
             }
             Some(linearizer)

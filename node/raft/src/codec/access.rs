@@ -10,10 +10,10 @@ use skein_node_core::broker::{
 };
 use skein_proto::{
     ids::{NamespaceId, UserId},
-    storage::current::{self as wire, catalog_access::Command as WireCommand},
+    schema::storage::{self as wire, catalog_access::Command as WireCommand},
 };
 
-use super::{DecodeError, invitations, labels, layout};
+use super::{DecodeError, labels};
 
 /// Encodes a command by itself, for a node that asks the catalog's leader to propose it.
 #[must_use]
@@ -94,8 +94,6 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
         AccessCommand::SetPublishRate { user, bytes_per_s } => {
             WireCommand::SetPublishRate(wire::SetPublishRate { user, bytes_per_s })
         }
-        AccessCommand::SetLayout(new) => WireCommand::SetLayout(layout::to_wire(&new)),
-        AccessCommand::Invitation(command) => WireCommand::Invitation(invitations::command_to_wire(command)),
     };
     wire::CatalogAccess { command: Some(command) }
 }
@@ -164,9 +162,8 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
         WireCommand::SetPublishRate(wire::SetPublishRate { user, bytes_per_s }) => {
             AccessCommand::SetPublishRate { user, bytes_per_s }
         }
-        WireCommand::SetLayout(new) => AccessCommand::SetLayout(layout::from_wire(new)?),
-        WireCommand::Invitation(command) => {
-            AccessCommand::Invitation(invitations::command_from_wire(command)?)
+        WireCommand::SetLayout(_) | WireCommand::Invitation(_) => {
+            return Err(DecodeError::Missing("a change of access"));
         }
     })
 }
@@ -201,16 +198,11 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
                 .encode_to_vec()
         }
         AccessRecord::User(user) => user_to_wire(User::clone(user)).encode_to_vec(),
-        AccessRecord::Namespace { name, quota } => namespace_to_wire(name.clone(), *quota).encode_to_vec(),
-        AccessRecord::QuorumNamespace { name, quota } => {
+        AccessRecord::Namespace { name, quota, defaults_to_quorum } => {
             let (name, quota) = (name.clone(), Some(quota_to_wire(*quota)));
-            wire::StoredNamespace { name, quota, defaults_to_quorum: true }.encode_to_vec()
+            wire::StoredNamespace { name, quota, defaults_to_quorum: *defaults_to_quorum }.encode_to_vec()
         }
         AccessRecord::Owner(user) => wire::OwnerRecord { user_id: user.get() }.encode_to_vec(),
-        AccessRecord::Layout(stored) => layout::to_wire(stored).encode_to_vec(),
-        AccessRecord::Invitation(invitation) => {
-            invitations::record_to_wire(invitation.clone()).encode_to_vec()
-        }
     }
 }
 
@@ -251,17 +243,9 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
         AccessKey::User(id) => AccessRecord::User(Arc::new(user_from_wire(id, Message::decode(value)?)?)),
         AccessKey::Namespace(_) => {
             let wire::StoredNamespace { name, quota, defaults_to_quorum } = Message::decode(value)?;
-            let quota = quota_or_none(quota);
-            match defaults_to_quorum {
-                true => AccessRecord::QuorumNamespace { name, quota },
-                false => AccessRecord::Namespace { name, quota },
-            }
+            AccessRecord::Namespace { name, quota: quota_or_none(quota), defaults_to_quorum }
         }
         AccessKey::Owner(_) => AccessRecord::Owner(UserId::new(wire::OwnerRecord::decode(value)?.user_id)),
-        AccessKey::Layout => AccessRecord::Layout(layout::from_wire(Message::decode(value)?)?),
-        AccessKey::Invitation(_) => {
-            AccessRecord::Invitation(invitations::record_from_wire(Message::decode(value)?))
-        }
     })
 }
 

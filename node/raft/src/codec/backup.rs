@@ -10,7 +10,7 @@ use skein_node_core::broker::{
 use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
-    storage::current::{self as wire, backup_item::Item},
+    schema::storage::{self as wire, backup_item::Item},
 };
 
 use super::record::keyed_to_wire;
@@ -52,7 +52,7 @@ impl PieceEncoder {
     ///
     /// # Errors
     /// Those of the two functions. The encoder must not be used after one.
-    pub fn next_piece<E>(
+    pub fn encode_next<E>(
         &mut self,
         next_record: &mut dyn FnMut() -> Result<Option<(RecordKey, Record)>, E>,
         read: &mut dyn FnMut(&Block) -> Result<Bytes, E>,

@@ -1,13 +1,15 @@
 //! Encodes and decodes the catalog's commands.
 
+use bytes::Bytes;
+use prost::Message as _;
 use skein_node_core::broker::{CatalogCommand, Settings};
 use skein_proto::{
     ids::QueueId,
-    storage::current::{self as wire, command::Command as WireCommand},
+    schema::storage::{self as wire, catalog_access::Command as WireAccess, command::Command as WireCommand},
 };
 
 use super::{
-    DecodeError, access, nodes, restore,
+    DecodeError, access, invitations, layout, nodes, restore,
     settings::{settings_from_wire, settings_to_wire},
     topology,
 };
@@ -67,6 +69,10 @@ pub(super) fn command_to_wire(command: &CatalogCommand) -> WireCommand {
         }
         CatalogCommand::Node(command) => nodes::command_to_wire(command),
         CatalogCommand::Access(command) => WireCommand::CatalogAccess(access::command_to_wire(command)),
+        CatalogCommand::Invitation(command) => {
+            among_access(WireAccess::Invitation(invitations::command_to_wire(command.clone())))
+        }
+        CatalogCommand::SetLayout(new) => among_access(WireAccess::SetLayout(layout::to_wire(new))),
     }
 }
 
@@ -121,9 +127,7 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<CatalogC
             queue: command.queue.clone(),
             filter: command.filter.to_vec(),
         },
-        WireCommand::CatalogAccess(command) => {
-            CatalogCommand::Access(access::command_from_wire(command.clone())?)
-        }
+        WireCommand::CatalogAccess(command) => access_from_wire(command.clone())?,
         WireCommand::CatalogTopology(command) => {
             CatalogCommand::Topology(topology::command_from_wire(command.clone())?)
         }
@@ -154,4 +158,30 @@ fn create_to_wire(
 
 fn bind_to_wire(topic: &str, queue: &str, filter: &[u8]) -> wire::CatalogBind {
     wire::CatalogBind { topic: topic.to_owned(), queue: queue.to_owned(), filter: filter.to_vec().into() }
+}
+
+/// Invitations and layouts are stored in the message for changes of access.
+const fn among_access(command: WireAccess) -> WireCommand {
+    WireCommand::CatalogAccess(wire::CatalogAccess { command: Some(command) })
+}
+
+fn access_from_wire(access: wire::CatalogAccess) -> Result<CatalogCommand, DecodeError> {
+    Ok(match access.command {
+        Some(WireAccess::Invitation(command)) => {
+            CatalogCommand::Invitation(invitations::command_from_wire(command)?)
+        }
+        Some(WireAccess::SetLayout(new)) => CatalogCommand::SetLayout(layout::from_wire(new)?),
+        _ => CatalogCommand::Access(access::command_from_wire(access)?),
+    })
+}
+
+/// Encodes a command that is stored as a change of access, by itself; `None` for any other.
+pub(crate) fn encode_catalog_access(command: &CatalogCommand) -> Option<Bytes> {
+    let WireCommand::CatalogAccess(access) = command_to_wire(command) else { return None };
+    Some(access.encode_to_vec().into())
+}
+
+/// Reads what [`encode_catalog_access`] wrote.
+pub(crate) fn decode_catalog_access(bytes: Bytes) -> Result<CatalogCommand, DecodeError> {
+    access_from_wire(wire::CatalogAccess::decode(bytes)?)
 }

@@ -1,9 +1,9 @@
-//! Encodes and decodes the changes of a queue from the fourth feature level on, and the record that they fill.
+//! Encodes and decodes the changes of a queue from feature level 4 on, and the record that they fill.
 
 use skein_node_core::broker::{Command, ConsumerSummary, QueueChange, ReadyRecord};
 use skein_proto::{
     ids::{GroupId, Offset, QueueId, Sequence},
-    storage::current::{self as wire, change_queue::Change},
+    schema::storage::{self as wire, change_queue::Change},
 };
 
 use super::{DecodeError, kafka, range_from_wire, range_to_wire, required_range};

@@ -188,18 +188,18 @@ mod tests {
             let mut store = BTreeMap::new();
             for (index, (after, commands)) in (1..).zip(entries) {
                 let meta = EntryMeta { index, leader_time_ms: index * 1_000, replicated_index: 0 };
-                steady.apply(meta, &commands);
-                saving.apply(meta, &commands);
+                steady.apply_entry(meta, &commands);
+                saving.apply_entry(meta, &commands);
                 if after > 0 {
-                    store.extend(saving.take_changes());
+                    store.extend(saving.take_changed_records());
                 }
                 if after > 1 {
                     let records = store.iter().filter_map(|(key, record)| Some((*key, record.clone()?)));
-                    saving = Shard::restore(records).unwrap();
+                    saving = Shard::from_records(records).unwrap();
                 }
             }
-            store.extend(saving.take_changes());
-            let whole = of(&encode_changes(steady.take_changes()));
+            store.extend(saving.take_changed_records());
+            let whole = of(&encode_changes(steady.take_changed_records()));
             prop_assert_eq!(of(&encode_changes(store)).replicated, whole.replicated);
         }
     }

@@ -9,16 +9,16 @@ use prost::{
 };
 use skein_node_core::{
     broker::{
-        BackupPiece, BatchRun, CatalogCommand, Command, Coordination, EntryMeta, FittedPublish, IdHash,
-        MessageMeta, Position, PublishPart, QueueChange, RecordProducer, RecordsPublish, Return, Routed,
-        Ticket, TransactionCommand, Unpark,
+        BackupPiece, BatchRun, CatalogCommand, Command, EntryMeta, FittedPublish, IdHash, MessageMeta,
+        Position, PublishPart, QueueChange, RecordProducer, RecordsPublish, Return, Routed, Ticket,
+        TransactionCommand, Unpark,
     },
     offsets::OffsetRange,
 };
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence, ShardId},
-    storage::current::{self as wire, command::Command as WireCommand},
+    schema::storage::{self as wire, command::Command as WireCommand},
 };
 
 use super::{
@@ -165,7 +165,7 @@ impl ProposedCommand {
     }
 
     /// Makes a command of [`Self::publish_each`] store the first messages that fit, if `partial`, and count only
-    /// the bodies towards the limit of bytes, if it gets the size of each. Either needs the fourth feature level.
+    /// the bodies towards the limit of bytes, if it gets the size of each. Either needs feature level 4.
     ///
     /// # Panics
     /// If it is another command, or if there are sizes for only some of the messages.
@@ -179,7 +179,7 @@ impl ProposedCommand {
         self
     }
 
-    /// Makes a command of [`Self::publish_each`] store its messages for one group. Needs the seventh feature level.
+    /// Makes a command of [`Self::publish_each`] store its messages for one group. Needs feature level 7.
     ///
     /// # Panics
     /// If it is another command.
@@ -211,7 +211,7 @@ impl ProposedCommand {
         Self::of(WireCommand::PublishTogether(wire::PublishTogether { parts: parts.collect() }))
     }
 
-    /// Makes the command count only if a transaction commits. Needs the eighth feature level.
+    /// Makes the command count only if a transaction commits. Needs feature level 8.
     ///
     /// # Panics
     /// Unless it publishes to all groups of one queue, settles messages, or commits a Kafka group's offsets.
@@ -223,7 +223,7 @@ impl ProposedCommand {
     }
 
     /// Makes a command that stores a piece of a backup, whose blocks lie in `payload`.
-    pub fn restore(attempt: u64, piece: &BackupPiece, payload: &Bytes) -> Self {
+    pub fn for_restore(attempt: u64, piece: &BackupPiece, payload: &Bytes) -> Self {
         Self::of(WireCommand::Restore(restore::command_to_wire(attempt, piece, payload)))
     }
 
@@ -254,9 +254,7 @@ impl ProposedCommand {
         let command = encoded.command.clone().ok_or(DecodeError::Missing("command"))?;
         match (transaction::ticket_of(&encoded)?, shard_command_from_wire(command, bytes)?) {
             (Some(ticket), command) => Ok((Self(encoded), TransactionCommand::Stage { ticket, command })),
-            (None, Command::Coordinate { change: Coordination::Transaction(step), .. }) => {
-                Ok((Self(encoded), *step))
-            }
+            (None, Command::Transaction(step)) => Ok((Self(encoded), *step)),
             (None, _) => Err(DecodeError::Missing("ticket")),
         }
     }
@@ -267,7 +265,7 @@ impl ProposedCommand {
     /// If the command is a publish or a piece of a backup, which is not complete without its batch: use
     /// [`ProposedCommand::publish`] or [`ProposedCommand::publish_each`].
     #[must_use]
-    pub fn shard(command: &Command) -> Self {
+    pub fn for_shard(command: &Command) -> Self {
         Self::of(match command {
             Command::Publish { .. }
             | Command::PublishEach { .. }
@@ -326,9 +324,7 @@ impl ProposedCommand {
             Command::Change { queue, change } => {
                 WireCommand::ChangeQueue(change::command_to_wire(*queue, change))
             }
-            Command::Coordinate { change: Coordination::Transaction(step), .. } => {
-                return Self::of_step(step);
-            }
+            Command::Transaction(step) => return Self::of_step(step),
             Command::Coordinate { term, change } => {
                 WireCommand::Coordinate(kafka::command_to_wire(*term, change))
             }
@@ -337,7 +333,7 @@ impl ProposedCommand {
 
     /// Makes a command for the catalog.
     #[must_use]
-    pub fn catalog(command: &CatalogCommand) -> Self {
+    pub fn for_catalog(command: &CatalogCommand) -> Self {
         Self::of(catalog::command_to_wire(command))
     }
 
@@ -365,7 +361,7 @@ impl ProposedCommand {
             TransactionCommand::Home { home, ref command } => {
                 Self::of(WireCommand::Home(transaction::home_to_wire(home, command)))
             }
-            TransactionCommand::Stage { ticket, ref command } => Self::shard(command).staged(ticket),
+            TransactionCommand::Stage { ticket, ref command } => Self::for_shard(command).staged(ticket),
             TransactionCommand::Resolve { id, decision } => {
                 Self::of(WireCommand::Resolve(transaction::resolve_to_wire(id, decision)))
             }

@@ -3,7 +3,7 @@
 use skein_node_core::broker::{Enrollment, Invitation, InvitationChange, InvitationCommand};
 use skein_proto::{
     ids::NodeId,
-    storage::current::{self as wire, catalog_invitation::Change as WireChange},
+    schema::storage::{self as wire, catalog_invitation::Change as WireChange},
 };
 
 use super::{DecodeError, nodes::optional_node};

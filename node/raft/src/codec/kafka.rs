@@ -1,4 +1,4 @@
-//! Encodes and decodes Kafka's producers, the commands of coordinators, and the records of the fifth feature level.
+//! Encodes and decodes Kafka's producers, the commands of coordinators, and the records of feature level 5.
 
 use bytes::Bytes;
 use prost::Message;
@@ -8,13 +8,10 @@ use skein_node_core::broker::{
 };
 use skein_proto::{
     ids::{Offset, QueueId},
-    storage::current::{self as wire, coordinate::Change},
+    schema::storage::{self as wire, coordinate::Change},
 };
 
-use super::{
-    DecodeError, epoch_from_wire, offset_from_wire, offset_to_wire, range_from_wire, range_to_wire,
-    transaction_record,
-};
+use super::{DecodeError, epoch_from_wire, offset_from_wire, offset_to_wire, range_from_wire, range_to_wire};
 
 pub(super) fn producer_to_wire(producer: RecordProducer) -> wire::RecordProducer {
     let RecordProducer { id, epoch, first_sequence } = producer;
@@ -42,7 +39,6 @@ pub(super) fn command_to_wire(term: u64, change: &Coordination) -> wire::Coordin
             (group, Change::DeleteOffsets(wire::DeleteOffsets { queue_ids }))
         }
         Coordination::DeleteGroup { group } => (group, Change::DeleteGroup(true)),
-        Coordination::Transaction(_) => unreachable!("a step of a transaction has its own commands"),
     };
     wire::Coordinate { term, group: group.clone(), change: Some(change) }
 }
@@ -71,7 +67,6 @@ pub(super) fn command_from_wire(command: wire::Coordinate) -> Result<Command, De
 
 pub(super) fn encode_record(record: &KafkaStateRecord) -> Vec<u8> {
     match *record {
-        KafkaStateRecord::Transaction(ref record) => transaction_record::encode(record),
         KafkaStateRecord::Queue(ref queue) => queue_to_wire(queue).encode_to_vec(),
         KafkaStateRecord::Producer(ref producer) => remembered_to_wire(producer).encode_to_vec(),
         KafkaStateRecord::Coordinator { term, next_number } => {
@@ -90,7 +85,6 @@ pub(super) fn encode_record(record: &KafkaStateRecord) -> Vec<u8> {
 
 pub(super) fn decode_record(key: KafkaKey, value: Bytes) -> Result<KafkaStateRecord, DecodeError> {
     Ok(match key {
-        KafkaKey::Transaction(key) => KafkaStateRecord::Transaction(transaction_record::decode(key, value)?),
         KafkaKey::Queue { producer: None, .. } => {
             KafkaStateRecord::Queue(queue_from_wire(Message::decode(value)?))
         }

@@ -1,7 +1,7 @@
 //! Encodes and decodes the labels of users and namespaces.
 
 use skein_node_core::broker::{AccessCommand, Labelled, Labels};
-use skein_proto::storage::{LabelsRecord, SetLabels};
+use skein_proto::schema::storage::{LabelsRecord, SetLabels};
 
 pub(super) fn command_to_wire(of: Labelled<String, String>, labels: Labels) -> SetLabels {
     let is_user = matches!(of, Labelled::User(_));
@@ -36,15 +36,15 @@ mod tests {
     use crate::codec::{ProposedCommand, decode_record, encode_key, encode_record};
 
     #[test]
-    fn labels_round_trip_sort_as_their_keys_and_need_the_tenth_level() {
-        let level = |command| ProposedCommand::catalog(&command).cluster_level_needed();
+    fn labels_round_trip_sort_as_their_keys_and_need_level_10() {
+        let level = |command| ProposedCommand::for_catalog(&command).cluster_level_needed();
         let labels = Labels { tags: vec!["b".into(), "a".into()], description: "c".into() };
         let set = AccessCommand::SetLabels(Labelled::User("ann".into()), labels.clone());
-        assert_eq!(level(CatalogCommand::Access(set)), FeatureLevel::TENTH);
+        assert_eq!(level(CatalogCommand::Access(set)), FeatureLevel::LABELS);
         let [user, namespace] =
             [Labelled::User(UserId::new(9)), Labelled::Namespace(NamespaceId::new(0))].map(AccessKey::Labels);
         let keys =
-            [AccessKey::Layout, user, namespace, AccessKey::User(UserId::new(1))].map(RecordKey::Access);
+            [AccessKey::Acl(1), user, namespace, AccessKey::User(UserId::new(1))].map(RecordKey::Access);
         assert!(keys.is_sorted() && keys.is_sorted_by_key(|key| encode_key(*key)));
         let record = Record::Access(AccessRecord::Labels(labels));
         for &key in &keys[1..3] {
@@ -56,7 +56,7 @@ mod tests {
                 is_last: true,
                 items,
             });
-            assert_eq!(level(CatalogCommand::Restore { backup: "b".into(), step }), FeatureLevel::TENTH);
+            assert_eq!(level(CatalogCommand::Restore { backup: "b".into(), step }), FeatureLevel::LABELS);
         }
     }
 }

@@ -3,7 +3,7 @@
 use skein_node_core::broker::{Assignment, Layout, MoveReason, PlacedNode};
 use skein_proto::{
     ids::{NodeId, ShardId},
-    storage::{self as wire, LayoutReason},
+    schema::storage::{self as wire, LayoutReason},
 };
 
 use super::{DecodeError, nodes::optional_node};

@@ -3,56 +3,53 @@
 //! An older node stops at a command that it does not know, and silently skips a field that it does not know. So every
 //! command and field that was added after the first level must be named here.
 
-use skein_node_core::broker::{AccessRecord, PasswordVerifier, Record, TopologyRecord};
+use skein_node_core::broker::{AccessRecord, PasswordVerifier, Record, ReturnKind, TopologyRecord};
 use skein_proto::{
     arguments::{ONLY_FOR_STREAMS, REJECT_PUBLISH_DLX, has_any_key, has_text},
     features::FeatureLevel,
     limits::PARTITIONS_RESERVED,
     names, partitions,
     routing::CONSISTENT_HASH_MARKER,
-    storage::current::{
+    schema::storage::{
         self as wire, BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings,
         backup_item::Item, catalog_access::Command as AccessCommand, catalog_restore::Step,
         catalog_topology::Command as TopologyCommand, change_queue::Change, command::Command,
     },
 };
 
-use super::record;
+use super::{kind_of_return, record};
 
 /// Returns the lowest level at which every replica applies this command in the same way.
 pub(super) fn needed_by(command: &wire::Command) -> FeatureLevel {
     let level = command.command.as_ref().map_or(FeatureLevel::FIRST, needed_by_kind);
-    if command.ticket.is_some() { level.max(FeatureLevel::EIGHTH) } else { level }
+    if command.ticket.is_some() { level.max(FeatureLevel::TRANSACTIONS) } else { level }
 }
 
 fn needed_by_kind(command: &Command) -> FeatureLevel {
     match command {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
-        Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
-        Command::Home(_) | Command::Resolve(_) => FeatureLevel::EIGHTH,
+        Command::RaiseFeatureLevel(raise) => {
+            FeatureLevel::new(raise.feature_level).max(FeatureLevel::PARKING)
+        }
+        Command::Home(_) | Command::Resolve(_) => FeatureLevel::TRANSACTIONS,
         Command::CatalogRestore(restore) => needed_by_definitions(restore),
-        Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::SEVENTH,
+        Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::GROUP_REDRIVE,
         Command::Restore(restore) => needed_by_piece(restore),
-        Command::Settle(settle) if has_exhausted(settle) => FeatureLevel::TENTH,
-        Command::Unpark(_) => FeatureLevel::SECOND,
-        Command::PublishRecords(_)
-        | Command::Coordinate(_)
-        | Command::CatalogAllocateProducerIds(_)
-        | Command::ChangeQueue(ChangeQueue {
-            change: Some(Change::TrimBeforeOffset(_) | Change::Compact(_)),
-            ..
-        }) => FeatureLevel::FIFTH,
-        Command::ChangeQueue(change) if needs_seventh(change) => FeatureLevel::SEVENTH,
-        Command::ChangeQueue(_) => FeatureLevel::FOURTH,
-        Command::PublishEach(each) if each.partial || !each.body_lengths.is_empty() => FeatureLevel::FOURTH,
+        Command::Settle(settle) if has_exhausted(settle) => FeatureLevel::SHARE_GROUPS,
+        Command::Unpark(_) => FeatureLevel::PARKING,
+        Command::PublishRecords(_) | Command::Coordinate(_) | Command::CatalogAllocateProducerIds(_) => {
+            FeatureLevel::KAFKA
+        }
+        Command::ChangeQueue(change) => needed_by_change(change),
+        Command::PublishEach(each) if each.partial || !each.body_lengths.is_empty() => FeatureLevel::AMQP,
         Command::CatalogAccess(access) => needed_by_access(access),
         Command::CatalogCreateOwnedQueue(create) => {
             let settings = create.queue.as_ref().and_then(|queue| queue.settings.as_ref());
-            needed_by_settings(settings).max(FeatureLevel::THIRD)
+            needed_by_settings(settings).max(FeatureLevel::USERS)
         }
         Command::CatalogDeclareQueue(declare) => {
             let settings = declare.queue.as_ref().and_then(|queue| queue.settings.as_ref());
-            needed_by_settings(settings).max(FeatureLevel::FOURTH)
+            needed_by_settings(settings).max(FeatureLevel::AMQP)
         }
         Command::CatalogTopology(topology) => needed_by_topology(topology),
         // The name is that of one partition, if the queue has any.
@@ -95,68 +92,89 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
     }
 }
 
+const fn needed_by_change(change: &ChangeQueue) -> FeatureLevel {
+    match change.change {
+        Some(Change::TrimBeforeOffset(_) | Change::Compact(_)) => FeatureLevel::KAFKA,
+        Some(Change::Redriven(_)) => FeatureLevel::GROUP_REDRIVE,
+        Some(Change::ResumeProducer(_)) => FeatureLevel::KAFKA_RECOVERY,
+        _ => FeatureLevel::AMQP,
+    }
+}
+
 fn needed_by_piece(Restore { piece, .. }: &Restore) -> FeatureLevel {
-    FeatureLevel::new(piece.as_ref().map_or(0, |piece| piece.feature_level)).max(FeatureLevel::SIXTH)
+    FeatureLevel::new(piece.as_ref().map_or(0, |piece| piece.feature_level)).max(FeatureLevel::BACKUPS)
 }
 
-/// See `Return::exhausted`.
 fn has_exhausted(settle: &wire::Settle) -> bool {
-    settle.returns.iter().any(|back| back.rejected && back.not_before_ms == u64::MAX)
-}
-
-const fn needs_seventh(change: &ChangeQueue) -> bool {
-    matches!(change.change, Some(Change::Redriven(_) | Change::ResumeProducer(_)))
+    settle.returns.iter().any(|back| kind_of_return(back) == ReturnKind::Exhausted)
 }
 
 /// A backup may come from a cluster with a higher level than the one that it is restored into.
 fn needed_by_definitions(restore: &CatalogRestore) -> FeatureLevel {
-    let Some(Step::Define(piece)) = &restore.step else { return FeatureLevel::SIXTH };
-    piece.items.iter().map(needed_by_definition).fold(FeatureLevel::SIXTH, Ord::max)
+    let Some(Step::Define(piece)) = &restore.step else { return FeatureLevel::BACKUPS };
+    piece.items.iter().map(needed_by_definition).fold(FeatureLevel::BACKUPS, Ord::max)
 }
 
 fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
-    let Some(Item::Record(keyed)) = &item.item else { return FeatureLevel::SIXTH };
-    match record::keyed_from_wire(keyed) {
-        Ok((_, record)) if needs_tenth(&record) => FeatureLevel::TENTH,
-        _ if record::is_login_key(&keyed.key) => FeatureLevel::SEVENTH,
-        Ok((_, Record::CatalogQueue(queue))) if queue.settings.partitions > PARTITIONS_RESERVED => {
-            FeatureLevel::NINTH
-        }
-        Ok((_, Record::Access(AccessRecord::QuorumNamespace { .. }))) => FeatureLevel::SEVENTH,
-        _ => FeatureLevel::SIXTH,
-    }
+    let Some(Item::Record(keyed)) = &item.item else { return FeatureLevel::BACKUPS };
+    let by_key =
+        if record::is_login_key(&keyed.key) { FeatureLevel::LOGIN_RECORDS } else { FeatureLevel::BACKUPS };
+    record::keyed_from_wire(keyed).map_or(by_key, |(_, record)| needed_by_record(&record).max(by_key))
 }
 
-fn needs_tenth(record: &Record) -> bool {
+fn needed_by_record(record: &Record) -> FeatureLevel {
     match record {
-        Record::Topology(TopologyRecord::Topic { declaration, .. }) => hashes(&declaration.arguments),
-        Record::Topology(TopologyRecord::Policy { policy, .. }) => {
-            dead_letters_refused(&policy.definition, "overflow") || has_stream_keys(&policy.definition)
+        Record::Topology(TopologyRecord::Topic { declaration, .. }) if hashes(&declaration.arguments) => {
+            FeatureLevel::CONSISTENT_HASH
         }
-        Record::CatalogQueue(queue) => {
-            let declaration = queue.settings.declaration.as_ref();
-            queue.settings.is_stream()
-                || declaration.is_some_and(|it| dead_letters_refused(&it.arguments, "x-overflow"))
+        Record::Topology(TopologyRecord::Policy { policy, .. }) if has_stream_keys(&policy.definition) => {
+            FeatureLevel::STREAMS
         }
-        Record::Access(AccessRecord::User(user)) => {
-            user.password.as_ref().is_some_and(PasswordVerifier::is_partial)
+        Record::Topology(TopologyRecord::Policy { policy, .. })
+            if dead_letters_refused(&policy.definition, "overflow") =>
+        {
+            FeatureLevel::REJECT_PUBLISH_DLX
         }
-        Record::Access(
-            AccessRecord::Acl { .. } | AccessRecord::Labels(_) | AccessRecord::GroupConfig { .. },
-        ) => true,
-        _ => false,
+        Record::CatalogQueue(queue) if queue.settings.is_stream() => FeatureLevel::STREAMS,
+        Record::CatalogQueue(queue)
+            if queue
+                .settings
+                .declaration
+                .iter()
+                .any(|it| dead_letters_refused(&it.arguments, "x-overflow")) =>
+        {
+            FeatureLevel::REJECT_PUBLISH_DLX
+        }
+        Record::CatalogQueue(queue) if queue.settings.partitions > PARTITIONS_RESERVED => {
+            FeatureLevel::MORE_PARTITIONS
+        }
+        Record::Access(AccessRecord::User(user))
+            if user.password.as_ref().is_some_and(PasswordVerifier::is_partial) =>
+        {
+            FeatureLevel::SCRAM_CREDENTIALS
+        }
+        Record::Access(AccessRecord::Acl { .. }) => FeatureLevel::ACLS,
+        Record::Access(AccessRecord::Labels(_)) => FeatureLevel::LABELS,
+        Record::Access(AccessRecord::GroupConfig { .. }) => FeatureLevel::GROUP_CONFIGS,
+        Record::Access(AccessRecord::Namespace { defaults_to_quorum: true, .. }) => {
+            FeatureLevel::DEFAULT_QUEUE_TYPES
+        }
+        _ => FeatureLevel::BACKUPS,
     }
 }
 
 fn needed_by_topology(topology: &wire::CatalogTopology) -> FeatureLevel {
-    let needs_tenth = match &topology.command {
-        Some(TopologyCommand::DeclareTopic(declare)) => {
-            declare.declaration.as_ref().is_some_and(|it| hashes(&it.arguments))
+    match &topology.command {
+        Some(TopologyCommand::DeclareTopic(declare))
+            if declare.declaration.iter().any(|it| hashes(&it.arguments)) =>
+        {
+            FeatureLevel::CONSISTENT_HASH
         }
-        Some(TopologyCommand::SetPolicy(policy)) => dead_letters_refused(&policy.definition, "overflow"),
-        _ => false,
-    };
-    if needs_tenth { FeatureLevel::TENTH } else { FeatureLevel::FOURTH }
+        Some(TopologyCommand::SetPolicy(policy)) if dead_letters_refused(&policy.definition, "overflow") => {
+            FeatureLevel::REJECT_PUBLISH_DLX
+        }
+        _ => FeatureLevel::AMQP,
+    }
 }
 
 /// An older node would take a topic with these arguments for a direct one.
@@ -176,24 +194,21 @@ fn dead_letters_refused(arguments: &[u8], key: &str) -> bool {
 
 fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
     let password = match &access.command {
-        Some(AccessCommand::SetLabels(_) | AccessCommand::ConfigureGroup(_)) => return FeatureLevel::TENTH,
-        Some(
-            AccessCommand::ChangeAcls(_)
-            | AccessCommand::SetScramCredential(_)
-            | AccessCommand::SetPublishRate(_),
-        ) => return FeatureLevel::TENTH,
-        Some(AccessCommand::SetLayout(_)) => return FeatureLevel::NINTH,
-        Some(AccessCommand::SetDefaultQueueType(_)) => return FeatureLevel::SEVENTH,
+        Some(AccessCommand::SetLabels(_)) => return FeatureLevel::LABELS,
+        Some(AccessCommand::ConfigureGroup(_)) => return FeatureLevel::GROUP_CONFIGS,
+        Some(AccessCommand::ChangeAcls(_)) => return FeatureLevel::ACLS,
+        Some(AccessCommand::SetScramCredential(_) | AccessCommand::SetPublishRate(_)) => {
+            return FeatureLevel::SCRAM_CREDENTIALS;
+        }
+        Some(AccessCommand::SetLayout(_)) => return FeatureLevel::PLACEMENT,
+        Some(AccessCommand::SetDefaultQueueType(_)) => return FeatureLevel::DEFAULT_QUEUE_TYPES,
         Some(AccessCommand::SetPermission(set)) if set.permission.as_ref().is_some_and(|new| new.regex) => {
-            return FeatureLevel::FOURTH;
+            return FeatureLevel::AMQP;
         }
-        Some(
-            AccessCommand::SetJwtSubjects(_)
-            | AccessCommand::SetDecoySecret(_)
-            | AccessCommand::Invitation(_),
-        ) => {
-            return FeatureLevel::SEVENTH;
+        Some(AccessCommand::SetJwtSubjects(_) | AccessCommand::SetDecoySecret(_)) => {
+            return FeatureLevel::LOGIN_RECORDS;
         }
+        Some(AccessCommand::Invitation(_)) => return FeatureLevel::INVITATIONS,
         Some(AccessCommand::CreateUser(create)) => create.password.as_ref(),
         Some(
             AccessCommand::CreateFirstAdmin(set)
@@ -203,7 +218,7 @@ fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
         _ => None,
     };
     let is_imported = password.is_some_and(|password| password.imported.is_some());
-    if is_imported { FeatureLevel::FOURTH } else { FeatureLevel::THIRD }
+    if is_imported { FeatureLevel::AMQP } else { FeatureLevel::USERS }
 }
 
 /// The names of all partitions that a queue may get must be plain too.
@@ -218,28 +233,28 @@ fn needed_by_queue(name: &str, settings: Option<&Settings>) -> FeatureLevel {
 fn needed_by_settings(settings: Option<&Settings>) -> FeatureLevel {
     let Some(settings) = settings else { return FeatureLevel::FIRST };
     if settings.declaration.iter().any(|it| dead_letters_refused(&it.arguments, "x-overflow")) {
-        return FeatureLevel::TENTH;
+        return FeatureLevel::REJECT_PUBLISH_DLX;
     }
     if settings.partitions > PARTITIONS_RESERVED {
-        return FeatureLevel::NINTH;
+        return FeatureLevel::MORE_PARTITIONS;
     }
     if settings.compaction.is_some() || settings.murmur2 || !settings.kafka_config.is_empty() {
-        return FeatureLevel::FIFTH;
+        return FeatureLevel::KAFKA;
     }
     if settings.dead_letter_route.is_some()
         || settings.priority_max.is_some()
         || settings.limits_spare_leased
         || settings.declaration.is_some()
     {
-        return FeatureLevel::FOURTH;
+        return FeatureLevel::AMQP;
     }
     let sets_parking = settings.park_ms != 0 || settings.drop_exhausted;
-    let parking = if sets_parking { FeatureLevel::SECOND } else { FeatureLevel::FIRST };
+    let parking = if sets_parking { FeatureLevel::PARKING } else { FeatureLevel::FIRST };
     parking.max(needed_by_names([&settings.dead_letter_queue]))
 }
 
 /// An older node would apply any name, but refuse every call that uses it. An empty name stands for none.
 fn needed_by_names<const N: usize>(all: [&String; N]) -> FeatureLevel {
     let are_plain = all.iter().all(|name| name.is_empty() || names::is_plain(name));
-    if are_plain { FeatureLevel::FIRST } else { FeatureLevel::THIRD }
+    if are_plain { FeatureLevel::FIRST } else { FeatureLevel::USERS }
 }

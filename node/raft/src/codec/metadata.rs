@@ -9,7 +9,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use openraft::{BasicNode, EntryPayload, entry::RaftEntry as _};
 use prost::Message as _;
 use skein_node_storage::log::{Entry, EntryId};
-use skein_proto::{ids::NodeId, storage};
+use skein_proto::{ids::NodeId, schema::storage};
 
 use super::digest::{Digest, Tally};
 use crate::{

@@ -4,7 +4,7 @@ use skein_node_core::broker::{ClusterNode, MemberState, NodeAddresses, NodeComma
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
-    storage::current::{self as wire, command::Command as WireCommand},
+    schema::storage::{self as wire, command::Command as WireCommand},
 };
 
 use super::DecodeError;

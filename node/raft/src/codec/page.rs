@@ -1,7 +1,7 @@
 //! Encodes and decodes a list of blocks whose offsets rise.
 
 use skein_node_core::broker::{Block, BlockSpan, PageRecord};
-use skein_proto::{ids::Offset, storage::current as wire};
+use skein_proto::{ids::Offset, schema::storage as wire};
 
 use super::{
     DecodeError,

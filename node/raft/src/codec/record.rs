@@ -14,12 +14,12 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NamespaceId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId, UserId},
     limits::SHARD_REPLICAS_DEFAULT,
-    storage::current as wire,
+    schema::storage as wire,
 };
 
 pub(super) use self::restore::{keyed_from_wire, keyed_to_wire};
 use super::{
-    DecodeError, access, change, id_from_wire, kafka, nodes,
+    DecodeError, access, change, id_from_wire, invitations, kafka, layout, nodes,
     page::{page_from_wire, page_to_wire},
     range_from_wire, range_to_wire, required_range,
     settings::{settings_from_wire, settings_to_wire},
@@ -124,6 +124,11 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
             bytes.push(kind::CATALOG_NODE);
             bytes.extend(node.get().to_be_bytes());
         }
+        RecordKey::Invitation { node } => {
+            bytes.extend([kind::ACCESS, login::INVITATION]);
+            bytes.extend(node.get().to_be_bytes());
+        }
+        RecordKey::Layout => bytes.extend([kind::ACCESS, login::LAYOUT]),
         RecordKey::Access(key) => encode_access_key(key, &mut bytes),
         RecordKey::Topology(key) => {
             let (kind, id) = match key {
@@ -135,6 +140,10 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
             bytes.extend(id.to_be_bytes());
         }
         RecordKey::Kafka(key) => encode_kafka_key(key, &mut bytes),
+        RecordKey::Transaction(key) => {
+            bytes.push(kind::TRANSACTIONS);
+            transaction_record::encode_key(key, &mut bytes);
+        }
         RecordKey::Restore(key) => restore::encode_key_of(key, &mut bytes),
     }
     bytes
@@ -146,8 +155,6 @@ fn encode_access_key(key: AccessKey, bytes: &mut Vec<u8>) {
         AccessKey::DecoySecret => (kind::ACCESS, Some(login::DECOY_SECRET), None),
         AccessKey::JwtSubjects(user) => (kind::ACCESS, Some(login::JWT_SUBJECTS), Some(user.get())),
         AccessKey::FormerPasswords(user) => (kind::ACCESS, Some(login::FORMER_PASSWORDS), Some(user.get())),
-        AccessKey::Invitation(node) => (kind::ACCESS, Some(login::INVITATION), Some(node.get())),
-        AccessKey::Layout => (kind::ACCESS, Some(login::LAYOUT), None),
         AccessKey::Labels(Labelled::User(id)) => (kind::ACCESS, Some(login::USER_LABELS), Some(id.get())),
         AccessKey::Labels(Labelled::Namespace(id)) => {
             (kind::ACCESS, Some(login::NAMESPACE_LABELS), Some(id.get()))
@@ -180,10 +187,6 @@ fn decode_access_key(rest: &[u8]) -> Option<AccessKey> {
             id.try_into().ok().map(u64::from_be_bytes).map(AccessKey::GroupConfig)
         }
         [login::ACL, number @ ..] => Some(AccessKey::Acl(u64::from_be_bytes(number.try_into().ok()?))),
-        [login::LAYOUT] => Some(AccessKey::Layout),
-        [login::INVITATION, id @ ..] => {
-            Some(AccessKey::Invitation(NodeId::new(u64::from_be_bytes(id.try_into().ok()?))))
-        }
         _ => None,
     }
 }
@@ -196,10 +199,6 @@ fn encode_kafka_key(key: KafkaKey, bytes: &mut Vec<u8>) {
             (kind::COORDINATED_GROUP, [Some(number), queue.map(QueueId::get)])
         }
         KafkaKey::ProducerIds => (kind::PRODUCER_IDS, [None; 2]),
-        KafkaKey::Transaction(key) => {
-            bytes.push(kind::TRANSACTIONS);
-            return transaction_record::encode_key(key, bytes);
-        }
     };
     bytes.push(kind);
     bytes.extend(ids.into_iter().flatten().flat_map(u64::to_be_bytes));
@@ -234,6 +233,9 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
             shard_replicas: record.shard_replicas,
             feature_level: record.feature_level.stored(),
         }),
+        Record::Invitation(invitation) => encode_value(&invitations::record_to_wire(invitation.clone())),
+        Record::Layout(stored) => encode_value(&layout::to_wire(stored)),
+        Record::Transaction(record) => [vec![VERSION], transaction_record::encode(record)].concat(),
         Record::Access(record) => [vec![VERSION], access::encode_record(record)].concat(),
         Record::Topology(record) => [vec![VERSION], topology::encode_record(record)].concat(),
         Record::Kafka(record) => [vec![VERSION], kafka::encode_record(record)].concat(),
@@ -279,21 +281,12 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
             Record::Ids(ids_from_wire(Message::decode(value)?)?)
         }
         RecordKey::Ready { .. } => Record::Ready(change::record_from_wire(Message::decode(value)?)?),
-        RecordKey::Catalog => {
-            let record: wire::CatalogRecord = Message::decode(value)?;
-            Record::Catalog(CatalogRecord {
-                next_queue: QueueId::new(record.next_queue_id),
-                revision: record.revision,
-                replicated_index: record.replicated_index,
-                next_topic: TopicId::new(record.next_topic_id.max(1)),
-                next_node: NodeId::new(record.next_node_id.max(1)),
-                shard_replicas: match record.shard_replicas {
-                    0 => SHARD_REPLICAS_DEFAULT,
-                    replicas => replicas,
-                },
-                feature_level: FeatureLevel::new(record.feature_level),
-            })
+        RecordKey::Catalog => Record::Catalog(catalog_from_wire(Message::decode(value)?)),
+        RecordKey::Invitation { .. } => {
+            Record::Invitation(invitations::record_from_wire(Message::decode(value)?))
         }
+        RecordKey::Layout => Record::Layout(layout::from_wire(Message::decode(value)?)?),
+        RecordKey::Transaction(key) => Record::Transaction(transaction_record::decode(key, value)?),
         RecordKey::Access(key) => Record::Access(access::decode_record(key, value)?),
         RecordKey::Topology(key) => Record::Topology(topology::decode_record(key, value)?),
         RecordKey::Kafka(key) => Record::Kafka(kafka::decode_record(key, value)?),
@@ -334,7 +327,14 @@ pub(crate) fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
         kind::CATALOG_QUEUE => Ok(RecordKey::CatalogQueue { queue: QueueId::new(id()?) }),
         kind::CATALOG_TOPIC => Ok(RecordKey::CatalogTopic { topic: TopicId::new(id()?) }),
         kind::CATALOG_NODE => Ok(RecordKey::CatalogNode { node: NodeId::new(id()?) }),
-        kind::ACCESS => decode_access_key(rest).map(RecordKey::Access).ok_or_else(length),
+        kind::ACCESS => match rest {
+            [login::LAYOUT] => Ok(RecordKey::Layout),
+            [login::INVITATION, id @ ..] => {
+                let node = id.try_into().map(u64::from_be_bytes).map_err(|_| length())?;
+                Ok(RecordKey::Invitation { node: NodeId::new(node) })
+            }
+            _ => decode_access_key(rest).map(RecordKey::Access).ok_or_else(length),
+        },
         kind::USER => Ok(RecordKey::Access(AccessKey::User(UserId::new(id()?)))),
         kind::NAMESPACE => Ok(RecordKey::Access(AccessKey::Namespace(NamespaceId::new(id()?)))),
         kind::OWNER => Ok(RecordKey::Access(AccessKey::Owner(QueueId::new(id()?)))),
@@ -387,6 +387,21 @@ fn encode_value(message: &impl Message) -> Vec<u8> {
     value.push(VERSION);
     message.encode_raw(&mut value);
     value
+}
+
+fn catalog_from_wire(record: wire::CatalogRecord) -> CatalogRecord {
+    CatalogRecord {
+        next_queue: QueueId::new(record.next_queue_id),
+        revision: record.revision,
+        replicated_index: record.replicated_index,
+        next_topic: TopicId::new(record.next_topic_id.max(1)),
+        next_node: NodeId::new(record.next_node_id.max(1)),
+        shard_replicas: match record.shard_replicas {
+            0 => SHARD_REPLICAS_DEFAULT,
+            replicas => replicas,
+        },
+        feature_level: FeatureLevel::new(record.feature_level),
+    }
 }
 
 fn shard_to_wire(record: &ShardRecord) -> wire::ShardRecord {

@@ -10,7 +10,7 @@ use skein_node_core::broker::{
 use skein_proto::{
     features::FeatureLevel,
     ids::{Offset, QueueId, ShardId},
-    storage::current::{self as wire, backup_item::Item, catalog_restore::Step},
+    schema::storage::{self as wire, backup_item::Item, catalog_restore::Step},
 };
 
 use super::{
@@ -37,7 +37,7 @@ pub fn decode_piece(payload: &Bytes) -> Result<BackupPiece, DecodeError> {
 pub(super) fn command_to_wire(attempt: u64, piece: &BackupPiece, payload: &Bytes) -> wire::Restore {
     let mut encoded = piece_to_wire(piece, payload);
     if piece.items.iter().any(BackupItem::is_about_redrives) {
-        encoded.feature_level = FeatureLevel::SEVENTH.get();
+        encoded.feature_level = FeatureLevel::GROUP_REDRIVE.get();
     }
     wire::Restore { attempt, piece: Some(encoded) }
 }
@@ -84,7 +84,7 @@ fn piece_to_wire(piece: &BackupPiece, payload: &Bytes) -> wire::BackupPiece {
         Ok::<_, Infallible>(payload.slice(start..start + block.span.length as usize))
     };
     let items = piece.items.iter().filter_map(|item| item_to_wire(item, &mut read).ok()).collect();
-    let (shard_id, feature_level) = (piece.source.get(), FeatureLevel::SIXTH.get());
+    let (shard_id, feature_level) = (piece.source.get(), FeatureLevel::BACKUPS.get());
     wire::BackupPiece { shard_id, number: piece.number, is_last: piece.is_last, items, feature_level }
 }
 

@@ -7,7 +7,7 @@ use skein_node_core::broker::{
 use skein_proto::{
     ids::NodeId,
     limits::{PARK_MS_DEFAULT, PARTITIONS_MAX},
-    storage::current as wire,
+    schema::storage as wire,
 };
 
 use super::DecodeError;

@@ -16,7 +16,8 @@ use skein_node_core::{
         Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterInfo, DeadLetterReason,
         DeadLetterRun, DropCounts, GroupRecord, Growth, IdHash, IdsRecord, LogTime, MessageMeta, Overflow,
         PageRecord, Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord, Record,
-        RecordKey, Retention, Return, Returned, Routed, RoutedBatch, Settings, ShardRecord, Unpark,
+        RecordKey, Retention, Return, ReturnKind, Returned, Routed, RoutedBatch, Settings, ShardRecord,
+        Unpark,
     },
     offsets::OffsetRange,
 };
@@ -130,13 +131,13 @@ fn shard_command() -> impl Strategy<Value = (Command, Bytes)> {
     let producer = option::of(
         any::<(u64, u64)>().prop_map(|(id, sequence)| (ProducerId::new(id), Sequence::new(sequence))),
     );
+    let kind = prop_oneof![
+        any::<u64>().prop_map(|not_before_ms| ReturnKind::Redeliver { not_before_ms }),
+        Just(ReturnKind::Rejected),
+        Just(ReturnKind::Exhausted),
+    ];
     let back =
-        (range(), any::<(u32, u64, bool)>()).prop_map(|(range, (attempt, not_before_ms, rejected))| Return {
-            range,
-            attempt,
-            not_before_ms,
-            rejected,
-        });
+        (range(), any::<u32>(), kind).prop_map(|(range, attempt, kind)| Return { range, attempt, kind });
     let other = prop_oneof![
         (queue(), ".{0,9}", settings(), any::<u64>()).prop_map(|(queue, name, settings, revision)| {
             Command::OpenQueue { queue, name, settings, revision }
@@ -145,7 +146,7 @@ fn shard_command() -> impl Strategy<Value = (Command, Bytes)> {
         (queue(), any::<u64>()).prop_map(|(queue, used_index)| Command::RetireQueue { queue, used_index }),
         queue().prop_map(|queue| Command::ReviveQueue { queue }),
         queue().prop_map(|queue| Command::PurgeQueue { queue }),
-        Just(Command::RaiseFeatureLevel { level: FeatureLevel::SECOND }),
+        Just(Command::RaiseFeatureLevel { level: FeatureLevel::PARKING }),
         unpark(),
         (queue(), ".{0,9}", position(), filter())
             .prop_map(|(queue, name, start, filter)| Command::CreateGroup { queue, name, start, filter }),
@@ -219,7 +220,7 @@ fn proposed(command: &Command, batch: &Bytes) -> ProposedCommand {
         Command::PublishEach { queue, producer, messages, routed, partitions, .. } => {
             ProposedCommand::publish_each(*queue, *producer, batch.clone(), messages, *routed, *partitions)
         }
-        _ => ProposedCommand::shard(command),
+        _ => ProposedCommand::for_shard(command),
     }
 }
 
@@ -388,7 +389,7 @@ proptest! {
 
     #[test]
     fn catalog_entries_round_trip(head in head(), commands in vec(catalog_command(), 1..8)) {
-        let proposals: Vec<_> = commands.iter().map(ProposedCommand::catalog).collect();
+        let proposals: Vec<_> = commands.iter().map(ProposedCommand::for_catalog).collect();
         let entry = decode_entry(&encode_entry(head, &proposals)).unwrap();
         prop_assert_eq!(entry.head, head);
         prop_assert_eq!(entry.commands, Commands::Catalog(commands));
@@ -469,8 +470,8 @@ fn parts_that_are_not_the_whole_batch_are_refused() {
 #[test]
 fn commands_of_both_kinds_do_not_mix() {
     let commands = [
-        ProposedCommand::shard(&Command::CloseQueue { queue: QueueId::new(1) }),
-        ProposedCommand::catalog(&CatalogCommand::DeleteQueue { name: "orders".into(), queue: None }),
+        ProposedCommand::for_shard(&Command::CloseQueue { queue: QueueId::new(1) }),
+        ProposedCommand::for_catalog(&CatalogCommand::DeleteQueue { name: "orders".into(), queue: None }),
     ];
     let head = EntryHead { leader_time_ms: 0, replicated_index: 0 };
     assert_eq!(decode_entry(&encode_entry(head, &commands)), Err(DecodeError::MixedCommands));
@@ -511,19 +512,28 @@ fn an_entry_names_the_level_that_it_needs_and_is_refused_above_the_newest() {
     use skein_proto::features::FeatureLevel;
 
     let head = EntryHead { leader_time_ms: 1, replicated_index: 1 };
-    let of_nodes = |command| ProposedCommand::catalog(&CatalogCommand::Node(command));
+    let of_nodes = |command| ProposedCommand::for_catalog(&CatalogCommand::Node(command));
     let plain = || of_nodes(NodeCommand::SetReplicas { replicas: 3 });
     let raise = |level| of_nodes(NodeCommand::RaiseFeatureLevel { level, nodes: [].into() });
     let named = |commands: &[ProposedCommand]| {
-        let body: skein_proto::storage::current::EntryBody =
+        let body: skein_proto::schema::storage::EntryBody =
             prost::Message::decode(encode_entry(head, commands)).unwrap();
         body.feature_level
     };
     assert_eq!(named(&[plain()]), 0, "the first release wrote no level");
-    assert_eq!(named(&[plain(), raise(FeatureLevel::SECOND)]), 2);
-    assert_eq!(raise(FeatureLevel::SECOND).cluster_level_needed(), FeatureLevel::FIRST);
+    assert_eq!(named(&[plain(), raise(FeatureLevel::PARKING)]), 2);
+    assert_eq!(raise(FeatureLevel::PARKING).cluster_level_needed(), FeatureLevel::FIRST);
 
     assert!(decode_entry(&encode_entry(head, &[raise(FeatureLevel::NEWEST)])).is_ok());
     let later = FeatureLevel::new(FeatureLevel::NEWEST.get() + 1);
     assert_eq!(decode_entry(&encode_entry(head, &[plain(), raise(later)])), Err(DecodeError::TooNew(later)));
+}
+
+/// Returns the catalog's command as a replica decodes it.
+fn catalog_round_trip(proposed: ProposedCommand) -> CatalogCommand {
+    let entry = encode_entry(EntryHead { leader_time_ms: 1, replicated_index: 0 }, &[proposed]);
+    let Commands::Catalog(mut commands) = decode_entry(&entry).unwrap().commands else {
+        panic!("it is not the catalog's")
+    };
+    commands.remove(0)
 }

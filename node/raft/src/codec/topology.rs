@@ -10,7 +10,7 @@ use skein_node_core::broker::{
 };
 use skein_proto::{
     ids::{QueueId, TopicId},
-    storage::current::{
+    schema::storage::{
         self as wire, catalog_topology::Command as WireCommand, command::Command as AnyCommand,
     },
 };

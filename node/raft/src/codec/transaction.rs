@@ -6,7 +6,7 @@ use skein_node_core::broker::{
 };
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence, ShardId},
-    storage::current::{
+    schema::storage::{
         self as wire, command::Command as WireCommand, coordinate::Change, home_command::Step,
     },
 };

@@ -9,7 +9,7 @@ use skein_node_core::broker::{
 };
 use skein_proto::{
     ids::{GroupId, Offset, QueueId, Sequence, ShardId},
-    storage::current::{self as wire, transaction_owner_record::State},
+    schema::storage::{self as wire, transaction_owner_record::State},
 };
 
 use super::{

@@ -107,18 +107,22 @@ mod tests {
         let group = node.group();
         let settings = Settings::default();
         let open = Command::OpenQueue { queue: QUEUE, name: "orders".into(), settings, revision: 1 };
-        group.propose(ProposedCommand::shard(&open)).await.unwrap();
+        group.proposals().propose(ProposedCommand::for_shard(&open)).await.unwrap();
         let mut releaser = CacheReleaser::new(node.groups.table().clone(), node.log.clone());
         for _ in 0..BATCH_COUNT {
             let batch = vec![7; BATCH_BYTES].into();
-            group.propose(ProposedCommand::publish(QUEUE, None, 1, batch, &[], 0)).await.unwrap();
+            group.proposals().propose(ProposedCommand::publish(QUEUE, None, 1, batch, &[], 0)).await.unwrap();
             releaser.pass();
         }
         assert!(releaser.pass());
         assert!(node.log.stats().cache_bytes >= BATCH_COUNT * BATCH_BYTES);
         let first = group.replica().next_live_index(0).unwrap();
 
-        group.propose(ProposedCommand::shard(&Command::PurgeQueue { queue: QUEUE })).await.unwrap();
+        group
+            .proposals()
+            .propose(ProposedCommand::for_shard(&Command::PurgeQueue { queue: QUEUE }))
+            .await
+            .unwrap();
         for _ in 0..=BACKOFF_PASSES_MAX {
             releaser.pass();
         }

@@ -13,6 +13,7 @@ use std::{
 };
 
 use futures::future::join_all;
+use skein_node_env::telemetry::events;
 use skein_proto::ids::{NodeId, ShardId};
 
 use crate::{group::RaftGroup, shard_table::ShardTable, transport::Transport, wire::StateDigest};
@@ -124,11 +125,17 @@ impl Comparer {
             } else if verdict != Verdict::Open && index > progress.reported_index {
                 progress.reported_index = index;
                 self.comparisons.mismatched.fetch_add(1, Ordering::Relaxed);
-                tracing::error!(%shard, index, ?digests, "the replicas of a shard have different states");
+                tracing::error!(
+                    name: events::STATES_DIFFER, %shard, index, ?digests,
+                    "the replicas of a shard have different states"
+                );
             }
             if verdict == Verdict::Wrong {
                 progress.decided_index = index;
-                tracing::error!(%shard, index, "this replica differs from its quorum; it stops serving and is rebuilt");
+                tracing::error!(
+                    name: events::STATES_DIFFER, %shard, index,
+                    "this replica differs from its quorum; it stops serving and is rebuilt"
+                );
                 return group.replica().declare_wrong();
             }
         }

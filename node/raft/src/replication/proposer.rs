@@ -59,7 +59,10 @@ const OUTCOME_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The outcome of one command.
 #[derive(Debug, Clone, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "boxing the catalog's outcome would spare a message's path only a short copy"
+)]
 pub enum CommandOutcome {
     /// The outcome of a message shard's command.
     Shard(Outcome),

@@ -109,7 +109,7 @@ impl ResumePoint {
 
     /// Whether the log records the point. One that it has must stay current even while the catalog is being rebuilt.
     fn is_logged(&self) -> bool {
-        self.catalog.feature_level() >= FeatureLevel::NINTH
+        self.catalog.feature_level() >= FeatureLevel::INCREMENTAL_SNAPSHOTS
             || self.store.log.staging(self.store.replica.shard()) != Staging::default()
     }
 

@@ -269,7 +269,7 @@ impl SnapshotSender {
     /// Sends the records. If they are not those that were saved, this replica is rebuilt instead.
     async fn send_records(&self, call: &mut Call, digest: Option<Digest>) -> Result<(), SendError> {
         let mut tally = Tally::default();
-        let makes_offers = self.shared.catalog.feature_level() >= FeatureLevel::NINTH;
+        let makes_offers = self.shared.catalog.feature_level() >= FeatureLevel::INCREMENTAL_SNAPSHOTS;
         let (mut after, mut offers) = (Vec::new(), VecDeque::new());
         loop {
             let (checkpoint, key) = (self.store.checkpoint.clone(), after.clone());

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use skein_node_core::broker::{Command, Coordination, Outcome, Shard, TransactionCommand};
+use skein_node_core::broker::{Command, Outcome, Shard, TransactionCommand};
 use skein_proto::ids::QueueId;
 use tokio::sync::Notify;
 
@@ -125,7 +125,7 @@ pub(super) fn resolved_by(shard: &Shard, commands: &[Command]) -> Vec<QueueId> {
 }
 
 fn step_of(command: &Command) -> Option<&TransactionCommand> {
-    let Command::Coordinate { change: Coordination::Transaction(step), .. } = command else { return None };
+    let Command::Transaction(step) = command else { return None };
     Some(step)
 }
 
@@ -177,7 +177,7 @@ mod tests {
             let entry = decode_entry(&payload).unwrap();
             let Commands::Shard(commands) = entry.commands else { panic!("the entry is for the catalog") };
             let resolved = resolved_by(&shard, &commands);
-            waiters.wake(&commands, &shard.apply(entry.head.at(index), &commands), resolved);
+            waiters.wake(&commands, &shard.apply_entry(entry.head.at(index), &commands), resolved);
             own.notified().now_or_never().is_some()
         });
         assert_eq!(wakes.collect::<Vec<_>>(), [true, false, true, true, true]);

@@ -233,7 +233,7 @@ mod tests {
         };
         let open = Command::OpenQueue { queue: QUEUE, name: "a".into(), settings, revision: 1 };
         let entry = EntryMeta { index: 0, leader_time_ms: 1, replicated_index: 0 };
-        store.replica.with_messages(|shard| shard.apply(entry, &[open]));
+        store.replica.with_messages(|shard| shard.apply_entry(entry, &[open]));
         store.save(store.replica.take_changes()).unwrap();
         bodiless::extend(SHARD, &checkpoint, EntryId { term: 1, index: 0 }, ENTRIES);
         let heads = || Heads::read(&checkpoint.summaries()).unwrap().queues;

@@ -1,6 +1,9 @@
 //! Loads a shard's state from the records of a checkpoint.
 
-use skein_node_core::broker::{Catalog, Record, RecordKey, RestoreError, Shard, Spill};
+use skein_node_core::{
+    broker::{Catalog, Record, RecordKey, Shard, Spill},
+    compat::RestoreError,
+};
 use skein_node_storage::checkpoint::{Checkpoint, CheckpointError, StoredRecord};
 use skein_proto::ids::ShardId;
 
@@ -207,14 +210,17 @@ fn restore(
         }
     });
     let machine = if shard == ShardId::CATALOG {
-        Catalog::restore(records).map(Machine::Catalog)
+        Catalog::from_records(records).map(Machine::Catalog)
     } else {
-        Shard::restore_with_heads(spill, &heads.queues, records).map(Machine::Messages)
+        Shard::from_records_and_heads(spill, &heads.queues, records).map(Machine::Messages)
     };
     // A state made only from the records before the error is not what was saved.
     match unread {
         Some(error) => Err(error),
-        None => Ok((machine.map_err(|source| LoadError::Restore { shard, source })?, position)),
+        None => Ok((
+            machine.map_err(|source| LoadError::Restore { shard, source: RestoreError::from(source) })?,
+            position,
+        )),
     }
 }
 

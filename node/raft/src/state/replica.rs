@@ -442,14 +442,14 @@ impl Replica {
         let outcomes = match (&mut state.messages, &decoded.commands) {
             (Some(shard), Commands::Shard(commands)) => {
                 resolved = appends::resolved_by(shard, commands);
-                Outcomes::Shard(shard.apply(meta, commands))
+                Outcomes::Shard(shard.apply_entry(meta, commands))
             }
             (None, Commands::Catalog(commands)) => {
-                Outcomes::Catalog(self.change_catalog(|catalog| catalog.apply(meta, commands)))
+                Outcomes::Catalog(self.change_catalog(|catalog| catalog.apply_entry(meta, commands)))
             }
             // An entry without commands suits either kind of shard.
             (None, Commands::Shard(commands)) if commands.is_empty() => {
-                Outcomes::Catalog(self.change_catalog(|catalog| catalog.apply(meta, &[])))
+                Outcomes::Catalog(self.change_catalog(|catalog| catalog.apply_entry(meta, &[])))
             }
             _ => return Err(ApplyError::WrongKind { shard, index }),
         };
@@ -502,7 +502,7 @@ impl Replica {
         if let Some(shard) = &mut state.messages {
             return shard.take_changes_as(boxed, Unsaved::Page);
         }
-        let changes = self.catalog_lock().write().expect(POISONED).take_changes();
+        let changes = self.catalog_lock().write().expect(POISONED).take_changed_records();
         changes.into_iter().map(|(key, record)| (key, record.map(boxed))).collect()
     }
 

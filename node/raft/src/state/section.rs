@@ -4,8 +4,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use skein_node_core::broker::{Block, RecordKey, UndecidedFilter};
 use skein_proto::{
-    broker::{Message, MessageBatch, ShardSummary},
     dead_letter::HEADER_DAMAGED,
+    schema::broker::{Message, MessageBatch, ShardSummary},
 };
 
 use super::frozen::{FrozenError, FrozenState};
@@ -62,7 +62,7 @@ impl Section {
                 Remedy::Fail => Err(error),
             })
         };
-        encoder.next_piece(&mut next_record, &mut read)
+        encoder.encode_next(&mut next_record, &mut read)
     }
 
     /// Returns a summary of all pieces, once the last one is made.

@@ -50,7 +50,7 @@ impl ShardStore {
         let digest = at_mark.after(&reader, &all, &records)?;
         all.append(&mut records);
         let position = metadata::encode_position(&Position { digest: Some(digest), ..position });
-        if self.replica.own_feature_level() >= FeatureLevel::NINTH {
+        if self.replica.own_feature_level() >= FeatureLevel::INCREMENTAL_SNAPSHOTS {
             self.checkpoint.allow_appends();
         }
         HeadChanges::of(&all).write(&self.checkpoint.summaries())?;

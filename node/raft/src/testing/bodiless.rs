@@ -35,7 +35,7 @@ pub fn extend(shard: ShardId, checkpoint: &Checkpoint, last: EntryId, count: u64
         });
         store.replica.with_messages(|shard| {
             let entry = EntryMeta { index, leader_time_ms: shard.time_ms(), replicated_index: index };
-            shard.apply(entry, &publishes.collect::<Vec<_>>())
+            shard.apply_entry(entry, &publishes.collect::<Vec<_>>())
         });
         if (last.index + count - index).is_multiple_of(SAVE_EVERY_ENTRIES) {
             store.replica.apply_consensus(EntryId { index, ..last }, None);

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skein_node_core::broker::{
-    BackupItem, Catalog, Command, Coordination, FittedPublish, PublishPart, QueueChange, Record, RecordKey,
-    RecordsPublish, Shard, TransactionCommand,
+    BackupItem, Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey, RecordsPublish,
+    Shard, TransactionCommand,
 };
 use skein_node_storage::log::{self, Entry};
 use skein_proto::ids::{Offset, ShardId};
@@ -54,7 +54,7 @@ pub fn entries(shard: ShardId, payloads: &[&[u8]]) -> bool {
 fn encode(decoded: &DecodedEntry, payload: &Bytes) -> Bytes {
     let proposed: Vec<_> = match &decoded.commands {
         Commands::Shard(commands) => commands.iter().map(|command| propose(command, payload)).collect(),
-        Commands::Catalog(commands) => commands.iter().map(ProposedCommand::catalog).collect(),
+        Commands::Catalog(commands) => commands.iter().map(ProposedCommand::for_catalog).collect(),
     };
     codec::encode_entry(decoded.head, &proposed)
 }
@@ -96,12 +96,12 @@ fn propose(command: &Command, payload: &Bytes) -> ProposedCommand {
             let batch = payload.slice(start..start + block.length as usize);
             ProposedCommand::publish_records(*queue, *producer, *count, *max_timestamp_ms, batch, messages)
         }
-        Command::Restore { attempt, piece } => ProposedCommand::restore(*attempt, piece, payload),
-        Command::Coordinate { change: Coordination::Transaction(step), .. } => match &**step {
+        Command::Restore { attempt, piece } => ProposedCommand::for_restore(*attempt, piece, payload),
+        Command::Transaction(step) => match &**step {
             TransactionCommand::Stage { ticket, command } => propose(command, payload).staged(*ticket),
-            _ => ProposedCommand::shard(command),
+            _ => ProposedCommand::for_shard(command),
         },
-        _ => ProposedCommand::shard(command),
+        _ => ProposedCommand::for_shard(command),
     }
 }
 
@@ -130,7 +130,7 @@ fn clear_places(command: &mut Command) {
                 }
             }
         }
-        Command::Coordinate { change: Coordination::Transaction(step), .. } => {
+        Command::Transaction(step) => {
             if let TransactionCommand::Stage { command, .. } = &mut **step {
                 clear_places(command);
             }
@@ -211,19 +211,19 @@ fn ask(replica: &Replica) {
                 catalog.queues_after("").count(),
                 catalog.queues().filter(|(name, _)| !name.is_empty()).count()
             );
-            encode_records(catalog.records())
+            encode_records(catalog.all_records())
         })
     } else {
         replica.with_messages(|shard| {
             ask_queues(shard);
-            encode_records(shard.records())
+            encode_records(shard.all_records())
         })
     };
     let stored = saved.iter().cloned().map(Ok);
     let (machine, _) = load::machine_of(shard, None, stored, None).expect("it is what a state saves");
     let again = match machine {
-        Machine::Catalog(catalog) => encode_records(catalog.records()),
-        Machine::Messages(shard) => encode_records(shard.records()),
+        Machine::Catalog(catalog) => encode_records(catalog.all_records()),
+        Machine::Messages(shard) => encode_records(shard.all_records()),
     };
     assert_eq!(again, saved);
     drop(replica.take_changes());
@@ -271,8 +271,12 @@ mod tests {
         let (queue, declaration) = (QueueId::new(1), Some(QueueDeclaration::default()));
         let settings =
             Settings { declaration, limits_spare_leased: true, max_bytes: Some(9), ..Settings::default() };
-        let open =
-            ProposedCommand::shard(&Command::OpenQueue { queue, name: "a".into(), settings, revision: 1 });
+        let open = ProposedCommand::for_shard(&Command::OpenQueue {
+            queue,
+            name: "a".into(),
+            settings,
+            revision: 1,
+        });
         let message =
             MessageMeta { place: 0, length: 5, properties: Properties::default(), delay_ms: 0, id: None };
         let publish = ProposedCommand::publish_each(queue, None, "hello".into(), &[message], None, 0)

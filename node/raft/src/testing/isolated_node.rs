@@ -154,7 +154,8 @@ pub(crate) fn payloads() -> Vec<Bytes> {
     let settings = Settings::default();
     let open = Command::OpenQueue { queue: QUEUE, name: "orders".into(), settings, revision: 1 };
     let batch = vec![7; BATCH_BYTES].into();
-    let commands = [ProposedCommand::shard(&open), ProposedCommand::publish(QUEUE, None, 1, batch, &[], 0)];
+    let commands =
+        [ProposedCommand::for_shard(&open), ProposedCommand::publish(QUEUE, None, 1, batch, &[], 0)];
     let head = EntryHead { leader_time_ms: 1, replicated_index: 0 };
     commands.iter().map(|command| codec::encode_entry(head, std::slice::from_ref(command))).collect()
 }

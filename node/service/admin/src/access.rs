@@ -17,7 +17,7 @@ use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeAccessRequest, ProposeAccessResponse};
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, errors,
-    feature_levels::{require_fourth_level, require_level},
+    feature_levels::{require_amqp_level, require_level},
     response_size,
     router::Router,
 };
@@ -25,7 +25,7 @@ use skein_proto::{
     features::FeatureLevel,
     limits::ACL_CHANGES_MAX,
     names::DEFAULT_NAMESPACE,
-    node::{
+    schema::node::{
         ChangeAclsRequest, ChangeAclsResponse, CreateNamespaceRequest, CreateNamespaceResponse,
         CreateTokenRequest, CreateTokenResponse, CreateUserRequest, CreateUserResponse,
         DeleteNamespaceRequest, DeleteNamespaceResponse, DeleteUserRequest, DeleteUserResponse,
@@ -69,7 +69,7 @@ pub async fn configure_group(
     group: String,
     changes: BTreeMap<String, String>,
 ) -> Result<(), Error> {
-    require_level(handles, FeatureLevel::TENTH, "configuring a group or a broker").await?;
+    require_level(handles, FeatureLevel::GROUP_CONFIGS, "configuring a group or a broker").await?;
     let command = AccessCommand::ConfigureGroup { group, changes };
     AccessWriter::new(handles, router).submit(context, &command).await.map(drop)
 }
@@ -205,7 +205,7 @@ impl AccessAdmin {
         convert::check_user_name(&request.user)?;
         convert::check_password(&request.password)?;
         if request.imported_hash.is_some() {
-            require_fourth_level(&self.handles, "an imported hash").await?;
+            require_amqp_level(&self.handles, "an imported hash").await?;
         }
         let local = |SetPasswordRequest { user, password, imported_hash }| async move {
             let password = match imported_hash {
@@ -231,8 +231,12 @@ impl AccessAdmin {
     ) -> Result<RotatePasswordResponse, Error> {
         convert::check_user_name(&request.user)?;
         convert::check_password(&request.password)?;
-        require_level(&self.handles, FeatureLevel::TENTH, "keeping connections across a new password")
-            .await?;
+        require_level(
+            &self.handles,
+            FeatureLevel::SCRAM_CREDENTIALS,
+            "keeping connections across a new password",
+        )
+        .await?;
         let local = |RotatePasswordRequest { user, password }| async move {
             let password = self.hash(&user, &password).await?;
             let (sha512, sha256) = password.map(|password| (password.sha512, password.sha256)).unzip();
@@ -264,7 +268,7 @@ impl AccessAdmin {
         convert::check_user_name(&request.user)?;
         let (namespace, permission) = convert::permission(request.permission.as_ref())?;
         if permission.regex {
-            require_fourth_level(&self.handles, "a regular expression").await?;
+            require_amqp_level(&self.handles, "a regular expression").await?;
         }
         let local = |SetPermissionRequest { user, .. }| async move {
             self.writer.change(&AccessCommand::SetPermission { user, namespace, permission }).await?;
@@ -337,7 +341,7 @@ impl AccessAdmin {
     ) -> Result<SetJwtSubjectsResponse, Error> {
         convert::check_user_name(&request.user)?;
         let subjects = convert::jwt_subjects(&request.subjects)?;
-        require_level(&self.handles, FeatureLevel::SEVENTH, "setting JWT subjects").await?;
+        require_level(&self.handles, FeatureLevel::LOGIN_RECORDS, "setting JWT subjects").await?;
         let local = |SetJwtSubjectsRequest { user, .. }| async move {
             self.writer.change(&AccessCommand::SetJwtSubjects { user, subjects }).await?;
             Ok(SetJwtSubjectsResponse {})
@@ -369,7 +373,7 @@ impl AccessAdmin {
     ) -> Result<SetLabelsResponse, Error> {
         let of = convert::labelled(&request.kind, &request.name)?;
         let command = AccessCommand::SetLabels(of, convert::labels(&request.tags, &request.description)?);
-        require_level(&self.handles, FeatureLevel::TENTH, "a tag or a description").await?;
+        require_level(&self.handles, FeatureLevel::LABELS, "a tag or a description").await?;
         let local = |_| async move { self.writer.change(&command).await.map(|_| SetLabelsResponse {}) };
         self.writer.on_leader(context, request, local).await
     }
@@ -407,7 +411,7 @@ impl AccessAdmin {
             Acls::check_new(acl, &context.namespace, &self.writer.access())
                 .map_err(errors::invalid_setting)?;
         }
-        require_level(&self.handles, FeatureLevel::TENTH, "an ACL").await?;
+        require_level(&self.handles, FeatureLevel::ACLS, "an ACL").await?;
         let command = AccessCommand::ChangeAcls { namespace: context.namespace.to_string(), add, remove };
         Ok(ChangeAclsResponse { changed: self.writer.submit(context, &command).await? })
     }
@@ -451,7 +455,8 @@ impl AccessAdmin {
                 "a certificate logs in as the user that its CN names; set the quota of that user",
             ));
         }
-        require_level(&self.handles, FeatureLevel::TENTH, "changing a user through Kafka's API").await?;
+        require_level(&self.handles, FeatureLevel::SCRAM_CREDENTIALS, "changing a user through Kafka's API")
+            .await?;
         if let AccessCommand::SetScramCredential { verifier: Some(verifier), .. } = command {
             let password = PasswordVerifier { sha256: verifier.clone(), sha512: verifier.clone() };
             if self.is_empty_password(&password).await? {
@@ -507,7 +512,7 @@ impl AccessAdmin {
     ) -> Result<SetDefaultQueueTypeResponse, Error> {
         convert::check_name("namespace", &request.name)?;
         let queue_type = convert::queue_type(request.default_queue_type)?;
-        require_level(&self.handles, FeatureLevel::SEVENTH, "a default queue type").await?;
+        require_level(&self.handles, FeatureLevel::DEFAULT_QUEUE_TYPES, "a default queue type").await?;
         let local = |SetDefaultQueueTypeRequest { name, .. }| async move {
             let command = AccessCommand::SetDefaultQueueType { namespace: name.clone(), queue_type };
             self.writer.change(&command).await?;

@@ -29,9 +29,8 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::{Offset, QueueId, ShardId},
-    names,
-    node::{ListBacklogsRequest, ListBacklogsResponse},
-    partitions,
+    names, partitions,
+    schema::node::{ListBacklogsRequest, ListBacklogsResponse},
 };
 
 use self::stuck::StoredGroup;

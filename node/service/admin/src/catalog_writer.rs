@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
-use skein_node_core::broker::{AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, Layout};
+use skein_node_core::broker::{CatalogCommand, CatalogOutcome, Layout};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_raft::{CommandOutcome, ProposedCommand};
 use skein_node_service_base::{
@@ -39,7 +39,8 @@ impl CatalogWriter {
 
     #[boxed]
     pub async fn propose(&self, command: &CatalogCommand) -> Result<CatalogOutcome, Error> {
-        let outcome = self.handles.groups.catalog().propose(ProposedCommand::catalog(command)).await;
+        let outcome =
+            self.handles.groups.catalog().proposals().propose(ProposedCommand::for_catalog(command)).await;
         match outcome.map_err(errors::from_propose)? {
             CommandOutcome::Catalog(CatalogOutcome::Restore(_)) => Err(errors::restore_in_progress()),
             CommandOutcome::Catalog(outcome) => Ok(outcome),
@@ -49,8 +50,8 @@ impl CatalogWriter {
 
     /// Returns false if the catalog has changed since the layout was planned.
     pub(crate) async fn set_layout(&self, layout: Layout) -> Result<bool, Error> {
-        let outcome = self.propose(&CatalogCommand::Access(AccessCommand::SetLayout(layout))).await?;
-        Ok(matches!(outcome, CatalogOutcome::Access(AccessOutcome::Changed)))
+        let outcome = self.propose(&CatalogCommand::SetLayout(layout)).await?;
+        Ok(matches!(outcome, CatalogOutcome::LayoutSet))
     }
 
     /// Waits, with a timeout, until every reachable node has reached this node's applied index of the catalog.

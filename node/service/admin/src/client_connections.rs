@@ -20,7 +20,7 @@ use skein_node_service_base::{
 use skein_proto::{
     ids::{NodeId, ShardId},
     names,
-    node::{
+    schema::node::{
         ClientConnection, ClientProtocol, CloseConnectionRequest, CloseConnectionResponse, ConnectionTraffic,
         ListChannelsRequest, ListChannelsResponse, ListConnectionTrafficRequest,
         ListConnectionTrafficResponse, ListConnectionsRequest, ListConnectionsResponse, UseKind,

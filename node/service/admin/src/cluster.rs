@@ -12,7 +12,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::{NodeId, ShardId},
-    node::{
+    schema::node::{
         GetClusterRequest, GetClusterResponse, Node, NodeStanding, Reason, Topology, TransferLeaderRequest,
         TransferLeaderResponse, WatchClusterResponse,
     },

@@ -17,7 +17,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::{NodeId, ShardId},
-    node::{GetQueueRequest, ListQueuesRequest, ListQueuesResponse, Queue as QueueInfo},
+    schema::node::{GetQueueRequest, ListQueuesRequest, ListQueuesResponse, Queue as QueueInfo},
 };
 use tokio::time;
 

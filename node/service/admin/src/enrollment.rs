@@ -16,7 +16,7 @@ use skein_node_tls::pki::{self, Authority, Host, NodeName, PkiError, SigningRequ
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits::NODE_TEXT_BYTES_MAX,
-    node::{EnrollNodeRequest, EnrollNodeResponse, EnrolledMember, Reason},
+    schema::node::{EnrollNodeRequest, EnrollNodeResponse, EnrolledMember, Reason},
 };
 
 use super::{
@@ -86,7 +86,7 @@ impl EnrollmentAdmin {
             }
             signer = Some(authority);
         }
-        // Below the seventh feature level nothing can be recorded, and no token grants the key.
+        // Below feature level 7 nothing can be recorded, and no token grants the key.
         if invitation.is_some() {
             // The leader refuses calls forwarded for an anonymous client.
             let mut own = context.delegated();

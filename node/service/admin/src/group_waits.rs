@@ -5,7 +5,7 @@ use skein_node_core::{
     dispatch::{BlockReason, ConsumerLoad, DelayedMessages, GroupKey, Waits},
 };
 use skein_node_service_base::local_view::unstable_count;
-use skein_proto::node::{ExtraWaitReason, GroupConsumer, GroupWait, WaitReason};
+use skein_proto::schema::node::{ExtraWaitReason, GroupConsumer, GroupWait, WaitReason};
 
 /// The messages of a group that wait for unfinished transactions.
 #[derive(Clone, Copy)]

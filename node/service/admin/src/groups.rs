@@ -21,7 +21,7 @@ use skein_node_service_base::{
 use skein_node_shard::Inspection;
 use skein_proto::{
     ids::Offset,
-    node::{
+    schema::node::{
         CreateGroupRequest, CreateGroupResponse, DeleteGroupRequest, DeleteGroupResponse, Filter,
         GetGroupRequest, GetGroupResponse, Group as GroupInfo, Position, Reason, SeekGroupRequest,
         SeekGroupResponse, UnparkRequest, UnparkResponse, UpdateGroupRequest, UpdateGroupResponse,
@@ -161,7 +161,7 @@ impl GroupAdmin {
                 match answer {
                     Ok(_) => {}
                     Err(error) if error.reason_code() == Some(Reason::GroupNotFound) => {
-                        not_found = Some(error)
+                        not_found = Some(error);
                     }
                     Err(refused) if found => return Err(errors::partly_done(queue, refused)),
                     Err(refused) => return Err(refused),

@@ -7,7 +7,7 @@ use skein_node_peer::{LinkHealth, LinkState, Symptom, Verdict};
 use skein_node_service_base::{Error, NodeHandles, RequestContext};
 use skein_proto::{
     ids::NodeId,
-    node::{self as wire, GetHealthRequest, GetHealthResponse},
+    schema::node::{self as wire, GetHealthRequest, GetHealthResponse},
 };
 
 /// Answers from memory, so that it works during the faults that it reports.

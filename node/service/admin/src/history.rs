@@ -24,7 +24,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::NodeId,
-    node::{
+    schema::node::{
         GetHistoryRequest, GetHistoryResponse, KafkaGroup, ListEventsRequest, ListEventsResponse, Reason,
     },
 };

@@ -4,9 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_node_config::TlsMode;
 use skein_node_core::broker::{
-    AccessCommand, AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, ClusterNode, Enrollment,
-    Invitation, InvitationChange, InvitationCommand, InvitationOutcome, MemberState, NodeCommand,
-    NodeOutcome,
+    Catalog, CatalogCommand, CatalogOutcome, ClusterNode, Enrollment, Invitation, InvitationChange,
+    InvitationCommand, InvitationOutcome, MemberState, NodeCommand, NodeOutcome,
 };
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::forward::{RecordEnrollmentRequest, RecordEnrollmentResponse};
@@ -18,7 +17,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
     limits::CLUSTER_NODES_MAX,
-    node::{
+    schema::node::{
         self, AddNodeRequest, AddNodeResponse, CaKeyHolders, InvitationState, InviteNodeRequest,
         ListInvitationsRequest, ListInvitationsResponse, Reason, RenewInvitationRequest,
     },
@@ -176,14 +175,14 @@ impl InvitationAdmin {
 
     async fn propose(&self, command: &CatalogCommand) -> Result<InvitationOutcome, Error> {
         match self.catalog.propose(command).await? {
-            CatalogOutcome::Access(AccessOutcome::Invitation(outcome)) => Ok(outcome),
+            CatalogOutcome::Invitation(outcome) => Ok(outcome),
             CatalogOutcome::Node(outcome) => Ok(InvitationOutcome::Node(outcome)),
             outcome => unreachable!("a change of an invitation came out as {outcome:?}"),
         }
     }
 
     fn require_level(&self, what: &str, instead: &str) -> Result<(), Error> {
-        let (needed, level) = (FeatureLevel::SEVENTH, self.handles.groups.catalog().feature_level());
+        let (needed, level) = (FeatureLevel::INVITATIONS, self.handles.groups.catalog().feature_level());
         if level >= needed {
             return Ok(());
         }
@@ -246,7 +245,7 @@ fn token_invalid(message: String) -> Error {
 }
 
 fn invitation_command(token: String, change: InvitationChange) -> CatalogCommand {
-    CatalogCommand::Access(AccessCommand::Invitation(InvitationCommand { token, change }))
+    CatalogCommand::Invitation(InvitationCommand { token, change })
 }
 
 /// Returns the token for a node that is yet to be invited with `secret`, or `None` if peers may be called in plain
@@ -269,8 +268,9 @@ fn draft_token(
     members.retain(|(id, _)| Some(*id) != replaces || *id == handles.node);
     // The new node asks in this order, and older versions send it the CA's key unasked.
     let versions = handles.sightings.current().versions.clone();
-    members
-        .sort_by_key(|(id, _)| versions.get(id).is_none_or(|report| report.supports < FeatureLevel::SEVENTH));
+    members.sort_by_key(|(id, _)| {
+        versions.get(id).is_none_or(|report| report.supports < FeatureLevel::INVITATIONS)
+    });
     // A token is pasted by hand, so it names only a few. Unreachable nodes have no version, and come last.
     let members = members.into_iter().take(CLUSTER_NODES_MAX).map(|(_, member)| member.grpc).collect();
     Ok(Some(JoinToken { secret: secret.to_owned(), ca: ca.fingerprint(), name: tls.name().clone(), members }))
@@ -278,7 +278,7 @@ fn draft_token(
 
 fn describe_all(catalog: &Catalog, now_ms: u64) -> Vec<node::Invitation> {
     let member_states: BTreeMap<_, _> = catalog.nodes().map(|(id, node)| (id, node.standing)).collect();
-    if catalog.feature_level() < FeatureLevel::SEVENTH {
+    if catalog.feature_level() < FeatureLevel::INVITATIONS {
         let invited =
             member_states.into_iter().filter(|(_, member_state)| *member_state == MemberState::Invited);
         let open = node::Invitation { state: InvitationState::Open.into(), ..node::Invitation::default() };

@@ -10,7 +10,7 @@ use futures::future;
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_service_base::{Error, ErrorKind, NodeHandles, errors};
 use skein_node_tls::pki::{Certificate, Host};
-use skein_proto::{ids::NodeId, node::Reason};
+use skein_proto::{ids::NodeId, schema::node::Reason};
 
 use super::tls_files;
 

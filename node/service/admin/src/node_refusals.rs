@@ -4,7 +4,7 @@ use skein_node_core::broker::NodeOutcome;
 use skein_node_service_base::{Error, ErrorKind};
 use skein_proto::{
     limits::{CLUSTER_MEMBERS_MAX, CLUSTER_NODES_MAX},
-    node::Reason,
+    schema::node::Reason,
 };
 
 pub(crate) fn refused(outcome: NodeOutcome, node_id: u64) -> Error {

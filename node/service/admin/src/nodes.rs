@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{
-    AccessOutcome, CatalogCommand, CatalogOutcome, MemberState, NodeAddresses, NodeCommand, NodeOutcome,
+    CatalogCommand, CatalogOutcome, MemberState, NodeAddresses, NodeCommand, NodeOutcome,
 };
 use skein_node_env::tasks::boxed;
 use skein_node_peer::is_host_and_port;
@@ -13,7 +13,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
     limits::{CLUSTER_NODES_MAX, NODE_TEXT_BYTES_MAX},
-    node::{
+    schema::node::{
         DrainNodeRequest, DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, RaiseFeatureLevelRequest,
         RaiseFeatureLevelResponse, Reason, RemoveNodeRequest, RemoveNodeResponse, SetReplicasRequest,
         SetReplicasResponse,
@@ -224,9 +224,7 @@ impl NodeAdmin {
     async fn change_nodes(&self, command: NodeCommand) -> Result<NodeOutcome, Error> {
         match self.catalog.propose(&CatalogCommand::Node(command)).await? {
             CatalogOutcome::Node(outcome) => Ok(outcome),
-            CatalogOutcome::Access(AccessOutcome::Invitation(refusal)) => {
-                Err(invitations::refused(refusal, 0))
-            }
+            CatalogOutcome::Invitation(refusal) => Err(invitations::refused(refusal, 0)),
             outcome => unreachable!("a change of nodes came out as {outcome:?}"),
         }
     }

@@ -27,7 +27,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
     names,
-    node::{
+    schema::node::{
         AbortTransactionRequest, AbortTransactionResponse, ListOpenTransactionsRequest,
         ListOpenTransactionsResponse, OpenTransaction, OpenTransactionState,
     },
@@ -136,7 +136,7 @@ impl TransactionAdmin {
 
     /// Returns no shard below the level of transactions, where older nodes would count as missing.
     fn homes(&self) -> impl Iterator<Item = u32> + use<> {
-        let has_transactions = self.handles.groups.catalog().feature_level() >= FeatureLevel::EIGHTH;
+        let has_transactions = self.handles.groups.catalog().feature_level() >= FeatureLevel::TRANSACTIONS;
         1..=if has_transactions { self.handles.shard_count } else { 0 }
     }
 

@@ -13,7 +13,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::NodeId,
-    node::{GetOverviewRequest, GetOverviewResponse},
+    schema::node::{GetOverviewRequest, GetOverviewResponse},
 };
 use tokio::sync::Mutex;
 

@@ -31,7 +31,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
     limits::SHARDS_MAX,
-    node::{
+    schema::node::{
         BalanceReplicasRequest, BalanceReplicasResponse, GetPlacementRequest, GetPlacementResponse,
         PausePlannerRequest, PausePlannerResponse, Reason, ResumePlannerRequest, ResumePlannerResponse,
         SetShardCountRequest, SetShardCountResponse,
@@ -198,7 +198,7 @@ impl PlacementAdmin {
         what: &str,
         edit: impl Fn(&mut Layout) -> Result<R::Response, Error>,
     ) -> Result<R::Response, Error> {
-        require_level(&self.handles, FeatureLevel::NINTH, what).await?;
+        require_level(&self.handles, FeatureLevel::PLACEMENT, what).await?;
         let local = |_| async {
             let (catalog, writer) = (self.handles.groups.catalog(), CatalogWriter::new(&self.handles));
             if !catalog.confirm_leadership().await {

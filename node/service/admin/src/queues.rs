@@ -19,12 +19,12 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::ShardId,
-    node::{
+    partitions,
+    schema::node::{
         CreateQueueRequest, CreateQueueResponse, DeleteQueueRequest, DeleteQueueResponse, GetQueueRequest,
         GetQueueResponse, ListQueuesRequest, ListQueuesResponse, PurgeQueueRequest, PurgeQueueResponse,
         Queue as QueueInfo, Reason, UpdateQueueRequest, UpdateQueueResponse,
     },
-    partitions,
 };
 use tokio::time::{self, Instant};
 

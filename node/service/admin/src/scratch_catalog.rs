@@ -31,11 +31,11 @@ impl ScratchCatalog {
     /// Fails where proposing the command would.
     pub fn apply(&mut self, command: CatalogCommand) -> Result<CatalogOutcome, Error> {
         let (needed, cluster) =
-            (ProposedCommand::catalog(&command).cluster_level_needed(), self.catalog.feature_level());
+            (ProposedCommand::for_catalog(&command).cluster_level_needed(), self.catalog.feature_level());
         if needed > cluster {
             return Err(errors::from_propose(ProposeError::FeatureLevelTooLow { needed, cluster }));
         }
-        match self.catalog.apply(self.entry, &[command]).remove(0) {
+        match self.catalog.apply_entry(self.entry, &[command]).remove(0) {
             CatalogOutcome::Restore(_) => Err(errors::restore_in_progress()),
             outcome => Ok(outcome),
         }

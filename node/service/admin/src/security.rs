@@ -17,7 +17,7 @@ use skein_node_tls::NodeTls;
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
-    node::{GetSecurityRequest, GetSecurityResponse, SecurityWarning},
+    schema::node::{GetSecurityRequest, GetSecurityResponse, SecurityWarning},
 };
 use tokio::time;
 
@@ -109,7 +109,7 @@ impl SecurityAdmin {
         let exposed_count = self.handles.groups.catalog().replica().with_catalog(|catalog| {
             // Below that level, nothing could be done about it.
             let matters =
-                self.authenticator.accepts_jwt() && catalog.feature_level() >= FeatureLevel::SEVENTH;
+                self.authenticator.accepts_jwt() && catalog.feature_level() >= FeatureLevel::LOGIN_RECORDS;
             let access = catalog.access();
             access.users().filter(|user| matters && access.is_exposed_to_jwts(user)).count()
         });

@@ -12,7 +12,7 @@ use skein_node_raft::{RaftGroup, ReplicaSet};
 use skein_node_service_base::NodeHandles;
 use skein_proto::{
     ids::{NodeId, ShardId},
-    node::Shard,
+    schema::node::Shard,
 };
 
 /// Returns the formed shards as this node sees them.

@@ -6,7 +6,7 @@ use skein_node_env::Env;
 use skein_node_peer::forward::CheckCaKeyRequest;
 use skein_node_service_base::{Error, ErrorKind, NodeHandles, RequestContext, router::Router};
 use skein_node_tls::pki::{self, Authority, Certificate};
-use skein_proto::{ids::NodeId, node::Reason};
+use skein_proto::{ids::NodeId, schema::node::Reason};
 
 use super::every_node::ask_others;
 

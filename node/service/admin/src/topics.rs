@@ -16,7 +16,7 @@ use skein_node_service_base::{
     router::Router,
     topic_routing::entry_shard,
 };
-use skein_proto::node::{
+use skein_proto::schema::node::{
     BindRequest, BindResponse, Binding as BindingInfo, CreateTopicRequest, CreateTopicResponse,
     DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
     ListTopicsResponse, Topic as TopicInfo, UnbindRequest, UnbindResponse, UpdateTopicRequest,

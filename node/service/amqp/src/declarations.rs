@@ -41,7 +41,7 @@ use skein_proto::{
     arguments::REJECT_PUBLISH_DLX,
     features::FeatureLevel,
     names::{self, DEFAULT_GROUP, RESERVED_PREFIX},
-    node::{
+    schema::node::{
         DeclareQueueRequest, DeclareQueueResponse, DiscardReadyRequest, DiscardReadyResponse, Policy,
         QueueDeclaration as Declaration, Reason, RemoveQueueRequest, RemoveQueueResponse, Subscribe,
     },
@@ -266,10 +266,10 @@ impl QueueDeclarations {
         // The catalog's leader may be older, and does not check arguments.
         let overflow = declaration.arguments.as_ref().and_then(|given| given.values.get("x-overflow"));
         if overflow.is_some_and(|overflow| arguments::shown(overflow) == REJECT_PUBLISH_DLX) {
-            require_level(&self.handles, FeatureLevel::TENTH, REJECT_PUBLISH_DLX).await?;
+            require_level(&self.handles, FeatureLevel::REJECT_PUBLISH_DLX, REJECT_PUBLISH_DLX).await?;
         }
         if declaration.arguments.as_ref().map(type_of) == Some(QueueType::Stream) {
-            require_level(&self.handles, FeatureLevel::TENTH, "a stream").await?;
+            require_level(&self.handles, FeatureLevel::STREAMS, "a stream").await?;
         }
         let stored = QueueDeclaration {
             durable: declaration.durable && !declaration.exclusive,

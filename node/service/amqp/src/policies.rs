@@ -22,7 +22,7 @@ use skein_proto::{
     arguments::{ALTERNATE_EXCHANGE, ONLY_FOR_STREAMS, QUEUE_POLICY_KEYS, is_supported_policy_key},
     features::FeatureLevel,
     limits, names,
-    node::{
+    schema::node::{
         DeletePolicyRequest, DeletePolicyResponse, ListPoliciesRequest, ListPoliciesResponse,
         Policy as PolicyInfo, Reason, SetPolicyRequest, SetPolicyResponse,
     },
@@ -69,7 +69,7 @@ impl PolicyAdmin {
         let local = |_| async move { self.change(name, command).await.map(|_| SetPolicyResponse {}) };
         let attempt = || async {
             if request.policy.as_ref().is_some_and(is_for_streams) {
-                require_level(&self.handles, FeatureLevel::TENTH, "a policy for streams").await?;
+                require_level(&self.handles, FeatureLevel::STREAMS, "a policy for streams").await?;
             }
             require_declarations(&self.handles).await?;
             self.router.on_catalog(context, request.clone(), local).await
@@ -212,7 +212,7 @@ fn check(given: &PolicyInfo) -> Result<Policy, Error> {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::node::{Arguments, Value, value::Kind};
+    use skein_proto::schema::node::{Arguments, Value, value::Kind};
 
     use super::*;
 

@@ -18,7 +18,7 @@ use skein_node_service_writer::{PublishService, Replies, ReplyMailbox};
 use skein_proto::{
     ids::ShardId,
     names::{self, RESERVED_PREFIX},
-    node,
+    schema::node,
 };
 
 use crate::{

@@ -13,12 +13,12 @@ use std::{
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use skein_node_core::offsets::{OffsetRange, OffsetSet};
-use skein_node_service_base::{Charged, Error, RequestContext, Responses};
+use skein_node_service_base::{Charged, Error, Opaque, RequestContext, Responses};
 pub use skein_node_service_reader::StreamOptions;
 use skein_proto::{
     ids::Offset,
     limits::{CREDIT_MESSAGES_MAX, RESUME_RANGES_MAX, SETTLE_RANGES_MAX},
-    node::{
+    schema::node::{
         self, Cancel, ConsumeResponse, Credit, GroupRun, Leave, StreamExtend, StreamNack, StreamSettle,
         Subscribe, consume_request::Request,
     },
@@ -139,7 +139,7 @@ pub struct AmqpSubscription {
 impl AmqpSubscription {
     /// Begins to subscribe, for at most `allowance` messages. The first response tells whether that has worked.
     pub fn open(
-        service: &Arc<AmqpService>,
+        service: &Opaque<AmqpService>,
         context: &Arc<RequestContext>,
         source: DeliverySource,
         mut subscribe: Subscribe,
@@ -149,7 +149,7 @@ impl AmqpSubscription {
         let (mailbox, requests) = Mailbox::new();
         let credit = credit_for(allowance.min(WINDOW_BYTES / MESSAGE_BYTES_GUESS));
         subscribe.credit = Some(credit);
-        let (service, request) = (Arc::clone(service), Arc::clone(context));
+        let (service, request) = (service.clone(), Arc::clone(context));
         let has_group = as_stream.is_none();
         let opening = async move {
             match as_stream {

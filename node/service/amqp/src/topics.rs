@@ -27,12 +27,11 @@ use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
     names,
-    node::{
+    schema::node::{
         DeclareBindingRequest, DeclareBindingResponse, DeclareTopicRequest, DeclareTopicResponse,
         ListBindingsRequest, ListBindingsResponse, RemoveBindingRequest, RemoveBindingResponse,
         RemoveTopicRequest, RemoveTopicResponse,
     },
-    routing::CONSISTENT_HASH,
 };
 
 /// How long a listing waits for a leader of the catalog: longer than a failover takes, and less than the
@@ -69,8 +68,10 @@ impl TopicDeclarations {
         let name = &request.name;
         rules::check_name(name)?;
         let declared = request.declaration.as_ref();
-        if declared.is_some_and(|declared| declared.routing == CONSISTENT_HASH) {
-            require_level(&self.handles, FeatureLevel::TENTH, "consistent hashing").await?;
+        if declared
+            .is_some_and(|declared| declared.routing() == skein_proto::schema::node::Routing::ConsistentHash)
+        {
+            require_level(&self.handles, FeatureLevel::CONSISTENT_HASH, "consistent hashing").await?;
         }
         match declared.map(|declared| rules::declaration(name, declared)).transpose()? {
             Some(declaration) if !rules::is_reserved(name) => {
@@ -250,7 +251,7 @@ fn try_command(scratch: &mut ScratchCatalog, command: &TopologyCommand) -> Resul
 
 /// Returns the answer to a command that need not be proposed, since it is refused or changes nothing.
 fn answer_without_change(catalog: &Catalog, command: &TopologyCommand) -> Option<Result<bool, Error>> {
-    if let Some(outcome) = catalog.outcome_without_change(command) {
+    if let Some(outcome) = catalog.outcome_if_unchanged(command) {
         return Some(topology::answer(command, outcome));
     }
     let TopologyCommand::DeclareBinding(binding) = command else { return None };

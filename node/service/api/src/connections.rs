@@ -14,10 +14,10 @@ use skein_node_env::tasks::boxed;
 use skein_node_service_admin::ListedConnection;
 use skein_node_service_base::{
     Error, RequestContext,
-    feature_levels::{require_fourth_level, require_level},
+    feature_levels::{require_amqp_level, require_level},
     guard::{OpenNamespace, Scrape},
 };
-use skein_proto::{features::FeatureLevel, node::ClientProtocol};
+use skein_proto::{features::FeatureLevel, schema::node::ClientProtocol};
 
 use crate::Service;
 
@@ -113,7 +113,7 @@ impl Service {
     /// When the user has no permission there, there is no such namespace, or the feature level is too low.
     #[boxed]
     pub async fn open_connection(&self, context: &RequestContext) -> Result<OpenConnection, Error> {
-        require_fourth_level(&self.parts.handles, "this protocol").await?;
+        require_amqp_level(&self.parts.handles, "this protocol").await?;
         let call = self.parts.guard.open(context, "Connect", &mut OpenNamespace).await?;
         let revoked = call.answer(future::pending::<Result<Error, Error>>());
         Ok(OpenConnection(revoked.map(|ended| ended.unwrap_or_else(|cause| cause)).fuse().boxed()))
@@ -138,7 +138,7 @@ impl Service {
     /// Admits a Kafka connection to the namespace of its context.
     #[boxed]
     pub async fn open_kafka_connection(&self, context: &RequestContext) -> Result<OpenConnection, Error> {
-        require_level(&self.parts.handles, FeatureLevel::FIFTH, "Kafka's protocol").await?;
+        require_level(&self.parts.handles, FeatureLevel::KAFKA, "Kafka's protocol").await?;
         self.open_connection(context).await
     }
 }

@@ -19,7 +19,7 @@ use skein_node_shard::{
 };
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
-    node::{DeleteQueueRequest, Routed, SendRequest},
+    schema::node::{DeleteQueueRequest, Routed, SendRequest},
 };
 
 use self::dead_letter_route::RouteFollower;

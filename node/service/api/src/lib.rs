@@ -24,12 +24,11 @@ pub use skein_node_core::broker::{Acls, Labelled, Labels, Traffic};
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
 pub use skein_node_service_admin::ListedConnection;
 use skein_node_service_admin::LogSize;
-#[doc(hidden)]
-pub use skein_node_service_admin::checked_acl;
 use skein_node_service_amqp::AmqpDeps;
 pub use skein_node_service_amqp::{
     AmqpService, DeadLetterSources, PublishOutcomes, Publisher, Refusal, subscription,
 };
+use skein_node_service_base::Opaque;
 #[doc(hidden)]
 pub use skein_node_service_base::time_slice::TimeSlice;
 pub use skein_node_service_base::{
@@ -48,10 +47,10 @@ pub use self::{connections::OpenConnection, slot::ServiceSlot};
 /// The service of one node: logins, connections, and a service for each protocol. Its parts are private, so that no
 /// listener gets around the guard.
 pub struct Service {
-    parts: Arc<ServiceParts>,
+    parts: Opaque<ServiceParts>,
     native: NativeService,
-    amqp: Arc<AmqpService>,
-    kafka: Arc<KafkaService>,
+    amqp: Opaque<AmqpService>,
+    kafka: Opaque<KafkaService>,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
 }
@@ -98,9 +97,10 @@ impl Service {
         let topics = &parts.declared_topics;
         let deps =
             AmqpDeps { handles, router, quotas, publishing, consuming, declarations, topics, policies };
-        let (amqp, parts) = (Arc::new(AmqpService::new(&parts.guard, &deps)), Arc::new(parts));
+        let amqp = Arc::new(AmqpService::new(&parts.guard, &deps)).into();
+        let (parts, kafka) = (Opaque::from(Arc::new(parts)), kafka.into());
         let (streams, deliveries) = (parts.streams.clone(), parts.deliveries.clone());
-        Self { native: NativeService::new(Arc::clone(&parts)), amqp, kafka, streams, deliveries, parts }
+        Self { native: NativeService::new(parts.clone()), amqp, kafka, streams, deliveries, parts }
     }
 
     /// Returns the calls of Skein's own protocol.
@@ -111,7 +111,7 @@ impl Service {
 
     /// Returns the calls of AMQP's clients, and those on declarations and policies.
     #[must_use]
-    pub const fn amqp(&self) -> &Arc<AmqpService> {
+    pub const fn amqp(&self) -> &Opaque<AmqpService> {
         &self.amqp
     }
 

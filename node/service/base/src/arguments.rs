@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use skein_proto::{
     names::{self, DEFAULT_NAMESPACE},
-    node::{Arguments, Reason, Value, value::Kind},
+    schema::node::{Arguments, Reason, Value, value::Kind},
 };
 
 use crate::{Error, ErrorKind, errors};

@@ -5,7 +5,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use skein_proto::node::{Channel, ChannelConsumer};
+use skein_proto::schema::node::{Channel, ChannelConsumer};
 
 /// Written by the channel's task, so only a listing contends for its lock.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use skein_proto::node::{Channel, ConnectionUse, UseKind};
+use skein_proto::schema::node::{Channel, ConnectionUse, UseKind};
 use tokio::sync::Notify;
 
 use crate::channel_stats::ChannelStats;

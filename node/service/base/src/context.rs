@@ -3,7 +3,7 @@
 use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
 
 use skein_node_auth::{Credentials, Login};
-use skein_proto::{names::DEFAULT_NAMESPACE, node::UseKind};
+use skein_proto::{names::DEFAULT_NAMESPACE, schema::node::UseKind};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 

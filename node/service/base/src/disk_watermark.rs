@@ -4,7 +4,7 @@
 use skein_node_env::{free_space::DiskState, watches::ReadWatch as _};
 use skein_node_peer::PeerHealth;
 use skein_node_raft::RaftGroup;
-use skein_proto::{ids::NodeId, node::Reason};
+use skein_proto::{ids::NodeId, schema::node::Reason};
 use tokio::sync::watch;
 
 use crate::{Error, ErrorKind, NodeHandles, health::Pauses};

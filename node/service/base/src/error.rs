@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 /// The longest message. One that repeats the longest names in the commands that it suggests has half as much.
 const MESSAGE_BYTES_MAX: usize = 4_096;

@@ -14,7 +14,7 @@ use skein_proto::{
     ids::{NodeId, ShardId},
     limits::{NAME_BYTES_MAX, is_valid_name},
     names::{self, DEFAULT_NAMESPACE},
-    node::Reason,
+    schema::node::Reason,
 };
 
 use super::{Error, ErrorKind};

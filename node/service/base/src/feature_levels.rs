@@ -1,12 +1,12 @@
 //! Refuses calls that need a higher feature level than the cluster has.
 
-use skein_proto::{features::FeatureLevel, ids::ShardId, node::Reason};
+use skein_proto::{features::FeatureLevel, ids::ShardId, schema::node::Reason};
 
 use crate::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver};
 
 /// Refuses `what` unless the cluster has feature level 4.
-pub async fn require_fourth_level(handles: &NodeHandles, what: &str) -> Result<(), Error> {
-    require_level(handles, FeatureLevel::FOURTH, what).await
+pub async fn require_amqp_level(handles: &NodeHandles, what: &str) -> Result<(), Error> {
+    require_level(handles, FeatureLevel::AMQP, what).await
 }
 
 /// Refuses an operation that needs a higher feature level than the cluster has.
@@ -32,17 +32,17 @@ fn refusal(what: &str, needed: FeatureLevel, level: Option<FeatureLevel>) -> Err
 /// Refuses a call below feature level 4, whose leader may not know it.
 pub async fn require_declarations(handles: &NodeHandles) -> Result<(), Error> {
     let level = || handles.groups.catalog().feature_level();
-    if level() >= FeatureLevel::FOURTH {
+    if level() >= FeatureLevel::AMQP {
         return Ok(());
     }
     let knows_all = Resolver::new(handles).catch_up_catalog().await;
     match level() {
-        level if level >= FeatureLevel::FOURTH => Ok(()),
+        level if level >= FeatureLevel::AMQP => Ok(()),
         level if knows_all => {
             let message = format!(
                 "declarations and policies need feature level {}, and the cluster has level {level}; upgrade every \
                  node, and see skein cluster status",
-                FeatureLevel::FOURTH
+                FeatureLevel::AMQP
             );
             Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
         }
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn only_a_current_catalog_shows_that_the_level_is_too_low() {
-        let reason = |level| refusal("AMQP", FeatureLevel::FOURTH, level).reason_code();
+        let reason = |level| refusal("AMQP", FeatureLevel::AMQP, level).reason_code();
         assert_eq!(reason(Some(FeatureLevel::FIRST)), Some(Reason::FeatureLevelTooLow));
         assert_eq!(reason(None), Some(Reason::NoLeader));
     }

@@ -3,8 +3,8 @@
 use prost::Message as _;
 use skein_node_core::batch::Fields;
 use skein_proto::{
-    node::{self as wire, filter::Filter as Choice},
     patterns,
+    schema::node::{self as wire, filter::Filter as Choice},
 };
 
 use super::{Error, ErrorKind, wildcards};
@@ -158,7 +158,7 @@ fn invalid(message: String) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::broker::Message;
+    use skein_proto::schema::broker::Message;
 
     use super::*;
 

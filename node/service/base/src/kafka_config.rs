@@ -161,8 +161,8 @@ pub fn listed_replicas(config: &BTreeMap<String, String>) -> Option<usize> {
     config.get(LISTED_REPLICAS)?.parse().ok()
 }
 
-/// Whether a node below the seventh feature level would refuse this configuration, and so every change of its queue.
-pub(crate) fn needs_seventh_level(config: &BTreeMap<String, String>) -> bool {
+/// Whether a node below feature level 7 would refuse this configuration, and so every change of its queue.
+pub(crate) fn needs_segments_level(config: &BTreeMap<String, String>) -> bool {
     let segment_bytes = config.get(SEGMENT_BYTES).and_then(|bytes| bytes.trim().parse::<i32>().ok());
     let mut added = UNLISTED.into_iter().chain([DEAD_LETTERS_OF_GROUPS, MAX_DECOMPRESSED_BYTES]);
     added.any(|name| config.contains_key(name))

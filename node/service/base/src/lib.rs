@@ -29,6 +29,7 @@ pub mod in_flight;
 pub mod kafka_config;
 pub mod local_view;
 pub mod meter;
+mod opaque;
 pub mod partition;
 pub mod policy_matcher;
 pub mod position;
@@ -57,6 +58,7 @@ pub use self::{
     error::{Effect, Error, ErrorKind},
     errors::OverBudget,
     handles::{Activities, NodeHandles},
+    opaque::Opaque,
     stats::{GroupStats, QueueStats, QueueTraffic},
     stream::{Requests, Responses},
     topic_routing::RoutingTables,

@@ -14,7 +14,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NodeId},
     names,
-    node::{
+    schema::node::{
         Group as GroupInfo, ListQueuesRequest, ListQueuesResponse, Queue as QueueInfo, QueueCounts,
         QueueDeclaration,
     },
@@ -76,7 +76,7 @@ impl LocalView {
             group.replica().with_messages(|shard| shard.whole_queue(queue.id).map(counts)).unwrap_or_default()
         });
         let mut settings = settings::to_wire(&queue.settings);
-        if self.groups.catalog().feature_level() < FeatureLevel::SECOND {
+        if self.groups.catalog().feature_level() < FeatureLevel::PARKING {
             settings.park_ms = 0;
         }
         QueueInfo {

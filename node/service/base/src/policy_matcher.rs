@@ -9,7 +9,7 @@ use skein_node_raft::RaftGroups;
 use skein_proto::{
     arguments::{ALTERNATE_EXCHANGE, ONLY_FOR_STREAMS, QUEUE_POLICY_KEYS},
     names,
-    node::{Arguments, Policy as PolicyInfo, value::Kind},
+    schema::node::{Arguments, Policy as PolicyInfo, value::Kind},
 };
 
 use crate::{
@@ -153,7 +153,7 @@ pub fn to_wire(policy: &Policy) -> PolicyInfo {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::node::Value;
+    use skein_proto::schema::node::Value;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use skein_node_core::broker::Position;
 use skein_node_env::clock::Clock;
 use skein_proto::{
     ids::Offset,
-    node::{GroupStart, Position as PositionRequest, Reason, position::Position as Choice},
+    schema::node::{GroupStart, Position as PositionRequest, Reason, position::Position as Choice},
 };
 
 use super::{Error, ErrorKind, errors};

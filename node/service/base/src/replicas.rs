@@ -1,7 +1,7 @@
 //! How many replicas a queue has, and whether that meets a client's wish.
 
 use skein_node_core::broker::Catalog;
-use skein_proto::node::{Arguments, value::Kind};
+use skein_proto::schema::node::{Arguments, value::Kind};
 
 use crate::{Error, errors};
 

@@ -8,8 +8,8 @@ use skein_node_raft::{self as raft, RaftGroups, Transport};
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
     limits, names,
-    node::Reason,
     partitions::{self, KeyHash},
+    schema::node::Reason,
 };
 use tokio::sync::watch;
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use prost::Message;
 use skein_node_core::batch;
 use skein_node_shard::dead_letters::DEAD_LETTER_BYTES_MAX;
-use skein_proto::{ids::Offset, limits, node::Queue};
+use skein_proto::{ids::Offset, limits, schema::node::Queue};
 
 /// The most bytes of an answer's items. The rest is room for its other fields, and for the partition that a forwarding
 /// node adds to each of up to 10,000 received messages.
@@ -148,7 +148,7 @@ pub fn failures<T: Message>(failures: &mut [T], sentence: fn(&mut T) -> &mut Str
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::node::{Filter, Group, QueueCounts, TokenFailure, filter::Filter as Condition};
+    use skein_proto::schema::node::{Filter, Group, QueueCounts, TokenFailure, filter::Filter as Condition};
 
     use super::*;
 

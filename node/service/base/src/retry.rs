@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use skein_node_env::watches::ReadWatch as _;
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 use tokio::time::{self, Instant};
 
 use crate::{Error, ErrorKind, NodeHandles, Origin, RequestContext, failover::backoff, health::Health};

@@ -12,7 +12,7 @@ use skein_node_peer::{PeerHealth, forward::Forwarder};
 use skein_node_raft::RaftGroups;
 use skein_proto::{
     ids::{NodeId, ShardId},
-    node::Reason,
+    schema::node::Reason,
 };
 use tokio::{
     sync::{Mutex, watch},

@@ -7,19 +7,18 @@ use skein_node_core::broker::{Backoff, Compaction, DeadLetterRoute, Overflow, Re
 use skein_proto::{
     features::FeatureLevel,
     limits::{self, LOWER_PRIORITY_PERCENT_MAX, NAME_BYTES_MAX, PARTITIONS_MAX, PARTITIONS_RESERVED},
-    names,
-    node::{
+    names, partitions,
+    schema::node::{
         Compaction as CompactionTimes, DeadLetterRoute as Route, Overflow as OverflowChoice, Partitioner,
         QueueSettings, Retention as RetentionChoice,
     },
-    partitions,
 };
 
 use crate::{
     Error,
     durations::{DURATION_MS_MAX, check_duration},
     errors,
-    kafka_config::{LISTED_REPLICAS, check_kafka_config, effect::in_effect, needs_seventh_level},
+    kafka_config::{LISTED_REPLICAS, check_kafka_config, effect::in_effect, needs_segments_level},
     resolver,
 };
 
@@ -128,15 +127,19 @@ pub fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error> {
 /// Names the given setting that needs the highest feature level, if one needs level 4 or more.
 pub fn newest_given(given: &QueueSettings) -> Option<(&'static str, FeatureLevel)> {
     let settings = [
-        (LISTED_REPLICAS, FeatureLevel::TENTH, given.kafka_config.contains_key(LISTED_REPLICAS)),
-        ("this number of partitions", FeatureLevel::NINTH, given.partitions > PARTITIONS_RESERVED),
-        ("these entries of kafka_config", FeatureLevel::SEVENTH, needs_seventh_level(&given.kafka_config)),
-        ("compaction", FeatureLevel::FIFTH, given.compaction.is_some()),
-        ("partitioner", FeatureLevel::FIFTH, given.partitioner != 0),
-        ("kafka_config", FeatureLevel::FIFTH, !given.kafka_config.is_empty()),
-        ("dead_letter_route", FeatureLevel::FOURTH, given.dead_letter_route.is_some()),
-        ("priority_max", FeatureLevel::FOURTH, given.priority_max.is_some()),
-        ("limits_spare_leased", FeatureLevel::FOURTH, given.limits_spare_leased),
+        (LISTED_REPLICAS, FeatureLevel::LISTED_REPLICAS, given.kafka_config.contains_key(LISTED_REPLICAS)),
+        ("this number of partitions", FeatureLevel::MORE_PARTITIONS, given.partitions > PARTITIONS_RESERVED),
+        (
+            "these entries of kafka_config",
+            FeatureLevel::KAFKA_SEGMENTS,
+            needs_segments_level(&given.kafka_config),
+        ),
+        ("compaction", FeatureLevel::KAFKA, given.compaction.is_some()),
+        ("partitioner", FeatureLevel::KAFKA, given.partitioner != 0),
+        ("kafka_config", FeatureLevel::KAFKA, !given.kafka_config.is_empty()),
+        ("dead_letter_route", FeatureLevel::AMQP, given.dead_letter_route.is_some()),
+        ("priority_max", FeatureLevel::AMQP, given.priority_max.is_some()),
+        ("limits_spare_leased", FeatureLevel::AMQP, given.limits_spare_leased),
     ];
     settings.into_iter().find_map(|(name, level, is_given)| is_given.then_some((name, level)))
 }
@@ -144,7 +147,7 @@ pub fn newest_given(given: &QueueSettings) -> Option<(&'static str, FeatureLevel
 /// Names a setting that needs feature level 5 or more, if an update gives it a value.
 pub fn newest_updated(given: &QueueSettings, fields: &[String]) -> Option<(&'static str, FeatureLevel)> {
     let newest = newest_given(&merge(QueueSettings::default(), given, fields).ok()?);
-    newest.filter(|(_, level)| *level >= FeatureLevel::FIFTH)
+    newest.filter(|(_, level)| *level >= FeatureLevel::KAFKA)
 }
 
 /// Returns a queue's settings, with the named ones taken over from `given`.
@@ -559,11 +562,11 @@ mod tests {
         let fields = ["kafka_config.preallocate".to_owned(), "kafka_config.flush.ms".to_owned()];
         let updated = update("orders", &current, &given, &fields).unwrap();
         assert_eq!(updated.kafka_config, entries(&[("preallocate", "true"), ("segment.ms", "2")]));
-        assert_eq!(newest_updated(&given, &fields), Some(("kafka_config", FeatureLevel::FIFTH)));
+        assert_eq!(newest_updated(&given, &fields), Some(("kafka_config", FeatureLevel::KAFKA)));
         for entry in [("message.format.version", "2.8"), ("segment.bytes", "1024")] {
             let given = QueueSettings { kafka_config: entries(&[entry]), ..QueueSettings::default() };
             let newest = newest_updated(&given, &[format!("kafka_config.{}", entry.0)]);
-            assert_eq!(newest.map(|(_, level)| level), Some(FeatureLevel::SEVENTH));
+            assert_eq!(newest.map(|(_, level)| level), Some(FeatureLevel::KAFKA_SEGMENTS));
         }
         assert_eq!(newest_updated(&given, &["lease_ms".to_owned()]), None);
 

@@ -109,7 +109,8 @@ impl LocalShards {
     /// Proposes a command to a queue's shard, which this node leads.
     #[boxed]
     pub async fn propose(&self, queue: &QueueRef, command: Command) -> Result<Outcome, Error> {
-        let outcome = self.group(queue.shard)?.propose(ProposedCommand::shard(&command)).await;
+        let outcome =
+            self.group(queue.shard)?.proposals().propose(ProposedCommand::for_shard(&command)).await;
         match outcome.map_err(errors::from_propose)? {
             CommandOutcome::Shard(outcome) => Ok(outcome),
             CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),

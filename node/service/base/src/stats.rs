@@ -7,7 +7,7 @@ use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::ShardId,
     names,
-    node::{Group, Overflow, Queue, QueueSettings},
+    schema::node::{Group, Overflow, Queue, QueueSettings},
 };
 
 use super::{NodeHandles, resolver::Resolver};

@@ -17,7 +17,7 @@ impl From<Error> for Status {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::node::Reason;
+    use skein_proto::schema::node::Reason;
 
     use super::*;
     use crate::ErrorKind;

@@ -146,13 +146,14 @@ impl Transactions {
         command: HomeCommand,
         mode: HomeStepMode,
     ) -> Result<(TransactionOutcome, bool), Error> {
-        feature_levels::require_level(&self.0.handles, FeatureLevel::EIGHTH, "a transaction").await?;
+        feature_levels::require_level(&self.0.handles, FeatureLevel::TRANSACTIONS, "a transaction").await?;
         let mut context = context.delegated();
         // Never forwarded: a delayed copy could pass the client's retry, and end its next transaction.
         if matches!(command, HomeCommand::Init { .. } | HomeCommand::End { .. }) {
             context.origin = Origin::Peer;
         }
-        let command = ProposedCommand::shard(&TransactionCommand::Home { home, command }.into()).to_bytes();
+        let command =
+            ProposedCommand::for_shard(&TransactionCommand::Home { home, command }.into()).to_bytes();
         let request = HomeStepRequest { shard_id: home.get(), command, mode: mode.into() };
         let answer = bounded(self.serve_home(&context, request)).await?;
         Ok((outcomes::from_wire(home, answer)?, !answer.is_unresolved))

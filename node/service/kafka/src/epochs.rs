@@ -32,7 +32,7 @@ pub struct Placement {
 impl Placement {
     pub(crate) fn of(queue: &QueueRef, catalog: &Catalog) -> Self {
         // Older nodes take the bare term for the epoch, and all nodes must agree.
-        let has_base = catalog.feature_level() >= FeatureLevel::SEVENTH;
+        let has_base = catalog.feature_level() >= FeatureLevel::KAFKA_RECOVERY;
         let epoch_base = if has_base { base(queue.id, catalog.restore_count()) } else { 0 };
         Self { shard: queue.shard, epoch_base }
     }

@@ -65,8 +65,16 @@ impl ProducerIds {
         request: AllocateProducerIdsRequest,
     ) -> Result<AllocateProducerIdsResponse, Error> {
         let local = |AllocateProducerIdsRequest { count }| async move {
-            let command = ProposedCommand::catalog(&CatalogCommand::AllocateProducerIds { count });
-            match self.handles.groups.catalog().propose(command).await.map_err(errors::from_propose)? {
+            let command = ProposedCommand::for_catalog(&CatalogCommand::AllocateProducerIds { count });
+            match self
+                .handles
+                .groups
+                .catalog()
+                .proposals()
+                .propose(command)
+                .await
+                .map_err(errors::from_propose)?
+            {
                 CommandOutcome::Catalog(CatalogOutcome::ProducerIds { first }) => {
                     Ok(AllocateProducerIdsResponse { first_id: first })
                 }
@@ -86,7 +94,7 @@ impl ProducerIds {
                 && let Some(id) = ids.next()
             {
                 // Older nodes hand out the bare number, and the ids of all nodes must rise together.
-                let is_tagged = self.handles.groups.catalog().feature_level() >= FeatureLevel::SEVENTH;
+                let is_tagged = self.handles.groups.catalog().feature_level() >= FeatureLevel::KAFKA_RECOVERY;
                 return Ok(if is_tagged { self.tag.producer_id(id) } else { id });
             }
             // A block whose answer is lost is never used.

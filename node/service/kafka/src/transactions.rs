@@ -85,7 +85,7 @@ impl TransactionCoordinator {
 
     /// Whether the feature level allows transactions, as far as this node knows.
     pub fn has_transactions(&self) -> bool {
-        self.handles.groups.catalog().feature_level() >= FeatureLevel::EIGHTH
+        self.handles.groups.catalog().feature_level() >= FeatureLevel::TRANSACTIONS
     }
 
     /// Returns the coordinator of each transactional id. As with groups, the coordinator refuses an invalid name.

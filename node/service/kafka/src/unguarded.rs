@@ -18,7 +18,7 @@ use skein_node_service_base::{
     forwarding::{ClaimGroupRequest, ClaimGroupResponse},
     guard::Guard,
 };
-use skein_proto::{ids::ShardId, node};
+use skein_proto::{ids::ShardId, schema::node};
 
 use crate::{
     catalog::TopicCatalog,

@@ -10,7 +10,7 @@ use skein_node_service_base::{
     Error, RequestContext,
     guard::{Action, ChangeUser, Guard, Requirement},
 };
-use skein_proto::{names::DEFAULT_NAMESPACE, node};
+use skein_proto::{names::DEFAULT_NAMESPACE, schema::node};
 
 /// The calls about users and their ACLs.
 pub struct KafkaUsers {

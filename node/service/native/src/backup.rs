@@ -22,7 +22,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::ShardId,
-    node::{
+    schema::node::{
         PrepareBackupRequest, PrepareBackupResponse, ReadShardRequest, ReadShardResponse, Reason,
         ShardSummary,
     },
@@ -192,7 +192,7 @@ impl ShardBackupSender {
             let Some(piece) = piece.map_err(|error| unreadable(shard, &error))? else { break };
             self.responder.send(ReadShardResponse { piece, end: None });
         }
-        let skein_proto::broker::ShardSummary {
+        let skein_proto::schema::broker::ShardSummary {
             index,
             time_ms,
             queues,

@@ -7,12 +7,15 @@ use prost::Message as _;
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{Error, ErrorKind, RequestContext, forwarding::StableOffsetRequest};
 use skein_proto::{
-    broker::{MessageBatch, ReceivedMessage},
     features::FeatureLevel,
     limits::RESPONSE_BYTES_MAX,
-    names,
-    node::{BrowsePageRequest, BrowseRequest, GetQueueRequest, Queue, Reason, position::Position as Choice},
-    partitions,
+    names, partitions,
+    schema::{
+        broker::{MessageBatch, ReceivedMessage},
+        node::{
+            BrowsePageRequest, BrowseRequest, GetQueueRequest, Queue, Reason, position::Position as Choice,
+        },
+    },
 };
 
 use crate::NativeService;
@@ -121,7 +124,7 @@ pub(crate) async fn end_of(
         let message = format!("no node that stores {:?} can be reached; try again", queue.name);
         Error::new(ErrorKind::Unavailable, Reason::NoLeader, message)
     })?;
-    if service.parts.handles.groups.catalog().feature_level() < FeatureLevel::EIGHTH {
+    if service.parts.handles.groups.catalog().feature_level() < FeatureLevel::TRANSACTIONS {
         return Ok(next_offset);
     }
     let request = StableOffsetRequest { queue: names::qualify(&context.namespace, &queue.name) };
@@ -227,7 +230,7 @@ impl Page {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::broker::Message;
+    use skein_proto::schema::broker::Message;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use skein_node_service_base::{Charged, Error, RequestContext, Requests, Response
 use skein_node_service_writer::check_commit;
 use skein_proto::{
     ids::NodeId,
-    node::{
+    schema::node::{
         self, CommitRequest, CommitResponse, SettleRequest, TransactionAcks, publish_request::Request::Batch,
     },
 };

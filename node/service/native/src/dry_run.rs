@@ -16,7 +16,9 @@ use skein_node_service_base::{
 use skein_proto::{
     limits,
     names::DEFAULT_NAMESPACE,
-    node::{CheckChangesRequest, CheckChangesResponse, Reason, RefusedChange, check_changes_request::Change},
+    schema::node::{
+        CheckChangesRequest, CheckChangesResponse, Reason, RefusedChange, check_changes_request::Change,
+    },
 };
 use tokio::{
     sync::{Semaphore, SemaphorePermit},

@@ -15,7 +15,7 @@ use skein_node_service_base::{
         PUBLISH, PUBLISH_SHARES, READ_SHARD, READ_STREAM, StableOffsetRequest,
     },
 };
-use skein_proto::node::{
+use skein_proto::schema::node::{
     self, ConsumeRequest, PublishRequest, consume_request::Request::Subscribe, publish_request::Request::Open,
 };
 use tokio_util::sync::CancellationToken;

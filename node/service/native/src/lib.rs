@@ -26,7 +26,7 @@ use skein_node_service_admin::{
 };
 use skein_node_service_amqp::{PolicyAdmin, QueueDeclarations, TopicDeclarations};
 use skein_node_service_base::{
-    DeliveryBudget, NodeHandles, StreamLimit, guard::Guard, quota::Quotas, router::Router,
+    DeliveryBudget, NodeHandles, Opaque, StreamLimit, guard::Guard, quota::Quotas, router::Router,
     transactions::Transactions,
 };
 use skein_node_service_kafka::UnguardedCalls;
@@ -40,7 +40,7 @@ pub use self::{
 
 /// The calls of one node for Skein's own protocol. Each passes the guard, and then goes to the part that serves it.
 pub struct NativeService {
-    parts: Arc<ServiceParts>,
+    parts: Opaque<ServiceParts>,
 }
 
 /// The parts that serve calls behind the guard. No listener may get them.
@@ -81,7 +81,7 @@ pub struct ServiceParts {
 }
 
 impl NativeService {
-    pub const fn new(parts: Arc<ServiceParts>) -> Self {
+    pub const fn new(parts: Opaque<ServiceParts>) -> Self {
         Self { parts }
     }
 }

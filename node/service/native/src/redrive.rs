@@ -24,7 +24,7 @@ use skein_node_service_writer::PublishService;
 use skein_proto::{
     dead_letter::REASONS,
     names,
-    node::{Reason, RedriveCall, RedriveProgress, RedriveRefusal, RedriveResult, SendRequest},
+    schema::node::{Reason, RedriveCall, RedriveProgress, RedriveRefusal, RedriveResult, SendRequest},
 };
 use tokio::time::{self, Instant};
 

@@ -28,7 +28,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
     limits,
-    node::{
+    schema::node::{
         AbortRestoreRequest, AbortRestoreResponse, BeginRestoreRequest, BeginRestoreResponse,
         FinishRestoreRequest, FinishRestoreResponse, Reason, RestorePieceRequest, RestorePieceResponse,
     },
@@ -134,9 +134,9 @@ impl Restorer {
         let offsets = offsets.ok_or_else(|| out_of_order("the catalog's pieces must come first"))?;
         // These come first: once the piece counts as stored, nobody sends it again.
         for (shard, offsets) in offsets {
-            self.submit_restore(context, shard, &ProposedCommand::restore(0, &offsets, payload)).await?;
+            self.submit_restore(context, shard, &ProposedCommand::for_restore(0, &offsets, payload)).await?;
         }
-        let proposed = ProposedCommand::restore(head.attempt, &piece, payload);
+        let proposed = ProposedCommand::for_restore(head.attempt, &piece, payload);
         self.submit_restore(context, restored_shard(piece.source, shard_count), &proposed).await
     }
 
@@ -157,7 +157,7 @@ impl Restorer {
         if head.stage == RestoreStage::Defined {
             let sources: BTreeSet<_> = shard_ids.into_iter().map(ShardId::new).collect();
             for source in sources.into_iter().filter(|source| *source != ShardId::CATALOG) {
-                let probe = ProposedCommand::restore(head.attempt, &piece::probe(source), &Bytes::new());
+                let probe = ProposedCommand::for_restore(head.attempt, &piece::probe(source), &Bytes::new());
                 let reached =
                     self.submit_restore(context, restored_shard(source, shard_count), &probe).await?;
                 if !reached.is_whole {
@@ -203,7 +203,7 @@ impl Restorer {
     }
 
     async fn require_restore_level(&self) -> Result<(), Error> {
-        require_level(&self.handles, FeatureLevel::SIXTH, "restoring a backup").await
+        require_level(&self.handles, FeatureLevel::BACKUPS, "restoring a backup").await
     }
 
     /// Returns the restore of this backup, with all steps that were confirmed before the call.
@@ -225,7 +225,8 @@ impl Restorer {
         backup: &str,
         step: RestoreStep,
     ) -> Result<ProposeRestoreResponse, Error> {
-        let proposed = ProposedCommand::catalog(&CatalogCommand::Restore { backup: backup.to_owned(), step });
+        let proposed =
+            ProposedCommand::for_catalog(&CatalogCommand::Restore { backup: backup.to_owned(), step });
         self.submit_restore(context, ShardId::CATALOG, &proposed).await
     }
 

@@ -9,7 +9,7 @@ use prost::Message as _;
 use skein_node_core::batch;
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{Charged, Error, ErrorKind, RequestContext, errors};
-use skein_proto::{
+use skein_proto::schema::{
     broker::Message,
     node::{
         BrowseRequest, BrowsedBatch, Reason, ReceivedMessage, SearchMessagesRequest, SearchMessagesResponse,
@@ -220,7 +220,7 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::broker::MessageBatch;
+    use skein_proto::schema::broker::MessageBatch;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{Error, RequestContext, errors, forwarding::Call as _, guard::Localize};
-use skein_proto::{names, node};
+use skein_proto::{names, schema::node};
 
 use crate::{
     NativeService,

@@ -16,7 +16,7 @@ use skein_node_service_base::{
     response_size,
 };
 use skein_node_shard::{SettleError, UnsettledRange};
-use skein_proto::{limits, node::SettleResult};
+use skein_proto::{limits, schema::node::SettleResult};
 
 use super::wire::settle_result;
 

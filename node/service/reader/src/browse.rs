@@ -22,7 +22,7 @@ use skein_node_service_base::{
 use skein_node_shard::BodyError;
 use skein_proto::{
     ids::{GroupId, Offset},
-    node::{BrowseRequest, BrowseResponse, BrowsedBatch, Reason, position::Position as Choice},
+    schema::node::{BrowseRequest, BrowseResponse, BrowsedBatch, Reason, position::Position as Choice},
 };
 use tokio::{sync::Notify, time};
 

@@ -20,7 +20,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     names,
-    node::{
+    schema::node::{
         BrowseRequest, BrowseResponse, ConsumeRequest, ConsumeResponse, ReceiveRequest, ReceiveResponse,
         SettleRequest, SettleResponse, Subscribe, UseKind, consume_request::Request as Inbound,
     },
@@ -219,7 +219,7 @@ impl ConsumeService {
         }
         resolver::check_group_name(&subscribe.group)?;
         if subscribe.exclusive || subscribe.polls || subscribe.counts_prefetched {
-            local.require_fourth_level("a consumer with `exclusive`, `polls` or `counts_prefetched`").await?;
+            local.require_amqp_level("a consumer with `exclusive`, `polls` or `counts_prefetched`").await?;
         }
         let queue = local.resolver.find_queue(&subscribe.queue).await?;
         match router.route(context, queue.shard).await? {

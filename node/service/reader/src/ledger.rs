@@ -6,7 +6,7 @@ use skein_node_core::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 use skein_proto::{
     ids::Offset,
     limits,
-    node::{
+    schema::node::{
         DeliveryBatch, GroupRun, Leave, OffsetRange as RangeRequest, Resume, Returned, StreamExtend,
         StreamNack, StreamSettle, Subscribed,
     },

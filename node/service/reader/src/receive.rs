@@ -21,7 +21,7 @@ use skein_node_shard::{
 use skein_proto::{
     ids::Offset,
     limits,
-    node::{
+    schema::node::{
         Reason, ReceiveRequest, ReceiveResponse, ReceivedMessage, SettleRequest, SettleResponse, TokenFailure,
     },
 };

@@ -16,10 +16,10 @@ use skein_node_service_base::{
     stopping::unless_stopping,
     stream::Responder,
 };
-use skein_node_shard::{GroupUpdate, GroupUpdates, OutboxItem, Subscription};
+use skein_node_shard::{GroupUpdate, GroupUpdates, LeaderSubscription, OutboxItem};
 use skein_proto::{
-    node::{ConsumeResponse, DeliveryBatch, Polled},
     runtime::WhenWoken,
+    schema::node::{ConsumeResponse, DeliveryBatch, Polled},
 };
 use tokio::time::{self, Instant};
 use tokio_stream::wrappers::ReceiverStream;
@@ -43,7 +43,7 @@ type Deliveries = Responder<Charged<ConsumeResponse>>;
 pub(super) struct DeliverySender {
     pub subscriptions: Arc<Subscriptions>,
     pub context: RequestContext,
-    pub subscription: Subscription,
+    pub subscription: LeaderSubscription,
     pub reader: FilteredReader,
     pub stalled_after: Duration,
     pub updates: WhenWoken<BoxStream<'static, Update>>,

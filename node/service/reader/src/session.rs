@@ -14,11 +14,11 @@ use skein_node_service_base::{
 };
 use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode};
 use skein_proto::{
-    node::{
+    runtime::WhenWoken,
+    schema::node::{
         ConsumeRequest, ConsumeResponse, Leave, Polled, Subscribe, Subscribed,
         consume_request::Request as Inbound,
     },
-    runtime::WhenWoken,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -193,7 +193,7 @@ impl RequestReceiver {
     }
 
     async fn cancel(&self) -> Result<(), Error> {
-        self.subscriptions.require_fourth_level("cancel").await?;
+        self.subscriptions.require_amqp_level("cancel").await?;
         self.delivery.cancel_later(self.consumer).await.await.map_err(errors::from_settle)?;
         // Fails when the stream has ended.
         let _ = self.ordered_sender.send(OrderedRequest::Cancel).await;

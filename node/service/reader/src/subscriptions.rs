@@ -18,7 +18,7 @@ use skein_node_service_base::{
     resolver::{self, QueueRef, Resolver},
     shards::LocalShards,
 };
-use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode, Subscription};
+use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode, LeaderSubscription};
 
 use super::{budgeted_reader::BudgetedReader, filtered_reader::FilteredReader};
 
@@ -41,7 +41,7 @@ impl Subscriptions {
         credit: Credit,
         mode: JoinMode,
         options: ConsumerOptions,
-    ) -> Result<(GroupKey, DeliveryHandle, Subscription), Error> {
+    ) -> Result<(GroupKey, DeliveryHandle, LeaderSubscription), Error> {
         resolver::check_group_name(group_name)?;
         self.expansion.ensure_open(queue).await?;
         let delivery = self.shards.delivery(queue.shard).await?;
@@ -51,8 +51,11 @@ impl Subscriptions {
             // Consumers that were in a deleted group must not bring it back.
             self.shards.find_group(queue, group_name)?
         } else {
-            let made =
-                self.shards.server(queue.shard)?.ensure_group(queue.id, group_name, Position::First).await;
+            let made = self
+                .shards
+                .server(queue.shard)?
+                .find_or_create_group(queue.id, group_name, Position::First)
+                .await;
             match made.map_err(errors::from_propose)? {
                 Outcome::GroupCreated { group, created } => {
                     if created {
@@ -73,8 +76,8 @@ impl Subscriptions {
     }
 
     /// Refuses a feature that a node of an older version would ignore if it became leader.
-    pub(super) async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
-        feature_levels::require_fourth_level(&self.handles, what).await
+    pub(super) async fn require_amqp_level(&self, what: &str) -> Result<(), Error> {
+        feature_levels::require_amqp_level(&self.handles, what).await
     }
 
     /// Resolves once this node knows of another leader than now. A stream would tell only a client that reads.

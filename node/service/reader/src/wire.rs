@@ -9,7 +9,7 @@ use skein_node_shard::{SettleError, SettleItem, SettleKind, UnsettledRange};
 use skein_proto::{
     ids::{GroupId, Offset, QueueId},
     limits,
-    node::{
+    schema::node::{
         Credit as CreditRequest, GroupRun as RunRequest, OffsetRange as RangeRequest, Resume, SettleFailure,
         SettleResult, StreamExtend, StreamSettle,
     },
@@ -58,8 +58,8 @@ pub(super) fn settle_result(
             // The whole settlement failed: a missing range stands for all of it.
             let refusal = errors::from_settle(error);
             let reason = match error {
-                SettleError::Ended => skein_proto::node::Reason::NoLeader,
-                SettleError::OutcomeUnknown => skein_proto::node::Reason::OutcomeUnknown,
+                SettleError::Ended => skein_proto::schema::node::Reason::NoLeader,
+                SettleError::OutcomeUnknown => skein_proto::schema::node::Reason::OutcomeUnknown,
             };
             vec![SettleFailure {
                 offsets: None,

@@ -16,7 +16,7 @@ use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
     limits::{self, ATOMIC_QUEUES_MAX},
     names,
-    node::{Confirm, Reason, SendRequest, SendResponse},
+    schema::node::{Confirm, Reason, SendRequest, SendResponse},
 };
 
 use super::{

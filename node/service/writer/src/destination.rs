@@ -8,8 +8,8 @@ use skein_node_service_base::{
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
-    node::{PublishOpen, Reason, SendRequest, TransactionBatch},
     partitions,
+    schema::node::{PublishOpen, Reason, SendRequest, TransactionBatch},
 };
 
 use super::replies::ReplyAddress;
@@ -92,7 +92,7 @@ impl DestinationQuery {
             return Err(errors::invalid_setting("to_topic and queue_id exclude each other; leave one out"));
         }
         let is_new = self.to_topic || self.queue_id != 0 || self.is_partial;
-        let has_level = || resolver.with_catalog(|catalog| catalog.feature_level() >= FeatureLevel::FOURTH);
+        let has_level = || resolver.with_catalog(|catalog| catalog.feature_level() >= FeatureLevel::AMQP);
         if !is_new || context.origin != Origin::Client || has_level() {
             return Ok(());
         }

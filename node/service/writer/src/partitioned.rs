@@ -8,8 +8,8 @@ use skein_node_service_base::{
     resolver::Resolver,
 };
 use skein_proto::{
-    node::{Reason, SendRequest, SendResponse},
     partitions::{self, KeyHash},
+    schema::node::{Reason, SendRequest, SendResponse},
 };
 
 /// Chooses partitions.

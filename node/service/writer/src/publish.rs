@@ -20,7 +20,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     features::FeatureLevel,
-    node::{
+    schema::node::{
         PublishOpen, PublishRequest, PublishResponse, SendRequest, SendResponse,
         publish_request::Request as Inbound,
     },
@@ -245,7 +245,7 @@ impl PublishService {
         group: &str,
     ) -> Result<SendResponse, Error> {
         let Parts { resolver, router, writer, .. } = &*self.0;
-        if resolver.with_catalog(|catalog| catalog.feature_level() < FeatureLevel::SEVENTH) {
+        if resolver.with_catalog(|catalog| catalog.feature_level() < FeatureLevel::GROUP_REDRIVE) {
             // The node that sends knows of the level already.
             resolver.catch_up_catalog().await;
         }

@@ -23,7 +23,7 @@ use skein_node_shard::dead_letters::DEAD_LETTER_BYTES_MAX;
 use skein_proto::{
     ids::{ProducerId, Sequence},
     limits,
-    node::{Confirm, Reason, Routed, RoutedBatch, SendRequest, SendResponse},
+    schema::node::{Confirm, Reason, Routed, RoutedBatch, SendRequest, SendResponse},
 };
 
 use super::write_path::{BatchOrigin, PendingOutcome, TracedBatch, WriteCommand, WritePath};
@@ -290,7 +290,7 @@ fn require_filter_match(
     let refused = |outcome: &Outcome| errors::from_outcome(outcome, &queue.name);
     let stored_filter = group.replica().with_messages(|shard| {
         let stored = shard.queue(queue.id).ok_or(Outcome::QueueNotFound)?;
-        stored.redrive_recipient(recipient).map(|found| found.and_then(|found| found.filter().cloned()))
+        stored.group_for_redrive(recipient).map(|found| found.and_then(|found| found.filter().cloned()))
     });
     let stored_filter = stored_filter.map_err(|outcome| refused(&outcome))?;
     // The filter was checked before it was replicated.

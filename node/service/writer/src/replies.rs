@@ -23,7 +23,7 @@ use skein_proto::{
     ids::{NodeId, ShardId},
     limits,
     names::{self, DIRECT_REPLY_TO},
-    node::{Confirm, PublishOpened, PublishRequest, PublishResponse, SendRequest, SendResponse},
+    schema::node::{Confirm, PublishOpened, PublishRequest, PublishResponse, SendRequest, SendResponse},
 };
 
 use super::session;

@@ -19,11 +19,11 @@ use skein_node_service_base::{
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits,
-    node::{
+    runtime::WhenWoken,
+    schema::node::{
         Confirm, PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Routed,
         publish_request::Request as Inbound,
     },
-    runtime::WhenWoken,
 };
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;

@@ -7,7 +7,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     names,
-    node::{CommitRequest, Confirm, PublishOpen, PublishResponse, SendRequest, UseKind},
+    schema::node::{CommitRequest, Confirm, PublishOpen, PublishResponse, SendRequest, UseKind},
 };
 
 use super::replies::ReplyAddress;

@@ -142,7 +142,7 @@ impl<'a> Admitted<'a> {
                 }
             }
         }
-        Ok(self.group.propose_all(commands, self.permit).await)
+        Ok(self.group.proposals().propose_all(commands, self.permit).await)
     }
 
     fn check_disks(&self) -> Result<(), Error> {
@@ -155,13 +155,13 @@ impl<'a> Accepted<'a> {
     /// Queues the command to be proposed, in the order of calls. Waits while the proposer's mailbox is full.
     pub fn propose(self) -> impl Future<Output = PendingOutcome> + use<'a> {
         let (command, trace) = self.write.with_trace();
-        self.group.propose_followed(command, self.permit, trace)
+        self.group.proposals().propose_traced(command, self.permit, trace)
     }
 
     /// Proposes a command that has no stream to keep in order. It waits briefly for a quorum, and then for the outcome.
     pub async fn propose_and_wait(self) -> Result<CommandOutcome, ProposeError> {
         let Self { group, permit: _permit, write } = self;
-        group.propose(write.command).await
+        group.proposals().propose(write.command).await
     }
 }
 

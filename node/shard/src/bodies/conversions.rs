@@ -198,7 +198,7 @@ mod tests {
     use bytes::BytesMut;
     use prost::Message as _;
     use skein_node_core::batch::Fields;
-    use skein_proto::broker::Message;
+    use skein_proto::schema::broker::Message;
 
     use super::*;
 

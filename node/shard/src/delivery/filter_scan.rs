@@ -122,9 +122,10 @@ mod tests {
             (0..RANGES_MAX as u64).map(|place| OffsetRange::new(Offset::new(2 * place + 1), 1));
         let (acks, returns, expired) = (every_second.collect(), Vec::new(), Vec::new());
         let settle = Command::Settle { queue, group, acks, returns, expired, seek_count: 0 };
-        let [open, create, settle] = [open, create, settle].map(|command| ProposedCommand::shard(&command));
+        let [open, create, settle] =
+            [open, create, settle].map(|command| ProposedCommand::for_shard(&command));
         for proposed in [open, create, publish, settle] {
-            node.group().propose(proposed).await.unwrap();
+            node.group().proposals().propose(proposed).await.unwrap();
         }
         node
     }
@@ -162,7 +163,7 @@ mod tests {
         delivery.counts(KEY).await;
         // Acks wait for a while, and the clock stands still, until there is something that does not wait.
         let other = Command::Trim { queue: KEY.queue };
-        node.group().propose(ProposedCommand::shard(&other)).await.unwrap();
+        node.group().proposals().propose(ProposedCommand::for_shard(&other)).await.unwrap();
         assert_eq!(settled.await, Ok(Vec::new()));
         let scan = time::timeout(SOON, next).await.expect("nobody looks at the group again").unwrap();
         assert_eq!(scan.run.key, KEY);

@@ -82,7 +82,7 @@ impl Deliverer {
     ) {
         self.deletions.set_retiring(queue, true);
         let command = Command::Change { queue, change: QueueChange::Retire { if_ends_at } };
-        let outcome = self.group.propose_later(ProposedCommand::shard(&command), None).await;
+        let outcome = self.group.proposals().propose_later(ProposedCommand::for_shard(&command), None).await;
         let retiring = async move {
             let result = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
             OrderedStep::Retired(RetireResult { queue, result, caller })

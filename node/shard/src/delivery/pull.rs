@@ -1,6 +1,9 @@
 //! Opens and closes the credit of consumers that pull their messages.
 
-use skein_node_core::{broker::Return, dispatch::GroupKey};
+use skein_node_core::{
+    broker::{Return, ReturnKind},
+    dispatch::GroupKey,
+};
 
 use super::{
     super::{handle::Pull, stored::StoredMessages},
@@ -25,9 +28,9 @@ impl Deliverer {
     /// Marks the returns that have reached their consumer's limit of attempts. The core knows only the queue's.
     pub(super) fn mark_exhausted(&mut self, key: GroupKey, returns: &mut [Return]) {
         let exhausted = self.dispatcher.take_exhausted(key);
-        for back in returns.iter_mut().filter(|back| !back.rejected) {
+        for back in returns.iter_mut().filter(|back| matches!(back.kind, ReturnKind::Redeliver { .. })) {
             if exhausted.first_gap(back.range.first) >= back.range.end() {
-                *back = back.exhausted();
+                back.kind = ReturnKind::Exhausted;
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::FutureExt as _;
 use skein_node_core::{
-    broker::{Command, Outcome, QueueChange, Return, Shard},
+    broker::{Command, Outcome, QueueChange, Return, ReturnKind, Shard},
     dispatch::{ConsumerId, Expired, GroupKey, GroupRun, Now, Refusal, Returned},
     offsets::OffsetRange,
 };
@@ -78,10 +78,14 @@ impl Deliverer {
                     (Ok(attempt), SettleKind::Nack { delay_ms } | SettleKind::NackAll { delay_ms }) => {
                         let delay_ms = delay_ms.unwrap_or_else(|| self.back_off(key, attempt, now));
                         let not_before_ms = later(now.wall_ms, delay_ms);
-                        ended.returns.push(Return { range, attempt, not_before_ms, rejected: false });
+                        ended.returns.push(Return {
+                            range,
+                            attempt,
+                            kind: ReturnKind::Redeliver { not_before_ms },
+                        });
                     }
                     (Ok(attempt), SettleKind::Reject) => {
-                        ended.returns.push(Return { range, attempt, not_before_ms: 0, rejected: true });
+                        ended.returns.push(Return { range, attempt, kind: ReturnKind::Rejected });
                     }
                     (Ok(_), SettleKind::Extend { .. }) => {}
                 }
@@ -118,7 +122,11 @@ impl Deliverer {
             let Returned { key, range, attempt, is_spent } = back;
             let not_before_ms = if is_spent { not_before_ms(key, attempt) } else { 0 };
             // Returns that spend no attempt also go through the log, so that they do not overtake the others.
-            let back = Return { range, attempt: back.spent_attempts(), not_before_ms, rejected: false };
+            let back = Return {
+                range,
+                attempt: back.spent_attempts(),
+                kind: ReturnKind::Redeliver { not_before_ms },
+            };
             by_group.entry(key).or_default().returns.push(back);
         }
         for (key, ended) in by_group {
@@ -201,8 +209,8 @@ impl Deliverer {
             || (matches!(command, Command::Change { .. })
                 && key.is_some_and(|key| self.dispatcher.is_waiting(key) || self.joining.contains_key(&key)));
         let outcome = match is_awaited {
-            true => self.group.propose_later(ProposedCommand::shard(command), None).await,
-            false => self.group.propose_patiently(ProposedCommand::shard(command)).await,
+            true => self.group.proposals().propose_later(ProposedCommand::for_shard(command), None).await,
+            false => self.group.proposals().propose_lazily(ProposedCommand::for_shard(command)).await,
         };
         let settling = async move {
             let result = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
@@ -236,7 +244,7 @@ fn ended_by(command: &Command) -> InFlightCounts {
     let count = |ranges: &[OffsetRange]| ranges.iter().map(|range| range.count).sum::<u64>();
     match command {
         Command::Settle { acks, returns, expired, .. } => {
-            let requeued = returns.iter().filter(|back| !back.rejected && back.not_before_ms == 0);
+            let requeued = returns.iter().filter(|back| back.kind == ReturnKind::AT_ONCE);
             InFlightCounts {
                 messages: count(acks)
                     + count(expired)

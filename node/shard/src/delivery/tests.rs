@@ -22,8 +22,8 @@ use tokio::{task::JoinHandle, time};
 
 use super::*;
 use crate::{
-    DeadLetterBatch, FilterPredicate, InternalClientError, ReadyError, RetireIf, SettleItem, SettleKind,
-    Subscription,
+    DeadLetterBatch, FilterPredicate, InternalClientError, LeaderSubscription, ReadyError, RetireIf,
+    SettleItem, SettleKind,
 };
 
 const KEY: GroupKey = GroupKey { queue: QUEUE, group: GroupId::new(1) };
@@ -91,18 +91,19 @@ impl Leader {
         });
         let found = NodeCommand::Found { nodes: vec![(NodeId::new(1), NodeAddresses::default())] };
         let raise =
-            NodeCommand::RaiseFeatureLevel { level: FeatureLevel::FOURTH, nodes: [NodeId::new(1)].into() };
+            NodeCommand::RaiseFeatureLevel { level: FeatureLevel::AMQP, nodes: [NodeId::new(1)].into() };
         for command in [found, raise] {
             node.groups
                 .catalog()
-                .propose(ProposedCommand::catalog(&CatalogCommand::Node(command)))
+                .proposals()
+                .propose(ProposedCommand::for_catalog(&CatalogCommand::Node(command)))
                 .await
                 .unwrap();
         }
         let declaration = settings.declaration.clone().or_else(|| Some(QueueDeclaration::default()));
         let settings = Settings { declaration, limits_spare_leased: true, lease_ms: u32::MAX, ..settings };
         let open = Command::OpenQueue { queue: QUEUE, name: "orders".to_owned(), settings, revision: 1 };
-        node.group().propose(ProposedCommand::shard(&open)).await.unwrap();
+        node.group().proposals().propose(ProposedCommand::for_shard(&open)).await.unwrap();
         let time = Arc::new(SetTime::default());
         time.set(Duration::from_secs(3_600));
         Self::start(node, time, Arc::default()).await
@@ -154,7 +155,14 @@ impl Leader {
             None,
             0,
         );
-        match self.node.group().propose(publish.fitted(true, vec![4; messages.len()])).await.unwrap() {
+        match self
+            .node
+            .group()
+            .proposals()
+            .propose(publish.fitted(true, vec![4; messages.len()]))
+            .await
+            .unwrap()
+        {
             CommandOutcome::Shard(Outcome::Published { count, .. }) => count,
             refused => panic!("{refused:?}"),
         }
@@ -165,39 +173,39 @@ impl Leader {
         messages: u32,
         options: ConsumerOptions,
         resume: Option<Claim>,
-    ) -> Result<Subscription, JoinError> {
+    ) -> Result<LeaderSubscription, JoinError> {
         let mode = JoinMode::ToStay { priority: 0, resume, name: String::new() };
         self.delivery.subscribe_with(KEY, Credit { messages, bytes: u64::MAX }, mode, options).await
     }
 
-    async fn join(&self, messages: u32, options: ConsumerOptions) -> Subscription {
+    async fn join(&self, messages: u32, options: ConsumerOptions) -> LeaderSubscription {
         self.try_join(messages, options, None).await.unwrap()
     }
 
     /// Brings back a consumer that holds the messages of a range.
     async fn resume(
         &self,
-        before: &Subscription,
+        before: &LeaderSubscription,
         messages: u32,
         options: ConsumerOptions,
         held: OffsetRange,
-    ) -> Subscription {
+    ) -> LeaderSubscription {
         let (before, run) = (before.consumer(), Some(before.run()));
         let claim = Claim { held: vec![held], returned: OffsetRuns::new(), group_consumers: 0, before, run };
         self.try_join(messages, options, Some(claim)).await.unwrap()
     }
 
-    async fn settle(&self, subscription: &Subscription, range: OffsetRange, kind: SettleKind) {
+    async fn settle(&self, subscription: &LeaderSubscription, range: OffsetRange, kind: SettleKind) {
         let item = SettleItem { consumer: subscription.consumer(), range, kind };
         assert_eq!(self.delivery.settle(KEY, vec![item]).await, Ok(Vec::new()));
     }
 
-    async fn cancel(&self, subscription: &Subscription) {
+    async fn cancel(&self, subscription: &LeaderSubscription) {
         self.delivery.cancel_later(subscription.consumer()).await.await.unwrap();
     }
 
     /// Returns the offset of the message that a poll gets, and how many are left.
-    async fn poll(&self, subscription: &mut Subscription) -> (Option<u64>, u64) {
+    async fn poll(&self, subscription: &mut LeaderSubscription) -> (Option<u64>, u64) {
         let ready = self.delivery.poll_later(subscription.consumer()).await.await.unwrap();
         (taken(subscription).pop().map(|(offset, _)| offset), ready)
     }
@@ -213,7 +221,7 @@ impl Leader {
     }
 
     /// Returns the offsets that a consumer is handed by the time that the queue can be counted.
-    async fn offsets(&self, subscription: &mut Subscription) -> Vec<u64> {
+    async fn offsets(&self, subscription: &mut LeaderSubscription) -> Vec<u64> {
         self.counts().await;
         taken(subscription).into_iter().map(|(offset, _)| offset).collect()
     }
@@ -224,7 +232,7 @@ impl Leader {
 }
 
 /// Empties an outbox. Returns each offset, and whether it may have been delivered before.
-fn taken(subscription: &mut Subscription) -> Vec<(u64, bool)> {
+fn taken(subscription: &mut LeaderSubscription) -> Vec<(u64, bool)> {
     let mut items = Vec::new();
     while subscription.outbox().take_waiting(&mut items) {}
     let each = |item: &OutboxItem| {

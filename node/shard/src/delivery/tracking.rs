@@ -135,7 +135,7 @@ impl Deliverer {
 
     /// Whether summaries can be replicated. This node may learn of the feature level after its shard has.
     pub(super) fn replicates_summaries(&self) -> bool {
-        self.group.feature_level() >= FeatureLevel::FOURTH
+        self.group.feature_level() >= FeatureLevel::AMQP
     }
 
     /// Replicates the summary of a group, if it has changed.

@@ -3,7 +3,7 @@
 use skein_node_core::{
     broker::{
         BlockSpan, Command, Compaction, EntryMeta, MessageMeta, Position, Properties, QueueChange, Retention,
-        Return, Settings, Shard,
+        Return, ReturnKind, Settings, Shard,
     },
     dispatch::{ConsumerId, Credit, Dispatcher, GroupKey, Now},
     offsets::OffsetRange,
@@ -45,7 +45,7 @@ impl Leader {
     }
 
     fn apply(&mut self, command: Command) {
-        self.0.apply(EntryMeta { index: 1, leader_time_ms: 1, replicated_index: 0 }, &[command]);
+        self.0.apply_entry(EntryMeta { index: 1, leader_time_ms: 1, replicated_index: 0 }, &[command]);
         for event in self.0.take_events() {
             apply_event(&mut self.1, &self.0, &event);
         }
@@ -87,7 +87,7 @@ fn a_message_waits_for_the_one_that_it_has_replaced_while_a_consumer_holds_that(
             leader.1.ack_at(CONSUMER, range(0, 1), 1);
         } else {
             leader.1.nack_at(CONSUMER, range(0, 1), 1);
-            let returns = vec![Return { range: range(0, 1), attempt: 1, not_before_ms: 0, rejected: false }];
+            let returns = vec![Return { range: range(0, 1), attempt: 1, kind: ReturnKind::AT_ONCE }];
             let (group, acks, expired) = (KEY.group, Vec::new(), Vec::new());
             leader.apply(Command::Settle { queue: QUEUE, group, acks, returns, expired, seek_count: 0 });
         }

@@ -5,7 +5,7 @@ mod transactions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skein_node_core::{
-    broker::{BatchRun, Command, Coordination, Position, Properties, Retention, Return, Settings},
+    broker::{BatchRun, Command, Position, Properties, Retention, Return, ReturnKind, Settings},
     dispatch::ConsumerId,
     offsets::OffsetRange,
 };
@@ -93,7 +93,7 @@ impl Model {
     pub(super) fn apply(&mut self, now_ms: u64, command: &Command) {
         match command {
             Command::Publish { runs, .. } => self.publish(now_ms, runs, None),
-            Command::Coordinate { change: Coordination::Transaction(step), .. } => {
+            Command::Transaction(step) => {
                 self.transact(now_ms, step);
             }
             Command::OpenQueue { settings, .. } => {
@@ -197,24 +197,28 @@ impl Model {
         }
         for back in returns {
             for offset in offsets(back.range) {
-                if group.defer(offset, back.attempt, back.not_before_ms, back.rejected) {
+                if group.defer(offset, back.attempt, back.kind) {
                     continue;
                 }
                 group.delivery_states.remove(&offset);
                 let MessageState::Open { attempts, not_before_ms } = group.states[offset] else { continue };
+                let ReturnKind::Redeliver { not_before_ms: new_ms } = back.kind else {
+                    group.give_up(offset, has_dead_letter_queue);
+                    continue;
+                };
                 // An older return changes nothing.
                 let (attempts, not_before_ms) = match attempts > back.attempt {
                     true => (attempts, not_before_ms),
-                    false => (back.attempt, back.not_before_ms),
+                    false => (back.attempt, new_ms),
                 };
                 group.states[offset] = MessageState::Open { attempts, not_before_ms };
-                if back.rejected || attempts >= self.settings.max_deliveries {
+                if attempts >= self.settings.max_deliveries {
                     group.give_up(offset, has_dead_letter_queue);
                 }
             }
         }
         for offset in expired.iter().copied().flat_map(offsets) {
-            if !group.defer(offset, 0, 0, false) {
+            if !group.defer(offset, 0, ReturnKind::AT_ONCE) {
                 group.give_up(offset, has_dead_letter_queue);
                 group.delivery_states.remove(&offset);
             }

@@ -6,7 +6,7 @@ mod transactions;
 use std::collections::{BTreeMap, VecDeque};
 
 use skein_node_core::{
-    broker::{BatchRun, BlockSpan, Command, EntryMeta, Position, Return, Settings, Shard},
+    broker::{BatchRun, BlockSpan, Command, EntryMeta, Position, Return, ReturnKind, Settings, Shard},
     dispatch::{Claim, ConsumerId, Credit, Dispatcher, GroupKey, Now},
     offsets::{OffsetRange, OffsetSet},
 };
@@ -188,7 +188,7 @@ impl World {
             leader_time_ms: self.now.wall_ms,
             replicated_index: self.last_index - 1,
         };
-        self.core.apply(meta, commands);
+        self.core.apply_entry(meta, commands);
     }
 
     fn replicate(&mut self, count_max: usize) {
@@ -240,7 +240,7 @@ impl World {
         self.core.observe(false);
         self.write(&commands);
         commands.iter().for_each(|command| self.model.apply(self.now.wall_ms, command));
-        self.core = Shard::restore(self.core.records()).expect("what a state saves can be restored");
+        self.core = Shard::from_records(self.core.all_records()).expect("what a state saves can be restored");
         self.core.observe(true);
         self.dispatcher = Dispatcher::with_short_key_queues();
         let until_ms = self.now.steady_ms + HOLD_BACK_MS;
@@ -335,16 +335,14 @@ impl World {
                     .delivery_states
                     .extend(offsets(part).map(|offset| (offset, delivery_state)));
                 let backoff_ms = self.core.queue(QUEUE).unwrap().settings().redelivery.delay_after(attempt);
-                let back = |delay_ms, rejected| {
-                    let not_before_ms = later(self.now.wall_ms, delay_ms);
-                    Return { range: part, attempt, not_before_ms, rejected }
-                };
+                let back = |kind| Return { range: part, attempt, kind };
                 match end {
                     End::Ack => ended.acks.push(part),
                     End::Nack { delay_ms } => {
-                        ended.returns.push(back(delay_ms.unwrap_or(backoff_ms), false));
+                        let not_before_ms = later(self.now.wall_ms, delay_ms.unwrap_or(backoff_ms));
+                        ended.returns.push(back(ReturnKind::Redeliver { not_before_ms }));
                     }
-                    End::Reject => ended.returns.push(back(0, true)),
+                    End::Reject => ended.returns.push(back(ReturnKind::Rejected)),
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use skein_node_planted::ExtraBug;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::ShardId;
 
 use super::{Done, EntryId, Log, RetainedEntry, format::Record, index_block::encode_gaps, state::State};
@@ -50,7 +50,7 @@ impl State {
     pub(super) fn purge(&mut self, shard: ShardId, upto: EntryId) -> Record {
         let metadata = self.all_metadata.entry(shard).or_default();
         let (live, base_index) = (metadata.live(), metadata.staging.base_index);
-        if base_index == 0 || upto.index < live.end || ExtraBug::SnapshotVoidsBase.is_planted() {
+        if base_index == 0 || upto.index < live.end || is_planted(Bug::SnapshotVoidsBase) {
             metadata.purge(upto);
             return Record::purge(shard, upto.index, upto.term);
         }

@@ -7,7 +7,7 @@ use skein_proto::ids::UserId;
 use super::{
     Acl, ApiToken, PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, SecretBytes,
 };
-use crate::broker::{InvitationCommand, InvitationOutcome, Labelled, Labels, Layout};
+use crate::broker::{Labelled, Labels};
 
 /// One change of the users or namespaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,11 +160,6 @@ pub enum AccessCommand {
         /// The new values. An empty one removes its name.
         changes: BTreeMap<String, String>,
     },
-    /// Changes the invitation of a node.
-    Invitation(InvitationCommand),
-    /// Replaces the layout. The outcome is `Unchanged` if it does not follow the stored one. The command is here
-    /// because the released `NodeCommand` cannot gain a variant.
-    SetLayout(Layout),
 }
 
 /// The outcome of an [`AccessCommand`], or why a namespace or a quota does not allow a queue or a topic.
@@ -209,8 +204,6 @@ pub enum AccessOutcome {
     NoAdmin,
     /// Authentication is required, and the only administrator would lose its last password or token.
     LastCredential,
-    /// The outcome of an [`InvitationCommand`], or the refusal of a node that joins.
-    Invitation(InvitationOutcome),
     /// The new queues do not fit a quota.
     QueueQuotaExceeded {
         /// The user whose quota it is; `None` if it is that of the namespace.

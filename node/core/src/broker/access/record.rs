@@ -5,10 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use skein_proto::ids::{NamespaceId, NodeId, QueueId, UserId};
+use skein_proto::ids::{NamespaceId, QueueId, UserId};
 
 use super::{Acl, FormerPassword, Quota, SecretBytes, User};
-use crate::broker::{Invitation, Labelled, Labels, Layout};
+use crate::broker::{Labelled, Labels};
 
 /// The name of an [`AccessRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,10 +21,6 @@ pub enum AccessKey {
     JwtSubjects(UserId),
     /// The [`AccessRecord::FormerPasswords`] of a user.
     FormerPasswords(UserId),
-    /// The [`AccessRecord::Invitation`] of a node.
-    Invitation(NodeId),
-    /// The [`AccessRecord::Layout`].
-    Layout,
     /// An [`AccessRecord::Acl`], by a number that no other has.
     Acl(u64),
     /// The [`AccessRecord::Labels`] of a user or a namespace.
@@ -33,13 +29,13 @@ pub enum AccessKey {
     GroupConfig(u64),
     /// An [`AccessRecord::User`].
     User(UserId),
-    /// An [`AccessRecord::Namespace`] or an [`AccessRecord::QuorumNamespace`].
+    /// An [`AccessRecord::Namespace`].
     Namespace(NamespaceId),
     /// The [`AccessRecord::Owner`] of a queue.
     Owner(QueueId),
 }
 
-/// One record of the access-control state, which the third feature level adds to the catalog.
+/// One record of the access-control state, which feature level 3 adds to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccessRecord {
     /// State shared by all users and namespaces.
@@ -81,18 +77,9 @@ pub enum AccessRecord {
         name: String,
         /// Its limits.
         quota: Quota,
-    },
-    /// A namespace whose default queue type is quorum. Needs the seventh feature level.
-    QuorumNamespace {
-        /// Its name.
-        name: String,
-        /// Its limits.
-        quota: Quota,
+        /// Whether its default queue type is quorum. That needs feature level 7.
+        defaults_to_quorum: bool,
     },
     /// The user that created a queue.
     Owner(UserId),
-    /// The terms of a node's join token. Needs the seventh feature level.
-    Invitation(Invitation),
-    /// Where the replicas of all shards belong.
-    Layout(Layout),
 }

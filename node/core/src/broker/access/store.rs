@@ -114,8 +114,6 @@ impl AccessStore {
             AccessCommand::RequireAuthentication { is_required } => self.require_authentication(*is_required),
             AccessCommand::SetLabels(of, labels) => Ok(self.set_labels(of, labels)),
             AccessCommand::ConfigureGroup { group, changes } => self.configure_group(group, changes),
-            // The catalog applies these to its nodes.
-            AccessCommand::Invitation(_) | AccessCommand::SetLayout(_) => Ok(AccessOutcome::Unchanged),
         };
         if self.head() != head {
             self.changed.insert(AccessKey::Head, self.head());
@@ -152,9 +150,6 @@ impl AccessStore {
         record: AccessRecord,
     ) -> Result<(), &'static str> {
         let access = Arc::make_mut(&mut self.access);
-        if let AccessRecord::QuorumNamespace { name, .. } = &record {
-            access.quorum_namespaces.insert(name.clone());
-        }
         match (key, record) {
             (
                 AccessKey::Head,
@@ -175,10 +170,10 @@ impl AccessStore {
                     return Err("another user has the same name");
                 }
             }
-            (
-                AccessKey::Namespace(id),
-                AccessRecord::Namespace { name, quota } | AccessRecord::QuorumNamespace { name, quota },
-            ) => {
+            (AccessKey::Namespace(id), AccessRecord::Namespace { name, quota, defaults_to_quorum }) => {
+                if defaults_to_quorum {
+                    access.quorum_namespaces.insert(name.clone());
+                }
                 let replaced = access.namespaces.insert(name.clone(), Namespace { id, name, quota });
                 if replaced.is_some_and(|other| other.id != id) {
                     return Err("another namespace has the same name");
@@ -376,8 +371,11 @@ impl AccessStore {
         let (name, quota) = (namespace.name.clone(), namespace.quota);
         match self.access.default_queue_type(&name) {
             QueueType::Classic if name == DEFAULT_NAMESPACE && quota == Quota::default() => None,
-            QueueType::Classic | QueueType::Stream => Some(AccessRecord::Namespace { name, quota }),
-            QueueType::Quorum => Some(AccessRecord::QuorumNamespace { name, quota }),
+            default => Some(AccessRecord::Namespace {
+                name,
+                quota,
+                defaults_to_quorum: default == QueueType::Quorum,
+            }),
         }
     }
 

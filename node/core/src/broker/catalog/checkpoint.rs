@@ -11,7 +11,7 @@ use super::{
 impl Catalog {
     /// Returns the whole state, in key order, for a snapshot.
     #[must_use]
-    pub fn records(&self) -> Vec<(RecordKey, Record)> {
+    pub fn all_records(&self) -> Vec<(RecordKey, Record)> {
         let queues = self.queues.iter().map(|(name, queue)| {
             let key = RecordKey::CatalogQueue { queue: queue.queue };
             (key, Record::CatalogQueue(queue.record(name)))
@@ -25,17 +25,17 @@ impl Catalog {
             .map(|(node, record)| (RecordKey::CatalogNode { node }, Record::CatalogNode(record.clone())));
         let owners =
             self.usage.owners().map(|(queue, user)| (AccessKey::Owner(queue), AccessRecord::Owner(user)));
-        let invitations = self.invitations.iter().map(|(node, invitation)| {
-            (AccessKey::Invitation(node), AccessRecord::Invitation(invitation.clone()))
-        });
-        let layout = self.layout().map(|layout| (AccessKey::Layout, AccessRecord::Layout(layout.clone())));
-        let access = self.access.records().chain(owners).chain(invitations).chain(layout);
+        let access = self.access.records().chain(owners);
         let access = access.map(|(key, record)| (RecordKey::Access(key), Record::Access(record)));
         let topology = self.topology.records();
         let topology = topology.map(|(key, record)| (RecordKey::Topology(key), Record::Topology(record)));
         let head = [(RecordKey::Catalog, self.head())];
         let mut records: Vec<_> =
             head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).chain(topology).collect();
+        records.extend(self.invitations.iter().map(|(node, invitation)| {
+            (RecordKey::Invitation { node }, Record::Invitation(invitation.clone()))
+        }));
+        records.extend(self.layout().map(|layout| (RecordKey::Layout, Record::Layout(layout.clone()))));
         records.extend(self.producer_ids());
         records.extend(self.restoration.records());
         records.sort_unstable_by_key(|(key, _)| *key);
@@ -44,7 +44,7 @@ impl Catalog {
 
     /// Takes the records that changed since the last call, or since the state was restored, in key order; `None` for
     /// those that are gone.
-    pub fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
+    pub fn take_changed_records(&mut self) -> Vec<(RecordKey, Option<Record>)> {
         let head = std::mem::take(&mut self.head_changed).then(|| (RecordKey::Catalog, Some(self.head())));
         let ids = self.producer_ids().filter(|_| head.is_some()).map(|(key, record)| (key, Some(record)));
         let queues = std::mem::take(&mut self.changed).into_iter();
@@ -58,33 +58,28 @@ impl Catalog {
             nodes.map(|(node, record)| (RecordKey::CatalogNode { node }, record.map(Record::CatalogNode)));
         let owners = self.usage.take_changes().into_iter();
         let owners = owners.map(|(queue, user)| (AccessKey::Owner(queue), user.map(AccessRecord::Owner)));
-        let mut access = self.access.take_changes();
-        for (node, invitation) in self.invitations.take_changes() {
-            access.insert(AccessKey::Invitation(node), invitation.map(AccessRecord::Invitation));
-        }
-        if let Some(layout) = self.nodes.take_changed_layout() {
-            access.insert(AccessKey::Layout, Some(AccessRecord::Layout(layout)));
-        }
-        let access = access.into_iter().chain(owners);
+        let invitations = self.invitations.take_changes().into_iter();
+        let invitations = invitations
+            .map(|(node, record)| (RecordKey::Invitation { node }, record.map(Record::Invitation)));
+        let layout =
+            self.nodes.take_changed_layout().map(|layout| (RecordKey::Layout, Some(Record::Layout(layout))));
+        let access = self.access.take_changes().into_iter().chain(owners);
         let access = access.map(|(key, record)| (RecordKey::Access(key), record.map(Record::Access)));
         let topology = self.topology.take_changes().into_iter();
         let topology = topology.map(|(key, record)| (RecordKey::Topology(key), record.map(Record::Topology)));
-        head.into_iter()
-            .chain(queues)
-            .chain(topics)
-            .chain(nodes)
-            .chain(access)
-            .chain(topology)
-            .chain(ids)
-            .chain(self.restoration.take_changes())
-            .collect()
+        let mut changes: Vec<_> =
+            head.into_iter().chain(queues).chain(topics).chain(nodes).chain(ids).collect();
+        changes.extend(invitations.chain(layout).chain(access).chain(topology));
+        changes.extend(self.restoration.take_changes());
+        changes.sort_unstable_by_key(|(key, _)| *key);
+        changes
     }
 
     /// Restores the state from its records, which may come in any order, except for staged definitions.
     ///
     /// # Errors
     /// When they are not the records of a catalog.
-    pub fn restore(records: impl Iterator<Item = (RecordKey, Record)>) -> Result<Self, RestoreError> {
+    pub fn from_records(records: impl Iterator<Item = (RecordKey, Record)>) -> Result<Self, RestoreError> {
         let mut catalog = Self::new();
         for (key, record) in records {
             match (key, record) {
@@ -124,13 +119,10 @@ impl Catalog {
                 (RecordKey::Access(AccessKey::Owner(queue)), Record::Access(AccessRecord::Owner(user))) => {
                     catalog.usage.restore_owner(queue, user);
                 }
-                (
-                    RecordKey::Access(AccessKey::Invitation(node)),
-                    Record::Access(AccessRecord::Invitation(invitation)),
-                ) => catalog.invitations.restore(node, invitation),
-                (RecordKey::Access(AccessKey::Layout), Record::Access(AccessRecord::Layout(layout))) => {
-                    catalog.nodes.restore_layout(layout);
+                (RecordKey::Invitation { node }, Record::Invitation(invitation)) => {
+                    catalog.invitations.restore(node, invitation);
                 }
+                (RecordKey::Layout, Record::Layout(layout)) => catalog.nodes.restore_layout(layout),
                 (RecordKey::Access(part), Record::Access(record)) => {
                     let restored = catalog.access.restore(part, record);
                     restored.map_err(|what| RestoreError::Contradiction { key, what })?;

@@ -27,6 +27,9 @@ pub(super) const fn is_definition(key: RecordKey) -> bool {
         key,
         RecordKey::CatalogQueue { .. }
             | RecordKey::CatalogTopic { .. }
+            // No backup has these two. Released replicas accept and ignore them, so all replicas must.
+            | RecordKey::Invitation { .. }
+            | RecordKey::Layout
             | RecordKey::Access(_)
             | RecordKey::Topology(_)
             | RecordKey::Kafka(KafkaKey::ProducerIds)
@@ -39,7 +42,7 @@ pub(super) fn read<'a>(
 ) -> Result<Catalog, String> {
     let keys = records.clone().map(|(key, _)| *key);
     require(keys.is_sorted_by(|before, after| before < after), "its definitions are not in order")?;
-    let mut backup = Catalog::restore(records.cloned()).map_err(|error| error.to_string())?;
+    let mut backup = Catalog::from_records(records.cloned()).map_err(|error| error.to_string())?;
     check_access(&backup)?;
     let mut without_cycle = BTreeSet::new();
     for (name, queue) in backup.queues() {

@@ -25,7 +25,7 @@ impl Catalog {
         match self.topics.get(name) {
             Some(topic) => Some(self.declaration_of(topic)),
             None => TopicDeclaration::implicit(name).filter(|_| {
-                self.feature_level() >= FeatureLevel::FOURTH && self.refuse_namespace(name).is_none()
+                self.feature_level() >= FeatureLevel::AMQP && self.refuse_namespace(name).is_none()
             }),
         }
     }
@@ -116,7 +116,7 @@ impl Catalog {
 
     /// Returns the outcome of a command about a topic or a binding, if it would change nothing.
     #[must_use]
-    pub fn outcome_without_change(&self, command: &TopologyCommand) -> Option<TopologyOutcome> {
+    pub fn outcome_if_unchanged(&self, command: &TopologyCommand) -> Option<TopologyOutcome> {
         match command {
             TopologyCommand::DeclareTopic { name, declaration } => self.refuse_topic(name, declaration),
             TopologyCommand::RemoveTopic { name, if_unused } => match self.topics.get(name) {
@@ -134,7 +134,7 @@ impl Catalog {
     }
 
     pub(super) fn change_topology(&mut self, command: &TopologyCommand) -> CatalogOutcome {
-        if let Some(outcome) = self.outcome_without_change(command) {
+        if let Some(outcome) = self.outcome_if_unchanged(command) {
             return CatalogOutcome::Topology(outcome);
         }
         match command {

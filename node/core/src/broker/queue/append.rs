@@ -134,7 +134,7 @@ impl Queue {
 
     /// Returns the outcome of a batch whose predecessor is unknown.
     fn gap(&self, id: ProducerId, sequence: Sequence, expected: Sequence) -> Outcome {
-        let is_forgotten = self.feature_level >= FeatureLevel::SECOND
+        let is_forgotten = self.feature_level >= FeatureLevel::PARKING
             && sequence > Sequence::FIRST
             && self.producers.may_have_forgotten(id);
         if is_forgotten { Outcome::ProducerForgotten } else { Outcome::SequenceGap { expected } }

@@ -14,7 +14,7 @@ use crate::{
     offsets::OffsetRange,
 };
 
-/// The state behind a [`KafkaQueueRecord`], and the producers. Only commands of the fifth feature level create it.
+/// The state behind a [`KafkaQueueRecord`], and the producers. Only commands of feature level 5 create it.
 #[derive(Debug)]
 pub(super) struct KafkaState {
     /// Offsets without messages at the start of the log. They count only while they end at the queue's first offset.
@@ -88,7 +88,7 @@ impl Queue {
     }
 
     /// Returns the Kafka producers that it remembers, by id.
-    pub fn kafka_producers(&self) -> impl Iterator<Item = (u64, KafkaProducerRecord)> {
+    pub fn kafka_producer_records(&self) -> impl Iterator<Item = (u64, KafkaProducerRecord)> {
         self.kafka.iter().flat_map(|kafka| kafka.producers.records())
     }
 

@@ -1,7 +1,7 @@
 //! A queue's part in a redrive: which messages can be moved, removing those that were, and storing one for one group.
 //!
 //! Earlier versions consumed a dead-letter queue in the *legacy group* `skein-redrive`, whose acks mark the moved
-//! messages. Below the seventh feature level, they still do where no other record is possible.
+//! messages. Below feature level 7, they still do where no other record is possible.
 
 use skein_proto::{
     ids::{GroupId, Offset},
@@ -89,7 +89,7 @@ impl Queue {
     ///
     /// # Errors
     /// [`Outcome::GroupNotFound`] if it has only other groups.
-    pub fn redrive_recipient(&self, name: &str) -> Result<Option<&Group>, Outcome> {
+    pub fn group_for_redrive(&self, name: &str) -> Result<Option<&Group>, Outcome> {
         match self.own_groups().find(|group| group.name() == name) {
             None if self.own_groups().next().is_some() => Err(Outcome::GroupNotFound),
             found => Ok(found),

@@ -107,7 +107,7 @@ impl Queue {
             self.first_offset = self.next_listed(floor).map_or(self.next_offset, |listed| listed.first);
             self.length_floor = self.first_offset;
             // A reader in a hole that compaction or an abort left behind the dropped messages has missed nothing.
-            if self.settings.compaction.is_some() || self.feature_level >= FeatureLevel::EIGHTH {
+            if self.settings.compaction.is_some() || self.feature_level >= FeatureLevel::TRANSACTIONS {
                 self.start_log_at(self.blocks.end_before(floor).unwrap_or(floor));
             }
             self.blocks.drop_below(self.first_offset);
@@ -146,7 +146,7 @@ impl Queue {
     }
 
     pub(super) fn dead_letter_policy(&self, now_ms: u64) -> DeadLetterPolicy {
-        let parks = self.feature_level >= FeatureLevel::SECOND && !self.settings.drop_exhausted;
+        let parks = self.feature_level >= FeatureLevel::PARKING && !self.settings.drop_exhausted;
         DeadLetterPolicy {
             park_ms: parks.then_some(self.settings.park_ms),
             max_deliveries: self.settings.max_deliveries,
@@ -333,7 +333,7 @@ impl Queue {
 
     /// Whether retention spares the active segment, if the queue has one.
     fn spares_segment(&self) -> bool {
-        self.feature_level >= FeatureLevel::SEVENTH
+        self.feature_level >= FeatureLevel::KAFKA_SEGMENTS
             && self.settings.retention == Retention::Limits
             && self.settings.overflow == Overflow::DropOldest
             && !self.settings.limits_spare_leased

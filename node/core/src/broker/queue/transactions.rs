@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use skein_node_planted::ExtraBug;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::{GroupId, Offset};
 
 use super::Queue;
 use crate::{
     broker::{
         Block, HeldAcks, HiddenBatch, IdHash, LogTime, Outcome, ProducerEpoch, QueueTransactions, Return,
-        StagedChanges, TransactionId, TransactionOutcome, page::Sums,
+        ReturnKind, StagedChanges, TransactionId, TransactionOutcome, page::Sums,
     },
     invariants::{Verdict, are_disjoint_in, require},
     offsets::{OffsetRange, OffsetSet},
@@ -160,7 +160,7 @@ impl Queue {
         let Some(known) = self.group(group) else { return Outcome::GroupNotFound };
         let is_open = |range: &OffsetRange| {
             range.end() <= self.stable_offset()
-                && (known.open_in(*range).next() == Some(*range) || ExtraBug::AckedTwice.is_planted())
+                && (known.open_in(*range).next() == Some(*range) || is_planted(Bug::AckedTwice))
         };
         if known.seek_count() != seek_count || !acks.iter().all(is_open) {
             return TransactionOutcome::NotAckable.into();
@@ -195,7 +195,7 @@ impl Queue {
 
     /// Like [`Queue::defer_held`], for messages that are to die. After an abort, the leader judges them again.
     pub(super) fn spare_held(&mut self, group: GroupId, ranges: &[OffsetRange]) -> Vec<OffsetRange> {
-        let back = |range| Return { range, attempt: 0, not_before_ms: 0, rejected: false };
+        let back = |range| Return { range, attempt: 0, kind: ReturnKind::AT_ONCE };
         ranges.iter().flat_map(|range| self.defer_held(group, back(*range))).collect()
     }
 
@@ -222,7 +222,7 @@ impl Queue {
         let state = self.change_transactions();
         let StagedChanges { messages, ids, acks } = state.stored.open.remove(&id).unwrap_or_default();
         state.first_staged = state.find_first_staged();
-        let is_kept = is_commit || ExtraBug::AbortedDelivered.is_planted();
+        let is_kept = is_commit || is_planted(Bug::AbortedDelivered);
         let mut discarded = if is_kept { self.remember_ids(ids, time) } else { messages.clone() };
         let kept_count = messages.len() - discarded.len();
         if let Some(producer) = producer.filter(|_| !messages.is_empty()) {

@@ -1,4 +1,4 @@
-//! Applies the changes of a queue that were added from the fourth feature level on.
+//! Applies the changes of a queue that were added from feature level 4 on.
 
 use skein_proto::ids::{GroupId, Offset, QueueId};
 
@@ -15,7 +15,7 @@ impl Shard {
             QueueChange::Publish(ref publish) => self.publish_fitted(index, id, publish, None),
             QueueChange::PublishToGroup { ref publish, ref group } => {
                 let Some(queue) = self.queue(id) else { return self.refusal(id) };
-                match queue.redrive_recipient(group).map(|group| group.map(Group::id)) {
+                match queue.group_for_redrive(group).map(|group| group.map(Group::id)) {
                     Ok(recipient) => self.publish_fitted(index, id, publish, recipient),
                     Err(refused) => refused,
                 }

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use super::{
     super::{
-        KafkaKey, KafkaStateRecord, Packed, PageHead, QueuePart, Record, RecordKey, RestoreError,
-        ShardRecord, Spill, TransactionKey,
+        KafkaKey, Packed, PageHead, QueuePart, Record, RecordKey, RestoreError, ShardRecord, Spill,
+        TransactionKey,
     },
     ClosedQueues, Queue, QueueId, Shard,
 };
 
 impl Shard {
     /// Returns the whole state, in key order, for a snapshot.
-    pub fn records(&self) -> impl Iterator<Item = (RecordKey, Record)> {
+    pub fn all_records(&self) -> impl Iterator<Item = (RecordKey, Record)> {
         let queues = self.stored_queues().flat_map(Queue::records);
         let ready = self.stored_queues().filter_map(Queue::ready_record);
         let kafka = self.stored_queues().flat_map(Queue::kafka_records).chain(self.coordinated.records());
@@ -26,11 +26,11 @@ impl Shard {
 
     /// Takes the records that changed since the last call, or since the state was restored, in key order; `None` for
     /// those that are gone.
-    pub fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
+    pub fn take_changed_records(&mut self) -> Vec<(RecordKey, Option<Record>)> {
         self.take_changes_as(|record| record, |rows| Record::Page(rows.record())).into_iter().collect()
     }
 
-    /// Like [`Shard::take_changes`], and leaves pages packed, which takes a sixth of the memory.
+    /// Like [`Shard::take_changed_records`], and leaves pages packed, which takes a sixth of the memory.
     pub fn take_changes_as<T>(
         &mut self,
         of_record: impl Fn(Record) -> T,
@@ -90,24 +90,24 @@ impl Shard {
     ///
     /// # Errors
     /// When they are not the records of a shard, or not all of them.
-    pub fn restore(records: impl Iterator<Item = (RecordKey, Record)>) -> Result<Self, RestoreError> {
-        Self::restore_within(None, records)
+    pub fn from_records(records: impl Iterator<Item = (RecordKey, Record)>) -> Result<Self, RestoreError> {
+        Self::from_records_within(None, records)
     }
 
-    /// Restores the state like [`Shard::restore`], and spills pages that memory has no room for as they come.
+    /// Restores the state like [`Shard::from_records`], and spills pages that memory has no room for as they come.
     ///
     /// # Errors
-    /// See [`Shard::restore`].
-    pub fn restore_within(
+    /// See [`Shard::from_records`].
+    pub fn from_records_within(
         spill: Option<&Spill>,
         records: impl Iterator<Item = (RecordKey, Record)>,
     ) -> Result<Self, RestoreError> {
-        Self::restore_with_heads(spill, &BTreeMap::new(), records)
+        Self::from_records_and_heads(spill, &BTreeMap::new(), records)
     }
 
-    /// Like [`Shard::restore_within`]. The first pages of a queue may be given by their numbers and heads instead of
-    /// their records, and begin spilled.
-    pub fn restore_with_heads(
+    /// Like [`Shard::from_records_within`]. The first pages of a queue may be given by their numbers and heads instead
+    /// of their records, and begin spilled.
+    pub fn from_records_and_heads(
         spill: Option<&Spill>,
         heads: &BTreeMap<QueueId, Vec<(u64, PageHead)>>,
         records: impl Iterator<Item = (RecordKey, Record)>,
@@ -149,10 +149,9 @@ impl Shard {
                     let queue = shard.queues.get_mut(&queue).ok_or(RestoreError::Orphan(key))?;
                     queue.restore_kafka(producer, record)?;
                 }
-                (
-                    RecordKey::Kafka(KafkaKey::Transaction(part)),
-                    Record::Kafka(KafkaStateRecord::Transaction(record)),
-                ) => shard.restore_transaction(part, record)?,
+                (RecordKey::Transaction(part), Record::Transaction(record)) => {
+                    shard.restore_transaction(part, record)?;
+                }
                 (RecordKey::Kafka(part), Record::Kafka(record)) => shard.coordinated.restore(part, record)?,
                 (RecordKey::Restore(part), Record::Restore(record)) => shard.load_staging(part, &record)?,
                 _ => return Err(RestoreError::Misplaced(key)),

@@ -54,7 +54,7 @@ mod tests {
         let mut shard = Shard::new();
         shard.open_queue(QueueId::new(1), "jobs", &Settings::default(), 1, 1);
         shard.closed_queues.insert(QueueId::new(1));
-        assert!(matches!(Shard::restore(shard.records()), Err(RestoreError::Contradiction { .. })));
-        shard.apply(EntryMeta { index: 2, leader_time_ms: 0, replicated_index: 0 }, &[]);
+        assert!(matches!(Shard::from_records(shard.all_records()), Err(RestoreError::Contradiction { .. })));
+        shard.apply_entry(EntryMeta { index: 2, leader_time_ms: 0, replicated_index: 0 }, &[]);
     }
 }

@@ -1,4 +1,4 @@
-//! From the second feature level on, a shard parks messages, and counts those that it drops.
+//! From feature level 2 on, a shard parks messages, and counts those that it drops.
 //!
 //! Below that level, drops are counted in memory only: records must stay what a node of the first release writes.
 
@@ -46,7 +46,7 @@ impl Shard {
     }
 
     pub(super) fn saved_drops(&self) -> DropCounts {
-        if self.feature_level() >= FeatureLevel::SECOND { self.drops } else { DropCounts::default() }
+        if self.feature_level() >= FeatureLevel::PARKING { self.drops } else { DropCounts::default() }
     }
 
     pub(super) fn unpark(&mut self, id: QueueId, unpark: Unpark) -> Outcome {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_node_planted::ExtraBug;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::{GroupId, QueueId};
 
 use super::{Command, Outcome, Settlement, Shard};
@@ -30,21 +30,21 @@ impl Shard {
         &self.participant
     }
 
-    pub(super) fn coordinate(&mut self, index: u64, term: u64, change: &Coordination) -> Outcome {
-        if let Coordination::Transaction(step) = change {
-            return match **step {
-                TransactionCommand::Home { home, ref command } => {
-                    self.home.apply(home, command, self.time).into()
-                }
-                TransactionCommand::Stage { ticket, ref command } => {
-                    self.stage_command(index, ticket, command)
-                }
-                TransactionCommand::Resolve { id, decision } => {
-                    self.resolve(index, id, decision);
-                    TransactionOutcome::Done.into()
-                }
-            };
+    pub(super) fn take_transaction_step(&mut self, index: u64, step: &TransactionCommand) -> Outcome {
+        match *step {
+            TransactionCommand::Home { home, ref command } => {
+                self.home.apply(home, command, self.time).into()
+            }
+            TransactionCommand::Stage { ticket, ref command } => self.stage_command(index, ticket, command),
+            TransactionCommand::Resolve { id, decision } => {
+                self.resolve(index, id, decision);
+                TransactionOutcome::Done.into()
+            }
         }
+    }
+
+    /// Changes a Kafka group. Its offsets supersede those that open transactions have staged.
+    pub(super) fn coordinate(&mut self, term: u64, change: &Coordination) -> Outcome {
         let outcome = self.coordinated.apply(term, change, self.time.highest_ms);
         if outcome == Outcome::Coordinated && !self.participant.transactions().is_empty() {
             let (group, queues): (_, BTreeSet<_>) = match change {
@@ -136,13 +136,7 @@ impl Shard {
                 observer.reserved.push((queue_id, OffsetRange::between(stable_before, stable)));
             }
             for (group, held) in acks {
-                self.release_acks(
-                    index,
-                    queue_id,
-                    group,
-                    &held,
-                    is_commit && !ExtraBug::CommitTorn.is_planted(),
-                );
+                self.release_acks(index, queue_id, group, &held, is_commit && !is_planted(Bug::CommitTorn));
             }
             let now_ms = self.time_ms();
             if let Some(taken) = self.change_queue(queue_id).map(|queue| queue.enforce_limits(now_ms)) {

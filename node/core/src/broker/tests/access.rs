@@ -99,7 +99,7 @@ fn topic(name: &str) -> CatalogCommand {
 }
 
 fn apply(catalog: &mut Catalog, command: CatalogCommand) -> CatalogOutcome {
-    catalog.apply(meta(1, NOW_MS), &[command]).remove(0)
+    catalog.apply_entry(meta(1, NOW_MS), &[command]).remove(0)
 }
 
 #[track_caller]
@@ -121,15 +121,15 @@ fn exceeded(user: Option<&str>, used: u64, quota: u64) -> CatalogOutcome {
 }
 
 #[test]
-fn a_catalog_without_users_or_namespaces_has_the_records_of_the_second_level() {
+fn a_catalog_without_users_or_namespaces_has_the_records_of_level_2() {
     let mut catalog = Catalog::new();
     assert!(matches!(apply(&mut catalog, create("nobody", "a", 2)), CatalogOutcome::Created { .. }));
     apply(&mut catalog, topic("t"));
     apply(&mut catalog, delete("a"));
     check(&mut catalog, [(require(false), Unchanged), (namespace(DEFAULT_NAMESPACE, 1), Unchanged)]);
-    assert!(!catalog.take_changes().iter().any(|(key, _)| matches!(key, RecordKey::Access(_))));
+    assert!(!catalog.take_changed_records().iter().any(|(key, _)| matches!(key, RecordKey::Access(_))));
     check(&mut catalog, [(limit(DEFAULT_NAMESPACE, 1), Changed), (limit(DEFAULT_NAMESPACE, 0), Changed)]);
-    assert!(!catalog.records().iter().any(|(key, _)| matches!(key, RecordKey::Access(_))));
+    assert!(!catalog.all_records().iter().any(|(key, _)| matches!(key, RecordKey::Access(_))));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_default_queue_type_outlasts_a_new_quota_and_a_restart_but_not_its_namespace
     let types =
         |catalog: &Catalog| ["a", DEFAULT_NAMESPACE].map(|name| catalog.access().default_queue_type(name));
     let catalog = catalog_after([namespace("a", 0), quorum("a"), limit("a", 1), quorum(DEFAULT_NAMESPACE)]);
-    let mut catalog = Catalog::restore(catalog.records().into_iter()).unwrap();
+    let mut catalog = Catalog::from_records(catalog.all_records().into_iter()).unwrap();
     assert_eq!(types(&catalog), [QueueType::Quorum; 2]);
     let steps = [
         (quorum("a"), Unchanged),
@@ -158,7 +158,7 @@ fn ids_are_not_reused_and_the_first_admin_is_created_only_once() {
     let first = || AccessCommand::CreateFirstAdmin { name: "admin".into(), password: password() };
     let mut catalog =
         catalog_after([first(), delete_user("admin"), namespace("a", 0), delete_namespace("a")]);
-    catalog = Catalog::restore(catalog.records().into_iter()).unwrap();
+    catalog = Catalog::from_records(catalog.all_records().into_iter()).unwrap();
     let steps = [
         (first(), Unchanged),
         (user("admin", Role::None, 0), Changed),
@@ -309,8 +309,8 @@ fn a_catalog_with_duplicate_user_names_is_refused() {
         let user = Arc::new(User::new(UserId::new(id), "a".into()));
         (RecordKey::Access(AccessKey::User(user.id)), Record::Access(AccessRecord::User(user)))
     };
-    assert!(Catalog::restore([record(1)].into_iter()).is_ok());
-    assert!(Catalog::restore([record(1), record(2)].into_iter()).is_err());
+    assert!(Catalog::from_records([record(1)].into_iter()).is_ok());
+    assert!(Catalog::from_records([record(1), record(2)].into_iter()).is_err());
 }
 
 #[test]
@@ -328,9 +328,9 @@ fn debug_output_has_no_secret() {
         }),
     ];
     let mut catalog = Catalog::new();
-    catalog.apply(meta(1, NOW_MS), &commands);
+    catalog.apply_entry(meta(1, NOW_MS), &commands);
     assert!(catalog.nodes().any(|(_, node)| node.token == token_text));
-    let printed = format!("{commands:?} {catalog:?} {:?}", catalog.records());
+    let printed = format!("{commands:?} {catalog:?} {:?}", catalog.all_records());
     assert!(!printed.contains(&token_text) && !printed.contains(&SECRET_BYTE.to_string()), "{printed}");
 }
 
@@ -390,7 +390,7 @@ proptest! {
             let before = usage(&steady);
             prop_assert_eq!(apply(&mut steady, command.clone()), apply(&mut restarted, command));
             if restart {
-                let changes = restarted.take_changes();
+                let changes = restarted.take_changed_records();
                 prop_assert!(changes.is_sorted_by_key(|(key, _)| *key));
                 for (key, record) in changes {
                     match record {
@@ -398,8 +398,8 @@ proptest! {
                         None => store.remove(&key),
                     };
                 }
-                prop_assert_eq!(store.clone().into_iter().collect::<Vec<_>>(), steady.records());
-                restarted = Catalog::restore(store.clone().into_iter().rev()).unwrap();
+                prop_assert_eq!(store.clone().into_iter().collect::<Vec<_>>(), steady.all_records());
+                restarted = Catalog::from_records(store.clone().into_iter().rev()).unwrap();
             }
             prop_assert_eq!(steady.access(), restarted.access());
             for (holder, (used, quota)) in usage(&restarted) {

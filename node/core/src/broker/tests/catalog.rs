@@ -27,7 +27,7 @@ fn delete(name: &str) -> CatalogCommand {
 /// Applies each command in an entry of its own.
 fn check(catalog: &mut Catalog, steps: impl IntoIterator<Item = (CatalogCommand, CatalogOutcome)>) {
     for (command, expected) in steps {
-        assert_eq!(catalog.apply(meta(1, 0), &[command]), [expected]);
+        assert_eq!(catalog.apply_entry(meta(1, 0), &[command]), [expected]);
     }
 }
 
@@ -178,17 +178,17 @@ proptest! {
                 _ => CatalogCommand::Node(NodeCommand::Remove { node: NodeId::new(u64::from(queue)) }),
             };
             let command = std::slice::from_ref(&command);
-            prop_assert_eq!(steady.apply(meta(2, 0), command), restarted.apply(meta(2, 0), command));
+            prop_assert_eq!(steady.apply_entry(meta(2, 0), command), restarted.apply_entry(meta(2, 0), command));
             if restart {
-                for (key, record) in restarted.take_changes() {
+                for (key, record) in restarted.take_changed_records() {
                     match record {
                         Some(record) => store.insert(key, record),
                         None => store.remove(&key),
                     };
                 }
-                restarted = Catalog::restore(store.clone().into_iter()).unwrap();
+                restarted = Catalog::from_records(store.clone().into_iter()).unwrap();
             }
-            prop_assert_eq!(steady.records(), restarted.records());
+            prop_assert_eq!(steady.all_records(), restarted.all_records());
             // No topic has the name of a queue, and the queues that a topic names exist.
             for topic in steady.topics_after("") {
                 prop_assert!(steady.queue(&topic.name).is_none());
@@ -218,7 +218,7 @@ fn a_catalog_with_duplicate_queue_names_is_refused() {
         };
         (RecordKey::CatalogQueue { queue: QueueId::new(queue) }, Record::CatalogQueue(record))
     };
-    assert!(Catalog::restore([record(1), record(2)].into_iter()).is_err());
+    assert!(Catalog::from_records([record(1), record(2)].into_iter()).is_err());
 }
 
 fn partitioned(name: &str, partitions: u32) -> CatalogCommand {
@@ -241,7 +241,7 @@ fn a_queue_named_like_a_partition_stays_independent() {
         (delete("b/2"), deleted(1, 1)),
     ];
     for (index, (command, outcome)) in (1..).zip(steps) {
-        assert_eq!(catalog.apply(meta(index, 0), &[command]), [outcome]);
+        assert_eq!(catalog.apply_entry(meta(index, 0), &[command]), [outcome]);
     }
 }
 
@@ -299,7 +299,7 @@ fn partitions_come_and_go_together_and_only_become_more() {
         |catalog: &Catalog| catalog.queues().map(|(_, queue)| queue.partitions_before).collect::<Vec<_>>();
     assert_eq!(before(&catalog), [0, 0, 2, 2, 0]);
     assert_eq!((catalog.partitions("a"), catalog.partitions("b")), (Some(4), None));
-    let restored = Catalog::restore(catalog.records().into_iter()).unwrap();
+    let restored = Catalog::from_records(catalog.all_records().into_iter()).unwrap();
     assert_eq!((restored.partitions("a"), before(&restored)), (Some(4), before(&catalog)));
     check(&mut catalog, [(delete("a"), deleted(2, 2)), (delete("a"), CatalogOutcome::NotFound)]);
     assert_eq!(names(&catalog), ["b/2"]);

@@ -11,7 +11,7 @@ fn shard() -> Shard {
     let settings = Settings { dedup_window_ms: Some(WINDOW_MS), ..Settings::default() };
     let open = Command::OpenQueue { queue: QUEUE, name: "orders".into(), settings, revision: 0 };
     let mut shard = Shard::new();
-    shard.apply(meta(1, NOON_MS), &[open]);
+    shard.apply_entry(meta(1, NOON_MS), &[open]);
     shard
 }
 
@@ -50,7 +50,7 @@ fn ids_are_forgotten_in_time_after_a_clock_was_ahead() {
     let mut shard = shard();
     assert!(is_stored(&mut shard, NOON_MS + DAY_MS, 1));
     assert!(is_stored(&mut shard, NOON_MS + 1_000, 2));
-    let mut shard = Shard::restore(shard.records()).unwrap();
+    let mut shard = Shard::from_records(shard.all_records()).unwrap();
     for id in [1, 2] {
         assert!(!is_stored(&mut shard, NOON_MS + WINDOW_MS, id), "its window is not over");
     }

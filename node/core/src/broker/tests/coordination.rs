@@ -69,14 +69,15 @@ fn names_states_and_metadata_count_as_bytes_also_after_a_restart() {
 #[test]
 fn producer_ids_rise_across_restarts() {
     let mut catalog = Catalog::new();
-    assert_eq!(catalog.records().len(), 1);
+    assert_eq!(catalog.all_records().len(), 1);
     for first in [1, 1_001, 2_001] {
-        let outcomes = catalog.apply(meta(first, 0), &[CatalogCommand::AllocateProducerIds { count: 1_000 }]);
+        let outcomes =
+            catalog.apply_entry(meta(first, 0), &[CatalogCommand::AllocateProducerIds { count: 1_000 }]);
         assert_eq!(outcomes, [CatalogOutcome::ProducerIds { first }]);
         let saved: Vec<_> =
-            catalog.take_changes().into_iter().map(|(key, record)| (key, record.unwrap())).collect();
-        assert_eq!(saved, catalog.records());
-        catalog = Catalog::restore(saved.into_iter()).unwrap();
+            catalog.take_changed_records().into_iter().map(|(key, record)| (key, record.unwrap())).collect();
+        assert_eq!(saved, catalog.all_records());
+        catalog = Catalog::from_records(saved.into_iter()).unwrap();
     }
 }
 
@@ -98,7 +99,7 @@ type Groups = BTreeMap<String, (Bytes, u64, BTreeMap<QueueId, CommittedOffset>)>
 fn apply_plainly(groups: &mut Groups, change: Coordination, at_ms: u64) {
     let new = (Bytes::new(), at_ms, BTreeMap::new());
     match change {
-        Coordination::Fence | Coordination::Transaction(_) => {}
+        Coordination::Fence => {}
         Coordination::Store { group, state } => {
             let known = groups.entry(group).or_insert(new);
             (known.0, known.1) = (state, at_ms);

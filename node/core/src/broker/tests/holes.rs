@@ -19,7 +19,7 @@ fn shard(batches: u64, dead_letter_queue: Option<&str>) -> Shard {
         settings: settings(1, dead_letter_queue),
         revision: 0,
     };
-    shard.apply(meta(1, 0), &[open, create_group("first", Position::First)]);
+    shard.apply_entry(meta(1, 0), &[open, create_group("first", Position::First)]);
     for index in 10..10 + batches {
         apply_one(&mut shard, index, 0, publish());
     }
@@ -36,7 +36,7 @@ fn create_group(name: &str, start: Position) -> Command {
 }
 
 fn settle(shard: &mut Shard, group: GroupId, acks: &[OffsetRange], returns: &[OffsetRange]) {
-    let back = |&range| Return { range, attempt: 1, not_before_ms: 0, rejected: false };
+    let back = |&range| Return { range, attempt: 1, kind: ReturnKind::AT_ONCE };
     let returns = returns.iter().map(back).collect();
     let settle = Command::Settle {
         queue: QUEUE,
@@ -63,7 +63,7 @@ fn live_indexes(shard: &Shard) -> Vec<u64> {
         shard.live_parts(0..u64::MAX).into_iter().map(|part| part.index).collect()
     };
     let live = indexes(shard);
-    assert_eq!(indexes(&Shard::restore(shard.records()).unwrap()), live);
+    assert_eq!(indexes(&Shard::from_records(shard.all_records()).unwrap()), live);
     live
 }
 
@@ -71,7 +71,7 @@ fn live_indexes(shard: &Shard) -> Vec<u64> {
 fn an_old_message_keeps_only_itself() {
     const BATCHES: u64 = 50_000;
     let mut shard = shard(BATCHES, None);
-    shard.take_changes();
+    shard.take_changed_records();
     let full_bytes = queue(&shard).block_memory_bytes();
     // All but the first message, one by one.
     for message in 1..2 * BATCHES {
@@ -85,7 +85,7 @@ fn an_old_message_keeps_only_itself() {
     );
     assert_eq!((shard.next_live_index(10), shard.next_live_index(11)), (Some(10), None));
     assert_eq!((queue(&shard).message_count(), queue(&shard).kept_bytes()), (2, 10));
-    let changes = shard.take_changes();
+    let changes = shard.take_changed_records();
     let written = changes.iter().filter(|(_, record)| matches!(record, Some(Record::Page(_))));
     assert_eq!(written.count(), 1);
     let gone = changes.iter().filter(|(_, record)| record.is_none()).count() as u64;
@@ -97,7 +97,7 @@ fn an_old_message_keeps_only_itself() {
 #[test]
 fn all_retained_parts_of_an_entry_are_found_by_its_index() {
     let mut shard = shard(2, None);
-    shard.apply(meta(20, 0), &[publish(), publish(), publish()]);
+    shard.apply_entry(meta(20, 0), &[publish(), publish(), publish()]);
     apply_one(&mut shard, 21, 0, publish());
     ack(&mut shard, FIRST, 4, 2);
     let ranges = [11, 20, 22].map(|index| queue(&shard).range_of_entry(index));
@@ -197,11 +197,11 @@ fn a_checkpoint_has_the_same_holes() {
     core.checkpoint();
     ack(&mut core.shard, FIRST, 600, 2);
     let page = |number| RecordKey::Queue { queue: QUEUE, part: QueuePart::Page(number) };
-    let written: Vec<_> = core.shard.take_changes().into_iter().map(|(key, _)| key).collect();
+    let written: Vec<_> = core.shard.take_changed_records().into_iter().map(|(key, _)| key).collect();
     assert!(written.contains(&page(1)) && !written.contains(&page(0)) && !written.contains(&page(2)));
     // Page 1 is dropped as a whole.
     ack(&mut core.shard, FIRST, 512, 512);
-    let changes = core.shard.take_changes();
+    let changes = core.shard.take_changed_records();
     assert!(changes.contains(&(page(1), None)));
     assert_eq!(live_indexes(&core.shard).len(), 600 - 256);
 }
@@ -211,9 +211,9 @@ fn a_hole_that_a_group_needs_is_refused() {
     let mut shard = shard(3, None);
     ack(&mut shard, FIRST, 2, 2);
     let with = |change: fn(&mut Record)| {
-        let mut records: Vec<_> = shard.records().collect();
+        let mut records: Vec<_> = shard.all_records().collect();
         records.iter_mut().for_each(|(_, record)| change(record));
-        Shard::restore(records.into_iter()).err()
+        Shard::from_records(records.into_iter()).err()
     };
     assert_eq!(with(|_| {}), None);
     let changes: [fn(&mut Record); 6] = [

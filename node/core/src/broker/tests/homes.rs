@@ -11,7 +11,10 @@ use crate::broker::{
 
 fn apply(shard: &mut Shard, time_ms: u64, command: HomeCommand) -> TransactionOutcome {
     let command = TransactionCommand::Home { home: ShardId::new(1), command };
-    apply_one(shard, 1, time_ms, command.into()).of_transaction().unwrap()
+    match apply_one(shard, 1, time_ms, command.into()) {
+        Outcome::Transaction(outcome) => outcome,
+        other => panic!("a step of a transaction came out as {other:?}"),
+    }
 }
 
 fn run(core: &mut CheckpointedShard, command: HomeCommand) -> TransactionOutcome {

@@ -6,8 +6,8 @@ use skein_proto::{features::FeatureLevel, ids::NodeId};
 
 use super::{catalog::found, meta};
 use crate::broker::{
-    AccessCommand, AccessOutcome, BackupItem, Catalog, CatalogCommand, CatalogOutcome, Enrollment, Exporter,
-    InvitationChange, InvitationCommand,
+    BackupItem, Catalog, CatalogCommand, CatalogOutcome, Enrollment, Exporter, InvitationChange,
+    InvitationCommand,
     InvitationOutcome::{self, AlreadyJoined, Enrolled, Expired, Node, UsedByOther},
     NodeAddresses, NodeCommand,
     NodeOutcome::{Changed, Invited, Joined, NotFound, TokenUnknown, TokenUsed, Unchanged},
@@ -34,8 +34,8 @@ impl RestartingCatalog {
     }
 
     fn run(&mut self, command: CatalogCommand) -> InvitationOutcome {
-        let outcome = self.catalog.apply(meta(2, self.now_ms), &[command]).remove(0);
-        let changes = self.catalog.take_changes();
+        let outcome = self.catalog.apply_entry(meta(2, self.now_ms), &[command]).remove(0);
+        let changes = self.catalog.take_changed_records();
         assert!(changes.is_sorted_by_key(|(key, _)| *key));
         for (key, record) in changes {
             match record {
@@ -43,12 +43,12 @@ impl RestartingCatalog {
                 None => self.store.remove(&key),
             };
         }
-        let restored = Catalog::restore(self.store.clone().into_iter()).unwrap();
-        assert_eq!(restored.records(), self.catalog.records());
+        let restored = Catalog::from_records(self.store.clone().into_iter()).unwrap();
+        assert_eq!(restored.all_records(), self.catalog.all_records());
         self.catalog = restored;
         match outcome {
             CatalogOutcome::Node(outcome) => Node(outcome),
-            CatalogOutcome::Access(AccessOutcome::Invitation(outcome)) => outcome,
+            CatalogOutcome::Invitation(outcome) => outcome,
             other => panic!("came out as {other:?}"),
         }
     }
@@ -68,7 +68,7 @@ impl RestartingCatalog {
 
     fn change(&mut self, token: &str, change: InvitationChange) -> InvitationOutcome {
         let command = InvitationCommand { token: token.to_owned(), change };
-        self.run(CatalogCommand::Access(AccessCommand::Invitation(command)))
+        self.run(CatalogCommand::Invitation(command))
     }
 
     fn renew(&mut self, token: &str, node: NodeId, with_ca_key: bool) -> InvitationOutcome {
@@ -95,7 +95,7 @@ impl RestartingCatalog {
 
 #[test]
 fn the_first_enrollment_binds_the_token_and_may_be_repeated() {
-    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::INVITATIONS);
     catalog.invite("a", None);
     assert_eq!([catalog.enroll("", "key"), catalog.enroll("guess", "key")], [Node(TokenUnknown); 2]);
     assert_eq!(
@@ -116,7 +116,7 @@ fn the_first_enrollment_binds_the_token_and_may_be_repeated() {
 
 #[test]
 fn a_token_expires_by_the_time_of_the_entry_unless_its_node_has_joined() {
-    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::INVITATIONS);
     catalog.invite("a", None);
     catalog.invite("b", None);
     catalog.now_ms += HOUR_MS - 1;
@@ -129,7 +129,7 @@ fn a_token_expires_by_the_time_of_the_entry_unless_its_node_has_joined() {
 
 #[test]
 fn only_an_expired_token_is_revoked_and_no_clock_brings_it_back() {
-    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::INVITATIONS);
     for token in ["a", "b"] {
         catalog.invite(token, None);
         catalog.enroll(token, "key");
@@ -146,7 +146,7 @@ fn only_an_expired_token_is_revoked_and_no_clock_brings_it_back() {
 
 #[test]
 fn a_renewal_voids_the_token_and_any_certificate_and_keeps_the_seat() {
-    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::INVITATIONS);
     catalog.invite("a", Some(3));
     catalog.now_ms += HOUR_MS;
     assert_eq!(catalog.renew("b", FOUR, true), Node(Invited(FOUR)));
@@ -166,7 +166,7 @@ fn a_renewal_voids_the_token_and_any_certificate_and_keeps_the_seat() {
 
 #[test]
 fn only_the_latest_removed_nodes_that_got_the_key_stay_on_record_and_no_backup_has_them() {
-    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::INVITATIONS);
     for id in 4..=80 {
         let token = id.to_string();
         let invited = catalog.change(&token, InvitationChange::InviteWithCaKey { replaces: None });
@@ -178,20 +178,24 @@ fn only_the_latest_removed_nodes_that_got_the_key_stay_on_record_and_no_backup_h
     }
     assert_eq!(catalog.listed(), (18..=80).step_by(2).collect::<Vec<_>>());
     let mut exporter = Exporter::default();
-    let items: Vec<BackupItem> =
-        catalog.catalog.records().into_iter().flat_map(|(key, record)| exporter.push(key, record)).collect();
+    let items: Vec<BackupItem> = catalog
+        .catalog
+        .all_records()
+        .into_iter()
+        .flat_map(|(key, record)| exporter.push(key, record))
+        .collect();
     assert!(items.is_empty(), "{items:?}");
 }
 
 #[test]
-fn below_the_seventh_level_nothing_is_stored_and_the_hour_begins_with_the_raise() {
-    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SIXTH);
+fn below_level_7_nothing_is_stored_and_the_hour_begins_with_the_raise() {
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::BACKUPS);
     catalog.invite("a", None);
     catalog.invite("b", None);
     catalog.now_ms += 9 * HOUR_MS;
     assert_eq!(catalog.join("a", "dir"), Node(Joined(FOUR)));
     assert!(catalog.listed().is_empty());
-    catalog.raise(FeatureLevel::SEVENTH);
+    catalog.raise(FeatureLevel::INVITATIONS);
     assert_eq!(catalog.listed(), [5]);
     assert_eq!(catalog.enroll("b", "key"), Enrolled { with_ca_key: false });
     catalog.now_ms += HOUR_MS;

@@ -73,7 +73,7 @@ impl Core {
         self.saved.restart();
         self.saved.shard.observe(true);
         self.index += 1;
-        self.saved.shard.apply(meta(self.index, self.time_ms), commands)
+        self.saved.shard.apply_entry(meta(self.index, self.time_ms), commands)
     }
 
     fn apply(&mut self, command: Command) -> Outcome {
@@ -161,7 +161,7 @@ fn forgotten_producers_continue_anywhere_and_sequences_wrap() {
     let mut core = Core::new(topic());
     core.apply(sent_by(7, 0, 0, 1));
     for index in 0..=PRODUCER_IDLE_MAX_MS / 60_000 {
-        core.saved.shard.apply(meta(core.index, 60_000 * index), &[]);
+        core.saved.shard.apply_entry(meta(core.index, 60_000 * index), &[]);
     }
     assert_eq!(core.apply(sent_by(8, 0, 5, 1)), Outcome::ProducerForgotten);
     let last = i32::MAX as u32;
@@ -295,10 +295,10 @@ fn only_what_deletes_a_readers_messages_raises_the_start_of_the_log() {
 fn dead_letters_and_parked_messages_that_are_compacted_count_as_dropped() {
     for dead_letter_queue in [None, Some("dead".to_owned())] {
         let mut core = Core::new(Settings { max_deliveries: 1, dead_letter_queue, ..compacted() });
-        core.apply(Command::RaiseFeatureLevel { level: FeatureLevel::FIFTH });
+        core.apply(Command::RaiseFeatureLevel { level: FeatureLevel::KAFKA });
         core.create_group("a", Position::First);
         core.publish(converted(4));
-        let returns = vec![Return { range: range_of(1, 2), attempt: 1, not_before_ms: 0, rejected: false }];
+        let returns = vec![Return { range: range_of(1, 2), attempt: 1, kind: ReturnKind::AT_ONCE }];
         let (acks, expired) = (Vec::new(), Vec::new());
         core.apply(Command::Settle { queue: QUEUE, group: GROUP, acks, returns, expired, seek_count: 0 });
         core.compact(&[(0, 2)], 4);
@@ -335,7 +335,7 @@ fn timestamps_that_follow_a_clock_are_found_at_once_in_a_long_log() {
     // Batch n has the offset n and the timestamp 10 n. Its producer's clock is a second behind.
     for n in 1..=3_000 {
         let publish = change(QueueChange::PublishRecords(as_sent(1, 10 * n)));
-        core.saved.shard.apply(meta(core.index, 1_000 + 10 * n as u64), &[publish]);
+        core.saved.shard.apply_entry(meta(core.index, 1_000 + 10 * n as u64), &[publish]);
     }
     core.saved.restart();
     let floors = [5, 12_340, 12_341, 30_000, 30_001].map(|at_ms| core.queue().time_floor(at_ms).get());
@@ -355,7 +355,7 @@ fn a_wrong_timestamp_is_forgotten_with_its_batch() {
 }
 
 /// Turns some commands of the other levels into those of the fifth.
-fn at_fifth_level(command: Command, choice: u8) -> Command {
+fn with_kafka_features(command: Command, choice: u8) -> Command {
     let producer_of = |producer: Option<(ProducerId, Sequence)>| {
         producer.map(|(id, sequence)| RecordProducer {
             id: id.get(),
@@ -408,13 +408,13 @@ fn check_searches(queue: &Queue, timestamps_ms: &[i64]) {
 
 proptest! {
     #[test]
-    fn restarts_change_nothing_at_the_fifth_level(steps in steps(), choices in vec(0..4_u8, 7)) {
+    fn restarts_change_nothing_at_level_5(steps in steps(), choices in vec(0..4_u8, 7)) {
         let (mut steady, mut restarted) = (Shard::new(), CheckpointedShard::default());
         let mut choices = choices.into_iter().cycle();
         let (mut timestamps_ms, mut log_start) = (Vec::new(), Offset::ZERO);
         for (index, step) in (1..).zip(steps) {
             for (command, choice) in step.commands.into_iter().zip(&mut choices) {
-                let command = at_fifth_level(command, choice);
+                let command = with_kafka_features(command, choice);
                 let outcome = apply_one(&mut steady, index, step.time_ms, command.clone());
                 prop_assert_eq!(apply_one(&mut restarted.shard, index, step.time_ms, command.clone()), outcome);
                 let Some(queue) = steady.queue(QUEUE) else { continue };
@@ -439,15 +439,15 @@ proptest! {
             }
             prop_assert_eq!(dump(&steady), dump(&restarted.shard));
         }
-        prop_assert_eq!(dump(&Shard::restore(steady.records()).unwrap()), dump(&steady));
+        prop_assert_eq!(dump(&Shard::from_records(steady.all_records()).unwrap()), dump(&steady));
     }
 
     #[test]
     fn earlier_levels_write_no_new_records(steps in steps()) {
         let mut shard = Shard::new();
         for (index, step) in (1..).zip(steps) {
-            shard.apply(meta(index, step.time_ms), &step.commands);
-            prop_assert!(shard.take_changes().iter().all(|(key, _)| !matches!(key, RecordKey::Kafka(_))));
+            shard.apply_entry(meta(index, step.time_ms), &step.commands);
+            prop_assert!(shard.take_changed_records().iter().all(|(key, _)| !matches!(key, RecordKey::Kafka(_))));
         }
     }
 }
@@ -489,35 +489,39 @@ fn first_at(core: &mut Core, time_ms: u64) -> u64 {
 fn retention_bytes_spares_the_active_segment_and_leaves_at_least_its_bytes() {
     let limit = ("retention.bytes", 250_000);
     let first = |settings, level| ten_batches(settings, level).starts().1;
-    assert_eq!(first(configured(&[limit]), FeatureLevel::SEVENTH), 0);
-    assert_eq!(first(configured(&[limit, ("segment.bytes", 600_000)]), FeatureLevel::SEVENTH), 4);
-    assert_eq!(first(configured(&[limit, ("segment.bytes", 1_000)]), FeatureLevel::SEVENTH), 7);
+    assert_eq!(first(configured(&[limit]), FeatureLevel::KAFKA_SEGMENTS), 0);
+    assert_eq!(first(configured(&[limit, ("segment.bytes", 600_000)]), FeatureLevel::KAFKA_SEGMENTS), 4);
+    assert_eq!(first(configured(&[limit, ("segment.bytes", 1_000)]), FeatureLevel::KAFKA_SEGMENTS), 7);
 
-    let mut core = ten_batches(configured(&[limit, ("segment.ms", 20_000)]), FeatureLevel::SEVENTH);
+    let mut core = ten_batches(configured(&[limit, ("segment.ms", 20_000)]), FeatureLevel::KAFKA_SEGMENTS);
     assert_eq!([20_999, 22_000, 99_000].map(|time_ms| first_at(&mut core, time_ms)), [0, 2, 7]);
 
-    assert_eq!(first(configured(&[limit]), FeatureLevel::SIXTH), 8, "as older nodes apply it");
+    assert_eq!(first(configured(&[limit]), FeatureLevel::BACKUPS), 8, "as older nodes apply it");
     for native in [
         Settings { max_bytes: Some(200_000), ..configured(&[limit]) },
         Settings { max_messages: Some(2), ..configured(&[limit]) },
         Settings { murmur2: false, ..configured(&[limit]) },
         Settings { max_bytes: Some(250_000), ..configured(&[]) },
     ] {
-        assert_eq!(first(native, FeatureLevel::SEVENTH), 8);
+        assert_eq!(first(native, FeatureLevel::KAFKA_SEGMENTS), 8);
     }
 }
 
 #[test]
 fn retention_ms_drops_the_active_segment_only_with_its_newest_message() {
     let limit = ("retention.ms", 2_500);
-    let mut core = ten_batches(configured(&[limit]), FeatureLevel::SEVENTH);
+    let mut core = ten_batches(configured(&[limit]), FeatureLevel::KAFKA_SEGMENTS);
     assert_eq!([12_499, 12_500].map(|time_ms| first_at(&mut core, time_ms)), [0, 10]);
     for (settings, level, first) in [
-        (configured(&[limit, ("segment.ms", 5_000)]), FeatureLevel::SEVENTH, 5),
-        (configured(&[limit, ("segment.bytes", 1_000)]), FeatureLevel::SEVENTH, 7),
-        (Settings { max_age_ms: Some(1), ..configured(&[("retention.ms", 0)]) }, FeatureLevel::SEVENTH, 0),
-        (configured(&[limit]), FeatureLevel::SIXTH, 7),
-        (Settings { max_age_ms: Some(2_000), ..configured(&[limit]) }, FeatureLevel::SEVENTH, 8),
+        (configured(&[limit, ("segment.ms", 5_000)]), FeatureLevel::KAFKA_SEGMENTS, 5),
+        (configured(&[limit, ("segment.bytes", 1_000)]), FeatureLevel::KAFKA_SEGMENTS, 7),
+        (
+            Settings { max_age_ms: Some(1), ..configured(&[("retention.ms", 0)]) },
+            FeatureLevel::KAFKA_SEGMENTS,
+            0,
+        ),
+        (configured(&[limit]), FeatureLevel::BACKUPS, 7),
+        (Settings { max_age_ms: Some(2_000), ..configured(&[limit]) }, FeatureLevel::KAFKA_SEGMENTS, 8),
     ] {
         assert_eq!(ten_batches(settings, level).starts().1, first);
     }

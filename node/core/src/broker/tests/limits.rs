@@ -18,7 +18,7 @@ fn shard_with(settings: Settings, group_count: u32) -> Shard {
     };
     let commands: Vec<_> = [open].into_iter().chain((0..group_count).map(create)).collect();
     let mut shard = Shard::new();
-    shard.apply(meta(1, 0), &commands);
+    shard.apply_entry(meta(1, 0), &commands);
     shard
 }
 
@@ -65,7 +65,7 @@ fn pending_dead_letters_count_towards_the_limits() {
             let limited = Settings { max_messages, max_bytes, ..settings(1, Some("dead")) };
             let mut shard = shard_with(limited, group_count);
             (0..3).for_each(|_| drop(publish(&mut shard, 1)));
-            let rejected = Return { range: range_of(0, 3), attempt: 1, not_before_ms: 0, rejected: true };
+            let rejected = Return { range: range_of(0, 3), attempt: 1, kind: ReturnKind::Rejected };
             for group in (1..=group_count).map(GroupId::new) {
                 let returns = vec![rejected];
                 let (acks, expired) = (Vec::new(), Vec::new());
@@ -90,7 +90,7 @@ fn rejected_messages_evict_nothing_while_they_await_dead_lettering() {
         let limited = Settings { max_messages: Some(3), overflow, ..settings(1, Some("dead")) };
         let mut shard = shard_with(limited, group_count);
         (0..3).for_each(|_| drop(publish(&mut shard, 1)));
-        let rejected = Return { range: range_of(1, 2), attempt: 1, not_before_ms: 0, rejected: true };
+        let rejected = Return { range: range_of(1, 2), attempt: 1, kind: ReturnKind::Rejected };
         for group in (1..=group_count).map(GroupId::new) {
             let (acks, returns, expired) = (Vec::new(), vec![rejected], Vec::new());
             let settle = Command::Settle { queue: QUEUE, group, acks, returns, expired, seek_count: 0 };

@@ -57,12 +57,12 @@ fn has_login_records(catalog: &Catalog) -> bool {
             )
         )
     };
-    catalog.records().iter().any(|(key, _)| is_login(key))
+    catalog.all_records().iter().any(|(key, _)| is_login(key))
 }
 
 fn export(source: &Catalog) -> Vec<BackupItem> {
     let mut exporter = Exporter::default();
-    source.records().into_iter().flat_map(|(key, record)| exporter.push(key, record)).collect()
+    source.all_records().into_iter().flat_map(|(key, record)| exporter.push(key, record)).collect()
 }
 
 fn restore(target: &mut Catalog, source: &Catalog) {
@@ -77,7 +77,7 @@ fn restore(target: &mut Catalog, source: &Catalog) {
 
 #[test]
 fn an_upgrade_keeps_every_jwt_login_but_that_of_admin_and_stores_nothing_new_before_the_raise() {
-    let mut catalog = Catalog::held_at(FeatureLevel::SIXTH);
+    let mut catalog = Catalog::held_at(FeatureLevel::BACKUPS);
     catalog.change_users([
         AccessCommand::CreateFirstAdmin { name: "admin".into(), password: password(0, 0) },
         user("ops", Role::Admin, true),
@@ -87,24 +87,24 @@ fn an_upgrade_keeps_every_jwt_login_but_that_of_admin_and_stores_nothing_new_bef
     ]);
     let (names, expected) = (["admin", "ops", "both", "service"], ["-", "ops", "both", "service"]);
     assert_eq!((users_of(&catalog, names), has_login_records(&catalog)), (expected, false));
-    raise(&mut catalog, FeatureLevel::SEVENTH);
+    raise(&mut catalog, FeatureLevel::LOGIN_RECORDS);
     catalog.change_users([set_password("ops", Some(password(0, 2))), set_password("admin", None)]);
     assert_eq!(users_of(&catalog, names), expected);
 
-    let mut restored = Catalog::held_at(FeatureLevel::SEVENTH);
+    let mut restored = Catalog::held_at(FeatureLevel::LOGIN_RECORDS);
     restore(&mut restored, &catalog);
     assert_eq!(users_of(&restored, names), expected);
 }
 
 #[test]
 fn an_only_administrator_without_a_password_keeps_its_jwt_login_even_if_it_is_called_admin() {
-    let mut catalog = Catalog::held_at(FeatureLevel::SIXTH);
+    let mut catalog = Catalog::held_at(FeatureLevel::BACKUPS);
     catalog.change_users([
         user("admin", Role::Admin, false),
         AccessCommand::RequireAuthentication { is_required: true },
     ]);
     assert_eq!(users_of(&catalog, ["admin"]), ["admin"]);
-    raise(&mut catalog, FeatureLevel::SEVENTH);
+    raise(&mut catalog, FeatureLevel::LOGIN_RECORDS);
     let refused = catalog.run(CatalogCommand::Access(subjects("admin", &[])));
     assert_eq!(refused, CatalogOutcome::Access(AccessOutcome::LastCredential));
     assert_eq!(users_of(&catalog, ["admin"]), ["admin"]);
@@ -112,7 +112,7 @@ fn an_only_administrator_without_a_password_keeps_its_jwt_login_even_if_it_is_ca
 
 #[test]
 fn a_new_local_user_with_a_role_accepts_no_jwt_and_a_changed_one_keeps_its_login() {
-    let mut catalog = Catalog::held_at(FeatureLevel::SEVENTH);
+    let mut catalog = Catalog::held_at(FeatureLevel::LOGIN_RECORDS);
     catalog.change_users([
         user("admin", Role::Admin, false),
         user("created", Role::Monitor, true),
@@ -132,7 +132,7 @@ fn a_new_local_user_with_a_role_accepts_no_jwt_and_a_changed_one_keeps_its_login
 
 #[test]
 fn a_subject_has_one_user_and_all_that_logins_need_survives_restarts() {
-    let (mut catalog, mut store) = (Catalog::held_at(FeatureLevel::SEVENTH), BTreeMap::new());
+    let (mut catalog, mut store) = (Catalog::held_at(FeatureLevel::LOGIN_RECORDS), BTreeMap::new());
     let taken = AccessOutcome::JwtSubjectTaken { subject: "a:b".into(), user: "ann".into() };
     let steps = [
         (user("ann", Role::None, true), AccessOutcome::Changed, ["ann", "-", "-"]),
@@ -151,18 +151,18 @@ fn a_subject_has_one_user_and_all_that_logins_need_survives_restarts() {
     for (command, outcome, users) in steps {
         assert_eq!(catalog.run(CatalogCommand::Access(command)), CatalogOutcome::Access(outcome));
         assert_eq!(users_of(&catalog, ["ann", "bob", "a:b"]), users);
-        let changes = catalog.take_changes();
+        let changes = catalog.take_changed_records();
         assert!(changes.is_sorted_by_key(|(key, _)| *key));
         store.extend(changes);
         let saved = store.iter().rev().filter_map(|(key, record)| Some((*key, record.clone()?)));
-        assert_eq!(Catalog::restore(saved).unwrap().access(), catalog.access());
+        assert_eq!(Catalog::from_records(saved).unwrap().access(), catalog.access());
     }
     assert_eq!(catalog.access().decoy_secret(), Some(&SecretBytes(vec![1])));
 }
 
 #[test]
 fn the_last_three_replaced_passwords_are_kept_while_the_salt_stays() {
-    let mut catalog = Catalog::held_at(FeatureLevel::SEVENTH);
+    let mut catalog = Catalog::held_at(FeatureLevel::LOGIN_RECORDS);
     catalog.change_users([user("ann", Role::None, true)]);
     let steps: [(u8, u8, &[u8]); 6] =
         [(0, 1, &[0]), (0, 2, &[1, 0]), (0, 1, &[2, 0]), (0, 3, &[1, 2, 0]), (0, 4, &[3, 1, 2]), (9, 5, &[])];
@@ -175,7 +175,7 @@ fn the_last_three_replaced_passwords_are_kept_while_the_salt_stays() {
 
 #[test]
 fn a_backup_has_the_subjects_and_neither_the_secret_nor_replaced_passwords() {
-    let mut source = Catalog::held_at(FeatureLevel::SEVENTH);
+    let mut source = Catalog::held_at(FeatureLevel::LOGIN_RECORDS);
     source.change_users([user("admin", Role::Admin, true), user("ops", Role::Admin, true)]);
     let before = export(&source).len();
     source.change_users([secret(1), set_password("ops", Some(password(0, 1)))]);
@@ -188,7 +188,7 @@ fn a_backup_has_the_subjects_and_neither_the_secret_nor_replaced_passwords() {
         subjects("raised", &["id:4"]),
     ]);
 
-    let mut target = Catalog::held_at(FeatureLevel::SEVENTH);
+    let mut target = Catalog::held_at(FeatureLevel::LOGIN_RECORDS);
     target.change_users([
         user("admin", Role::Admin, true),
         subjects("admin", &["id:3"]),
@@ -202,7 +202,7 @@ fn a_backup_has_the_subjects_and_neither_the_secret_nor_replaced_passwords() {
 
 #[test]
 fn from_level_7_on_a_restore_gives_no_user_a_password_and_no_token_a_higher_role() {
-    let mut source = Catalog::held_at(FeatureLevel::SIXTH);
+    let mut source = Catalog::held_at(FeatureLevel::BACKUPS);
     source.change_users([
         user("raised", Role::None, true),
         token(1),
@@ -210,7 +210,7 @@ fn from_level_7_on_a_restore_gives_no_user_a_password_and_no_token_a_higher_role
         token(2),
     ]);
     for (level, raised, same) in
-        [(FeatureLevel::SIXTH, (true, 1), (true, 1)), (FeatureLevel::SEVENTH, (false, 0), (false, 1))]
+        [(FeatureLevel::BACKUPS, (true, 1), (true, 1)), (FeatureLevel::LOGIN_RECORDS, (false, 0), (false, 1))]
     {
         let mut target = Catalog::held_at(level);
         target.change_users([user("raised", Role::Admin, false), user("same", Role::Monitor, false)]);
@@ -228,7 +228,7 @@ fn acls_are_bounded_outlast_a_checkpoint_and_go_with_their_namespace() {
         let add = numbers.map(|number| Acl { name: format!("{number:05}"), ..Acl::default() }).collect();
         AccessCommand::ChangeAcls { namespace: namespace.into(), add, remove: Vec::new() }
     };
-    let mut catalog = Catalog::held_at(FeatureLevel::TENTH);
+    let mut catalog = Catalog::held_at(FeatureLevel::SCRAM_CREDENTIALS);
     let shop = AccessCommand::CreateNamespace { name: "shop".into(), quota: Quota::default() };
     catalog.change_users([shop, add("shop", 0..2), add("default", 2..ACLS_MAX)]);
     for (command, outcome) in [
@@ -238,11 +238,11 @@ fn acls_are_bounded_outlast_a_checkpoint_and_go_with_their_namespace() {
     ] {
         assert_eq!(catalog.run(CatalogCommand::Access(command)), CatalogOutcome::Access(outcome));
     }
-    let mut restarted = Catalog::restore(catalog.records().into_iter()).unwrap();
+    let mut restarted = Catalog::from_records(catalog.all_records().into_iter()).unwrap();
     for catalog in [&mut catalog, &mut restarted] {
         catalog.change_users([AccessCommand::DeleteNamespace { name: "shop".into() }, add("default", 0..2)]);
     }
-    assert!(catalog.access().acls("shop").is_none() && catalog.records() == restarted.records());
+    assert!(catalog.access().acls("shop").is_none() && catalog.all_records() == restarted.all_records());
 }
 
 #[test]
@@ -252,12 +252,12 @@ fn group_configurations_survive_checkpoints_and_restores_but_not_their_namespace
         group: group.clone(),
         changes: [(name.to_owned(), value.to_owned())].into(),
     };
-    let mut catalog = Catalog::held_at(FeatureLevel::TENTH);
+    let mut catalog = Catalog::held_at(FeatureLevel::SCRAM_CREDENTIALS);
     let namespace = AccessCommand::CreateNamespace { name: "shop".into(), quota: Quota::default() };
     catalog.change_users([namespace, set("a", "1"), set("b", "2"), set("a", "")]);
-    let saved = catalog.take_changes().into_iter().filter_map(|(key, record)| Some((key, record?)));
-    let mut restored = Catalog::held_at(FeatureLevel::TENTH);
-    restore(&mut restored, &Catalog::restore(saved).unwrap());
+    let saved = catalog.take_changed_records().into_iter().filter_map(|(key, record)| Some((key, record?)));
+    let mut restored = Catalog::held_at(FeatureLevel::SCRAM_CREDENTIALS);
+    restore(&mut restored, &Catalog::from_records(saved).unwrap());
     assert_eq!(**restored.access().group_config(&group).unwrap(), [("b".into(), "2".into())].into());
     restored.change_users([AccessCommand::DeleteNamespace { name: "shop".into() }]);
     assert_eq!(restored.access().group_config(&group), None);

@@ -75,7 +75,8 @@ impl Model {
             | Command::Unpark { .. }
             | Command::Change { .. }
             | Command::Restore { .. }
-            | Command::Coordinate { .. } => {
+            | Command::Coordinate { .. }
+            | Command::Transaction(_) => {
                 unreachable!("it models the first level")
             }
             Command::PublishTogether { producer, parts } => {

@@ -1,4 +1,4 @@
-//! Tests what the second feature level adds: parking, counts of drops, and the outcome for forgotten producers.
+//! Tests what feature level 2 adds: parking, counts of drops, and the outcome for forgotten producers.
 
 use skein_proto::features::FeatureLevel;
 
@@ -7,7 +7,7 @@ use crate::broker::{DropCounts, DropReason, Event, Group, PARKED_RANGES_MAX, QUE
 
 const QUEUE: QueueId = QueueId::new(1);
 const GROUP: GroupId = GroupId::new(1);
-const RAISE: Command = Command::RaiseFeatureLevel { level: FeatureLevel::SECOND };
+const RAISE: Command = Command::RaiseFeatureLevel { level: FeatureLevel::PARKING };
 const PARK_MS: u64 = 64_000;
 
 fn parks() -> Settings {
@@ -43,12 +43,12 @@ fn publish_as(producer: Option<(u64, u64)>, count: u32) -> Command {
 }
 
 fn publish_singly(shard: &mut Shard, count: usize) -> Vec<Outcome> {
-    shard.apply(meta(2, 0), &vec![publish_as(None, 1); count])
+    shard.apply_entry(meta(2, 0), &vec![publish_as(None, 1); count])
 }
 
 fn returns(ranges: impl IntoIterator<Item = OffsetRange>, rejected: bool) -> Command {
-    let returns =
-        ranges.into_iter().map(|range| Return { range, attempt: 1, not_before_ms: 0, rejected }).collect();
+    let kind = if rejected { ReturnKind::Rejected } else { ReturnKind::AT_ONCE };
+    let returns = ranges.into_iter().map(|range| Return { range, attempt: 1, kind }).collect();
     Command::Settle {
         queue: QUEUE,
         group: GROUP,
@@ -90,7 +90,7 @@ fn the_first_level_drops_and_saves_nothing_new_and_the_same_queue_parks_after_th
     exhaust(&mut shard, 0, range_of(0, 1));
     assert_eq!((group(&shard).dropped_total(), group(&shard).parked_count(), retained(&shard)), (1, 0, 1));
     assert_eq!(drops(&shard), [(DropReason::MaxDeliveries, 1)]);
-    let mut restored = Shard::restore(shard.records()).unwrap();
+    let mut restored = Shard::from_records(shard.all_records()).unwrap();
     assert_eq!(drops(&restored), [], "a node of the first release would not have saved them");
     for shard in [&mut shard, &mut restored] {
         apply_one(shard, 3, 0, RAISE);
@@ -106,7 +106,7 @@ fn a_parked_message_is_kept_alone_and_comes_back_with_all_its_attempts() {
     publish_singly(&mut shard, 5);
     exhaust(&mut shard, 0, range_of(0, 2));
     apply_one(&mut shard, 3, 0, acks_of(QUEUE, GROUP, vec![range_of(2, 3)]));
-    let mut shard = Shard::restore(shard.records()).unwrap();
+    let mut shard = Shard::from_records(shard.all_records()).unwrap();
     let queue = shard.queue(QUEUE).unwrap();
     assert_eq!((retained(&shard), group(&shard).backlog_count(queue.next_offset())), (2, 0));
     assert_eq!((group(&shard).deliverable().len(), queue.oldest_unacked_at_ms(group(&shard))), (0, None));
@@ -129,7 +129,7 @@ fn neighbours_share_a_range_and_none_is_dropped_before_its_time() {
         exhaust(&mut shard, time_ms, range_of(offset, 1));
     }
     assert_eq!(group(&shard).parked_range_count(), 2);
-    let mut shard = Shard::restore(shard.records()).unwrap();
+    let mut shard = Shard::from_records(shard.all_records()).unwrap();
     assert_eq!((shard.parking_due(PARK_MS + 998), shard.parking_due(PARK_MS + 999)), (vec![], vec![QUEUE]));
     apply_one(&mut shard, 4, PARK_MS + 999, Command::Trim { queue: QUEUE });
     assert_eq!((drops(&shard), retained(&shard)), (vec![(DropReason::ParkingExpired, 3)], 1));
@@ -204,8 +204,8 @@ fn a_forgotten_producer_is_told_from_one_that_skips_a_batch() {
     {
         assert_eq!(apply_one(&mut shard, 2, 0, publish_as(Some((1, 2)), 1)), gap(1));
         apply_one(&mut shard, 2, 0, publish_as(Some((1, 1)), 1));
-        shard.apply(meta(3, 1), &others);
-        let mut shard = Shard::restore(shard.records()).unwrap();
+        shard.apply_entry(meta(3, 1), &others);
+        let mut shard = Shard::from_records(shard.all_records()).unwrap();
         assert_eq!(apply_one(&mut shard, 4, 2, publish_as(Some((1, 2)), 1)), forgotten);
         assert_eq!(apply_one(&mut shard, 4, 2, publish_as(Some((2, 3)), 1)), gap(2));
     }
@@ -240,8 +240,8 @@ proptest! {
     fn parked_messages_stay_stored_and_restarts_change_nothing(steps in parking_steps()) {
         let (mut steady, mut restarted) = (Shard::new(), CheckpointedShard::default());
         for (index, step) in (1..).zip(&steps) {
-            let outcomes = steady.apply(meta(index, step.time_ms), &step.commands);
-            prop_assert_eq!(restarted.shard.apply(meta(index, step.time_ms), &step.commands), outcomes);
+            let outcomes = steady.apply_entry(meta(index, step.time_ms), &step.commands);
+            prop_assert_eq!(restarted.shard.apply_entry(meta(index, step.time_ms), &step.commands), outcomes);
             match step.after {
                 AfterEntry::Nothing => {}
                 AfterEntry::Checkpoint => restarted.checkpoint(),

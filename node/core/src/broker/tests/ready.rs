@@ -230,7 +230,7 @@ fn priorities_are_clamped_and_times_may_be_years_away() {
 }
 
 /// Turns some commands of the other levels into those of the fourth.
-fn at_fourth_level(command: Command, choice: u8) -> Command {
+fn with_amqp_features(command: Command, choice: u8) -> Command {
     let (queue, change) = match command {
         Command::OpenQueue { queue, name, settings, revision } => {
             let dead_letter_route =
@@ -267,14 +267,14 @@ fn at_fourth_level(command: Command, choice: u8) -> Command {
 
 proptest! {
     #[test]
-    fn restarts_change_nothing_at_the_fourth_level(steps in steps(), choices in vec(0..4_u8, 7)) {
+    fn restarts_change_nothing_at_level_4(steps in steps(), choices in vec(0..4_u8, 7)) {
         let (mut steady, mut restarted) = (Shard::new(), CheckpointedShard::default());
         let mut choices = choices.into_iter().cycle();
         for (index, step) in (1..).zip(steps) {
             let commands = step.commands.into_iter().zip(&mut choices);
-            let commands: Vec<_> = commands.map(|(command, choice)| at_fourth_level(command, choice)).collect();
-            let outcomes = steady.apply(meta(index, step.time_ms), &commands);
-            prop_assert_eq!(restarted.shard.apply(meta(index, step.time_ms), &commands), outcomes);
+            let commands: Vec<_> = commands.map(|(command, choice)| with_amqp_features(command, choice)).collect();
+            let outcomes = steady.apply_entry(meta(index, step.time_ms), &commands);
+            prop_assert_eq!(restarted.shard.apply_entry(meta(index, step.time_ms), &commands), outcomes);
             match step.after {
                 AfterEntry::Nothing => {}
                 AfterEntry::Checkpoint => restarted.checkpoint(),

@@ -68,7 +68,7 @@ struct Behaviour {
 
 fn behaviour(shard: &Shard) -> Behaviour {
     let (mut records, mut ids) = (Vec::new(), Vec::new());
-    for (key, record) in shard.records() {
+    for (key, record) in shard.all_records() {
         let record = match (key, record) {
             (RecordKey::Queue { queue, .. }, Record::Ids(page)) => {
                 ids.extend(page.ids.into_iter().map(|id| (queue, id)));
@@ -176,8 +176,8 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
 fn source_and_target(steps: &[Step]) -> (CheckpointedShard, CheckpointedShard) {
     let (mut source, mut target) = (CheckpointedShard::default(), CheckpointedShard::default());
     for (index, step) in (1..).zip(steps) {
-        source.shard.apply(meta(index, step.time_ms), &[&[RAISE][..], &step.commands[..]].concat());
-        target.shard.apply(meta(index, step.time_ms), &[RAISE]);
+        source.shard.apply_entry(meta(index, step.time_ms), &[&[RAISE][..], &step.commands[..]].concat());
+        target.shard.apply_entry(meta(index, step.time_ms), &[RAISE]);
         if step.after != AfterEntry::Nothing {
             source.checkpoint();
         }
@@ -236,8 +236,8 @@ proptest! {
         let absent = ids().filter(|id| source.shard.queue(*id).is_none());
         let mut commands: Vec<_> = absent.map(|queue| Command::CloseQueue { queue }).collect();
         commands.extend(ids().map(|queue| Command::ReviveQueue { queue }).chain(openings(&source.shard)));
-        source.shard.apply(meta(index + 2, time_ms), &commands);
-        target.shard.apply(meta(index + 2, time_ms), &commands);
+        source.shard.apply_entry(meta(index + 2, time_ms), &commands);
+        target.shard.apply_entry(meta(index + 2, time_ms), &commands);
         prop_assert_eq!(behaviour(&target.shard), behaviour(&source.shard));
 
         for (index, step) in (index + 3..).zip(after) {
@@ -264,7 +264,7 @@ proptest! {
         faults in vec((0..4_u8, any::<Index>(), any::<Index>(), range()), 1..3),
     ) {
         let (source, mut target) = source_and_target(&before);
-        let mut items = export(source.shard.records());
+        let mut items = export(source.shard.all_records());
         for (kind, one, other, range) in faults {
             if items.is_empty() {
                 break;
@@ -282,10 +282,10 @@ proptest! {
             is_whole = stage(&mut target.shard, 100 + piece.number, 0, 1, &piece) == reached(&piece);
             target.restart();
         }
-        target.shard.apply(meta(1_000, 0), &openings(&source.shard));
+        target.shard.apply_entry(meta(1_000, 0), &openings(&source.shard));
         prop_assert!(is_whole || target.shard.queues().all(|queue| queue.next_offset() == Offset::ZERO));
         for (index, step) in (1_001..).zip(after) {
-            target.shard.apply(meta(index, step.time_ms), &step.commands);
+            target.shard.apply_entry(meta(index, step.time_ms), &step.commands);
         }
         target.restart();
     }
@@ -301,7 +301,7 @@ fn shard_with(count: u32, time_ms: u64) -> Shard {
     let block = BlockSpan { position: 0, length: count };
     let publish =
         Command::Publish { queue: QUEUE, producer: None, count, block, runs: Vec::new(), partitions: 0 };
-    shard.apply(meta(1, time_ms), &[open, group, publish]);
+    shard.apply_entry(meta(1, time_ms), &[open, group, publish]);
     shard
 }
 
@@ -310,7 +310,7 @@ fn a_group_with_many_ranges_comes_in_parts_and_delivery_learns_of_it_only_when_i
     let mut source = shard_with(20_000, 0);
     let odd = (0..10_000).map(|half| range_of(2 * half + 1, 1)).collect();
     apply_one(&mut source, 2, 0, acks_of(QUEUE, GroupId::new(1), odd));
-    let items = export(source.records());
+    let items = export(source.all_records());
     assert_eq!(items.len(), 1 + 3 + 1, "the head, the group's parts, and a block");
 
     let mut target = Shard::new();
@@ -321,8 +321,8 @@ fn a_group_with_many_ranges_comes_in_parts_and_delivery_learns_of_it_only_when_i
     assert_eq!(apply_one(&mut target, 8, 0, Command::PurgeQueue { queue: QUEUE }), Outcome::QueueNotFound);
     assert_eq!(target.take_events(), []);
     let open = openings(&source);
-    source.apply(meta(9, 0), &open);
-    target.apply(meta(9, 0), &open);
+    source.apply_entry(meta(9, 0), &open);
+    target.apply_entry(meta(9, 0), &open);
     assert_eq!(behaviour(&target), behaviour(&source));
     let created = Event::GroupCreated { queue: QUEUE, group: GroupId::new(1) };
     assert_eq!(target.take_events(), [Event::QueueOpened { queue: QUEUE }, created]);
@@ -332,7 +332,7 @@ fn a_group_with_many_ranges_comes_in_parts_and_delivery_learns_of_it_only_when_i
 fn a_group_whose_parked_ranges_were_split_beyond_their_limit_keeps_all_of_them() {
     let range_count = crate::broker::PARKED_RANGES_MAX as u64 + 1;
     let source = shard_with(2 * range_count as u32, 0);
-    let mut records: Vec<_> = source.records().collect();
+    let mut records: Vec<_> = source.all_records().collect();
     for (_, record) in &mut records {
         if let Record::Group(group) = record {
             group.parked = (0..range_count).map(|half| (range_of(2 * half, 1), 0)).collect();
@@ -342,13 +342,13 @@ fn a_group_whose_parked_ranges_were_split_beyond_their_limit_keeps_all_of_them()
     for piece in pieces(SOURCE, &export(records), 100) {
         assert_eq!(stage(&mut target, 1 + piece.number, 0, 1, &piece), reached(&piece));
     }
-    target.apply(meta(9, 0), &openings(&source));
+    target.apply_entry(meta(9, 0), &openings(&source));
     assert_eq!(target.queue(QUEUE).unwrap().group(GroupId::new(1)).unwrap().parked_count(), range_count);
 }
 
 #[test]
 fn a_later_restore_discards_what_an_earlier_one_has_staged_and_fences_it() {
-    let pieces = pieces(SOURCE, &export(shard_with(3, 0).records()), 9);
+    let pieces = pieces(SOURCE, &export(shard_with(3, 0).all_records()), 9);
     let mut target = CheckpointedShard::default();
     let nothing = RestoreOutcome::Reached { next_piece: 0, is_whole: false };
     assert_eq!(stage(&mut target.shard, 1, 0, 1, &pieces[1]), nothing, "the first piece is missing");
@@ -364,10 +364,10 @@ fn a_later_restore_discards_what_an_earlier_one_has_staged_and_fences_it() {
 #[test]
 fn messages_from_a_clock_that_was_ahead_are_not_newer_than_those_that_follow() {
     let (source, mut target) = (shard_with(3, 9_000), Shard::new());
-    for piece in pieces(SOURCE, &export(source.records()), 9) {
+    for piece in pieces(SOURCE, &export(source.all_records()), 9) {
         stage(&mut target, 1 + piece.number, 500, 1, &piece);
     }
-    target.apply(meta(3, 500), &openings(&source));
+    target.apply_entry(meta(3, 500), &openings(&source));
     let times: Vec<_> = target.queue(QUEUE).unwrap().blocks().map(|block| block.published_at_ms).collect();
     assert_eq!(times, [500]);
 }
@@ -381,8 +381,8 @@ fn kafka_offsets_come_without_members_and_epochs_and_never_replace_newer_ones() 
     };
     let store = Coordination::Store { group: "readers".into(), state: "members".into() };
     let mut source = Shard::new();
-    source.apply(meta(1, 5), &[commit(4), Command::Coordinate { term: 1, change: store }]);
-    let piece = pieces(SOURCE, &export(source.records()), 9).remove(0);
+    source.apply_entry(meta(1, 5), &[commit(4), Command::Coordinate { term: 1, change: store }]);
+    let piece = pieces(SOURCE, &export(source.all_records()), 9).remove(0);
 
     let mut target = CheckpointedShard::default();
     assert_eq!(stage(&mut target.shard, 1, 60, 0, &piece), RestoreOutcome::Changed);
@@ -406,7 +406,7 @@ fn kafka_offsets_are_lowered_to_the_ends_of_their_restored_queues_only_once() {
 
     let probe = BackupPiece { source: ShardId::CATALOG, number: u64::MAX, is_last: false, items: Vec::new() };
     let survey = |ends| RestoreOutcome::Surveyed(Box::new(RestoreSurvey { ends, committed: queues.into() }));
-    for piece in pieces(SOURCE, &export(shard_with(3, 0).records()), 9) {
+    for piece in pieces(SOURCE, &export(shard_with(3, 0).all_records()), 9) {
         assert_eq!(stage(&mut target.shard, 2 + 2 * piece.number, 0, 1, &probe), survey(Vec::new()));
         stage(&mut target.shard, 3 + 2 * piece.number, 0, 1, &piece);
     }

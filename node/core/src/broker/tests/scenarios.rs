@@ -43,7 +43,7 @@ fn settle(acks: &[OffsetRange], returns: &[Return]) -> Command {
 }
 
 fn back(range: OffsetRange, attempt: u32) -> Return {
-    Return { range, attempt, not_before_ms: 0, rejected: false }
+    Return { range, attempt, kind: ReturnKind::AT_ONCE }
 }
 
 fn shard_with_queue(dead_letter_queue: Option<&str>) -> Shard {
@@ -91,7 +91,7 @@ fn as_many_batches_are_remembered_as_may_be_in_flight() {
 /// Applies an entry every minute until the leader's clock says `until_ms`.
 fn let_pass(shard: &mut Shard, until_ms: u64) {
     while shard.time_ms() < until_ms {
-        shard.apply(meta(3, until_ms.min(shard.time_ms() + 60_000)), &[]);
+        shard.apply_entry(meta(3, until_ms.min(shard.time_ms() + 60_000)), &[]);
     }
 }
 
@@ -122,7 +122,7 @@ fn a_clock_that_jumps_ahead_forgets_no_producer() {
         "what people see is the wall clock"
     );
     // The clock is set right. Getting back to the time of the jump adds nothing; only what passes after it counts.
-    let mut shard = Shard::restore(shard.records()).unwrap();
+    let mut shard = Shard::from_records(shard.all_records()).unwrap();
     assert_eq!(apply_one(&mut shard, 5, noon + 9, publish(7, 3)), published(2, false));
     let_pass(&mut shard, jumped + PRODUCER_IDLE_MAX_MS - 1);
     assert_eq!(apply_one(&mut shard, 6, noon, publish(8, 1)), published(3, false));
@@ -174,7 +174,7 @@ fn a_closed_queue_never_opens_again() {
     assert_eq!(apply_one(&mut shard, 3, 0, close(QUEUE)), Outcome::QueueNotFound);
     let never_opened = QueueId::new(3);
     assert_eq!(apply_one(&mut shard, 3, 0, close(never_opened)), Outcome::QueueNotFound);
-    for mut shard in [Shard::restore(shard.records()).unwrap(), shard] {
+    for mut shard in [Shard::from_records(shard.all_records()).unwrap(), shard] {
         shard.observe(true);
         for closed in [QUEUE, never_opened] {
             assert_eq!(apply_one(&mut shard, 4, 0, open(closed)), Outcome::QueueNotFound);
@@ -194,7 +194,7 @@ fn a_queue_that_was_used_meanwhile_stays() {
     assert_eq!(apply_one(&mut shard, 4, 0, publish_many(1)), published(0, false));
     assert_eq!(apply_one(&mut shard, 5, 0, retire(3)), Outcome::StillUsed, "a publish came first");
     assert_eq!(apply_one(&mut shard, 6, 0, retire(4)), Outcome::Retired);
-    let mut shard = Shard::restore(shard.records()).unwrap();
+    let mut shard = Shard::from_records(shard.all_records()).unwrap();
     assert_eq!(apply_one(&mut shard, 7, 0, publish_many(1)), Outcome::Retired, "it may come back");
     shard.observe(true);
     assert_eq!(apply_one(&mut shard, 8, 0, Command::ReviveQueue { queue: QUEUE }), Outcome::Revived);
@@ -261,7 +261,7 @@ fn the_observer_is_notified_of_deliverable_messages() {
         Command::DeleteGroup { queue: QUEUE, group: GROUP },
         Command::DeleteGroup { queue: QUEUE, group: GROUP },
     ];
-    shard.apply(meta(4, 0), &commands);
+    shard.apply_entry(meta(4, 0), &commands);
     let returned =
         Event::Returned { queue: QUEUE, group: GROUP, range: range_of(2, 2), attempts: 1, not_before_ms: 0 };
     let given_up = |offset| Event::GivenUp { queue: QUEUE, group: GROUP, range: range_of(offset, 1) };
@@ -277,10 +277,10 @@ fn the_observer_is_notified_of_deliverable_messages() {
         Event::Appended { queue: QUEUE, next_offset: Offset::new(10) },
     ];
     assert_eq!(shard.take_events(), expected);
-    shard.apply(meta(5, 0), &[Command::CloseQueue { queue: QUEUE }]);
+    shard.apply_entry(meta(5, 0), &[Command::CloseQueue { queue: QUEUE }]);
     assert_eq!(shard.take_events(), [Event::QueueClosed { queue: QUEUE }]);
     shard.observe(false);
-    shard.apply(meta(6, 0), &[publish_many(1)]);
+    shard.apply_entry(meta(6, 0), &[publish_many(1)]);
     assert_eq!(shard.take_events(), []);
 }
 
@@ -295,10 +295,10 @@ fn a_checkpoint_writes_only_what_changed() {
         Command::OpenQueue { queue: other, name: "b".into(), settings: settings(1, None), revision: 0 },
     );
     apply_one(&mut shard, 3, 0, publish(7, 1));
-    shard.take_changes();
+    shard.take_changed_records();
     apply_one(&mut shard, 4, 0, settle(&[range_of(0, 1)], &[]));
     let keys: Vec<_> =
-        shard.take_changes().into_iter().map(|(key, record)| (key, record.is_some())).collect();
+        shard.take_changed_records().into_iter().map(|(key, record)| (key, record.is_some())).collect();
     let part = |part| RecordKey::Queue { queue: QUEUE, part };
     let expected = [
         (RecordKey::Shard, true),
@@ -313,17 +313,20 @@ fn a_checkpoint_writes_only_what_changed() {
 fn records_that_contradict_each_other_are_refused() {
     let mut shard = shard_with_queue(None);
     apply_one(&mut shard, 3, 0, publish(7, 1));
-    let all: Vec<_> = shard.records().collect();
+    let all: Vec<_> = shard.all_records().collect();
     let without = |missing: RecordKey| {
         let records = all.iter().filter(|(key, _)| *key != missing).cloned();
-        Shard::restore(records).err()
+        Shard::from_records(records).err()
     };
     let part = |part| RecordKey::Queue { queue: QUEUE, part };
     assert!(matches!(without(part(QueuePart::Head)), Some(RestoreError::Orphan(_))));
     assert!(matches!(without(part(QueuePart::Page(0))), Some(RestoreError::Contradiction { .. })));
-    assert!(Catalog::restore(all.iter().cloned()).is_err());
+    assert!(Catalog::from_records(all.iter().cloned()).is_err());
     let swapped = (RecordKey::Shard, all[1].1.clone());
-    assert!(matches!(Shard::restore([swapped].into_iter()), Err(RestoreError::Misplaced(RecordKey::Shard))));
+    assert!(matches!(
+        Shard::from_records([swapped].into_iter()),
+        Err(RestoreError::Misplaced(RecordKey::Shard))
+    ));
 }
 
 #[test]
@@ -346,13 +349,14 @@ fn the_history_of_routed_batches_is_bounded() {
         routed: Some(Routed { follows: None }),
         partitions: 0,
     };
-    let duplicates = |shard: &mut Shard, producer| match shard.apply(meta(9, 0), &[each(producer, 1)])[..] {
+    let duplicates = |shard: &mut Shard, producer| match shard.apply_entry(meta(9, 0), &[each(producer, 1)])[..]
+    {
         [Outcome::Published { duplicate, .. }] => duplicate,
         ref other => panic!("{other:?}"),
     };
     for producer in 1..=2 {
         for sequence in 1..=PRODUCER_BATCHES_IN_FLIGHT_MAX as u64 {
-            shard.apply(meta(9, 0), &[each(producer, sequence)]);
+            shard.apply_entry(meta(9, 0), &[each(producer, sequence)]);
         }
     }
     assert!(!duplicates(&mut shard, 1), "the first one was forgotten when there were a million");
@@ -387,9 +391,9 @@ fn a_partition_refuses_publishes_with_a_stale_partition_count() {
         (open(5, 3), Outcome::Opened),
     ];
     for (command, expected) in commands {
-        assert_eq!(shard.apply(meta(1, 0), &[command]), [expected]);
+        assert_eq!(shard.apply_entry(meta(1, 0), &[command]), [expected]);
     }
-    let restored = Shard::restore(shard.records()).unwrap();
+    let restored = Shard::from_records(shard.all_records()).unwrap();
     for shard in [&shard, &restored] {
         let queue = shard.queue(QUEUE).unwrap();
         let moved_before = [0, 1, 2, 3, 4, 5].map(|newer| queue.moved_before(newer).map(Offset::get));
@@ -419,15 +423,15 @@ fn a_new_partition_waits_for_what_older_ones_have_but_not_for_what_is_scheduled(
     };
     let group =
         Command::CreateGroup { queue: QUEUE, name: "g".into(), start: Position::First, filter: Vec::new() };
-    shard.apply(meta(1, 0), &[open(2, 1), group, scheduled, publish_many(2)]);
+    shard.apply_entry(meta(1, 0), &[open(2, 1), group, scheduled, publish_many(2)]);
     let is_done = |shard: &Shard, now_ms| shard.queue(QUEUE).unwrap().is_done_with_moved(2, "g", now_ms);
     assert!(!is_done(&shard, 0), "it has not heard of the third one");
-    shard.apply(meta(2, 0), &[open(3, 2), publish_many(9)]);
+    shard.apply_entry(meta(2, 0), &[open(3, 2), publish_many(9)]);
     assert!(!is_done(&shard, 0), "two messages are waiting");
-    shard.apply(meta(3, 0), &[settle(&[range_of(1, 2)], &[])]);
+    shard.apply_entry(meta(3, 0), &[settle(&[range_of(1, 2)], &[])]);
     assert!(is_done(&shard, 499) && !is_done(&shard, 500), "one is due then");
     assert!(shard.queue(QUEUE).unwrap().is_done_with_moved(2, "another", 500));
-    shard.apply(meta(4, 0), &[settle(&[], &[back(range_of(0, 1), 2)])]);
+    shard.apply_entry(meta(4, 0), &[settle(&[], &[back(range_of(0, 1), 2)])]);
     assert!(is_done(&shard, 500), "it is given up, although it waits to be moved");
 }
 
@@ -442,7 +446,7 @@ fn traffic_is_counted_only_while_the_node_serves_and_without_what_was_not_stored
     assert_eq!(counts(&shard), ((0, 0, 0), true), "a follower counts nothing");
 
     shard.traffic_mut().start_counting(0);
-    let rejected = Return { rejected: true, ..back(range_of(2, 1), 1) };
+    let rejected = Return { kind: ReturnKind::Rejected, ..back(range_of(2, 1), 1) };
     for command in [publish(7, 1), publish(7, 1), publish_many(3), settle(&[range_of(0, 2)], &[rejected])] {
         apply_one(&mut shard, 4, 0, command);
     }

@@ -62,7 +62,7 @@ impl Fixture {
     fn new(settings: Settings) -> Self {
         let mut fixture = Self(CheckpointedShard::default(), 0);
         fixture.run([
-            Command::RaiseFeatureLevel { level: FeatureLevel::EIGHTH },
+            Command::RaiseFeatureLevel { level: FeatureLevel::TRANSACTIONS },
             Command::OpenQueue { queue: QUEUE, name: "a".into(), settings, revision: 0 },
             Command::CreateGroup {
                 queue: QUEUE,
@@ -158,7 +158,7 @@ fn one_transaction_acks_a_message_and_it_does_not_die_meanwhile() {
         let mut fixture = Fixture::new(settings(1, Some("dead")));
         assert_eq!(fixture.run([message(0), stage(1, ack(0))]), Outcome::Settled);
         assert_eq!(fixture.run([stage(3, ack(0))]), TransactionOutcome::AckHeld.into());
-        let returns = vec![Return { range: range_of(0, 1), attempt: 1, not_before_ms: 0, rejected: false }];
+        let returns = vec![Return { range: range_of(0, 1), attempt: 1, kind: ReturnKind::AT_ONCE }];
         fixture.run([Command::Settle {
             queue: QUEUE,
             group: GROUP,
@@ -205,14 +205,20 @@ fn the_offset_that_was_sent_last_wins() {
 fn nothing_is_staged_after_its_transaction_however_late_or_beyond_the_limit() {
     let mut fixture = Fixture::new(Settings::default());
     assert_eq!(fixture.run([resolve(2, false), stage(2, message(0))]), TransactionOutcome::NotOpen.into());
-    fixture.0.shard.apply(meta(4, 0), &(3..2_000).map(|serial| resolve(serial, true)).collect::<Vec<_>>());
+    fixture
+        .0
+        .shard
+        .apply_entry(meta(4, 0), &(3..2_000).map(|serial| resolve(serial, true)).collect::<Vec<_>>());
     assert_eq!(fixture.run([stage(2, message(0))]), TransactionOutcome::NotOpen.into());
     let renewed =
         TransactionCommand::Stage { ticket: Ticket { open_at: 2_000, ..ticket(1) }, command: message(0) };
     assert!(matches!(fixture.run([renewed.into()]), Outcome::Published { .. }));
     let many: Vec<_> =
         (3_000..).take(SHARD_TRANSACTIONS_MAX).map(|serial| stage(serial, message(0))).collect();
-    assert_eq!(fixture.0.shard.apply(meta(9, 0), &many).pop(), Some(TransactionOutcome::TooMany.into()));
+    assert_eq!(
+        fixture.0.shard.apply_entry(meta(9, 0), &many).pop(),
+        Some(TransactionOutcome::TooMany.into())
+    );
     assert_eq!(fixture.queue().message_count(), SHARD_TRANSACTIONS_MAX as u64);
 }
 

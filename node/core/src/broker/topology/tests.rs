@@ -97,7 +97,7 @@ fn auto_delete_topics_go_with_their_last_binding_of_either_kind() {
 
 #[test]
 fn implicit_topics_and_policies_go_with_their_namespace() {
-    assert_eq!(Catalog::new().topic_declaration("amq.fanout"), None, "below the fourth level");
+    assert_eq!(Catalog::new().topic_declaration("amq.fanout"), None, "below level 4");
     let mut catalog = Catalog::with_queues(&[]);
     let [fanout, direct, own] = ["amq.fanout", "amq.direct", "own"].map(|name| names::qualify("shop", name));
     assert_eq!(catalog.topic_declaration(&fanout), None);
@@ -116,7 +116,7 @@ fn implicit_topics_and_policies_go_with_their_namespace() {
     catalog.change(remove(&own, false));
     assert_eq!(catalog.run(delete()), CatalogOutcome::Access(AccessOutcome::Changed));
     let is_left = |record: &Record| matches!(record, Record::Topology(_) | Record::CatalogTopic(_));
-    assert!(!catalog.records().iter().any(|(_, record)| is_left(record)));
+    assert!(!catalog.all_records().iter().any(|(_, record)| is_left(record)));
     assert_eq!(catalog.change(set_policy("shop", "p", Bytes::new())), NamespaceNotFound);
 }
 
@@ -149,7 +149,7 @@ fn exclusive_queues_are_found_by_their_connections() {
         catalog.declare_queue(name, Settings { declaration: Some(declaration), ..Settings::default() });
     }
     catalog.run(delete_queue("c"));
-    let catalog = Catalog::restore(catalog.records().into_iter()).unwrap();
+    let catalog = Catalog::from_records(catalog.all_records().into_iter()).unwrap();
     let owned = |number, queue| (connection(number), QueueId::new(queue));
     assert!(catalog.exclusive_queues(..).eq([owned(1, 3), owned(2, 2), owned(2, 5)]));
     assert!(catalog.exclusive_queues(..connection(2)).eq([owned(1, 3)]));
@@ -192,19 +192,19 @@ proptest! {
         let (mut steady, mut restarted) = (Catalog::with_queues(&[]), Catalog::with_queues(&[]));
         let mut saved = BTreeMap::new();
         for (command, stops) in steps {
-            let (revision, before) = (steady.revision(), steady.records());
+            let (revision, before) = (steady.revision(), steady.all_records());
             prop_assert_eq!(steady.run(command.clone()), restarted.run(command));
-            prop_assert_eq!(steady.revision() == revision, steady.records() == before);
+            prop_assert_eq!(steady.revision() == revision, steady.all_records() == before);
             if stops == 0 {
-                let changes = restarted.take_changes();
+                let changes = restarted.take_changed_records();
                 prop_assert!(changes.is_sorted_by_key(|(key, _)| *key));
                 saved.extend(changes);
                 let records = saved.iter().rev().filter_map(|(key, record)| Some((*key, record.clone()?)));
-                restarted = Catalog::restore(records).unwrap();
+                restarted = Catalog::from_records(records).unwrap();
             }
-            prop_assert_eq!(steady.records(), restarted.records());
+            prop_assert_eq!(steady.all_records(), restarted.all_records());
         }
-        for (_, record) in steady.records() {
+        for (_, record) in steady.all_records() {
             let Record::Topology(TopologyRecord::Binding(binding)) = record else { continue };
             let leads_somewhere = match binding.destination {
                 Destination::Queue(queue) => steady.queue_name(queue).is_some(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_node_planted::ExtraBug;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::{Sequence, ShardId};
 
 use super::{
@@ -221,7 +221,7 @@ impl Home {
         time: LogTime,
     ) -> Refusable<ProducerEpoch> {
         let (mut record, mut kafka) = self.kafka(name).ok_or(TransactionOutcome::UnknownProducer)?;
-        if record.open.is_some() && ExtraBug::DelayedEndAccepted.is_planted() {
+        if record.open.is_some() && is_planted(Bug::DelayedEndAccepted) {
             producer = kafka.current;
         }
         let is_repeated = record.has_committed == Some(is_commit);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_node_planted::ExtraBug;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::{
@@ -57,7 +57,7 @@ impl Participant {
     pub(in crate::broker) fn admit(&self, ticket: Ticket, item_count: u64) -> Result<(), TransactionOutcome> {
         let known = self.staged.get(&ticket.id);
         let is_late = (known.is_none() && self.may_have_resolved(ticket)) || self.has_successor(ticket);
-        if is_late && !ExtraBug::LateStageAccepted.is_planted() {
+        if is_late && !is_planted(Bug::LateStageAccepted) {
             return Err(TransactionOutcome::NotOpen);
         }
         if known.map_or(0, |known| known.item_count) + item_count > TRANSACTION_ITEMS_MAX {

@@ -9,7 +9,7 @@ use skein_amqp::{
 use skein_node_service::subscription::StreamOptions;
 use skein_proto::{
     arguments::age_ms,
-    node::{
+    schema::node::{
         Filter, FilterList, GroupStart, HeaderValue, filter::Filter as Test, position::Position, value::Kind,
     },
 };

@@ -7,7 +7,7 @@ use skein_amqp::{Framing, Outgoing, types::ShortString};
 use skein_node_service::subscription::{
     Allowance, AmqpSubscription, DeliverySource, Feed, Settle, StreamOptions,
 };
-use skein_proto::{limits::CREDIT_MESSAGES_MAX, node::Subscribe, partitions};
+use skein_proto::{limits::CREDIT_MESSAGES_MAX, partitions, schema::node::Subscribe};
 use tokio::time::Instant;
 
 use super::{

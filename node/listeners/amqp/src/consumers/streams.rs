@@ -16,7 +16,7 @@ use skein_node_service::{
     Charged, DeadLetterSources, Error, ErrorKind,
     subscription::{Allowance, AmqpSubscription, DeliverySource, Feed, History, Settle, offsets_of},
 };
-use skein_proto::node::{ConsumeResponse, Reason};
+use skein_proto::schema::node::{ConsumeResponse, Reason};
 use tokio::time::{self, Instant, Sleep};
 
 use super::{

@@ -1,7 +1,7 @@
 //! Metrics of Kafka's consumer groups. Only a group's coordinator reports it, so that each appears once.
 
 use skein_node_service::Service;
-use skein_proto::{names, node::KafkaGroup};
+use skein_proto::{names, schema::node::KafkaGroup};
 
 use super::scrape::{Kind, Scrape};
 

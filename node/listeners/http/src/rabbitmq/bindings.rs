@@ -1,7 +1,9 @@
 //! The bindings of one exchange or queue.
 
 use serde_json::Value;
-use skein_proto::node::{DeclareBindingRequest, DeclaredBinding, ListBindingsRequest, RemoveBindingRequest};
+use skein_proto::schema::node::{
+    DeclareBindingRequest, DeclaredBinding, ListBindingsRequest, RemoveBindingRequest,
+};
 
 use super::{
     Answer, Outcome,

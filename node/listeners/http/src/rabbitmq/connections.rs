@@ -6,7 +6,7 @@ use futures::future;
 use serde_json::{Value, json};
 use skein_proto::{
     names,
-    node::{
+    schema::node::{
         Channel, ChannelConsumer, ClientConnection, CloseConnectionRequest, ConnectionChannels,
         ConnectionTraffic, ListChannelsRequest, Node,
     },

@@ -12,7 +12,7 @@ use skein_node_env::clock::Clock;
 use skein_node_service::{ErrorKind, RequestContext, Service};
 use skein_proto::{
     names::DEFAULT_GROUP,
-    node::{GetQueueRequest, Queue, QueueCounts},
+    schema::node::{GetQueueRequest, Queue, QueueCounts},
 };
 use tokio::time;
 
@@ -252,7 +252,7 @@ fn counts_of(histories: &[Option<History>]) -> Vec<Option<Counts>> {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::node::Group;
+    use skein_proto::schema::node::Group;
 
     use super::*;
 

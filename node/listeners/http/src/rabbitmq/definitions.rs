@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use skein_proto::{
     names::{self, RESERVED_PREFIX},
-    node::ListBindingsRequest,
+    schema::node::ListBindingsRequest,
 };
 
 use super::{

@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use serde_json::Value;
-use skein_proto::node::Arguments;
+use skein_proto::schema::node::Arguments;
 
 use super::refusal::Refusal;
 use crate::arguments;

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 use skein_proto::{
     names,
-    node::{ListNamespacesRequest, Quota, UpdateNamespaceRequest, UpdateUserRequest},
+    schema::node::{ListNamespacesRequest, Quota, UpdateNamespaceRequest, UpdateUserRequest},
 };
 
 use super::{Answer, Outcome, fields::Fields, reads::Caller, refusal::Refusal, users, vhosts};

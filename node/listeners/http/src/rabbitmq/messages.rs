@@ -13,7 +13,7 @@ use skein_amqp::{
 use skein_node_service::Error;
 use skein_proto::{
     names::DEFAULT_GROUP,
-    node::{DeclareQueueRequest, ReceiveRequest, SettleRequest, TokenNack},
+    schema::node::{DeclareQueueRequest, ReceiveRequest, SettleRequest, TokenNack},
 };
 
 use super::{Outcome, fields::Fields, objects::topic_name, reads::Caller, refusal::Refusal, users::GUEST};

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use skein_node_env::watches::ReadWatch as _;
 use skein_proto::{
     features::FeatureLevel,
-    node::{GetClusterRequest, GetPlacementRequest, Node, NodeStanding, Topology},
+    schema::node::{GetClusterRequest, GetPlacementRequest, Node, NodeStanding, Topology},
 };
 
 use super::{
@@ -20,11 +20,11 @@ use crate::monitoring::{why_disk_is_low, why_not_ready, why_not_serving, why_sic
 
 /// The flags that tools ask for, and the feature level that each stands for.
 const FEATURE_FLAGS: [(&str, FeatureLevel); 5] = [
-    ("implicit_default_bindings", FeatureLevel::FOURTH),
-    ("quorum_queue", FeatureLevel::FOURTH),
-    ("stream_queue", FeatureLevel::TENTH),
-    ("user_limits", FeatureLevel::THIRD),
-    ("virtual_host_metadata", FeatureLevel::TENTH),
+    ("implicit_default_bindings", FeatureLevel::AMQP),
+    ("quorum_queue", FeatureLevel::AMQP),
+    ("stream_queue", FeatureLevel::STREAMS),
+    ("user_limits", FeatureLevel::USERS),
+    ("virtual_host_metadata", FeatureLevel::LABELS),
 ];
 
 /// Without a leader of the catalog, nodes are listed without their free space after this long.

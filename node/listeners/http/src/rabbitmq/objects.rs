@@ -5,11 +5,11 @@ use prost::Message as _;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use skein_proto::{
-    node::{
+    routing::exchange_type,
+    schema::node::{
         self, Arguments, DeclaredBinding, Policy, Queue, QueueDeclaration, Routing, TopicDeclaration,
         value::Kind,
     },
-    routing::exchange_type,
 };
 
 use super::counts::Counts;

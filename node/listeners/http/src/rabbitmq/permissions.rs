@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use skein_node_service::regex::Regex;
 use skein_proto::{
     names,
-    node::{Permission, SetPermissionRequest},
+    schema::node::{Permission, SetPermissionRequest},
 };
 
 use super::{Answer, Outcome, fields::Fields, reads::Caller, refusal::Refusal, users, vhosts};

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use skein_node_service::{RequestContext, Service, TimeSlice};
 use skein_proto::{
     names::{self, namespace_of_vhost},
-    node::{
+    partitions,
+    schema::node::{
         DeclaredBinding, GetTopicRequest, ListBindingsRequest, ListNamespacesRequest, ListPoliciesRequest,
         ListQueuesRequest, ListTopicsRequest, Policy, Queue, Reason, Routing, TopicDeclaration,
     },
-    partitions,
 };
 use tokio::task;
 

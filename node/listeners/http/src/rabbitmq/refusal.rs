@@ -9,7 +9,7 @@ use axum::{
 };
 use serde_json::{Value, json};
 use skein_node_service::{Error, ErrorKind};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 use super::json_response;
 use crate::failure::{Failure, MESSAGE_CHARS_MAX};

@@ -1,12 +1,12 @@
 //! Declares and deletes queues, exchanges and policies.
 
 use skein_proto::{
-    node::{
+    routing,
+    schema::node::{
         DeclareQueueRequest, DeclareTopicRequest, DeletePolicyRequest, DiscardReadyRequest, Policy,
         QueueDeclaration, RemoveQueueRequest, RemoveTopicRequest, SetPolicyRequest, TopicDeclaration, Value,
         value::Kind,
     },
-    routing,
 };
 
 use super::{Answer, Outcome, fields::Fields, objects::topic_name, reads::Caller, refusal::Refusal};

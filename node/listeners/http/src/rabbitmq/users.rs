@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256, Sha512};
 use skein_node_service::{ErrorKind, Labelled, Labels};
 use skein_proto::{
     features::FeatureLevel,
-    node::{
+    schema::node::{
         CreateUserRequest, DeleteUserRequest, GetJwtSubjectsRequest, GetUserRequest, ImportedHash,
         ListUsersRequest, Reason, Role, RotatePasswordRequest, SetJwtSubjectsRequest, SetLabelsRequest,
         SetPasswordRequest, UpdateUserRequest, User, WhoAmIRequest,
@@ -91,7 +91,7 @@ pub(super) async fn put(caller: &Caller<'_>, name: &str, body: Fields<'_>) -> Ou
     let Labels { tags: old_tags, description } = labels(caller, name);
     let (has_new_tags, level) =
         (with_role(old_tags, role) != tags, caller.state.api.groups.catalog().feature_level());
-    if has_new_tags && level < FeatureLevel::TENTH {
+    if has_new_tags && level < FeatureLevel::LABELS {
         return Err(Refusal::invalid("tags other than administrator or monitoring need feature level 10"));
     }
     if old.is_none() {
@@ -103,7 +103,7 @@ pub(super) async fn put(caller: &Caller<'_>, name: &str, body: Fields<'_>) -> Ou
     let old_role = old.as_ref().map_or(Role::None, User::role);
     // As natively, no JWT is a new user with a role just by its name. One without permissions may be half made.
     let is_new = old.as_ref().is_none_or(|old| old_role == Role::None && old.permissions.is_empty());
-    if is_new && role != Role::None && level >= FeatureLevel::SEVENTH {
+    if is_new && role != Role::None && level >= FeatureLevel::LOGIN_RECORDS {
         let user = name.to_owned();
         if service
             .native()

@@ -4,11 +4,11 @@ use serde_json::{Value, json};
 use skein_node_service::{Labelled, Labels, RequestContext};
 use skein_proto::{
     names::{self, DEFAULT_NAMESPACE},
-    node::{
+    partitions,
+    schema::node::{
         CreateNamespaceRequest, DeleteNamespaceRequest, DeleteQueueRequest, DeleteTopicRequest,
         ListTopicsRequest, QueueType, Reason, SetDefaultQueueTypeRequest, SetLabelsRequest,
     },
-    partitions,
 };
 
 use super::{Answer, Outcome, fields::Fields, objects, reads::Caller, refusal::Refusal};

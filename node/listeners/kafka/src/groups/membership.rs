@@ -11,7 +11,7 @@ use skein_kafka::{
     },
 };
 use skein_node_service::connection_stats::Use;
-use skein_proto::node::UseKind;
+use skein_proto::schema::node::UseKind;
 
 use crate::call::Call;
 

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use skein_proto::{ids::NodeId, peer::LinkHeartbeat};
+use skein_proto::{ids::NodeId, schema::peer::LinkHeartbeat};
 
 use crate::health::{
     model::{Model, Route, Sample},

@@ -7,7 +7,7 @@ use skein_node_core::broker::{
 };
 use skein_proto::{
     ids::{QueueId, ShardId},
-    storage::current as wire,
+    schema::storage as wire,
 };
 
 use super::{DecodeError, decode_key, decode_record, encode_key, encode_record, kind};

@@ -1,4 +1,4 @@
-//! Commands and records of users and namespaces, of every kind, and the commands that need the third level.
+//! Commands and records of users and namespaces, of every kind, and the commands that need level 3.
 
 use std::sync::Arc;
 
@@ -66,24 +66,25 @@ pub(super) fn keyed_access_record() -> BoxedStrategy<(RecordKey, Record)> {
             (AccessKey::User(user.id), AccessRecord::User(Arc::new(user)))
         },
     );
-    let namespace = (any::<(u64, bool)>(), NAME, quota()).prop_map(|((id, is_quorum), name, quota)| {
-        let record = match is_quorum {
-            true => AccessRecord::QuorumNamespace { name, quota },
-            false => AccessRecord::Namespace { name, quota },
-        };
-        (AccessKey::Namespace(NamespaceId::new(id)), record)
-    });
+    let namespace =
+        (any::<(u64, bool)>(), NAME, quota()).prop_map(|((id, defaults_to_quorum), name, quota)| {
+            (
+                AccessKey::Namespace(NamespaceId::new(id)),
+                AccessRecord::Namespace { name, quota, defaults_to_quorum },
+            )
+        });
     let owner = any::<(u64, u64)>().prop_map(|(queue, user)| {
         (AccessKey::Owner(QueueId::new(queue)), AccessRecord::Owner(UserId::new(user)))
     });
     let invitation = (any::<(u64, u64, bool, bool)>(), option::of((enrollment(), any::<u64>()))).prop_map(
         |((node, expires_at_ms, with_ca_key, is_revoked), enrolled)| {
             let invitation = Invitation { expires_at_ms, with_ca_key, enrolled, is_revoked };
-            (AccessKey::Invitation(NodeId::new(node)), AccessRecord::Invitation(invitation))
+            (RecordKey::Invitation { node: NodeId::new(node) }, Record::Invitation(invitation))
         },
     );
-    let keyed = prop_oneof![head, user, namespace, owner, invitation];
-    keyed.prop_map(|(key, record)| (RecordKey::Access(key), Record::Access(record))).boxed()
+    let keyed = prop_oneof![head, user, namespace, owner];
+    let access = keyed.prop_map(|(key, record)| (RecordKey::Access(key), Record::Access(record)));
+    prop_oneof![4 => access, 1 => invitation].boxed()
 }
 
 fn enrollment() -> impl Strategy<Value = Enrollment> {
@@ -143,13 +144,13 @@ proptest! {
     fn access_commands_round_trip_by_themselves_and_need_their_level(command in access_command()) {
         let is_newer = matches!(command, AccessCommand::SetDefaultQueueType { .. });
         prop_assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
-        let proposed = ProposedCommand::catalog(&CatalogCommand::Access(command));
-        let level = if is_newer { FeatureLevel::SEVENTH } else { FeatureLevel::THIRD };
+        let proposed = ProposedCommand::for_catalog(&CatalogCommand::Access(command));
+        let level = if is_newer { FeatureLevel::LOGIN_RECORDS } else { FeatureLevel::USERS };
         prop_assert_eq!(proposed.cluster_level_needed(), level);
     }
 
     #[test]
-    fn invitation_commands_round_trip_hide_their_token_and_need_the_seventh_level(
+    fn invitation_commands_round_trip_hide_their_token_and_need_level_7(
         enrollment in enrollment(), node in (1..u64::MAX).prop_map(NodeId::new), with_ca_key in any::<bool>()
     ) {
         for change in [
@@ -158,12 +159,12 @@ proptest! {
             InvitationChange::Revoke { node },
             InvitationChange::Enroll(enrollment),
         ] {
-            let command = AccessCommand::Invitation(InvitationCommand { token: "hidden token".into(), change });
+            let command = CatalogCommand::Invitation(InvitationCommand { token: "hidden token".into(), change });
             let shown = format!("{command:?}");
             prop_assert!(!shown.contains("hidden token"));
-            prop_assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
-            let proposed = ProposedCommand::catalog(&CatalogCommand::Access(command));
-            prop_assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+            let proposed = ProposedCommand::for_catalog(&command);
+            prop_assert_eq!(proposed.cluster_level_needed(), FeatureLevel::LOGIN_RECORDS);
+            prop_assert_eq!(super::catalog_round_trip(proposed), command);
         }
     }
 }
@@ -204,18 +205,22 @@ fn commands_with(name: &str) -> Vec<ProposedCommand> {
         Command::OpenQueue { queue, name: plain(), settings: dead(), revision: 1 },
         Command::CreateGroup { queue, name: name(), start: Position::First, filter: Vec::new() },
     ];
-    catalog.iter().map(ProposedCommand::catalog).chain(shard.iter().map(ProposedCommand::shard)).collect()
+    catalog
+        .iter()
+        .map(ProposedCommand::for_catalog)
+        .chain(shard.iter().map(ProposedCommand::for_shard))
+        .collect()
 }
 
 #[test]
-fn a_name_that_older_nodes_refuse_needs_the_third_level_wherever_it_is() {
+fn a_name_that_older_nodes_refuse_needs_level_3_wherever_it_is() {
     let cases = [
         ("orders.eu:1/a_b-c".to_owned(), FeatureLevel::FIRST),
         ("q".repeat(200), FeatureLevel::FIRST),
-        ("q".repeat(201), FeatureLevel::THIRD),
-        ("_schemas".to_owned(), FeatureLevel::THIRD),
-        ("bestellungen-ü".to_owned(), FeatureLevel::THIRD),
-        (names::qualify("shop", "orders"), FeatureLevel::THIRD),
+        ("q".repeat(201), FeatureLevel::USERS),
+        ("_schemas".to_owned(), FeatureLevel::USERS),
+        ("bestellungen-ü".to_owned(), FeatureLevel::USERS),
+        (names::qualify("shop", "orders"), FeatureLevel::USERS),
     ];
     for (name, level) in cases {
         for proposed in commands_with(&name) {
@@ -227,15 +232,15 @@ fn a_name_that_older_nodes_refuse_needs_the_third_level_wherever_it_is() {
 #[test]
 fn the_names_of_partitions_and_an_owner_count_too() {
     let settings = Settings { partitions: 1, ..Settings::default() };
-    let level = |command: CatalogCommand| ProposedCommand::catalog(&command).cluster_level_needed();
-    for (bytes, needed) in [(196, FeatureLevel::FIRST), (197, FeatureLevel::THIRD)] {
+    let level = |command: CatalogCommand| ProposedCommand::for_catalog(&command).cluster_level_needed();
+    for (bytes, needed) in [(196, FeatureLevel::FIRST), (197, FeatureLevel::USERS)] {
         assert_eq!(level(create(&"q".repeat(bytes), settings.clone(), None)), needed);
         assert_eq!(level(update(&"q".repeat(bytes), settings.clone(), settings.clone())), needed);
     }
     let (owner, name) = ("a".into(), "plain".into());
     let owned =
         CatalogCommand::CreateOwnedQueue { owner, name, settings, shard_count: 1, colocated_with: None };
-    assert_eq!(level(owned), FeatureLevel::THIRD);
+    assert_eq!(level(owned), FeatureLevel::USERS);
 }
 
 #[test]
@@ -252,6 +257,6 @@ fn a_proposal_prints_no_secret() {
         CatalogCommand::Node(NodeCommand::Invite { token: "hidden".into(), replaces: None }),
         CatalogCommand::Node(join),
     ];
-    let printed = format!("{:?}", commands.each_ref().map(ProposedCommand::catalog));
+    let printed = format!("{:?}", commands.each_ref().map(ProposedCommand::for_catalog));
     assert!(printed.contains("admin") && !printed.contains("hidden"), "{printed}");
 }

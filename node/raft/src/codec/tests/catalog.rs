@@ -227,7 +227,7 @@ fn keyed_topology_record() -> BoxedStrategy<(RecordKey, Record)> {
 }
 
 #[test]
-fn declarations_and_their_settings_need_the_fourth_level() {
+fn declarations_and_their_settings_need_level_4() {
     let route = DeadLetterRoute { topic: String::new(), key: None, hold_unroutable: false };
     let all = [
         Settings { dead_letter_route: Some(route), ..Settings::default() },
@@ -261,8 +261,8 @@ fn declarations_and_their_settings_need_the_fourth_level() {
             }),
             CatalogCommand::Topology(TopologyCommand::RemoveTopic { name: name(), if_unused: false }),
         ];
-        commands.map(|command| ProposedCommand::catalog(&command).feature_level())
+        commands.map(|command| ProposedCommand::for_catalog(&command).feature_level())
     };
     assert_eq!(levels(Settings::default()), [1, 1, 3, 4, 4].map(FeatureLevel::new));
-    assert_eq!(all.map(levels), [[FeatureLevel::FOURTH; 5]; 4]);
+    assert_eq!(all.map(levels), [[FeatureLevel::AMQP; 5]; 4]);
 }

@@ -1,4 +1,4 @@
-//! The commands, settings and records of queues that the fourth feature level has added.
+//! The commands, settings and records of queues that feature level 4 has added.
 
 use skein_node_core::broker::{
     ConnectionId, ConsumerSummary, DeadLetterRoute, FittedPublish, QueueChange, QueueDeclaration, ReadyRecord,
@@ -19,9 +19,9 @@ const SUMMARY: ConsumerSummary = ConsumerSummary {
     exempt: 6,
 };
 
-/// Checks that a command needs the fourth level, and returns it as it is read again.
+/// Checks that a command needs level 4, and returns it as it is read again.
 fn decoded(proposed: ProposedCommand) -> Result<Command, DecodeError> {
-    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::FOURTH);
+    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::AMQP);
     let entry =
         decode_entry(&encode_entry(EntryHead { leader_time_ms: 1, replicated_index: 0 }, &[proposed]))?;
     let Commands::Shard(mut commands) = entry.commands else { panic!("commands of the other kind") };
@@ -29,7 +29,7 @@ fn decoded(proposed: ProposedCommand) -> Result<Command, DecodeError> {
 }
 
 #[test]
-fn changes_and_settings_round_trip_at_the_fourth_level() {
+fn changes_and_settings_round_trip_at_level_4() {
     let [up_to, lost, held] = [9, 7, 8].map(Sequence::new);
     let changes = [
         QueueChange::Summarize { group: GROUP, summary: SUMMARY },
@@ -60,12 +60,12 @@ fn changes_and_settings_round_trip_at_the_fourth_level() {
     let opens =
         settings.map(|settings| Command::OpenQueue { queue: QUEUE, name: "a".into(), settings, revision: 1 });
     for command in changes.map(|change| Command::Change { queue: QUEUE, change }).into_iter().chain(opens) {
-        assert_eq!(decoded(ProposedCommand::shard(&command)).unwrap(), command);
+        assert_eq!(decoded(ProposedCommand::for_shard(&command)).unwrap(), command);
     }
 }
 
 #[test]
-fn only_a_fitted_publish_needs_the_fourth_level() {
+fn only_a_fitted_publish_needs_level_4() {
     let messages =
         [MessageMeta { place: 0, length: 5, properties: Properties::default(), delay_ms: 0, id: None }];
     let each = || ProposedCommand::publish_each(QUEUE, None, "hello".into(), &messages, None, 0);
@@ -91,15 +91,15 @@ fn the_ready_record_round_trips_and_sorts_after_all_queues() {
 }
 
 #[test]
-fn the_commands_of_a_redrive_need_the_seventh_level() {
+fn the_commands_of_a_redrive_need_level_7() {
     let messages =
         [MessageMeta { place: 0, length: 5, properties: Properties::default(), delay_ms: 0, id: None }];
     let publish =
         ProposedCommand::publish_each(QUEUE, None, "hello".into(), &messages, None, 0).only_for("receipt");
     let ranges = vec![OffsetRange::new(Offset::new(1), 2)];
     let redriven = Command::Change { queue: QUEUE, change: QueueChange::Redriven { ranges } };
-    let proposed = [publish, ProposedCommand::shard(&redriven)];
-    assert!(proposed.iter().all(|command| command.cluster_level_needed() == FeatureLevel::SEVENTH));
+    let proposed = [publish, ProposedCommand::for_shard(&redriven)];
+    assert!(proposed.iter().all(|command| command.cluster_level_needed() == FeatureLevel::GROUP_REDRIVE));
     let entry = decode_entry(&encode_entry(EntryHead { leader_time_ms: 1, replicated_index: 0 }, &proposed));
     let Commands::Shard(commands) = entry.unwrap().commands else { panic!("commands of the other kind") };
     let Command::Change { change: QueueChange::PublishToGroup { publish, group }, .. } = &commands[0] else {

@@ -1,4 +1,4 @@
-//! The commands, settings and records that the fifth feature level has added.
+//! The commands, settings and records that feature level 5 has added.
 
 use skein_node_core::broker::{
     CommittedOffset, Compaction, Coordination, KafkaKey, KafkaProducerRecord, KafkaQueueRecord,
@@ -10,9 +10,9 @@ use super::*;
 const QUEUE: QueueId = QueueId::new(3);
 const HEAD: EntryHead = EntryHead { leader_time_ms: 1, replicated_index: 0 };
 
-/// Checks that a command needs the fifth level, and returns it as it is read again.
+/// Checks that a command needs level 5, and returns it as it is read again.
 fn decoded(proposed: ProposedCommand) -> Result<Commands, DecodeError> {
-    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::FIFTH);
+    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::KAFKA);
     Ok(decode_entry(&encode_entry(HEAD, &[proposed]))?.commands)
 }
 
@@ -21,27 +21,27 @@ fn committed(metadata: Option<&str>) -> CommittedOffset {
 }
 
 #[test]
-fn more_than_256_partitions_need_the_ninth_level() {
-    for (partitions, level) in [(256, FeatureLevel::FIRST), (257, FeatureLevel::NINTH)] {
+fn more_than_256_partitions_need_level_9() {
+    for (partitions, level) in [(256, FeatureLevel::FIRST), (257, FeatureLevel::MORE_PARTITIONS)] {
         let settings = Settings { partitions, ..Settings::default() };
         let create =
             CatalogCommand::CreateQueue { name: "a".into(), settings, shard_count: 1, colocated_with: None };
-        assert_eq!(ProposedCommand::catalog(&create).cluster_level_needed(), level);
+        assert_eq!(ProposedCommand::for_catalog(&create).cluster_level_needed(), level);
     }
 }
 
 #[test]
-fn resuming_a_producer_round_trips_at_the_seventh_level() {
+fn resuming_a_producer_round_trips_at_level_7() {
     let change = QueueChange::ResumeProducer(RecordProducer { id: 1 << 62, epoch: 2, first_sequence: 3 });
     let command = Command::Change { queue: QUEUE, change };
-    let proposed = ProposedCommand::shard(&command);
-    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+    let proposed = ProposedCommand::for_shard(&command);
+    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::KAFKA_RECOVERY);
     let entry = decode_entry(&encode_entry(HEAD, &[proposed])).unwrap();
     assert_eq!(entry.commands, Commands::Shard(vec![command]));
 }
 
 #[test]
-fn commands_and_settings_round_trip_at_the_fifth_level() {
+fn commands_and_settings_round_trip_at_level_5() {
     let changes = [
         QueueChange::TrimBefore { offset: Offset::ZERO },
         QueueChange::Compact {
@@ -80,10 +80,10 @@ fn commands_and_settings_round_trip_at_the_fifth_level() {
         });
     }
     for command in commands {
-        assert_eq!(decoded(ProposedCommand::shard(&command)), Ok(Commands::Shard(vec![command])));
+        assert_eq!(decoded(ProposedCommand::for_shard(&command)), Ok(Commands::Shard(vec![command])));
     }
     for command in of_catalog {
-        assert_eq!(decoded(ProposedCommand::catalog(&command)), Ok(Commands::Catalog(vec![command])));
+        assert_eq!(decoded(ProposedCommand::for_catalog(&command)), Ok(Commands::Catalog(vec![command])));
     }
 }
 

@@ -1,11 +1,15 @@
 //! The layout survives encoding, as a command and as a record.
 
 use skein_node_core::broker::{
-    AccessCommand, AccessKey, AccessRecord, Assignment, Layout, MoveReason, PlacedNode, Record, RecordKey,
+    Assignment, CatalogCommand, Layout, MoveReason, PlacedNode, Record, RecordKey,
 };
 use skein_proto::ids::{NodeId, ShardId};
 
-use crate::codec::{decode_access_command, decode_record, encode_access_command, encode_key, encode_record};
+use super::catalog_round_trip;
+use crate::{
+    codec::{ProposedCommand, decode_access_command, decode_record, encode_key, encode_record},
+    compat,
+};
 
 #[test]
 fn every_field_of_a_layout_is_stored() {
@@ -31,8 +35,13 @@ fn every_field_of_a_layout_is_stored() {
         disks_balanced_at_ms: 7,
         leaders_balanced_at_ms: 8,
     };
-    let command = AccessCommand::SetLayout(layout.clone());
-    assert_eq!(decode_access_command(encode_access_command(&command)).unwrap(), command);
-    let (key, record) = (RecordKey::Access(AccessKey::Layout), Record::Access(AccessRecord::Layout(layout)));
+    let command = CatalogCommand::SetLayout(layout.clone());
+    assert_eq!(catalog_round_trip(ProposedCommand::for_catalog(&command)), command);
+    // It is stored as a change of access, which only released programs take it for.
+    let released = skein_node_core::compat::AccessCommand::SetLayout(layout.clone());
+    let bytes = compat::encode_access_command(&released);
+    assert_eq!(compat::decode_access_command(bytes.clone()), Ok(released));
+    assert!(decode_access_command(bytes).is_err());
+    let (key, record) = (RecordKey::Layout, Record::Layout(layout));
     assert_eq!(decode_record(&encode_key(key), &encode_record(&record)).unwrap(), (key, record));
 }

@@ -18,21 +18,21 @@ fn hidden() -> SecretBytes {
 }
 
 #[test]
-fn the_commands_round_trip_need_the_seventh_level_and_print_no_secret() {
+fn the_commands_round_trip_need_level_7_and_print_no_secret() {
     for command in [
         AccessCommand::SetDecoySecret { secret: hidden() },
         AccessCommand::SetJwtSubjects { user: "ann".into(), subjects: ["a:b".into(), "c".into()].into() },
         AccessCommand::SetJwtSubjects { user: "ann".into(), subjects: [].into() },
     ] {
         assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
-        let proposed = ProposedCommand::catalog(&CatalogCommand::Access(command));
-        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+        let proposed = ProposedCommand::for_catalog(&CatalogCommand::Access(command));
+        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::LOGIN_RECORDS);
         assert!(!format!("{proposed:?}").contains("hidden"), "{proposed:?}");
     }
 }
 
 #[test]
-fn the_records_round_trip_sort_as_their_keys_and_are_not_restored_below_the_seventh_level() {
+fn the_records_round_trip_sort_as_their_keys_and_are_not_restored_below_level_7() {
     let former = FormerPassword { sha256: hidden(), sha512: SecretBytes(vec![1]) };
     let records = [
         (AccessKey::DecoySecret, AccessRecord::DecoySecret(hidden())),
@@ -40,13 +40,10 @@ fn the_records_round_trip_sort_as_their_keys_and_are_not_restored_below_the_seve
         (AccessKey::JwtSubjects(UserId::new(256)), AccessRecord::JwtSubjects(["a:b".into()].into())),
         (AccessKey::FormerPasswords(UserId::new(1)), AccessRecord::FormerPasswords(vec![former])),
     ];
-    let keys = records.iter().map(|(key, _)| *key).chain([
-        AccessKey::Invitation(NodeId::new(1)),
-        AccessKey::Layout,
-        AccessKey::Acl(1),
-        AccessKey::User(UserId::new(1)),
-    ]);
-    let keys: Vec<_> = [AccessKey::Head].into_iter().chain(keys).map(RecordKey::Access).collect();
+    let logins = [AccessKey::Head].into_iter().chain(records.iter().map(|(key, _)| *key));
+    let mut keys: Vec<_> = logins.map(RecordKey::Access).collect();
+    keys.extend([RecordKey::Invitation { node: NodeId::new(1) }, RecordKey::Layout]);
+    keys.extend([AccessKey::Acl(0), AccessKey::User(UserId::new(1))].map(RecordKey::Access));
     assert!(keys.is_sorted() && keys.is_sorted_by_key(|key| encode_key(*key)));
     for (key, record) in records {
         let (key, record) = (RecordKey::Access(key), Record::Access(record));
@@ -54,14 +51,14 @@ fn the_records_round_trip_sort_as_their_keys_and_are_not_restored_below_the_seve
         let items = vec![BackupItem::Record(key, Box::new(record))];
         let step =
             RestoreStep::Define(BackupPiece { source: ShardId::CATALOG, number: 0, is_last: true, items });
-        let proposed = ProposedCommand::catalog(&CatalogCommand::Restore { backup: "b".into(), step });
-        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+        let proposed = ProposedCommand::for_catalog(&CatalogCommand::Restore { backup: "b".into(), step });
+        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::LOGIN_RECORDS);
     }
 }
 
 #[test]
-fn acls_and_single_scram_credentials_round_trip_and_need_the_tenth_level() {
-    let level = |command| ProposedCommand::catalog(&command).cluster_level_needed();
+fn acls_and_single_scram_credentials_round_trip_and_need_level_10() {
+    let level = |command| ProposedCommand::for_catalog(&command).cluster_level_needed();
     let acl = Acl { user: "ann".into(), deny: true, ..Acl::default() };
     let mut password = PasswordVerifier::imported(Vec::new(), Vec::new());
     password.sha512.iterations = 4_096;
@@ -72,7 +69,7 @@ fn acls_and_single_scram_credentials_round_trip_and_need_the_tenth_level() {
         AccessCommand::SetPublishRate { user: "ann".into(), bytes_per_s: 7 },
     ] {
         assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
-        assert_eq!(level(CatalogCommand::Access(command)), FeatureLevel::TENTH);
+        assert_eq!(level(CatalogCommand::Access(command)), FeatureLevel::SCRAM_CREDENTIALS);
     }
     let user = User { password: Some(password), ..User::new(UserId::new(1), "ann".into()) };
     for (key, record) in [
@@ -84,6 +81,9 @@ fn acls_and_single_scram_credentials_round_trip_and_need_the_tenth_level() {
         let items = vec![BackupItem::Record(key, Box::new(record))];
         let step =
             RestoreStep::Define(BackupPiece { source: ShardId::CATALOG, number: 0, is_last: true, items });
-        assert_eq!(level(CatalogCommand::Restore { backup: "b".into(), step }), FeatureLevel::TENTH);
+        assert_eq!(
+            level(CatalogCommand::Restore { backup: "b".into(), step }),
+            FeatureLevel::SCRAM_CREDENTIALS
+        );
     }
 }

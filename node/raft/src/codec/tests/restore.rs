@@ -1,10 +1,10 @@
-//! The pieces of a backup, and the commands and records that the sixth feature level has added.
+//! The pieces of a backup, and the commands and records that feature level 6 has added.
 
 use std::convert::Infallible;
 
 use prost::Message as _;
 use skein_node_core::broker::{BackupItem, BackupPiece, Catalog, EntryMeta, RestoreKey, RestoreStep, Shard};
-use skein_proto::{ids::ShardId, storage::current as wire};
+use skein_proto::{ids::ShardId, schema::storage as wire};
 
 use super::*;
 use crate::codec::{PieceEncoder, decode_piece};
@@ -18,7 +18,7 @@ fn pieces_of(shard: ShardId, records: Vec<(RecordKey, Record)>, log: &[Bytes]) -
     let (mut encoder, mut records) = (PieceEncoder::new(shard), records.into_iter());
     let mut next_record = || Ok::<_, Infallible>(records.next());
     let mut read = |block: &Block| Ok::<_, Infallible>(body(block, log));
-    std::iter::from_fn(|| encoder.next_piece(&mut next_record, &mut read).ok().flatten()).collect()
+    std::iter::from_fn(|| encoder.encode_next(&mut next_record, &mut read).ok().flatten()).collect()
 }
 
 fn body(block: &Block, log: &[Bytes]) -> Bytes {
@@ -32,7 +32,7 @@ fn append(shard: &mut Shard, log: &mut Vec<Bytes>, proposed: ProposedCommand) {
     let Ok(Commands::Shard(commands)) = decode_entry(&payload).map(|entry| entry.commands) else {
         panic!("it is no entry of a message shard");
     };
-    shard.apply(HEAD.at(log.len() as u64), &commands);
+    shard.apply_entry(HEAD.at(log.len() as u64), &commands);
     log.push(payload);
 }
 
@@ -50,40 +50,40 @@ fn messages_of_any_size_reach_the_log_of_another_cluster() {
         Command::OpenQueue { queue: QUEUE, name: "a".into(), settings: Settings::default(), revision: 1 };
     let bodies = [10, 700_000, 700_000, 16 << 20, 20].map(|bytes| Bytes::from(vec![bytes as u8; bytes]));
     let (mut source, mut log) = (Shard::new(), Vec::new());
-    append(&mut source, &mut log, ProposedCommand::shard(&open));
+    append(&mut source, &mut log, ProposedCommand::for_shard(&open));
     for batch in &bodies {
         append(&mut source, &mut log, ProposedCommand::publish(QUEUE, None, 1, batch.clone(), &[], 0));
     }
-    let pieces = pieces_of(SHARD, source.records().collect(), &log);
+    let pieces = pieces_of(SHARD, source.all_records().collect(), &log);
     assert_eq!(pieces.len(), 4, "each ends before the block that takes it over its size");
 
     let (mut target, mut log) = (Shard::new(), Vec::new());
     for payload in &pieces {
-        let sent = ProposedCommand::restore(1, &decode_piece(payload).unwrap(), payload).to_bytes();
+        let sent = ProposedCommand::for_restore(1, &decode_piece(payload).unwrap(), payload).to_bytes();
         assert!(ProposedCommand::restore_from_bytes(ShardId::CATALOG, &sent).is_err());
         let proposed = ProposedCommand::restore_from_bytes(SHARD, &sent).unwrap();
-        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SIXTH);
+        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::BACKUPS);
         append(&mut target, &mut log, proposed);
-        assert_saved_alike(target.records().collect());
+        assert_saved_alike(target.all_records().collect());
     }
-    append(&mut target, &mut log, ProposedCommand::shard(&open));
+    append(&mut target, &mut log, ProposedCommand::for_shard(&open));
     assert!(target.queue(QUEUE).unwrap().blocks().map(|block| body(&block, &log)).eq(bodies));
 }
 
 #[test]
 fn the_steps_of_the_catalog_and_what_they_stage_are_read_as_they_were_written() {
-    let pieces = pieces_of(ShardId::CATALOG, Catalog::with_queues(&["a"]).records(), &[]);
+    let pieces = pieces_of(ShardId::CATALOG, Catalog::with_queues(&["a"]).all_records(), &[]);
     let define = RestoreStep::Define(decode_piece(&pieces[0]).unwrap());
     let mut target = Catalog::new();
     let finish = RestoreStep::Finish { attempt: target.revision() + 1, shard_count: 4, is_logged_in: true };
     for step in [RestoreStep::Begin, define, finish, RestoreStep::Abort] {
         let command = CatalogCommand::Restore { backup: "b".into(), step };
-        let proposed = ProposedCommand::catalog(&command);
-        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SIXTH);
+        let proposed = ProposedCommand::for_catalog(&command);
+        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::BACKUPS);
         let decoded = decode_entry(&encode_entry(HEAD, &[proposed])).unwrap();
         assert_eq!(decoded.commands, Commands::Catalog(vec![command.clone()]));
-        target.apply(EntryMeta { index: 1, leader_time_ms: 1, replicated_index: 0 }, &[command]);
-        assert_saved_alike(target.records());
+        target.apply_entry(EntryMeta { index: 1, leader_time_ms: 1, replicated_index: 0 }, &[command]);
+        assert_saved_alike(target.all_records());
     }
     assert!(target.queue("a").is_some());
 }
@@ -93,7 +93,7 @@ fn the_ends_of_restored_queues_are_read_as_they_were_written() {
     let items = vec![BackupItem::Ends(vec![(QUEUE, Offset::ZERO), (QueueId::new(7), Offset::new(9))])];
     let piece = BackupPiece { source: ShardId::CATALOG, number: 0, is_last: true, items };
     let decoded =
-        decode_entry(&encode_entry(HEAD, &[ProposedCommand::restore(3, &piece, &Bytes::new())])).unwrap();
+        decode_entry(&encode_entry(HEAD, &[ProposedCommand::for_restore(3, &piece, &Bytes::new())])).unwrap();
     assert_eq!(decoded.commands, Commands::Shard(vec![Command::Restore { attempt: 3, piece }]));
 }
 

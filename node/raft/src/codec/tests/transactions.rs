@@ -5,7 +5,7 @@ use skein_node_core::broker::{
     Decision, Ending, HomeCommand, KafkaKey, Owner, ProducerEpoch, RestoreKey, Scope, Shard, Ticket,
     TransactionCommand, TransactionId, TransactionKey,
 };
-use skein_proto::{ids::ShardId, storage::current as wire};
+use skein_proto::{ids::ShardId, schema::storage as wire};
 
 use super::*;
 use crate::testing::fuzz::{self, seeds};
@@ -17,7 +17,7 @@ const PRODUCER: ProducerEpoch = ProducerEpoch { id: 6, epoch: 7 };
 const TICKET: Ticket = Ticket { id: ID, open_at: 8, producer: Some(PRODUCER) };
 
 #[test]
-fn steps_round_trip_at_the_eighth_level() {
+fn steps_round_trip_at_level_8() {
     let (name, producer) = (|| "a".to_owned(), PRODUCER);
     let owner = Owner::Native { namespace: name(), producer: ProducerId::new(0) };
     let scope = Scope { shards: [1, 2].map(ShardId::new).into(), queues: [QUEUE].into() };
@@ -42,8 +42,8 @@ fn steps_round_trip_at_the_eighth_level() {
     steps.extend(decisions.map(|decision| TransactionCommand::Resolve { id: ID, decision }));
     for step in steps {
         let command = Command::from(step.clone());
-        let proposed = ProposedCommand::shard(&command);
-        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::EIGHTH);
+        let proposed = ProposedCommand::for_shard(&command);
+        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::TRANSACTIONS);
         assert_eq!(
             ProposedCommand::transaction_from_bytes(&proposed.to_bytes()),
             Ok((proposed.clone(), step))
@@ -62,9 +62,9 @@ fn a_ticket_is_refused_on_a_command_that_cannot_be_staged() {
     for other in [
         publish.only_for("group"),
         ProposedCommand::publish_together(None, Vec::new()),
-        ProposedCommand::shard(&resolve.into()),
-        ProposedCommand::shard(&Command::PurgeQueue { queue: QUEUE }),
-        ProposedCommand::catalog(&CatalogCommand::AllocateProducerIds { count: 1 }),
+        ProposedCommand::for_shard(&resolve.into()),
+        ProposedCommand::for_shard(&Command::PurgeQueue { queue: QUEUE }),
+        ProposedCommand::for_catalog(&CatalogCommand::AllocateProducerIds { count: 1 }),
     ] {
         let command =
             wire::Command { ticket: ticket.clone(), ..wire::Command::decode(other.to_bytes()).unwrap() };
@@ -96,12 +96,12 @@ fn records_round_trip_and_staged_and_aborted_batches_stay_live() {
     for (index, payload) in (1..).zip(&payloads) {
         let entry = decode_entry(payload).unwrap();
         let Commands::Shard(commands) = entry.commands else { panic!("the entry is for the catalog") };
-        shard.apply(entry.head.at(index), &commands);
-        for (key, record) in shard.records() {
+        shard.apply_entry(entry.head.at(index), &commands);
+        for (key, record) in shard.all_records() {
             assert_eq!(decode_record(&encode_key(key), &encode_record(&record)), Ok((key, record)));
         }
     }
-    let shard = Shard::restore(shard.records()).unwrap();
+    let shard = Shard::from_records(shard.all_records()).unwrap();
     assert_eq!(shard.participant().transactions().len(), 1);
     let live = shard.live_parts(3..u64::MAX).into_iter().map(|part| {
         &payloads[usize::try_from(part.index).unwrap() - 1][part.position as usize..][..part.length as usize]

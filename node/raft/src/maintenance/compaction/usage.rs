@@ -123,10 +123,14 @@ mod tests {
                 settings: Settings::default(),
                 revision: 1,
             };
-            group.propose(ProposedCommand::shard(&open)).await.unwrap();
+            group.proposals().propose(ProposedCommand::for_shard(&open)).await.unwrap();
             for _ in 0..batch_count {
                 let batch = vec![7; BATCH_BYTES].into();
-                group.propose(ProposedCommand::publish(queue, None, 1, batch, &[], 0)).await.unwrap();
+                group
+                    .proposals()
+                    .propose(ProposedCommand::publish(queue, None, 1, batch, &[], 0))
+                    .await
+                    .unwrap();
             }
         }
         for group in &groups {
@@ -138,7 +142,7 @@ mod tests {
         assert!(usage.update(&node.log, &groups, Pressure::None) >= 15);
         assert_eq!(usage.update(&node.log, &groups, Pressure::None), 0);
         for command in [Command::PurgeQueue { queue: queues[0] }, Command::CloseQueue { queue: queues[1] }] {
-            group.propose(ProposedCommand::shard(&command)).await.unwrap();
+            group.proposals().propose(ProposedCommand::for_shard(&command)).await.unwrap();
             assert!(usage.update(&node.log, &groups, Pressure::None) <= 3);
             let dead = usage.segments.iter().filter(|(_, used)| used.live_bytes == 0);
             assert!(!node.log.retire(&dead.map(|(id, _)| *id).collect::<Vec<_>>()).unwrap().is_empty());

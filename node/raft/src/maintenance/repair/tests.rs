@@ -180,7 +180,7 @@ async fn a_start_gets_repairs_from_nodes_that_only_the_catalog_names() {
     let log = log(DAMAGED);
     let found = NodeCommand::Found { nodes: vec![(NodeId::new(4), NodeAddresses::default())] };
     let head = EntryHead { leader_time_ms: 1, replicated_index: 0 };
-    let payload = codec::encode_entry(head, &[ProposedCommand::catalog(&CatalogCommand::Node(found))]);
+    let payload = codec::encode_entry(head, &[ProposedCommand::for_catalog(&CatalogCommand::Node(found))]);
     let blank = Entry { index: 0, term: 1, payload: bytes::Bytes::new() };
     log.save_vote(ShardId::CATALOG, metadata::encode_vote(seeds::vote()), Box::new(drop));
     log.append(ShardId::CATALOG, vec![blank, Entry { index: 1, term: 1, payload }], Box::new(drop));

@@ -6,8 +6,8 @@ use skein_node_core::{
     broker::{
         AccessCommand, ApiToken, BatchRun, Catalog, CatalogCommand, Command, CommittedOffset, Coordination,
         Decision, HomeCommand, IdHash, MessageMeta, Overflow, Owner, PasswordVerifier, Permission,
-        Position as ReadFrom, ProducerEpoch, Properties, Quota, Retention, Return, Scope, ScramVerifier,
-        SecretBytes, Settings, Shard, Ticket, TransactionCommand, TransactionId,
+        Position as ReadFrom, ProducerEpoch, Properties, Quota, Retention, Return, ReturnKind, Scope,
+        ScramVerifier, SecretBytes, Settings, Shard, Ticket, TransactionCommand, TransactionId,
     },
     offsets::OffsetRange,
 };
@@ -34,8 +34,7 @@ pub fn shard_entries() -> Vec<Bytes> {
     let back = |first, attempt| Return {
         range: range(first, 2),
         attempt,
-        not_before_ms: 500,
-        rejected: attempt > 1,
+        kind: if attempt > 1 { ReturnKind::Rejected } else { ReturnKind::Redeliver { not_before_ms: 500 } },
     };
     let producer = |sequence| Some((ProducerId::new(77), Sequence::new(sequence)));
     let publish = |producer, count| ProposedCommand::publish(QUEUE, producer, count, batch(count), &[], 0);
@@ -73,13 +72,19 @@ pub fn shard_entries() -> Vec<Bytes> {
     let second =
         Command::OpenQueue { queue: QueueId::new(2), name: "dead".into(), settings: stream, revision: 2 };
     vec![
-        entry(1, &[ProposedCommand::shard(&open), ProposedCommand::shard(&second)]),
-        entry(2, &[ProposedCommand::shard(&start("first", ReadFrom::First)), publish(None, 4)]),
+        entry(1, &[ProposedCommand::for_shard(&open), ProposedCommand::for_shard(&second)]),
+        entry(2, &[ProposedCommand::for_shard(&start("first", ReadFrom::First)), publish(None, 4)]),
         entry(3, &[publish(producer(1), 3), publish(producer(2), 5), urgent]),
-        entry(4, &[ProposedCommand::shard(&settle), ProposedCommand::shard(&start("next", ReadFrom::Next))]),
+        entry(
+            4,
+            &[
+                ProposedCommand::for_shard(&settle),
+                ProposedCommand::for_shard(&start("next", ReadFrom::Next)),
+            ],
+        ),
         entry(
             5,
-            &[publish(None, 2), ProposedCommand::shard(&Command::CloseQueue { queue: QueueId::new(2) })],
+            &[publish(None, 2), ProposedCommand::for_shard(&Command::CloseQueue { queue: QueueId::new(2) })],
         ),
     ]
 }
@@ -89,18 +94,19 @@ pub fn shard_ends() -> Vec<Bytes> {
     let group = GroupId::new(1);
     let moved = Command::DeadLettersMoved { queue: QUEUE, group, up_to: Sequence::new(1) };
     let mut entries = shard_entries();
-    entries.push(entry(6, &[ProposedCommand::shard(&moved)]));
+    entries.push(entry(6, &[ProposedCommand::for_shard(&moved)]));
     let to = ReadFrom::Offset(Offset::new(2));
-    let trim = ProposedCommand::shard(&Command::Trim { queue: QUEUE });
-    entries.push(entry(6, &[ProposedCommand::shard(&Command::SeekGroup { queue: QUEUE, group, to }), trim]));
-    entries.push(entry(7, &[ProposedCommand::shard(&Command::DeleteGroup { queue: QUEUE, group })]));
-    entries.push(entry(8, &[ProposedCommand::shard(&Command::PurgeQueue { queue: QUEUE })]));
+    let trim = ProposedCommand::for_shard(&Command::Trim { queue: QUEUE });
+    entries
+        .push(entry(6, &[ProposedCommand::for_shard(&Command::SeekGroup { queue: QUEUE, group, to }), trim]));
+    entries.push(entry(7, &[ProposedCommand::for_shard(&Command::DeleteGroup { queue: QUEUE, group })]));
+    entries.push(entry(8, &[ProposedCommand::for_shard(&Command::PurgeQueue { queue: QUEUE })]));
     entries
 }
 
 /// Entries for a message shard in which a Kafka transaction aborts, and a native one stays open.
 pub fn transaction_entries() -> Vec<Bytes> {
-    let propose = |command: Command| ProposedCommand::shard(&command);
+    let propose = |command: Command| ProposedCommand::for_shard(&command);
     let home = |command| propose(TransactionCommand::Home { home: SHARD, command }.into());
     let ticket =
         |serial, producer| Ticket { id: TransactionId { home: SHARD, serial }, open_at: serial, producer };
@@ -138,7 +144,10 @@ pub fn transaction_entries() -> Vec<Bytes> {
         vec![
             ProposedCommand::publish_each(queue, None, "open".into(), &[message], None, 0).staged(native),
             settle(vec![range], vec![]).staged(native),
-            settle(vec![], vec![Return { range, attempt: 1, not_before_ms: 500, rejected: false }]),
+            settle(
+                vec![],
+                vec![Return { range, attempt: 1, kind: ReturnKind::Redeliver { not_before_ms: 500 } }],
+            ),
         ],
         vec![home(end), propose(TransactionCommand::Resolve { id: kafka.id, decision }.into())],
     ];
@@ -151,12 +160,17 @@ pub fn catalog_entries() -> Vec<Bytes> {
         let dead_letter_queue = dead_letter_queue.map(str::to_owned);
         let settings = Settings { max_deliveries: 3, dead_letter_queue, ..Settings::default() };
         let (name, shard_count, colocated_with) = (name.into(), 4, None);
-        ProposedCommand::catalog(&CatalogCommand::CreateQueue { name, settings, shard_count, colocated_with })
+        ProposedCommand::for_catalog(&CatalogCommand::CreateQueue {
+            name,
+            settings,
+            shard_count,
+            colocated_with,
+        })
     };
     let delete = |name: &str| {
-        ProposedCommand::catalog(&CatalogCommand::DeleteQueue { name: name.into(), queue: None })
+        ProposedCommand::for_catalog(&CatalogCommand::DeleteQueue { name: name.into(), queue: None })
     };
-    let update = ProposedCommand::catalog(&CatalogCommand::UpdateQueue {
+    let update = ProposedCommand::for_catalog(&CatalogCommand::UpdateQueue {
         name: "dead".into(),
         expected: Settings { max_deliveries: 3, ..Settings::default() },
         settings: Settings { max_bytes: Some(1 << 20), ..Settings::default() },
@@ -195,7 +209,7 @@ fn access_commands() -> Vec<ProposedCommand> {
         colocated_with: None,
     };
     let commands = changes.into_iter().map(CatalogCommand::Access).chain([queue]);
-    commands.map(|command| ProposedCommand::catalog(&command)).collect()
+    commands.map(|command| ProposedCommand::for_catalog(&command)).collect()
 }
 
 /// A checkpoint of the state that these entries make: its position, and its records.

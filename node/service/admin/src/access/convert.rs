@@ -9,7 +9,7 @@ use skein_node_core::broker::{
 use skein_node_service_base::{Error, ErrorKind, errors, regex};
 use skein_proto::{
     limits::{self, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PERMISSION_PATTERNS_MAX, USER_JWT_SUBJECTS_MAX},
-    node::{self, Reason},
+    schema::node::{self, Reason},
 };
 
 /// How much of a refused name or pattern an error repeats.

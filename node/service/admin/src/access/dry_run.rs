@@ -2,7 +2,7 @@
 
 use skein_node_core::broker::{AccessCommand, CatalogCommand, CatalogOutcome};
 use skein_node_service_base::Error;
-use skein_proto::node::{
+use skein_proto::schema::node::{
     CreateNamespaceRequest, CreateUserRequest, DeleteUserRequest, SetDefaultQueueTypeRequest,
     SetJwtSubjectsRequest, SetPermissionRequest, UpdateNamespaceRequest, UpdateUserRequest,
 };

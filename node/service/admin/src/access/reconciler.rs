@@ -213,7 +213,7 @@ impl AccessReconciler {
 
 /// A cluster without users has no names to hide.
 fn lacks_decoy_secret(catalog: &Catalog) -> bool {
-    catalog.feature_level() >= FeatureLevel::SEVENTH
+    catalog.feature_level() >= FeatureLevel::LOGIN_RECORDS
         && catalog.has_had_users()
         && catalog.access().decoy_secret().is_none()
 }

@@ -7,10 +7,8 @@ use skein_proto::{
     ids::NodeId,
     limits::{ACLS_MAX, NAMESPACES_MAX, USER_PERMISSION_BYTES_MAX, USER_TOKENS_MAX, USERS_MAX},
     names,
-    node::Reason,
+    schema::node::Reason,
 };
-
-use crate::invitations;
 
 /// The names in a command. Empty where it has none.
 #[derive(Clone, Copy, Default)]
@@ -44,10 +42,7 @@ impl<'a> Subject<'a> {
             AccessCommand::SetDefaultQueueType { namespace, .. }
             | AccessCommand::ChangeAcls { namespace, .. } => Self { namespace, ..none },
             AccessCommand::ConfigureGroup { group, .. } => Self { namespace: names::split(group).0, ..none },
-            AccessCommand::RequireAuthentication { .. }
-            | AccessCommand::SetDecoySecret { .. }
-            | AccessCommand::Invitation(_)
-            | AccessCommand::SetLayout(_) => none,
+            AccessCommand::RequireAuthentication { .. } | AccessCommand::SetDecoySecret { .. } => none,
         }
     }
 }
@@ -108,7 +103,6 @@ pub(super) fn result_of(outcome: &AccessOutcome, subject: Subject<'_>) -> Result
         AccessOutcome::LastCredential => no_admin(format!(
             "user {user:?} is the only administrator, and would have no password or API token left"
         )),
-        AccessOutcome::Invitation(outcome) => invitations::refused(*outcome, 0),
         AccessOutcome::QueueQuotaExceeded { user, used, quota } => {
             queue_quota_exceeded(user.as_deref(), namespace, *used, *quota)
         }
@@ -155,7 +149,7 @@ pub(super) fn level_too_low(level: FeatureLevel) -> Error {
     let message = format!(
         "users and namespaces need feature level {}, and the cluster has level {level}; upgrade every node, and see \
          skein cluster status",
-        FeatureLevel::THIRD
+        FeatureLevel::USERS
     );
     Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message)
 }

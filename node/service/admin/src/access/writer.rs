@@ -37,7 +37,7 @@ impl AccessWriter {
 
     /// Whether the cluster can have users, as far as this node knows.
     pub(super) fn has_level(&self) -> bool {
-        self.handles.groups.catalog().feature_level() >= FeatureLevel::THIRD
+        self.handles.groups.catalog().feature_level() >= FeatureLevel::USERS
     }
 
     /// Waits, with a timeout, until this node has every change confirmed before the call. Returns whether it has.
@@ -123,12 +123,6 @@ impl AccessWriter {
                     format!("a forwarded change is malformed: {error}"),
                 )
             })?;
-            if matches!(command, AccessCommand::Invitation(_)) {
-                return Err(Error::without_reason(
-                    ErrorKind::Internal,
-                    "invitations have calls of their own",
-                ));
-            }
             Ok(ProposeAccessResponse { changed: self.change(&command).await? })
         };
         self.on_leader(context, request, local).await

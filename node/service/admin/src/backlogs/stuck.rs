@@ -3,7 +3,7 @@
 
 use skein_node_core::dispatch::{BlockReason, Waits};
 use skein_node_peer::forward::{BlockingTransaction, KafkaCommit, KafkaReader, PartitionBacklog};
-use skein_proto::{ids::GroupId, node::StuckReason};
+use skein_proto::{ids::GroupId, schema::node::StuckReason};
 
 use crate::{group_waits::TransactionWait, kafka_readers::unread};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skein_node_peer::forward::PartitionBacklog;
 use skein_node_service_base::partition::DistinctConsumers;
-use skein_proto::node::{GroupBacklog, QueueBacklog, StuckReason};
+use skein_proto::schema::node::{GroupBacklog, QueueBacklog, StuckReason};
 
 use super::stuck;
 use crate::kafka_readers::{ReadersByQueue, unread};

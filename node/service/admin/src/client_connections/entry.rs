@@ -5,11 +5,11 @@ use std::{sync::Arc, time::Duration};
 use prost::Message as _;
 use skein_node_service_base::connection_stats::{ConnectionStats, stored_name};
 use skein_proto::{
-    node::{
+    partitions,
+    schema::node::{
         ClientConnection, ClientProtocol, ConnectionChannels, ConnectionTraffic, ConnectionUse,
         ListConnectionTrafficRequest, Throughput,
     },
-    partitions,
 };
 use tokio_util::sync::CancellationToken;
 

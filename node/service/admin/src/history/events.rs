@@ -10,7 +10,7 @@ use skein_node_peer::{ClusterHealth, LinkState, Verdict};
 use skein_node_service_base::NodeHandles;
 use skein_proto::{
     ids::{NodeId, ShardId},
-    node::{ClusterEvent, EventSeverity as Severity, ListEventsResponse},
+    schema::node::{ClusterEvent, EventSeverity as Severity, ListEventsResponse},
 };
 
 /// The most events that are kept: those of about fifty failovers.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use skein_node_peer::forward::{NodeReadingResponse, SeriesName, SeriesReading};
-use skein_proto::node::{HistoryPoint, TrafficRates};
+use skein_proto::schema::node::{HistoryPoint, TrafficRates};
 
 use super::{SPAN_MS, STEP_MS};
 

@@ -247,8 +247,10 @@ mod tests {
                 Command::CreateGroup { queue, name: "g".into(), start: Position::First, filter: vec![] },
                 Command::Publish { queue, producer: None, count, block, runs: vec![], partitions: 0 },
             ];
-            shard
-                .apply(EntryMeta { index: number.into(), leader_time_ms: 1, replicated_index: 0 }, &commands);
+            shard.apply_entry(
+                EntryMeta { index: number.into(), leader_time_ms: 1, replicated_index: 0 },
+                &commands,
+            );
         }
         shard
     }

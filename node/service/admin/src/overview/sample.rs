@@ -12,9 +12,8 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::{QueueId, ShardId},
-    names,
-    node::{GetOverviewResponse, QueueDepth, Traffic, TrafficRates},
-    partitions,
+    names, partitions,
+    schema::node::{GetOverviewResponse, QueueDepth, Traffic, TrafficRates},
 };
 use tokio::{task, time};
 

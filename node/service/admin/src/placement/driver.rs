@@ -55,7 +55,7 @@ impl PlannerDriver<'_> {
         let (mut blocked, mut changed_at) = (Blocked::new(), Instant::now());
         loop {
             let before = self.with_catalog(inputs);
-            if self.with_catalog(Catalog::feature_level) >= FeatureLevel::NINTH {
+            if self.with_catalog(Catalog::feature_level) >= FeatureLevel::PLACEMENT {
                 self.round(changed_at, &mut blocked).await;
             }
             let pause = match self.with_catalog(has_pending_work) {

@@ -9,7 +9,7 @@ use skein_node_core::{
 use skein_node_service_base::NodeHandles;
 use skein_proto::{
     ids::{NodeId, ShardId},
-    node::{
+    schema::node::{
         BlockedRepair, GetPlacementResponse, MoveReason, NodePlacement, RepairObstacle, ReplicaMove,
         ShardPlacement,
     },

@@ -7,7 +7,7 @@ use skein_node_peer::Symptom;
 use skein_node_service_base::NodeHandles;
 use skein_proto::{
     ids::NodeId,
-    node::{CriticalZone, FaultTolerance},
+    schema::node::{CriticalZone, FaultTolerance},
 };
 
 use super::{absence::Contact, reporter};

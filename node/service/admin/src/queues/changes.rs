@@ -8,7 +8,7 @@ use skein_node_service_base::{
 use skein_proto::{
     features::FeatureLevel,
     ids::QueueId,
-    node::{CreateQueueRequest, DeleteQueueRequest, Reason, UpdateQueueRequest},
+    schema::node::{CreateQueueRequest, DeleteQueueRequest, Reason, UpdateQueueRequest},
 };
 
 use crate::{ScratchCatalog, access};
@@ -67,7 +67,7 @@ pub(super) fn creation(
     }
     let asked = settings.clone();
     let command = match &context.principal {
-        Principal::User(owner) if catalog.feature_level() >= FeatureLevel::THIRD => {
+        Principal::User(owner) if catalog.feature_level() >= FeatureLevel::USERS => {
             let owner = owner.to_string();
             CatalogCommand::CreateOwnedQueue { owner, name, settings, shard_count, colocated_with }
         }

@@ -6,7 +6,9 @@ use skein_node_service_base::{Error, ErrorKind, errors, filter, resolver, respon
 use skein_proto::{
     limits::NAME_BYTES_MAX,
     names,
-    node::{BindRequest, CreateTopicRequest, DeleteTopicRequest, Reason, UnbindRequest, UpdateTopicRequest},
+    schema::node::{
+        BindRequest, CreateTopicRequest, DeleteTopicRequest, Reason, UnbindRequest, UpdateTopicRequest,
+    },
 };
 
 use super::topology::try_command;
@@ -207,7 +209,7 @@ mod tests {
                 filter: filter(number),
             };
             commands.extend((0..8_500).map(bind));
-            catalog.apply(EntryMeta { index: 1, leader_time_ms: 0, replicated_index: 0 }, &commands);
+            catalog.apply_entry(EntryMeta { index: 1, leader_time_ms: 0, replicated_index: 0 }, &commands);
             assert_eq!(would_outgrow_response(&catalog, "t", &queue, &filter(8_500)), is_refused);
             assert!(!would_outgrow_response(&catalog, "t", &queue, &filter(0)), "it exists");
         }

@@ -7,8 +7,8 @@ use skein_node_service_base::{
     topic_routing::consistent_hash::is_consistent_hash,
 };
 use skein_proto::{
-    node as wire,
-    routing::{CONSISTENT_HASH, CONSISTENT_HASH_MARKER, exchange_type},
+    routing::{CONSISTENT_HASH_MARKER, exchange_type},
+    schema::node as wire,
 };
 
 /// The argument that names the topic for messages which no binding matches.
@@ -51,7 +51,7 @@ pub fn check_equivalent(
 
 fn routing_of(declaration: &TopicDeclaration) -> i32 {
     match declaration.routing {
-        Routing::Direct if is_consistent_hash(declaration) => CONSISTENT_HASH,
+        Routing::Direct if is_consistent_hash(declaration) => wire::Routing::ConsistentHash.into(),
         Routing::Topic => wire::Routing::Topic.into(),
         Routing::Direct => wire::Routing::Direct.into(),
         Routing::Fanout => wire::Routing::Fanout.into(),

@@ -11,7 +11,7 @@ use skein_node_core::broker::{
 };
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{Error, ErrorKind, NodeHandles, arguments::resource, errors};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 use super::declaration::check_equivalent;
 use crate::{ScratchCatalog, access, catalog_writer::CatalogWriter};
@@ -54,7 +54,7 @@ impl TopologyWriter {
 
 /// Makes a change in a dry run.
 pub fn try_command(scratch: &mut ScratchCatalog, command: &TopologyCommand) -> Result<(), Error> {
-    match scratch.catalog.outcome_without_change(command) {
+    match scratch.catalog.outcome_if_unchanged(command) {
         Some(outcome) => answer(command, outcome).map(drop),
         None => applied(command, scratch.apply(CatalogCommand::Topology(command.clone()))?).map(drop),
     }

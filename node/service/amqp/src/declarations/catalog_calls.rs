@@ -17,7 +17,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::{NodeId, QueueId},
-    node::Reason,
+    schema::node::Reason,
 };
 use tokio::time;
 

@@ -9,7 +9,7 @@ use skein_proto::{
     arguments::REJECT_PUBLISH_DLX,
     arguments::age_ms,
     limits::LONG_DELAY_MS_MAX,
-    node::{Arguments, value::Kind},
+    schema::node::{Arguments, value::Kind},
 };
 
 use super::queue_arguments::type_of;

@@ -10,7 +10,7 @@ use skein_proto::{
     arguments::{UNSUPPORTED_QUEUE_ARGUMENTS, age_ms},
     limits::{self, NAME_BYTES_MAX},
     names,
-    node::{Arguments, QueueDeclaration as Declaration, Value, value::Kind},
+    schema::node::{Arguments, QueueDeclaration as Declaration, Value, value::Kind},
 };
 
 /// The longest time to live and expiry.

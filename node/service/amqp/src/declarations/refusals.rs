@@ -1,7 +1,7 @@
 //! Why a call on a declared queue is refused. The texts are RabbitMQ's, which clients match.
 
 use skein_node_service_base::{Error, ErrorKind, arguments::resource, errors};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 pub(super) fn not_found(name: &str) -> Error {
     Error::new(ErrorKind::NotFound, Reason::QueueNotFound, format!("no {}", resource("queue", name)))

@@ -18,7 +18,7 @@ use skein_node_shard::{ReadyCounts, ReadyError, RetireIf};
 use skein_proto::{
     ids::{Offset, QueueId},
     names::DEFAULT_GROUP,
-    node::Reason,
+    schema::node::Reason,
 };
 use tokio::time;
 
@@ -29,9 +29,6 @@ const DEAD_LETTERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// How long a read waits for the dead letters that its client has caused. Moving them takes three replicated writes.
 const READ_WAIT_MAX: Duration = Duration::from_secs(2);
-
-/// `QUEUE_USE_AWAIT_DEAD_LETTERS`, for which the released [`QueueUse`] has no variant.
-const AWAIT_DEAD_LETTERS: i32 = 4;
 
 /// Makes one attempt at each call. `QUEUE_NOT_FOUND` proves that the queue is retired or deleted: callers delete it
 /// from the catalog then.
@@ -73,7 +70,8 @@ impl ShardCalls {
 
     /// Waits briefly until a queue has moved the dead letters of all earlier publishes and settlements.
     pub(super) async fn await_dead_letters(&self, context: &RequestContext, queue: &QueueRef) {
-        let request = UseQueueRequest { action: AWAIT_DEAD_LETTERS, ..UseQueueRequest::default() };
+        let request =
+            UseQueueRequest { action: QueueUse::AwaitDeadLetters.into(), ..UseQueueRequest::default() };
         // The read is of another queue, and must not fail with this one.
         let _ = time::timeout(READ_WAIT_MAX, self.call(context, queue, request)).await;
     }
@@ -99,7 +97,7 @@ impl ShardCalls {
         let delivery = self.shards.delivery(queue.shard).await?;
         let refused = |error| from_ready(error, &queue.name);
         let ready_messages = match request.action() {
-            _ if request.action == AWAIT_DEAD_LETTERS => {
+            QueueUse::AwaitDeadLetters => {
                 delivery.flush(queue.id).await.map_err(refused)?;
                 let _ = time::timeout(READ_WAIT_MAX, self.present_dead_letters_moved(queue)).await;
                 Ok(0)

@@ -1,7 +1,7 @@
 //! From RabbitMQ's arguments and policies to settings and refusals.
 
 use skein_node_core::broker::{DeadLetterRoute, Overflow, Settings};
-use skein_proto::node::{Arguments, Value, value::Kind};
+use skein_proto::schema::node::{Arguments, Value, value::Kind};
 
 use super::*;
 

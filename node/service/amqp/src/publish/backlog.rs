@@ -7,7 +7,7 @@ use skein_node_core::batch::{self, Fields};
 use skein_node_service_base::Error;
 use skein_proto::{
     limits::{BATCH_MESSAGES_MAX, PRODUCER_BATCHES_IN_FLIGHT_MAX},
-    node::PublishBatch,
+    schema::node::PublishBatch,
 };
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -11,7 +11,7 @@ use std::{
 
 use skein_node_service_base::{Error, ErrorKind, RequestContext, meter::MeterCharge};
 use skein_node_service_writer::RunAcks;
-use skein_proto::{broker::Message, node::Reason};
+use skein_proto::schema::{broker::Message, node::Reason};
 
 use super::{
     SharedProducers, Target,

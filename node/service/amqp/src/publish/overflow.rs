@@ -13,7 +13,7 @@ use skein_node_core::{
     broker::{DeadLetterRoute, Outcome},
 };
 use skein_node_service_base::{errors, meter::MeterCharge, resolver::QueueRef, topic_routing::queues_named};
-use skein_proto::{broker::Message, dead_letter::REASON_OVERFLOW, ids::QueueId, names};
+use skein_proto::{dead_letter::REASON_OVERFLOW, ids::QueueId, names, schema::broker::Message};
 
 use super::{MessageRun, SharedProducers, Target};
 use crate::declarations::route_of_refused;

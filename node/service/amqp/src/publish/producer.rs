@@ -20,7 +20,7 @@ use skein_node_service_base::{
 use skein_proto::{
     ids::{NodeId, QueueId},
     names,
-    node::{Confirm, PublishRequest, PublishResponse, Reason, publish_request::Request},
+    schema::node::{Confirm, PublishRequest, PublishResponse, Reason, publish_request::Request},
 };
 use tokio::{
     sync::watch,

@@ -13,7 +13,10 @@ use skein_node_core::{
 };
 use skein_node_service_base::{Error, RequestContext, errors, guard::Guard};
 use skein_node_service_writer::RunAcks;
-use skein_proto::{broker::Message, features::FeatureLevel, node::GroupRun};
+use skein_proto::{
+    features::FeatureLevel,
+    schema::{broker::Message, node::GroupRun},
+};
 
 use super::{
     SharedProducers, Target,
@@ -88,7 +91,7 @@ impl Publisher {
         let entry = self.outbox.staging.entry();
         // Here, so that the batch which it will share is not refused for it.
         let limits = MessageLimits::up_to(self.shared.handles.message_bytes_max);
-        batch::check_with(entry, &limits, Allowances::new(None, FeatureLevel::FOURTH))
+        batch::check_with(entry, &limits, Allowances::new(None, FeatureLevel::AMQP))
             .map_err(errors::from_batch)?;
         if self.routes.is_paced() {
             let pace = self.shared.quotas.pace_message(&self.context, entry.len());
@@ -186,7 +189,7 @@ impl Publisher {
     /// Whether the cluster's feature level allows [`Self::commit_with`].
     #[doc(hidden)]
     pub fn can_commit_atomically(&self) -> bool {
-        self.shared.handles.groups.catalog().feature_level() >= FeatureLevel::EIGHTH
+        self.shared.handles.groups.catalog().feature_level() >= FeatureLevel::TRANSACTIONS
     }
 
     /// Whether any message of the open transaction has a target.

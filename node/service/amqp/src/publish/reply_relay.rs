@@ -9,7 +9,7 @@ use skein_node_env::tasks;
 use skein_node_service_writer::{Replies, ReplyAddress};
 use skein_proto::{
     ids::NodeId,
-    node::{QueueBatch, SendRequest},
+    schema::node::{QueueBatch, SendRequest},
 };
 
 use super::pending_confirms::MessageRun;

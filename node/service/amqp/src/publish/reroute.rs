@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use skein_node_service_base::{Error, meter::Meter, resolver::Resolver};
 use skein_node_service_writer::is_not_found;
-use skein_proto::{
+use skein_proto::schema::{
     broker::{Message, MessageBatch},
     node::Reason,
 };

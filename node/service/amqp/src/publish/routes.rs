@@ -9,9 +9,8 @@ use skein_node_service_base::{
 use skein_node_service_writer::{ReplyAddress, UNROUTED, internal_topic, no_key};
 use skein_proto::{
     ids::{QueueId, ShardId},
-    limits, names,
-    node::UseKind,
-    partitions,
+    limits, names, partitions,
+    schema::node::UseKind,
 };
 use tokio::sync::watch;
 

@@ -6,7 +6,7 @@ use bytes::{Buf as _, Bytes};
 use prost::encoding::decode_varint;
 use skein_node_core::offsets::{OffsetRange, OffsetSet};
 use skein_node_service_base::Charge;
-use skein_proto::{ids::Offset, node::DeliveryBatch};
+use skein_proto::{ids::Offset, schema::node::DeliveryBatch};
 
 /// One stream's messages, in the order of their delivery.
 #[derive(Default)]

@@ -8,7 +8,7 @@ use std::{
 
 use futures::{StreamExt as _, stream};
 use skein_node_service_base::Requests;
-use skein_proto::node::{ConsumeRequest, consume_request::Request};
+use skein_proto::schema::node::{ConsumeRequest, consume_request::Request};
 
 /// The sending end. Sending never waits: each settlement ends a delivery, so the limit on unacked messages bounds them,
 /// and a credit replaces the pending one. Dropping it ends the requests.
@@ -69,7 +69,7 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::node::{Cancel, Credit};
+    use skein_proto::schema::node::{Cancel, Credit};
 
     use super::*;
 

@@ -5,7 +5,7 @@ use skein_node_core::broker::{Catalog, DeclaredBinding, Destination, NamedBindin
 use skein_node_service_base::{arguments, response_size};
 use skein_proto::{
     names,
-    node::{self as wire, ListBindingsResponse},
+    schema::node::{self as wire, ListBindingsResponse},
 };
 
 const PAGE_MAX: usize = 1_000;

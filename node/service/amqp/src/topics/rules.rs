@@ -10,8 +10,8 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     names,
-    node::{self as wire, Arguments, Reason, Value, value::Kind},
-    routing::{CONSISTENT_HASH, CONSISTENT_HASH_MARKER},
+    routing::CONSISTENT_HASH_MARKER,
+    schema::node::{self as wire, Arguments, Reason, Value, value::Kind},
 };
 
 /// The longest key of a binding: AMQP's short string.
@@ -44,7 +44,7 @@ pub(super) fn declaration(name: &str, declared: &wire::TopicDeclaration) -> Resu
         Ok(wire::Routing::Direct) => Routing::Direct,
         Ok(wire::Routing::Fanout) => Routing::Fanout,
         Ok(wire::Routing::Headers) => Routing::Headers,
-        Err(_) if routing == CONSISTENT_HASH => {
+        Ok(wire::Routing::ConsistentHash) => {
             check_hash_arguments(&arguments)?;
             arguments.values.insert(CONSISTENT_HASH_MARKER.to_owned(), Value::default());
             Routing::Direct

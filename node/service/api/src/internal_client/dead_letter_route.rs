@@ -16,10 +16,12 @@ use skein_node_shard::{
     dead_letters::{RouteOutcome, RoutedLetters, send_wait_max},
 };
 use skein_proto::{
-    broker::{Message, MessageBatch},
     ids::QueueId,
     names,
-    node::{Reason, SendRequest},
+    schema::{
+        broker::{Message, MessageBatch},
+        node::{Reason, SendRequest},
+    },
 };
 
 use super::{as_one, send_to_partitions};

@@ -245,7 +245,7 @@ impl<T> Charged<T> {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use skein_proto::node::Reason;
+    use skein_proto::schema::node::Reason;
 
     use super::*;
 

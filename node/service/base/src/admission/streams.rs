@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::StreamExt as _;
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 use crate::{Error, ErrorKind, RequestContext, Responses};
 

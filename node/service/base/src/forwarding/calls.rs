@@ -2,7 +2,7 @@
 
 use prost::Message;
 use skein_node_peer::forward::*;
-use skein_proto::node::*;
+use skein_proto::schema::node::*;
 
 pub const PUBLISH: &str = "Broker/Publish";
 pub const PUBLISH_SHARES: &str = "Topics/PublishShares";
@@ -35,7 +35,7 @@ pub struct CatalogRevisionResponse {
     pub revision: u64,
 }
 
-/// Follows a queue for a stream consumer, from the tenth feature level on. The answers are those of [`BROWSE`]; the
+/// Follows a queue for a stream consumer, from feature level 10 on. The answers are those of [`BROWSE`]; the
 /// first has an empty batch, at the offset where the reading starts.
 #[derive(Clone, Message)]
 pub struct ReadStreamRequest {
@@ -51,7 +51,7 @@ pub struct ReadStreamRequest {
     pub response_messages_max: u32,
 }
 
-/// Asks a queue's leader for its stable offset. Nodes know this call from the eighth feature level on.
+/// Asks a queue's leader for its stable offset. Nodes know this call from feature level 8 on.
 #[derive(Clone, Message)]
 pub struct StableOffsetRequest {
     #[prost(string, tag = "1")]

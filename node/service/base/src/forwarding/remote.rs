@@ -8,7 +8,7 @@ use prost::Message;
 use skein_node_peer::forward::{CallEvent, CallHeader, Failure, ForwardError, Forwarder, Replies};
 use skein_proto::{
     ids::{NodeId, ShardId},
-    node::{Reason, SendRequest, SendResponse},
+    schema::node::{Reason, SendRequest, SendResponse},
 };
 use tokio::time::Instant;
 

@@ -11,7 +11,7 @@ use std::{
 use skein_node_core::broker::{Access, Catalog};
 use skein_node_env::tasks::boxed;
 use skein_node_raft::RaftGroups;
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 use tokio::{sync::Mutex, time::Instant};
 
 use crate::{Error, ErrorKind, NodeHandles, RequestContext, resolver::Resolver, router::Router};

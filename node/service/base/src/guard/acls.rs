@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use skein_node_core::broker::{Access, Acl, Acls};
-use skein_proto::node::{AclOperation as Operation, AclResource as Resource};
+use skein_proto::schema::node::{AclOperation as Operation, AclResource as Resource};
 
 use super::{Action, certificates};
 use crate::RequestContext;

@@ -9,7 +9,7 @@ use std::{
 
 use skein_node_auth::Login;
 use skein_node_core::broker::Position;
-use skein_proto::{limits::NAME_BYTES_MAX, names, node::Reason};
+use skein_proto::{limits::NAME_BYTES_MAX, names, schema::node::Reason};
 use tokio::time::Instant;
 use tracing::field::display;
 

@@ -1,7 +1,7 @@
 //! The permissions that `Declarations` requests need. These are RabbitMQ's rules, so that its permissions can be
 //! imported.
 
-use skein_proto::node::{self, Arguments, DeclaredBinding, value::Kind};
+use skein_proto::schema::node::{self, Arguments, DeclaredBinding, value::Kind};
 
 use super::{
     permissions::{

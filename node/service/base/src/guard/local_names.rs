@@ -2,7 +2,7 @@
 
 use skein_proto::{
     names::{self, DEFAULT_NAMESPACE},
-    node::{Queue, Topic},
+    schema::node::{Queue, Topic},
 };
 
 use crate::Error;

@@ -21,8 +21,8 @@ use skein_node_auth::{
 use skein_node_config::AuthConfig;
 use skein_node_core::broker::{Access, Catalog, Role};
 use skein_node_env::{clock::Clock, telemetry::Metrics};
-pub use skein_proto::node::AclResource as Resource;
-use skein_proto::{limits, names, node::Reason, partitions};
+pub use skein_proto::schema::node::AclResource as Resource;
+use skein_proto::{limits, names, partitions, schema::node::Reason};
 
 use self::{
     access_view::AccessView,

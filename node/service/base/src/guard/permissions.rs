@@ -3,9 +3,8 @@
 
 use skein_node_core::broker::{Access, Acls, Catalog, Permission, Role, User};
 use skein_proto::{
-    names,
-    node::{AclResource as Resource, Reason},
-    partitions,
+    names, partitions,
+    schema::node::{AclResource as Resource, Reason},
 };
 use wildmatch::WildMatchPattern;
 

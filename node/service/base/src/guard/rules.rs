@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use skein_node_core::broker::Role;
 use skein_proto::{
     limits::ACL_CHANGES_MAX,
-    node::{self, QueueSettings},
+    schema::node::{self, QueueSettings},
 };
 
 use super::{

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skein_proto::{
     limits::GROUP_CONSUMERS_LISTED_MAX,
-    node::{
+    schema::node::{
         CreateGroupResponse, GetGroupResponse, GetQueueResponse, Group as GroupInfo, GroupConsumer,
         GroupWait, PurgeQueueResponse, Queue as QueueInfo, QueueCounts, SeekGroupResponse,
         UpdateGroupResponse,

@@ -11,7 +11,7 @@ use skein_node_core::broker::{Access, Quota};
 use skein_node_env::telemetry::Metrics;
 use skein_proto::{
     ids::{NamespaceId, UserId},
-    node::{Reason, ShardUsageRequest, ShardUsageResponse},
+    schema::node::{Reason, ShardUsageRequest, ShardUsageResponse},
 };
 use tokio::time;
 

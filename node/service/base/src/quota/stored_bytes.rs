@@ -12,7 +12,7 @@ use skein_node_raft::RaftGroups;
 use skein_proto::{
     ids::{ShardId, UserId},
     names,
-    node::{ShardUsageRequest, ShardUsageResponse},
+    schema::node::{ShardUsageRequest, ShardUsageResponse},
 };
 
 use crate::{Error, NodeHandles, RequestContext, errors, resolver::QueueRef, router::Router};

@@ -1,7 +1,7 @@
 //! Routes a dead letter that has no topic.
 
 use skein_node_core::broker::Catalog;
-use skein_proto::{broker::Message, ids::QueueId, limits, names, partitions};
+use skein_proto::{ids::QueueId, limits, names, partitions, schema::broker::Message};
 
 /// Replaces `queues` by those that a message's keys name, as AMQP's default exchange does.
 pub fn queues_named(catalog: &Catalog, namespace: &str, message: &Message, queues: &mut Vec<QueueId>) {

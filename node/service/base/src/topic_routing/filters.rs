@@ -179,9 +179,11 @@ mod tests {
     use prost::Message as _;
     use skein_node_core::broker::Binding;
     use skein_proto::{
-        broker::Message,
         ids::TopicId,
-        node::{self as wire, filter::Filter as Choice},
+        schema::{
+            broker::Message,
+            node::{self as wire, filter::Filter as Choice},
+        },
     };
 
     use super::*;

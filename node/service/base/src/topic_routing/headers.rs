@@ -3,7 +3,7 @@
 use prost::{Message as _, encoding};
 use skein_amqp::Field;
 use skein_node_core::batch::Fields;
-use skein_proto::node::{Value, value::Kind};
+use skein_proto::schema::node::{Value, value::Kind};
 
 /// The argument that says how the others are matched.
 const MODE: &[u8] = b"x-match";

@@ -103,13 +103,14 @@ mod tests {
         let (mut catalog, tables) = (Catalog::new(), RoutingTables::default());
         let entry = EntryMeta { index: 1, leader_time_ms: 0, replicated_index: 0 };
         let create = |catalog: &mut Catalog, name: String| {
-            catalog.apply(entry, &[CatalogCommand::CreateTopic { name: name.clone(), alternate: None }]);
+            catalog
+                .apply_entry(entry, &[CatalogCommand::CreateTopic { name: name.clone(), alternate: None }]);
             tables.filters(catalog, catalog.topic(&name).unwrap())
         };
         let cached: Vec<_> = (0..1_500).map(|number| create(&mut catalog, number.to_string())).collect();
         for _ in 0..5_000 {
             create(&mut catalog, "brief".to_owned());
-            catalog.apply(entry, &[CatalogCommand::DeleteTopic { name: "brief".to_owned() }]);
+            catalog.apply_entry(entry, &[CatalogCommand::DeleteTopic { name: "brief".to_owned() }]);
         }
         assert!(lock(&tables.filters).tables.len() <= 3_000);
         for (number, table) in cached.iter().enumerate() {

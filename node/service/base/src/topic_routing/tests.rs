@@ -10,10 +10,12 @@ use skein_node_core::broker::{
     Catalog, CatalogCommand, NamedBinding, Routing, TopicDeclaration, TopologyCommand,
 };
 use skein_proto::{
-    broker::Message,
     ids::QueueId,
-    node::{Arguments, Value, value::Kind},
     routing::CONSISTENT_HASH_MARKER,
+    schema::{
+        broker::Message,
+        node::{Arguments, Value, value::Kind},
+    },
 };
 
 use super::RoutingTables;

@@ -9,7 +9,7 @@ use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_peer::forward::{HomeStepMode, HomeStepRequest, StepOutcome};
 use skein_node_raft::{ProposedCommand, RaftGroup};
 use skein_node_shard::ShardServer;
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 use tokio::{
     sync::{Notify, watch},
     time,
@@ -70,7 +70,8 @@ impl HomeShard {
         if request.mode() == HomeStepMode::Verify {
             return self.verify(command).await.map(outcomes::to_wire);
         }
-        let (pending, this) = (self.group().propose_later(proposed, None).await, Arc::clone(self));
+        let (pending, this) =
+            (self.group().proposals().propose_later(proposed, None).await, Arc::clone(self));
         // In a task, because the command takes effect even if the caller is gone.
         let applying = tasks::spawn(async move {
             let outcome = outcomes::applied(pending).await;

@@ -1,9 +1,10 @@
 //! The outcomes and errors of the steps of transactions, and their form between nodes.
 
+use skein_node_core::broker::Outcome;
 use skein_node_core::broker::{ProducerEpoch, Ticket, TransactionId, TransactionOutcome};
 use skein_node_peer::forward::{StepKind as Kind, StepOutcome};
 use skein_node_raft::{CommandOutcome, ProposeError};
-use skein_proto::{ids::ShardId, node::Reason};
+use skein_proto::{ids::ShardId, schema::node::Reason};
 use tokio::sync::oneshot;
 
 use crate::{Error, ErrorKind, errors};
@@ -59,7 +60,8 @@ pub(super) async fn applied(
     pending: oneshot::Receiver<Result<CommandOutcome, ProposeError>>,
 ) -> Result<TransactionOutcome, Error> {
     match pending.await.unwrap_or(Err(ProposeError::OutcomeUnknown)) {
-        Ok(CommandOutcome::Shard(outcome)) => outcome.of_transaction().ok_or_else(not_understood),
+        Ok(CommandOutcome::Shard(Outcome::Transaction(outcome))) => Ok(outcome),
+        Ok(CommandOutcome::Shard(_)) => Err(not_understood()),
         Ok(CommandOutcome::Catalog(outcome)) => unreachable!("a message shard answered {outcome:?}"),
         // The caller's node has seen the level, so this node's catalog lags.
         Err(ProposeError::FeatureLevelTooLow { .. }) => Err(errors::no_leader(ShardId::CATALOG)),

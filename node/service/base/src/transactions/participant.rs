@@ -6,7 +6,7 @@ use skein_node_core::broker::{Decision, TransactionCommand, TransactionId};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ResolveRequest, ResolveResponse};
 use skein_node_raft::ProposedCommand;
-use skein_proto::{ids::ShardId, node::Reason};
+use skein_proto::{ids::ShardId, schema::node::Reason};
 
 use super::outcomes;
 use crate::{Error, ErrorKind, NodeHandles, RequestContext, errors, router::Router, shards::LocalShards};
@@ -59,7 +59,9 @@ impl Participants {
         for (at, serial) in serials {
             let id = TransactionId { home: ShardId::new(home_shard_id), serial };
             let resolve = TransactionCommand::Resolve { id, decision: Decision { is_commit, at } };
-            pending.push(group.propose_later(ProposedCommand::shard(&resolve.into()), None).await);
+            pending.push(
+                group.proposals().propose_later(ProposedCommand::for_shard(&resolve.into()), None).await,
+            );
         }
         for outcome in pending {
             outcomes::applied(outcome).await?;

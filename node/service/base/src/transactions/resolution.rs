@@ -11,7 +11,7 @@ use skein_node_env::{
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_peer::forward::ResolveRequest;
-use skein_node_planted::ExtraBug;
+use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::ProposedCommand;
 use skein_proto::ids::ShardId;
 use tokio::time::{self, Instant};
@@ -170,8 +170,7 @@ impl Resolution<'_> {
                 let request = ResolveRequest {
                     shard_id: shard.get(),
                     home_shard_id,
-                    is_commit: is_commit
-                        && !(lane.failing_since.is_some() && ExtraBug::CommitLost.is_planted()),
+                    is_commit: is_commit && !(lane.failing_since.is_some() && is_planted(Bug::CommitLost)),
                     serials: decisions.clone(),
                     backup_ticket,
                 };
@@ -245,7 +244,7 @@ async fn end(home: &HomeShard, counts: &Counts, expired: Vec<u64>, mut resolved:
     let shard = home.group().shard();
     let propose = |command| {
         let step = TransactionCommand::Home { home: shard, command };
-        home.group().propose_patiently(ProposedCommand::shard(&step.into()))
+        home.group().proposals().propose_lazily(ProposedCommand::for_shard(&step.into()))
     };
     let mut aborts = Vec::with_capacity(expired.len());
     for serial in expired {

@@ -19,7 +19,7 @@ use skein_proto::{
     ids::ShardId,
     limits::{PARTITIONS_MAX, PARTITIONS_RESERVED, SHARD_REPLICAS_DEFAULT},
     names,
-    node::{CreateQueueRequest, DeleteQueueRequest, QueueSettings, Reason, UpdateQueueRequest},
+    schema::node::{CreateQueueRequest, DeleteQueueRequest, QueueSettings, Reason, UpdateQueueRequest},
 };
 
 use super::{
@@ -228,7 +228,7 @@ impl Administration {
                 "a topic cannot have more replicas than the cluster's shards",
             ),
             (
-                self.catalog.feature_level() < FeatureLevel::TENTH,
+                self.catalog.feature_level() < FeatureLevel::LISTED_REPLICAS,
                 "this needs feature level 10; finish the upgrade",
             ),
         ];
@@ -244,7 +244,7 @@ impl Administration {
     /// Returns the replication factor that a topic shows if its creator asks for this one. Tools that apply a desired
     /// state must read back what they wrote, but no topic claims more replicas than it has.
     pub fn listed_factor(&self, requested: i16) -> i16 {
-        let is_recorded = requested > 0 && self.catalog.feature_level() >= FeatureLevel::TENTH;
+        let is_recorded = requested > 0 && self.catalog.feature_level() >= FeatureLevel::LISTED_REPLICAS;
         self.replication_factor().min(if is_recorded { requested } else { i16::MAX })
     }
 
@@ -337,7 +337,7 @@ impl Administration {
     /// The catalog must have caught up.
     fn check_level(&self, partitions: u32) -> Result<(), TopicError> {
         if partitions <= PARTITIONS_RESERVED
-            || self.handles.groups.catalog().feature_level() >= FeatureLevel::NINTH
+            || self.handles.groups.catalog().feature_level() >= FeatureLevel::MORE_PARTITIONS
         {
             return Ok(());
         }

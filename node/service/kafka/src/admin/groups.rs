@@ -66,7 +66,8 @@ impl Administration {
                     || GROUP_CONFIGS.iter().any(|known| known.name == name && known.default == value)
             };
             if validate_only
-                || (self.catalog.feature_level() < FeatureLevel::TENTH && changes.iter().all(is_default))
+                || (self.catalog.feature_level() < FeatureLevel::LISTED_REPLICAS
+                    && changes.iter().all(is_default))
             {
                 return Ok(());
             }

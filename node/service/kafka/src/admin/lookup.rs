@@ -14,7 +14,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::ShardId,
-    node::{AclOperation, Reason},
+    schema::node::{AclOperation, Reason},
 };
 
 use super::{Administration, ConfigOverrides, TOPICS_AT_ONCE, TopicError, TopicKey};

@@ -10,7 +10,7 @@ use skein_node_service_base::kafka_config::{
     RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_DIFFERENCE_MAX_MS,
     TIMESTAMP_TYPE, TOPIC_CONFIGS, effect, items,
 };
-use skein_proto::node::{Compaction, Overflow, Partitioner, QueueSettings, Retention};
+use skein_proto::schema::node::{Compaction, Overflow, Partitioner, QueueSettings, Retention};
 
 use super::TopicError;
 

@@ -13,7 +13,7 @@ use skein_node_service_base::{
     RequestContext,
     guard::{Action, Resource, Rights},
 };
-use skein_proto::{names, node::DeleteKafkaGroupRequest};
+use skein_proto::{names, schema::node::DeleteKafkaGroupRequest};
 
 use super::GroupService;
 

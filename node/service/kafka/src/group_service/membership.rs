@@ -48,7 +48,7 @@ impl GroupService {
     ) -> ConsumerGroupHeartbeatResponse {
         let refused =
             |error: ResponseError| ConsumerGroupHeartbeatResponse::default().with_error_code(error.code());
-        if let Err(error) = require_level(&self.handles, FeatureLevel::TENTH, "a share group").await {
+        if let Err(error) = require_level(&self.handles, FeatureLevel::SHARE_GROUPS, "a share group").await {
             let code = match error.kind() {
                 ErrorKind::Unavailable => ResponseError::CoordinatorNotAvailable,
                 _ => ResponseError::UnsupportedVersion,
@@ -87,7 +87,7 @@ impl GroupService {
         let revision = self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.revision());
         let mut topics = CallerTopics { service: self, context, version: revision, matched: None };
         let mut options = GroupConfig::of(&self.guard, &group).options(is_share);
-        options.may_mix_protocols = self.catalog.feature_level() >= FeatureLevel::TENTH;
+        options.may_mix_protocols = self.catalog.feature_level() >= FeatureLevel::ACLS;
         let mut group_lock = None;
         let replied = loop {
             let handled = term.with(|groups| {

@@ -16,7 +16,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
-    node::{KafkaGroup, QueueEndsRequest},
+    schema::node::{KafkaGroup, QueueEndsRequest},
 };
 
 use super::{coordinators::Coordinators, term::Term};

@@ -63,7 +63,7 @@ impl Term {
         rebalances: &Counter,
     ) -> Option<Self> {
         let fence = Command::Coordinate { term: number, change: Coordination::Fence };
-        verdict_of(&raft.propose(ProposedCommand::shard(&fence)).await)?.ok()?;
+        verdict_of(&raft.proposals().propose(ProposedCommand::for_shard(&fence)).await)?.ok()?;
         let stored: Vec<_> = raft.replica().with_messages(|shard| {
             shard.coordinated_groups().map(|group| (group.name().to_owned(), group.state().clone())).collect()
         });
@@ -164,11 +164,11 @@ impl Term {
             for (change, ticket) in due {
                 // Consumers commit often, and do not mind sharing an entry.
                 let can_wait = matches!(change, Coordination::Commit { .. });
-                let proposed = ProposedCommand::shard(&Command::Coordinate { term: self.number, change });
+                let proposed = ProposedCommand::for_shard(&Command::Coordinate { term: self.number, change });
                 outcomes.push_back(match ticket {
-                    Some(ticket) => self.raft.propose_later(proposed.staged(ticket), None).await,
-                    None if can_wait => self.raft.propose_patiently(proposed).await,
-                    None => self.raft.propose_later(proposed, None).await,
+                    Some(ticket) => self.raft.proposals().propose_later(proposed.staged(ticket), None).await,
+                    None if can_wait => self.raft.proposals().propose_lazily(proposed).await,
+                    None => self.raft.proposals().propose_later(proposed, None).await,
                 });
             }
             let rest = Duration::from_millis(wake_at_ms.saturating_sub(self.now_ms()));
@@ -269,7 +269,7 @@ fn verdict_of(outcome: &Result<CommandOutcome, ProposeError>) -> Option<Result<(
     match outcome {
         Ok(CommandOutcome::Shard(Outcome::Coordinated)) => Some(Ok(())),
         Ok(CommandOutcome::Shard(Outcome::TooManyGroups)) => Some(Err(ResponseError::GroupMaxSizeReached)),
-        Ok(CommandOutcome::Shard(outcome)) => Some(Err(match outcome.of_transaction()? {
+        Ok(CommandOutcome::Shard(Outcome::Transaction(outcome))) => Some(Err(match outcome {
             TransactionOutcome::TooLarge => ResponseError::InvalidCommitOffsetSize,
             // The shard is full, or the ticket is stale. The client's retry asks the home again.
             _ => ResponseError::CoordinatorLoadInProgress,

@@ -2,7 +2,7 @@
 
 use skein_kafka::{ResponseError, records::BatchError};
 use skein_node_service_base::{Effect, Error};
-use skein_proto::node::Reason;
+use skein_proto::schema::node::Reason;
 
 use crate::epochs::Placement;
 

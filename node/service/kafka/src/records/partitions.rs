@@ -15,7 +15,7 @@ use skein_node_service_base::{
 use skein_node_shard::{DeliveryHandle, ShardServer};
 use skein_proto::{
     ids::{NodeId, ShardId},
-    node::{Reason, UseKind},
+    schema::node::{Reason, UseKind},
 };
 use tokio::time::{self, Instant};
 

@@ -210,7 +210,7 @@ impl ProduceService {
             let traced = Some(TracedBatch { queue: &local.queue, bytes, parents });
             Ok(WriteCommand { command: accepted.into_command(local.queue.id), traced })
         })?;
-        let ahead = ahead.filter(|_| group.feature_level() >= FeatureLevel::SEVENTH);
+        let ahead = ahead.filter(|_| group.feature_level() >= FeatureLevel::KAFKA_RECOVERY);
         if let Some(ahead) = ahead {
             Box::pin(self.resume_producer(&local, key, ahead)).await?;
         }
@@ -325,9 +325,8 @@ impl InFlightBatch {
             Outcome::SequenceTooOld => Err(PartitionError::SequenceTooOld),
             Outcome::ProducerForgotten => Err(PartitionError::ProducerUnknown { start }),
             Outcome::ProducerFenced => Err(PartitionError::ProducerFenced),
-            refused => Err(refused
-                .of_transaction()
-                .map_or_else(|| errors::from_outcome(&refused, &queue).into(), staging_error)),
+            Outcome::Transaction(refusal) => Err(staging_error(refusal)),
+            refused => Err(errors::from_outcome(&refused, &queue).into()),
         }
     }
 }

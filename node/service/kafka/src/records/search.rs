@@ -8,7 +8,7 @@ use skein_node_core::{
 };
 use skein_node_service_base::{Error, ErrorKind, errors};
 use skein_node_shard::BodyError;
-use skein_proto::{ids::Offset, node::Reason};
+use skein_proto::{ids::Offset, schema::node::Reason};
 use tokio::sync::Semaphore;
 
 use super::{Inflater, PartitionError, partitions::LocalPartition, plan::slice_from};

@@ -16,7 +16,7 @@ use skein_node_service_base::{
     guard::{Action, Guard},
     partition::Expansion,
 };
-use skein_proto::{features::FeatureLevel, limits, node::Reason};
+use skein_proto::{features::FeatureLevel, limits, schema::node::Reason};
 
 pub(super) use self::sessions::OwnedShareSession;
 use self::sessions::{CLOSING_EPOCH, OPENING_EPOCH, ShareSession, ShareSessionKey, ShareSessions};
@@ -194,7 +194,8 @@ impl ShareFetchService {
         call: &'static str,
         request: &ShareRequest<'_>,
     ) -> Result<ShareSessionKey, ResponseError> {
-        let level = feature_levels::require_level(&self.handles, FeatureLevel::TENTH, "a share group").await;
+        let level =
+            feature_levels::require_level(&self.handles, FeatureLevel::SHARE_GROUPS, "a share group").await;
         level.map_err(|error| match error.reason_code() {
             Some(Reason::FeatureLevelTooLow) => ResponseError::UnsupportedVersion,
             // This node's catalog may be behind. The client opens a new session.

@@ -11,8 +11,8 @@ use skein_node_core::{
     broker::{Block, BlockSlice, BlockSpan, Compaction, Properties, Settings},
 };
 use skein_proto::{
-    broker::{Message, MessageBatch},
     ids::{Offset, ShardId},
+    schema::broker::{Message, MessageBatch},
 };
 
 use super::{

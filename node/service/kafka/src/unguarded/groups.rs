@@ -16,7 +16,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
     names,
-    node::{
+    schema::node::{
         DeleteKafkaGroupRequest, DeleteKafkaGroupResponse, GetKafkaGroupRequest, GetKafkaGroupResponse,
         KafkaAssignment, KafkaMember, KafkaOffset, ListKafkaGroupsRequest, ListKafkaGroupsResponse, Reason,
         ShardKafkaGroupsRequest,
@@ -198,7 +198,7 @@ impl UnguardedCalls {
 
     /// Below that level, other nodes may not know the calls.
     pub(super) fn may_have_kafka_groups(&self) -> bool {
-        self.handles.groups.catalog().feature_level() >= FeatureLevel::FIFTH
+        self.handles.groups.catalog().feature_level() >= FeatureLevel::KAFKA
     }
 }
 
@@ -264,7 +264,7 @@ fn not_deleted(group: &str, shard: ShardId, error: ResponseError) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::node::KafkaGroup;
+    use skein_proto::schema::node::KafkaGroup;
 
     use super::*;
 

@@ -13,7 +13,7 @@ use skein_node_service_base::{
 use skein_proto::{
     ids::Offset,
     names,
-    node::{KafkaOffsetReset, Reason, ResetKafkaGroupRequest, ResetKafkaGroupResponse},
+    schema::node::{KafkaOffsetReset, Reason, ResetKafkaGroupRequest, ResetKafkaGroupResponse},
 };
 
 use super::{UnguardedCalls, groups::not_found};

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skein_proto::{
-    broker::Message,
     dead_letter::{
         FIRST_PREFIX, HEADER_DAMAGED, HEADER_GROUP, HEADER_PREFIX, HEADER_QUEUE, HEADER_REASON, first,
     },
+    schema::broker::Message,
 };
 
 /// Whether a message has this reason, unless that is empty, and all of these headers.

@@ -24,11 +24,13 @@ use skein_node_service_base::{
 use skein_node_service_writer::PublishService;
 use skein_node_shard::{BodyError, Suspension};
 use skein_proto::{
-    broker::Message,
     features::FeatureLevel,
     ids::{Offset, ProducerId, Sequence},
     limits, names,
-    node::{Reason, Routed, SendRequest, SendResponse},
+    schema::{
+        broker::Message,
+        node::{Reason, Routed, SendRequest, SendResponse},
+    },
 };
 use tokio::{
     sync::Semaphore,
@@ -364,7 +366,8 @@ impl Round {
         count: usize,
     ) -> Result<SendResponse, Error> {
         let Rounds { publishing, resolver, .. } = &self.rounds;
-        let has_level = resolver.with_catalog(|catalog| catalog.feature_level() >= FeatureLevel::SEVENTH);
+        let has_level =
+            resolver.with_catalog(|catalog| catalog.feature_level() >= FeatureLevel::GROUP_REDRIVE);
         if let Some(group) = group.filter(|_| has_level) {
             let sent = Box::pin(publishing.send_to_group(context, request.clone(), group)).await;
             let lacks_group = sent.as_ref().is_err_and(|it| it.reason_code() == Some(Reason::GroupNotFound));

@@ -24,7 +24,8 @@ impl Restorer {
         });
         // The attempt has ended since it was looked up. Its last step will say how.
         let Some(mut ends) = ends else { return Ok(()) };
-        let probe = ProposedCommand::restore(head.attempt, &piece::probe(ShardId::CATALOG), &Bytes::new());
+        let probe =
+            ProposedCommand::for_restore(head.attempt, &piece::probe(ShardId::CATALOG), &Bytes::new());
         let mut committed = Vec::new();
         for number in 1..=self.handles.shard_count {
             let shard = ShardId::new(number);
@@ -36,7 +37,8 @@ impl Restorer {
         }
         // Shards without offsets get their piece too: it fences a call that lags until groups commit again.
         for (shard, queues) in committed {
-            let proposed = ProposedCommand::restore(head.attempt, &piece_of(&ends, &queues), &Bytes::new());
+            let proposed =
+                ProposedCommand::for_restore(head.attempt, &piece_of(&ends, &queues), &Bytes::new());
             self.submit_restore(context, shard, &proposed).await?;
         }
         Ok(())

@@ -76,7 +76,7 @@ pub(super) fn translate(
                 let defined = item.queue().and_then(|queue| catalog.restored_queue(queue));
                 if let Some((id, _)) = defined.filter(|(_, source)| *source == piece.source) {
                     item.move_to(id);
-                    if catalog.feature_level() >= FeatureLevel::SEVENTH {
+                    if catalog.feature_level() >= FeatureLevel::GROUP_REDRIVE {
                         make_resumable(&mut item);
                     }
                     piece.items.push(item);
@@ -125,7 +125,7 @@ mod tests {
     use bytes::BytesMut;
     use prost::Message as _;
     use skein_node_core::broker::{BlockSpan, Properties};
-    use skein_proto::{broker::Message, ids::Offset};
+    use skein_proto::{ids::Offset, schema::broker::Message};
 
     use super::*;
 

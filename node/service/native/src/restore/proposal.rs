@@ -8,7 +8,7 @@ use skein_node_service_base::{
     Error, ErrorKind, RequestContext, errors, retry::across_leaders, shards::LocalShards,
 };
 use skein_node_service_writer::WriteCommand;
-use skein_proto::{ids::ShardId, node::Reason};
+use skein_proto::{ids::ShardId, schema::node::Reason};
 
 use super::Restorer;
 
@@ -83,7 +83,6 @@ fn answer(outcome: RestoreOutcome) -> Result<ProposeRestoreResponse, Error> {
             Err(out_of_order("it has not begun, was discarded, or lacks pieces of the catalog"))
         }
         RestoreOutcome::Invalid(what) => Err(invalid(&what)),
-        RestoreOutcome::Transaction(_) => unreachable!("a restore proposes no step of a transaction"),
     }
 }
 

@@ -8,11 +8,11 @@ use skein_node_service_base::{
     response_size,
 };
 use skein_proto::{
-    node::{
+    partitions,
+    schema::node::{
         CreateGroupRequest, Reason, ReceiveRequest, ReceiveResponse, SettleRequest, SettleResponse,
         TokenFailure,
     },
-    partitions,
 };
 use tokio::time::Instant;
 
@@ -124,15 +124,15 @@ impl AllPartitions<'_> {
             at(&mut token, &mut |settle, token| settle.acks.push(token));
         }
         for mut nack in nacks {
-            let skein_proto::node::TokenNack { delay_ms, reject, .. } = nack;
+            let skein_proto::schema::node::TokenNack { delay_ms, reject, .. } = nack;
             at(&mut nack.lease_token, &mut |settle, lease_token| {
-                settle.nacks.push(skein_proto::node::TokenNack { lease_token, delay_ms, reject });
+                settle.nacks.push(skein_proto::schema::node::TokenNack { lease_token, delay_ms, reject });
             });
         }
         for mut extend in extends {
             let lease_ms = extend.lease_ms;
             at(&mut extend.lease_token, &mut |settle, lease_token| {
-                settle.extends.push(skein_proto::node::TokenExtend { lease_token, lease_ms });
+                settle.extends.push(skein_proto::schema::node::TokenExtend { lease_token, lease_ms });
             });
         }
         for (partition, settlement) in settlements {

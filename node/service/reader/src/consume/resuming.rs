@@ -12,7 +12,7 @@ use skein_node_service_base::{
     Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
     stream::Responder,
 };
-use skein_proto::node::{
+use skein_proto::schema::node::{
     Cancel, ConsumeRequest, ConsumeResponse, Credit, Leave, Poll, SettleFailure, Subscribe,
     consume_request::Request,
 };

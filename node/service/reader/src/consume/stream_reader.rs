@@ -15,7 +15,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     features::FeatureLevel,
-    node::{
+    schema::node::{
         BrowseResponse, BrowsedBatch, ConsumeRequest, ConsumeResponse, DeliveryBatch, Filter, Position,
         Subscribe, consume_request::Request, position::Position as Choice,
     },
@@ -55,7 +55,7 @@ pub(super) async fn start(
     StreamOptions { start, filter }: StreamOptions,
 ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
     let local = &consuming.0.local;
-    require_level(&local.handles, FeatureLevel::TENTH, "a stream consumer").await?;
+    require_level(&local.handles, FeatureLevel::STREAMS, "a stream consumer").await?;
     let queue = local.resolver.find_queue(&subscribe.queue).await?;
     if queue.settings.retention != Retention::Limits {
         let queue = arguments::resource("queue", &queue.name);

@@ -13,7 +13,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     limits::PRODUCER_BATCHES_IN_FLIGHT_MAX,
-    node::{
+    schema::node::{
         Confirm, PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Reason,
         publish_request::Request as Outbound,
     },

@@ -116,9 +116,11 @@ mod tests {
     use skein_node_core::broker::{Binding, Topic};
     use skein_node_service_base::topic_routing::RoutingTable;
     use skein_proto::{
-        broker::{Message, MessageBatch},
         ids::TopicId,
-        node::{self as wire, filter::Filter as Choice},
+        schema::{
+            broker::{Message, MessageBatch},
+            node::{self as wire, filter::Filter as Choice},
+        },
     };
 
     use super::*;

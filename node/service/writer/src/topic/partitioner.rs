@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skein_proto::{
-    node::RoutedBatch,
     partitions::{self, KeyHash},
+    schema::node::RoutedBatch,
 };
 
 use super::fan_out::FanOut;
@@ -82,7 +82,7 @@ impl Partitioner {
 mod tests {
     use bytes::Bytes;
     use prost::Message as _;
-    use skein_proto::broker::{Message, MessageBatch};
+    use skein_proto::schema::broker::{Message, MessageBatch};
 
     use super::*;
 

@@ -18,7 +18,7 @@ use skein_node_service_base::{
 use skein_proto::{
     ids::{ProducerId, QueueId, ShardId},
     limits,
-    node::{
+    schema::node::{
         Confirm, PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Reason,
         SendRequest, SendResponse,
     },

@@ -14,8 +14,8 @@ use skein_node_raft::RaftGroups;
 use skein_node_service_base::{Error, partition::retry_while_count_pending, resolver::QueueRef};
 use skein_proto::{
     ids::QueueId,
-    node::{Confirm, Routed, RoutedBatch},
     partitions,
+    schema::node::{Confirm, Routed, RoutedBatch},
 };
 
 use super::{

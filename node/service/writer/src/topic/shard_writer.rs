@@ -14,7 +14,7 @@ use skein_node_service_base::{
 use skein_proto::{
     ids::{QueueId, ShardId},
     limits,
-    node::{Confirm, PublishResponse, Routed},
+    schema::node::{Confirm, PublishResponse, Routed},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -15,7 +15,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     limits,
-    node::{
+    schema::node::{
         Confirm, PublishBatch, PublishOpen, PublishRequest, PublishResponse, Reason, Routed, RoutedBatch,
         publish_request::Request as Outbound,
     },

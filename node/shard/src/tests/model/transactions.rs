@@ -1,7 +1,7 @@
 //! The model's transactions: staged messages, held acks, and the returns that wait for a decision.
 
 use skein_node_core::{
-    broker::{Command, Properties, Return, TransactionCommand},
+    broker::{Command, Properties, Return, ReturnKind, TransactionCommand},
     offsets::OffsetRange,
 };
 use skein_proto::ids::Offset;
@@ -84,10 +84,10 @@ impl Group {
     }
 
     /// Defers a return if a transaction holds the message. Returns whether one does.
-    pub(super) fn defer(&mut self, offset: usize, attempt: u32, not_before_ms: u64, rejected: bool) -> bool {
+    pub(super) fn defer(&mut self, offset: usize, attempt: u32, kind: ReturnKind) -> bool {
         let (is_held, range) =
             (self.held.contains_key(&offset), OffsetRange::new(Offset::new(offset as u64), 1));
-        self.deferred.extend(is_held.then_some((offset, Return { range, attempt, not_before_ms, rejected })));
+        self.deferred.extend(is_held.then_some((offset, Return { range, attempt, kind })));
         is_held
     }
 }

@@ -1,7 +1,7 @@
 //! Compares what the core and the dispatcher do with what the model allows, message by message.
 
 use skein_node_core::{
-    broker::Return,
+    broker::{Return, ReturnKind},
     dispatch::{Claim, ConsumerId, Delivery, Expired, Returned},
     offsets::{OffsetRange, OffsetSet},
 };
@@ -67,8 +67,9 @@ impl World {
             let back = Return {
                 range: back.range,
                 attempt: back.spent_attempts(),
-                not_before_ms: if back.is_spent { not_before_ms(back.attempt) } else { 0 },
-                rejected: false,
+                kind: ReturnKind::Redeliver {
+                    not_before_ms: if back.is_spent { not_before_ms(back.attempt) } else { 0 },
+                },
             };
             self.send_ended(
                 number,

@@ -1,7 +1,7 @@
 //! Sends the steps of transactions, as their clients and their home would.
 
 use skein_node_core::{
-    broker::{Command, Coordination, Decision, ProducerEpoch, Ticket, TransactionCommand, TransactionId},
+    broker::{Command, Decision, ProducerEpoch, Ticket, TransactionCommand, TransactionId},
     offsets::OffsetRange,
 };
 use skein_proto::ids::{Offset, ShardId};
@@ -45,6 +45,6 @@ impl World {
 }
 
 pub(super) fn is_resolve(command: &Command) -> bool {
-    let Command::Coordinate { change: Coordination::Transaction(step), .. } = command else { return false };
+    let Command::Transaction(step) = command else { return false };
     matches!(**step, TransactionCommand::Resolve { .. })
 }

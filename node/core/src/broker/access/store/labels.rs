@@ -65,7 +65,7 @@ mod tests {
         source.records().for_each(|(key, record)| loaded.restore(key, record).unwrap());
         // Here, bob has the id that ann has in the backup.
         target.create_user("bob", Role::None, None, Quota::default()).unwrap();
-        target.merge(&loaded, false, FeatureLevel::TENTH);
+        target.merge(&loaded, false, FeatureLevel::LABELS);
         assert_eq!([&ann, &bob].map(|of| target.access.labels(of).unwrap()), [labels, Labels::default()]);
         target.delete_user("ann").unwrap();
         assert_eq!(target.label_records().count(), 0);

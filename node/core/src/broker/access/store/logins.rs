@@ -34,7 +34,9 @@ impl AccessStore {
         if let (Some(before), AccessOutcome::Changed | AccessOutcome::Unchanged) = (&before, &outcome) {
             self.note_rotation(before, is_rotation(command));
         }
-        if let Some(after) = self.access.users.get(name).cloned().filter(|_| level >= FeatureLevel::SEVENTH) {
+        if let Some(after) =
+            self.access.users.get(name).cloned().filter(|_| level >= FeatureLevel::LOGIN_RECORDS)
+        {
             // A new user, or `admin` as it loses its password. Logins that worked before are left alone.
             if had_no_jwt_login && self.access.is_exposed_to_jwts(&after) {
                 self.put_jwt_subjects(after.id, Some(BTreeSet::new()));

@@ -64,7 +64,7 @@ impl AccessStore {
     /// Returns the user's id here, and whether its tokens are kept. A token names its user by id, so it needs the same.
     fn merge_user(&mut self, backed_up: &User, level: FeatureLevel) -> (UserId, bool) {
         // Logs of level 6 must give the state that they gave.
-        let is_strict = level >= FeatureLevel::SEVENTH;
+        let is_strict = level >= FeatureLevel::LOGIN_RECORDS;
         let mut user = backed_up.clone();
         let own = self.access.user(&user.name).cloned();
         if let Some(own) = &own {

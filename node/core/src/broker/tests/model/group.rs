@@ -3,7 +3,7 @@
 use skein_proto::ids::{Offset, Sequence};
 
 use crate::{
-    broker::{DeadLetter, DeadLetterInfo, DeadLetterReason, Group, Return, Settings},
+    broker::{DeadLetter, DeadLetterInfo, DeadLetterReason, Group, Return, ReturnKind, Settings},
     offsets::OffsetRange,
 };
 
@@ -63,12 +63,14 @@ impl ModelGroup {
                 continue;
             };
             if known <= back.attempt {
-                self.states[place] =
-                    State::Open { attempts: back.attempt, not_before_ms: back.not_before_ms };
+                let not_before_ms =
+                    if let ReturnKind::Redeliver { not_before_ms } = back.kind { not_before_ms } else { 0 };
+                self.states[place] = State::Open { attempts: back.attempt, not_before_ms };
             }
-            if back.rejected {
+            if back.kind == ReturnKind::Rejected {
                 self.declare_one_dead(place, DeadLetterReason::Rejected, settings, now_ms);
-            } else if known.max(back.attempt) >= settings.max_deliveries {
+            } else if back.kind == ReturnKind::Exhausted || known.max(back.attempt) >= settings.max_deliveries
+            {
                 self.declare_one_dead(place, DeadLetterReason::MaxDeliveries, settings, now_ms);
             }
         }

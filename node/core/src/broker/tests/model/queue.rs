@@ -111,6 +111,7 @@ impl ModelQueue {
             | Command::Unpark { .. }
             | Command::Change { .. }
             | Command::Coordinate { .. }
+            | Command::Transaction(_)
             | Command::Restore { .. }
             | Command::PublishTogether { .. } => unreachable!("done by the model"),
             Command::PurgeQueue { .. } => {
@@ -144,10 +145,9 @@ impl ModelQueue {
                 if group.seek_count == *seek_count {
                     acks.iter().for_each(|range| group.ack(*range));
                     returns.iter().for_each(|back| group.take_back(*back, &self.settings, now_ms));
-                    let reason = DeadLetterReason::Expired;
-                    expired
-                        .iter()
-                        .for_each(|range| group.declare_dead(*range, reason, &self.settings, now_ms));
+                    for range in expired.iter() {
+                        group.declare_dead(*range, DeadLetterReason::Expired, &self.settings, now_ms);
+                    }
                 }
                 Outcome::Settled
             }

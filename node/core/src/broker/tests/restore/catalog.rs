@@ -32,7 +32,7 @@ fn define(target: &mut Catalog, backup: &str, items: Vec<BackupItem>) -> Restore
 
 fn restore(target: &mut Catalog, source: &Catalog, is_logged_in: bool) {
     let whole = RestoreOutcome::Reached { next_piece: 1, is_whole: true };
-    assert_eq!(define(target, "b", export(source.records())), whole);
+    assert_eq!(define(target, "b", export(source.all_records())), whole);
     assert_eq!(finish(target, "b", is_logged_in), RestoreOutcome::Changed);
 }
 
@@ -63,7 +63,7 @@ fn described(catalog: &Catalog) -> Vec<String> {
             (&topic.name, bound, alternate, declared, catalog.means_topic(&topic.name))
         ));
     }
-    for (_, record) in catalog.records() {
+    for (_, record) in catalog.all_records() {
         let Record::Topology(TopologyRecord::Binding(binding)) = record else { continue };
         let destination = match binding.destination {
             Destination::Queue(queue) => (catalog.queue_name(queue), None),
@@ -114,10 +114,11 @@ fn declaration() -> impl Strategy<Value = CatalogCommand> {
 
 /// Takes the changes into the store, and returns the catalog that this holds.
 fn restarted(catalog: &mut Catalog, store: &mut BTreeMap<RecordKey, Option<Record>>) -> Catalog {
-    store.extend(catalog.take_changes());
-    let loaded = Catalog::restore(store.iter().filter_map(|(key, record)| Some((*key, record.clone()?))));
+    store.extend(catalog.take_changed_records());
+    let loaded =
+        Catalog::from_records(store.iter().filter_map(|(key, record)| Some((*key, record.clone()?))));
     let loaded = loaded.expect("a checkpoint can be restored");
-    assert_eq!(loaded.records(), catalog.records());
+    assert_eq!(loaded.all_records(), catalog.all_records());
     loaded
 }
 
@@ -135,7 +136,7 @@ proptest! {
         target.run(CatalogCommand::DeleteQueue { name: "gone".to_owned(), queue: None });
         let empty = described(&target);
         prop_assert_eq!(step(&mut target, "b", RestoreStep::Begin), RestoreOutcome::Changed);
-        for piece in pieces(ShardId::CATALOG, &export(source.records()), piece_size) {
+        for piece in pieces(ShardId::CATALOG, &export(source.all_records()), piece_size) {
             prop_assert_eq!(finish(&mut target, "b", true), RestoreOutcome::OutOfOrder);
             for _ in 0..2 {
                 prop_assert_eq!(step(&mut target, "b", RestoreStep::Define(piece.clone())), reached(&piece));
@@ -165,9 +166,9 @@ proptest! {
 #[test]
 fn only_an_empty_cluster_takes_a_restore_and_it_stays_empty_until_that_ends() {
     let mut source = Catalog::with_queues(&["a", "b"]);
-    let before = source.records();
+    let before = source.all_records();
     assert_eq!(step(&mut source, "b", RestoreStep::Begin), RestoreOutcome::NotEmpty);
-    assert_eq!(source.records(), before);
+    assert_eq!(source.all_records(), before);
 
     let mut target = Catalog::with_queues(&[]);
     define(&mut target, "first", export(before));
@@ -183,7 +184,7 @@ fn only_an_empty_cluster_takes_a_restore_and_it_stays_empty_until_that_ends() {
 
 #[test]
 fn the_last_step_of_a_discarded_attempt_does_not_finish_the_next_one() {
-    let (items, mut target) = (export(Catalog::with_queues(&["a"]).records()), Catalog::with_queues(&[]));
+    let (items, mut target) = (export(Catalog::with_queues(&["a"]).all_records()), Catalog::with_queues(&[]));
     define(&mut target, "b", items.clone());
     let attempt = target.restore_head().unwrap().attempt;
     assert!(target.restored_queue_ids().eq([QUEUE]));
@@ -203,7 +204,7 @@ fn definitions_that_no_catalog_could_have_are_refused() {
     source.run(create("p", Settings { partitions: 2, ..Settings::default() }));
     let refusal = |change: fn(&mut Vec<(RecordKey, Record)>)| {
         // The head is followed by the queues.
-        let mut records = source.records();
+        let mut records = source.all_records();
         change(&mut records);
         match define(&mut Catalog::new(), "b", export(records)) {
             RestoreOutcome::Invalid(what) => what,

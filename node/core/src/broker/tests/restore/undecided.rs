@@ -4,8 +4,7 @@ use std::{collections::BTreeMap, convert::Infallible};
 
 use super::*;
 use crate::broker::{
-    Decision, KafkaKey, KafkaStateRecord, SavedRecords, Ticket, TransactionCommand, TransactionId,
-    UndecidedFilter,
+    Decision, KafkaStateRecord, SavedRecords, Ticket, TransactionCommand, TransactionId, UndecidedFilter,
 };
 
 const TICKET: Ticket = Ticket { id: TransactionId { home: SOURCE, serial: 1 }, open_at: 1, producer: None };
@@ -48,12 +47,12 @@ proptest! {
         apply_one(&mut source.shard, 999, time_ms, abort.into());
         let revive = (1..4).map(|id| Command::ReviveQueue { queue: QueueId::new(id) });
         let commands: Vec<_> = revive.chain(openings(&source.shard)).collect();
-        source.shard.apply(meta(1_000, time_ms), &commands);
-        target.shard.apply(meta(1_000, time_ms), &commands);
+        source.shard.apply_entry(meta(1_000, time_ms), &commands);
+        target.shard.apply_entry(meta(1_000, time_ms), &commands);
         target.restart();
         let [expected, restored] = [&source.shard, &target.shard].map(|shard| {
             let mut found = behaviour(shard);
-            found.records.retain(|(key, _)| !matches!(key, RecordKey::Kafka(KafkaKey::Transaction(_))));
+            found.records.retain(|(key, _)| !matches!(key, RecordKey::Transaction(_)));
             for (_, record) in &mut found.records {
                 if let Record::Kafka(KafkaStateRecord::Queue(kafka)) = record {
                     kafka.leading_hole = None;

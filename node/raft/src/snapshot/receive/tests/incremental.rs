@@ -42,11 +42,11 @@ async fn only_an_intact_replica_at_level_nine_keeps_its_entries() {
     follow(node.group()).await;
     let receiver = &node.group().receiver;
     let start = |may_have_lost_write| receiver.resume.begin(may_have_lost_write).staged_index;
-    set_level(&node.groups, FeatureLevel::EIGHTH);
+    set_level(&node.groups, FeatureLevel::TRANSACTIONS);
     assert_eq!(start(false), 0);
     receiver.resume.advance(&[], 1).await.unwrap();
     assert_eq!(node.log.staging(SHARD), Staging::default());
-    set_level(&node.groups, FeatureLevel::NINTH);
+    set_level(&node.groups, FeatureLevel::INCREMENTAL_SNAPSHOTS);
     assert_eq!([start(false), start(true), start(false)], [2, 0, 2]);
     receiver.store.repairs.report(SHARD, 2);
     assert_eq!(start(false), 0);
@@ -60,7 +60,7 @@ async fn only_an_intact_replica_at_level_nine_keeps_its_entries() {
 #[tokio::test]
 async fn the_resume_point_goes_before_the_staged_entries_may() {
     let node = IsolatedNode::start(None).await;
-    set_level(&node.groups, FeatureLevel::NINTH);
+    set_level(&node.groups, FeatureLevel::INCREMENTAL_SNAPSHOTS);
     send(node.group(), snapshot()[..2].to_vec()).await.unwrap_err();
     let hold_off = || (node.group().receiver.hold_off(1).is_some(), node.log.staging(SHARD).staged_index);
     assert_eq!(hold_off(), (false, 2));
@@ -75,7 +75,7 @@ fn whichever_call_to_the_disk_fails_the_base_stays_and_uncommitted_entries_go() 
         let (disk, store) = (FaultyDisk::new(later), tempfile::tempdir().unwrap());
         let mut was_answered = false;
         live(&disk, store.path(), async |_, groups, group| {
-            set_level(groups, FeatureLevel::NINTH);
+            set_level(groups, FeatureLevel::INCREMENTAL_SNAPSHOTS);
             follow(group).await;
             group.checkpoint().await.unwrap();
             disk.inject(later, Fault::PowerLoss);
@@ -86,7 +86,7 @@ fn whichever_call_to_the_disk_fails_the_base_stays_and_uncommitted_entries_go() 
         live(&disk, store.path(), async |log, groups, group| {
             if *group.replica().applied_index().current() == 2 {
                 assert!(!was_answered, "call {later}");
-                set_level(groups, FeatureLevel::NINTH);
+                set_level(groups, FeatureLevel::INCREMENTAL_SNAPSHOTS);
                 send(group, snapshot_without_entries()).await.unwrap();
             } else {
                 purged_at_start += u32::from(!was_answered);
@@ -104,7 +104,7 @@ fn whichever_call_to_the_disk_fails_the_base_stays_and_uncommitted_entries_go() 
 async fn with_queues(count: u64) -> IsolatedNode {
     let open = |id| {
         let (queue, name) = (QueueId::new(id), format!("{id:200}"));
-        ProposedCommand::shard(&Command::OpenQueue {
+        ProposedCommand::for_shard(&Command::OpenQueue {
             queue,
             name,
             settings: Settings::default(),
@@ -116,7 +116,7 @@ async fn with_queues(count: u64) -> IsolatedNode {
     let (_, records) = seeds::checkpoint(SHARD, &payloads);
     let end = SnapshotPiece::End { entry_count: 1, record_count: records.len() as u64 };
     let node = IsolatedNode::start(None).await;
-    set_level(&node.groups, FeatureLevel::NINTH);
+    set_level(&node.groups, FeatureLevel::INCREMENTAL_SNAPSHOTS);
     send(node.group(), [&snapshot()[..2], &[SnapshotPiece::Records(records), end]].concat()).await.unwrap();
     node
 }

@@ -16,7 +16,7 @@ use skein_node_service_base::{
 use skein_proto::{
     limits::QUEUE_GROUPS_MAX,
     names::{self, DEFAULT_GROUP},
-    node::{GetGroupRequest, GetQueueRequest, Reason},
+    schema::node::{GetGroupRequest, GetQueueRequest, Reason},
 };
 
 use super::{ShareGroups, offsets::unless_absent};

@@ -12,7 +12,7 @@ use skein_node_service_base::{
 use skein_proto::{
     features::FeatureLevel,
     names,
-    node::{
+    schema::node::{
         CreateGroupRequest, DeleteGroupRequest, GetGroupRequest, Position, Reason, SeekGroupRequest, position,
     },
 };
@@ -100,7 +100,7 @@ impl ShareGroups {
     ) -> Result<Vec<ShareTopic<()>>, ResponseError> {
         let (qualified, term) = self.coordinators.enter(context, ALTER, Action::Consume, group).await?;
         self.catalog.require_caught_up().await?;
-        if self.catalog.feature_level() < FeatureLevel::TENTH {
+        if self.catalog.feature_level() < FeatureLevel::SHARE_GROUPS {
             return Err(ResponseError::UnsupportedVersion);
         }
         let mut named = BTreeMap::<_, BTreeMap<_, _>>::new();

@@ -131,7 +131,7 @@ fn producers_of(shard: &Shard, queue: QueueId) -> Vec<ProducerState> {
         ProducerState::default().with_producer_id(id.cast_signed().into()).with_producer_epoch(epoch.into())
     };
     let mut states = BTreeMap::new();
-    for (id, known) in shard.queue(queue).into_iter().flat_map(|queue| queue.kafka_producers()) {
+    for (id, known) in shard.queue(queue).into_iter().flat_map(|queue| queue.kafka_producer_records()) {
         let idle_ms = shard.elapsed_ms().saturating_sub(known.used_at_ms);
         let state = new(id, known.epoch)
             .with_last_sequence(known.next_sequence.wrapping_sub(1).cast_signed() & i32::MAX)

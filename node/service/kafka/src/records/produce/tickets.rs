@@ -57,7 +57,7 @@ impl ProduceService {
             let (Ok(local), true) = (&*partition, records::is_transactional(batch)) else { continue };
             match producer_of(batch).filter(|producer| sender.get_or_insert(*producer) == producer) {
                 None => *partition = Err(refused(ResponseError::InvalidProducerIdMapping)),
-                Some(_) if local.server.group().feature_level() < FeatureLevel::EIGHTH => {
+                Some(_) if local.server.group().feature_level() < FeatureLevel::TRANSACTIONS => {
                     *partition = Err(refused(RETRY));
                 }
                 Some(producer) => {

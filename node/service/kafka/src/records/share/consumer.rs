@@ -14,7 +14,7 @@ use skein_node_service_base::{
     shards::LocalShards,
 };
 use skein_node_shard::{
-    ConsumerOptions, DeliveryHandle, JoinMode, SettleError, SettleItem, SettleKind, Subscription,
+    ConsumerOptions, DeliveryHandle, JoinMode, LeaderSubscription, SettleError, SettleItem, SettleKind,
     UnsettledRange,
 };
 use skein_proto::{ids::ShardId, names};
@@ -40,7 +40,7 @@ const NO_CREDIT: Credit = Credit { messages: 0, bytes: 0 };
 
 /// A member in one partition. Dropping it releases its records.
 pub(super) struct ShareConsumer {
-    pub(super) subscription: Subscription,
+    pub(super) subscription: LeaderSubscription,
     pub(super) limits: PullLimits,
     /// Set after a record that had to go alone: the next probably has to as well.
     pub(super) takes_one: bool,
@@ -152,16 +152,19 @@ impl ShareFetchService {
             (_, ShareStart::Latest) => Position::Next,
             (_, ShareStart::Before { ms }) => Position::Time(self.handles.clock.wall_ms().saturating_sub(ms)),
         };
-        let key =
-            match server.ensure_group(queue.id, request.group, start).await.map_err(errors::from_propose)? {
-                Outcome::GroupCreated { group, created } => {
-                    if created {
-                        Audit::group_created(context, "ShareFetch", &queue.name, request.group, start);
-                    }
-                    GroupKey { queue: queue.id, group }
+        let key = match server
+            .find_or_create_group(queue.id, request.group, start)
+            .await
+            .map_err(errors::from_propose)?
+        {
+            Outcome::GroupCreated { group, created } => {
+                if created {
+                    Audit::group_created(context, "ShareFetch", &queue.name, request.group, start);
                 }
-                outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
-            };
+                GroupKey { queue: queue.id, group }
+            }
+            outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
+        };
         let is_ordered = queue.settings.order_by_key || queue.settings.single_active_consumer;
         if is_ordered && self.expansion.is_behind_older(queue, request.group).await {
             return Ok(None);

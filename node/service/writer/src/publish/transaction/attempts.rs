@@ -17,7 +17,7 @@ use skein_node_service_base::{
 use skein_proto::{
     features::FeatureLevel,
     ids::{ProducerId, Sequence, ShardId},
-    node::{CommitResponse, Confirm, Reason},
+    schema::node::{CommitResponse, Confirm, Reason},
 };
 use tokio::{
     sync::oneshot,
@@ -87,7 +87,7 @@ pub(super) async fn run(
     after_commit: BoxFuture<'static, ()>,
 ) -> Result<CommitResponse, Error> {
     let handles = &publishing.0.handles;
-    require_level(handles, FeatureLevel::EIGHTH, "a transaction").await?;
+    require_level(handles, FeatureLevel::TRANSACTIONS, "a transaction").await?;
     let (producer, sequence) = given
         .or_else(|| publishing.0.producers.idle().pop())
         .unwrap_or_else(|| (ProducerId::new(handles.connections.env().random().u64().max(1)), 1));

@@ -13,7 +13,7 @@ use skein_node_service_base::{Error, ErrorKind, RequestContext, errors, resolver
 use skein_proto::{
     ids::{ProducerId, ShardId},
     limits::SETTLE_RANGES_MAX,
-    node::{CommitRequest, CommitResponse, OffsetRange, Reason, TransactionAcks},
+    schema::node::{CommitRequest, CommitResponse, OffsetRange, Reason, TransactionAcks},
 };
 
 pub(super) use self::attempts::ProducerPool;

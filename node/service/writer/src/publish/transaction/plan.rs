@@ -14,9 +14,8 @@ use skein_node_service_base::{Error, RequestContext, errors, resolver::QueueRef}
 use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
-    limits,
-    node::{Confirm, GroupRun, OffsetRange, TransactionAcks, TransactionBatch},
-    partitions,
+    limits, partitions,
+    schema::node::{Confirm, GroupRun, OffsetRange, TransactionAcks, TransactionBatch},
 };
 
 use super::{interrupted, malformed_token, other_run, too_large};
@@ -156,8 +155,11 @@ impl Plan {
             let deliver_at_ms_max = handles.clock.wall_ms() + limits::DELAY_MS_MAX;
             let limits =
                 MessageLimits { deliver_at_ms_max, ..MessageLimits::up_to(handles.message_bytes_max) };
-            let checked =
-                batch::check_with(&named.batch, &limits, Allowances::new(priority_max, FeatureLevel::EIGHTH));
+            let checked = batch::check_with(
+                &named.batch,
+                &limits,
+                Allowances::new(priority_max, FeatureLevel::TRANSACTIONS),
+            );
             checked
                 .map(|checked| Confirm { count: checked.count, ..Confirm::default() })
                 .map_err(errors::from_batch)

@@ -19,7 +19,7 @@ use skein_node_shard::LeaseToken;
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, QueueId, ShardId},
-    node::{Confirm, Reason, TransactionAcks},
+    schema::node::{Confirm, Reason, TransactionAcks},
 };
 
 use super::{interrupted, malformed_token, not_open, other_run, too_large, too_many};
@@ -35,7 +35,7 @@ pub(super) async fn on_leader(
     request: StageSharesRequest,
 ) -> Result<StageSharesResponse, Error> {
     // This node's catalog may lag behind that of the client's node.
-    require_level(&node.handles, FeatureLevel::EIGHTH, "a transaction").await?;
+    require_level(&node.handles, FeatureLevel::TRANSACTIONS, "a transaction").await?;
     let StageSharesRequest { shard_id, home_shard_id, serial, open_at, acks, shares } = request;
     let ticket =
         Ticket { id: TransactionId { home: ShardId::new(home_shard_id), serial }, open_at, producer: None };
@@ -46,7 +46,7 @@ pub(super) async fn on_leader(
         let queue = find_queue(node, acks.queue_id).await?;
         shards.open(&queue).await?;
         if let Some(settle) = settle(&shards, &queue, acks).await? {
-            settles.push(ProposedCommand::shard(&settle));
+            settles.push(ProposedCommand::for_shard(&settle));
             queues.push(queue);
         }
     }
@@ -140,14 +140,14 @@ async fn leased(
 
 /// Translates the outcome of a staged command; `None` for acks.
 fn staged(outcome: CommandOutcome, queue: &str) -> Result<Option<StagedShare>, Error> {
-    let refusal = match &outcome {
+    let refusal = match outcome {
         CommandOutcome::Shard(Outcome::Settled) => return Ok(None),
-        CommandOutcome::Shard(outcome) => outcome.of_transaction(),
-        CommandOutcome::Catalog(_) => None,
-    };
-    let Some(refusal) = refusal else {
-        let Confirm { first_offset, discarded_messages, .. } = queue_writer::confirm(0, Ok(outcome), queue)?;
-        return Ok(Some(StagedShare { first_offset, discarded_messages }));
+        CommandOutcome::Shard(Outcome::Transaction(refusal)) => refusal,
+        outcome => {
+            let Confirm { first_offset, discarded_messages, .. } =
+                queue_writer::confirm(0, Ok(outcome), queue)?;
+            return Ok(Some(StagedShare { first_offset, discarded_messages }));
+        }
     };
     Err(match refusal {
         TransactionOutcome::NotAckable => lease_lost(queue),

@@ -34,25 +34,28 @@ pub mod batch {
 #[doc(hidden)]
 pub mod broker {
     pub use skein_node_core::broker::{
-        Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Backoff, BackupItem,
-        BackupPiece, BackupTotals, BatchRun, Binding, Block, BlockSlice, BlockSpan, COMMITTED_OFFSETS_MAX,
-        COORDINATED_BYTES_MAX, COORDINATED_GROUPS_MAX, Catalog, CatalogCommand, CatalogOutcome, CatalogQueue,
-        CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode, Command, CommittedOffset,
-        Compaction, ConnectionId, ConsumerSummary, CoordinatedGroup, Coordination, DeadLetter,
-        DeadLetterInfo, DeadLetterReason, DeadLetterRoute, DeadLetterRun, DeclaredBinding, Destination,
-        DropCounts, DropReason, EachMessage, EntryMeta, Event, FittedPublish, GiveUpReason, GivenUp, Group,
-        GroupRecord, Growth, IMPLICIT_TOPICS, IdHash, IdsRecord, KafkaKey, KafkaProducerRecord,
-        KafkaQueueRecord, KafkaStateRecord, LivePart, LiveSize as Live, LogTime, Loss, Losses, MemberState,
-        MessageMeta, NamedBinding, Namespace, NodeAddresses, NodeCommand, NodeOutcome, Outcome, Overflow,
-        PAGE_BLOCKS, PARKED_RANGES_MAX, PRODUCER_IDLE_MAX_MS, PageRecord, PartitionLook, PartitionProgress,
-        PasswordVerifier, Permission, Placement, Policy, Position, ProducerRecord, Properties, PublishPart,
-        PublishedBatch, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX, Queue, QueueChange, QueueDeclaration, QueuePart,
-        QueueRecord, Quota, ReadyRecord, Record, RecordKey, RecordProducer, RecordsPublish, RestoreError,
-        RestoreHead, RestoreKey, RestoreOutcome, RestoreRecord, RestoreStage, RestoreStep, RestoreSurvey,
-        Retention, Return, Returned, Role, Routed, RoutedBatch, Routing, SavedPages, ScramVerifier,
-        SecretBytes, Section, Settings, Shard, ShardRecord, Spill, StagedQueue, Standing, TimeSpan, Topic,
-        TopicBindings, TopicDeclaration, TopologyCommand, TopologyKey, TopologyLimit, TopologyOutcome,
-        TopologyRecord, Unpark, User, Waiting, place,
+        Access, ApiToken, Backoff, BackupTotals, BatchRun, Binding, Block, BlockSlice, BlockSpan,
+        COMMITTED_OFFSETS_MAX, COORDINATED_BYTES_MAX, COORDINATED_GROUPS_MAX, Catalog, CatalogQueue,
+        ClusterNode, CommittedOffset, Compaction, ConnectionId, ConsumerSummary, CoordinatedGroup,
+        DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRoute, DeadLetterRun, DeclaredBinding,
+        Destination, DropCounts, DropReason, EachMessage, EntryMeta, Event, GiveUpReason, GivenUp, Group,
+        Growth, IMPLICIT_TOPICS, IdHash, LivePart, LiveSize as Live, LogTime, Loss, Losses, MemberState,
+        MessageMeta, NamedBinding, Namespace, NodeAddresses, Overflow, PAGE_BLOCKS, PARKED_RANGES_MAX,
+        PRODUCER_IDLE_MAX_MS, PageRecord, PartitionLook, PartitionProgress, PasswordVerifier, Permission,
+        Placement, Policy, Position, Properties, PublishedBatch, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX, Queue,
+        QueueDeclaration, Quota, RecordProducer, RestoreHead, RestoreStage, RestoreSurvey, Retention,
+        Returned, Role, Routed, RoutedBatch, Routing, SavedPages, ScramVerifier, SecretBytes, Section,
+        Settings, Shard, Spill, StagedQueue, Standing, TimeSpan, Topic, TopicBindings, TopicDeclaration,
+        User, Waiting, place,
+    };
+    pub use skein_node_core::compat::{
+        AccessCommand, AccessKey, AccessOutcome, AccessRecord, BackupItem, BackupPiece, CatalogCommand,
+        CatalogOutcome, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, Command, Coordination,
+        FittedPublish, GroupRecord, IdsRecord, KafkaKey, KafkaProducerRecord, KafkaQueueRecord,
+        KafkaStateRecord, NodeCommand, NodeOutcome, Outcome, ProducerRecord, PublishPart, QueueChange,
+        QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RecordsPublish, RestoreError, RestoreKey,
+        RestoreOutcome, RestoreRecord, RestoreStep, Return, ShardRecord, TopologyCommand, TopologyKey,
+        TopologyLimit, TopologyOutcome, TopologyRecord, Unpark,
     };
 }
 
@@ -156,11 +159,14 @@ pub mod peer {
 
     pub mod forward {
         pub use skein_node_peer::forward::{
-            AllocateProducerIdsRequest, AllocateProducerIdsResponse, CallEvent as Received, CallHeader,
-            CallReceiver, CallSender, ChangeQueuesRequest, ChangeQueuesResponse, FRAMES_BYTES_MAX, Failure,
-            ForwardError, ForwardHandler, ForwardService, Forwarder, IncomingCall, NewQueue,
-            NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest,
-            ProposeRestoreResponse, QueueToDelete, QueueUse, Replies, UseQueueRequest, UseQueueResponse,
+            CallEvent as Received, CallHeader, CallReceiver, CallSender, FRAMES_BYTES_MAX, Failure,
+            ForwardError, ForwardHandler, ForwardService, Forwarder, IncomingCall, Replies,
+        };
+        pub use skein_proto::peer::{
+            AllocateProducerIdsRequest, AllocateProducerIdsResponse, ChangeQueuesRequest,
+            ChangeQueuesResponse, NewQueue, NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse,
+            ProposeRestoreRequest, ProposeRestoreResponse, QueueToDelete, QueueUse, UseQueueRequest,
+            UseQueueResponse,
         };
     }
 }
@@ -179,26 +185,30 @@ pub mod pki {
 
 #[doc(hidden)]
 pub mod planted {
-    pub use skein_node_planted::{Bug, is_planted};
+    pub use skein_node_planted::compat::{Bug, is_planted};
 }
 
 #[doc(hidden)]
 pub mod raft {
+    pub use skein_node_raft::compat::{CommandOutcome, GroupsParts, Led, Succession};
     pub use skein_node_raft::{
-        AppendRequests, AppendResults, CommandOutcome, Comparisons, FastFailover, FollowerLag, GroupError,
-        GroupFailure, GroupsParts, LeaderAnnouncement, LeaderChanges, Leadership, Led, LoadError,
-        MaintenanceError, MayBeReplaced, MembershipError, NeedsSnapshot, OpenGroupsError, PageMemory,
-        ProposeError, ProposedCommand as Proposed, RaftGroup, RaftGroups, ReceiveError, RegistryDeps,
-        RepairSource, Repairs, Replica, ReplicaSet, SavedStates, SavedStatesError, ScrubOptions as Scrubbing,
-        SnapshotAnswers, SnapshotPieces, Succession, Timers, TransferError, Transport, TransportError,
-        UpkeepFailure,
+        AppendRequests, AppendResults, Comparisons, FastFailover, FollowerLag, GroupError, GroupFailure,
+        LeaderAnnouncement, LeaderChanges, Leadership, LoadError, MaintenanceError,
+        MaintenanceError as UpkeepFailure, MayBeReplaced, MembershipError, NeedsSnapshot, OpenGroupsError,
+        PageMemory, ProposeError, ProposedCommand as Proposed, RaftGroup, RaftGroups, ReceiveError,
+        RegistryDeps, RepairSource, Repairs, Replica, ReplicaSet, SavedStates, SavedStatesError,
+        ScrubOptions as Scrubbing, SnapshotAnswers, SnapshotPieces, Timers, TransferError, Transport,
+        TransportError,
     };
 
     pub mod codec {
         pub use skein_node_raft::codec::{
-            Commands, DecodeError, DecodedEntry, EntryHead, KEY_BYTES_MAX, PieceEncoder,
-            ProposedCommand as Proposed, decode_access_command, decode_entry, decode_record,
-            encode_access_command, encode_entry, encode_key, encode_record, queue_key_prefix,
+            DecodeError, EntryHead, KEY_BYTES_MAX, PieceEncoder, ProposedCommand as Proposed, encode_entry,
+            queue_key_prefix,
+        };
+        pub use skein_node_raft::compat::{
+            Commands, DecodedEntry, decode_access_command, decode_entry, decode_record,
+            encode_access_command, encode_key, encode_record,
         };
     }
 
@@ -228,12 +238,14 @@ pub mod service {
 
 #[doc(hidden)]
 pub mod shard {
+    pub use skein_node_shard::compat::raise_of;
     pub use skein_node_shard::{
-        Bodies, BodyError, BodyReader, ConsumerOptions, DeadLetterBatch, DeliveryHandle, FilterPredicate,
-        GroupConsumer, GroupCounts, GroupUpdate, GroupUpdates, InternalClient, InternalClientError,
-        JoinError, JoinMode, LeaseToken, MalformedToken, NewsReader, Outbox, OutboxItem, ReadyCounts,
-        ReadyError, ResumedMessages as Resumed, RetireIf, SettleError, SettleItem, SettleKind, ShardServer,
-        ShardServers, SubscribeError, Subscription, UnsettledRange as Unsettled, raise_of,
+        Bodies, BodyError, BodyReader, ConsumerOptions, DeadLetterBatch, DeliveryHandle,
+        DeliveryOutbox as Outbox, FilterPredicate, GroupConsumer, GroupCounts, GroupUpdate, GroupUpdates,
+        InternalClient, InternalClientError, JoinError, JoinMode, LeaderSubscription as Subscription,
+        LeaseToken, MalformedToken, NewsReader, OutboxItem, ReadyCounts, ReadyError,
+        ResumedMessages as Resumed, RetireIf, SettleError, SettleItem, SettleKind, ShardServer, ShardServers,
+        SubscribeError, UnsettledRange as Unsettled,
     };
 
     pub mod dead_letters {
