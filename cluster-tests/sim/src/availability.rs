@@ -22,6 +22,9 @@ const ANSWER_LIMIT: Duration = Duration::from_millis(3_500);
 /// A new leader also waits for a group's consumers, for `raft.grace_ms`.
 const DELIVERY_LIMIT: Duration = ANSWER_LIMIT.saturating_add(Duration::from_secs(2));
 
+/// A confirm within this time has not waited for a slow node.
+const QUICK_CONFIRM: Duration = Duration::from_millis(100);
+
 /// A leader's lease of 750 ms, the time between its checks, and jitter. The failure detector is usually quicker.
 const STEP_DOWN_LIMIT: Duration = Duration::from_millis(1_200);
 
@@ -55,6 +58,11 @@ pub(crate) fn check(world: &World, faults: &[Fault], history: &History, tenures:
     for publish in &history.publishes {
         let returned = publish.returned.unwrap_or_else(system::now);
         conditions.check_wait("confirms", publish.invoked..returned, ANSWER_LIMIT, publish)?;
+        if faults.iter().any(|fault| fault.during.contains(&publish.invoked)) {
+            trace::count("confirms during faults", 1);
+            let is_quick = publish.outcome.is_ok() && returned - publish.invoked <= QUICK_CONFIRM;
+            trace::count("confirms during faults within 100 ms", is_quick.into());
+        }
         let Outcome::Ok(offset) = publish.outcome else {
             ensure!(
                 !conditions.must_accept(&(publish.invoked..returned)),

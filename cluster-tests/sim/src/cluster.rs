@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 
 use self::machine::Machine;
 use crate::{
+    leaders,
     network::{CLIENTS, Interface},
     system, trace,
     world::{Fault, World},
@@ -21,6 +22,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(world: World, network: Interface) -> Self {
+        leaders::reset();
         let machines = (1..=world.nodes).map(|id| Machine::new(id, network.of(id), None)).collect();
         let mut cluster = Self { world, network, machines, faults: Vec::new() };
         cluster.apply_faults();

@@ -1,4 +1,4 @@
-//! Fails a large run that has missed a rare path, or has excused too many checks.
+//! Lists the counters, and fails a large run that has missed a rare path, or has excused too many checks.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub(crate) const RARE_PATHS: [(&str, &str); 12] = [
 ];
 
 /// The paths that workloads and faults count themselves.
-const COUNTED_PATHS: [&str; 48] = [
+const COUNTED_PATHS: &[&str] = &[
     "NotAfterExpiry judged",
     "MostUrgentFirst judged",
     "SeeksHonoured judged",
@@ -45,7 +45,8 @@ const COUNTED_PATHS: [&str; 48] = [
     "returned nodes used again",
     "restarts of removed nodes refused",
     "empty directories refused",
-    "feature levels raised",
+    "raises from level 1",
+    "raises from level 6",
     "leadership transfers",
     "clock jumps",
     "AMQP channels that outlived a fault",
@@ -77,8 +78,66 @@ const COUNTED_PATHS: [&str; 48] = [
     "backups that started over",
 ];
 
+/// The counters that a large run need not reach.
+const OTHER_COUNTERS: &[&str] = &[
+    "AMQP confirms",
+    "AMQP connections forced",
+    "AMQP gets",
+    "AMQP messages stored without a confirm",
+    "AMQP prefetches filled",
+    "Kafka assignments judged",
+    "Kafka commits judged",
+    "Kafka commits of past epochs refused",
+    "Kafka committed offsets judged",
+    "Kafka end offsets judged",
+    "Kafka records consumed by groups",
+    "Kafka records judged",
+    "aborted restores",
+    "atomic publishes",
+    "checks excused",
+    "checks judged",
+    "confirms",
+    "confirms during faults",
+    "confirms during faults within 100 ms",
+    "confirms without a time limit",
+    "dead letters saved in both queues",
+    "deliveries to single active consumers",
+    "deliveries without a time limit",
+    "exits on a damaged log",
+    "failed backups",
+    "faults",
+    "fetches at the confirmed end",
+    "keyed messages in growing queues",
+    "lost invitations withdrawn",
+    "messages dropped by full queues",
+    "messages that a redrive found moved",
+    "new groups held back by older partitions",
+    "nodes removed",
+    "planted bugs",
+    "queues followed on every node",
+    "redriven messages",
+    "redriven messages held to their order",
+    "replies",
+    "restored messages judged",
+    "restores",
+    "settlements held to the time limit",
+    "settlements without a time limit",
+    "topics created too late to be judged",
+    "torn writes given up by the operator",
+    "transfers with unknown outcomes",
+    "transfers within a shard",
+];
+
+/// Whether a counter of this name exists. One that no seed has reached is 0; any other name is a mistake.
+pub fn is_counter(name: &str) -> bool {
+    paths().any(|path| path == name) || OTHER_COUNTERS.contains(&name)
+}
+
 pub(crate) fn check(counts: &BTreeMap<String, usize>) -> Result<()> {
-    let count = |name| counts.get(name).copied().unwrap_or_default();
+    let count = |name| {
+        assert!(is_counter(name), "there is no counter {name:?}");
+        counts.get(name).copied().unwrap_or_default()
+    };
     let missed: Vec<_> = paths().filter(|path| count(*path) == 0).collect();
     ensure!(missed.is_empty(), "no seed had any {}", missed.join(", or "));
     let (judged, excused) = (count("checks judged"), count("checks excused"));
@@ -90,7 +149,7 @@ pub(crate) fn check(counts: &BTreeMap<String, usize>) -> Result<()> {
 }
 
 fn paths() -> impl Iterator<Item = &'static str> {
-    RARE_PATHS.into_iter().map(|(name, _)| name).chain(COUNTED_PATHS)
+    RARE_PATHS.into_iter().map(|(name, _)| name).chain(COUNTED_PATHS.iter().copied())
 }
 
 #[cfg(test)]

@@ -1,11 +1,15 @@
-//! Learns from the log exactly who led each shard and when, and what became of the leases that they granted.
+//! Learns from named log events exactly who led each shard and when, and what became of the leases that they granted.
 
-use std::{cell::RefCell, ops::Range, str::FromStr, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, ops::Range, str::FromStr, time::Duration};
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use skein_cluster_tests::{history::Reader, scopes::Leases};
+use skein_node_env::telemetry::events;
 
 use crate::system;
+
+/// The log target of the events about leases.
+pub(crate) const LEASES: &str = "leases";
 
 thread_local! {
     static SEEN: RefCell<Seen> = RefCell::default();
@@ -15,7 +19,6 @@ thread_local! {
 pub(crate) struct Seen {
     pub(crate) tenures: Vec<Tenure>,
     pub(crate) leases: Leases,
-    conflict: Option<String>,
 }
 
 /// A period in which a node served as a shard's leader.
@@ -27,53 +30,108 @@ pub(crate) struct Tenure {
     pub(crate) during: Range<Duration>,
 }
 
-pub(crate) fn observe(host: u8, line: &str) {
-    SEEN.with_borrow_mut(|seen| seen.read(host, line));
+/// A log event, with its fields as they are printed.
+pub(crate) struct Event {
+    pub(crate) name: &'static str,
+    pub(crate) target: &'static str,
+    pub(crate) fields: BTreeMap<&'static str, String>,
 }
 
-/// Fails if a term has had two leaders.
-pub(crate) fn check() -> Result<()> {
-    match SEEN.with_borrow_mut(|seen| seen.conflict.take()) {
-        Some(conflict) => bail!("two leaders in one term: {conflict}"),
-        None => Ok(()),
-    }
+/// Fails if the event shows a violation, or lacks a field that a check needs.
+pub(crate) fn observe(host: u8, event: &Event) -> Result<()> {
+    SEEN.with_borrow_mut(|seen| seen.read(host, event))
 }
 
-pub(crate) fn take() -> Seen {
-    SEEN.take()
+/// Forgets the previous cluster, since the terms of a new one start over.
+pub(crate) fn reset() {
+    SEEN.take();
+}
+
+/// Fails if no leader was seen: the checks would then pass without judging anything.
+pub(crate) fn take() -> Result<Seen> {
+    let seen = SEEN.take();
+    ensure!(!seen.tenures.is_empty(), "no node has logged the event {}", events::LEADER_STARTED);
+    Ok(seen)
 }
 
 impl Seen {
-    fn read(&mut self, node: u8, line: &str) -> Option<()> {
-        let (now, (_, message)) = (system::now(), line.split_once(": ")?);
-        let offsets = || {
-            field(line, "first=")
-                .zip(field(line, "count="))
-                .map(|(first, count): (u64, u64)| first..first + count)
-        };
-        let consumer = || field(line, "consumer=member-");
-        if message.starts_with("leases granted") {
-            let reader = Reader { queue: field(line, "queue=")?, group: field(line, "group=")? };
-            self.leases.sent(now, reader, offsets()?);
-        } else if message.starts_with("leases suspended") {
-            self.leases.broke(now, consumer()?);
-        } else if message.starts_with("leases resumed") {
-            self.leases.resumed(consumer()?, offsets()?);
-        } else if message.starts_with("serving as leader") {
-            let (shard, term) = (field(line, "shard=")?, field(line, "term=")?);
-            let is_rival = |other: &&Tenure| (other.shard, other.term) == (shard, term) && other.node != node;
-            if let Some(rival) = self.tenures.iter().find(is_rival) {
-                self.conflict = Some(format!("node {} and {line}", rival.node));
+    fn read(&mut self, node: u8, event: &Event) -> Result<()> {
+        let now = system::now();
+        match event.name {
+            events::LEADER_STARTED => {
+                let (shard, term) = (event.field("shard")?, event.field("term")?);
+                let is_rival =
+                    |other: &&Tenure| (other.shard, other.term) == (shard, term) && other.node != node;
+                if let Some(rival) = self.tenures.iter().find(is_rival) {
+                    bail!("two leaders in one term: nodes {} and {node}", rival.node);
+                }
+                self.tenures.push(Tenure { node, shard, term, during: now..Duration::MAX });
             }
-            self.tenures.push(Tenure { node, shard, term, during: now..Duration::MAX });
-        } else if message.starts_with("stopped serving as leader") {
-            let own = (node, field(line, "shard=")?);
-            self.tenures.iter_mut().rfind(|tenure| (tenure.node, tenure.shard) == own)?.during.end = now;
+            events::LEADER_STOPPED => {
+                let own = (node, event.field("shard")?);
+                let tenure = self.tenures.iter_mut().rfind(|tenure| (tenure.node, tenure.shard) == own);
+                tenure.context("a leader has stopped without having started")?.during.end = now;
+            }
+            events::STATES_DIFFER => bail!("replicas differ, which no simulated fault explains"),
+            _ if event.target == LEASES => self.read_leases(event)?,
+            _ => {}
         }
-        Some(())
+        Ok(())
+    }
+
+    fn read_leases(&mut self, event: &Event) -> Result<()> {
+        let offsets = || {
+            let (first, count): (u64, u64) = (event.field("first")?, event.field("count")?);
+            anyhow::Ok(first..first + count)
+        };
+        // Only the consumers of the recorded history have these names.
+        let member = || {
+            anyhow::Ok(
+                event.field::<String>("consumer")?.strip_prefix("member-").map(str::parse).transpose()?,
+            )
+        };
+        match event.name {
+            "granted" => {
+                let reader = Reader { queue: event.field("queue")?, group: event.field("group")? };
+                self.leases.sent(system::now(), reader, offsets()?);
+            }
+            "suspended" => member()?.into_iter().for_each(|member| self.leases.broke(system::now(), member)),
+            "resumed" => {
+                if let Some(member) = member()? {
+                    self.leases.resumed(member, offsets()?);
+                }
+            }
+            other => bail!("the checks do not know the event {other:?} about leases"),
+        }
+        Ok(())
     }
 }
 
-fn field<T: FromStr>(line: &str, prefix: &str) -> Option<T> {
-    line.split(' ').find_map(|word| word.strip_prefix(prefix))?.parse().ok()
+impl Event {
+    fn field<T: FromStr>(&self, name: &str) -> Result<T> {
+        let value = self.fields.get(name).and_then(|value| value.parse().ok());
+        value.with_context(|| format!("the event {} has no valid field {name}", self.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_leader_in_a_term_and_an_event_that_cannot_be_read_fail() {
+        let started = |fields: &[(&'static str, &str)]| {
+            let fields = fields.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
+            Event { name: events::LEADER_STARTED, target: "skein", fields }
+        };
+        let mut seen = Seen::default();
+        seen.read(1, &started(&[("shard", "1"), ("term", "2")])).unwrap();
+        seen.read(2, &started(&[("shard", "1"), ("term", "3")])).unwrap();
+        let mut failure = |event| seen.read(3, &event).unwrap_err().to_string();
+        assert!(failure(started(&[("shard", "1"), ("term", "2")])).starts_with("two leaders in one term"));
+        assert!(failure(started(&[("shard", "1"), ("epoch", "4")])).ends_with("no valid field term"));
+        assert!(
+            failure(Event { name: "renewed", target: LEASES, fields: BTreeMap::new() }).contains("renewed")
+        );
+    }
 }

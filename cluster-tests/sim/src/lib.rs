@@ -24,6 +24,7 @@ mod trace;
 mod workloads;
 mod world;
 
+pub use coverage::is_counter;
 pub use runner::main;
 
 /// The seams need `Sync`, although there is only one thread.

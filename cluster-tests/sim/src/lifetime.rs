@@ -48,7 +48,6 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
                 .set_faults(&faults.iter().filter(|fault| fault.during.contains(&now)).collect::<Vec<_>>());
         }
         cluster.step()?;
-        leaders::check()?;
         trace::enter(CLIENTS);
         if process.step(clients.as_mut()).transpose()?.is_some() {
             judge(world, faults, &recorder)?;
@@ -60,7 +59,7 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
 
 fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     trace::count("faults", faults.len());
-    let Seen { tenures, leases, .. } = leaders::take();
+    let Seen { tenures, leases } = leaders::take()?;
     recorder.with_scopes(|scopes| scopes.set_leases(leases));
     record_disturbances(faults, &tenures, recorder);
     let (verdict, coverage) = recorder.verdict();

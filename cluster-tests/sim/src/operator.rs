@@ -41,10 +41,10 @@ async fn raise_level(cx: &Clients) -> Result<()> {
     let held = cx.retry("the topology", async || Ok(cx.client.topology().await?.feature_level)).await?;
     let raised = cx.retry("raising the level", async || Ok(cx.client.raise_feature_level().await?)).await?;
     ensure!(
-        (held, raised) == (1, FeatureLevel::NEWEST.get()),
+        (held, raised) == (cx.world.first_level.get(), FeatureLevel::NEWEST.get()),
         "the level was raised from {held} to {raised}"
     );
-    trace::count("feature levels raised", 1);
+    trace::count(&format!("raises from level {held}"), 1);
     Ok(())
 }
 

@@ -12,14 +12,11 @@ use tracing::{Event, Subscriber, field::Field};
 use tracing_subscriber::{Layer, filter::Targets, layer::Context, prelude::*};
 
 use crate::{
-    coverage::RARE_PATHS,
-    meter,
+    coverage::{self, RARE_PATHS},
+    leaders, meter,
     network::{CLIENTS, Host},
     system,
 };
-
-/// Nodes repair these by themselves, but no simulated fault should cause them.
-const VIOLATIONS: [&str; 2] = ["different states", "differs from its quorum"];
 
 thread_local! {
     static TRACE: RefCell<Trace> = RefCell::default();
@@ -70,6 +67,7 @@ pub(crate) fn note(line: impl fmt::Display) {
 }
 
 pub(crate) fn count(name: &str, more: usize) {
+    assert!(coverage::is_counter(name), "the counter {name:?} is not listed in coverage.rs");
     TRACE.with_borrow_mut(|trace| *trace.report.counts.entry(name.to_owned()).or_default() += more);
 }
 
@@ -100,23 +98,26 @@ impl<S: Subscriber> Layer<S> for LogLines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let host = TRACE.with_borrow(|trace| trace.host);
         let mut line = if host == CLIENTS { "client:".to_owned() } else { format!("node {host}:") };
+        let (name, target) = (event.metadata().name(), event.metadata().target());
+        let mut named = leaders::Event { name, target, fields: BTreeMap::new() };
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let value = format!("{value:?}");
             _ = match field.name() {
-                "message" => write!(line, " {value:?}"),
-                name => write!(line, " {name}={value:?}"),
+                "message" => write!(line, " {value}"),
+                name => write!(line, " {name}={value}"),
             };
+            named.fields.insert(field.name(), value);
         });
-        crate::leaders::observe(host, &line);
-        if event.metadata().target() == "leases" && !self.shows_leases {
+        if let Err(violation) = leaders::observe(host, &named) {
+            fail(format!("{violation}: {line}"));
+        }
+        if target == leaders::LEASES && !self.shows_leases {
             return;
         }
         note(&line);
         RARE_PATHS.iter().filter(|(_, text)| line.contains(text)).for_each(|(name, _)| count(name, 1));
         if line.contains("a bug is planted") {
             count("planted bugs", 1);
-        }
-        if VIOLATIONS.iter().any(|text| line.contains(text)) {
-            fail(line);
         }
     }
 }

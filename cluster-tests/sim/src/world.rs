@@ -6,11 +6,14 @@ mod schedule;
 use std::{collections::BTreeSet, ops::Range, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::{ValueEnum as _, builder::PossibleValuesParser};
+use clap::{
+    ValueEnum as _,
+    builder::{PossibleValuesParser, TypedValueParser},
+};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use skein_cluster_tests::rules::Rule;
 use skein_node_config::NodeConfig;
-use skein_proto::limits::CLUSTER_MEMBERS_MAX;
+use skein_proto::{features::FeatureLevel, limits::CLUSTER_MEMBERS_MAX};
 
 use self::schedule::{Schedule, named_kinds, pick};
 pub(crate) use self::{
@@ -27,6 +30,10 @@ pub(crate) const DATA_DIR: &str = "/simulated";
 
 /// Of each message shard, if there are enough nodes.
 pub(crate) const REPLICAS: usize = 3;
+
+/// The feature levels of the releases after the first. A cluster of released programs has no others.
+const SECOND_RELEASE: FeatureLevel = FeatureLevel::new(6);
+const THIRD_RELEASE: FeatureLevel = FeatureLevel::new(10);
 
 /// Holds the largest entry that a proposer gathers.
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
@@ -54,7 +61,9 @@ pub(crate) struct World {
     pub(crate) sync_time: Duration,
     pub(crate) rules: Vec<Rule>,
     pub(crate) work: Vec<Work>,
-    /// If set, the cluster has feature level 1 until the operator raises it at this time.
+    /// The feature level that the cluster begins with: the newest, or that of an earlier release.
+    pub(crate) first_level: FeatureLevel,
+    /// When the operator raises the level, if it is not the newest.
     pub(crate) raise_at: Option<Duration>,
     /// How often leaders are asked for a checkpoint, beyond their own every 30 s.
     pub(crate) checkpoint_every: Duration,
@@ -114,13 +123,17 @@ pub(crate) struct Overrides {
     dead_after_s: Option<u64>,
     #[arg(long, hide = true)]
     metered: bool,
-    /// Whether to start at feature level 1 and raise it later, if the workloads allow that.
-    #[arg(long)]
-    raise: Option<bool>,
+    /// Start at this release's feature level, without the workloads that need a higher one, and raise it later.
+    #[arg(long, value_parser = released_levels())]
+    level: Option<FeatureLevel>,
     /// Inject exactly these faults, with default settings. Each is `KIND[=MS or NODE]:NODES:FROM_MS..TO_MS`.
     /// Further kinds are `death`, which needs --dead-after-s, and without nodes `add-shards=TOTAL` and `resize=TOTAL`.
     #[arg(long, num_args = 0.., value_parser = parse_fault, conflicts_with = "kinds")]
     script: Option<Vec<Fault>>,
+}
+
+fn released_levels() -> impl TypedValueParser<Value = FeatureLevel> {
+    PossibleValuesParser::new(["1", "6", "10"]).try_map(|level| level.parse().map(FeatureLevel::new))
 }
 
 /// Returns a seed's world, and its faults in the order of their beginnings.
@@ -128,7 +141,7 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     let random = &mut SmallRng::seed_from_u64(seed);
     if let Some(mut faults) = overrides.script.clone() {
         faults.sort_by_key(|fault| fault.during.start);
-        let mut world = overrides.apply(World::default(), false, random);
+        let mut world = overrides.apply(World::default(), FeatureLevel::NEWEST, random);
         world.healed_at = faults.iter().map(|fault| fault.during.end).fold(world.healed_at, Duration::max);
         return (world.fit_segments(&faults), faults);
     }
@@ -163,7 +176,9 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         world.dead_after = Duration::from_secs(pick(placement, &[3, 8]));
         world.shards_per_node = pick(placement, &[0, 1]);
     }
-    let mut world = overrides.apply(world, random.random(), random);
+    let work = overrides.work.as_ref().unwrap_or(&world.work);
+    let level = if random.random() { earlier_level(seed, work) } else { FeatureLevel::NEWEST };
+    let mut world = overrides.apply(world, level, random);
     if overrides.work.is_none() && world.raise_at.is_none() {
         // These workloads have their own generator, so that adding one changes no seed's settings and faults.
         let mut random = SmallRng::seed_from_u64(!seed);
@@ -191,12 +206,40 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     (world.fit_segments(&faults), faults)
 }
 
+/// Returns the level of an earlier release that has all of these workloads, or else the newest.
+fn earlier_level(seed: u64, work: &[Work]) -> FeatureLevel {
+    let needed = work.iter().map(|work| work.level()).max().unwrap_or(FeatureLevel::FIRST);
+    // With a generator of its own, this leaves the seed's other draws as they are. The ratio is low, since a seed that
+    // raises its level has fewer workloads and faults.
+    let is_second = SmallRng::seed_from_u64(seed.rotate_left(16)).random_ratio(1, 4);
+    match needed {
+        _ if is_second && needed <= SECOND_RELEASE => SECOND_RELEASE,
+        FeatureLevel::FIRST => FeatureLevel::FIRST,
+        _ => FeatureLevel::NEWEST,
+    }
+}
+
+impl Work {
+    /// Returns the level of the first release that has all that the workload uses.
+    const fn level(self) -> FeatureLevel {
+        match self {
+            Self::Topics | Self::Partitions | Self::Groups | Self::Reads => FeatureLevel::FIRST,
+            Self::Amqp | Self::Kafka | Self::KafkaGroups | Self::Compaction | Self::Limits => SECOND_RELEASE,
+            Self::Redrive
+            | Self::Backup
+            | Self::KafkaTransactions
+            | Self::Transactions
+            | Self::KafkaShares => THIRD_RELEASE,
+        }
+    }
+}
+
 impl Overrides {
-    fn apply(&self, world: World, raises: bool, random: &mut SmallRng) -> World {
-        let work = self.work.clone().unwrap_or(world.work);
-        let fits_level_1 =
-            |work: &Work| matches!(work, Work::Topics | Work::Partitions | Work::Groups | Work::Reads);
-        let raises = self.raise.unwrap_or(raises) && work.iter().all(fits_level_1);
+    fn apply(&self, world: World, drawn_level: FeatureLevel, random: &mut SmallRng) -> World {
+        let first_level = self.level.unwrap_or(drawn_level);
+        let mut work = self.work.clone().unwrap_or(world.work);
+        work.retain(|work| work.level() <= first_level);
+        let raises = first_level < FeatureLevel::NEWEST;
         World {
             nodes: self.nodes.unwrap_or(world.nodes),
             shards: self.shards.unwrap_or(world.shards),
@@ -206,6 +249,7 @@ impl Overrides {
             is_metered: self.metered,
             rules: self.rules.clone().unwrap_or(world.rules),
             work,
+            first_level,
             raise_at: raises.then_some(Duration::from_millis(random.random_range(FAULTS_MS))),
             ..world
         }
@@ -239,7 +283,8 @@ impl World {
 
     /// Returns the settings for a cluster to restore into, which needs the newest feature level and large entries.
     pub(crate) fn resized(&self, nodes: Host, shards: u32) -> Self {
-        Self { nodes, shards, raise_at: None, segment_bytes: SEGMENT_BYTES_MAX, ..self.clone() }
+        let first_level = FeatureLevel::NEWEST;
+        Self { nodes, shards, first_level, raise_at: None, segment_bytes: SEGMENT_BYTES_MAX, ..self.clone() }
     }
 
     /// Enlarges the segments: all that is published during an outage may become one entry, which must fit into half of
@@ -275,7 +320,8 @@ impl World {
              shards_per_node = {per_node}\ndead_node_after_s = {dead_after_s}"
         );
         let mut config = NodeConfig::parse(Path::new("node.toml"), &text, None)?;
-        config.base.auto_raise_feature_level = self.raise_at.is_none();
+        config.base.auto_raise_feature_level = self.first_level > FeatureLevel::FIRST;
+        config.automatic_level_max = self.first_level;
         // A file cannot set these so low.
         let log = &mut config.base.log;
         (log.segment_bytes, log.cache_bytes) = (self.segment_bytes, self.cache_bytes);
@@ -300,6 +346,7 @@ impl Default for World {
             sync_time: Duration::from_millis(3),
             rules: Vec::new(),
             work: Vec::new(),
+            first_level: FeatureLevel::NEWEST,
             raise_at: None,
             checkpoint_every: Duration::from_secs(7),
             scrub_every: Duration::from_hours(1),

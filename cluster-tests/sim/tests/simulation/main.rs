@@ -33,9 +33,11 @@ impl Run {
         Self::of(&format!("--timeline --script {faults}"))
     }
 
-    /// Returns a count from the last line.
+    /// Returns a count from the last line, which leaves out the counters that the run has not reached.
     fn count(&self, name: &str) -> usize {
-        let mut counts = self.0.lines().last().unwrap_or_default().split([',', ';']);
+        assert!(skein_sim::is_counter(name), "there is no counter {name:?}");
+        let summary = self.0.lines().last().filter(|line| line.contains("; hash "));
+        let mut counts = summary.expect("the last line has the counts").split([',', ';']);
         counts.find_map(|count| count.strip_suffix(name)?.trim().parse().ok()).unwrap_or_default()
     }
 

@@ -27,6 +27,11 @@ fn keys_are_handled_in_order_while_leaders_die() {
 }
 
 #[test]
+fn duplicate_publishes_are_stored_once_without_faults() {
+    Run::script("--rules ids");
+}
+
+#[test]
 fn duplicate_publishes_are_stored_once_while_leaders_die() {
     lose_leaders("ids");
 }

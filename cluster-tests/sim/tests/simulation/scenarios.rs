@@ -9,9 +9,10 @@ fn leader_is_replaced_once(fault: &str) -> Run {
     run
 }
 
-fn follower_deposes_nobody(fault: &str) {
+fn follower_deposes_nobody(fault: &str) -> Run {
     let run = Run::script(&format!("{fault}:3:5000..15000"));
     assert_eq!(run.elected(0..30), [2]);
+    run
 }
 
 #[test]
@@ -41,7 +42,12 @@ fn a_follower_that_was_cut_off_deposes_nobody_when_it_is_back() {
 
 #[test]
 fn a_slow_follower_holds_nobody_up() {
-    follower_deposes_nobody("slow-links=200");
+    let quick_percent = |run: Run| {
+        100 * run.count("confirms during faults within 100 ms") / run.count("confirms during faults")
+    };
+    assert!(quick_percent(follower_deposes_nobody("slow-links=200")) >= 90);
+    // With both followers slow, the leader has to wait, and the same measure shows it.
+    assert!(quick_percent(Run::script("slow-links=200:1,3:5000..15000")) <= 10);
 }
 
 #[test]
@@ -84,4 +90,13 @@ fn an_incremental_snapshot_resumes_after_a_power_loss() {
     let mut runs =
         (20_550..21_550).step_by(50).map(|at| Run::script(&format!("{away} power-loss:3:{at}..22000")));
     assert!(runs.any(|run| run.0.contains("snapshot resumes") && run.count("incremental snapshots") > 0));
+}
+
+#[test]
+fn a_cluster_at_the_level_of_each_earlier_release_loses_its_leader_and_is_raised() {
+    for (level, work) in [(1, "topics,partitions,groups"), (6, "amqp,kafka,kafka-groups,compaction,limits")] {
+        let run = Run::script(&format!("crash:2:3000..5000 --level {level} --work {work}"));
+        assert!(!run.elected(3..5).is_empty(), "{}", run.0);
+        assert_eq!(run.count(&format!("raises from level {level}")), 1);
+    }
 }
