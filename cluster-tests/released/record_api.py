@@ -159,7 +159,8 @@ def function(path: str, item: Item, printer: Printer, *outer: Json) -> Iterator[
         # The first bound says what it is, as `Iterator<Item = u64>`.
         with suppress(UnnameableError):
             result = "impl " + inferring.bounds(output["impl_trait"][:1])
-    yield f"{prefix}{'async ' * is_async}fn {path}({', '.join(inputs)}) -> {result}"
+    kind = "const_fn" if item.inner["header"]["is_const"] else "async fn" if is_async else "fn"
+    yield f"{prefix}{kind} {path}({', '.join(inputs)}) -> {result}"
 
 
 def trait(name: str, item: Item, printer: Printer) -> Iterator[str]:

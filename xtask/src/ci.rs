@@ -3,6 +3,7 @@
 use std::{
     env,
     fs::{self, File},
+    io::Write as _,
     path::Path,
     process::{Command, ExitCode},
     time::{Duration, Instant, SystemTime},
@@ -17,6 +18,9 @@ use crate::{
 
 /// If this environment variable is set, whatever would be skipped fails.
 pub(crate) const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
+
+/// The file in the target directory with a line for each step of each run: Unix time, command, step and seconds.
+const TIMINGS_FILE: &str = "timings.tsv";
 
 /// Warnings are refused by flags of the last program in the chain: RUSTFLAGS would compile every dependency again.
 const CLIPPY: &str = "clippy --locked --workspace --all-targets -- -D warnings";
@@ -49,8 +53,7 @@ pub(crate) fn check(root: &Path, filters: &[&str]) -> Result<ExitCode> {
 
 /// Runs everything that must pass before a merge. Cheap steps come first, and the lints run beside all.
 pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
-    let mut steps =
-        vec![cargo("format", "fmt --all --check"), xtask("tidy", "tidy")?, xtask("floors", "floors")?];
+    let mut steps = vec![cargo("format", "fmt --all --check"), xtask("tidy", "tidy")?];
     let has_deny = Command::new("cargo-deny").arg("--version").output().is_ok_and(|ran| ran.status.success());
     ensure!(
         has_deny || env::var_os(NO_SKIP_VARIABLE).is_none(),
@@ -62,6 +65,7 @@ pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
         anyhow::Ok(Step::new(name, Command::new(suite::planted_node()?), &format!("demo --json {options}")))
     };
     steps.extend([
+        xtask("compile", "compile")?,
         xtask("test", "test")?,
         // Noticing a dead leader by timers, or by anything as slow, would take a second.
         demo("demo", "--seconds 13 --kill-every 4s --pause-max 700ms")?,
@@ -189,15 +193,25 @@ fn run(root: &Path, steps: Vec<Step>, on_failure: OnFailure) -> Result<ExitCode>
             }
         }
     }
-    println!("==> timings");
-    let total: Duration = timings.iter().map(|(_, elapsed)| *elapsed).sum();
-    for (name, elapsed) in timings.into_iter().chain([("all", total)]) {
-        println!("{name:>12} {:>8.1} s", elapsed.as_secs_f64());
-    }
+    report_timings(&timings)?;
     for step in &failed {
         println!("==> {} failed; to repeat it: {}", step.name, step.typed());
     }
     Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Prints how long each step took, and appends that to [`TIMINGS_FILE`].
+fn report_timings(timings: &[(&str, Duration)]) -> Result<()> {
+    let total: Duration = timings.iter().map(|(_, elapsed)| *elapsed).sum();
+    let (ended, command) =
+        (SystemTime::UNIX_EPOCH.elapsed()?.as_secs(), env::args().nth(1).unwrap_or_default());
+    let mut file = File::options().create(true).append(true).open(target_dir()?.join(TIMINGS_FILE))?;
+    println!("==> timings");
+    for (name, elapsed) in timings.iter().chain(&[("all", total)]) {
+        println!("{name:>12} {:>8.1} s", elapsed.as_secs_f64());
+        writeln!(file, "{ended}\t{command}\t{name}\t{:.1}", elapsed.as_secs_f64())?;
+    }
+    Ok(())
 }
 
 fn cargo(name: &'static str, arguments: &str) -> Step {

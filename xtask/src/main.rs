@@ -12,10 +12,10 @@ use anyhow::{Context, Result};
 mod ci;
 mod console;
 mod dist;
-mod floors;
 mod install;
 mod outside;
 mod planted;
+mod released_api;
 mod repository;
 mod suite;
 mod tidy;
@@ -24,6 +24,7 @@ mod upgrade;
 const USAGE: &str = "\
 usage: cargo xtask <command>
 
+  demo     runs `skein-node demo` with the node of the tests, so that both share one build
   check    an ordinary change: format, tidy, clippy, the quick tests, and those whose names contain a given word
   test     every test, or those whose names contain a given word; --quick for those of check,
            --record to write what they took into xtask/schedule.txt
@@ -37,7 +38,6 @@ usage: cargo xtask <command>
   kafka    the same for Kafka's protocol; see kafka --help
   bench    Skein beside its latest release and its peers; writes docs/performance.md; see bench --help
   tidy     the rules of this repository that neither rustfmt nor clippy checks
-  floors   dependencies that are older than the version that fixed a vulnerability
   package  packages the published crates, and checks what is in them
   install  installs the programs from those packages and from the last commit, and runs the demo with each
   dist     writes a release into target/dist: the programs, the image, the chart, the wheel and their checksums;
@@ -47,6 +47,8 @@ usage: cargo xtask <command>
   planted  plants every bug, or those that are named, and sees whether a test notices
   upgrade  rolls a loaded cluster from each release to this tree, back, and up again, and grows it;
            with --old DIR, only from the skein-node and skein in that directory
+  record-api NAME
+           lists the Rust items and the schema of a release, which later builds are checked against
   fixture  writes the data directory that is named, such as format-2, into cluster-tests/fixtures: format-1 with the
            first release, any other with this tree, or with the skein-node and skein of --programs DIR";
 
@@ -67,7 +69,7 @@ fn run() -> Result<ExitCode> {
     let arguments: Vec<String> = env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["tidy"] => report(&tidy::check(&repository::read(root)?)),
-        ["floors"] => report(&floors::check(root)?),
+        ["demo", ref arguments @ ..] => suite::demo(root, arguments),
         ["check", ref filters @ ..] => ci::check(root, filters),
         ["test", ref arguments @ ..] => suite::run(root, arguments),
         ["compile"] => Err(suite::compile(root)).context("cannot run cargo"),
@@ -93,6 +95,7 @@ fn run() -> Result<ExitCode> {
         ["planted", ref bugs @ ..] => planted::run(root, bugs),
         ["upgrade"] => upgrade::roll(root, None),
         ["upgrade", "--old", old] => upgrade::roll(root, Some(old)),
+        ["record-api", release] => released_api::record(root, release),
         ["fixture", name] => upgrade::fixture(root, name, None),
         ["fixture", name, "--programs", programs] => upgrade::fixture(root, name, Some(programs)),
         _ => {

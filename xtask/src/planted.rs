@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::suite::{self, Build, Job};
+use crate::suite::{self, Build, Job, Planted};
 
 /// How many bugs every run of all tests plants.
 const SAMPLE_COUNT: usize = 3;
@@ -16,90 +16,171 @@ const SAMPLE_COUNT: usize = 3;
 struct Plant {
     bug: &'static str,
     test: &'static str,
+    /// A part of the message with which the test must fail. Any other failure may be an accident.
+    check: &'static str,
     /// Whether the test notices it within seconds, without root, and whatever the timing.
     is_sampled: bool,
 }
 
 const PLANTS: [Plant; 38] = [
-    plant("never-synced", "storage::power_loss::all_nodes_lose_their_power_at_once"),
-    plant("vote-forgotten", "faults::failover::all_three_die_at_once_and_return"),
-    plant("followers-not-waited-for", "faults::failover::nodes_die_again_and_again"),
+    plant("never-synced", "storage::power_loss::all_nodes_lose_their_power_at_once", "is damaged at byte"),
+    plant(
+        "vote-forgotten",
+        "faults::failover::all_three_die_at_once_and_return",
+        "must GE last_leader_log_ids",
+    ),
+    plant(
+        "followers-not-waited-for",
+        "faults::failover::nodes_die_again_and_again",
+        "than the one that is committed here",
+    ),
     sampled(
         "cut-off-leader-stays",
         "faults::network_partitions::a_leader_that_is_cut_off_gives_up_and_is_followed",
+        "it says that it leads",
     ),
     plant(
         "deposed-leader-reads",
         "faults::read_index::answers_to_what_was_sent_before_a_read_do_not_confirm_it",
+        "no follower has heard from the leader since the read",
     ),
-    sampled("damage-ends-log", "storage::damage::damage_in_the_newest_segment_is_repaired_from_the_others"),
-    plant("rewrite-loses", "storage::log_space::one_old_message_does_not_hold_the_log_back"),
-    plant("checkpoint-lacks", "storage::catch_up::a_follower_that_was_away_for_too_long_gets_a_snapshot"),
+    sampled(
+        "damage-ends-log",
+        "storage::damage::damage_in_the_newest_segment_is_repaired_from_the_others",
+        "0 entries are repaired",
+    ),
+    plant(
+        "rewrite-loses",
+        "storage::log_space::one_old_message_does_not_hold_the_log_back",
+        "a stored message cannot be read",
+    ),
+    plant(
+        "checkpoint-lacks",
+        "storage::catch_up::a_follower_that_was_away_for_too_long_gets_a_snapshot",
+        "ReplicasAgree:",
+    ),
     plant(
         "snapshot-lacks",
         "storage::catch_up::the_only_node_is_replaced_and_nothing_is_left_behind_with_it",
+        "a stored message cannot be read",
     ),
     plant(
         "snapshot-voids-base",
         "storage::incremental_snapshots::a_follower_that_was_away_gets_only_what_it_missed",
+        "had to be fetched from other nodes",
     ),
     plant(
         "hollow-takes-entries",
         "membership::placement::a_deleted_replica_returns_by_snapshot_also_after_restarts",
+        "the end of node",
     ),
     sampled(
         "removed-node-heard",
         "membership::node_changes::a_node_that_was_removed_while_it_was_away_stays_out",
+        "the end of node 4",
     ),
-    sampled("empty-directory-taken", "storage::damage::a_node_whose_directory_was_emptied_refuses_to_start"),
-    plant("sequence-ignored", "clients::forwarding::streams_work_through_any_node"),
-    plant("ack-answered-early", "faults::failover::nodes_die_again_and_again"),
-    sampled("lease-cut-short", "messaging::delivery::a_lease_that_runs_out_gives_the_message_to_the_next"),
+    sampled(
+        "empty-directory-taken",
+        "storage::damage::a_node_whose_directory_was_emptied_refuses_to_start",
+        "the end of node 1",
+    ),
+    plant(
+        "sequence-ignored",
+        "clients::forwarding::streams_work_through_any_node",
+        "a repeated batch has new offsets",
+    ),
+    plant("ack-answered-early", "faults::failover::nodes_die_again_and_again", "AckedStaysAcked:"),
+    sampled(
+        "lease-cut-short",
+        "messaging::delivery::a_lease_that_runs_out_gives_the_message_to_the_next",
+        "the lease ended early",
+    ),
     plant(
         "lease-granted-twice",
         "faults::leader_changes::busy_consumers_get_nothing_twice_when_the_leader_dies",
+        "came twice",
     ),
-    sampled("neighbour-delivered", "faults::failover::the_leader_dies"),
-    plant("expired-delivered", "rules::messages_come_in_their_time_while_leaders_die"),
-    sampled("delivered-early", "rules::messages_come_in_their_time_while_leaders_die"),
-    sampled("dead-letter-doubled", "rules::failing_messages_are_dead_lettered_once_while_leaders_die"),
-    sampled("key-not-held", "rules::keys_are_handled_in_order_while_leaders_die"),
-    sampled("id-forgotten", "rules::duplicate_publishes_are_stored_once_while_leaders_die"),
-    sampled("priority-ignored", "rules::the_most_urgent_comes_first_while_leaders_die"),
-    sampled("seek-ignored", "rules::a_group_is_moved_again_and_again_while_leaders_die"),
-    sampled("all-active", "messaging::delivery_order::only_one_consumer_is_active_and_another_takes_over"),
-    sampled("filter-ignored", "messaging::delivery_order::a_group_gets_only_messages_that_match_its_filter"),
-    sampled("limit-ignored", "messaging::limits::a_full_queue_refuses_or_lets_the_oldest_go"),
+    sampled("neighbour-delivered", "faults::failover::the_leader_dies", "OneMessagePerOffset:"),
+    plant("expired-delivered", "rules::messages_come_in_their_time_while_leaders_die", "NotAfterExpiry:"),
+    sampled("delivered-early", "rules::messages_come_in_their_time_while_leaders_die", "NotBeforeDue:"),
+    sampled(
+        "dead-letter-doubled",
+        "rules::failing_messages_are_dead_lettered_once_while_leaders_die",
+        "GivenUpOnce:",
+    ),
+    sampled("key-not-held", "rules::keys_are_handled_in_order_while_leaders_die", "KeysInOrder:"),
+    sampled("id-forgotten", "rules::duplicate_publishes_are_stored_once_without_faults", "StoredOnce:"),
+    sampled("priority-ignored", "rules::the_most_urgent_comes_first_while_leaders_die", "MostUrgentFirst:"),
+    sampled("seek-ignored", "rules::a_group_is_moved_again_and_again_while_leaders_die", "SeeksHonoured:"),
+    sampled(
+        "all-active",
+        "messaging::delivery_order::only_one_consumer_is_active_and_another_takes_over",
+        "a second consumer is active",
+    ),
+    sampled(
+        "filter-ignored",
+        "messaging::delivery_order::a_group_gets_only_messages_that_match_its_filter",
+        "the filter is ignored",
+    ),
+    sampled(
+        "limit-ignored",
+        "messaging::limits::a_full_queue_refuses_or_lets_the_oldest_go",
+        "a full queue stores no more",
+    ),
     plant(
         "old-partition-takes",
         "messaging::queue_partitions::keys_keep_their_order_while_partitions_become_more_and_leaders_die",
+        "no key went to a new partition",
     ),
     plant(
         "new-partition-hurries",
         "messaging::queue_partitions::keys_keep_their_order_while_partitions_become_more_and_leaders_die",
+        "keys are out of order",
     ),
     plant(
         "new-partition-forgets",
         "messaging::queue_partitions::a_group_that_is_away_misses_nothing_of_new_partitions",
+        "messages are missing",
     ),
     plant(
         "older-not-asked",
         "messaging::added_partitions::new_groups_get_keys_in_order_from_a_node_that_has_not_heard_of_them",
+        "keys are out of order",
     ),
-    plant("commit-torn", "exactly_once::each_input_has_one_output_although_workers_lose_their_leases"),
-    plant("commit-lost", "exactly_once::transfers_add_up_while_leaders_die"),
-    plant("acked-twice", "exactly_once::each_input_has_one_output_although_workers_lose_their_leases"),
-    plant("aborted-delivered", "kafka_transactions::transfers_are_atomic_however_they_end"),
-    plant("delayed-end-accepted", "kafka_transactions::transfers_are_atomic_however_they_end"),
-    plant("late-stage-accepted", "kafka_transactions::transfers_are_atomic_however_they_end"),
+    plant(
+        "commit-torn",
+        "exactly_once::each_input_has_one_output_although_workers_lose_their_leases",
+        "among the stored messages: duplicate",
+    ),
+    plant("commit-lost", "exactly_once::transfers_add_up_while_leaders_die", "torn transaction"),
+    plant(
+        "acked-twice",
+        "exactly_once::each_input_has_one_output_although_workers_lose_their_leases",
+        "among the stored messages: duplicate",
+    ),
+    plant(
+        "aborted-delivered",
+        "kafka_transactions::transfers_are_atomic_however_they_end",
+        "the aborted transaction",
+    ),
+    plant(
+        "delayed-end-accepted",
+        "kafka_transactions::transfers_are_atomic_however_they_end",
+        "new-protocol: the aborted transaction",
+    ),
+    plant(
+        "late-stage-accepted",
+        "kafka_transactions::transfers_are_atomic_however_they_end",
+        "waiting for the stable offsets to reach the ends",
+    ),
 ];
 
-const fn plant(bug: &'static str, test: &'static str) -> Plant {
-    Plant { bug, test, is_sampled: false }
+const fn plant(bug: &'static str, test: &'static str, check: &'static str) -> Plant {
+    Plant { bug, test, check, is_sampled: false }
 }
 
-const fn sampled(bug: &'static str, test: &'static str) -> Plant {
-    Plant { bug, test, is_sampled: true }
+const fn sampled(bug: &'static str, test: &'static str, check: &'static str) -> Plant {
+    Plant { bug, test, check, is_sampled: true }
 }
 
 /// Runs the tests for the named bugs, or for all, and prints whether each test caught its bug.
@@ -128,11 +209,11 @@ fn drawn(draw: usize) -> impl Iterator<Item = &'static Plant> {
 }
 
 fn jobs(build: &Build, plants: impl Iterator<Item = &'static Plant>) -> Result<Vec<Job>> {
-    let job = |Plant { bug, test, .. }: &Plant| {
-        let found = build.cluster_jobs()?.into_iter().find(|job| job.name == *test);
+    let job = |&Plant { bug, test, check, .. }: &Plant| {
+        let found = build.cluster_jobs()?.into_iter().find(|job| job.name == test);
         let mut job = found.with_context(|| format!("there is no test {test} to catch {bug}"))?;
         job.command.env("SKEIN_NODE_BIN", suite::planted_node()?).env("SKEIN_PLANTED_BUG", bug);
-        job.planted = Some(*bug);
+        job.planted = Some(Planted { bug, check });
         Ok(job)
     };
     plants.map(job).collect()
@@ -163,7 +244,7 @@ mod tests {
             let variant =
                 bug.split('-').map(|word| word[..1].to_uppercase() + &word[1..]).collect::<String>();
             assert!(planted.remove(variant.as_str()), "{bug} is none of the node's");
-            let (_, name) = test.split_once("::").unwrap();
+            let (_, name) = test.rsplit_once("::").unwrap();
             let row = documentation.lines().find(|line| line.starts_with(&format!("| `{bug}` |")));
             assert!(row.is_some_and(|row| row.contains(name)), "{bug} is not in docs/testing.md with {name}");
         }

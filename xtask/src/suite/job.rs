@@ -26,13 +26,21 @@ pub(crate) struct Job {
     pub(crate) name: String,
     pub(crate) command: Command,
     /// The bug that is planted in the nodes. With one, the test has to fail.
-    pub(crate) planted: Option<&'static str>,
+    pub(crate) planted: Option<Planted>,
+}
+
+/// A planted bug, and the check that has to notice it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Planted {
+    pub(crate) bug: &'static str,
+    /// A part of the failure's message that only this check prints.
+    pub(crate) check: &'static str,
 }
 
 /// A job under way.
 pub(super) struct Running {
     name: String,
-    planted: Option<&'static str>,
+    planted: Option<Planted>,
     child: Child,
     log: PathBuf,
     begun: Instant,
@@ -42,7 +50,7 @@ pub(super) struct Running {
 #[derive(Debug)]
 pub(super) struct Finished {
     pub(super) name: String,
-    pub(super) planted: Option<&'static str>,
+    pub(super) planted: Option<Planted>,
     pub(super) outcome: Outcome,
     pub(super) elapsed: Duration,
     /// Of the job and all processes that it has waited for.
@@ -56,8 +64,10 @@ pub(super) enum Outcome {
     Skipped,
     Failed,
     TimedOut,
-    /// The test failed with a planted bug, as it should.
+    /// The test failed with a planted bug, at the check that has to notice it.
     Caught,
+    /// The test failed with a planted bug, but not at that check.
+    OtherFailure,
     /// The test passed with a planted bug.
     Missed,
 }
@@ -97,7 +107,7 @@ impl Running {
         Ok(Some(Finished {
             name: self.name.clone(),
             planted: self.planted,
-            outcome: outcome(has_succeeded, self.planted.is_some(), &output),
+            outcome: outcome(has_succeeded, self.planted, &output),
             elapsed: self.begun.elapsed(),
             cpu_time: cpu_time_of_children().saturating_sub(cpu_time_before),
             output,
@@ -118,7 +128,7 @@ impl Running {
 
 impl Finished {
     pub(super) const fn is_failure(&self) -> bool {
-        matches!(self.outcome, Outcome::Failed | Outcome::TimedOut | Outcome::Missed)
+        matches!(self.outcome, Outcome::Failed | Outcome::TimedOut | Outcome::Missed | Outcome::OtherFailure)
     }
 
     /// Returns a line for each test that was skipped, with the reason.
@@ -132,29 +142,31 @@ impl Finished {
 
     /// Returns the first message of a panic, or the first error that a test returned, with the line after it.
     pub(super) fn reason(&self) -> String {
-        let is_start = |line: &str| line.contains("panicked at") || line.starts_with("Error: ");
-        let lines = self.output.lines().skip_while(|line| !is_start(line)).take(3);
+        let lines = failure(&self.output).take(3);
         lines.map(str::trim).collect::<Vec<_>>().join(" ").chars().take(PANIC_CHARS_MAX).collect()
     }
 }
 
 /// `has_succeeded` is `None` for a job that was killed.
-fn outcome(has_succeeded: Option<bool>, is_planted: bool, output: &str) -> Outcome {
-    match has_succeeded {
-        None => Outcome::TimedOut,
-        Some(true) if output.contains(SKIPPED) && output.contains("running 1 test\n") => Outcome::Skipped,
-        Some(true) if is_planted => Outcome::Missed,
-        Some(true) => Outcome::Passed,
-        // A test that could not run has caught nothing.
-        Some(false)
-            if is_planted
-                && !output.contains("SKEIN_NO_SKIP is set")
-                && !output.contains("there is no bug") =>
-        {
+fn outcome(has_succeeded: Option<bool>, planted: Option<Planted>, output: &str) -> Outcome {
+    match (has_succeeded, planted) {
+        (None, _) => Outcome::TimedOut,
+        (Some(true), _) if output.contains(SKIPPED) && output.contains("running 1 test\n") => {
+            Outcome::Skipped
+        }
+        (Some(true), None) => Outcome::Passed,
+        (Some(true), Some(_)) => Outcome::Missed,
+        (Some(false), None) => Outcome::Failed,
+        (Some(false), Some(Planted { check, .. })) if failure(output).any(|line| line.contains(check)) => {
             Outcome::Caught
         }
-        Some(false) => Outcome::Failed,
+        (Some(false), Some(_)) => Outcome::OtherFailure,
     }
+}
+
+/// Returns the output from the first panic on, or from the error that the test returned.
+fn failure(output: &str) -> impl Iterator<Item = &str> {
+    output.lines().skip_while(|line| !line.contains("panicked at") && !line.starts_with("Error: "))
 }
 
 /// Returns the numeric fields of a process's `stat` file that follow its name and state; see proc_pid_stat(5).
@@ -190,7 +202,9 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(30);
 
-    fn start(name: &str, script: &str, planted: Option<&'static str>) -> Running {
+    const PLANTED: Planted = Planted { bug: "bug", check: "NothingLost" };
+
+    fn start(name: &str, script: &str, planted: Option<Planted>) -> Running {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
         let log = env::temp_dir().join(format!("skein-job-{}-{name}", process::id()));
@@ -209,15 +223,20 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_bug_is_caught_only_by_a_test_that_ran_and_failed() {
+    fn a_planted_bug_is_caught_only_by_the_check_that_it_names() {
         let skips = "echo 'running 1 test'; echo 'a is skipped: no root' >&2";
         for (script, plain, planted) in [
             ("true", Outcome::Passed, Outcome::Missed),
-            ("false", Outcome::Failed, Outcome::Caught),
+            ("echo 'Error: violated'; echo '  NothingLost: 7'; false", Outcome::Failed, Outcome::Caught),
+            (
+                "echo 'NothingLost 7/0'; echo 'Error: no leader'; false",
+                Outcome::Failed,
+                Outcome::OtherFailure,
+            ),
+            ("false", Outcome::Failed, Outcome::OtherFailure),
             (skips, Outcome::Skipped, Outcome::Skipped),
-            ("echo 'SKEIN_NO_SKIP is set, but no root'; false", Outcome::Failed, Outcome::Failed),
         ] {
-            for (bug, expected) in [(None, plain), (Some("bug"), planted)] {
+            for (bug, expected) in [(None, plain), (Some(PLANTED), planted)] {
                 let mut running = start("outcome", script, bug);
                 let finished = until(|| running.poll(PATIENCE).unwrap());
                 fs::remove_file(running.log).unwrap();
@@ -229,7 +248,7 @@ mod tests {
 
     #[test]
     fn a_job_that_is_over_its_limit_ends_with_all_that_it_started() {
-        let mut running = start("limit", "sh -c 'sleep 600 & echo $!; wait' & wait", Some("bug"));
+        let mut running = start("limit", "sh -c 'sleep 600 & echo $!; wait' & wait", Some(PLANTED));
         let sleeper: u32 =
             until(|| fs::read_to_string(&running.log).unwrap().strip_suffix('\n')?.parse().ok());
         assert!(running.poll(PATIENCE).unwrap().is_none());

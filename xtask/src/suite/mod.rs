@@ -11,8 +11,8 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 pub(crate) use self::{
-    build::{Build, build_programs, cargo, chaos, compile, planted_node, simulate},
-    job::Job,
+    build::{Build, build_programs, cargo, chaos, compile, demo, planted_node, simulate},
+    job::{Job, Planted},
 };
 use self::{
     job::{Finished, Outcome, Running},
@@ -144,12 +144,12 @@ fn print_result(job: &Finished) {
         Outcome::Failed => "FAILED",
         Outcome::TimedOut => "TIMEOUT",
         Outcome::Caught => "caught",
-        Outcome::Missed => "MISSED",
+        Outcome::Missed | Outcome::OtherFailure => "MISSED",
     };
     println!("{outcome:<7} {:>5.1} s {:>3} % {}", job.elapsed.as_secs_f64(), load(job), title(job));
     match job.outcome {
         Outcome::Passed => job.coverage().into_iter().for_each(|coverage| println!("{:32}{coverage}", "")),
-        Outcome::Caught => println!("{:32}{}", "", job.reason()),
+        Outcome::Caught | Outcome::OtherFailure => println!("{:32}{}", "", job.reason()),
         Outcome::Failed | Outcome::TimedOut => println!("{}", job.output),
         Outcome::Skipped | Outcome::Missed => {}
     }
@@ -164,10 +164,14 @@ fn summarize(finished: &[Finished]) -> ExitCode {
         let reason = match job.outcome {
             Outcome::TimedOut => "it was killed at its time limit".to_owned(),
             Outcome::Missed => "the test passed all the same".to_owned(),
+            Outcome::OtherFailure => {
+                let check = job.planted.map_or("", |planted| planted.check);
+                format!("the test did not fail with {check:?}, but: {}", job.reason())
+            }
             _ => job.reason(),
         };
         let command =
-            job.planted.map_or_else(|| format!("test {}", job.name), |bug| format!("planted {bug}"));
+            job.planted.map_or_else(|| format!("test {}", job.name), |it| format!("planted {}", it.bug));
         println!("{} failed: {reason}\n  to repeat it: cargo xtask {command}", title(job));
     }
     println!("{} jobs failed, {} tests were skipped", failures.len(), skips.len());
@@ -175,7 +179,7 @@ fn summarize(finished: &[Finished]) -> ExitCode {
 }
 
 fn title(job: &Finished) -> String {
-    job.planted.map_or_else(|| job.name.clone(), |bug| format!("planted bug {bug} in {}", job.name))
+    job.planted.map_or_else(|| job.name.clone(), |it| format!("planted bug {} in {}", it.bug, job.name))
 }
 
 /// Returns processor time over elapsed time, in percent of one core.

@@ -1,5 +1,5 @@
 //! Checks the rules of this repository that neither rustfmt nor clippy checks. A rule is a function from the repository
-//! to findings; `ratchet.rs` lists the findings that are accepted.
+//! to findings.
 
 use std::fmt;
 
@@ -8,7 +8,6 @@ use crate::repository::Repository;
 mod guarantees;
 mod layers;
 mod links;
-mod ratchet;
 mod shape;
 mod source;
 mod words;
@@ -36,7 +35,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Returns every finding that the ratchet does not accept, in the order of the files.
+/// Returns every finding, in the order of the files.
 pub(crate) fn check(repository: &Repository) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in &repository.files {
@@ -51,7 +50,6 @@ pub(crate) fn check(repository: &Repository) -> Vec<Finding> {
     layers::check_cycles(repository, &mut findings);
     links::check(repository, &mut findings);
     guarantees::check(repository, &mut findings);
-    let mut findings = ratchet::forgive(findings, &ratchet::EXCEPTIONS);
     findings.sort();
     // One line may name the same module twice.
     findings.dedup();
@@ -61,13 +59,6 @@ pub(crate) fn check(repository: &Repository) -> Vec<Finding> {
 /// Returns the findings in a single file with this text.
 #[cfg(test)]
 fn check_one(path: &str, text: &str) -> Vec<String> {
-    let repository = Repository::of(&[(path, text)]);
-    let mut findings = Vec::new();
-    for finding in check(&repository) {
-        // The entries of the real ratchet concern other files.
-        if finding.path == path {
-            findings.push(format!("{}:{}", finding.line, finding.rule));
-        }
-    }
-    findings
+    let findings = check(&Repository::of(&[(path, text)]));
+    findings.iter().map(|finding| format!("{}:{}", finding.line, finding.rule)).collect()
 }

@@ -76,7 +76,7 @@ async fn streams_work_through_any_node() {
             confirms.extend(answer(&mut answers).await?.confirms);
         }
         let offsets: Vec<_> = confirms.iter().map(|confirm| (confirm.first_offset, confirm.count)).collect();
-        ensure!(offsets == [(0, 2), (2, 2), (2, 2)], "{confirms:?}");
+        ensure!(offsets == [(0, 2), (2, 2), (2, 2)], "a repeated batch has new offsets: {confirms:?}");
         ensure!(confirms[2].duplicate && !confirms[1].duplicate, "{confirms:?}");
         drop(requests);
         let end = time::timeout(ANSWER_LIMIT, answers.message()).await.context("the stream does not end")?;

@@ -217,14 +217,14 @@ async fn a_lease_that_runs_out_gives_the_message_to_the_next() {
         let unacked = next(&mut sleeper).await?;
         let began = Instant::now();
         // An extension counts from when it is asked for.
-        unacked.extend(lease * 2).await?;
+        unacked.extend(lease * 2).await.context("the lease ended early")?;
         let mut other = client.consumer("orders", "mail").build().await?;
         let (again, late_ack) = tokio::select! {
             again = next(&mut other) => (again?, unacked.ack()),
             again = next(&mut sleeper) => (again?, unacked.ack()),
         };
         let elapsed = began.elapsed();
-        ensure!(elapsed >= lease * 2, "the extension was not kept: {elapsed:?}");
+        ensure!(elapsed >= lease * 2, "the lease ended early, despite its extension: {elapsed:?}");
         ensure!((again.offset, again.attempt) == (Offset::ZERO, 2), "attempt {}", again.attempt);
         again.ack().await?;
         // This is refused, or, if the same consumer got the message again, taken for the newer lease.
@@ -244,7 +244,7 @@ async fn a_lease_that_runs_out_gives_the_message_to_the_next() {
             unacked.push(delivery);
         }
         let elapsed = began.elapsed();
-        ensure!(elapsed >= lease, "it came again after {elapsed:?}");
+        ensure!(elapsed >= lease, "the lease ended early, after {elapsed:?}");
         Ok(())
     })
     .await;

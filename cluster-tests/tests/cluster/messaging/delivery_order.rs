@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use skein_client::{Filter, GroupConsumer, Message, Position, QueueSettings, QueueUpdate, Reason};
 use skein_cluster_tests::{
     by_hand::{body, expect_nothing, next, send, take_bodies},
@@ -145,9 +145,9 @@ async fn a_group_gets_only_messages_that_match_its_filter() {
         ];
         client.send(QUEUE, batch.clone()).await?;
         let mut consumer = client.consumer(QUEUE, GROUP).credit_messages(1).build().await?;
-        ensure!(take_bodies(&mut consumer, 1).await? == ["0"], "it is wanted");
+        ensure!(take_bodies(&mut consumer, 1).await? == ["0"], "the filter is ignored");
         scenario.lose_leader(QUEUE).await?;
-        ensure!(take_bodies(&mut consumer, 1).await? == ["3"], "it is wanted");
+        ensure!(take_bodies(&mut consumer, 1).await? == ["3"], "the filter is ignored");
         wait::until("what is not wanted to count as acked", LATE_MAX * 2, async || {
             let group = client.get_group(QUEUE, GROUP).await?;
             ensure!(group.unacked_count == 0 && group.filter.as_ref() == Some(&filter), "{group:?}");
@@ -159,7 +159,7 @@ async fn a_group_gets_only_messages_that_match_its_filter() {
         // The new filter applies at once, without a new subscription, and to calls without a stream as well.
         client.set_filter(QUEUE, GROUP, Some(Filter::key_prefix("invoices."))).await?;
         client.send(QUEUE, batch.clone()).await?;
-        ensure!(take_bodies(&mut consumer, 1).await? == ["4"], "it is wanted now");
+        ensure!(take_bodies(&mut consumer, 1).await? == ["4"], "the filter is ignored after its change");
         consumer.close().await;
         client.send(QUEUE, batch).await?;
         let received = client.receive(QUEUE, GROUP, 10, Duration::from_secs(5)).await?;
@@ -219,8 +219,8 @@ async fn only_one_consumer_is_active_and_another_takes_over() {
         ensure!(take_bodies(&mut first, 2).await? == ["0", "1"], "they come in order");
         let mut second = client.consumer(QUEUE, GROUP).build().await?;
         send(&client, QUEUE, &["2", "3"]).await?;
+        expect_nothing(&mut second).await.context("a second consumer is active")?;
         ensure!(take_bodies(&mut first, 1).await? == ["2"], "they come in order");
-        expect_nothing(&mut second).await?;
         // When the first consumer leaves, it has one message unacked and another one unread, and more are waiting.
         let unacked = next(&mut first).await?;
         ensure!(body(&unacked.message) == "3", "{unacked:?}");

@@ -90,7 +90,8 @@ async fn a_full_queue_refuses_or_lets_the_oldest_go() {
         client.create_group(QUEUE, "mail", Position::First).await?;
         send(&client, QUEUE, &["0", "1", "2", "3"]).await?;
         scenario.lose_leader(QUEUE).await?;
-        let refused = client.send(QUEUE, vec![Message::new("4")]).await.expect_err("the queue is full");
+        let refused =
+            client.send(QUEUE, vec![Message::new("4")]).await.expect_err("a full queue stores no more");
         ensure!(refused.reason() == Reason::QueueFull, "{refused}");
         ensure!(client.get_queue(QUEUE).await?.next_offset == Offset::new(4), "it was stored all the same");
 

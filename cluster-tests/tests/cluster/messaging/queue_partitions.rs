@@ -144,20 +144,21 @@ async fn a_group_that_is_away_misses_nothing_of_new_partitions() {
             drop(producer.send(message(number)).await?);
         }
         producer.close().await?;
-        let mut got = BTreeSet::new();
-        while got.len() < 300 {
-            let delivery = here.next().await.context("the consumer ended")??;
-            delivery.ack().await?;
-            got.insert((body(&delivery.message).parse::<usize>()?, delivery.partition));
-        }
+        let take_all = async |consumer: &mut skein_client::Consumer| {
+            let mut got = BTreeSet::new();
+            while got.len() < 300 {
+                let next = time::timeout(Duration::from_secs(30), consumer.next()).await;
+                let next =
+                    next.with_context(|| format!("messages are missing: {} of 300 came", got.len()))?;
+                let delivery = next.context("the consumer ended")??;
+                delivery.ack().await?;
+                got.insert((body(&delivery.message).parse::<usize>()?, delivery.partition));
+            }
+            anyhow::Ok(got)
+        };
+        let got = take_all(&mut here).await?;
         ensure!(got.iter().any(|(_, partition)| *partition >= Some(2)), "{got:?}");
-        let mut away = client.consumer(QUEUE, "away").build().await?;
-        let mut got_late = BTreeSet::new();
-        while got_late.len() < 300 {
-            let delivery = away.next().await.context("the consumer ended")??;
-            delivery.ack().await?;
-            got_late.insert((body(&delivery.message).parse::<usize>()?, delivery.partition));
-        }
+        let got_late = take_all(&mut client.consumer(QUEUE, "away").build().await?).await?;
         ensure!(got == got_late, "{got:?} and {got_late:?}");
         Ok(())
     })
