@@ -70,7 +70,8 @@ impl Roll {
         }
         self.cluster.heal().await?;
         self.old_level = FeatureLevel::new(self.cluster.topology(1).await?.feature_level).get();
-        ensure!(self.old_level < NEWEST, "the old version has the newest feature level already");
+        // Until a feature needs a new level, the last release has the newest one.
+        let is_raised = self.old_level < NEWEST;
         let mut load = Load::start(&self.skein(&self.old)).await?;
         load.wait_progress().await?;
         self.visit(Version::New, &mut load).await?;
@@ -79,7 +80,7 @@ impl Roll {
         for node_id in NODES {
             self.restart(node_id, Version::Held, &mut load).await?;
             self.check_level(self.old_level).await?;
-            if node_id == 1 {
+            if node_id == 1 && is_raised {
                 self.check_raise_refused("nodes 2, 3 run a version that is too old").await?;
             }
         }
@@ -101,10 +102,12 @@ impl Roll {
         self.check_level(self.old_level).await?;
         self.start(3, Version::New, &mut load).await?;
         wait::until("the raise", LIMIT, async || self.check_level(NEWEST).await).await?;
-        self.say(&format!("the feature level has risen to {NEWEST}"));
+        self.say(&format!("the feature level is {NEWEST}"));
         load.wait_progress().await?;
 
-        self.check_old_refused(&backup, &mut load).await?;
+        if is_raised {
+            self.check_old_refused(&backup, &mut load).await?;
+        }
         self.grow(&mut load).await?;
         let published = load.finish().await?;
         self.compare_replicas(published).await
