@@ -22,7 +22,7 @@ use crate::{
     replication::proposer::{self as live, ProposeError},
 };
 
-/// What a release says of bytes that a newer version wrote.
+/// The decoding error for a command or record that has no released form.
 const NEWER_KIND: DecodeError = DecodeError::Missing("a kind that was released");
 
 #[deprecated(note = "use `RegistryDeps`")]

@@ -315,11 +315,11 @@ pub struct Return {
     pub range: OffsetRange,
     /// The number of the attempt that ended: 1 for the first delivery.
     pub attempt: u32,
-    /// What becomes of them.
+    /// The action that is taken on these messages.
     pub kind: ReturnKind,
 }
 
-/// What becomes of messages that come back.
+/// The action that is taken on returned messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReturnKind {
     /// They are delivered again, unless this was the last attempt that the queue allows.
