@@ -5,6 +5,8 @@ mod backups;
 mod broker;
 mod definitions;
 mod delivery_body;
+#[doc(hidden)]
+pub mod descriptors;
 mod in_process;
 mod listing;
 mod login;
@@ -66,6 +68,7 @@ const SHORT_CALLS_MAX: u32 = 1_024;
 /// Returns the services for clients. They answer once `slot` is open.
 #[must_use]
 pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes {
+    request_limits::read_schema();
     let broker = BrokerServer::new(BrokerService(slot.clone()))
         .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);

@@ -7,18 +7,20 @@ use bytes::Bytes;
 use futures::stream;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use skein_node_env::net::ConnectionInfo;
 use skein_node_service::{Error, ErrorKind};
 use skein_proto::{
-    DESCRIPTORS,
     limits::{BATCH_BYTES_MAX, RESUME_RANGES_MAX},
     schema::node::Reason,
 };
 use tokio::time::{self, Instant};
 use tonic::{Status, body::Body, codegen::http::request::Parts};
 
-use super::request_budget::{RequestBudget, Share};
+use super::{
+    descriptors::POOL,
+    request_budget::{RequestBudget, Share},
+};
 
 /// So much of a stream's later messages is not charged: any ordinary batch, because a refusal would end the stream.
 /// These are read only after the first message has passed the guard and the limit on streams.
@@ -93,6 +95,11 @@ struct Limited {
     due: Option<Instant>,
 }
 
+/// Reads the schema now, so that no request has to.
+pub(super) fn read_schema() {
+    LazyLock::force(&SCHEMA);
+}
+
 /// Returns a body that fails at a message with too many elements, or with more bytes than the budget has left.
 pub(super) fn limit(head: &mut Parts, body: Body) -> Body {
     let Some(&(request, is_stream)) = SCHEMA.requests.get(head.uri.path()) else { return body };
@@ -138,9 +145,7 @@ fn too_many() -> Status {
 
 impl Schema {
     fn read() -> Self {
-        let pool =
-            DescriptorPool::decode(DESCRIPTORS).expect("the compiled schema is a valid descriptor set");
-        let types: Vec<_> = pool.all_messages().collect();
+        let types: Vec<_> = POOL.all_messages().collect();
         let index = |of: &MessageDescriptor| types.iter().position(|known| known == of);
         let field = |of: FieldDescriptor| {
             let kind = of.kind();
@@ -152,7 +157,7 @@ impl Schema {
             (u64::from(of.number()), field)
         };
         let mut requests = BTreeMap::new();
-        for service in pool.services() {
+        for service in POOL.services() {
             for method in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), method.name());
                 requests.extend(

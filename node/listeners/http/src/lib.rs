@@ -36,6 +36,7 @@ use axum::{
     routing::{any, get},
 };
 use bytes::Bytes;
+use skein_node_env::tasks;
 use skein_node_grpc::InProcess;
 use skein_node_service::ServiceSlot;
 use skein_proto::NAMESPACE_METADATA;
@@ -127,7 +128,8 @@ impl HttpApi {
         let path = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
         let method = if head.method == Method::HEAD { "GET" } else { head.method.as_str() };
         if (method, path) == ("GET", openapi::PATH) {
-            return Ok(openapi::document());
+            // Generating it for the first time would hold up the node's other tasks.
+            return Ok(tasks::spawn_blocking(openapi::document).await.expect("generating it does not panic"));
         }
         let (route, path) = routes::find(method, path)?;
         let mut query = request::parse_query(head.uri.query().unwrap_or_default())?;

@@ -1,15 +1,9 @@
 //! Looks types and RPCs up in the compiled schema of the client API.
 
-use std::sync::LazyLock;
-
-use prost_reflect::{DescriptorPool, FieldDescriptor, MessageDescriptor, MethodDescriptor};
-use skein_proto::DESCRIPTORS;
+use prost_reflect::{FieldDescriptor, MessageDescriptor, MethodDescriptor};
+pub(super) use skein_node_grpc::descriptors::POOL;
 
 pub(super) const PACKAGE: &str = "skein.broker.v1";
-
-pub(super) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(DESCRIPTORS).expect("the compiled schema is a valid descriptor set")
-});
 
 /// Returns a message that the API names.
 pub(super) fn message(name: &str) -> MessageDescriptor {
