@@ -41,7 +41,7 @@ const PLANTS: [Plant; 38] = [
     ),
     plant(
         "deposed-leader-reads",
-        "faults::read_index::answers_to_what_was_sent_before_a_read_do_not_confirm_it",
+        "faults::read_index::answers_that_a_leader_only_expects_do_not_confirm_a_read",
         "no follower has heard from the leader since the read",
     ),
     sampled(

@@ -182,7 +182,7 @@ impl RaftGroup {
                 leader_contact: leader_contact.clone(),
             },
             purger: Purger::new(handle(), progress.clone(), abandoned),
-            ticker: Ticker { handle: handle(), leader_contact },
+            ticker: Ticker { handle: handle(), leader_contact, eligibility: Arc::clone(&eligibility) },
             membership: MembershipChanges { handle: handle(), progress: progress.clone() },
             removal: ReplicaRemoval {
                 handle: handle(),

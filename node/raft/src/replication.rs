@@ -2,7 +2,7 @@
 
 pub(super) mod follower;
 mod lagging_followers;
-mod match_index_hint;
+mod log_ends;
 pub(super) mod network;
 pub(super) mod pacing;
 pub(super) mod pause;

@@ -21,7 +21,9 @@ impl RaftTypeConfig for TypeConfig {
     // Standard Raft: one leader a term, so that a log id is a term and an index.
     type LeaderId = LeaderId<u64, u64>;
     type Vote = Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Body, u64, openraft::BasicNode>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, openraft::BasicNode>;
+    type Payload = EntryPayload<Body, Membership>;
     type Entry = alias::DefaultEntryOf<Self>;
     type Responder<T>
         = openraft::impls::OneshotResponder<Self, T>

@@ -24,6 +24,9 @@ const STEP: Duration = Duration::from_millis(100);
 /// The default of `raft.heartbeat_ms`.
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(200);
 
+/// Several heartbeats, and much less than an election timeout.
+const PAUSE: Duration = Duration::from_millis(800);
+
 const QUEUE: &str = "orders";
 const SHARD: u32 = 1;
 
@@ -80,6 +83,29 @@ async fn answers_to_what_was_sent_before_a_read_do_not_confirm_it() {
             Ok(())
         })
         .await
+    })
+    .await;
+}
+
+/// After a pause, a leader expects late answers, and tells Raft in time that its followers have answered.
+#[tokio::test]
+async fn answers_that_a_leader_only_expects_do_not_confirm_a_read() {
+    scenario::run_with(&Setup { links: true, shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {
+        let (client, cluster) = (scenario.client().await?, &scenario.cluster);
+        client.create_queue(QUEUE, QueueSettings::default()).await?;
+        let leader = cluster.leader_of(QUEUE).await?;
+        let mut peer = PeerClient::new(cluster.peer_channel(leader)?);
+        let request = ReadIndexRequest { shard_id: SHARD };
+        cluster.process(leader)?.pause()?;
+        time::sleep(PAUSE).await;
+        cluster.process(leader)?.resume()?;
+        wait::until("a read after the pause", LIMIT, async || Ok(peer.read_index(request).await?)).await?;
+
+        cluster.links()?.set_from(leader, Flow::CUT);
+        let read = peer.read_index(request).await;
+        ensure!(read.is_err(), "no follower has heard from the leader since the read: {read:?}");
+        cluster.links()?.heal();
+        Ok(())
     })
     .await;
 }

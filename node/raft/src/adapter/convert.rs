@@ -1,11 +1,12 @@
 //! Converts between openraft's messages and the plain types of [`wire`](crate::wire).
 
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest};
+use openraft::raft::{self, AppendEntriesRequest, AppendError, ConflictHint, TransferLeaderRequest};
+use skein_node_storage::log::EntryId;
 use skein_proto::ids::{NodeId, ShardId};
 
 use crate::{
     codec::metadata,
-    types::TypeConfig,
+    types::{RaftVote, TypeConfig},
     wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest, VoteResponse, entry_id, log_id},
 };
 
@@ -31,49 +32,51 @@ impl AppendRequest {
 }
 
 impl AppendResult {
-    pub(crate) fn from_raft(result: &StreamAppendResult<TypeConfig>) -> Self {
+    pub(crate) fn from_raft(result: &raft::AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(matched) => Self::Matched(matched.as_ref().map(entry_id)),
-            Err(StreamAppendError::Conflict(id)) => Self::Conflict(entry_id(id)),
-            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote((*vote).into()),
+            Err(AppendError::Conflict { log_id, .. }) => Self::Conflict(entry_id(log_id)),
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote((*vote).into()),
         }
     }
 
-    pub(crate) fn into_raft(self) -> StreamAppendResult<TypeConfig> {
+    /// After a conflict, openraft probes next where `log_end` says that the follower's log ends.
+    pub(crate) fn into_raft(self, log_end: Option<EntryId>) -> raft::AppendResult<TypeConfig> {
         match self {
             Self::Matched(id) => Ok(id.map(log_id)),
-            Self::Conflict(id) => Err(StreamAppendError::Conflict(log_id(id))),
-            Self::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+            Self::Conflict(id) => {
+                let hint = log_end.map(|last| ConflictHint::new(vec![log_id(last)]));
+                Err(AppendError::Conflict { log_id: log_id(id), hint })
+            }
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }
     }
 }
 
 impl VoteRequest {
-    pub(crate) fn from_raft(
-        shard: ShardId,
-        request: &openraft::raft::VoteRequest<TypeConfig>,
-        pre_vote: bool,
-    ) -> Self {
+    pub(crate) fn from_raft(shard: ShardId, request: &raft::VoteRequest<TypeConfig>, pre_vote: bool) -> Self {
         Self {
             shard,
             vote: request.vote.into(),
             last: request.last_log_id.as_ref().map(entry_id),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
             pre_vote,
         }
     }
 
-    pub(crate) fn into_raft(self) -> openraft::raft::VoteRequest<TypeConfig> {
-        openraft::raft::VoteRequest {
+    /// openraft lets a transfer override the lease only of the leader that it names. That protects reads under a lease,
+    /// which Skein never does, so the request does not name one, and overrides that of the receiver's `own_vote`.
+    pub(crate) fn into_raft(self, own_vote: RaftVote) -> raft::VoteRequest<TypeConfig> {
+        raft::VoteRequest {
             vote: self.vote.into(),
             last_log_id: self.last.map(log_id),
-            leadership_transfer: self.leadership_transfer,
+            leadership_transfer_from: self.leadership_transfer.then_some(own_vote),
         }
     }
 }
 
 impl VoteResponse {
-    pub(crate) fn from_raft(response: &openraft::raft::VoteResponse<TypeConfig>) -> Self {
+    pub(crate) fn from_raft(response: &raft::VoteResponse<TypeConfig>) -> Self {
         Self {
             vote: response.vote.into(),
             granted: response.vote_granted,
@@ -81,8 +84,8 @@ impl VoteResponse {
         }
     }
 
-    pub(crate) fn into_raft(self) -> openraft::raft::VoteResponse<TypeConfig> {
-        openraft::raft::VoteResponse {
+    pub(crate) fn into_raft(self) -> raft::VoteResponse<TypeConfig> {
+        raft::VoteResponse {
             vote: self.vote.into(),
             vote_granted: self.granted,
             last_log_id: self.last.map(log_id),

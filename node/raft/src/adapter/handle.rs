@@ -24,7 +24,7 @@ use crate::{
     state::{replica::Replica, store::ShardStore},
     topology::{Leadership, ReplicaSet},
     transport::{PeerCondition, Transport},
-    types::TypeConfig,
+    types::{RaftVote, TypeConfig},
     wire::{ReplicaStatus, Vote, VoteRequest, entry_id},
 };
 
@@ -106,7 +106,7 @@ impl RaftHandle {
         ReplicaSet {
             voters: configs.last().map(ids).unwrap_or_default(),
             old_voters: configs.iter().rev().skip(1).flatten().copied().map(NodeId::new).collect(),
-            learners: membership.learner_ids().map(NodeId::new).collect(),
+            learners: membership.non_write_voter_ids().map(NodeId::new).collect(),
             is_changing: configs.len() > 1,
         }
     }
@@ -177,7 +177,12 @@ impl RaftHandle {
         let request =
             VoteRequest { shard: self.shard, vote, last, leadership_transfer: true, pre_vote: false };
         // If this is refused, the replica is in that term or a later one already, or has stopped.
-        let _ = self.raft.vote(request.into_raft()).await;
+        let _ = self.raft.vote(request.into_raft(self.vote())).await;
+    }
+
+    /// Returns this replica's saved vote.
+    pub(crate) fn vote(&self) -> RaftVote {
+        self.raft.server_metrics().borrow_watched().vote
     }
 
     /// Saves a checkpoint if anything was applied since the last one. False if a snapshot that is being sent pins it.

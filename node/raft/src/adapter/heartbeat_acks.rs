@@ -1,7 +1,7 @@
 //! Records which heartbeats the followers have acknowledged, so that a read counts only those sent after it began.
 //!
-//! openraft's own check is not enough: it credits the answer to an entry to the commit notice that followed the entry,
-//! and that notice may be younger than the read. Source: openraft 0.10.0-alpha.37, `inflight_append_queue.rs`.
+//! openraft's own check is not enough: under overload, the network tells it that late heartbeats were answered, so that
+//! it keeps accepting proposals.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -17,15 +17,23 @@ pub(crate) struct Eligibility {
     handle: Arc<RaftHandle>,
     /// The replica's part of a possibly lost last write of the log; cleared once it has recovered.
     pub(super) lost: watch::Sender<Option<ShardLoss>>,
-    /// Whether the node lets the replica stand for election, provided that it is intact.
-    is_allowed: Mutex<bool>,
+    conditions: Mutex<Conditions>,
+}
+
+/// Decides, together with the replica's integrity, whether openraft's timer may start an election.
+#[derive(Default)]
+struct Conditions {
+    /// Whether the node lets the replica stand for election.
+    is_allowed: bool,
+    /// Whether the replica has had a message from its leader recently enough, given the present delays.
+    has_leader: bool,
 }
 
 impl Eligibility {
     /// The replica does not stand for election before it is [allowed](Self::allow) to.
     pub(crate) fn new(handle: Arc<RaftHandle>) -> Self {
         let lost = watch::Sender::new(handle.store.log.lost_write().and_then(|lost| lost.of(handle.shard)));
-        Self { handle, lost, is_allowed: Mutex::new(false) }
+        Self { handle, lost, conditions: Mutex::default() }
     }
 
     /// Watches the replica's part of a possibly lost write while it recovers.
@@ -49,17 +57,22 @@ impl Eligibility {
 
     /// Lets the replica stand for election whenever it is intact.
     pub(crate) fn allow(&self) {
-        self.configure(Some(true));
+        self.configure(|conditions| conditions.is_allowed = true);
     }
 
     /// Keeps the replica from standing for election.
     pub(super) fn forbid(&self) {
-        self.configure(Some(false));
+        self.configure(|conditions| conditions.is_allowed = false);
     }
 
     /// Must be called whenever the replica has become intact, or ceased to be.
     pub(crate) fn refresh(&self) {
-        self.configure(None);
+        self.configure(|_| {});
+    }
+
+    /// Holds back elections by timer while the replica has a leader.
+    pub(super) fn note_leader(&self, has_leader: bool) {
+        self.configure(|conditions| conditions.has_leader = has_leader);
     }
 
     /// The replica's vote and the end of its log. `None` if it may not lead, or if the group has stopped.
@@ -79,7 +92,7 @@ impl Eligibility {
             return Some(VoteResponse { vote, granted: false, last });
         }
         let pre_vote = request.pre_vote;
-        let request = request.into_raft();
+        let request = request.into_raft(self.handle.vote());
         let response = if pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
         response.ok().as_ref().map(VoteResponse::from_raft)
     }
@@ -100,11 +113,16 @@ impl Eligibility {
         self.handle_transfer(request).await;
     }
 
-    fn configure(&self, is_allowed: Option<bool>) {
+    fn configure(&self, change: impl FnOnce(&mut Conditions)) {
         // Held throughout, so that openraft is left with the newest answer.
-        let mut known = self.is_allowed.lock().unwrap_or_else(PoisonError::into_inner);
-        *known = is_allowed.unwrap_or(*known);
-        self.handle.raft.runtime_config().elect(*known && self.is_intact());
+        let mut conditions = self.conditions.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut conditions);
+        let may_elect = conditions.is_allowed && !conditions.has_leader && self.is_intact();
+        let config = self.handle.raft.runtime_config();
+        // Setting it wakes openraft.
+        if config.is_elect_enabled() != may_elect {
+            config.elect(may_elect);
+        }
     }
 
     /// Whether a vote for this candidate could undo entries that the replica acknowledged before it lost a write.

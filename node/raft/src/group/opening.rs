@@ -64,6 +64,7 @@ fn raft_config(shard: ShardId, timers: Timers) -> Result<Config, GroupError> {
         enable_elect: false,
         // The node sends the heartbeats of all its shards at the same moments.
         enable_heartbeat: false,
+        enable_tick: false,
         // A replica whose last write was damaged on disk restarts without it, although it had acknowledged it. With
         // this setting the leader sends the write again, instead of ending its own process. `recovery` makes that safe.
         allow_log_reversion: Some(true),

@@ -16,7 +16,6 @@ use futures::{
 use openraft::async_runtime::watch::WatchReceiver as _;
 use skein_node_env::{
     clock::{Clock, millis},
-    tasks,
     watches::ReadWatch as _,
 };
 use skein_node_planted::{Bug, is_planted};
@@ -25,13 +24,9 @@ use tokio::sync::watch;
 
 use crate::{
     adapter::handle::RaftHandle,
-    codec::metadata,
     error::GroupFailure,
     wire::{AppendRequest, AppendResult, Vote},
 };
-
-/// How long a heartbeat waits for openraft's own answer, which waits for fsync.
-const DISK_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// Takes one shard's entries from its leader.
 pub(crate) struct Follower {
@@ -89,7 +84,7 @@ impl Follower {
             return stream::empty().boxed();
         }
         if !takes_entries() {
-            let vote: Vote = self.handle.raft.server_metrics().borrow_watched().vote.into();
+            let vote: Vote = self.handle.vote().into();
             return requests.take(1).map(move |request| answer_without_entries(vote, &request)).boxed();
         }
         // A request that does not decode ends the stream: the leader sees a broken call and starts a new one.
@@ -111,35 +106,8 @@ impl Follower {
     }
 
     /// Answers a single append, usually a heartbeat. `None` if there is no answer.
-    ///
-    /// openraft answers only when everything that it has accepted is on disk, and a leader waits for one heartbeat
-    /// interval. So a slow disk would cost the leader its lease. But a heartbeat asks only whether its sender still
-    /// leads, and that can be answered without the disk.
     pub(crate) async fn handle_append_one(&self, request: AppendRequest) -> Option<AppendResult> {
-        let (vote, previous, is_heartbeat) = (request.vote, request.previous, request.entries.is_empty());
-        let mut answers = self.handle_append(stream::once(ready(request)));
-        if is_heartbeat {
-            match tokio::time::timeout(DISK_WAIT_MAX, answers.next()).await {
-                Ok(answer) => return answer?.ok(),
-                Err(_) if self.follows(vote, previous) => {
-                    // openraft must still hear the leader.
-                    tasks::spawn(async move { answers.next().await });
-                    return Some(AppendResult::Matched(previous));
-                }
-                Err(_) => {}
-            }
-        }
-        answers.next().await?.ok()
-    }
-
-    /// Whether this replica has the entry, and has voted for no later leader: the log has each vote before any
-    /// candidate does.
-    fn follows(&self, leader: Vote, entry: Option<EntryId>) -> bool {
-        let log = &self.handle.store.log;
-        let vote = log.shard_state(self.handle.shard).vote.and_then(|vote| metadata::decode_vote(&vote).ok());
-        let has =
-            |id: EntryId| log.term_at(self.handle.shard, id.index).is_ok_and(|term| term == Some(id.term));
-        vote == Some(leader) && entry.is_none_or(has)
+        self.handle_append(stream::once(ready(request))).next().await?.ok()
     }
 
     /// Returns a check that a leader agrees with the entries that this replica has applied. openraft takes that for

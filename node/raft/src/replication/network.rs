@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 use futures::{
     FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _,
     future::{BoxFuture, ready},
-    stream::{self, BoxStream},
+    stream::BoxStream,
 };
 use openraft::{
     OptionalSend, alias,
@@ -15,8 +15,8 @@ use openraft::{
         RaftNetworkFactory,
     },
     raft::{
-        AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest as RaftVoteRequest, VoteResponse as RaftVoteResponse,
+        self, AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+        VoteRequest as RaftVoteRequest, VoteResponse as RaftVoteResponse,
     },
 };
 use skein_node_env::tasks;
@@ -27,7 +27,7 @@ use skein_node_storage::log::EntryId;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::watch, time};
 
-use super::{match_index_hint::MatchIndexHints, pacing::Pacer};
+use super::{log_ends::LogEnds, pacing::Pacer};
 #[cfg(feature = "planted-bugs")]
 use crate::transport::AppendResults;
 use crate::{
@@ -46,7 +46,7 @@ use crate::{
 const QUIET_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long replication to a peer pauses after a failed call: at first, and at most. Short at first because a restarted
-/// peer is back within milliseconds. The pause ends as soon as the failure detector has contact again.
+/// peer is back within milliseconds.
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
@@ -72,7 +72,7 @@ pub(crate) struct Network {
     quiet: watch::Receiver<bool>,
     abandoned: watch::Receiver<BTreeSet<NodeId>>,
     self_vote: SelfVote,
-    hints: MatchIndexHints,
+    log_ends: LogEnds,
     pacer: Pacer,
     heartbeat_acks: HeartbeatAcks,
 }
@@ -88,8 +88,8 @@ impl Network {
         abandoned: watch::Receiver<BTreeSet<NodeId>>,
         self_vote: SelfVote,
     ) -> Self {
-        let (hints, pacer, heartbeat_acks) = Default::default();
-        Self { transport, shard, snapshots, quiet, abandoned, self_vote, hints, pacer, heartbeat_acks }
+        let (log_ends, pacer, heartbeat_acks) = Default::default();
+        Self { transport, shard, snapshots, quiet, abandoned, self_vote, log_ends, pacer, heartbeat_acks }
     }
 
     /// The answers to this network's heartbeats.
@@ -131,10 +131,9 @@ impl Network {
             quiet: self.quiet.clone(),
             abandoned: self.abandoned.clone(),
             self_vote: self.self_vote.clone(),
-            hints: self.hints.clone(),
+            log_ends: self.log_ends.clone(),
             pacer: self.pacer.clone(),
             heartbeat_acks: self.heartbeat_acks.clone(),
-            calls_failed: 0,
             snapshots_outdated: 0,
         }
     }
@@ -158,11 +157,9 @@ pub(crate) struct PeerClient {
     quiet: watch::Receiver<bool>,
     abandoned: watch::Receiver<BTreeSet<NodeId>>,
     self_vote: SelfVote,
-    hints: MatchIndexHints,
+    log_ends: LogEnds,
     pacer: Pacer,
     heartbeat_acks: HeartbeatAcks,
-    /// How many calls for a stream of appends have failed in a row.
-    calls_failed: u32,
     /// How many snapshots have brought entries, but were outdated before the state could follow.
     snapshots_outdated: u32,
 }
@@ -174,27 +171,21 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<raft::AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let shard = self.shard;
         let requests = input.map(move |request| AppendRequest::from_raft(shard, request));
-        let mut requests = until_stuck(requests).fuse();
+        let requests = until_stuck(requests).fuse();
         // Only followers that are abandoned from now on count.
         self.abandoned.mark_unchanged();
         Box::pin(async move {
             if self.append_mode == AppendMode::OneByOne {
                 return self.append(AppendRequests::new(requests), option.hard_ttl()).await;
             }
-            let first = if self.hints.has(self.target) { requests.next().await } else { None };
-            match first.as_ref().and_then(|first| self.hints.answer(self.target, first)) {
-                Some(answer) => Ok(stream::iter([Ok(answer.into_raft())]).boxed()),
-                None => {
-                    let paced = self.pacer.pace(self.target, stream::iter(first).chain(requests));
-                    self.append(AppendRequests::new(paced), option.hard_ttl()).await
-                }
-            }
+            let paced = self.pacer.pace(self.target, requests);
+            self.append(AppendRequests::new(paced), option.hard_ttl()).await
         })
     }
 }
@@ -205,7 +196,7 @@ impl PeerClient {
         &mut self,
         (requests, awaited): (AppendRequests, AppendGuard),
         timeout: Duration,
-    ) -> RpcResult<BoxStream<'static, RpcResult<StreamAppendResult<TypeConfig>>>> {
+    ) -> RpcResult<BoxStream<'static, RpcResult<raft::AppendResult<TypeConfig>>>> {
         let (transport, target) = (Arc::clone(&self.transport), self.target);
         let (mut quiet, abandoned) = (self.quiet.clone(), self.abandoned.clone());
         // The only voter of a shard leads without an answer, and may have learners.
@@ -226,16 +217,10 @@ impl PeerClient {
                 _ = quiet.wait_for(|quiet| *quiet) => return Err(rpc_error(quiet_error(target))),
             } {
                 Ok(answers) => {
-                    self.calls_failed = 0;
                     let answers = until_abandoned(answers, target, abandoned);
                     answers.inspect_ok(self.pacer.note_answers(target)).boxed()
                 }
-                Err(error) => {
-                    // openraft pauses only before it hands out a request, and none was taken from it here.
-                    let _ = time::timeout(pause(self.calls_failed), transport.hear(target)).await;
-                    self.calls_failed = self.calls_failed.saturating_add(1);
-                    return Err(rpc_error(error));
-                }
+                Err(error) => return Err(rpc_error(error)),
             },
             AppendMode::OneByOne => {
                 let acks = self.heartbeat_acks.clone();
@@ -246,10 +231,14 @@ impl PeerClient {
                     .boxed()
             }
         };
+        // A conflict in answer to a heartbeat starts no probe.
+        let mut log_ends = (self.append_mode == AppendMode::Stream).then(|| self.log_ends.clone());
         let answers = answers.map(move |answer| {
             // Dropped with the answers, or with this call.
             let _awaited = &awaited;
-            answer.map(AppendResult::into_raft).map_err(rpc_error)
+            let answer = answer.map_err(rpc_error)?;
+            let log_end = log_ends.take().and_then(|ends| ends.take(target));
+            Ok(answer.into_raft(log_end))
         });
         // An error means that the group is stopping. The stream ends, and the next one is refused above.
         let falls_quiet = async move { drop(quiet.wait_for(|quiet| *quiet).await) };
@@ -271,8 +260,8 @@ where
     })
 }
 
-/// Sends a heartbeat, and records its answer. A task does that, because openraft stops waiting after one interval, and
-/// a later answer still counts for a read.
+/// Sends a heartbeat, and records its answer. A task does that, because this call ends after one interval, so that
+/// openraft sends the next heartbeat, and a later answer still counts for a read.
 ///
 /// Under overload all answers are that late, and openraft would refuse proposals. So while late answers keep coming,
 /// it is told in time that the follower has answered. That only renews its lease, on which no read or commit depends.
@@ -284,6 +273,7 @@ async fn send_heartbeat(
     timeout: Duration,
 ) -> Result<AppendResult, TransportError> {
     let (recorder, sent, previous) = (acks.clone(), acks.stamp(request.vote.term), request.previous);
+    let broken = |reason: &str| TransportError::Broken { node: target, reason: reason.to_owned() };
     let answer = transport.append_one(target, request);
     let mut recorded = tasks::spawn(answer.inspect_ok(move |answer| recorder.record(target, sent, *answer)));
     let answered = match time::timeout(timeout / 2, &mut recorded).await {
@@ -291,11 +281,11 @@ async fn send_heartbeat(
         Err(_) if acks.has_answered(target, sent.term, transport.condition(target).grace) => {
             return Ok(AppendResult::Matched(previous));
         }
-        Err(_) => recorded.await,
+        Err(_) => {
+            time::timeout(timeout / 2, recorded).await.map_err(|_| broken("a heartbeat has timed out"))?
+        }
     };
-    answered.unwrap_or_else(|_| {
-        Err(TransportError::Broken { node: target, reason: "this node stops".to_owned() })
-    })
+    answered.map_err(|_| broken("this node stops"))?
 }
 
 /// Waits until a peer's disk has stopped. One that is only slow must still get its snapshots.
@@ -335,7 +325,7 @@ impl PeerClient {
     ) -> RpcResult<RaftVoteResponse<TypeConfig>> {
         let request = VoteRequest::from_raft(self.shard, request, pre_vote);
         let response = self.transport.vote(self.target, request).await.map_err(rpc_error)?;
-        self.hints.note(self.target, &request, &response);
+        self.log_ends.note(self.target, &request, &response);
         self.self_vote.saved().await;
         Ok(response.into_raft())
     }

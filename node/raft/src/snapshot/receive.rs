@@ -314,7 +314,6 @@ impl SnapshotReceiver {
         let staged = self.write(move || staged.finish(&encoded).map(|()| staged)).await?;
         // Written once more, so that the new state does not depend on the log's last write, which may be lost.
         self.resume.advance(&[], self.resume_index()).await?;
-        self.wait_applied().await;
         // The right to change the checkpoint is awaited here, and not by the worker that installs the snapshot: a
         // checkpoint that is being saved waits for that same worker.
         let changing = self.store.checkpoint.change().await;
@@ -333,9 +332,6 @@ impl SnapshotReceiver {
         {
             log.purge(replica.shard(), last);
         }
-        // openraft answers at once if it has no use for the snapshot, although the entries that it has instead may not
-        // be on disk yet.
-        self.store.wait_durable().await.map_err(|_| ReceiveError::Stopped)?;
         self.clear_other_state().await?;
         self.resume.forget();
         Ok(response.vote.into())
@@ -429,14 +425,6 @@ impl SnapshotReceiver {
     fn higher_vote(&self, sender: Vote) -> Option<Vote> {
         let vote: Vote = self.raft.server_metrics().borrow_watched().vote.into();
         (vote.term > sender.term).then_some(vote)
-    }
-
-    /// Waits until everything that is known to be committed is applied: openraft must not find entries to apply that
-    /// installing has just purged.
-    async fn wait_applied(&self) {
-        let mut metrics = self.raft.metrics();
-        let committed = metrics.borrow_watched().local_committed;
-        while metrics.borrow_watched().last_applied < committed && metrics.changed().await.is_ok() {}
     }
 }
 
