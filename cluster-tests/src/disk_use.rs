@@ -57,36 +57,17 @@ pub async fn live_bytes(cluster: &Cluster, node_id: u64) -> Result<u64> {
     Ok(answer.queues.into_iter().map(|queue| queue.counts.unwrap_or_default().bytes).sum())
 }
 
-/// Waits until every running node's log is within its guaranteed size: twice the live bytes, `lag_bytes` for nodes that
-/// are down, and [`SEGMENTS_EXTRA`] segments.
+/// Waits until every running node's log is within its guaranteed size: twice the live bytes, and [`SEGMENTS_EXTRA`]
+/// segments.
 ///
 /// # Errors
 /// When a log still takes more after `limit`.
-pub async fn wait_given_back(
-    cluster: &Cluster,
-    segment_bytes: u64,
-    lag_bytes: u64,
-    limit: Duration,
-) -> Result<()> {
-    wait_given_back_on(cluster, &cluster.running(), segment_bytes, lag_bytes, limit).await
-}
-
-/// Like [`wait_given_back`], for these nodes only.
-///
-/// # Errors
-/// When a log still takes more after `limit`.
-pub async fn wait_given_back_on(
-    cluster: &Cluster,
-    node_ids: &[u64],
-    segment_bytes: u64,
-    lag_bytes: u64,
-    limit: Duration,
-) -> Result<()> {
-    for &node_id in node_ids {
+pub async fn wait_given_back(cluster: &Cluster, segment_bytes: u64, limit: Duration) -> Result<()> {
+    for node_id in cluster.running() {
         wait::until(&format!("node {node_id} to give space back"), limit, async || {
             let live = live_bytes(cluster, node_id).await?;
             let spares = cluster.metric(node_id, "skein_log_spare_segments").await?;
-            let allowed = LIVE_FACTOR * live + lag_bytes + SEGMENTS_EXTRA * segment_bytes;
+            let allowed = LIVE_FACTOR * live + SEGMENTS_EXTRA * segment_bytes;
             let taken = log_bytes(cluster, node_id)?;
             ensure!(taken <= allowed, "{taken} bytes, {live} of them needed, {spares} spare segments");
             Ok(())

@@ -9,6 +9,7 @@ use self::machine::Machine;
 use crate::{
     leaders,
     network::{CLIENTS, Interface},
+    observation::Observation,
     system, trace,
     world::{Fault, World},
 };
@@ -31,6 +32,9 @@ impl Cluster {
 
     /// Sets the faults that are in effect. Call it whenever one begins or ends.
     pub(crate) fn set_faults(&mut self, faults: &[&Fault]) {
+        if self.faults.iter().any(|fault| fault.during.end == system::now()) {
+            self.machines.iter().for_each(|machine| Observation::Log(machine.observe_log()).note());
+        }
         self.faults = faults.iter().copied().cloned().collect();
         self.apply_faults();
         for fault in faults.iter().filter(|fault| fault.during.start == system::now()) {

@@ -26,6 +26,7 @@ use crate::{
     lock,
     meter::{self, Measure},
     network::Host,
+    observation::ObservedLog,
     process, system, trace,
 };
 
@@ -142,6 +143,17 @@ impl Storage {
     pub(crate) fn lose_power(&self) {
         self.files.restart();
         lock(&self.state).log.note_power_loss();
+    }
+
+    pub(crate) fn observe_log(&self, data_dir: &str) -> ObservedLog {
+        let names = self.files.list(&Path::new(data_dir).join("log")).unwrap_or_default();
+        let numbers = || names.iter().filter_map(|name| name.strip_suffix(".seg")?.parse::<u64>().ok());
+        let spares = names.iter().filter(|name| name.contains("spare")).count();
+        ObservedLog {
+            node: self.host,
+            segments: (numbers().count() + spares) as u64,
+            segments_begun: numbers().max().unwrap_or_default(),
+        }
     }
 
     /// Deletes the log's note of a write that a power loss has torn. Returns whether there was one.

@@ -13,6 +13,7 @@ mod leaders;
 mod lifetime;
 mod meter;
 mod network;
+mod observation;
 mod operator;
 mod placement;
 mod process;
@@ -25,6 +26,7 @@ mod workloads;
 mod world;
 
 pub use coverage::is_counter;
+pub use observation::{Observation, ObservedLog, ObservedPlacement};
 pub use runner::main;
 
 /// The seams need `Sync`, although there is only one thread.

@@ -1,11 +1,11 @@
-//! Changes the members, the shards, the leaders and the feature level, whatever other faults are in effect.
+//! Changes members, shards, leaders, settings and the feature level, whatever other faults are in effect.
 
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use futures::future;
 use skein_client::{MemberState, NodeId, ShardId};
-use skein_proto::{broker::SetShardCountRequest, features::FeatureLevel};
+use skein_proto::{broker::{PausePlannerRequest, ResumePlannerRequest, SetShardCountRequest}, features::FeatureLevel};
 use tokio::time;
 use tonic::Code;
 
@@ -23,7 +23,8 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
         time::sleep(time_until(fault.during.start)).await;
         future::join_all(cx.shards().map(|shard| transfer(cx, fault, shard))).await
     });
-    let changes = future::try_join3(change_members(cx), add_shards(cx), raise_level(cx));
+    let settings = future::try_join_all(cx.faults.iter().map(|fault| hold_setting(cx, fault)));
+    let changes = future::try_join4(change_members(cx), add_shards(cx), raise_level(cx), settings);
     future::join(changes, future::join_all(transfers)).await.0.map(drop)
 }
 
@@ -33,6 +34,29 @@ async fn transfer(cx: &Clients, fault: &Fault, shard: u32) {
     if let Ok(Ok(_)) = time::timeout(time_until(fault.during.end), call).await {
         trace::count("leadership transfers", 1);
     }
+}
+
+/// Changes a setting of the cluster when a fault begins, and changes it back when the fault ends.
+async fn hold_setting(cx: &Clients, fault: &Fault) -> Result<()> {
+    if !matches!(fault.kind, Kind::Drain | Kind::PausePlanner | Kind::Replicas(_)) {
+        return Ok(());
+    }
+    for (at, begins) in [(fault.during.start, true), (fault.during.end, false)] {
+        time::sleep(time_until(at)).await;
+        let change = async || {
+            match (fault.kind, begins) {
+                (Kind::Replicas(count), true) => cx.client.set_replicas(count).await?,
+                (Kind::Replicas(_), false) => cx.client.set_replicas(REPLICAS as u32).await?,
+                (Kind::Drain, true) => cx.client.drain_node(id(fault.nodes[0])).await?,
+                (Kind::Drain, false) => cx.client.undrain_node(id(fault.nodes[0])).await?,
+                (_, true) => _ = cx.client.pause_planner(&PausePlannerRequest::default()).await?,
+                (_, false) => _ = cx.client.resume_planner(&ResumePlannerRequest {}).await?,
+            }
+            Ok(())
+        };
+        cx.retry(&fault.to_string(), change).await?;
+    }
+    Ok(())
 }
 
 async fn raise_level(cx: &Clients) -> Result<()> {

@@ -13,6 +13,7 @@ use crate::{
     cluster::roster,
     meter,
     network::Host,
+    observation::{Observation, ObservedPlacement},
     system, trace,
     world::{REPLICAS, World},
 };
@@ -33,6 +34,7 @@ pub(crate) struct SeenLayout {
     changed_at: Duration,
     dead: Nodes,
     ever_dead: Nodes,
+    noted: ObservedPlacement,
 }
 
 #[derive(Debug)]
@@ -115,6 +117,15 @@ async fn until(
 
 async fn look(cx: &Clients) -> Result<()> {
     let plan = cx.client.get_placement(&GetPlacementRequest {}).await?;
+    let observed = ObservedPlacement::from(&plan);
+    // Nobody waits for this field.
+    cx.layout.send_if_modified(|seen| {
+        if seen.noted != observed {
+            seen.noted = observed.clone();
+            Observation::Placement(observed).note();
+        }
+        false
+    });
     if plan.layout_version > cx.layout.borrow().version {
         cx.layout.send_modify(|seen| {
             (seen.version, seen.changed_at, seen.shards) =

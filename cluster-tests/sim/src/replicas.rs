@@ -26,8 +26,8 @@ const SAVE_TIME: Duration = Duration::from_secs(1);
 type Channels = BTreeMap<u64, Channel>;
 
 pub(crate) async fn ask_for_checkpoints(cx: &Clients) -> Result<()> {
-    let _asking: JoinSet<_> =
-        (1..=cx.world.last_node(&cx.faults)).map(|node| ask_node(cx.clone(), node)).collect();
+    let nodes = (1..=cx.world.last_node(&cx.faults)).filter(|_| !cx.world.tuning.own_checkpoints);
+    let _asking: JoinSet<_> = nodes.map(|node| ask_node(cx.clone(), node)).collect();
     cx.until_healed().await;
     Ok(())
 }

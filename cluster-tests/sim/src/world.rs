@@ -73,6 +73,7 @@ pub(crate) struct World {
     pub(crate) lag_bytes_max: u64,
     pub(crate) page_memory_bytes: u64,
     pub(crate) direct_io: bool,
+    pub(crate) tuning: Tuning,
 }
 
 /// A workload beside the plain queue and the rules.
@@ -127,9 +128,38 @@ pub(crate) struct Overrides {
     #[arg(long, value_parser = released_levels())]
     level: Option<FeatureLevel>,
     /// Inject exactly these faults, with default settings. Each is `KIND[=MS or NODE]:NODES:FROM_MS..TO_MS`.
-    /// Further kinds are `death`, which needs --dead-after-s, and without nodes `add-shards=TOTAL` and `resize=TOTAL`.
+    /// Further kinds are `drain` and `death`, which needs --dead-after-s, and without nodes `add-shards=TOTAL`,
+    /// `resize=TOTAL`, `replicas=COUNT` and `pause-planner`.
     #[arg(long, num_args = 0.., value_parser = parse_fault, conflicts_with = "kinds")]
     script: Option<Vec<Fault>>,
+    /// Raise the level at this time.
+    #[arg(long, requires = "level")]
+    raise_at_s: Option<u64>,
+    /// Set `log.lag_bytes_max`.
+    #[arg(long)]
+    lag_kib: Option<u64>,
+    #[command(flatten)]
+    tuning: Tuning,
+}
+
+/// Settings that no seed draws.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct Tuning {
+    /// Set `log.snapshot_bytes_per_s`.
+    #[arg(long)]
+    snapshot_kib_per_s: Option<u64>,
+    /// Set `raft.failure_timeout_ms`.
+    #[arg(long)]
+    failure_timeout_ms: Option<u64>,
+    /// Keep about this many segments' worth of the messages that fill the log.
+    #[arg(long, default_value_t = 0)]
+    pub(crate) keep_segments: u64,
+    /// Stop filling the log at this time.
+    #[arg(long)]
+    pub(crate) fill_until_s: Option<u64>,
+    /// Leave it to the nodes when they save checkpoints.
+    #[arg(long)]
+    pub(crate) own_checkpoints: bool,
 }
 
 fn released_levels() -> impl TypedValueParser<Value = FeatureLevel> {
@@ -240,6 +270,7 @@ impl Overrides {
         let mut work = self.work.clone().unwrap_or(world.work);
         work.retain(|work| work.level() <= first_level);
         let raises = first_level < FeatureLevel::NEWEST;
+        let drawn_raise = Duration::from_millis(random.random_range(FAULTS_MS));
         World {
             nodes: self.nodes.unwrap_or(world.nodes),
             shards: self.shards.unwrap_or(world.shards),
@@ -250,7 +281,9 @@ impl Overrides {
             rules: self.rules.clone().unwrap_or(world.rules),
             work,
             first_level,
-            raise_at: raises.then_some(Duration::from_millis(random.random_range(FAULTS_MS))),
+            raise_at: raises.then_some(self.raise_at_s.map_or(drawn_raise, Duration::from_secs)),
+            lag_bytes_max: self.lag_kib.map_or(world.lag_bytes_max, |kib| kib << 10),
+            tuning: self.tuning.clone(),
             ..world
         }
     }
@@ -313,8 +346,10 @@ impl World {
         let zone =
             if self.zones == 0 { String::new() } else { format!("node.zone = 'z{}'", self.zone(node)) };
         let (per_node, dead_after_s) = (self.shards_per_node, self.dead_after.as_secs());
+        let timeout = self.tuning.failure_timeout_ms.map(|ms| format!("raft.failure_timeout_ms = {ms}"));
+        let timeout = timeout.unwrap_or_default();
         let text = format!(
-            "{identity}\n{zone}\ndata_dir = '{DATA_DIR}'\nruntime.threads = 1\namqp.guest = 'anywhere'\n\
+            "{identity}\n{zone}\n{timeout}\ndata_dir = '{DATA_DIR}'\nruntime.threads = 1\namqp.guest = 'anywhere'\n\
              listen = {{ {own}, amqp = '{amqp}', kafka = '{kafka}' }}\n\
              [cluster]\nshards = {shards}\nmembers = [{members}]\n\
              shards_per_node = {per_node}\ndead_node_after_s = {dead_after_s}"
@@ -326,6 +361,7 @@ impl World {
         let log = &mut config.base.log;
         (log.segment_bytes, log.cache_bytes) = (self.segment_bytes, self.cache_bytes);
         (log.lag_bytes_max, log.direct_io) = (self.lag_bytes_max, self.direct_io);
+        log.snapshot_bytes_per_s = self.tuning.snapshot_kib_per_s.map_or(log.snapshot_bytes_per_s, |kib| kib << 10);
         log.scrubbing.every = self.scrub_every;
         config.base.page_memory_bytes = self.page_memory_bytes;
         Ok(config)
@@ -355,6 +391,7 @@ impl Default for World {
             lag_bytes_max: 1 << 30,
             page_memory_bytes: 128 << 20,
             direct_io: false,
+            tuning: Tuning::default(),
         }
     }
 }
@@ -374,6 +411,9 @@ fn parse_fault(text: &str) -> Result<Fault> {
             ("death", Kind::Death),
             ("add-shards", Kind::AddShards(number.into())),
             ("resize", Kind::Resize(number)),
+            ("drain", Kind::Drain),
+            ("pause-planner", Kind::PausePlanner),
+            ("replicas", Kind::Replicas(number.into())),
         ];
         named_kinds(argument, argument, number)
             .into_iter()
@@ -385,7 +425,7 @@ fn parse_fault(text: &str) -> Result<Fault> {
     let nodes = nodes.split_terminator(',').map(str::parse).collect::<Result<Vec<Host>, _>>()?;
     ensure!(
         nodes.is_empty() != kind.names_nodes(),
-        "add, add-shards and resize take no nodes; the others need one"
+        "add, add-shards, resize, replicas and pause-planner take no nodes; the others need one"
     );
     if let Kind::Resize(count) = kind {
         let sizes = REPLICAS..=CLUSTER_MEMBERS_MAX;

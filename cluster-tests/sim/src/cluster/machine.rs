@@ -26,6 +26,7 @@ use crate::{
     disk::{DiskFault, Storage},
     lock,
     network::{Host, Interface},
+    observation::ObservedLog,
     process::Process,
     system, trace,
     world::{DATA_DIR, Fault, Kind, World},
@@ -151,6 +152,10 @@ impl Machine {
             self.node = Some(self.start(world)?);
         }
         Ok(())
+    }
+
+    pub(super) fn observe_log(&self) -> ObservedLog {
+        self.storage.observe_log(DATA_DIR)
     }
 
     /// Schedules the restart after an exit that a fault explains. Returns any other error.

@@ -14,7 +14,7 @@ use tokio::time;
 
 use crate::{
     clients::{Clients, STEP_LIMIT},
-    meter,
+    meter, system,
 };
 
 /// The prefix of the queues that load the added shards, one each.
@@ -96,12 +96,13 @@ async fn fill_segments(cx: &Clients) -> Result<()> {
     if cx.world.is_metered || cx.world.segment_bytes > FILLED_SEGMENT_BYTES_MAX {
         return Ok(());
     }
-    let settings =
-        QueueSettings { retention: Retention::Limits, max_messages: Some(1), ..QueueSettings::default() };
+    let max_messages = Some(1 + cx.world.tuning.keep_segments * FILLS_PER_SEGMENT);
+    let settings = QueueSettings { retention: Retention::Limits, max_messages, ..QueueSettings::default() };
     cx.retry("the filler's queue", async || Ok(cx.client.create_queue("filler", settings.clone()).await?))
         .await?;
     let bytes = usize::try_from(cx.world.segment_bytes / FILLS_PER_SEGMENT)?;
-    while cx.is_running() {
+    let until = cx.world.tuning.fill_until_s.map_or(Duration::MAX, Duration::from_secs);
+    while cx.is_running() && system::now() < until {
         // Nothing is checked here, so failures do not matter.
         _ = cx.client.send("filler", vec![Message::new(vec![1_u8; bytes])]).await;
         time::sleep(FILL_EVERY).await;

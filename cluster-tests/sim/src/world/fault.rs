@@ -64,6 +64,11 @@ pub(crate) enum Kind {
     AddShards(u32),
     /// Adds nodes, or removes the newest, to reach this number. The replicas must be balanced when the fault ends.
     Resize(Host),
+    /// By the operator, until the fault ends.
+    Drain,
+    PausePlanner,
+    /// Of each message shard, until the fault ends.
+    Replicas(u32),
 }
 
 impl Kind {
@@ -76,7 +81,7 @@ impl Kind {
     }
 
     pub(crate) fn names_nodes(self) -> bool {
-        !matches!(self, Self::Add | Self::AddShards(_) | Self::Resize(_))
+        !matches!(self, Self::Add | Self::AddShards(_) | Self::Resize(_) | Self::PausePlanner | Self::Replicas(_))
     }
 
     pub(crate) fn keeps_down(self) -> bool {
@@ -98,7 +103,7 @@ impl Fault {
     /// Returns when its nodes are unhealthy, without the time to recover. Damage may be noticed at any later time.
     pub(crate) fn unhealthy(&self) -> Option<Range<Duration>> {
         match self.kind {
-            Kind::ClockAhead(_) | Kind::ClockBehind(_) | Kind::Transfer => None,
+            Kind::ClockAhead(_) | Kind::ClockBehind(_) | Kind::Transfer | Kind::Drain => None,
             kind if !kind.names_nodes() => None,
             kind if kind == Kind::Death || kind.removes() || kind.is_damage() => {
                 Some(self.during.start..NEVER)

@@ -50,3 +50,34 @@ fn nodes_die_one_after_another_and_one_returns() {
 fn work_per_node_stays_level_from_four_nodes_to_eight() {
     Run::of("--scale 4,8");
 }
+
+/// The node that is replaced is among those that die.
+#[test]
+fn nodes_die_while_another_one_joins() {
+    let joining = "crash:4:5300..5800 crash:4:6400..6900 slow-disk=300:4:5000..12000";
+    let others = "crash:2:7200..7700 crash:1:8200..8700 crash:3:9200..9700";
+    let run = Run::script(&format!("replace:2:5000..15000 {joining} {others} --shards 4"));
+    assert!(run.placement_at(9).voters.iter().any(|voters| voters.contains(&2)), "it was done: {}", run.0);
+    assert_eq!(run.placement_at(29).voters, [[1, 3, 4]; 4]);
+    assert_eq!(run.count("restarts of removed nodes refused"), 1);
+}
+
+/// A node dies a little later each time: some replicas have been removed by then, and are not discarded yet.
+#[test]
+fn nodes_die_while_replicas_come_and_go() {
+    let faults = (0..8).map(|round| {
+        let at = 4_000 + 4_000 * round;
+        let change = if round % 2 == 0 { format!("replicas=5::{at}..{}", at + 4_000) } else { String::new() };
+        let dies_at = at + 50 + 150 * round;
+        format!("{change} crash:{}:{dies_at}..{}", 1 + round % 5, dies_at + 1_000)
+    });
+    let run = Run::script(&format!("{} --nodes 5 --shards 5", faults.collect::<Vec<_>>().join(" ")));
+    for round in 0..8 {
+        let count = if round % 2 == 0 { 5 } else { 3 };
+        let placements = run.placements(5 + 4 * round..9 + 4 * round);
+        assert!(placements.iter().any(|now| now.voters.iter().any(|voters| voters.len() == count)), "{}", run.0);
+        let deposed = run.placement_at(4 + 4 * round).leaders.contains(&u64::from(1 + round % 5));
+        assert!(deposed || round > 4, "node {} led nothing: {}", 1 + round % 5, run.0);
+    }
+    assert!((1..=5).any(|node| !run.logged(node, "garbage-collected a removed replica").is_empty()));
+}

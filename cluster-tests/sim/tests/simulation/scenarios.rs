@@ -100,3 +100,11 @@ fn a_cluster_at_the_level_of_each_earlier_release_loses_its_leader_and_is_raised
         assert_eq!(run.count(&format!("raises from level {level}")), 1);
     }
 }
+
+/// No node relays, so Raft has to cope by itself. A node that both reach may be elected once.
+#[test]
+fn two_that_hear_only_a_third_do_not_depose_each_other_for_ever() {
+    let run = Run::script("cut-from-node=3:2:5000..25000 --failure-timeout-ms 120000");
+    assert_eq!((run.elected(0..5), run.count("relays")), (vec![2], 0));
+    assert!(run.elected(5..25).len() <= 1, "{}", run.0);
+}

@@ -34,8 +34,6 @@ const WARM_UP_CONFIRMS: usize = 300;
 /// This many confirms of each publisher show that none is stuck.
 const EACH_CONFIRMS: usize = 50;
 
-/// Longer than any timer of raft and of connections: any leader that a timer would depose is deposed by then.
-const LONG: Duration = Duration::from_secs(6);
 
 /// The delay of traffic to and from a node: every response arrives after the heartbeat's timeout.
 const LATE: Duration = Duration::from_millis(150);
@@ -61,9 +59,7 @@ fn linked() -> Setup {
 
 /// Runs a test on nodes whose links can be cut. The load is already running when the test begins.
 async fn run(fault: &'static str, test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {
-    // Raft has to cope with a broken link by itself too, where no node relays.
-    let setup = if fault == CUT_PAIR { linked().without_failure_timeout() } else { linked() };
-    scenario::run_with(&setup, LIMIT, async |scenario| {
+    scenario::run_with(&linked(), LIMIT, async |scenario| {
         scenario.require(fault);
         // With a single queue, every confirm goes through the targeted leader.
         let plan = Plan { queues: vec![QUEUE.to_owned()], ..Plan::default() };
@@ -114,30 +110,6 @@ async fn a_leader_that_is_cut_off_gives_up_and_is_followed() {
         cut_off(&scenario.cluster, &scenario.recorder, leader)?;
         wait_stepped_down(&scenario.cluster, leader).await?;
         scenario.wait_each_confirmed(EACH_CONFIRMS, RESUME_LIMIT).await
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn two_that_hear_only_a_third_do_not_depose_each_other_for_ever() {
-    run(CUT_PAIR, async |scenario| {
-        let leader = scenario.cluster.leader_of(QUEUE).await?;
-        let follower = scenario.cluster.running().into_iter().find(|node_id| *node_id != leader);
-        let term = async |cluster: &Cluster| {
-            let leader = cluster.leader_of(QUEUE).await?;
-            let shards = cluster.topology(leader).await?.shards;
-            let led = shards.iter().filter(|shard| shard.leader_node_id == leader);
-            anyhow::Ok(led.map(|shard| shard.term).max().unwrap_or_default())
-        };
-        cut_pair(&scenario.cluster, &scenario.recorder, leader, follower.unwrap_or_default())?;
-        // A node that both reach may be elected once. After that, leadership must be stable.
-        time::sleep(LONG).await;
-        let settled = term(&scenario.cluster).await?;
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
-        time::sleep(LONG).await;
-        let later = term(&scenario.cluster).await?;
-        ensure!(later <= settled + 1, "terms went from {settled} to {later}");
-        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await
     })
     .await;
 }

@@ -31,8 +31,6 @@ const REMOVED_EXIT: i32 = 3;
 const PROGRESS_CONFIRMS: usize = 300;
 const CARRY_ON_LIMIT: Duration = Duration::from_secs(30);
 
-/// Leaders are rebalanced within this time: the cluster must have been quiet for 15 s before.
-const BALANCE_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_lost_its_data_is_replaced_and_the_others_can_then_fail() {
@@ -134,67 +132,6 @@ async fn a_dead_node_returns_with_a_torn_write_to_members_that_it_never_knew() {
         let load = scenario.start(&Plan::default()).await?;
         kill(&mut scenario.cluster, &scenario.recorder, 4)?;
         scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
-        scenario.finish(load).await
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn nodes_die_while_another_one_joins() {
-    scenario::run(LIMIT, async |scenario| {
-        let mut load = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
-        let invitation = scenario.cluster.invite(Some(2)).await?;
-        scenario.cluster.join(&invitation, "")?;
-        let joining = invitation.node_id;
-        load.1.add(scenario.cluster.channel(joining)?);
-        // The new node is killed twice while it joins. When it comes back, it is still the same node.
-        for _ in 0..2 {
-            wait::until("the new node", END_LIMIT, async || {
-                let topology = scenario.cluster.topology(1).await?;
-                let has_begun = topology.shards.iter().any(|shard| shard.learner_node_ids.contains(&joining));
-                let counts = topology.shards.iter().any(|shard| shard.replica_node_ids.contains(&joining));
-                ensure!(has_begun || counts, "it has no replica yet");
-                Ok(())
-            })
-            .await?;
-            kill(&mut scenario.cluster, &scenario.recorder, joining)?;
-            scenario.cluster.start_with_token(joining, &invitation.token)?;
-            wait::until("the new node to be back", END_LIMIT, async || {
-                scenario.cluster.topology(joining).await.map(drop)
-            })
-            .await?;
-        }
-        // The queue's leader is killed three times while replicas move. The node that is replaced may be among those
-        // killed.
-        for _ in 0..3 {
-            let killed = kill_leader(&mut scenario.cluster, &scenario.recorder, "orders").await?;
-            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
-            scenario.cluster.restart(killed)?;
-        }
-        scenario.cluster.wait_removed(2, SETTLE_LIMIT).await?;
-        scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
-        scenario.finish(load).await
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_drained_node_leads_nothing_and_leaders_spread_again_by_themselves() {
-    scenario::run(LIMIT, async |scenario| {
-        let load = scenario.start(&Plan::default()).await?;
-        let drain = async |cluster: &Cluster, drained| {
-            let request = DrainNodeRequest { node_id: 2, drained };
-            ClusterClient::new(cluster.channel(1)?).drain_node(request).await.map_err(anyhow::Error::from)
-        };
-        drain(&scenario.cluster, true).await?;
-        wait_led(&scenario.cluster, |leads| leads[1] == 0 && leads[0] + leads[2] == 9, END_LIMIT).await?;
-        // The drained node leads nothing even when another one dies, for longer than an election takes.
-        kill(&mut scenario.cluster, &scenario.recorder, 1)?;
-        wait_led(&scenario.cluster, |leads| leads[1] == 0 && leads[2] == 9, END_LIMIT).await?;
-        scenario.cluster.heal().await?;
-        drain(&scenario.cluster, false).await?;
-        wait_led(&scenario.cluster, |leads| leads == [3, 3, 3], BALANCE_LIMIT).await?;
         scenario.finish(load).await
     })
     .await;

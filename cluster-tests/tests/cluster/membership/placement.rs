@@ -42,8 +42,6 @@ const SOON: Duration = Duration::from_secs(15);
 const PROGRESS_CONFIRMS: usize = 300;
 const CARRY_ON_LIMIT: Duration = Duration::from_secs(30);
 
-/// How much later a leader dies in each round, in confirms.
-const LATER_BY: usize = 150;
 
 /// Enough that every shard has some.
 const QUEUES: usize = 16;
@@ -250,29 +248,6 @@ async fn there_are_as_many_replicas_as_are_asked_for_and_five_survive_the_loss_o
         }
         scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
         scenario.cluster.heal().await?;
-        scenario.finish(load).await
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn leaders_die_while_replicas_come_and_go() {
-    scenario::run_with(&five(), LIMIT, async |scenario| {
-        scenario.require(KILL_LEADER);
-        let load = scenario.start(&Plan::default()).await?;
-        scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
-        let client = scenario.client().await?;
-        for (round, replicas) in (0..).zip([5, 3, 5, 3, 5, 3, 5, 3]) {
-            client.set_replicas(replicas).await?;
-            // The leader dies a little later each time: some replicas have been removed by then, and are not discarded
-            // yet.
-            scenario.wait_confirmed(LATER_BY * round, CARRY_ON_LIMIT).await?;
-            let dead = kill_leader(&mut scenario.cluster, &scenario.recorder, "orders").await?;
-            scenario.wait_confirmed(PROGRESS_CONFIRMS, CARRY_ON_LIMIT).await?;
-            scenario.cluster.restart(dead)?;
-            scenario.cluster.wait_ready().await?;
-        }
-        scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
         scenario.finish(load).await
     })
     .await;

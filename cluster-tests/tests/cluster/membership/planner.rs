@@ -105,28 +105,6 @@ async fn traffic_and_absence_survive_changes_of_leaders() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_isolated_node_is_dead_but_neither_it_nor_a_broken_link_condemns_another() -> Result<()> {
-    let cluster = Cluster::start_with(&Setup { node_count: 5, links: true, ..setup(10) }).await?;
-    let client = cluster.admin_client().await?;
-    cluster.links()?.set_both(1, 2, Flow::CUT);
-    for other in 1..=4 {
-        cluster.links()?.set_both(5, other, Flow::CUT);
-    }
-    has_metrics(&cluster, &[("dead_nodes", 1)]).await?;
-    cluster.links()?.heal();
-    wait::until("the returned node to plan", WAIT, async || {
-        Ok(client.transfer_leader(ShardId::CATALOG, NodeId::new(5)).await?)
-    })
-    .await?;
-    has_metrics(&cluster, &[("dead_nodes", 0), ("shards_moving", 0)]).await?;
-    let logs: String = (1..=5).map(|node| cluster.log_text(node)).collect::<Result<_>>()?;
-    let others: Vec<_> =
-        logs.lines().filter(|line| line.contains("counts as dead") && !line.contains("node=5")).collect();
-    ensure!(others.is_empty(), "{others:?}");
-    Ok(())
-}
-
-#[tokio::test]
 async fn a_node_whose_disk_stays_stalled_is_dead_until_it_recovers() -> Result<()> {
     let setup = Setup { disk: DiskKind::Ext4 { bytes: 256 << 20 }, ..setup(3) }.with_default_timers();
     if let Some(why) = setup.unavailable() {

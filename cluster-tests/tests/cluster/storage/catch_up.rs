@@ -10,10 +10,7 @@ use skein_client::{Message, QueueSettings, Settlement};
 use skein_cluster_tests::{
     cluster::{NO_PAGE_MEMORY, Setup},
     disk_use::segments_gone,
-    faults::{
-        kill::{KILL_FOLLOWER, KILL_INSTALLER, KILL_RECEIVER, KILL_SENDER, kill, kill_follower},
-        schedule::{kill_points, points},
-    },
+    faults::kill::{KILL_FOLLOWER, kill_follower},
     scenario::{self, Scenario},
     wait,
     workload::{Plan, Workload},
@@ -24,8 +21,6 @@ use tokio::time;
 /// Timeout for a whole test: starting, load, catching up, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// Limit for each kill, with the restart after it.
-const KILL_LIMIT: Duration = Duration::from_secs(30);
 
 /// Limit for publishing the load of a test.
 const LOAD_LIMIT: Duration = Duration::from_secs(90);
@@ -55,16 +50,8 @@ const BULK_QUEUES: [&str; 4] = ["bulk-0", "bulk-1", "bulk-2", "bulk-3"];
 const BULK_MESSAGES: u64 = 500;
 const BULK_BODY_BYTES_MAX: usize = 100_000;
 
-/// The approximate size of all bodies. Each has a random size up to the largest.
-const BULK_BYTES: u64 = BULK_QUEUES.len() as u64 * BULK_MESSAGES * BULK_BODY_BYTES_MAX as u64 / 2;
 
-/// The delay of each write and sync while a node is to be killed during a snapshot's installation, and roughly how many
-/// writes an installation takes.
-const SLOW_DISK: Duration = Duration::from_millis(20);
-const INSTALL_WRITES: u32 = 10;
 
-/// How long slow snapshots take to transfer the bulk, for each kill that must interrupt them.
-const SENDING_PER_KILL: Duration = Duration::from_secs(4);
 
 /// The applied index, by shard.
 type AppliedIndexes = BTreeMap<u32, u64>;
@@ -73,14 +60,6 @@ type AppliedIndexes = BTreeMap<u32, u64>;
 fn impatient() -> Setup {
     let log = "[log]\nsegment_bytes = 16777216\nlag_bytes_max = 16777216\n";
     let settings = format!("{log}{NO_PAGE_MEMORY}");
-    Setup { settings, ..Setup::default() }
-}
-
-/// Returns an [`impatient`] setup whose snapshots take long enough for all kills.
-fn with_slow_snapshots() -> Setup {
-    let bytes_per_s = BULK_BYTES / (SENDING_PER_KILL * kill_points()).as_secs();
-    let settings =
-        impatient().settings.replace("[log]", &format!("[log]\nsnapshot_bytes_per_s = {bytes_per_s}"));
     Setup { settings, ..Setup::default() }
 }
 
@@ -143,20 +122,8 @@ async fn missing(scenario: &Scenario, node_id: u64, target: &AppliedIndexes) -> 
 
 /// Waits until a node reaches the applied indexes that the others had when this was called. They advance meanwhile.
 async fn wait_caught_up(scenario: &Scenario, node_id: u64) -> Result<()> {
-    wait_caught_up_within(scenario, node_id, CATCH_UP_LIMIT).await
-}
-
-/// Stops the load, which could outrun slow snapshots, and waits until a node has received them. The messages that the
-/// load has added may take as long as the bulk.
-async fn wait_slowly_caught_up(scenario: &mut Scenario, workload: &mut Workload, node_id: u64) -> Result<()> {
-    workload.stop_publishing(LOAD_LIMIT).await?;
-    wait_caught_up_within(scenario, node_id, CATCH_UP_LIMIT + 2 * SENDING_PER_KILL * kill_points()).await?;
-    scenario.cluster.wait_ready().await
-}
-
-async fn wait_caught_up_within(scenario: &Scenario, node_id: u64, limit: Duration) -> Result<()> {
     let target = furthest(scenario).await;
-    wait::until(&format!("node {node_id} to have caught up"), limit, async || {
+    wait::until(&format!("node {node_id} to have caught up"), CATCH_UP_LIMIT, async || {
         let missing = missing(scenario, node_id, &target).await?;
         ensure!(missing.is_empty(), "the shards {missing:?} are behind");
         Ok(())
@@ -204,39 +171,6 @@ async fn leave_far_behind(scenario: &mut Scenario, workload: &mut Workload) -> R
     Ok(away)
 }
 
-/// Waits until a node that is sent snapshots has written this many bytes since it started, or lacks nothing. Returns
-/// the shards that it still lacks.
-async fn wait_written(
-    scenario: &Scenario,
-    node_id: u64,
-    bytes: u64,
-    target: &AppliedIndexes,
-) -> Result<BTreeSet<u32>> {
-    wait::until(&format!("node {node_id} to write {bytes} bytes"), CATCH_UP_LIMIT, async || {
-        let missing = missing(scenario, node_id, target).await?;
-        let written = scenario.cluster.metric(node_id, "skein_log_written_bytes_total").await?;
-        ensure!(missing.is_empty() || written >= bytes, "{written}, and the shards {missing:?} are behind");
-        Ok(missing)
-    })
-    .await
-}
-
-/// Returns a bulk queue that is on one of these shards.
-async fn bulk_queue_on(scenario: &Scenario, shards: &BTreeSet<u32>) -> Result<&'static str> {
-    let client = scenario.client().await?;
-    for queue in BULK_QUEUES {
-        if shards.contains(&client.get_queue(queue).await?.shard.get()) {
-            return Ok(queue);
-        }
-    }
-    bail!("all snapshots have arrived before the last kill")
-}
-
-/// Returns how much of the snapshots arrives between two kills. All steps together leave some of them to be sent.
-fn step_bytes(point: f64) -> u64 {
-    (point * 0.75 * BULK_BYTES as f64 / f64::from(kill_points())) as u64
-}
-
 #[tokio::test]
 async fn a_follower_that_missed_200_000_messages_catches_up_by_the_log() {
     scenario::run(LIMIT, async |scenario| {
@@ -265,35 +199,6 @@ async fn a_follower_that_was_away_for_too_long_gets_a_snapshot() {
         wait_caught_up(scenario, away).await?;
         let installed = scenario.cluster.metric(away, "skein_snapshots_installed_total").await?;
         ensure!(installed > 0, "no snapshot was needed");
-        scenario.finish(work).await
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_node_that_takes_anothers_place_gets_snapshots_and_dies_while_they_are_sent() {
-    scenario::run_with(&impatient(), LIMIT, async |scenario| {
-        scenario.require(KILL_RECEIVER);
-        let mut work = scenario.start(&Plan::default()).await?;
-        let gone = leave_far_behind(scenario, &mut work.0).await?;
-        let target = furthest(scenario).await;
-        let invitation = scenario.cluster.invite(Some(gone)).await?;
-        let joins = invitation.node_id;
-        scenario.cluster.join_where_was(gone, &invitation)?;
-        wait::until("the new node to answer", CATCH_UP_LIMIT, async || {
-            scenario.cluster.topology(joins).await.map(drop)
-        })
-        .await?;
-        let missing = wait_written(scenario, joins, BULK_BYTES / 4, &target).await?;
-        ensure!(!missing.is_empty(), "everything had arrived before it was killed");
-        kill(&mut scenario.cluster, &scenario.recorder, joins)?;
-        scenario.recorder.fault_done(KILL_RECEIVER);
-        scenario.cluster.restart(joins)?;
-        scenario.cluster.wait_settled(CATCH_UP_LIMIT).await?;
-        wait_caught_up(scenario, joins).await?;
-        let installed = scenario.cluster.metric(joins, "skein_snapshots_installed_total").await?;
-        ensure!(installed > 0, "no snapshot was needed");
-        scenario.suspect = Some(joins);
         scenario.finish(work).await
     })
     .await;
@@ -357,99 +262,6 @@ async fn a_record_that_is_larger_than_a_piece_comes_whole() {
         let group = scenario.client().await?.get_group(QUEUE, "mail").await?;
         ensure!((group.delayed_count, group.returned_count) == (DELAYED, DELAYED), "{group:?}");
         Ok(())
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn the_receiver_of_a_snapshot_dies_again_and_again() {
-    let limit = LIMIT + KILL_LIMIT * kill_points();
-    scenario::run_with(&with_slow_snapshots(), limit, async |scenario| {
-        scenario.require(KILL_RECEIVER);
-        let mut work = scenario.start(&Plan::default()).await?;
-        let away = leave_far_behind(scenario, &mut work.0).await?;
-        let target = furthest(scenario).await;
-        for point in points(scenario.seed, kill_points()) {
-            scenario.cluster.restart(away)?;
-            // Data that has arrived is not written again, so each kill comes later in the transfer.
-            let missing = wait_written(scenario, away, step_bytes(point), &target).await?;
-            bulk_queue_on(scenario, &missing).await?;
-            kill(&mut scenario.cluster, &scenario.recorder, away)?;
-            scenario.recorder.fault_done(KILL_RECEIVER);
-        }
-        scenario.cluster.restart(away)?;
-        wait_slowly_caught_up(scenario, &mut work.0, away).await?;
-        scenario.finish(work).await
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn the_sender_of_a_snapshot_dies_again_and_again() {
-    let limit = LIMIT + KILL_LIMIT * kill_points();
-    scenario::run_with(&with_slow_snapshots(), limit, async |scenario| {
-        scenario.require(KILL_SENDER);
-        let mut work = scenario.start(&Plan::default()).await?;
-        let away = leave_far_behind(scenario, &mut work.0).await?;
-        let target = furthest(scenario).await;
-        scenario.cluster.restart(away)?;
-        let mut bytes = 0;
-        for point in points(scenario.seed, kill_points()) {
-            // The receiver resumes the transfer, so each kill comes later in it.
-            bytes += step_bytes(point);
-            let missing = wait_written(scenario, away, bytes, &target).await?;
-            let queue = bulk_queue_on(scenario, &missing).await?;
-            let sender = scenario.cluster.leader_of(queue).await?;
-            kill(&mut scenario.cluster, &scenario.recorder, sender)?;
-            scenario.recorder.fault_done(KILL_SENDER);
-            scenario.cluster.restart(sender)?;
-        }
-        wait_slowly_caught_up(scenario, &mut work.0, away).await?;
-        let installed = scenario.cluster.metric(away, "skein_snapshots_installed_total").await?;
-        ensure!(installed > 0, "no snapshot was needed");
-        scenario.finish(work).await
-    })
-    .await;
-}
-
-/// Returns how many snapshots a node has begun to install since it started, and has not finished.
-fn installing_count(scenario: &Scenario, node_id: u64) -> Result<usize> {
-    let log = scenario.cluster.log_text(node_id)?;
-    Ok(log.matches("installing it").count() - log.matches("has been installed here").count())
-}
-
-#[tokio::test]
-async fn a_node_dies_again_and_again_while_it_installs_a_snapshot() {
-    let limit = LIMIT + KILL_LIMIT * kill_points();
-    scenario::run_with(&Setup { machines: true, ..impatient() }, limit, async |scenario| {
-        scenario.require(KILL_INSTALLER);
-        let work = scenario.start(&Plan::default()).await?;
-        let away = kill_follower(&mut scenario.cluster, &scenario.recorder, QUEUE).await?;
-        scenario.cluster.machine(away)?.slow_disk_down(SLOW_DISK)?;
-        for mut point in points(scenario.seed, kill_points()) {
-            // Only a kill during an installation counts. After one that came too late, the next comes sooner.
-            loop {
-                wait_let_go(scenario).await?;
-                scenario.cluster.restart(away)?;
-                wait::until("a snapshot to arrive", CATCH_UP_LIMIT, async || {
-                    ensure!(scenario.cluster.log_text(away)?.contains("installing it"), "none has");
-                    Ok(())
-                })
-                .await?;
-                time::sleep((SLOW_DISK * INSTALL_WRITES).mul_f64(point)).await;
-                kill(&mut scenario.cluster, &scenario.recorder, away)?;
-                if installing_count(scenario, away)? > 0 {
-                    break;
-                }
-                point /= 2.0;
-            }
-            scenario.recorder.fault_done(KILL_INSTALLER);
-        }
-        scenario.cluster.machine(away)?.slow_disk_down(Duration::ZERO)?;
-        scenario.cluster.heal().await?;
-        wait_caught_up(scenario, away).await?;
-        scenario.suspect = Some(away);
-        scenario.finish(work).await
     })
     .await;
 }
