@@ -22,6 +22,8 @@ pub(crate) const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
 /// The file in the target directory with a line for each step of each run: Unix time, command, step and seconds.
 const TIMINGS_FILE: &str = "timings.tsv";
 
+const TIMINGS_HEADING: &str = "==> timings";
+
 /// Warnings are refused by flags of the last program in the chain: RUSTFLAGS would compile every dependency again.
 const CLIPPY: &str = "clippy --locked --workspace --all-targets -- -D warnings";
 
@@ -80,7 +82,9 @@ pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
     let mut lints = lints.spawn().context("cannot start the lints")?;
     let code = run(root, steps, OnFailure::Stop);
     let are_clean = lints.wait()?.success();
-    print!("{}", fs::read_to_string(&log)?);
+    // Clean lints show only their timings, so that the output ends with what has failed.
+    let log = fs::read_to_string(&log)?;
+    print!("{}", &log[log.rfind(TIMINGS_HEADING).filter(|_| are_clean).unwrap_or_default()..]);
     if !has_deny {
         println!("the step deny is skipped: cargo-deny is not installed");
     }
@@ -158,6 +162,7 @@ fn soak_steps(seed: u64) -> Result<Vec<Step>> {
         xtask("sim-growth", &format!("sim --optimised --seed {seed} {GROWTH}"))?,
         xtask("sim-scale", "sim --optimised --scale 4,8,16,32")?,
         xtask("upgrade", "upgrade")?,
+        cargo("demo", "demo --json --pause-max 700ms"),
         xtask("install", "install")?,
         xtask("kubernetes", "kubernetes")?,
         xtask("suites", "amqp suites")?,
@@ -206,7 +211,7 @@ fn report_timings(timings: &[(&str, Duration)]) -> Result<()> {
     let (ended, command) =
         (SystemTime::UNIX_EPOCH.elapsed()?.as_secs(), env::args().nth(1).unwrap_or_default());
     let mut file = File::options().create(true).append(true).open(target_dir()?.join(TIMINGS_FILE))?;
-    println!("==> timings");
+    println!("{TIMINGS_HEADING}");
     for (name, elapsed) in timings.iter().chain(&[("all", total)]) {
         println!("{name:>12} {:>8.1} s", elapsed.as_secs_f64());
         writeln!(file, "{ended}\t{command}\t{name}\t{:.1}", elapsed.as_secs_f64())?;

@@ -24,7 +24,6 @@ mod upgrade;
 const USAGE: &str = "\
 usage: cargo xtask <command>
 
-  demo     runs `skein-node demo` with the node of the tests, so that both share one build
   check    an ordinary change: format, tidy, clippy, the quick tests, and those whose names contain a given word
   test     every test, or those whose names contain a given word; --quick for those of check,
            --record to write what they took into xtask/schedule.txt
@@ -69,7 +68,6 @@ fn run() -> Result<ExitCode> {
     let arguments: Vec<String> = env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["tidy"] => report(&tidy::check(&repository::read(root)?)),
-        ["demo", ref arguments @ ..] => suite::demo(root, arguments),
         ["check", ref filters @ ..] => ci::check(root, filters),
         ["test", ref arguments @ ..] => suite::run(root, arguments),
         ["compile"] => Err(suite::compile(root)).context("cannot run cargo"),

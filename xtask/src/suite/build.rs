@@ -69,16 +69,6 @@ pub(crate) fn simulate(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     Err(failure).context("cannot run the simulator")
 }
 
-/// Builds the node of the tests, and becomes its demo. The tests then need not compile the node again.
-pub(crate) fn demo(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
-    let mut build = cargo();
-    // With an example, dependencies get the features that they have for tests.
-    build.args(["build", "--bin", "skein-node", "--example", "publish"]).args(SELECTION);
-    ensure!(build.current_dir(root).status()?.success(), "the node does not build");
-    set_node_aside().context("cannot set the node aside")?;
-    Err(Command::new(planted_node()?).arg("demo").args(arguments).exec()).context("cannot run the node")
-}
-
 /// Builds the chaos program and the node of the tests, and becomes the former.
 pub(crate) fn chaos(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     let mut chaos = Command::new(build_programs(root, &["chaos"])?.join("chaos"));

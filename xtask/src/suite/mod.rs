@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 pub(crate) use self::{
-    build::{Build, build_programs, cargo, chaos, compile, demo, planted_node, simulate},
+    build::{Build, build_programs, cargo, chaos, compile, planted_node, simulate},
     job::{Job, Planted},
 };
 use self::{
