@@ -261,7 +261,6 @@ impl DataDir {
     }
 
     /// Returns the feature level that the directory records. Known once its [`owner`](Self::owner) was read.
-    #[must_use]
     pub fn feature_level(&self) -> FeatureLevel {
         FeatureLevel::new(self.feature_level.load(Ordering::Relaxed))
     }
@@ -368,13 +367,11 @@ impl DataDir {
     }
 
     /// Returns the log's directory.
-    #[must_use]
     pub fn log(&self) -> PathBuf {
         self.dir.join(LOG_DIR)
     }
 
     /// Returns the directory of the checkpoints.
-    #[must_use]
     pub fn checkpoint(&self) -> PathBuf {
         self.dir.join(CHECKPOINT_DIR)
     }
@@ -410,7 +407,6 @@ impl NodeIdentity {
     }
 
     /// Returns the record of a node whose cluster is being formed by `founders`.
-    #[must_use]
     pub fn new(node: NodeId, cluster_id: String, shards: u32, founders: BTreeSet<u64>) -> Self {
         Self {
             node_id: node.get(),
@@ -426,7 +422,6 @@ impl NodeIdentity {
     }
 
     /// Returns the record of a node that joined a cluster, where the configuration had another id for it, or none.
-    #[must_use]
     pub fn joined(node: NodeId, configured: Option<NodeId>, cluster_id: String, shards: u32) -> Self {
         let configured_id = configured.map(NodeId::get);
         let fresh = Self::new(node, cluster_id, shards, BTreeSet::new());
@@ -434,13 +429,11 @@ impl NodeIdentity {
     }
 
     /// Returns the node's id.
-    #[must_use]
     pub const fn node(&self) -> NodeId {
         NodeId::new(self.node_id)
     }
 
     /// Whether the node joined a cluster that others had formed.
-    #[must_use]
     pub const fn has_joined(&self) -> bool {
         self.joined
     }

@@ -134,7 +134,6 @@ pub enum StartError {
 
 impl StartError {
     /// Whether the node was removed from its cluster: its data directory is of no use any more.
-    #[must_use]
     pub const fn is_removed(&self) -> bool {
         matches!(self, Self::Join(JoinError::DataDir(DataDirError::Removed { .. })))
     }

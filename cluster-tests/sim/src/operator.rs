@@ -5,7 +5,10 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use futures::future;
 use skein_client::{MemberState, NodeId, ShardId};
-use skein_proto::{broker::{PausePlannerRequest, ResumePlannerRequest, SetShardCountRequest}, features::FeatureLevel};
+use skein_proto::{
+    broker::{PausePlannerRequest, ResumePlannerRequest, SetShardCountRequest},
+    features::FeatureLevel,
+};
 use tokio::time;
 use tonic::Code;
 

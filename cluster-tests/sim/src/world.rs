@@ -361,7 +361,8 @@ impl World {
         let log = &mut config.base.log;
         (log.segment_bytes, log.cache_bytes) = (self.segment_bytes, self.cache_bytes);
         (log.lag_bytes_max, log.direct_io) = (self.lag_bytes_max, self.direct_io);
-        log.snapshot_bytes_per_s = self.tuning.snapshot_kib_per_s.map_or(log.snapshot_bytes_per_s, |kib| kib << 10);
+        log.snapshot_bytes_per_s =
+            self.tuning.snapshot_kib_per_s.map_or(log.snapshot_bytes_per_s, |kib| kib << 10);
         log.scrubbing.every = self.scrub_every;
         config.base.page_memory_bytes = self.page_memory_bytes;
         Ok(config)

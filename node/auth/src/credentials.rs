@@ -69,21 +69,18 @@ impl Credentials {
 
     /// Joins a certificate's common name and its canonical distinguished name, which has no control characters.
     #[doc(hidden)]
-    #[must_use]
     pub fn certificate_names(common_name: &str, subject: &str) -> Arc<str> {
         format!("{common_name}\n{subject}").into()
     }
 
     /// Returns the distinguished name of a certificate.
     #[doc(hidden)]
-    #[must_use]
     pub fn subject(&self) -> Option<&str> {
         let Self::Certificate(names) = self else { return None };
         names.rsplit_once('\n').map(|(_, subject)| subject)
     }
 
     /// Returns the user that the client claims to be, which is not verified. A token claims none.
-    #[must_use]
     pub fn claimed_user(&self) -> Option<&str> {
         match self {
             Self::Password { user, .. } => Some(user),

@@ -4,13 +4,13 @@ mod advice;
 mod key_set;
 mod provider;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Map, Value};
 use skein_node_config::JwtConfig;
 use skein_node_core::broker::Access;
-use skein_node_env::Env;
+use skein_node_env::{Env, lock::Mutex};
 
 pub(super) use self::key_set::KeySet;
 use super::{
@@ -137,7 +137,7 @@ impl JwtLogins {
     }
 
     fn verified(&self) -> MutexGuard<'_, Cache<Fingerprint, Login>> {
-        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
+        self.verified.lock()
     }
 }
 

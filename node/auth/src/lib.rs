@@ -63,13 +63,11 @@ impl Authenticator {
     }
 
     /// Returns the hasher for new passwords. It shares its threads with logins.
-    #[must_use]
     pub fn passwords(&self) -> &Passwords {
         self.passwords.passwords()
     }
 
     /// Whether JWTs log users in.
-    #[must_use]
     pub const fn accepts_jwt(&self) -> bool {
         self.jwts.is_some()
     }

@@ -1,11 +1,9 @@
 //! A successful login, and the check that it still holds.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Access, PasswordVerifier, ScramVerifier, SecretBytes, User};
+use skein_node_env::lock::Mutex;
 use skein_proto::ids::UserId;
 
 use super::{error::LoginError, jwt_key::Key};
@@ -68,35 +66,28 @@ impl Login {
     }
 
     /// Returns a copy for one connection, which can be renewed without affecting others that have the same login.
-    #[must_use]
     pub fn renewable(&self) -> Self {
         Self(Arc::clone(&self.0), Some(Arc::new(Mutex::new(Arc::clone(&self.0)))))
     }
 
     /// Lets this login and its clones rest on the proof of `newer`. Returns false if that is another user's, or this
     /// one is not [renewable](Self::renewable).
-    #[must_use]
     pub fn renew(&self, newer: &Self) -> bool {
         let renewal = self.1.as_ref().filter(|_| newer.user_id() == self.user_id());
-        renewal
-            .inspect(|proof| *proof.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&newer.0))
-            .is_some()
+        renewal.inspect(|proof| *proof.lock() = Arc::clone(&newer.0)).is_some()
     }
 
     /// Returns the id of the user.
-    #[must_use]
     pub fn user_id(&self) -> UserId {
         self.0.user_id
     }
 
     /// Returns the name of the user.
-    #[must_use]
     pub fn name(&self) -> &Arc<str> {
         &self.0.name
     }
 
     /// Returns `password`, `token`, `jwt` or `certificate`.
-    #[must_use]
     pub fn method(&self) -> &'static str {
         match self.0.proof {
             Proof::Password { .. } => "password",
@@ -148,7 +139,6 @@ impl Login {
     }
 
     /// Returns the time within which a client should renew this login; `None` if it does not expire.
-    #[must_use]
     pub fn lifetime(&self, access: &Access, now_ms: u64) -> Option<Duration> {
         let valid_until_ms = match &self.newest().proof {
             Proof::Jwt { valid_until_ms, .. } => *valid_until_ms,
@@ -162,7 +152,7 @@ impl Login {
 
     fn newest(&self) -> Arc<Inner> {
         match &self.1 {
-            Some(renewal) => Arc::clone(&renewal.lock().unwrap_or_else(PoisonError::into_inner)),
+            Some(renewal) => Arc::clone(&renewal.lock()),
             None => Arc::clone(&self.0),
         }
     }

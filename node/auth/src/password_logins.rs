@@ -6,12 +6,12 @@
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     time::Duration,
 };
 
 use skein_node_core::broker::{Access, ScramVerifier, User};
-use skein_node_env::{Env, clock::Clock, tasks};
+use skein_node_env::{Env, clock::Clock, lock::Mutex, tasks};
 use skein_proto::ids::UserId;
 use tokio::sync::watch;
 
@@ -244,7 +244,7 @@ impl PasswordLogins {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -1,13 +1,9 @@
 //! Hashes passwords off the runtime, a few at a time, behind a bounded queue.
 
-use std::{
-    collections::BTreeMap,
-    num::NonZeroUsize,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, num::NonZeroUsize, sync::Arc};
 
 use skein_node_core::broker::{PasswordVerifier, ScramVerifier, SecretBytes};
-use skein_node_env::{Env, random::Random, tasks, tasks::boxed};
+use skein_node_env::{Env, lock::Mutex, random::Random, tasks, tasks::boxed};
 use tokio::sync::Semaphore;
 
 use super::{error::Busy, fingerprint::random_bytes, scram::Mechanism, throttle::Address};
@@ -57,14 +53,12 @@ struct Queue {
 }
 
 /// Returns the verifier of a password, with new salts. Blocks: a running node uses [`Passwords::hash`].
-#[must_use]
 pub fn hash_password(random: &Random, password: &str) -> PasswordVerifier {
     derive(password, &new_salts(random), ITERATIONS)
 }
 
 impl Passwords {
     /// Returns a hasher with a queue of its own.
-    #[must_use]
     pub fn new(env: &Env) -> Self {
         Self::with_iterations(env, ITERATIONS)
     }
@@ -128,7 +122,7 @@ impl Passwords {
     }
 
     pub(super) fn enqueue(&self, source: HashOrigin) -> Result<Ticket, Busy> {
-        let mut tickets = self.queue.tickets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tickets = self.queue.tickets.lock();
         if tickets.values().sum::<usize>() >= QUEUED_MAX
             || tickets.get(&source).is_some_and(|count| *count >= QUEUED_PER_SOURCE_MAX)
         {
@@ -157,7 +151,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let mut tickets = self.queue.tickets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tickets = self.queue.tickets.lock();
         if let Some(count @ 2..) = tickets.remove(&self.source) {
             tickets.insert(self.source, count - 1);
         }

@@ -78,7 +78,6 @@ pub fn password_in(text: &str) -> io::Result<&str> {
 
 impl ResetRequest {
     /// Returns the content of its file.
-    #[must_use]
     pub fn to_text(&self) -> String {
         let text = |verifier: &ScramVerifier| VerifierText {
             iterations: verifier.iterations,
@@ -108,7 +107,6 @@ impl ResetRequest {
 
 impl ResetFile {
     /// Returns a file for a new request.
-    #[must_use]
     pub fn new(env: &Env, data_dir: &Path) -> Self {
         Self(data_dir.join(format!("{PREFIX}{}.{WAITING}", env.random().name())))
     }
@@ -132,13 +130,11 @@ impl ResetFile {
     }
 
     /// Returns where it is.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
     }
 
     /// Returns the file that it becomes when the node takes it.
-    #[must_use]
     pub fn taken(&self) -> Self {
         Self(self.0.with_extension(TAKEN))
     }

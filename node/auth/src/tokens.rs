@@ -15,7 +15,6 @@ use super::{
 pub(super) const PREFIX: &str = "skein_";
 
 /// Returns the secret of a new API token, and the digest that is stored in its place.
-#[must_use]
 pub fn new_token(random: &Random, user: UserId) -> (String, SecretBytes) {
     let secret = format!("{PREFIX}{user}_{}{}", random.name(), random.name());
     let digest = SecretBytes(digest(&SHA256, secret.as_bytes()).as_ref().to_vec());

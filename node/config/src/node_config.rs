@@ -90,21 +90,18 @@ impl From<Config> for NodeConfig {
 
 impl NodeConfig {
     /// Returns how long a peer may be silent on a quiet network before it counts as failed.
-    #[must_use]
     pub fn failure_timeout(&self) -> Duration {
         self.failure_timeout.unwrap_or_else(|| raft::default_failure_timeout(self.base.timers))
     }
 
     /// Returns the size of each memory budget of the listeners.
     #[doc(hidden)]
-    #[must_use]
     pub fn listener_budget_bytes(&self) -> usize {
         self.memory.budget_bytes()
     }
 
     /// Returns a warning if the budgets leave less than a quarter of the memory for everything else.
     #[doc(hidden)]
-    #[must_use]
     pub fn memory_warning(&self) -> Option<String> {
         let budgets = [
             2 * u64::from(self.base.limits.in_flight_bytes_max),
@@ -126,7 +123,6 @@ impl NodeConfig {
     }
 
     /// Returns where peers connect. `None` if they share `listen_grpc` with clients.
-    #[must_use]
     pub const fn listen_peer(&self) -> Option<SocketAddr> {
         self.listen_peer
     }

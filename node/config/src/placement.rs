@@ -42,20 +42,17 @@ impl Default for PlacementConfig {
 
 impl PlacementConfig {
     /// Returns the node's zone.
-    #[must_use]
     pub fn zone(&self) -> Option<&str> {
         self.zone.as_deref()
     }
 
     /// Returns how long a node may be away before its replicas are rebuilt elsewhere; `None` for no limit.
-    #[must_use]
     pub fn dead_node_after(&self) -> Option<Duration> {
         (self.dead_node_after_s > 0).then(|| Duration::from_secs(self.dead_node_after_s))
     }
 
     /// Returns how many shards a growing cluster gets for each node. By default, one that was formed with unusually
     /// few shards gets no more.
-    #[must_use]
     pub fn shards_per_node(&self, initial_shard_count: u32) -> u32 {
         let default = self.shards_for_threads.unwrap_or(SHARDS_PER_NODE_MIN);
         self.shards_per_node.unwrap_or(if initial_shard_count < 8 { 0 } else { default })
@@ -64,7 +61,6 @@ impl PlacementConfig {
     /// Returns how many shards the first layout of so many nodes like this one should have. `None` on a small machine,
     /// and if the operator has given any number of shards.
     #[doc(hidden)]
-    #[must_use]
     pub fn first_shard_count(&self, node_count: u32) -> Option<u32> {
         let per_node = self.shards_for_threads.filter(|_| self.shards_per_node.is_none())?;
         Some(per_node.saturating_mul(node_count).min(SHARDS_MAX))

@@ -53,7 +53,6 @@ pub struct MessageLimits {
 
 impl MessageLimits {
     /// Returns limits that allow messages up to this size, with any time of delivery.
-    #[must_use]
     pub const fn up_to(bytes_max: usize) -> Self {
         Self { bytes_max, deliver_at_ms_max: u64::MAX, by_key: false, one_by_one: false }
     }
@@ -176,7 +175,6 @@ pub fn check_with(
 }
 
 /// Describes the messages of a batch that was converted from Kafka records. They have no ids, times or priorities.
-#[must_use]
 pub fn check_converted(batch: &[u8], by_key: bool) -> Vec<MessageMeta> {
     let each = (0..).zip(encoded_messages(batch)).map(|(place, (entry, message))| {
         let key_slot = if by_key { key_slot(Fields::of(message).key()) } else { 0 };
@@ -207,7 +205,6 @@ fn key_slot(key: &[u8]) -> u16 {
 
 /// Returns the part of a checked batch that holds `take` messages after the first `skip`. Shares the batch's memory.
 /// `None` if the batch has fewer, or was never checked.
-#[must_use]
 pub fn cut(batch: &Bytes, skip: u32, take: u32) -> Option<Bytes> {
     let mut rest = &batch[..];
     for _ in 0..skip {
@@ -259,7 +256,6 @@ pub fn split(batch: &Bytes, wants: impl Fn(&[u8]) -> bool) -> Vec<(bool, u32, By
 }
 
 /// Wraps one encoded message as a batch of one, with more encoded fields at its end.
-#[must_use]
 pub fn single(message: &[u8], more_fields: &[u8]) -> Bytes {
     let mut batch = Vec::with_capacity(message.len() + more_fields.len() + 6);
     batch.push(MESSAGE_TAG);
@@ -271,7 +267,6 @@ pub fn single(message: &[u8], more_fields: &[u8]) -> Bytes {
 }
 
 /// Returns a checked message without the fields of feature level 4 and later. Older versions did not check them.
-#[must_use]
 pub fn without_later_fields(mut rest: &[u8]) -> Vec<u8> {
     let mut retained = Vec::with_capacity(rest.len());
     loop {

@@ -90,7 +90,6 @@ pub enum Obstacle {
 }
 
 /// Plans the next layout. The catalog must list its nodes, and have feature level 9.
-#[must_use]
 pub fn plan(catalog: &Catalog, observed: &Observation, options: Options) -> Plan {
     let stored = catalog.layout();
     let layout = stored.cloned().unwrap_or_else(|| first_layout(catalog, observed, options));

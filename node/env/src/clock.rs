@@ -23,40 +23,34 @@ pub trait TimeSource: Send + Sync {
 
 impl Clock {
     /// Returns a clock that reads the operating system's clocks.
-    #[must_use]
     #[allow(clippy::disallowed_methods, reason = "the one place that reads the clock")]
     pub fn real() -> Self {
         Self(Arc::new(RealTime { start: Instant::now() }))
     }
 
     /// Returns a clock that reads another source.
-    #[must_use]
     pub fn from_source(source: Arc<dyn TimeSource>) -> Self {
         Self(source)
     }
 
     /// Returns the time since some fixed moment; never goes back. For measuring and for deadlines.
-    #[must_use]
     pub fn monotonic(&self) -> Duration {
         self.0.monotonic()
     }
 
     /// Returns the CPU time that the process has used.
-    #[must_use]
     pub fn cpu_time(&self) -> Duration {
         self.0.cpu_time()
     }
 
     /// Returns the milliseconds since the Unix epoch; may jump. For people to read, and for replicated time, which the
     /// broker core makes monotonic.
-    #[must_use]
     pub fn wall_ms(&self) -> u64 {
         millis(self.0.wall())
     }
 }
 
 /// Converts a duration to whole milliseconds.
-#[must_use]
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

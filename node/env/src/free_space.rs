@@ -43,13 +43,11 @@ pub struct DiskState {
 
 impl DiskState {
     /// Returns how many bytes must be free for publishing to resume.
-    #[must_use]
     pub fn resume_bytes(&self) -> u64 {
         self.mark_bytes.saturating_add(self.mark_bytes / RESUME_PART)
     }
 
     /// Whether a snapshot's contents may be written.
-    #[must_use]
     pub const fn takes_snapshots(&self) -> bool {
         self.free_bytes >= self.mark_bytes / SNAPSHOT_PART
     }

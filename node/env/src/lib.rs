@@ -12,6 +12,8 @@ pub mod blocking;
 pub mod clock;
 pub mod disk;
 pub mod free_space;
+#[doc(hidden)]
+pub mod lock;
 pub mod net;
 pub mod platform;
 pub mod random;
@@ -39,37 +41,31 @@ pub struct Env {
 
 impl Env {
     /// Returns the operating system's.
-    #[must_use]
     pub fn real() -> Self {
         Self::new(Clock::real(), Random::real(), Arc::new(RealDisk), Arc::new(Tcp))
     }
 
     /// Returns an environment of these parts.
-    #[must_use]
     pub fn new(clock: Clock, random: Random, disk: Arc<dyn Disk>, network: Arc<dyn Network>) -> Self {
         Self { clock, random, disk, network }
     }
 
     /// Returns the clock.
-    #[must_use]
     pub const fn clock(&self) -> &Clock {
         &self.clock
     }
 
     /// Returns the source of random numbers.
-    #[must_use]
     pub const fn random(&self) -> &Random {
         &self.random
     }
 
     /// Returns the file system.
-    #[must_use]
     pub const fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
 
     /// Returns the network.
-    #[must_use]
     pub const fn network(&self) -> &Arc<dyn Network> {
         &self.network
     }

@@ -55,7 +55,6 @@ pub struct TaskGroup {
 
 impl TaskGroup {
     /// Returns the token that is cancelled when the group shuts down.
-    #[must_use]
     pub const fn token(&self) -> &CancellationToken {
         &self.token
     }

@@ -142,13 +142,11 @@ impl Connections {
     }
 
     /// Returns the environment of the node.
-    #[must_use]
     pub const fn env(&self) -> &Env {
         &self.env
     }
 
     /// Returns the node's certificates. `None` if it speaks only plain text.
-    #[must_use]
     pub const fn tls(&self) -> Option<&NodeTls> {
         self.tls.as_ref()
     }
@@ -186,7 +184,6 @@ impl Connections {
     }
 
     /// Returns the nodes of the cluster, now and whenever they change.
-    #[must_use]
     pub fn members(&self) -> watch::Receiver<Members> {
         self.members.subscribe()
     }
@@ -215,7 +212,6 @@ impl Connections {
     }
 
     /// Returns the health of the cluster. Receivers are notified when a state changes, not when a duration does.
-    #[must_use]
     pub fn health(&self) -> watch::Receiver<ClusterHealth> {
         self.health.view.subscribe()
     }
@@ -282,7 +278,6 @@ impl Connections {
     }
 
     /// Returns when the last heartbeat of a node arrived, by the monotonic clock.
-    #[must_use]
     pub fn heard_at(&self, node: NodeId) -> Option<Duration> {
         self.heard_at.current().get(&node).copied()
     }
@@ -327,7 +322,6 @@ impl Connections {
     }
 
     /// Returns a client for calls to a peer. `None` if the node is not known.
-    #[must_use]
     pub fn peer(&self, target: NodeId) -> Option<Peer> {
         Some(self.client(target, self.channels(target)?.raft.first(), false))
     }
@@ -352,7 +346,6 @@ impl Connections {
     }
 
     /// Returns a client for large transfers to a peer. `None` if the node is not known.
-    #[must_use]
     pub fn bulk(&self, target: NodeId) -> Option<Peer> {
         Some(self.client(target, self.channels(target)?.bulk.clone(), false))
     }
@@ -389,7 +382,6 @@ impl Connections {
     }
 
     /// Returns the connection for client calls that are forwarded to a node.
-    #[must_use]
     pub fn clients(&self, node: NodeId) -> Option<Channel> {
         self.channels(node).map(|peer| peer.clients.clone())
     }
@@ -425,7 +417,6 @@ impl PeerChannels {
 }
 
 /// Whether an address is `host:port`. The host may be a name, which is looked up whenever a connection is made.
-#[must_use]
 pub fn is_host_and_port(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }

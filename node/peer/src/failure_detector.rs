@@ -131,13 +131,11 @@ pub struct FailureDetector {
 
 impl PeerHealth {
     /// Returns the state before the first heartbeat, in which only this node is reachable.
-    #[must_use]
     pub fn only(node: NodeId) -> Self {
         Self { reachable: BTreeSet::from([node]), ..Self::default() }
     }
 
     /// The former name of [`only`](Self::only).
-    #[must_use]
     #[deprecated(note = "use `only`")]
     pub fn of_none_but(node: NodeId) -> Self {
         Self::only(node)

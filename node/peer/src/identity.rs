@@ -42,7 +42,6 @@ pub struct MemberList {
 
 impl Identity {
     /// Whether a node was removed from the cluster, as far as this one knows.
-    #[must_use]
     pub fn has_removed(&self, node: NodeId) -> bool {
         self.roster.as_ref().is_some_and(|members| node < members.next && !members.nodes.contains(&node))
     }

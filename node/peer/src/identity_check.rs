@@ -143,13 +143,11 @@ pub(super) fn source<T>(request: &Request<T>) -> Option<NodeId> {
 }
 
 /// Whether a peer refuses a call because this node was removed from the cluster.
-#[must_use]
 pub fn says_removed(refused: &Status) -> bool {
     refused.metadata().contains_key(REMOVED)
 }
 
 /// Returns the cluster's feature level, if a peer refuses a call because this node does not support it.
-#[must_use]
 pub fn says_too_old(refused: &Status) -> Option<FeatureLevel> {
     refused.metadata().get(TOO_OLD).map(|text| level(text.to_str().ok()))
 }

@@ -31,7 +31,6 @@ pub struct LinkService {
 
 impl LinkService {
     /// Creates the service. Its streams end when `closed` is cancelled.
-    #[must_use]
     pub fn new(connections: Arc<Connections>, closed: CancellationToken) -> Self {
         Self { connections, tunnels: Arc::new(Semaphore::new(TUNNELS_MAX)), closed }
     }

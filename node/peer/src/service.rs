@@ -43,7 +43,6 @@ pub struct PeerService {
 impl PeerService {
     /// Reports `identity` and `disk`, and answers for `repair_source` and `groups` once they are set. Its streams end
     /// when `closed` is cancelled.
-    #[must_use]
     pub fn with_token(
         identity: watch::Receiver<Identity>,
         repair_source: Arc<OnceLock<RepairSource>>,
@@ -56,7 +55,6 @@ impl PeerService {
     }
 
     /// Like [`with_token`](Self::with_token), until `closed` turns true. Must run within a tokio runtime.
-    #[must_use]
     #[deprecated(note = "use `with_token`")]
     pub fn new(
         identity: watch::Receiver<Identity>,

@@ -1,13 +1,9 @@
 //! Raft's calls to peers, over gRPC.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
-use skein_node_env::watches::ReadWatch as _;
+use skein_node_env::{lock::Mutex, watches::ReadWatch as _};
 use skein_node_raft::{
     AppendRequests, AppendResults, PeerCondition, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
     wire::{
@@ -48,14 +44,13 @@ pub struct PeerTransport {
 
 impl PeerTransport {
     /// Calls peers over these connections. Must run within a tokio runtime.
-    #[must_use]
     pub fn new(connections: Arc<Connections>) -> Self {
         Self { connections, heartbeats: Mutex::default() }
     }
 
     /// Returns the handle for single appends to a member. Starting a new one drops those of former members.
     fn heartbeats(&self, node: NodeId) -> Option<Heartbeats> {
-        let mut ways = self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ways = self.heartbeats.lock();
         if let Some(way) = ways.get(&node) {
             return Some(way.clone());
         }

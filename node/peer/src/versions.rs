@@ -32,7 +32,6 @@ pub struct LevelSurvey {
 
 impl NodeVersion {
     /// Returns the report of this program.
-    #[must_use]
     pub fn own(holds_level: bool) -> Self {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -67,7 +66,6 @@ impl NodeVersion {
 
 impl LevelSurvey {
     /// Matches the nodes in a catalog with their reports. Leaving nodes count: they still apply entries.
-    #[must_use]
     pub fn of(catalog: &Catalog, reports: &BTreeMap<NodeId, NodeVersion>) -> Self {
         let joined = catalog.nodes().filter(|(_, node)| node.standing != MemberState::Invited);
         let nodes = joined.map(|(id, _)| (id, reports.get(&id).cloned())).collect();
@@ -75,14 +73,12 @@ impl LevelSurvey {
     }
 
     /// Returns the nodes that were surveyed.
-    #[must_use]
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
     /// Returns the level to raise the cluster to without a command, if every node supports a higher one and none holds
     /// the level. A raise cannot be undone, so one node that holds it is enough.
-    #[must_use]
     pub fn automatic_raise(&self) -> Option<FeatureLevel> {
         let agreed = |report: &Option<NodeVersion>| {
             report.as_ref().filter(|report| !report.holds_level).map(|report| report.supports)
@@ -92,19 +88,16 @@ impl LevelSurvey {
     }
 
     /// Whether only an operator can bring the cluster to this level: a node is too old for it, or holds the level.
-    #[must_use]
     pub fn needs_operator(&self, level: FeatureLevel) -> bool {
         self.has_too_old(level) || self.nodes.values().flatten().any(|report| report.holds_level)
     }
 
     /// Whether a node reports that it does not support this level.
-    #[must_use]
     pub fn has_too_old(&self, level: FeatureLevel) -> bool {
         self.nodes.values().flatten().any(|report| report.supports < level)
     }
 
     /// Names the nodes that are too old for this level or do not say; `None` if all support it.
-    #[must_use]
     pub fn obstacles(&self, level: FeatureLevel) -> Option<String> {
         let too_old = self.some(
             |report| report.is_some_and(|report| report.supports < level),
@@ -116,7 +109,6 @@ impl LevelSurvey {
     }
 
     /// Says what keeps the cluster from its next level; `None` if nothing does, or no node supports that level.
-    #[must_use]
     pub fn waits_for(&self) -> Option<String> {
         let next = FeatureLevel::new(self.current.get().saturating_add(1));
         if !self.nodes.values().flatten().any(|report| report.supports >= next) {

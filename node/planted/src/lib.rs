@@ -89,7 +89,6 @@ pub enum Bug {
 
 /// Whether a bug is planted in this process.
 #[cfg(not(feature = "planted-bugs"))]
-#[must_use]
 pub const fn is_planted(_: Bug) -> bool {
     false
 }

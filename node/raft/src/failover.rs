@@ -53,7 +53,6 @@ pub struct FastFailover {
 
 impl FastFailover {
     /// Makes a [`FastFailover`] for this node's replicas.
-    #[must_use]
     pub fn new(node: NodeId, groups: Arc<RaftGroups>, transport: Arc<dyn Transport>) -> Self {
         Self { node, groups, transport }
     }

@@ -225,31 +225,26 @@ impl RaftGroup {
     }
 
     /// The shard.
-    #[must_use]
     pub fn shard(&self) -> ShardId {
         self.handle.shard
     }
 
     /// The shard's state on this node.
-    #[must_use]
     pub fn replica(&self) -> &Arc<Replica> {
         self.handle.replica()
     }
 
     /// The cluster's feature level, as far as this node knows. Commands that need a higher one are refused.
-    #[must_use]
     pub fn feature_level(&self) -> FeatureLevel {
         self.catalog.feature_level()
     }
 
     /// The index of the newest entry in this replica's log, committed or not; 0 if there is none.
-    #[must_use]
     pub fn last_log_index(&self) -> u64 {
         self.handle.last_log_index()
     }
 
     /// The newest entry that this replica knows to be committed.
-    #[must_use]
     pub fn committed_index(&self) -> Option<u64> {
         self.handle.metrics().local_committed.map(|id| id.index())
     }
@@ -270,25 +265,21 @@ impl RaftGroup {
     }
 
     /// The number of snapshots that this replica has installed since the node started.
-    #[must_use]
     pub fn snapshots_installed(&self) -> u64 {
         self.receiver.installed_count()
     }
 
     /// The damaged entries of this node.
-    #[must_use]
     pub fn repairs(&self) -> &Repairs {
         &self.handle.store.repairs
     }
 
     /// Whether this replica may have lost entries or a vote that it acknowledged, and has not recovered them yet.
-    #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.eligibility.is_recovering()
     }
 
     /// Whether this replica has discarded its state, or is about to, and waits for a snapshot.
-    #[must_use]
     pub fn is_rebuilding(&self) -> bool {
         *self.replica().is_wrong().current()
             || (self.replica().is_rebuilding() && !self.hints.excludes_this_node())
@@ -363,20 +354,17 @@ impl RaftGroup {
     }
 
     /// How far the snapshot has come that this node is sending to another one, if there is one.
-    #[must_use]
     pub fn snapshot_progress(&self, to: NodeId) -> Option<SnapshotProgress> {
         self.snapshots.progress(to)
     }
 
     /// How far each other replica is behind, as far as this node knows. Empty if this node does not lead.
-    #[must_use]
     pub fn follower_lags(&self) -> Vec<FollowerLag> {
         self.progress.follower_lags()
     }
 
     /// The followers that have nearly all of the log and answer heartbeats within the lease; only a leader knows them.
     /// A replica that answers too late would not get answers in time either, if it led.
-    #[must_use]
     pub fn caught_up(&self) -> BTreeSet<NodeId> {
         self.progress.caught_up()
     }
@@ -391,7 +379,6 @@ impl RaftGroup {
     }
 
     /// Whether this node's replica counts, and has nearly all of the log, as the shard's leader says.
-    #[must_use]
     pub fn has_caught_up(&self) -> bool {
         self.hints.has_caught_up()
     }
@@ -415,13 +402,11 @@ impl RaftGroup {
 /// Elections and leadership transfer.
 impl RaftGroup {
     /// The shard's leader, now and whenever it changes.
-    #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.handle.leadership.clone()
     }
 
     /// Whether this node leads, as far as it knows.
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         self.handle.is_leader()
     }
@@ -486,19 +471,16 @@ impl RaftGroup {
     }
 
     /// Ids of the shard's voters.
-    #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
         self.handle.voters()
     }
 
     /// The nodes that have a replica, as far as this node knows: the newest change may not be committed yet.
-    #[must_use]
     pub fn replica_set(&self) -> ReplicaSet {
         self.handle.replica_set()
     }
 
     /// The nodes that have a replica, according to this node's replica or, without one, to the shard's leader.
-    #[must_use]
     pub fn known_replicas(&self) -> ReplicaSet {
         self.hints.known_replicas()
     }
@@ -511,7 +493,6 @@ impl RaftGroup {
     }
 
     /// Whether this node has a replica, as far as it knows. A replica does not count while it arrives as a snapshot.
-    #[must_use]
     pub fn is_here(&self) -> bool {
         self.hints.has_replica()
     }
@@ -567,7 +548,6 @@ impl RaftGroup {
     }
 
     /// Whether this node still has data of a replica that the shard's leader says was removed.
-    #[must_use]
     pub fn has_removed_replica(&self) -> bool {
         self.removal.is_garbage()
     }
@@ -595,7 +575,6 @@ impl RaftGroup {
 
     /// Deprecated name of [`has_removed_replica`](Self::has_removed_replica).
     #[deprecated(note = "use `has_removed_replica`")]
-    #[must_use]
     pub fn is_left_over(&self) -> bool {
         self.has_removed_replica()
     }

@@ -186,7 +186,6 @@ impl RaftGroups {
     }
 
     /// One shard's group, once this node has opened it.
-    #[must_use]
     pub fn get(&self, shard: ShardId) -> Option<&Arc<RaftGroup>> {
         self.groups.get(shard)
     }
@@ -195,14 +194,12 @@ impl RaftGroups {
     ///
     /// # Panics
     /// Never: every node hosts the catalog.
-    #[must_use]
     pub fn catalog(&self) -> &Arc<RaftGroup> {
         self.get(ShardId::CATALOG).expect("every node hosts the catalog")
     }
 
     /// Returns which nodes should have a replica of each shard, as far as this node knows. The sets are empty before it
     /// knows the cluster's nodes.
-    #[must_use]
     pub fn placement(&self) -> Placement {
         let shard_count = self.opener.deps.shard_count;
         self.catalog().replica().with_catalog(|catalog| catalog.placement(shard_count))
@@ -217,7 +214,6 @@ impl RaftGroups {
     }
 
     /// Returns the nodes that are drained or leaving, as far as this node knows.
-    #[must_use]
     pub fn drained_or_leaving(&self) -> BTreeSet<NodeId> {
         self.catalog().replica().with_catalog(|catalog| {
             let going =
@@ -239,7 +235,6 @@ impl RaftGroups {
 
     /// The number of message shards that may have queues, as far as this node knows. Locks the catalog.
     #[doc(hidden)]
-    #[must_use]
     pub fn formed_shard_count(&self) -> u32 {
         self.catalog()
             .replica()
@@ -248,55 +243,46 @@ impl RaftGroups {
 
     /// The table of all groups, for parts that follow its growth.
     #[doc(hidden)]
-    #[must_use]
     pub const fn table(&self) -> &ShardTable<Arc<RaftGroup>> {
         &self.groups
     }
 
     /// Changes whenever any shard's leader changes or a shard is formed, as far as this node knows.
-    #[must_use]
     pub fn leader_changes(&self) -> watch::Receiver<LeaderChanges> {
         self.opener.leader_changes.subscribe()
     }
 
     /// The memory that pages of queues' blocks take.
-    #[must_use]
     pub fn page_memory(&self) -> &PageMemory {
         &self.opener.memory
     }
 
     /// The number of bytes of snapshots sent to other nodes since the node started.
-    #[must_use]
     pub fn snapshot_bytes_sent(&self) -> u64 {
         self.opener.throttle.passed_bytes()
     }
 
     /// How long entries took from being proposed here to being applied here. They are then on disk on a quorum.
-    #[must_use]
     pub fn confirm_times(&self) -> &Histogram {
         &self.opener.confirm_times
     }
 
     /// The damaged entries of this node.
-    #[must_use]
     pub fn repairs(&self) -> &Repairs {
         &self.opener.deps.repairs
     }
 
     /// The results of comparing this node's replicas with the others.
-    #[must_use]
     pub fn comparisons(&self) -> &Comparisons {
         &self.comparisons
     }
 
     /// Whether this node found its checkpoints damaged when it started.
-    #[must_use]
     pub const fn was_store_damaged(&self) -> bool {
         self.was_store_damaged
     }
 
     /// Returns an announcement for each shard that this node leads.
-    #[must_use]
     pub fn announcements(&self) -> Vec<LeaderAnnouncement> {
         let led = self.iter().filter(|group| group.is_leader());
         led.map(|group| {
@@ -331,7 +317,6 @@ impl RaftGroups {
 
     /// Deprecated name of [`announcements`](Self::announcements).
     #[deprecated(note = "use `announcements`")]
-    #[must_use]
     pub fn led(&self) -> Vec<LeaderAnnouncement> {
         self.announcements()
     }

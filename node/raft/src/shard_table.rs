@@ -15,7 +15,6 @@ pub struct ShardTable<T> {
 
 impl<T> ShardTable<T> {
     /// Returns an empty table whose first value will be that of this shard.
-    #[must_use]
     pub fn starting_at(first: ShardId) -> Self {
         let slots = (first.get()..=SHARDS_MAX).map(|_| OnceLock::new()).collect();
         Self { first, slots, len: watch::Sender::new(0) }
@@ -33,7 +32,6 @@ impl<T> ShardTable<T> {
     }
 
     /// Returns a shard's value, if it has one yet.
-    #[must_use]
     pub fn get(&self, shard: ShardId) -> Option<&T> {
         self.slots.get(shard.get().checked_sub(self.first.get())? as usize)?.get()
     }

@@ -2,10 +2,7 @@
 
 mod conversions;
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use skein_kafka::records;
@@ -14,7 +11,7 @@ use skein_node_core::{
     broker::{BlockSlice, Shard, SpilledPage},
     offsets::OffsetRange,
 };
-use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_env::{lock::Mutex, tasks, watches::ReadWatch as _};
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::RaftGroup;
 use skein_node_storage::log::{Log, Part, ReadError, RetainedEntry};
@@ -120,7 +117,6 @@ impl Bodies {
     }
 
     /// Creates a reader for one stream, which remembers the entries that it read last.
-    #[must_use]
     pub fn reader(&self) -> BodyReader {
         BodyReader { bodies: self.clone(), ahead: Arc::default() }
     }
@@ -212,7 +208,7 @@ impl Bodies {
     }
 
     fn with_reads<T>(&self, act: impl FnOnce(&mut VecDeque<ReadAheadEntries>) -> T) -> T {
-        act(&mut self.reads.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut self.reads.lock())
     }
 
     /// Reads one block, wherever it lies.
@@ -266,13 +262,11 @@ impl Bodies {
 
 impl BodyReader {
     /// Whether no replica can read an entry any more, as far as is known.
-    #[must_use]
     pub fn is_lost(&self, index: u64) -> bool {
         self.bodies.is_lost(index)
     }
 
     /// Returns the size of the entries that it keeps from its last read from disk.
-    #[must_use]
     pub fn read_ahead_bytes(&self) -> usize {
         self.ahead.iter().map(|entry| entry.parts.bytes()).sum()
     }

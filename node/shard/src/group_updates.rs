@@ -155,7 +155,6 @@ fn replace(known: &mut u32, value: u32) -> bool {
 
 impl GroupUpdates {
     /// Returns the update that was reported last.
-    #[must_use]
     pub const fn told(&self) -> GroupUpdate {
         self.told
     }

@@ -85,7 +85,6 @@ pub enum JoinMode {
 
 impl JoinMode {
     /// Whether it was a member of the group before.
-    #[must_use]
     pub fn was_there(&self) -> bool {
         self.before() != ConsumerId::NOBODY
     }
@@ -369,7 +368,6 @@ impl DeliveryHandle {
     }
 
     /// Returns the term in which this node leads; lease tokens carry it.
-    #[must_use]
     pub fn term(&self) -> u64 {
         self.term
     }
@@ -643,38 +641,32 @@ impl DeliveryHandle {
 
 impl LeaderSubscription {
     /// Returns the consumer's id.
-    #[must_use]
     pub fn consumer(&self) -> ConsumerId {
         self.subscribed.consumer
     }
 
     /// Returns the run of the group that its deliveries belong to.
-    #[must_use]
     pub fn run(&self) -> GroupRun {
         self.subscribed.run
     }
 
     /// Returns the current state of the messages that were unacked on its previous stream.
-    #[must_use]
     pub fn resumed(&self) -> &ResumedMessages {
         &self.subscribed.resumed
     }
 
     /// Returns the updates of the group's size and lease time; `None` for a consumer that takes messages only once.
-    #[must_use]
     pub fn group_updates(&self) -> Option<GroupUpdates> {
         self.subscribed.updates.clone()
     }
 
     /// The former name of [`LeaderSubscription::group_updates`].
     #[deprecated(since = "0.2.0", note = "use `group_updates`")]
-    #[must_use]
     pub fn news(&self) -> Option<GroupUpdates> {
         self.group_updates()
     }
 
     /// Whether a consumer that was lost together with an earlier leader may have got messages of a delivery.
-    #[must_use]
     pub fn maybe_redelivered(&self, item: &OutboxItem) -> bool {
         item.delivery.first < self.subscribed.outbox.delivered_below()
     }

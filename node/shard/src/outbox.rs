@@ -7,7 +7,7 @@ use std::{
     cmp,
     collections::VecDeque,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     task::{Poll, Waker},
@@ -17,6 +17,7 @@ use skein_node_core::{
     broker::BlockSlice,
     dispatch::{ConsumerId, Delivery},
 };
+use skein_node_env::lock::Mutex;
 use skein_proto::{ids::Offset, limits};
 use tokio::{sync::mpsc, time::Instant};
 
@@ -111,7 +112,7 @@ struct State {
 
 impl SharedState {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Changes the state, and wakes the receiver.

@@ -44,19 +44,16 @@ impl ShardServer {
     }
 
     /// Returns the raft group.
-    #[must_use]
     pub fn group(&self) -> &Arc<RaftGroup> {
         &self.group
     }
 
     /// Returns the reader of message bodies.
-    #[must_use]
     pub fn bodies(&self) -> &Bodies {
         &self.bodies
     }
 
     /// Returns a watch of the delivery task, which is there while this node leads.
-    #[must_use]
     pub fn delivery(&self) -> watch::Receiver<Option<DeliveryHandle>> {
         self.delivery.subscribe()
     }
@@ -193,7 +190,6 @@ impl ShardServer {
 }
 
 /// Returns the command that brings a shard to the cluster's feature level; `None` if it is there.
-#[must_use]
 pub fn raise_of(group: &RaftGroup) -> Option<Command> {
     let level = group.feature_level();
     let is_below = group.replica().with_messages(|shard| shard.feature_level() < level);
@@ -212,13 +208,11 @@ type CreateServer = dyn Fn(&Arc<RaftGroup>) -> Arc<ShardServer> + Send + Sync;
 impl ShardServers {
     /// Creates a server for each message shard. They serve once [`Self::start`] was called. A new leader waits up to
     /// `grace` for its predecessor's consumers.
-    #[must_use]
     pub fn new(groups: &RaftGroups, log: &Log, clock: &Clock, grace: Duration) -> Self {
         Self::new_in(groups, log, clock, &Random::real(), grace)
     }
 
     /// Like [`Self::new`], with consumer ids and jitter drawn from `random`.
-    #[must_use]
     pub fn new_in(groups: &RaftGroups, log: &Log, clock: &Clock, random: &Random, grace: Duration) -> Self {
         let env = DeliveryEnv { clock: clock.clone(), random: random.clone(), grace };
         let (log, conversions) = (log.clone(), Conversions::new());
@@ -248,7 +242,6 @@ impl ShardServers {
     }
 
     /// Returns the server of a shard, if this node hosts it.
-    #[must_use]
     pub fn get(&self, shard: ShardId) -> Option<&Arc<ShardServer>> {
         self.servers.get(shard)
     }

@@ -2,11 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
-use skein_node_env::{clock::Clock, tasks, watches::UpdateWatch as _};
+use skein_node_env::{clock::Clock, lock::Mutex, tasks, watches::UpdateWatch as _};
 use skein_node_peer::PeerHealth;
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
@@ -37,7 +37,6 @@ struct Reachability {
 
 impl ReachableSince {
     /// Tracks the peers' health for the lifetime of this node.
-    #[must_use]
     pub fn follow(mut peer_health: watch::Receiver<PeerHealth>, clock: Clock) -> Self {
         let steady = Self { clock, reachability: Arc::default() };
         let follower = steady.clone();
@@ -56,7 +55,7 @@ impl ReachableSince {
 
     fn note(&self, reachable: &BTreeSet<NodeId>) {
         let now = self.clock.monotonic();
-        let mut reachability = self.reachability.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reachability = self.reachability.lock();
         for node in reachable {
             reachability.entry(*node).or_default();
         }
@@ -68,7 +67,7 @@ impl ReachableSince {
     /// Returns the nodes that have been reachable for at least this long, and do not flap.
     pub(super) fn for_at_least(&self, long: Duration) -> BTreeSet<NodeId> {
         let now = self.clock.monotonic();
-        let reachability = self.reachability.lock().unwrap_or_else(PoisonError::into_inner);
+        let reachability = self.reachability.lock();
         reachability
             .iter()
             .filter(|(_, reachability)| reachability.is_steady(now, long))

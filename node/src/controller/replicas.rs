@@ -268,7 +268,6 @@ impl ReplicaReconciler {
 }
 
 /// Returns where the replicas are when these nodes form the cluster.
-#[must_use]
 pub fn placed_at_first(nodes: impl Iterator<Item = NodeId>, shard_count: u32) -> Placement {
     place(&nodes.map(|node| (node, node)).collect(), shard_count, SHARD_REPLICAS_DEFAULT)
 }

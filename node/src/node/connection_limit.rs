@@ -6,13 +6,13 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, Once, PoisonError,
+        Arc, MutexGuard, Once,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use skein_node_env::{net::ConnectionInfo, tasks, telemetry::LogLimit};
+use skein_node_env::{lock::Mutex, net::ConnectionInfo, tasks, telemetry::LogLimit};
 use skein_node_service::{connection_stats::ConnectionStats, listener::ShedWatch};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -243,7 +243,7 @@ impl ConnectionClaim {
     }
 
     fn state(&self) -> MutexGuard<'_, AdmissionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

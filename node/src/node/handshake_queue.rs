@@ -7,10 +7,10 @@
 use std::{
     cmp::Reverse,
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
-use skein_node_env::tasks;
+use skein_node_env::{lock::Mutex, tasks};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -81,7 +81,7 @@ impl Shared {
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<Rank, oneshot::Sender<()>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 }
 

@@ -38,7 +38,6 @@ const FAILURE_EXIT: u8 = 1;
 const REMOVED_EXIT: u8 = 3;
 
 /// Returns the exit code of a process that ends with this error.
-#[must_use]
 pub fn exit_code(error: &anyhow::Error) -> ExitCode {
     let is_removed = error.downcast_ref().is_some_and(StartError::is_removed);
     ExitCode::from(if is_removed { REMOVED_EXIT } else { FAILURE_EXIT })

@@ -27,7 +27,6 @@ pub struct TlsConfig {
 impl TlsConfig {
     /// Returns the section with only its required settings.
     #[doc(hidden)]
-    #[must_use]
     pub fn new(cert: PathBuf, key: PathBuf, ca: PathBuf) -> Self {
         Self { cert, key, ca, ca_key: None, client_ca: None, mode: TlsMode::default() }
     }

@@ -93,32 +93,27 @@ impl NodeTls {
     }
 
     /// Returns the files and the mode.
-    #[must_use]
     pub fn config(&self) -> &TlsConfig {
         &self.0.config
     }
 
     /// Returns the cluster and the node that the certificate names. A reload does not change them.
-    #[must_use]
     pub fn name(&self) -> &NodeName {
         &self.0.name
     }
 
     /// Returns when the first certificate in each of the files in use expires.
-    #[must_use]
     pub fn expiries(&self) -> Vec<Expiry> {
         self.current().expiries.clone()
     }
 
     /// Returns a sentence for each file with a certificate that has expired, or does so within 14 days.
-    #[must_use]
     pub fn expiry_warnings(&self) -> Vec<String> {
         let now_s = self.0.env.clock().wall_ms() / 1_000;
         self.current().expiries.iter().filter_map(|expiry| expiry.warning(now_s)).collect()
     }
 
     /// Returns how often changed files were refused.
-    #[must_use]
     pub fn reload_failures(&self) -> u64 {
         self.0.reload_failures.load(Ordering::Relaxed)
     }

@@ -51,7 +51,6 @@ struct WrongSubject(String);
 struct WallTime(Clock);
 
 /// Begins a client's configuration with the node's ciphers, TLS 1.3 and 1.2, and the time of `clock`.
-#[must_use]
 pub fn client_config_builder(clock: &Clock) -> ConfigBuilder<ClientConfig, WantsVerifier> {
     let builder =
         ClientConfig::builder_with_details(Arc::clone(&PROVIDER), Arc::new(WallTime(clock.clone())));

@@ -81,7 +81,10 @@ impl Kind {
     }
 
     pub(crate) fn names_nodes(self) -> bool {
-        !matches!(self, Self::Add | Self::AddShards(_) | Self::Resize(_) | Self::PausePlanner | Self::Replicas(_))
+        !matches!(
+            self,
+            Self::Add | Self::AddShards(_) | Self::Resize(_) | Self::PausePlanner | Self::Replicas(_)
+        )
     }
 
     pub(crate) fn keeps_down(self) -> bool {

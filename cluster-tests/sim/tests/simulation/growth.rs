@@ -75,7 +75,11 @@ fn nodes_die_while_replicas_come_and_go() {
     for round in 0..8 {
         let count = if round % 2 == 0 { 5 } else { 3 };
         let placements = run.placements(5 + 4 * round..9 + 4 * round);
-        assert!(placements.iter().any(|now| now.voters.iter().any(|voters| voters.len() == count)), "{}", run.0);
+        assert!(
+            placements.iter().any(|now| now.voters.iter().any(|voters| voters.len() == count)),
+            "{}",
+            run.0
+        );
         let deposed = run.placement_at(4 + 4 * round).leaders.contains(&u64::from(1 + round % 5));
         assert!(deposed || round > 4, "node {} led nothing: {}", 1 + round % 5, run.0);
     }

@@ -40,10 +40,17 @@ impl Run {
 
     /// Runs a script once for each of three points within an operation, with a power loss of a node at that point.
     /// `find` returns when the operation runs. Until the fault, each run equals one in which the fault comes later.
-    fn interrupt(script: &str, node: u8, find: impl Fn(&Self) -> Range<u32>) -> impl Iterator<Item = (u32, Self)> {
+    fn interrupt(
+        script: &str,
+        node: u8,
+        find: impl Fn(&Self) -> Range<u32>,
+    ) -> impl Iterator<Item = (u32, Self)> {
         let run = move |ms: u32| Self::script(&format!("power-loss:{node}:{ms}..{} {script}", ms + 1_000));
         let Range { start, end } = find(&run(28_000));
-        [1, 3, 5].into_iter().map(move |sixths| start + (end - start) * sixths / 6).map(move |ms| (ms, run(ms)))
+        [1, 3, 5]
+            .into_iter()
+            .map(move |sixths| start + (end - start) * sixths / 6)
+            .map(move |ms| (ms, run(ms)))
     }
 
     /// Returns a count from the last line, which leaves out the counters that the run has not reached.
@@ -72,7 +79,9 @@ impl Run {
     fn elected(&self, seconds: Range<u32>) -> Vec<u8> {
         let lines = self.lines().filter(|(ms, _)| seconds.contains(&(ms / 1000)));
         lines
-            .filter_map(|(_, line)| line.split_once(": serving as leader shard=1 ")?.0.strip_prefix("node ")?.parse().ok())
+            .filter_map(|(_, line)| {
+                line.split_once(": serving as leader shard=1 ")?.0.strip_prefix("node ")?.parse().ok()
+            })
             .collect()
     }
 

@@ -34,7 +34,6 @@ const WARM_UP_CONFIRMS: usize = 300;
 /// This many confirms of each publisher show that none is stuck.
 const EACH_CONFIRMS: usize = 50;
 
-
 /// The delay of traffic to and from a node: every response arrives after the heartbeat's timeout.
 const LATE: Duration = Duration::from_millis(150);
 

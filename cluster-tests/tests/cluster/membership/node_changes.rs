@@ -10,9 +10,7 @@ use skein_cluster_tests::{
     scenario, wait,
     workload::Plan,
 };
-use skein_proto::broker::{
-    AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, cluster_client::ClusterClient,
-};
+use skein_proto::broker::{AddNodeRequest, RemoveNodeRequest, cluster_client::ClusterClient};
 use tonic::Code;
 
 /// Timeout for a whole test: starting, load, joining and leaving, draining, comparing the replicas.
@@ -30,7 +28,6 @@ const REMOVED_EXIT: i32 = 3;
 /// This many confirms show that the cluster makes progress.
 const PROGRESS_CONFIRMS: usize = 300;
 const CARRY_ON_LIMIT: Duration = Duration::from_secs(30);
-
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_lost_its_data_is_replaced_and_the_others_can_then_fail() {

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use skein_client::{Position, QueueSettings, Reason};
 use skein_cluster_tests::{
     cluster::Setup,
-    faults::kill::{KILL_LEADER, kill, kill_leader},
+    faults::kill::{kill, kill_leader},
     scenario::{self, Scenario},
     wait,
     workload::Plan,
@@ -41,7 +41,6 @@ const SOON: Duration = Duration::from_secs(15);
 /// This many confirms show that the cluster makes progress.
 const PROGRESS_CONFIRMS: usize = 300;
 const CARRY_ON_LIMIT: Duration = Duration::from_secs(30);
-
 
 /// Enough that every shard has some.
 const QUEUES: usize = 16;

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use skein_client::{Client, Message, NodeId, Position, QueueSettings, ShardId};
+use skein_client::{Client, Message, Position, QueueSettings};
 use skein_cluster_tests::{
     cluster::{Cluster, HOLD_LEVEL, Setup},
-    links::Flow,
     mount::DiskKind,
     scenario, wait,
 };

@@ -1,19 +1,17 @@
 //! Tests, under load, that a cluster rebuilds the replicas of dead nodes without an operator.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use skein_client::{Client, NodeId};
+use skein_client::Client;
 use skein_cluster_tests::{
-    cluster::{HOLD_LEVEL, Setup},
+    cluster::Setup,
     faults::kill::kill,
     scenario::{self, Scenario},
     wait,
     workload::Plan,
 };
-use skein_proto::broker::{
-    GetPlacementRequest, GetPlacementResponse, PausePlannerRequest, RepairObstacle, ResumePlannerRequest,
-};
+use skein_proto::broker::{GetPlacementRequest, GetPlacementResponse};
 
 /// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(300);

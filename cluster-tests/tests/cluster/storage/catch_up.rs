@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use skein_client::{Message, QueueSettings, Settlement};
 use skein_cluster_tests::{
     cluster::{NO_PAGE_MEMORY, Setup},
@@ -20,7 +20,6 @@ use tokio::time;
 
 /// Timeout for a whole test: starting, load, catching up, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(240);
-
 
 /// Limit for publishing the load of a test.
 const LOAD_LIMIT: Duration = Duration::from_secs(90);
@@ -49,9 +48,6 @@ const SEGMENTS_GONE_MIN: u64 = 4;
 const BULK_QUEUES: [&str; 4] = ["bulk-0", "bulk-1", "bulk-2", "bulk-3"];
 const BULK_MESSAGES: u64 = 500;
 const BULK_BODY_BYTES_MAX: usize = 100_000;
-
-
-
 
 /// The applied index, by shard.
 type AppliedIndexes = BTreeMap<u32, u64>;

@@ -15,7 +15,6 @@ use skein_cluster_tests::{
 /// Timeout for a whole test: starting, load, settling, dying, draining, comparing the replicas.
 const LIMIT: Duration = Duration::from_secs(400);
 
-
 /// Limit for publishing the load of a test, and for acking it.
 const LOAD_LIMIT: Duration = Duration::from_secs(120);
 
@@ -23,12 +22,7 @@ const LOAD_LIMIT: Duration = Duration::from_secs(120);
 /// one round are freed in the next.
 const GIVE_BACK_LIMIT: Duration = Duration::from_secs(120);
 
-
-
 const SEGMENT_BYTES: u64 = 16 << 20;
-
-
-
 
 /// How much is written to the log: well over ten segments.
 const LOAD_BYTES: u64 = 15 * SEGMENT_BYTES;
@@ -38,7 +32,6 @@ const ARCHIVED: u64 = 50;
 
 /// The metric of how much a node has written to its log since it started.
 const WRITTEN: &str = "skein_log_written_bytes_total";
-
 
 fn setup() -> Setup {
     Setup {

@@ -18,7 +18,6 @@ pub struct Allowances {
 
 impl Allowances {
     /// Returns the allowances for what a client publishes to a queue.
-    #[must_use]
     pub fn new(priority_max: Option<u8>, level: FeatureLevel) -> Self {
         Self { priority_max, is_level_four: level >= FeatureLevel::AMQP, is_dead_letter: false }
     }

@@ -16,19 +16,16 @@ pub struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     /// Wraps an encoded message.
-    #[must_use]
     pub const fn of(message: &'a [u8]) -> Self {
         Self(message)
     }
 
     /// Returns its body.
-    #[must_use]
     pub fn body(&self) -> &'a [u8] {
         delimited(self.0).filter(|(field, _)| *field == FIELD_BODY).last().map_or(&[], |(_, body)| body)
     }
 
     /// Returns its key; empty if it has none.
-    #[must_use]
     pub fn key(&self) -> &'a [u8] {
         delimited(self.0).filter(|(field, _)| *field == FIELD_KEY).last().map_or(&[], |(_, key)| key)
     }
@@ -53,20 +50,17 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns its id; empty if it has none.
-    #[must_use]
     pub fn message_id(&self) -> &'a [u8] {
         delimited(self.0).filter(|(field, _)| *field == FIELD_MESSAGE_ID).last().map_or(&[], |(_, id)| id)
     }
 
     /// Whether it has properties of AMQP.
-    #[must_use]
     pub fn is_from_amqp(&self) -> bool {
         let properties = delimited(self.0).filter(|(field, _)| *field == FIELD_AMQP_PROPERTIES).last();
         properties.is_some_and(|(_, properties)| !properties.is_empty())
     }
 
     /// Returns the value of a header.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&'a [u8]> {
         let headers = delimited(self.0).filter(|(field, _)| *field == FIELD_HEADERS);
         let named = headers.filter_map(|(_, header)| {

@@ -102,7 +102,6 @@ pub struct PasswordVerifier {
 
 impl PasswordVerifier {
     /// Returns the verifier of a password that another broker has hashed with a salt. Having no iterations marks it.
-    #[must_use]
     pub fn imported(salt: Vec<u8>, digest: Vec<u8>) -> Self {
         let [salt, stored_key, server_key] = [salt, digest, Vec::new()].map(SecretBytes);
         let hash = ScramVerifier { iterations: 0, salt, stored_key, server_key };
@@ -110,13 +109,11 @@ impl PasswordVerifier {
     }
 
     /// Returns the verifier for a password that is sent as it is.
-    #[must_use]
     pub const fn for_plain(&self) -> &ScramVerifier {
         if self.sha256.is_imported() { &self.sha512 } else { &self.sha256 }
     }
 
     /// Whether only one mechanism has a credential. The other has an empty imported hash, which nothing matches.
-    #[must_use]
     pub const fn is_partial(&self) -> bool {
         self.sha256.is_imported() != self.sha512.is_imported()
     }
@@ -134,7 +131,6 @@ impl PasswordVerifier {
 
 impl ScramVerifier {
     /// Whether the stored key is only the SHA-256 or SHA-512 of salt and password, which cannot serve SCRAM.
-    #[must_use]
     pub const fn is_imported(&self) -> bool {
         self.iterations == 0
     }
@@ -207,13 +203,11 @@ pub struct Quota {
 
 impl Access {
     /// Returns the user of this name.
-    #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name).map(Arc::as_ref)
     }
 
     /// Returns the user with this id.
-    #[must_use]
     pub fn user_by_id(&self, id: UserId) -> Option<&User> {
         self.user(self.user_names.get(&id)?)
     }
@@ -230,13 +224,11 @@ impl Access {
     }
 
     /// Whether some user is an administrator.
-    #[must_use]
     pub fn has_admin(&self) -> bool {
         self.users().any(|user| user.role == Role::Admin)
     }
 
     /// Returns the namespace of this name.
-    #[must_use]
     pub fn namespace(&self, name: &str) -> Option<&Namespace> {
         self.namespaces.get(name)
     }
@@ -247,7 +239,6 @@ impl Access {
     }
 
     /// Returns the ACLs of a namespace, if it has any.
-    #[must_use]
     pub fn acls(&self, namespace: &str) -> Option<&Acls> {
         self.acls.get(namespace).map(Arc::as_ref)
     }
@@ -258,13 +249,11 @@ impl Access {
     }
 
     /// Returns the type of the queues that are declared in a namespace without naming one.
-    #[must_use]
     pub fn default_queue_type(&self, namespace: &str) -> QueueType {
         if self.quorum_namespaces.contains(namespace) { QueueType::Quorum } else { QueueType::Classic }
     }
 
     /// Whether every node refuses anonymous clients, whatever its configuration says.
-    #[must_use]
     pub const fn is_authentication_required(&self) -> bool {
         self.is_authentication_required
     }
@@ -299,7 +288,6 @@ impl Default for Access {
 
 impl User {
     /// Returns a user without a role, secrets, permissions or limits.
-    #[must_use]
     pub fn new(id: UserId, name: String) -> Self {
         let (tokens, permissions) = (BTreeMap::new(), BTreeMap::new());
         Self { id, name, role: Role::None, password: None, tokens, permissions, quota: Quota::default() }

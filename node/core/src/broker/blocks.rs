@@ -60,7 +60,6 @@ pub struct BlockSlice {
 
 impl Block {
     /// Returns the offset after its last message.
-    #[must_use]
     pub const fn end(&self) -> Offset {
         self.first.plus(self.count as u64)
     }

@@ -79,7 +79,6 @@ pub struct CatalogQueue {
 
 impl CatalogQueue {
     /// Returns the only connection that may use the queue, if it is exclusive.
-    #[must_use]
     pub fn exclusive_to(&self) -> Option<ConnectionId> {
         self.settings.declaration.as_ref()?.exclusive_to
     }
@@ -87,7 +86,6 @@ impl CatalogQueue {
 
 impl Catalog {
     /// Creates a catalog without queues.
-    #[must_use]
     pub fn new() -> Self {
         Self {
             queues: BTreeMap::new(),
@@ -162,7 +160,6 @@ impl Catalog {
     }
 
     /// Returns the queue of this name.
-    #[must_use]
     pub fn queue(&self, name: &str) -> Option<&CatalogQueue> {
         self.queues.get(name).map(Box::as_ref)
     }
@@ -180,7 +177,6 @@ impl Catalog {
     }
 
     /// Returns the queues that were created, changed or deleted after a revision; `None` if that is too long ago.
-    #[must_use]
     pub fn queues_changed_since(&self, revision: u64) -> Option<BTreeSet<QueueId>> {
         self.recent.since(revision).map(Iterator::collect)
     }
@@ -191,19 +187,16 @@ impl Catalog {
     }
 
     /// Returns how many queues a shard carries.
-    #[must_use]
     pub fn shard_load(&self, shard: ShardId) -> u64 {
         self.shard_loads.get(&shard).copied().unwrap_or_default()
     }
 
     /// Returns the name of a queue.
-    #[must_use]
     pub fn queue_name(&self, queue: QueueId) -> Option<&str> {
         self.queue_names.get(&queue).map(String::as_str)
     }
 
     /// Whether a topic names the queue of this name, with or without partitions.
-    #[must_use]
     pub fn is_bound(&self, name: &str) -> bool {
         self.queue_or_first_partition(name).is_some_and(|&CatalogQueue { queue, .. }| {
             self.topics.name(queue) || self.declared_bindings_to(Destination::Queue(queue)).next().is_some()
@@ -211,7 +204,6 @@ impl Catalog {
     }
 
     /// Returns the topic of this name.
-    #[must_use]
     pub fn topic(&self, name: &str) -> Option<&Topic> {
         self.topics.get(name)
     }
@@ -222,19 +214,16 @@ impl Catalog {
     }
 
     /// Returns the users and namespaces. While a clone is held, each change of them gives another `Arc`.
-    #[must_use]
     pub const fn access(&self) -> &Arc<Access> {
         self.access.current()
     }
 
     /// Whether the cluster has, or has ever had, a user.
-    #[must_use]
     pub fn has_had_users(&self) -> bool {
         self.access.has_had_users()
     }
 
     /// Returns the user that created a queue or a partition's queue; `None` if none did, or it was deleted.
-    #[must_use]
     pub fn owner_of(&self, queue: QueueId) -> Option<UserId> {
         self.usage.owner_of(queue)
     }
@@ -245,7 +234,6 @@ impl Catalog {
     }
 
     /// Returns how many queues a namespace has, counting each partition.
-    #[must_use]
     pub fn queue_count_in(&self, namespace: &str) -> u64 {
         self.usage.in_namespace(namespace)
     }
@@ -257,13 +245,11 @@ impl Catalog {
     }
 
     /// Returns a node of the cluster.
-    #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&ClusterNode> {
         self.nodes.get(id)
     }
 
     /// Returns the stored placement. There is none below feature level 9, or before the planner has run.
-    #[must_use]
     pub const fn layout(&self) -> Option<&Layout> {
         self.nodes.layout()
     }
@@ -279,37 +265,31 @@ impl Catalog {
     }
 
     /// Returns the id that the next invited node gets: every node below it is known here, or was and is gone.
-    #[must_use]
     pub const fn next_node(&self) -> NodeId {
         self.nodes.next_id()
     }
 
     /// Returns how many replicas each shard should have, if there are that many nodes.
-    #[must_use]
     pub const fn shard_replicas(&self) -> u32 {
         self.nodes.shard_replicas()
     }
 
     /// Returns the cluster's feature level.
-    #[must_use]
     pub const fn feature_level(&self) -> FeatureLevel {
         self.nodes.feature_level()
     }
 
     /// Returns the number of changes: two catalogs of one cluster with the same revision are the same.
-    #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision
     }
 
     /// Returns the id that the next created queue gets: every queue below it was created, and exists or was deleted.
-    #[must_use]
     pub const fn next_queue(&self) -> QueueId {
         self.next_queue
     }
 
     /// Returns the highest index that is known to be on the disks of all replicas.
-    #[must_use]
     pub const fn replicated_index(&self) -> u64 {
         self.replicated_index
     }
@@ -478,7 +458,6 @@ impl Catalog {
     }
 
     /// Whether others need a queue: it is their dead-letter queue, or the alternate queue of a topic.
-    #[must_use]
     pub fn is_needed(&self, name: &str) -> bool {
         self.refuse_to_delete(name).is_some()
     }
@@ -611,7 +590,6 @@ impl Catalog {
 
     /// Returns the number of message shards that can take queues, in a cluster that was formed with `initial_count`.
     #[doc(hidden)]
-    #[must_use]
     pub fn formed_shard_count(&self, initial_count: u32) -> u32 {
         self.layout().map_or(initial_count, Layout::formed_shard_count)
     }

@@ -75,25 +75,21 @@ pub struct CoordinatedGroup {
 
 impl CoordinatedGroup {
     /// Returns its qualified name.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns the last stored state; empty if there is none.
-    #[must_use]
     pub const fn state(&self) -> &Bytes {
         &self.state
     }
 
     /// Returns the core's time when its state was stored or, if it never was, when the group was created.
-    #[must_use]
     pub const fn stored_at_ms(&self) -> u64 {
         self.stored_at_ms
     }
 
     /// Returns its offsets. Their queues may be in any shard, or deleted.
-    #[must_use]
     pub const fn offsets(&self) -> &BTreeMap<QueueId, CommittedOffset> {
         &self.offsets
     }

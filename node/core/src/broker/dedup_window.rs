@@ -25,7 +25,6 @@ impl IdHash {
     }
 
     /// Creates a hash from the numbers that [`IdHash::halves`] returns.
-    #[must_use]
     pub const fn from_halves(high: u64, low: u64) -> Self {
         Self((((high as u128) << 64) | low as u128).to_be_bytes())
     }

@@ -98,31 +98,26 @@ impl Group {
     }
 
     /// Returns its number in the queue.
-    #[must_use]
     pub const fn id(&self) -> GroupId {
         self.id
     }
 
     /// Returns its name.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns the offset before which everything is acked.
-    #[must_use]
     pub const fn acked_floor(&self) -> Offset {
         self.acked_floor
     }
 
     /// Returns how many messages below `next_offset`, the end of the queue, are not acked.
-    #[must_use]
     pub fn unacked_count(&self, next_offset: Offset) -> u64 {
         next_offset.since(self.acked_floor) - self.acked.len()
     }
 
     /// Returns how many messages below `next_offset`, the end of the queue, are neither acked nor parked.
-    #[must_use]
     pub fn backlog_count(&self, next_offset: Offset) -> u64 {
         self.unacked_count(next_offset) - self.parked_count()
     }
@@ -140,19 +135,16 @@ impl Group {
     }
 
     /// Returns how many ranges [`Group::open_in`] may have to look at.
-    #[must_use]
     pub fn settled_range_count(&self) -> usize {
         self.acked.range_count() + self.dead_letters.offsets.range_count() + self.parked_range_count()
     }
 
     /// Returns how many messages are parked.
-    #[must_use]
     pub const fn parked_count(&self) -> u64 {
         self.parked.0.len()
     }
 
     /// Returns how many separate ranges of messages are parked.
-    #[must_use]
     pub fn parked_range_count(&self) -> usize {
         self.parked.0.run_count()
     }
@@ -163,37 +155,31 @@ impl Group {
     }
 
     /// Returns when the message that has been parked longest was parked.
-    #[must_use]
     pub fn oldest_parked_at_ms(&self) -> Option<u64> {
         self.parked.0.iter().map(|(_, at_ms)| *at_ms).min()
     }
 
     /// Returns how many messages came back and must be delivered again.
-    #[must_use]
     pub const fn returned_count(&self) -> u64 {
         self.returned.len()
     }
 
     /// Returns how many messages went to the dead-letter queue.
-    #[must_use]
     pub const fn dead_lettered_total(&self) -> u64 {
         self.dead_lettered_total
     }
 
     /// Returns how many messages were dropped.
-    #[must_use]
     pub const fn dropped_total(&self) -> u64 {
         self.dropped_total
     }
 
     /// Returns how often the group was moved: deliveries from before the last move are void.
-    #[must_use]
     pub const fn seek_count(&self) -> u32 {
         self.seek_count
     }
 
     /// Returns which messages the group wants, as the command that set it said; `None` for all.
-    #[must_use]
     pub const fn filter(&self) -> Option<&Arc<[u8]>> {
         self.filter.as_ref()
     }
@@ -204,14 +190,12 @@ impl Group {
     }
 
     /// Returns how many messages wait to be moved to the dead-letter queue.
-    #[must_use]
     pub const fn dead_letter_count(&self) -> u64 {
         self.dead_letters.offsets.len()
     }
 
     /// Returns the offset from which on nothing was ever acked or returned. As far as the group knows, every message
     /// from there on is deliverable for the first time.
-    #[must_use]
     pub fn untouched_from(&self) -> Offset {
         let ends =
             [self.acked.end(), self.returned.end(), self.dead_letters.offsets.end(), self.parked.0.end()];
@@ -220,7 +204,6 @@ impl Group {
 
     /// Returns the messages below [`Group::untouched_from`] that are neither acked nor dead, with their redelivery
     /// state. Messages that never came back have 0 attempts.
-    #[must_use]
     pub fn deliverable(&self) -> OffsetRuns<Returned> {
         let touched = OffsetRange::between(self.acked_floor, self.untouched_from());
         let unacked = self.acked.gaps(touched);

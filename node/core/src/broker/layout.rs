@@ -76,26 +76,22 @@ pub enum MoveReason {
 
 impl Layout {
     /// Returns the number of message shards, including those that are still being formed.
-    #[must_use]
     pub fn shard_count(&self) -> u32 {
         self.shards.keys().next_back().map_or(0, |last| last.get())
     }
 
     /// Returns the number of message shards that can take queues: those before the first that is being formed.
-    #[must_use]
     pub fn formed_shard_count(&self) -> u32 {
         let formed = self.shards.iter().take_while(|(_, assignment)| assignment.founders.is_empty());
         formed.last().map_or(0, |(shard, _)| shard.get())
     }
 
     /// Returns a member's zone.
-    #[must_use]
     pub fn zone(&self, node: NodeId) -> Option<&str> {
         self.nodes.get(&node)?.zone.as_deref()
     }
 
     /// Whether a member counts as dead.
-    #[must_use]
     pub fn is_dead(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.is_dead)
     }

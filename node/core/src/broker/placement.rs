@@ -23,7 +23,6 @@ pub type Placement = BTreeMap<ShardId, BTreeSet<NodeId>>;
 
 impl Catalog {
     /// Returns which nodes should have a replica of each shard. `shard_count` counts only while there is no layout.
-    #[must_use]
     pub fn placement(&self, shard_count: u32) -> Placement {
         let Some(layout) = self.layout() else {
             let members = self.nodes().filter(|(_, node)| node.standing == MemberState::Member);
@@ -40,7 +39,6 @@ impl Catalog {
     }
 
     /// Returns the nodes that should vote in the catalog. The other members have learners.
-    #[must_use]
     pub fn desired_voters(&self) -> BTreeSet<NodeId> {
         let stored = self.layout().and_then(|layout| layout.shards.get(&ShardId::CATALOG));
         stored.map_or_else(|| self.members().collect(), |catalog| catalog.voters.clone())
@@ -52,7 +50,6 @@ impl Catalog {
     }
 
     /// Whether the layout does not yet reflect the members or the replica count, so that more moves may follow.
-    #[must_use]
     pub fn awaits_plan(&self) -> bool {
         self.layout().map_or(self.feature_level() >= FeatureLevel::PLACEMENT, |layout| {
             layout.replica_count != self.shard_replicas() || !self.members().eq(layout.nodes.keys().copied())
@@ -62,7 +59,6 @@ impl Catalog {
 
 /// Places `replica_count` replicas of each shard on these nodes, or one on every node if there are fewer nodes. Each
 /// node has a seat, by which it is ranked: a node that replaces another has its seat, and gets its replicas.
-#[must_use]
 pub fn place(seats: &BTreeMap<NodeId, NodeId>, shard_count: u32, replica_count: u32) -> Placement {
     let all: BTreeSet<NodeId> = seats.values().copied().collect();
     let each = (replica_count as usize).min(seats.len());

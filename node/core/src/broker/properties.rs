@@ -29,13 +29,11 @@ pub struct BatchRun {
 
 impl Properties {
     /// Whether the message is treated like any other, except for the order of keys.
-    #[must_use]
     pub const fn are_ordinary(&self) -> bool {
         self.ttl_ms == 0 && self.deliver_at_ms == 0 && self.priority == 0
     }
 
     /// Returns when a message may wait no longer, in a queue with this time to live; `None` if it may wait for ever.
-    #[must_use]
     pub fn expires_at_ms(&self, published_at_ms: u64, queue_ttl_ms: Option<u64>) -> Option<u64> {
         let own_ttl_ms = (self.ttl_ms > 0).then_some(self.ttl_ms);
         let ttl_ms = own_ttl_ms.into_iter().chain(queue_ttl_ms).min()?;

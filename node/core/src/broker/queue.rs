@@ -148,50 +148,42 @@ impl Queue {
     }
 
     /// Returns its id.
-    #[must_use]
     pub const fn id(&self) -> QueueId {
         self.id
     }
 
     /// Returns its name in the catalog.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns its settings.
-    #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
     /// Returns the catalog's revision when the queue got its settings.
-    #[must_use]
     pub const fn settings_revision(&self) -> u64 {
         self.settings_revision
     }
 
     /// Returns the offset of the oldest message that is kept or, if there is none, of the next message.
-    #[must_use]
     pub const fn first_offset(&self) -> Offset {
         self.first_offset
     }
 
     /// Returns the offset of the next message.
-    #[must_use]
     pub const fn next_offset(&self) -> Offset {
         self.next_offset
     }
 
     /// Returns how many messages are kept.
-    #[must_use]
     pub fn message_count(&self) -> u64 {
         let gone_in_front = self.blocks.front().map_or(0, |front| self.first_offset.since(front.first));
         self.blocks.sums().messages - gone_in_front
     }
 
     /// Returns the size, in bytes, of the blocks that hold kept messages.
-    #[must_use]
     pub const fn kept_bytes(&self) -> u64 {
         self.blocks.sums().bytes
     }
@@ -218,20 +210,17 @@ impl Queue {
     }
 
     /// Returns the group with this id.
-    #[must_use]
     pub fn group(&self, id: GroupId) -> Option<&Group> {
         self.groups.get(&id).map(Box::as_ref)
     }
 
     /// Returns the group with this name.
-    #[must_use]
     pub fn group_by_name(&self, name: &str) -> Option<&Group> {
         self.groups().find(|group| group.name() == name)
     }
 
     /// Returns where the message at `first` is stored, with up to `count_max` messages of the same block. `None` if the
     /// message is not kept or `count_max` is 0.
-    #[must_use]
     pub fn locate(&self, first: Offset, count_max: u32) -> Option<BlockSlice> {
         if first < self.first_offset || count_max == 0 {
             return None;
@@ -252,7 +241,6 @@ impl Queue {
     }
 
     /// Returns where the kept messages of a range are stored, block by block.
-    #[must_use]
     pub fn locate_kept(&self, range: OffsetRange) -> Vec<BlockSlice> {
         let mut slices = Vec::new();
         let mut from = range.first;
@@ -266,13 +254,11 @@ impl Queue {
     }
 
     /// Returns the offset of the first kept message from `from` on.
-    #[must_use]
     pub fn next_kept(&self, from: Offset) -> Option<Offset> {
         self.blocks.next_kept(from.max(self.first_offset))
     }
 
     /// Whether all kept messages may be delivered at once, in order, and at any later time.
-    #[must_use]
     pub fn is_ordinary(&self) -> bool {
         self.blocks.sums().special_blocks == 0 && self.settings.message_ttl_ms.is_none()
     }
@@ -297,7 +283,6 @@ impl Queue {
     }
 
     /// Whether a consumer that waits for the messages from `from` on gets them, however short their time to live.
-    #[must_use]
     pub fn spares_arrivals(&self, from: Offset) -> bool {
         !self.is_ordinary()
             && (self.settings.declaration.is_some()
@@ -306,19 +291,16 @@ impl Queue {
     }
 
     /// Whether any group has messages that wait to be moved to another queue.
-    #[must_use]
     pub fn has_dead_letters(&self) -> bool {
         self.groups().any(|group| group.dead_letter_count() > 0)
     }
 
     /// Returns the size, in bytes, of the blocks from the group's oldest message on that is neither acked nor parked.
-    #[must_use]
     pub fn unacked_bytes(&self, group: &Group) -> u64 {
         self.blocks.sums_from(group.backlog_start()).bytes
     }
 
     /// Returns when the oldest message that the group has neither acked nor parked was published.
-    #[must_use]
     pub fn oldest_unacked_at_ms(&self, group: &Group) -> Option<u64> {
         let start = group.backlog_start();
         match self.blocks.front()? {
@@ -328,7 +310,6 @@ impl Queue {
     }
 
     /// Returns how many messages it has dropped.
-    #[must_use]
     pub const fn drops(&self) -> DropCounts {
         self.drops
     }
@@ -350,7 +331,6 @@ impl Queue {
     }
 
     /// Returns where an entry's messages are in the queue, if any are kept.
-    #[must_use]
     pub fn range_of_entry(&self, index: u64) -> Option<OffsetRange> {
         let mut blocks = self.blocks.in_entries(index..index + 1);
         let first = blocks.next()?;
@@ -522,7 +502,6 @@ impl Queue {
     }
 
     /// Returns the offset of the newest kept message before the stable offset or, if there is none, that offset.
-    #[must_use]
     pub fn newest(&self) -> Offset {
         let end = self.stable_blocks_end().filter(|end| *end > self.first_offset);
         end.map_or(self.stable_offset(), |end| Offset::new(end.get() - 1))
@@ -530,7 +509,6 @@ impl Queue {
 
     /// Returns the offset of the first kept message that was published at this time or later or, if there is none, of
     /// the next message.
-    #[must_use]
     pub fn published_from(&self, time_ms: u64) -> Offset {
         self.blocks.first_published_from(time_ms).unwrap_or(self.next_offset)
     }
@@ -629,13 +607,11 @@ impl Queue {
     }
 
     /// Returns the raft index of the last entry that published to the queue, settled messages or changed its settings.
-    #[must_use]
     pub const fn used_index(&self) -> u64 {
         self.used_index
     }
 
     /// Whether it accepts no more changes, and waits to be deleted.
-    #[must_use]
     pub const fn is_retired(&self) -> bool {
         self.is_retired
     }

@@ -62,38 +62,32 @@ pub struct Settings {
 
 impl Settings {
     /// Whether it limits the number or the bytes of messages.
-    #[must_use]
     pub const fn has_limits(&self) -> bool {
         self.max_messages.is_some() || self.max_bytes.is_some()
     }
 
     /// Whether a publish may be refused for lack of room.
-    #[must_use]
     pub fn rejects_when_full(&self) -> bool {
         self.has_limits() && self.overflow == Overflow::RejectPublish
     }
 
     /// Whether it has a limit of bytes towards which only the bodies of messages count.
-    #[must_use]
     pub const fn counts_body_bytes(&self) -> bool {
         self.limits_spare_leased && self.max_bytes.is_some()
     }
 
     /// Whether dead messages go somewhere: to a queue, or along a route.
-    #[must_use]
     pub const fn moves_dead_letters(&self) -> bool {
         self.dead_letter_queue.is_some() || self.dead_letter_route.is_some()
     }
 
     /// Whether it was declared as a stream, which is possible from feature level 10 on, and still retains.
-    #[must_use]
     pub fn is_stream(&self) -> bool {
         let declared = self.declaration.as_ref().filter(|_| self.retention == Retention::Limits);
         declared.is_some_and(|declared| arguments::has_text(&declared.arguments, "x-queue-type", "stream"))
     }
 
     /// Whether the queue is deleted when its last consumer has left.
-    #[must_use]
     pub fn is_auto_delete(&self) -> bool {
         self.declaration.as_ref().is_some_and(|declaration| declaration.auto_delete)
     }

@@ -86,7 +86,6 @@ struct PendingEvents {
 
 impl Shard {
     /// Creates a shard without queues.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -102,7 +101,6 @@ impl Shard {
     }
 
     /// Returns the queue with this id.
-    #[must_use]
     pub fn queue(&self, id: QueueId) -> Option<&Queue> {
         self.queues.get(&id).filter(|_| !self.staging.has(id)).map(Box::as_ref)
     }
@@ -133,14 +131,12 @@ impl Shard {
     }
 
     /// Returns the Kafka group with this qualified name.
-    #[must_use]
     pub fn coordinated_group(&self, name: &str) -> Option<&CoordinatedGroup> {
         self.coordinated.get(name)
     }
 
     /// Returns where the message at `first` is stored, with up to `count_max` messages of the same block. `None` if
     /// there is no such queue, the message is not kept, or `count_max` is 0.
-    #[must_use]
     pub fn locate(&self, queue: QueueId, first: Offset, count_max: u32) -> Option<BlockSlice> {
         self.queue(queue)?.locate(first, count_max)
     }
@@ -167,7 +163,6 @@ impl Shard {
     }
 
     /// Returns the parts of these entries that some group may still need, by rising index and position.
-    #[must_use]
     pub fn live_parts(&self, entries: Range<u64>) -> Vec<LivePart> {
         let mut parts: Vec<_> =
             self.stored_queues().flat_map(|queue| queue.live_parts(entries.clone())).collect();
@@ -177,7 +172,6 @@ impl Shard {
 
     /// Returns how much of each of these ranges of entries some group may still need, in their order. The ranges may
     /// overlap. Looks at every page in them, but only into those that lie on a range's border.
-    #[must_use]
     pub fn live_in(&self, ranges: &[Range<u64>]) -> Vec<LiveSize> {
         let mut tally = LiveTally::new(ranges, Precision::Exact);
         while self.tally_step(&mut tally) {}
@@ -208,19 +202,16 @@ impl Shard {
     }
 
     /// Returns the lowest raft index from `from` on whose entry some group may still need. Asks every queue.
-    #[must_use]
     pub fn next_live_index(&self, from: u64) -> Option<u64> {
         self.stored_queues().filter_map(|queue| queue.next_live_index(from)).min()
     }
 
     /// Returns the highest index that is known to be on the disks of all replicas.
-    #[must_use]
     pub const fn replicated_index(&self) -> u64 {
         self.replicated_index
     }
 
     /// Returns the core's time: the highest leader time seen, in milliseconds since the Unix epoch.
-    #[must_use]
     pub const fn time_ms(&self) -> u64 {
         self.time.highest_ms
     }

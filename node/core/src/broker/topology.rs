@@ -65,7 +65,6 @@ static UNDECLARED: TopicDeclaration = TopicDeclaration::plain(Routing::Topic);
 
 impl TopicDeclaration {
     /// Returns the declaration of a durable topic without other flags or arguments.
-    #[must_use]
     pub const fn plain(routing: Routing) -> Self {
         Self {
             routing,
@@ -79,7 +78,6 @@ impl TopicDeclaration {
     }
 
     /// Returns the declaration of the implicit topic of this qualified name, if it is the name of one.
-    #[must_use]
     pub fn implicit(name: &str) -> Option<&'static Self> {
         let local = names::local(name);
         IMPLICIT_TOPICS.iter().find(|(implicit, _)| *implicit == local).map(|(_, declaration)| declaration)

@@ -63,7 +63,6 @@ pub struct Dispatcher {
 
 impl Dispatcher {
     /// Creates a dispatcher without groups.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -363,7 +362,6 @@ impl Dispatcher {
     }
 
     /// Whether some message of a group keeps being there when consumers die, even in isolation.
-    #[must_use]
     pub fn has_persistent_suspect(&self, key: GroupKey) -> bool {
         self.groups.get(&key).is_some_and(|group| group.suspects.has_persistent())
     }
@@ -448,7 +446,6 @@ impl Dispatcher {
 
     /// Returns in how many milliseconds to call [`Dispatcher::expire`] and [`Dispatcher::poll`], if nothing else
     /// happens before.
-    #[must_use]
     pub fn due_in_ms(&self, now: Now) -> Option<u64> {
         let delay = self.timers.delays.first().map(|&(at_ms, ..)| at_ms);
         let expiry = self.timers.expiries.first().map(|&(at_ms, ..)| at_ms);

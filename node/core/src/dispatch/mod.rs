@@ -35,7 +35,6 @@ pub struct GroupKey {
 
 impl GroupKey {
     /// Returns the keys of all groups that a queue may have.
-    #[must_use]
     pub const fn all_of(queue: QueueId) -> std::ops::RangeInclusive<Self> {
         Self { queue, group: GroupId::new(0) }..=Self { queue, group: GroupId::new(u32::MAX) }
     }
@@ -52,7 +51,6 @@ impl ConsumerId {
     pub const NOBODY: Self = Self::new(0);
 
     /// Creates the id with this number.
-    #[must_use]
     pub const fn new(raw: u64) -> Self {
         Self(raw)
     }
@@ -151,7 +149,6 @@ pub struct Waiting {
 
 impl Waiting {
     /// Returns messages that wait for nothing.
-    #[must_use]
     pub const fn ordinary(range: OffsetRange) -> Self {
         Self { range, deliver_at_ms: 0, expires_at_ms: None, priority: 0, key_slot: 0 }
     }
@@ -268,7 +265,6 @@ pub struct Delivery {
 
 impl Delivery {
     /// Returns the offset after the last message.
-    #[must_use]
     pub const fn end(&self) -> Offset {
         self.first.plus(self.count as u64)
     }
@@ -299,7 +295,6 @@ pub struct Returned {
 
 impl Returned {
     /// Returns how many attempts the messages have spent.
-    #[must_use]
     pub const fn spent_attempts(&self) -> u32 {
         if self.is_spent { self.attempt } else { self.attempt.saturating_sub(1) }
     }

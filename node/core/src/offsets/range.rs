@@ -17,13 +17,11 @@ pub struct OffsetRange {
 
 impl OffsetRange {
     /// Creates the range of `count` offsets that starts at `first`.
-    #[must_use]
     pub const fn new(first: Offset, count: u64) -> Self {
         Self { first, count }
     }
 
     /// Creates the range from `first` up to but not including `end`; empty if `end` does not come after `first`.
-    #[must_use]
     pub const fn between(first: Offset, end: Offset) -> Self {
         Self { first, count: end.get().saturating_sub(first.get()) }
     }

@@ -21,44 +21,37 @@ struct Run<T> {
 
 impl<T: Clone + PartialEq> OffsetRuns<T> {
     /// Creates an empty map.
-    #[must_use]
     pub const fn new() -> Self {
         Self { runs: SmallMap::new(), offset_count: 0 }
     }
 
     /// Returns how many offsets have a value.
-    #[must_use]
     pub const fn len(&self) -> u64 {
         self.offset_count
     }
 
     /// Whether no offset has a value.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.run_count() == 0
     }
 
     /// Returns how many runs there are. Memory and time are proportional to this number.
-    #[must_use]
     pub fn run_count(&self) -> usize {
         self.runs.len()
     }
 
     /// Returns the run that contains `offset`.
-    #[must_use]
     pub fn get(&self, offset: Offset) -> Option<(OffsetRange, &T)> {
         let (first, run) = self.runs.last_up_to(offset)?;
         (offset < run.end).then(|| (OffsetRange::between(first, run.end), &run.value))
     }
 
     /// Returns the run with the lowest offsets.
-    #[must_use]
     pub fn first(&self) -> Option<(OffsetRange, &T)> {
         self.iter().next()
     }
 
     /// Returns the offset after the highest one that has a value.
-    #[must_use]
     pub fn end(&self) -> Option<Offset> {
         self.runs.iter().next_back().map(|(_, run)| run.end)
     }

@@ -10,49 +10,41 @@ pub struct OffsetSet(OffsetRuns<()>);
 
 impl OffsetSet {
     /// Creates an empty set.
-    #[must_use]
     pub const fn new() -> Self {
         Self(OffsetRuns::new())
     }
 
     /// Returns how many offsets are in the set.
-    #[must_use]
     pub const fn len(&self) -> u64 {
         self.0.len()
     }
 
     /// Whether no offset is in the set.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns how many ranges there are. Memory and time are proportional to this number.
-    #[must_use]
     pub fn range_count(&self) -> usize {
         self.0.run_count()
     }
 
     /// Whether `offset` is in the set.
-    #[must_use]
     pub fn contains(&self, offset: Offset) -> bool {
         self.0.get(offset).is_some()
     }
 
     /// Whether any offset of `range` is in the set.
-    #[must_use]
     pub fn intersects(&self, range: OffsetRange) -> bool {
         self.overlapping(range).next().is_some()
     }
 
     /// Returns the lowest offset from `from` on that is not in the set.
-    #[must_use]
     pub fn first_gap(&self, from: Offset) -> Offset {
         self.0.get(from).map_or(from, |(range, ())| range.end())
     }
 
     /// Returns the offset after the highest one in the set.
-    #[must_use]
     pub fn end(&self) -> Option<Offset> {
         self.0.end()
     }

@@ -6,12 +6,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Barrier, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Barrier, MutexGuard},
 };
 
 use contents::{Contents, SECTOR_BYTES};
 
 use super::{Access, DirLock, Disk, DiskFile, FreeSpace, WRITE_ALIGNMENT_BYTES};
+use crate::lock::Mutex;
 
 /// The faulty file system. Clones share their files.
 #[derive(Clone)]
@@ -184,7 +185,7 @@ impl FaultyDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, FaultyState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

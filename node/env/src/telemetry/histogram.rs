@@ -35,7 +35,6 @@ impl Histogram {
     }
 
     /// Returns the counts so far. Slow: the library shows its counts only by encoding them.
-    #[must_use]
     pub fn counted(&self) -> HistogramCounts {
         let metrics = Metrics::default();
         metrics.register("h", "", self.clone());

@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     time::Duration,
 };
 
@@ -16,7 +16,7 @@ use skein_proto::ids::{Offset, QueueId, ShardId};
 use tokio::sync::mpsc;
 
 use super::TraceParent;
-use crate::{clock::Clock, random::Random};
+use crate::{clock::Clock, lock::Mutex, random::Random};
 
 /// The most messages of one batch that are followed.
 pub const PARENTS_PER_BATCH_MAX: usize = 1_024;
@@ -213,7 +213,7 @@ impl MessageSpans {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -1,12 +1,14 @@
 //! The registry to which the parts of a node add their metrics.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use prometheus_client::{
     encoding::prometheus_text,
     metrics::MetricType,
     registry::{Metric, Registry},
 };
+
+use crate::lock::Mutex;
 
 /// The metrics of one node. Clones share them.
 ///
@@ -31,18 +33,13 @@ impl Metrics {
         // The library appends the suffix and the full stop.
         let is_counter = metric.metric_type() == MetricType::Counter;
         let name = name.strip_suffix("_total").filter(|_| is_counter).unwrap_or(name);
-        self.lock().register(name, help.strip_suffix('.').unwrap_or(help), metric);
+        self.0.lock().register(name, help.strip_suffix('.').unwrap_or(help), metric);
     }
 
     /// Returns the metrics in the Prometheus text format 0.0.4. It has no end marker, so texts can be concatenated.
-    #[must_use]
     pub fn to_text(&self) -> String {
         let mut text = String::new();
-        prometheus_text::encode(&mut text, &self.lock()).expect("writing to a string cannot fail");
+        prometheus_text::encode(&mut text, &self.0.lock()).expect("writing to a string cannot fail");
         text
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -9,13 +9,15 @@ use std::{
     ops::{Deref, DerefMut},
     panic::Location,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
 };
 
 use futures::{FutureExt as _, future::BoxFuture};
 use rustix::time::{ClockId, clock_gettime};
+
+use crate::lock::Mutex;
 
 /// Reading a thread's CPU time is a system call, so only one run in this many is timed. A prime, so that the samples do
 /// not fall in step with the work.
@@ -67,9 +69,8 @@ pub fn task<T: 'static>(mut future: BoxFuture<'static, T>) -> BoxFuture<'static,
 }
 
 /// Returns the totals in the Prometheus text format; nothing unless the profile is on.
-#[must_use]
 pub fn to_text() -> String {
-    let totals = TOTALS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let totals = TOTALS.lock().clone();
     let (mut counts, mut times) = (String::new(), String::new());
     for (part, (runs, nanos)) in totals {
         let label = match part {
@@ -97,7 +98,7 @@ impl Sample {
 impl Drop for Sample {
     fn drop(&mut self) {
         let (used_ns, weight) = (thread_cpu_ns() - self.began_ns, i64::from(SAMPLE_ONE_IN));
-        let mut totals = TOTALS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut totals = TOTALS.lock();
         let (runs, nanos) = totals.entry(self.part).or_default();
         *runs += weight;
         *nanos += weight * used_ns;
@@ -107,7 +108,6 @@ impl Drop for Sample {
 impl<'a, T> Held<'a, T> {
     /// Measures from now until the lock is released.
     #[inline]
-    #[must_use]
     pub fn new(name: &'static str, guard: MutexGuard<'a, T>) -> Self {
         let sample = if IS_ON.load(Ordering::Relaxed) { Sample::begin(Part::Lock(name)) } else { None };
         Self { guard, _sample: sample }

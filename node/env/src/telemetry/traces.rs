@@ -16,7 +16,7 @@
 use std::{
     ops::Range,
     sync::{
-        Mutex, MutexGuard, OnceLock, PoisonError,
+        MutexGuard, OnceLock,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
@@ -26,6 +26,7 @@ use skein_proto::ids::{Offset, QueueId, ShardId};
 use tracing::{Span, field::Empty, info_span};
 
 use super::{TraceParent, message_spans::MessageSpans};
+use crate::lock::Mutex;
 
 /// The most batches that are traced at a time. Beyond that, the oldest are dropped, such as those that are never
 /// consumed.
@@ -240,7 +241,7 @@ impl Traces {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<TracedBatch>> {
-        self.followed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.followed.lock()
     }
 }
 

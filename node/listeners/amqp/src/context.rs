@@ -1,12 +1,9 @@
 //! The channel and connection context shared by the parts of a channel.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use skein_node_env::Env;
+use skein_node_env::{Env, lock::Mutex};
 use skein_node_service::{ListedConnection, RequestContext, Service, channel_stats::ChannelStats};
 use skein_proto::{names, schema::node::ClientProtocol};
 
@@ -95,10 +92,10 @@ impl ChannelContext {
 
     /// Returns where direct replies reach this channel, while it consumes them.
     pub(super) fn reply_address(&self) -> Option<Bytes> {
-        self.reply_address.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.reply_address.lock().clone()
     }
 
     pub(super) fn set_reply_address(&self, address: Option<Bytes>) {
-        *self.reply_address.lock().unwrap_or_else(PoisonError::into_inner) = address;
+        *self.reply_address.lock() = address;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     task::{Context, Poll, Waker},
 };
 
@@ -12,6 +12,7 @@ use skein_amqp::{
     protocol::{basic, exchange, queue},
     types::{AMQPValue, FieldTable},
 };
+use skein_node_env::lock::Mutex;
 use skein_node_service::meter::{Meter, MeterCharge};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -112,7 +113,7 @@ impl Inbox {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,11 +4,12 @@ use std::{
     collections::VecDeque,
     mem,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     task::{Context, Poll, Waker},
 };
 
 use bytes::{Bytes, BytesMut};
+use skein_node_env::lock::Mutex;
 use tokio::sync::Notify;
 
 /// The write backlog at which backpressure begins. Enough to keep a socket busy between two turns of the channels.
@@ -161,7 +162,7 @@ impl Output {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 }
 

@@ -4,9 +4,11 @@
 //! of a connection wake each other for every request.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     task::{Context, Poll, Wake, Waker},
 };
+
+use skein_node_env::lock::Mutex;
 
 /// After so many rounds other tasks run, so that a busy connection delays them by a millisecond or two.
 const ROUNDS_MAX: usize = 3;
@@ -46,7 +48,7 @@ impl Wakeup {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -6,7 +6,7 @@
 use std::{
     convert::Infallible,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -14,6 +14,7 @@ use bytes::{BufMut as _, Bytes};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use http_body::Frame;
 use prost::Message;
+use skein_node_env::lock::Mutex;
 use skein_node_service::{Charged, Responses};
 use tonic::{
     Status,
@@ -76,7 +77,7 @@ impl BodySlot {
     }
 
     fn replace(&self, body: Option<Body>) -> Option<Body> {
-        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), body)
+        std::mem::replace(&mut self.0.lock(), body)
     }
 }
 

@@ -66,7 +66,6 @@ pub use self::{
 const SHORT_CALLS_MAX: u32 = 1_024;
 
 /// Returns the services for clients. They answer once `slot` is open.
-#[must_use]
 pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes {
     request_limits::read_schema();
     let broker = BrokerServer::new(BrokerService(slot.clone()))
@@ -111,7 +110,6 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
 
 /// Returns the most HTTP/2 streams of one connection. A client would wait silently for one more, so this lies above the
 /// limit at which the service refuses a stream with a reason.
-#[must_use]
 pub fn http2_streams_max(limits: ServiceLimits) -> u32 {
     let streams_max = u32::try_from(StreamLimit::per_connection(limits.streams_max)).unwrap_or(u32::MAX);
     streams_max.saturating_add(SHORT_CALLS_MAX)

@@ -1,11 +1,8 @@
 //! Bounds the bytes of large messages that a node is reading. A message is read whole before anybody looks at it.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
+use skein_node_env::lock::Mutex;
 use skein_node_service::{Error, ErrorKind};
 use skein_proto::schema::node::Reason;
 
@@ -37,7 +34,6 @@ pub(super) struct Share {
 
 impl RequestBudget {
     /// Creates a budget of this many bytes.
-    #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, usage: Arc::default() }
     }
@@ -55,7 +51,7 @@ impl Share {
             return Ok(());
         }
         let RequestBudget { bytes_max, usage } = &self.budget;
-        let mut usage = usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = usage.lock();
         let before = usage.by_connection.remove(&self.connection).unwrap_or(0);
         let own = before + bytes - old;
         usage.by_connection.extend((own > 0).then_some((self.connection, own)));
@@ -94,7 +90,7 @@ mod tests {
         // Another call of the connection has no free bytes of its own.
         assert!(share(1).set(11).is_err() && share(2).set(FREE + 50).is_ok());
         drop(first);
-        let usage = budget.usage.lock().unwrap();
+        let usage = budget.usage.lock();
         assert_eq!((usage.bytes, usage.by_connection.len()), (0, 0));
     }
 }

@@ -3,11 +3,11 @@
 use std::{
     collections::BTreeMap,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
 use bytes::Bytes;
-use skein_node_env::tasks;
+use skein_node_env::{lock::Mutex, tasks};
 use skein_node_service::ErrorKind;
 use skein_proto::schema::node::Reason;
 use tokio::sync::Semaphore;
@@ -77,7 +77,7 @@ impl Budget {
     }
 
     fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 }
 

@@ -6,10 +6,12 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        MutexGuard,
         atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
     },
 };
+
+use skein_node_env::lock::Mutex;
 
 /// The connections of one node.
 #[derive(Default)]
@@ -33,7 +35,7 @@ impl Ranks {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<(i64, u64)>> {
-        self.producers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.producers.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -12,7 +12,7 @@ use futures::{
     future::{BoxFuture, Shared},
     stream::BoxStream,
 };
-use skein_node_env::tasks;
+use skein_node_env::{lock::Mutex, tasks};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
@@ -70,7 +70,6 @@ enum ReplyStream {
 
 impl Forwarder {
     /// Creates a forwarder, which opens links on first use.
-    #[must_use]
     pub fn new(connections: Arc<Connections>) -> Self {
         Self { connections, paths: Mutex::default() }
     }
@@ -124,7 +123,7 @@ impl Forwarder {
 
     /// All calls that find no link wait for the same attempt to open one.
     fn path(&self, node: NodeId, shard: ShardId) -> LinkAttempt {
-        let mut paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paths = self.paths.lock();
         if let Some(path) = paths.get(&(node, shard)).filter(|path| path.peek().is_none_or(Path::is_usable)) {
             return path.clone();
         }

@@ -4,13 +4,14 @@ use std::{
     collections::{BTreeMap, VecDeque},
     future::poll_fn,
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     task::{Context, Poll, Waker},
 };
 
 use bytes::Bytes;
 use futures::{Stream, stream};
 use prost::Message as _;
+use skein_node_env::lock::Mutex;
 use skein_proto::schema::peer::{ForwardEnd, ForwardFrame, ForwardFrames, ForwardOpen};
 use tokio_util::sync::CancellationToken;
 
@@ -98,7 +99,7 @@ impl Link {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Whether new calls can be opened.
@@ -347,7 +348,6 @@ impl CallSender {
     }
 
     /// Whether all queued messages can be sent without waiting for the other end.
-    #[must_use]
     pub fn has_credit(&self) -> bool {
         self.link.state().calls.get(&self.id).is_none_or(|call| call.sending.has_credit())
     }

@@ -47,7 +47,6 @@ pub struct ForwardService {
 
 impl ForwardService {
     /// Passes calls to `handler`. Links drain once `closed` is cancelled.
-    #[must_use]
     pub fn new(handler: Arc<dyn ForwardHandler>, closed: CancellationToken) -> Self {
         Self { handler, closed, health: None }
     }

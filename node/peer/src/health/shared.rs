@@ -1,8 +1,9 @@
 //! The model as the tasks of a node share it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use skein_node_core::broker::NodeAddresses;
+use skein_node_env::lock::Mutex;
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
@@ -26,12 +27,12 @@ struct Subscriber {
 
 impl SharedHealth {
     pub(crate) fn start(&self, model: Model) {
-        *self.model.lock().unwrap_or_else(PoisonError::into_inner) = Some(model);
+        *self.model.lock() = Some(model);
     }
 
     /// Calls `use_model`, unless the node is still starting.
     pub(crate) fn with<T>(&self, use_model: impl FnOnce(&mut Model) -> T) -> Option<T> {
-        self.model.lock().unwrap_or_else(PoisonError::into_inner).as_mut().map(use_model)
+        self.model.lock().as_mut().map(use_model)
     }
 
     /// Returns a channel that changes whenever a heartbeat to the node is due.
@@ -57,6 +58,6 @@ impl SharedHealth {
     }
 
     fn subscribers(&self) -> MutexGuard<'_, Vec<Subscriber>> {
-        self.subscribers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.subscribers.lock()
     }
 }

@@ -101,25 +101,21 @@ pub struct ClusterHealth {
 
 impl ClusterHealth {
     /// Returns the verdict on a node. An unknown node counts as serving.
-    #[must_use]
     pub fn verdict(&self, node: NodeId) -> Verdict {
         self.nodes.get(&node).map(|health| health.verdict).unwrap_or_default()
     }
 
     /// Returns the nodes with this verdict.
-    #[must_use]
     pub fn with_verdict(&self, verdict: Verdict) -> BTreeSet<NodeId> {
         self.nodes.keys().copied().filter(|node| self.verdict(*node) == verdict).collect()
     }
 
     /// Whether a node is known to have a symptom.
-    #[must_use]
     pub fn has(&self, node: NodeId, symptom: Symptom) -> bool {
         self.nodes.get(&node).is_some_and(|health| health.symptoms.contains(&symptom))
     }
 
     /// Returns a node's symptoms as text, such as "its disk is stalled". Empty if it has none.
-    #[must_use]
     pub fn describe(&self, node: NodeId) -> String {
         let symptoms = self.nodes.get(&node).into_iter().flat_map(|health| &health.symptoms);
         symptoms.map(Symptom::to_string).collect::<Vec<_>>().join(", and ")

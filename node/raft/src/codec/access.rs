@@ -16,7 +16,6 @@ use skein_proto::{
 use super::{DecodeError, labels};
 
 /// Encodes a command by itself, for a node that asks the catalog's leader to propose it.
-#[must_use]
 pub fn encode_access_command(command: &AccessCommand) -> Bytes {
     command_to_wire(command).encode_to_vec().into()
 }

@@ -34,7 +34,6 @@ pub struct PieceEncoder {
 
 impl PieceEncoder {
     /// Creates the encoder for a shard, which may be the catalog.
-    #[must_use]
     pub fn new(shard: ShardId) -> Self {
         Self {
             shard,
@@ -76,7 +75,6 @@ impl PieceEncoder {
     }
 
     /// Returns the totals of all pieces, once the last one is made.
-    #[must_use]
     pub const fn totals(&self) -> BackupTotals {
         self.exporter.totals()
     }

@@ -97,7 +97,6 @@ impl ProposedCommand {
     }
 
     /// Makes a command that publishes a batch of messages to a queue.
-    #[must_use]
     pub fn publish(
         queue: QueueId,
         producer: Option<(ProducerId, Sequence)>,
@@ -114,7 +113,6 @@ impl ProposedCommand {
     }
 
     /// Makes a command that publishes a batch whose messages are handled one by one. `batch` holds exactly `messages`.
-    #[must_use]
     pub fn publish_each(
         queue: QueueId,
         producer: Option<(ProducerId, Sequence)>,
@@ -144,7 +142,6 @@ impl ProposedCommand {
     ///
     /// # Panics
     /// If there are messages for only some of the records.
-    #[must_use]
     pub fn publish_records(
         queue: QueueId,
         producer: Option<RecordProducer>,
@@ -193,7 +190,6 @@ impl ProposedCommand {
 
     /// Makes a command that publishes a batch to each of several queues. With each queue come the number of its
     /// messages, its batch, and the parts of the batch.
-    #[must_use]
     pub fn publish_together(
         producer: Option<(ProducerId, Sequence)>,
         batches: Vec<(QueueId, u32, Bytes, Vec<BatchRun>)>,
@@ -264,7 +260,6 @@ impl ProposedCommand {
     /// # Panics
     /// If the command is a publish or a piece of a backup, which is not complete without its batch: use
     /// [`ProposedCommand::publish`] or [`ProposedCommand::publish_each`].
-    #[must_use]
     pub fn for_shard(command: &Command) -> Self {
         Self::of(match command {
             Command::Publish { .. }
@@ -332,25 +327,21 @@ impl ProposedCommand {
     }
 
     /// Makes a command for the catalog.
-    #[must_use]
     pub fn for_catalog(command: &CatalogCommand) -> Self {
         Self::of(catalog::command_to_wire(command))
     }
 
     /// The number of bytes that the command adds to an entry.
-    #[must_use]
     pub fn encoded_len(&self) -> usize {
         encoding::message::encoded_len(tag::COMMANDS, &self.0)
     }
 
     /// The feature level that a node must support to apply the command.
-    #[must_use]
     pub fn feature_level(&self) -> FeatureLevel {
         level::needed_by(&self.0)
     }
 
     /// The feature level that the cluster must have before the command is proposed.
-    #[must_use]
     pub fn cluster_level_needed(&self) -> FeatureLevel {
         let raises = matches!(self.0.command, Some(WireCommand::CatalogRaiseFeatureLevel(_)));
         if raises { FeatureLevel::FIRST } else { self.feature_level() }
@@ -374,7 +365,6 @@ impl ProposedCommand {
 }
 
 /// Encodes the body of an entry. The commands must all be for the same kind of shard. Each batch is copied once.
-#[must_use]
 pub fn encode_entry(head: EntryHead, commands: &[ProposedCommand]) -> Bytes {
     let EntryHead { leader_time_ms, replicated_index } = head;
     let level = commands.iter().map(ProposedCommand::feature_level).max().map_or(0, FeatureLevel::stored);

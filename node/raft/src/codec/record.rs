@@ -80,7 +80,6 @@ mod login {
 }
 
 /// Encodes a key. The bytes sort as the keys do.
-#[must_use]
 pub fn encode_key(key: RecordKey) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(KEY_BYTES_MAX);
     match key {
@@ -205,7 +204,6 @@ fn encode_kafka_key(key: KafkaKey, bytes: &mut Vec<u8>) {
 }
 
 /// Returns the prefix of the keys of all parts of a queue.
-#[must_use]
 pub fn queue_key_prefix(queue: QueueId) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(KEY_BYTES_MAX);
     bytes.push(kind::QUEUE);
@@ -214,7 +212,6 @@ pub fn queue_key_prefix(queue: QueueId) -> Vec<u8> {
 }
 
 /// Encodes a record.
-#[must_use]
 pub fn encode_record(record: &Record) -> Vec<u8> {
     match record {
         Record::Shard(record) => encode_value(&shard_to_wire(record)),

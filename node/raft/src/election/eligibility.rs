@@ -1,9 +1,9 @@
 //! Decides whether a replica may vote and stand for election. One that may lack entries that it has acknowledged, or
 //! whose state is wrong, could otherwise undo committed entries.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
-use skein_node_env::watches::ReadWatch as _;
+use skein_node_env::{lock::Mutex, watches::ReadWatch as _};
 use skein_node_storage::log::ShardLoss;
 use tokio::sync::watch;
 
@@ -115,7 +115,7 @@ impl Eligibility {
 
     fn configure(&self, change: impl FnOnce(&mut Conditions)) {
         // Held throughout, so that openraft is left with the newest answer.
-        let mut conditions = self.conditions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut conditions = self.conditions.lock();
         change(&mut conditions);
         let may_elect = conditions.is_allowed && !conditions.has_leader && self.is_intact();
         let config = self.handle.raft.runtime_config();

@@ -60,13 +60,11 @@ struct Progress {
 
 impl Comparisons {
     /// How often a quorum had the same state as a replica on this node.
-    #[must_use]
     pub fn agreed_count(&self) -> u64 {
         self.agreed.load(Ordering::Relaxed)
     }
 
     /// How often other replicas had another state, and no quorum had this node's.
-    #[must_use]
     pub fn mismatched_count(&self) -> u64 {
         self.mismatched.load(Ordering::Relaxed)
     }

@@ -13,11 +13,11 @@ mod uncommitted;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     time::Duration,
 };
 
-use skein_node_env::clock::Clock;
+use skein_node_env::{clock::Clock, lock::Mutex};
 use skein_node_storage::log::{Entry, Log, Parts, RetainedEntry};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::oneshot;
@@ -93,7 +93,7 @@ impl Repairer {
         let subject = Subject { replica: Arc::clone(replica), group: None };
         self.subjects().insert(replica.shard(), subject);
         // Groups start one after the other, and each gives its peers the full time to agree.
-        *self.answered_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.answered_since.lock() = None;
     }
 
     /// Registers a shard's group once it has started.
@@ -241,7 +241,7 @@ impl Repairer {
     /// what is committed.
     fn have_answered_long(&self, everybody_answered: bool) -> bool {
         let now = self.clock.monotonic();
-        let mut since = self.answered_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.answered_since.lock();
         *since = since.or(Some(now)).filter(|_| everybody_answered);
         since.is_some_and(|since| now - since >= AGREE_WAIT_MAX)
     }
@@ -304,6 +304,6 @@ impl Repairer {
     }
 
     fn subjects(&self) -> MutexGuard<'_, BTreeMap<ShardId, Subject>> {
-        self.subjects.lock().unwrap_or_else(PoisonError::into_inner)
+        self.subjects.lock()
     }
 }

@@ -4,11 +4,9 @@
 //! from disk while nothing is confirmed, unless the answer has a hint. Conflicts carry none on the wire, but every
 //! release says where its log ends when it votes. A hint is only a guess, which the next probe verifies.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use skein_node_env::lock::Mutex;
 use skein_node_storage::log::EntryId;
 use skein_proto::ids::NodeId;
 
@@ -23,18 +21,14 @@ impl LogEnds {
     /// from earlier leaders.
     pub(crate) fn note(&self, voter: NodeId, request: &VoteRequest, response: &VoteResponse) {
         match response.last.filter(|_| response.granted && !request.pre_vote) {
-            Some(last) => self.lock().insert(voter, last),
-            None => self.lock().remove(&voter),
+            Some(last) => self.0.lock().insert(voter, last),
+            None => self.0.lock().remove(&voter),
         };
     }
 
     /// Takes the end of a follower's log. It is out of date once the follower has accepted entries.
     pub(crate) fn take(&self, follower: NodeId) -> Option<EntryId> {
-        self.lock().remove(&follower)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, EntryId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().remove(&follower)
     }
 }
 

@@ -462,6 +462,6 @@ mod tests {
             entries: Vec::new(),
         };
         let requests = [(3, 2), (3, 3), (3, 4), (4, 4), (4, 9), (4, 9), (4, 9)].map(empty);
-        assert_eq!(until_stuck(stream::iter(requests)).count().await, 5);
+        assert_eq!(until_stuck(futures::stream::iter(requests)).count().await, 5);
     }
 }

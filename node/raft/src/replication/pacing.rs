@@ -6,12 +6,13 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
 
 use futures::{Stream, StreamExt as _, stream::Fuse};
+use skein_node_env::lock::Mutex;
 use skein_node_storage::log::EntryId;
 use skein_proto::ids::NodeId;
 use tokio::time::{self, Instant, Sleep};
@@ -86,7 +87,7 @@ impl Pacer {
 
     /// Notes an entry that is about to be proposed. Nothing is held unless it only publishes or settles.
     pub(crate) fn note_entry(&self, is_traffic: bool) {
-        self.lock().is_traffic = is_traffic;
+        self.0.lock().is_traffic = is_traffic;
     }
 
     /// Returns a function that notes the answers of one stream. Those to commit notices are left out: they repeat the
@@ -105,7 +106,7 @@ impl Pacer {
     /// Learns from a follower's answer whether the quorum needed it.
     fn note_answer(&self, follower: NodeId, answer: &AppendResult) {
         let AppendResult::Matched(Some(matched)) = answer else { return };
-        let mut followers = self.lock();
+        let mut followers = self.0.lock();
         let is_late = followers.committed >= Some(matched.index);
         match &mut followers.spare {
             None if is_late => {
@@ -124,7 +125,7 @@ impl Pacer {
 
     /// Sends the spare its buffered entries, and all further entries at once until an answer is late again.
     pub(crate) fn recall_spare(&self) {
-        let spare = self.lock().spare.take();
+        let spare = self.0.lock().spare.take();
         if let Some(waker) = spare.and_then(|spare| spare.waker) {
             waker.wake();
         }
@@ -132,7 +133,7 @@ impl Pacer {
 
     /// Whether a request may be held. If that is because its follower is spare, `waker` is woken at the recall.
     fn may_hold(&self, follower: NodeId, request: &AppendRequest, waker: &Waker) -> bool {
-        let mut followers = self.lock();
+        let mut followers = self.0.lock();
         if !followers.is_traffic || request.entries.is_empty() {
             return followers.is_traffic;
         }
@@ -144,12 +145,8 @@ impl Pacer {
     }
 
     fn note_request(&self, request: &AppendRequest) {
-        let mut followers = self.lock();
+        let mut followers = self.0.lock();
         followers.committed = followers.committed.max(request.leader_commit.map(|id| id.index));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Followers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,12 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use openraft::RaftMetrics;
+use skein_node_env::lock::Mutex;
 use skein_node_storage::log::SegmentId;
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
@@ -51,7 +52,7 @@ impl Purger {
         let upto = saved.min(too_old.map_or(replicated, |too_old| too_old.max(replicated)));
         let lacking = self.lacking(&metrics, upto);
         let abandoned = {
-            let mut lagging = self.lagging.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut lagging = self.lagging.lock();
             lagging.note(clock.monotonic(), &lacking)
         };
         if metrics.purged.is_some_and(|purged| purged.index() >= upto) {

@@ -2,10 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, MutexGuard, Weak},
 };
 
-use skein_node_env::free_space::DiskState;
+use skein_node_env::{free_space::DiskState, lock::Mutex};
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
@@ -72,5 +72,5 @@ impl Meter {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

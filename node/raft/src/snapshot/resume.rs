@@ -1,12 +1,9 @@
 //! Tracks the entry after which a snapshot may continue: the last one that this replica has applied, or that an
 //! unfinished stream has brought. Below feature level 9 only the latter counts, and a restart forgets it.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use skein_node_env::{clock::Clock, watches::ReadWatch as _};
+use skein_node_env::{clock::Clock, lock::Mutex, watches::ReadWatch as _};
 use skein_node_storage::log::{Done, RetainedEntry, Staging};
 use skein_proto::features::FeatureLevel;
 use tokio::sync::oneshot;
@@ -41,7 +38,7 @@ impl ResumePoint {
     }
 
     pub(super) fn staging(&self) -> Staging {
-        self.lock().staging
+        self.state.lock().staging
     }
 
     /// Whether a stream has brought entries that no state refers to yet.
@@ -51,13 +48,13 @@ impl ResumePoint {
     }
 
     pub(super) fn is_protected(&self) -> bool {
-        self.clock.monotonic() < self.lock().protected_until
+        self.clock.monotonic() < self.state.lock().protected_until
     }
 
     /// Protects the staged entries for another while.
     pub(super) fn protect(&self) {
         if self.has_entries() {
-            self.lock().protected_until = self.clock.monotonic() + RESUME_WITHIN;
+            self.state.lock().protected_until = self.clock.monotonic() + RESUME_WITHIN;
         }
     }
 
@@ -93,14 +90,14 @@ impl ResumePoint {
 
     /// Forgets the point. That reaches the disk before any later retirement of segments.
     pub(super) fn forget(&self) {
-        if std::mem::take(&mut *self.lock()).staging != Staging::default() {
+        if std::mem::take(&mut *self.state.lock()).staging != Staging::default() {
             self.write(&[], Staging::default(), Box::new(drop));
         }
     }
 
     fn write(&self, entries: &[RetainedEntry], staging: Staging, done: Done) {
         let (log, shard) = (&self.store.log, self.store.replica.shard());
-        self.lock().staging = staging;
+        self.state.lock().staging = staging;
         match self.is_logged() {
             true => log.stage(shard, entries, staging, done),
             false => log.keep(shard, entries, done),
@@ -111,9 +108,5 @@ impl ResumePoint {
     fn is_logged(&self) -> bool {
         self.catalog.feature_level() >= FeatureLevel::INCREMENTAL_SNAPSHOTS
             || self.store.log.staging(self.store.replica.shard()) != Staging::default()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

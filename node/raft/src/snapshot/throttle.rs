@@ -2,14 +2,11 @@
 //! of the disks.
 
 use std::{
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
-use skein_node_env::clock::Clock;
+use skein_node_env::{clock::Clock, lock::Mutex};
 
 /// Lets a limited number of bytes per second pass. Time in which nothing was sent is not made up for.
 pub(crate) struct Throttle {
@@ -47,7 +44,7 @@ impl Throttle {
         }
         let now = self.clock.monotonic();
         let took = Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
-        let mut through_at = self.through_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut through_at = self.through_at.lock();
         let starts_at = now.max(*through_at);
         *through_at = starts_at + took;
         starts_at - now

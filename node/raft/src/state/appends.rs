@@ -2,10 +2,11 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
 use skein_node_core::broker::{Command, Outcome, Shard, TransactionCommand};
+use skein_node_env::lock::Mutex;
 use skein_proto::ids::QueueId;
 use tokio::sync::Notify;
 
@@ -96,7 +97,7 @@ impl AppendWaiters {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

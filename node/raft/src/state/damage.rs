@@ -3,12 +3,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use skein_node_env::lock::Mutex;
 use skein_node_storage::log::{Entry, Log};
 use skein_proto::ids::ShardId;
 use tokio::sync::{Notify, watch};
@@ -66,7 +67,7 @@ pub struct RepairCounts {
 impl Repairs {
     /// Notes that an entry is damaged. It is repaired in the background.
     pub fn report(&self, shard: ShardId, index: u64) {
-        let mut damaged = self.lock();
+        let mut damaged = self.inner.damaged.lock();
         if damaged.contains_key(&(shard, index)) {
             return;
         }
@@ -79,11 +80,11 @@ impl Repairs {
     /// Waits up to [`REPAIR_WAIT_MAX`] until the entry is repaired or known to be lost. Returns whether it is repaired.
     pub async fn wait(&self, shard: ShardId, index: u64) -> bool {
         let mut settled = self.inner.settled.subscribe();
-        let repaired =
-            settled.wait_for(|_| self.lock().get(&(shard, index)).is_none_or(Damage::is_unrepairable));
+        let repaired = settled
+            .wait_for(|_| self.inner.damaged.lock().get(&(shard, index)).is_none_or(Damage::is_unrepairable));
         // An error is impossible: the sender lives as long as `self`.
         let waited = tokio::time::timeout(REPAIR_WAIT_MAX, repaired).await.is_ok();
-        waited && !self.lock().contains_key(&(shard, index))
+        waited && !self.inner.damaged.lock().contains_key(&(shard, index))
     }
 
     /// Waits until there is a substitute for the entry that the log has at this index.
@@ -101,14 +102,14 @@ impl Repairs {
 
     /// Returns the entry's substitute, if it has this term.
     pub(crate) fn substitute(&self, shard: ShardId, index: u64, term: Option<u64>) -> Option<Entry> {
-        match self.lock().get(&(shard, index)) {
+        match self.inner.damaged.lock().get(&(shard, index)) {
             Some(Damage::Substituted(entry)) if Some(entry.term) == term => Some(entry.clone()),
             _ => None,
         }
     }
 
     pub(crate) fn substitutes(&self) -> Vec<(ShardId, Entry)> {
-        let damaged = self.lock();
+        let damaged = self.inner.damaged.lock();
         let substitutes = damaged.iter().filter_map(|((shard, _), damage)| match damage {
             Damage::Substituted(entry) => Some((*shard, entry.clone())),
             _ => None,
@@ -117,29 +118,30 @@ impl Repairs {
     }
 
     /// Whether the shard's replica on this node lacks an entry that a peer may yet send.
-    #[must_use]
     pub fn is_unfit(&self, shard: ShardId) -> bool {
-        self.lock().iter().any(|((damaged, _), damage)| *damaged == shard && *damage == Damage::Pending)
+        self.inner
+            .damaged
+            .lock()
+            .iter()
+            .any(|((damaged, _), damage)| *damaged == shard && *damage == Damage::Pending)
     }
 
     /// Returns the numbers of damaged, lost and repaired entries.
-    #[must_use]
     pub fn counts(&self) -> RepairCounts {
-        let damaged = self.lock();
+        let damaged = self.inner.damaged.lock();
         let lost = damaged.values().filter(|damage| **damage == Damage::Lost).count();
         let repaired_total = self.inner.repaired_count.load(Ordering::Relaxed);
         RepairCounts { damaged: damaged.len(), lost, repaired_total }
     }
 
     /// Whether the entry is damaged and, as far as is known, no other replica has it either.
-    #[must_use]
     pub fn is_lost(&self, shard: ShardId, index: u64) -> bool {
-        self.lock().get(&(shard, index)) == Some(&Damage::Lost)
+        self.inner.damaged.lock().get(&(shard, index)) == Some(&Damage::Lost)
     }
 
     /// Whether nothing more is done to repair the entry, at least for now.
     pub(crate) fn is_unrepairable(&self, shard: ShardId, index: u64) -> bool {
-        self.lock().get(&(shard, index)).is_some_and(Damage::is_unrepairable)
+        self.inner.damaged.lock().get(&(shard, index)).is_some_and(Damage::is_unrepairable)
     }
 
     pub(crate) fn pending(&self) -> Vec<(ShardId, u64)> {
@@ -151,13 +153,13 @@ impl Repairs {
     }
 
     fn entries(&self, is_wanted: impl Fn(&Damage) -> bool) -> Vec<(ShardId, u64)> {
-        let damaged = self.lock();
+        let damaged = self.inner.damaged.lock();
         damaged.iter().filter(|(_, damage)| is_wanted(damage)).map(|(entry, _)| *entry).collect()
     }
 
     /// Records the outcome for a damaged entry: `None` if it is repaired or no longer needed. Returns its state before.
     pub(crate) fn settle(&self, entry: (ShardId, u64), outcome: Option<Damage>) -> Option<Damage> {
-        let mut damaged = self.lock();
+        let mut damaged = self.inner.damaged.lock();
         let before = match outcome {
             Some(damage) => damaged.insert(entry, damage),
             None => damaged.remove(&entry),
@@ -169,14 +171,14 @@ impl Repairs {
 
     /// Drops a damaged entry from the log, and all after it, if it was never committed. Returns whether it did.
     pub(crate) fn drop_uncommitted(&self, log: &Log, shard: ShardId, index: u64) -> bool {
-        let damage = self.lock().get(&(shard, index)).cloned();
+        let damage = self.inner.damaged.lock().get(&(shard, index)).cloned();
         let Some(Damage::NeverCommitted { first }) = damage else { return false };
         tracing::warn!(
             %shard, index, first,
             "the other replicas lack a damaged entry, or have replaced it; the entries from `first` on are dropped"
         );
         log.truncate_after(shard, first.checked_sub(1));
-        self.lock().retain(|(of, at), _| *of != shard || *at < first);
+        self.inner.damaged.lock().retain(|(of, at), _| *of != shard || *at < first);
         self.inner.settled.send_modify(|count| *count += 1);
         true
     }
@@ -196,9 +198,5 @@ impl Repairs {
     /// Waits until there is something new to repair.
     pub(crate) async fn reported(&self) {
         self.inner.work.notified().await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(ShardId, u64), Damage>> {
-        self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -49,13 +49,11 @@ impl SavedStates {
     }
 
     /// The last entry that the shard's checkpoint covers.
-    #[must_use]
     pub fn applied_index(&self, shard: ShardId) -> Option<u64> {
         Some(self.replicas.get(&shard)?.applied().0?.index)
     }
 
     /// How many bytes of messages in these ranges of a shard's entries some consumer group still needed.
-    #[must_use]
     pub fn live_bytes(&self, shard: ShardId, ranges: &[Range<u64>]) -> u64 {
         let live = self.replicas.get(&shard).map(|replica| replica.live_in(ranges)).unwrap_or_default();
         live.iter().map(|live| live.bytes).sum()

@@ -4,11 +4,11 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 
 use skein_node_core::broker::{PageRecord, Record, SavedPages, Spill};
-use skein_node_env::tasks;
+use skein_node_env::{lock::Mutex, tasks};
 use skein_node_storage::checkpoint::{Checkpoint, CheckpointReader, Summaries};
 use skein_proto::ids::{QueueId, ShardId};
 use tokio::{runtime::Handle, sync::Semaphore};
@@ -35,20 +35,18 @@ struct Taken {
 
 impl PageMemory {
     /// Allows pages this many bytes. Their heads count, but stay in memory even beyond that.
-    #[must_use]
     pub fn new(bytes_max: u64) -> Arc<Self> {
         Arc::new(Self { bytes_max, taken_bytes: Mutex::default() })
     }
 
     /// How many bytes the pages of all shards took when each shard last had a checkpoint.
-    #[must_use]
     pub fn taken_bytes(&self) -> u64 {
-        self.lock().values().map(|taken| taken.row_bytes + taken.head_bytes).sum()
+        self.taken_bytes.lock().values().map(|taken| taken.row_bytes + taken.head_bytes).sum()
     }
 
     /// Returns how a shard that is being loaded spills the pages that the others leave no memory for.
     pub(crate) fn spill_loading(&self, shard: ShardId, checkpoint: &Checkpoint) -> Spill {
-        let taken = self.lock();
+        let taken = self.taken_bytes.lock();
         let others_bytes = taken
             .iter()
             .filter(|(other, _)| **other != shard)
@@ -60,7 +58,7 @@ impl PageMemory {
 
     /// Notes how many bytes a shard's pages take.
     pub(crate) fn note(&self, shard: ShardId, row_bytes: u64, head_bytes: u64) {
-        self.lock().insert(shard, Taken { row_bytes, head_bytes });
+        self.taken_bytes.lock().insert(shard, Taken { row_bytes, head_bytes });
     }
 
     /// Spills a shard's pages down to its share if all shards take too much. The shard's checkpoint was just saved.
@@ -78,7 +76,7 @@ impl PageMemory {
 
     /// Notes how many bytes a shard's pages take, and returns how many bytes of rows may stay.
     fn share(&self, shard: ShardId, bytes: u64, head_bytes: u64) -> u64 {
-        let mut taken = self.lock();
+        let mut taken = self.taken_bytes.lock();
         taken.insert(shard, Taken { row_bytes: bytes, head_bytes });
         let all_bytes: u64 = taken.values().map(|taken| taken.row_bytes).sum();
         let bytes_max = self.bytes_max.saturating_sub(taken.values().map(|taken| taken.head_bytes).sum());
@@ -87,10 +85,6 @@ impl PageMemory {
         }
         let share = u128::from(bytes) * u128::from(bytes_max) / u128::from(all_bytes);
         u64::try_from(share).expect("no more than the most that there may be")
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, Taken>> {
-        self.taken_bytes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -242,7 +242,6 @@ impl Replica {
     }
 
     /// The digests of the state at its newest marks, oldest first.
-    #[must_use]
     pub fn digests(&self) -> Vec<StateDigest> {
         let state = self.lock();
         state
@@ -281,14 +280,12 @@ impl Replica {
     }
 
     /// The shard.
-    #[must_use]
     pub fn shard(&self) -> ShardId {
         self.shard
     }
 
     /// Whether the state was discarded, because the replica was removed or is being rebuilt. The state is then empty,
     /// whatever [`applied_index`](Self::applied_index) says.
-    #[must_use]
     pub fn is_hollow(&self) -> bool {
         self.is_hollow.load(Ordering::Acquire)
     }
@@ -326,7 +323,6 @@ impl Replica {
     }
 
     /// The index of the newest applied entry, now and whenever it grows.
-    #[must_use]
     pub fn applied_index(&self) -> watch::Receiver<u64> {
         self.applied_index.subscribe()
     }
@@ -372,13 +368,11 @@ impl Replica {
     }
 
     /// Bytes of entries applied since the last checkpoint.
-    #[must_use]
     pub fn bytes_since_checkpoint(&self) -> u64 {
         self.lock().bytes_since_checkpoint
     }
 
     /// The index of the newest entry that is known to be on the disks of all replicas.
-    #[must_use]
     pub fn replicated_index(&self) -> u64 {
         match &self.lock().messages {
             Some(shard) => shard.replicated_index(),

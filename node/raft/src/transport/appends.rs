@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
@@ -11,7 +11,7 @@ use futures::{
     FutureExt as _, Stream, StreamExt as _,
     stream::{self, BoxStream},
 };
-use skein_node_env::watches::ReadWatch as _;
+use skein_node_env::{lock::Mutex, watches::ReadWatch as _};
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
@@ -47,7 +47,7 @@ impl Stream for AppendRequests {
     type Item = AppendRequest;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<AppendRequest>> {
-        let mut requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.0.lock();
         if !requests.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             requests.waker = Some(context.waker().clone());
         }
@@ -60,8 +60,7 @@ impl Stream for AppendRequests {
 
 impl Drop for AppendGuard {
     fn drop(&mut self) {
-        let Requests { stream, waker } =
-            std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let Requests { stream, waker } = std::mem::take(&mut *self.0.lock());
         drop(stream);
         if let Some(waker) = waker {
             waker.wake();

@@ -6,13 +6,13 @@ use std::{
     cmp::Reverse,
     collections::BTreeMap,
     ops::Bound,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     time::Duration,
 };
 
 use prost::Message as _;
 use skein_node_core::broker::Role;
-use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_env::{lock::Mutex, tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::forward::NodeConnectionsRequest;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, Origin, RequestContext, guard::Rights, router::Router,
@@ -348,7 +348,7 @@ fn explanation(reason: &str) -> String {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 #[cfg(test)]

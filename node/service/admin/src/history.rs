@@ -8,13 +8,13 @@ mod frames;
 mod reading;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     time::Duration,
 };
 
 use futures::future::BoxFuture;
 use skein_node_core::broker::{Permission, Role};
-use skein_node_env::tasks::boxed;
+use skein_node_env::{lock::Mutex, tasks::boxed};
 use skein_node_peer::forward::{NodeHistoryRequest, NodeReadingRequest, NodeReadingResponse, SeriesName};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, Origin, RequestContext,
@@ -209,7 +209,7 @@ fn covers_all_names(permission: &Permission) -> bool {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 #[cfg(test)]

@@ -70,7 +70,6 @@ impl AmqpService {
     }
 
     /// Returns a publisher for a client. Its rights are checked for each topic, and again whenever they change.
-    #[must_use]
     pub fn publisher(&self, context: &Arc<RequestContext>) -> Publisher {
         Publisher::new(&self.producers, &self.guard, context)
     }
@@ -82,7 +81,6 @@ impl AmqpService {
     }
 
     /// Returns a new address for direct replies to a client, in its namespace.
-    #[must_use]
     pub fn open_reply_mailbox(&self, context: &RequestContext) -> ReplyMailbox {
         self.replies.open(&context.namespace)
     }
@@ -312,7 +310,6 @@ impl AmqpService {
     }
 
     /// Returns why publishes wait now, if they do.
-    #[must_use]
     pub fn pressure(&self) -> Option<&'static str> {
         let admission = &self.handles.admission;
         if self.is_short_of_disk() {
@@ -339,7 +336,6 @@ impl AmqpService {
     }
 
     /// Returns how long a consumer may hold a message of a queue, if an argument or a policy says so.
-    #[must_use]
     pub fn consumer_timeout(&self, context: &RequestContext, queue: &str) -> Option<Duration> {
         self.declarations.consumer_timeout(&names::qualify(&context.namespace, queue))
     }
@@ -350,19 +346,16 @@ impl AmqpService {
     }
 
     /// Whether a queue was declared with the type `quorum`.
-    #[must_use]
     pub fn is_quorum_queue(&self, context: &RequestContext, queue: &str) -> bool {
         self.declarations.type_of(&names::qualify(&context.namespace, queue)) == Some(QueueType::Quorum)
     }
 
     /// Whether a queue was declared with the type `stream`.
-    #[must_use]
     pub fn is_stream(&self, context: &RequestContext, queue: &str) -> bool {
         self.declarations.is_stream(&names::qualify(&context.namespace, queue))
     }
 
     /// Returns the policy that applies to the declared queue of this qualified name.
-    #[must_use]
     pub fn policy_of(&self, queue: &str) -> Option<node::Policy> {
         self.declarations.policy_of(queue)
     }

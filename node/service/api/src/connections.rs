@@ -130,7 +130,6 @@ impl Service {
     }
 
     /// Whether this node reaches no quorum of the cluster's nodes.
-    #[must_use]
     pub fn is_cut_off(&self) -> bool {
         self.parts.handles.is_cut_off()
     }

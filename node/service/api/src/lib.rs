@@ -57,7 +57,6 @@ pub struct Service {
 
 impl Service {
     /// Creates the service of a running node that has no `[auth]`.
-    #[must_use]
     pub fn new(handles: Arc<NodeHandles>, limits: ServiceLimits) -> Self {
         let auth = AuthConfig::default();
         let authenticator = Authenticator::new(handles.connections.env(), &auth).expect("it reads no file");
@@ -65,7 +64,6 @@ impl Service {
     }
 
     /// Creates the service of a running node.
-    #[must_use]
     pub fn with_auth(
         handles: Arc<NodeHandles>,
         limits: ServiceLimits,
@@ -104,13 +102,11 @@ impl Service {
     }
 
     /// Returns the calls of Skein's own protocol.
-    #[must_use]
     pub const fn native(&self) -> &NativeService {
         &self.native
     }
 
     /// Returns the calls of AMQP's clients, and those on declarations and policies.
-    #[must_use]
     pub const fn amqp(&self) -> &Opaque<AmqpService> {
         &self.amqp
     }
@@ -158,13 +154,11 @@ impl Service {
     }
 
     /// Counts the open streams.
-    #[must_use]
     pub const fn streams(&self) -> &StreamLimit {
         &self.streams
     }
 
     /// Counts the memory of deliveries.
-    #[must_use]
     pub const fn deliveries(&self) -> &DeliveryBudget {
         &self.deliveries
     }

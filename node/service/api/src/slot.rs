@@ -19,13 +19,11 @@ pub struct ServiceSlot {
 
 impl ServiceSlot {
     /// Returns an empty slot for a node with these settings.
-    #[must_use]
     pub fn new(auth: &AuthConfig) -> Self {
         Self { service: Arc::default(), is_authentication_required: auth.required }
     }
 
     /// Whether anonymous clients are refused. Until the slot is open, only the node's settings can tell.
-    #[must_use]
     pub fn requires_authentication(&self) -> bool {
         self.is_authentication_required
             || self.service.get().is_some_and(|service| service.parts.guard.requires_authentication())
@@ -48,7 +46,6 @@ impl ServiceSlot {
     }
 
     /// Whether the node answers clients.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         self.service.get().is_some()
     }

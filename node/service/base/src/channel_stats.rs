@@ -1,10 +1,8 @@
 //! The state of an AMQP channel, which it records for the list of channels.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::MutexGuard};
 
+use skein_node_env::lock::Mutex;
 use skein_proto::schema::node::{Channel, ChannelConsumer};
 
 /// Written by the channel's task, so only a listing contends for its lock.
@@ -21,7 +19,7 @@ pub struct ChannelState {
 
 impl ChannelStats {
     pub fn lock(&self) -> MutexGuard<'_, ChannelState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn describe(&self, number: u16, consumers_max: usize) -> Channel {

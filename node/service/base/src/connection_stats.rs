@@ -4,11 +4,12 @@ use std::{
     collections::BTreeMap,
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
+        Arc, MutexGuard, OnceLock, Weak,
         atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
 };
 
+use skein_node_env::lock::Mutex;
 use skein_proto::schema::node::{Channel, ConnectionUse, UseKind};
 use tokio::sync::Notify;
 
@@ -178,7 +179,7 @@ impl ConnectionStats {
     }
 
     fn uses(&self) -> MutexGuard<'_, Uses> {
-        self.uses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.uses.lock()
     }
 }
 

@@ -96,7 +96,6 @@ impl Certificate {
 
 impl RequestContext {
     /// Returns the context of a client's call, without a deadline.
-    #[must_use]
     pub const fn client(principal: Principal, remote_addr: Option<SocketAddr>) -> Self {
         let (origin, namespace) = (Origin::Client, Cow::Borrowed(DEFAULT_NAMESPACE));
         Self {
@@ -159,7 +158,6 @@ impl RequestContext {
 
     /// Adds where a consumer connects from to its name, which people see in their terminals.
     #[doc(hidden)]
-    #[must_use]
     pub fn consumer_name(&self, given: &str) -> String {
         let mut name = given.replace(char::is_control, "");
         name.truncate(name.floor_char_boundary(skein_proto::limits::NAME_BYTES_MAX));

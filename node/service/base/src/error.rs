@@ -67,7 +67,6 @@ pub enum Effect {
 
 impl Error {
     /// Creates an error. Its effect follows from the reason. A message of more than 4 KiB loses its middle.
-    #[must_use]
     pub fn new(kind: ErrorKind, reason: impl Into<Reason>, message: impl Into<String>) -> Self {
         Self::with_reason(kind, reason.into(), message.into())
     }
@@ -98,13 +97,11 @@ impl Error {
     }
 
     /// Returns the class of the error.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
     /// Returns the machine-readable reason.
-    #[must_use]
     pub fn reason_code(&self) -> Option<Reason> {
         self.0.reason
     }
@@ -116,19 +113,16 @@ impl Error {
         reason = "the released type is the live one only until it gains a value"
     )]
     #[inline]
-    #[must_use]
     pub fn reason(&self) -> Option<Reason> {
         self.reason_code().map(Into::into)
     }
 
     /// Returns the effect of the call.
-    #[must_use]
     pub fn effect(&self) -> Effect {
         self.0.effect
     }
 
     /// Returns the sentence for people.
-    #[must_use]
     pub fn message(&self) -> &str {
         &self.0.message
     }
@@ -136,7 +130,6 @@ impl Error {
 
 impl ErrorKind {
     /// Returns the kind of a canonical status code.
-    #[must_use]
     pub fn from_code(code: i32) -> Option<Self> {
         let all = [
             Self::InvalidArgument,

@@ -61,7 +61,6 @@ pub struct NodeHandles {
 impl NodeHandles {
     /// Whether this node has a replica of a shard, or should have one, as far as it knows. Before it knows the
     /// cluster's nodes, or has been given its share, that is every shard.
-    #[must_use]
     pub fn is_wanted_here(&self, shard: ShardId) -> bool {
         let awaits_share = self.groups.catalog().replica().with_catalog(|catalog| {
             catalog.layout().is_some_and(|layout| !layout.nodes.contains_key(&self.node))

@@ -6,11 +6,12 @@ use std::{
     collections::VecDeque,
     future::poll_fn,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     task::{Context, Poll, Waker, ready},
 };
 
 use futures::{FutureExt as _, future::MaybeDone};
+use skein_node_env::lock::Mutex;
 use tokio::task::coop::cooperative;
 
 /// A queue that has grown beyond this many requests gives its memory back when it is emptied.
@@ -152,7 +153,7 @@ fn close<F: Future>(state: &Mutex<State<F>>, other_end: impl FnOnce(&mut State<F
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 fn register(slot: &mut Option<Waker>, cx: &Context<'_>) {

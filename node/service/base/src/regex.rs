@@ -7,10 +7,9 @@ mod class;
 mod program;
 mod search;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
+
+use skein_node_env::lock::Mutex;
 
 use self::program::Program;
 use super::{Error, errors};
@@ -40,7 +39,7 @@ struct Cache {
 
 /// Compiles an expression that is used repeatedly, unless that has been done.
 pub fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
-    let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let cache = || CACHE.lock();
     if let Some(regex) = cache().regexes.get(pattern) {
         return Ok(Arc::clone(regex));
     }

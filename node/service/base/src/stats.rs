@@ -146,7 +146,6 @@ impl NodeHandles {
     }
 
     /// Returns the drop counts of each shard that this node leads.
-    #[must_use]
     pub fn drops_by_shard(&self) -> Vec<(ShardId, DropCounts)> {
         let leading = self.groups.iter().skip(1).filter(|group| group.is_leader());
         leading.map(|group| (group.shard(), group.replica().with_messages(|shard| shard.drops()))).collect()
@@ -191,7 +190,6 @@ impl GroupStats {
     }
 
     /// Returns how many messages are ready for the next consumer with credit.
-    #[must_use]
     pub fn ready_messages(&self) -> u64 {
         // The stats are not all counted at the same moment.
         let others = self.leased_messages + self.delayed_messages + self.dead_letters_waiting;

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use skein_node_core::batch::{self, Allowances, CheckedBatch, MessageLimits};
+use skein_node_env::lock::Mutex;
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, Requests, Responses, errors,
     health::Pauses,
@@ -223,7 +224,6 @@ impl UnreadReplies {
 
 impl ReplyMailbox {
     /// Returns the name to which replies are published, within the requester's namespace.
-    #[must_use]
     pub fn address(&self) -> &str {
         names::local(&self.name)
     }
@@ -246,7 +246,7 @@ impl Drop for ReplyMailbox {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, MutexGuard, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use skein_kafka::records;
 use skein_node_core::batch;
-use skein_node_env::tasks;
+use skein_node_env::{lock::Mutex, tasks};
 use skein_proto::{ids::ShardId, limits::BATCH_MESSAGES_MAX};
 use tokio::{sync::Semaphore, time};
 
@@ -100,7 +100,7 @@ impl Conversions {
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }
 

@@ -9,9 +9,10 @@ use std::{
     io::{self, BufReader, Read as _, Write as _},
     ops::Bound,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
+use skein_node_env::lock::Mutex;
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -157,7 +158,7 @@ impl Copies {
     }
 
     fn appendable_bytes(&self) -> MutexGuard<'_, BTreeMap<ShardId, u64>> {
-        self.appendable_bytes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.appendable_bytes.lock()
     }
 
     fn folder(&self) -> PathBuf {

@@ -31,7 +31,6 @@ impl Checkpoints {
     }
 
     /// Whether a panic on this thread ends in [`catch_panics`](Self::catch_panics), so that the process can go on.
-    #[must_use]
     pub fn is_panic_caught() -> bool {
         let is_sled = thread::current().name().is_some_and(|name| name.starts_with("sled-"));
         IS_CATCHING.get() || (is_sled && OPENING.load(Ordering::SeqCst) > 0)
@@ -75,7 +74,6 @@ fn catch<T>(run: impl FnOnce() -> T) -> thread::Result<T> {
 impl CheckpointError {
     /// Whether the store's content is at fault. Otherwise it is the disk, or another process, and a new store would
     /// fare no better.
-    #[must_use]
     pub fn is_damage(&self) -> bool {
         use io::ErrorKind::{InvalidData, InvalidInput, NotFound, UnexpectedEof};
         match self {

@@ -9,10 +9,12 @@ use std::{
     os::fd::RawFd,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
+
+use skein_node_env::lock::Mutex;
 
 /// The large values of all stores that this process has open.
 static LARGE_VALUES: Mutex<Vec<Weak<LargeValues>>> = Mutex::new(Vec::new());
@@ -54,7 +56,7 @@ pub(super) fn probe(db: &sled::Db) -> sled::Result<bool> {
 
 fn sync_large_values() -> io::Result<()> {
     let open: Vec<_> = {
-        let all = LARGE_VALUES.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = LARGE_VALUES.lock();
         all.iter().filter_map(Weak::upgrade).collect()
     };
     open.iter().try_for_each(|values| values.sync())
@@ -71,7 +73,7 @@ impl LargeValues {
     /// Has the hooks fsync a store's large values, for as long as the result lives.
     pub(super) fn register(store_dir: &Path) -> Arc<Self> {
         let values = Arc::new(Self { store_dir: store_dir.to_owned(), synced: Mutex::default() });
-        let mut all = LARGE_VALUES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = LARGE_VALUES.lock();
         all.retain(|values| values.strong_count() > 0);
         all.push(Arc::downgrade(&values));
         values
@@ -90,7 +92,7 @@ impl LargeValues {
                 found.insert(file.file_name(), metadata.len());
             }
         }
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced = self.synced.lock();
         let mut are_new = false;
         for (name, _) in found.iter().filter(|(name, bytes)| synced.get(*name) != Some(bytes)) {
             if let Some(file) = unless_gone(File::open(dir.join(name)))? {
@@ -130,7 +132,7 @@ mod tests {
         for (bytes, file_count) in [(VALUE_BYTES_MAX, 0), (2 * VALUE_BYTES_MAX, 1)] {
             db.insert(bytes.to_be_bytes(), vec![1; bytes]).unwrap();
             db.flush().unwrap();
-            assert_eq!(values.synced.lock().unwrap().len(), file_count);
+            assert_eq!(values.synced.lock().len(), file_count);
         }
     }
 
@@ -146,7 +148,7 @@ mod tests {
         for written in ["half", "all of it"] {
             fs::write(&file, written).unwrap();
             values.sync().unwrap();
-            let synced = values.synced.lock().unwrap().clone();
+            let synced = values.synced.lock().clone();
             assert_eq!(synced, BTreeMap::from([("7".into(), written.len() as u64)]));
         }
     }

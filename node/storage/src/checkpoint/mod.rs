@@ -22,11 +22,12 @@ mod testing;
 use std::{
     ops::Bound,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
 use durable::Store;
 use engine::{Engine, Tree};
+use skein_node_env::lock::Mutex;
 use skein_proto::ids::ShardId;
 use staged::Slot;
 pub use staged::Staged;
@@ -249,7 +250,6 @@ impl Checkpoint {
     }
 
     /// Returns a reader of single records.
-    #[must_use]
     pub fn reader(&self) -> CheckpointReader {
         CheckpointReader { store: self.store.clone(), tree: self.tree(), shard: self.shard }
     }
@@ -283,7 +283,6 @@ impl Checkpoint {
     }
 
     /// Returns the right to change the checkpoint; `None` if it is taken, or the checkpoint is [held](Self::hold).
-    #[must_use]
     pub fn try_change(&self) -> Option<ChangeGuard> {
         Arc::clone(&self.gate).try_write_owned().ok().map(ChangeGuard)
     }
@@ -335,7 +334,7 @@ impl Checkpoint {
     }
 
     fn current(&self) -> MutexGuard<'_, (Slot, Tree)> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 }
 

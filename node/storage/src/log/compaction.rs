@@ -83,13 +83,11 @@ pub struct RewriteStats {
 
 impl Log {
     /// Returns the size of new segments in bytes.
-    #[must_use]
     pub fn segment_bytes(&self) -> u64 {
         self.shared.segment_bytes
     }
 
     /// Returns all segments, oldest first.
-    #[must_use]
     pub fn survey(&self) -> Vec<SegmentSurvey> {
         self.segment_ids().into_iter().filter_map(|id| self.survey_segment(id)).collect()
     }
@@ -132,7 +130,6 @@ impl Log {
     }
 
     /// Returns about how many bytes a shard's entries after `index` take in the log.
-    #[must_use]
     pub fn bytes_after(&self, shard: ShardId, index: u64) -> u64 {
         let state = self.shared.lock();
         let Some(indexed) = state.index.shard(shard) else { return 0 };
@@ -141,7 +138,6 @@ impl Log {
     }
 
     /// Returns the oldest of the newest segments that together take at most `bytes`; at least the active segment.
-    #[must_use]
     pub fn oldest_within(&self, bytes: u64) -> SegmentId {
         let state = self.shared.lock();
         let mut left = bytes;
@@ -154,7 +150,6 @@ impl Log {
     }
 
     /// Returns the index of a shard's last entry that lies in an earlier segment than this one.
-    #[must_use]
     pub fn last_index_before(&self, shard: ShardId, segment: SegmentId) -> Option<u64> {
         let state = self.shared.lock();
         let mut spans = state.index.shard(shard)?.spans();
@@ -162,7 +157,6 @@ impl Log {
     }
 
     /// Returns the segments that may have kept parts of a shard's entries.
-    #[must_use]
     pub fn segments_with_kept(&self, shard: ShardId) -> BTreeSet<SegmentId> {
         let state = self.shared.lock();
         let retained = state.index.shard(shard).into_iter().flat_map(IndexedShard::retained);
@@ -170,7 +164,6 @@ impl Log {
     }
 
     /// Returns the entries of which the log has not yet kept exactly these parts. Blocks.
-    #[must_use]
     pub fn not_kept(&self, shard: ShardId, entries: Vec<RetainedEntry>) -> Vec<RetainedEntry> {
         self.shared.not_kept(shard, entries)
     }

@@ -189,7 +189,6 @@ pub enum RewriteError {
 
 impl RewriteError {
     /// Returns the damaged entry, if damage is the reason.
-    #[must_use]
     pub fn damaged_entry(&self) -> Option<(ShardId, u64)> {
         match self {
             Self::Read(ReadError::Damaged { shard, index, .. }) => Some((*shard, *index)),
@@ -249,7 +248,6 @@ pub enum ReadError {
 
 impl ReadError {
     /// Returns the damaged entry, if damage is the reason. It need not be the first requested one.
-    #[must_use]
     pub fn damaged_index(&self) -> Option<u64> {
         match self {
             Self::Damaged { index, .. } => Some(*index),

@@ -47,7 +47,7 @@ use std::{
     fmt, io,
     ops::Range,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError, atomic::AtomicU64},
+    sync::{Arc, atomic::AtomicU64},
 };
 
 use batch::AlignedBuffer;
@@ -66,6 +66,7 @@ use skein_node_env::{
     blocking::Thread,
     clock::Clock,
     disk::Disk,
+    lock::Mutex,
     random::Random,
     telemetry::{Histogram, profile::Held},
 };
@@ -295,13 +296,11 @@ impl Log {
 
     /// Returns the write that was missing when the log was opened, if it may have been acknowledged. Every later start
     /// reports it too, until it is [forgotten](Self::forget_lost_write).
-    #[must_use]
     pub fn lost_write(&self) -> Option<LostWrite> {
         self.lost.as_ref().map(|file| file.write.clone())
     }
 
     /// Returns the file that records the lost write.
-    #[must_use]
     pub fn lost_write_path(&self) -> Option<PathBuf> {
         self.lost.as_ref().map(|file| file.path())
     }
@@ -316,13 +315,11 @@ impl Log {
 
     /// Returns the highest shard that the log knows.
     #[doc(hidden)]
-    #[must_use]
     pub fn last_shard(&self) -> Option<ShardId> {
         self.shared.lock().all_metadata.keys().next_back().copied()
     }
 
     /// Returns a shard's state, including changes not durable yet; the default for a shard that was never written to.
-    #[must_use]
     pub fn shard_state(&self, shard: ShardId) -> ShardState {
         self.shared
             .lock()
@@ -467,7 +464,6 @@ impl Log {
     }
 
     /// Like [`read`](Self::read), but returns only entries that are in memory; `None` if the first one is not.
-    #[must_use]
     pub fn read_cached(&self, shard: ShardId, range: Range<u64>, bytes_max: usize) -> Option<Vec<Entry>> {
         let entries = self.shared.lock().cache.read(shard, range, bytes_max);
         (!entries.is_empty()).then_some(entries)
@@ -509,7 +505,6 @@ impl Log {
     }
 
     /// Like [`read_kept`](Self::read_kept), but only if the entry is in memory.
-    #[must_use]
     pub fn read_kept_cached(&self, shard: ShardId, index: u64) -> Option<RetainedEntry> {
         self.shared.lock().cached_retained(shard, index)
     }
@@ -531,13 +526,11 @@ impl Log {
     }
 
     /// Returns statistics of the log.
-    #[must_use]
     pub fn stats(&self) -> LogStats {
         self.shared.stats()
     }
 
     /// Returns how long batches took to become durable, since the log was opened.
-    #[must_use]
     pub fn sync_times(&self) -> &Histogram {
         &self.shared.sync_times
     }
@@ -604,7 +597,7 @@ struct WriterThread {
 impl WriterThread {
     fn stop(&self) {
         self.shared.close();
-        let handle = self.handle.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let handle = self.handle.lock().take();
         // A callback may drop the last handle on the writer thread itself, which then does not wait.
         if let Some(handle) = handle {
             handle.join();

@@ -31,7 +31,6 @@ pub struct Parts(Vec<(u32, Bytes)>);
 
 impl Parts {
     /// Creates parts from positions and bytes; `None` if positions do not rise, or parts overlap or reach past 4 GiB.
-    #[must_use]
     pub fn new(parts: Vec<(u32, Bytes)>) -> Option<Self> {
         let mut free_from = 0;
         for (position, bytes) in &parts {
@@ -44,13 +43,11 @@ impl Parts {
     }
 
     /// Creates a single part that is the whole payload.
-    #[must_use]
     pub fn whole(payload: Bytes) -> Self {
         Self(vec![(0, payload)])
     }
 
     /// Returns the whole payload, if it is here.
-    #[must_use]
     pub fn as_whole(&self) -> Option<&Bytes> {
         match &self.0[..] {
             [(0, payload)] => Some(payload),
@@ -59,14 +56,12 @@ impl Parts {
     }
 
     /// Whether the whole payload is here.
-    #[must_use]
     pub fn is_whole(&self) -> bool {
         self.as_whole().is_some()
     }
 
     /// Returns `length` bytes of the payload from `position` on, if all of them are here. If they lie in several
     /// adjacent parts, they are copied.
-    #[must_use]
     pub fn get(&self, position: u32, length: u32) -> Option<Bytes> {
         let after = self.0.partition_point(|(start, _)| *start <= position);
         let parts = self.0.get(after.checked_sub(1)?..)?;
@@ -101,7 +96,6 @@ impl Parts {
     }
 
     /// Returns how many bytes the parts have together.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.iter().map(|(_, bytes)| bytes.len()).sum()
     }

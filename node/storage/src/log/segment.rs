@@ -3,12 +3,15 @@
 use std::{
     io,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
 use bytes::Bytes;
 use rustix::io::Errno;
-use skein_node_env::disk::{Access, Disk, DiskFile};
+use skein_node_env::{
+    disk::{Access, Disk, DiskFile},
+    lock::Mutex,
+};
 
 use super::{
     block_checksums::{BlockChecksums, table_bytes},
@@ -40,7 +43,7 @@ impl OpenFiles {
     }
 
     fn lock(&self) -> MutexGuard<'_, Recent<Arc<dyn DiskFile>, OPEN_FILES_MAX>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.files.lock()
     }
 }
 

@@ -21,7 +21,6 @@ pub struct Staging {
 
 impl Log {
     /// Returns what was last [staged](Self::stage), unless a purge past the end has followed.
-    #[must_use]
     pub fn staging(&self, shard: ShardId) -> Staging {
         self.shared.lock().all_metadata.get(&shard).map(|metadata| metadata.staging).unwrap_or_default()
     }
@@ -39,7 +38,6 @@ impl Log {
     }
 
     /// Whether a snapshot may have a base, which adds a gap. One without a base removes all gaps.
-    #[must_use]
     pub fn takes_gap(&self, shard: ShardId) -> bool {
         self.shared.lock().joined_gaps(shard).len() < GAPS_MAX
     }

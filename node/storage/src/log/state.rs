@@ -114,13 +114,11 @@ pub(super) enum Item {
 
 impl Log {
     /// Returns a count of the bytes that wait to be written. It grows as long as more comes than the disk takes.
-    #[must_use]
     pub fn waiting_bytes(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.shared.waiting_bytes)
     }
 
     /// Returns the number of the write that waits for the disk. `None` while the writer is idle.
-    #[must_use]
     pub fn pending_write(&self) -> Option<u64> {
         let state = self.shared.lock();
         (!state.writer_waits && state.is_writable()).then_some(state.sync_count)

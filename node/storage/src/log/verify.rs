@@ -115,7 +115,6 @@ impl Log {
     }
 
     /// Returns the entries that were found damaged when the log was opened, and that still have no intact record.
-    #[must_use]
     pub fn damaged(&self) -> Vec<(ShardId, u64)> {
         let found = self.shared.damaged.iter().copied();
         let is_damaged = |(shard, index): &(ShardId, u64)| {

@@ -71,13 +71,11 @@ impl LostWrite {
     const UNKNOWN: Self = Self { was_durable: true, shards: None };
 
     /// Whether the write is known to have been durable. Otherwise it may be a torn write.
-    #[must_use]
     pub const fn was_durable(&self) -> bool {
         self.was_durable
     }
 
     /// Returns a shard's part of the write; `None` if it held nothing that a peer may count on.
-    #[must_use]
     pub fn of(&self, shard: ShardId) -> Option<ShardLoss> {
         let Some(shards) = &self.shards else { return Some(ShardLoss::Unknown) };
         let highest = *shards.get(&shard.get())?;

@@ -72,13 +72,11 @@ impl Authority {
     }
 
     /// Returns the CA's certificate.
-    #[must_use]
     pub const fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
     /// Returns the CA's key.
-    #[must_use]
     pub const fn key(&self) -> &PrivateKey {
         &self.key
     }

@@ -80,13 +80,11 @@ impl Certificate {
     }
 
     /// Returns the certificate as DER.
-    #[must_use]
     pub const fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }
 
     /// Returns the certificate as PEM.
-    #[must_use]
     pub fn pem(&self) -> String {
         // 48 bytes make a line of 64 characters.
         let lines: String = self.der.chunks(48).map(|line| BASE64_STANDARD.encode(line) + "\n").collect();
@@ -94,25 +92,21 @@ impl Certificate {
     }
 
     /// Returns its fingerprint.
-    #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         digest::digest(&digest::SHA256, &self.der).as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
     /// Returns the node that it belongs to. `None` if it is not a node's.
-    #[must_use]
     pub fn node(&self) -> Option<NodeName> {
         self.uris.iter().find_map(|uri| NodeName::from_uri(uri))
     }
 
     /// Returns the cluster that a CA was generated for. `None` if another tool made it.
-    #[must_use]
     pub fn cluster(&self) -> Option<&str> {
         self.uris.iter().filter_map(|uri| uri.strip_prefix(SCHEME)).find(|name| !name.contains('/'))
     }
 
     /// Returns its DNS names and IP addresses.
-    #[must_use]
     pub fn hosts(&self) -> &[Host] {
         &self.hosts
     }
@@ -123,25 +117,21 @@ impl Certificate {
     }
 
     /// Returns the common name of its subject.
-    #[must_use]
     pub fn common_name(&self) -> Option<&str> {
         self.common_name.as_deref()
     }
 
     /// Returns when it expires, in seconds since the Unix epoch.
-    #[must_use]
     pub fn expires_at_s(&self) -> u64 {
         self.not_after_s.try_into().unwrap_or_default()
     }
 
     /// Whether it was issued for this key.
-    #[must_use]
     pub fn has_key(&self, key: &PublicKey) -> bool {
         self.public_key == key.0.der_bytes()
     }
 
     /// Whether `ca` has signed it. Dates and constraints are not checked.
-    #[must_use]
     pub fn is_signed_by(&self, ca: &Self) -> bool {
         let (Ok((_, own)), Ok((_, signer))) =
             (X509Certificate::from_der(&self.der), X509Certificate::from_der(&ca.der))

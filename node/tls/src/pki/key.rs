@@ -66,13 +66,11 @@ impl PrivateKey {
     }
 
     /// Returns the key as PEM.
-    #[must_use]
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
     /// Returns its public half.
-    #[must_use]
     pub const fn public(&self) -> &PublicKey {
         &self.public
     }

@@ -25,13 +25,11 @@ pub struct NodeName {
 
 impl NodeName {
     /// Returns the URI.
-    #[must_use]
     pub fn uri(&self) -> String {
         format!("{SCHEME}{}/node/{}", self.cluster, self.node)
     }
 
     /// Reads a URI. `None` unless [`uri`](Self::uri) would write the same.
-    #[must_use]
     pub fn from_uri(uri: &str) -> Option<Self> {
         let (cluster, node) = uri.strip_prefix(SCHEME)?.split_once("/node/")?;
         let is_plain = cluster.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
@@ -59,14 +57,12 @@ impl Host {
     }
 
     /// Returns the names under which a machine reaches itself.
-    #[must_use]
     pub fn loopback() -> [Self; 3] {
         let localhost = Self::Name("localhost".to_owned());
         [localhost, Self::Ip(Ipv4Addr::LOCALHOST.into()), Self::Ip(Ipv6Addr::LOCALHOST.into())]
     }
 
     /// Whether only the machine itself is reached there.
-    #[must_use]
     pub fn is_loopback(&self) -> bool {
         match self {
             Self::Name(name) => name == "localhost",
@@ -75,7 +71,6 @@ impl Host {
     }
 
     /// Whether it stands for many hosts: `*.example.org` or `0.0.0.0`.
-    #[must_use]
     pub fn is_wildcard(&self) -> bool {
         match self {
             Self::Name(name) => name.starts_with('*'),

@@ -30,7 +30,6 @@ pub struct JoinToken {
 
 impl JoinToken {
     /// Returns the token as text.
-    #[must_use]
     pub fn encode(&self) -> String {
         let text = format!("{} {} {}", self.secret, self.name.uri(), self.members.join(" "));
         let mut bytes = [&self.ca[..], text.as_bytes()].concat();

@@ -10,7 +10,6 @@ use super::{
 
 impl Catalog {
     /// Returns the whole state, in key order, for a snapshot.
-    #[must_use]
     pub fn all_records(&self) -> Vec<(RecordKey, Record)> {
         let queues = self.queues.iter().map(|(name, queue)| {
             let key = RecordKey::CatalogQueue { queue: queue.queue };

@@ -13,7 +13,6 @@ use super::{Catalog, CatalogOutcome, CatalogQueue, Settings};
 
 impl Catalog {
     /// Returns how many partitions a queue has; `None` if it is not partitioned.
-    #[must_use]
     pub fn partitions(&self, name: &str) -> Option<u32> {
         self.first_partition(name).map(|first| first.settings.partitions)
     }

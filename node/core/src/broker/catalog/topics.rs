@@ -104,7 +104,6 @@ impl Catalog {
     }
 
     /// Returns the name of a queue that a topic refers to; for a partition, that of the whole queue.
-    #[must_use]
     pub fn target_name(&self, queue: QueueId) -> Option<&str> {
         let name = self.queue_name(queue)?;
         Some(self.partitioned_queue_of(name).unwrap_or(name))

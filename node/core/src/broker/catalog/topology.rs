@@ -20,7 +20,6 @@ use crate::broker::{
 impl Catalog {
     /// Returns how the topic of this name behaves; `None` if there is none. Implicit topics exist from the fourth
     /// feature level on. A topic that was created without a declaration counts as durable, and matches patterns.
-    #[must_use]
     pub fn topic_declaration(&self, name: &str) -> Option<&TopicDeclaration> {
         match self.topics.get(name) {
             Some(topic) => Some(self.declaration_of(topic)),
@@ -31,25 +30,21 @@ impl Catalog {
     }
 
     /// Returns how a stored topic behaves.
-    #[must_use]
     pub fn declaration_of(&self, topic: &Topic) -> &TopicDeclaration {
         self.topology.declaration(topic.id).unwrap_or_else(|| TopicDeclaration::assumed(&topic.name))
     }
 
     /// Whether a topic was created by a declaration.
-    #[must_use]
     pub fn is_declared_topic(&self, topic: TopicId) -> bool {
         self.topology.declaration(topic).is_some()
     }
 
     /// Returns the topic with this id.
-    #[must_use]
     pub fn topic_by_id(&self, topic: TopicId) -> Option<&Topic> {
         self.topics.by_id(topic)
     }
 
     /// Whether a bare name means a topic: there is one, and no older queue has the name.
-    #[must_use]
     pub fn means_topic(&self, name: &str) -> bool {
         let queue = || self.queue_or_first_partition(name).map(|queue| queue.queue);
         match self.topics.get(name) {
@@ -59,7 +54,6 @@ impl Catalog {
     }
 
     /// Returns the declared bindings whose source is this topic; `None` if there are none.
-    #[must_use]
     pub fn declared_bindings(&self, source: TopicId) -> Option<&TopicBindings> {
         self.topology.bindings(source)
     }
@@ -70,7 +64,6 @@ impl Catalog {
     }
 
     /// Returns the queue or the stored topic that a binding names as its destination.
-    #[must_use]
     pub fn destination_of(&self, binding: &NamedBinding) -> Option<Destination> {
         if binding.to_topic {
             self.topics.get(&binding.destination).map(|topic| Destination::Topic(topic.id))
@@ -80,7 +73,6 @@ impl Catalog {
     }
 
     /// Whether this binding is declared.
-    #[must_use]
     pub fn has_binding(&self, binding: &NamedBinding) -> bool {
         let bindings = self.topics.get(&binding.source).and_then(|source| self.topology.bindings(source.id));
         bindings.zip(self.destination_of(binding)).is_some_and(|(bindings, destination)| {
@@ -94,7 +86,6 @@ impl Catalog {
     }
 
     /// Returns a revision since which no policy has changed. Replicas may differ in it.
-    #[must_use]
     pub const fn policy_revision(&self) -> u64 {
         self.policy_revision
     }
@@ -115,7 +106,6 @@ impl Catalog {
     }
 
     /// Returns the outcome of a command about a topic or a binding, if it would change nothing.
-    #[must_use]
     pub fn outcome_if_unchanged(&self, command: &TopologyCommand) -> Option<TopologyOutcome> {
         match command {
             TopologyCommand::DeclareTopic { name, declaration } => self.refuse_topic(name, declaration),

@@ -29,7 +29,6 @@ impl Queue {
 
     /// Returns the offset before which this partition may have messages of keys that now belong to a newer one: `None`
     /// if it does not know that one yet, and zero if it has no such messages.
-    #[must_use]
     pub fn moved_before(&self, newer: u32) -> Option<Offset> {
         if self.settings.partitions <= newer {
             return None;
@@ -39,7 +38,6 @@ impl Queue {
 
     /// Whether a group is done with all messages of keys that now belong to a newer partition, so that it may get their
     /// messages from that one. Messages that are scheduled for later do not count: they take their place when due.
-    #[must_use]
     pub fn is_done_with_moved(&self, newer: u32, group: &str, now_ms: u64) -> bool {
         let Some(moved_before) = self.moved_before(newer) else { return false };
         let Some(group) = self.group_by_name(group) else { return true };
@@ -53,7 +51,6 @@ impl Queue {
     }
 
     /// Returns the addition that brought a newer partition; `None` for one that was there from the beginning.
-    #[must_use]
     pub fn growth_to(&self, newer: u32) -> Option<Growth> {
         self.growths().find(|barrier| (barrier.from..barrier.to).contains(&newer))
     }

@@ -41,21 +41,18 @@ impl Default for KafkaState {
 impl Queue {
     /// Returns the lowest offset that a reader may ask for. Unlike the first offset, compaction does not raise it: a
     /// reader that it has overtaken has missed nothing.
-    #[must_use]
     pub fn log_start_offset(&self) -> Offset {
         let hole = self.kafka.as_ref().and_then(|kafka| kafka.leading_hole);
         hole.filter(|hole| hole.end() == self.first_offset).map_or(self.first_offset, |hole| hole.first)
     }
 
     /// Returns the offset before which compaction has seen the keys of all messages.
-    #[must_use]
     pub fn cleaned_below(&self) -> Offset {
         self.kafka.as_ref().map_or(Offset::ZERO, |kafka| kafka.cleaned_below)
     }
 
     /// Returns an offset, from the first to the next one, before which no kept record has this timestamp or a later
     /// one. A message that did not come in a Kafka batch counts with its publish time.
-    #[must_use]
     pub fn time_floor(&self, timestamp_ms: i64) -> Offset {
         let spans = self.time_spans();
         if spans.is_empty() {
@@ -71,7 +68,6 @@ impl Queue {
     }
 
     /// Returns an offset, from the first to the next one, before which no kept record has the greatest timestamp.
-    #[must_use]
     pub fn max_timestamp_floor(&self) -> Offset {
         let spans = self.time_spans();
         let reached_ms = if spans.is_empty() {

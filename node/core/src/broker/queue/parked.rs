@@ -10,13 +10,11 @@ use crate::{
 
 impl Queue {
     /// Whether any group has parked messages.
-    #[must_use]
     pub fn has_parked(&self) -> bool {
         self.groups().any(|group| group.parked_count() > 0)
     }
 
     /// Returns the first parked messages from `from` on, of one group or of any, and when they were parked.
-    #[must_use]
     pub fn next_parked(&self, group: Option<GroupId>, from: Offset) -> Option<(OffsetRange, u64)> {
         let rest = OffsetRange::between(from, self.next_offset);
         let groups = self.groups().filter(|each| group.is_none_or(|id| id == each.id()));

@@ -24,14 +24,12 @@ pub struct PartitionProgress {
 
 impl PartitionProgress {
     /// Whether its partition count includes the newer one.
-    #[must_use]
     pub fn knows_partition(&self, newer: u32) -> bool {
         self.partitions > newer
     }
 
     /// Deprecated name of [`knows_partition`](Self::knows_partition).
     #[deprecated(note = "use `knows_partition`")]
-    #[must_use]
     pub fn has_heard_of(&self, newer: u32) -> bool {
         self.knows_partition(newer)
     }
@@ -39,7 +37,6 @@ impl PartitionProgress {
 
 impl Queue {
     /// Returns `group`'s progress in this partition, which gates delivery from partition `newer`.
-    #[must_use]
     pub fn progress_for(&self, newer: u32, group: &str, now_ms: u64) -> PartitionProgress {
         let known = self.group_by_name(group);
         let filter = |group: &Group| group.filter().map(|filter| filter.to_vec()).unwrap_or_default();
@@ -56,7 +53,6 @@ impl Queue {
 
     /// Deprecated name of [`progress_for`](Self::progress_for).
     #[deprecated(note = "use `progress_for`")]
-    #[must_use]
     pub fn look(&self, newer: u32, group: &str, now_ms: u64) -> PartitionProgress {
         self.progress_for(newer, group, now_ms)
     }

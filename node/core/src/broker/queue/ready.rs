@@ -57,13 +57,11 @@ impl ReadyState {
 
 impl Queue {
     /// Returns a group's replicated consumer summary, if any.
-    #[must_use]
     pub fn consumer_summary(&self, group: GroupId) -> Option<ConsumerSummary> {
         self.ready.as_ref()?.summaries.get(&group).copied()
     }
 
     /// Whether it has limits, and they count the messages that are ready for each group.
-    #[must_use]
     pub fn limits_ready(&self) -> bool {
         self.settings.limits_spare_leased
             && self.settings.has_limits()

@@ -61,7 +61,6 @@ impl Shard {
     }
 
     /// Returns the memory of the pages of all queues, in bytes, which could be spilled.
-    #[must_use]
     pub fn page_bytes(&self) -> u64 {
         self.queues.values().map(|queue| queue.page_bytes()).sum()
     }

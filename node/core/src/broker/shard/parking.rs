@@ -12,13 +12,11 @@ use crate::broker::{DropCounts, Loss, Losses, Unpark};
 
 impl Shard {
     /// Returns the level whose rules the shard applies. Its leader raises it after the cluster's.
-    #[must_use]
     pub fn feature_level(&self) -> FeatureLevel {
         self.raised_to.unwrap_or(FeatureLevel::FIRST)
     }
 
     /// Returns how many messages its queues have dropped, including the queues that are deleted.
-    #[must_use]
     pub const fn drops(&self) -> DropCounts {
         self.drops
     }

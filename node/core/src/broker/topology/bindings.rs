@@ -67,7 +67,6 @@ impl TopicBindings {
     }
 
     /// Whether there is this binding.
-    #[must_use]
     pub fn contains(&self, key: &[u8], destination: Destination, arguments: &[u8]) -> bool {
         self.0.contains_key::<dyn BindingSortKey>(&(key, destination, arguments))
     }

@@ -143,7 +143,6 @@ impl Dispatcher {
     }
 
     /// Returns how many consumers a group had under an earlier leader while it waits for them, and then 0.
-    #[must_use]
     pub fn expected(&self, key: GroupKey) -> u32 {
         let in_grace = self.groups.get(&key).filter(|group| group.grace_until_ms > 0);
         in_grace.map_or(0, |group| u32::try_from(group.back_expected).unwrap_or(u32::MAX))

@@ -7,7 +7,6 @@ use crate::dispatch::{ConsumerId, GroupCounts, GroupKey, Occupancy, consumer::Co
 
 impl Dispatcher {
     /// Returns how busy a group is; all zero for an unknown one.
-    #[must_use]
     pub fn counts(&self, key: GroupKey) -> GroupCounts {
         self.groups.get(&key).map_or_else(GroupCounts::default, |group| GroupCounts {
             leased: group.leased.len(),
@@ -18,7 +17,6 @@ impl Dispatcher {
     }
 
     /// Returns how many messages a group was handed since it is known here.
-    #[must_use]
     pub fn delivered_total(&self, key: GroupKey) -> u64 {
         self.groups.get(&key).map_or(0, |group| group.delivered_total)
     }
@@ -57,31 +55,26 @@ impl Dispatcher {
     }
 
     /// Returns how often the core had moved a group when its current deliveries were handed out.
-    #[must_use]
     pub fn seek_count(&self, key: GroupKey) -> u32 {
         self.groups.get(&key).map_or(0, |group| group.seek_count)
     }
 
     /// Whether a group has had consumers since it is known here.
-    #[must_use]
     pub fn has_begun(&self, key: GroupKey) -> bool {
         self.groups.get(&key).is_some_and(|group| group.has_begun)
     }
 
     /// Whether any consumer takes messages of a queue, or holds any.
-    #[must_use]
     pub fn is_in_use(&self, queue: QueueId) -> bool {
         self.groups.range(GroupKey::all_of(queue)).any(|(_, group)| !group.consumers.is_empty())
     }
 
     /// Returns the group that a consumer takes messages of, or took them before it was detached.
-    #[must_use]
     pub fn group_of(&self, id: ConsumerId) -> Option<GroupKey> {
         self.consumers.get(&id).map(|consumer| consumer.key)
     }
 
     /// Returns how many messages a consumer holds, and its priority.
-    #[must_use]
     pub fn consumer(&self, id: ConsumerId) -> Option<(u64, i32)> {
         self.consumers.get(&id).map(|consumer| (consumer.unacked().0, consumer.priority))
     }

@@ -48,7 +48,6 @@ pub struct HttpState {
 
 impl HttpState {
     /// Returns the state of a node that has just started.
-    #[must_use]
     pub fn new(api: Arc<NodeHandles>, log: Log) -> Self {
         Self {
             api,

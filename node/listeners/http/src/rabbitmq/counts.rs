@@ -1,14 +1,9 @@
 //! Counts the messages of queues at their leaders, and derives rates from earlier counts.
 
-use std::{
-    collections::BTreeMap,
-    iter::Sum,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, iter::Sum, sync::MutexGuard, time::Duration};
 
 use futures::future;
-use skein_node_env::clock::Clock;
+use skein_node_env::{clock::Clock, lock::Mutex};
 use skein_node_service::{ErrorKind, RequestContext, Service};
 use skein_proto::{
     names::DEFAULT_GROUP,
@@ -172,7 +167,7 @@ impl Counter<'_> {
 
 impl Sampler {
     fn lock(&self) -> MutexGuard<'_, Histories> {
-        self.histories.lock().unwrap_or_else(PoisonError::into_inner)
+        self.histories.lock()
     }
 }
 

@@ -25,7 +25,6 @@ pub struct MayBeReplaced;
 
 impl RepairSource {
     /// Makes a source that reads from `log`, and reports damage that it finds there.
-    #[must_use]
     pub fn new(log: &Log, repairs: &Repairs) -> Self {
         Self { log: log.clone(), repairs: repairs.clone() }
     }
@@ -33,7 +32,6 @@ impl RepairSource {
     /// Answers a status query from the log, for a replica that is starting or damaged: its repair may depend on the
     /// node that asks. `None` for any other request.
     #[doc(hidden)]
-    #[must_use]
     pub fn answer_status_query(&self, request: VoteRequest) -> Option<VoteResponse> {
         if request != VoteRequest::status_query(request.shard, request.vote.node) {
             return None;

@@ -193,11 +193,11 @@ async fn a_start_gets_repairs_from_nodes_that_only_the_catalog_names() {
         if nodes == [4] {
             peers.entries.lock().unwrap().push(whole_entry());
         }
-        seen.lock().unwrap().push(nodes);
+        seen.lock().push(nodes);
     };
     let parts = parts(&log, FakePeers::default());
     let groups = open_with(RegistryDeps { transport, on_catalog: Box::new(on_catalog), ..parts }).await;
-    assert_eq!(*told.lock().unwrap(), [vec![], vec![4]], "before its group started, and after");
+    assert_eq!(*told.lock(), [vec![], vec![4]], "before its group started, and after");
     groups.unwrap().shutdown().await;
 }
 

@@ -2,12 +2,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     time::Duration,
 };
 
 use skein_node_config::PlacementConfig;
-use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
+use skein_node_env::{
+    lock::Mutex,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 use skein_node_peer::{
     ClusterHealth, PeerHealth, Symptom,
     forward::{LedShardReport, NodeReport},
@@ -171,5 +174,5 @@ pub(super) fn contact(node: NodeId, peers: &PeerHealth, cluster: &ClusterHealth)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

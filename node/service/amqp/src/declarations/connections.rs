@@ -3,11 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
 use skein_node_core::broker::ConnectionId;
-use skein_node_env::{tasks, tasks::boxed};
+use skein_node_env::{lock::Mutex, tasks, tasks::boxed};
 use skein_node_service_base::RequestContext;
 use skein_proto::ids::NodeId;
 use tokio::sync::Notify;
@@ -85,7 +85,7 @@ impl OwningConnections {
     }
 
     fn lock(&self) -> MutexGuard<'_, OpenConnections> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

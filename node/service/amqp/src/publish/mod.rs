@@ -13,13 +13,9 @@ mod routes;
 mod staging;
 mod uncommitted;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use skein_node_env::telemetry::LogLimit;
+use skein_node_env::{lock::Mutex, telemetry::LogLimit};
 use skein_node_service_base::{
     NodeHandles, RequestContext, catch_up::SharedCatchUp, meter::Meter, quota::Quotas, resolver::Resolver,
     router::Router,
@@ -118,7 +114,7 @@ impl SharedProducers {
         let confirms = limits::is_valid_name(queue).then(|| {
             let name = names::qualify(&context.namespace, queue);
             let id = self.resolver.with_catalog(|catalog| Some(catalog.queue(&name)?.queue))?;
-            let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+            let registry = self.registry.lock();
             registry.producers.get(&(id, true))?.last_pending_confirms()
         });
         let Some(confirms) = confirms.flatten() else { return false };
@@ -137,7 +133,7 @@ impl SharedProducers {
     }
 
     fn producer(&self, queue: QueueId, is_whole: bool) -> Arc<SharedProducer> {
-        let mut registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut registry = self.registry.lock();
         if let Some(producer) = registry.producers.get(&(queue, is_whole)) {
             return Arc::clone(producer);
         }

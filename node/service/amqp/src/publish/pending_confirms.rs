@@ -4,7 +4,7 @@ use std::{
     mem,
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, MutexGuard,
         atomic::{AtomicUsize, Ordering},
     },
     task::{Context, Poll},
@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use skein_node_core::batch;
+use skein_node_env::lock::Mutex;
 use skein_node_service_base::{Error, meter::MeterCharge};
 use tokio::sync::watch;
 
@@ -84,7 +85,7 @@ impl PendingConfirms {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

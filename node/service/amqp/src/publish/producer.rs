@@ -4,14 +4,14 @@
 use std::{
     future::poll_fn,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     task::{Context, Poll, Waker},
     time::Duration,
 };
 
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use skein_node_core::broker::Overflow;
-use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_env::{lock::Mutex, tasks, watches::ReadWatch as _};
 use skein_node_raft::Leadership;
 use skein_node_service_base::{
     Admission, Error, ErrorKind, Requests, Responses, errors, failover::Failover, health::Health,
@@ -178,7 +178,7 @@ impl SharedProducer {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -116,7 +116,6 @@ impl Publisher {
     }
 
     /// Returns the number of the last message; 0 before the first.
-    #[must_use]
     pub const fn last_number(&self) -> u64 {
         self.outbox.staging.last_number()
     }
@@ -139,13 +138,11 @@ impl Publisher {
     }
 
     /// Whether the next message may be published. Until it may, call [`Self::wait`].
-    #[must_use]
     pub fn has_room(&self) -> bool {
         self.outbox.has_capacity()
     }
 
     /// Whether messages have been sent whose outcome was not taken yet.
-    #[must_use]
     pub fn is_in_flight(&self) -> bool {
         self.outbox.is_in_flight()
     }

@@ -2,10 +2,10 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
-use skein_node_env::tasks;
+use skein_node_env::{lock::Mutex, tasks};
 use skein_node_service_writer::{Replies, ReplyAddress};
 use skein_proto::{
     ids::NodeId,
@@ -82,7 +82,7 @@ impl ReplyRelay {
     }
 
     fn outgoing(&self) -> MutexGuard<'_, BTreeMap<NodeId, VecDeque<AddressedReplies>>> {
-        self.outgoing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outgoing.lock()
     }
 }
 

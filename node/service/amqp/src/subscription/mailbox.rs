@@ -2,11 +2,12 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     task::{Poll, Waker},
 };
 
 use futures::{StreamExt as _, stream};
+use skein_node_env::lock::Mutex;
 use skein_node_service_base::Requests;
 use skein_proto::schema::node::{ConsumeRequest, consume_request::Request};
 
@@ -64,7 +65,7 @@ impl Drop for Mailbox {
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock()
 }
 
 #[cfg(test)]

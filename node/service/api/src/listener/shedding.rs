@@ -1,13 +1,11 @@
 //! Decides when a listener sends its clients to other nodes.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::IpAddr, sync::MutexGuard, time::Duration};
 
-use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
+use skein_node_env::{
+    lock::Mutex,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 use skein_node_peer::{ClusterHealth, Shedding, Symptom, Verdict};
 use skein_node_service_base::health::Health;
 use skein_proto::ids::NodeId;
@@ -158,7 +156,7 @@ impl ShedWatch {
     }
 
     fn refusals(&self) -> MutexGuard<'_, BTreeMap<IpAddr, (usize, Instant)>> {
-        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.refusals.lock()
     }
 }
 

@@ -7,14 +7,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
-use skein_node_env::telemetry::profile::Held;
+use skein_node_env::{lock::Mutex, telemetry::profile::Held};
 use tokio::{
     sync::Notify,
     time::{self, Instant},
@@ -89,19 +89,16 @@ impl DeliveryBudget {
     }
 
     /// Returns the budget, in bytes.
-    #[must_use]
     pub fn bytes_max(&self) -> usize {
         self.0.bytes_max
     }
 
     /// Returns the bytes in use.
-    #[must_use]
     pub fn used_bytes(&self) -> usize {
         self.0.used_bytes.load(Relaxed)
     }
 
     /// Returns how many clients were evicted.
-    #[must_use]
     pub fn evicted_total(&self) -> u64 {
         self.0.evicted_total.load(Relaxed)
     }
@@ -180,7 +177,7 @@ impl DeliveryBudget {
     /// Locks the stripe that has this id.
     fn unread(&self, id: u64) -> Held<'_, BTreeMap<u64, UnreadResponse>> {
         let stripe = &self.0.unread[(id % STRIPES) as usize];
-        Held::new("unread responses", stripe.lock().unwrap_or_else(PoisonError::into_inner))
+        Held::new("unread responses", stripe.lock())
     }
 }
 

@@ -46,7 +46,6 @@ pub struct WriteBacklog {
 
 impl Admission {
     /// Creates a budget of this many bytes.
-    #[must_use]
     pub fn new(budget_bytes: u32, write_backlog: WriteBacklog) -> Self {
         let budget = Arc::new(Semaphore::new(budget_bytes as usize));
         Self { budget, budget_bytes, wait_max: WAIT_MAX, write_backlog }
@@ -84,13 +83,11 @@ impl Admission {
     }
 
     /// Returns the budget, in bytes.
-    #[must_use]
     pub const fn budget_bytes(&self) -> u32 {
         self.budget_bytes
     }
 
     /// Returns the bytes in flight now.
-    #[must_use]
     pub fn in_flight_bytes(&self) -> usize {
         self.budget_bytes as usize - self.budget.available_permits()
     }

@@ -3,10 +3,11 @@
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
 use futures::StreamExt as _;
+use skein_node_env::lock::Mutex;
 use skein_proto::schema::node::Reason;
 
 use crate::{Error, ErrorKind, RequestContext, Responses};
@@ -38,25 +39,21 @@ impl StreamLimit {
     }
 
     /// Returns how many of a node's streams one connection may have.
-    #[must_use]
     pub const fn per_connection(streams_max: usize) -> usize {
         streams_max.div_ceil(2)
     }
 
     /// Returns how many streams the node takes.
-    #[must_use]
     pub const fn streams_max(&self) -> usize {
         self.streams_max
     }
 
     /// Returns how many streams are open.
-    #[must_use]
     pub fn open_count(&self) -> usize {
         self.open().total
     }
 
     /// Returns how many streams were refused.
-    #[must_use]
     pub fn refused_total(&self) -> u64 {
         self.open().refused_total
     }
@@ -88,7 +85,7 @@ impl StreamLimit {
     }
 
     fn open(&self) -> MutexGuard<'_, StreamCounts> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

@@ -1,14 +1,10 @@
 //! The audit log: logins, refusals and administrative changes, as log lines with the target `audit`.
 
-use std::{
-    borrow::Cow,
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use skein_node_auth::Login;
 use skein_node_core::broker::Position;
+use skein_node_env::lock::Mutex;
 use skein_proto::{limits::NAME_BYTES_MAX, names, schema::node::Reason};
 use tokio::time::Instant;
 use tracing::field::display;
@@ -142,15 +138,14 @@ impl Audit {
 
     /// Says how many refusals were left out since the last call.
     pub(super) fn report_suppressed(&self) {
-        let count =
-            std::mem::take(&mut self.refusals.lock().unwrap_or_else(PoisonError::into_inner).suppressed);
+        let count = std::mem::take(&mut self.refusals.lock().suppressed);
         if count > 0 {
             tracing::info!(target: "audit", event = "refusals_suppressed", count);
         }
     }
 
     fn admits_repeated(&self, event: String, count_max: u32) -> bool {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         if recent.len() >= RECENT_MAX && !recent.contains_key(&event) {
             recent.clear();
         }
@@ -163,7 +158,7 @@ impl Audit {
     }
 
     fn admits_refusal(&self) -> bool {
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.refusals.lock();
         if refusals.since.is_none_or(|since| since.elapsed() >= Duration::from_secs(1)) {
             (refusals.since, refusals.logged) = (Some(Instant::now()), 0);
         }
@@ -244,7 +239,7 @@ mod tests {
     async fn a_flood_of_refusals_is_counted_and_not_logged() {
         let audit = Audit::default();
         assert_eq!((0..1_000).filter(|_| audit.admits_refusal()).count(), 100);
-        assert_eq!(audit.refusals.lock().unwrap().suppressed, 900);
+        assert_eq!(audit.refusals.lock().suppressed, 900);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(audit.admits_refusal());
     }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, MutexGuard, OnceLock},
     task::{Poll, ready},
 };
 
@@ -10,6 +10,7 @@ use futures::{
     StreamExt as _,
     stream::{self, AbortHandle, AbortRegistration, Abortable},
 };
+use skein_node_env::lock::Mutex;
 
 use super::{Grant, local_names::localize_error};
 use crate::{Error, Requests, Responses};
@@ -74,7 +75,7 @@ impl OpenCalls {
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

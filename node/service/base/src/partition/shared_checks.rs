@@ -1,11 +1,8 @@
 //! Lets the partitions that were added together share their checks of the older ones, or the work is quadratic.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_env::lock::Mutex;
 use skein_proto::ids::QueueId;
 use tokio::time::Instant;
 
@@ -35,7 +32,7 @@ impl SharedChecks {
     pub(super) async fn ask(&self, question: Question, check: impl Future<Output = bool>) -> bool {
         let (asked_at, stays_true) = (Instant::now(), question.group.is_none());
         let slot = {
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.0.lock();
             if all.len() >= RESULTS_MAX {
                 all.clear();
             }

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -13,6 +13,7 @@ use skein_node_core::{
     batch,
     broker::{Access, Quota},
 };
+use skein_node_env::lock::Mutex;
 use tokio::time::{self, Instant};
 
 use super::Holder;
@@ -158,7 +159,7 @@ const fn rates(quota: Quota) -> [f64; 2] {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 #[cfg(test)]

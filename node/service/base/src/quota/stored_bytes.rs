@@ -2,12 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError, RwLock},
+    sync::{Arc, PoisonError, RwLock},
     time::Duration,
 };
 
 use futures::future;
 use skein_node_core::broker::Access;
+use skein_node_env::lock::Mutex;
 use skein_node_raft::RaftGroups;
 use skein_proto::{
     ids::{ShardId, UserId},
@@ -84,7 +85,7 @@ impl StoredBytes {
             users.iter().map(|user| user.id).collect(),
         );
         let answers = future::join_all(shards.iter().map(|shard| self.usage(*shard))).await;
-        let mut usages = self.usages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usages = self.usages.lock();
         usages.retain(|shard, _| shards.contains(shard));
         usages.extend(answers.into_iter().flatten());
         let mut full = ExceededQuotas::default();
@@ -131,7 +132,7 @@ impl StoredBytes {
         if namespaces.is_empty() && users.is_empty() {
             return BTreeSet::new();
         }
-        let mut known = self.limited.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.limited.lock();
         self.groups.catalog().replica().with_catalog(|catalog| {
             let revision = catalog.revision();
             if (known.revision, &known.namespaces, &known.users) == (revision, &namespaces, &users) {

@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
 use skein_node_core::broker::{Catalog, Topic, TopologyLimit};
+use skein_node_env::lock::Mutex;
 use skein_proto::{ids::TopicId, limits, names};
 
 use super::filters::RoutingTable;
@@ -89,7 +90,7 @@ impl RoutingTables {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 #[cfg(test)]

@@ -5,13 +5,13 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use skein_coordinator::RegexToMatch;
 use skein_kafka::ResponseError;
-use skein_node_env::{clock::Clock, tasks};
+use skein_node_env::{clock::Clock, lock::Mutex, tasks};
 use skein_node_service_base::regex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
@@ -67,7 +67,7 @@ impl Matcher {
     /// Waits until no other member of a group is matching. Most members then find that the work is done.
     pub(crate) async fn lock_group(&self, group: &str) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut locks = self.group_locks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = self.group_locks.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
             let lock = locks.get(group).and_then(Weak::upgrade).unwrap_or_default();
             locks.insert(group.to_owned(), Arc::downgrade(&lock));
@@ -188,7 +188,7 @@ mod tests {
         assert!(matcher.lock_group("b").now_or_never().is_some());
         drop(first);
         assert!(matcher.lock_group("a").now_or_never().is_some());
-        assert_eq!(matcher.group_locks.lock().unwrap().len(), 1);
+        assert_eq!(matcher.group_locks.lock().len(), 1);
     }
 
     #[test]

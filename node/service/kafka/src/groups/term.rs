@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use skein_coordinator::{Coordinator, Effect, MemberSummary, Response, Settings, Ticket};
 use skein_kafka::{ResponseError, messages::ListGroupsRequest};
 use skein_node_core::broker::{self, Command, CoordinatedGroup, Coordination, Outcome, TransactionOutcome};
-use skein_node_env::clock::millis;
+use skein_node_env::{clock::millis, lock::Mutex};
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_node_service_base::NodeHandles;
 use tokio::{
@@ -89,7 +89,7 @@ impl Term {
         &self,
         act: impl FnOnce(&mut ShardGroups) -> Result<T, ResponseError>,
     ) -> Result<T, ResponseError> {
-        let mut locked = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locked = self.groups.lock();
         let groups = locked.as_mut().ok_or(ResponseError::NotCoordinator)?;
         let result = act(groups);
         groups.carry_out_effects();
@@ -151,7 +151,7 @@ impl Term {
 
     /// Answers all pending and future requests with NOT_COORDINATOR.
     pub(super) fn end(&self) {
-        *self.groups.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.groups.lock() = None;
     }
 
     /// Proposes changes, and runs timers and expiry. Returns once memory and the log may have come apart.

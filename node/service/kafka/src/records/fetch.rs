@@ -6,7 +6,7 @@ mod sessions;
 use std::{
     pin::{Pin, pin},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -15,7 +15,10 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, future};
 use skein_node_core::broker::Queue;
-use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
+use skein_node_env::{
+    lock::Mutex,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 use skein_node_service_base::{
     Charge, DeliveryBudget, NodeHandles, RequestContext, errors,
     guard::{Action, Guard},
@@ -552,7 +555,7 @@ impl<'a> FetchCursor<'a> {
 impl FetchState {
     /// Notes the count of leader changes, and returns how long a Fetch may wait. `is_new`: it has changed just now.
     pub(super) fn wait_max(&self, changes: u64, is_new: bool) -> Duration {
-        let (mut moves, now) = (self.moves.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut moves, now) = (self.moves.lock(), Instant::now());
         let is_recent = |at: Instant| now < at + UNSETTLED_FOR;
         let before = moves.seen.replace((changes, now));
         if is_new || before.is_some_and(|(seen, at)| seen != changes && is_recent(at)) {

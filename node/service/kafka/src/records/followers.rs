@@ -5,11 +5,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
     time::Duration,
 };
 
-use skein_node_env::watches::ReadWatch as _;
+use skein_node_env::{lock::Mutex, watches::ReadWatch as _};
 use skein_node_raft::RaftGroup;
 use skein_node_service_base::{NodeHandles, router::Router, shards::LEADER_WAIT_MAX};
 use skein_proto::ids::{NodeId, ShardId};
@@ -110,7 +110,7 @@ impl FollowerChecks {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, (Instant, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,10 +1,8 @@
 //! Counts and logs the messages that topics drop because no queue wants them.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
+use skein_node_env::lock::Mutex;
 use skein_proto::names;
 
 /// The least time between two log lines.
@@ -20,11 +18,11 @@ pub struct Unrouted(Mutex<(u64, Duration)>);
 impl Unrouted {
     /// Returns how many messages were dropped.
     pub fn total(&self) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).0
+        self.0.lock().0
     }
 
     pub fn add(&self, topic: &str, count: u32, now: Duration) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let (total, quiet_until) = *state;
         let (total, is_due) = (total + u64::from(count), now >= quiet_until);
         *state = (total, if is_due { now + REPORT_EVERY } else { quiet_until });

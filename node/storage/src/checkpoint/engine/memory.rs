@@ -4,9 +4,10 @@ use std::{
     collections::BTreeMap,
     io, iter,
     ops::Bound,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
+use skein_node_env::lock::Mutex;
 use sled::IVec;
 
 use super::{Change, Engine, Entries, SortedMap, Tree};
@@ -57,7 +58,7 @@ impl MemoryEngine {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

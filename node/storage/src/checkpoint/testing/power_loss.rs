@@ -11,10 +11,11 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher as _},
     os::fd::RawFd,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::MutexGuard,
 };
 
 use proptest::prelude::*;
+use skein_node_env::lock::Mutex;
 use skein_proto::ids::ShardId;
 use tempfile::TempDir;
 
@@ -77,7 +78,7 @@ pub(in crate::checkpoint) fn after_large_values(store_dir: &Path, sizes: &BTreeM
 }
 
 fn disk() -> MutexGuard<'static, Disk> {
-    DISK.lock().unwrap_or_else(PoisonError::into_inner)
+    DISK.lock()
 }
 
 impl Disk {

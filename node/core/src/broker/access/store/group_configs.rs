@@ -16,7 +16,6 @@ pub(in crate::broker::access) type GroupConfigs = BTreeMap<String, (u64, Arc<Val
 
 impl Access {
     /// Returns the values that are set for a Kafka group, by its qualified name.
-    #[must_use]
     pub fn group_config(&self, group: &str) -> Option<&Arc<Values>> {
         self.group_configs.get(group).map(|(_, values)| values)
     }

@@ -8,11 +8,11 @@
 use std::{
     collections::BTreeMap,
     hash::{DefaultHasher, Hash as _, Hasher as _},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use bytes::Buf as _;
 use skein_node_core::broker::RecordProducer;
+use skein_node_env::lock::Mutex;
 use skein_proto::ids::{QueueId, ShardId};
 
 use crate::records::PartitionKey;
@@ -68,7 +68,7 @@ impl SequencedBatch {
 impl Resumptions {
     /// Notes a shard's term, and the id that the catalog gives to the next queue.
     pub(super) fn note_term(&self, shard: ShardId, term: u64, next_queue: QueueId) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.terms.get(&shard).is_none_or(|(known, _)| *known != term) {
             state.terms.insert(shard, (term, next_queue));
         }
@@ -76,7 +76,7 @@ impl Resumptions {
 
     /// Notes a batch that is not stored, or not unless an earlier one is.
     pub(super) fn note_refusal(&self, key: &PartitionKey<'_>, batch: SequencedBatch) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.refusals.len() >= REFUSALS_MAX {
             state.refusals.clear();
         }
@@ -91,7 +91,7 @@ impl Resumptions {
         (shard, term): (ShardId, u64),
         queue: QueueId,
     ) -> bool {
-        let (state, sequence) = (self.lock(), batch.producer.first_sequence);
+        let (state, sequence) = (self.0.lock(), batch.producer.first_sequence);
         match state.refusals.get(&batch.hash_with(key)) {
             Some(&(first, count)) if sequence == first.wrapping_add(count) & SEQUENCE_MASK => false,
             Some(&(first, _)) if first.wrapping_sub(sequence) & SEQUENCE_MASK <= SEQUENCE_MASK / 2 => true,
@@ -101,10 +101,6 @@ impl Resumptions {
                 .get(&shard)
                 .is_some_and(|&(known, first_queue)| known == term && queue >= first_queue),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ResumptionState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    sync::{self, Arc, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 
 use skein_kafka::ResponseError;
 use skein_node_core::broker::Settings;
+use skein_node_env::lock;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use super::{SharePartition, consumer::ShareConsumer};
@@ -27,7 +28,7 @@ pub(super) type ShareSessionKey = (String, String);
 /// The sessions of a node.
 pub(super) struct ShareSessions {
     /// A member may acknowledge on another connection. Ended sessions stay listed until their place is needed.
-    by_member: sync::Mutex<BTreeMap<ShareSessionKey, Weak<Mutex<ShareSession>>>>,
+    by_member: lock::Mutex<BTreeMap<ShareSessionKey, Weak<Mutex<ShareSession>>>>,
     partitions: Arc<Semaphore>,
 }
 
@@ -55,12 +56,12 @@ pub(super) struct PartitionSlot {
 
 impl ShareSessions {
     pub(super) fn new() -> Self {
-        Self { by_member: sync::Mutex::default(), partitions: Arc::new(Semaphore::new(PARTITIONS_MAX)) }
+        Self { by_member: lock::Mutex::default(), partitions: Arc::new(Semaphore::new(PARTITIONS_MAX)) }
     }
 
     /// Opens a session in place of the member's former one.
     pub(super) fn open(&self, key: ShareSessionKey) -> Result<OwnedShareSession, ResponseError> {
-        let mut by_member = self.by_member.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_member = self.by_member.lock();
         // One that is in a request ends with its connection, and its leases expire.
         if let Some(former) = by_member.remove(&key).and_then(|former| former.upgrade())
             && let Ok(mut former) = former.try_lock()
@@ -82,7 +83,7 @@ impl ShareSessions {
     }
 
     pub(super) fn find(&self, key: &ShareSessionKey) -> Option<Arc<Mutex<ShareSession>>> {
-        self.by_member.lock().unwrap_or_else(PoisonError::into_inner).get(key)?.upgrade()
+        self.by_member.lock().get(key)?.upgrade()
     }
 
     /// Changes the partitions of a session, or closes it if they are too many.

@@ -2,14 +2,11 @@
 //!
 //! No step is repeated within an attempt. The next `Begin` aborts an attempt that is still open, or finds its outcome.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::MutexGuard, time::Duration};
 
 use futures::future::{self, BoxFuture};
 use skein_node_core::broker::{Ending, HomeCommand, Owner, Ticket, TransactionOutcome};
-use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_env::{lock::Mutex, tasks, watches::ReadWatch as _};
 use skein_node_peer::forward::{StageSharesRequest, StagedShare};
 use skein_node_service_base::{
     Effect, Error, ErrorKind, RequestContext, errors, feature_levels::require_level,
@@ -58,7 +55,7 @@ pub(crate) struct ProducerPool(Mutex<Vec<(ProducerId, u64)>>);
 
 impl ProducerPool {
     fn idle(&self) -> MutexGuard<'_, Vec<(ProducerId, u64)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
