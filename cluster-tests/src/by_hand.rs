@@ -86,7 +86,6 @@ pub async fn hand_over(client: &Client, shard: ShardId, to: u64) -> Result<()> {
 }
 
 /// Returns the body as text.
-#[must_use]
 pub fn body(message: &Message) -> String {
     String::from_utf8_lossy(&message.body).into_owned()
 }

@@ -220,25 +220,21 @@ impl Cluster {
     }
 
     /// Returns the ids of all nodes, running or not.
-    #[must_use]
     pub fn node_ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
 
     /// Returns the ids of the nodes whose process was not ended.
-    #[must_use]
     pub fn running(&self) -> Vec<u64> {
         self.nodes.iter().filter(|(_, node)| node.process.is_some()).map(|(node_id, _)| *node_id).collect()
     }
 
     /// Returns the zone that [`Setup::in_zones`] gives a node.
-    #[must_use]
     pub fn zone(&self, node_id: u64) -> Option<&'static str> {
         self.zones.iter().copied().cycle().nth(usize::try_from(node_id).ok()?.checked_sub(1)?)
     }
 
     /// Returns the gRPC addresses of all nodes, in the format that clients accept.
-    #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.values().map(|node| node.grpc.to_string()).collect()
     }
@@ -530,7 +526,6 @@ impl Cluster {
     }
 
     /// Returns the end of every node's log, to be shown when something has failed.
-    #[must_use]
     pub fn log_tails(&self) -> String {
         let tails = self.nodes.iter().map(|(node_id, node)| {
             let state = if node.process.is_some() { "running" } else { "ended" };

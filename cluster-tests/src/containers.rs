@@ -165,13 +165,11 @@ impl Containers {
     }
 
     /// Returns the ids of all nodes, running or not.
-    #[must_use]
     pub fn node_ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
 
     /// Returns the gRPC addresses at which the host reaches the nodes.
-    #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.values().map(|node| node.grpc.to_string()).collect()
     }

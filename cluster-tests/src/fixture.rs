@@ -6,6 +6,7 @@
 
 mod amqp;
 mod kafka;
+mod labels;
 mod script;
 
 use std::{
@@ -69,7 +70,6 @@ struct Question {
 }
 
 /// Returns the directory with all fixtures.
-#[must_use]
 pub fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
 }
@@ -232,6 +232,10 @@ impl<'a> LoneNode<'a> {
         if let Some(queues) = command.strip_prefix("@move ") {
             let ran = time::timeout(COMMAND_LIMIT, Box::pin(self.move_message(queues))).await;
             return ran.context("it does not end")?.map(|()| String::new());
+        }
+        if let Some(command) = command.strip_prefix("@labels ") {
+            let ran = time::timeout(COMMAND_LIMIT, labels::run(self.cluster.channel(NODE)?, command)).await;
+            return ran.context("it does not end")?.with_context(|| format!("`@labels {command}`"));
         }
         let folder = self.programs.command_line.parent().context("the command line lies nowhere")?;
         let path = env::var_os("PATH").unwrap_or_default();

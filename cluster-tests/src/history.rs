@@ -253,7 +253,6 @@ impl History {
     }
 
     /// Returns a queue's additional guarantee.
-    #[must_use]
     pub fn rule(&self, queue: &str) -> Option<Rule> {
         self.rules.get(queue).copied()
     }
@@ -272,20 +271,17 @@ impl History {
     }
 
     /// Whether the history has a view of a queue's dead-letter queue.
-    #[must_use]
     pub fn given_up_is_known(&self, queue: &str) -> bool {
         let graveyard = self.dead_letter_queues.get(queue);
         graveyard.is_some_and(|graveyard| self.views.iter().any(|view| view.queue == *graveyard))
     }
 
     /// Whether the cluster's time may be wrong between these moments.
-    #[must_use]
     pub fn clocks_wrong_between(&self, from: Moment, to: Moment) -> bool {
         self.clocks_set.iter().any(|set| *set <= to && set.saturating_add(CLOCKS_WRONG_LAST) >= from)
     }
 
     /// Returns a disturbance whose effects may show between these moments.
-    #[must_use]
     pub fn disturbance_between(&self, from: Moment, to: Moment) -> Option<&FaultEvent> {
         self.disturbances.iter().find(|disturbance| {
             disturbance.at <= to && disturbance.at.saturating_add(DISTURBANCE_LASTS) >= from
@@ -294,7 +290,6 @@ impl History {
 
     /// Returns every event on a line of its own, in the order in which they began: the text to search when a run has
     /// failed.
-    #[must_use]
     pub fn transcript(&self) -> String {
         let publishes = self.publishes.iter().map(|publish| (publish.invoked, publish.to_string()));
         let deliveries = self.deliveries.iter().map(|delivery| (delivery.received, delivery.to_string()));
@@ -310,7 +305,6 @@ impl History {
     }
 
     /// Returns every call that failed, or whose outcome is unknown.
-    #[must_use]
     pub fn calls_without_success(&self) -> Vec<String> {
         let publishes = self.publishes.iter().filter(|publish| !publish.outcome.is_ok());
         let settlements = self.settlements.iter().filter(|settlement| !settlement.outcome.is_ok());
@@ -320,7 +314,6 @@ impl History {
     }
 
     /// Returns how many publishes were confirmed.
-    #[must_use]
     pub fn confirmed_count(&self) -> usize {
         self.publishes.iter().filter(|publish| matches!(publish.outcome, Outcome::Ok(_))).count()
     }
@@ -328,7 +321,6 @@ impl History {
 
 impl<T> Outcome<T> {
     /// Whether the call took effect for certain.
-    #[must_use]
     pub const fn is_ok(&self) -> bool {
         matches!(self, Self::Ok(_))
     }

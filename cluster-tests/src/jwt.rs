@@ -21,7 +21,6 @@ const ISSUER: &str = "https://issuer.example";
 pub struct Issuer(Ed25519KeyPair);
 
 /// Returns the section of a node's configuration that accepts the JWTs of this key set.
-#[must_use]
 pub fn section(keys: &Path) -> String {
     format!("[auth.jwt]\nissuer = {ISSUER:?}\naudience = {AUDIENCE:?}\nkeys = {keys:?}\n")
 }
@@ -39,7 +38,6 @@ impl Issuer {
     }
 
     /// Returns a JWT that expires this many seconds from now. Nodes accept it for 10 s more.
-    #[must_use]
     pub fn sign(&self, subject: &str, audience: &str, valid_for_s: i64) -> String {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let exp = now.as_secs_f64() + valid_for_s as f64;

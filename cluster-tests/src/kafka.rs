@@ -42,13 +42,11 @@ pub struct Connection {
 }
 
 /// Converts a string to the type that requests use.
-#[must_use]
 pub fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
 /// Converts a topic name to the type that requests use.
-#[must_use]
 pub fn topic(name: &str) -> TopicName {
     TopicName(text(name))
 }

@@ -36,7 +36,6 @@ struct Progress {
 
 impl KeyOrder {
     /// Returns a tracker of this many keys, with this many messages each.
-    #[must_use]
     pub fn new(keys: usize, messages_per_key: usize) -> Self {
         let order = Self::open(keys);
         order.end_at(messages_per_key);
@@ -44,7 +43,6 @@ impl KeyOrder {
     }
 
     /// Returns a tracker of this many keys. [`KeyOrder::end_at`] sets later how many messages each has.
-    #[must_use]
     pub fn open(keys: usize) -> Self {
         Self { keys, nack_delay: Duration::from_millis(30), allows_stale: false, progress: Arc::default() }
     }
@@ -148,7 +146,6 @@ impl KeyOrder {
     }
 
     /// Returns how many messages are done.
-    #[must_use]
     pub fn done_count(&self) -> usize {
         self.with(|progress| progress.done.values().flatten().filter(|done| **done).count())
     }

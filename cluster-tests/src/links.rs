@@ -52,7 +52,6 @@ impl Flow {
     pub const CUT: Self = Self { passes: false, delay: Duration::ZERO };
 
     /// Returns a flow whose bytes take this long.
-    #[must_use]
     pub const fn slow(delay: Duration) -> Self {
         Self { passes: true, delay }
     }
@@ -115,7 +114,6 @@ impl Links {
     }
 
     /// Returns the address at which `from` finds `to`.
-    #[must_use]
     pub fn address(&self, from: u64, to: u64) -> Option<SocketAddr> {
         self.addresses.get(&(from, to)).copied()
     }

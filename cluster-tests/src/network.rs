@@ -60,7 +60,6 @@ pub struct Host {
 
 impl Network {
     /// Returns why this machine cannot have such a network; `None` if it can.
-    #[must_use]
     pub fn unavailable() -> Option<String> {
         let lossy = Passing::Lossy { percent: 1 };
         let trial = Self::new(&[1, 2]).and_then(|network| {
@@ -115,7 +114,6 @@ impl Network {
     }
 
     /// Returns the host that a node runs on.
-    #[must_use]
     pub fn host(&self, node_id: u64) -> Option<&Host> {
         self.hosts.get(&node_id)
     }
@@ -186,7 +184,6 @@ impl Drop for Network {
 
 impl Host {
     /// Returns the host's address.
-    #[must_use]
     pub const fn address(&self) -> Ipv4Addr {
         self.address
     }

@@ -27,7 +27,6 @@ pub struct Observer {
 
 impl Observer {
     /// Starts polling these nodes.
-    #[must_use]
     pub fn start(channels: Vec<Channel>, recorder: &Recorder) -> Self {
         let mut observer = Self { recorder: recorder.clone(), tasks: JoinSet::new() };
         channels.into_iter().for_each(|channel| observer.add(channel));

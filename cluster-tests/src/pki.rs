@@ -60,7 +60,6 @@ impl Authority {
     }
 
     /// Returns the root CA with this certificate and this key in PKCS #8, both as PEM.
-    #[must_use]
     pub const fn from_pem(cert: String, key: String) -> Self {
         Self { identity: Identity { cert, key }, chain: String::new() }
     }
@@ -75,13 +74,11 @@ impl Authority {
     }
 
     /// Returns its certificate, as PEM.
-    #[must_use]
     pub fn cert_pem(&self) -> &str {
         &self.identity.cert
     }
 
     /// Returns its key, as PEM.
-    #[must_use]
     pub fn key_pem(&self) -> &str {
         &self.identity.key
     }
@@ -117,7 +114,6 @@ impl Authority {
 
 impl Profile {
     /// Returns the profile of a node that is reached at these hosts.
-    #[must_use]
     pub fn node(cluster: &str, node_id: u64, hosts: &[&str]) -> Self {
         Self {
             hosts: hosts.iter().map(|host| (*host).to_owned()).collect(),
@@ -128,7 +124,6 @@ impl Profile {
     }
 
     /// Returns the profile of a client that logs in as this user.
-    #[must_use]
     pub fn client(user: &str) -> Self {
         let now = SystemTime::now();
         Self {

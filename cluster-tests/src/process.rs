@@ -125,7 +125,6 @@ impl Process {
     }
 
     /// Returns the process id.
-    #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
@@ -210,7 +209,6 @@ impl Drop for Process {
 }
 
 /// Returns the last lines of a log.
-#[must_use]
 pub fn log_tail(log: &Path) -> String {
     let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
     let lines: Vec<_> = text.lines().collect();

@@ -46,13 +46,11 @@ pub struct Call(usize);
 
 impl Recorder {
     /// Starts an empty history.
-    #[must_use]
     pub fn start() -> Self {
         Self { start: Instant::now(), history: Arc::default(), context: Arc::default() }
     }
 
     /// Returns the time on the history's clock.
-    #[must_use]
     pub fn now(&self) -> Moment {
         self.start.elapsed()
     }
@@ -73,7 +71,6 @@ impl Recorder {
     }
 
     /// Returns the verdict on the history so far, and how much of it was judged.
-    #[must_use]
     pub fn verdict(&self) -> (Verdict, Coverage) {
         let (history, context) = (self.lock(), self.context());
         judge_scoped(&history, &context.scopes, &context.floors)

@@ -99,7 +99,6 @@ fn test_name() -> String {
 ///
 /// # Panics
 /// When `SKEIN_SEED` is not a number.
-#[must_use]
 pub fn seed() -> u64 {
     let Ok(seed) = env::var(SEED_VARIABLE) else { return SEED_DEFAULT };
     seed.parse().unwrap_or_else(|_| panic!("{SEED_VARIABLE} must be a number, not {seed:?}"))
@@ -211,7 +210,6 @@ impl Scenario {
     }
 
     /// Returns how many messages were confirmed so far.
-    #[must_use]
     pub fn confirmed(&self) -> usize {
         self.recorder.with(|history| history.confirmed_count())
     }
@@ -294,7 +292,6 @@ impl Scenario {
     }
 
     /// Returns how many publishes were invoked and have no outcome yet.
-    #[must_use]
     pub fn publishes_open(&self) -> usize {
         self.recorder
             .with(|history| history.publishes.iter().filter(|publish| publish.returned.is_none()).count())
@@ -331,7 +328,6 @@ impl Scenario {
     }
 
     /// Returns how many messages were confirmed after this moment.
-    #[must_use]
     pub fn confirmed_since(&self, moment: Duration) -> usize {
         self.recorder.with(|history| {
             let confirmed =

@@ -92,14 +92,12 @@ impl Scopes {
     }
 
     /// Returns the lease duration of this queue.
-    #[must_use]
     pub fn lease(&self, history: &History, queue: &str) -> Duration {
         self.queues.get(queue).map_or(history.lease, |(_, lease)| *lease)
     }
 
     /// Returns when a group is excused: after a disturbance of its shard, and while the stream of one of its consumers
     /// was broken. A stream that breaks while nothing is disturbed anywhere is no excuse.
-    #[must_use]
     pub fn excuses(&self, history: &History, reader: &Reader) -> Excuses {
         let shard_id = self.queues.get(&reader.queue).map(|(shard_id, _)| *shard_id);
         let mut periods = Vec::new();
@@ -134,7 +132,6 @@ impl Scopes {
 
 impl Excuses {
     /// Whether any moment between these two is excused.
-    #[must_use]
     pub fn overlap(&self, from: Moment, to: Moment) -> bool {
         let first = self.0.partition_point(|(_, ends)| *ends < from);
         self.0.get(first).is_some_and(|(begins, _)| *begins <= to)

@@ -86,37 +86,31 @@ impl Security {
     }
 
     /// Returns the CA, which signs the certificates of both nodes and clients.
-    #[must_use]
     pub const fn authority(&self) -> &Authority {
         &self.authority
     }
 
     /// Returns the CA's certificate, as PEM.
-    #[must_use]
     pub fn ca_pem(&self) -> &str {
         self.authority.cert_pem()
     }
 
     /// Returns the file with the CA's certificate.
-    #[must_use]
     pub fn ca_file(&self) -> PathBuf {
         self.dir.join("ca.crt")
     }
 
     /// Returns the password of [`ADMIN`].
-    #[must_use]
     pub fn admin_password(&self) -> &str {
         &self.admin_password
     }
 
     /// Returns the file with that password.
-    #[must_use]
     pub fn admin_password_file(&self) -> PathBuf {
         self.dir.join("admin-password")
     }
 
     /// Returns the environment variables with which `skein` acts as [`ADMIN`].
-    #[must_use]
     pub fn admin_variables(&self) -> [(&'static str, String); 3] {
         [
             ("SKEIN_CA", self.ca_file().display().to_string()),
@@ -150,7 +144,6 @@ impl Security {
     }
 
     /// Returns the lines of an `[auth]` section that requires authentication and creates [`ADMIN`].
-    #[must_use]
     pub fn auth_section(&self) -> String {
         format!("required = true\ninitial_admin_password_file = {:?}\n", self.admin_password_file())
     }
@@ -158,7 +151,6 @@ impl Security {
 
 impl TlsFiles {
     /// Names the files in a directory.
-    #[must_use]
     pub fn in_dir(dir: &Path) -> Self {
         let [cert, key, ca, ca_key, client_ca] =
             ["node.crt", "node.key", "ca.crt", "ca.key", "client-ca.crt"].map(|name| dir.join(name));
@@ -186,7 +178,6 @@ impl TlsFiles {
     }
 
     /// Returns the lines of a `[tls]` section that names them, with `allow`, `prefer` or `require` as its mode.
-    #[must_use]
     pub fn section(&self, mode: &str) -> String {
         let Self { cert, key, ca, ca_key, client_ca } = self;
         format!(
@@ -200,7 +191,6 @@ impl TlsFiles {
 ///
 /// # Panics
 /// Never: Base64 is ASCII.
-#[must_use]
 pub fn basic(user: &str, password: &str) -> MetadataValue<Ascii> {
     format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))).parse().expect("Base64 is ASCII")
 }
@@ -209,7 +199,6 @@ pub fn basic(user: &str, password: &str) -> MetadataValue<Ascii> {
 ///
 /// # Panics
 /// When the token has a control character.
-#[must_use]
 pub fn bearer(token: &str) -> MetadataValue<Ascii> {
     format!("Bearer {token}").parse().expect("a token has no control character")
 }
@@ -222,7 +211,6 @@ pub fn authorized<T>(message: T, authorization: &MetadataValue<Ascii>) -> Reques
 }
 
 /// Returns the permission to configure, publish to and consume from everything in a namespace.
-#[must_use]
 pub fn all_in(namespace: &str) -> Permission {
     let all = || vec!["*".to_owned()];
     Permission {

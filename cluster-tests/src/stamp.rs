@@ -32,7 +32,6 @@ const HEADER_BYTES: usize = MAGIC.len() + 4 + 3 * 8 + 2;
 ///
 /// # Panics
 /// When the queue's name is longer than any name may be.
-#[must_use]
 pub fn seal(identity: &Identity, body_bytes: usize) -> Bytes {
     let name = identity.queue.as_bytes();
     let mut rest = BytesMut::with_capacity(body_bytes.max(HEADER_BYTES + name.len()));
@@ -82,7 +81,6 @@ pub fn open(body: &[u8]) -> Result<Identity, Garbled> {
 }
 
 /// Returns the UUIDs of the bodies that begin anywhere in these bytes. Checksums are not verified.
-#[must_use]
 pub fn uuids_in(mut bytes: &[u8]) -> Vec<u64> {
     let mut uuids = Vec::new();
     while bytes.skip_until(MAGIC[0]).is_ok_and(|skipped| skipped > 0) {

@@ -64,7 +64,6 @@ impl Connector {
     }
 
     /// Returns a connector that offers this application protocol, such as `h2`.
-    #[must_use]
     pub fn with_alpn(&self, protocol: &str) -> Self {
         let mut config = ClientConfig::clone(&self.config);
         config.alpn_protocols = vec![protocol.into()];

@@ -137,7 +137,6 @@ impl Workload {
     /// Returns a workload without plans, whose publishers send bursts only at these moments, in ascending order. A
     /// queue's publishers take turns, unless they share their messages. A publisher that has sent nothing sends one
     /// message when it stops.
-    #[must_use]
     pub fn scheduled(client: Client, recorder: &Recorder, bursts: &[Moment]) -> Self {
         Self { schedule: Some(bursts.into()), ..Self::new(client, recorder) }
     }

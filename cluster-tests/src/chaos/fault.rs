@@ -90,7 +90,6 @@ impl Fault {
     ];
 
     /// Returns the faults that can happen to a cluster of this many nodes, wherever it runs.
-    #[must_use]
     pub fn among(nodes: u64) -> Vec<Self> {
         let can_happen = |fault: &Self| nodes >= fault.nodes_min() && !fault.needs_network();
         Self::ALL.into_iter().filter(can_happen).collect()

@@ -31,7 +31,6 @@ const SEND_EVERY: Duration = Duration::from_millis(5);
 const PINGS: usize = 21;
 
 /// Returns the header of the table whose rows [`measure`] returns.
-#[must_use]
 pub fn heading() -> String {
     let protocols = Protocol::ALL.map(|protocol| format!("{:>17}", format!("{protocol:?}").to_lowercase()));
     format!(

@@ -56,7 +56,6 @@ impl KafkaWorkload {
     }
 
     /// Starts the clients on a route's topic, with a pause after each burst and each Fetch.
-    #[must_use]
     pub fn start_on(route: Route, recorder: &Recorder, pause: Duration, seed: u64) -> Self {
         let (topic, notes) = (route.topic, route.notes.clone());
         let (stop_producing, end) = (watch::Sender::new(false), watch::Sender::new(None));
@@ -72,7 +71,6 @@ impl KafkaWorkload {
     }
 
     /// Returns the offset after the last confirmed record.
-    #[must_use]
     pub fn confirmed_end(&self) -> i64 {
         self.recorder.with(|history| {
             let own = history.publishes.iter().filter(|publish| publish.identity.queue == self.topic);

@@ -92,13 +92,11 @@ impl Report {
     }
 
     /// Returns how many faults happened.
-    #[must_use]
     pub fn fault_count(&self) -> usize {
         self.events.iter().filter(|event| event.fault.is_some()).count()
     }
 
     /// Returns which of these faults did not happen, neither alone nor with another one.
-    #[must_use]
     pub fn never_happened(&self, faults: &[Fault]) -> Vec<Fault> {
         let has_happened =
             |fault| self.events.iter().any(|event| event.fault == Some(fault) || event.second == Some(fault));
@@ -106,7 +104,6 @@ impl Report {
     }
 
     /// Returns how often a fault happened alone.
-    #[must_use]
     pub fn times(&self, fault: Fault) -> usize {
         self.waits.get(&Some(fault)).map_or(0, Vec::len)
     }

@@ -40,13 +40,11 @@ pub(super) struct Tally<'a> {
 
 impl Coverage {
     /// Returns the cases of a property.
-    #[must_use]
     pub fn of(&self, property: Property) -> Cases {
         self.0.get(&property).copied().unwrap_or_default()
     }
 
     /// Returns the cases of all properties together.
-    #[must_use]
     pub fn total(&self) -> Cases {
         let sum = |part: fn(&Cases) -> usize| self.0.values().map(part).sum();
         Cases { judged: sum(|cases| cases.judged), excused: sum(|cases| cases.excused) }

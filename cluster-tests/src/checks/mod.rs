@@ -130,13 +130,11 @@ const EXCUSABLE_CHECKS: [ExcusableCheck; 7] = [
 ];
 
 /// Runs every check on a history in which every disturbance may have affected every queue.
-#[must_use]
 pub fn judge(history: &History) -> Verdict {
     judge_scoped(history, &Scopes::default(), &[]).0
 }
 
 /// Runs every check, and returns how much was judged as well. A run that falls short of a floor is no pass.
-#[must_use]
 pub fn judge_scoped(history: &History, scopes: &Scopes, floors: &[(Property, Floor)]) -> (Verdict, Coverage) {
     let mut tally = Tally::new(history, scopes);
     let mut violations: Vec<_> = CHECKS.iter().flat_map(|check| check(history)).collect();
@@ -185,7 +183,6 @@ impl Violation {
 
 impl Verdict {
     /// Whether no guarantee was violated and the run was conclusive.
-    #[must_use]
     pub const fn is_pass(&self) -> bool {
         matches!(self, Self::Passed(_))
     }

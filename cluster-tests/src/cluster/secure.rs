@@ -16,7 +16,6 @@ use crate::{
 
 impl Cluster {
     /// Returns the CA and the administrator's password; `None` if the cluster is open.
-    #[must_use]
     pub const fn security(&self) -> Option<&Security> {
         self.security.as_ref()
     }
@@ -38,7 +37,6 @@ impl Cluster {
     ///
     /// # Panics
     /// When the client library refuses the CA.
-    #[must_use]
     pub fn client_builder(&self) -> ClientBuilder {
         let builder = Client::builder().servers(self.addresses());
         match &self.security {
@@ -133,7 +131,6 @@ impl Cluster {
     }
 
     /// Returns the directory of the cluster, in which a test may keep files too.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }

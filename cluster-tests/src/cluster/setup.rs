@@ -68,14 +68,12 @@ impl Default for Setup {
 impl Setup {
     /// Returns a setup with an election timeout of at least 6 s: for tests in which no node fails and no call is
     /// retried. If the machine freezes for a moment, no leader changes.
-    #[must_use]
     pub fn patient() -> Self {
         let settings = "[raft]\nelection_min_ms = 6000\nelection_max_ms = 9000\n".to_owned();
         Self { settings, ..Self::default() }
     }
 
     /// Returns the default setup with TLS, and with authentication required.
-    #[must_use]
     pub fn secure() -> Self {
         Self::default().secured()
     }
@@ -88,7 +86,6 @@ impl Setup {
     }
 
     /// Whether the cluster has TLS, and requires authentication.
-    #[must_use]
     pub fn is_secure(&self) -> bool {
         self.variables.contains(&SECURE)
     }
@@ -126,7 +123,6 @@ impl Setup {
     }
 
     /// Returns why this machine cannot run such a cluster; `None` if it can.
-    #[must_use]
     pub fn unavailable(&self) -> Option<String> {
         self.disk.unavailable().or_else(|| self.network.then(Network::unavailable).flatten())
     }

@@ -237,13 +237,11 @@ fn batches(bytes: &[u8]) -> Vec<Range<usize>> {
 }
 
 /// Returns the number of the batch that these bytes begin with.
-#[must_use]
 pub fn batch_number(bytes: &[u8]) -> Option<u64> {
     u64_at(bytes, BATCH_NUMBER_AT).filter(|_| bytes.starts_with(BATCH_MAGIC))
 }
 
 /// Returns the byte ranges of the payloads of a segment's entries. Other replicas can repair damage there.
-#[must_use]
 pub fn entry_payloads(segment: &[u8]) -> Vec<Range<usize>> {
     let all = batches(segment).into_iter().flat_map(|batch| payloads(segment, batch, 1));
     all.filter(|payload| ENTRY_KINDS.contains(&segment[payload.start - RECORD_HEADER_BYTES + RECORD_KIND_AT]))

@@ -88,7 +88,6 @@ pub struct Injected {
 
 /// Returns a cluster with default timers that can have these faults, and serves [probes](crate::probes).
 /// [`GrayFault::Latency`] needs links, and so cannot share a cluster with faults that lose packets.
-#[must_use]
 pub fn setup(faults: &[GrayFault]) -> Setup {
     let stalls = faults.contains(&GrayFault::StalledDisk);
     let setup = Setup {

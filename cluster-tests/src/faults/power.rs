@@ -23,7 +23,6 @@ for path in sys.argv[1:]:
 ";
 
 /// Returns why this machine cannot simulate a power loss; `None` if it can, given file systems for it.
-#[must_use]
 pub fn unavailable() -> Option<String> {
     let looked = mount::run(Command::new("python3").args(["-c", "import fcntl"]));
     looked.err().map(|error| format!("{error:#}"))

@@ -35,7 +35,6 @@ pub struct Step {
 
 /// Draws this many steps from a seed. Leaders die three times as often as followers. Some kills come right after the
 /// last one has healed, some after a pause.
-#[must_use]
 pub fn steps(seed: u64, count: usize) -> Vec<Step> {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut step = || Step {
@@ -52,13 +51,11 @@ pub fn steps(seed: u64, count: usize) -> Vec<Step> {
 }
 
 /// Returns how often to kill at random points: [`KILL_POINTS`] times, unless the environment overrides it.
-#[must_use]
 pub fn kill_points() -> u32 {
     env::var(KILL_POINTS_VARIABLE).ok().and_then(|count| count.parse().ok()).unwrap_or(KILL_POINTS)
 }
 
 /// Draws this many numbers from 0 to 1 from a seed: the progress of an operation at which it is interrupted.
-#[must_use]
 pub fn points(seed: u64, count: u32) -> Vec<f64> {
     let mut random = SmallRng::seed_from_u64(seed);
     (0..count).map(|_| random.random()).collect()

@@ -29,7 +29,6 @@ pub struct Sequenced {
 }
 
 /// Returns a record without headers, whose timestamp is 1,000.
-#[must_use]
 pub fn record(key: Option<&[u8]>, value: Option<&[u8]>) -> Record {
     Record {
         transactional: false,

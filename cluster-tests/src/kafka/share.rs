@@ -28,7 +28,6 @@ impl ShareSession {
     pub const RELEASE: i8 = 2;
 
     /// Returns a session on the topic's first `partitions` partitions. Its first fetch opens it.
-    #[must_use]
     pub fn new(group: &str, member: &str, topic: &str, partitions: i32) -> Self {
         let request = ShareFetchRequest::default().with_group_id(Some(text(group).into()));
         Self { request: request.with_member_id(Some(text(member))), topic: topic.to_owned(), partitions }

@@ -56,7 +56,6 @@ impl Observations {
     }
 
     /// Returns the last high watermark.
-    #[must_use]
     pub fn high_watermark(&self) -> i64 {
         self.fetches.last().map_or(0, |fetch| fetch.high_watermark)
     }

@@ -60,7 +60,6 @@ impl Route {
     }
 
     /// Returns a route to a topic's first partition, on a cluster without logins.
-    #[must_use]
     pub fn through(
         connector: Arc<dyn connector::Connector>,
         nodes: Vec<SocketAddr>,
@@ -71,25 +70,21 @@ impl Route {
     }
 
     /// Returns a route to another partition of the topic.
-    #[must_use]
     pub fn to_partition(&self, partition: i32) -> Self {
         Self { partition, leader_epoch: -1, ..self.clone() }
     }
 
     /// Returns a route on which [`Self::connect`] takes a transactional id in place of a group.
-    #[must_use]
     pub fn to_transactions(&self) -> Self {
         Self { key_type: 1, ..self.clone() }
     }
 
     /// Returns the reason for the latest retry on this route, or on one that was derived from it.
-    #[must_use]
     pub fn last_failure(&self) -> String {
         self.notes.lock().last_failure.clone()
     }
 
     /// Whether clients retry after this error code. If so, it becomes the last failure.
-    #[must_use]
     pub fn must_retry(&self, request: &str, code: i16) -> bool {
         matches!(self.notes.is_success(request, code), Ok(false))
     }
