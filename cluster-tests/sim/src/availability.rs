@@ -16,31 +16,33 @@ use crate::{
     world::{Fault, Kind, World},
 };
 
-/// Two election timeouts of at most 1.5 s, since a vote may be split, and the client's longest backoff.
+/// The time limit for a response: two election timeouts of at most 1.5 s, since a vote may be split, plus the client's
+/// longest backoff.
 const ANSWER_LIMIT: Duration = Duration::from_millis(3_500);
 
-/// A new leader also waits for a group's consumers, for `raft.grace_ms`.
+/// The time limit for a delivery. A new leader also waits `raft.grace_ms` for a group's consumers.
 const DELIVERY_LIMIT: Duration = ANSWER_LIMIT.saturating_add(Duration::from_secs(2));
 
 /// A confirm within this time has not waited for a slow node.
 const QUICK_CONFIRM: Duration = Duration::from_millis(100);
 
-/// A leader's lease of 750 ms, the time between its checks, and jitter. The failure detector is usually quicker.
+/// The time limit for an isolated leader to step down: the leader lease of 750 ms, the interval between its checks, and
+/// jitter. The failure detector is usually quicker.
 const STEP_DOWN_LIMIT: Duration = Duration::from_millis(1_200);
 
-/// Timeouts stretch by four times the longest recent delay, up to this.
+/// The most by which timeouts grow. Below it, they grow by four times the longest recent delay.
 const MARGIN_MAX: Duration = Duration::from_secs(5);
 
-/// To the nodes, a shorter cut or power loss looks like a delay.
+/// The shortest network cut or power loss that the nodes treat as an outage. A shorter one looks like a delay.
 const OUTAGE_MIN: Duration = Duration::from_millis(1_500);
 
 /// A node counts as healthy this long after its fault: it has to start, connect and catch up.
 const RECOVERY: Duration = Duration::from_secs(2);
 
-/// From the moment that a node counts as dead, until its few and small replicas vote elsewhere.
+/// The time limit for rebuilding a node's few, small replicas as voters elsewhere, once the node counts as dead.
 const REPAIR_LIMIT: Duration = Duration::from_secs(6);
 
-/// By then, a new cluster without faults has spread its replicas over the zones.
+/// The time by which a new cluster without faults has spread its replicas over the zones.
 const SPREAD_BY: Duration = Duration::from_secs(12);
 
 struct Conditions<'a> {
@@ -52,7 +54,7 @@ pub(crate) fn check(world: &World, faults: &[Fault], history: &History, tenures:
     let faults = &end_at_repair(world, faults);
     let conditions = Conditions { world, faults };
     tenures.iter().try_for_each(|tenure| conditions.check_step_down(tenure))?;
-    // In reverse, so that the first delivery stays.
+    // Collected in reverse, so that the map retains each message's first delivery.
     let delivered: BTreeMap<_, _> =
         history.deliveries.iter().rev().map(|each| ((&each.reader, each.offset), each.received)).collect();
     for publish in &history.publishes {
@@ -70,13 +72,13 @@ pub(crate) fn check(world: &World, faults: &[Fault], history: &History, tenures:
             );
             continue;
         };
-        // Under the rules, messages wait on purpose.
+        // Queues with a delivery rule delay messages on purpose, so they are skipped.
         let queue = &publish.identity.queue;
         for reader in
             history.readers.iter().filter(|reader| reader.queue == *queue && history.rule(queue).is_none())
         {
             let received = delivered.get(&(reader, offset)).copied().unwrap_or_else(system::now);
-            // A message that was lost on its way returns after a delay, which follows the leader's clock.
+            // A message that was lost in transit is redelivered after a delay, measured by the leader's clock.
             let jumps =
                 faults.iter().filter(|fault| fault.during.start <= received && returned <= fault.during.end);
             let limit = DELIVERY_LIMIT + jumps.map(Fault::clock_error).sum::<Duration>();
@@ -89,7 +91,7 @@ pub(crate) fn check(world: &World, faults: &[Fault], history: &History, tenures:
     })
 }
 
-/// Ends each of the first outages when its node's replicas must have been rebuilt, if no other fault comes between.
+/// Shortens each initial outage to end when its node's replicas must have been rebuilt, if no other fault intervenes.
 fn end_at_repair(world: &World, faults: &[Fault]) -> Vec<Fault> {
     let (mut live, mut ended) = ((1..=world.nodes).collect(), faults.to_vec());
     for (number, fault) in ended.iter_mut().enumerate() {
@@ -111,7 +113,7 @@ fn end_at_repair(world: &World, faults: &[Fault]) -> Vec<Fault> {
 }
 
 impl Conditions<'_> {
-    /// Fails if a wait includes a whole time limit with a healthy quorum. Each new fault starts the time again.
+    /// Fails if a wait exceeds the time limit while the quorum is healthy. Each new fault restarts the limit.
     fn check_wait(
         &self,
         what: &str,
@@ -173,13 +175,14 @@ impl Conditions<'_> {
             && faults().all(|fault| spread_at <= fault.during.start && !fault.kind.removes())
     }
 
-    /// A leader without room refuses publishes until it has handed over.
+    /// Whether publishes must succeed in this period. A leader without free space refuses them until it has transferred
+    /// its leadership.
     fn must_accept(&self, period: &Range<Duration>) -> bool {
         self.has_quorum(period)
             && !self.during(period).any(|fault| matches!(fault.kind, Kind::Disk(disk) if !disk.is_damage()))
     }
 
-    /// Returns by how much the delays up to a moment may have stretched timeouts.
+    /// Returns how much the delays before `at` may have lengthened the nodes' timeouts.
     fn margin(&self, at: Duration) -> Duration {
         let delays = self.faults.iter().filter(|fault| fault.during.start <= at).map(|fault| {
             let length = fault.during.end.saturating_sub(fault.during.start);
@@ -187,7 +190,7 @@ impl Conditions<'_> {
                 Kind::SlowLinks(delay) | Kind::SlowDisk(delay) => 2 * delay,
                 _ if at < fault.during.end => Duration::ZERO,
                 Kind::Freeze | Kind::Migration => length,
-                // The silence lasts until the peers have connected again.
+                // The node appears unresponsive until its peers have reconnected.
                 Kind::PowerLoss if length < OUTAGE_MIN => OUTAGE_MIN,
                 kind if length < OUTAGE_MIN && (isolates(kind) || matches!(kind, Kind::CutFrom(_))) => length,
                 _ => Duration::ZERO,
@@ -203,7 +206,7 @@ impl Conditions<'_> {
     }
 }
 
-/// Returns when a fault's nodes count as unhealthy.
+/// Returns the period in which a fault's nodes count as unhealthy, including their recovery.
 fn effects(fault: &Fault) -> Range<Duration> {
     fault.unhealthy().map(|during| during.start..during.end + RECOVERY).unwrap_or_default()
 }

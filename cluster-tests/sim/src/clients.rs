@@ -16,7 +16,7 @@ use crate::{
     world::{Fault, GRPC_PORT, World},
 };
 
-/// For each step after the last fault. Leases of 30 s may have to run out.
+/// The time limit for each step after the last fault. Leases of 30 s may have to expire first.
 pub(crate) const STEP_LIMIT: Duration = Duration::from_secs(45);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ impl Clients {
         skein_node_peer::dial(&network, &endpoint.expect("an address is a valid URI"), CONNECT_TIMEOUT)
     }
 
-    /// Returns the catalog, and the shards that have been formed so far.
+    /// Returns the ids of the catalog and of the message shards that have been formed so far.
     pub(crate) fn shards(&self) -> RangeInclusive<u32> {
         0..=self.world.shards.max(self.layout.borrow().shards)
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 
-/// The fewest seeds of a large run.
+/// The minimum number of seeds for a run to count as large.
 pub(crate) const LARGE_RUN: u64 = 300;
 
 const JUDGED_PERCENT_MIN: usize = 95;
@@ -128,7 +128,7 @@ const OTHER_COUNTERS: &[&str] = &[
     "transfers within a shard",
 ];
 
-/// Whether a counter of this name exists. One that no seed has reached is 0; any other name is a mistake.
+/// Whether a counter of this name exists. This distinguishes a counter that is still 0 from a misspelled name.
 pub fn is_counter(name: &str) -> bool {
     paths().any(|path| path == name) || OTHER_COUNTERS.contains(&name)
 }

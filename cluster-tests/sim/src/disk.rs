@@ -32,33 +32,35 @@ use crate::{
 
 const TOTAL_BYTES: u64 = 1 << 40;
 
-/// Below the default watermark of 1 GiB by more than the log's spare files.
+/// The most free space that a low disk reports. It is below the default watermark of 1 GiB by more than the size of the
+/// log's spare files.
 const LOW_BYTES_MAX: u64 = 900 << 20;
 
-/// A part of the error of a node that needs a damaged entry to start, which its peers have purged.
+/// Part of the error with which a node exits if it needs a damaged entry to start, and its peers have purged that
+/// entry.
 const UNREPAIRABLE: &str = "is damaged, no other node has it";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskFault {
-    /// Below the watermark.
+    /// The free space is below the disk watermark.
     Low,
     /// Writes that need space fail.
     Full,
-    /// In the payloads of entries, while the node runs.
+    /// Bits flip in the payloads of log entries while the node runs.
     FlippedBits,
     FlippedBitsStopped,
-    /// The log's last write is undone, or a sector of it.
+    /// The log's last write, or one sector of it, is undone.
     LostWrite,
     DamagedCheckpoints,
     LostCheckpoints,
 }
 
-/// Clones share their contents.
+/// A machine's files and checkpoint store. Clones share their contents.
 #[derive(Clone)]
 pub(crate) struct Storage {
     host: Host,
     files: FaultyDisk,
-    /// Whether even a write to a file with reserved space needs more.
+    /// Whether even a write to preallocated space needs free space, and so fails on a full disk.
     is_copy_on_write: bool,
     state: Arc<Mutex<State>>,
 }
@@ -71,7 +73,7 @@ struct State {
     sync_time_max: Duration,
     low_bytes: u64,
     has_been_damaged: bool,
-    /// Since the process started.
+    /// Whether the full disk has refused a write since the process started.
     has_refused_write: bool,
 }
 
@@ -85,7 +87,7 @@ struct File {
 }
 
 impl DiskFault {
-    /// A cluster survives these on one node only.
+    /// Whether the fault damages stored data. A cluster survives such faults on one node only.
     pub(crate) fn is_damage(self) -> bool {
         !matches!(self, Self::Low | Self::Full)
     }
@@ -109,7 +111,7 @@ impl Storage {
         Arc::new(self.clone())
     }
 
-    /// Applies to syncs in progress too.
+    /// Sets the longest sync time and the active faults. The change also applies to syncs in progress.
     pub(crate) fn set_faults(&self, sync_time_max: Duration, faults: &[DiskFault]) {
         let mut state = lock(&self.state);
         (state.sync_time_max, state.faults) = (sync_time_max, faults.to_vec());
@@ -124,7 +126,7 @@ impl Storage {
             DiskFault::FlippedBits | DiskFault::FlippedBitsStopped => state.log.flip_bits(&self.files),
             DiskFault::LostWrite => state.log.lose_last_write(&self.files),
             DiskFault::DamagedCheckpoints => {
-                damage::change_record(&state.checkpoints).expect("memory does not fail");
+                damage::change_record(&state.checkpoints).expect("the in-memory store does not fail");
             }
             DiskFault::LostCheckpoints => state.checkpoints = MemoryEngine::default(),
         }
@@ -156,13 +158,13 @@ impl Storage {
         }
     }
 
-    /// Deletes the log's note of a write that a power loss has torn. Returns whether there was one.
+    /// Deletes the log's record of a write that a power loss has torn. Returns whether such a record was deleted.
     pub(crate) fn give_up_torn_write(&self, data_dir: &str) -> bool {
         let note = Path::new(data_dir).join("log/lost-write.json");
         !lock(&self.state).has_been_damaged && self.files.remove(&note).is_ok()
     }
 
-    /// Whether a fault of this disk allows its node to exit. If the node would have to be replaced, the damage is
+    /// Whether a fault of this disk explains its node's exit. If the node would have to be replaced, the damage is
     /// undone instead.
     pub(crate) fn excuses_exit(&self, error: &anyhow::Error) -> bool {
         let (mut state, error) = (lock(&self.state), format!("{error:#}"));
@@ -197,7 +199,7 @@ impl StoreProvider for Storage {
     fn open(&self, path: &Path) -> Result<Checkpoints, CheckpointError> {
         let storage = self.clone();
         let engine = lock(&self.state).checkpoints.clone().with_hook(move |last_written| {
-            // A snapshot is adopted under a lock, with which a simulated thread cannot be suspended.
+            // A snapshot is adopted under a lock, and a simulated thread must not be suspended while it holds one.
             if last_written != Some("slots") {
                 storage.wait();
             }

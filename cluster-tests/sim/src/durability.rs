@@ -1,4 +1,4 @@
-//! Checks that a message was durable on a quorum when it was confirmed. Only the disks are asked, not the nodes.
+//! Checks that a message was durable on a quorum when it was confirmed. It relies on the disks alone, not on the nodes.
 
 use anyhow::{Result, ensure};
 use skein_cluster_tests::history::History;

@@ -1,4 +1,4 @@
-//! Learns from named log events exactly who led each shard and when, and what became of the leases that they granted.
+//! Derives from named log events which node led each shard and when, and the history of the leases that it granted.
 
 use std::{cell::RefCell, collections::BTreeMap, ops::Range, str::FromStr, time::Duration};
 
@@ -26,7 +26,7 @@ pub(crate) struct Tenure {
     pub(crate) node: u8,
     pub(crate) shard: u32,
     term: u64,
-    /// Has no end if the node was killed.
+    /// The period of leadership. It has no end if the node was killed.
     pub(crate) during: Range<Duration>,
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn reset() {
     SEEN.take();
 }
 
-/// Fails if no leader was seen: the checks would then pass without judging anything.
+/// Returns the recorded tenures and leases. Fails if no leader was seen, since the checks would then pass vacuously.
 pub(crate) fn take() -> Result<Seen> {
     let seen = SEEN.take();
     ensure!(!seen.tenures.is_empty(), "no node has logged the event {}", events::LEADER_STARTED);

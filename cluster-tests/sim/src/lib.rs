@@ -29,7 +29,7 @@ pub use coverage::is_counter;
 pub use observation::{Observation, ObservedLog, ObservedPlacement};
 pub use runner::main;
 
-/// The seams need `Sync`, although there is only one thread.
+/// Locks a mutex, which is never contended: there is only one thread, but the simulated interfaces must be `Sync`.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.try_lock().expect("no simulated thread is suspended while it holds a lock")
 }

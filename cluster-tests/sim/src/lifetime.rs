@@ -22,12 +22,12 @@ use crate::{
     world::{Fault, World},
 };
 
-/// For all that follows the faults.
+/// The time limit for everything that follows the last fault.
 const ENDING_MAX: Duration = Duration::from_secs(270);
 
 pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
     let (network, recorder) = (Interface::default(), Recorder::start());
-    // Their destructors need their runtimes, and the process ends anyway.
+    // These are never dropped: their destructors need their runtimes, and the process exits anyway.
     let mut cluster = ManuallyDrop::new(Cluster::new(world.clone(), network.clone()));
     let process = ManuallyDrop::new(Process::new());
     let mut clients = ManuallyDrop::new(Box::pin(async {
@@ -70,7 +70,7 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     }
     match verdict {
         Verdict::Passed(_) => {}
-        // A single replica has none to be compared with.
+        // A single replica cannot be compared with another.
         Verdict::Unknown(doubts)
             if world.nodes == 1 && doubts.iter().all(|doubt| doubt.starts_with("only one")) => {}
         verdict => bail!("{verdict}"),
@@ -91,10 +91,10 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     })
 }
 
-/// Records the periods that excuse a slow seek or a wrong time. The other checks go by the leases.
+/// Records the periods that excuse a slow seek or a wrong time. The other checks rely on the recorded leases.
 fn record_disturbances(faults: &[Fault], tenures: &[Tenure], recorder: &Recorder) {
     for fault in faults {
-        // After a clock was ahead, timestamps stand still until the right time has caught up.
+        // After a clock was ahead, timestamps are frozen until the correct time has caught up.
         let end = system::now().min(fault.during.end + fault.clock_error());
         let steps = (0..u32::MAX).map(|step| fault.during.start + DISTURBANCE_LASTS * step);
         for at in steps.take_while(|at| *at < end).chain([end]) {

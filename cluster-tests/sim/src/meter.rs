@@ -14,13 +14,13 @@ use tokio::time;
 
 use crate::{clients::Clients, cluster::roster, network::Host, placement, system, trace, world::World};
 
-/// In the order of [`Measure`].
+/// The names of the measures, in the order of [`Measure`].
 pub(crate) const NAMES: [&str; 4] = ["socket writes", "bytes sent", "log writes", "allocations"];
 
 /// The length of each of the two measurements.
 const WINDOW: Duration = Duration::from_secs(2);
 
-/// Of each queue, in the second measurement.
+/// The number of bursts for each queue during the second measurement.
 const BURSTS: u32 = 40;
 
 #[global_allocator]
@@ -28,7 +28,7 @@ static ALLOCATOR: Counting = Counting;
 
 thread_local! {
     static HOST: Cell<Host> = const { Cell::new(0) };
-    /// By host and measure.
+    /// The counters, indexed by host and measure.
     static COUNTS: [[Cell<usize>; NAMES.len()]; 256] = const { [const { [const { Cell::new(0) }; _] }; _] };
 }
 
@@ -37,7 +37,7 @@ pub(crate) enum Measure {
     Sends,
     SentBytes,
     DiskWrites,
-    /// These stand for CPU time, which does not repeat. tokio counts polls only in unstable builds.
+    /// A proxy for CPU time, which is not reproducible. tokio counts polls only in unstable builds.
     Allocations,
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn draw_bursts(world: &World) -> Vec<Duration> {
 
 pub(crate) async fn run(cx: &Clients) -> Result<()> {
     time::sleep(cx.world.healed_at.saturating_sub(system::now() + 3 * WINDOW)).await;
-    // Copies must not count as steady work.
+    // The copying of replicas must not count as steady-state work.
     placement::until_balanced(cx, WINDOW).await?;
     time::sleep(cx.world.healed_at.saturating_sub(system::now() + 2 * WINDOW)).await;
     let (idle, loaded) = (measure(cx).await, measure(cx).await);

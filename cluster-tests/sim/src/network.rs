@@ -1,4 +1,4 @@
-//! TCP between simulated hosts. A cut link holds data back, as retransmissions do, and loses none.
+//! TCP between simulated hosts. A cut link delays data, as retransmission does, and loses none.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -48,10 +48,10 @@ pub(crate) struct Interface {
 struct State {
     /// The greatest latency from one host to another. Without an entry, that direction is cut.
     links: BTreeMap<(Host, Host), Duration>,
-    /// Added to the latency, without jitter.
+    /// A fixed delay for each direction, which is added to the latency without jitter.
     delays: BTreeMap<(Host, Host), Duration>,
     listeners: BTreeMap<SocketAddr, mpsc::UnboundedSender<Accepted>>,
-    /// The ids of a connection's two ends differ in their lowest bit.
+    /// The connection ends, by id. The ids of a connection's two ends differ in their lowest bit.
     ends: BTreeMap<u64, End>,
     /// The ends that may have segments in flight. A large cluster has thousands of idle ones.
     busy: BTreeSet<u64>,
@@ -60,10 +60,10 @@ struct State {
 
 type Accepted = (Box<dyn Socket>, SocketAddr);
 
-/// One end of a connection, with what is on its way there.
+/// One end of a connection, with the segments in flight to it.
 #[derive(Default)]
 struct End {
-    /// The other host, and its own.
+    /// The remote host and the local host.
     link: (Host, Host),
     in_flight: VecDeque<(Duration, Segment)>,
     received: BytesMut,
@@ -93,7 +93,7 @@ struct Port {
     backlog: mpsc::UnboundedReceiver<Accepted>,
 }
 
-/// Returns an address that is reserved for documentation.
+/// Returns a host's address, in an IP range that is reserved for documentation.
 pub(crate) fn address(host: Host, port: u16) -> SocketAddr {
     ([192, 0, 2, host], port).into()
 }
@@ -111,7 +111,7 @@ impl Interface {
         lock(&self.state).delays = delays;
     }
 
-    /// Drops what this host's connections have in flight. Each end finds out once a reset can reach it.
+    /// Drops the segments in flight on this host's connections. Each end receives a reset as soon as its link allows.
     pub(crate) fn reset_connections(&self) {
         let state = &mut *lock(&self.state);
         for (id, end) in
@@ -122,7 +122,7 @@ impl Interface {
         }
     }
 
-    /// Drops what this host has sent, including its FINs. The other ends find out only when they send something.
+    /// Drops this host's outgoing segments, including FINs. The remote ends notice only when they send something.
     pub(crate) fn lose_outgoing(&self) {
         lock(&self.state)
             .ends

@@ -1,4 +1,4 @@
-//! What the simulator sees of a cluster, for the assertions of scripted tests. Each is a line of JSON in the timeline.
+//! Observations of a cluster, for the assertions of scripted tests. Each is a line of JSON in the timeline.
 
 use serde::{Deserialize, Serialize};
 use skein_proto::broker::GetPlacementResponse;
@@ -10,18 +10,18 @@ const PREFIX: &str = "observed: ";
 /// A line of the timeline.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Observation {
-    /// Noted whenever it changes.
+    /// The placement, recorded whenever it changes.
     Placement(ObservedPlacement),
-    /// Noted for each node just before a fault ends.
+    /// The size of a node's log, recorded for each node just before a fault ends.
     Log(ObservedLog),
 }
 
-/// The placement, as the clients are told.
+/// The placement, as reported to the clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedPlacement {
     /// Whether the planner has made a layout.
     pub is_planned: bool,
-    /// The leader of each shard, beginning with the catalog. 0 stands for none.
+    /// The leader of each shard, beginning with the catalog; 0 if the shard has none.
     pub leaders: Vec<u64>,
     /// The voters of each message shard.
     pub voters: Vec<Vec<u64>>,
@@ -29,30 +29,30 @@ pub struct ObservedPlacement {
     pub dead: Vec<u64>,
     /// For each replica that is not rebuilt, the name of the obstacle.
     pub obstacles: Vec<String>,
-    /// How many more nodes may fail.
+    /// How many more node failures the cluster tolerates.
     pub node_failures_tolerated: u32,
-    /// Whether any one zone may fail.
+    /// Whether the cluster survives the loss of any one zone.
     pub survives_zone_loss: bool,
 }
 
 /// The size of a node's log.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ObservedLog {
-    /// The node.
+    /// The node's id.
     pub node: u8,
-    /// How many segments it has, with its spares.
+    /// The number of segments in the log, including spares.
     pub segments: u64,
-    /// How many segments it has ever begun.
+    /// The number of segments that the log has ever started.
     pub segments_begun: u64,
 }
 
 impl Observation {
-    /// Reads a line of the timeline, after its time.
+    /// Parses a line of the timeline, without its timestamp. Returns `None` if the line is not an observation.
     ///
     /// # Panics
-    /// If the line is marked as an observation, but has none.
+    /// If the line is marked as an observation, but is malformed.
     pub fn parse(text: &str) -> Option<Self> {
-        Some(serde_json::from_str(text.strip_prefix(PREFIX)?).expect("the simulator has written this"))
+        Some(serde_json::from_str(text.strip_prefix(PREFIX)?).expect("the simulator writes valid JSON"))
     }
 
     pub(crate) fn note(&self) {

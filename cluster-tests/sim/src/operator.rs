@@ -92,7 +92,7 @@ async fn add_shards(cx: &Clients) -> Result<()> {
     Ok(())
 }
 
-/// A change may begin while the replicas of the previous one still move.
+/// Applies the membership changes in order. One may begin while the previous one's replicas are still moving.
 async fn change_members(cx: &Clients) -> Result<()> {
     for fault in cx.faults.iter().filter(|fault| fault.kind.changes_members()) {
         time::sleep(time_until(fault.during.start)).await;
@@ -170,7 +170,8 @@ async fn remove(cx: &Clients, host: Host) -> Result<()> {
     .await
 }
 
-/// After an unknown outcome, a node may be invited whose token nobody has.
+/// Removes invited nodes that were never started. An invitation with an unknown outcome may leave a node whose join
+/// token nobody has.
 async fn withdraw_lost_invitations(cx: &Clients) -> Result<()> {
     for node in cx.client.topology().await?.nodes {
         let is_started = roster::with(|roster| roster.added.iter().any(|host| id(*host) == node.id));

@@ -1,4 +1,4 @@
-//! Checks where the replicas are once a cluster has calmed. It shares no code with the planner.
+//! Checks the placement of replicas once a cluster has stabilised. It shares no code with the planner.
 
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
@@ -20,7 +20,8 @@ use crate::{
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
-/// A layout is final after this long: several rounds of planning, and more than a small replica takes to move.
+/// A layout counts as final once it is unchanged for this long: several rounds of planning, and more than a small
+/// replica takes to move.
 const QUIET: Duration = Duration::from_secs(5);
 
 type Nodes = BTreeSet<Host>;
@@ -57,7 +58,7 @@ pub(crate) async fn watch(cx: &Clients) -> Infallible {
     }
 }
 
-/// Waits until the placement is right, and has stopped changing.
+/// Waits until the placement is correct and has stopped changing.
 pub(crate) async fn check(cx: &Clients) -> Result<()> {
     let placement = until(cx, "a right and final placement", STEP_LIMIT, |placement, seen| {
         ensure!(
@@ -84,7 +85,7 @@ pub(crate) async fn check(cx: &Clients) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the placement is right, and every node has its share of enough shards.
+/// Waits until the placement is correct, there are enough shards, and every node has its share of the replicas.
 pub(crate) async fn until_balanced(cx: &Clients, limit: Duration) -> Result<()> {
     let is_balanced = |placement: &Placement, _: &SeenLayout| {
         let (nodes, per_node) = (placement.live.len(), cx.world.shards_per_node as usize);
@@ -118,7 +119,7 @@ async fn until(
 async fn look(cx: &Clients) -> Result<()> {
     let plan = cx.client.get_placement(&GetPlacementRequest {}).await?;
     let observed = ObservedPlacement::from(&plan);
-    // Nobody waits for this field.
+    // No task waits for this field, so the update notifies nobody.
     cx.layout.send_if_modified(|seen| {
         if seen.noted != observed {
             seen.noted = observed.clone();
@@ -142,7 +143,7 @@ fn host(node: NodeId) -> Host {
 }
 
 impl Placement {
-    /// Fails while members or replicas change.
+    /// Fetches the current placement. Fails while members or replicas are changing.
     async fn fetch(cx: &Clients) -> Result<Self> {
         let topology = cx.client.topology_of_leaders().await?;
         let joined = topology.nodes.iter().filter(|node| node.standing != MemberState::Invited);
@@ -185,7 +186,7 @@ impl Placement {
         let in_zone = |nodes: &Nodes, node: &Host| {
             nodes.iter().filter(|other| world.zone(**other) == world.zone(*node)).count()
         };
-        // Five voters survive a zone only with at most two in each.
+        // Five voters survive the loss of a zone only if each zone has at most two of them.
         let seats = zones(&self.live)
             + zones(&self.live.iter().copied().filter(|node| in_zone(&self.live, node) > 1).collect());
         let can_survive = zones(&self.live) >= REPLICAS;
@@ -196,7 +197,7 @@ impl Placement {
         Ok(())
     }
 
-    /// Fails if another node could give this one a replica, and still have no fewer.
+    /// Fails if another node (of the same zone, if there are zones) has at least two replicas more than this one.
     fn check_share(&self, world: &World, node: Host) -> Result<()> {
         for other in
             self.live.iter().filter(|other| world.zones == 0 || world.zone(**other) == world.zone(node))

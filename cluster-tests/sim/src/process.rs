@@ -20,7 +20,7 @@ use tokio::{runtime, sync::Notify, task};
 use crate::system;
 
 thread_local! {
-    /// Suspends the simulated thread that is running.
+    /// The yielder of the simulated thread that is running, which is used to suspend it.
     static RUNNING: Cell<Option<NonNull<Yielder<(), ()>>>> = const { Cell::new(None) };
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Process {
 #[derive(Default)]
 struct Threads {
     next_id: Cell<u64>,
-    /// The one that is running is not here.
+    /// All threads except the running one, by id.
     suspended: RefCell<BTreeMap<u64, Coroutine<(), (), ()>>>,
 }
 
@@ -49,7 +49,8 @@ impl Process {
         }
     }
 
-    /// Gives each thread a turn, and then runs `main` and the tasks until all wait. Returns the result of `main`.
+    /// Resumes each thread once, then runs `main` and the tasks until all are idle. Returns `main`'s result if it
+    /// ended.
     pub(crate) fn step<T>(&self, main: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> Option<T> {
         blocking::set_scheduler(Some(self.threads.clone()));
         let _runtime = self.runtime.enter();
@@ -68,7 +69,7 @@ impl Process {
         })
     }
 
-    /// Ends the process. Destructors need its runtime, and whatever they start never runs.
+    /// Ends the process. Destructors run within its runtime, but any task or thread that they spawn never runs.
     pub(crate) fn kill(self, main: impl Sized) {
         blocking::set_scheduler(Some(self.threads.clone()));
         let handle = self.runtime.handle().clone();
@@ -101,7 +102,7 @@ impl Scheduler for Threads {
         let id = self.next_id.replace(self.next_id.get() + 1);
         let thread = Coroutine::new(move |yielder, ()| {
             RUNNING.set(Some(yielder.into()));
-            // The panic hook has reported it. Unwinding further would leave `RUNNING` dangling.
+            // The panic hook has reported any panic. Unwinding further would leave `RUNNING` dangling.
             _ = panic::catch_unwind(AssertUnwindSafe(body));
             RUNNING.set(None);
         });
@@ -109,7 +110,8 @@ impl Scheduler for Threads {
         id
     }
 
-    /// A task joins a thread only when it drops the log, as its process ends.
+    /// Waits for a thread, unless the caller is a task. A task joins one only when it drops the log, as its process
+    /// ends.
     fn join(&self, thread: u64) {
         while may_block() && self.suspended.borrow().contains_key(&thread) {
             self.suspend();
@@ -118,7 +120,7 @@ impl Scheduler for Threads {
 
     #[expect(unsafe_code, reason = "the code that blocks cannot pass the yielder along")]
     fn suspend(&self) -> Duration {
-        let (since, running) = (system::now(), RUNNING.take().expect("a task blocks its runtime"));
+        let (since, running) = (system::now(), RUNNING.take().expect("only threads may block"));
         // SAFETY: `RUNNING` is set only while its coroutine runs, and so while that borrows the yielder.
         unsafe { running.as_ref() }.suspend(());
         RUNNING.set(Some(running));
@@ -127,7 +129,7 @@ impl Scheduler for Threads {
 }
 
 impl Drop for Threads {
-    /// A crash does not unwind threads.
+    /// Leaks the threads, since a crash does not unwind them.
     fn drop(&mut self) {
         mem::forget(self.suspended.take());
     }

@@ -1,4 +1,4 @@
-//! Asks for checkpoints during a lifetime, and compares the replicas at its end.
+//! Requests checkpoints during a lifetime, and compares the replicas at its end.
 
 use std::{collections::BTreeMap, iter, time::Duration};
 
@@ -19,10 +19,10 @@ use crate::{
     trace,
 };
 
-/// Nodes look for a checkpoint to save twice in this time.
+/// The time allowed for saving a checkpoint. Nodes check twice within it whether one is due.
 const SAVE_TIME: Duration = Duration::from_secs(1);
 
-/// By node.
+/// A channel to each node, by node id.
 type Channels = BTreeMap<u64, Channel>;
 
 pub(crate) async fn ask_for_checkpoints(cx: &Clients) -> Result<()> {
@@ -73,14 +73,14 @@ pub(crate) async fn compare(cx: &Clients) -> Result<()> {
             .await?;
         }
     }
-    // A replica fetches what it lacks from its peers, which would hide the loss.
+    // A replica fetches damaged entries from its peers, which would hide the damage from the checks above.
     if let Some(line) = trace::find("an entry in this node's log is damaged") {
         ensure!(cx.faults.iter().any(|fault| fault.kind.is_damage()), "no fault damaged a disk, but: {line}");
     }
     Ok(())
 }
 
-/// Makes the leader write a mark, and compares the digests of the replicas' states there.
+/// Makes the leader write a mark, and compares the digests of the replicas' states at that index.
 async fn compare_digests(shard: &Shard, channels: &Channels) -> Result<()> {
     let shard_id = shard.shard_id;
     let holders = || channels.iter().filter(|(node, _)| has_replica(**node, shard));
@@ -104,7 +104,7 @@ async fn compare_digests(shard: &Shard, channels: &Channels) -> Result<()> {
     Ok(())
 }
 
-/// Returns the shards, if their replicas are where they belong and have applied the same.
+/// Returns the shards. Fails unless each shard's replicas are on the desired nodes and have the same applied index.
 async fn caught_up(cx: &Clients, channels: &Channels) -> Result<BTreeMap<u32, Shard>> {
     let mut shards = BTreeMap::new();
     for (node, channel) in channels {
@@ -127,7 +127,7 @@ async fn caught_up(cx: &Clients, channels: &Channels) -> Result<BTreeMap<u32, Sh
     Ok(shards)
 }
 
-/// Every member has the catalog, as a voter or a learner.
+/// Whether a node should have a replica of the shard. Every member has the catalog, as a voter or a learner.
 fn has_replica(node: u64, shard: &Shard) -> bool {
     shard.shard_id == 0 || shard.wanted_node_ids.contains(&node)
 }

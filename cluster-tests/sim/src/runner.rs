@@ -1,4 +1,4 @@
-//! The command line: runs each seed in a child process, sums them up, and shrinks the first failure.
+//! The command line: runs each seed in a child process, summarises the results, and shrinks the first failure.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program's output")]
 
 use std::{
@@ -20,7 +20,7 @@ use crate::{
     world,
 };
 
-/// In real time. It ends a task that spins, or a deadlock, in which simulated time stands still.
+/// How long, in real time, the simulation may run without a tick. This ends a spinning task or a deadlock.
 const TICK_LIMIT: Duration = Duration::from_secs(150);
 
 const STACK_BYTES: usize = 64 << 20;
@@ -86,7 +86,7 @@ fn simulate(options: &Options) {
     if let Err(error) = captured.and_then(|()| lifetime::run(&world, &faults)) {
         trace::fail(format!("{error:#}"));
     }
-    // This one, and the one that waits for the time limit.
+    // Only two threads are expected: this one, and the main thread, which enforces the time limit.
     if fs::read_dir("/proc/self/task").is_ok_and(|threads| threads.count() > 2) {
         trace::fail("a thread was started outside the simulation".to_owned());
     }
@@ -164,7 +164,7 @@ async fn compare_sizes(options: &Options) -> Result<()> {
 
 async fn run_child(arguments: impl Iterator<Item = String>) -> Result<Report> {
     let mut child = tokio::process::Command::new(env::current_exe()?);
-    // Backtraces would get into errors, and so into the hash.
+    // Backtraces would become part of error messages, and so of the hash.
     let output =
         child.arg("--child").args(arguments).env("RUST_BACKTRACE", "0").kill_on_drop(true).output().await?;
     Ok(serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Report {
@@ -194,7 +194,7 @@ async fn shrink(mut options: Options, mut report: Report) -> Result<()> {
     bail!("{failure}\n\nto repeat it: cargo xtask sim {arguments} --timeline")
 }
 
-/// Returns the first words of a failure, without numbers. They name the check.
+/// Returns the first words of a failure, without numbers. These words identify the check that failed.
 fn kind_of_failure(report: &Report) -> Vec<&str> {
     let words = report.failure.iter().flat_map(|text| text.split(|c: char| !c.is_alphabetic()));
     words.filter(|word| !word.is_empty()).take(3).collect()

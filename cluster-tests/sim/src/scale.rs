@@ -9,18 +9,19 @@ use crate::{
     network::Host,
 };
 
-/// Of the work that load adds, against the smallest cluster's. Fewer shards share a link, and so a write.
+/// The limit on the work that load adds to a node, in percent of that in the smallest cluster. It exceeds 100 because
+/// in a larger cluster fewer shards share a link, and so a write.
 const LOAD_PERCENT_MAX: usize = 130;
 
-/// Of the busiest node's work, against the mean.
+/// The limit on the busiest node's work, in percent of the mean.
 const BUSIEST_PERCENT_MAX: usize = 200;
 
-/// By the number of nodes.
+/// The measured work for each cluster size, in nodes.
 pub(crate) type Sizes = BTreeMap<Host, Work>;
 
 /// Returns the arguments of a lifetime that grows to this size, and is measured.
 pub(crate) fn arguments(nodes: Host) -> String {
-    // Leaders even out in rounds at least 15 s apart, and a larger cluster needs more of them.
+    // Leaders are balanced in rounds at least 15 s apart, and a larger cluster needs more rounds.
     let end_ms = 14_000 + 1_500 * u32::from(nodes);
     format!("--metered --shards-per-node 2 --script resize={nodes}::1000..{end_ms}")
 }
@@ -47,7 +48,7 @@ pub(crate) fn check(sizes: &Sizes) -> Result<()> {
                 "{what}: the load costs more than on {fewest}"
             );
             ensure!(100 * own.busiest <= BUSIEST_PERCENT_MAX * own.mean, "{what}: one node has too many");
-            // Every node watches every other.
+            // Every node monitors every other, so idle work is compared per peer.
             let [per_peer, base_per_peer] =
                 [(own, nodes), (base, fewest)].map(|(rates, nodes)| rates.idle / usize::from(nodes - 1));
             ensure!(per_peer <= base_per_peer, "{what}: an idle peer costs more than on {fewest}");

@@ -1,6 +1,7 @@
 //! Replaces the C library's clock, randomness and process id on the simulation's thread.
 //!
-//! This reaches the libraries that have no seam: tokio's timers and `select!`, openraft's jitter, h2, and hash maps.
+//! This covers the libraries that offer no way to inject them: tokio's timers and `select!`, openraft's jitter, h2, and
+//! hash maps.
 #![expect(unsafe_code, reason = "overrides functions of the C library")]
 
 use std::{
@@ -24,7 +25,8 @@ thread_local! {
     static RANDOM: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
 }
 
-/// Simulates the system on this thread from now on. It must be new: generators are seeded once for each thread.
+/// Simulates the system on this thread from now on. The thread must be new, since random generators are seeded once for
+/// each thread.
 pub(crate) fn take_over(seed: u64) {
     NOW.set(Some(Duration::ZERO));
     RANDOM.set(Some(SmallRng::seed_from_u64(seed)));
@@ -40,7 +42,7 @@ pub(crate) fn tick() {
     HAS_TICKED.store(true, Ordering::Relaxed);
 }
 
-/// Whether simulated time has advanced since the last call. Any thread may ask.
+/// Whether simulated time has advanced since the last call. Any thread may call this.
 pub(crate) fn has_ticked() -> bool {
     HAS_TICKED.swap(false, Ordering::Relaxed)
 }
@@ -51,7 +53,7 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
         // SAFETY: the system call has this function's contract.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) } as _;
     };
-    // SAFETY: the caller passes room for a `timespec`.
+    // SAFETY: the caller passes a pointer that is valid for writing a `timespec`.
     unsafe { time.write(libc::timespec { tv_sec: now.as_secs() as _, tv_nsec: now.subsec_nanos() as _ }) };
     0
 }
@@ -63,13 +65,13 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: libc::c_ui
             // SAFETY: the system call has this function's contract.
             return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) } as _;
         };
-        // SAFETY: the caller passes room for `length` bytes.
+        // SAFETY: the caller passes a buffer that is valid for writing `length` bytes.
         (0..length).for_each(|at| unsafe { buffer.add(at).write(random.random()) });
         length.cast_signed()
     })
 }
 
-/// Consumers are named after their process.
+/// Returns a fixed process id during a simulation, because consumers are named after their process.
 #[unsafe(no_mangle)]
 extern "C" fn getpid() -> libc::pid_t {
     // SAFETY: the system call has no arguments.

@@ -51,7 +51,7 @@ pub(crate) fn capture_logs(filter: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Attributes what follows to a host.
+/// Attributes subsequent events and work to a host.
 pub(crate) fn enter(host: Host) {
     TRACE.with_borrow_mut(|trace| trace.host = host);
     meter::enter(host);
@@ -75,7 +75,7 @@ pub(crate) fn set_work(work: meter::Work) {
     TRACE.with_borrow_mut(|trace| trace.report.work = work);
 }
 
-/// Fails the seed. The first reason counts.
+/// Fails the seed. Only the first reason is reported.
 pub(crate) fn fail(why: String) {
     TRACE.with_borrow_mut(|trace| _ = trace.report.failure.get_or_insert(why));
 }

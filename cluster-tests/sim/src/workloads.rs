@@ -1,4 +1,4 @@
-//! Runs a world's workloads side by side. Each has queues of its own, and checks what the docs promise for them.
+//! Runs a world's workloads concurrently. Each has its own queues, and checks their documented guarantees.
 
 mod amqp;
 mod backup;
@@ -75,7 +75,7 @@ async fn run_until_healed(cx: &Clients) -> Result<()> {
     drawn.chain(always).collect::<FuturesUnordered<_>>().try_collect::<()>().await
 }
 
-/// Waits for the shards that are added before the faults, so that every workload's queues may lie on them.
+/// Waits for the shards that are added before the faults, so that every workload's queues can be placed on them.
 async fn early_shards(cx: &Clients) {
     for fault in cx.faults.iter().filter(|fault| fault.during.start.as_millis() < FAULTS_MS.start.into()) {
         if let Kind::AddShards(count) = fault.kind {

@@ -28,20 +28,20 @@ pub(crate) const KAFKA_PORT: u16 = 9092;
 
 pub(crate) const DATA_DIR: &str = "/simulated";
 
-/// Of each message shard, if there are enough nodes.
+/// The number of replicas of each message shard, if there are enough nodes.
 pub(crate) const REPLICAS: usize = 3;
 
 /// The feature levels of the releases after the first. A cluster of released programs has no others.
 const SECOND_RELEASE: FeatureLevel = FeatureLevel::new(6);
 const THIRD_RELEASE: FeatureLevel = FeatureLevel::new(10);
 
-/// Holds the largest entry that a proposer gathers.
+/// The largest segment size. It fits the largest entry that a proposer builds.
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
-/// A lifetime's history and disks are in memory.
+/// The latest end of a scripted fault. It is limited because a lifetime's history and disks are in memory.
 const SCRIPT_MS_MAX: u64 = 600_000;
 
-/// More than the workloads publish in a second.
+/// An upper bound on the bytes that the workloads publish in a second.
 const BACKLOG_BYTES_PER_S: u64 = 16 << 10;
 
 #[derive(Debug, Clone)]
@@ -49,13 +49,13 @@ pub(crate) struct World {
     /// The number of founders. A node's id is its host, also if it joins later.
     pub(crate) nodes: Host,
     pub(crate) shards: u32,
-    /// Nodes take turns in this many zones. With 0, they name none.
+    /// The number of zones, to which nodes are assigned round-robin. With 0, the nodes have no zone.
     pub(crate) zones: u8,
     pub(crate) shards_per_node: u32,
     pub(crate) dead_after: Duration,
     /// The end of the faults and of the workloads.
     pub(crate) healed_at: Duration,
-    /// Whether the nodes' work is counted just before that: see [`crate::meter`].
+    /// Whether the nodes' work is counted just before `healed_at`: see [`crate::meter`].
     pub(crate) is_metered: bool,
     pub(crate) latency: Duration,
     pub(crate) sync_time: Duration,
@@ -65,7 +65,7 @@ pub(crate) struct World {
     pub(crate) first_level: FeatureLevel,
     /// When the operator raises the level, if it is not the newest.
     pub(crate) raise_at: Option<Duration>,
-    /// How often leaders are asked for a checkpoint, beyond their own every 30 s.
+    /// How often leaders are asked for a checkpoint, in addition to those that they save every 30 s.
     pub(crate) checkpoint_every: Duration,
     pub(crate) scrub_every: Duration,
     pub(crate) segment_bytes: u64,
@@ -76,7 +76,7 @@ pub(crate) struct World {
     pub(crate) tuning: Tuning,
 }
 
-/// A workload beside the plain queue and the rules.
+/// A workload that runs in addition to the plain queue and the queues with delivery rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Work {
     Amqp,
@@ -166,7 +166,7 @@ fn released_levels() -> impl TypedValueParser<Value = FeatureLevel> {
     PossibleValuesParser::new(["1", "6", "10"]).try_map(|level| level.parse().map(FeatureLevel::new))
 }
 
-/// Returns a seed's world, and its faults in the order of their beginnings.
+/// Returns a seed's world, and its faults in the order of their start times.
 pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     let random = &mut SmallRng::seed_from_u64(seed);
     if let Some(mut faults) = overrides.script.clone() {
@@ -198,7 +198,7 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         direct_io: random.random(),
         ..World::default()
     };
-    // With a generator of its own, this leaves the other seeds as they are.
+    // Placement has its own generator, so that these draws do not change the seeds that move no replicas.
     let placement = &mut SmallRng::seed_from_u64(seed.rotate_left(32));
     let moves_replicas = placement.random_ratio(1, 6);
     if moves_replicas {
@@ -216,7 +216,7 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     }
     let mut schedule = Schedule::new(random, world.nodes);
     if moves_replicas && overrides.kinds.is_empty() {
-        // The feature level rises only while every member answers.
+        // The feature level can be raised only while every member responds.
         if placement.random() && world.raise_at.is_none() && world.dead_after < world.healed_at {
             schedule.add_death(&world);
         }
@@ -239,8 +239,8 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
 /// Returns the level of an earlier release that has all of these workloads, or else the newest.
 fn earlier_level(seed: u64, work: &[Work]) -> FeatureLevel {
     let needed = work.iter().map(|work| work.level()).max().unwrap_or(FeatureLevel::FIRST);
-    // With a generator of its own, this leaves the seed's other draws as they are. The ratio is low, since a seed that
-    // raises its level has fewer workloads and faults.
+    // A separate generator leaves the seed's other draws unchanged. The ratio is low, since a seed that raises its
+    // level has fewer workloads and faults.
     let is_second = SmallRng::seed_from_u64(seed.rotate_left(16)).random_ratio(1, 4);
     match needed {
         _ if is_second && needed <= SECOND_RELEASE => SECOND_RELEASE,
@@ -250,7 +250,7 @@ fn earlier_level(seed: u64, work: &[Work]) -> FeatureLevel {
 }
 
 impl Work {
-    /// Returns the level of the first release that has all that the workload uses.
+    /// Returns the level of the first release that has every feature that the workload uses.
     const fn level(self) -> FeatureLevel {
         match self {
             Self::Topics | Self::Partitions | Self::Groups | Self::Reads => FeatureLevel::FIRST,
@@ -290,7 +290,7 @@ impl Overrides {
 }
 
 impl World {
-    /// Without zones, each node counts as one.
+    /// Returns a node's zone. Without zones, each node counts as a zone of its own.
     pub(crate) fn zone(&self, node: Host) -> u8 {
         node.checked_rem(self.zones).unwrap_or(node)
     }
@@ -301,7 +301,7 @@ impl World {
         others().count() >= REPLICAS && (self.zones == 0 || others().any(|zone| zone == self.zone(node)))
     }
 
-    /// Returns an upper bound of the nodes' ids, unless invitations get lost.
+    /// Returns an upper bound on the nodes' ids, which holds unless invitations get lost.
     pub(crate) fn last_node(&self, faults: &[Fault]) -> Host {
         faults.iter().fold(self.nodes, |last, fault| match fault.kind {
             Kind::Resize(count) => last.saturating_add(count.saturating_sub(self.nodes)),
@@ -309,7 +309,7 @@ impl World {
         })
     }
 
-    /// Returns about the time from a publish to the answer to its ack.
+    /// Returns the approximate time from a publish until its ack is confirmed.
     pub(crate) fn flight_time(&self) -> Duration {
         8 * self.latency + 2 * self.sync_time
     }
@@ -320,8 +320,8 @@ impl World {
         Self { nodes, shards, first_level, raise_at: None, segment_bytes: SEGMENT_BYTES_MAX, ..self.clone() }
     }
 
-    /// Enlarges the segments: all that is published during an outage may become one entry, which must fit into half of
-    /// one. The segments of real nodes are always large enough.
+    /// Enlarges the segments: all messages published during an outage may become one entry, which must fit into half a
+    /// segment. The segments of real nodes are always large enough.
     fn fit_segments(self, faults: &[Fault]) -> Self {
         let is_outage = |second: &u64| {
             let overlaps =
@@ -357,7 +357,7 @@ impl World {
         let mut config = NodeConfig::parse(Path::new("node.toml"), &text, None)?;
         config.base.auto_raise_feature_level = self.first_level > FeatureLevel::FIRST;
         config.automatic_level_max = self.first_level;
-        // A file cannot set these so low.
+        // A configuration file cannot set these values so low.
         let log = &mut config.base.log;
         (log.segment_bytes, log.cache_bytes) = (self.segment_bytes, self.cache_bytes);
         (log.lag_bytes_max, log.direct_io) = (self.lag_bytes_max, self.direct_io);

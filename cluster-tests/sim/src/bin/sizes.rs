@@ -29,7 +29,7 @@ const GB: f64 = 1e9;
 const VICTIM: u64 = 1;
 const RESTARTS: usize = 5;
 const START_LIMIT: Duration = Duration::from_secs(300);
-/// The load under which confirms are timed. In 10 s, it brings about checkpoints and a pass of compaction.
+/// The load under which confirms are timed. Within 10 s, it triggers checkpoints and a compaction pass.
 const BATCHES_PER_S: u32 = 2_000;
 
 static BODY: [u8; BATCH_BYTES as usize] = [7; _];
@@ -88,7 +88,7 @@ async fn grow(cluster: &mut Cluster, options: &Options, gb: f64) -> Result<Vec<(
         cluster.make_leader(&name(0), VICTIM).await?;
         producers[0].send(batch()).await?.await?;
         let killed = Instant::now();
-        // Waiting for the process to be gone is no part of a failover.
+        // Does not wait for the process to exit, since that is not part of the failover time.
         kill_process(
             Pid::from_raw(cluster.process(VICTIM)?.id().try_into()?).context("no id")?,
             Signal::KILL,
@@ -133,7 +133,7 @@ async fn fill(producers: &[Producer], batch_count: u64) -> Result<()> {
 async fn fill_bodiless(cluster: &mut Cluster, batch_count: u64) -> Result<()> {
     checkpoints::compare(cluster).await?;
     let nodes = cluster.node_ids();
-    // All at once, so that no election adds an entry.
+    // Pauses all nodes before killing any, so that no election adds an entry.
     nodes.iter().try_for_each(|node| cluster.process(*node)?.pause())?;
     nodes.iter().try_for_each(|node| cluster.kill(*node))?;
     let dirs: Vec<_> = nodes.iter().map(|node| cluster.data_dir(*node)).collect::<Result<_>>()?;
@@ -156,7 +156,7 @@ async fn fill_bodiless(cluster: &mut Cluster, batch_count: u64) -> Result<()> {
     drop(store);
     dirs.iter().try_for_each(|dir| copy_files(copy.path(), &dir.join("checkpoint")))?;
     drop(copy);
-    // Otherwise the start would be timed with the writing of these files.
+    // Otherwise the measured start time would include flushing these files.
     rustix::fs::sync();
     start(cluster, &nodes[1..]).await.map(drop)
 }
@@ -186,7 +186,7 @@ async fn confirm_times(producers: &[Producer], seconds: u32) -> Result<Vec<Durat
     Ok(try_join_all(confirms).await?.into_iter().collect::<Result<_, _>>()?)
 }
 
-/// Returns the most resident memory of a node, in KiB, and the most open files.
+/// Returns the highest resident memory (in KiB) and the highest number of open files among the nodes.
 fn footprint(cluster: &Cluster) -> Result<(u64, usize)> {
     cluster.running().into_iter().try_fold((0, 0), |(memory_kib, file_count), node| {
         let id = cluster.process(node)?.id();

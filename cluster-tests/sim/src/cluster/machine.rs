@@ -32,11 +32,11 @@ use crate::{
     world::{DATA_DIR, Fault, Kind, World},
 };
 
-/// The pause after an exit with an error.
+/// The delay before a node that exited with an error is restarted.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
-/// A torn write stalls a shard for good if the only other replica that may have it has lost its state. This long
-/// after the last fault, the operator gives the write up.
+/// How long after the last fault the operator discards a torn write. Such a write stalls a shard permanently if the
+/// only other replica that may have it has lost its state.
 const GIVE_UP_TORN_WRITE_AFTER: Duration = Duration::from_secs(20);
 
 /// The file by which a node claims its directory.

@@ -19,7 +19,7 @@ pub(crate) struct Roster {
     pub(crate) ended: BTreeSet<Host>,
     /// Whether a node has lost its checkpoints or its whole disk.
     pub(crate) has_lost_state: bool,
-    /// The nodes whose torn write left a shard without a quorum until the operator gave it up.
+    /// The nodes whose torn write left a shard without a quorum until the operator discarded the write.
     pub(crate) stalled_by_torn_write: BTreeSet<Host>,
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn members(founders: Host) -> Vec<Host> {
     })
 }
 
-/// Returns the members that have not died for good.
+/// Returns the members that have not died permanently.
 pub(crate) fn live(founders: Host) -> BTreeSet<Host> {
     members(founders).into_iter().filter(|node| !with(|roster| roster.ended.contains(node))).collect()
 }

@@ -23,7 +23,7 @@ pub(super) struct LogDamage {
     last_batch: Option<u64>,
     /// The bytes that the last batch has overwritten, if that write may be lost.
     overwritten: Option<Patch>,
-    /// The bytes that each damage has overwritten, unless the node has written there since.
+    /// The original bytes of each damaged place, unless the node has written there since.
     originals: Vec<Patch>,
 }
 
@@ -64,14 +64,15 @@ impl LogDamage {
         Ok(())
     }
 
-    /// A write that is lost without a trace goes unnoticed if a power cut has taken the witness.
+    /// Rules out losing the last write: if a power loss has also dropped the log's witness, the node cannot detect the
+    /// loss.
     pub(super) fn note_power_loss(&mut self) {
         self.overwritten = None;
     }
 
     pub(super) fn lose_last_write(&mut self, files: &FaultyDisk) {
         let Some(mut old) = self.overwritten.take() else { return };
-        // Syncs the witness, so that no later power cut takes it.
+        // Syncs the witness file, so that a later power loss cannot drop it.
         let witness = old.path.with_file_name("witness");
         files.overwrite(&witness, files.contents(&witness));
         if rand::random() {

@@ -1,4 +1,4 @@
-//! Notes when each message became durable on each disk.
+//! Records when each message became durable on each disk.
 
 use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 

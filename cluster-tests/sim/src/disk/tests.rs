@@ -57,7 +57,7 @@ fn behaves_like_a_file_system(disk: &dyn Disk, dir: &Path) {
     assert!((1..=space.total_bytes).contains(&space.free_bytes));
 }
 
-/// The engines themselves are compared in `skein-node-storage`.
+/// Checks that a store that was set aside is replaced by an empty one. `skein-node-storage` compares the engines.
 fn replaces_its_store(provider: &dyn StoreProvider, dir: &Path) {
     for _ in 0..2 {
         let checkpoint = provider.open(dir).unwrap().shard(ShardId::CATALOG).unwrap();

@@ -49,7 +49,7 @@ struct Workload<'a> {
     history: RefCell<History>,
     is_quorum: bool,
     is_single_active: bool,
-    /// Whether a fault may have kept the declarations from a node.
+    /// Whether a fault may have prevented a node from receiving the declarations.
     must_redeclare: bool,
 }
 
@@ -67,7 +67,7 @@ struct Session<'a> {
     connection: Connection,
     channel: usize,
     ends_at: Duration,
-    /// Of the last confirm or delivery.
+    /// The delivery tag of the last confirm or delivery.
     last_tag: u64,
     /// The indices of unsettled deliveries, by their tags.
     held: BTreeMap<u64, usize>,
@@ -150,7 +150,7 @@ impl Workload<'_> {
         Ok(())
     }
 
-    /// Connects again and again. A consumer ends only with an error.
+    /// Runs a client, which reconnects whenever its connection ends. A consumer returns only with an error.
     async fn client(&self, role: Role) -> Result<()> {
         while self.cx.is_running() || role == Role::Consumer {
             match self.connect(role).await {
@@ -187,7 +187,7 @@ impl Workload<'_> {
         ended
     }
 
-    /// Returns the messages of the three queues, if none is missing anywhere.
+    /// Returns the messages of the three queues. Fails if a message is still missing or unsettled.
     async fn drained(&self) -> Result<[Vec<usize>; 3]> {
         let group = self.cx.client.get_group(WORK, DEFAULT_GROUP).await?;
         ensure!(group.unacked_count + group.dead_letters_waiting_count == 0, "{group:?}");
@@ -219,7 +219,7 @@ impl Session<'_> {
         self.cx.is_running() && system::now() < self.ends_at
     }
 
-    /// A `commit-ok` and a `close-ok` count as confirms. No fault is a reason for a nack or a return.
+    /// Publishes bursts. A `commit-ok` and a `close-ok` count as confirms. No fault excuses a nack or a return.
     async fn publish(&mut self) -> Result<()> {
         if rand::random_ratio(1, 5) {
             self.connection.call(&AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {}))).await?;
@@ -236,7 +236,7 @@ impl Session<'_> {
             .await?;
         let mut sent = Vec::new();
         while self.goes_on() {
-            // Bursts do not wait for confirms, so that several are under way during a failover.
+            // Bursts do not wait for confirms, so that several are in flight during a failover.
             let until = Instant::now() + draw_pause(self.cx);
             while let Ok(frame) = time::timeout_at(until, self.connection.next()).await {
                 let frame = frame?;
@@ -330,7 +330,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Settles most held messages. None is both acked and rejected, so its end is known whichever settlement counts.
+    /// Settles most unacked messages. No message is both acked and rejected, so its outcome is known whichever
+    /// settlement takes effect.
     fn settle(&mut self) {
         let sometimes = || self.cx.is_running() && rand::random_ratio(1, 8);
         for (delivery_tag, index) in self.held.extract_if(.., |_, _| !sometimes()) {

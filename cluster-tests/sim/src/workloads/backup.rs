@@ -21,7 +21,7 @@ use crate::{
 
 const PAUSE_MAX: Duration = Duration::from_secs(6);
 
-/// Each costs the start of a cluster.
+/// The most backups that are restored. Each restore has to start a cluster.
 const RESTORES_MAX: usize = 4;
 
 thread_local! {
@@ -32,7 +32,7 @@ struct Workload<'a> {
     cx: &'a Clients,
     ledger: RefCell<Ledger>,
     body_bytes: usize,
-    /// Set from just before each backup until its end.
+    /// True from just before each backup until its end.
     is_transferring: watch::Sender<bool>,
 }
 
@@ -86,7 +86,7 @@ impl Workload<'_> {
     async fn back_up_repeatedly(&self) -> Result<()> {
         let cx = self.cx;
         let up_to = |time| rand::random_range(Duration::ZERO..time);
-        // About as long as a backup takes, or the settling of a batch.
+        // About the time that it takes to make a backup, or to settle a batch.
         let flight = 12 * cx.world.latency + 6 * cx.world.sync_time;
         while cx.is_running() {
             let name = format!("{QUEUE}.{}", system::now().as_millis());

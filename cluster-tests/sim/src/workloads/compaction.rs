@@ -26,7 +26,7 @@ const WRITE_EVERY: Duration = Duration::from_millis(300);
 const READ_EVERY: Duration = Duration::from_millis(1_500);
 const DRAIN_PAUSE: Duration = Duration::from_millis(500);
 
-/// The active segment is bounded by size, since clocks jump.
+/// The size limit of the active segment. An age limit would be unreliable, since clocks jump.
 const SEGMENT_BYTES: usize = 2_000;
 const KEY_BYTES: usize = 100;
 
@@ -67,7 +67,7 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     topic.in_time(reader.link.call("IncrementalAlterConfigs", end_compaction)).await
 }
 
-/// Otherwise tombstones could expire while the replicas' counts are compared.
+/// Turns compaction off. Otherwise tombstones could expire while the replicas' counts are compared.
 async fn end_compaction(node: &mut Connection) -> Result<(i16, ())> {
     let policy =
         AlterableConfig::default().with_name(text("cleanup.policy")).with_value(Some(text("delete")));
@@ -121,7 +121,7 @@ impl Log {
         Ok(kept)
     }
 
-    /// Checks one Fetch against what was sent below its high watermark, and returns its offsets.
+    /// Checks one Fetch against the records sent below its high watermark, and returns its offsets.
     fn check(&self, mut next: usize, records: &[Record], end: usize) -> Result<Vec<usize>> {
         let sent = self.sent.borrow();
         let sent =

@@ -1,4 +1,4 @@
-//! Filtered groups, single active consumers that come and go, and requests with their replies.
+//! Filtered groups, single active consumers that join and leave, and requests with their replies.
 
 use std::{cell::Cell, convert::Infallible, time::Duration};
 
@@ -16,12 +16,12 @@ const QUEUE: &str = "groups.ledger";
 const REQUESTS: &str = "groups.requests";
 
 const GROUP: &str = "book";
-/// Has no consumers, so the leader applies its filter in the background.
+/// A group without consumers, whose filter the leader therefore applies in the background.
 const IDLE_GROUP: &str = "idle";
 
 const WANTED_KEY: &str = "wanted";
 
-/// Longer than any jump of a clock.
+/// The time to live of a request, which is longer than any clock jump.
 const REQUEST_TTL: Duration = Duration::from_secs(300 * 24 * 3_600);
 
 pub(super) async fn run(cx: &Clients) -> Result<()> {
@@ -76,7 +76,7 @@ async fn publish(cx: &Clients) -> Result<u64> {
     Ok(wanted)
 }
 
-/// Runs one consumer after another. After a fault, two may hold the same message, but none may skip ahead.
+/// Runs one consumer after another. After a fault, two may receive the same message, but none may skip ahead.
 async fn consume(cx: &Clients, handled: &Cell<u64>) -> Result<Infallible> {
     loop {
         let consumer = cx.client.consumer(QUEUE, GROUP).credit_messages(rand::random_range(1..=4));

@@ -1,4 +1,4 @@
-//! Chaos's Kafka producers and consumer on a topic of their own, and reads at nodes that may have been deposed.
+//! Runs the chaos tests' Kafka producers and consumer on their own topic, and reads from possibly deposed leaders.
 
 pub(super) mod client;
 
@@ -28,7 +28,8 @@ const PAUSE: Duration = Duration::from_millis(600);
 
 pub(super) async fn run(cx: &Clients) -> Result<()> {
     let topic = Topic::create(cx, TOPIC, 1, &[("retention.ms", "-1")]).await?;
-    // The shared history holds publishes to a time limit. A Kafka client that cannot reach its leader has none.
+    // This workload has its own history, because the shared one enforces a time limit on publishes. No limit applies to
+    // a Kafka client that cannot reach its leader.
     let recorder = Recorder::start();
     let workload = KafkaWorkload::start_on(topic.route.clone(), &recorder, PAUSE, rand::random());
     topic.probe_nodes(async |node| check_end(node, workload.confirmed_end()).await).await?;
@@ -47,7 +48,8 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     recorder.with(|history| observed.check_topic(TOPIC, history))
 }
 
-/// A node that lacks confirmed records must send the client elsewhere.
+/// Checks that a node reports an end offset of at least `end`. A node that lacks confirmed records must return a
+/// retriable error instead.
 async fn check_end(node: &mut Connection, end: i64) -> Result<()> {
     let (request, (code, shown)) = if rand::random() {
         let answer = node.fetch(TOPIC, 0, end, 0).await?;

@@ -1,4 +1,4 @@
-//! A Kafka consumer group whose members join, leave, stall and vanish, and one whose only member stays.
+//! Two Kafka consumer groups: one whose members join, leave, stall and vanish, and one with a single, stable member.
 
 mod ledger;
 mod member;
@@ -118,7 +118,8 @@ impl Group<'_> {
         Ok(())
     }
 
-    /// Reads on from the committed offsets, and commits. So the group reaches the end only by reading every record.
+    /// Reads from the committed offsets, and commits the new ones. The group thus reaches the end only by reading every
+    /// record.
     async fn poll(&self, member: &mut Member, partitions: &mut [Partition]) -> Result<()> {
         let before = self.positions(&mut member.link, member.partitions.iter().copied()).await?;
         let mut positions = before.clone();
@@ -147,10 +148,10 @@ impl Group<'_> {
         Ok(())
     }
 
-    /// No change of coordinator causes a rebalance.
+    /// Runs a group with one stable member, and checks that no change of coordinator causes a rebalance.
     async fn stay(&self) -> Result<()> {
         let mut member = Member::new(&self.topic, "steady", self.is_classic, LONG_SESSION_MS);
-        // A join that had to be repeated may arrive late, and cause one.
+        // A join that had to be retried may arrive late, and cause a rebalance.
         if !member.heartbeat().await? || member.link.retry_count > 0 || member.partitions.is_empty() {
             return Ok(());
         }

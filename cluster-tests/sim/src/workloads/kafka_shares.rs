@@ -87,7 +87,7 @@ impl Group<'_> {
         Ok(())
     }
 
-    /// Fetches and acknowledges once. Returns whether to go on with the session.
+    /// Fetches and acknowledges once. Returns whether to continue with the session.
     async fn work(&self, node: &mut Connection, session: &mut ShareSession) -> Result<bool> {
         let (asked_at, mut acks) = (Instant::now(), Vec::new());
         let (code, records) = session.fetch(node, &[], 2, 500).await?;

@@ -18,7 +18,7 @@ const TOPIC: &str = "kafka-transfers";
 const PARTITIONS: i32 = 3;
 const FETCH_EVERY: Duration = Duration::from_secs(1);
 
-/// The transactional ids, and whether each has an epoch for every transaction.
+/// The transactional ids, and whether each producer bumps its epoch with every transaction.
 const PRODUCERS: [(&str, bool); 2] = [("old-protocol", false), ("new-protocol", true)];
 
 /// A partition's records: the transactional id, and the number of the transfer.
@@ -48,7 +48,7 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     Ok(())
 }
 
-/// Reads a partition until the producers have ended and nothing in it is undecided.
+/// Reads a partition until the producers have ended and it has no open transaction.
 async fn read(topic: &Topic<'_>, index: i32, has_ended: &Cell<bool>) -> Result<Records> {
     let (mut link, mut next, mut records) = (topic.partition(index).link, 0, Records::new());
     loop {

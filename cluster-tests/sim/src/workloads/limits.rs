@@ -1,4 +1,4 @@
-//! Full queues: one refuses exactly what does not fit, and another dead-letters its oldest messages.
+//! Full queues: one refuses exactly the batches that do not fit, and another dead-letters its oldest messages.
 
 use std::{cell::RefCell, collections::BTreeSet, convert::Infallible, time::Duration};
 
@@ -16,12 +16,12 @@ const GROUP: &str = "slow";
 
 const MESSAGES_MAX: usize = 8;
 
-/// The acks of the refusing queue's consumer. Those that count lie between those sent and those answered.
+/// The acks of the refusing queue's consumer. Every answered ack has taken effect, and any other sent ack may have.
 #[derive(Default)]
 struct Acks {
     sent: BTreeSet<Offset>,
     answered: BTreeSet<Offset>,
-    /// The numbers of the batches that it has seen.
+    /// The numbers of the batches that the consumer has received.
     batches: BTreeSet<u32>,
 }
 

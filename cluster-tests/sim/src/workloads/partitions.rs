@@ -1,5 +1,5 @@
-//! A keyed queue that grows under load, published to directly or through a topic. It keeps its groups and each key's
-//! order.
+//! A keyed queue that gains partitions under load, published to directly or through a topic. It must preserve its
+//! groups and each key's order.
 
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
@@ -14,11 +14,11 @@ use crate::{clients::Clients, system, trace};
 
 const QUEUE: &str = "partitions.meters";
 const TOPIC: &str = "partitions.readings";
-/// Has a backlog from before it grew, which no group ever finishes.
+/// A queue with a backlog from before it gained partitions, which no group ever consumes.
 const BLOCKED: &str = "partitions.blocked";
 
 const GROUP: &str = "charts";
-/// Has no consumers, so every partition that has this group keeps all its messages.
+/// A group without consumers, which makes every partition that has it retain all messages.
 const IDLE_GROUP: &str = "idle";
 
 const KEYS: usize = 10;
@@ -72,7 +72,8 @@ async fn grow_under_load(cx: &Clients) -> Result<()> {
     }
 }
 
-/// Returns, for each place in the keys' order, how many partitions the queue had at least when it was published.
+/// Publishes until the faults end. Returns, for each position in the keys' order, the minimum number of partitions that
+/// the queue had when that position was published.
 async fn publish(cx: &Clients, order: &KeyOrder, growth: &Growth) -> Result<Vec<u32>> {
     let destination = if rand::random() { QUEUE } else { TOPIC };
     trace::note(format_args!("keyed messages go to {destination}"));
@@ -114,7 +115,8 @@ async fn grow_to(cx: &Clients, queue: &str, count: u32) -> Result<()> {
     cx.retry("adding partitions", update).await.map(drop)
 }
 
-/// Keys move only to newer partitions, so reading these in turn yields each key's messages once and in order.
+/// Checks that reading the partitions from oldest to newest yields each key's messages once and in order. This holds
+/// because keys move only to newer partitions.
 async fn check_stored(cx: &Clients, counts: &[u32], final_count: u32) -> Result<()> {
     let mut next_places = BTreeMap::<_, usize>::new();
     for partition in 0..final_count {
@@ -135,7 +137,8 @@ async fn check_stored(cx: &Clients, counts: &[u32], final_count: u32) -> Result<
     Ok(())
 }
 
-/// Asks newer partitions for messages right after a group was created in the oldest, which their leaders may not know.
+/// Checks the expansion barrier: requests messages from newer partitions right after a group was created in the oldest
+/// one, when their leaders may not know of that yet.
 async fn probe_barrier(cx: &Clients) -> Result<()> {
     let names: Vec<_> =
         (0..BLOCKED_PARTITIONS).map(|partition| partitions::name(BLOCKED, partition)).collect();
@@ -150,7 +153,7 @@ async fn probe_barrier(cx: &Clients) -> Result<()> {
     for name in &names[1..] {
         cx.retry("publishing", async || Ok(cx.client.send(name, vec![Message::new("newer")]).await?)).await?;
     }
-    // A node lags in one shard and still leads another mostly in the first moments of a fault.
+    // It is mostly at the start of a fault that a node lags in one shard while it still leads another.
     let times = cx
         .faults
         .iter()
@@ -160,7 +163,7 @@ async fn probe_barrier(cx: &Clients) -> Result<()> {
 }
 
 async fn probe(cx: &Clients, names: &[String], group: String, at: Duration) -> Result<()> {
-    // Ahead of the fault, since a leader that is cut off can deliver but cannot create a group.
+    // The groups are created before the fault, since a leader that is cut off can deliver but cannot create a group.
     time::sleep(at.saturating_sub(system::now() + Duration::from_secs(1))).await;
     future::join_all(names[1..].iter().map(|name| cx.client.create_group(name, &group, Position::First)))
         .await;

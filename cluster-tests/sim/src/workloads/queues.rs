@@ -1,6 +1,6 @@
 //! The cluster tests' publishers and consumers, whose history is judged at the end.
 //!
-//! Raft entries cost CPU time and messages hardly any, so bursts are few and large, and timed to meet the faults.
+//! Raft entries cost CPU time and messages hardly any, so bursts are few and large, and timed to coincide with faults.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
 /// The prefix of the queues that load the added shards, one each.
 pub(crate) const ADDED: &str = "added-";
 
-/// More than a lifetime has shards, and other queues on one shard.
+/// The most queues created to load added shards. It exceeds a lifetime's shards, and the other queues on any one shard.
 const ADDED_QUEUES_MAX: u32 = 400;
 
 /// Each period of this length has a burst, with or without faults.
@@ -29,13 +29,14 @@ const BURST_EVERY_MS: u64 = 600;
 /// Most failovers and restarts end within this time.
 const REACTION_TIME: Duration = Duration::from_millis(400);
 
-/// The first segment is rewritten once about eight are full.
+/// The interval between filler messages. The first segment is rewritten once about eight segments are full.
 const FILL_EVERY: Duration = Duration::from_millis(120);
 
-/// Several attempts may share an entry, which must fit half a segment.
+/// The number of filler messages that fill a segment. Several attempts may share an entry, which must fit into half a
+/// segment.
 const FILLS_PER_SEGMENT: u64 = 12;
 
-/// Larger segments take too much CPU time to fill.
+/// The largest segment size at which the log is filled. Larger segments take too much CPU time.
 const FILLED_SEGMENT_BYTES_MAX: u64 = 3 << 19;
 
 pub(super) async fn run(cx: &Clients) -> Result<()> {
@@ -48,10 +49,10 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
         ..Plan::default()
     };
     workload.add(&plain, rand::random()).await?;
-    // A message that is delayed by such a clock may be due long after the run.
+    // If a clock is far off, a delayed message may become due long after the run.
     let is_clock_far_off = cx.faults.iter().any(|fault| fault.clock_error() > STEP_LIMIT / 4);
     for rule in cx.world.rules.iter().filter(|rule| **rule != Rule::Timed || !is_clock_far_off) {
-        // An order shows only among messages that wait together.
+        // Delivery order can be checked only among messages that are queued at the same time.
         let burst_messages = match rule {
             Rule::Keyed => 8,
             Rule::Urgent => 5,
@@ -69,7 +70,7 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     workload.end(STEP_LIMIT).await.context("after the last fault")
 }
 
-/// Until the faults end, creates queues until each added shard has one, and runs the plan on that.
+/// Creates queues until each added shard has one, and runs the plan on that queue. Returns when the faults end.
 async fn load_added_shards(cx: &Clients, workload: &mut Workload, plan: &Plan) -> Result<()> {
     let (mut loaded, mut layout): (BTreeSet<_>, _) = ((1..=cx.world.shards).collect(), cx.layout.subscribe());
     for queue in (1..=ADDED_QUEUES_MAX).map(|number| format!("{ADDED}{number}")) {
@@ -91,7 +92,7 @@ async fn load_added_shards(cx: &Clients, workload: &mut Workload, plan: &Plan) -
     bail!("new queues use only the shards {loaded:?}")
 }
 
-/// Writes data that is soon dropped, until the faults end. So segments are rewritten, and replicas need snapshots.
+/// Writes short-lived data until the faults end, so that segments are rewritten and replicas need snapshots.
 async fn fill_segments(cx: &Clients) -> Result<()> {
     if cx.world.is_metered || cx.world.segment_bytes > FILLED_SEGMENT_BYTES_MAX {
         return Ok(());

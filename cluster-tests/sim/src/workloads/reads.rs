@@ -1,8 +1,8 @@
-//! Asks every node directly for what another one has confirmed.
+//! Reads directly from every node the writes that another node has confirmed.
 //!
 //! No fault excuses a "not found" or Kafka's `OFFSET_OUT_OF_RANGE`. Lists, counts and contents may lag while leaders
-//! change or do not answer, so they are judged only in a calm cluster. No call is repeated, so a confirmed deletion
-//! cannot strike again when its name is reused.
+//! change or do not respond, so they are judged only in a cluster without recent faults. No call is retried, so a
+//! confirmed deletion cannot take effect again when its name is reused.
 
 use std::{
     cell::{Cell, RefCell},
@@ -36,19 +36,19 @@ use crate::{
     world::{KAFKA_PORT, Kind},
 };
 
-/// Gets the messages and the groups. All other names begin with this one.
+/// The queue that receives the messages and has the groups. Its name is the prefix of all other names.
 const LOG: &str = "reads";
 
 const WRITE_EVERY_MS: usize = 2_000;
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 
-/// By then, the other nodes have replaced a silent leader.
+/// The time within which the other nodes replace an unresponsive leader.
 const FAILOVER: Duration = Duration::from_millis(550);
 
-/// The time for moving leaders to a node before its fault.
+/// The time allowed for transferring leadership to a node before its fault.
 const HANDOVER: Duration = Duration::from_millis(300);
 
-/// A cluster is calm this long after a fault.
+/// A cluster counts as recovered this long after a fault.
 const RECOVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,7 +63,7 @@ struct Workload<'a> {
     channels: BTreeMap<Host, Channel>,
     /// The confirmed end of [`LOG`].
     end: Cell<u64>,
-    /// The name of the newest of each kind, and when it was confirmed. Only older ones are deleted.
+    /// The name of the newest entity of each kind, and when its creation was confirmed. Only older ones are deleted.
     newest: RefCell<BTreeMap<Entity, (String, Duration)>>,
     /// Names whose deletion was confirmed.
     free: RefCell<Vec<String>>,
@@ -106,7 +106,7 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     steps.try_collect().await
 }
 
-/// Takes a step at a time, unless that has passed.
+/// Runs a step at the given time, or skips it if that time has passed.
 async fn at(time: Duration, step: impl Future<Output = Result<()>>) -> Result<()> {
     let Some(pause) = time.checked_sub(system::now()) else { return Ok(()) };
     time::sleep(pause).await;
@@ -133,7 +133,7 @@ impl Workload<'_> {
 
     async fn write(&self, node: Host) {
         let entity = [Entity::Queue, Entity::Queue, Entity::Topic, Entity::Group][rand::random_range(0..4)];
-        // Only confirms count, and any fault may prevent them.
+        // Errors are ignored: only confirmed writes are checked, and any fault may prevent a confirm.
         _ = futures::join!(self.append(node), self.replace(node, entity));
     }
 
@@ -249,7 +249,7 @@ impl Workload<'_> {
         Ok(())
     }
 
-    /// Makes one of the calls that need an entity to exist, and returns its name too.
+    /// Makes one of the calls that need an entity to exist. Returns the method's name and its result.
     async fn find(&self, node: Host, entity: Entity, name: String) -> (&str, Result<(), Status>) {
         match (entity, rand::random_range(0..5)) {
             (Entity::Queue, 0) => ("UpdateQueue", self.update(node, &name).await.map(drop)),

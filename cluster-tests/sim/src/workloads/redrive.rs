@@ -1,7 +1,7 @@
-//! Groups reject messages, and two callers redrive them at once, or give up halfway.
+//! Groups reject messages, and two callers redrive them concurrently, sometimes cancelling halfway.
 //!
-//! A message's body is its number, which says how many of its copies each group rejects. The group must get exactly
-//! one copy more. Copies differ in their offsets, which tells them from redeliveries.
+//! A message's body is its number, which determines how many of its copies each group rejects. The group must receive
+//! exactly one copy more. Copies have different offsets, which distinguishes them from redeliveries.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -31,7 +31,7 @@ type Place = (Option<u32>, Offset);
 
 struct Workload<'a> {
     cx: &'a Clients,
-    /// The copies that each group got of each message that was confirmed or delivered.
+    /// The copies that each group received of each message that was confirmed or delivered.
     copies: RefCell<BTreeMap<(Group, usize), Vec<Place>>>,
 }
 
@@ -95,7 +95,8 @@ impl Workload<'_> {
         }
     }
 
-    /// Ends only with an error.
+    /// Rejects each message's copies as often as the group specifies, and acks the next one. Returns only with an
+    /// error.
     async fn consume(&self, group: Group) -> Result<()> {
         let (cx, name) = (self.cx, group.0);
         let mut consumer =
@@ -113,7 +114,7 @@ impl Workload<'_> {
                 places.len() <= rejects + 1,
                 "{name} rejected message {number} {rejects} times, and got {places:?}"
             );
-            // If the settlement fails, the copy comes again.
+            // If the settlement fails, the copy is redelivered.
             drop(if places.get(rejects) == Some(&place) { delivery.ack() } else { delivery.reject() });
         }
     }
@@ -137,7 +138,7 @@ impl Workload<'_> {
         Ok(())
     }
 
-    /// Redrives once more, and succeeds if all copies had arrived and no other is on its way.
+    /// Redrives once more, and succeeds if all copies had arrived and no other is in flight.
     async fn drain(&self) -> Result<()> {
         let done = self.cx.client.redrive(DEAD, RedriveOptions::new(), drop).await?;
         ensure!(done.moved_count + done.duplicate_count + done.left_count == 0, "{done:?}");
@@ -155,7 +156,7 @@ impl Workload<'_> {
         Ok(())
     }
 
-    /// The messages came back in the order of the dead-letter queue, which has kept them.
+    /// Checks that the messages were redriven in the order of the dead-letter queue, which has retained them.
     async fn check_order(&self) -> Result<()> {
         let dead = stored_bodies(&self.cx.client, DEAD).await?;
         let mut moved = BTreeMap::new();

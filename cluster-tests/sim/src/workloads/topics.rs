@@ -11,29 +11,30 @@ use tokio::time;
 use crate::{clients::Clients, system, trace};
 
 const TOPIC: &str = "topics.events";
-/// Has two bindings that overlap and never change.
+/// A queue with two bindings that overlap and never change.
 const STEADY: &str = "topics.steady";
 const ALTERNATE: &str = "topics.alternate";
-/// Is bound to one key after another.
+/// A queue that is bound to one key after another.
 const CHANGING: &str = "topics.changing";
 
 const UNLIMITED: &str = "topics.unlimited";
-/// Fills up during the run, and then makes atomic publishes fail.
+/// A queue that fills up during the run, and then makes atomic publishes fail.
 const LIMITED: &str = "topics.limited";
 
-/// Each round of publishing has a message for each of these keys, and one that matches no binding.
+/// The number of keys. Each round publishes a message for each key, and one that matches no binding.
 const KEYS: usize = 12;
 
 /// A node has caught up with the bindings this long after a fault.
 const RECOVERY: Duration = Duration::from_secs(5);
 
-/// A node has saved the commit position of a change this long after it.
+/// The time within which a node saves the commit position of a change.
 const SAVED_WITHIN: Duration = Duration::from_secs(1);
 
-/// From a call to its answer.
+/// The period from a call to its response.
 type Span = Range<Duration>;
 
-/// A key is bound only once, so that a call that takes effect late disturbs no other binding.
+/// The calls that bound and unbound one key. A key is bound only once, so that a call that takes effect late disturbs
+/// no other binding.
 struct Binding {
     bind: Span,
     unbind: Span,
@@ -105,7 +106,7 @@ async fn change_bindings(cx: &Clients) -> Result<Vec<Binding>> {
     Ok(bindings)
 }
 
-/// Returns the number of messages whose presence or absence is promised.
+/// Checks the queue with changing bindings. Returns the number of messages whose presence or absence is guaranteed.
 async fn check_changing(cx: &Clients, rounds: &[Span], bindings: &[Binding]) -> Result<usize> {
     let mut stored = BTreeSet::new();
     for text in stored_bodies(&cx.client, CHANGING).await? {
@@ -193,7 +194,7 @@ fn is_calm(cx: &Clients, span: &Span) -> bool {
     })
 }
 
-/// Whether every node has a change even right after a restart.
+/// Whether every node has saved a change, and so has it even right after a restart.
 fn is_saved(cx: &Clients, change: &Span) -> bool {
     let unsaved = change.end..change.end + SAVED_WITHIN;
     is_calm(cx, change)

@@ -1,4 +1,5 @@
-//! The cluster tests' transfers and pipeline, with transfers that are timed to meet each fault at any step.
+//! The cluster tests' transfers and pipeline, with transfers timed so that each fault can interrupt any step of a
+//! commit.
 
 use std::time::Duration;
 

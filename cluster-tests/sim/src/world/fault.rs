@@ -7,19 +7,19 @@ use crate::{
     network::{CLIENTS, Host},
 };
 
-/// Later than the end of any lifetime.
+/// A time after the end of any lifetime.
 const NEVER: Duration = Duration::from_hours(1);
 
-/// A migrating node runs for this long, so that it has calls in flight when it freezes.
+/// How long a migrating node runs before it freezes, so that it has calls in flight.
 const MIGRATION_LEAD: Duration = Duration::from_millis(80);
 
-/// After a migration, the peers' old answers arrive this far apart.
+/// The interval at which the peers' delayed responses arrive after a migration.
 const MIGRATION_STAGGER: Duration = Duration::from_millis(12);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Fault {
     pub(crate) kind: Kind,
-    /// Those that have not joined yet, or have left, are not affected.
+    /// The affected nodes. A node that has not joined yet, or has left, is not affected.
     pub(crate) nodes: Vec<Host>,
     pub(crate) during: Range<Duration>,
 }
@@ -30,9 +30,9 @@ pub(crate) enum Kind {
     PowerLoss,
     Stop,
     Freeze,
-    /// A freeze after which the node receives old answers, one peer after the other.
+    /// A freeze after which the node receives stale responses, from one peer after another.
     Migration,
-    /// From the other nodes, but not from clients.
+    /// Cuts the nodes off from the other nodes, but not from clients.
     CutOff,
     CutInbound,
     CutOutbound,
@@ -44,30 +44,30 @@ pub(crate) enum Kind {
     Disk(DiskFault),
     /// A founder restarts while its disk is not mounted.
     EmptyDirectory,
-    /// Of the wall clock only.
+    /// Sets the wall clock ahead. The monotonic clock is not affected.
     ClockAhead(Duration),
     ClockBehind(Duration),
-    /// Of every shard's leadership, to the node.
+    /// Transfers the leadership of every shard to the node.
     Transfer,
-    /// Names no node: the cluster chooses the id.
+    /// Adds a node. The fault names none, since the cluster chooses the id.
     Add,
-    /// Of a running node. Another one is added first if fewer than three would remain.
+    /// Removes a running node. Another one is added first if fewer than three would remain.
     Remove,
-    /// Like `Remove`, of a node that is down until the fault ends.
+    /// Like `Remove`, but the node is down until the fault ends.
     RemoveDown,
     Replace,
-    /// Of a node that loses power and never returns.
+    /// Replaces a node that loses power and never returns.
     ReplaceDead,
-    /// Like `ReplaceDead`, but no operator acts.
+    /// A node loses power and never returns, and no operator replaces it.
     Death,
-    /// Up to this number.
+    /// Adds message shards until there are this many.
     AddShards(u32),
     /// Adds nodes, or removes the newest, to reach this number. The replicas must be balanced when the fault ends.
     Resize(Host),
-    /// By the operator, until the fault ends.
+    /// The operator drains the node until the fault ends.
     Drain,
     PausePlanner,
-    /// Of each message shard, until the fault ends.
+    /// Sets the number of replicas of each message shard, until the fault ends.
     Replicas(u32),
 }
 
@@ -103,7 +103,8 @@ impl Fault {
         Self { kind, nodes: nodes.to_vec(), during }
     }
 
-    /// Returns when its nodes are unhealthy, without the time to recover. Damage may be noticed at any later time.
+    /// Returns the period in which the fault's nodes are unhealthy, excluding recovery. Damage may be noticed at any
+    /// later time, so its period never ends.
     pub(crate) fn unhealthy(&self) -> Option<Range<Duration>> {
         match self.kind {
             Kind::ClockAhead(_) | Kind::ClockBehind(_) | Kind::Transfer | Kind::Drain => None,
@@ -120,7 +121,7 @@ impl Fault {
         self.kind.changes_members() || self.unhealthy().is_some_and(|time| time != self.during)
     }
 
-    /// Returns how wrong its nodes' wall clocks are, in either direction.
+    /// Returns how far the wall clocks of the fault's nodes are off, in either direction.
     pub(crate) fn clock_error(&self) -> Duration {
         match self.kind {
             Kind::ClockAhead(error) | Kind::ClockBehind(error) => error,

@@ -14,14 +14,15 @@ use crate::{
     network::{CLIENTS, Host},
 };
 
-/// Faults happen in these milliseconds. Before them, the cluster forms and the clients start.
+/// The period in which faults happen, in milliseconds. Before it, the cluster forms and the clients start.
 pub(crate) const FAULTS_MS: Range<u64> = 4_000..30_000;
 
-/// Fewer than three, so that a founder stays: clients know only the founders' addresses.
+/// The most membership changes in a lifetime. With fewer than three, a founder always remains, which matters because
+/// clients know only the founders' addresses.
 const MEMBERSHIP_CHANGES_MAX: usize = 2;
 
-/// A delay that begins under a clock that is ahead lasts longer by as much, and the workloads must wait for it. Larger
-/// jumps forward happen when a clock that was behind is corrected.
+/// The most that a clock is set ahead. A delay that begins under such a clock lasts longer by as much, and the
+/// workloads must wait for it. Larger jumps forward happen when a clock that was behind is corrected.
 const AHEAD_MAX: Duration = Duration::from_secs(8);
 
 pub(super) struct Schedule<'a> {
@@ -39,7 +40,8 @@ impl<'a> Schedule<'a> {
         Self { random, founders, victim, faults: Vec::new() }
     }
 
-    /// Makes a node die for good, if another one can take its replicas. Call it first: it rules other faults out.
+    /// Makes a node die permanently, if another can take its replicas. Call this first, since it rules out other
+    /// faults.
     pub(super) fn add_death(&mut self, world: &World) {
         let live = (1..=self.founders).collect();
         if let Some(node) =
@@ -70,7 +72,7 @@ impl<'a> Schedule<'a> {
         self.faults.push(Fault::new(kind, &[], during));
     }
 
-    /// Adds faults of the named kinds. Without names it draws a few kinds, which meet more often than all would.
+    /// Adds faults of the named kinds. Without names it draws only a few kinds, so that those coincide more often.
     pub(super) fn add_some(&mut self, names: &[String]) {
         let delay_ms = pick(self.random, &[30, 150, 800]);
         // Two clocks differ by less than the hour for which a join token is valid.
@@ -80,7 +82,7 @@ impl<'a> Schedule<'a> {
         if names.is_empty() {
             let count = self.random.random_range(1..=7);
             kinds = kinds.into_iter().sample(self.random, count);
-            // The other kinds would make restarts and partitions too rare.
+            // Without this extra kind, restarts and network partitions would be too rare.
             kinds.push(("", pick(self.random, &[Kind::Crash, Kind::PowerLoss, Kind::CutOff])));
         } else {
             kinds.retain(|(name, _)| names.iter().any(|wanted| wanted == name));
@@ -117,7 +119,7 @@ impl<'a> Schedule<'a> {
             _ if kind.changes_members() && self.count(Kind::changes_members) == MEMBERSHIP_CHANGES_MAX => {
                 false
             }
-            // The limit of feature level 1.
+            // Feature level 1 limits the number of nodes.
             Kind::Add => usize::from(self.founders) < CLUSTER_NODES_MAX,
             Kind::ReplaceDead => may_lose_data && self.count(Kind::is_damage) == 0,
             _ if kind.is_damage() => may_lose_data,
@@ -150,7 +152,7 @@ impl<'a> Schedule<'a> {
 
     fn draw_time(&mut self, kind: Kind) -> Range<u64> {
         let lengths = match kind {
-            // Long enough to be deposed.
+            // Long enough for the node to be deposed as leader.
             Kind::Migration => 900..1_600,
             // About as long as the change takes.
             _ if kind.changes_members() => 4_000..12_000,

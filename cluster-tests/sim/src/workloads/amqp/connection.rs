@@ -1,6 +1,6 @@
 //! A client of one channel, on the project's codec, since stock clients need threads and real sockets.
 //!
-//! The errors that a fault may cause are [`io::Error`]s. Any other error is a broken promise.
+//! The errors that a fault may cause are [`io::Error`]s. Any other error means that a guarantee was violated.
 
 use std::{io, time::Duration};
 
@@ -34,7 +34,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 pub(super) struct Connection {
     socket: Box<dyn Socket>,
     input: BytesMut,
-    /// Sent by the next read.
+    /// Buffered frames, which the next read sends first.
     output: BytesMut,
 }
 

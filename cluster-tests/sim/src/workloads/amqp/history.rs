@@ -51,7 +51,7 @@ impl History {
         self.deliveries.iter().filter(|it| it.state == state).map(|it| it.message).collect()
     }
 
-    /// A queue has each message once, in the order of its channel.
+    /// Checks that a queue has no duplicates, and has each channel's messages in the order of publishing.
     pub(super) fn check_stored(&self, stored: &[usize]) -> Result<()> {
         let mut last = BTreeMap::new();
         for &message in stored {
@@ -63,8 +63,8 @@ impl History {
         Ok(())
     }
 
-    /// First deliveries come in the queue's order. That needs a single active consumer, since one that leaves returns
-    /// the messages that it was not sent yet as new.
+    /// Checks that first deliveries arrive in the queue's order. This needs a single active consumer: when a consumer
+    /// leaves, its unsent messages are requeued without being flagged as redelivered.
     pub(super) fn check_order(&self, stored: &[usize]) -> Result<()> {
         let mut last = BTreeMap::new();
         for delivery in self.deliveries.iter().filter(|it| !it.is_redelivered) {
@@ -79,7 +79,8 @@ impl History {
         Ok(())
     }
 
-    /// Redeliveries are flagged, and a channel survives another node's failure with its unacked messages and its acks.
+    /// Checks that redeliveries are flagged, and that a channel survives another node's failure with its unacked
+    /// messages and its acks.
     pub(super) fn check_channels(&self, cx: &Clients) -> Result<()> {
         let spared: Vec<_> = self.channels.iter().map(|channel| channel.is_spared(cx)).collect();
         for (channel, _) in self.channels.iter().zip(&spared).filter(|(_, is_spared)| **is_spared) {
@@ -91,7 +92,7 @@ impl History {
         for again in &self.deliveries {
             let earlier = by_message.entry(again.message).or_default();
             for first in &*earlier {
-                // Otherwise the first delivery may be the last to arrive.
+                // In any other case, the delivery that was sent first may have arrived last.
                 let is_later = spared[again.channel] || first.channel == again.channel;
                 let is_flagged = again.is_redelivered || (first.is_redelivered && !is_later);
                 ensure!(is_flagged, "not flagged as redelivered: {again:?}, after {first:?}");
@@ -106,16 +107,16 @@ impl History {
 }
 
 impl Channel {
-    /// Whether at most one node had faults while the channel was open, and not its own.
+    /// Whether at most one node had faults while the channel was open, and it was not the channel's node.
     fn is_spared(&self, cx: &Clients) -> bool {
         let mut faulty = BTreeSet::new();
         for fault in cx.faults.iter().filter(|fault| fault.during.start <= self.during.end) {
             let Some(unhealthy) = fault.unhealthy() else { continue };
-            // Delays stretch the nodes' timeouts, and keep a node sick, long after their end.
+            // Delays lengthen the nodes' timeouts, and leave a node marked as sick, long after they end.
             if matches!(fault.kind, Kind::SlowLinks(_) | Kind::SlowDisk(_)) {
                 return false;
             }
-            // A node whose torn write had to be given up did not recover when its power returned.
+            // A node whose torn write had to be discarded did not recover when its power returned.
             if fault.kind == Kind::PowerLoss {
                 let stalled = roster::with(|roster| roster.stalled_by_torn_write.clone());
                 faulty.extend(fault.nodes.iter().filter(|node| stalled.contains(node)));

@@ -13,26 +13,26 @@ use skein_client::BackupSummary;
 
 use crate::trace;
 
-/// The names of the workload's other queues begin with this one.
+/// The workload's main queue. Its name is the prefix of the other queues' names.
 pub(super) const QUEUE: &str = "backup";
 pub(super) const DEAD: &str = "backup.dead";
 pub(super) const ACCOUNTS: [&str; 3] = ["backup.account-0", "backup.account-1", "backup.account-2"];
 pub(super) const GROUP: &str = "workers";
 
-/// A group without consumers, for which the queue keeps every message.
+/// A group without consumers, which makes the queue retain every message.
 pub(super) const ARCHIVE: &str = "archive";
 
-/// The messages in each batch.
+/// The number of messages in each batch.
 pub(super) const BATCH: u64 = 4;
 
 #[derive(Clone, Default)]
 pub(super) struct Ledger {
     pub(super) has_archive: bool,
     pub(super) queues: Vec<String>,
-    /// Of the messages that were confirmed or delivered, by offset. No two are equal.
+    /// The bodies of the messages that were confirmed or delivered, by offset. No two are equal.
     pub(super) bodies: BTreeMap<u64, Bytes>,
     pub(super) delivered: BTreeSet<u64>,
-    /// The offsets whose ack or reject was answered.
+    /// The offsets whose ack or reject was confirmed.
     pub(super) settled: BTreeSet<u64>,
     /// How many transfers of each token were confirmed.
     pub(super) hops: BTreeMap<u64, u64>,
@@ -51,7 +51,7 @@ pub(super) struct Contents {
     pub(super) queues: Vec<String>,
     pub(super) end: u64,
     pub(super) stored: BTreeMap<u64, Bytes>,
-    /// The messages that [`GROUP`] still got.
+    /// The messages that were delivered to [`GROUP`] after the restore.
     pub(super) unsettled: BTreeMap<u64, Bytes>,
     /// The dead letters, once all have been moved.
     pub(super) dead: BTreeMap<u64, Bytes>,
@@ -101,7 +101,7 @@ impl Backup {
         }
         for offset in 0..*end {
             let copies = dead.values().filter(|body| after.bodies.get(&offset) == Some(body)).count();
-            // A letter that was saved in both queues is moved once more.
+            // A dead letter that was saved in both queues is moved again, so it may have two copies.
             ensure!(
                 copies <= 2 * usize::from(is_rejected(offset)),
                 "message {offset} has {copies} dead letters"

@@ -1,4 +1,4 @@
-//! Restores a backup into a new cluster, whose nodes must show all of it or nothing meanwhile.
+//! Restores a backup into a new cluster. During the restore, each node must show either all of the backup or nothing.
 
 use std::{
     cell::RefCell,
@@ -35,7 +35,7 @@ const KINDS: [Kind; 6] =
 
 const FAULT_MS_MAX: u64 = 1_500;
 
-/// By then, a deposed leader has noticed. Until it does, it may be browsed.
+/// The time within which a deposed leader steps down. Until then, it may still serve browse requests.
 const STEP_DOWN: Duration = Duration::from_millis(500);
 
 /// The non-empty queue lists and the end offsets that nodes showed during a restore.
@@ -49,10 +49,10 @@ pub(super) fn run(source: &World, backup: &Backup, has_faults: bool) -> Result<(
     // The new cluster reuses the ids of nodes that have left the old one.
     roster::with(mem::take);
     let mut world = source.resized(if has_faults { 3 } else { 1 }, rand::random_range(1..=3));
-    // A piece is one entry, and the simulator's smaller segments have no room for it.
+    // A piece is written as one entry, which does not fit into the simulator's smaller segments.
     world.segment_bytes = 4 << 20;
     let (network, faults) = (Interface::default(), RefCell::new(Vec::new()));
-    // Their destructors need their runtimes.
+    // These are never dropped, since their destructors need their runtimes.
     let mut cluster = ManuallyDrop::new(Cluster::new(world.clone(), network.clone()));
     let process = ManuallyDrop::new(Process::new());
     let mut clients = ManuallyDrop::new(Box::pin(async {
@@ -156,7 +156,7 @@ async fn watch(cx: &Clients, node: Host, shown: &RefCell<Shown>) {
     }
 }
 
-/// Returns the end of a queue, and the messages that [`GROUP`] still gets.
+/// Drains a queue. Returns its end offset, and the messages that were delivered to [`GROUP`].
 async fn drain(cx: &Clients, queue: &str) -> Result<(u64, BTreeMap<u64, Bytes>)> {
     let mut unsettled = BTreeMap::new();
     let mut consumer = cx.client.consumer(queue, GROUP).build().await?;
@@ -183,7 +183,7 @@ async fn read(cx: &Clients) -> Result<Contents> {
     let (end, unsettled) = drain(cx, QUEUE).await?;
     let accounts = try_join_all(ACCOUNTS.map(|account| drain(cx, account))).await?;
     let tokens = accounts.into_iter().flat_map(|(_, tokens)| tokens.into_values()).collect();
-    // A node that has just returned may still list nothing.
+    // A node that has just recovered may still list no queues.
     let listing = cx.retry("listing", async || {
         let queues = cx.client.list_queues_with_prefix(QUEUE).await?;
         ensure!(!queues.is_empty(), "there are no queues");

@@ -1,4 +1,5 @@
-//! Transactions that move tokens around a ring of queues. A backup with half of one has a token twice, or not at all.
+//! Transactions that move tokens around a ring of queues. A backup that contains half of a transaction has a token
+//! twice, or not at all.
 
 use std::cell::RefCell;
 
@@ -19,7 +20,7 @@ pub(super) async fn create_accounts(cx: &Clients) -> Result<()> {
     Ok(())
 }
 
-/// Transfers while `is_wanted`. Ends only with an error.
+/// Transfers tokens while `is_wanted` is true. Returns only with an error.
 pub(super) async fn run(
     cx: &Clients,
     ledger: &RefCell<Ledger>,

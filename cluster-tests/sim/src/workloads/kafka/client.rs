@@ -26,7 +26,7 @@ pub(crate) struct Topic<'a> {
 
 /// A connection that follows a leader or a coordinator.
 pub(crate) struct Link {
-    /// The attempts without a final answer. Each may take effect at any later time.
+    /// The number of attempts without a final answer. Each of them may take effect at any later time.
     pub(crate) retry_count: usize,
     route: Route,
     group: Option<&'static str>,

@@ -1,4 +1,4 @@
-//! Records what a group's members were told, and checks each answer against it.
+//! Records the responses that a group's members received, and checks each new response against them.
 
 use std::{
     cell::RefCell,
@@ -10,24 +10,24 @@ use tokio::time::Instant;
 
 use crate::trace;
 
-/// By partition.
+/// An offset for each partition.
 pub(super) type Offsets = BTreeMap<i32, i64>;
 
 #[derive(Default)]
 pub(super) struct Ledger {
     /// Member ids by partition and epoch.
     owners: RefCell<BTreeMap<(i32, i32), String>>,
-    /// Every attempt, in the order of sending.
+    /// Every commit attempt, in the order of sending.
     commits: RefCell<Vec<Commit>>,
     /// The partitions and offsets that OffsetFetch has returned.
     shown: RefCell<BTreeSet<(i32, i64)>>,
 }
 
 struct Commit {
-    /// Empty once it is refused.
+    /// The offsets to commit; empty once the commit is refused.
     offsets: Offsets,
     sent_at: Instant,
-    /// Without an answer, it may take effect at any later time.
+    /// When the response arrived. A commit without a response may take effect at any later time.
     answered_at: Option<Instant>,
 }
 
@@ -63,7 +63,8 @@ impl Ledger {
         }
     }
 
-    /// The offset must be that of a commit which no other had replaced for certain when the read began.
+    /// Checks and records an offset that OffsetFetch returned. It must come from a commit that had not certainly been
+    /// superseded when the read began.
     pub(super) fn shown(&self, partition: i32, offset: i64, asked_at: Instant) -> Result<()> {
         let commits = self.commits.borrow();
         let own = || commits.iter().filter(|commit| commit.offsets.contains_key(&partition));

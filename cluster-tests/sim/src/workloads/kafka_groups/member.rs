@@ -15,7 +15,7 @@ use skein_cluster_tests::kafka::{
 use super::{PARTITIONS, TOPIC};
 use crate::workloads::kafka::client::{Link, Topic};
 
-/// The errors that tell a member that its group has moved on.
+/// The errors which mean that a member's id or epoch is out of date, or that its group is rebalancing.
 pub(super) const FENCED: [ResponseError; 5] = [
     ResponseError::UnknownMemberId,
     ResponseError::IllegalGeneration,
@@ -24,18 +24,18 @@ pub(super) const FENCED: [ResponseError; 5] = [
     ResponseError::StaleMemberEpoch,
 ];
 
-/// Shorter than the client's wait for an answer, since JoinGroup may take this long.
+/// The rebalance timeout. It is shorter than the client's request timeout, since JoinGroup may take this long.
 const REBALANCE_MS: i32 = 2_500;
 
 pub(super) struct Member {
     pub(super) link: Link,
     pub(super) id: String,
-    /// Its generation or member epoch; 0 if it must join.
+    /// The member's generation or member epoch; 0 if it must join.
     pub(super) epoch: i32,
     pub(super) partitions: Vec<i32>,
     group: GroupId,
     is_classic: bool,
-    /// With KIP-848, the coordinator decides: 45 s.
+    /// The session timeout in the classic protocol. With KIP-848, the coordinator sets it, to 45 s.
     session_ms: i32,
     /// The partitions as KIP-848 reports them.
     owned: Vec<TopicPartitions>,
@@ -71,7 +71,8 @@ impl Member {
         }
     }
 
-    /// Starts afresh. With KIP-848 it keeps its id, or its partitions would be held for a whole session.
+    /// Resets the member, so that it joins again. With KIP-848 it retains its id, or its partitions would stay assigned
+    /// until its old session expires.
     pub(super) fn forget(&mut self) {
         self.epoch = 0;
         if self.is_classic {
@@ -100,7 +101,8 @@ impl Member {
         self.call(9, &request.with_member_id(text(&self.id)), |answer| answer.error_code).await
     }
 
-    /// The leader assigns at random, so two assignments of one generation would conflict. A partition takes one byte.
+    /// Sends SyncGroup. The group's leader assigns partitions at random, so that two assignments in one generation
+    /// would conflict. Each partition is encoded as one byte.
     async fn sync(&mut self, joined: JoinGroupResponse) -> Result<()> {
         let mut shares = vec![Vec::new(); joined.members.len()];
         if joined.leader == joined.member_id {
@@ -151,7 +153,7 @@ impl Member {
         request.with_member_id(text(&self.id)).with_member_epoch(epoch)
     }
 
-    /// Returns `None` if the member must join again.
+    /// Sends a request to the coordinator. Returns `None` if the member must join again.
     async fn call<R: Request>(
         &mut self,
         version: i16,

@@ -24,7 +24,7 @@ const RACING_MAX: usize = 4;
 const ENDED: [ResponseError; 3] =
     [ResponseError::InvalidProducerEpoch, ResponseError::ProducerFenced, ResponseError::InvalidTxnState];
 
-/// A producer takes these in turn, so that a run without faults has all of them.
+/// The endings that a producer cycles through, so that a run without faults covers all of them.
 const ENDINGS: [Ending; 10] = {
     use Ending::{Abandon, Abort, Commit, Race, Restart};
     [Commit, Commit, Race, Commit, Abort, Commit, Restart, Race, Commit, Abandon]
@@ -38,7 +38,7 @@ enum Ending {
     Race,
     /// A new instance of the producer starts.
     Restart,
-    /// The producer stays silent until the transaction times out.
+    /// The producer sends nothing until the transaction times out.
     Abandon,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Transfer {
 
 pub(super) struct Producer {
     instance: Transactional<'static>,
-    /// The instance of the last commit in the new protocol, whose `EndTxn` arrives again in the next transaction.
+    /// The instance that made the last commit in the new protocol. Its `EndTxn` is resent during the next transaction.
     delayed: Option<Transactional<'static>>,
     needs_init: bool,
     home: Link,
@@ -117,12 +117,13 @@ impl Producer {
                 trace::count("Kafka transactions timed out", 1);
             }
         }
-        // The old protocol cannot tell a delayed request from one of the next transaction. A new epoch fences it.
+        // The old protocol cannot distinguish a delayed request from one of the next transaction. A new epoch fences
+        // the delayed one.
         self.needs_init |= !self.instance.bumps_epoch && self.retry_count() > retry_count;
         self.init_if_needed().await
     }
 
-    /// Returns whether all of the transfer was accepted.
+    /// Writes the transfer's records and offset. Returns whether all of them were accepted.
     async fn stage(&mut self, Transfer { number, partitions }: Transfer) -> Result<bool> {
         let instance = self.instance;
         let enlist = async |node: &mut Connection| Ok((instance.enlist(node, &partitions).await?, ()));
@@ -173,7 +174,7 @@ impl Producer {
         Ok(())
     }
 
-    /// Returns whether the coordinator agreed.
+    /// Commits or aborts the transaction. Returns whether the coordinator accepted the request.
     async fn end(&mut self, is_commit: bool) -> Result<bool> {
         let next = send_end(&mut self.home, self.instance, is_commit).await?;
         self.continue_as(next.unwrap_or(self.instance));
@@ -204,7 +205,7 @@ impl Producer {
         Ok(())
     }
 
-    /// Waits until no transaction has an offset pending.
+    /// Returns the group's committed offset, once no transaction has an offset pending.
     async fn stable_offset(&mut self) -> Result<i64> {
         let instance = self.instance;
         self.group.call("OffsetFetch", async |node: &mut Connection| instance.stable_offset(node).await).await
@@ -233,7 +234,7 @@ impl Writer {
     }
 }
 
-/// Returns the instance for the next transaction, unless the coordinator refuses.
+/// Sends `EndTxn`. Returns the instance for the next transaction, or `None` if the coordinator refuses.
 async fn send_end<'a>(
     home: &mut Link,
     instance: Transactional<'a>,
