@@ -16,7 +16,7 @@ use crate::{
     upgrade::target_dir,
 };
 
-/// If this environment variable is set, whatever would be skipped fails.
+/// If this environment variable is set, any step or test that would be skipped fails instead.
 pub(crate) const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
 
 /// The file in the target directory with a line for each step of each run: Unix time, command, step and seconds.
@@ -24,7 +24,7 @@ const TIMINGS_FILE: &str = "timings.tsv";
 
 const TIMINGS_HEADING: &str = "==> timings";
 
-/// Warnings are refused by flags of the last program in the chain: RUSTFLAGS would compile every dependency again.
+/// Clippy's arguments. Warnings are denied by a flag after `--`, since RUSTFLAGS would compile every dependency again.
 const CLIPPY: &str = "clippy --locked --workspace --all-targets -- -D warnings";
 
 /// Grows a simulated cluster from 3 to 32 nodes, takes one of its zones away for a while, and shrinks it again.
@@ -53,7 +53,7 @@ pub(crate) fn check(root: &Path, filters: &[&str]) -> Result<ExitCode> {
     run(root, steps, OnFailure::Stop)
 }
 
-/// Runs everything that must pass before a merge. Cheap steps come first, and the lints run beside all.
+/// Runs everything that must pass before a merge. Cheap steps come first, and the lints run in parallel with all steps.
 pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
     let mut steps = vec![cargo("format", "fmt --all --check"), xtask("tidy", "tidy")?];
     let has_deny = Command::new("cargo-deny").arg("--version").output().is_ok_and(|ran| ran.status.success());
@@ -69,20 +69,20 @@ pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
     steps.extend([
         xtask("compile", "compile")?,
         xtask("test", "test")?,
-        // Noticing a dead leader by timers, or by anything as slow, would take a second.
+        // The pause limit fails if a dead leader is detected by timers, or anything as slow, which would take a second.
         demo("demo", "--seconds 13 --kill-every 4s --pause-max 700ms")?,
         // These fail unless messages are confirmed while the fault lasts.
         demo("freeze", "--fault freeze --seconds 2 --every 1s --rate 1000")?,
         demo("cut-off", "--fault cut-off --seconds 2 --every 1s --rate 1000")?,
     ]);
-    // At the lowest priority, the lints take only the processor time that the build and the tests leave.
+    // At the lowest priority, the lints use only the processor time that the build and the tests leave idle.
     let log = target_dir()?.join("lints.log");
     let (mut lints, file) = (Command::new("nice"), File::create(&log)?);
     lints.args(["-n", "19"]).arg(env::current_exe()?).arg("lints").stdout(file.try_clone()?).stderr(file);
     let mut lints = lints.spawn().context("cannot start the lints")?;
     let code = run(root, steps, OnFailure::Stop);
     let are_clean = lints.wait()?.success();
-    // Clean lints show only their timings, so that the output ends with what has failed.
+    // If the lints pass, only their timings are shown, so that any failure stays near the end of the output.
     let log = fs::read_to_string(&log)?;
     print!("{}", &log[log.rfind(TIMINGS_HEADING).filter(|_| are_clean).unwrap_or_default()..]);
     if !has_deny {
@@ -99,8 +99,8 @@ pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
         xtask("console", "console-lint")?,
         xtask("deploy", "deploy-lint")?,
         lint("clippy", CLIPPY)?,
-        // The client library without the dependencies of the command line. Selecting the package instead of its example
-        // would give its dependencies other features, and check them all again.
+        // Checks the client library without the command line's dependencies. Selecting the package instead of its
+        // example would give its dependencies other features, and check them all again.
         lint(
             "library",
             "clippy --locked --workspace --no-default-features --example publish -- -D warnings",
@@ -112,7 +112,7 @@ pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
     run(root, steps, OnFailure::Stop)
 }
 
-/// Searches for bugs: the long forms of the tests with a fresh or given seed, and what is too slow for `ci`.
+/// Searches for bugs: runs the long forms of the tests with a fresh or given seed, and the steps too slow for `ci`.
 ///
 /// It takes hours, so `names` can select steps, and a failure does not stop the remaining ones.
 pub(crate) fn soak(root: &Path, seed: Option<&str>, names: &[&str]) -> Result<ExitCode> {
@@ -223,7 +223,7 @@ fn cargo(name: &'static str, arguments: &str) -> Step {
     Step::new(name, suite::cargo(), arguments)
 }
 
-/// Cargo locks its directory, so the lints have one of their own, and can run beside the build.
+/// Returns a lint step. Cargo locks its target directory, so the lints use their own to run in parallel with the build.
 fn lint(name: &'static str, arguments: &str) -> Result<Step> {
     Ok(cargo(name, arguments).with("CARGO_TARGET_DIR", &target_dir()?.join("lint").to_string_lossy()))
 }
@@ -243,7 +243,7 @@ impl Step {
         self
     }
 
-    /// As somebody would type it.
+    /// Returns the command as a user would type it in a shell.
     fn typed(&self) -> String {
         let variables = self.command.get_envs();
         let variables =

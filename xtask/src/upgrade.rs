@@ -29,7 +29,7 @@ pub(crate) enum Profile {
     Release,
 }
 
-/// Rolls a loaded cluster from each release to this tree, or only from the programs in `old`.
+/// Runs a rolling upgrade of a cluster under load to this tree: from each release, or only from the programs in `old`.
 pub(crate) fn roll(root: &Path, old: Option<&str>) -> Result<ExitCode> {
     let olds = match old {
         Some(old) => vec![PathBuf::from(old)],
@@ -42,7 +42,8 @@ pub(crate) fn roll(root: &Path, old: Option<&str>) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes a fixture: the first one with the first release, any other with this tree, unless `programs` names others.
+/// Writes a fixture. Unless `programs` names other programs, the first release writes the first fixture, and this tree
+/// writes any other.
 pub(crate) fn fixture(root: &Path, name: &str, programs: Option<&str>) -> Result<ExitCode> {
     let programs = match programs {
         Some(programs) => PathBuf::from(programs),
@@ -74,15 +75,15 @@ fn release(root: &Path, commit: &str, profile: Profile) -> Result<PathBuf> {
     succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(&source))?;
     let manifest = source.join("Cargo.toml");
     let text = fs::read_to_string(&manifest)?;
-    // The target directory is shared, so that dependencies are compiled once. With the same version, cargo would take
-    // the release's crates for those of this tree.
+    // The target directory is shared, so that dependencies are compiled once. The release gets a distinct version, or
+    // cargo would mistake its crates for those of this tree.
     let version =
         text.lines().find(|line| line.starts_with("version = ")).context("a release has no version")?;
     let apart = format!("\n{}+{}\"", version.trim_end_matches('"'), &commit[..7]);
     fs::write(&manifest, text.replacen(&format!("\n{version}"), &apart, 1))?;
     let built = build(&source, profile, &PROGRAMS)?;
     for program in PROGRAMS {
-        // Removed from there, so that nobody takes it for this tree's.
+        // Moved instead of copied, so that the program is not mistaken for this tree's build.
         fs::rename(built.join(program), dir.join(program))?;
     }
     Ok(dir)

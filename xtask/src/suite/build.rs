@@ -11,17 +11,17 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::job::Job;
 
-/// One set of packages and features for every build of the tests, so that nothing is compiled twice. Bugs can be
-/// planted in this node, and none is unless `SKEIN_PLANTED_BUG` names one.
+/// The packages and features for every build of the tests, so that nothing is compiled twice. The resulting node
+/// supports planted bugs, but none is active unless `SKEIN_PLANTED_BUG` names one.
 const SELECTION: [&str; 4] = ["--locked", "--workspace", "--features", "skein-node/planted-bugs"];
 
 /// The test programs whose tests are jobs of their own: those of real clusters, and of simulated ones.
 const CLUSTERS: [&str; 2] = ["cluster", "simulation"];
 
-/// Names a node program to test instead of this build's.
+/// The environment variable that names a node program to test instead of this build's.
 const NODE_VARIABLE: &str = "SKEIN_NODE_BIN";
 
-/// Names a program that starts each test program, as a Cargo runner does.
+/// The environment variable that names a wrapper which starts each test program, like a Cargo runner.
 const RUNNER_VARIABLE: &str = "SKEIN_TEST_RUNNER";
 
 /// The test programs of the workspace, up to date.
@@ -37,10 +37,11 @@ struct Program {
     path: PathBuf,
 }
 
-/// Returns the cargo that runs this program.
+/// Returns a command for the cargo executable that started this program.
 pub(crate) fn cargo() -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // Cargo has set these for this program. ring's build script watches them, and all that uses it would be rebuilt.
+    // Cargo set these variables for this program. ring's build script watches them, so passing them on would rebuild
+    // everything that depends on ring.
     let is_of_package = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_of_package)) {
         cargo.env_remove(name);
@@ -48,12 +49,13 @@ pub(crate) fn cargo() -> Command {
     cargo
 }
 
-/// Becomes the cargo that compiles the tests. Returns only if that fails to start.
+/// Replaces this process with a cargo that compiles the tests. Returns only if cargo fails to start.
 pub(crate) fn compile(root: &Path) -> std::io::Error {
     cargo().args(["test", "--no-run"]).args(SELECTION).current_dir(root).exec()
 }
 
-/// Builds the simulator, and becomes it: that of the tests, or with `--optimised` first, a faster one.
+/// Builds the simulator, and replaces this process with it. It is the tests' build, or a faster one if the first
+/// argument is `--optimised`.
 pub(crate) fn simulate(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     let mut cargo = cargo();
     cargo.current_dir(root);
@@ -69,7 +71,7 @@ pub(crate) fn simulate(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     Err(failure).context("cannot run the simulator")
 }
 
-/// Builds the chaos program and the node of the tests, and becomes the former.
+/// Builds the chaos program and the tests' node, and replaces this process with the chaos program.
 pub(crate) fn chaos(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     let mut chaos = Command::new(build_programs(root, &["chaos"])?.join("chaos"));
     Err(chaos.args(arguments).env(NODE_VARIABLE, tested_node()?).exec())
@@ -87,7 +89,7 @@ pub(crate) fn build_programs(root: &Path, others: &[&str]) -> Result<PathBuf> {
     profile_dir()
 }
 
-/// Returns where the node lies in which bugs can be planted.
+/// Returns the path of the node program that supports planted bugs.
 pub(crate) fn planted_node() -> Result<PathBuf> {
     Ok(profile_dir()?.with_file_name("planted").join("skein-node"))
 }
@@ -150,7 +152,7 @@ impl Build {
 }
 
 impl Program {
-    /// Reads a message of cargo's; `None` unless it names a test program.
+    /// Parses one of cargo's JSON messages. Returns `None` unless it names a test program.
     fn parse(message: &str) -> Option<Self> {
         let field = |name: &str| Some(message.split_once(&format!("\"{name}\":\""))?.1.split_once('"')?.0);
         let path = PathBuf::from(field("executable")?);
@@ -172,7 +174,7 @@ impl Program {
             }
             None => Command::new(&self.path),
         };
-        // Without `CARGO`, tests take the programs as they are instead of building them.
+        // Without `CARGO`, tests use the existing programs instead of building them.
         command.current_dir(&self.package_dir).env(NODE_VARIABLE, tested_node()?).env_remove("CARGO");
         Ok(command)
     }
@@ -183,7 +185,7 @@ fn tested_node() -> Result<PathBuf> {
     env::var_os(NODE_VARIABLE).map_or_else(planted_node, |node| Ok(std::path::absolute(node)?))
 }
 
-/// Moves the node away from where an ordinary build is expected.
+/// Moves the node that supports planted bugs away from the path of an ordinary build.
 fn set_node_aside() -> Result<()> {
     let (built, aside) = (profile_dir()?.join("skein-node"), planted_node()?);
     fs::create_dir_all(aside.parent().context("a program lies in a directory")?)?;

@@ -9,16 +9,16 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-/// What a test prints between its name and the reason when it cannot run on this machine.
+/// The text that a test prints between its name and the reason when it cannot run on this machine.
 const SKIPPED: &str = " is skipped: ";
 
-/// How the line begins in which a cluster test says how much it judged.
+/// The prefix of the line in which a cluster test reports how many checks it judged and excused.
 const COVERAGE: &str = "judged/excused:";
 
-/// The most characters shown of a panic's message: those of cluster tests go on with the logs of all nodes.
+/// The most characters shown of a panic's message. In cluster tests, the message continues with the logs of all nodes.
 const PANIC_CHARS_MAX: usize = 500;
 
-/// The unit of processes' times, on every Linux.
+/// The unit of the process times in `/proc`, which is the same on every Linux.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// One cluster test, or all tests of another program.
@@ -37,7 +37,7 @@ pub(crate) struct Planted {
     pub(crate) check: &'static str,
 }
 
-/// A job under way.
+/// A running job.
 pub(super) struct Running {
     name: String,
     planted: Option<Planted>,
@@ -53,7 +53,7 @@ pub(super) struct Finished {
     pub(super) planted: Option<Planted>,
     pub(super) outcome: Outcome,
     pub(super) elapsed: Duration,
-    /// Of the job and all processes that it has waited for.
+    /// The processor time of the job and of all processes that it has waited for.
     pub(super) cpu_time: Duration,
     pub(super) output: String,
 }
@@ -92,7 +92,7 @@ impl Job {
 }
 
 impl Running {
-    /// Returns the result if the job has ended. A job that has run for `limit` is killed, with all that it started.
+    /// Returns the result if the job has ended. A job that has run for `limit` is killed, with all its descendants.
     pub(super) fn poll(&mut self, limit: Duration) -> Result<Option<Finished>> {
         let cpu_time_before = cpu_time_of_children();
         let has_succeeded = match self.child.try_wait()? {
@@ -114,12 +114,13 @@ impl Running {
         }))
     }
 
-    /// The job shares this program's process group, so that Ctrl-C reaches it. Its processes are found by descent.
+    /// Kills the job and its descendants, which are found by their parent ids. The job has no process group to kill: it
+    /// shares this program's, so that Ctrl-C reaches it.
     fn kill(&mut self) -> Result<()> {
         let family = with_descendants(self.child.id());
         let mut kill = Command::new("sh");
         kill.args(["-c", "kill -KILL \"$@\"", "sh"]).args(family.iter().map(u32::to_string));
-        // Some of them may have ended meanwhile, which `kill` takes for a failure.
+        // The exit status is ignored: `kill` fails if one of the processes has ended in the meantime.
         kill.stderr(Stdio::null()).status().context("cannot kill a test")?;
         self.child.wait()?;
         Ok(())
@@ -140,14 +141,14 @@ impl Finished {
         self.output.lines().rfind(|line| line.starts_with(COVERAGE))
     }
 
-    /// Returns the first message of a panic, or the first error that a test returned, with the line after it.
+    /// Returns the first three lines from the first panic, or from the first error that a test returned, as one line.
     pub(super) fn reason(&self) -> String {
         let lines = failure(&self.output).take(3);
         lines.map(str::trim).collect::<Vec<_>>().join(" ").chars().take(PANIC_CHARS_MAX).collect()
     }
 }
 
-/// `has_succeeded` is `None` for a job that was killed.
+/// Classifies a job's result. `has_succeeded` is `None` for a job that was killed.
 fn outcome(has_succeeded: Option<bool>, planted: Option<Planted>, output: &str) -> Outcome {
     match (has_succeeded, planted) {
         (None, _) => Outcome::TimedOut,

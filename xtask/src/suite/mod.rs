@@ -1,4 +1,4 @@
-//! Runs the tests side by side, each within a time limit, and ends with what failed and what was skipped.
+//! Runs the tests in parallel, each within a time limit, and ends with a summary of the failed and skipped ones.
 
 use std::{
     env, fs,
@@ -27,7 +27,7 @@ mod schedule;
 /// The time limit of a job. Cluster tests have shorter limits of their own, at which they report more.
 const LIMIT_S: u64 = 600;
 
-/// Replaces [`LIMIT_S`], for the long forms of tests.
+/// The environment variable that overrides [`LIMIT_S`], for the long forms of tests.
 pub(crate) const LIMIT_VARIABLE: &str = "SKEIN_TEST_LIMIT_S";
 
 const POLL_EVERY: Duration = Duration::from_millis(20);
@@ -108,7 +108,8 @@ fn run_side_by_side(mut waiting: Vec<Job>, schedule: &Schedule) -> Result<Vec<Fi
         if let Some(next) = waiting.iter().position(|job| schedule.need(&job.name).fits(&needs, cores)) {
             let mut job = waiting.remove(next);
             if job.planted.is_some() {
-                // A test that fails keeps its cluster's directories, which nobody needs here.
+                // A failing test leaves its cluster's directories behind. This failure is expected, so they go into the
+                // scratch directory.
                 job.command.env("TMPDIR", &scratch.0);
             }
             let need = schedule.need(&job.name);
@@ -200,7 +201,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // What cannot be removed harms no later run.
+        // Leftover files do not affect later runs.
         let _ = fs::remove_dir_all(&self.0);
     }
 }

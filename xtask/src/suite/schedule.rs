@@ -18,7 +18,7 @@ const LOAD_MIN: u32 = 20;
 /// A test with less load than this is light, unless it is bursty.
 const LIGHT: u32 = 60;
 
-/// Beyond this many cores the disk is the limit.
+/// The most cores that are scheduled. Beyond this many, the disk is the bottleneck.
 const CORES_MAX: u32 = 4;
 
 /// How long a test is expected to take if the schedule does not list it.
@@ -81,7 +81,8 @@ impl Schedule {
         self.needs.insert(job.to_owned(), Need { seconds, load, ..self.need(job) });
     }
 
-    /// Returns the listed jobs that are not among these. A test that was renamed would lose its class unnoticed.
+    /// Returns the listed jobs that are not in `jobs`. Without this check, a renamed test would silently lose its
+    /// class.
     pub(super) fn stale(&self, jobs: &[&str]) -> Vec<&str> {
         self.needs.keys().map(String::as_str).filter(|listed| !jobs.contains(listed)).collect()
     }
@@ -114,7 +115,7 @@ impl Schedule {
 }
 
 impl Need {
-    /// Returns a key by which jobs that run alone come first, since they fail soonest, and then the longest.
+    /// Returns a sort key: jobs that run alone come first, since they fail soonest, and then the longest jobs.
     pub(super) fn order(self) -> impl Ord {
         (self.class != Class::Alone, u32::MAX - self.seconds)
     }
