@@ -4,5 +4,6 @@ pub(super) mod eligibility;
 pub(super) mod leader_hints;
 pub(super) mod leadership;
 pub(super) mod recovery;
+mod role;
 pub(super) mod ticker;
 pub(super) mod transfer;

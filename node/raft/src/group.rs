@@ -4,7 +4,10 @@ mod opening;
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -126,11 +129,13 @@ impl RaftGroup {
             leadership,
             heartbeat_acks: network.heartbeat_acks(),
             failures: failures.clone(),
+            is_stopping: AtomicBool::new(false),
         };
-        let group = Self::assemble(Arc::new(handle), abandoned, network.pacer(), snapshots, &deps);
+        let group = Self::assemble(Arc::new(handle), abandoned.clone(), network.pacer(), snapshots, &deps);
         let watch = LeadershipWatch {
             handle: Arc::clone(&group.handle),
             quiet,
+            abandoned,
             newest_hinted_term: 0,
             hint: group.hints.subscribe(),
             leader_changes: deps.leader_changes,
@@ -213,6 +218,7 @@ impl RaftGroup {
     /// Stops the group.
     #[boxed]
     pub async fn shutdown(&self) {
+        self.handle.is_stopping.store(true, Ordering::Release);
         // Fails only if the group has stopped before.
         let _ = self.handle.raft.shutdown().await;
     }

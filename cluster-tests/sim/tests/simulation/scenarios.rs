@@ -108,3 +108,10 @@ fn two_that_hear_only_a_third_do_not_depose_each_other_for_ever() {
     assert_eq!((run.elected(0..5), run.count("relays")), (vec![2], 0));
     assert!(run.elected(5..25).len() <= 1, "{}", run.0);
 }
+
+/// A lease for the former leader would make that at least a second.
+#[test]
+fn after_a_restart_of_all_nodes_the_election_waits_for_no_lease() {
+    let run = Run::script("crash:1,2,3:5000..6000");
+    assert!(!run.elected(6..7).is_empty(), "{}", run.0);
+}

@@ -1,6 +1,10 @@
 //! A running openraft instance and the shard's data, shared by all parts of a group.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use openraft::{
     Instant as _, RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _,
@@ -25,7 +29,7 @@ use crate::{
     topology::{Leadership, ReplicaSet},
     transport::{PeerCondition, Transport},
     types::{RaftVote, TypeConfig},
-    wire::{ReplicaStatus, Vote, VoteRequest, entry_id},
+    wire::{ReplicaStatus, Vote, VoteRequest, VoteResponse, entry_id},
 };
 
 /// One shard's openraft instance on this node.
@@ -41,6 +45,8 @@ pub(crate) struct RaftHandle {
     pub leadership: watch::Receiver<Leadership>,
     pub heartbeat_acks: HeartbeatAcks,
     pub failures: mpsc::UnboundedSender<GroupFailure>,
+    /// Whether the group was asked to stop.
+    pub is_stopping: AtomicBool,
 }
 
 impl RaftHandle {
@@ -177,7 +183,22 @@ impl RaftHandle {
         let request =
             VoteRequest { shard: self.shard, vote, last, leadership_transfer: true, pre_vote: false };
         // If this is refused, the replica is in that term or a later one already, or has stopped.
-        let _ = self.raft.vote(request.into_raft(self.vote())).await;
+        self.answer_vote(request).await;
+    }
+
+    /// Lets openraft answer a request for a vote or a pre-vote. `None` if the group has stopped.
+    pub(crate) async fn answer_vote(&self, request: VoteRequest) -> Option<VoteResponse> {
+        let ask = async |own_vote| {
+            let asked = request.into_raft(own_vote);
+            if request.pre_vote { self.raft.pre_vote(asked).await } else { self.raft.vote(asked).await }.ok()
+        };
+        let saved = self.vote();
+        let mut response = ask(saved).await?;
+        // A transfer must name the vote that it overrides, and the newest one may not be saved yet.
+        if request.leadership_transfer && !response.vote_granted && response.vote != saved {
+            response = ask(response.vote).await?;
+        }
+        Some(VoteResponse::from_raft(&response))
     }
 
     /// Returns this replica's saved vote.

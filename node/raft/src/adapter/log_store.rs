@@ -45,6 +45,8 @@ pub(crate) struct LogStore {
     sent_end: u64,
     /// Whether openraft is to apply the entries that are known to be committed when it starts.
     replays: bool,
+    /// Whether openraft learns that its saved vote was for a leader.
+    resumes_lease: bool,
 }
 
 impl LogStore {
@@ -60,12 +62,19 @@ impl LogStore {
             unrepairable: watch::Sender::new(None),
             sent_end: 0,
             replays: true,
+            resumes_lease: true,
         }
     }
 
     /// Keeps openraft from applying the log when it starts. It then also takes snapshots from before the log's end.
     pub(crate) fn without_replay(self) -> Self {
         Self { replays: false, ..self }
+    }
+
+    /// Keeps openraft from granting the last leader a new lease when it starts, which would delay the next election.
+    /// That lease protects only reads that rely on it, and Skein has none.
+    pub(crate) fn without_lease(self) -> Self {
+        Self { resumes_lease: false, ..self }
     }
 
     /// Waits until openraft waits for an entry that will not be repaired, and returns its index.
@@ -173,9 +182,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
         let vote = self.log.shard_state(self.shard).vote;
-        vote.map(|bytes| metadata::decode_vote(&bytes).map(RaftVote::from))
-            .transpose()
-            .map_err(io::Error::other)
+        let vote = vote.map(|bytes| metadata::decode_vote(&bytes)).transpose().map_err(io::Error::other)?;
+        Ok(vote.map(|vote| Vote { committed: vote.committed && self.resumes_lease, ..vote }.into()))
     }
 }
 

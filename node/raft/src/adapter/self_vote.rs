@@ -20,8 +20,8 @@ use tokio::sync::watch;
 #[derive(Clone)]
 pub(crate) struct SelfVote {
     clock: Clock,
-    /// If it takes longer than this to write a vote, the next one is written before the others are asked: openraft
-    /// waits for an answer only for a while, and here the answer waits for the vote.
+    /// If it takes longer than this to write a vote, the next one is written before the others are asked: an
+    /// election lasts only for a while, and here the answers wait for the vote.
     haste_max: Duration,
     /// How many appends are not on disk yet.
     appends: Arc<AtomicUsize>,
@@ -31,7 +31,7 @@ pub(crate) struct SelfVote {
 }
 
 impl SelfVote {
-    /// `answer_wait_max` is how long openraft waits for the answer to a request for a vote.
+    /// `answer_wait_max` is the shortest time that an election lasts.
     pub(crate) fn new(clock: Clock, answer_wait_max: Duration) -> Self {
         Self {
             clock,

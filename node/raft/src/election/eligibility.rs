@@ -82,7 +82,7 @@ impl Eligibility {
 
     /// Answers a candidate. `None` if the group has failed, or if this replica's log is damaged.
     pub(crate) async fn handle_vote(&self, request: VoteRequest) -> Option<VoteResponse> {
-        let RaftHandle { shard, raft, store, .. } = &*self.handle;
+        let RaftHandle { shard, store, .. } = &*self.handle;
         if store.repairs.is_unfit(*shard) {
             return None;
         }
@@ -91,10 +91,7 @@ impl Eligibility {
             let ReplicaStatus { vote, last } = self.handle.status().await?;
             return Some(VoteResponse { vote, granted: false, last });
         }
-        let pre_vote = request.pre_vote;
-        let request = request.into_raft(self.handle.vote());
-        let response = if pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
-        response.ok().as_ref().map(VoteResponse::from_raft)
+        self.handle.answer_vote(request).await
     }
 
     /// Takes part in a leadership transfer, unless this replica is its target and may not lead. Returns whether it did.

@@ -5,7 +5,11 @@
 //! also goes quiet: it sends no entries and no heartbeats. It waits longer while the nodes are overloaded, and not at
 //! all once the failure detector reports the others silent.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use openraft::{ServerState, async_runtime::watch::WatchReceiver as _, errors::Fatal};
 use skein_node_env::watches::UpdateWatch as _;
@@ -16,7 +20,10 @@ use tokio::{
     time::{self, Interval, MissedTickBehavior},
 };
 
-use super::leader_hints::{LeaderHint, has_replica};
+use super::{
+    leader_hints::{LeaderHint, has_replica},
+    role::Role,
+};
 use crate::{
     adapter::handle::RaftHandle,
     topology::{LeaderChanges, Leadership},
@@ -38,6 +45,8 @@ pub(crate) struct LeadershipWatch {
     pub handle: Arc<RaftHandle>,
     /// Set while this node must send no entries and no heartbeats.
     pub quiet: watch::Sender<bool>,
+    /// Ends the streams of entries to these nodes.
+    pub abandoned: watch::Sender<BTreeSet<NodeId>>,
     /// The newest term for which any leader has announced itself.
     pub newest_hinted_term: u64,
     /// The newest leader hint.
@@ -54,7 +63,12 @@ impl LeadershipWatch {
         // The term in which this node leads, and since when.
         let mut leads: Option<(u64, Duration)> = None;
         let mut quorum_loss = QuorumLoss::default();
+        let mut role = Role::of(&metrics.borrow_watched());
         loop {
+            let earlier = std::mem::replace(&mut role, Role::of(&metrics.borrow_watched()));
+            if role != earlier {
+                self.abandoned.send_replace(role.no_longer_led(&earlier));
+            }
             let conditions_changed = self.handle.transport.conditions_changed();
             let Leadership { term, leader } = self.known_leader();
             leads = match leads {
@@ -77,7 +91,7 @@ impl LeadershipWatch {
                 tracing::warn!(shard = %self.handle.shard, term, "no quorum answers; this node steps down as leader");
             }
             tokio::select! {
-                changed = metrics.changed() => if changed.is_err() { break },
+                is_running = role.wait_changed(&mut metrics) => if !is_running { break },
                 // An error means that the group is stopping, which the metrics tell.
                 Ok(()) = self.hint.changed() => {}
                 _ = checks.tick(), if leads.is_some() => {}
@@ -85,8 +99,9 @@ impl LeadershipWatch {
             }
         }
         let ended = self.handle.raft.metrics().borrow_watched().running_state.clone();
+        // openraft also reports a stop if it finds that its state machine has failed.
         if let Err(fatal) = ended
-            && !matches!(fatal, Fatal::Stopped)
+            && !(matches!(fatal, Fatal::Stopped) && self.handle.is_stopping.load(Ordering::Acquire))
         {
             // The node may be gone already, and with it the receiver.
             let _ = self.handle.failures.send(self.handle.failure(&fatal));

@@ -29,7 +29,8 @@ pub(crate) async fn open(
     let shard = replica.shard();
     let config = Arc::new(raft_config(shard, timers)?);
     loop {
-        let log_store = LogStore::new(node, network.self_vote(), log.clone(), shard, repairs.clone());
+        let log_store =
+            LogStore::new(node, network.self_vote(), log.clone(), shard, repairs.clone()).without_lease();
         let log_store = if replica.is_rebuilding() { log_store.without_replay() } else { log_store };
         let blocked_on_lost_entry = log_store.blocked_on_lost_entry();
         let machine = StateMachine::new(store.clone());

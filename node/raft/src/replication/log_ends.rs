@@ -2,7 +2,7 @@
 //!
 //! openraft first probes at the end of its own log. After a conflict it bisects the whole log, which reads old entries
 //! from disk while nothing is confirmed, unless the answer has a hint. Conflicts carry none on the wire, but every
-//! release says where its log ends when it votes. A hint is only a guess, which the next probe verifies.
+//! release says where its log ends when it votes. A wrong hint costs time, but no safety.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,21 +14,34 @@ use crate::wire::{VoteRequest, VoteResponse};
 
 /// The last entries that the other replicas named in this node's last election. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct LogEnds(Arc<Mutex<BTreeMap<NodeId, EntryId>>>);
+pub(crate) struct LogEnds(Arc<Mutex<Election>>);
+
+#[derive(Default)]
+struct Election {
+    term: u64,
+    ends: BTreeMap<NodeId, EntryId>,
+}
 
 impl LogEnds {
-    /// Notes a replica's answer to this node's request for a vote. Only a replica that grants it takes no more entries
-    /// from earlier leaders.
+    /// Forgets earlier elections when this node asks for a vote in a new one.
+    pub(crate) fn begin(&self, request: &VoteRequest) {
+        let mut election = self.0.lock();
+        if !request.pre_vote && request.vote.term > election.term {
+            *election = Election { term: request.vote.term, ends: BTreeMap::new() };
+        }
+    }
+
+    /// Notes a replica's answer. Only a replica that grants its vote takes no more entries from earlier leaders.
     pub(crate) fn note(&self, voter: NodeId, request: &VoteRequest, response: &VoteResponse) {
-        match response.last.filter(|_| response.granted && !request.pre_vote) {
-            Some(last) => self.0.lock().insert(voter, last),
-            None => self.0.lock().remove(&voter),
-        };
+        let mut election = self.0.lock();
+        if response.granted && !request.pre_vote && request.vote.term == election.term {
+            election.ends.extend(response.last.map(|last| (voter, last)));
+        }
     }
 
     /// Takes the end of a follower's log. It is out of date once the follower has accepted entries.
     pub(crate) fn take(&self, follower: NodeId) -> Option<EntryId> {
-        self.0.lock().remove(&follower)
+        self.0.lock().ends.remove(&follower)
     }
 }
 
@@ -40,10 +53,10 @@ mod tests {
     use crate::wire::Vote;
 
     #[test]
-    fn only_the_last_granted_vote_gives_a_hint_and_only_once() {
+    fn only_a_granted_vote_of_the_last_election_gives_a_hint_and_only_once() {
         let (ends, voter, last) = (LogEnds::default(), NodeId::new(2), Some(EntryId { term: 4, index: 700 }));
-        let vote = Vote { term: 5, node: NodeId::new(1), committed: false };
-        let answer = |pre_vote, granted| {
+        let ask = |term, pre_vote| {
+            let vote = Vote { term, node: NodeId::new(1), committed: false };
             let request = VoteRequest {
                 shard: ShardId::new(1),
                 vote,
@@ -51,14 +64,21 @@ mod tests {
                 leadership_transfer: false,
                 pre_vote,
             };
-            ends.note(voter, &request, &VoteResponse { vote, granted, last });
+            ends.begin(&request);
+            request
         };
-        answer(false, true);
+        let answer = |request: VoteRequest, granted| {
+            ends.note(voter, &request, &VoteResponse { vote: request.vote, granted, last });
+        };
+        answer(ask(5, false), true);
         assert_eq!([ends.take(voter), ends.take(voter)], [last, None]);
-        for (pre_vote, granted) in [(true, true), (false, false)] {
-            answer(false, true);
-            answer(pre_vote, granted);
-            assert_eq!(ends.take(voter), None);
-        }
+        answer(ask(6, true), true);
+        answer(ask(6, false), false);
+        assert_eq!(ends.take(voter), None);
+        let earlier = ask(7, false);
+        answer(earlier, true);
+        ask(8, false);
+        answer(earlier, true);
+        assert_eq!(ends.take(voter), None);
     }
 }

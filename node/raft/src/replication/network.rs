@@ -1,10 +1,18 @@
 //! openraft's network, on top of the [`Transport`] by which raft groups reach their peers.
 
-use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    iter,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 use futures::{
-    FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _,
-    future::{BoxFuture, ready},
+    FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture,
     stream::BoxStream,
 };
 use openraft::{
@@ -135,6 +143,7 @@ impl Network {
             pacer: self.pacer.clone(),
             heartbeat_acks: self.heartbeat_acks.clone(),
             snapshots_outdated: 0,
+            opens_failed: Arc::default(),
         }
     }
 }
@@ -162,6 +171,8 @@ pub(crate) struct PeerClient {
     heartbeat_acks: HeartbeatAcks,
     /// How many snapshots have brought entries, but were outdated before the state could follow.
     snapshots_outdated: u32,
+    /// How many attempts to open a stream of appends have failed in a row.
+    opens_failed: Arc<AtomicU32>,
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -176,8 +187,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let shard = self.shard;
-        let requests = input.map(move |request| AppendRequest::from_raft(shard, request));
-        let requests = until_stuck(requests).fuse();
+        let requests = input.map(move |request| AppendRequest::from_raft(shard, request)).fuse();
         // Only followers that are abandoned from now on count.
         self.abandoned.mark_unchanged();
         Box::pin(async move {
@@ -185,13 +195,17 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
                 return self.append(AppendRequests::new(requests), option.hard_ttl()).await;
             }
             let paced = self.pacer.pace(self.target, requests);
-            self.append(AppendRequests::new(paced), option.hard_ttl()).await
+            let opened = self.append(AppendRequests::new(paced), option.hard_ttl()).await;
+            let failed = self.opens_failed.load(Ordering::Relaxed);
+            self.opens_failed
+                .store(if opened.is_ok() { 0 } else { failed.saturating_add(1) }, Ordering::Relaxed);
+            opened
         })
     }
 }
 
 impl PeerClient {
-    /// Sends requests to the peer, and returns its answers. openraft waits for that to a heartbeat until `timeout`.
+    /// Sends requests to the peer, and returns its answers. That to a heartbeat is awaited until `timeout`.
     async fn append(
         &mut self,
         (requests, awaited): (AppendRequests, AppendGuard),
@@ -220,7 +234,11 @@ impl PeerClient {
                     let answers = until_abandoned(answers, target, abandoned);
                     answers.inspect_ok(self.pacer.note_answers(target)).boxed()
                 }
-                Err(error) => return Err(rpc_error(error)),
+                Err(error) => {
+                    let pause = pause(self.opens_failed.load(Ordering::Relaxed));
+                    let _ = time::timeout(pause, transport.hear(target)).await;
+                    return Err(rpc_error(error));
+                }
             },
             AppendMode::OneByOne => {
                 let acks = self.heartbeat_acks.clone();
@@ -244,20 +262,6 @@ impl PeerClient {
         let falls_quiet = async move { drop(quiet.wait_for(|quiet| *quiet).await) };
         Ok(answers.take_until(falls_quiet.boxed()).boxed())
     }
-}
-
-/// Ends a stream whose next entries have been purged. openraft would send empty requests on it for ever, even after a
-/// snapshot: it takes up the follower's new position only between streams. A single such request may be a race.
-fn until_stuck<S>(requests: S) -> impl Stream<Item = AppendRequest> + Unpin
-where
-    S: Stream<Item = AppendRequest> + Unpin,
-{
-    let mut in_a_row = 0;
-    requests.take_while(move |request| {
-        let omits_entries = request.entries.is_empty() && request.previous < request.leader_commit;
-        in_a_row = if omits_entries { in_a_row + 1 } else { 0 };
-        ready(in_a_row < 2)
-    })
 }
 
 /// Sends a heartbeat, and records its answer. A task does that, because this call ends after one interval, so that
@@ -324,6 +328,7 @@ impl PeerClient {
         pre_vote: bool,
     ) -> RpcResult<RaftVoteResponse<TypeConfig>> {
         let request = VoteRequest::from_raft(self.shard, request, pre_vote);
+        self.log_ends.begin(&request);
         let response = self.transport.vote(self.target, request).await.map_err(rpc_error)?;
         self.log_ends.note(self.target, &request, &response);
         self.self_vote.saved().await;
@@ -390,8 +395,14 @@ impl NetSnapshot<TypeConfig> for PeerClient {
 }
 
 impl NetBackoff<TypeConfig> for PeerClient {
+    /// Pauses only for streams that fail once they are open. If one cannot be opened, this client has paused already,
+    /// and for no longer than until the peer was back.
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new((0..).map(pause)))
+        let (opens_failed, mut pauses) = (Arc::clone(&self.opens_failed), 0_u32);
+        Some(Backoff::new(iter::repeat_with(move || {
+            pauses = if opens_failed.load(Ordering::Relaxed) > 0 { 0 } else { pauses.saturating_add(1) };
+            pauses.checked_sub(1).map_or(Duration::ZERO, pause)
+        })))
     }
 }
 
@@ -442,26 +453,5 @@ fn rpc_error(error: TransportError) -> RPCError<TypeConfig> {
         error @ (TransportError::NoRoom { .. } | TransportError::Broken { .. }) => {
             RPCError::Network(NetworkError::new(&error))
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use skein_node_storage::log::EntryId;
-
-    use super::*;
-    use crate::testing::fuzz::seeds;
-
-    #[tokio::test]
-    async fn a_stream_ends_when_it_keeps_omitting_committed_entries() {
-        let empty = |(previous, committed)| AppendRequest {
-            shard: ShardId::CATALOG,
-            vote: seeds::vote(),
-            previous: Some(EntryId { term: 1, index: previous }),
-            leader_commit: Some(EntryId { term: 1, index: committed }),
-            entries: Vec::new(),
-        };
-        let requests = [(3, 2), (3, 3), (3, 4), (4, 4), (4, 9), (4, 9), (4, 9)].map(empty);
-        assert_eq!(until_stuck(futures::stream::iter(requests)).count().await, 5);
     }
 }

@@ -24,7 +24,7 @@ pub struct AppendRequests(Shared);
 
 /// Held by the task that waits for the answers. Dropping it ends the requests and drops the openraft stream that they
 /// come from, wherever [`AppendRequests`] is by then. Otherwise a connection to a stalled node would keep that stream
-/// for as long as the connection lives, and openraft opens no other stream of requests meanwhile.
+/// for as long as the connection lives, and with it openraft's lock on reading the log for that node.
 pub(crate) struct AppendGuard(Shared);
 
 type Shared = Arc<Mutex<Requests>>;
@@ -76,19 +76,24 @@ pub(crate) async fn abandoned_error(
 ) -> TransportError {
     // An error means that the group is stopping.
     while abandoned.changed().await.is_ok() && !abandoned.current().contains(&node) {}
-    TransportError::Broken { node, reason: "it falls further and further behind".to_owned() }
+    TransportError::Broken { node, reason: "the leader has ended the stream".to_owned() }
 }
 
 /// Ends the answers of a follower with an error when it is abandoned.
 pub(crate) fn until_abandoned(
-    mut answers: AppendResults,
+    answers: AppendResults,
     node: NodeId,
     abandoned: watch::Receiver<BTreeSet<NodeId>>,
 ) -> AppendResults {
-    let mut is_abandoned = abandoned_error(node, abandoned).boxed().fuse();
-    let answers = stream::poll_fn(move |context| match is_abandoned.poll_unpin(context) {
-        Poll::Ready(error) => Poll::Ready(Some(Err(error))),
-        Poll::Pending => answers.poll_next_unpin(context),
+    let mut open = Some((answers, abandoned_error(node, abandoned).boxed()));
+    let answers = stream::poll_fn(move |context| {
+        let Some((answers, is_abandoned)) = &mut open else { return Poll::Ready(None) };
+        let Poll::Ready(error) = is_abandoned.poll_unpin(context) else {
+            return answers.poll_next_unpin(context);
+        };
+        // openraft reads a stream that it has closed to its end, even after an error.
+        open = None;
+        Poll::Ready(Some(Err(error)))
     });
     answers.boxed()
 }
@@ -110,6 +115,7 @@ mod tests {
         assert!(answers.next().now_or_never().is_none(), "another one was given up");
         sender.send_replace([NodeId::new(2), NodeId::new(3)].into());
         assert!(answers.next().await.unwrap().is_err());
+        assert!(answers.next().await.is_none());
     }
 
     #[tokio::test]
