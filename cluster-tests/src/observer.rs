@@ -1,8 +1,12 @@
-//! Watches which nodes lead, and records every change: a new leader explains why messages are delivered again.
+//! Watches leaders and the routes between nodes, and records every change. Either explains why messages are delivered
+//! again.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use skein_proto::broker::{GetClusterRequest, Shard, cluster_client::ClusterClient};
+use skein_proto::broker::{
+    GetClusterRequest, GetHealthRequest, GetHealthResponse, Shard, cluster_client::ClusterClient,
+    health_client::HealthClient,
+};
 use tokio::{
     task::JoinSet,
     time::{self, MissedTickBehavior},
@@ -18,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// for longer than this, the change is backdated by only this much.
 const UNSEEN_MAX: Duration = Duration::from_secs(1);
 
-/// Polls nodes for their leaders until it is dropped.
+/// Polls nodes for their leaders and routes until it is dropped.
 #[derive(Debug)]
 pub struct Observer {
     recorder: Recorder,
@@ -40,8 +44,8 @@ impl Observer {
 }
 
 async fn watch(channel: Channel, recorder: Recorder) {
-    let mut client = ClusterClient::new(channel);
-    let mut leaders = BTreeMap::new();
+    let (mut client, mut health) = (ClusterClient::new(channel.clone()), HealthClient::new(channel));
+    let (mut leaders, mut relays) = (BTreeMap::new(), BTreeMap::new());
     let mut looks = time::interval(POLL_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut looked_at = recorder.now();
@@ -67,6 +71,29 @@ async fn watch(channel: Channel, recorder: Recorder) {
                     format!("shard {shard_id}: term {term}, leader {leader_node_id}, says node {reporter}");
                 recorder.disturbed_in(scope, changed_at, what);
             }
+        }
+        // Earlier releases lack this call, and have no relays.
+        if let Ok(answer) = health.get_health(GetHealthRequest {}).await {
+            record_routes(answer.get_ref(), &mut relays, &recorder, changed_at);
+        }
+    }
+}
+
+/// A change of route breaks the streams that a node forwards to a peer. The change back to the direct link comes
+/// seconds or minutes after the fault.
+fn record_routes(
+    health: &GetHealthResponse,
+    relays: &mut BTreeMap<u64, u64>,
+    recorder: &Recorder,
+    at: Duration,
+) {
+    let reporter = health.answering_node_id;
+    for link in health.nodes.iter().filter(|node| node.node_id == reporter).flat_map(|node| &node.links) {
+        let (peer, relay) = (link.node_id, link.relay_node_id);
+        if relays.insert(peer, relay).unwrap_or_default() != relay {
+            let route = if relay == 0 { "directly".to_owned() } else { format!("through node {relay}") };
+            let what = format!("node {reporter} calls node {peer} {route}");
+            recorder.disturbed_in(Scope::Nodes(vec![peer]), at, what);
         }
     }
 }
