@@ -29,15 +29,26 @@ def pytest_configure(config):
 
 
 @pytest.fixture(scope="session")
-def shared_cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("open"), node_count=3) as cluster:
+def faulty_cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("faulty"), node_count=3) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def steady_cluster(tmp_path_factory):
+    """No leader changes here: neither some seconds after another test's fault, nor because the machine is busy."""
+    cluster = Cluster(tmp_path_factory.mktemp("steady"), node_count=3)
+    cluster.configure("[raft]\nelection_min_ms = 6000\nelection_max_ms = 9000\n")
+    with cluster:
         yield cluster
 
 
 @pytest.fixture
-def cluster(shared_cluster):
-    yield shared_cluster
-    shared_cluster.heal()
+def cluster(request):
+    has_faults = request.node.get_closest_marker("faults")
+    chosen = request.getfixturevalue("faulty_cluster" if has_faults else "steady_cluster")
+    yield chosen
+    chosen.heal()
 
 
 @pytest.fixture(scope="session")

@@ -74,6 +74,10 @@ class Cluster:
         for node_id in list(self.processes):
             self.kill(node_id)
 
+    def configure(self, section):
+        for config in self.dir.glob("node-*/node.toml"):
+            config.write_text(f"{config.read_text()}\n{section}")
+
     def heal(self):
         """Starts or wakes all nodes, and waits until each shard has a leader and all its replicas."""
         if not self.is_hurt:

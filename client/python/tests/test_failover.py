@@ -10,6 +10,8 @@ from nodes import PATIENCE, until
 import skein
 from skein.broker.v1 import queues_pb2
 
+pytestmark = pytest.mark.faults
+
 KEYS = 64
 # Messages that are published, and consumed, between two faults.
 STEP = 1_500

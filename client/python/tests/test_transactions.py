@@ -59,6 +59,7 @@ def test_a_lost_answer_is_asked_for_again(cluster, client, name, monkeypatch):
     assert bodies(cluster, name) == ["a"]
 
 
+@pytest.mark.faults
 def test_workers_outlast_failing_handlers_a_full_queue_and_a_leader(cluster, client, name, caplog):
     out, inputs, failed = f"{name}.out", sorted(map(str, range(100))), set()
     client.create_queue(name)
