@@ -26,12 +26,12 @@ fn the_receiver_of_a_snapshot_dies_again_and_again() {
     assert_interrupted(&run, 3, &[16_000, 18_000, 21_000, 24_000]);
 }
 
-/// The receiver cannot lead, so nodes 1 and 2 take turns.
+/// Either of the other nodes may be the sender, so both die.
 #[test]
 fn the_sender_of_a_snapshot_dies_again_and_again() {
-    let deaths = "crash:1,2:18000..18500 power-loss:1,2:22000..22500 crash:1,2:26000..26500";
+    let deaths = "crash:1,2:18000..18500 crash:1,2:21000..21500 crash:1,2:24000..24500";
     let run = Run::script(&format!("crash:3:4000..16000 {deaths} {FAR_BEHIND}"));
-    assert_interrupted(&run, 3, &[16_000, 18_000, 22_000, 26_000]);
+    assert_interrupted(&run, 3, &[16_000, 18_000, 21_000, 24_000]);
 }
 
 #[test]

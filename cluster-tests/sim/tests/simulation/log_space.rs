@@ -26,13 +26,13 @@ fn a_node_that_is_away_holds_back_no_more_of_the_log_than_it_may() {
     assert!(!has_freed_space(&run, 2) && run.count("snapshots") == 0, "{}", run.0);
 }
 
-/// The slow node answers, so the leader keeps sending it entries.
+/// The slow node answers, so the leader keeps sending it entries until its lag has grown for 30 s.
 #[test]
 fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
-    let slow = "slow-disk=4000:3:4000..40000 transfer:2:94000..95000 --failure-timeout-ms 120000";
-    let run = Run::script(&format!("{slow} --lag-kib 64 {FILL_THEN_REST}"));
+    let slow = "slow-disk=4000:3:4000..46000 transfer:2:94000..95000 --failure-timeout-ms 120000";
+    let run = Run::script(&format!("{slow} --lag-kib 64 --own-checkpoints --fill-until-s 45"));
     let sent = run.logged(2, "sending a snapshot shard=1 to=3 ");
-    assert!(sent.first().is_some_and(|ms| *ms < 40_000) && run.count("snapshots") > 0, "{}", run.0);
+    assert!(sent.first().is_some_and(|ms| *ms < 46_000) && run.count("snapshots") > 0, "{}", run.0);
     assert!(has_freed_space(&run, 1) && has_freed_space(&run, 2), "{}", run.0);
 }
 

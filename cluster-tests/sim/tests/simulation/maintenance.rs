@@ -56,10 +56,10 @@ fn raising_the_feature_level_moves_no_replica_and_adds_no_shard() {
 
 #[test]
 fn an_isolated_node_is_dead_but_neither_it_nor_a_broken_link_condemns_another() {
-    let faults = "cut-from-node=2:1:4000..18000 cut-off:5:4000..18000 transfer:5:21000..25000";
+    let faults = "cut-from-node=2:1:4000..18000 cut-off:5:4000..18000 transfer:5:25000..29000";
     let run = Run::script(&format!("{faults} --nodes 5 --shards 2 --dead-after-s 8"));
     assert_eq!(run.placement_at(17).dead, [5], "{}", run.0);
-    let after = run.placement_at(27);
+    let after = run.placement_at(29);
     assert!(after.leaders[0] == 5 && after.dead.is_empty(), "{}", run.0);
     let condemned = run.lines().filter(|(_, line)| line.contains("the node counts as dead"));
     assert_eq!(condemned.map(|(_, line)| line.ends_with("node=5")).collect::<Vec<_>>(), [true], "{}", run.0);

@@ -2,10 +2,30 @@
 
 use crate::{Run, simulator};
 
-#[test]
-fn fixed_seeds_pass() {
-    let run = Run::of("--seed 1 --seeds 40 --keep-going");
+/// The fixed seeds are several tests, so that they run in parallel and each stays well within its time limit.
+fn ten_seeds_pass(first: u64) {
+    let run = Run::of(&format!("--seed {first} --seeds 10 --keep-going"));
     assert!(run.count("checks judged") > 19 * run.count("checks excused"), "{}", run.0);
+}
+
+#[test]
+fn seeds_1_to_10_pass() {
+    ten_seeds_pass(1);
+}
+
+#[test]
+fn seeds_11_to_20_pass() {
+    ten_seeds_pass(11);
+}
+
+#[test]
+fn seeds_21_to_30_pass() {
+    ten_seeds_pass(21);
+}
+
+#[test]
+fn seeds_31_to_40_pass() {
+    ten_seeds_pass(31);
 }
 
 #[test]
