@@ -27,7 +27,7 @@ const PLANTS: [Plant; 38] = [
     plant(
         "vote-forgotten",
         "faults::failover::all_three_die_at_once_and_return",
-        "must GE last_leader_log_ids",
+        "must be greater than the leader id of last_log_id",
     ),
     plant(
         "followers-not-waited-for",
@@ -101,7 +101,7 @@ const PLANTS: [Plant; 38] = [
         "came twice",
     ),
     sampled("neighbour-delivered", "faults::failover::the_leader_dies", "OneMessagePerOffset:"),
-    plant("expired-delivered", "rules::messages_come_in_their_time_while_leaders_die", "NotAfterExpiry:"),
+    plant("expired-delivered", "rules::messages_expire_while_all_nodes_are_down", "NotAfterExpiry:"),
     sampled("delivered-early", "rules::messages_come_in_their_time_while_leaders_die", "NotBeforeDue:"),
     sampled(
         "dead-letter-doubled",

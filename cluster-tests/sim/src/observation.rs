@@ -29,8 +29,6 @@ pub struct ObservedPlacement {
     pub dead: Vec<u64>,
     /// For each replica that is not rebuilt, the name of the obstacle.
     pub obstacles: Vec<String>,
-    /// How many more node failures the cluster tolerates.
-    pub node_failures_tolerated: u32,
     /// Whether the cluster survives the loss of any one zone.
     pub survives_zone_loss: bool,
 }
@@ -69,7 +67,6 @@ impl From<&GetPlacementResponse> for ObservedPlacement {
             voters: plan.shards.iter().skip(1).map(|shard| shard.voter_node_ids.clone()).collect(),
             dead: plan.nodes.iter().filter(|node| node.dead).map(|node| node.node_id).collect(),
             obstacles: plan.blocked_repairs.iter().map(|repair| format!("{:?}", repair.obstacle())).collect(),
-            node_failures_tolerated: tolerance.node_failures,
             survives_zone_loss: tolerance.survives_zone_loss,
         }
     }

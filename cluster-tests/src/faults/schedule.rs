@@ -6,7 +6,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 /// How often tests kill a node at random points of a long operation. The number is small, because every merge waits for
 /// these tests. To search for bugs, set more in the environment:
-/// `SKEIN_KILL_POINTS=100 cargo test -p skein-cluster-tests --test cluster die`.
+/// `SKEIN_KILL_POINTS=100 cargo test -p skein-cluster-tests --test cluster power_loss`.
 const KILL_POINTS: u32 = 3;
 
 /// The environment variable that replaces [`KILL_POINTS`].

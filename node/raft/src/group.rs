@@ -51,7 +51,7 @@ use super::{
     state::{damage::Repairs, replica::Replica, store::ShardStore},
     timers::Timers,
     topology::{LeaderChanges, Leadership, ReplicaSet},
-    transport::Transport,
+    transport::{Transport, appends::Abandonments},
     wire::{
         AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, SnapshotAnswer, SnapshotBegin,
         SnapshotPiece, TransferRequest, VoteRequest, VoteResponse,
@@ -103,7 +103,7 @@ impl RaftGroup {
         let GroupDeps { node, timers, store, transport, clock, failures, .. } = &deps;
         let (node, shard, lease) = (*node, store.replica.shard(), timers.lease());
         let (quiet, quiet_watch) = watch::channel(false);
-        let (abandoned, abandoned_watch) = watch::channel(BTreeSet::new());
+        let abandonments = Abandonments::default();
         let self_vote = SelfVote::new(clock.clone(), timers.beyond_lease_min());
         let snapshots =
             OutgoingSnapshots::new(Arc::clone(&deps.throttle), Arc::clone(&deps.catalog), deps.disk.clone());
@@ -112,7 +112,7 @@ impl RaftGroup {
             shard,
             Arc::clone(&snapshots),
             quiet_watch,
-            abandoned_watch,
+            abandonments.clone(),
             self_vote,
         );
         let raft = opening::open(node, *timers, store, &network).await?;
@@ -131,11 +131,11 @@ impl RaftGroup {
             failures: failures.clone(),
             is_stopping: AtomicBool::new(false),
         };
-        let group = Self::assemble(Arc::new(handle), abandoned.clone(), network.pacer(), snapshots, &deps);
+        let group = Self::assemble(Arc::new(handle), abandonments.clone(), network.pacer(), snapshots, &deps);
         let watch = LeadershipWatch {
             handle: Arc::clone(&group.handle),
             quiet,
-            abandoned,
+            abandonments,
             newest_hinted_term: 0,
             hint: group.hints.subscribe(),
             leader_changes: deps.leader_changes,
@@ -147,7 +147,7 @@ impl RaftGroup {
     /// Makes the parts that work on a running openraft instance, and starts the proposer.
     fn assemble(
         shared: Arc<RaftHandle>,
-        abandoned: watch::Sender<BTreeSet<NodeId>>,
+        abandonments: Abandonments,
         pacer: Pacer,
         snapshots: Arc<OutgoingSnapshots>,
         deps: &GroupDeps,
@@ -186,7 +186,7 @@ impl RaftGroup {
                 is_being_removed: Arc::clone(&is_being_removed),
                 leader_contact: leader_contact.clone(),
             },
-            purger: Purger::new(handle(), progress.clone(), abandoned),
+            purger: Purger::new(handle(), progress.clone(), abandonments),
             ticker: Ticker { handle: handle(), leader_contact, eligibility: Arc::clone(&eligibility) },
             membership: MembershipChanges { handle: handle(), progress: progress.clone() },
             removal: ReplicaRemoval {

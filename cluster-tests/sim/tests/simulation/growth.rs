@@ -76,7 +76,7 @@ fn nodes_die_while_replicas_come_and_go() {
         let count = if round % 2 == 0 { 5 } else { 3 };
         let placements = run.placements(5 + 4 * round..9 + 4 * round);
         assert!(
-            placements.iter().any(|now| now.voters.iter().any(|voters| voters.len() == count)),
+            placements.iter().any(|now| now.voters.iter().all(|voters| voters.len() == count)),
             "{}",
             run.0
         );

@@ -48,7 +48,8 @@ fn nothing_is_repaired_while_a_node_is_drained_or_the_planner_is_paused() {
 #[test]
 fn raising_the_feature_level_moves_no_replica_and_adds_no_shard() {
     let faults = "add::2000..8000 crash:2:20000..21000";
-    let run = Run::script(&format!("{faults} --nodes 5 --shards 8 --level 1 --raise-at-s 14"));
+    let run =
+        Run::script(&format!("{faults} --nodes 5 --shards 8 --shards-per-node 2 --level 1 --raise-at-s 14"));
     assert!(!run.placement_at(13).is_planned && run.placement_at(18).is_planned, "{}", run.0);
     assert!(replica_count(&run, 13, &[6]) > 0, "{}", run.0);
     assert_no_replica_moves(&run, 13..600);

@@ -16,6 +16,15 @@ fn messages_come_in_their_time_while_leaders_die() {
     assert!(lose_leaders("timed").count("NotAfterExpiry judged") >= 5);
 }
 
+/// Consumers keep up otherwise, so that hardly any message waits for longer than its time to live.
+#[test]
+fn messages_expire_while_all_nodes_are_down() {
+    let outages =
+        (1..=5).map(|number| format!("crash:1,2,3:{}..{} ", 5_000 * number, 5_000 * number + 3_000));
+    let run = Run::script(&format!("{} --rules timed", outages.collect::<String>()));
+    assert!(run.count("NotAfterExpiry judged") >= 5);
+}
+
 #[test]
 fn failing_messages_are_dead_lettered_once_while_leaders_die() {
     lose_leaders("given-up");

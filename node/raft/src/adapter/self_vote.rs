@@ -133,9 +133,9 @@ mod tests {
         let answer = VoteResponse { vote, granted: true, last: None };
         let peers = Arc::new(FakePeers { vote: Some(answer).into(), ..FakePeers::default() });
         let (_quiet, quiet) = watch::channel(false);
-        let (_abandoned, abandoned) = watch::channel(BTreeSet::new());
+        let abandonments = crate::transport::appends::Abandonments::default();
         let snapshots = OutgoingSnapshots::unthrottled();
-        let mut network = Network::new(peers, SHARD, snapshots, quiet, abandoned, self_vote.clone());
+        let mut network = Network::new(peers, SHARD, snapshots, quiet, abandonments, self_vote.clone());
         let mut peer = network.new_heartbeat_client(2, &BasicNode::default()).await;
         let mut answers = |is_saved: bool| {
             let option = || RPCOption::new(Duration::from_secs(1));

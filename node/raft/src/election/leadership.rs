@@ -6,7 +6,6 @@
 //! all once the failure detector reports the others silent.
 
 use std::{
-    collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -27,6 +26,7 @@ use super::{
 use crate::{
     adapter::handle::RaftHandle,
     topology::{LeaderChanges, Leadership},
+    transport::appends::Abandonments,
 };
 
 /// How many times in a lease a leader checks its quorum.
@@ -45,8 +45,7 @@ pub(crate) struct LeadershipWatch {
     pub handle: Arc<RaftHandle>,
     /// Set while this node must send no entries and no heartbeats.
     pub quiet: watch::Sender<bool>,
-    /// Ends the streams of entries to these nodes.
-    pub abandoned: watch::Sender<BTreeSet<NodeId>>,
+    pub abandonments: Abandonments,
     /// The newest term for which any leader has announced itself.
     pub newest_hinted_term: u64,
     /// The newest leader hint.
@@ -67,7 +66,7 @@ impl LeadershipWatch {
         loop {
             let earlier = std::mem::replace(&mut role, Role::of(&metrics.borrow_watched()));
             if role != earlier {
-                self.abandoned.send_replace(role.no_longer_led(&earlier));
+                self.abandonments.abandon(&role.no_longer_led(&earlier));
             }
             let conditions_changed = self.handle.transport.conditions_changed();
             let Leadership { term, leader } = self.known_leader();

@@ -69,7 +69,10 @@ impl Role {
             // It may also have led for a moment between the two.
             (_, false) => &earlier.replicas | &self.replicas,
             (false, true) => BTreeSet::new(),
-            (true, true) if earlier.version.vote == self.version.vote => &earlier.replicas - &self.replicas,
+            // A new leader's vote is reported as committed only once that is saved.
+            (true, true) if earlier.version.vote.leader_id == self.version.vote.leader_id => {
+                &earlier.replicas - &self.replicas
+            }
             (true, true) => earlier.replicas.clone(),
         }
     }

@@ -1,7 +1,6 @@
 //! openraft's network, on top of the [`Transport`] by which raft groups reach their peers.
 
 use std::{
-    collections::BTreeSet,
     iter,
     pin::pin,
     sync::{
@@ -44,7 +43,7 @@ use crate::{
     state::store::SnapshotData,
     transport::{
         AppendRequests, Transport, TransportError,
-        appends::{AppendGuard, abandoned_error, until_abandoned},
+        appends::{Abandonments, AppendGuard, until_abandoned},
     },
     types::TypeConfig,
     wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest},
@@ -78,7 +77,7 @@ pub(crate) struct Network {
     shard: ShardId,
     snapshots: Arc<OutgoingSnapshots>,
     quiet: watch::Receiver<bool>,
-    abandoned: watch::Receiver<BTreeSet<NodeId>>,
+    abandonments: Abandonments,
     self_vote: SelfVote,
     log_ends: LogEnds,
     pacer: Pacer,
@@ -86,18 +85,17 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Makes a network that sends no entries and no heartbeats while `quiet` is true. Whenever `abandoned` changes, the
-    /// streams of entries to those nodes end.
+    /// Makes a network that sends no entries and no heartbeats while `quiet` is true.
     pub(crate) fn new(
         transport: Arc<dyn Transport>,
         shard: ShardId,
         snapshots: Arc<OutgoingSnapshots>,
         quiet: watch::Receiver<bool>,
-        abandoned: watch::Receiver<BTreeSet<NodeId>>,
+        abandonments: Abandonments,
         self_vote: SelfVote,
     ) -> Self {
         let (log_ends, pacer, heartbeat_acks) = Default::default();
-        Self { transport, shard, snapshots, quiet, abandoned, self_vote, log_ends, pacer, heartbeat_acks }
+        Self { transport, shard, snapshots, quiet, abandonments, self_vote, log_ends, pacer, heartbeat_acks }
     }
 
     /// The answers to this network's heartbeats.
@@ -137,7 +135,7 @@ impl Network {
             append_mode,
             snapshots: Arc::clone(&self.snapshots),
             quiet: self.quiet.clone(),
-            abandoned: self.abandoned.clone(),
+            abandonments: self.abandonments.clone(),
             self_vote: self.self_vote.clone(),
             log_ends: self.log_ends.clone(),
             pacer: self.pacer.clone(),
@@ -164,7 +162,7 @@ pub(crate) struct PeerClient {
     append_mode: AppendMode,
     snapshots: Arc<OutgoingSnapshots>,
     quiet: watch::Receiver<bool>,
-    abandoned: watch::Receiver<BTreeSet<NodeId>>,
+    abandonments: Abandonments,
     self_vote: SelfVote,
     log_ends: LogEnds,
     pacer: Pacer,
@@ -188,8 +186,6 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
     {
         let shard = self.shard;
         let requests = input.map(move |request| AppendRequest::from_raft(shard, request)).fuse();
-        // Only followers that are abandoned from now on count.
-        self.abandoned.mark_unchanged();
         Box::pin(async move {
             if self.append_mode == AppendMode::OneByOne {
                 return self.append(AppendRequests::new(requests), option.hard_ttl()).await;
@@ -212,7 +208,7 @@ impl PeerClient {
         timeout: Duration,
     ) -> RpcResult<BoxStream<'static, RpcResult<raft::AppendResult<TypeConfig>>>> {
         let (transport, target) = (Arc::clone(&self.transport), self.target);
-        let (mut quiet, abandoned) = (self.quiet.clone(), self.abandoned.clone());
+        let (mut quiet, mut abandoned) = (self.quiet.clone(), self.abandonments.next(target));
         // The only voter of a shard leads without an answer, and may have learners.
         self.self_vote.saved().await;
         // An error means that the group is stopping.
@@ -227,14 +223,15 @@ impl PeerClient {
             }
             AppendMode::Stream => match tokio::select! {
                 opened = transport.append(target, requests) => opened,
-                abandoned = abandoned_error(target, abandoned.clone()) => Err(abandoned),
+                error = &mut abandoned => return Err(rpc_error(error)),
                 _ = quiet.wait_for(|quiet| *quiet) => return Err(rpc_error(quiet_error(target))),
             } {
                 Ok(answers) => {
-                    let answers = until_abandoned(answers, target, abandoned);
+                    let answers = until_abandoned(answers, abandoned);
                     answers.inspect_ok(self.pacer.note_answers(target)).boxed()
                 }
                 Err(error) => {
+                    drop(awaited);
                     let pause = pause(self.opens_failed.load(Ordering::Relaxed));
                     let _ = time::timeout(pause, transport.hear(target)).await;
                     return Err(rpc_error(error));

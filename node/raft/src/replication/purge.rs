@@ -1,7 +1,7 @@
 //! Purges a group's log: entries that every replica has, and entries too old to be kept for lagging followers.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -12,10 +12,11 @@ use openraft::RaftMetrics;
 use skein_node_env::lock::Mutex;
 use skein_node_storage::log::SegmentId;
 use skein_proto::ids::NodeId;
-use tokio::sync::watch;
 
 use super::{lagging_followers::LaggingFollowers, progress::Progress};
-use crate::{adapter::handle::RaftHandle, error::GroupFailure, types::TypeConfig};
+use crate::{
+    adapter::handle::RaftHandle, error::GroupFailure, transport::appends::Abandonments, types::TypeConfig,
+};
 
 /// Purges one shard's log.
 pub(crate) struct Purger {
@@ -24,18 +25,14 @@ pub(crate) struct Purger {
     /// How far openraft was last asked to purge; `u64::MAX` for never.
     requested_index: AtomicU64,
     lagging: Mutex<LaggingFollowers>,
-    /// The followers that were last abandoned. The network ends their streams, so that their entries can be purged.
-    abandoned: watch::Sender<BTreeSet<NodeId>>,
+    /// Ends the streams to lagging followers, so that their entries can be purged.
+    abandonments: Abandonments,
 }
 
 impl Purger {
-    pub(crate) fn new(
-        handle: Arc<RaftHandle>,
-        progress: Progress,
-        abandoned: watch::Sender<BTreeSet<NodeId>>,
-    ) -> Self {
+    pub(crate) fn new(handle: Arc<RaftHandle>, progress: Progress, abandonments: Abandonments) -> Self {
         let requested_index = AtomicU64::new(u64::MAX);
-        Self { handle, progress, requested_index, lagging: Mutex::default(), abandoned }
+        Self { handle, progress, requested_index, lagging: Mutex::default(), abandonments }
     }
 
     /// Purges entries that the checkpoint covers and that either every replica has or that lie in segments before
@@ -68,7 +65,7 @@ impl Purger {
         if !abandoned.is_empty() {
             tracing::info!(%shard, ?abandoned, "followers lag more and more; they get snapshots instead");
             // Only now: when their streams end, openraft purges as far as it was asked to.
-            self.abandoned.send_replace(abandoned);
+            self.abandonments.abandon(&abandoned);
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Append requests on their way to a follower, and the guard that ends them.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, Waker},
@@ -9,6 +9,7 @@ use std::{
 
 use futures::{
     FutureExt as _, Stream, StreamExt as _,
+    future::BoxFuture,
     stream::{self, BoxStream},
 };
 use skein_node_env::{lock::Mutex, watches::ReadWatch as _};
@@ -68,27 +69,43 @@ impl Drop for AppendGuard {
     }
 }
 
-/// Waits until a follower is abandoned, and returns the error that its answers end with. openraft purges no entry that
-/// it is about to send, until it learns of an error.
-pub(crate) async fn abandoned_error(
-    node: NodeId,
-    mut abandoned: watch::Receiver<BTreeSet<NodeId>>,
-) -> TransportError {
-    // An error means that the group is stopping.
-    while abandoned.changed().await.is_ok() && !abandoned.current().contains(&node) {}
-    TransportError::Broken { node, reason: "the leader has ended the stream".to_owned() }
+/// Ends the open streams of entries to followers. openraft purges no entry that it is about to send, until its stream
+/// has ended. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct Abandonments {
+    /// How often each follower was abandoned. A set of the latest ones could be replaced before a stream has seen it.
+    counts: watch::Sender<BTreeMap<NodeId, u64>>,
+}
+
+impl Abandonments {
+    pub(crate) fn abandon(&self, nodes: &BTreeSet<NodeId>) {
+        self.counts.send_if_modified(|counts| {
+            nodes.iter().for_each(|node| *counts.entry(*node).or_default() += 1);
+            !nodes.is_empty()
+        });
+    }
+
+    /// Completes when the follower is abandoned after this call, with the error that ends its answers.
+    pub(crate) fn next(&self, node: NodeId) -> BoxFuture<'static, TransportError> {
+        let mut counts = self.counts.subscribe();
+        let before = counts.current().get(&node).copied();
+        Box::pin(async move {
+            // An error means that the group is gone.
+            let _ = counts.wait_for(|counts| counts.get(&node).copied() != before).await;
+            TransportError::Broken { node, reason: "the leader has ended the stream".to_owned() }
+        })
+    }
 }
 
 /// Ends the answers of a follower with an error when it is abandoned.
 pub(crate) fn until_abandoned(
     answers: AppendResults,
-    node: NodeId,
-    abandoned: watch::Receiver<BTreeSet<NodeId>>,
+    abandoned: BoxFuture<'static, TransportError>,
 ) -> AppendResults {
-    let mut open = Some((answers, abandoned_error(node, abandoned).boxed()));
+    let mut open = Some((answers, abandoned));
     let answers = stream::poll_fn(move |context| {
-        let Some((answers, is_abandoned)) = &mut open else { return Poll::Ready(None) };
-        let Poll::Ready(error) = is_abandoned.poll_unpin(context) else {
+        let Some((answers, abandoned)) = &mut open else { return Poll::Ready(None) };
+        let Poll::Ready(error) = abandoned.poll_unpin(context) else {
             return answers.poll_next_unpin(context);
         };
         // openraft reads a stream that it has closed to its end, even after an error.
@@ -107,13 +124,16 @@ mod tests {
 
     #[tokio::test]
     async fn the_responses_of_an_abandoned_follower_end_with_an_error() {
-        let sender = watch::Sender::new(BTreeSet::new());
+        let abandonments = Abandonments::default();
+        let abandon = |node| abandonments.abandon(&[NodeId::new(node)].into());
+        abandon(2);
         let answers = stream::iter([Ok(AppendResult::Matched(None))]).chain(stream::pending()).boxed();
-        let mut answers = until_abandoned(answers, NodeId::new(2), sender.subscribe());
+        let mut answers = until_abandoned(answers, abandonments.next(NodeId::new(2)));
         assert!(answers.next().await.unwrap().is_ok());
-        sender.send_replace([NodeId::new(3)].into());
+        abandon(3);
         assert!(answers.next().now_or_never().is_none(), "another one was given up");
-        sender.send_replace([NodeId::new(2), NodeId::new(3)].into());
+        abandon(2);
+        abandon(3);
         assert!(answers.next().await.unwrap().is_err());
         assert!(answers.next().await.is_none());
     }
