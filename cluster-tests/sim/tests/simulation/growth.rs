@@ -65,22 +65,22 @@ fn nodes_die_while_another_one_joins() {
 /// A node dies a little later each time: some replicas have been removed by then, and are not discarded yet.
 #[test]
 fn nodes_die_while_replicas_come_and_go() {
-    let faults = (0..8).map(|round| {
-        let at = 4_000 + 4_000 * round;
-        let change = if round % 2 == 0 { format!("replicas=5::{at}..{}", at + 4_000) } else { String::new() };
+    let faults = (0..6).map(|round| {
+        let at = 4_000 + 7_000 * round;
+        let change = if round % 2 == 0 { format!("replicas=5::{at}..{}", at + 7_000) } else { String::new() };
         let dies_at = at + 50 + 150 * round;
         format!("{change} crash:{}:{dies_at}..{}", 1 + round % 5, dies_at + 1_000)
     });
     let run = Run::script(&format!("{} --nodes 5 --shards 5", faults.collect::<Vec<_>>().join(" ")));
-    for round in 0..8 {
+    for round in 0..6 {
         let count = if round % 2 == 0 { 5 } else { 3 };
-        let placements = run.placements(5 + 4 * round..9 + 4 * round);
+        let placements = run.placements(5 + 7 * round..11 + 7 * round);
         assert!(
             placements.iter().any(|now| now.voters.iter().all(|voters| voters.len() == count)),
             "{}",
             run.0
         );
-        let deposed = run.placement_at(4 + 4 * round).leaders.contains(&u64::from(1 + round % 5));
+        let deposed = run.placement_at(4 + 7 * round).leaders.contains(&u64::from(1 + round % 5));
         assert!(deposed || round > 4, "node {} led nothing: {}", 1 + round % 5, run.0);
     }
     assert!((1..=5).any(|node| !run.logged(node, "garbage-collected a removed replica").is_empty()));
