@@ -87,7 +87,7 @@ impl SelfVote {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeSet, path::Path};
+    use std::path::Path;
 
     use futures::{FutureExt as _, stream};
     use openraft::{
