@@ -14,7 +14,7 @@ use crate::types::{RaftVote, TypeConfig};
 
 type Metrics = RaftServerMetrics<TypeConfig>;
 
-/// What must change before the leader or the replicas of a group can have changed.
+/// The vote, state, leader and membership ids of a replica. Comparing them detects a new role without an allocation.
 #[derive(Debug, PartialEq)]
 struct Version {
     vote: RaftVote,
@@ -24,6 +24,7 @@ struct Version {
     memberships: [Option<LogIdOf<TypeConfig>>; 2],
 }
 
+/// A replica's role at one moment.
 #[derive(Debug, PartialEq)]
 pub(super) struct Role {
     version: Version,
@@ -49,7 +50,7 @@ impl Role {
         Self { version: Version::of(metrics), replicas }
     }
 
-    /// Waits until the role is another one. Returns false if the group has stopped.
+    /// Waits until the role has changed. Returns false if the group has stopped.
     pub(super) async fn wait_changed(&self, metrics: &mut WatchReceiverOf<TypeConfig, Metrics>) -> bool {
         while Version::of(&metrics.borrow_watched()) == self.version {
             if metrics.changed().await.is_err() {

@@ -201,7 +201,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
 }
 
 impl PeerClient {
-    /// Sends requests to the peer, and returns its answers. That to a heartbeat is awaited until `timeout`.
+    /// Sends requests to the peer, and returns its answers. A heartbeat fails if its answer takes `timeout`.
     async fn append(
         &mut self,
         (requests, awaited): (AppendRequests, AppendGuard),
@@ -261,8 +261,8 @@ impl PeerClient {
     }
 }
 
-/// Sends a heartbeat, and records its answer. A task does that, because this call ends after one interval, so that
-/// openraft sends the next heartbeat, and a later answer still counts for a read.
+/// Sends a heartbeat, and records its answer. This call ends after one interval, so that openraft sends the next
+/// heartbeat. A task records the answer, so that a later one still counts for a read.
 ///
 /// Under overload all answers are that late, and openraft would refuse proposals. So while late answers keep coming,
 /// it is told in time that the follower has answered. That only renews its lease, on which no read or commit depends.
