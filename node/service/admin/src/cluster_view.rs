@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future;
+use futures::{TryFutureExt as _, future};
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     NodeHandles, Origin, RequestContext,
@@ -115,7 +115,9 @@ impl ClusterView {
         request: &ListQueuesRequest,
     ) -> ListQueuesResponse {
         let node = self.router.remote(node, ShardId::CATALOG);
-        let answer = time::timeout(COUNTS_WAIT_MAX, node.call(context, request.clone())).await;
+        let ask = || Box::pin(node.call(context, request.clone()));
+        // Twice, since a change of the route to the node ends the calls that are on their way.
+        let answer = time::timeout(COUNTS_WAIT_MAX, ask().or_else(|_| ask())).await;
         answer.ok().and_then(Result::ok).unwrap_or_default()
     }
 }

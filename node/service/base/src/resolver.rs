@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use futures::TryFutureExt as _;
 use skein_node_core::broker::{Catalog, CatalogQueue, Settings};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_raft::{self as raft, RaftGroups, Transport};
@@ -213,7 +214,9 @@ impl Resolver {
         if leader == self.node {
             return group.read_index().await;
         }
-        self.transport.read_index(leader, group.shard()).await.ok()
+        let ask = || self.transport.read_index(leader, group.shard());
+        // Twice, since a change of the route to the leader ends the calls that are on their way.
+        ask().or_else(|_| ask()).await.ok()
     }
 
     /// Returns the names of a queue's partitions; `None` if it has none.
