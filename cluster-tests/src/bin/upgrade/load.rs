@@ -65,6 +65,9 @@ const ROUND: [&str; 8] = [
 /// A lease token ends with its leader's term, so a `Settle` fails if the leader has moved since the `Receive`.
 const LEASE_ENDED: &str = "it was leased by a leader that is gone";
 
+/// Just after a change of leader, releases before feature level 10 may not find a new group in a `Settle`.
+const GROUP_MISSED: &str = "GROUP_NOT_FOUND";
+
 /// Each publisher gets this many lines at a time, this often: 250 messages a second.
 const LINES: u64 = 5;
 const LINES_EVERY: Duration = Duration::from_millis(20);
@@ -124,7 +127,8 @@ impl CommandLine {
 }
 
 impl Load {
-    pub(crate) async fn start(skein: &CommandLine) -> Result<Self> {
+    /// `has_early_nodes` says whether a node may be of a release before feature level 10.
+    pub(crate) async fn start(skein: &CommandLine, has_early_nodes: watch::Receiver<bool>) -> Result<Self> {
         for command in SETUP {
             skein.run(command).await?;
         }
@@ -137,7 +141,7 @@ impl Load {
                 consumers.spawn(consume(skein.clone(), consumer, Arc::clone(seen)));
             }
         }
-        senders.spawn(call(skein.clone(), stop.subscribe()));
+        senders.spawn(call(skein.clone(), has_early_nodes, stop.subscribe()));
         Ok(Self { stop, senders, consumers, delivered })
     }
 
@@ -243,12 +247,20 @@ async fn consume(skein: CommandLine, command: &'static str, seen: Arc<Mutex<Deli
     bail!("skein {command} has ended: {}", child.wait().await?)
 }
 
-async fn call(skein: CommandLine, stop: watch::Receiver<bool>) -> Result<(&'static str, u64)> {
+async fn call(
+    skein: CommandLine,
+    has_early_nodes: watch::Receiver<bool>,
+    stop: watch::Receiver<bool>,
+) -> Result<(&'static str, u64)> {
     let mut count = 0;
     while !*stop.borrow() {
         let queue = format!("short-{count}");
         for command in ROUND {
+            let may_miss_group = command.contains("--settle") && *has_early_nodes.borrow();
             match skein.run(&command.replace("{}", &queue)).await {
+                Err(error) if may_miss_group && error.to_string().contains(GROUP_MISSED) => {
+                    println!("  a fault of the old release: {error}");
+                }
                 Err(error) if error.to_string().contains(LEASE_ENDED) => println!("  as documented: {error}"),
                 done => drop(done?),
             }

@@ -72,7 +72,8 @@ impl Roll {
         self.old_level = FeatureLevel::new(self.cluster.topology(1).await?.feature_level).get();
         // Until a feature needs a new level, the last release has the newest one.
         let is_raised = self.old_level < NEWEST;
-        let mut load = Load::start(&self.skein(&self.old)).await?;
+        let has_early_nodes = tokio::sync::watch::Sender::new(self.old_level < 10);
+        let mut load = Load::start(&self.skein(&self.old), has_early_nodes.subscribe()).await?;
         load.wait_progress().await?;
         self.visit(Version::New, &mut load).await?;
 
@@ -100,6 +101,7 @@ impl Roll {
         let backup = self.cluster.data_dir(3)?.with_extension("backup");
         copy(&self.cluster.data_dir(3)?, &backup)?;
         self.check_level(self.old_level).await?;
+        has_early_nodes.send_replace(false);
         self.start(3, Version::New, &mut load).await?;
         wait::until("the raise", LIMIT, async || self.check_level(NEWEST).await).await?;
         self.say(&format!("the feature level is {NEWEST}"));
