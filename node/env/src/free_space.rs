@@ -10,7 +10,7 @@ use crate::{
     watches::ReadWatch as _,
 };
 
-/// How often to ask the disk. A fast disk takes a segment or two in that time, which the mark leaves room for.
+/// How often to ask the disk.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The default mark is this part of the disk: 5 %.
@@ -23,12 +23,19 @@ const MARK_BYTES_MAX: u64 = 1 << 30;
 /// segment is reserved as a whole, well before it is written to, and acks go on for a while after the last publish.
 const MARK_SEGMENTS_MIN: u64 = 4;
 
+/// The lowest watermark of all, in segments: the log's reserve, which counts as free space.
+const CONFIGURED_SEGMENTS_MIN: u64 = 2;
+
 /// Publishing resumes this part of the mark above it, so that it does not start and stop with every segment.
 const RESUME_PART: u64 = 8;
 
 /// Snapshots may use half of the space below the watermark, since installing one frees the previous state's space. The
 /// other half absorbs the writes between two checks of the disk.
 const SNAPSHOT_PART: u64 = 2;
+
+/// A disk is full once this part of the space below the watermark is used. Until then a node stays up to date, so equal
+/// disks are low without any replica falling behind. The rest is for acks, checkpoints and compaction.
+const FULL_PART: u64 = 4;
 
 /// The state of a node's disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -50,6 +57,12 @@ impl DiskState {
     /// Whether a snapshot's contents may be written.
     pub const fn takes_snapshots(&self) -> bool {
         self.free_bytes >= self.mark_bytes / SNAPSHOT_PART
+    }
+
+    /// Returns the free bytes below which the node stores no messages that other replicas have.
+    #[doc(hidden)]
+    pub const fn full_bytes(&self) -> u64 {
+        self.mark_bytes - self.mark_bytes / FULL_PART
     }
 
     /// Returns the state after another look at the disk.
@@ -76,7 +89,7 @@ impl WatchedDisk {
     fn mark_bytes(&self, total_bytes: u64) -> u64 {
         match self.disk_low_bytes {
             0 => (total_bytes / MARK_PART).min(MARK_BYTES_MAX).max(MARK_SEGMENTS_MIN * self.segment_bytes),
-            configured => configured,
+            configured => configured.max(CONFIGURED_SEGMENTS_MIN * self.segment_bytes),
         }
     }
 
@@ -103,12 +116,24 @@ impl WatchedDisk {
 /// Asks the disk again and again, as long as there are listeners. `spare_bytes` returns how many of the used bytes the
 /// log can use again. Listeners are woken when the disk becomes low, and when it no longer is.
 pub async fn watch(watched: WatchedDisk, spare_bytes: impl Fn() -> u64, state: watch::Sender<DiskState>) {
+    watch_with(watched, spare_bytes, std::future::pending, state).await;
+}
+
+/// Like [`watch()`], and also asks whenever `allocated` completes: a fast log fills several segments in a second.
+#[doc(hidden)]
+pub async fn watch_with<F: Future<Output = ()>>(
+    watched: WatchedDisk,
+    spare_bytes: impl Fn() -> u64,
+    allocated: impl Fn() -> F,
+    state: watch::Sender<DiskState>,
+) {
     let mut ticks = tokio::time::interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut is_silent = false;
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
+            () = allocated() => {}
             () = state.closed() => return,
         }
         match watched.measure().await {
@@ -166,7 +191,8 @@ mod tests {
         assert_eq!(mark_mib(0, 4_000_000), 1_024, "at most 1 GiB");
         assert_eq!(mark_mib(0, 10_000), 500, "5 %");
         assert_eq!(mark_mib(0, 1_000), 256, "at least four segments");
-        assert_eq!(mark_mib(100 * MIB, 10_000), 100);
+        assert_eq!(mark_mib(200 * MIB, 10_000), 200);
+        assert_eq!(mark_mib(100 * MIB, 10_000), 128, "at least the reserve");
     }
 
     #[test]

@@ -50,6 +50,13 @@ impl Env {
         Self { clock, random, disk, network }
     }
 
+    /// Returns this environment for a node, which has to compare its clock with those of its cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_unchecked_clock(self) -> Self {
+        Self { clock: self.clock.unchecked(), ..self }
+    }
+
     /// Returns the clock.
     pub const fn clock(&self) -> &Clock {
         &self.clock

@@ -115,6 +115,12 @@ impl Log {
         Some(SegmentSurvey { id, file_bytes: slot.segment.bytes, is_sealed, has_raft_entries, shards })
     }
 
+    /// Returns how much of a sealed segment was filled before the next record did not fit. Blocks.
+    #[doc(hidden)]
+    pub fn filled_bytes(&self, segment: SegmentId) -> Option<u64> {
+        Some(self.positions_of(segment).ok()?.1.end_offset())
+    }
+
     /// Returns the segments that may hold something of these entries of a shard.
     pub fn segments_with(&self, shard: ShardId, entries: &Range<u64>) -> Vec<SegmentId> {
         let state = self.shared.lock();

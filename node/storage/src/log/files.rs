@@ -1,12 +1,15 @@
 //! The directory of segment files: names, spares, and the thread that prepares the next segment ahead of its use, so
 //! that the writer never waits for a directory fsync.
+//!
+//! A node's log keeps a reserve of spares, which other programs cannot take. If the disk runs out, they become new
+//! segments, or are deleted so that checkpoints can be saved.
 
 use std::{
     io,
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
         mpsc::{Receiver, RecvTimeoutError, Sender, channel},
     },
     time::Duration,
@@ -16,6 +19,7 @@ use skein_node_env::{
     blocking::{self, Thread},
     disk::{Access, Disk, DiskFile},
 };
+use tokio::sync::Notify;
 
 use super::{
     Log,
@@ -36,13 +40,22 @@ const NAME_DIGITS: usize = 20;
 const SHRINK_STEP_BYTES: u64 = 4 << 20;
 const SHRINK_EVERY: Duration = Duration::from_millis(10);
 
+/// How many spares a reserve has: one to go on writing, and one to give up.
+const RESERVE_SEGMENTS: usize = 2;
+
+/// With a reserve, this part of a segment is kept free on the disk, for checkpoints.
+const SLACK_PART: u64 = 4;
+
+/// How often a log with a reserve asks the disk for its free space.
+const CHECK_RESERVE_EVERY: Duration = Duration::from_millis(500);
+
 /// The files of one log.
 pub(super) struct SegmentFiles {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) open: Arc<OpenFiles>,
     pub(super) dir: PathBuf,
     pub(super) segment_bytes: u64,
-    /// More spares than this are removed.
+    /// More spares than this, besides the reserve, are removed.
     pub(super) spare_segments_max: usize,
     pub(super) direct_io: bool,
     /// Files of retired segments, by the number they had.
@@ -51,6 +64,17 @@ pub(super) struct SegmentFiles {
     pub(super) spare_bytes: Arc<AtomicU64>,
     /// The file that is being removed, and how many bytes it still has.
     pub(super) shrinking: Option<(PathBuf, u64)>,
+    pub(super) keeps_reserve: bool,
+    pub(super) allocations: Arc<Allocations>,
+}
+
+/// What the log's handles know of the files that were prepared.
+#[derive(Default)]
+pub(super) struct Allocations {
+    /// Notified whenever a file has been prepared.
+    made: Notify,
+    /// Whether the next segment had no room when the current one was begun.
+    lacks_next: AtomicBool,
 }
 
 /// A file that is ready to become a segment: it has its name and its length, but no header yet.
@@ -78,6 +102,8 @@ impl SegmentFiles {
             spares: Vec::new(),
             spare_bytes: Arc::default(),
             shrinking: None,
+            keeps_reserve: false,
+            allocations: Arc::default(),
         }
     }
 
@@ -115,6 +141,8 @@ impl SegmentFiles {
     pub(super) fn prepare(&mut self, number: SegmentNumber) -> Result<PreparedSegment, LogFailure> {
         let path = self.segment_path(number);
         self.name_file(&path).map_err(|error| LogFailure::new(&path, Operation::Prepare, error))?;
+        self.allocations.lacks_next.store(false, Ordering::Relaxed);
+        self.allocations.made.notify_one();
         self.open_prepared(number, self.segment_bytes)
     }
 
@@ -186,9 +214,19 @@ impl SegmentFiles {
         prepared: &Sender<Result<PreparedSegment, LogFailure>>,
     ) -> Result<(), LogFailure> {
         loop {
-            let pause = if self.has_too_many() { SHRINK_EVERY } else { Duration::MAX };
-            match blocking::recv_timeout(jobs, pause) {
-                Ok(Job::Prepare(number)) => match self.prepare(number) {
+            let idle = if self.keeps_reserve { CHECK_RESERVE_EVERY } else { Duration::MAX };
+            match blocking::recv_timeout(jobs, if self.has_too_many() { SHRINK_EVERY } else { idle }) {
+                // The last free space is taken only when the writer needs it.
+                Ok(Job::PrepareAhead(number)) if self.spares.is_empty() && !self.has_room_for(1) => {
+                    self.allocations.lacks_next.store(true, Ordering::Relaxed);
+                    let full = io::Error::from(io::ErrorKind::StorageFull);
+                    drop(prepared.send(Err(LogFailure::new(
+                        self.segment_path(number),
+                        Operation::Prepare,
+                        full,
+                    ))));
+                }
+                Ok(Job::PrepareAhead(number) | Job::Prepare(number)) => match self.prepare(number) {
                     Err(failure) if failure.operation == Operation::Sync => return Err(failure),
                     // A disk that is full now may have space when the segment is needed.
                     result => drop(prepared.send(result)),
@@ -197,15 +235,58 @@ impl SegmentFiles {
                 Ok(Job::SaveSummary(bytes)) => summary::save(self, &bytes),
                 Ok(Job::Retire(number)) => self.retire(number)?,
                 Ok(Job::LimitSpares(count_max)) => self.spare_segments_max = count_max,
-                Err(RecvTimeoutError::Timeout) => self.shrink_file(SHRINK_STEP_BYTES)?,
+                Err(RecvTimeoutError::Timeout) if self.has_too_many() => {
+                    self.shrink_file(SHRINK_STEP_BYTES)?;
+                }
+                Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
+            // A program that goes on writing would take the last one too.
+            self.release_reserve(1)?;
+            self.fill_reserve();
         }
         // Nothing is written any more that would have to wait.
         while self.has_too_many() {
             self.shrink_file(u64::MAX)?;
         }
         Ok(())
+    }
+
+    /// Whether so many segments fit on the disk, besides the slack. Without a reserve, or a measurement, they do.
+    fn has_room_for(&self, segment_count: u64) -> bool {
+        let needed_bytes = segment_count * self.segment_bytes + self.segment_bytes / SLACK_PART;
+        !self.keeps_reserve
+            || self.disk.free_space(&self.dir).map_or(true, |disk| disk.free_bytes >= needed_bytes)
+    }
+
+    /// Deletes a spare if the disk has run out, and there are more than this many.
+    pub(super) fn release_reserve(&mut self, kept_count: usize) -> Result<(), LogFailure> {
+        if self.spares.len() > kept_count && !self.has_room_for(0) {
+            tracing::warn!(dir = %self.dir.display(), "the disk has run out of space; the log gives up a spare file");
+            self.shrink_file(u64::MAX)?;
+        }
+        Ok(())
+    }
+
+    /// Adds a spare if the reserve lacks one, and that leaves room for another.
+    fn fill_reserve(&mut self) {
+        if !self.keeps_reserve
+            || self.spares.len() >= RESERVE_SEGMENTS
+            || self.shrinking.is_some()
+            || !self.has_room_for(2)
+        {
+            return;
+        }
+        // No segment ever gets these numbers.
+        let mut numbers = (1..=NUMBER_MAX).rev().map(SegmentNumber::new);
+        let Some(number) = numbers.find(|number| !self.spares.contains(number)) else { return };
+        let path = self.spare_path(number);
+        match self.disk.create(&path, self.segment_bytes) {
+            // Files that were segments are faster to write, so they are reused first.
+            Ok(()) => self.spares.insert(0, number),
+            Err(_) => drop(self.disk.remove(&path)),
+        }
+        self.note_spares();
     }
 
     fn note_spares(&self) {
@@ -215,7 +296,8 @@ impl SegmentFiles {
     }
 
     fn has_too_many(&self) -> bool {
-        self.shrinking.is_some() || self.spares.len() > self.spare_segments_max
+        let reserved = if self.keeps_reserve { RESERVE_SEGMENTS } else { 0 };
+        self.shrinking.is_some() || self.spares.len() > self.spare_segments_max.saturating_add(reserved)
     }
 
     /// Gives back up to `bytes_max` of the space of a file that is not wanted.
@@ -240,6 +322,21 @@ impl SegmentFiles {
 }
 
 impl Log {
+    /// Waits until the log has taken another file from its spares or from the disk. For one caller at a time.
+    #[doc(hidden)]
+    pub async fn allocated(&self) {
+        self.allocations.made.notified().await;
+    }
+
+    /// Returns how much more the log can certainly write if the disk has these free bytes, counting the spares.
+    #[doc(hidden)]
+    pub fn room_bytes(&self, free_bytes: u64) -> u64 {
+        let segment_bytes = self.segment_bytes();
+        let prepared_count = u64::from(!self.allocations.lacks_next.load(Ordering::Relaxed));
+        (free_bytes.saturating_sub(segment_bytes / SLACK_PART) / segment_bytes + prepared_count)
+            * segment_bytes
+    }
+
     /// Returns whether a directory contains a segment of a log.
     ///
     /// # Errors
@@ -269,6 +366,7 @@ pub(super) struct SegmentAllocator {
 }
 
 enum Job {
+    PrepareAhead(SegmentNumber),
     Prepare(SegmentNumber),
     Enlarge(SegmentNumber, u64),
     Retire(SegmentNumber),
@@ -304,7 +402,7 @@ impl SegmentAllocator {
     pub(super) fn take_prepared(&self, number: SegmentNumber) -> Result<PreparedSegment, LogFailure> {
         let prepared = self.receive(number).or_else(|failure| match failure.operation {
             Operation::Prepare => {
-                self.prepare(number);
+                self.send(Job::Prepare(number));
                 self.receive(number)
             }
             _ => Err(failure),
@@ -328,7 +426,7 @@ impl SegmentAllocator {
     /// Prepares the next segment. Call it only once the previous segment has been started, because recovery accepts at
     /// most one segment that was not started.
     pub(super) fn prepare(&self, number: SegmentNumber) {
-        self.send(Job::Prepare(number));
+        self.send(Job::PrepareAhead(number));
     }
 
     /// Puts the file of a retired segment aside.

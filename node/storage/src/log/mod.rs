@@ -63,6 +63,7 @@ use recovery::{RecoveredLog, recover};
 pub use retained::{Part, Parts, RetainedEntry};
 use segment::{IndexLocation, Slot};
 use skein_node_env::{
+    Env,
     blocking::Thread,
     clock::Clock,
     disk::Disk,
@@ -182,12 +183,23 @@ pub struct LogStats {
 /// Called on the writer thread once the data is durable, or never will be, with the reason. Must not block or panic.
 pub type Done = Box<dyn FnOnce(Result<(), LogFailure>) + Send>;
 
+/// What a log is opened for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Plain,
+    /// It notices a lost last write.
+    Replica,
+    /// It also keeps a reserve of disk space.
+    Node,
+}
+
 /// A handle to the log, which is closed when its last handle is dropped.
 #[derive(Clone)]
 pub struct Log {
     shared: Arc<Shared>,
     thread: Arc<WriterThread>,
     lost: Option<Arc<LostFile>>,
+    allocations: Arc<files::Allocations>,
 }
 
 impl Log {
@@ -204,7 +216,15 @@ impl Log {
         options: LogOptions,
         on_failure: impl Fn(LogFailure) + Send + 'static,
     ) -> Result<Self, OpenError> {
-        Self::open_with(disk, Clock::real(), &Random::real(), dir, options, Box::new(on_failure), false)
+        Self::open_with(
+            disk,
+            Clock::real(),
+            &Random::real(),
+            dir,
+            options,
+            Box::new(on_failure),
+            Purpose::Plain,
+        )
     }
 
     /// Like [`open`](Self::open), and notices if the last write is [lost](Self::lost_write). A replica needs this.
@@ -233,7 +253,19 @@ impl Log {
         options: LogOptions,
         on_failure: impl Fn(LogFailure) + Send + 'static,
     ) -> Result<Self, OpenError> {
-        Self::open_with(disk, clock, random, dir, options, Box::new(on_failure), true)
+        Self::open_with(disk, clock, random, dir, options, Box::new(on_failure), Purpose::Replica)
+    }
+
+    /// Like [`open_witnessed_in`](Self::open_witnessed_in), and keeps a reserve of disk space.
+    #[doc(hidden)]
+    pub fn open_for_node(
+        env: &Env,
+        dir: &Path,
+        options: LogOptions,
+        on_failure: impl Fn(LogFailure) + Send + 'static,
+    ) -> Result<Self, OpenError> {
+        let (disk, clock) = (Arc::clone(env.disk()), env.clock().clone());
+        Self::open_with(disk, clock, env.random(), dir, options, Box::new(on_failure), Purpose::Node)
     }
 
     fn open_with(
@@ -243,7 +275,7 @@ impl Log {
         dir: &Path,
         options: LogOptions,
         on_failure: Box<dyn Fn(LogFailure) + Send>,
-        is_witnessed: bool,
+        purpose: Purpose,
     ) -> Result<Self, OpenError> {
         let LogOptions { segment_bytes, cache_bytes, spare_segments_max, direct_io } = options;
         options.check()?;
@@ -261,9 +293,12 @@ impl Log {
             spare_segments_max,
             direct_io,
             spare_bytes: Arc::clone(&spare_bytes),
+            keeps_reserve: purpose == Purpose::Node,
             ..SegmentFiles::to_read(disk, dir)
         };
         let mut recovered = recover(&mut files)?.unwrap_or_else(|| new_log(random));
+        files.release_reserve(0)?;
+        let (is_witnessed, allocations) = (purpose != Purpose::Plain, Arc::clone(&files.allocations));
         let (witness, lost) =
             is_witnessed.then(|| DurableMarker::open(&files, &recovered)).transpose()?.unzip();
         let mut buffer = AlignedBuffer::default();
@@ -291,7 +326,7 @@ impl Log {
         };
         let thread = Thread::spawn("log-writer", move || writer.run()).map_err(io_error("serve"))?;
         let thread = WriterThread { shared: shared.clone(), handle: Mutex::new(Some(thread)) };
-        Ok(Self { shared, thread: Arc::new(thread), lost: lost.flatten().map(Arc::new) })
+        Ok(Self { shared, thread: Arc::new(thread), lost: lost.flatten().map(Arc::new), allocations })
     }
 
     /// Returns the write that was missing when the log was opened, if it may have been acknowledged. Every later start

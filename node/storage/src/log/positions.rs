@@ -45,6 +45,14 @@ pub(super) struct Positions {
 }
 
 impl SegmentPositions {
+    /// Returns where the last entry or kept record ends.
+    pub(super) fn end_offset(&self) -> u64 {
+        let positions = self.shards.values().flat_map(|ShardPositions { entries, retained }| {
+            entries.list.iter().copied().chain(retained.iter().map(|(_, position)| position))
+        });
+        positions.map(|at| u64::from(at.offset) + u64::from(at.payload_bytes)).max().unwrap_or_default()
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         let bytes = |ShardPositions { entries, retained }: &ShardPositions| {
             entries.list.capacity() * size_of::<Position>()
