@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use skein_proto::{
-    broker::{self, Reason, health_client::HealthClient},
     ids::NodeId,
+    schema::broker::{self, Reason, health_client::HealthClient},
 };
 use tonic::Code;
 
@@ -87,6 +87,8 @@ pub enum Symptom {
     Lagging,
     /// It reaches no quorum.
     Isolated,
+    /// Its system clock is far from the other nodes' clocks, whose time it uses instead.
+    WrongClock,
 }
 
 /// The state of the direct link between two nodes.
@@ -111,7 +113,7 @@ impl Client {
             HealthClient::new(channel).get_health(broker::GetHealthRequest {}).await
         });
         match answer.await {
-            Ok(answer) => Ok(answer.into()),
+            Ok(answer) => Ok(ClusterHealth::from_wire(answer)),
             Err(error) if error.cause().code == Code::Unimplemented => {
                 let sentence = "the node runs a version that does not report health; upgrade every node";
                 Err(Error::NotAccepted(Cause::new(Code::Unimplemented, Reason::NodeTooOld, sentence)))
@@ -127,11 +129,15 @@ impl ClusterHealth {
     pub fn node(&self, id: NodeId) -> Option<&NodeHealth> {
         self.nodes.iter().find(|node| node.id == id)
     }
+
+    fn from_wire(wire: broker::GetHealthResponse) -> Self {
+        Self { nodes: wire.nodes.into_iter().map(NodeHealth::from_wire).collect() }
+    }
 }
 
-impl From<broker::GetHealthResponse> for ClusterHealth {
-    fn from(wire: broker::GetHealthResponse) -> Self {
-        Self { nodes: wire.nodes.into_iter().map(NodeHealth::from_wire).collect() }
+impl From<skein_proto::broker::GetHealthResponse> for ClusterHealth {
+    fn from(released: skein_proto::broker::GetHealthResponse) -> Self {
+        Self::from_wire(released.into())
     }
 }
 
@@ -193,6 +199,7 @@ impl Symptom {
             Self::PoorNetwork => "poor_network",
             Self::Lagging => "lagging",
             Self::Isolated => "isolated",
+            Self::WrongClock => "wrong_clock",
         }
     }
 
@@ -204,6 +211,7 @@ impl Symptom {
             broker::Symptom::PoorNetwork => Some(Self::PoorNetwork),
             broker::Symptom::Lagging => Some(Self::Lagging),
             broker::Symptom::Isolated => Some(Self::Isolated),
+            broker::Symptom::WrongClock => Some(Self::WrongClock),
         }
     }
 }

@@ -1,12 +1,12 @@
 //! The calls for operators. Few programs need them, so they take and return the protobuf messages directly.
 
 use skein_proto::{
-    broker::{
+    limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
+    schema::broker::{
         self, Reason, backlogs_client::BacklogsClient, connections_client::ConnectionsClient,
         history_client::HistoryClient, open_transactions_client::OpenTransactionsClient,
         placement_client::PlacementClient, search_client::SearchClient,
     },
-    limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
 };
 use tonic::Code;
 
@@ -52,8 +52,6 @@ calls! {
     HistoryClient.get_history(GetHistoryRequest) -> GetHistoryResponse, Reads;
     /// Lists the last hour's events of nodes, links and leaders.
     HistoryClient.list_events(ListEventsRequest) -> ListEventsResponse, Reads;
-    /// Describes zones, disk use, moves of replicas and fault tolerance. Needs the role monitor or admin.
-    PlacementClient.get_placement(GetPlacementRequest) -> GetPlacementResponse, Reads;
     /// Adds message shards, which are formed in the background. Needs the role admin.
     PlacementClient.set_shard_count(SetShardCountRequest) -> SetShardCountResponse, Always;
     /// Stops planning repairs, balancing and new shards for a time. Needs the role admin.
@@ -62,6 +60,32 @@ calls! {
     PlacementClient.resume_planner(ResumePlannerRequest) -> ResumePlannerResponse, Always;
     /// Has the planner balance the replicas by disk use and count. Needs the role admin.
     PlacementClient.balance_replicas(BalanceReplicasRequest) -> BalanceReplicasResponse, Always;
+    /// Moves one replica of a shard to another node, in the background. Needs the role admin.
+    PlacementClient.move_replica(MoveReplicaRequest) -> MoveReplicaResponse, IfNotDone;
+}
+
+impl Client {
+    /// Describes zones, disk use, moves of replicas and fault tolerance. Needs the role monitor or admin.
+    ///
+    /// # Errors
+    /// When the cluster refuses or does not answer; with [`Reason::NodeTooOld`] if a node lacks the call.
+    pub async fn get_placement(
+        &self,
+        _request: &broker::GetPlacementRequest,
+    ) -> Result<skein_proto::broker::GetPlacementResponse, Error> {
+        self.placement().await.map(Into::into)
+    }
+
+    /// Like [`get_placement`](Self::get_placement), with the fields that were added since its release.
+    #[doc(hidden)]
+    pub async fn placement(&self) -> Result<broker::GetPlacementResponse, Error> {
+        let answer = self.call(Repeat::Reads, None, |channel| async move {
+            let mut stub =
+                PlacementClient::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
+            stub.get_placement(broker::GetPlacementRequest {}).await
+        });
+        answer.await.map_err(explain_unimplemented)
+    }
 }
 
 fn explain_unimplemented(error: Error) -> Error {

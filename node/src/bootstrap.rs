@@ -58,7 +58,7 @@ pub enum BootstrapError {
     /// A node of another cluster answers at a member's address.
     #[error(
         "node {peer} belongs to cluster {theirs}, and this node to {ours}; check cluster.members and \
-        data_dir of both"
+        data_dir of both. If this node has another cluster's volume, give it its own again"
     )]
     OtherCluster {
         /// The other node.
@@ -324,6 +324,11 @@ impl Bootstrap<'_> {
             Err(BootstrapError::OtherConfiguration { peer })
         }
     }
+}
+
+/// Makes a call that every peer of this node's cluster answers. `None` if the node is no member.
+pub(crate) async fn greet(connections: &Connections, node: NodeId) -> Option<Result<(), tonic::Status>> {
+    Some(connections.peer(node)?.hello(HelloRequest::default()).await.map(drop))
 }
 
 /// Whether a peer refuses this node because it was removed.

@@ -16,6 +16,7 @@ mod listeners;
 mod local;
 mod loopback;
 mod opening;
+mod other_cluster;
 mod pending;
 mod removal;
 mod saved_members;
@@ -39,7 +40,7 @@ use skein_node_env::{
     tasks::{self, TaskGroup},
     watches::ReadWatch as _,
 };
-use skein_node_peer::{Connections, Identity, PeerService, PeerTransport, Verdict};
+use skein_node_peer::{ClockCheck, Connections, Identity, PeerService, PeerTransport, Verdict};
 use skein_node_raft::{
     GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
     Transport,
@@ -222,6 +223,7 @@ impl Node {
         store: &OpenStore,
     ) -> Result<Self, StartError> {
         let dir = DataDir::open(&node_config.base.data_dir, Arc::clone(env.disk()))?;
+        let env = env.with_unchecked_clock();
         let (grpc_ports, late_ports) = listeners::bind(&env, &node_config).await?;
         let owner = joining::join_node(&env, &mut node_config, token, &dir).await?;
         let (config, local) = (&node_config.base, LocalNode::new(&node_config.base, owner));
@@ -235,7 +237,7 @@ impl Node {
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
         let late = LateParts { service: ServiceSlot::new(&node_config.auth), ..LateParts::default() };
         let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
-        let slot = late.service.clone();
+        let (peers, slot) = (peers.with_connections(&connections), late.service.clone());
         let (services, health) =
             services(peers, &connections, &identity_watch, &late.service, &node_config, listeners.closed())
                 .await;
@@ -254,11 +256,10 @@ impl Node {
         let transport: Arc<dyn Transport> = Arc::new(PeerTransport::new(Arc::clone(&connections)));
         let peers = Peers { transport: &transport, connections: &connections, local: &local, dir: &dir };
         let parts = registry_deps(config, &owner, &log, repairs, peers, disk_watch.clone(), failed.clone());
+        late.check_peers(&connections, &owner, &background).await?;
         let groups = removal::open_groups(parts, store, &connections, &dir, &config.data_dir, &owner).await?;
-        check_level(&groups)?;
         local.check_joined_addresses(&node_config, &groups)?;
-        let _ = late.groups.set(Arc::clone(&groups));
-        initial_groups::form_own(&owner, &groups).await?;
+        late.serve_groups(&groups, &owner).await?;
 
         let stopping = CancellationToken::new();
         let watches = Watches { disk: disk_watch, stopping: flag_of(stopping.clone()) };
@@ -328,6 +329,27 @@ struct LateParts {
 }
 
 impl LateParts {
+    /// Makes sure that the peers belong to this node's cluster, and begins to compare clocks with them.
+    async fn check_peers(
+        &self,
+        connections: &Arc<Connections>,
+        owner: &NodeIdentity,
+        tasks: &TaskGroup,
+    ) -> Result<(), BootstrapError> {
+        let (connections, groups) = (Arc::clone(connections), Arc::clone(&self.groups));
+        Box::pin(other_cluster::check(&connections, owner)).await?;
+        tasks.spawn(ClockCheck { node: owner.node(), connections, groups }.run());
+        Ok(())
+    }
+
+    /// Lets the peers reach the groups, and forms those that this node founds.
+    async fn serve_groups(&self, groups: &Arc<RaftGroups>, owner: &NodeIdentity) -> Result<(), StartError> {
+        check_level(groups)?;
+        let _ = self.groups.set(Arc::clone(groups));
+        initial_groups::form_own(owner, groups).await?;
+        Ok(())
+    }
+
     fn peer_service(
         &self,
         env: &Env,
@@ -402,7 +424,7 @@ fn open_log(
     };
     // The receiver is gone if the node is already stopping.
     let on_failure = move |failure: LogFailure| drop(failures.send(failure.into()));
-    let log = Log::open_witnessed_in(disk, env.clock().clone(), env.random(), &path, options, on_failure)?;
+    let log = Log::open_for_node(env, &path, options, on_failure)?;
     if !owner.has_log {
         owner.has_log = true;
         dir.claim(owner)?;
@@ -424,7 +446,7 @@ fn watch_disk(
         segment_bytes: config.log.segment_bytes,
     };
     let log = log.clone();
-    free_space::watch(watched, move || log.stats().spare_bytes, state)
+    async move { free_space::watch_with(watched, || log.stats().spare_bytes, || log.allocated(), state).await }
 }
 
 /// How this node reaches the others.

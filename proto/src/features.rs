@@ -31,7 +31,7 @@ impl FeatureLevel {
     /// Has ACLs.
     pub const ACLS: Self = Self(10);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self(10);
+    pub const NEWEST: Self = Self(11);
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]
@@ -52,7 +52,7 @@ impl FeatureLevel {
     }
 }
 
-/// Further features, which share a level with one above. Code names the feature that it needs.
+/// Further features, which share a level with one above or are not released. Code names the feature that it needs.
 #[doc(hidden)]
 impl FeatureLevel {
     /// Stores join tokens, which expire.
@@ -85,6 +85,8 @@ impl FeatureLevel {
     pub const CONSISTENT_HASH: Self = Self(10);
     /// Has the overflow behaviour `reject-publish-dlx`.
     pub const REJECT_PUBLISH_DLX: Self = Self(10);
+    /// Sets a shard's time back if it lies in the future.
+    pub const TIME_CORRECTION: Self = Self(11);
 }
 
 /// The level of the last release.

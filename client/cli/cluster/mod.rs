@@ -14,6 +14,7 @@ use anyhow::bail;
 use clap::Subcommand;
 use serde_json::json;
 use skein_client::{Client, Error, NodeId, Reason, ShardId};
+use skein_proto::schema::broker::MoveReplicaRequest;
 
 pub(crate) use self::{health::tolerance, invitations::last_holder_warning};
 use self::{invitations::TokenFlags, survey::Survey};
@@ -175,6 +176,21 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         replicas: bool,
     },
+    /// Move one replica of a shard to another node, and wait until it is there.
+    #[command(
+        after_help = "Example:\n  skein cluster move 3 --from 1 --to 4     node 4 takes shard 3 from node 1"
+    )]
+    Move {
+        /// The shard; skein cluster status lists them, skein queue show shows a queue's.
+        #[arg(value_name = "SHARD")]
+        shard: u32,
+        /// The node that gives up its replica.
+        #[arg(long, value_name = "NODE")]
+        from: u64,
+        /// The node that gets one.
+        #[arg(long, value_name = "NODE")]
+        to: u64,
+    },
     /// Show zones and disk use, which replicas move and why, and which repairs are blocked.
     #[command(
         after_help = "Example:\n  skein cluster plan --json     also has each shard's size and traffic"
@@ -213,7 +229,7 @@ impl ClusterCommand {
     /// Whether it waits for the cluster to change.
     pub(crate) fn waits(&self) -> bool {
         matches!(self, Self::Remove { .. } | Self::Drain { .. } | Self::Wait { .. } | Self::Replicas { .. })
-            || matches!(self, Self::Shards { .. } | Self::Rebalance { replicas: true })
+            || matches!(self, Self::Shards { .. } | Self::Move { .. } | Self::Rebalance { replicas: true })
     }
 }
 
@@ -262,6 +278,10 @@ pub(crate) async fn run(
         }
         ClusterCommand::Rebalance { replicas: false } => nodes::rebalance(client, output).await?,
         ClusterCommand::Rebalance { replicas: true } => planner::balance(client, limit, output).await?,
+        ClusterCommand::Move { shard, from, to } => {
+            let request = MoveReplicaRequest { shard_id: shard, from_node_id: from, to_node_id: to };
+            planner::move_replica(client, request, limit, output).await?;
+        }
         ClusterCommand::Plan => placement::show(client, output).await?,
         ClusterCommand::Shards { count } => planner::add_shards(client, count, limit, output).await?,
         ClusterCommand::Pause { duration } => planner::pause(client, duration, output).await?,

@@ -21,6 +21,9 @@ use super::{
 };
 use crate::output::{self, Output};
 
+/// A part of the activity of a shard whose new replica does not fit.
+const LACKS_SPACE: &str = "waits for disk space";
+
 /// The smallest number of nodes that tolerates the failure of one.
 const NODES_TO_LOSE_ONE: usize = 3;
 
@@ -297,6 +300,9 @@ async fn wait(
                 (Some(leaderless), _) => {
                     format!("{leaderless}, and nothing goes on until more nodes are back")
                 }
+                (None, Some(activity)) if activity.contains(LACKS_SPACE) => {
+                    format!("it goes on when there is room ({activity}); see skein cluster plan")
+                }
                 (None, Some(activity)) => format!("it goes on by itself ({activity})"),
                 (None, None) => survey
                     .faults()
@@ -318,9 +324,10 @@ fn show(progress: &ProgressBar, topology: &Topology, left: usize) {
     progress.set_message(activity(topology).unwrap_or_default());
 }
 
-/// Describes the activity of the first busy shard, or else names an invited node that has not joined yet.
+/// Describes the activity of a busy shard, or else names an invited node that has not joined yet.
 fn activity(topology: &Topology) -> Option<String> {
-    if let Some(busy) = topology.shards.iter().find(|shard| !shard.activity.is_empty()) {
+    let busy = topology.shards.iter().filter(|shard| !shard.activity.is_empty());
+    if let Some(busy) = busy.min_by_key(|shard| !shard.activity.contains(LACKS_SPACE)) {
         return Some(format!("shard {}: {}", busy.id, busy.activity));
     }
     let invited = topology.nodes.iter().find(|node| node.standing == MemberState::Invited)?;

@@ -5,9 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use indicatif::{HumanBytes, HumanDuration};
 use serde_json::{Value, json};
 use skein_client::{Client, Error, Reason};
-use skein_proto::broker::{
-    BlockedRepair, FaultTolerance, GetPlacementRequest, GetPlacementResponse, NodePlacement, ReplicaMove,
-    ShardPlacement,
+use skein_proto::schema::broker::{
+    BlockedRepair, DiskUse, FaultTolerance, GetPlacementResponse, NodePlacement, ReplicaMove, ShardPlacement,
 };
 
 use crate::output::{Output, enum_word, or_dash, titled};
@@ -16,10 +15,10 @@ use crate::output::{Output, enum_word, or_dash, titled};
 const IDS_SHOWN_MAX: usize = 10;
 
 pub(super) async fn show(client: &Client, output: &Output) -> anyhow::Result<()> {
-    let placement = client.get_placement(&GetPlacementRequest {}).await?;
+    let placement = client.placement().await?;
     Ok(output.result(&value(&placement), || {
         let nodes = titled(
-            &["NODE", "ZONE", "STATE", "REPLICAS", "STORED", "FREE"],
+            &["NODE", "ZONE", "STATE", "REPLICAS", "STORED", "LIVE", "RECLAIMABLE", "FREE", "FULL IN"],
             placement.nodes.iter().map(node_cells),
         );
         let moves = match (&placement.moves[..], placement.planning) {
@@ -38,7 +37,7 @@ pub(super) async fn show(client: &Client, output: &Output) -> anyhow::Result<()>
 
 /// Returns `None` if the node is too old for the call, or the user may not make it.
 pub(super) async fn if_available(client: &Client) -> Result<Option<GetPlacementResponse>, Error> {
-    match client.get_placement(&GetPlacementRequest {}).await {
+    match client.placement().await {
         Err(error) if matches!(error.reason(), Reason::NodeTooOld | Reason::AccessDenied) => Ok(None),
         answer => answer.map(Some),
     }
@@ -52,7 +51,17 @@ pub(super) fn remarks(placement: &GetPlacementResponse) -> String {
         blocked.entry((repair.node_id, &repair.description)).or_default().push(repair.shard_id);
     }
     for ((node, why), shards) in blocked {
-        lines.push(format!("node {node} is not repaired in {}: {why}", named("shard", &shards)));
+        let is_up = placement.nodes.iter().any(|up| up.node_id == node && up.reporting && !up.dead);
+        lines.push(match is_up {
+            true => format!("the move of node {node}'s replicas waits in {}: {why}", named("shard", &shards)),
+            false => format!("node {node} is not repaired in {}: {why}", named("shard", &shards)),
+        });
+    }
+    for node in placement.nodes.iter().filter(|node| node.disk.is_some_and(|disk| disk.full)) {
+        lines.push(format!(
+            "the disk of node {} is full: its replicas fall behind until it has room",
+            node.node_id
+        ));
     }
     let GetPlacementResponse { formed_shard_count, desired_shard_count, pause_left_ms, .. } = *placement;
     if formed_shard_count < desired_shard_count {
@@ -120,7 +129,28 @@ fn node_cells(node: &NodePlacement) -> Vec<String> {
     };
     let [stored, free] = [node.stored_bytes, node.free_bytes]
         .map(|bytes| or_dash(node.reporting.then_some(HumanBytes(bytes))));
-    vec![node.node_id.to_string(), or_dash(zone(node)), state, node.replica_count.to_string(), stored, free]
+    let [live, reclaimable] = [|disk: DiskUse| disk.live_bytes, |disk: DiskUse| disk.reclaimable_bytes]
+        .map(|bytes| or_dash(node.disk.map(bytes).map(HumanBytes)));
+    let (id, count) = (node.node_id.to_string(), node.replica_count.to_string());
+    vec![
+        id,
+        or_dash(zone(node)),
+        state,
+        count,
+        stored,
+        live,
+        reclaimable,
+        free,
+        or_dash(node.disk.and_then(full_in)),
+    ]
+}
+
+fn full_in(disk: DiskUse) -> Option<String> {
+    match disk {
+        DiskUse { full: true, .. } => Some("full".to_owned()),
+        DiskUse { low: true, .. } => Some("low".to_owned()),
+        DiskUse { full_in_ms, .. } => full_in_ms.map(|ms| rough(ms).to_string()),
+    }
 }
 
 fn move_cells(moving: &ReplicaMove) -> Vec<String> {
@@ -164,6 +194,13 @@ fn node_value(node: &NodePlacement) -> Value {
         "stored_bytes": node.reporting.then_some(node.stored_bytes),
         "free_bytes": node.reporting.then_some(node.free_bytes),
         "replica_count": node.replica_count,
+        "disk": node.disk.map(|DiskUse { live_bytes, reclaimable_bytes, full_in_ms, low, full }| json!({
+            "live_bytes": live_bytes,
+            "reclaimable_bytes": reclaimable_bytes,
+            "full_in_ms": full_in_ms,
+            "low": low,
+            "full": full,
+        })),
     })
 }
 

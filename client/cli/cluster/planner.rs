@@ -1,12 +1,12 @@
-//! Steers the planner: adds shards, balances replicas, pauses and resumes.
+//! Steers the planner: adds shards, balances and moves replicas, pauses and resumes.
 
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use serde_json::json;
 use skein_client::Client;
-use skein_proto::broker::{
-    BalanceReplicasRequest, GetPlacementRequest, GetPlacementResponse, PausePlannerRequest,
+use skein_proto::schema::broker::{
+    BalanceReplicasRequest, GetPlacementResponse, MoveReplicaRequest, PausePlannerRequest,
     ResumePlannerRequest, SetShardCountRequest,
 };
 
@@ -30,6 +30,34 @@ pub(super) async fn balance(client: &Client, limit: WaitLimit, output: &Output) 
     client.balance_replicas(&BalanceReplicasRequest {}).await?;
     wait(client, "replicas are balanced", limit, |now| !now.planning).await?;
     nodes::wait_settled(client, false, limit, output).await
+}
+
+pub(super) async fn move_replica(
+    client: &Client,
+    request: MoveReplicaRequest,
+    limit: WaitLimit,
+    output: &Output,
+) -> anyhow::Result<()> {
+    client.move_replica(&request).await?;
+    let (MoveReplicaRequest { shard_id, from_node_id, to_node_id }, began_at) = (request, Instant::now());
+    loop {
+        let placement = client.placement().await?;
+        let shard =
+            placement.shards.iter().find(|shard| shard.shard_id == shard_id).cloned().unwrap_or_default();
+        if !shard.desired_node_ids.contains(&to_node_id) {
+            bail!("the planner has chosen another place for the replica; see skein cluster plan");
+        }
+        if shard.voter_node_ids.contains(&to_node_id) && !shard.voter_node_ids.contains(&from_node_id) {
+            let value = json!({ "shard_id": shard_id, "voter_node_ids": shard.voter_node_ids });
+            return Ok(
+                output.result(&value, || format!("node {to_node_id} has the replica of shard {shard_id}"))?
+            );
+        }
+        if began_at.elapsed() >= limit.timeout {
+            bail!("it is not over after {}: the move goes on; see skein cluster plan", span(limit.timeout));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 pub(super) async fn pause(client: &Client, duration: Duration, output: &Output) -> anyhow::Result<()> {
@@ -59,7 +87,7 @@ async fn wait(
 ) -> anyhow::Result<()> {
     let began_at = Instant::now();
     loop {
-        let placement = client.get_placement(&GetPlacementRequest {}).await?;
+        let placement = client.placement().await?;
         if is_done(&placement) {
             return Ok(());
         }

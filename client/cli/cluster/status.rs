@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use skein_client::{
     LinkHealth, MemberState, Node, NodeHealth, NodeId, SecurityWarning, Shard, Topology, Verdict,
 };
-use skein_proto::{broker::GetPlacementResponse, leaders::next_move};
+use skein_proto::{leaders::next_move, schema::broker::GetPlacementResponse};
 
 use super::{
     nodes::{leaders, leads, takers},

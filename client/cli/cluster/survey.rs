@@ -144,9 +144,9 @@ fn node_finding(node: &NodeHealth) -> Option<Finding> {
         }
         _ => return None,
     };
-    // Stalled disks confirm nothing, even if so many are stalled that no node counts as sick.
+    // Stalled disks and wrong clocks are faults even if so many nodes have them that none counts as sick.
     let is_fault = matches!(node.verdict, Verdict::Sick | Verdict::Down)
-        || node.symptoms.contains(&Symptom::DiskStalled);
+        || node.symptoms.iter().any(|symptom| matches!(symptom, Symptom::DiskStalled | Symptom::WrongClock));
     Some(Finding { text, nodes: vec![*id], is_fault })
 }
 

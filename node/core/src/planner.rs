@@ -1,11 +1,13 @@
 //! Plans where replicas and busy leaders belong: a pure function from the catalog and the nodes' reports to the next
 //! [`Layout`]. The catalog's leader runs it, and each shard's leader carries out its part, one safe step at a time.
 //!
-//! The rules apply in this order, and none undoes an earlier one: membership, repair, zones, new shards, balance.
+//! The rules apply in this order, and none undoes an earlier one: membership, repair, room, zones, new shards,
+//! balance.
 
 mod balance;
 mod draft;
 mod leaders;
+mod manual;
 mod members;
 mod replicas;
 mod voters;
@@ -15,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skein_proto::ids::{NodeId, ShardId};
 
 use self::draft::Draft;
+pub use self::manual::{MoveRefusal, move_replica};
 use crate::broker::{Assignment, Catalog, Layout, PlacedNode};
 
 /// The planner's settings.
@@ -48,6 +51,8 @@ pub struct ObservedNode {
     pub stored_bytes: u64,
     /// The free space on its disk, above the watermark.
     pub free_bytes: u64,
+    /// The part of it that the node does not give to new replicas.
+    pub margin_bytes: u64,
     /// Whether it is sick, and so gets no further work.
     pub is_sick: bool,
 }
@@ -63,6 +68,8 @@ pub struct ObservedShard {
     pub bytes: u64,
     /// Bytes published and delivered per second, averaged over minutes.
     pub traffic_bytes_per_s: u64,
+    /// The nodes that refuse its snapshot for lack of disk space.
+    pub full: BTreeSet<NodeId>,
 }
 
 /// The result of one round of planning.
@@ -70,7 +77,7 @@ pub struct ObservedShard {
 pub struct Plan {
     /// The layout to propose; `None` if the stored one is right.
     pub layout: Option<Layout>,
-    /// The replicas on dead or overdue nodes that are not being rebuilt.
+    /// The replicas that have to stay: on dead or overdue nodes, or because no other node has room.
     pub blocked: BTreeMap<(ShardId, NodeId), Obstacle>,
 }
 
@@ -100,6 +107,7 @@ pub fn plan(catalog: &Catalog, observed: &Observation, options: Options) -> Plan
     replicas::cancel_repairs(&mut draft);
     let blocked = replicas::repair(&mut draft);
     if !draft.is_paused() {
+        replicas::make_room(&mut draft);
         replicas::spread_over_zones(&mut draft);
         replicas::add_shards(&mut draft);
         balance::run(&mut draft, have_members_changed);

@@ -317,6 +317,15 @@ impl Connections {
         }
     }
 
+    /// Logs that a node of another cluster answers at a peer's address, if it does.
+    pub(super) fn report_other_cluster(&self, node: NodeId, status: &Status) {
+        if let Some(cluster_id) = crate::says_other_cluster(status)
+            && self.channels(node).is_some_and(|peer| peer.refusals.allows())
+        {
+            tracing::warn!(%node, cluster_id, "a peer belongs to another cluster; check the data_dir of both nodes");
+        }
+    }
+
     fn channels(&self, node: NodeId) -> Option<Arc<PeerChannels>> {
         self.peers.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }

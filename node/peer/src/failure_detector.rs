@@ -270,6 +270,7 @@ impl FailureDetector {
     /// Finds out why a node sends no heartbeats.
     async fn refused(&self, node: NodeId, refusal: &Status) -> StreamEnd {
         self.connections.report_tls_refusal(node, refusal);
+        self.connections.report_other_cluster(node, refusal);
         if identity_check::says_removed(refusal) {
             self.dismiss(RemovalNotice::Removed { by: node });
         } else if let Some(level) = identity_check::says_too_old(refusal) {

@@ -89,6 +89,7 @@ impl HealthMonitor {
                 cpu_time: clock.cpu_time(),
                 write: self.log.pending_write(),
                 is_lagging,
+                clock_error: Duration::from_millis(clock.offset_ms().unsigned_abs()),
             });
             next_tick.await;
         }

@@ -9,7 +9,7 @@ use skein_node_env::watches::ReadWatch as _;
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::watch;
-use tonic::{Request, Status, codegen::http::HeaderMap, metadata::MetadataValue, service::Interceptor};
+use tonic::{Code, Request, Status, codegen::http::HeaderMap, metadata::MetadataValue, service::Interceptor};
 
 use super::Identity;
 
@@ -29,6 +29,9 @@ const TOO_OLD: &str = "skein-node-too-old";
 
 /// Marks the refusal of a node that was removed from the cluster.
 const REMOVED: &str = "skein-node-removed";
+
+/// The words around the id of the refusing node's cluster. Every release has them, so no metadata marks this refusal.
+const BELONGS_TO: [&str; 2] = [" belongs to cluster ", ", and the call to "];
 
 /// Marks calls to one node with the ids of both nodes and, once this node belongs to a cluster, with the cluster's.
 #[derive(Clone)]
@@ -103,9 +106,9 @@ impl Interceptor for IdentityCheck {
         if let (Some(ours), Some(theirs)) = (identity.cluster_id.as_deref(), text(CLUSTER))
             && ours != theirs
         {
+            let (node, [before, after]) = (identity.node, BELONGS_TO);
             return Err(Status::permission_denied(format!(
-                "node {} belongs to cluster {ours}, and the call to {theirs}; check cluster.members of both",
-                identity.node
+                "node {node}{before}{ours}{after}{theirs}; check cluster.members of both"
             )));
         }
         let target = text(TARGET).map(|target| target.split_once(WITH_LEVEL).unwrap_or((target, "")));
@@ -145,6 +148,12 @@ pub(super) fn source<T>(request: &Request<T>) -> Option<NodeId> {
 /// Whether a peer refuses a call because this node was removed from the cluster.
 pub fn says_removed(refused: &Status) -> bool {
     refused.metadata().contains_key(REMOVED)
+}
+
+/// Returns the id of a peer's cluster, if the peer refuses a call because this node belongs to another.
+pub fn says_other_cluster(refused: &Status) -> Option<&str> {
+    let (_, rest) = refused.message().split_once(BELONGS_TO[0])?;
+    Some(rest.split_once(BELONGS_TO[1])?.0).filter(|_| refused.code() == Code::PermissionDenied)
 }
 
 /// Returns the cluster's feature level, if a peer refuses a call because this node does not support it.
@@ -221,6 +230,16 @@ mod tests {
         // While a cluster is formed, Hello must get through.
         assert!(is_taken(None, 2, Some("flock")));
         assert!(is_taken(Some("flock"), 2, None));
+    }
+
+    #[test]
+    fn a_refusal_names_the_other_cluster() {
+        let refusal = |target, cluster_id| {
+            let call = outgoing(identity(1, Some("flock")), target).call(Request::new(())).unwrap();
+            IdentityCheck { identity: identity(2, Some(cluster_id)) }.call(call).unwrap_err()
+        };
+        assert_eq!(says_other_cluster(&refusal(2, "gaggle")), Some("gaggle"));
+        assert_eq!(says_other_cluster(&refusal(3, "flock")), None);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! client calls. A flood on one of them does not delay the others. They go through a third node while the direct link
 //! is broken. A fourth connection, for the heartbeats that measure that link, is always direct.
 
+mod clock_check;
 mod connections;
 mod convert;
 mod dial;
@@ -29,6 +30,8 @@ mod transport;
 mod tunnel;
 mod versions;
 
+#[doc(hidden)]
+pub use clock_check::ClockCheck;
 pub use connections::{Connections, Peer, is_host_and_port};
 #[cfg(any(test, feature = "testing"))]
 pub use dial::dial;
@@ -37,6 +40,8 @@ pub use failure_detector::{FailureDetector, PeerHealth, RemovalNotice};
 pub use health::view::{ClusterHealth, LinkHealth, LinkState, NodeHealth, Shedding, Symptom, Verdict};
 pub use health_monitor::HealthMonitor;
 pub use identity::{Identity, MemberList, Members};
+#[doc(hidden)]
+pub use identity_check::says_other_cluster;
 pub use identity_check::{IdentityCheck, says_removed, says_too_old};
 pub use link_service::LinkService;
 #[allow(deprecated, reason = "exports the deprecated type")]

@@ -1,18 +1,25 @@
 //! The service that answers the other nodes.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, btree_map::Entry},
     sync::{Arc, OnceLock},
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream, stream::BoxStream};
-use skein_node_env::{clock::Clock, free_space::DiskState, tasks, watches::ReadWatch as _};
+use skein_node_core::broker::NodeAddresses;
+use skein_node_env::{
+    clock::{Clock, Trust},
+    free_space::DiskState,
+    tasks,
+    watches::ReadWatch as _,
+};
 use skein_node_raft::{
     NeedsSnapshot, RaftGroup, RaftGroups, ReceiveError, RepairSource,
-    wire::{AppendResult, LeaderStatus, SnapshotPiece},
+    wire::{AppendResult, LeaderStatus, ReplicaLag, SnapshotPiece},
 };
 use skein_proto::{
-    ids::{QueueId, ShardId},
+    ids::{NodeId, QueueId, ShardId},
+    limits::CLUSTER_MEMBERS_MAX,
     schema::peer::{
         self, AppendEachRequest, AppendEachResponse, AppendRequest, AppendResponse, AttendRequest,
         AttendResponse, HelloRequest, HelloResponse, LookAtPartitionRequest, LookAtPartitionResponse,
@@ -25,7 +32,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Identity, convert, heartbeats, identity_check, snapshots, status_reports::StatusReports};
+use super::{
+    Connections, Identity, convert, heartbeats, identity_check, snapshots, status_reports::StatusReports,
+};
 
 /// The peer service. It answers `hello` from the start, `fetch_entry` and status queries once the log is open, and
 /// raft's calls once the groups are open.
@@ -38,6 +47,7 @@ pub struct PeerService {
     closed: CancellationToken,
     clock: Clock,
     reports: Arc<OnceLock<StatusReports>>,
+    connections: Option<Arc<Connections>>,
 }
 
 impl PeerService {
@@ -51,7 +61,23 @@ impl PeerService {
         closed: CancellationToken,
         clock: Clock,
     ) -> Self {
-        Self { identity, repair_source, groups, disk, closed, clock, reports: Arc::default() }
+        Self {
+            identity,
+            repair_source,
+            groups,
+            disk,
+            closed,
+            clock,
+            reports: Arc::default(),
+            connections: None,
+        }
+    }
+
+    /// Lets members that have joined while this node was down introduce themselves.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_connections(self, connections: &Arc<Connections>) -> Self {
+        Self { connections: Some(Arc::clone(connections)), ..self }
     }
 
     /// Like [`with_token`](Self::with_token), until `closed` turns true. Must run within a tokio runtime.
@@ -86,6 +112,21 @@ impl PeerService {
         group.handle_append_one(request).await.map(convert::append_result_to_proto)
     }
 
+    /// Adds a new member while the groups are opening. The catalog gets no entries until they are open, and yet one
+    /// may need that member for a repair.
+    fn introduce(&self, node: NodeId, grpc: String) {
+        let Some(connections) = self.connections.as_ref().filter(|_| self.groups.get().is_none()) else {
+            return;
+        };
+        let mut members = connections.members().current().clone();
+        if members.len() < CLUSTER_MEMBERS_MAX
+            && let Entry::Vacant(unknown) = members.entry(node)
+        {
+            unknown.insert(NodeAddresses { grpc, ..NodeAddresses::default() });
+            connections.set_members(members);
+        }
+    }
+
     fn group(&self, shard_id: u32) -> Result<&Arc<RaftGroup>, Status> {
         let groups = self.groups.get().ok_or_else(starting)?;
         groups
@@ -103,7 +144,7 @@ impl Peer for PeerService {
 
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloResponse>, Status> {
         let identity = self.identity.current().clone();
-        let theirs = request.into_inner().cluster_id;
+        let HelloRequest { node_id, cluster_id: theirs, grpc_address, .. } = request.into_inner();
         if let Some(ours) = &identity.cluster_id
             && !theirs.is_empty()
             && *ours != theirs
@@ -112,6 +153,9 @@ impl Peer for PeerService {
                 "node {} belongs to cluster {ours}, not to {theirs}; check cluster.members and data_dir",
                 identity.node
             )));
+        }
+        if identity.cluster_id.is_some() && !grpc_address.is_empty() {
+            self.introduce(NodeId::new(node_id), grpc_address);
         }
         let members = identity
             .members
@@ -125,6 +169,8 @@ impl Peer for PeerService {
             shard_count: identity.shard_count,
             members,
             version: Some(identity.version.to_proto()),
+            system_time_ms: Some(self.clock.system_ms()),
+            confirmed_time_ms: (self.clock.trust() == Trust::Confirmed).then(|| self.clock.wall_ms()),
         }))
     }
 
@@ -343,12 +389,34 @@ impl Peer for PeerService {
         &self,
         request: Request<peer::RenewSnapshotRequest>,
     ) -> Result<Response<peer::RenewSnapshotResponse>, Status> {
-        let peer::RenewSnapshotRequest { shard_id, after_index } = request.into_inner();
+        let peer::RenewSnapshotRequest { shard_id, after_index, skips_entries } = request.into_inner();
         let group = Arc::clone(self.group(shard_id)?);
         // A checkpoint that has begun must be waited for, even if the caller gives up.
-        let renewed = tasks::spawn(async move { group.renew_snapshot_after(after_index).await });
+        let renewed = tasks::spawn(async move {
+            match skips_entries {
+                true => group.skip_entries(after_index).await,
+                false => group.renew_snapshot_after(after_index).await,
+            }
+        });
         renewed.await.map_err(|_| failed())?.map_err(|_| failed())?;
         Ok(Response::new(peer::RenewSnapshotResponse {}))
+    }
+
+    async fn measure_lag(
+        &self,
+        request: Request<peer::MeasureLagRequest>,
+    ) -> Result<Response<peer::MeasureLagResponse>, Status> {
+        let peer::MeasureLagRequest { shard_id, after_index } = request.into_inner();
+        let lag = self.group(shard_id)?.measure_lag(after_index).await;
+        let ReplicaLag { live_bytes, missing_bytes, lacks_quorum, voters } =
+            lag.ok_or_else(|| Status::failed_precondition("this node does not lead the shard"))?;
+        let voter_node_ids = voters.iter().map(|node| node.get()).collect();
+        Ok(Response::new(peer::MeasureLagResponse {
+            live_bytes,
+            missing_bytes,
+            lacks_quorum,
+            voter_node_ids,
+        }))
     }
 }
 

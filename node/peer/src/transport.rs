@@ -7,8 +7,8 @@ use skein_node_env::{lock::Mutex, watches::ReadWatch as _};
 use skein_node_raft::{
     AppendRequests, AppendResults, PeerCondition, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
     wire::{
-        AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, StateDigest, TransferRequest, VoteRequest,
-        VoteResponse,
+        AppendRequest, AppendResult, LeaderStatus, ReplicaLag, ReplicaStatus, StateDigest, TransferRequest,
+        VoteRequest, VoteResponse,
     },
 };
 use skein_node_storage::log::RetainedEntry;
@@ -309,7 +309,41 @@ impl Transport for PeerTransport {
         after_index: u64,
     ) -> BoxFuture<'static, Result<(), TransportError>> {
         self.call(to, move |mut client| async move {
-            let request = peer::RenewSnapshotRequest { shard_id: shard.get(), after_index };
+            let request =
+                peer::RenewSnapshotRequest { shard_id: shard.get(), after_index, skips_entries: false };
+            client.renew_snapshot(request).await.map(drop)
+        })
+    }
+
+    fn measure_lag(
+        &self,
+        to: NodeId,
+        shard: ShardId,
+        after_index: u64,
+    ) -> BoxFuture<'static, Result<Option<ReplicaLag>, TransportError>> {
+        self.call(to, move |mut client| async move {
+            match client.measure_lag(peer::MeasureLagRequest { shard_id: shard.get(), after_index }).await {
+                Ok(answer) => {
+                    let peer::MeasureLagResponse { live_bytes, missing_bytes, lacks_quorum, voter_node_ids } =
+                        answer.into_inner();
+                    let voters = voter_node_ids.into_iter().map(NodeId::new).collect();
+                    Ok(Some(ReplicaLag { live_bytes, missing_bytes, lacks_quorum, voters }))
+                }
+                Err(status) if status.code() == Code::Unimplemented => Ok(None),
+                Err(status) => Err(status),
+            }
+        })
+    }
+
+    fn skip_entries(
+        &self,
+        to: NodeId,
+        shard: ShardId,
+        after_index: u64,
+    ) -> BoxFuture<'static, Result<(), TransportError>> {
+        self.call(to, move |mut client| async move {
+            let request =
+                peer::RenewSnapshotRequest { shard_id: shard.get(), after_index, skips_entries: true };
             client.renew_snapshot(request).await.map(drop)
         })
     }

@@ -85,6 +85,12 @@ pub enum Bug {
     LateStageAccepted,
     /// Installing a snapshot voids the entries that were not sent because the replica had them.
     SnapshotVoidsBase,
+    /// A follower stores messages until its disk has no space left.
+    FullDiskTakesEntries,
+    /// A new replica is copied although it does not fit above the disk watermark.
+    SnapshotSizeIgnored,
+    /// A node uses its own clock, however far that is from the others.
+    OwnClockTrusted,
 }
 
 /// Whether a bug is planted in this process.

@@ -27,6 +27,7 @@ pub use access::{decode_access_command, encode_access_command};
 pub use backup::PieceEncoder;
 use bytes::Bytes;
 pub(crate) use catalog::{decode_catalog_access, encode_catalog_access};
+pub(crate) use entry::has_messages;
 pub use entry::{Commands, DecodedEntry, EntryHead, ProposedCommand, decode_entry, encode_entry};
 pub(crate) use record::decode_key;
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};

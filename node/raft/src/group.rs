@@ -36,6 +36,7 @@ use super::{
         transfer::{LeadershipTransfer, TransferError},
     },
     error::{GroupError, GroupFailure},
+    intake::Intake,
     membership::{MembershipChanges, MembershipError, replica_removal::ReplicaRemoval},
     replication::{
         follower::{Follower, LeaderContact, NeedsSnapshot},
@@ -53,7 +54,7 @@ use super::{
     topology::{LeaderChanges, Leadership, ReplicaSet},
     transport::{Transport, appends::Abandonments},
     wire::{
-        AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, SnapshotAnswer, SnapshotBegin,
+        AppendRequest, AppendResult, LeaderStatus, ReplicaLag, ReplicaStatus, SnapshotAnswer, SnapshotBegin,
         SnapshotPiece, TransferRequest, VoteRequest, VoteResponse,
     },
 };
@@ -165,7 +166,9 @@ impl RaftGroup {
         );
         tasks::spawn(proposer.run(mailbox));
 
-        let receiver = SnapshotReceiver::new(&shared, Arc::clone(&deps.catalog), deps.disk.clone());
+        let intake = Intake::new(handle(), deps.disk.clone());
+        let receiver =
+            SnapshotReceiver::new(&shared, Arc::clone(&deps.catalog), deps.disk.clone(), Arc::clone(&intake));
         let hints = LeaderHints::new(handle());
         let eligibility = Arc::new(Eligibility::new(handle()));
         let transfer = Arc::new(LeadershipTransfer {
@@ -185,6 +188,7 @@ impl RaftGroup {
                 lost: eligibility.lost(),
                 is_being_removed: Arc::clone(&is_being_removed),
                 leader_contact: leader_contact.clone(),
+                intake,
             },
             purger: Purger::new(handle(), progress.clone(), abandonments),
             ticker: Ticker { handle: handle(), leader_contact, eligibility: Arc::clone(&eligibility) },
@@ -362,6 +366,31 @@ impl RaftGroup {
     /// How far the snapshot has come that this node is sending to another one, if there is one.
     pub fn snapshot_progress(&self, to: NodeId) -> Option<SnapshotProgress> {
         self.snapshots.progress(to)
+    }
+
+    /// Whether this replica has lately refused entries or a snapshot for lack of disk space.
+    pub(super) fn lacks_room(&self) -> bool {
+        self.follower.intake.lacks_room()
+    }
+
+    /// The nodes that refuse this node's snapshots for lack of disk space.
+    #[doc(hidden)]
+    pub fn full_replicas(&self) -> BTreeSet<NodeId> {
+        self.snapshots.refusing()
+    }
+
+    /// Returns what a replica lacks that has the entries up to an index. `None` if this node does not lead.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn measure_lag(&self, after_index: u64) -> Option<ReplicaLag> {
+        self.progress.measure_lag(after_index).await
+    }
+
+    /// As leader, purges the entry after an index, so that a replica without room for it is sent a snapshot.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn skip_entries(&self, after_index: u64) -> Result<(), GroupFailure> {
+        self.purger.purge_after(after_index).await
     }
 
     /// How far each other replica is behind, as far as this node knows. Empty if this node does not lead.

@@ -35,6 +35,7 @@ mod election;
 mod error;
 mod failover;
 mod group;
+mod intake;
 mod maintenance;
 mod membership;
 mod registry;

@@ -31,7 +31,7 @@ const CHECKPOINT_EVERY: Duration = Duration::from_secs(30);
 const COMPACT_EVERY_SEGMENTS: u64 = 4;
 /// The log is compacted at least this often. Every shard with new entries is then checkpointed.
 const COMPACT_EVERY: Duration = CHECKPOINT_EVERY;
-/// While the disk is low, the log is compacted this often: publishers wait for it.
+/// While the disk is low, or a replica has no room to catch up, the log is compacted this often.
 const COMPACT_EVERY_WHEN_LOW: Duration = Duration::from_secs(2);
 /// Leaders send the replicated index when the log has grown by this much since the last time. More often would free no
 /// segment.
@@ -127,7 +127,8 @@ impl Scheduler {
         let growth_max_bytes = COMPACT_EVERY_SEGMENTS * self.log.segment_bytes();
         let elapsed = now.at - self.last_compaction.at;
         let disk = *self.disk.current();
-        let every = if disk.is_low { COMPACT_EVERY_WHEN_LOW } else { COMPACT_EVERY };
+        let is_short = disk.is_low || self.groups.iter().any(|group| group.lacks_room());
+        let every = if is_short { COMPACT_EVERY_WHEN_LOW } else { COMPACT_EVERY };
         let is_due = grown_bytes >= growth_max_bytes || self.compactor.has_more() || elapsed >= every;
         if !is_due {
             return Ok(());
@@ -143,8 +144,10 @@ impl Scheduler {
         // By how much the log would grow in the usual interval, at this rate.
         let growth_bytes = grown_bytes * millis(COMPACT_EVERY) / millis(elapsed).max(1);
         self.log.limit_spares(segment_pool::worth_keeping(growth_bytes, self.log.segment_bytes(), disk));
-        let pressure = match (disk.is_low, growth_bytes >= growth_max_bytes) {
-            (true, _) => Pressure::Disk,
+        let pressure = match (is_short, growth_bytes >= growth_max_bytes) {
+            (true, _) => {
+                Pressure::Disk { room_bytes: self.log.room_bytes(disk.free_bytes), is_low: disk.is_low }
+            }
             (false, true) => Pressure::Writes,
             (false, false) => Pressure::None,
         };

@@ -16,8 +16,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::wire::{
-    AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, SnapshotAnswer, SnapshotPiece, StateDigest,
-    TransferRequest, VoteRequest, VoteResponse,
+    AppendRequest, AppendResult, LeaderStatus, ReplicaLag, ReplicaStatus, SnapshotAnswer, SnapshotPiece,
+    StateDigest, TransferRequest, VoteRequest, VoteResponse,
 };
 
 /// Why a call to a peer failed.
@@ -200,5 +200,28 @@ pub trait Transport: Send + Sync + 'static {
         _after_index: u64,
     ) -> BoxFuture<'static, Result<(), TransportError>> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Asks a shard's leader what a replica lacks that has the entries up to an index. `None` if the leader is too old
+    /// to tell, as it is by default.
+    #[doc(hidden)]
+    fn measure_lag(
+        &self,
+        _to: NodeId,
+        _shard: ShardId,
+        _after_index: u64,
+    ) -> BoxFuture<'static, Result<Option<ReplicaLag>, TransportError>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
+    /// Asks a shard's leader for a snapshot instead of the entries after an index.
+    #[doc(hidden)]
+    fn skip_entries(
+        &self,
+        to: NodeId,
+        shard: ShardId,
+        after_index: u64,
+    ) -> BoxFuture<'static, Result<(), TransportError>> {
+        self.renew_snapshot(to, shard, after_index)
     }
 }

@@ -117,6 +117,20 @@ pub struct LeaderStatus {
 #[deprecated(note = "use `LeaderStatus`")]
 pub type Standpoint = LeaderStatus;
 
+/// What a replica lacks, according to its leader.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReplicaLag {
+    /// The disk space that a complete replica takes.
+    pub live_bytes: u64,
+    /// The part of it that the replica does not have.
+    pub missing_bytes: u64,
+    /// Whether the leader's entries wait for a quorum.
+    pub lacks_quorum: bool,
+    /// The shard's voters.
+    pub voters: Vec<NodeId>,
+}
+
 /// A leader's request to a follower to take over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TransferRequest {

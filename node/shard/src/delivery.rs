@@ -30,7 +30,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 use skein_node_core::{
-    broker::{self, Command, Event, Shard},
+    broker::{self, Command, Event, Rewind, Shard},
     dispatch::{
         Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, GroupKey, GroupRun, Now, Resumption,
     },
@@ -126,6 +126,8 @@ pub(super) struct DeliveryEnv {
 pub(super) struct Deliverer {
     group: Arc<RaftGroup>,
     clock: Clock,
+    /// The shard's, as of the events that the dispatcher has had.
+    rewind: Option<Rewind>,
     random: Random,
     grace: Duration,
     dispatcher: Dispatcher,
@@ -191,6 +193,7 @@ pub(super) fn start(
         deletions: Deletions::new(Arc::clone(&group), client),
         group,
         clock,
+        rewind: None,
         random,
         grace,
     };
@@ -313,6 +316,7 @@ impl Deliverer {
         let now_ms = self.now().steady_ms;
         let with_dead_letters = replica.with_messages(|shard| {
             shard.observe(true);
+            self.rewind = shard.rewind();
             let with_dead_letters = add_all_groups(&mut self.dispatcher, shard, now_ms + millis(self.grace));
             shard.queues().for_each(|queue| self.take_over(queue, now_ms));
             with_dead_letters
@@ -326,6 +330,7 @@ impl Deliverer {
             for event in shard.take_events() {
                 self.on_event(shard, &event);
             }
+            self.rewind = shard.rewind();
             for (queue, range) in shard.take_reserved() {
                 skip_acked(&mut self.dispatcher, shard, queue, range);
             }
@@ -635,9 +640,9 @@ impl Deliverer {
             }
         }
         if !expired.is_empty() {
-            let group = Arc::clone(&self.group);
+            let (group, wall_ms) = (Arc::clone(&self.group), self.clock.wall_ms());
             self.return_all(expired, |key, attempt| {
-                later(now.wall_ms, redelivery_delay_ms(&group, key, attempt))
+                later(wall_ms, redelivery_delay_ms(&group, key, attempt))
             })
             .await;
         }
@@ -761,8 +766,11 @@ impl Deliverer {
         due_in_ms.map_or(IDLE_SLEEP_MAX, Duration::from_millis).min(IDLE_SLEEP_MAX)
     }
 
+    /// Its wall time is that by which messages age, which may stand still. A delay must not begin at it.
     fn now(&self) -> Now {
-        Now { wall_ms: self.clock.wall_ms(), steady_ms: millis(self.clock.monotonic()) }
+        let now_ms = self.clock.wall_ms();
+        let wall_ms = self.rewind.map_or(now_ms, |rewind| rewind.aging_ms(now_ms));
+        Now { wall_ms, steady_ms: millis(self.clock.monotonic()) }
     }
 }
 

@@ -131,7 +131,7 @@ impl Cleaner {
             let (mut views, mut count) = (BTreeMap::new(), 0_u32);
             for queue in shard.queues() {
                 count = count.saturating_add(1);
-                views.extend(view_of(queue, wall_ms).map(|view| (queue.id(), view)));
+                views.extend(view_of(queue, shard.aging_ms(wall_ms)).map(|view| (queue.id(), view)));
             }
             (views, count)
         })
@@ -141,7 +141,11 @@ impl Cleaner {
         let _slot = self.slots.acquire().await;
         let found = self.group.replica().with_messages(|shard| {
             let queue = shard.queue(queue)?;
-            Some((view_of(queue, self.clock.wall_ms())?, queue.settings_revision(), queue.name().to_owned()))
+            Some((
+                view_of(queue, shard.aging_ms(self.clock.wall_ms()))?,
+                queue.settings_revision(),
+                queue.name().to_owned(),
+            ))
         });
         let Some((view, settings_revision, name)) = found else { return };
         let pass = Pass::new(LIMITS, view.cleaned_below, schedule.tombstones_due_below(&view, self.now_ms()));

@@ -31,6 +31,7 @@ mod server;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod time_correction;
 mod tracked_group;
 
 pub use bodies::{Bodies, BodyError, BodyReader, Piece};

@@ -21,7 +21,7 @@ use super::{
     handle::DeliveryHandle,
     internal_client::InternalClient,
     key_compaction::{self, Cleaner},
-    legacy_groups, parking, queue_expiry,
+    legacy_groups, parking, queue_expiry, time_correction,
 };
 
 /// The pause before asking again whether this node leads: a new leader needs one round trip to a quorum.
@@ -148,6 +148,7 @@ impl ShardServer {
         // Earlier leaders have reported the losses that this node applied as a follower.
         drop(self.group.replica().with_messages(Shard::take_losses));
         let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.env.clock.clone()));
+        let corrector = tasks::spawn(time_correction::run(Arc::clone(&self.group), self.env.clock.clone()));
         let cleaner = tasks::spawn(self.cleaner().run());
         let sweeper = tasks::spawn(legacy_groups::sweep(Arc::clone(&self.group), handle.clone()));
         self.delivery.send_replace(Some(handle));
@@ -158,12 +159,9 @@ impl ShardServer {
         };
         self.delivery.send_replace(None);
         self.group.replica().with_messages(|shard| shard.traffic_mut().stop_counting());
-        mover.abort();
-        expiry.abort();
-        scanner.abort();
-        parking_timer.abort();
-        cleaner.abort();
-        sweeper.abort();
+        for helper in [mover, expiry, scanner, parking_timer, corrector, cleaner, sweeper] {
+            helper.abort();
+        }
         parking::report(&self.group);
         if is_deposed {
             // Fails if the task has ended by itself.

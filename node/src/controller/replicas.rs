@@ -99,7 +99,13 @@ impl ReplicaReconciler {
                 step => Some((group, step)),
             })
             .collect();
-        self.report(steps.iter().map(|(group, step)| (group.shard(), step.describe())).collect());
+        let describe = |group: &RaftGroup, step: &Step| match *step {
+            Step::Wait(Reason::CatchesUp(node)) if group.full_replicas().contains(&node) => {
+                format!("waits for disk space on node {node}")
+            }
+            _ => step.describe(),
+        };
+        self.report(steps.iter().map(|(group, step)| (group.shard(), describe(group, step))).collect());
         for (group, step) in steps {
             if matches!(step, Step::Wait(Reason::CatchesUp(_)))
                 && let Err(error) = group.renew_snapshot().await
@@ -130,8 +136,8 @@ impl ReplicaReconciler {
             let running = lacking.intersection(&replicas.learners).next();
             let to = *running.or(lacking.first())?;
             // A copy to a full or stalled disk may never end, and must not hold up its sender.
-            let is_stuck =
-                running.is_some() && (low_on_disk.contains(&to) || self.transport.condition(to).is_stalled);
+            let is_full = || low_on_disk.contains(&to) || group.full_replicas().contains(&to);
+            let is_stuck = running.is_some() && (is_full() || self.transport.condition(to).is_stalled);
             let reason = desired.reasons.get(&shard).copied().unwrap_or(MoveReason::Membership);
             (!is_stuck).then_some(ShardCopy { is_waiting: running.is_none(), reason, shard, from, to })
         };

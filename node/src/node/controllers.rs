@@ -10,7 +10,7 @@ use skein_node_storage::log::Log;
 use skein_proto::limits::CLUSTER_MEMBERS_MAX;
 use tokio::sync::{mpsc, watch};
 
-use super::{NodeFailure, local::LocalNode};
+use super::{NodeFailure, local::LocalNode, other_cluster};
 use crate::{
     controller::{
         self, Activities, LeaderBalance, LevelReconciler, MemberListReconciler, ReachableSince,
@@ -65,7 +65,13 @@ impl Controllers<'_> {
             log: log.clone(),
             failures,
         };
-        let health = start_failure_detector(tasks, &self.identity, monitor, self.failures);
+        let health = start_failure_detector(tasks, &self.identity, monitor, self.failures.clone());
+        tasks.spawn(other_cluster::watch(
+            Arc::clone(connections),
+            self.owner.clone(),
+            health.clone(),
+            self.failures,
+        ));
         let level = LevelReconciler {
             groups: Arc::clone(groups),
             sightings: health.clone(),

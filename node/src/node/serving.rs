@@ -41,7 +41,7 @@ impl ServiceDeps<'_> {
         let Self { authenticator, slot, health, is_founding, owner } = self;
         let (handles, has_joined) = (Arc::clone(handles), owner.has_joined());
         let (measured, segment_bytes) = (log.clone(), config.base.log.segment_bytes);
-        let log_size = move || measured.stats().segment_count as u64 * segment_bytes;
+        let log_size = move || (measured.stats().segment_count as u64 * segment_bytes, segment_bytes);
         let service = Arc::new(Service::with_placement(
             Arc::clone(&handles),
             config.service_limits,

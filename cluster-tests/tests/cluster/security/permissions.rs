@@ -228,6 +228,7 @@ fn cluster_rows() -> Vec<Row> {
         "Placement/PausePlanner" PausePlannerRequest {} => ADMIN;
         "Placement/ResumePlanner" ResumePlannerRequest {} => ADMIN;
         "Placement/BalanceReplicas" BalanceReplicasRequest {} => ADMIN;
+        "Placement/MoveReplica" MoveReplicaRequest {} => ADMIN, InvalidSetting;
         "Cluster/JoinNode" JoinNodeRequest {
             join_token: "wrong", feature_level: 99_u32, directory: "d",
             grpc_address: "127.0.0.1:1", http_address: "127.0.0.1:1", client_address: "127.0.0.1:1"

@@ -10,6 +10,7 @@ use super::{
     BlockSpan, Packed, PageHead, PageRecord, Properties, SavedPages, Spill, SpilledPage,
     live::LiveTally,
     page::{BlockPosition, HEAD_BYTES, Page, Sums},
+    rewind::Restamp,
 };
 use crate::offsets::{OffsetRange, OffsetSet};
 
@@ -288,6 +289,25 @@ impl Blocks {
                 place += 1;
             }
         }
+    }
+
+    /// Replaces publish times in as many pages as are left. Returns whether any has changed.
+    pub(super) fn restamp(&mut self, restamp: &Restamp, pages_left: &mut usize) -> bool {
+        let Range { start, end } = restamp.times_ms;
+        let first = self.pages.partition_point(|page| page.last_place().published_at_ms < start);
+        let mut places = first..self.pages.partition_point(|page| page.first_place().published_at_ms < end);
+        let before = *pages_left;
+        // From the side of the new time, so that the blocks are in order after every page.
+        while *pages_left > 0
+            && let Some(place) = if restamp.is_backward() { places.next() } else { places.next_back() }
+        {
+            let page = &mut self.pages[place];
+            if page.restamp(restamp) {
+                self.resident.get_mut().insert(number_of(page));
+                *pages_left -= 1;
+            }
+        }
+        *pages_left < before
     }
 
     /// Returns the blocks whose entries' indexes are in `entries`.

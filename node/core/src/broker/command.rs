@@ -156,6 +156,8 @@ pub enum Command {
         /// The queue to trim.
         queue: QueueId,
     },
+    /// Takes one step in setting the shard's time back to the entry's, or in undoing that.
+    CorrectTime,
     /// Notes that the group's dead letters up to a sequence are in the dead-letter queue.
     DeadLettersMoved {
         /// The queue that the dead letters are from.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use skein_proto::ids::QueueId;
 
-use super::{KafkaKey, KafkaStateRecord, Outcome, Record, RecordKey, RestoreError};
+use super::{KafkaKey, KafkaStateRecord, Outcome, Record, RecordKey, RestoreError, rewind::Restamp};
 
 /// The most Kafka groups in a shard. A new coordinator restores all of them before it answers.
 pub const COORDINATED_GROUPS_MAX: usize = 20_000;
@@ -168,6 +168,18 @@ impl CoordinatedGroups {
                 {
                     committed.offset = end;
                     self.changed.insert(KafkaKey::Group { number, queue: Some(queue) });
+                }
+            }
+        }
+    }
+
+    /// Replaces the times from which groups and offsets expire.
+    pub(super) fn restamp(&mut self, restamp: &Restamp) {
+        for (&number, group) in &mut self.groups {
+            let offsets = group.offsets.iter_mut().map(|(&queue, offset)| (Some(queue), &mut offset.at_ms));
+            for (queue, at_ms) in offsets.chain([(None, &mut group.stored_at_ms)]) {
+                if restamp.apply(at_ms) {
+                    self.changed.insert(KafkaKey::Group { number, queue });
                 }
             }
         }

@@ -15,7 +15,7 @@ pub use self::{
     dead_letters::{DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun},
     parked::PARKED_RANGES_MAX,
 };
-use super::{DropCounts, DropReason, GroupRecord, Loss, Return, ReturnKind};
+use super::{DropCounts, DropReason, GroupRecord, Loss, Return, ReturnKind, rewind::Restamp};
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
 /// A named reader of a queue.
@@ -365,6 +365,20 @@ impl Group {
     /// Makes up to `count_max` parked messages of a range count as never delivered, and returns which.
     pub(super) fn unpark(&mut self, within: OffsetRange, count_max: u64) -> Vec<OffsetRange> {
         self.parked.take(within, count_max)
+    }
+
+    pub(super) fn restamp_parked(&mut self, restamp: &Restamp) -> bool {
+        self.parked.restamp(restamp)
+    }
+
+    /// Makes the redeliveries that are due after `after_ms` earlier, and returns them.
+    pub(super) fn hasten_redeliveries(&mut self, after_ms: u64, by_ms: u64) -> Vec<(OffsetRange, Returned)> {
+        let late = self.returned.iter().filter(|(_, returned)| returned.not_before_ms > after_ms);
+        let hasten =
+            |it: &Returned| Returned { not_before_ms: it.not_before_ms.saturating_sub(by_ms), ..*it };
+        let hastened: Vec<_> = late.map(|(range, returned)| (range, hasten(returned))).collect();
+        hastened.iter().for_each(|(range, returned)| self.returned.insert(*range, *returned));
+        hastened
     }
 
     pub(super) fn has_expired_parked(&self, now_ms: u64, park_ms: u64) -> bool {

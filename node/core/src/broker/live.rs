@@ -37,6 +37,18 @@ pub struct LiveSize {
     pub parts: u64,
 }
 
+impl LiveSize {
+    /// The approximate number of bytes that a part takes in the log besides its own.
+    #[doc(hidden)]
+    pub const PART_OVERHEAD_BYTES: u64 = 48;
+
+    /// Returns the space that the parts take in the log once they are compacted.
+    #[doc(hidden)]
+    pub const fn disk_bytes(self) -> u64 {
+        self.bytes + self.parts * Self::PART_OVERHEAD_BYTES
+    }
+}
+
 /// How a tally counts a spilled page that lies on the border of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Precision {

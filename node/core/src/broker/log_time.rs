@@ -9,7 +9,7 @@ const ELAPSED_PER_ENTRY_MAX_MS: u64 = 60_000;
 /// The time of an entry. It follows from the leader's clock and from the entries before.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogTime {
-    /// The highest leader time seen. Never goes back, so that messages can be found by when they were published.
+    /// The highest leader time seen. Only a rewind lowers it, so that messages can be found by their publish times.
     pub highest_ms: u64,
     /// The leader time of the entry.
     pub leader_ms: u64,

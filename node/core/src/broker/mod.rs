@@ -32,6 +32,7 @@ mod properties;
 mod queue;
 mod record;
 mod restore;
+mod rewind;
 mod settings;
 mod shard;
 mod spill;
@@ -97,6 +98,8 @@ pub use restore::{
     BackupPiece, RestoreHead, RestoreKey, RestoreOutcome, RestoreRecord, RestoreStage, RestoreStep,
     RestoreSurvey, Section, StagedQueue, restored_shard,
 };
+#[doc(hidden)]
+pub use rewind::Rewind;
 pub use settings::{
     Backoff, Compaction, ConnectionId, DeadLetterRoute, Overflow, QueueDeclaration, Retention, Settings,
 };

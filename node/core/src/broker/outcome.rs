@@ -108,6 +108,8 @@ pub enum Outcome {
     DeadLettersMoved,
     /// Messages past their retention time were dropped.
     Trimmed,
+    /// The correction of the shard's time has taken a step, if it had one left.
+    TimeCorrected,
     /// The shard has at least this feature level.
     FeatureLevelRaised,
     /// Messages are no longer parked.

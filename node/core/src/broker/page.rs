@@ -8,7 +8,8 @@ use std::{
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
-    Block, LiveSize, PAGE_BLOCKS, PageRecord, SavedPages, SpilledPage, packed::Packed, spill::Spilled,
+    Block, LiveSize, PAGE_BLOCKS, PageRecord, SavedPages, SpilledPage, packed::Packed, rewind::Restamp,
+    spill::Spilled,
 };
 use crate::offsets::OffsetRange;
 
@@ -226,6 +227,20 @@ impl Page {
         }
         self.rows = Rows::Packed(Packed::new(&self.blocks().collect::<Vec<_>>()));
         self.retained = RowSet::first(self.rows.len());
+    }
+
+    /// Replaces publish times. Returns whether any has changed; the rows are then in memory.
+    pub(super) fn restamp(&mut self, restamp: &Restamp) -> bool {
+        let (mut blocks, mut has_changed): (Vec<_>, _) = (self.scan().collect(), false);
+        for block in &mut blocks {
+            has_changed |= restamp.apply(&mut block.published_at_ms);
+        }
+        if has_changed {
+            (self.rows, self.retained) = (Rows::Packed(Packed::new(&blocks)), RowSet::first(blocks.len()));
+            self.ends = blocks.first().map(BlockPosition::of).zip(blocks.last().map(BlockPosition::of));
+            self.touch();
+        }
+        has_changed
     }
 
     /// Drops the blocks that lie entirely in `range`. The next checkpoint has to write that.

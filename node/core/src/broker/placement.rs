@@ -24,18 +24,17 @@ pub type Placement = BTreeMap<ShardId, BTreeSet<NodeId>>;
 impl Catalog {
     /// Returns which nodes should have a replica of each shard. `shard_count` counts only while there is no layout.
     pub fn placement(&self, shard_count: u32) -> Placement {
-        let Some(layout) = self.layout() else {
-            let members = self.nodes().filter(|(_, node)| node.standing == MemberState::Member);
-            return place(
-                &members.map(|(id, node)| (node.seat, id)).collect(),
-                shard_count,
-                self.shard_replicas(),
-            );
-        };
+        let Some(layout) = self.layout() else { return self.hashed_placement(shard_count) };
         let mut placement: Placement =
             layout.shards.iter().map(|(shard, assignment)| (*shard, assignment.voters.clone())).collect();
         placement.entry(ShardId::CATALOG).or_default().extend(self.members());
         placement
+    }
+
+    /// Returns the placement that the members would have without a layout.
+    pub(crate) fn hashed_placement(&self, shard_count: u32) -> Placement {
+        let members = self.nodes().filter(|(_, node)| node.standing == MemberState::Member);
+        place(&members.map(|(id, node)| (node.seat, id)).collect(), shard_count, self.shard_replicas())
     }
 
     /// Returns the nodes that should vote in the catalog. The other members have learners.

@@ -34,9 +34,9 @@ pub(super) use self::{
 pub use self::{expansion_barrier::Growth, partition_progress::PartitionProgress};
 use self::{kafka::KafkaState, ready::ReadyState, transactions::TransactionState};
 use super::{
-    Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LogTime, Outcome, Position,
-    Properties, Return, Settings, SpilledPage, blocks::Blocks, dedup_window::DedupWindow,
-    group::ReturnOutcome, live::LiveTally, producers::Producers,
+    Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LiveSize, LogTime, Outcome,
+    Position, Properties, Return, Settings, SpilledPage, blocks::Blocks, dedup_window::DedupWindow,
+    group::ReturnOutcome, live::LiveTally, producers::Producers, rewind::Restamp,
 };
 use crate::offsets::{OffsetRange, OffsetSet};
 
@@ -253,6 +253,12 @@ impl Queue {
         slices
     }
 
+    /// Returns the size of its blocks.
+    #[doc(hidden)]
+    pub const fn live_size(&self) -> LiveSize {
+        self.blocks.sums().live()
+    }
+
     /// Returns the offset of the first kept message from `from` on.
     pub fn next_kept(&self, from: Offset) -> Option<Offset> {
         self.blocks.next_kept(from.max(self.first_offset))
@@ -388,6 +394,7 @@ impl Queue {
         settings: Arc<Settings>,
         revision: u64,
         (index, time): (u64, LogTime),
+        limits_ms: u64,
     ) -> ReturnOutcome {
         if revision < self.settings_revision {
             return ReturnOutcome::default();
@@ -402,9 +409,29 @@ impl Queue {
         self.forget_ids(time);
         let unmovable = self.drop_unmovable();
         self.free_all_acked();
-        let mut taken = self.enforce_limits(time.highest_ms);
+        let mut taken = self.enforce_limits(limits_ms);
         taken.loss.dropped += unmovable;
         taken
+    }
+
+    /// Replaces publish times in as many pages as are left. Returns whether any has changed.
+    pub(super) fn restamp_blocks(&mut self, restamp: &Restamp, pages_left: &mut usize) -> bool {
+        let has_changed = self.blocks.restamp(restamp, pages_left);
+        if has_changed && restamp.is_backward() {
+            self.index_rewind(restamp.to_ms);
+        }
+        has_changed
+    }
+
+    /// Makes the redeliveries that are due after `after_ms` earlier. Returns them for each group that has any.
+    pub(super) fn hasten_redeliveries(&mut self, after_ms: u64, by_ms: u64) -> Vec<(GroupId, ReturnOutcome)> {
+        let of_groups = self.groups.iter_mut().filter_map(|(&id, group)| {
+            let redeliver = group.hasten_redeliveries(after_ms, by_ms);
+            (!redeliver.is_empty()).then(|| (id, ReturnOutcome { redeliver, ..ReturnOutcome::default() }))
+        });
+        let hastened: Vec<_> = of_groups.collect();
+        self.changed_groups.extend(hastened.iter().map(|(id, _)| id));
+        hastened
     }
 
     /// Deletes all messages but the undecided ones, and returns how many there were.

@@ -10,7 +10,8 @@ use skein_proto::{
 use super::{
     AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts, Growth,
     IdHash, Invitation, KafkaKey, KafkaStateRecord, Layout, LogTime, PublishedBatch, RestoreKey,
-    RestoreRecord, Returned, Settings, TopologyKey, TopologyRecord, TransactionKey, TransactionRecord,
+    RestoreRecord, Returned, Rewind, Settings, TopologyKey, TopologyRecord, TransactionKey,
+    TransactionRecord,
 };
 use crate::offsets::OffsetRange;
 
@@ -195,6 +196,8 @@ impl From<TransactionRecord> for Record {
 pub struct ShardRecord {
     /// The time of the newest entry.
     pub time: LogTime,
+    /// The rewind of its time, until the clocks have reached the former time.
+    pub rewind: Option<Rewind>,
     /// The highest index known to be on the disks of all replicas.
     pub replicated_index: u64,
     /// The queues that were closed and never open again: the first and the last id of each range, lowest first.

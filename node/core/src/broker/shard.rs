@@ -6,6 +6,7 @@ mod invariants;
 mod parking;
 mod queue_expiry;
 mod staging;
+mod time;
 mod transactions;
 
 use std::{
@@ -22,7 +23,7 @@ use skein_proto::{
 use self::staging::Staging;
 use super::{
     BlockSlice, Command, CoordinatedGroup, DropCounts, EntryMeta, Event, Home, LivePart, LiveSize, LogTime,
-    Losses, Outcome, Participant, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned,
+    Losses, Outcome, Participant, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned, Rewind,
     Settings,
     closed_queues::ClosedQueues,
     coordination::CoordinatedGroups,
@@ -42,6 +43,7 @@ const FREED_RANGES_MAX: usize = 1 << 16;
 pub struct Shard {
     /// The time of the newest entry.
     time: LogTime,
+    rewind: Option<Rewind>,
     replicated_index: u64,
     /// Ids are not used again: a command that opens one of these comes from a node that does not know of the deletion.
     closed_queues: ClosedQueues,
@@ -92,7 +94,7 @@ impl Shard {
 
     /// Applies one entry, and returns one outcome for each command, in order. Entries come in the order of the log.
     pub fn apply_entry(&mut self, entry: EntryMeta, commands: &[Command]) -> Vec<Outcome> {
-        self.time = self.time.at(entry.leader_time_ms);
+        self.advance_time(entry.leader_time_ms);
         self.replicated_index = self.replicated_index.max(entry.replicated_index);
         self.head_changed = true;
         let outcomes = commands.iter().map(|command| self.apply_command(entry.index, command)).collect();
@@ -157,7 +159,7 @@ impl Shard {
 
     /// Returns the queues that keep something longer than allowed.
     pub fn trims_due(&self, now_ms: u64) -> impl Iterator<Item = QueueId> {
-        let aging = self.aging_queues.iter().copied();
+        let (aging, now_ms) = (self.aging_queues.iter().copied(), self.aging_ms(now_ms));
         let passed_ms = self.time.at(now_ms).passed_ms;
         aging.filter(move |id| self.queues.get(id).is_some_and(|queue| queue.is_trim_due(now_ms, passed_ms)))
     }
@@ -301,6 +303,7 @@ impl Shard {
                 self.settle(*queue, *group, settlement)
             }
             Command::Trim { queue } => self.trim(*queue),
+            Command::CorrectTime => self.correct_time(),
             Command::DeadLettersMoved { queue, group, up_to } => match self.change_dead_letters(*queue) {
                 Some(queue) => queue.dead_letters_moved(*group, *up_to),
                 None => Outcome::QueueNotFound,
@@ -326,12 +329,12 @@ impl Shard {
             return self.refusal(id);
         }
         let is_restored = self.unstage(id, settings);
-        let at = (index, self.time);
+        let (at, limits_ms) = ((index, self.time), self.limits_ms());
         let settings = self.common_settings.share(settings);
         let needs_group = settings.declaration.is_some() && self.queue(id).is_none() && !settings.is_stream();
         match self.change_queue(id) {
             Some(queue) => {
-                let taken = queue.reopen(name, settings, revision, at);
+                let taken = queue.reopen(name, settings, revision, at, limits_ms);
                 self.note_dropped(id, taken);
             }
             None => {
@@ -387,13 +390,13 @@ impl Shard {
     }
 
     fn trim(&mut self, id: QueueId) -> Outcome {
-        let time = self.time;
+        let (time, limits_ms) = (self.time, self.limits_ms());
         let Some(queue) = self.change_queue(id) else {
             return Outcome::QueueNotFound;
         };
         queue.forget_ids(time);
-        let unparked = queue.drop_expired_parked(time.highest_ms);
-        let taken = queue.enforce_limits(time.highest_ms);
+        let unparked = queue.drop_expired_parked(limits_ms);
+        let taken = queue.enforce_limits(limits_ms);
         self.note_dropped(id, taken);
         for (group, taken) in unparked {
             self.note_loss(id, Some(group), taken.loss);
@@ -445,6 +448,7 @@ impl Shard {
 
     /// Appends a batch to a queue, and then enforces the queue's limits.
     fn append(&mut self, id: QueueId, batch: Batch<'_>, take: impl FnOnce(&mut Queue) -> Outcome) -> Outcome {
+        let limits_ms = self.limits_ms();
         let Some(queue) = self.change_queue(id) else {
             return self.refusal(id);
         };
@@ -456,7 +460,7 @@ impl Shard {
         let stored = retained_before
             .map_or(next_offset.since(before), |retained| queue.message_count().saturating_sub(retained));
         if next_offset != before || matches!(outcome, Outcome::Published { duplicate: false, .. }) {
-            let taken = queue.enforce_limits(batch.time.highest_ms);
+            let taken = queue.enforce_limits(limits_ms);
             let (stable_offset, stored) =
                 (queue.stable_offset(), if queue.is_staging() { 0 } else { stored });
             self.traffic.count_published(id, stored);

@@ -59,6 +59,7 @@ frozen! {
         Self::Coordinate { change: Coordination::Transaction(step), .. } => live::Command::Transaction(step),
     ]
     freeze [
+        Self::CorrectTime => return None,
         Self::Transaction(step) => Command::Coordinate { term: 0, change: Coordination::Transaction(step) },
     ]
 }

@@ -60,24 +60,29 @@ impl<A: Convert<C, Frozen>, B: Convert<D, Frozen>, C, D> Convert<(C, D), Frozen>
 
 /// Defines a released type, and its conversions from and to the type of the same name in `live`.
 ///
-/// The variants under `only released` have no live twin. The arms under `thaw` and `freeze` come before the generated
-/// ones. The conversions are inline, so that only the programs that call them compile them.
+/// The variants under `only released` have no live twin. The fields under `only live` have no released twin, and get
+/// the given values. The arms under `thaw` and `freeze` come before the generated ones. The conversions are inline, so
+/// that only the programs that call them compile them.
 macro_rules! frozen {
-    ($(#[$attribute:meta])* struct $name:ident { $($field:ident: $type:ty),* $(,)? }) => {
+    (
+        $(#[$attribute:meta])*
+        struct $name:ident { $($field:ident: $type:ty),* $(,)? }
+        $(only live { $($added:ident: $value:expr),* })?
+    ) => {
         #[derive(Clone, PartialEq, Eq)]
         $(#[$attribute])*
         pub struct $name { $(pub $field: $type),* }
 
-        frozen!(@ struct $name => live::$name { $($field)* });
-        frozen!(@ struct live::$name => $name { $($field)* });
+        frozen!(@ struct $name => live::$name { $($field)* } [] [$($($added: $value,)*)?]);
+        frozen!(@ struct live::$name => $name { $($field)* } [$($($added: _,)*)?] []);
     };
-    (@ struct $from:ty => $to:ty { $($field:ident)* }) => {
+    (@ struct $from:ty => $to:ty { $($field:ident)* } [$($dropped:tt)*] [$($added:tt)*]) => {
         impl Convert<$to, Frozen> for $from {
             #[inline]
             fn convert(self) -> Option<$to> {
                 type To = $to;
-                let Self { $($field),* } = self;
-                Some(To { $($field: $field.convert()?),* })
+                let Self { $($field,)* $($dropped)* } = self;
+                Some(To { $($field: $field.convert()?,)* $($added)* })
             }
         }
     };

@@ -33,6 +33,7 @@ frozen! {
         Self::Restore(RestoreOutcome::Transaction(outcome)) => live::Outcome::Transaction(outcome),
     ]
     freeze [
+        Self::TimeCorrected => return None,
         Self::Transaction(outcome) => Outcome::Restore(RestoreOutcome::Transaction(outcome)),
     ]
 }

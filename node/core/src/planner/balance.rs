@@ -16,8 +16,9 @@ const DISK_BALANCE_EVERY_MS: u64 = 3_600_000;
 pub(super) fn run(draft: &mut Draft<'_>, have_members_changed: bool) {
     // An empty node that is sick or drained gets its share later.
     let is_reported = |node: &NodeId| {
-        let has_replicas = draft.shards_of(*node).next().is_some();
-        draft.is_usable(*node) || draft.layout.is_dead(*node) || (draft.is_up(*node) && has_replicas)
+        draft.is_usable(*node)
+            || draft.layout.is_dead(*node)
+            || (draft.is_up(*node) && !is_empty(draft, *node))
     };
     let is_complete =
         draft.members.iter().all(is_reported) && draft.message_shards().all(|shard| draft.has_leader(shard));
@@ -39,14 +40,23 @@ pub(super) fn run(draft: &mut Draft<'_>, have_members_changed: bool) {
     }
 }
 
-/// Whether an added node has no replicas, but could take one now. Its disk may have been full when it joined.
+/// Whether a node has no replicas, but could take one now. Its disk may have been full when it joined or returned.
 fn can_use_empty_node(draft: &Draft<'_>) -> bool {
-    // Hashed placement can leave a founder empty, and an upgrade must not change that.
-    let was_added = |node| draft.catalog.node(node).is_some_and(|node| !node.token.is_empty());
     let nodes = || draft.members.iter().copied().filter(|node| draft.is_up(*node));
     nodes()
-        .filter(|to| was_added(*to) && draft.is_usable(*to) && draft.shards_of(*to).next().is_none())
+        .filter(|to| draft.is_usable(*to) && is_empty(draft, *to) && !was_always_empty(draft, *to))
         .any(|to| nodes().any(|from| best_shard(draft, from, to).is_some()))
+}
+
+/// Hashed placement can leave a founder empty, and an upgrade must not change that.
+fn was_always_empty(draft: &Draft<'_>, node: NodeId) -> bool {
+    let hashed = || draft.catalog.hashed_placement(draft.layout.shard_count());
+    draft.catalog.node(node).is_some_and(|node| node.token.is_empty())
+        && !hashed().iter().any(|(shard, voters)| *shard != ShardId::CATALOG && voters.contains(&node))
+}
+
+fn is_empty(draft: &Draft<'_>, node: NodeId) -> bool {
+    draft.shards_of(node).next().is_none()
 }
 
 fn watch_disks(draft: &mut Draft<'_>) {
@@ -63,7 +73,7 @@ fn watch_disks(draft: &mut Draft<'_>) {
 }
 
 /// Returns the difference between the fullest and the emptiest disk.
-fn skew(draft: &Draft<'_>) -> u64 {
+pub(super) fn skew(draft: &Draft<'_>) -> u64 {
     let uses = || draft.members.iter().filter(|node| draft.is_up(**node)).map(|node| draft.disk_use(*node));
     uses().max().unwrap_or_default() - uses().min().unwrap_or_default()
 }
@@ -73,7 +83,8 @@ fn next_move(draft: &Draft<'_>) -> Option<(ShardId, NodeId, NodeId)> {
     let mut nodes: Vec<_> = draft.members.iter().copied().filter(|node| draft.is_up(*node)).collect();
     nodes.sort_by_cached_key(|node| draft.load(*node));
     nodes.iter().enumerate().rev().find_map(|(lighter_count, from)| {
-        let mut targets = nodes[..lighter_count].iter().filter(|to| draft.is_usable(**to));
+        let mut targets =
+            nodes[..lighter_count].iter().filter(|to| draft.is_usable(**to) && !draft.is_low(**to));
         targets.find_map(|to| Some((best_shard(draft, *from, *to)?, *from, *to)))
     })
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skein_proto::ids::{NodeId, ShardId};
 
-use super::Observation;
+use super::{Observation, ObservedNode};
 use crate::broker::{Catalog, Layout, MoveReason};
 
 /// One percent of a disk, in millionths.
@@ -110,6 +110,16 @@ impl<'a> Draft<'a> {
         self.observed.nodes.get(&node).is_some_and(|node| !node.is_sick) && !self.is_drained(node)
     }
 
+    /// Whether a node's disk is below its watermark.
+    pub(super) fn is_low(&self, node: NodeId) -> bool {
+        self.observed.nodes.get(&node).is_some_and(|node| node.free_bytes == 0)
+    }
+
+    /// Whether a node refuses a shard's snapshot for lack of disk space.
+    pub(super) fn refuses(&self, node: NodeId, shard: ShardId) -> bool {
+        self.observed.shards.get(&shard).is_some_and(|shard| shard.full.contains(&node))
+    }
+
     pub(super) fn has_leader(&self, shard: ShardId) -> bool {
         self.observed.shards.contains_key(&shard)
     }
@@ -123,7 +133,8 @@ impl<'a> Draft<'a> {
     pub(super) fn has_space(&self, node: NodeId, shard: ShardId) -> bool {
         let incoming = self.shards_of(node).chain([shard]).filter(|shard| !self.holds(node, *shard));
         let incoming_bytes = incoming.map(|shard| self.bytes(shard)).fold(0, u64::saturating_add);
-        let is_free = self.observed.nodes.get(&node).is_some_and(|node| node.free_bytes > incoming_bytes);
+        let fits = |node: &ObservedNode| node.free_bytes.saturating_sub(node.margin_bytes) > incoming_bytes;
+        let is_free = self.observed.nodes.get(&node).is_some_and(fits) && !self.refuses(node, shard);
         self.holds(node, shard)
             || (is_free && self.disk_use(node) + self.disk_share(node, shard) <= DISK_USE_MAX)
     }

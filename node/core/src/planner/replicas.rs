@@ -1,6 +1,6 @@
-//! The rules that keep each message shard safe: enough replicas, on live members, in different zones.
+//! The rules that keep each message shard safe: enough replicas, on live members with room, in different zones.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -47,7 +47,7 @@ pub(super) fn cancel_repairs(draft: &mut Draft<'_>) {
     }
 }
 
-/// Moves replicas off dead nodes. Returns those that have to stay.
+/// Moves replicas off dead nodes, and redirects moves to full ones. Returns the replicas that have to stay.
 pub(super) fn repair(draft: &mut Draft<'_>) -> BTreeMap<(ShardId, NodeId), Obstacle> {
     let mut blocked = BTreeMap::new();
     for shard in draft.message_shards() {
@@ -63,6 +63,15 @@ pub(super) fn repair(draft: &mut Draft<'_>) -> BTreeMap<(ShardId, NodeId), Obsta
         blocked.extend(review_move(draft, shard).map(|node| ((shard, node), Obstacle::NoSpace)));
     }
     blocked
+}
+
+/// Moves replicas off low disks until each shard has a quorum with room, without which it refuses publishes.
+pub(super) fn make_room(draft: &mut Draft<'_>) {
+    for shard in draft.message_shards() {
+        while let Some((from, to)) = move_for_room(draft, shard) {
+            draft.reassign(shard, Some(from), Some(to), MoveReason::Balance);
+        }
+    }
 }
 
 /// Moves replicas out of zones that have more of a shard than they need to.
@@ -93,25 +102,51 @@ pub(super) fn add_shards(draft: &mut Draft<'_>) {
     }
 }
 
-/// Makes a move from a dead node urgent, and finds another target if its own has filled up. Returns the dead node if
-/// there is none.
+/// Makes a move from a dead node urgent, and finds another target for a move whose own has no room. If there is none,
+/// returns the move's source, or its target if it has no source.
 fn review_move(draft: &mut Draft<'_>, shard: ShardId) -> Option<NodeId> {
-    let observed = draft.observed;
-    let mut sources = observed.shards.get(&shard)?.voters.difference(draft.voters(shard)).copied();
-    let dead = sources.find(|node| draft.layout.is_dead(*node))?;
-    draft.reassign(shard, None, None, MoveReason::Repair);
-    let is_full = |node: &NodeId| observed.nodes.get(node).is_some_and(|node| node.free_bytes == 0);
+    let sources = &draft.observed.shards.get(&shard)?.voters - draft.voters(shard);
+    let dead = sources.iter().copied().find(|node| draft.layout.is_dead(*node));
+    if dead.is_some() {
+        draft.reassign(shard, None, None, MoveReason::Repair);
+    }
+    let is_full = |node: NodeId| draft.refuses(node, shard) || dead.is_some() && draft.is_low(node);
     let full =
-        draft.voters(shard).iter().copied().find(|node| !draft.holds(*node, shard) && is_full(node))?;
-    let Ok(to) = repair_target(draft, shard, full) else { return Some(dead) };
-    draft.reassign(shard, Some(full), Some(to), MoveReason::Repair);
+        draft.voters(shard).iter().copied().find(|node| !draft.holds(*node, shard) && is_full(*node))?;
+    // Only repairs wait for the end of a pause.
+    let target =
+        if dead.is_some() { repair_target(draft, shard, full) } else { other_target(draft, shard, full) };
+    let Ok(to) = target else {
+        return dead.or(sources.first().copied()).or(Some(full));
+    };
+    // The move keeps its reason, since this one is the least urgent.
+    draft.reassign(shard, Some(full), Some(to), MoveReason::Balance);
     None
+}
+
+fn move_for_room(draft: &Draft<'_>, shard: ShardId) -> Option<(NodeId, NodeId)> {
+    let voters = draft.voters(shard);
+    let low: Vec<_> = voters.iter().copied().filter(|node| draft.is_low(*node)).collect();
+    if 2 * low.len() < voters.len() || !draft.has_leader(shard) {
+        return None;
+    }
+    let has_room = |to: &NodeId| draft.is_usable(*to) && !draft.is_low(*to) && draft.has_space(*to, shard);
+    let moves =
+        draft.spare_nodes(shard).filter(has_room).flat_map(|to| low.iter().map(move |from| (*from, to)));
+    moves
+        .filter(|(from, to)| draft.crowding_change(shard, *from, *to) <= 0)
+        .min_by_key(|(from, to)| (cost(draft, shard, *to), Reverse(draft.load(*from))))
 }
 
 fn repair_target(draft: &Draft<'_>, shard: ShardId, dead: NodeId) -> Result<NodeId, Obstacle> {
     if draft.is_paused() || draft.is_drained(dead) {
         return Err(Obstacle::Maintenance);
     }
+    other_target(draft, shard, dead)
+}
+
+/// Returns the best node to take the place of one of a shard's voters.
+fn other_target(draft: &Draft<'_>, shard: ShardId, from: NodeId) -> Result<NodeId, Obstacle> {
     if !draft.has_leader(shard) {
         return Err(Obstacle::NoLeader);
     }
@@ -119,13 +154,13 @@ fn repair_target(draft: &Draft<'_>, shard: ShardId, dead: NodeId) -> Result<Node
     if spare.is_empty() {
         return Err(Obstacle::NoSpareNode);
     }
-    spare.retain(|node| draft.crowding_change(shard, dead, *node) <= 0);
+    spare.retain(|node| draft.crowding_change(shard, from, *node) <= 0);
     if spare.is_empty() {
         return Err(Obstacle::Zones);
     }
     let with_space = spare.into_iter().filter(|node| draft.has_space(*node, shard));
     with_space
-        .min_by_key(|node| (draft.crowding_change(shard, dead, *node), cost(draft, shard, *node)))
+        .min_by_key(|node| (draft.crowding_change(shard, from, *node), cost(draft, shard, *node)))
         .ok_or(Obstacle::NoSpace)
 }
 

@@ -113,7 +113,13 @@ impl Cluster {
         for (id, voters) in placement {
             let preferred = self.catalog.layout().and_then(|layout| layout.shards[&id].preferred_leader);
             let leader = preferred.unwrap_or(*voters.first().unwrap());
-            let new = ObservedShard { leader, voters: voters.clone(), bytes: 0, traffic_bytes_per_s: 0 };
+            let new = ObservedShard {
+                leader,
+                voters: voters.clone(),
+                bytes: 0,
+                traffic_bytes_per_s: 0,
+                full: BTreeSet::new(),
+            };
             let shard = self.observed.shards.entry(id).or_insert(new);
             copies += if id == ShardId::CATALOG { 0 } else { voters.difference(&shard.voters).count() };
             (shard.leader, shard.voters) = (leader, voters);
@@ -135,6 +141,12 @@ impl Cluster {
 
     fn fill(&mut self, shards: &[u32], bytes: u64) {
         shards.iter().for_each(|shard| self.shard(*shard).bytes = bytes);
+    }
+
+    fn set_free(&mut self, nodes: &[u64], free_bytes: u64) {
+        nodes.iter().for_each(|node| {
+            self.observed.nodes.get_mut(&NodeId::new(*node)).unwrap().free_bytes = free_bytes;
+        });
     }
 
     fn obstacles(&self) -> Vec<Obstacle> {
@@ -160,6 +172,69 @@ fn zone(label: char) -> Option<String> {
 
 fn addresses(id: NodeId) -> NodeAddresses {
     NodeAddresses { grpc: format!("node-{id}:1"), ..NodeAddresses::default() }
+}
+
+#[test]
+fn every_shard_gets_a_quorum_with_room_once_larger_nodes_have_joined() {
+    let mut cluster = Cluster::new("---");
+    cluster.fill(&[1], GIB / 8);
+    cluster.set_free(&[1, 2, 3], 0);
+    assert_eq!(cluster.settle(), 0);
+    for _ in 0..2 {
+        cluster.join('-', None);
+        cluster.settle();
+    }
+    assert_eq!(
+        [4, 5].map(|node| cluster.shards_of(node).len()),
+        [cluster.layout().shard_count() as usize; 2]
+    );
+    assert!(cluster.edit(|layout| layout.needs_balance = true));
+    assert_eq!(cluster.settle(), 0, "balancing moves nothing back");
+}
+
+#[test]
+fn a_move_that_its_target_refuses_waits_or_goes_elsewhere() {
+    let mut cluster = Cluster::new("----");
+    let shard = cluster.shards_of(4)[0];
+    cluster.fill(&[shard], GIB);
+    cluster.set_free(&[1, 2, 3], GIB / 2);
+    let voters = cluster.shard(shard).voters.clone();
+    cluster.change(NodeCommand::Remove { node: NodeId::new(4) });
+    assert!(cluster.store(cluster.plan().layout.unwrap()));
+    cluster.shard(shard).full = &cluster.layout().shards[&ShardId::new(shard)].voters - &voters;
+    assert_eq!(cluster.plan().blocked, [((ShardId::new(shard), NodeId::new(4)), Obstacle::NoSpace)].into());
+
+    cluster.change(NodeCommand::Keep { node: NodeId::new(4) });
+    let undone = cluster.plan();
+    assert!(undone.blocked.is_empty());
+    assert_eq!(undone.layout.unwrap().shards[&ShardId::new(shard)].voters, voters);
+}
+
+#[test]
+fn an_operator_moves_a_replica_unless_that_does_harm() {
+    let mut cluster = Cluster::new("aabc");
+    let shard = cluster.shards_of(1)[0];
+    cluster.fill(&[shard], 300 * GIB);
+    cluster.settle();
+    let (from, to) = if cluster.shards_of(1).contains(&shard) { (1, 2) } else { (2, 1) };
+    let moved = |cluster: &Cluster, shard, from, to| {
+        let wanted = (ShardId::new(shard), NodeId::new(from), NodeId::new(to));
+        move_replica(&cluster.catalog, &cluster.observed, cluster.layout().clone(), wanted)
+    };
+    assert_eq!(moved(&cluster, 0, from, to), Err(MoveRefusal::NoShard));
+    assert_eq!(moved(&cluster, shard, to, from), Err(MoveRefusal::NoReplica));
+    assert_eq!(moved(&cluster, shard, from, 3), Err(MoveRefusal::HasReplica));
+    assert_eq!(moved(&cluster, shard, from, 9), Err(MoveRefusal::Unusable));
+    assert_eq!(moved(&cluster, shard, 3, to), Err(MoveRefusal::Zones));
+    cluster.set_free(&[to], 300 * GIB);
+    assert_eq!(moved(&cluster, shard, from, to), Err(MoveRefusal::NoSpace));
+    cluster.set_free(&[to], 400 * GIB);
+    let layout = moved(&cluster, shard, from, to).unwrap();
+    assert!(cluster.edit(|stored| *stored = Layout { version: stored.version, ..layout }));
+    cluster.observed.now_ms += 2 * HOUR_MS;
+    cluster.carry_out();
+    assert_eq!(cluster.settle(), 0, "the planner leaves it there");
+    assert!(cluster.shards_of(to).contains(&shard));
 }
 
 #[test]

@@ -56,6 +56,7 @@ unary_calls! {
         pause_planner(PausePlannerRequest) -> PausePlannerResponse;
         resume_planner(ResumePlannerRequest) -> ResumePlannerResponse;
         balance_replicas(BalanceReplicasRequest) -> BalanceReplicasResponse;
+        move_replica(MoveReplicaRequest) -> MoveReplicaResponse;
     }
 }
 

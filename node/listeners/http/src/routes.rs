@@ -86,6 +86,7 @@ pub(super) const ROUTES: &[Route] = &[
     call("POST", "/cluster/placement/pause", "Placement/PausePlanner"),
     call("POST", "/cluster/placement/resume", "Placement/ResumePlanner"),
     call("POST", "/cluster/placement/balance", "Placement/BalanceReplicas"),
+    call("POST", "/cluster/placement/move", "Placement/MoveReplica"),
     call("PUT", "/cluster/shard-count", "Placement/SetShardCount"),
     call("GET", "/overview", "Cluster/GetOverview"),
     call("GET", "/connections", "Cluster/ListConnections"),

@@ -15,9 +15,9 @@ mod window;
 use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
 pub use skein_proto::schema::peer::{
     AbsenceReport, AcksToStage, AllocateProducerIdsRequest, AllocateProducerIdsResponse, BlockingTransaction,
-    ChangeQueuesRequest, ChangeQueuesResponse, CheckCaKeyRequest, CheckCaKeyResponse, FindOffsetRequest,
-    FindOffsetResponse, HomeStepRequest, HomeTransactionsRequest, KafkaCommit, KafkaReader,
-    KafkaReadersRequest, KafkaReadersResponse, LedShardReport, NativeGroupBacklog, NewQueue,
+    ChangeQueuesRequest, ChangeQueuesResponse, CheckCaKeyRequest, CheckCaKeyResponse, DiskReport,
+    FindOffsetRequest, FindOffsetResponse, HomeStepRequest, HomeTransactionsRequest, KafkaCommit,
+    KafkaReader, KafkaReadersRequest, KafkaReadersResponse, LedShardReport, NativeGroupBacklog, NewQueue,
     NodeConnectionsRequest, NodeHistoryRequest, NodeOverviewRequest, NodeReadingRequest, NodeReadingResponse,
     NodeReport, NodeReportRequest, PartitionBacklog, ProposeAccessRequest, ProposeAccessResponse,
     ProposeRestoreRequest, ProposeRestoreResponse, PublishSharesRequest, QueueBoundsResponse, QueueShare,

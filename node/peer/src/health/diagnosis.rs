@@ -32,6 +32,11 @@ const SLOW_ROUND_TRIP_INTERVALS: u32 = 4;
 /// How long a replica may be far behind before that is a symptom.
 const LAGGING_AFTER: Duration = Duration::from_secs(5);
 
+/// How far the system clock may be from the cluster's time, and how long it may be further: when all clocks jump, the
+/// nodes need a moment to confirm that.
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(5);
+const WRONG_CLOCK_AFTER: Duration = Duration::from_secs(2);
+
 /// The node's measurements at one tick.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Sample {
@@ -41,6 +46,8 @@ pub(crate) struct Sample {
     /// Identifies the write that the log waits for.
     pub write: Option<u64>,
     pub is_lagging: bool,
+    /// How far the system clock is from the cluster's time.
+    pub clock_error: Duration,
 }
 
 /// This node's measurements of itself.
@@ -52,6 +59,7 @@ pub(super) struct Diagnosis {
     write_ages: Peak,
     starved_share: f64,
     lagging: Streak,
+    wrong_clock: Streak,
     /// Until when each symptom is reported.
     symptoms: BTreeMap<ReportedSymptom, Duration>,
     sick_until: Duration,
@@ -97,7 +105,7 @@ impl Diagnosis {
         others: &[&HealthReport],
         quorum: usize,
     ) -> HealthReport {
-        use ReportedSymptom::{CpuStarved, DiskStalled, Lagging, PoorNetwork};
+        use ReportedSymptom::{CpuStarved, DiskStalled, Lagging, PoorNetwork, WrongClock};
 
         let now = self.previous.now;
         self.symptoms.retain(|_, until| *until > now);
@@ -135,9 +143,14 @@ impl Diagnosis {
         let is_lagging = self.lagging.reaches(now, self.previous.is_lagging, LAGGING_AFTER);
         self.note(Lagging, is_lagging, false);
 
-        // Symptoms are ordered by severity. A node steps aside only for a quorum that has nothing as severe.
-        if let Some(worst) = disk.or(cpu).or(packets)
-            && others.iter().filter(|other| other.symptoms().all(|symptom| symptom > worst)).count() >= quorum
+        let is_off = self.previous.clock_error.as_secs_f64()
+            > self.threshold(WrongClock, CLOCK_ERROR_MAX.as_secs_f64());
+        let is_off = self.wrong_clock.reaches(now, is_off, WRONG_CLOCK_AFTER);
+        let clock = self.note(WrongClock, is_off, true);
+
+        // A node steps aside only for a quorum that has nothing as severe.
+        if let Some(worst) = disk.or(cpu).or(packets).or(clock).map(severity)
+            && others.iter().filter(|other| other.symptoms().all(|it| severity(it) < worst)).count() >= quorum
         {
             self.sick_until = now + HOLD;
         }
@@ -165,6 +178,16 @@ impl Diagnosis {
     ) -> Option<ReportedSymptom> {
         self.symptoms.extend(is_present.then_some((symptom, self.previous.now + HOLD)));
         (is_present && is_outlier).then_some(symptom)
+    }
+}
+
+const fn severity(symptom: ReportedSymptom) -> u8 {
+    match symptom {
+        ReportedSymptom::DiskStalled => 4,
+        ReportedSymptom::CpuStarved => 3,
+        ReportedSymptom::PoorNetwork => 2,
+        ReportedSymptom::WrongClock => 1,
+        ReportedSymptom::Lagging | ReportedSymptom::Isolated | ReportedSymptom::Unspecified => 0,
     }
 }
 

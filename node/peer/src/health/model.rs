@@ -424,6 +424,7 @@ fn node_health(report: Option<&HealthReport>, probation_left: Duration) -> NodeH
         ReportedSymptom::PoorNetwork => Some(Symptom::PoorNetwork),
         ReportedSymptom::Lagging => Some(Symptom::Lagging),
         ReportedSymptom::Isolated => Some(Symptom::Isolated),
+        ReportedSymptom::WrongClock => Some(Symptom::WrongClock),
     };
     let link = |link: &LinkReport| {
         let state = match link.contact() {

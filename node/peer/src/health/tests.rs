@@ -132,6 +132,20 @@ fn a_stalled_disk_makes_a_node_sick_while_a_healthy_quorum_remains() {
 }
 
 #[test]
+fn a_wrong_clock_makes_a_node_sick_unless_another_is_worse_off() {
+    let mut world = World::new(3);
+    world.mistimed.insert(2);
+    world.run(1_500);
+    assert_eq!(world.verdicts(1), [Serving; 3], "the others may be about to follow the jump");
+    world.run(1_000);
+    assert_eq!(world.verdicts(1), [Serving, Sick, Serving]);
+    world.stalled.insert(3);
+    world.run(20_000);
+    assert!(world.view(1).has(TWO, Symptom::WrongClock));
+    assert_eq!(world.verdicts(1), [Serving, Serving, Sick]);
+}
+
+#[test]
 fn disks_that_stall_together_are_reported_and_nobody_leaves() {
     let mut world = World::new(3);
     for id in 1..=3 {

@@ -21,6 +21,8 @@ pub enum Symptom {
     Lagging,
     /// A quorum of the catalog's voters has fallen silent, and may be serving without it.
     Isolated,
+    /// Its system clock is far from the cluster's time, which it uses instead.
+    WrongClock,
 }
 
 /// The cluster's verdict on a node.
@@ -130,6 +132,7 @@ impl fmt::Display for Symptom {
             Self::PoorNetwork => "its network loses or delays packets",
             Self::Lagging => "its replicas are far behind",
             Self::Isolated => "it reaches no quorum",
+            Self::WrongClock => "its clock differs from the other nodes' clocks",
         })
     }
 }

@@ -10,7 +10,10 @@ use openraft::{
     Instant as _, RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _,
     errors::Fatal, raft::linearizable_read::Linearizer,
 };
-use skein_node_env::{clock::Clock, watches::ReadWatch as _};
+use skein_node_env::{
+    clock::{Clock, Trust},
+    watches::ReadWatch as _,
+};
 use skein_node_planted::{Bug, is_planted};
 use skein_node_storage::log::EntryId;
 use skein_proto::ids::{NodeId, ShardId};
@@ -57,6 +60,14 @@ impl RaftHandle {
     /// Whether this node leads, as far as it knows.
     pub(crate) fn is_leader(&self) -> bool {
         self.leadership.current().leader == Some(self.node)
+    }
+
+    /// Returns the trust that this node's clock still lacks to give entries their time. The only voter of a shard asks
+    /// the other nodes, but cannot wait until one runs.
+    pub(crate) fn awaited_trust(&self) -> Option<Trust> {
+        let trust = self.clock.trust();
+        let needed = || if self.voters().len() > 1 { Trust::Guessed } else { Trust::Alone };
+        (trust < Trust::Guessed).then(needed).filter(|needed| trust < *needed)
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<TypeConfig> {

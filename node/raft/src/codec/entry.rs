@@ -302,6 +302,7 @@ impl ProposedCommand {
                 WireCommand::SeekGroup(wire::SeekGroup { queue_id, group_id, start, offset, time_ms })
             }
             Command::Trim { queue } => WireCommand::Trim(wire::Trim { queue_id: queue.get() }),
+            Command::CorrectTime => WireCommand::CorrectTime(wire::CorrectTime {}),
             Command::DeleteGroup { queue, group } => {
                 WireCommand::DeleteGroup(wire::DeleteGroup { queue_id: queue.get(), group_id: group.get() })
             }
@@ -442,6 +443,21 @@ fn decode_head(mut payload: &[u8]) -> Result<(wire::EntryBody, usize), prost::De
     Ok((head, count))
 }
 
+/// Whether an entry brings messages. One that cannot be decoded does not.
+pub(crate) fn has_messages(payload: &Bytes) -> bool {
+    use WireCommand::{Publish, PublishEach, PublishRecords, PublishTogether, Restore};
+
+    let (mut rest, mut next) = (payload.clone(), wire::Command::default());
+    while decode_next_command(&mut rest, &mut next) == Ok(true) {
+        if let Some(Publish(_) | PublishEach(_) | PublishTogether(_) | PublishRecords(_) | Restore(_)) =
+            next.command
+        {
+            return true;
+        }
+    }
+    false
+}
+
 /// Decodes the next command in the rest of an entry, in place. Returns false if there is none.
 fn decode_next_command(rest: &mut Bytes, command: &mut wire::Command) -> Result<bool, prost::DecodeError> {
     while !rest.is_empty() {
@@ -496,6 +512,7 @@ fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Comm
             group: GroupId::new(command.group_id),
             to: position_from_wire(command.start, command.offset, command.time_ms)?,
         },
+        WireCommand::CorrectTime(wire::CorrectTime {}) => Command::CorrectTime,
         WireCommand::Trim(command) => Command::Trim { queue: QueueId::new(command.queue_id) },
         WireCommand::DeleteGroup(command) => Command::DeleteGroup {
             queue: QueueId::new(command.queue_id),

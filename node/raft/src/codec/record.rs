@@ -7,7 +7,7 @@ use prost::Message;
 use skein_node_core::broker::{
     AccessKey, Binding, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterInfo,
     DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, KafkaKey, Labelled, LogTime,
-    ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned, RoutedBatch,
+    ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned, Rewind, RoutedBatch,
     ShardRecord, TopologyKey,
 };
 use skein_proto::{
@@ -416,6 +416,11 @@ fn shard_to_wire(record: &ShardRecord) -> wire::ShardRecord {
         passed_at_highest_ms: Some(record.time.passed_at_highest_ms),
         feature_level: record.feature_level.stored(),
         drops: drops_to_wire(record.drops),
+        rewind: record.rewind.map(|Rewind { from_ms, to_ms, undo_to_ms }| wire::TimeRewind {
+            from_ms,
+            to_ms,
+            undo_to_ms,
+        }),
     }
 }
 
@@ -439,6 +444,11 @@ fn shard_from_wire(record: wire::ShardRecord) -> Result<ShardRecord, DecodeError
     };
     Ok(ShardRecord {
         time,
+        rewind: record.rewind.map(|wire::TimeRewind { from_ms, to_ms, undo_to_ms }| Rewind {
+            from_ms,
+            to_ms,
+            undo_to_ms,
+        }),
         replicated_index: record.replicated_index,
         closed_queues: closed_queues.collect(),
         feature_level,

@@ -16,8 +16,8 @@ use skein_node_core::{
         Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterInfo, DeadLetterReason,
         DeadLetterRun, DropCounts, GroupRecord, Growth, IdHash, IdsRecord, LogTime, MessageMeta, Overflow,
         PageRecord, Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord, Record,
-        RecordKey, Retention, Return, ReturnKind, Returned, Routed, RoutedBatch, Settings, ShardRecord,
-        Unpark,
+        RecordKey, Retention, Return, ReturnKind, Returned, Rewind, Routed, RoutedBatch, Settings,
+        ShardRecord, Unpark,
     },
     offsets::OffsetRange,
 };
@@ -158,6 +158,7 @@ fn shard_command() -> impl Strategy<Value = (Command, Bytes)> {
         (queue(), group()).prop_map(|(queue, group)| Command::DeleteGroup { queue, group }),
         (queue(), group(), position()).prop_map(|(queue, group, to)| Command::SeekGroup { queue, group, to }),
         queue().prop_map(|queue| Command::Trim { queue }),
+        Just(Command::CorrectTime),
         (queue(), group(), vec(range(), 0..4), vec(back, 0..4), vec(range(), 0..4), any::<u32>()).prop_map(
             |(queue, group, acks, returns, expired, seek_count)| Command::Settle {
                 queue,
@@ -248,7 +249,10 @@ fn keyed_record() -> impl Strategy<Value = (RecordKey, Record)> {
         let time = LogTime { highest_ms, leader_ms, passed_ms, passed_at_highest_ms, elapsed_ms };
         let feature_level = FeatureLevel::new(1 + u32::from(elapsed_ms % 2 == 0));
         let drops = DropCounts([leader_ms % 2, 0, 0, 0, 0, 0, passed_ms % 3]);
-        Record::Shard(ShardRecord { time, replicated_index, closed_queues, feature_level, drops })
+        let undo_to_ms = (leader_ms % 2 == 0).then_some(elapsed_ms);
+        let rewind =
+            (passed_ms % 2 == 0).then_some(Rewind { from_ms: highest_ms, to_ms: leader_ms, undo_to_ms });
+        Record::Shard(ShardRecord { time, rewind, replicated_index, closed_queues, feature_level, drops })
     });
     let growth = any::<(u32, u32, u64)>().prop_map(|(from, to, at)| Growth { from, to, at: Offset::new(at) });
     let head = (".{0,9}", settings(), any::<[u64; 8]>(), group(), vec(growth, 0..3)).prop_map(

@@ -4,6 +4,8 @@
 //! they do not while its heartbeats reach them, even if their answers are lost or late (an asymmetric partition). So it
 //! also goes quiet: it sends no entries and no heartbeats. It waits longer while the nodes are overloaded, and not at
 //! all once the failure detector reports the others silent.
+//!
+//! A node that wins an election does not act as leader before it has compared its clock with another node's.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -11,7 +13,7 @@ use std::{
 };
 
 use openraft::{ServerState, async_runtime::watch::WatchReceiver as _, errors::Fatal};
-use skein_node_env::watches::UpdateWatch as _;
+use skein_node_env::{clock::Trust, watches::UpdateWatch as _};
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::NodeId;
 use tokio::{
@@ -80,7 +82,8 @@ impl LeadershipWatch {
             quorum_loss.note(now, is_cut_off, || self.is_quorum_alive());
             let is_quiet = quorum_loss.keeps_quiet(now, self.handle.lease);
             self.quiet.send_if_modified(|quiet| std::mem::replace(quiet, is_quiet) != is_quiet);
-            let now = Leadership { term, leader: leader.filter(|_| !is_cut_off) };
+            let awaited_trust = leads.and_then(|_| self.handle.awaited_trust());
+            let now = Leadership { term, leader: leader.filter(|_| !is_cut_off && awaited_trust.is_none()) };
             let changed = leadership.send_if_modified(|known| std::mem::replace(known, now) != now);
             if changed {
                 self.leader_changes
@@ -89,12 +92,14 @@ impl LeadershipWatch {
             if changed && is_cut_off {
                 tracing::warn!(shard = %self.handle.shard, term, "no quorum answers; this node steps down as leader");
             }
+            let trusted = self.handle.clock.trusted(awaited_trust.unwrap_or(Trust::Confirmed));
             tokio::select! {
                 is_running = role.wait_changed(&mut metrics) => if !is_running { break },
                 // An error means that the group is stopping, which the metrics tell.
                 Ok(()) = self.hint.changed() => {}
                 _ = checks.tick(), if leads.is_some() => {}
                 () = conditions_changed, if leads.is_some() => {}
+                () = trusted, if awaited_trust.is_some() => {}
             }
         }
         let ended = self.handle.raft.metrics().borrow_watched().running_state.clone();

@@ -24,15 +24,19 @@ use crate::{
     state::{damage::Repairs, replica::Replica},
 };
 
-/// The approximate number of bytes that a part takes in a segment besides its own.
-const PART_OVERHEAD_BYTES: u64 = 48;
-
 /// A segment is rewritten if less than one part in this many is needed. That writes at most as many bytes as it frees.
 const NEEDED_PART: u64 = 2;
 
 /// The same while the log grows fast. Publishers need the disk more than anyone needs the space, and messages that are
 /// live now may soon be acked.
 const NEEDED_PART_WHEN_BUSY: u64 = 4;
+
+/// On a low disk, a segment is rewritten if at least one part in this many is no longer needed.
+const DEAD_PART_WHEN_LOW: u64 = 16;
+
+/// Segments that are this similar in their live bytes, in parts of a segment, are rewritten in the order of the log.
+/// Usage is counted by a few ranges of entries, so neighbours should stay together.
+const ORDER_PARTS: u64 = 8;
 
 /// How many segments are rewritten in one pass. Limits how long checkpoints wait for it. If there are more, the next
 /// pass follows at once.
@@ -42,6 +46,9 @@ const REWRITES_PER_PASS_MAX: usize = 4;
 /// compared with what a disk and a core can do, so that publishers hardly notice while they wait for a confirm, and
 /// still faster than most clusters fill segments.
 const REWRITE_BYTES_PER_S: u64 = 96 << 20;
+
+/// How much faster that goes on a low disk, where publishers wait for the space.
+const LOW_DISK_SPEEDUP: u64 = 4;
 
 /// What to do with a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,8 +64,18 @@ pub(crate) enum Pressure {
     None,
     /// The log grows fast. Segments that would take much work are left for later.
     Writes,
-    /// The disk is low. Rewriting takes space before it frees any, so as little as possible is rewritten at a time.
-    Disk,
+    /// The disk is low. Whatever gains space is rewritten, but no more at a time than there is room for.
+    Disk {
+        room_bytes: u64,
+        /// If not, only a replica that does not fit asks for space.
+        is_low: bool,
+    },
+}
+
+impl Pressure {
+    const fn is_disk(self) -> bool {
+        matches!(self, Self::Disk { .. })
+    }
 }
 
 /// Compacts the log, pass by pass.
@@ -71,6 +88,9 @@ pub(crate) struct Compactor {
     has_more: bool,
     /// Segments that could not be rewritten. Others go first, since these may never be.
     failed: BTreeSet<SegmentId>,
+    /// The segments before this one are compacted as on a low disk. They have been on one, and a disk that has only
+    /// just passed its watermark would be low again at once.
+    thorough_before: Option<SegmentId>,
     usage: Usage,
 }
 
@@ -88,7 +108,8 @@ struct Plan {
 
 impl Compactor {
     pub(crate) fn new(log: Log, repairs: Repairs) -> Self {
-        Self { log, repairs, plan: None, has_more: false, failed: BTreeSet::new(), usage: Usage::default() }
+        let (failed, usage) = Default::default();
+        Self { log, repairs, plan: None, has_more: false, failed, thorough_before: None, usage }
     }
 
     /// Whether another pass has work to do now.
@@ -105,10 +126,16 @@ impl Compactor {
         let snapshots_begun =
             groups.iter().map(|group| (group.shard(), group.receiver.begun_count())).collect();
         let (log, groups_of_plan) = (self.log.clone(), groups.to_vec());
+        let thorough_before = match pressure.is_disk() {
+            true => Some(log.oldest_within(0)),
+            false => self.thorough_before.filter(|_| self.has_more),
+        };
+        self.thorough_before = thorough_before;
         let mut usage = std::mem::take(&mut self.usage);
         // On a blocking thread, because this reads spilled pages of the states again.
-        let planned =
-            tasks::spawn_blocking(move || (plan_pass(&log, &groups_of_plan, pressure, &mut usage), usage));
+        let planned = tasks::spawn_blocking(move || {
+            (plan_pass(&log, &groups_of_plan, pressure, thorough_before, &mut usage), usage)
+        });
         let (mut plan, usage) = planned.await.expect("judging segments does not panic");
         self.usage = usage;
         self.failed.retain(|failed| plan.rewrite.iter().any(|(segment, _)| segment == failed));
@@ -116,10 +143,11 @@ impl Compactor {
             // All have failed, and each gets another turn: some may have been repaired since.
             self.failed.clear();
         }
-        let chosen = plan.choose_rewrites(pressure, &self.failed);
+        let chosen = plan.choose_rewrites(pressure, self.log.segment_bytes(), &self.failed);
         let are_left = chosen.len() < plan.rewrite.len();
+        let bytes_per_s = REWRITE_BYTES_PER_S * if pressure.is_disk() { LOW_DISK_SPEEDUP } else { 1 };
         for segment in chosen {
-            if self.rewrite(segment, groups).await {
+            if self.rewrite(segment, groups, bytes_per_s).await {
                 plan.retire.push(segment);
             } else {
                 self.failed.insert(segment);
@@ -170,12 +198,12 @@ impl Compactor {
     }
 
     /// Rewrites a segment. Returns whether its live parts now lie elsewhere.
-    async fn rewrite(&self, segment: SegmentId, groups: &[Arc<RaftGroup>]) -> bool {
+    async fn rewrite(&self, segment: SegmentId, groups: &[Arc<RaftGroup>], bytes_per_s: u64) -> bool {
         let log = self.log.clone();
         let replicas: Vec<_> = groups.iter().map(|group| Arc::clone(group.replica())).collect();
         let rewritten = tasks::spawn_blocking(move || {
             let mut live = |shard: ShardId, entries| live_parts(&replicas, shard, entries);
-            log.rewrite(segment, &mut live, &mut |bytes| pace(bytes, REWRITE_BYTES_PER_S))
+            log.rewrite(segment, &mut live, &mut |bytes| pace(bytes, bytes_per_s))
         });
         match rewritten.await.expect("rewriting a segment does not panic") {
             Ok(rewritten) => {
@@ -196,32 +224,54 @@ impl Compactor {
 
 impl Plan {
     /// Returns the segments to rewrite in this pass. Those that have `failed` before come last.
-    fn choose_rewrites(&self, pressure: Pressure, failed: &BTreeSet<SegmentId>) -> Vec<SegmentId> {
-        let mut candidates = self.rewrite.clone();
-        let mut count_max = REWRITES_PER_PASS_MAX;
-        if pressure == Pressure::Disk {
-            candidates.sort_by_key(|(_, live_bytes)| *live_bytes);
-            count_max = usize::from(self.retire.is_empty());
+    fn choose_rewrites(
+        &self,
+        pressure: Pressure,
+        segment_bytes: u64,
+        failed: &BTreeSet<SegmentId>,
+    ) -> Vec<SegmentId> {
+        let (mut candidates, mut room_bytes) = (self.rewrite.clone(), u64::MAX);
+        if let Pressure::Disk { room_bytes: left_bytes, .. } = pressure {
+            // Rewriting takes space before it frees any, so what costs none goes first.
+            candidates.retain(|_| self.retire.is_empty());
+            candidates.sort_by_key(|(_, live_bytes)| live_bytes * ORDER_PARTS / segment_bytes);
+            room_bytes = left_bytes;
         }
         candidates.sort_by_key(|(segment, _)| failed.contains(segment));
-        candidates.into_iter().take(count_max).map(|(segment, _)| segment).collect()
+        let fitting = candidates.into_iter().map_while(|(segment, live_bytes)| {
+            room_bytes = room_bytes.checked_sub(live_bytes)?;
+            Some(segment)
+        });
+        fitting.take(REWRITES_PER_PASS_MAX).collect()
     }
 }
 
-fn plan_pass(log: &Log, groups: &[Arc<RaftGroup>], pressure: Pressure, usage: &mut Usage) -> Plan {
+fn plan_pass(
+    log: &Log,
+    groups: &[Arc<RaftGroup>],
+    pressure: Pressure,
+    thorough_before: Option<SegmentId>,
+    usage: &mut Usage,
+) -> Plan {
     let needed_part = if pressure == Pressure::Writes { NEEDED_PART_WHEN_BUSY } else { NEEDED_PART };
     let newest = log.oldest_within(0);
     // Before and after, since a state may be installed or discarded while it is counted.
     let mut pinned: BTreeSet<_> = groups.iter().flat_map(|group| pinned_by(log, group, pressure)).collect();
-    let counted = usage.update(log, groups, pressure);
+    let counted = usage.update(log, groups, thorough_before.is_some());
     pinned.extend(groups.iter().flat_map(|group| pinned_by(log, group, pressure)));
     tracing::debug!(counted, pinned = pinned.len(), "compaction has counted the live bytes of segments");
     let mut plan = Plan::default();
     // Segments that were sealed meanwhile may be missing from those pinned before.
-    for (&id, used) in usage.segments.range(..newest).filter(|(id, _)| !pinned.contains(id)) {
+    let unpinned = usage.segments.range(..newest).filter(|(id, _)| !pinned.contains(id));
+    for (id, used) in unpinned.map(|(id, used)| (*id, *used)).collect::<Vec<_>>() {
+        // The unused end of a file does not count here: rewriting would leave another, again and again.
+        let mut gains_space = || {
+            has_dead_part(used.file_bytes, used.live_bytes)
+                && has_dead_part(usage.filled_bytes(log, id), used.live_bytes)
+        };
         match verdict(used.file_bytes, used.live_bytes, needed_part) {
-            Verdict::Keep => {}
-            Verdict::Rewrite => plan.rewrite.push((id, used.live_bytes)),
+            Verdict::Keep if Some(id) >= thorough_before || !gains_space() => {}
+            Verdict::Keep | Verdict::Rewrite => plan.rewrite.push((id, used.live_bytes)),
             Verdict::Retire => plan.retire.push(id),
         }
     }
@@ -232,7 +282,8 @@ fn plan_pass(log: &Log, groups: &[Arc<RaftGroup>], pressure: Pressure, usage: &m
 fn pinned_by(log: &Log, group: &RaftGroup, pressure: Pressure) -> BTreeSet<SegmentId> {
     // Without its state a replica cannot tell which of its messages are needed, and they may be the last copies. They
     // give way only to the disk space that its snapshot needs.
-    if group.is_rebuilding() && pressure != Pressure::Disk {
+    let needs_space = matches!(pressure, Pressure::Disk { is_low: true, .. }) || group.lacks_room();
+    if group.is_rebuilding() && !needs_space {
         return log.segments_with(group.shard(), &(0..u64::MAX)).into_iter().collect();
     }
     if group.receiver.has_staged() { log.segments_with_kept(group.shard()) } else { BTreeSet::new() }
@@ -248,6 +299,10 @@ fn verdict(file_bytes: u64, live_bytes: u64, needed_part: u64) -> Verdict {
     }
 }
 
+const fn has_dead_part(bytes: u64, live_bytes: u64) -> bool {
+    bytes.saturating_sub(live_bytes) * DEAD_PART_WHEN_LOW > bytes
+}
+
 fn live_parts(replicas: &[Arc<Replica>], shard: ShardId, entries: std::ops::Range<u64>) -> Vec<Part> {
     let replica = replicas.iter().find(|replica| replica.shard() == shard);
     let parts = replica.map(|replica| replica.live_parts(entries)).unwrap_or_default();
@@ -260,12 +315,14 @@ mod tests {
 
     use bytes::Bytes;
     use openraft::async_runtime::watch::WatchReceiver as _;
+    use skein_node_core::broker::{Command, LiveSize, Settings};
     use skein_node_storage::log::{Entry, EntryId};
-    use skein_proto::ids::NodeId;
+    use skein_proto::ids::{NodeId, QueueId};
 
     use super::*;
-    use crate::testing::{
-        BATCH_BYTES, IsolatedNode, SHARD, send, snapshot, snapshot_without_entries, stored,
+    use crate::{
+        codec::ProposedCommand,
+        testing::{BATCH_BYTES, IsolatedNode, SHARD, send, snapshot, snapshot_without_entries, stored},
     };
 
     /// Appends entries that nothing needs to a shard's log, until a segment is full.
@@ -368,7 +425,7 @@ mod tests {
             entries.flat_map(parts_of).collect()
         };
         let parts = live(share.entries[0].clone());
-        let counted = parts.len() as u64 * (u64::from(PART_BYTES) + PART_OVERHEAD_BYTES);
+        let counted = parts.len() as u64 * (u64::from(PART_BYTES) + LiveSize::PART_OVERHEAD_BYTES);
         assert_eq!(verdict(segment.file_bytes, counted, NEEDED_PART), Verdict::Rewrite);
 
         let before = node.log.stats().bytes_written;
@@ -387,12 +444,63 @@ mod tests {
         (0..2).for_each(|_| fill_segment(&node.log, ShardId::new(99)));
         let [dead, fuller, emptier] = [0, 1, 2].map(|place| node.log.survey()[place].id);
         let mut plan =
-            Plan { retire: vec![dead], rewrite: vec![(fuller, 900), (emptier, 1)], ..Plan::default() };
-        let none = BTreeSet::new();
-        assert_eq!(plan.choose_rewrites(Pressure::None, &none), [fuller, emptier]);
-        assert_eq!(plan.choose_rewrites(Pressure::Disk, &none), []);
+            Plan { retire: vec![dead], rewrite: vec![(fuller, 900), (emptier, 200)], ..Plan::default() };
+        let (none, low) = (BTreeSet::new(), |room_bytes| Pressure::Disk { room_bytes, is_low: true });
+        assert_eq!(plan.choose_rewrites(Pressure::None, 1_000, &none), [fuller, emptier]);
+        assert_eq!(plan.choose_rewrites(low(9_000), 1_000, &none), []);
         plan.retire.clear();
-        assert_eq!(plan.choose_rewrites(Pressure::Disk, &none), [emptier]);
-        assert_eq!(plan.choose_rewrites(Pressure::Disk, &[emptier].into()), [fuller]);
+        assert_eq!(plan.choose_rewrites(low(1_100), 1_000, &none), [emptier, fuller]);
+        assert_eq!(plan.choose_rewrites(low(1_099), 1_000, &none), [emptier]);
+        assert_eq!(plan.choose_rewrites(low(199), 1_000, &none), []);
+        assert_eq!(plan.choose_rewrites(low(1_099), 1_000, &[emptier].into()), [fuller]);
+    }
+
+    /// Runs passes for as long as they have work, the first of them on a low disk or not.
+    async fn compact(node: &IsolatedNode, mut pressure: Pressure) {
+        let groups: Vec<_> = node.groups.iter().cloned().collect();
+        let mut compactor = Compactor::new(node.log.clone(), Repairs::default());
+        loop {
+            for group in &groups {
+                group.checkpoint().await.unwrap();
+                node.log.purge(group.shard(), group.replica().applied().0.unwrap());
+                group.handle.store.wait_durable().await.unwrap();
+            }
+            compactor.begin(&groups, std::mem::replace(&mut pressure, Pressure::None)).await;
+            compactor.checkpoint(&groups).await.unwrap();
+            compactor.finish(&groups).await.unwrap();
+            if !compactor.has_more() {
+                return;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_low_disk_gets_back_what_was_purged_from_segments_that_are_mostly_needed() {
+        let node = IsolatedNode::start(None).await;
+        node.lead().await;
+        let propose = async |command| node.group().proposals().propose(command).await.unwrap();
+        let [purged, kept] = [1, 2].map(QueueId::new);
+        for queue in [purged, kept] {
+            let open = Command::OpenQueue {
+                queue,
+                name: queue.to_string(),
+                settings: Settings::default(),
+                revision: 1,
+            };
+            propose(ProposedCommand::for_shard(&open)).await;
+        }
+        for queue in [purged, kept, kept, kept].into_iter().cycle().take(240) {
+            propose(ProposedCommand::publish(queue, None, 1, vec![7; BATCH_BYTES].into(), &[], 0)).await;
+        }
+        propose(ProposedCommand::for_shard(&Command::PurgeQueue { queue: purged })).await;
+        compact(&node, Pressure::None).await;
+        let (before, low) =
+            (node.log.stats().segment_count, Pressure::Disk { room_bytes: 1 << 30, is_low: true });
+        compact(&node, low).await;
+        let after = node.log.stats();
+        assert!(before - after.segment_count >= before / 5, "from {before} to {after:?}");
+        compact(&node, low).await;
+        let again_bytes = node.log.stats().bytes_rewritten - after.bytes_rewritten;
+        assert!(again_bytes <= after.bytes_rewritten / 10, "{again_bytes} bytes were rewritten again");
     }
 }

@@ -6,6 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    task::Poll,
     time::Duration,
 };
 
@@ -20,11 +21,12 @@ use skein_node_env::{
 };
 use skein_node_planted::{Bug, is_planted};
 use skein_node_storage::log::{EntryId, ShardLoss};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::{
     adapter::handle::RaftHandle,
     error::GroupFailure,
+    intake::Intake,
     wire::{AppendRequest, AppendResult, Vote},
 };
 
@@ -36,6 +38,7 @@ pub(crate) struct Follower {
     /// Set while the replica is being removed, and must take no entries.
     pub is_being_removed: Arc<AtomicBool>,
     pub leader_contact: LeaderContact,
+    pub intake: Arc<Intake>,
 }
 
 /// When a follower last had an append or a heartbeat from its leader. Clones share it.
@@ -89,9 +92,16 @@ impl Follower {
         }
         // A request that does not decode ends the stream: the leader sees a broken call and starts a new one.
         let leader_contact = self.leader_contact.clone();
-        let agrees = self.agreement_check();
+        let (agrees, intake) = (self.agreement_check(), Arc::clone(&self.intake));
+        let (refuse, mut refusal) = oneshot::channel();
+        let mut refuse = Some(refuse);
         let requests = requests
             .take_while(move |request| ready(takes_entries() && agrees(request)))
+            .take_while(move |request| {
+                let fits = intake.takes_entries(request);
+                _ = refuse.take_if(|_| !fits).map(|refuse| refuse.send(NeedsSnapshot));
+                ready(fits)
+            })
             .inspect(move |_| leader_contact.note())
             .map(AppendRequest::into_raft)
             .take_while(|request| ready(request.is_ok()))
@@ -102,6 +112,8 @@ impl Follower {
             .take_while(|result| ready(result.is_ok()))
             .filter_map(|result| ready(result.ok().as_ref().map(AppendResult::from_raft)))
             .map(Ok)
+            // After an end without an error, the leader would send the same again at once, and never purge it.
+            .chain(stream::poll_fn(move |_| Poll::Ready(refusal.try_recv().ok().map(Err))))
             .boxed()
     }
 
@@ -141,7 +153,7 @@ impl Follower {
     }
 }
 
-/// The leader sent the first entry of the log to a replica that was discarded here.
+/// The leader sent the first entry of the log to a replica that was discarded here, or entries that do not fit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this replica needs a snapshot")]
 pub struct NeedsSnapshot;

@@ -57,9 +57,12 @@ const QUIET_PAUSE: Duration = Duration::from_millis(100);
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// How long to wait before sending a snapshot again if the disk of either side was too full for it. Space is not freed
-/// within seconds.
+/// How long to wait before sending a snapshot again if this node's disk was too full for it. Space is not freed within
+/// seconds.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
+
+/// The same if the receiver had no room. It refuses before anything is sent, so an attempt costs little.
+const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long sending a snapshot's entries may pin the sender's checkpoint, and with it the log after that. After the
 /// timeout, the remaining entries are sent, and the next snapshot brings a newer state and the entries added meanwhile.
@@ -376,13 +379,14 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         if error.is_outdated() {
             self.snapshots_outdated += 1;
             tracing::info!(shard = %self.shard, to = %self.target, %error, "a newer snapshot follows");
-        } else if error.is_unreachable() {
+        } else if error.is_unreachable() || error.is_refused() && !self.snapshots.note_refusal(target) {
             tracing::debug!(shard = %self.shard, to = %self.target, %error, "no snapshot can be sent");
         } else {
             tracing::warn!(shard = %self.shard, to = %self.target, %error, "a snapshot was not installed");
         }
-        if error.is_disk_full()
-            && let Ok(closed) = time::timeout(DISK_FULL_PAUSE, cancel).await
+        let pause = if error.is_refused() { REFUSED_PAUSE } else { DISK_FULL_PAUSE };
+        if (error.is_refused() || error.is_disk_full())
+            && let Ok(closed) = time::timeout(pause, cancel).await
         {
             return Err(StreamingError::Closed(closed));
         }

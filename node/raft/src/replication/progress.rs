@@ -6,16 +6,20 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use openraft::{Instant as _, RaftMetrics};
+use skein_node_env::tasks;
 use skein_proto::ids::{NodeId, ShardId};
+use tokio::time;
 
 use crate::{
     adapter::handle::RaftHandle,
     codec::{self, EntryHead},
     error::GroupFailure,
     types::{Body, TypeConfig},
+    wire::ReplicaLag,
 };
 
 /// How many entries a replica may lack and still count as caught up. If it is made leader, the shard is unavailable
@@ -23,6 +27,9 @@ use crate::{
 pub(crate) const LACKING_ENTRIES_MAX: u64 = 1_024;
 /// The same in bytes, approximately.
 const LACKING_BYTES_MAX: u64 = 16 << 20;
+
+/// An entry that is not committed within this time waits for a quorum, and not just for a disk.
+const COMMIT_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// How far a follower is behind in a shard's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +71,19 @@ impl Progress {
             FollowerLag { node, entries, bytes }
         };
         self.other_replicas(&metrics).map(lag).collect()
+    }
+
+    /// Returns what a replica lacks that has the entries up to an index. `None` if this node does not lead.
+    pub(crate) async fn measure_lag(&self, after_index: u64) -> Option<ReplicaLag> {
+        self.handle.is_leader().then_some(())?;
+        let replica = Arc::clone(self.handle.replica());
+        let committed = replica.wait_applied(self.handle.last_log_index());
+        let lacks_quorum = time::timeout(COMMIT_WAIT_MAX, committed).await.is_err();
+        let next = after_index.saturating_add(1);
+        let live = tasks::spawn_blocking(move || replica.live_in(&[0..next, next..u64::MAX])).await.ok()?;
+        let [held_bytes, missing_bytes] = [live[0], live[1]].map(|part| part.disk_bytes());
+        let voters = self.handle.voters().into_iter().collect();
+        Some(ReplicaLag { live_bytes: held_bytes + missing_bytes, missing_bytes, lacks_quorum, voters })
     }
 
     /// The followers that have nearly all of the log and are [responsive](Self::responsive).

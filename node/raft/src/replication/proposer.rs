@@ -306,7 +306,7 @@ impl Proposer {
         let Leadership { term, leader } = *self.handle.leadership.current();
         if leader == Some(self.handle.node) {
             self.led_term = Some(term);
-        } else if leader.is_some() || self.led_term == Some(term) {
+        } else if leader.is_some() || self.led_term == Some(term) || self.handle.awaited_trust().is_some() {
             // openraft would not answer while it waits for a stalled disk, or for a quorum that is cut off.
             return refuse(waiting, ProposeError::NotLeader { leader });
         }

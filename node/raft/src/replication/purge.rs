@@ -24,6 +24,8 @@ pub(crate) struct Purger {
     progress: Progress,
     /// How far openraft was last asked to purge; `u64::MAX` for never.
     requested_index: AtomicU64,
+    /// The newest entry that a follower has had no room for.
+    refused_index: AtomicU64,
     lagging: Mutex<LaggingFollowers>,
     /// Ends the streams to lagging followers, so that their entries can be purged.
     abandonments: Abandonments,
@@ -31,12 +33,26 @@ pub(crate) struct Purger {
 
 impl Purger {
     pub(crate) fn new(handle: Arc<RaftHandle>, progress: Progress, abandonments: Abandonments) -> Self {
-        let requested_index = AtomicU64::new(u64::MAX);
-        Self { handle, progress, requested_index, lagging: Mutex::default(), abandonments }
+        let (requested_index, refused_index) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
+        Self { handle, progress, requested_index, refused_index, lagging: Mutex::default(), abandonments }
     }
 
-    /// Purges entries that the checkpoint covers and that either every replica has or that lie in segments before
-    /// `oldest_retained`. Replicas that lack some of them are sent a snapshot.
+    /// As leader, purges the entry after an index, once it is committed.
+    pub(crate) async fn purge_after(&self, index: u64) -> Result<(), GroupFailure> {
+        if !self.handle.is_leader() {
+            return Ok(());
+        }
+        // A deposed leader may have a longer log.
+        let index = index.min(self.handle.last_log_index().saturating_sub(1));
+        self.refused_index.fetch_max(index + 1, Ordering::Relaxed);
+        if self.handle.metrics().snapshot.is_none_or(|saved| saved.index() <= index) {
+            self.handle.checkpoint().await?;
+        }
+        self.purge(self.handle.store.log.oldest_within(u64::MAX)).await
+    }
+
+    /// Purges entries that the checkpoint covers and that every replica has, that one has refused, or that lie in
+    /// segments before `oldest_retained`. Replicas that lack some of them are sent a snapshot.
     ///
     /// # Errors
     /// When the group has failed.
@@ -44,9 +60,9 @@ impl Purger {
         let RaftHandle { shard, raft, store, clock, .. } = &*self.handle;
         let metrics = self.handle.metrics();
         let Some(saved) = metrics.snapshot.as_ref().map(|id| id.index()) else { return Ok(()) };
-        let replicated = store.replica.replicated_index();
+        let unwanted = store.replica.replicated_index().max(self.refused_index.load(Ordering::Relaxed));
         let too_old = store.log.last_index_before(*shard, oldest_retained);
-        let upto = saved.min(too_old.map_or(replicated, |too_old| too_old.max(replicated)));
+        let upto = saved.min(too_old.map_or(unwanted, |too_old| too_old.max(unwanted)));
         let lacking = self.lacking(&metrics, upto);
         let abandoned = {
             let mut lagging = self.lagging.lock();

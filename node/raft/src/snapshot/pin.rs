@@ -12,6 +12,9 @@ use tokio::{
 /// How often the limits are checked.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
+/// The most that the log grows under a pin while entries are sent, however large the disk is.
+const SOFT_BYTES_MAX: u64 = 1 << 30;
+
 /// The limits of one snapshot's pin. They count the whole log, since a few entries of one shard pin whole segments.
 pub(super) struct PinLimits {
     log: Log,
@@ -31,7 +34,7 @@ impl PinLimits {
     /// Waits until entries must be sent without the pin, which wastes nothing: long before the disk is low.
     pub(super) async fn soft(&self) {
         let DiskState { free_bytes, mark_bytes, .. } = self.before.0;
-        self.reached(free_bytes.saturating_sub(mark_bytes) / 2, || true).await;
+        self.reached(SOFT_BYTES_MAX.min(free_bytes.saturating_sub(mark_bytes) / 2), || true).await;
     }
 
     /// Waits until the pin must end whatever is being sent. That lies below the watermark, so that publishers are

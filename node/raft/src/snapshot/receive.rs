@@ -34,6 +34,7 @@ use crate::{
         metadata::{self, Position, RecordError},
     },
     error::GroupFailure,
+    intake::{Floors, Intake},
     state::{
         replica::Replica,
         store::{ShardStore, SnapshotData},
@@ -105,6 +106,7 @@ pub(crate) struct SnapshotReceiver {
     store: ShardStore,
     raft: Raft,
     disk: watch::Receiver<DiskState>,
+    intake: Arc<Intake>,
     failures: mpsc::UnboundedSender<GroupFailure>,
     /// Held by the stream that is being received, until its snapshot is installed: before that, the state does not know
     /// the entries that came with it. A new stream waits for the end of the old one, which its sender has abandoned.
@@ -119,11 +121,13 @@ impl SnapshotReceiver {
         handle: &RaftHandle,
         catalog: Arc<Replica>,
         disk: watch::Receiver<DiskState>,
+        intake: Arc<Intake>,
     ) -> Arc<Self> {
         Arc::new(Self {
             store: handle.store.clone(),
             raft: handle.raft.clone(),
             disk,
+            intake,
             failures: handle.failures.clone(),
             turn: Arc::default(),
             resume: ResumePoint::new(handle.store.clone(), catalog, handle.clock.clone()),
@@ -171,10 +175,13 @@ impl SnapshotReceiver {
         tasks::spawn(async move {
             let shard = begin.shard;
             if let Err(error) = receiver.run(begin, pieces, may_have_lost_write, &answers).await {
-                if matches!(error, ReceiveError::Unfinished) {
-                    tracing::info!(%shard, "a snapshot brought entries; the state is still to come");
-                } else {
-                    tracing::warn!(%shard, %error, "a snapshot was not installed");
+                match error {
+                    ReceiveError::Unfinished => {
+                        tracing::info!(%shard, "a snapshot brought entries; the state is still to come");
+                    }
+                    // That is logged once.
+                    ReceiveError::NoRoom { .. } if receiver.intake.lacks_room() => {}
+                    _ => tracing::warn!(%shard, %error, "a snapshot was not installed"),
                 }
                 // The sender may be gone.
                 let _ = answers.send(Err(error)).await;
@@ -195,6 +202,11 @@ impl SnapshotReceiver {
             let _ = answers.send(Ok(SnapshotAnswer::Installed(vote))).await;
             return Ok(());
         }
+        // Before the turn is taken, which keeps compaction from freeing the shard's segments.
+        let after_index = self.resume.next(may_have_lost_write).staged_index;
+        let floors = self.intake.admit_snapshot(begin.vote.node, after_index).await;
+        let floors =
+            floors.ok_or_else(|| ReceiveError::NoRoom { free_bytes: self.disk.current().free_bytes })?;
         let turn = Arc::clone(&self.turn).lock_owned().await;
         let disk = *self.disk.current();
         if self.resume.has_entries() && !self.resume.is_protected() && !disk.takes_snapshots() {
@@ -214,7 +226,7 @@ impl SnapshotReceiver {
             tracing::info!(shard = %begin.shard, staged_index, "an interrupted snapshot resumes");
         }
         let _ = answers.send(Ok(SnapshotAnswer::Staged { index: staged_index })).await;
-        let staged = match self.receive_pieces(pieces, &position, answers).await {
+        let staged = match self.receive_pieces(pieces, &position, floors, answers).await {
             Ok(staged) => staged,
             // sled is not used again after a failure: it might wait forever.
             Err(error @ ReceiveError::Checkpoint(_)) => return Err(error),
@@ -341,18 +353,19 @@ impl SnapshotReceiver {
         &self,
         mut pieces: BoxStream<'static, Result<SnapshotPiece, String>>,
         position: &Position,
+        floors: Floors,
         answers: &Answers,
     ) -> Result<Staged, ReceiveError> {
         let mut staged = self.stage().await?;
         let (mut entries_seen, mut records_seen) = (0, 0);
         let mut begun = Vec::new();
-        let mut budget = DiskBudget::default();
+        let mut budget = DiskBudget { floor_bytes: floors.records_bytes, ..DiskBudget::default() };
         let mut tally = Tally::default();
         while let Some(piece) = pieces.next().await {
             match piece.map_err(ReceiveError::Broken)? {
                 SnapshotPiece::Entries(entries) if records_seen == 0 => {
                     entries_seen += entries.len() as u64;
-                    let index = self.keep(entries).await?;
+                    let index = self.keep(entries, floors.entries_bytes).await?;
                     let _ = answers.send(Ok(SnapshotAnswer::Staged { index })).await;
                 }
                 SnapshotPiece::ValuePart(part) if begun.len() + part.len() <= VALUE_BYTES_MAX => {
@@ -389,13 +402,13 @@ impl SnapshotReceiver {
     }
 
     /// Writes the entries that no earlier snapshot has brought. Returns the last entry's index when all are durable.
-    async fn keep(&self, entries: Vec<RetainedEntry>) -> Result<u64, ReceiveError> {
+    async fn keep(&self, entries: Vec<RetainedEntry>, floor_bytes: u64) -> Result<u64, ReceiveError> {
         let last = last_index(&entries, self.resume_index())?;
         let (log, shard) = (self.store.log.clone(), self.store.replica.shard());
         let lacking = tasks::spawn_blocking(move || log.not_kept(shard, entries)).await;
         let lacking = lacking.expect("reading the log does not panic");
         let disk = *self.disk.current();
-        if !lacking.is_empty() && !disk.takes_snapshots() {
+        if !lacking.is_empty() && disk.free_bytes < floor_bytes {
             return Err(ReceiveError::NoRoom { free_bytes: disk.free_bytes });
         }
         self.resume.advance(&lacking, last).await?;
@@ -431,6 +444,8 @@ impl SnapshotReceiver {
 /// How much of the disk the records of a snapshot have taken. Unlike entries, they are no use until the last has come.
 #[derive(Debug, Default)]
 struct DiskBudget {
+    /// The space that they have to leave free.
+    floor_bytes: u64,
     taken_bytes: u64,
     /// The bytes reserved since the last reading of the free space, and that reading.
     unseen_bytes: u64,
@@ -447,8 +462,7 @@ impl DiskBudget {
         self.unseen_bytes += bytes * RECORD_COPIES;
         // Only the log can use its spare segments.
         let free_bytes = disk.free_bytes.saturating_sub(spare_bytes).saturating_sub(self.unseen_bytes);
-        let fits = DiskState { free_bytes, ..disk }.takes_snapshots();
-        if fits || self.taken_bytes <= RECORDS_BYTES_FREE {
+        if free_bytes >= self.floor_bytes || self.taken_bytes <= RECORDS_BYTES_FREE {
             return Ok(());
         }
         Err(ReceiveError::NoRoom { free_bytes })

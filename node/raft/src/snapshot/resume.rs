@@ -60,6 +60,13 @@ impl ResumePoint {
 
     /// Chooses where a new stream starts.
     pub(super) fn begin(&self, may_have_lost_write: bool) -> Staging {
+        let staging = self.next(may_have_lost_write);
+        self.write(&[], staging, Box::new(drop));
+        staging
+    }
+
+    /// Returns where a new stream would start.
+    pub(super) fn next(&self, may_have_lost_write: bool) -> Staging {
         let ShardStore { replica, log, repairs, .. } = &self.store;
         let shard = replica.shard();
         let is_intact = !may_have_lost_write && !repairs.is_unfit(shard) && !*replica.is_wrong().current();
@@ -69,9 +76,7 @@ impl ResumePoint {
         let base_index = replica.applied().0.filter(|_| has_base).map_or(0, |applied| applied.index);
         let before = self.staging();
         let resumed_index = if before.base_index <= base_index { before.staged_index } else { 0 };
-        let staging = Staging { base_index, staged_index: resumed_index.max(base_index) };
-        self.write(&[], staging, Box::new(drop));
-        staging
+        Staging { base_index, staged_index: resumed_index.max(base_index) }
     }
 
     /// Writes entries, and waits until the point is durably at `staged_index`.

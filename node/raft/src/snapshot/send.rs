@@ -102,9 +102,14 @@ impl SendError {
         matches!(self, Self::Outdated | Self::PinLimit)
     }
 
-    /// Whether the disk of either side is nearly full.
+    /// Whether the receiver's disk has no room for the snapshot.
+    pub(crate) fn is_refused(&self) -> bool {
+        matches!(self, Self::Transport(TransportError::NoRoom { .. }))
+    }
+
+    /// Whether this node's disk is nearly full.
     pub(crate) fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Transport(TransportError::NoRoom { .. }) | Self::PinLimit)
+        matches!(self, Self::PinLimit)
     }
 }
 

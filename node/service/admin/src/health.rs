@@ -62,6 +62,7 @@ fn symptom(symptom: Symptom) -> wire::Symptom {
         Symptom::PoorNetwork => wire::Symptom::PoorNetwork,
         Symptom::Lagging => wire::Symptom::Lagging,
         Symptom::Isolated => wire::Symptom::Isolated,
+        Symptom::WrongClock => wire::Symptom::WrongClock,
     }
 }
 

@@ -6,9 +6,10 @@
 //! | [`status`], [`gauges`] | describe the placement for operators |
 //! | [`tolerance`] | the failures that the cluster can survive |
 //! | [`survey`] | combines the reports of all nodes |
-//! | [`reporter`] | this node's report, with its timers of [`absence`] and its averages of [`load`] |
+//! | [`reporter`] | this node's report, with its timers of [`absence`], averages of [`load`] and [`disk_trend`] |
 
 mod absence;
+mod disk_trend;
 mod driver;
 mod gauges;
 mod load;
@@ -20,7 +21,7 @@ mod tolerance;
 use std::{sync::Arc, time::Duration};
 
 use skein_node_config::PlacementConfig;
-use skein_node_core::broker::Layout;
+use skein_node_core::{broker::Layout, planner};
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
 use skein_node_peer::forward::{NodeReport, NodeReportRequest};
 use skein_node_service_base::{
@@ -29,12 +30,12 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     features::FeatureLevel,
-    ids::ShardId,
+    ids::{NodeId, ShardId},
     limits::SHARDS_MAX,
     schema::node::{
         BalanceReplicasRequest, BalanceReplicasResponse, GetPlacementRequest, GetPlacementResponse,
-        PausePlannerRequest, PausePlannerResponse, Reason, ResumePlannerRequest, ResumePlannerResponse,
-        SetShardCountRequest, SetShardCountResponse,
+        MoveReplicaRequest, MoveReplicaResponse, PausePlannerRequest, PausePlannerResponse, Reason,
+        ResumePlannerRequest, ResumePlannerResponse, SetShardCountRequest, SetShardCountResponse,
     },
 };
 use tokio::{sync::Mutex, time::Instant};
@@ -91,7 +92,7 @@ impl PlacementAdmin {
     pub async fn run(&self) {
         let Self { handles, router, reporter, gauges, .. } = self;
         let driver = PlannerDriver { handles, router, reporter, blocked_count: &gauges.repairs_blocked };
-        tokio::join!(reporter.run(), driver.run(), gauges.follow(handles));
+        tokio::join!(reporter.run(), driver.run(), gauges.follow(handles, reporter));
     }
 
     /// Returns this node's report to another node.
@@ -188,6 +189,33 @@ impl PlacementAdmin {
             Ok(BalanceReplicasResponse {})
         };
         self.change(context, request, "balancing replicas", edit).await
+    }
+
+    #[boxed]
+    pub async fn move_replica(
+        &self,
+        context: &RequestContext,
+        request: MoveReplicaRequest,
+    ) -> Result<MoveReplicaResponse, Error> {
+        let (shard, from, to) = (
+            ShardId::new(request.shard_id),
+            NodeId::new(request.from_node_id),
+            NodeId::new(request.to_node_id),
+        );
+        let survey = Survey::take(&self.handles, &self.router, &self.reporter).await;
+        let edit = |layout: &mut Layout| {
+            let moved = self.handles.groups.catalog().replica().with_catalog(|catalog| {
+                let observed = survey.observe(catalog, self.handles.clock.wall_ms());
+                planner::move_replica(catalog, &observed, layout.clone(), (shard, from, to))
+            });
+            *layout = moved.map_err(|why| {
+                errors::invalid_setting(format!(
+                    "shard {shard} cannot move from node {from} to node {to}: {why}; see skein cluster plan"
+                ))
+            })?;
+            Ok(MoveReplicaResponse {})
+        };
+        self.change(context, request, "moving a replica", edit).await
     }
 
     /// Edits the stored layout on the catalog's leader. The planner does the rest.

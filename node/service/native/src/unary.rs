@@ -120,6 +120,7 @@ forwarded_calls! {
     pause_planner(PausePlannerRequest) -> PausePlannerResponse = placement.pause;
     resume_planner(ResumePlannerRequest) -> ResumePlannerResponse = placement.resume;
     balance_replicas(BalanceReplicasRequest) -> BalanceReplicasResponse = placement.balance;
+    move_replica(MoveReplicaRequest) -> MoveReplicaResponse = placement.move_replica;
     enroll_node(EnrollNodeRequest) -> EnrollNodeResponse = enrollment.enroll;
 
     get_security(GetSecurityRequest) -> GetSecurityResponse = security.get;

@@ -77,7 +77,7 @@ impl Deliverer {
                     }
                     (Ok(attempt), SettleKind::Nack { delay_ms } | SettleKind::NackAll { delay_ms }) => {
                         let delay_ms = delay_ms.unwrap_or_else(|| self.back_off(key, attempt, now));
-                        let not_before_ms = later(now.wall_ms, delay_ms);
+                        let not_before_ms = later(self.clock.wall_ms(), delay_ms);
                         ended.returns.push(Return {
                             range,
                             attempt,
@@ -274,6 +274,7 @@ pub(super) fn answer(settling: SettlementResult) -> bool {
         Ok(CommandOutcome::Shard(
             Outcome::Settled
             | Outcome::Trimmed
+            | Outcome::TimeCorrected
             | Outcome::Revived
             | Outcome::GroupNotFound
             | Outcome::QueueNotFound,

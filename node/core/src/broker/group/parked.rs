@@ -3,7 +3,10 @@
 
 use skein_proto::ids::Offset;
 
-use crate::offsets::{OffsetRange, OffsetRuns};
+use crate::{
+    broker::rewind::Restamp,
+    offsets::{OffsetRange, OffsetRuns},
+};
 
 /// The most separate ranges of parked messages in a group. With the acked ranges between them, these take some 5 MB of
 /// memory, and 2 MB in each checkpoint of the group.
@@ -29,6 +32,14 @@ impl ParkedMessages {
             }
         }
         self.0.insert(range, now_ms);
+    }
+
+    /// Returns whether any time has changed.
+    pub(super) fn restamp(&mut self, restamp: &Restamp) -> bool {
+        let inside = self.0.iter().filter(|(_, at_ms)| restamp.times_ms.contains(at_ms));
+        let ranges: Vec<_> = inside.map(|(range, _)| range).collect();
+        ranges.iter().for_each(|range| self.0.insert(*range, restamp.to_ms));
+        !ranges.is_empty()
     }
 
     /// Returns the range with the lowest offsets, if there are too many.

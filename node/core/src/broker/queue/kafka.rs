@@ -151,6 +151,15 @@ impl Queue {
         earlier.into_iter().chain([span]).for_each(|span| times.push(span, first_offset));
     }
 
+    /// Tells the time index that publish times were set back to `to_ms`.
+    pub(super) fn index_rewind(&mut self, to_ms: u64) {
+        if !self.time_spans().is_empty() {
+            for span in &mut self.change_kafka().times.0 {
+                span.lead_ms = span.lead_ms.max(span.max_timestamp_ms.saturating_sub_unsigned(to_ms));
+            }
+        }
+    }
+
     /// Lets the log start here until the first offset rises, if the queue has the state for that.
     pub(super) fn start_log_at(&mut self, start: Offset) {
         let hole = (start < self.first_offset).then(|| OffsetRange::between(start, self.first_offset));

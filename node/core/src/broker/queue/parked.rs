@@ -4,7 +4,7 @@ use skein_proto::ids::{GroupId, Offset};
 
 use super::Queue;
 use crate::{
-    broker::{Group, Unpark, group::ReturnOutcome},
+    broker::{Group, Unpark, group::ReturnOutcome, rewind::Restamp},
     offsets::OffsetRange,
 };
 
@@ -23,6 +23,15 @@ impl Queue {
 
     pub(in crate::broker) fn has_expired_parked(&self, now_ms: u64) -> bool {
         self.groups().any(|group| group.has_expired_parked(now_ms, self.settings.park_ms))
+    }
+
+    /// Replaces the times at which messages were parked. Returns whether any has changed.
+    pub(in crate::broker) fn restamp_parked(&mut self, restamp: &Restamp) -> bool {
+        let groups = self.groups.iter_mut();
+        let changed: Vec<_> =
+            groups.filter_map(|(&id, group)| group.restamp_parked(restamp).then_some(id)).collect();
+        self.changed_groups.extend(&changed);
+        !changed.is_empty()
     }
 
     /// Drops the messages that have been parked for as long as the queue allows.

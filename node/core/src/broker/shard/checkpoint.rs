@@ -117,7 +117,7 @@ impl Shard {
         for (key, record) in records {
             match (key, record) {
                 (RecordKey::Shard, Record::Shard(record)) => {
-                    shard.time = record.time;
+                    (shard.time, shard.rewind) = (record.time, record.rewind);
                     shard.raised_to = Some(record.feature_level);
                     shard.drops = record.drops;
                     shard.replicated_index = record.replicated_index;
@@ -188,6 +188,7 @@ impl Shard {
     fn head(&self) -> Record {
         Record::Shard(ShardRecord {
             time: self.time,
+            rewind: self.rewind,
             replicated_index: self.replicated_index,
             closed_queues: self.closed_queues.record(),
             feature_level: self.feature_level(),

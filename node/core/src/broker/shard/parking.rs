@@ -29,6 +29,7 @@ impl Shard {
     /// Returns the queues with messages that have been parked for as long as they may.
     pub fn parking_due(&mut self, now_ms: u64) -> Vec<QueueId> {
         self.parking_queues.retain(|id| self.queues.get(id).is_some_and(|queue| queue.has_parked()));
+        let now_ms = self.aging_ms(now_ms);
         let is_due = |id: &QueueId| self.queue(*id).is_some_and(|queue| queue.has_expired_parked(now_ms));
         self.parking_queues.iter().copied().filter(is_due).collect()
     }

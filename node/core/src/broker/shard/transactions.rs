@@ -138,7 +138,7 @@ impl Shard {
             for (group, held) in acks {
                 self.release_acks(index, queue_id, group, &held, is_commit && !is_planted(Bug::CommitTorn));
             }
-            let now_ms = self.time_ms();
+            let now_ms = self.limits_ms();
             if let Some(taken) = self.change_queue(queue_id).map(|queue| queue.enforce_limits(now_ms)) {
                 self.note_dropped(queue_id, taken);
             }

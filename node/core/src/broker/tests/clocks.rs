@@ -67,3 +67,89 @@ fn a_clock_that_was_behind_lets_no_id_be_forgotten_early() {
     }
     assert!(is_stored(&mut shard, NOON_MS + WINDOW_MS, 1));
 }
+
+/// Returns a shard that keeps messages for a day, with one block for each of these times.
+fn aging(times_ms: &[u64]) -> CheckpointedShard {
+    let settings = Settings { retention: Retention::Limits, max_age_ms: Some(DAY_MS), ..Settings::default() };
+    let mut core = CheckpointedShard::default();
+    apply_one(
+        &mut core.shard,
+        1,
+        0,
+        Command::OpenQueue { queue: QUEUE, name: "log".into(), settings, revision: 0 },
+    );
+    times_ms.iter().for_each(|time_ms| publish_blocks(&mut core.shard, *time_ms, 1));
+    core
+}
+
+fn publish_blocks(shard: &mut Shard, time_ms: u64, count: usize) {
+    let block = BlockSpan { position: 0, length: 1 };
+    let publish =
+        Command::Publish { queue: QUEUE, producer: None, count: 1, block, runs: Vec::new(), partitions: 0 };
+    shard.apply_entry(meta(2, time_ms), &vec![publish; count]);
+}
+
+/// Trims the queue after a restart, and returns how many messages it keeps.
+fn kept_at(core: &mut CheckpointedShard, time_ms: u64) -> u64 {
+    core.restart();
+    apply_one(&mut core.shard, 3, time_ms, Command::Trim { queue: QUEUE });
+    core.shard.queue(QUEUE).unwrap().message_count()
+}
+
+#[test]
+fn messages_from_the_future_age_from_the_correction_on() {
+    let mut core = aging(&[NOON_MS + 365 * DAY_MS, NOON_MS]);
+    apply_one(&mut core.shard, 3, NOON_MS + 1_000, Command::CorrectTime);
+    assert_eq!(core.shard.time_ms(), NOON_MS + 1_000);
+    publish_blocks(&mut core.shard, NOON_MS + 5_000, 1);
+    assert_eq!(kept_at(&mut core, NOON_MS + DAY_MS), 3);
+    assert_eq!(kept_at(&mut core, NOON_MS + DAY_MS + 2_000), 1);
+    assert_eq!(kept_at(&mut core, NOON_MS + DAY_MS + 6_000), 0);
+}
+
+#[test]
+fn a_correction_by_clocks_that_were_behind_is_undone_before_anything_expires() {
+    let mut core = aging(&[NOON_MS]);
+    apply_one(&mut core.shard, 3, DAY_MS, Command::CorrectTime);
+    publish_blocks(&mut core.shard, DAY_MS + 1_000, 1);
+    assert_eq!(core.shard.trims_due(NOON_MS + 60_000).count(), 0);
+    assert_eq!(kept_at(&mut core, NOON_MS + 60_000), 2);
+    assert!(core.shard.awaits_time_correction(NOON_MS + 60_000));
+    core.restart();
+    apply_one(&mut core.shard, 4, NOON_MS + 61_000, Command::CorrectTime);
+    assert_eq!(core.shard.rewind(), None);
+    assert_eq!(kept_at(&mut core, NOON_MS + DAY_MS), 2);
+    assert_eq!(kept_at(&mut core, NOON_MS + DAY_MS + 61_000), 0);
+}
+
+#[test]
+fn clocks_that_reach_the_former_time_without_a_jump_end_the_correction() {
+    let mut core = aging(&[NOON_MS + 20_000]);
+    apply_one(&mut core.shard, 3, NOON_MS, Command::CorrectTime);
+    for second in [7, 14, 21] {
+        assert!(core.shard.rewind().is_some());
+        kept_at(&mut core, NOON_MS + 1_000 * second);
+    }
+    assert_eq!(core.shard.rewind(), None);
+    assert_eq!(kept_at(&mut core, NOON_MS + DAY_MS + 1), 0);
+}
+
+#[test]
+fn a_day_without_entries_is_no_jump_at_the_end_of_a_long_correction() {
+    let mut core = aging(&[NOON_MS + 365 * DAY_MS]);
+    apply_one(&mut core.shard, 3, NOON_MS, Command::CorrectTime);
+    publish_blocks(&mut core.shard, NOON_MS + 364 * DAY_MS, 1);
+    assert_eq!((kept_at(&mut core, NOON_MS + 366 * DAY_MS), core.shard.rewind()), (0, None));
+}
+
+#[test]
+fn a_large_correction_takes_steps_between_which_nothing_expires() {
+    const BLOCKS: usize = 140_000;
+    let (mut core, future_ms) = (aging(&[]), NOON_MS + 365 * DAY_MS);
+    publish_blocks(&mut core.shard, future_ms, BLOCKS);
+    for expected_ms in [future_ms, NOON_MS] {
+        apply_one(&mut core.shard, 3, NOON_MS, Command::CorrectTime);
+        assert_eq!((core.shard.time_ms(), kept_at(&mut core, NOON_MS)), (expected_ms, BLOCKS as u64));
+    }
+    assert_eq!(kept_at(&mut core, NOON_MS + DAY_MS + 1), 0);
+}

@@ -73,6 +73,7 @@ impl Model {
             | Command::DeadLettersMoved { queue, .. } => queue,
             Command::RaiseFeatureLevel { .. }
             | Command::Unpark { .. }
+            | Command::CorrectTime
             | Command::Change { .. }
             | Command::Restore { .. }
             | Command::Coordinate { .. }

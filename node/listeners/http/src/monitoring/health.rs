@@ -9,12 +9,13 @@ use super::scrape::{Kind::Gauge, Scrape};
 const VERDICTS: [(Verdict, &str); 3] =
     [(Verdict::Serving, "serving"), (Verdict::Recovering, "recovering"), (Verdict::Sick, "sick")];
 
-const SYMPTOMS: [(Symptom, &str); 5] = [
+const SYMPTOMS: [(Symptom, &str); 6] = [
     (Symptom::DiskStalled, "disk_stalled"),
     (Symptom::CpuStarved, "cpu_starved"),
     (Symptom::PoorNetwork, "poor_network"),
     (Symptom::Lagging, "lagging"),
     (Symptom::Isolated, "isolated"),
+    (Symptom::WrongClock, "wrong_clock"),
 ];
 
 /// Returns why a node fails its health checks. Symptoms alone do not count: under overload, a load balancer would be

@@ -39,6 +39,9 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
     add_clients(&mut scrape, &state);
     add_tls(&mut scrape, &state);
     add_disk(&mut scrape, &state);
+    let help = "How far the system clock is ahead of the cluster's time; 0 within a second.";
+    let offset = state.api.clock.offset_ms() as f64 / 1_000.0;
+    scrape.family("skein_clock_offset_seconds", Gauge, help, [(Vec::new(), offset)]);
     add_integrity(&mut scrape, &state);
     add_latencies(&mut scrape, &state);
     add_shards(&mut scrape, &state);
@@ -208,7 +211,7 @@ fn add_tls(scrape: &mut Scrape, state: &HttpState) {
 fn add_disk(scrape: &mut Scrape, state: &HttpState) {
     let log = state.log.stats();
     let disk = *state.api.disk.current();
-    let singles: [ScalarMetric; 10] = [
+    let singles: [ScalarMetric; 11] = [
         ("skein_log_written_bytes_total", Counter, "Bytes written to the log.", log.bytes_written),
         (
             "skein_log_rewritten_bytes_total",
@@ -238,6 +241,12 @@ fn add_disk(scrape: &mut Scrape, state: &HttpState) {
             Gauge,
             "1 when publishes are refused because the disk is nearly full.",
             u64::from(disk.is_low),
+        ),
+        (
+            "skein_disk_full",
+            Gauge,
+            "1 when this node stores no messages that other replicas have, because its disk is fuller still.",
+            u64::from(disk.free_bytes < disk.full_bytes()),
         ),
     ];
     add_all(scrape, &singles);

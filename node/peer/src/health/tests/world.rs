@@ -25,6 +25,8 @@ pub(super) struct World {
     /// Nodes that use CPU time while they are frozen.
     pub busy: BTreeSet<u64>,
     pub stalled: BTreeSet<u64>,
+    /// Nodes whose system clock is an hour off.
+    pub mistimed: BTreeSet<u64>,
     pub cut: BTreeSet<(u64, u64)>,
     /// Links on which every tenth heartbeat is resent with the next one.
     pub lossy: BTreeSet<(u64, u64)>,
@@ -78,8 +80,9 @@ impl World {
         if self.now_ms >= node.due_ms {
             node.due_ms = self.now_ms + INTERVAL_MS;
             let write = Some(if self.stalled.contains(&id) { 0 } else { self.now_ms });
-            let sample =
-                Sample { now, cpu_time: Duration::from_millis(node.cpu_ms), write, is_lagging: false };
+            let clock_error = Duration::from_hours(self.mistimed.contains(&id).into());
+            let cpu_time = Duration::from_millis(node.cpu_ms);
+            let sample = Sample { now, cpu_time, write, is_lagging: false, clock_error };
             self.failovers.extend(node.model.tick(sample).into_iter().map(|failed| (id, failed.get())));
             for to in others
                 .clone()

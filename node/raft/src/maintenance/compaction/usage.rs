@@ -7,7 +7,7 @@ use skein_node_env::blocking;
 use skein_node_storage::log::{Log, SegmentId, SegmentSurvey};
 use skein_proto::ids::ShardId;
 
-use super::{NEEDED_PART, PART_OVERHEAD_BYTES, Pressure};
+use super::NEEDED_PART;
 use crate::{group::RaftGroup, state::replica::Replica};
 
 /// The pause between two steps of a count. The shard's lock is not fair, and applying and delivering wait for it.
@@ -18,6 +18,7 @@ const STEP_PAUSE: Duration = Duration::from_micros(200);
 pub(super) struct Usage {
     pub segments: BTreeMap<SegmentId, SegmentUse>,
     void_marks: BTreeMap<ShardId, u64>,
+    filled_bytes: BTreeMap<SegmentId, u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -30,12 +31,13 @@ pub(super) struct SegmentUse {
 
 impl Usage {
     /// Brings the counts up to date, and returns how many segments were counted. Blocks.
-    pub(super) fn update(&mut self, log: &Log, groups: &[Arc<RaftGroup>], pressure: Pressure) -> usize {
+    pub(super) fn update(&mut self, log: &Log, groups: &[Arc<RaftGroup>], is_exact: bool) -> usize {
         let ids = log.segment_ids();
+        self.filled_bytes.retain(|id, _| ids.binary_search(id).is_ok());
         // Nothing is retired on an old count. A low disk is worth reading pages for.
         self.segments.retain(|id, used| {
             used.live_bytes > 0
-                && (used.precision == Precision::Exact || pressure != Pressure::Disk)
+                && (used.precision == Precision::Exact || !is_exact)
                 && ids.binary_search(id).is_ok()
         });
         let replicas: Vec<_> = groups
@@ -52,12 +54,17 @@ impl Usage {
         let last_shard = groups.iter().map(|group| group.shard()).max();
         surveys.retain(|survey| survey.shards.iter().all(|share| Some(share.shard) <= last_shard));
         let count = surveys.len();
-        if pressure != Pressure::Disk {
+        if !is_exact {
             self.count(&replicas, &surveys, Precision::Estimate);
             surveys.retain(|survey| self.segments[&survey.id].live_bytes * NEEDED_PART < survey.file_bytes);
         }
         self.count(&replicas, &surveys, Precision::Exact);
         count
+    }
+
+    /// Returns how much of a segment was ever used; 0 if that cannot be read. Blocks the first time.
+    pub(super) fn filled_bytes(&mut self, log: &Log, id: SegmentId) -> u64 {
+        *self.filled_bytes.entry(id).or_insert_with(|| log.filled_bytes(id).unwrap_or_default())
     }
 
     fn forget_freed(&mut self, log: &Log, replica: &Replica) {
@@ -91,9 +98,7 @@ impl Usage {
                 blocking::sleep(STEP_PAUSE);
             }
             for (id, live) in ids.into_iter().zip(tally.answer(&ranges)) {
-                self.segments
-                    .entry(id)
-                    .and_modify(|used| used.live_bytes += live.bytes + live.parts * PART_OVERHEAD_BYTES);
+                self.segments.entry(id).and_modify(|used| used.live_bytes += live.disk_bytes());
             }
         }
     }
@@ -139,15 +144,15 @@ mod tests {
             group.handle.store.wait_durable().await.unwrap();
         }
         let mut usage = Usage::default();
-        assert!(usage.update(&node.log, &groups, Pressure::None) >= 15);
-        assert_eq!(usage.update(&node.log, &groups, Pressure::None), 0);
+        assert!(usage.update(&node.log, &groups, false) >= 15);
+        assert_eq!(usage.update(&node.log, &groups, false), 0);
         for command in [Command::PurgeQueue { queue: queues[0] }, Command::CloseQueue { queue: queues[1] }] {
             group.proposals().propose(ProposedCommand::for_shard(&command)).await.unwrap();
-            assert!(usage.update(&node.log, &groups, Pressure::None) <= 3);
+            assert!(usage.update(&node.log, &groups, false) <= 3);
             let dead = usage.segments.iter().filter(|(_, used)| used.live_bytes == 0);
             assert!(!node.log.retire(&dead.map(|(id, _)| *id).collect::<Vec<_>>()).unwrap().is_empty());
         }
-        assert!(usage.update(&node.log, &groups, Pressure::Disk) >= 11, "estimates are replaced");
-        assert_eq!(usage.update(&node.log, &groups, Pressure::Disk), 0);
+        assert!(usage.update(&node.log, &groups, true) >= 11, "estimates are replaced");
+        assert_eq!(usage.update(&node.log, &groups, true), 0);
     }
 }

@@ -81,13 +81,18 @@ async fn a_snapshot_does_not_rewrite_the_entries_of_an_earlier_one() {
 async fn a_snapshot_ends_where_the_disk_is_nearly_full_and_goes_on_when_there_is_room() {
     let node = IsolatedNode::start(None).await;
     let low = |free_bytes| DiskState { free_bytes, mark_bytes: 800, is_low: true };
-    node.disk.send_replace(low(399));
+    // The replica is a new one, which leaves a segment above the watermark.
+    let floor_bytes = 800 + node.log.segment_bytes();
+    node.disk.send_replace(low(floor_bytes - 1));
     let before = node.log.stats().bytes_written;
     let refused = send(node.group(), snapshot()).await.unwrap_err();
-    assert!(matches!(refused, ReceiveError::NoRoom { free_bytes: 399 }), "{refused}");
+    assert!(
+        matches!(refused, ReceiveError::NoRoom { free_bytes } if free_bytes == floor_bytes - 1),
+        "{refused}"
+    );
     assert!(node.log.stats().bytes_written - before < BATCH_BYTES as u64);
     assert!(!node.group().receiver.has_staged());
-    node.disk.send_replace(low(400));
+    node.disk.send_replace(low(floor_bytes));
     send(node.group(), snapshot()).await.unwrap();
     // Entries that are already here need no room.
     node.disk.send_replace(low(0));
@@ -98,14 +103,15 @@ async fn a_snapshot_ends_where_the_disk_is_nearly_full_and_goes_on_when_there_is
 fn records_respect_the_disk_reserve_of_snapshots() {
     const MIB: u64 = 1 << 20;
     let disk = |free_mib: u64| DiskState { free_bytes: free_mib * MIB, mark_bytes: 200 * MIB, is_low: false };
-    let mut budget = DiskBudget::default();
+    let new_budget = || DiskBudget { floor_bytes: 100 * MIB, ..DiskBudget::default() };
+    let mut budget = new_budget();
     for _ in 0..5 {
         budget.take(5 * MIB, disk(150), 0).unwrap();
     }
     assert!(budget.take(MIB, disk(150), 0).is_err(), "100 MiB must stay free, and each byte counts twice");
     budget.take(MIB, disk(151), 0).unwrap();
     assert!(budget.take(MIB, disk(152), 51 * MIB).is_err(), "spare segments are no room for records");
-    DiskBudget::default().take(MIB, disk(0), 0).unwrap();
+    new_budget().take(MIB, disk(0), 0).unwrap();
 }
 
 #[tokio::test]

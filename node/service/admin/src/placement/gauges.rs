@@ -1,4 +1,4 @@
-//! The metrics of placement and fault tolerance.
+//! The metrics of placement, fault tolerance and what fills the disk.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use skein_node_env::telemetry::Metrics;
 use skein_node_service_base::NodeHandles;
 
-use super::tolerance;
+use super::{reporter::Reporter, tolerance};
 
 const UPDATE_EVERY: Duration = Duration::from_secs(2);
 
@@ -19,12 +19,14 @@ pub(super) struct Gauges {
     zones: Gauge,
     zoneless: Gauge,
     survives_zone: Gauge,
+    live_bytes: Gauge,
+    reclaimable_bytes: Gauge,
 }
 
 impl Gauges {
     pub(super) fn register(&self, metrics: &Metrics) {
         let add = |name, gauge: &Gauge, help| metrics.register(name, help, gauge.clone());
-        let help = "Replicas of absent nodes that are not being rebuilt, counted by the catalog's leader.";
+        let help = "Replicas that should be rebuilt or moved and cannot, counted by the catalog's leader.";
         add("skein_repairs_blocked", &self.repairs_blocked, help);
         add("skein_dead_nodes", &self.dead_nodes, "Members that count as dead.");
         add("skein_planner_paused", &self.paused, "1 while repair and balancing are paused.");
@@ -32,12 +34,25 @@ impl Gauges {
         add("skein_zones", &self.zones, "Zones that members are in.");
         add("skein_nodes_without_zone", &self.zoneless, "Members without a zone, if others have one.");
         add("skein_survives_zone_loss", &self.survives_zone, "1 if any one zone may fail.");
+        add(
+            "skein_log_live_bytes",
+            &self.live_bytes,
+            "The part of the log with messages that are still needed.",
+        );
+        add(
+            "skein_log_reclaimable_bytes",
+            &self.reclaimable_bytes,
+            "The part of the log that is no longer needed.",
+        );
     }
 
-    pub(super) async fn follow(&self, handles: &NodeHandles) {
+    pub(super) async fn follow(&self, handles: &NodeHandles, reporter: &Reporter) {
         let set = |gauge: &Gauge, count: usize| gauge.set(count.try_into().unwrap_or(i64::MAX));
         loop {
             let tolerance = tolerance::current(handles, &tolerance::stored_zones(handles));
+            let disk = reporter.report_disk();
+            self.live_bytes.set(disk.live_bytes.cast_signed());
+            self.reclaimable_bytes.set(disk.reclaimable_bytes.cast_signed());
             self.node_failures.set(tolerance.node_failures.into());
             self.zones.set(tolerance.zone_count.into());
             self.survives_zone.set(tolerance.survives_zone_loss.into());

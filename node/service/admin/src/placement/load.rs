@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skein_node_core::broker::{Queue, Shard};
+use skein_node_core::broker::{LiveSize, Queue, Shard};
 
 /// The time constant of the moving average.
 const TRAFFIC_WINDOW: Duration = Duration::from_secs(120);
@@ -18,7 +18,8 @@ pub(super) struct Load {
     total_bytes: u64,
     /// The time of that reading. `None` unless this node leads.
     counted_at: Option<Duration>,
-    stored_bytes: u64,
+    size: LiveSize,
+    knows_traffic: bool,
     size_due_at: Duration,
 }
 
@@ -27,9 +28,15 @@ impl Load {
         self.bytes_per_s as u64
     }
 
+    /// Whether this node has led the shard, or was told its traffic.
+    pub(super) const fn knows_traffic(&self) -> bool {
+        self.knows_traffic
+    }
+
     /// Updates the average. `total_bytes` is `None` unless this node leads.
     pub(super) fn count(&mut self, now: Duration, total_bytes: Option<u64>) {
         if let Some(total) = total_bytes {
+            self.knows_traffic = true;
             // The counter starts anew when a snapshot is installed.
             let added = total.saturating_sub(std::mem::replace(&mut self.total_bytes, total));
             let span = TRAFFIC_WINDOW + now.saturating_sub(self.counted_at.unwrap_or(now));
@@ -42,17 +49,19 @@ impl Load {
     /// Takes another leader's average, to continue from it.
     pub(super) const fn adopt(&mut self, bytes_per_s: u64) {
         if self.counted_at.is_none() {
-            self.bytes_per_s = bytes_per_s as f64;
+            (self.bytes_per_s, self.knows_traffic) = (bytes_per_s as f64, true);
         }
     }
 
-    pub(super) fn stored_bytes(&mut self, now: Duration, shard: &Shard) -> u64 {
+    pub(super) fn size(&mut self, now: Duration, shard: &Shard) -> LiveSize {
         if now >= self.size_due_at {
-            let add = |(sum, due_at), bytes| (sum + bytes, due_at + SIZE_AGE_PER_QUEUE);
-            (self.stored_bytes, self.size_due_at) =
-                shard.stored_queues().map(Queue::kept_bytes).fold((0, now), add);
+            (self.size, self.size_due_at) = (LiveSize::default(), now);
+            for LiveSize { bytes, parts } in shard.stored_queues().map(Queue::live_size) {
+                self.size = LiveSize { bytes: self.size.bytes + bytes, parts: self.size.parts + parts };
+                self.size_due_at += SIZE_AGE_PER_QUEUE;
+            }
         }
-        self.stored_bytes
+        self.size
     }
 }
 

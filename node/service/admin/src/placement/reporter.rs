@@ -8,12 +8,13 @@ use std::{
 
 use skein_node_config::PlacementConfig;
 use skein_node_env::{
+    clock::millis,
     lock::Mutex,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_peer::{
     ClusterHealth, PeerHealth, Symptom,
-    forward::{LedShardReport, NodeReport},
+    forward::{DiskReport, LedShardReport, NodeReport},
 };
 use skein_node_raft::{RaftGroup, ReplicaSet};
 use skein_node_service_base::{NodeHandles, shards::LocalShards};
@@ -22,6 +23,7 @@ use tokio::time;
 
 use super::{
     absence::{Absence, Contact},
+    disk_trend::DiskTrend,
     load::Load,
 };
 
@@ -31,8 +33,11 @@ const MEASURE_EVERY: Duration = Duration::from_millis(500);
 /// A disk with younger writes is only slow.
 const STALLED_WRITE_AGE: Duration = Duration::from_secs(1);
 
-/// Returns the size of the node's log, in bytes.
-pub type LogSize = Box<dyn Fn() -> u64 + Send + Sync>;
+/// A new replica leaves this many segments free above the watermark.
+const MARGIN_SEGMENTS: u64 = 2;
+
+/// Returns the size of the node's log and that of one segment, in bytes.
+pub type LogSize = Box<dyn Fn() -> (u64, u64) + Send + Sync>;
 
 pub(super) struct Reporter {
     pub config: PlacementConfig,
@@ -41,6 +46,7 @@ pub(super) struct Reporter {
     shards: LocalShards,
     absences: Mutex<BTreeMap<NodeId, Absence>>,
     loads: Mutex<BTreeMap<ShardId, Load>>,
+    trend: Mutex<DiskTrend>,
 }
 
 impl Reporter {
@@ -52,6 +58,7 @@ impl Reporter {
             shards: LocalShards::new(handles),
             absences: Mutex::default(),
             loads: Mutex::default(),
+            trend: Mutex::default(),
         }
     }
 
@@ -61,6 +68,7 @@ impl Reporter {
             let current = peers.current_and_update().clone();
             self.time_absences(&current);
             self.count_traffic();
+            lock(&self.trend).sample(self.handles.clock.monotonic(), || self.measure_disk().1);
             tokio::select! {
                 biased;
                 Ok(()) = peers.changed() => {}
@@ -72,9 +80,12 @@ impl Reporter {
     pub(super) fn report(&self) -> NodeReport {
         let disk = *self.handles.disk.current();
         let led = self.handles.groups.iter().filter(|group| self.serves(group));
+        let (stored_bytes, segment_bytes) = self.log_size();
         NodeReport {
             zone: self.config.zone().unwrap_or_default().to_owned(),
-            stored_bytes: self.log_size.as_ref().map_or(0, |size| size()),
+            stored_bytes,
+            margin_bytes: MARGIN_SEGMENTS * segment_bytes,
+            disk: Some(self.report_disk()),
             free_bytes: if disk.is_low { 0 } else { disk.free_bytes.saturating_sub(disk.mark_bytes) },
             shards: led.map(|group| (group.shard().get(), self.report_shard(group))).collect(),
             peers: lock(&self.absences)
@@ -84,9 +95,45 @@ impl Reporter {
         }
     }
 
+    pub(super) fn report_disk(&self) -> DiskReport {
+        let (report, left_bytes) = self.measure_disk();
+        let full_in = lock(&self.trend).full_in(self.handles.clock.monotonic(), left_bytes);
+        DiskReport { full_in_ms: full_in.map(millis), ..report }
+    }
+
+    /// Also returns how many more bytes of messages fit above the watermark, once the log is compacted.
+    fn measure_disk(&self) -> (DiskReport, u64) {
+        let (disk, now) = (*self.handles.disk.current(), self.handles.clock.monotonic());
+        let (stored_bytes, segment_bytes) = self.log_size();
+        let mut loads = lock(&self.loads);
+        let live = self.handles.groups.iter().skip(1).map(|group| {
+            let load = loads.entry(group.shard()).or_default();
+            group.replica().with_messages(|shard| load.size(now, shard)).disk_bytes()
+        });
+        let live_bytes = live.sum();
+        let report = DiskReport {
+            live_bytes,
+            // The segment that is being written stays.
+            reclaimable_bytes: stored_bytes.saturating_sub(live_bytes + segment_bytes),
+            full_in_ms: None,
+            low: disk.is_low,
+            full: disk.free_bytes < disk.full_bytes(),
+        };
+        (
+            report,
+            (disk.free_bytes + stored_bytes).saturating_sub(disk.mark_bytes + live_bytes + segment_bytes),
+        )
+    }
+
+    fn log_size(&self) -> (u64, u64) {
+        self.log_size.as_ref().map_or((0, 0), |size| size())
+    }
+
     /// Returns the last known traffic of each shard.
     pub(super) fn traffic(&self) -> BTreeMap<u32, u64> {
-        lock(&self.loads).iter().map(|(shard, load)| (shard.get(), load.traffic_bytes_per_s())).collect()
+        let loads = lock(&self.loads);
+        let known = loads.iter().filter(|(_, load)| load.knows_traffic());
+        known.map(|(shard, load)| (shard.get(), load.traffic_bytes_per_s())).collect()
     }
 
     pub(super) fn adopt_traffic(&self, traffic: impl IntoIterator<Item = (u32, u64)>) {
@@ -139,6 +186,7 @@ impl Reporter {
             term,
             voter_node_ids: voters(&replicas).iter().map(|node| node.get()).collect(),
             activity: self.handles.activities.current().get(&group.shard()).cloned().unwrap_or_default(),
+            full_node_ids: group.full_replicas().iter().map(|node| node.get()).collect(),
             ..LedShardReport::default()
         };
         for progress in replicas.learners.iter().filter_map(|node| group.snapshot_progress(*node)) {
@@ -148,7 +196,8 @@ impl Reporter {
         if group.shard() != ShardId::CATALOG {
             let (mut loads, now) = (lock(&self.loads), self.handles.clock.monotonic());
             let load = loads.entry(group.shard()).or_default();
-            report.stored_bytes = group.replica().with_messages(|shard| load.stored_bytes(now, shard));
+            let size = group.replica().with_messages(|shard| load.size(now, shard));
+            (report.stored_bytes, report.disk_bytes) = (size.bytes, size.disk_bytes());
             report.traffic_bytes_per_s = load.traffic_bytes_per_s();
         }
         report

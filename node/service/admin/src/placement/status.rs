@@ -6,11 +6,12 @@ use skein_node_core::{
     broker::{self, Catalog, Layout, MemberState},
     planner::Obstacle,
 };
+use skein_node_peer::forward::DiskReport;
 use skein_node_service_base::NodeHandles;
 use skein_proto::{
     ids::{NodeId, ShardId},
     schema::node::{
-        BlockedRepair, GetPlacementResponse, MoveReason, NodePlacement, RepairObstacle, ReplicaMove,
+        BlockedRepair, DiskUse, GetPlacementResponse, MoveReason, NodePlacement, RepairObstacle, ReplicaMove,
         ShardPlacement,
     },
 };
@@ -85,6 +86,10 @@ fn describe_node(node: NodeId, layout: &Layout, survey: &Survey) -> NodePlacemen
         stored_bytes: report.map_or(0, |report| report.stored_bytes),
         free_bytes: report.map_or(0, |report| report.free_bytes),
         replica_count: 0,
+        disk: report.and_then(|report| report.disk).map(|disk| {
+            let DiskReport { live_bytes, reclaimable_bytes, full_in_ms, low, full } = disk;
+            DiskUse { live_bytes, reclaimable_bytes, full_in_ms, low, full }
+        }),
     }
 }
 
@@ -127,11 +132,12 @@ fn describe_shard(
     (placed, moving)
 }
 
-/// Plans as the catalog's leader would, but only if a node is dead or overdue.
+/// Plans as the catalog's leader would, but only if a node is dead, overdue or refuses a replica.
 fn blocked_repairs(catalog: &Catalog, survey: &Survey, now_ms: u64) -> Vec<BlockedRepair> {
     let needs_repair = |layout: &Layout| {
         let is_lost = |node: &NodeId| layout.is_dead(*node) || survey.is_overdue(*node);
         catalog.members().any(|node| is_lost(&node))
+            || survey.shards.values().any(|(_, led)| !led.full_node_ids.is_empty())
     };
     if !catalog.layout().is_some_and(needs_repair) {
         return Vec::new();

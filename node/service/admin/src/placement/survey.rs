@@ -67,23 +67,41 @@ impl Survey {
     }
 
     pub(super) fn plan(&self, catalog: &Catalog, now_ms: u64) -> Plan {
+        planner::plan(catalog, &self.observe(catalog, now_ms), self.options)
+    }
+
+    pub(super) fn observe(&self, catalog: &Catalog, now_ms: u64) -> Observation {
         let is_up = |node: NodeId| match catalog.layout().is_some_and(|layout| layout.is_dead(node)) {
             // A cluster's only node has no witness.
             true => self.absences(node).any(|absence| absence.steady) || self.nodes.len() == 1,
             false => !self.is_overdue(node),
         };
         let nodes = self.nodes.iter().filter(|(node, _)| is_up(**node)).map(|(node, report)| {
-            let NodeReport { stored_bytes, free_bytes, .. } = *report;
+            let NodeReport { stored_bytes, free_bytes, margin_bytes, .. } = *report;
             let zone = (!report.zone.is_empty()).then(|| report.zone.clone());
-            (*node, ObservedNode { zone, stored_bytes, free_bytes, is_sick: self.sick.contains(node) })
+            (
+                *node,
+                ObservedNode {
+                    zone,
+                    stored_bytes,
+                    free_bytes,
+                    margin_bytes,
+                    is_sick: self.sick.contains(node),
+                },
+            )
         });
         let shards = self.shards.iter().map(|(shard, (leader, led))| {
-            let LedShardReport { stored_bytes: bytes, traffic_bytes_per_s, .. } = *led;
-            (*shard, ObservedShard { leader: *leader, voters: voters_of(led), bytes, traffic_bytes_per_s })
+            // An older release reports no disk bytes.
+            let (bytes, traffic_bytes_per_s) =
+                (led.disk_bytes.max(led.stored_bytes), led.traffic_bytes_per_s);
+            let full = led.full_node_ids.iter().copied().map(NodeId::new).collect();
+            (
+                *shard,
+                ObservedShard { leader: *leader, voters: voters_of(led), bytes, traffic_bytes_per_s, full },
+            )
         });
         let overdue = catalog.members().filter(|node| self.is_overdue(*node)).collect();
-        let observed = Observation { now_ms, nodes: nodes.collect(), overdue, shards: shards.collect() };
-        planner::plan(catalog, &observed, self.options)
+        Observation { now_ms, nodes: nodes.collect(), overdue, shards: shards.collect() }
     }
 
     pub(super) fn is_overdue(&self, node: NodeId) -> bool {

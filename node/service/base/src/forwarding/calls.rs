@@ -171,6 +171,7 @@ calls! {
     "Placement/PausePlanner": PausePlannerRequest => PausePlannerResponse;
     "Placement/ResumePlanner": ResumePlannerRequest => ResumePlannerResponse;
     "Placement/BalanceReplicas": BalanceReplicasRequest => BalanceReplicasResponse;
+    "Placement/MoveReplica": MoveReplicaRequest => MoveReplicaResponse;
     "Access/RequireAuthentication": RequireAuthenticationRequest => RequireAuthenticationResponse;
     "Access/CreateUser": CreateUserRequest => CreateUserResponse;
     "Access/UpdateUser": UpdateUserRequest => UpdateUserResponse;

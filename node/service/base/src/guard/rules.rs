@@ -145,6 +145,7 @@ rules! {
     PausePlannerRequest changes |_pause| [ADMIN];
     ResumePlannerRequest changes |_resume| [ADMIN];
     BalanceReplicasRequest changes |_balance| [ADMIN];
+    MoveReplicaRequest changes |_move| [ADMIN];
 
     PrepareBackupRequest changes |_prepare| [ADMIN];
     ReadShardRequest |_read| [ADMIN];

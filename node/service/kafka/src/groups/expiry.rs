@@ -34,8 +34,9 @@ enum ExpiryScope {
 }
 
 pub(super) fn sweep(term: &Term, handles: &NodeHandles) {
+    let now_ms = term.aging_ms();
     let sweep = handles.groups.catalog().replica().with_catalog(|catalog| Sweep {
-        now_ms: handles.clock.wall_ms(),
+        now_ms,
         queues: catalog.queues().map(|(_, queue)| queue.queue).collect(),
         next_queue: catalog.next_queue(),
     });

@@ -144,6 +144,11 @@ impl Term {
         self.raft.replica().with_messages(|shard| shard.coordinated_group(group).map(read))
     }
 
+    /// The time by which offsets expire.
+    pub(crate) fn aging_ms(&self) -> u64 {
+        self.raft.replica().with_messages(|shard| shard.aging_ms(self.handles.clock.wall_ms()))
+    }
+
     /// The time for the coordinator's timers.
     pub(crate) fn now_ms(&self) -> u64 {
         millis(self.handles.clock.monotonic())

@@ -97,11 +97,15 @@ impl ModelQueue {
         if self.is_retired { Outcome::Retired } else { Outcome::StillUsed }
     }
 
-    pub(super) fn apply(&mut self, index: u64, time: LogTime, command: &Command) -> Outcome {
-        let now_ms = time.highest_ms;
+    const fn note_use(&mut self, index: u64, command: &Command) {
         if let Command::Publish { .. } | Command::PublishEach { .. } | Command::Settle { .. } = command {
             self.used_index = index;
         }
+    }
+
+    pub(super) fn apply(&mut self, index: u64, time: LogTime, command: &Command) -> Outcome {
+        let now_ms = time.highest_ms;
+        self.note_use(index, command);
         let outcome = match command {
             Command::OpenQueue { .. }
             | Command::CloseQueue { .. }
@@ -109,6 +113,7 @@ impl ModelQueue {
             | Command::ReviveQueue { .. }
             | Command::RaiseFeatureLevel { .. }
             | Command::Unpark { .. }
+            | Command::CorrectTime
             | Command::Change { .. }
             | Command::Coordinate { .. }
             | Command::Transaction(_)
