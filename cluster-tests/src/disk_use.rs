@@ -14,8 +14,8 @@ const BLOCK_BYTES: u64 = 512;
 const LIVE_FACTOR: u64 = 2;
 
 /// How many segments may remain without live data: the segment being written, the one prepared to follow it, a spare,
-/// and one with the last entries of the shards, which raft retains until it learns that all replicas have them.
-const SEGMENTS_EXTRA: u64 = 4;
+/// two in reserve, and one with the last entries of the shards, which raft retains until all replicas have them.
+const SEGMENTS_EXTRA: u64 = 6;
 
 /// Returns the bytes that a node's log takes on the disk, reserved space included.
 ///

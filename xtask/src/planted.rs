@@ -22,7 +22,7 @@ struct Plant {
     is_sampled: bool,
 }
 
-const PLANTS: [Plant; 38] = [
+const PLANTS: [Plant; 41] = [
     plant("never-synced", "storage::power_loss::all_nodes_lose_their_power_at_once", "is damaged at byte"),
     plant(
         "vote-forgotten",
@@ -63,6 +63,21 @@ const PLANTS: [Plant; 38] = [
         "snapshot-lacks",
         "storage::catch_up::the_only_node_is_replaced_and_nothing_is_left_behind_with_it",
         "a stored message cannot be read",
+    ),
+    plant(
+        "full-disk-takes-entries",
+        "operating::runbook::a_node_with_less_room_stays_up_and_catches_up_after_a_purge",
+        "node 3 has stopped",
+    ),
+    plant(
+        "snapshot-size-ignored",
+        "operating::runbook::no_move_takes_a_node_below_its_watermark",
+        "the move has filled the disk",
+    ),
+    plant(
+        "own-clock-trusted",
+        "operating::runbook::a_clock_that_is_a_year_ahead_is_named_and_deletes_nothing",
+        "a message has expired early",
     ),
     plant(
         "snapshot-voids-base",

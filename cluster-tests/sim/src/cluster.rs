@@ -40,7 +40,7 @@ impl Cluster {
         for fault in faults.iter().filter(|fault| fault.during.start == system::now()) {
             for machine in self.machines.iter_mut().filter(|machine| fault.nodes.contains(&machine.id)) {
                 trace::enter(machine.id);
-                machine.begin(fault.kind);
+                machine.begin(&self.world, fault.kind);
             }
         }
     }

@@ -10,7 +10,7 @@ pub(crate) const LARGE_RUN: u64 = 300;
 const JUDGED_PERCENT_MIN: usize = 95;
 
 /// The paths that a large run must reach, each with a part of its log message.
-pub(crate) const RARE_PATHS: [(&str, &str); 12] = [
+pub(crate) const RARE_PATHS: [(&str, &str); 14] = [
     ("elections", ": serving as leader "),
     ("step-downs", "steps down as leader"),
     ("fast failovers", "failing over a dead node's shards"),
@@ -23,6 +23,8 @@ pub(crate) const RARE_PATHS: [(&str, &str); 12] = [
     ("lost writes", "recovered from the lost write"),
     ("rebuilt replicas", "has been rebuilt"),
     ("disks below the watermark", "is nearly full"),
+    ("replicas without room", "the disk has no room for this replica"),
+    ("uses of the reserve", "the log gives up a spare file"),
 ];
 
 /// The paths that workloads and faults count themselves.
@@ -47,8 +49,10 @@ const COUNTED_PATHS: &[&str] = &[
     "empty directories refused",
     "raises from level 1",
     "raises from level 6",
+    "raises from level 10",
     "leadership transfers",
     "clock jumps",
+    "messages that outlived a wrong clock",
     "AMQP channels that outlived a fault",
     "AMQP dead letters",
     "AMQP redeliveries",

@@ -46,6 +46,8 @@ pub(crate) enum DiskFault {
     Low,
     /// Writes that need space fail.
     Full,
+    /// The disk has room for this many more segments, and gains what the node deletes.
+    Small(u8),
     /// Bits flip in the payloads of log entries while the node runs.
     FlippedBits,
     FlippedBitsStopped,
@@ -72,6 +74,8 @@ struct State {
     faults: Vec<DiskFault>,
     sync_time_max: Duration,
     low_bytes: u64,
+    /// The size of a small disk. 0 if the machine was added after the fault began, and so is not affected.
+    capacity_bytes: u64,
     has_been_damaged: bool,
     /// Whether the full disk has refused a write since the process started.
     has_refused_write: bool,
@@ -89,7 +93,7 @@ struct File {
 impl DiskFault {
     /// Whether the fault damages stored data. A cluster survives such faults on one node only.
     pub(crate) fn is_damage(self) -> bool {
-        !matches!(self, Self::Low | Self::Full)
+        !matches!(self, Self::Low | Self::Full | Self::Small(_))
     }
 
     pub(crate) fn stops_node(self) -> bool {
@@ -117,12 +121,15 @@ impl Storage {
         (state.sync_time_max, state.faults) = (sync_time_max, faults.to_vec());
     }
 
-    pub(crate) fn begin(&self, fault: DiskFault) {
+    pub(crate) fn begin(&self, fault: DiskFault, segment_bytes: u64) {
         let mut state = lock(&self.state);
         state.has_been_damaged |= fault.is_damage();
         match fault {
             DiskFault::Low => state.low_bytes = rand::random_range(0..LOW_BYTES_MAX),
             DiskFault::Full => {}
+            DiskFault::Small(segments) => {
+                state.capacity_bytes = self.used_bytes() + u64::from(segments) * segment_bytes;
+            }
             DiskFault::FlippedBits | DiskFault::FlippedBitsStopped => state.log.flip_bits(&self.files),
             DiskFault::LostWrite => state.log.lose_last_write(&self.files),
             DiskFault::DamagedCheckpoints => {
@@ -186,6 +193,29 @@ impl Storage {
         Ok(())
     }
 
+    /// Refuses to take more bytes than a small disk has left. That excuses an exit only if the disk was filled at once.
+    fn refuse_beyond_capacity(&self, bytes: u64) -> io::Result<()> {
+        if self.small_space().is_none_or(|space| bytes <= space.free_bytes) {
+            return Ok(());
+        }
+        let mut state = lock(&self.state);
+        state.has_refused_write |= state.faults.contains(&DiskFault::Small(0));
+        Err(io::ErrorKind::StorageFull.into())
+    }
+
+    fn small_space(&self) -> Option<FreeSpace> {
+        let state = lock(&self.state);
+        let total_bytes = state.capacity_bytes;
+        let is_small =
+            total_bytes > 0 && state.faults.iter().any(|fault| matches!(fault, DiskFault::Small(_)));
+        is_small.then(|| FreeSpace { free_bytes: total_bytes.saturating_sub(self.used_bytes()), total_bytes })
+    }
+
+    fn used_bytes(&self) -> u64 {
+        let bytes = |path: PathBuf| self.files.open(&path, Access::Read)?.bytes();
+        self.files.names().into_iter().flat_map(bytes).sum()
+    }
+
     fn wait(&self) {
         let (since, percent) = (system::now(), rand::random_range(1..=100));
         while process::may_block() && system::now() - since < lock(&self.state).sync_time_max / 100 * percent
@@ -203,6 +233,7 @@ impl StoreProvider for Storage {
             if last_written != Some("slots") {
                 storage.wait();
             }
+            storage.refuse_beyond_capacity(1)?;
             storage.refuse_if_full()
         });
         Checkpoints::open_on(engine, path)
@@ -234,6 +265,7 @@ impl Disk for Storage {
 
     fn create(&self, path: &Path, bytes: u64) -> io::Result<()> {
         self.refuse_if_full()?;
+        self.refuse_beyond_capacity(bytes)?;
         self.files.create(path, bytes)
     }
 
@@ -268,7 +300,10 @@ impl Disk for Storage {
     }
 
     fn free_space(&self, _: &Path) -> io::Result<FreeSpace> {
-        let state = lock(&self.state);
+        let (small, state) = (self.small_space(), lock(&self.state));
+        if let Some(space) = small.filter(|_| !state.faults.contains(&DiskFault::Full)) {
+            return Ok(space);
+        }
         let free_bytes = match &state.faults {
             faults if faults.contains(&DiskFault::Full) => 0,
             faults if faults.contains(&DiskFault::Low) => state.low_bytes,

@@ -1,5 +1,6 @@
 //! Runs a world's workloads concurrently. Each has its own queues, and checks their documented guarantees.
 
+mod aging;
 mod amqp;
 mod backup;
 mod compaction;
@@ -64,6 +65,7 @@ async fn run_until_healed(cx: &Clients) -> Result<()> {
     });
     let always = [
         queues::run(cx).boxed_local(),
+        aging::run(cx).boxed_local(),
         operator::run(cx).boxed_local(),
         if cx.world.is_metered {
             meter::run(cx).boxed_local()

@@ -20,7 +20,10 @@ pub(crate) use self::{
     fault::{Fault, Kind},
     schedule::FAULTS_MS,
 };
-use crate::network::{Host, address};
+use crate::{
+    disk::DiskFault,
+    network::{Host, address},
+};
 
 pub(crate) const GRPC_PORT: u16 = 7101;
 pub(crate) const AMQP_PORT: u16 = 5672;
@@ -43,6 +46,9 @@ const SCRIPT_MS_MAX: u64 = 600_000;
 
 /// An upper bound on the bytes that the workloads publish in a second.
 const BACKLOG_BYTES_PER_S: u64 = 16 << 10;
+
+/// How many segments of messages are kept if a disk is small, so that it fills.
+const BACKLOG_SEGMENTS: u64 = 6;
 
 #[derive(Debug, Clone)]
 pub(crate) struct World {
@@ -233,7 +239,7 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         schedule.add_shards(&world);
     }
     let faults = schedule.finish();
-    (world.fit_segments(&faults), faults)
+    (world.with_backlog(&faults).fit_segments(&faults), faults)
 }
 
 /// Returns the level of an earlier release that has all of these workloads, or else the newest.
@@ -241,9 +247,10 @@ fn earlier_level(seed: u64, work: &[Work]) -> FeatureLevel {
     let needed = work.iter().map(|work| work.level()).max().unwrap_or(FeatureLevel::FIRST);
     // A separate generator leaves the seed's other draws unchanged. The ratio is low, since a seed that raises its
     // level has fewer workloads and faults.
-    let is_second = SmallRng::seed_from_u64(seed.rotate_left(16)).random_ratio(1, 4);
+    let draw = SmallRng::seed_from_u64(seed.rotate_left(16)).random_range(0..8);
     match needed {
-        _ if is_second && needed <= SECOND_RELEASE => SECOND_RELEASE,
+        _ if draw < 2 && needed <= SECOND_RELEASE => SECOND_RELEASE,
+        _ if draw == 2 => THIRD_RELEASE,
         FeatureLevel::FIRST => FeatureLevel::FIRST,
         _ => FeatureLevel::NEWEST,
     }
@@ -318,6 +325,15 @@ impl World {
     pub(crate) fn resized(&self, nodes: Host, shards: u32) -> Self {
         let first_level = FeatureLevel::NEWEST;
         Self { nodes, shards, first_level, raise_at: None, segment_bytes: SEGMENT_BYTES_MAX, ..self.clone() }
+    }
+
+    /// Keeps enough messages to fill a small disk, unless the segments are so large that this takes too long.
+    fn with_backlog(mut self, faults: &[Fault]) -> Self {
+        let has_small_disk = faults.iter().any(|fault| matches!(fault.kind, Kind::Disk(DiskFault::Small(_))));
+        if has_small_disk && self.segment_bytes < SEGMENT_BYTES_MAX {
+            self.tuning.keep_segments = self.tuning.keep_segments.max(BACKLOG_SEGMENTS);
+        }
+        self
     }
 
     /// Enlarges the segments: all messages published during an outage may become one entry, which must fit into half a
@@ -398,7 +414,7 @@ impl Default for World {
 }
 
 fn kind_names() -> PossibleValuesParser {
-    named_kinds(0, 0, 0).into_iter().map(|(name, _)| name).into()
+    named_kinds(0, 0, 0, 0).into_iter().map(|(name, _)| name).into()
 }
 
 fn parse_fault(text: &str) -> Result<Fault> {
@@ -416,7 +432,7 @@ fn parse_fault(text: &str) -> Result<Fault> {
             ("pause-planner", Kind::PausePlanner),
             ("replicas", Kind::Replicas(number.into())),
         ];
-        named_kinds(argument, argument, number)
+        named_kinds(argument, argument, number, number)
             .into_iter()
             .chain(more)
             .find_map(|(known, kind)| (known == name).then_some(kind))

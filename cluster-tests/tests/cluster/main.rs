@@ -5,6 +5,7 @@
 mod amqp;
 mod callers;
 mod clients;
+mod command_line;
 mod faults;
 mod kafka;
 mod membership;

@@ -39,6 +39,8 @@ const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// only other replica that may have it has lost its state.
 const GIVE_UP_TORN_WRITE_AFTER: Duration = Duration::from_secs(20);
 
+const LONE_CLOCK_ERROR: Duration = Duration::from_hours(3 * 365 * 24);
+
 /// The file by which a node claims its directory.
 const IDENTITY_FILE: &str = "node.json";
 
@@ -93,6 +95,8 @@ impl Machine {
                 Kind::Disk(disk) => disk_faults.push(disk),
                 Kind::ClockAhead(error) => epoch = system::EPOCH + error,
                 Kind::ClockBehind(error) => epoch = system::EPOCH.saturating_sub(error),
+                Kind::LoneClock { is_ahead: true } => epoch = system::EPOCH + LONE_CLOCK_ERROR,
+                Kind::LoneClock { is_ahead: false } => epoch = system::EPOCH.saturating_sub(LONE_CLOCK_ERROR),
                 _ => {}
             }
         }
@@ -105,7 +109,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn begin(&mut self, fault: Kind) {
+    pub(super) fn begin(&mut self, world: &World, fault: Kind) {
         match fault {
             Kind::PowerLoss => {
                 self.kill();
@@ -113,7 +117,7 @@ impl Machine {
                 self.network.lose_outgoing();
             }
             Kind::ReplaceDead | Kind::Death => {
-                self.begin(Kind::PowerLoss);
+                self.begin(world, Kind::PowerLoss);
                 self.retire();
                 roster::with(|roster| roster.has_lost_state = true);
             }
@@ -124,7 +128,7 @@ impl Machine {
             _ => {}
         }
         if let Kind::Disk(disk) = fault {
-            self.storage.begin(disk);
+            self.storage.begin(disk, world.segment_bytes);
             let loses_state = matches!(disk, DiskFault::LostCheckpoints | DiskFault::DamagedCheckpoints);
             roster::with(|roster| roster.has_lost_state |= loses_state);
         }

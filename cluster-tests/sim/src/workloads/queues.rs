@@ -36,7 +36,7 @@ const FILL_EVERY: Duration = Duration::from_millis(120);
 /// segment.
 const FILLS_PER_SEGMENT: u64 = 12;
 
-/// The largest segment size at which the log is filled. Larger segments take too much CPU time.
+/// The largest segment size at which the log is filled unasked. Larger segments take too much CPU time.
 const FILLED_SEGMENT_BYTES_MAX: u64 = 3 << 19;
 
 pub(super) async fn run(cx: &Clients) -> Result<()> {
@@ -94,7 +94,8 @@ async fn load_added_shards(cx: &Clients, workload: &mut Workload, plan: &Plan) -
 
 /// Writes short-lived data until the faults end, so that segments are rewritten and replicas need snapshots.
 async fn fill_segments(cx: &Clients) -> Result<()> {
-    if cx.world.is_metered || cx.world.segment_bytes > FILLED_SEGMENT_BYTES_MAX {
+    let is_costly = cx.world.segment_bytes > FILLED_SEGMENT_BYTES_MAX && cx.world.tuning.keep_segments == 0;
+    if cx.world.is_metered || is_costly {
         return Ok(());
     }
     let max_messages = Some(1 + cx.world.tuning.keep_segments * FILLS_PER_SEGMENT);

@@ -10,6 +10,9 @@ use crate::{
 /// A time after the end of any lifetime.
 const NEVER: Duration = Duration::from_hours(1);
 
+/// How long a replica that had no room takes to notice that it has, and to get its snapshot.
+const CATCH_UP: Duration = Duration::from_secs(3);
+
 /// How long a migrating node runs before it freezes, so that it has calls in flight.
 const MIGRATION_LEAD: Duration = Duration::from_millis(80);
 
@@ -47,6 +50,10 @@ pub(crate) enum Kind {
     /// Sets the wall clock ahead. The monotonic clock is not affected.
     ClockAhead(Duration),
     ClockBehind(Duration),
+    /// Sets one node's wall clock off by years. The others outvote it, so it excuses no wrong time.
+    LoneClock {
+        is_ahead: bool,
+    },
     /// Transfers the leadership of every shard to the node.
     Transfer,
     /// Adds a node. The fault names none, since the cluster chooses the id.
@@ -112,6 +119,7 @@ impl Fault {
             kind if kind == Kind::Death || kind.removes() || kind.is_damage() => {
                 Some(self.during.start..NEVER)
             }
+            Kind::Disk(DiskFault::Small(_)) => Some(self.during.start..self.during.end + CATCH_UP),
             _ => Some(self.during.clone()),
         }
     }

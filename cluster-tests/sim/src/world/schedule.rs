@@ -28,7 +28,7 @@ const AHEAD_MAX: Duration = Duration::from_secs(8);
 pub(super) struct Schedule<'a> {
     random: &'a mut SmallRng,
     founders: Host,
-    /// The only node whose disk is damaged or missing.
+    /// The only node whose disk is damaged or missing, or whose clock is wrong by years.
     victim: Host,
     faults: Vec<Fault>,
 }
@@ -77,7 +77,9 @@ impl<'a> Schedule<'a> {
         let delay_ms = pick(self.random, &[30, 150, 800]);
         // Two clocks differ by less than the hour for which a join token is valid.
         let clock_error_ms = pick(self.random, &[300, 5_000, 90_000, 1_200_000]);
-        let mut kinds = named_kinds(delay_ms, clock_error_ms, self.random.random_range(1..=self.founders));
+        let (other, segments) =
+            (self.random.random_range(1..=self.founders), self.random.random_range(1..=8));
+        let mut kinds = named_kinds(delay_ms, clock_error_ms, other, segments);
         kinds.retain(|(_, kind)| self.allows(*kind));
         if names.is_empty() {
             let count = self.random.random_range(1..=7);
@@ -123,7 +125,7 @@ impl<'a> Schedule<'a> {
             Kind::Add => usize::from(self.founders) < CLUSTER_NODES_MAX,
             Kind::ReplaceDead => may_lose_data && self.count(Kind::is_damage) == 0,
             _ if kind.is_damage() => may_lose_data,
-            Kind::EmptyDirectory | Kind::Migration => is_redundant,
+            Kind::EmptyDirectory | Kind::Migration | Kind::LoneClock { .. } => is_redundant,
             _ => is_redundant || !kind.removes(),
         }
     }
@@ -139,7 +141,8 @@ impl<'a> Schedule<'a> {
         match kind {
             Kind::Add => Vec::new(),
             Kind::Transfer => (1..=hosts).sample(self.random, 1),
-            _ if kind == Kind::EmptyDirectory || kind.is_damage() => vec![self.victim],
+            Kind::EmptyDirectory | Kind::LoneClock { .. } => vec![self.victim],
+            _ if kind.is_damage() => vec![self.victim],
             _ if kind == Kind::Migration || kind.removes() => {
                 (1..=self.founders).filter(stays).sample(self.random, 1)
             }
@@ -154,6 +157,8 @@ impl<'a> Schedule<'a> {
         let lengths = match kind {
             // Long enough for the node to be deposed as leader.
             Kind::Migration => 900..1_600,
+            // Long enough to fill the disk, or for the node to count as sick.
+            Kind::Disk(DiskFault::Small(_)) | Kind::LoneClock { .. } => 2_000..20_000,
             // About as long as the change takes.
             _ if kind.changes_members() => 4_000..12_000,
             _ => 1..pick(self.random, &[400, 3_000, 12_000]),
@@ -164,7 +169,12 @@ impl<'a> Schedule<'a> {
 }
 
 /// Returns the kinds that any world can draw, each with its name on the command line.
-pub(super) fn named_kinds(delay_ms: u64, clock_error_ms: u64, other: Host) -> Vec<(&'static str, Kind)> {
+pub(super) fn named_kinds(
+    delay_ms: u64,
+    clock_error_ms: u64,
+    other: Host,
+    segments: u8,
+) -> Vec<(&'static str, Kind)> {
     let [delay, error] = [delay_ms, clock_error_ms].map(Duration::from_millis);
     vec![
         ("crash", Kind::Crash),
@@ -183,6 +193,8 @@ pub(super) fn named_kinds(delay_ms: u64, clock_error_ms: u64, other: Host) -> Ve
         ("stalled-disk", Kind::StalledDisk),
         ("low-disk", Kind::Disk(DiskFault::Low)),
         ("full-disk", Kind::Disk(DiskFault::Full)),
+        ("small-disk", Kind::Disk(DiskFault::Small(segments))),
+        ("filled-disk", Kind::Disk(DiskFault::Small(0))),
         ("flipped-bits", Kind::Disk(DiskFault::FlippedBits)),
         ("flipped-bits-stopped", Kind::Disk(DiskFault::FlippedBitsStopped)),
         ("lost-write", Kind::Disk(DiskFault::LostWrite)),
@@ -191,6 +203,8 @@ pub(super) fn named_kinds(delay_ms: u64, clock_error_ms: u64, other: Host) -> Ve
         ("empty-directory", Kind::EmptyDirectory),
         ("clock-ahead", Kind::ClockAhead(error)),
         ("clock-behind", Kind::ClockBehind(error)),
+        ("lone-clock-ahead", Kind::LoneClock { is_ahead: true }),
+        ("lone-clock-behind", Kind::LoneClock { is_ahead: false }),
         ("transfer", Kind::Transfer),
         ("add", Kind::Add),
         ("remove", Kind::Remove),

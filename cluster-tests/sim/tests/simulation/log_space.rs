@@ -6,8 +6,8 @@ use crate::Run;
 /// round are freed in the next.
 const FILL_THEN_REST: &str = "--own-checkpoints --fill-until-s 30";
 
-/// Twice the live bytes, the limit of the lag, and the four segments that may have no live data.
-const SEGMENTS_MAX: u64 = 2 + 1 + 4;
+/// Twice the live bytes, the limit of the lag, and the six segments that may have no live data.
+const SEGMENTS_MAX: u64 = 2 + 1 + 6;
 
 fn has_freed_space(run: &Run, node: u8) -> bool {
     let log = run.log_at(95, node);

@@ -1,6 +1,7 @@
 //! Runs the simulator's program on fixed seeds and on scripted faults. Every run has all of its checks.
 #![cfg(target_os = "linux")]
 
+mod bad_days;
 mod catch_up;
 mod exactly_once;
 mod growth;

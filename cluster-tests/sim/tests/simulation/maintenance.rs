@@ -11,7 +11,12 @@ fn replica_count(run: &Run, second: u32, nodes: &[u64]) -> usize {
 
 fn assert_no_replica_moves(run: &Run, seconds: Range<u32>) {
     let placements = run.placements(seconds);
-    assert!(placements.iter().all(|now| now.voters == placements[0].voters), "{}", run.0);
+    for now in &placements {
+        // Only leaders report voters, so a shard has none during an election.
+        let mut shards = now.voters.iter().zip(&placements[0].voters);
+        let is_same = shards.all(|(now, first)| now == first || now.is_empty());
+        assert!(is_same && now.voters.len() == placements[0].voters.len(), "{}", run.0);
+    }
 }
 
 /// Asserts that at the end of these seconds no replica has moved, and this obstacle holds back each one on the nodes.

@@ -232,7 +232,9 @@ async fn a_token_expires_for_a_new_node_and_not_for_one_that_has_joined() {
         ensure!(again.is_err_and(|error| error.to_string().contains("has joined, and needs no token")));
 
         cluster.kill(2)?;
-        cluster.machine(1)?.set_clock(3 * 24 * 60 * MINUTE_MS)?;
+        for node_id in [1, 2] {
+            cluster.machine(node_id)?.set_clock(3 * 24 * 60 * MINUTE_MS)?;
+        }
         cluster.start_with_token(2, &fresh.token)?;
         cluster.wait_settled(STEP_LIMIT).await
     })

@@ -12,7 +12,7 @@ use skein_cluster_tests::{
 };
 use skein_proto::broker::{GetPlacementRequest, GetPlacementResponse};
 
-use crate::amqp::migration;
+use crate::command_line;
 
 const WAIT: Duration = Duration::from_secs(60);
 
@@ -135,13 +135,7 @@ async fn until(
 
 /// Repeats `skein cluster` until it ends as expected.
 async fn says(cluster: &Cluster, line: &str, succeeds: bool, texts: &[&str]) -> Result<()> {
-    let arguments: Vec<_> = ["cluster"].into_iter().chain(line.split(' ')).collect();
-    wait::until(line, WAIT, async || {
-        let (has_succeeded, said) = migration::skein(cluster, &arguments, "").await?;
-        ensure!(has_succeeded == succeeds && texts.iter().all(|text| said.contains(text)), "{said}");
-        Ok(())
-    })
-    .await
+    command_line::says(cluster, &format!("cluster {line}"), succeeds, texts).await
 }
 
 /// Waits until each gauge has this maximum over the running nodes.

@@ -8,6 +8,7 @@ mod monitoring;
 mod on_call;
 mod open_transactions;
 mod ports;
+mod runbook;
 mod starting;
 mod statistics;
 mod traces;
