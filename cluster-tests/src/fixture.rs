@@ -27,6 +27,7 @@ use self::script::{Script, Step};
 use crate::{
     cluster::{Cluster, HOLD_LEVEL, Setup, membership::Invitation},
     process::Programs,
+    wait,
 };
 
 const ARCHIVE: &str = "data.tar.gz";
@@ -118,6 +119,7 @@ pub async fn write(fixture: &Path, programs: &Programs) -> Result<()> {
         match step {
             Step::Run(command) => drop(node.run(&command).await?),
             Step::Away(command) => node.miss(&command).await.with_context(|| node.cluster.log_tails())?,
+            Step::Ahead(command) => node.run_ahead(&command).await?,
             Step::Checkpoint => time::sleep(CHECKPOINT_WAIT).await,
         }
     }
@@ -172,6 +174,19 @@ impl<'a> LoneNode<'a> {
         self.clock_ahead_ms = WRITTEN_AT_MS + after_s * 1_000 - now_ms;
         self.cluster.machine(NODE)?.set_clock(self.clock_ahead_ms)?;
         self.cluster.heal().await.with_context(|| self.cluster.log_tails())
+    }
+
+    /// Runs a command while the clock is a year ahead, and waits until a shard's time is set back.
+    async fn run_ahead(&self, command: &str) -> Result<()> {
+        const YEAR_MS: i64 = 365 * 24 * 3_600_000;
+        self.cluster.machine(NODE)?.set_clock(self.clock_ahead_ms + YEAR_MS)?;
+        self.run(command).await?;
+        self.cluster.machine(NODE)?.set_clock(self.clock_ahead_ms)?;
+        wait::until("the correction", MOVE_LIMIT, async || {
+            ensure!(self.cluster.log_text(NODE)?.contains("is set back"), "it is not logged");
+            Ok(())
+        })
+        .await
     }
 
     /// Runs a command on two added nodes while the node is down, so that it needs a snapshot. Then removes them.
