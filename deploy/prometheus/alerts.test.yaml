@@ -121,7 +121,25 @@ tests:
         values: 1x50
       - series: skein_node_symptom{job="skein", instance="2", symptom="cpu_starved"}
         values: 0x40 1x9
+      - series: skein_clock_offset_seconds{job="skein", instance="1"}
+        values: -3600x8
+      - series: skein_clock_offset_seconds{job="skein", instance="2"}
+        values: 2x8
+      - series: skein_disk_full{job="skein", instance="1"}
+        values: 1x8
+      - series: skein_disk_full{job="skein", instance="2"}
+        values: 0x6 1 1
     alert_rule_test:
+      - alertname: SkeinClockWrong
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: skein, instance: "1", severity: warning}
+            exp_annotations: {summary: "The clock of node 1 is 1h 0m 0s off the other nodes' clocks."}
+      - alertname: SkeinDiskFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: skein, instance: "1", severity: critical}
+            exp_annotations: {summary: "The disk of node 1 is full: new messages have one copy less."}
       - alertname: SkeinNodeSick
         eval_time: 7m
         exp_alerts:

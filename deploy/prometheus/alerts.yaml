@@ -61,6 +61,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} gets too little CPU time."
 
+      - alert: SkeinClockWrong
+        expr: abs(skein_clock_offset_seconds) > 5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of node {{ $labels.instance }} is {{ $value | humanizeDuration }} off the other nodes' clocks."
+
       - alert: SkeinLinkBroken
         expr: (skein_link_up == 0 or skein_link_lossy == 1) unless skein_peer_down == 1
         for: 2m
@@ -142,6 +149,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of node {{ $labels.instance }} is nearly full: publishes are refused where too few others have room."
+
+      - alert: SkeinDiskFull
+        expr: skein_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of node {{ $labels.instance }} is full: new messages have one copy less."
 
       - alert: SkeinMessagesDamaged
         expr: skein_log_damaged_entries > 0
