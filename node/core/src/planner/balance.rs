@@ -41,7 +41,7 @@ pub(super) fn run(draft: &mut Draft<'_>, have_members_changed: bool) {
 }
 
 /// Whether a node has no replicas, but could take one now. Its disk may have been full when it joined or returned.
-fn can_use_empty_node(draft: &Draft<'_>) -> bool {
+pub(super) fn can_use_empty_node(draft: &Draft<'_>) -> bool {
     let nodes = || draft.members.iter().copied().filter(|node| draft.is_up(*node));
     nodes()
         .filter(|to| draft.is_usable(*to) && is_empty(draft, *to) && !was_always_empty(draft, *to))

@@ -29,6 +29,9 @@ pub enum MoveRefusal {
     /// It does not fit.
     #[error("the second node lacks the disk space")]
     NoSpace,
+    /// The planner would give the emptied node a replica again at once.
+    #[error("it is the first node's last replica; remove or drain that node instead")]
+    LastReplica,
 }
 
 /// Returns `layout` with the move, unless that is refused.
@@ -48,6 +51,10 @@ pub fn move_replica(
     require(draft.crowding_change(shard, from, to) <= 0, MoveRefusal::Zones)?;
     require(draft.has_space(to, shard), MoveRefusal::NoSpace)?;
     draft.reassign(shard, Some(from), Some(to), MoveReason::Balance);
+    require(
+        draft.shards_of(from).next().is_some() || !balance::can_use_empty_node(&draft),
+        MoveRefusal::LastReplica,
+    )?;
     // Otherwise the difference in disk use that the move causes would start a balancing that undoes it.
     draft.layout.accepted_skew_ppm = Some(balance::skew(&draft));
     Ok(draft.layout)

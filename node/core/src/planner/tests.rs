@@ -229,6 +229,11 @@ fn an_operator_moves_a_replica_unless_that_does_harm() {
     cluster.set_free(&[to], 300 * GIB);
     assert_eq!(moved(&cluster, shard, from, to), Err(MoveRefusal::NoSpace));
     cluster.set_free(&[to], 400 * GIB);
+    assert_eq!(moved(&cluster, shard, from, to), Err(MoveRefusal::LastReplica));
+    let small = cluster.shards_of(to)[0];
+    let layout = moved(&cluster, small, to, from).unwrap();
+    assert!(cluster.edit(|stored| *stored = Layout { version: stored.version, ..layout }));
+    cluster.carry_out();
     let layout = moved(&cluster, shard, from, to).unwrap();
     assert!(cluster.edit(|stored| *stored = Layout { version: stored.version, ..layout }));
     cluster.observed.now_ms += 2 * HOUR_MS;

@@ -1,4 +1,4 @@
-//! Runs the [planner](skein_node_core::planner), and serves the calls that show and steer it.
+//! Runs the [planner], and serves the calls that show and steer it.
 //!
 //! | module | job |
 //! |---|---|
