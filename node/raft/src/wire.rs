@@ -117,7 +117,7 @@ pub struct LeaderStatus {
 #[deprecated(note = "use `LeaderStatus`")]
 pub type Standpoint = LeaderStatus;
 
-/// What a replica lacks, according to its leader.
+/// A replica's lag in bytes, and the state of its shard's quorum, according to the leader.
 #[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaLag {

@@ -12,7 +12,7 @@ pub(super) struct Space {
     segment_bytes: u64,
 }
 
-/// What a replica is to its shard.
+/// A replica's role in its shard's quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     /// It is being moved here, which must not take the disk below its watermark.

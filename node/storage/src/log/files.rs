@@ -68,7 +68,7 @@ pub(super) struct SegmentFiles {
     pub(super) allocations: Arc<Allocations>,
 }
 
-/// What the log's handles know of the files that were prepared.
+/// The allocator's state, shared with the log's handles.
 #[derive(Default)]
 pub(super) struct Allocations {
     /// Notified whenever a file has been prepared.

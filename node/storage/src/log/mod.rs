@@ -183,7 +183,7 @@ pub struct LogStats {
 /// Called on the writer thread once the data is durable, or never will be, with the reason. Must not block or panic.
 pub type Done = Box<dyn FnOnce(Result<(), LogFailure>) + Send>;
 
-/// What a log is opened for.
+/// The mode in which a log is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Plain,
