@@ -1,10 +1,10 @@
-//! Watches leaders and the routes between nodes, and records every change. Either explains why messages are delivered
-//! again.
+//! Watches leaders, the routes between nodes and their health, and records every change. Each can explain why messages
+//! are delivered again.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use skein_proto::broker::{
-    GetClusterRequest, GetHealthRequest, GetHealthResponse, Shard, cluster_client::ClusterClient,
+    GetClusterRequest, GetHealthRequest, GetHealthResponse, Shard, Verdict, cluster_client::ClusterClient,
     health_client::HealthClient,
 };
 use tokio::{
@@ -21,6 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A change is dated to the previous poll, since its effects may show before the next one. If a node has not answered
 /// for longer than this, the change is backdated by only this much.
 const UNSEEN_MAX: Duration = Duration::from_secs(1);
+
+/// A node that takes this long to answer is starved of processor time, and its peers may give up on it.
+const STALL_MIN: Duration = Duration::from_millis(200);
 
 /// Polls nodes for their leaders and routes until it is dropped.
 #[derive(Debug)]
@@ -48,7 +51,7 @@ async fn watch(channel: Channel, recorder: Recorder) {
     let (mut leaders, mut relays) = (BTreeMap::new(), BTreeMap::new());
     let mut looks = time::interval(POLL_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut looked_at = recorder.now();
+    let (mut looked_at, mut was_sick) = (recorder.now(), false);
     loop {
         looks.tick().await;
         let looks_at = recorder.now();
@@ -60,6 +63,15 @@ async fn watch(channel: Channel, recorder: Recorder) {
         looked_at = looks_at;
         let topology = answer.into_inner().topology.unwrap_or_default();
         let reporter = topology.answering_node_id;
+        // A stalled or sick node breaks streams, so these two excuse the groups whose stream broke, and no others.
+        let took = recorder.now().saturating_sub(looks_at);
+        if took >= STALL_MIN {
+            recorder.disturbed_in(
+                Scope::Nothing,
+                changed_at,
+                format!("node {reporter} answers after {took:.1?}"),
+            );
+        }
         for Shard { shard_id, leader_node_id, term, .. } in topology.shards {
             let known = leaders.insert(shard_id, (term, leader_node_id));
             let leader = Some(leader_node_id).filter(|node_id| *node_id != 0);
@@ -75,6 +87,13 @@ async fn watch(channel: Channel, recorder: Recorder) {
         // Earlier releases lack this call, and have no relays.
         if let Ok(answer) = health.get_health(GetHealthRequest {}).await {
             record_routes(answer.get_ref(), &mut relays, &recorder, changed_at);
+            let mut nodes = answer.get_ref().nodes.iter();
+            let sick = nodes.find(|node| node.node_id == reporter && node.verdict() == Verdict::Sick);
+            if let Some(node) = sick.filter(|_| !was_sick) {
+                let what = format!("node {reporter} is sick: {}", node.description);
+                recorder.disturbed_in(Scope::Nothing, changed_at, what);
+            }
+            was_sick = sick.is_some();
         }
     }
 }

@@ -94,6 +94,14 @@ async fn wait_refused(scenario: &Scenario, queue: &str, limit: Duration) -> Resu
     .await
 }
 
+/// Returns how often each node's disk has become low or has ceased to be. It is low if that number is odd.
+fn low_disks(cluster: &Cluster) -> Result<Vec<usize>> {
+    let changes = |log: String| {
+        log.matches("is nearly full: publishes").count() + log.matches("has room again").count()
+    };
+    cluster.running().into_iter().map(|node_id| cluster.log_text(node_id).map(changes)).collect()
+}
+
 #[tokio::test]
 async fn full_disks_refuse_publishes_until_there_is_room() {
     scenario::run_with(&setup(), LIMIT, async |scenario| {
@@ -102,17 +110,25 @@ async fn full_disks_refuse_publishes_until_there_is_room() {
             wait_refused(scenario, queue, FILL_LIMIT).await?;
         }
 
-        // Publishes in flight may still be confirmed. Consuming and acking continue until there is nothing left.
-        work.0.drain(ACK_LIMIT).await?;
-        let since = scenario.recorder.now();
-        wait::until("publishers to try in vain", ACK_LIMIT, async || {
-            let silent = scenario.recorder.now().saturating_sub(since);
-            ensure!(silent >= SILENCE, "only for {silent:?}");
-            ensure!(scenario.publishes_open() > 0, "nobody tries");
-            Ok(())
+        // A node whose disk is low hands over while a quorum has room, and compaction may give some room back.
+        let confirmed = wait::until("the disks to stay low", FILL_LIMIT, async || {
+            let before = low_disks(&scenario.cluster)?;
+            ensure!(before.iter().filter(|changes| *changes % 2 == 1).count() >= 2, "a quorum has room");
+            // Publishes in flight may still be confirmed. Consuming and acking continue until there is nothing left.
+            work.0.drain(ACK_LIMIT).await?;
+            let since = scenario.recorder.now();
+            wait::until("publishers to try in vain", ACK_LIMIT, async || {
+                let silent = scenario.recorder.now().saturating_sub(since);
+                ensure!(silent >= SILENCE, "only for {silent:?}");
+                ensure!(scenario.publishes_open() > 0, "nobody tries");
+                Ok(())
+            })
+            .await?;
+            let confirmed = scenario.confirmed_since(since);
+            ensure!(low_disks(&scenario.cluster)? == before, "a disk has changed meanwhile");
+            Ok(confirmed)
         })
         .await?;
-        let confirmed = scenario.confirmed_since(since);
         ensure!(confirmed == 0, "{confirmed} messages were confirmed on full disks");
         ensure!(scenario.cluster.running().len() == 3, "a node has ended");
 
