@@ -87,6 +87,8 @@ impl FeatureLevel {
     pub const REJECT_PUBLISH_DLX: Self = Self(10);
     /// Sets a shard's time back if it lies in the future.
     pub const TIME_CORRECTION: Self = Self(11);
+    /// Places no queues in shards without a leader, and skips ids after a shard has lost entries.
+    pub const LOST_QUORUMS: Self = Self(11);
 }
 
 /// The level of the last release.

@@ -9,6 +9,7 @@ mod draft;
 mod leaders;
 mod manual;
 mod members;
+pub mod recovery;
 mod replicas;
 mod voters;
 

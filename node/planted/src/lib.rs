@@ -91,6 +91,14 @@ pub enum Bug {
     SnapshotSizeIgnored,
     /// A node uses its own clock, however far that is from the others.
     OwnClockTrusted,
+    /// A shard that has lost its quorum goes on from its oldest replica.
+    OldestReplicaRecovered,
+    /// Nodes still answer a node that a recovery has declared lost.
+    LostNodeHeard,
+    /// A node that runs on an old copy of its directory votes as if it had forgotten nothing.
+    OldCopyTrusted,
+    /// A participant waits for ever for a transaction that its home has forgotten.
+    OrphanKept,
 }
 
 /// Whether a bug is planted in this process.

@@ -116,6 +116,7 @@ enum Destination {
 
 /// Dead letters of a group that belong to one part, with all that is needed to move them.
 struct Round {
+    producer: ProducerId,
     letters: Vec<(DeadLetter, BlockSlice)>,
     /// The name of the queue; for a partition, that of the whole queue.
     from_queue: String,
@@ -254,6 +255,7 @@ fn next_round(group: &RaftGroup, key: GroupKey, letters_max: usize) -> Option<Ro
             None => Destination::Queue(queue.settings().dead_letter_queue.clone()?),
         };
         Some(Round {
+            producer: shard.derived_producer(producer(key)),
             is_last: letters.len() as u64 == group.dead_letter_count(),
             letters,
             from_queue: partition.map_or(queue.name(), |(whole, _)| whole).to_owned(),
@@ -284,10 +286,10 @@ async fn move_round(
         read.into_iter().filter_map(|(sequence, batch)| Some((place_of(sequence), batch?))).collect();
     if !messages.is_empty() {
         let wait_max = send_wait_max(messages.iter().map(|(_, batch)| batch.len()).sum());
-        let letters = DeadLetterBatch { producer: producer(key), part: part_of(up_to), messages };
+        let letters = DeadLetterBatch { producer: round.producer, part: part_of(up_to), messages };
         if is_planted(Bug::DeadLetterDoubled) {
             let somebody_else =
-                DeadLetterBatch { producer: ProducerId::mixed([producer(key).get()]), ..letters.clone() };
+                DeadLetterBatch { producer: ProducerId::mixed([round.producer.get()]), ..letters.clone() };
             within(wait_max, client.publish(to_queue.to_owned(), somebody_else)).await?;
         }
         within(wait_max, client.publish(to_queue.to_owned(), letters)).await?;
@@ -318,7 +320,7 @@ async fn route_round(
     let letters = RoutedLetters {
         namespace: names::split(&round.from_queue).0.to_owned(),
         topic: route.topic.clone(),
-        producer: producer(key),
+        producer: round.producer,
         part: part_of(round.letters[0].0.sequence),
         messages: read.into_iter().filter_map(|(sequence, it)| Some((place_of(sequence), it?))).collect(),
     };
@@ -526,6 +528,7 @@ mod tests {
         let given_up = DeadLetterInfo { attempts: 3, reason: DeadLetterReason::Expired, at_ms: 5 };
         let letter = DeadLetter { sequence: Sequence::FIRST, offset: Offset::ZERO, given_up };
         let round = Round {
+            producer: ProducerId::mixed([1]),
             letters: vec![(letter, slice.unwrap())],
             from_queue: "orders".to_owned(),
             from_partition: None,

@@ -2,6 +2,7 @@
 
 mod checkpoint;
 mod definitions;
+mod lost_quorums;
 mod partitioned;
 mod recent;
 mod restoration;
@@ -53,6 +54,8 @@ pub struct Catalog {
     producer_id_count: u64,
     /// How many queues each shard carries. Derived from `queues`.
     shard_loads: BTreeMap<ShardId, u64>,
+    /// The message shards that get no new queues.
+    unavailable_shards: BTreeSet<ShardId>,
     /// For each dead-letter queue, the names of the queues that name it. Derived from `queues`.
     dead_letter_sources: BTreeMap<String, BTreeSet<String>>,
     head_changed: bool,
@@ -104,6 +107,7 @@ impl Catalog {
             replicated_index: 0,
             producer_id_count: 0,
             shard_loads: BTreeMap::new(),
+            unavailable_shards: BTreeSet::new(),
             dead_letter_sources: BTreeMap::new(),
             head_changed: false,
             changed: BTreeMap::new(),
@@ -152,6 +156,8 @@ impl Catalog {
                 CatalogCommand::Node(command) => self.change_nodes(command, entry.leader_time_ms),
                 CatalogCommand::Invitation(command) => self.change_invitation(command, entry.leader_time_ms),
                 CatalogCommand::SetLayout(layout) => self.set_layout(layout),
+                CatalogCommand::SetUnavailableShards(shards) => self.set_unavailable_shards(shards),
+                CatalogCommand::SkipIds => self.skip_ids(),
                 CatalogCommand::Access(command) => {
                     CatalogOutcome::Access(self.change_access(command, entry.leader_time_ms))
                 }
@@ -596,8 +602,9 @@ impl Catalog {
 
     /// Returns the shard with the fewest queues; of several, the one with the lowest id.
     fn place(&self, shard_count: u32) -> ShardId {
-        let shards = (1..=self.formed_shard_count(shard_count)).map(ShardId::new);
-        shards.min_by_key(|shard| self.shard_load(*shard)).unwrap_or(ShardId::new(1))
+        self.shards_for_new_queues(shard_count)
+            .min_by_key(|shard| self.shard_load(*shard))
+            .unwrap_or(ShardId::new(1))
     }
 }
 

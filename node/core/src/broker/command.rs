@@ -1,5 +1,7 @@
 //! The replicated commands that change a shard or the catalog.
 
+use std::collections::BTreeSet;
+
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence, ShardId},
@@ -158,6 +160,11 @@ pub enum Command {
     },
     /// Takes one step in setting the shard's time back to the entry's, or in undoing that.
     CorrectTime,
+    /// Follows a loss of entries. Other shards may remember serials and sequences from those, so new ones must differ.
+    BeginEpoch {
+        /// Above every epoch and serial that the shard has used, even if it has lost its whole state.
+        epoch_min: u64,
+    },
     /// Notes that the group's dead letters up to a sequence are in the dead-letter queue.
     DeadLettersMoved {
         /// The queue that the dead letters are from.
@@ -416,6 +423,10 @@ pub enum CatalogCommand {
     Invitation(InvitationCommand),
     /// Replaces the layout of replicas, if it follows the stored one.
     SetLayout(Layout),
+    /// Names the message shards that get no new queues, because they have no leader.
+    SetUnavailableShards(BTreeSet<ShardId>),
+    /// Skips the queue ids, producer ids and revisions that lost entries may have used.
+    SkipIds,
     /// Changes the users or the namespaces.
     Access(AccessCommand),
     /// Like [`CatalogCommand::CreateQueue`], for a user against whose quota the queue counts.

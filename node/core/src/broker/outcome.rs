@@ -238,6 +238,8 @@ pub enum CatalogOutcome {
     LayoutSet,
     /// The layout does not follow the stored one; nothing happened.
     LayoutOutdated,
+    /// A command that cannot be refused was applied.
+    Applied,
     /// The outcome of an [`AccessCommand`](super::AccessCommand), or the refusal of a queue or topic by its namespace
     /// or a quota.
     Access(AccessOutcome),

@@ -1,6 +1,6 @@
 //! The state cut into keyed records, so that a checkpoint rewrites only what changed.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, collections::BTreeSet};
 
 use skein_proto::{
     features::FeatureLevel,
@@ -198,6 +198,8 @@ pub struct ShardRecord {
     pub time: LogTime,
     /// The rewind of its time, until the clocks have reached the former time.
     pub rewind: Option<Rewind>,
+    /// Rises whenever the shard goes on after a loss of entries.
+    pub epoch: u64,
     /// The highest index known to be on the disks of all replicas.
     pub replicated_index: u64,
     /// The queues that were closed and never open again: the first and the last id of each range, lowest first.
@@ -335,6 +337,8 @@ pub struct CatalogRecord {
     pub shard_replicas: u32,
     /// The cluster's feature level.
     pub feature_level: FeatureLevel,
+    /// The message shards that get no new queues.
+    pub unavailable_shards: BTreeSet<ShardId>,
 }
 
 /// A queue as the catalog knows it.

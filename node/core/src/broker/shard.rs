@@ -44,6 +44,8 @@ pub struct Shard {
     /// The time of the newest entry.
     time: LogTime,
     rewind: Option<Rewind>,
+    /// Rises whenever the shard goes on after a loss of entries.
+    epoch: u64,
     replicated_index: u64,
     /// Ids are not used again: a command that opens one of these comes from a node that does not know of the deletion.
     closed_queues: ClosedQueues,
@@ -218,6 +220,19 @@ impl Shard {
         self.time.highest_ms
     }
 
+    /// Returns the leader's time at the newest entry. An entry with this time changes no timer.
+    #[doc(hidden)]
+    pub const fn leader_time_ms(&self) -> u64 {
+        self.time.leader_ms
+    }
+
+    /// Returns a producer whose id is derived from this shard's offsets or sequences, for the shard's present epoch.
+    /// After a loss of entries those numbers are used again, and other queues would take new messages for duplicates.
+    #[doc(hidden)]
+    pub fn derived_producer(&self, producer: ProducerId) -> ProducerId {
+        if self.epoch == 0 { producer } else { ProducerId::mixed([producer.get(), self.epoch]) }
+    }
+
     /// Returns the time by which the idleness of producers is measured.
     pub const fn elapsed_ms(&self) -> u64 {
         self.time.elapsed_ms
@@ -304,6 +319,10 @@ impl Shard {
             }
             Command::Trim { queue } => self.trim(*queue),
             Command::CorrectTime => self.correct_time(),
+            Command::BeginEpoch { epoch_min } => {
+                self.epoch = self.epoch.saturating_add(1).max(*epoch_min);
+                self.home.skip_serials(self.epoch).into()
+            }
             Command::DeadLettersMoved { queue, group, up_to } => match self.change_dead_letters(*queue) {
                 Some(queue) => queue.dead_letters_moved(*group, *up_to),
                 None => Outcome::QueueNotFound,

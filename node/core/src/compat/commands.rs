@@ -59,7 +59,7 @@ frozen! {
         Self::Coordinate { change: Coordination::Transaction(step), .. } => live::Command::Transaction(step),
     ]
     freeze [
-        Self::CorrectTime => return None,
+        Self::CorrectTime | Self::BeginEpoch { .. } => return None,
         Self::Transaction(step) => Command::Coordinate { term: 0, change: Coordination::Transaction(step) },
     ]
 }
@@ -150,6 +150,7 @@ frozen! {
     freeze [
         Self::Invitation(command) => CatalogCommand::Access(AccessCommand::Invitation(command)),
         Self::SetLayout(layout) => CatalogCommand::Access(AccessCommand::SetLayout(layout)),
+        Self::SetUnavailableShards(_) | Self::SkipIds => return None,
     ]
 }
 

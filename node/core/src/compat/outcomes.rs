@@ -86,6 +86,7 @@ frozen! {
         Self::Invitation(outcome) => CatalogOutcome::Access(AccessOutcome::Invitation(outcome)),
         Self::LayoutSet => CatalogOutcome::Access(AccessOutcome::Changed),
         Self::LayoutOutdated => CatalogOutcome::Access(AccessOutcome::Unchanged),
+        Self::Applied => return None,
     ]
 }
 

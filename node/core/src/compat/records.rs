@@ -98,7 +98,7 @@ frozen! {
     struct ShardRecord {
         time: LogTime, replicated_index: u64, closed_queues: Vec<(QueueId, QueueId)>, feature_level: FeatureLevel,
         drops: DropCounts,
-    } only live { rewind: None }
+    } only live { rewind: None, epoch: 0 }
 }
 
 frozen! {
@@ -139,7 +139,7 @@ frozen! {
     struct CatalogRecord {
         next_queue: QueueId, revision: u64, replicated_index: u64, next_topic: TopicId, next_node: NodeId,
         shard_replicas: u32, feature_level: FeatureLevel,
-    }
+    } only live { unavailable_shards: BTreeSet::new() }
 }
 
 frozen! {

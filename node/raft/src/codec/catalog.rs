@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use skein_node_core::broker::{CatalogCommand, Settings};
 use skein_proto::{
-    ids::QueueId,
+    ids::{QueueId, ShardId},
     schema::storage::{self as wire, catalog_access::Command as WireAccess, command::Command as WireCommand},
 };
 
@@ -73,6 +73,11 @@ pub(super) fn command_to_wire(command: &CatalogCommand) -> WireCommand {
             among_access(WireAccess::Invitation(invitations::command_to_wire(command.clone())))
         }
         CatalogCommand::SetLayout(new) => among_access(WireAccess::SetLayout(layout::to_wire(new))),
+        CatalogCommand::SetUnavailableShards(shards) => {
+            let shard_ids = shards.iter().map(|shard| shard.get()).collect();
+            WireCommand::CatalogSetUnavailableShards(wire::CatalogSetUnavailableShards { shard_ids })
+        }
+        CatalogCommand::SkipIds => WireCommand::CatalogSkipIds(wire::CatalogSkipIds {}),
     }
 }
 
@@ -138,6 +143,10 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<CatalogC
             CatalogCommand::AllocateProducerIds { count: command.count }
         }
         WireCommand::CatalogRestore(command) => restore::step_from_wire(command)?,
+        WireCommand::CatalogSetUnavailableShards(command) => CatalogCommand::SetUnavailableShards(
+            command.shard_ids.iter().copied().map(ShardId::new).collect(),
+        ),
+        WireCommand::CatalogSkipIds(_) => CatalogCommand::SkipIds,
         command => return Ok(nodes::command_from_wire(command)?.map(CatalogCommand::Node)),
     }))
 }

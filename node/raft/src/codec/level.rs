@@ -32,6 +32,9 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
             FeatureLevel::new(raise.feature_level).max(FeatureLevel::PARKING)
         }
         Command::CorrectTime(_) => FeatureLevel::TIME_CORRECTION,
+        Command::BeginEpoch(_) | Command::CatalogSkipIds(_) | Command::CatalogSetUnavailableShards(_) => {
+            FeatureLevel::LOST_QUORUMS
+        }
         Command::Home(_) | Command::Resolve(_) => FeatureLevel::TRANSACTIONS,
         Command::CatalogRestore(restore) => needed_by_definitions(restore),
         Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::GROUP_REDRIVE,

@@ -229,6 +229,7 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
             next_node_id: record.next_node.get(),
             shard_replicas: record.shard_replicas,
             feature_level: record.feature_level.stored(),
+            unavailable_shard_ids: record.unavailable_shards.iter().map(|shard| shard.get()).collect(),
         }),
         Record::Invitation(invitation) => encode_value(&invitations::record_to_wire(invitation.clone())),
         Record::Layout(stored) => encode_value(&layout::to_wire(stored)),
@@ -398,6 +399,7 @@ fn catalog_from_wire(record: wire::CatalogRecord) -> CatalogRecord {
             replicas => replicas,
         },
         feature_level: FeatureLevel::new(record.feature_level),
+        unavailable_shards: record.unavailable_shard_ids.into_iter().map(ShardId::new).collect(),
     }
 }
 
@@ -416,6 +418,7 @@ fn shard_to_wire(record: &ShardRecord) -> wire::ShardRecord {
         passed_at_highest_ms: Some(record.time.passed_at_highest_ms),
         feature_level: record.feature_level.stored(),
         drops: drops_to_wire(record.drops),
+        epoch: record.epoch,
         rewind: record.rewind.map(|Rewind { from_ms, to_ms, undo_to_ms }| wire::TimeRewind {
             from_ms,
             to_ms,
@@ -444,6 +447,7 @@ fn shard_from_wire(record: wire::ShardRecord) -> Result<ShardRecord, DecodeError
     };
     Ok(ShardRecord {
         time,
+        epoch: record.epoch,
         rewind: record.rewind.map(|wire::TimeRewind { from_ms, to_ms, undo_to_ms }| Rewind {
             from_ms,
             to_ms,

@@ -159,6 +159,7 @@ fn shard_command() -> impl Strategy<Value = (Command, Bytes)> {
         (queue(), group(), position()).prop_map(|(queue, group, to)| Command::SeekGroup { queue, group, to }),
         queue().prop_map(|queue| Command::Trim { queue }),
         Just(Command::CorrectTime),
+        any::<u64>().prop_map(|epoch_min| Command::BeginEpoch { epoch_min }),
         (queue(), group(), vec(range(), 0..4), vec(back, 0..4), vec(range(), 0..4), any::<u32>()).prop_map(
             |(queue, group, acks, returns, expired, seek_count)| Command::Settle {
                 queue,
@@ -252,7 +253,16 @@ fn keyed_record() -> impl Strategy<Value = (RecordKey, Record)> {
         let undo_to_ms = (leader_ms % 2 == 0).then_some(elapsed_ms);
         let rewind =
             (passed_ms % 2 == 0).then_some(Rewind { from_ms: highest_ms, to_ms: leader_ms, undo_to_ms });
-        Record::Shard(ShardRecord { time, rewind, replicated_index, closed_queues, feature_level, drops })
+        let epoch = passed_at_highest_ms % 3;
+        Record::Shard(ShardRecord {
+            time,
+            rewind,
+            epoch,
+            replicated_index,
+            closed_queues,
+            feature_level,
+            drops,
+        })
     });
     let growth = any::<(u32, u32, u64)>().prop_map(|(from, to, at)| Growth { from, to, at: Offset::new(at) });
     let head = (".{0,9}", settings(), any::<[u64; 8]>(), group(), vec(growth, 0..3)).prop_map(

@@ -90,6 +90,7 @@ impl Catalog {
                     catalog.nodes.restore_next(record.next_node);
                     catalog.nodes.restore_shard_replicas(record.shard_replicas);
                     catalog.nodes.restore_feature_level(record.feature_level);
+                    catalog.unavailable_shards = record.unavailable_shards;
                 }
                 (RecordKey::CatalogQueue { queue }, Record::CatalogQueue(record)) => {
                     let CatalogQueueRecord { name, shard, settings, settings_revision, partitions_before } =
@@ -152,7 +153,7 @@ impl Catalog {
             .then_some((RecordKey::Kafka(KafkaKey::ProducerIds), Record::Kafka(record)))
     }
 
-    const fn head(&self) -> Record {
+    fn head(&self) -> Record {
         Record::Catalog(CatalogRecord {
             next_queue: self.next_queue,
             revision: self.revision,
@@ -161,6 +162,7 @@ impl Catalog {
             next_node: self.nodes.next_id(),
             shard_replicas: self.nodes.shard_replicas(),
             feature_level: self.nodes.feature_level(),
+            unavailable_shards: self.unavailable_shards.clone(),
         })
     }
 }

@@ -90,7 +90,7 @@ impl Catalog {
         owner: Option<UserId>,
     ) {
         let mut own: BTreeMap<_, u32> =
-            (1..=self.formed_shard_count(shard_count)).map(|shard| (ShardId::new(shard), 0)).collect();
+            self.shards_for_new_queues(shard_count).map(|shard| (shard, 0)).collect();
         let weight = u32::from(self.layout().is_some());
         for older in (0..existing).filter_map(|partition| self.queue(&partitions::name(name, partition))) {
             own.entry(older.shard).and_modify(|count| *count += weight);

@@ -66,7 +66,7 @@ impl Restoration {
         Ok(())
     }
 
-    fn is_unfinished(&self) -> bool {
+    pub(super) fn is_unfinished(&self) -> bool {
         self.head.as_ref().is_some_and(|head| head.stage != RestoreStage::Finished)
     }
 

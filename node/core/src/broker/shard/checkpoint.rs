@@ -117,7 +117,7 @@ impl Shard {
         for (key, record) in records {
             match (key, record) {
                 (RecordKey::Shard, Record::Shard(record)) => {
-                    (shard.time, shard.rewind) = (record.time, record.rewind);
+                    (shard.time, shard.rewind, shard.epoch) = (record.time, record.rewind, record.epoch);
                     shard.raised_to = Some(record.feature_level);
                     shard.drops = record.drops;
                     shard.replicated_index = record.replicated_index;
@@ -189,6 +189,7 @@ impl Shard {
         Record::Shard(ShardRecord {
             time: self.time,
             rewind: self.rewind,
+            epoch: self.epoch,
             replicated_index: self.replicated_index,
             closed_queues: self.closed_queues.record(),
             feature_level: self.feature_level(),

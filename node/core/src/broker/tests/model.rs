@@ -74,6 +74,7 @@ impl Model {
             Command::RaiseFeatureLevel { .. }
             | Command::Unpark { .. }
             | Command::CorrectTime
+            | Command::BeginEpoch { .. }
             | Command::Change { .. }
             | Command::Restore { .. }
             | Command::Coordinate { .. }

@@ -19,6 +19,9 @@ use crate::{
 /// The highest epoch that a client gets. Epochs are signed 16-bit numbers, and the last is kept for fencing.
 const EPOCH_MAX: u16 = 32_766;
 
+/// More serials than the entries that a surviving replica lacks can have used.
+const SKIPPED_SERIALS: u64 = 1 << 32;
+
 /// An error means that the command changed nothing.
 type Refusable<T> = Result<T, TransactionOutcome>;
 
@@ -128,6 +131,13 @@ impl Home {
             }
         };
         applied.unwrap_or_else(|refusal| refusal)
+    }
+
+    /// Participants know a transaction only by its serial, so none may be used twice.
+    pub(in crate::broker) fn skip_serials(&mut self, serial_min: u64) -> TransactionOutcome {
+        self.clock = self.clock.saturating_add(SKIPPED_SERIALS).max(serial_min);
+        self.changed.insert(TransactionKey::Clock);
+        TransactionOutcome::Done
     }
 
     fn begin(

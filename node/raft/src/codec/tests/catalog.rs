@@ -60,6 +60,10 @@ pub(super) fn catalog_command() -> impl Strategy<Value = CatalogCommand> {
         node_command().prop_map(CatalogCommand::Node),
         access_command().prop_map(CatalogCommand::Access),
         owned_queue(),
+        Just(CatalogCommand::SkipIds),
+        vec(1..9_u32, 0..4).prop_map(|ids| CatalogCommand::SetUnavailableShards(
+            ids.into_iter().map(ShardId::new).collect()
+        )),
         topology_command().prop_map(CatalogCommand::Topology),
     ]
 }
@@ -113,6 +117,7 @@ pub(super) fn keyed_catalog_record() -> impl Strategy<Value = (RecordKey, Record
                 next_node: NodeId::new(next_node),
                 shard_replicas,
                 feature_level: FeatureLevel::new(shard_replicas % 3),
+                unavailable_shards: (1..shard_replicas).map(ShardId::new).collect(),
             })
         },
     );

@@ -333,10 +333,13 @@ impl Round {
             let routed = Routed { follows: 0, places: places.collect() };
             ([PART_PRODUCER_SALT, self.source.id.get(), part_of(*offset)], Some(routed))
         };
+        let replica = self.rounds.shards.group(self.source.shard)?.replica();
         let request = SendRequest {
             queue: target.name.clone(),
             queue_id: target.queue.id.get(),
-            producer_id: ProducerId::mixed(producer).get(),
+            producer_id: replica
+                .with_messages(|shard| shard.derived_producer(ProducerId::mixed(producer)))
+                .get(),
             sequence: Sequence::FIRST.get(),
             batch: letters.iter().map(|letter| &letter.batch[..]).collect::<Vec<_>>().concat().into(),
             routed,

@@ -114,6 +114,7 @@ impl ModelQueue {
             | Command::RaiseFeatureLevel { .. }
             | Command::Unpark { .. }
             | Command::CorrectTime
+            | Command::BeginEpoch { .. }
             | Command::Change { .. }
             | Command::Coordinate { .. }
             | Command::Transaction(_)
