@@ -18,6 +18,7 @@ use futures::{
 use skein_node_env::{
     clock::Clock, free_space::DiskState, tasks, tasks::boxed, telemetry::Histogram, watches::ReadWatch as _,
 };
+use skein_node_storage::log::EntryId;
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
@@ -37,7 +38,11 @@ use super::{
     },
     error::{GroupError, GroupFailure},
     intake::Intake,
-    membership::{MembershipChanges, MembershipError, replica_removal::ReplicaRemoval},
+    membership::{
+        MembershipChanges, MembershipError,
+        forced::{ForceError, ForcedQuorum, Forcing},
+        replica_removal::ReplicaRemoval,
+    },
     replication::{
         follower::{Follower, LeaderContact, NeedsSnapshot},
         network::Network,
@@ -54,8 +59,8 @@ use super::{
     topology::{LeaderChanges, Leadership, ReplicaSet},
     transport::{Transport, appends::Abandonments},
     wire::{
-        AppendRequest, AppendResult, LeaderStatus, ReplicaLag, ReplicaStatus, SnapshotAnswer, SnapshotBegin,
-        SnapshotPiece, TransferRequest, VoteRequest, VoteResponse,
+        AppendRequest, AppendResult, LeaderStatus, ReplicaLag, ReplicaStatus, ReplicaSurvey, SnapshotAnswer,
+        SnapshotBegin, SnapshotPiece, TransferRequest, VoteRequest, VoteResponse,
     },
 };
 
@@ -591,6 +596,40 @@ impl RaftGroup {
     #[boxed]
     pub async fn gc_removed_replica(&self, transport: &dyn Transport) -> bool {
         self.removal.remove(transport).await
+    }
+}
+
+/// Recovery from the loss of a quorum.
+#[doc(hidden)]
+impl RaftGroup {
+    /// Describes this replica. `None` if the group has stopped.
+    #[boxed]
+    pub async fn survey(&self) -> Option<ReplicaSurvey> {
+        let (status, replica) = (self.handle.status().await?, self.replica());
+        Some(ReplicaSurvey {
+            status,
+            replicas: self.replica_set(),
+            has_state: status.last.is_some() && !replica.is_hollow() && !*replica.is_wrong().current(),
+            is_damaged: self.repairs().is_unfit(self.shard()),
+            has_lost_write: self.is_recovering(),
+            lacks_room: self.lacks_room(),
+        })
+    }
+
+    /// Stops waiting for lost entries after `last`. `term` is the highest of the surviving replicas.
+    #[boxed]
+    pub async fn accept_lost_write(&self, term: u64, last: Option<EntryId>) {
+        self.recovery().accept_loss(term, last).await;
+    }
+
+    /// Makes this replica the shard's only voter. The lost nodes must have been shut out.
+    ///
+    /// # Errors
+    /// See [`ForceError`].
+    #[boxed]
+    pub async fn force_quorum(&self, order: &ForcedQuorum) -> Result<(), ForceError> {
+        let (handle, eligibility, receiver) = (&*self.handle, &*self.eligibility, &*self.receiver);
+        Forcing { handle, eligibility, receiver, level: self.feature_level() }.force(order).await
     }
 }
 

@@ -64,6 +64,8 @@ pub use maintenance::{
     scrub::ScrubOptions,
 };
 pub use membership::MembershipError;
+#[doc(hidden)]
+pub use membership::forced::{ForceError, ForcedQuorum};
 pub use registry::{OpenGroupsError, RaftGroups, RegistryDeps};
 pub use replication::{
     follower::NeedsSnapshot,

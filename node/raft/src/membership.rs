@@ -1,6 +1,7 @@
 //! Membership changes, one step at a time. Each step is committed by a quorum of the old voters and a quorum of the new
 //! (joint consensus).
 
+pub(super) mod forced;
 pub(super) mod replica_removal;
 
 use std::{

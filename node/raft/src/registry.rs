@@ -33,7 +33,10 @@ use tokio::{
 
 use self::opener::Opener;
 use super::{
-    election::{leader_hints::LeaderAnnouncement, recovery::recover_all},
+    election::{
+        leader_hints::LeaderAnnouncement,
+        recovery::{distrust_all, recover_all},
+    },
     error::{GroupError, GroupFailure},
     group::RaftGroup,
     maintenance::{
@@ -48,7 +51,7 @@ use super::{
     snapshot::Throttle,
     state::{damage::Repairs, load::LoadError, pages::PageMemory},
     timers::Timers,
-    topology::LeaderChanges,
+    topology::{LeaderChanges, ReplicaSet},
     transport::Transport,
 };
 
@@ -211,6 +214,36 @@ impl RaftGroups {
         let stored = |catalog: &Catalog| Some(catalog.layout()?.shards.get(&shard)?.voters.clone());
         let stored = self.catalog().replica().with_catalog(stored);
         stored.or_else(|| self.placement().remove(&shard)).unwrap_or_default()
+    }
+
+    /// Whether these nodes are a quorum of a shard's voters, as far as this node knows. Locks the catalog.
+    #[doc(hidden)]
+    pub fn has_quorum(&self, group: &RaftGroup, nodes: &BTreeSet<NodeId>) -> bool {
+        let ReplicaSet { voters, old_voters, .. } = group.known_replicas();
+        let leader = group.leadership().current().leader;
+        // Without a leader, a replica of a message shard may have missed its own removal.
+        let has_leader = leader.is_some_and(|leader| nodes.contains(&leader));
+        let is_current = !voters.is_empty() && (has_leader || group.shard() == ShardId::CATALOG);
+        let placed = if is_current { BTreeSet::new() } else { self.placement_of(group.shard()) };
+        let sets = [voters, old_voters, placed];
+        let mut known = sets.iter().filter(|voters| !voters.is_empty()).peekable();
+        known.peek().is_some() && known.all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
+    }
+
+    /// Returns how many message shards have a quorum among these nodes. Locks the catalog.
+    #[doc(hidden)]
+    pub fn quorum_count(&self, nodes: &BTreeSet<NodeId>) -> usize {
+        self.formed().skip(1).filter(|group| self.has_quorum(group, nodes)).count()
+    }
+
+    /// Keeps every replica from voting as if its log were complete, since the data directory is an old copy. The
+    /// future completes once all have caught up, with false if the node stops before.
+    #[doc(hidden)]
+    pub fn mark_log_outdated(&self) -> impl Future<Output = bool> + Send + use<> {
+        distrust_all(
+            self.iter().map(|group| group.recovery()).collect(),
+            Arc::clone(&self.opener.deps.transport),
+        )
     }
 
     /// Returns the nodes that are drained or leaving, as far as this node knows.

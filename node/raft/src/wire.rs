@@ -7,7 +7,10 @@ pub use skein_node_storage::checkpoint::StoredRecord;
 use skein_node_storage::log::{Entry, EntryId, RetainedEntry};
 use skein_proto::ids::{NodeId, ShardId};
 
-use super::types::{RaftLogId, RaftVote, TypeConfig};
+use super::{
+    topology::ReplicaSet,
+    types::{RaftLogId, RaftVote, TypeConfig},
+};
 
 /// A vote for a node to lead in a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +69,12 @@ impl VoteRequest {
     pub(crate) const fn status_query(shard: ShardId, from: NodeId) -> Self {
         let vote = Vote { term: 0, node: from, committed: false };
         Self { shard, vote, last: None, leadership_transfer: false, pre_vote: true }
+    }
+
+    /// Whether it only asks for the replica's vote and the end of its log.
+    #[doc(hidden)]
+    pub fn is_status_query(&self) -> bool {
+        *self == Self::status_query(self.shard, self.vote.node)
     }
 }
 
@@ -185,6 +194,21 @@ pub enum SnapshotAnswer {
     },
     /// The snapshot is now the replica's state, unless the replica's vote, given here, is higher than the leader's.
     Installed(Vote),
+}
+
+/// What a node has of a shard, for a recovery from the loss of a quorum. The flags are those of
+/// [`skein_node_core::planner::recovery::Replica`].
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "the conditions are independent")]
+pub struct ReplicaSurvey {
+    pub status: ReplicaStatus,
+    /// As of the end of its log.
+    pub replicas: ReplicaSet,
+    pub has_state: bool,
+    pub is_damaged: bool,
+    pub has_lost_write: bool,
+    pub lacks_room: bool,
 }
 
 impl From<RaftVote> for Vote {

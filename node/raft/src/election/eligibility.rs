@@ -41,7 +41,7 @@ impl Eligibility {
         self.lost.subscribe()
     }
 
-    /// For a shard that was added after the write was lost.
+    /// For a shard that was added after the write was lost, or whose loss an operator has accepted.
     pub(crate) fn clear_loss(&self) {
         self.lost.send_replace(None);
     }

@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use super::{eligibility::Eligibility, leader_hints::LeaderHints};
 use crate::{
     adapter::handle::RaftHandle,
-    error::GroupFailure,
     transport::Transport,
     types::TypeConfig,
     wire::{ReplicaStatus, VoteRequest},
@@ -54,15 +53,39 @@ pub(crate) async fn recover_all(replicas: Vec<Recovery>, log: Log, transport: Ar
     }
 }
 
+/// Treats every replica as if it had lost any number of entries and votes. The future completes once all have
+/// recovered, with false if the node stops before.
+pub(crate) fn distrust_all(
+    replicas: Vec<Recovery>,
+    transport: Arc<dyn Transport>,
+) -> impl Future<Output = bool> {
+    for replica in &replicas {
+        replica.eligibility.lost.send_replace(Some(ShardLoss::Unknown));
+        replica.eligibility.refresh();
+    }
+    async move {
+        let recovered = replicas.iter().map(|replica| replica.recover(transport.as_ref(), true));
+        !join_all(recovered).await.contains(&false)
+    }
+}
+
 impl Recovery {
     /// Returns true once the replica has recovered, and false if the group stops before.
     async fn recover(&self, transport: &dyn Transport, was_durable: bool) -> bool {
         let Some(lost) = *self.eligibility.lost.current() else { return true };
         let Some(voter_sets) = self.voter_sets().await else { return false };
         let is_only_voter = voter_sets == [BTreeSet::from([self.handle.node])];
-        if is_only_voter && was_durable {
-            self.report_unrecoverable();
-            return false;
+        let awaits_operator = is_only_voter && was_durable;
+        if awaits_operator {
+            tracing::error!(
+                shard = %self.handle.shard,
+                "the log may have lost confirmed entries, and no other replica has them. Restore the data directory, \
+                 or accept the loss with `skein cluster recover`"
+            );
+        }
+        // A peer may reveal an old copy of the directory only after an election.
+        if self.handle.is_leader() {
+            self.handle.abstain(self.handle.vote().leader_id.term + 1).await;
         }
         if lost == ShardLoss::Unknown && !is_only_voter {
             // An election that had this replica's lost vote is over by then.
@@ -79,7 +102,8 @@ impl Recovery {
                 Some(ShardLoss::EntriesUpTo(lost)) if is_made_up_for(lost) => break,
                 Some(_) => {}
             }
-            if Instant::now() >= ask_at
+            if !awaits_operator
+                && Instant::now() >= ask_at
                 && let Some(most) = self.ask_others(transport, &mut answers).await
             {
                 ask_at = Instant::now() + ASK_AGAIN_EVERY;
@@ -92,6 +116,14 @@ impl Recovery {
         self.eligibility.lost.send_replace(None);
         self.eligibility.refresh();
         self.handle.store.wait_durable().await.is_ok()
+    }
+
+    /// Gives up the lost entries after `last`, as if the others had answered with this term and this log.
+    pub(crate) async fn accept_loss(&self, term: u64, last: Option<EntryId>) {
+        if let Some(own) = self.handle.status().await.filter(|_| self.eligibility.is_recovering()) {
+            tracing::warn!(shard = %self.handle.shard, ?last, "a recovery gives up the lost write");
+            self.learn(own, (term, last)).await;
+        }
     }
 
     /// Whether the leader says that this node has no replica, and it has nothing of one.
@@ -137,7 +169,9 @@ impl Recovery {
         self.eligibility.lost.send_modify(|lost| {
             *lost = match *lost {
                 Some(ShardLoss::EntriesUpTo(lost)) => last.min(Some(lost)),
-                _ => last,
+                Some(ShardLoss::Unknown) => last,
+                // An operator has ended the recovery meanwhile.
+                None => None,
             }
             .map(ShardLoss::EntriesUpTo);
         });
@@ -150,17 +184,6 @@ impl Recovery {
             sets.iter().map(|voters| voters.iter().copied().map(NodeId::new).collect()).collect()
         };
         self.handle.raft.with_raft_state(read).await.ok()
-    }
-
-    fn report_unrecoverable(&self) {
-        let file = self.handle.store.log.lost_write_path().unwrap_or_default();
-        let reason = format!(
-            "the log's last write is damaged, may have held confirmed messages, and no other replica has them. Restore \
-             the data directory, or accept the loss by deleting {}",
-            file.display()
-        );
-        // Nobody listens once the node is stopping.
-        let _ = self.handle.failures.send(GroupFailure { shard: self.handle.shard, reason });
     }
 }
 

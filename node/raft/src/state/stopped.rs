@@ -1,8 +1,9 @@
 //! Recovers the newest state that a stopped node has of a shard: its checkpoint, and its whole log after that.
 
-use std::{path::Path, sync::Arc};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use openraft::EntryPayload;
+use skein_node_core::broker::{Command, Decision, EntryMeta, TransactionCommand, TransactionId};
 use skein_node_storage::{
     checkpoint::{Checkpoint, CheckpointError, Checkpoints},
     log::{Entry, EntryId, LogReader},
@@ -16,7 +17,7 @@ use super::{
     pages::PageMemory,
     replica::{Changes, Replica},
 };
-use crate::codec::{self, digest::encode_changes, metadata};
+use crate::codec::{self, Commands, DecodedEntry, digest::encode_changes, metadata};
 
 /// The most that pages of blocks take in memory while a shard is replayed, in bytes.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
@@ -26,6 +27,9 @@ const READ_BYTES: usize = 4 << 20;
 
 /// The state is saved after this many bytes of entries, as a node does: only saved pages can leave memory.
 const SAVE_EVERY_BYTES: u64 = 64 << 20;
+
+/// The decisions on transactions that a replica knows.
+type Decisions = BTreeMap<TransactionId, Decision>;
 
 /// The data of a node that does not run.
 pub struct StoppedNode {
@@ -55,10 +59,55 @@ impl StoppedNode {
     /// Applies all entries after the checkpoint, committed or not: a quorum that is gone may have confirmed them.
     /// `None` if the node has no replica of the shard.
     pub fn replay(&self, shard: ShardId) -> Result<Option<ReplayedShard>, FrozenError> {
-        Checkpoints::catch_panics(Path::new("checkpoint"), || self.replay_intact(shard))?
+        self.replay_noting(shard, &mut Decisions::new())
     }
 
-    fn replay_intact(&self, shard: ShardId) -> Result<Option<ReplayedShard>, FrozenError> {
+    /// Like [`replay`](Self::replay), and adds the decisions on transactions that the shard knows.
+    #[doc(hidden)]
+    pub fn replay_noting(
+        &self,
+        shard: ShardId,
+        decisions: &mut Decisions,
+    ) -> Result<Option<ReplayedShard>, FrozenError> {
+        Checkpoints::catch_panics(Path::new("checkpoint"), || self.replay_intact(shard, decisions))?
+    }
+
+    /// Commits the transactions that are still staged in a replayed message shard, and that are decided that way. Its
+    /// state shows the result.
+    #[doc(hidden)]
+    pub fn complete_commits(&self, shard: ShardId, decisions: &Decisions) -> Result<(), FrozenError> {
+        if !decisions.values().any(|decision| decision.is_commit) {
+            return Ok(());
+        }
+        let (checkpoint, memory) = (self.checkpoints.shard(shard)?, PageMemory::new(PAGE_BYTES_MAX));
+        let (machine, position) = load::machine(shard, &checkpoint, &memory)?;
+        let last =
+            position.as_ref().and_then(|position| position.applied).ok_or(LoadError::Outdated { shard })?;
+        let replay = Replay {
+            replica: Replica::new(shard, machine, position),
+            checkpoint,
+            memory,
+            last_entry_at_ms: None,
+        };
+        replay.replica.with_messages(|state| {
+            let staged = state.participant().transactions().keys();
+            let mut due: Vec<_> = staged.filter_map(|id| Some((*id, *decisions.get(id)?))).collect();
+            due.retain(|(_, decision)| decision.is_commit);
+            due.sort_by_key(|(_, decision)| decision.at);
+            let resolve = |(id, decision)| TransactionCommand::Resolve { id, decision }.into();
+            let commands: Vec<Command> = due.into_iter().map(resolve).collect();
+            let entry =
+                EntryMeta { index: last.index, leader_time_ms: state.leader_time_ms(), replicated_index: 0 };
+            state.apply_entry(entry, &commands);
+        });
+        Ok(replay.save()?)
+    }
+
+    fn replay_intact(
+        &self,
+        shard: ShardId,
+        decisions: &mut Decisions,
+    ) -> Result<Option<ReplayedShard>, FrozenError> {
         let (checkpoint, memory) = (self.checkpoints.shard(shard)?, PageMemory::new(PAGE_BYTES_MAX));
         let (machine, position) = load::machine(shard, &checkpoint, &memory)?;
         let (log, saved) =
@@ -73,11 +122,12 @@ impl StoppedNode {
         let mut replay = Replay { replica, checkpoint, memory, last_entry_at_ms: None };
         let mut next = saved.map_or(log.live.start, |saved| saved.index + 1);
         let mut cut_short = None;
+        replay.note_decisions(decisions);
         while next < log.live.end && cut_short.is_none() {
             let entries =
                 self.log.read(shard, next..log.live.end, READ_BYTES).map_err(|error| error.to_string());
             let applied = entries.and_then(|entries| {
-                entries.iter().try_for_each(|entry| replay.apply(entry).map(|()| next += 1))
+                entries.iter().try_for_each(|entry| replay.apply(entry, decisions).map(|()| next += 1))
             });
             cut_short = applied.err();
             if replay.replica.bytes_since_checkpoint() >= SAVE_EVERY_BYTES {
@@ -107,18 +157,51 @@ struct Replay {
 }
 
 impl Replay {
-    fn apply(&mut self, entry: &Entry) -> Result<(), String> {
+    fn apply(&mut self, entry: &Entry, decisions: &mut Decisions) -> Result<(), String> {
         let id = EntryId { term: entry.term, index: entry.index };
         match metadata::entry_from_log(entry.clone()).map_err(|error| error.to_string())?.payload {
             EntryPayload::Normal(_) => {
                 self.replica.apply_commands(entry).map_err(|error| error.to_string())?;
-                let at_ms =
-                    codec::decode_entry(&entry.payload).ok().map(|decoded| decoded.head.leader_time_ms);
-                self.last_entry_at_ms = self.last_entry_at_ms.max(at_ms.filter(|at_ms| *at_ms > 0));
+                let DecodedEntry { head, commands } =
+                    codec::decode_entry(&entry.payload).map_err(|error| error.to_string())?;
+                self.last_entry_at_ms =
+                    self.last_entry_at_ms.max(Some(head.leader_time_ms).filter(|at_ms| *at_ms > 0));
+                if let Commands::Shard(commands) = commands {
+                    self.note_entry(&commands, decisions);
+                }
             }
             EntryPayload::Blank | EntryPayload::Membership(_) => self.replica.apply_consensus(id, None),
         }
         Ok(())
+    }
+
+    /// Notes the decisions of an entry that was just applied. A later entry makes their home forget them.
+    fn note_entry(&self, commands: &[Command], decisions: &mut Decisions) {
+        let mut has_home_step = false;
+        for command in commands {
+            let Command::Transaction(step) = command else { continue };
+            match **step {
+                TransactionCommand::Resolve { id, decision } => _ = decisions.insert(id, decision),
+                TransactionCommand::Home { .. } => has_home_step = true,
+                _ => {}
+            }
+        }
+        if has_home_step {
+            self.note_decisions(decisions);
+        }
+    }
+
+    /// Notes the decisions on the unfinished transactions whose home the shard is.
+    fn note_decisions(&self, decisions: &mut Decisions) {
+        let home = self.replica.shard();
+        if home != ShardId::CATALOG {
+            self.replica.with_messages(|shard| {
+                let decided = shard.home().transactions().iter();
+                let decided = decided
+                    .filter_map(|(&serial, known)| Some((TransactionId { home, serial }, known.decision?)));
+                decisions.extend(decided);
+            });
+        }
     }
 
     /// Saves the state without a digest: loading has just verified the records, and the copy is thrown away.

@@ -33,7 +33,7 @@ impl RepairSource {
     /// node that asks. `None` for any other request.
     #[doc(hidden)]
     pub fn answer_status_query(&self, request: VoteRequest) -> Option<VoteResponse> {
-        if request != VoteRequest::status_query(request.shard, request.vote.node) {
+        if !request.is_status_query() {
             return None;
         }
         let state = self.log.shard_state(request.shard);
