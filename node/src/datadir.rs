@@ -16,8 +16,9 @@ use skein_node_env::{
     disk::{self, DirLock, Disk},
     random::Random,
 };
-use skein_node_peer::Members;
+use skein_node_peer::{Connections, Identity, Members};
 use skein_proto::{features::FeatureLevel, ids::NodeId};
+use tokio::sync::watch;
 
 /// The file that says which node the directory belongs to.
 const IDENTITY_FILE: &str = "node.json";
@@ -329,6 +330,20 @@ impl DataDir {
             .collect();
         let text = serde_json::to_string_pretty(&saved).expect("addresses are plain data");
         self.write(MEMBERS_FILE, &text, "write members.json in it")
+    }
+
+    /// Lets the connections keep their records of peers in this directory.
+    pub(crate) fn attach_peer_records(
+        &self,
+        connections: Connections,
+        identity: watch::Sender<Identity>,
+    ) -> Result<Connections, DataDirError> {
+        let doing = "read lost-nodes.json in it";
+        connections.with_directory(&self.dir, identity).map_err(|source| DataDirError::Io {
+            dir: self.dir.clone(),
+            doing,
+            source,
+        })
     }
 
     fn read(&self, file: &Path, doing: &'static str) -> Result<Option<String>, DataDirError> {

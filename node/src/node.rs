@@ -232,8 +232,8 @@ impl Node {
         let tls = security::load_tls(&env, &node_config, local.node, &background)?;
         let authenticator = Authenticator::new(&env, &node_config.auth)?;
         let listeners = Listeners::new(tls.clone(), node_config.connections_max);
-        let (members, own) = (local.members.clone(), identity_watch.clone());
-        let connections = Arc::new(Connections::with_tls(env.clone(), members, own, tls)?);
+        let links = Connections::with_tls(env.clone(), local.members.clone(), identity.subscribe(), tls)?;
+        let connections = Arc::new(dir.attach_peer_records(links, identity.clone())?);
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
         let late = LateParts { service: ServiceSlot::new(&node_config.auth), ..LateParts::default() };
         let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
@@ -256,7 +256,7 @@ impl Node {
         let transport: Arc<dyn Transport> = Arc::new(PeerTransport::new(Arc::clone(&connections)));
         let peers = Peers { transport: &transport, connections: &connections, local: &local, dir: &dir };
         let parts = registry_deps(config, &owner, &log, repairs, peers, disk_watch.clone(), failed.clone());
-        late.check_peers(&connections, &owner, &background).await?;
+        late.check_peers(&connections, &owner, &log, &background).await?;
         let groups = removal::open_groups(parts, store, &connections, &dir, &config.data_dir, &owner).await?;
         local.check_joined_addresses(&node_config, &groups)?;
         late.serve_groups(&groups, &owner).await?;
@@ -329,15 +329,17 @@ struct LateParts {
 }
 
 impl LateParts {
-    /// Makes sure that the peers belong to this node's cluster, and begins to compare clocks with them.
+    /// Makes sure that the peers belong to this node's cluster, and begins to compare clocks and generations with them.
     async fn check_peers(
         &self,
         connections: &Arc<Connections>,
         owner: &NodeIdentity,
+        log: &Log,
         tasks: &TaskGroup,
     ) -> Result<(), BootstrapError> {
         let (connections, groups) = (Arc::clone(connections), Arc::clone(&self.groups));
         Box::pin(other_cluster::check(&connections, owner)).await?;
+        tasks.spawn(Arc::clone(&connections).compare_generations(log.clone(), Arc::clone(&groups)));
         tasks.spawn(ClockCheck { node: owner.node(), connections, groups }.run());
         Ok(())
     }

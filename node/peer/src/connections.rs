@@ -1,7 +1,9 @@
 //! Connections to the other nodes: opened on first use, reopened automatically, and replaced when their route changes.
 
+mod directory;
+
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     error::Error as _,
     iter,
     sync::{Arc, PoisonError, RwLock},
@@ -28,6 +30,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+use self::directory::PeerRecords;
 use super::{
     Identity, Members,
     dial::Dialer,
@@ -59,6 +62,8 @@ pub struct Connections {
     /// When the last heartbeat of each node arrived, by the monotonic clock.
     heard_at: watch::Sender<BTreeMap<NodeId, Duration>>,
     pub(super) health: SharedHealth,
+    /// `None` without a data directory.
+    records: Option<PeerRecords>,
 }
 
 /// A client for calls to a peer, which marks each call with the node that it is meant for.
@@ -138,6 +143,7 @@ impl Connections {
             peers: RwLock::new(peers),
             heard_at: watch::Sender::default(),
             health: SharedHealth::default(),
+            records: None,
         })
     }
 
@@ -189,8 +195,10 @@ impl Connections {
     }
 
     /// Sets the nodes that the cluster has now. Keeps the connections to nodes whose address did not change.
-    pub fn set_members(&self, members: Members) {
+    pub fn set_members(&self, mut members: Members) {
         let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
+        let fenced = self.fenced();
+        members.retain(|node, _| !fenced.contains(node));
         let known = |(id, member): (&NodeId, &NodeAddresses)| {
             if let Some(known) = peers.get(id).filter(|known| known.address == member.grpc) {
                 return Some((*id, Arc::clone(known)));
@@ -372,6 +380,18 @@ impl Connections {
     /// Returns a client that a peer answers even if it is too old for the cluster: for asking who it is.
     pub(super) fn peer_at_any_level(&self, target: NodeId) -> Option<Peer> {
         Some(self.client(target, self.channels(target)?.raft.first(), true))
+    }
+
+    /// Returns this node's id.
+    pub(super) fn node(&self) -> NodeId {
+        self.identity.current().node
+    }
+
+    /// Returns this node, and the members whose last heartbeat is no older than this.
+    pub(super) fn heard_within(&self, time: Duration) -> BTreeSet<NodeId> {
+        let (this, now, heard_at) = (self.node(), self.env.clock().monotonic(), self.heard_at.current());
+        let heard = heard_at.iter().filter(|(_, at)| now.saturating_sub(**at) <= time);
+        heard.map(|(node, _)| *node).chain([this]).collect()
     }
 
     /// Returns this node's identity.

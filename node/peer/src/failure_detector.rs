@@ -40,7 +40,7 @@ pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node that has sent no heartbeat for this long is silent. Shorter than it takes keepalive to close a connection: a
 /// connection that ends that late proves nothing any more.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// How often to retry a node whose stream cannot be opened.
 const RETRY_EVERY: Duration = Duration::from_millis(250);

@@ -20,6 +20,7 @@ use tonic::{Code, Status};
 
 use crate::{
     connections::Connections,
+    failure_detector::HEARTBEAT_TIMEOUT,
     health::{
         model::{Model, Roles, Sample},
         view::{ClusterHealth, NodeHealth, Shedding, Verdict},
@@ -38,6 +39,13 @@ const OPEN_WITHIN: Duration = Duration::from_secs(5);
 
 /// How often to check the lag of this node's replicas, and its catalog.
 const LAG_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// How long a node is isolated although its side has the quorums of half of the shards. Clients that can reach the
+/// other side of a partition have left by then.
+const ISOLATION_MAX: Duration = Duration::from_secs(10);
+
+/// The same for a side with fewer shards. If the other side exists, it serves clients better.
+const SMALL_SIDE_ISOLATION_MAX: Duration = Duration::from_secs(60);
 
 /// Keeps [`Connections::health`] and the routes to peers up to date.
 pub struct HealthMonitor {
@@ -65,7 +73,7 @@ impl HealthMonitor {
         let mut members = self.connections.members();
         members.mark_changed();
         let mut receivers = BTreeMap::new();
-        let (mut is_lagging, mut lag_check_at) = (false, Duration::ZERO);
+        let (mut is_lagging, mut lag_check_at, mut alone_since) = (false, Duration::ZERO, None);
         loop {
             let now = clock.monotonic();
             let next_tick = time::sleep(interval);
@@ -80,7 +88,11 @@ impl HealthMonitor {
             }
             if now >= lag_check_at {
                 (is_lagging, lag_check_at) = (self.is_lagging(), now + LAG_CHECK_EVERY);
-                let roles = self.roles();
+                let isolation_max = self.isolation_max();
+                alone_since = isolation_max.map(|_| alone_since.unwrap_or(now));
+                let serves_without_catalog =
+                    alone_since.zip(isolation_max).is_some_and(|(since, longest)| now >= since + longest);
+                let roles = Roles { serves_without_catalog, ..self.roles() };
                 health.with(|model| model.set_roles(roles));
                 self.discover_members();
             }
@@ -109,8 +121,22 @@ impl HealthMonitor {
                     .filter(|node| !voters.contains(node))
                     .collect(),
                 dead: catalog.members().filter(|node| layout.is_dead(*node)).collect(),
+                serves_without_catalog: false,
             }
         })
+    }
+
+    /// Returns the limit of this node's isolation, if it reaches a message shard's quorum but not the catalog's.
+    fn isolation_max(&self) -> Option<Duration> {
+        let heard = self.connections.heard_within(HEARTBEAT_TIMEOUT);
+        if self.groups.has_quorum(self.groups.catalog(), &heard) {
+            return None;
+        }
+        match self.groups.quorum_count(&heard) {
+            0 => None,
+            count if 2 * count >= self.groups.formed_shard_count() as usize => Some(ISOLATION_MAX),
+            _ => Some(SMALL_SIDE_ISOLATION_MAX),
+        }
     }
 
     /// A damaged catalog must ask its leader before it takes entries, and the leader may have joined while this node

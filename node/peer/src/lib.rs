@@ -9,9 +9,11 @@ mod connections;
 mod convert;
 mod dial;
 mod failure_detector;
+mod fence;
 pub mod forward;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
+mod generations;
 mod health;
 mod health_monitor;
 mod heartbeats;
@@ -26,6 +28,8 @@ mod raft_channels;
 mod service;
 mod snapshots;
 mod status_reports;
+#[doc(hidden)]
+pub mod survivor;
 mod transport;
 mod tunnel;
 mod versions;

@@ -34,6 +34,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     Connections, Identity, convert, heartbeats, identity_check, snapshots, status_reports::StatusReports,
+    survivor::Survivor,
 };
 
 /// The peer service. It answers `hello` from the start, `fetch_entry` and status queries once the log is open, and
@@ -125,6 +126,18 @@ impl PeerService {
             unknown.insert(NodeAddresses { grpc, ..NodeAddresses::default() });
             connections.set_members(members);
         }
+    }
+
+    /// Returns a check that the caller has not been declared lost since its stream began.
+    fn member_check<T>(&self, request: &Request<T>) -> impl Fn() -> bool + Send + use<T> {
+        let (identity, source) = (self.identity.clone(), identity_check::source(request));
+        move || source.is_none_or(|node| !identity.current().has_removed(node))
+    }
+
+    fn survivor(&self) -> Result<Survivor<'_>, Status> {
+        let (connections, groups) =
+            self.connections.as_deref().zip(self.groups.get()).ok_or_else(starting)?;
+        Ok(Survivor { connections, groups })
     }
 
     fn group(&self, shard_id: u32) -> Result<&Arc<RaftGroup>, Status> {
@@ -221,6 +234,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
+        let is_member = self.member_check(&request);
         let mut requests = request.into_inner();
         let first = tokio::select! {
             first = requests.message() => first?,
@@ -234,7 +248,7 @@ impl Peer for PeerService {
         let requests = stream::once(std::future::ready(Ok(first)))
             .chain(requests)
             .map(|request| convert::append_from_proto(request.ok()?).ok())
-            .take_while(|request| std::future::ready(request.is_some()))
+            .take_while(move |request| std::future::ready(request.is_some() && is_member()))
             .filter_map(std::future::ready);
         let answers = group.handle_append(requests).map(append_answer);
         Ok(Response::new(answers.take_until(self.until_closed()).boxed()))
@@ -244,8 +258,10 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<AppendEachRequest>>,
     ) -> Result<Response<Self::AppendEachStream>, Status> {
-        let service = self.clone();
-        let requests = request.into_inner().scan((), |(), request| std::future::ready(request.ok()));
+        let (service, is_member) = (self.clone(), self.member_check(&request));
+        let requests = request
+            .into_inner()
+            .scan((), move |(), request| std::future::ready(request.ok().filter(|_| is_member())));
         let answers = heartbeats::answer_each(requests, move |append| service.clone().append_one(append));
         Ok(Response::new(answers.map(Ok).take_until(self.until_closed()).boxed()))
     }
@@ -254,7 +270,9 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<peer::SnapshotPiece>>,
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
-        let mut pieces = request.into_inner().map(|piece| snapshots::piece_from_proto(piece?));
+        let is_member = self.member_check(&request);
+        let pieces = request.into_inner().take_while(move |_| std::future::ready(is_member()));
+        let mut pieces = pieces.map(|piece| snapshots::piece_from_proto(piece?));
         let Some(SnapshotPiece::Begin(begin)) = pieces.next().await.transpose()? else {
             return Err(Status::invalid_argument("a snapshot begins with a begin"));
         };
@@ -281,8 +299,15 @@ impl Peer for PeerService {
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteResponse>, Status> {
         let request = convert::vote_request_from_proto(request.into_inner()).map_err(invalid)?;
-        let of_group =
-            async { self.group(request.shard.get())?.handle_vote(request).await.ok_or_else(failed) };
+        let of_group = async {
+            let group = self.group(request.shard.get())?;
+            if let Some(connections) = self.connections.as_ref().filter(|_| !request.is_status_query())
+                && !connections.may_vote_with(request.vote.node).await
+            {
+                return Err(Status::unavailable("the generation check with the candidate has failed"));
+            }
+            group.handle_vote(request).await.ok_or_else(failed)
+        };
         let of_log = || self.repair_source.get()?.answer_status_query(request);
         let response = of_group.await.or_else(|status| of_log().ok_or(status))?;
         Ok(Response::new(convert::vote_response_to_proto(response)))
@@ -417,6 +442,33 @@ impl Peer for PeerService {
             lacks_quorum,
             voter_node_ids,
         }))
+    }
+
+    async fn exchange_generation(
+        &self,
+        request: Request<peer::ExchangeGenerationRequest>,
+    ) -> Result<Response<peer::ExchangeGenerationResponse>, Status> {
+        // Only members are remembered, which bounds the record.
+        let member = self.connections.as_ref().zip(identity_check::source(&request));
+        let member = member.filter(|(connections, node)| connections.members().current().contains_key(node));
+        let generation = request.into_inner().generation;
+        let highest_generation =
+            member.map_or(0, |(connections, node)| connections.receive_generation(node, generation));
+        Ok(Response::new(peer::ExchangeGenerationResponse { highest_generation }))
+    }
+
+    async fn report_replicas(
+        &self,
+        request: Request<peer::ReportReplicasRequest>,
+    ) -> Result<Response<peer::ReportReplicasResponse>, Status> {
+        self.survivor()?.report(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn recover_replica(
+        &self,
+        request: Request<peer::RecoverReplicaRequest>,
+    ) -> Result<Response<peer::RecoverReplicaResponse>, Status> {
+        self.survivor()?.recover(request.into_inner()).await.map(Response::new)
     }
 }
 

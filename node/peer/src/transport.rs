@@ -181,7 +181,11 @@ impl Transport for PeerTransport {
         to: NodeId,
         request: VoteRequest,
     ) -> BoxFuture<'static, Result<VoteResponse, TransportError>> {
+        let connections = Arc::clone(&self.connections);
         self.call(to, move |mut client| async move {
+            if !request.is_status_query() && !connections.may_vote_with(to).await {
+                return Err(Status::unavailable("the generation check with this peer has failed"));
+            }
             let answer = client.vote(convert::vote_request_to_proto(request)).await?.into_inner();
             convert::vote_response_from_proto(answer).map_err(incomplete)
         })
@@ -223,6 +227,10 @@ impl Transport for PeerTransport {
         index: u64,
         term: Option<u64>,
     ) -> BoxFuture<'static, Result<Option<RetainedEntry>, TransportError>> {
+        // A repair would wait for its answer for ever.
+        if self.connections.fenced().contains(&to) {
+            return Box::pin(std::future::ready(Ok(None)));
+        }
         // The size of the entry is not known, so a peer gets more time for as long as it is seen to be alive.
         let connections = Arc::clone(&self.connections);
         let while_alive = async move {

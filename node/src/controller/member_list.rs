@@ -1,7 +1,8 @@
 //! Reconciles this node's member list with the catalog.
 //!
 //! The node that leads the catalog also keeps the catalog's list as the cluster is: it adds the nodes that formed the
-//! cluster, forgets those that have left, and revokes the certificates of those that did not join in time.
+//! cluster, removes those that a recovery has declared lost, forgets those that have left, and revokes the certificates
+//! of those that did not join in time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -91,7 +92,32 @@ impl MemberListReconciler {
         let listed = nodes.iter().map(|(id, node)| (*id, node));
         self.connections.set_members(joined(listed, &self.configured));
         let roster = MemberList { nodes: nodes.iter().map(|(id, _)| *id).collect(), next };
-        self.identity.send_if_modified(|identity| identity.roster.replace(roster.clone()) != Some(roster));
+        self.connections.set_roster(&self.identity, roster);
+    }
+
+    /// Removes the nodes that a recovery has declared lost. If all survivors were leaving, they stay instead.
+    async fn remove_lost(&self) {
+        let fenced = self.connections.fenced();
+        let in_state = |state| -> (Vec<_>, Vec<_>) {
+            self.groups.catalog().replica().with_catalog(|catalog| {
+                let nodes = catalog.nodes().filter(|(_, node)| node.standing == state).map(|(id, _)| id);
+                nodes.partition(|node| fenced.contains(node))
+            })
+        };
+        if fenced.is_empty() {
+            return;
+        }
+        let (lost, members) = in_state(MemberState::Member);
+        let commands: Vec<_> = if members.is_empty() {
+            in_state(MemberState::Leaving).1.into_iter().map(|node| NodeCommand::Keep { node }).collect()
+        } else {
+            lost.into_iter().map(|node| NodeCommand::Remove { node }).collect()
+        };
+        for command in commands {
+            self.propose(CatalogCommand::Node(command)).await;
+            // A refusal is an entry too, and would start the next round at once.
+            tokio::time::sleep(RECONCILE_EVERY / 10).await;
+        }
     }
 
     /// Updates the catalog where it differs from the cluster. This node must lead the catalog.
@@ -105,6 +131,7 @@ impl MemberListReconciler {
             let nodes = self.configured.clone().into_iter().collect();
             self.propose(CatalogCommand::Node(NodeCommand::Found { nodes })).await;
         }
+        self.remove_lost().await;
         for node in leaving {
             if self.has_left(node).await {
                 tracing::info!(%node, "no shard has a replica on the node any more: it has left the cluster");

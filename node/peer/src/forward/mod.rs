@@ -16,16 +16,17 @@ use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
 pub use skein_proto::schema::peer::{
     AbsenceReport, AcksToStage, AllocateProducerIdsRequest, AllocateProducerIdsResponse, BlockingTransaction,
     ChangeQueuesRequest, ChangeQueuesResponse, CheckCaKeyRequest, CheckCaKeyResponse, DiskReport,
-    FindOffsetRequest, FindOffsetResponse, HomeStepRequest, HomeTransactionsRequest, KafkaCommit,
-    KafkaReader, KafkaReadersRequest, KafkaReadersResponse, LedShardReport, NativeGroupBacklog, NewQueue,
-    NodeConnectionsRequest, NodeHistoryRequest, NodeOverviewRequest, NodeReadingRequest, NodeReadingResponse,
-    NodeReport, NodeReportRequest, PartitionBacklog, ProposeAccessRequest, ProposeAccessResponse,
-    ProposeRestoreRequest, ProposeRestoreResponse, PublishSharesRequest, QueueBoundsResponse, QueueShare,
-    QueueToDelete, QueueUse, RecordEnrollmentRequest, RecordEnrollmentResponse, RedriveRoundRequest,
-    RedriveRoundResponse, ResolveRequest, ResolveResponse, SendToGroupRequest, SeriesName, SeriesReading,
-    ShardBacklogsRequest, ShardBacklogsResponse, ShardReading, ShareToStage, StageSharesRequest,
-    StageSharesResponse, StagedShare, StepOutcome, UseQueueRequest, UseQueueResponse,
-    home_step_request::Mode as HomeStepMode, step_outcome::Kind as StepKind,
+    FindOffsetRequest, FindOffsetResponse, FindOrphansRequest, FindOrphansResponse, HomeStepRequest,
+    HomeTransactionsRequest, InDoubtRequest, KafkaCommit, KafkaReader, KafkaReadersRequest,
+    KafkaReadersResponse, LedShardReport, NativeGroupBacklog, NewQueue, NodeConnectionsRequest,
+    NodeHistoryRequest, NodeOverviewRequest, NodeReadingRequest, NodeReadingResponse, NodeReport,
+    NodeReportRequest, PartitionBacklog, ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest,
+    ProposeRestoreResponse, PublishSharesRequest, QueueBoundsResponse, QueueShare, QueueToDelete, QueueUse,
+    RecordEnrollmentRequest, RecordEnrollmentResponse, RedriveRoundRequest, RedriveRoundResponse,
+    ResolveRequest, ResolveResponse, SendToGroupRequest, SeriesName, SeriesReading, ShardBacklogsRequest,
+    ShardBacklogsResponse, ShardReading, ShareToStage, StageSharesRequest, StageSharesResponse, StagedShare,
+    StepOutcome, UseQueueRequest, UseQueueResponse, home_step_request::Mode as HomeStepMode,
+    step_outcome::Kind as StepKind,
 };
 
 pub use self::{

@@ -73,6 +73,9 @@ pub(crate) struct Roles {
     pub learners: BTreeSet<NodeId>,
     /// The members that the planner has declared dead.
     pub dead: BTreeSet<NodeId>,
+    /// Whether this node's side has long lacked the catalog's quorum, but has those of some shards. The other side
+    /// may be dead.
+    pub serves_without_catalog: bool,
 }
 
 #[derive(Debug, Default)]
@@ -216,7 +219,8 @@ impl Model {
             is_cut_off && !self.roles.learners.contains(node)
         };
         let voter_count = self.members.difference(&self.roles.learners).count();
-        let is_isolated = self.peers.iter().zip(&relays).filter(may_serve_alone).count() > voter_count / 2;
+        let is_isolated = !self.roles.serves_without_catalog
+            && self.peers.iter().zip(&relays).filter(may_serve_alone).count() > voter_count / 2;
         for (peer, relay) in self.peers.values_mut().zip(relays) {
             let is_unreachable = peer.is_down || is_isolated && peer.is_lost() && relay.is_none();
             peer.route = match relay {

@@ -15,7 +15,7 @@ fn cut(world: &mut World, one: &[u64], other: &[u64]) {
 
 fn set_roles(world: &mut World, count: u64, learners: &[u64], dead: &[u64]) {
     let [learners, dead] = [learners, dead].map(|ids| ids.iter().copied().map(NodeId::new).collect());
-    let roles = Roles { learners, dead };
+    let roles = Roles { learners, dead, serves_without_catalog: false };
     (1..=count).for_each(|id| world.model(id).set_roles(roles.clone()));
 }
 
