@@ -7,6 +7,7 @@ mod queues;
 mod reachable_since;
 mod replica_gc;
 mod replicas;
+mod unavailable_shards;
 
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ pub use reachable_since::ReachableSince;
 pub use replica_gc::gc_removed_replicas;
 pub use replicas::{Activities, ReplicaReconciler, placed_at_first};
 use skein_node_raft::{RaftGroups, Transport};
+pub(crate) use unavailable_shards::mark_unavailable_shards;
 
 /// Deprecated name of [`ReplicaReconciler`].
 #[deprecated(note = "use `ReplicaReconciler`")]

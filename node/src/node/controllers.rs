@@ -89,6 +89,7 @@ impl Controllers<'_> {
             activities,
         };
         tasks.spawn(replicas.run());
+        tasks.spawn(controller::mark_unavailable_shards(Arc::clone(groups), health.clone()));
         tasks.spawn(controller::gc_removed_replicas(Arc::clone(groups), Arc::clone(transport)));
         let balance = LeaderBalance {
             node,

@@ -103,19 +103,23 @@ pub(super) async fn services(
     (Services { public, all, identity_check, http2_streams_max, budget }, reporter)
 }
 
-/// Keeps `grpc.health.v1` up to date: the node serves while the catalog has a leader, unless it is stopping or sick.
-async fn report_health(handles: &NodeHandles, reporter: &HealthReporter) {
+/// Keeps `grpc.health.v1` up to date: the node serves while the catalog has a leader or it can do without one, unless
+/// it is stopping or sick.
+async fn report_health(handles: &NodeHandles, service: &Service, reporter: &HealthReporter) {
     let mut leadership = handles.groups.catalog().leadership();
     let mut stopping = handles.stopping.clone();
-    let mut health = handles.connections.health();
+    let (mut health, mut peers) = (handles.connections.health(), handles.sightings.clone());
     loop {
         let is_sick = health.current_and_update().verdict(handles.node) == Verdict::Sick;
-        let serving =
-            !is_sick && leadership.current_and_update().leader.is_some() && !*stopping.current_and_update();
+        let has_leader = leadership.current_and_update().leader.is_some();
+        peers.mark_unchanged();
+        let can_serve = has_leader || handles.serves_without_catalog() && service.knows_permissions();
+        let serving = !is_sick && can_serve && !*stopping.current_and_update();
         set_health(reporter, if serving { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
             changed = health.changed() => if changed.is_err() { return },
+            changed = peers.changed() => if changed.is_err() { return },
             changed = stopping.changed() => if changed.is_err() { return },
         }
     }
@@ -179,8 +183,8 @@ pub(super) async fn open_to_clients(
             return;
         }
     }
-    clients.open_with(service);
-    report_health(&handles, &health).await;
+    clients.open_with(Arc::clone(&service));
+    report_health(&handles, &service, &health).await;
 }
 
 #[cfg(test)]

@@ -229,6 +229,7 @@ fn cluster_rows() -> Vec<Row> {
         "Placement/ResumePlanner" ResumePlannerRequest {} => ADMIN;
         "Placement/BalanceReplicas" BalanceReplicasRequest {} => ADMIN;
         "Placement/MoveReplica" MoveReplicaRequest {} => ADMIN, InvalidSetting;
+        "Placement/RecoverCluster" RecoverClusterRequest { lost_node_ids: [99_u64] } => ADMIN, Unspecified;
         "Cluster/JoinNode" JoinNodeRequest {
             join_token: "wrong", feature_level: 99_u32, directory: "d",
             grpc_address: "127.0.0.1:1", http_address: "127.0.0.1:1", client_address: "127.0.0.1:1"
@@ -288,6 +289,7 @@ fn on_call_rows() -> Vec<Row> {
         "OpenTransactions/ListOpenTransactions" ListOpenTransactionsRequest {} => IN_NAMESPACE;
         "OpenTransactions/ListOpenTransactions" ListOpenTransactionsRequest { queue: "parts" } => DESCRIBERS;
         "OpenTransactions/AbortTransaction" AbortTransactionRequest { id: "1-0" } => ADMIN, Unspecified;
+        "OpenTransactions/ForceAbortTransaction" ForceAbortTransactionRequest { id: "1-0" } => ADMIN, Unspecified;
         "Search/SearchMessages" SearchMessagesRequest { queue: "parts", text: "m" } => CONSUMERS;
         "History/GetHistory" GetHistoryRequest {} => IN_NAMESPACE;
         "History/ListEvents" ListEventsRequest {} => USERS;

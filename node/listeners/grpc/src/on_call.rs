@@ -39,6 +39,7 @@ unary_calls! {
     OpenTransactions for OnCallService by native {
         list_open_transactions(ListOpenTransactionsRequest) -> ListOpenTransactionsResponse;
         abort_transaction(AbortTransactionRequest) -> AbortTransactionResponse;
+        force_abort_transaction(ForceAbortTransactionRequest) -> AbortTransactionResponse;
     }
 }
 
@@ -57,6 +58,7 @@ unary_calls! {
         resume_planner(ResumePlannerRequest) -> ResumePlannerResponse;
         balance_replicas(BalanceReplicasRequest) -> BalanceReplicasResponse;
         move_replica(MoveReplicaRequest) -> MoveReplicaResponse;
+        recover_cluster(RecoverClusterRequest) -> RecoverClusterResponse;
     }
 }
 

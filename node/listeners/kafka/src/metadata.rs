@@ -53,7 +53,7 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
             (Err(error), key) => refused(&error, key, call.version),
         });
     }
-    let brokers = cluster.brokers.iter().map(|broker| {
+    let brokers = cluster.listed_brokers().map(|broker| {
         MetadataResponseBroker::default()
             .with_node_id(BrokerId(broker.id))
             .with_host(StrBytes::from_string(broker.host.clone()))

@@ -27,6 +27,7 @@ mod open_transactions;
 mod overview;
 mod placement;
 pub(crate) mod queues;
+mod recovery;
 mod scratch_catalog;
 mod security;
 mod shard_topology;
@@ -49,6 +50,7 @@ pub use self::{
     overview::OverviewAdmin,
     placement::{LogSize, PlacementAdmin},
     queues::{QueueAdmin, known_parts},
+    recovery::RecoveryAdmin,
     scratch_catalog::ScratchCatalog,
     security::SecurityAdmin,
     topics::{TopicAdmin, declaration as topic_declaration, topology},

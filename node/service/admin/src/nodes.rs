@@ -146,6 +146,11 @@ impl NodeAdmin {
     /// Takes back an invitation, removes a node, or keeps a node that was leaving.
     async fn remove_node(&self, request: RemoveNodeRequest) -> Result<RemoveNodeResponse, Error> {
         let node = NodeId::new(request.node_id);
+        if request.undo && self.handles.connections.fenced().contains(&node) {
+            let message =
+                format!("a recovery has declared node {node} lost, so it cannot stay; add a new node");
+            return Err(Error::without_reason(ErrorKind::FailedPrecondition, message));
+        }
         let command = if request.undo { NodeCommand::Keep { node } } else { NodeCommand::Remove { node } };
         match self.change_nodes(command).await? {
             NodeOutcome::Changed | NodeOutcome::Unchanged => Ok(RemoveNodeResponse {}),

@@ -1,5 +1,7 @@
 //! Lists unfinished transactions as the leaders of their homes report them, and aborts one for an operator.
 
+mod in_doubt;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -12,9 +14,9 @@ use skein_node_core::broker::{
     Catalog, Ending, HomeCommand, HomeTransaction, Owner, Role, TransactionId, TransactionOutcome,
 };
 use skein_node_env::tasks::boxed;
-use skein_node_peer::forward::HomeTransactionsRequest;
+use skein_node_peer::forward::{HomeTransactionsRequest, InDoubtRequest};
 use skein_node_service_base::{
-    Error, ErrorKind, NodeHandles, RequestContext,
+    Error, ErrorKind, NodeHandles, RequestContext, errors,
     guard::{Action, Resource, Rights},
     resolver::Resolver,
     response_size,
@@ -28,17 +30,16 @@ use skein_proto::{
     ids::{QueueId, ShardId},
     names,
     schema::node::{
-        AbortTransactionRequest, AbortTransactionResponse, ListOpenTransactionsRequest,
-        ListOpenTransactionsResponse, OpenTransaction, OpenTransactionState,
+        AbortTransactionRequest, AbortTransactionResponse, ForceAbortTransactionRequest,
+        ListOpenTransactionsRequest, ListOpenTransactionsResponse, OpenTransaction, OpenTransactionState,
     },
 };
 use tokio::task;
 
+use self::in_doubt::{InDoubt, QUEUES_MAX};
+
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: u32 = 1_000;
-
-/// The most queues that are named for one transaction.
-const QUEUES_MAX: usize = 10;
 
 /// How long a home may take to answer. With 0.5 s for the catalog, it is less than the 1.6 s that `skein` waits.
 const ANSWER_WAIT_MAX: Duration = Duration::from_millis(900);
@@ -65,17 +66,19 @@ impl TransactionAdmin {
         let only = (!request.id.is_empty()).then(|| parse_id(&request.id)).transpose()?;
         let limit = if request.limit == 0 { LIMIT_DEFAULT } else { request.limit.min(LIMIT_MAX) };
         let queue_ids = self.queue_ids(&request.queue).await?;
-        let homes: Vec<u32> =
+        let mut homes: Vec<u32> =
             self.homes().filter(|home| only.is_none_or(|id| id.home.get() == *home)).collect();
         let asking = context.delegated().with_timeout(Some(ANSWER_WAIT_MAX));
-        let mut asked = Vec::new();
+        let (mut all, mut asked) = (ListOpenTransactionsResponse::default(), Vec::new());
+        // Waiting for their leaders would use up the time for the participants.
+        let dead = self.handles.shards_without_quorum();
+        all.missing_shard_ids.extend(homes.extract_if(.., |home| dead.contains(&ShardId::new(*home))));
         for &shard_id in &homes {
             let (namespace, queue_ids) = (context.namespace.to_string(), queue_ids.clone());
             let serial = only.map(|id| id.serial);
             let request = HomeTransactionsRequest { shard_id, namespace, limit, queue_ids, serial };
             asked.push(self.of_home(&asking, request));
         }
-        let mut all = ListOpenTransactionsResponse::default();
         for (home, answer) in homes.into_iter().zip(future::join_all(asked).await) {
             match answer {
                 Ok(answer) => {
@@ -84,6 +87,15 @@ impl TransactionAdmin {
                 }
                 Err(_) => all.missing_shard_ids.push(home),
             }
+        }
+        if !all.missing_shard_ids.is_empty() {
+            let (home_shard_ids, serial) = (all.missing_shard_ids.clone(), only.map(|id| id.serial));
+            let namespace = context.namespace.to_string();
+            let query = InDoubtRequest { shard_id: 0, home_shard_ids, namespace, limit, queue_ids, serial };
+            let (in_doubt, missing) = self.in_doubt().list(context, &query).await;
+            all.missing_shard_ids.extend(missing.into_iter().filter(|id| !query.home_shard_ids.contains(id)));
+            all.total += in_doubt.len() as u64;
+            all.transactions.extend(in_doubt);
         }
         all.transactions.sort_by_key(|transaction| Reverse(transaction.age_ms));
         all.transactions.truncate(limit as usize);
@@ -99,11 +111,6 @@ impl TransactionAdmin {
         request: AbortTransactionRequest,
     ) -> Result<AbortTransactionResponse, Error> {
         let TransactionId { home, serial } = parse_id(&request.id)?;
-        let not_found = || {
-            let message =
-                "no unfinished transaction of this namespace has this id; list the transactions again";
-            Error::without_reason(ErrorKind::NotFound, message)
-        };
         let lookup = HomeTransactionsRequest {
             shard_id: self.homes().find(|known| *known == home.get()).ok_or_else(not_found)?,
             namespace: context.namespace.to_string(),
@@ -111,6 +118,13 @@ impl TransactionAdmin {
             queue_ids: Vec::new(),
             serial: Some(serial),
         };
+        if self.handles.shards_without_quorum().contains(&home) {
+            let message = format!(
+                "shard {home}, which decides this transaction, has no quorum; bring its nodes back, recover the \
+                 cluster, or force the abort"
+            );
+            return Err(Error::without_reason(ErrorKind::FailedPrecondition, message));
+        }
         let mut aborted = self.of_home(context, lookup).await?.transactions.pop().ok_or_else(not_found)?;
         let decide = HomeCommand::Decide { serial, ending: Ending::Abort };
         if self.transactions.execute(context, home, decide).await? != TransactionOutcome::Done {
@@ -121,6 +135,51 @@ impl TransactionAdmin {
         tracing::info!(target: "audit", event = "transaction_aborted", id = aborted.id, owner = aborted.owner);
         aborted.set_state(OpenTransactionState::Aborting);
         Ok(AbortTransactionResponse { aborted: Some(aborted) })
+    }
+
+    /// Aborts a transaction of the call's namespace in its participants, while its home has no quorum.
+    #[boxed]
+    pub async fn force_abort(
+        &self,
+        context: &RequestContext,
+        request: ForceAbortTransactionRequest,
+    ) -> Result<AbortTransactionResponse, Error> {
+        let id = parse_id(&request.id)?;
+        if !self.handles.shards_without_quorum().contains(&id.home) {
+            let message =
+                "an abort is forced only while the shard that decides the transaction has no quorum";
+            return Err(Error::without_reason(ErrorKind::FailedPrecondition, message));
+        }
+        let query = InDoubtRequest {
+            home_shard_ids: vec![id.home.get()],
+            namespace: context.namespace.to_string(),
+            limit: 1,
+            serial: Some(id.serial),
+            ..InDoubtRequest::default()
+        };
+        let (mut found, missing) = self.in_doubt().list(context, &query).await;
+        if let Some(shard) = missing.first() {
+            return Err(errors::no_leader(ShardId::new(*shard)));
+        }
+        let mut aborted = found.pop().ok_or_else(not_found)?;
+        let shards = aborted.shard_ids.iter().copied().map(ShardId::new);
+        future::try_join_all(shards.map(|shard| self.transactions.force_abort(context, shard, id))).await?;
+        aborted.set_state(OpenTransactionState::Aborting);
+        Ok(AbortTransactionResponse { aborted: Some(aborted) })
+    }
+
+    /// Lists what the transactions of some homes have staged in one participant, on its leader.
+    #[boxed]
+    pub async fn of_participant(
+        &self,
+        context: &RequestContext,
+        request: InDoubtRequest,
+    ) -> Result<ListOpenTransactionsResponse, Error> {
+        self.in_doubt().of_participant(context, request).await
+    }
+
+    fn in_doubt(&self) -> InDoubt<'_> {
+        InDoubt { handles: &self.handles, router: &self.router }
     }
 
     /// Lists the transactions of one home, on its leader.
@@ -192,6 +251,11 @@ impl TransactionAdmin {
         response_size::page(&mut answer.transactions);
         Ok(answer)
     }
+}
+
+fn not_found() -> Error {
+    let message = "no unfinished transaction of this namespace has this id; list the transactions again";
+    Error::without_reason(ErrorKind::NotFound, message)
 }
 
 pub(crate) fn id_text(id: TransactionId) -> String {

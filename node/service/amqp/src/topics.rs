@@ -200,7 +200,9 @@ impl TopicDeclarations {
             return Ok(false);
         }
         // The change may be that of a concurrent call, or of an attempt whose leader has died.
-        self.topology.propagate().await;
+        if !self.handles.serves_without_catalog() {
+            self.topology.propagate().await;
+        }
         Ok(true)
     }
 
@@ -210,8 +212,8 @@ impl TopicDeclarations {
     }
 
     async fn catch_up(&self) -> Result<(), Error> {
-        let is_current = self.catch_ups.catch_up().await;
-        if is_current {
+        // Clients repeat their declarations on each connection, and could use no queue at all otherwise.
+        if self.handles.serves_without_catalog() || self.catch_ups.catch_up().await {
             Ok(())
         } else if self.router.health().is_stalled() {
             self.router.check_catalog().await

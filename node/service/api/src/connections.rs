@@ -45,6 +45,12 @@ impl Service {
         self.parts.guard.authenticate(context, credentials).await
     }
 
+    /// Whether calls can be authorized without the catalog's leader.
+    #[doc(hidden)]
+    pub fn knows_permissions(&self) -> bool {
+        self.parts.guard.knows_permissions()
+    }
+
     /// Allows a caller to see this node's metrics.
     ///
     /// # Errors

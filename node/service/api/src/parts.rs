@@ -6,8 +6,8 @@ use skein_node_auth::Authenticator;
 use skein_node_config::{AuthConfig, ServiceLimits};
 use skein_node_service_admin::{
     AccessAdmin, BacklogAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, HealthAdmin,
-    HistoryAdmin, InvitationAdmin, NodeAdmin, OverviewAdmin, PlacementAdmin, QueueAdmin, SecurityAdmin,
-    TopicAdmin, TransactionAdmin, topology::TopologyWriter,
+    HistoryAdmin, InvitationAdmin, NodeAdmin, OverviewAdmin, PlacementAdmin, QueueAdmin, RecoveryAdmin,
+    SecurityAdmin, TopicAdmin, TransactionAdmin, topology::TopologyWriter,
 };
 use skein_node_service_amqp::{PolicyAdmin, QueueDeclarations, TopicDeclarations};
 use skein_node_service_base::{
@@ -67,6 +67,7 @@ pub(crate) fn build(
         history: history(&handles, &router, kafka.clone(), Arc::clone(&kafka_clients)),
         clients: ConnectionAdmin::new(&handles, &router),
         nodes: NodeAdmin::new(&handles, &router),
+        recovery: RecoveryAdmin::new(&handles),
         placement: PlacementAdmin::new(&handles, &router),
         invitations: InvitationAdmin::new(&handles, &router),
         enrollment: EnrollmentAdmin::new(&handles, &router, auth),

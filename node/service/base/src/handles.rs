@@ -7,7 +7,7 @@ use std::{
 
 use skein_node_core::broker::MemberState;
 use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
-use skein_node_peer::{Connections, LevelSurvey, PeerHealth};
+use skein_node_peer::{Connections, LevelSurvey, PeerHealth, Symptom};
 use skein_node_raft::{RaftGroups, Transport};
 use skein_node_shard::{ShardServer, ShardServers};
 use skein_proto::ids::{NodeId, ShardId};
@@ -96,5 +96,27 @@ impl NodeHandles {
         let voters = self.groups.catalog().voters();
         let health = self.sightings.current();
         voters.iter().filter(|voter| health.reachable.contains(voter)).count() <= voters.len() / 2
+    }
+
+    /// Whether this node serves the shards that have a quorum, although the catalog has none. It then goes by its own
+    /// copy of the catalog.
+    #[doc(hidden)]
+    pub fn serves_without_catalog(&self) -> bool {
+        if !self.is_cut_off() || self.connections.health().current().has(self.node, Symptom::Isolated) {
+            return false;
+        }
+        let reachable = self.sightings.current().reachable.clone();
+        self.groups.quorum_count(&reachable) > 0
+    }
+
+    /// Returns the shards without a quorum among the reachable nodes. Empty unless some message shard has one.
+    #[doc(hidden)]
+    pub fn shards_without_quorum(&self) -> BTreeSet<ShardId> {
+        let reachable = self.sightings.current().reachable.clone();
+        if self.groups.quorum_count(&reachable) == 0 {
+            return BTreeSet::new();
+        }
+        let without = self.groups.formed().filter(|group| !self.groups.has_quorum(group, &reachable));
+        without.map(|group| group.shard()).collect()
     }
 }

@@ -126,22 +126,34 @@ impl NodeHandles {
     }
 
     /// Returns the number of unfinished transactions and the age of the oldest, by namespace, for the homes that this
-    /// node leads. The default namespace is always included.
+    /// node leads, and for its participants whose home has no quorum. The default namespace is always included.
     #[doc(hidden)]
     pub fn open_transactions(&self) -> BTreeMap<String, (u64, Duration)> {
         let mut sums = BTreeMap::from([(names::DEFAULT_NAMESPACE.to_owned(), (0, Duration::ZERO))]);
         let now_ms = self.clock.wall_ms();
+        let mut add = |namespace: &str, since_ms: u64| {
+            let (count, oldest) = sums.entry(namespace.to_owned()).or_default();
+            *count += 1;
+            *oldest = Duration::from_millis(now_ms.saturating_sub(since_ms)).max(*oldest);
+        };
+        let unavailable = self.shards_without_quorum();
+        let mut in_doubt = BTreeMap::new();
         for group in self.groups.iter().skip(1).filter(|group| group.is_leader()) {
             group.replica().with_messages(|shard| {
                 for transaction in shard.home().transactions().values() {
-                    let (count, oldest) =
-                        sums.entry(namespace_of(&transaction.owner).to_owned()).or_default();
-                    *count += 1;
-                    *oldest =
-                        Duration::from_millis(now_ms.saturating_sub(transaction.began_at_ms)).max(*oldest);
+                    add(namespace_of(&transaction.owner), transaction.began_at_ms);
                 }
+                let staged = shard
+                    .participant()
+                    .transactions()
+                    .iter()
+                    .filter(|(id, _)| unavailable.contains(&id.home));
+                in_doubt.extend(staged.filter_map(|(id, staged)| {
+                    Some((*id, (staged_namespace(shard, staged)?.to_owned(), staged.since_ms)))
+                }));
             });
         }
+        in_doubt.values().for_each(|(namespace, since_ms)| add(namespace, *since_ms));
         sums
     }
 
@@ -150,6 +162,15 @@ impl NodeHandles {
         let leading = self.groups.iter().skip(1).filter(|group| group.is_leader());
         leading.map(|group| (group.shard(), group.replica().with_messages(|shard| shard.drops()))).collect()
     }
+}
+
+/// Returns the namespace of a transaction, by what it has staged in a shard. `None` if all of that was deleted.
+pub fn staged_namespace<'a>(
+    shard: &'a broker::Shard,
+    staged: &'a broker::StagedTransaction,
+) -> Option<&'a str> {
+    let queues = staged.queues.iter().filter_map(|id| Some(shard.queue(*id)?.name()));
+    queues.chain(staged.offsets.keys().map(String::as_str)).next().map(|name| names::split(name).0)
 }
 
 impl QueueStats {

@@ -3,6 +3,7 @@
 //! Nothing here checks permissions, and no step of a caller is repeated: callers know which ones may be.
 
 mod home;
+mod orphans;
 mod outcomes;
 mod participant;
 mod resolution;
@@ -10,18 +11,21 @@ mod resolution;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_node_core::broker::{
-    HomeCommand, Owner, ProducerEpoch, Scope, TransactionCommand, TransactionOutcome,
+    HomeCommand, Owner, ProducerEpoch, Scope, TransactionCommand, TransactionId, TransactionOutcome,
 };
 use skein_node_env::{
     tasks::{TaskGroup, boxed},
     telemetry::Metrics,
 };
-use skein_node_peer::forward::{HomeStepMode, HomeStepRequest, ResolveRequest, ResolveResponse, StepOutcome};
+use skein_node_peer::forward::{
+    FindOrphansRequest, FindOrphansResponse, HomeStepMode, HomeStepRequest, ResolveRequest, ResolveResponse,
+    StepOutcome,
+};
 use skein_node_raft::ProposedCommand;
 use skein_proto::{features::FeatureLevel, ids::ShardId};
 use tokio::time;
 
-use self::{home::HomeShard, participant::Participants, resolution::Counts};
+use self::{home::HomeShard, orphans::Orphans, participant::Participants, resolution::Counts};
 use crate::{Error, NodeHandles, Origin, RequestContext, errors, feature_levels, router::Router};
 
 /// How long a step may take. A leader that freezes never answers.
@@ -51,7 +55,7 @@ impl Transactions {
         }))
     }
 
-    /// Ends the transactions whose homes this node leads. Never returns.
+    /// Ends the transactions whose homes this node leads, and those without a home. Never returns.
     pub async fn run(&self) {
         let tasks = TaskGroup::default();
         for home in self.0.homes.values() {
@@ -60,7 +64,7 @@ impl Transactions {
                 resolution::run(&home, &parts.participants, &parts.handles.clock, &parts.counts).await;
             });
         }
-        std::future::pending::<()>().await;
+        Box::pin(self.orphans().abort_continually()).await;
     }
 
     pub fn register_metrics(&self, metrics: &Metrics) {
@@ -132,10 +136,30 @@ impl Transactions {
         Ok(self.ask_home(context, home, enlist, HomeStepMode::Verify).await?.0)
     }
 
-    /// Resolves the commits of a home that this node has just prepared for a backup.
-    pub async fn drain_for_backup(&self, shard: ShardId, backup_ticket: u64) -> Result<(), Error> {
+    /// Resolves the commits of a home that this node has just prepared for a backup, except in the `skipped` shards.
+    pub async fn drain_for_backup(
+        &self,
+        shard: ShardId,
+        backup_ticket: u64,
+        skipped: &[u32],
+    ) -> Result<(), Error> {
         let Some(home) = self.0.homes.get(&shard) else { return Ok(()) };
-        bounded(home.drain(backup_ticket)).await
+        bounded(home.drain(backup_ticket, skipped)).await
+    }
+
+    /// Aborts a transaction in one participant, whatever its home has decided.
+    pub async fn force_abort(
+        &self,
+        context: &RequestContext,
+        shard: ShardId,
+        id: TransactionId,
+    ) -> Result<(), Error> {
+        bounded(self.0.participants.abort(&context.delegated(), shard, id.home, &[id.serial])).await
+    }
+
+    fn orphans(&self) -> Orphans<'_> {
+        let Parts { handles, router, homes, participants, .. } = &*self.0;
+        Orphans { handles, router, homes, participants }
     }
 
     #[boxed]
@@ -173,6 +197,14 @@ impl Transactions {
             home.step(request).await
         };
         self.0.router.on_shard(context, shard, request, local).await
+    }
+
+    pub async fn serve_find_orphans(
+        &self,
+        context: &RequestContext,
+        request: FindOrphansRequest,
+    ) -> Result<FindOrphansResponse, Error> {
+        self.orphans().find(context, request).await
     }
 
     pub async fn serve_resolve(

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::future;
-use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_env::{lock::Mutex as SyncMutex, tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::Verdict;
 use skein_node_service_base::{NodeHandles, health::Health, shards::LEADER_WAIT_MAX};
 use skein_proto::ids::{NodeId, ShardId};
@@ -26,6 +26,10 @@ const PROBE_WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// How soon to probe again a leader that has not answered, if no other is elected.
 const PROBE_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// How long Metadata lists a node whose process has ended. librdkafka drops a broker that one answer lacks, but keeps
+/// waiting for it as a group's coordinator. Kafka lists a killed broker for 9 s.
+const STAYS_LISTED_FOR: Duration = Duration::from_secs(15);
 
 /// A node that Kafka clients can connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,6 +62,8 @@ pub struct ClusterView {
     pub this: i32,
     /// The live nodes that have a Kafka address, by id, except for sick ones that lead nothing.
     pub brokers: Vec<Broker>,
+    /// The members whose process has just ended.
+    restarting: Vec<Broker>,
     shards: BTreeMap<ShardId, ShardView>,
 }
 
@@ -74,13 +80,16 @@ pub struct Leaders {
     handles: Arc<NodeHandles>,
     last_probes: Mutex<BTreeMap<NodeId, Arc<LastProbe>>>,
     changes: watch::Sender<u64>,
+    /// The last known Kafka address of each member.
+    addresses: SyncMutex<BTreeMap<NodeId, String>>,
+    started_at: Instant,
 }
 
 /// When a node's last probe began, and whether the node refused it.
 type LastProbe = Mutex<Option<(Instant, bool)>>;
 
 impl ClusterView {
-    fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>) -> Self {
+    fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>, restarting: &[(NodeId, String)]) -> Self {
         let addresses: Vec<_> = {
             let health = handles.sightings.current();
             let live = health
@@ -89,10 +98,14 @@ impl ClusterView {
                 .filter(|(node, _)| health.reachable.contains(node) && !dead.contains(node));
             live.filter_map(|(node, report)| Some((*node, report.kafka_address.clone()?))).collect()
         };
-        let mut brokers: Vec<_> = handles.groups.catalog().replica().with_catalog(|catalog| {
-            let zone = |node| catalog.layout()?.zone(node);
-            addresses.iter().filter_map(|(node, address)| Broker::at(*node, address, zone(*node))).collect()
-        });
+        let [mut brokers, mut restarting]: [Vec<_>; 2] =
+            handles.groups.catalog().replica().with_catalog(|catalog| {
+                let broker = |(node, address): &(NodeId, String)| {
+                    Broker::at(*node, address, catalog.layout().and_then(|layout| layout.zone(*node)))
+                };
+                [&addresses[..], restarting].map(|nodes| nodes.iter().filter_map(broker).collect())
+            });
+        restarting.retain(|broker| brokers.iter().all(|live| live.id != broker.id));
         let shards = handles.groups.iter().map(|group| {
             let leadership = *group.leadership().current();
             let broker =
@@ -104,7 +117,19 @@ impl ClusterView {
         let shards = shards.collect();
         let sick = handles.connections.health().current().with_verdict(Verdict::Sick);
         leave_out_sick(&mut brokers, &sick, &shards);
-        Self { cluster_id: handles.cluster_id.clone(), this: broker_id(handles.node), brokers, shards }
+        Self {
+            cluster_id: handles.cluster_id.clone(),
+            this: broker_id(handles.node),
+            brokers,
+            restarting,
+            shards,
+        }
+    }
+
+    /// Returns the brokers for Metadata, which also lists those that may be restarting.
+    #[doc(hidden)]
+    pub fn listed_brokers(&self) -> impl Iterator<Item = &Broker> {
+        self.brokers.iter().chain(&self.restarting)
     }
 
     /// Returns the leader of a shard, if it is among the brokers.
@@ -167,12 +192,18 @@ pub(crate) fn broker_id(node: NodeId) -> i32 {
 
 impl Leaders {
     pub(crate) fn new(handles: &Arc<NodeHandles>) -> Self {
-        Self { handles: Arc::clone(handles), last_probes: Mutex::default(), changes: watch::Sender::new(0) }
+        Self {
+            handles: Arc::clone(handles),
+            last_probes: Mutex::default(),
+            changes: watch::Sender::new(0),
+            addresses: SyncMutex::default(),
+            started_at: Instant::now(),
+        }
     }
 
     /// Returns the cluster as this node knows it now.
     pub fn cluster(&self) -> ClusterView {
-        ClusterView::of(&self.handles, &BTreeSet::new())
+        ClusterView::of(&self.handles, &BTreeSet::new(), &[])
     }
 
     /// Returns the cluster once each of these shards has a leader that is alive, or after a second.
@@ -180,7 +211,35 @@ impl Leaders {
     #[boxed]
     pub async fn settled_cluster(&self, shards: BTreeSet<ShardId>) -> ClusterView {
         let dead = Box::pin(self.settle(&shards)).await;
-        ClusterView::of(&self.handles, &dead)
+        ClusterView::of(&self.handles, &dead, &self.restarting(&dead))
+    }
+
+    /// Returns the members that were heard a moment ago and refuse connections now. Listing them delays no client,
+    /// unlike a silent node.
+    fn restarting(&self, dead: &BTreeSet<NodeId>) -> Vec<(NodeId, String)> {
+        let (connections, now) = (&self.handles.connections, self.handles.clock.monotonic());
+        let mut known: Vec<_> = self.addresses.lock().clone().into_iter().collect();
+        known.retain(|(node, _)| connections.heard_at(*node).is_some_and(|at| now < at + STAYS_LISTED_FOR));
+        let peers = self.handles.sightings.current();
+        known.retain(|(node, _)| {
+            (dead.contains(node) || !peers.reachable.contains(node)) && !peers.silent.contains(node)
+        });
+        known
+    }
+
+    fn note_addresses(&self) {
+        let versions = self.handles.sightings.current().versions.clone();
+        let mut addresses = self.addresses.lock();
+        addresses
+            .extend(versions.into_iter().filter_map(|(node, version)| Some((node, version.kafka_address?))));
+        addresses.retain(|node, _| self.handles.connections.members().current().contains_key(node));
+    }
+
+    /// Whether this node has just started, and may not have heard from every running member yet.
+    fn may_miss_brokers(&self) -> bool {
+        let reachable_count = self.handles.sightings.current().reachable.len();
+        self.started_at.elapsed() < LEADER_WAIT_MAX
+            && reachable_count < self.handles.connections.members().current().len()
     }
 
     /// Returns a watch that changes when a shard's leader does, and when a node dies or comes back.
@@ -193,6 +252,7 @@ impl Leaders {
         let (mut leaders, mut health) =
             (self.handles.groups.leader_changes(), self.handles.sightings.clone());
         loop {
+            self.note_addresses();
             observe();
             tokio::select! {
                 Ok(()) = leaders.changed() => {}
@@ -214,7 +274,9 @@ impl Leaders {
             // A node that is cut off may not know that yet, and would list too few brokers.
             let voters = self.handles.groups.catalog().voters();
             let has_quorum = 2 * voters.iter().filter(|node| is_alive(**node)).count() > voters.len();
-            let is_settled = has_quorum && self.leaders(shards).all(|leader| leader.is_some_and(is_alive));
+            let is_settled = (has_quorum || self.handles.serves_without_catalog())
+                && !self.may_miss_brokers()
+                && self.leaders(shards).all(|leader| leader.is_some_and(is_alive));
             if (is_settled || Instant::now() >= deadline) && !Health::new(&self.handles).is_isolated() {
                 return dead;
             }

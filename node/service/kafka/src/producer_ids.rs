@@ -2,9 +2,12 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
-use skein_node_env::tasks::boxed;
-use skein_node_peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse};
+use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome};
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_peer::{
+    PeerHealth,
+    forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse},
+};
 use skein_node_raft::{CommandOutcome, ProposedCommand};
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, errors,
@@ -29,14 +32,24 @@ const BLOCK_AGE_MAX: Duration = Duration::from_secs(600);
 /// How long a client waits for its id: longer than a failover of the catalog takes.
 const ID_WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// With fewer ids left, a node takes the next block before a client needs it.
+const STOCK_IDS_MIN: u64 = 500;
+
+/// Old ids may be below those of producers that a queue has forgotten.
+const STOCK_AGE_MAX: Duration = Duration::from_hours(1);
+
+const STOCK_CHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// The ids that a node has left, and when it got them.
+type Block = (Range<u64>, Instant);
+
 /// This node's source of producer ids.
 pub struct ProducerIds {
     handles: Arc<NodeHandles>,
     router: Router,
     guard: Arc<Guard>,
     tag: ClusterTag,
-    /// The ids that this node has left, and when it got them.
-    block: Mutex<Option<(Range<u64>, Instant)>>,
+    block: Mutex<Option<Block>>,
 }
 
 impl ProducerIds {
@@ -86,11 +99,10 @@ impl ProducerIds {
 
     async fn next_id(&self) -> Result<u64, Error> {
         let mut block = self.block.lock().await;
-        let (context, mut failover) =
-            (RequestContext::internal(), Failover::new(self.handles.stopping.clone()));
+        let mut failover = Failover::new(self.handles.stopping.clone());
         loop {
             if let Some((ids, granted_at)) = &mut *block
-                && granted_at.elapsed() < BLOCK_AGE_MAX
+                && (granted_at.elapsed() < BLOCK_AGE_MAX || self.handles.serves_without_catalog())
                 && let Some(id) = ids.next()
             {
                 // Older nodes hand out the bare number, and the ids of all nodes must rise together.
@@ -98,12 +110,49 @@ impl ProducerIds {
                 return Ok(if is_tagged { self.tag.producer_id(id) } else { id });
             }
             // A block whose answer is lost is never used.
-            match self.allocate_block(&context, AllocateProducerIdsRequest { count: BLOCK_IDS }).await {
-                Ok(AllocateProducerIdsResponse { first_id }) => {
-                    *block = Some((first_id..first_id + u64::from(BLOCK_IDS), Instant::now()));
-                }
+            match self.new_block().await {
+                Ok(new) => *block = Some(new),
                 Err(error) => failover.pause_after(error).await?,
             }
         }
+    }
+
+    /// Keeps ids in stock, so that producers can start while the catalog has no quorum. Returns only if this node has
+    /// no Kafka listener.
+    pub(crate) async fn keep_stock(&self) {
+        let has_listener =
+            |peers: &PeerHealth| peers.versions.get(&self.handles.node)?.kafka_address.as_ref().map(drop);
+        if has_listener(&self.handles.sightings.current()).is_none() {
+            return;
+        }
+        loop {
+            let is_low = |block: &Option<Block>| {
+                block.as_ref().is_none_or(|(ids, granted_at)| {
+                    ids.end - ids.start < STOCK_IDS_MIN || granted_at.elapsed() >= STOCK_AGE_MAX
+                })
+            };
+            // A restore into an empty cluster drops the producers whose ids that cluster has given out.
+            let is_in_use = |catalog: &Catalog| catalog.queues().next().is_some() && !catalog.is_restoring();
+            if is_low(&*self.block.lock().await)
+                && self.handles.groups.catalog().feature_level() >= FeatureLevel::KAFKA
+                && self.handles.groups.catalog().replica().with_catalog(is_in_use)
+                && let Ok(Ok(new)) = time::timeout(ID_WAIT_MAX, self.new_block()).await
+            {
+                // A client may have caused a newer one meanwhile, and ids must rise.
+                let mut block = self.block.lock().await;
+                if block.is_none() {
+                    tracing::info!("this node has ids for Kafka's producers in stock");
+                }
+                *block = block.take().into_iter().chain([new]).max_by_key(|(ids, _)| ids.end);
+            }
+            time::sleep(STOCK_CHECK_EVERY).await;
+        }
+    }
+
+    #[boxed]
+    async fn new_block(&self) -> Result<Block, Error> {
+        let request = AllocateProducerIdsRequest { count: BLOCK_IDS };
+        let first = self.allocate_block(&RequestContext::internal(), request).await?.first_id;
+        Ok((first..first + u64::from(BLOCK_IDS), Instant::now()))
     }
 }

@@ -71,7 +71,11 @@ impl UnguardedCalls {
     /// Tracks leaders and coordinates groups. Never returns.
     #[boxed]
     pub async fn run(&self) {
-        tokio::join!(self.leaders.watch(|| self.producing.note_terms()), self.coordinators.run());
+        tokio::join!(
+            self.leaders.watch(|| self.producing.note_terms()),
+            self.coordinators.run(),
+            self.producer_ids.keep_stock()
+        );
     }
 
     /// Claims a native group for a share group, on its coordinator.

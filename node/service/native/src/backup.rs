@@ -88,7 +88,7 @@ impl BackupReads {
             let local = |request: PrepareBackupRequest| async move {
                 let prepared = self.shards.group(shard)?.freezer().prepare(request.ticket);
                 prepared.map_err(|error| refusal(shard, error))?;
-                self.transactions.drain_for_backup(shard, request.ticket).await?;
+                self.transactions.drain_for_backup(shard, request.ticket, &request.skipped_shard_ids).await?;
                 Ok(PrepareBackupResponse {})
             };
             self.router.on_shard(context, shard, request, local).await
@@ -108,7 +108,7 @@ impl BackupReads {
         let group = self.shards.group(shard)?;
         let state = group.freezer().freeze(request.ticket).await.map_err(|error| refusal(shard, error))?;
         if shard == ShardId::CATALOG {
-            self.check_added_shards(context, request.ticket).await?;
+            self.check_added_shards(context, &request).await?;
         }
         tracing::info!(%shard, index = state.last().index, "a backup reads the shard");
         let (responder, responses) = Responder::new();
@@ -121,11 +121,16 @@ impl BackupReads {
 
     /// Refuses a backup that lacks an added shard with queues. Clients prepare the shards that they know, without gaps,
     /// so only the last one is asked.
-    async fn check_added_shards(&self, context: &RequestContext, ticket: u64) -> Result<(), Error> {
-        let initial = self.handles.shard_count;
+    async fn check_added_shards(
+        &self,
+        context: &RequestContext,
+        request: &ReadShardRequest,
+    ) -> Result<(), Error> {
+        let (initial, ticket) = (self.handles.shard_count, request.ticket);
         let last = self.handles.groups.catalog().replica().with_catalog(|catalog| {
-            (initial + 1..=catalog.formed_shard_count(initial))
-                .rfind(|id| catalog.shard_load(ShardId::new(*id)) > 0)
+            (initial + 1..=catalog.formed_shard_count(initial)).rfind(|id| {
+                catalog.shard_load(ShardId::new(*id)) > 0 && !request.skipped_shard_ids.contains(id)
+            })
         });
         let Some(shard_id) = last else { return Ok(()) };
         let context = context.delegated().with_timeout(Some(CONFIRM_WAIT_MAX));

@@ -159,6 +159,8 @@ impl<'a> ForwardedCall<'a> {
             forward::KafkaReadersRequest => kafka.readers,
             forward::ShardBacklogsRequest => backlogs.of_shard,
             forward::HomeTransactionsRequest => open_transactions.of_home,
+            forward::InDoubtRequest => open_transactions.of_participant,
+            forward::FindOrphansRequest => transactions.serve_find_orphans,
             forward::HomeStepRequest => transactions.serve_home,
             forward::ResolveRequest => transactions.serve_resolve,
         }

@@ -21,8 +21,8 @@ use std::sync::Arc;
 
 use skein_node_service_admin::{
     AccessAdmin, BacklogAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, HealthAdmin,
-    HistoryAdmin, InvitationAdmin, NodeAdmin, OverviewAdmin, PlacementAdmin, QueueAdmin, SecurityAdmin,
-    TopicAdmin, TransactionAdmin,
+    HistoryAdmin, InvitationAdmin, NodeAdmin, OverviewAdmin, PlacementAdmin, QueueAdmin, RecoveryAdmin,
+    SecurityAdmin, TopicAdmin, TransactionAdmin,
 };
 use skein_node_service_amqp::{PolicyAdmin, QueueDeclarations, TopicDeclarations};
 use skein_node_service_base::{
@@ -66,6 +66,7 @@ pub struct ServiceParts {
     pub clients: ConnectionAdmin,
     pub nodes: NodeAdmin,
     pub placement: PlacementAdmin,
+    pub recovery: RecoveryAdmin,
     pub invitations: InvitationAdmin,
     pub enrollment: EnrollmentAdmin,
     pub access: Arc<AccessAdmin>,

@@ -60,11 +60,13 @@ unary_calls! {
     get_topic(GetTopicRequest) -> GetTopicResponse = topics.get localizing topic;
     get_health(GetHealthRequest) -> GetHealthResponse = health.get;
     get_placement(GetPlacementRequest) -> GetPlacementResponse = placement.get;
+    recover_cluster(RecoverClusterRequest) -> RecoverClusterResponse = recovery.recover;
     get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
     get_history(GetHistoryRequest) -> GetHistoryResponse = history.get;
     list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse = backlogs.list;
     list_open_transactions(ListOpenTransactionsRequest) -> ListOpenTransactionsResponse = open_transactions.list;
     abort_transaction(AbortTransactionRequest) -> AbortTransactionResponse = open_transactions.abort;
+    force_abort_transaction(ForceAbortTransactionRequest) -> AbortTransactionResponse = open_transactions.force_abort;
     list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse = clients.list_traffic;
     list_invitations(ListInvitationsRequest) -> ListInvitationsResponse = invitations.list;
     get_user(GetUserRequest) -> GetUserResponse = access.get_user;

@@ -70,7 +70,8 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
     )
 }
 
-/// Only the leader of its home reports a transaction, so that each counts once.
+/// The leader of its home reports a transaction, so that each counts once. While the home has no quorum, the leaders of
+/// its participants do.
 fn add_transactions(scrape: &mut Scrape, state: &HttpState) {
     let open = state.api.open_transactions();
     let labels = |namespace: &str| match namespace {

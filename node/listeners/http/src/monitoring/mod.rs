@@ -7,13 +7,7 @@ mod metrics;
 mod queues;
 mod scrape;
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use axum::{
     Router,
@@ -23,10 +17,11 @@ use axum::{
     routing::{any, get},
     serve::Listener,
 };
-use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
+use skein_node_env::{lock::Mutex, telemetry::Metrics, watches::ReadWatch as _};
 use skein_node_raft::RaftGroup;
-use skein_node_service::{NodeHandles, ServiceSlot};
+use skein_node_service::{NodeHandles, Service, ServiceSlot};
 use skein_node_storage::log::Log;
+use skein_proto::ids::ShardId;
 
 use crate::rabbitmq::{self, GuestRule, Management};
 
@@ -39,8 +34,8 @@ pub struct HttpState {
     pub log: Log,
     pub(crate) clients: Option<ServiceSlot>,
     metrics: Metrics,
-    /// Whether all replicas of this node have caught up since it started. Others may come and go after that.
-    has_caught_up: Arc<AtomicBool>,
+    /// The shards whose replicas must still catch up after this node's start; `None` for all. Others may come and go.
+    behind: Arc<Mutex<Option<BTreeSet<ShardId>>>>,
     pub(crate) management: Arc<Management>,
     pub(crate) admits_guest: GuestRule,
     pub(crate) listeners: Arc<[(&'static str, SocketAddr)]>,
@@ -54,7 +49,7 @@ impl HttpState {
             log,
             clients: None,
             metrics: Metrics::default(),
-            has_caught_up: Arc::default(),
+            behind: Arc::default(),
             management: Arc::default(),
             listeners: Arc::default(),
             admits_guest: Arc::new(|address: SocketAddr| address.ip().to_canonical().is_loopback()),
@@ -111,8 +106,8 @@ pub fn router(state: HttpState) -> Router {
         .with_state(state)
 }
 
-/// Whether the node is ready: every shard that is or should be on this node has a reachable leader, its replicas
-/// are whole and have caught up since it started, its disk has free space, and it is neither sick nor stopping.
+/// Whether the node is ready: every shard that is or should be on this node has a reachable leader or no quorum, its
+/// replicas are whole and have caught up since it started, its disk has free space, and it is not sick or stopping.
 ///
 /// `?exclude=disk` ignores free space. It is for load balancers, which must still let in the consumers that free some.
 async fn ready(State(state): State<HttpState>, RawQuery(query): RawQuery) -> (StatusCode, String) {
@@ -128,7 +123,7 @@ pub(crate) fn why_not_ready(state: &HttpState) -> Option<String> {
     why_not_serving(state).or_else(|| why_disk_is_low(&state.api))
 }
 
-pub(crate) fn why_not_serving(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> Option<String> {
+pub(crate) fn why_not_serving(HttpState { api, clients, behind, .. }: &HttpState) -> Option<String> {
     if *api.stopping.current() {
         return Some("the node is stopping".to_owned());
     }
@@ -137,8 +132,13 @@ pub(crate) fn why_not_serving(HttpState { api, clients, has_caught_up, .. }: &Ht
     }
     let silent = api.sightings.current().silent.clone();
     let is_responsive = |leader| !silent.contains(&leader);
+    let knows_permissions =
+        || clients.as_ref().is_some_and(|slot| slot.service().is_ok_and(Service::knows_permissions));
+    // No other node serves those either, and a load balancer must keep the nodes that serve the rest.
+    let dead =
+        if !api.is_cut_off() || knows_permissions() { api.shards_without_quorum() } else { BTreeSet::new() };
     let all_but = |is_well: &dyn Fn(&RaftGroup) -> bool| {
-        let ill = api.groups.formed().filter(|group| !is_well(group));
+        let ill = api.groups.formed().filter(|group| !is_well(group) && !dead.contains(&group.shard()));
         let ill = ill.map(|group| group.shard()).filter(|shard| api.is_wanted_here(*shard));
         let ill: Vec<_> = ill.map(|shard| shard.to_string()).collect();
         (!ill.is_empty()).then(|| ill.join(", "))
@@ -154,13 +154,13 @@ pub(crate) fn why_not_serving(HttpState { api, clients, has_caught_up, .. }: &Ht
     if let Some(shards) = all_but(&|group| group.leadership().current().leader.is_some_and(is_responsive)) {
         return Some(format!("no leader in shard {shards}"));
     }
-    if !has_caught_up.load(Ordering::Relaxed) {
-        // A rolling restart must wait for this: until then, the next node may still be needed.
-        if let Some(shards) = all_but(&RaftGroup::has_caught_up) {
-            return Some(format!("catching up in shard {shards}"));
-        }
-        has_caught_up.store(true, Ordering::Relaxed);
+    let pending = behind.lock().clone();
+    let is_pending = |shard: &ShardId| pending.as_ref().is_none_or(|pending| pending.contains(shard));
+    // A rolling restart must wait for this: until then, the next node may still be needed.
+    if let Some(shards) = all_but(&|group| !is_pending(&group.shard()) || group.has_caught_up()) {
+        return Some(format!("catching up in shard {shards}"));
     }
+    *behind.lock() = Some(dead.iter().copied().filter(is_pending).collect());
     if clients.as_ref().is_some_and(|clients| !clients.is_open()) {
         return Some("the node is starting".to_owned());
     }

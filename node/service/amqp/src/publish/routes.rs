@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, mem, sync::Arc};
 
 use skein_node_core::{batch, broker::Catalog};
+use skein_node_env::watches::ReadWatch as _;
 use skein_node_service_base::{
     Error, RequestContext, errors, failover::Failover, guard::Guard, quota::Quotas,
 };
@@ -291,7 +292,7 @@ impl Routes {
 
     async fn catch_up(&mut self) -> Result<(), Error> {
         let mut failover = self.failover();
-        while !self.shared.catch_up.catch_up().await {
+        while !self.is_catalog_frozen()? && !self.shared.catch_up.catch_up().await {
             if self.shared.router.health().is_stalled() {
                 self.shared.router.check_catalog().await?;
                 break;
@@ -300,6 +301,18 @@ impl Routes {
         }
         (self.has_caught_up, self.bindings_checked) = (true, true);
         Ok(())
+    }
+
+    /// Whether the catalog cannot change, because most of its nodes are known to be down. Fails if they are silent:
+    /// they may have added the missing route, and waiting for them would hold up the messages for healthy shards.
+    fn is_catalog_frozen(&self) -> Result<bool, Error> {
+        let handles = &self.shared.handles;
+        match handles.serves_without_catalog() {
+            true if !handles.sightings.current().silent.is_empty() => {
+                Err(errors::no_leader(ShardId::CATALOG))
+            }
+            is_frozen => Ok(is_frozen),
+        }
     }
 
     fn failover(&self) -> Failover {

@@ -30,7 +30,7 @@ const NO_QUORUM: &str = "this node reaches no quorum of its cluster";
 /// What differs between protocols.
 #[derive(Debug, Clone, Copy)]
 pub struct ShedPolicy {
-    /// How long the node may lack a quorum because its peers are dead. No other node serves then either.
+    /// How long the node may lack a quorum in every shard because its peers are dead. No other node serves then either.
     pub cut_off_max: Duration,
     /// Whether clients leave as soon as the node is isolated, because reconnecting costs them nothing.
     pub is_eager: bool,
@@ -74,7 +74,8 @@ impl ShedWatch {
         let (mut cluster, mut peers) = (handles.connections.health(), handles.sightings.clone());
         let mut cut_off_since = None;
         loop {
-            cut_off_since = handles.is_cut_off().then(|| cut_off_since.unwrap_or_else(Instant::now));
+            let serves_nothing = handles.is_cut_off() && !handles.serves_without_catalog();
+            cut_off_since = serves_nothing.then(|| cut_off_since.unwrap_or_else(Instant::now));
             let cut_off_for = cut_off_since.map(|since: Instant| since.elapsed());
             let health = cluster.current_and_update().clone();
             self.update(policy.decide(&health, handles.node, cut_off_for), health.verdict(handles.node));

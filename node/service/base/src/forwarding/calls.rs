@@ -213,6 +213,8 @@ calls! {
     "Transactions/StageShares": StageSharesRequest => StageSharesResponse;
     "Backups/ConfirmPrepared": ConfirmPreparedRequest => ConfirmPreparedResponse;
     "Backups/Propose": ProposeRestoreRequest => ProposeRestoreResponse;
+    "OpenTransactions/InDoubt": InDoubtRequest => ListOpenTransactionsResponse;
+    "Transactions/FindOrphans": FindOrphansRequest => FindOrphansResponse;
     "Transactions/Home": HomeStepRequest => StepOutcome;
     "Transactions/Resolve": ResolveRequest => ResolveResponse;
 }

@@ -340,6 +340,12 @@ impl Guard {
         Ok(())
     }
 
+    /// Whether calls can be authorized without the catalog's leader.
+    #[doc(hidden)]
+    pub fn knows_permissions(&self) -> bool {
+        self.view.has_caught_up() || !self.view.is_in_use(&self.view.current())
+    }
+
     /// Lets the catalog catch up as soon as it can, so that the first client need not wait for that in a failover.
     pub async fn catch_up_once(&self) {
         while !self.view.has_caught_up() && self.view.catch_up().await.is_err() {

@@ -132,6 +132,7 @@ rules! {
         optional(&[Describe], &mut list.queue).or(Some(Use::Other(Requirement::Namespace)))
     };
     AbortTransactionRequest changes |_abort| [ADMIN, Use::Other(Requirement::Namespace)];
+    ForceAbortTransactionRequest changes |_abort| [ADMIN, Use::Other(Requirement::Namespace)];
     CloseConnectionRequest changes |_close| [ADMIN];
     TransferLeaderRequest changes |_transfer| [ADMIN];
     AddNodeRequest changes |_add| [ADMIN];
@@ -177,6 +178,18 @@ rules! {
     DeleteNamespaceRequest changes |_delete| [ADMIN];
     ListNamespacesRequest |_list| [];
     ListDefaultQueueTypesRequest |_list| [];
+}
+
+impl Rule for node::RecoverClusterRequest {
+    const IS_DIAGNOSTIC: bool = true;
+
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![ADMIN]
+    }
+
+    fn change(&self) -> Option<String> {
+        self.apply.then(|| parameters(self))
+    }
 }
 
 impl Rule for node::ChangeAclsRequest {

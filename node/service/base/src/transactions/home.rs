@@ -9,6 +9,7 @@ use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_peer::forward::{HomeStepMode, HomeStepRequest, StepOutcome};
 use skein_node_raft::{ProposedCommand, RaftGroup};
 use skein_node_shard::ShardServer;
+use skein_proto::ids::ShardId;
 use skein_proto::schema::node::Reason;
 use tokio::{
     sync::{Notify, watch},
@@ -37,8 +38,8 @@ pub(super) struct HomeShard {
 pub(super) struct Progress {
     /// The task has seen all beginnings and decisions up to this clock.
     pub seen: u64,
-    /// For each of those decisions that is not resolved everywhere, how many participants lack it.
-    pub lacking: BTreeMap<u64, usize>,
+    /// For each of those decisions that is not resolved everywhere, the participants that lack it.
+    pub lacking: BTreeMap<u64, Vec<ShardId>>,
 }
 
 impl HomeShard {
@@ -85,17 +86,20 @@ impl HomeShard {
             }
             _ => Vec::new(),
         };
-        Ok(StepOutcome { is_unresolved: !self.wait_resolved(&decisions).await, ..outcomes::to_wire(outcome) })
+        Ok(StepOutcome {
+            is_unresolved: !self.wait_resolved(&decisions, &[]).await,
+            ..outcomes::to_wire(outcome)
+        })
     }
 
     /// Makes the commits so far a part of the backup that the shard is prepared for, and waits for their participants.
-    pub(super) async fn drain(&self, ticket: u64) -> Result<(), Error> {
+    pub(super) async fn drain(&self, ticket: u64, skipped: &[u32]) -> Result<(), Error> {
         // Earlier leaders may have resolved a part of any commit in the log.
         self.confirm_leadership().await?;
         let commits = self.decisions(|_, known| is_commit(known));
         self.backup.send_replace(commits.iter().max().map(|last| (ticket, *last)));
         self.changed.notify_one();
-        if self.wait_resolved(&commits).await {
+        if self.wait_resolved(&commits, skipped).await {
             return Ok(());
         }
         let shard = self.group().shard();
@@ -124,7 +128,7 @@ impl HomeShard {
         Ok(verify().map_or_else(|refusal| refusal, TransactionOutcome::Open))
     }
 
-    async fn confirm_leadership(&self) -> Result<(), Error> {
+    pub(super) async fn confirm_leadership(&self) -> Result<(), Error> {
         if self.group().confirm_leadership().await {
             Ok(())
         } else {
@@ -140,11 +144,13 @@ impl HomeShard {
         })
     }
 
-    /// Returns whether all participants got these decisions in time, and while this node leads.
-    async fn wait_resolved(&self, decisions: &[u64]) -> bool {
+    /// Returns whether all participants but the `skipped` ones got these decisions in time, and while this node leads.
+    async fn wait_resolved(&self, decisions: &[u64], skipped: &[u32]) -> bool {
         let (mut progress, mut delivery) = (self.progress.subscribe(), self.server.delivery());
-        let has_all =
-            |now: &Progress| decisions.iter().all(|at| *at <= now.seen && !now.lacking.contains_key(at));
+        let has_all = |now: &Progress| {
+            let mut lacking = decisions.iter().filter_map(|at| now.lacking.get(at)).flatten();
+            decisions.iter().all(|at| *at <= now.seen) && lacking.all(|shard| skipped.contains(&shard.get()))
+        };
         tokio::select! {
             biased;
             resolved = progress.wait_for(has_all) => resolved.is_ok(),
@@ -182,7 +188,7 @@ fn is_commit(known: &HomeTransaction) -> bool {
 #[cfg(test)]
 mod tests {
     use skein_node_core::broker::{Decision, Ending, Scope, Ticket, TransactionId};
-    use skein_proto::ids::{ProducerId, Sequence, ShardId};
+    use skein_proto::ids::{ProducerId, Sequence};
 
     use super::*;
 

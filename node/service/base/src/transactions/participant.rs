@@ -35,6 +35,25 @@ impl Participants {
         self.router.on_shard(context, shard, request, |request| self.resolve_here(shard, request)).await
     }
 
+    /// Aborts transactions in one participant, without a decision of their home.
+    pub(super) async fn abort(
+        &self,
+        context: &RequestContext,
+        shard: ShardId,
+        home: ShardId,
+        serials: &[u64],
+    ) -> Result<(), Error> {
+        let request = ResolveRequest {
+            shard_id: shard.get(),
+            home_shard_id: home.get(),
+            is_commit: false,
+            // The serial stands in for the time of the decision, which it precedes.
+            serials: serials.iter().map(|serial| (*serial, *serial)).collect(),
+            backup_ticket: None,
+        };
+        self.resolve(context, request).await.map(drop)
+    }
+
     /// Like [`Self::resolve`], but gives up on a leader that is replaced, which may never answer.
     pub(super) async fn try_resolve(&self, request: ResolveRequest) -> Result<(), Error> {
         let mut leadership = self.shards.group(ShardId::new(request.shard_id))?.leadership();

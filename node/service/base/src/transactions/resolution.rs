@@ -145,7 +145,7 @@ impl Resolution<'_> {
                 }
                 match transaction.scope.shards.len() {
                     0 => self.resolved.push(serial),
-                    count => lacking.push((at, count)),
+                    _ => lacking.push((at, transaction.scope.shards.iter().copied().collect())),
                 }
             }
         });
@@ -199,11 +199,12 @@ impl Resolution<'_> {
                 self.read_home();
             }
             Completion::Resolve { lane, decisions, is_done } => {
+                let (shard, _) = lane;
                 let lane = self.lanes.get_mut(&lane).expect("a lane stays while it has calls");
                 lane.call_count -= 1;
                 if is_done {
                     lane.failing_since = None;
-                    self.note_resolved(decisions);
+                    self.note_resolved(shard, decisions);
                 } else {
                     lane.failing_since.get_or_insert_with(Instant::now);
                     lane.waiting.extend(decisions);
@@ -212,17 +213,21 @@ impl Resolution<'_> {
         }
     }
 
-    /// Notes that one more participant has these decisions.
-    fn note_resolved(&mut self, decisions: Decisions) {
+    /// Notes that a participant has these decisions.
+    fn note_resolved(&mut self, shard: ShardId, decisions: Decisions) {
         let count_before = self.resolved.len();
+        // A backup may wait for only some of the participants.
+        let is_awaited = self.home.commit_limit().0.is_some();
         self.home.progress.send_if_modified(|progress| {
             for (at, serial) in decisions {
-                match progress.lacking.remove(&at) {
-                    Some(count @ 2..) => _ = progress.lacking.insert(at, count - 1),
-                    _ => self.resolved.push(serial),
+                let lacking = progress.lacking.entry(at).or_default();
+                lacking.retain(|other| *other != shard);
+                if lacking.is_empty() {
+                    progress.lacking.remove(&at);
+                    self.resolved.push(serial);
                 }
             }
-            self.resolved.len() > count_before
+            is_awaited || self.resolved.len() > count_before
         });
         if self.resolved.len() >= FINISH_AT_COUNT && !self.is_sweeping {
             self.sweep();

@@ -62,7 +62,7 @@ impl ShareGroups {
         let rights = Rights::of(context, &access);
         let mut by_acl: BTreeSet<_> = topics.iter().map(String::as_str).collect();
         by_acl.retain(|topic| !rights.is_permitted(Action::Consume, &context.namespace, topic));
-        if !by_acl.is_empty() {
+        if !by_acl.is_empty() && !self.handles.serves_without_catalog() {
             self.catalog.require_caught_up().await?;
         }
         for topic in by_acl {
