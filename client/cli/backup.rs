@@ -4,6 +4,7 @@ use std::{
     fs::File,
     io::{self, IsTerminal as _, Write as _},
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -11,7 +12,7 @@ use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
 use serde_json::{Value, json};
 use skein_client::{
-    BackupError, BackupFile, BackupProgress, BackupSummary, BackupWriter, Client, ExpiredMessages,
+    BackupError, BackupFile, BackupProgress, BackupSummary, BackupWriter, Client, ExpiredMessages, ShardId,
 };
 use skein_proto::names::DEFAULT_NAMESPACE;
 
@@ -19,6 +20,9 @@ use crate::{
     interrupt::interrupted,
     output::{Output, age, styled_bar, unix_ms},
 };
+
+/// How long a shard may lack a leader before it counts as unavailable.
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,6 +41,9 @@ pub(crate) struct BackupArgs {
     /// Write nothing: check that the file is a complete and undamaged backup. Needs no cluster.
     #[arg(long)]
     pub(crate) verify: bool,
+    /// Leave out the shards that have no leader, instead of failing. Their queues are restored empty.
+    #[arg(long, conflicts_with = "verify")]
+    skip_unavailable: bool,
 }
 
 pub(crate) async fn run(client: &Client, args: &BackupArgs, output: &Output) -> anyhow::Result<()> {
@@ -48,6 +55,7 @@ pub(crate) async fn run(client: &Client, args: &BackupArgs, output: &Output) -> 
     let writer =
         if is_stdout { Ok(BackupWriter::to_stream(io::stdout())) } else { BackupWriter::create(&args.file) };
     let writer = writer.with_context(|| format!("cannot write {}", args.file.display()))?;
+    let skipped = if args.skip_unavailable { unavailable_shards(client).await? } else { Vec::new() };
     let bar = bytes_bar("reading", None);
     let show = |BackupProgress { read_bytes, done_count, shard_count, restart_count, .. }: BackupProgress| {
         let again = if restart_count > 0 { "; started over" } else { "" };
@@ -55,7 +63,7 @@ pub(crate) async fn run(client: &Client, args: &BackupArgs, output: &Output) -> 
         bar.set_position(read_bytes);
     };
     let taken = tokio::select! {
-        taken = Box::pin(client.backup(writer, show)) => taken.map_err(explain),
+        taken = Box::pin(client.backup_without(&skipped, writer, show)) => taken.map_err(explain),
         () = interrupted() => Err(anyhow!("interrupted")),
     };
     bar.finish_and_clear();
@@ -68,6 +76,25 @@ pub(crate) async fn run(client: &Client, args: &BackupArgs, output: &Output) -> 
     }
     note_losses(&summary, output);
     Ok(())
+}
+
+/// Returns the shards that have no leader, after waiting for the elections that may be under way.
+async fn unavailable_shards(client: &Client) -> anyhow::Result<Vec<ShardId>> {
+    let began_at = Instant::now();
+    loop {
+        let topology = client.topology().await?;
+        let is_up = |leader| topology.node(leader).is_some_and(|node| node.reachable);
+        let unavailable = topology.shards.iter().filter(|shard| !shard.leader.is_some_and(is_up));
+        let unavailable: Vec<_> = unavailable.map(|shard| shard.id).collect();
+        if unavailable.is_empty() || began_at.elapsed() >= ELECTION_WAIT {
+            ensure!(
+                !unavailable.contains(&ShardId::CATALOG),
+                "the catalog has no leader; stop the nodes, and use skein-node backup on their data directories"
+            );
+            return Ok(unavailable);
+        }
+        tokio::time::sleep(ELECTION_WAIT / 10).await;
+    }
 }
 
 pub(crate) fn verify(args: &BackupArgs, output: &Output) -> anyhow::Result<()> {
@@ -109,7 +136,10 @@ pub(crate) fn contents(summary: &BackupSummary) -> String {
 pub(crate) fn note_losses(summary: &BackupSummary, output: &Output) {
     let missing: Vec<_> = summary.missing_shards().iter().map(ToString::to_string).collect();
     if !missing.is_empty() {
-        output.note(&format!("the backup lacks shards {}; their queues come back empty", missing.join(", ")));
+        output.note(&format!(
+            "the backup lacks shards {}; their queues come back empty, and their transactions may be incomplete",
+            missing.join(", ")
+        ));
     }
     if summary.damaged_count() > 0 {
         let count = summary.damaged_count();

@@ -54,8 +54,9 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         Command::KafkaGroup(KafkaGroupCommand::Delete { group }) => {
             format!("Delete Kafka group {group:?} with its committed offsets?")
         }
-        Command::Transaction(TransactionCommand::Abort { id }) => {
-            format!("Abort transaction {id:?}, and discard its messages?")
+        Command::Transaction(TransactionCommand::Abort { id, force }) => {
+            let risk = if *force { " It may have committed in other shards." } else { "" };
+            format!("Abort transaction {id:?}, and discard its messages?{risk}")
         }
         Command::Topic(TopicCommand::Delete { topic }) => {
             format!("Delete topic {topic:?} with its bindings?")

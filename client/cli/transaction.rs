@@ -5,7 +5,10 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::{Value, json};
 use skein_client::Client;
-use skein_proto::broker::{AbortTransactionRequest, ListOpenTransactionsRequest, OpenTransaction};
+use skein_proto::schema::broker::{
+    AbortTransactionRequest, ForceAbortTransactionRequest, ListOpenTransactionsRequest, OpenTransaction,
+    OpenTransactionState,
+};
 
 use crate::{
     backlog::label,
@@ -31,6 +34,10 @@ pub(crate) enum TransactionCommand {
     Abort {
         /// The id that skein transaction list shows.
         id: String,
+        /// Abort it in the shards that have a quorum, while the one that decides it has none. If it has committed, or
+        /// does so later, it stays incomplete.
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -39,7 +46,13 @@ pub(crate) async fn run(client: &Client, command: TransactionCommand, output: &O
         TransactionCommand::List { queue, count } => {
             list(client, queue.unwrap_or_default(), count, output).await
         }
-        TransactionCommand::Abort { id } => {
+        TransactionCommand::Abort { id, force: true } => {
+            let aborted = client.force_abort_transaction(&ForceAbortTransactionRequest { id }).await?;
+            let aborted = aborted.aborted.unwrap_or_default();
+            let text = || format!("aborted transaction {} in the shards that have a quorum", aborted.id);
+            Ok(output.result(&value(&aborted), text)?)
+        }
+        TransactionCommand::Abort { id, force: false } => {
             let aborted =
                 client.abort_transaction(&AbortTransactionRequest { id }).await?.aborted.unwrap_or_default();
             let text = || format!("aborted transaction {} of {}", aborted.id, visible(&aborted.owner));
@@ -61,7 +74,9 @@ async fn list(client: &Client, queue: String, limit: u32, output: &Output) -> an
         ));
     }
     for shard in listed.missing_shard_ids {
-        output.note(&format!("transactions of shard {shard} may be missing: its leader does not answer"));
+        output.note(&format!(
+            "transactions of shard {shard} may be missing, or in doubt: its leader does not answer"
+        ));
     }
     Ok(())
 }
@@ -74,7 +89,7 @@ fn cells(transaction: &OpenTransaction) -> Vec<String> {
         label(&or_dash(owner(transaction)), transaction.kafka),
         state(transaction),
         format!("{}s", transaction.age_ms / 1_000),
-        span(Duration::from_millis(transaction.timeout_ms)),
+        or_dash((transaction.timeout_ms > 0).then(|| span(Duration::from_millis(transaction.timeout_ms)))),
         or_dash((!queues.is_empty()).then(|| queues.join(","))),
     ]
 }
@@ -98,5 +113,8 @@ fn owner(transaction: &OpenTransaction) -> Option<&str> {
 }
 
 fn state(transaction: &OpenTransaction) -> String {
-    enum_word(transaction.state().as_str_name(), "OPEN_TRANSACTION_STATE_")
+    match transaction.state() {
+        OpenTransactionState::Unspecified => "in-doubt".to_owned(),
+        state => enum_word(state.as_str_name(), "OPEN_TRANSACTION_STATE_"),
+    }
 }

@@ -46,6 +46,8 @@ calls! {
     OpenTransactionsClient.list_open_transactions(ListOpenTransactionsRequest) -> ListOpenTransactionsResponse, Reads;
     /// Aborts an undecided transaction, as its timeout would. Needs the role admin.
     OpenTransactionsClient.abort_transaction(AbortTransactionRequest) -> AbortTransactionResponse, IfNotDone;
+    /// Aborts a transaction where it blocks queues, while its deciding shard has no quorum. Needs the role admin.
+    OpenTransactionsClient.force_abort_transaction(ForceAbortTransactionRequest) -> AbortTransactionResponse, IfNotDone;
     /// Scans the next part of a queue. Repeat the call with the response's cursor while `more` is true.
     SearchClient.search_messages(SearchMessagesRequest) -> SearchMessagesResponse, Reads;
     /// Returns the last hour's rates and depths of the namespace, a queue or a group.
@@ -62,6 +64,8 @@ calls! {
     PlacementClient.balance_replicas(BalanceReplicasRequest) -> BalanceReplicasResponse, Always;
     /// Moves one replica of a shard to another node, in the background. Needs the role admin.
     PlacementClient.move_replica(MoveReplicaRequest) -> MoveReplicaResponse, IfNotDone;
+    /// Shows what is left after nodes are lost for good, or lets the shards go on from that. Needs the role admin.
+    PlacementClient.recover_cluster(RecoverClusterRequest) -> RecoverClusterResponse, Always;
 }
 
 impl Client {

@@ -5,6 +5,7 @@ mod invitations;
 mod nodes;
 mod placement;
 mod planner;
+mod recover;
 mod status;
 mod survey;
 
@@ -51,6 +52,15 @@ const REMOVE_EXAMPLES: &str = "\
 Examples:
   skein cluster remove 5          returns when it is gone
   skein cluster remove 5 --undo   as long as it is leaving: it stays after all";
+
+const RECOVER_EXAMPLES: &str = "\
+Examples:
+  skein cluster recover --dry-run    shows what is left of each shard, and what may be lost
+  skein cluster recover 4 5          nodes 4 and 5 are lost for good: goes on without them
+
+Make sure that the lost nodes are off, and not only out of reach. They can never rejoin, and what they confirm from now
+on is lost. A script must name them; on a terminal, the question does. If no node is lost, the command gives up a last
+write that is torn or damaged on all nodes that had it.";
 
 const REPLICAS_EXAMPLES: &str = "\
 Examples:
@@ -122,6 +132,16 @@ pub(crate) enum ClusterCommand {
         /// Cancel the removal of a node that is still leaving.
         #[arg(long)]
         undo: bool,
+    },
+    /// Let shards that have lost their quorum for good go on from their newest replicas. May lose confirmed messages.
+    #[command(after_help = RECOVER_EXAMPLES)]
+    Recover {
+        /// The nodes that are lost: all that do not answer.
+        #[arg(value_name = "NODE")]
+        nodes: Vec<u64>,
+        /// Show what would be done, and change nothing. NODE may be left out.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Move all leaders off a node before maintenance. While it is away, its replicas are not rebuilt elsewhere.
     #[command(
@@ -230,6 +250,7 @@ impl ClusterCommand {
     pub(crate) fn waits(&self) -> bool {
         matches!(self, Self::Remove { .. } | Self::Drain { .. } | Self::Wait { .. } | Self::Replicas { .. })
             || matches!(self, Self::Shards { .. } | Self::Move { .. } | Self::Rebalance { replicas: true })
+            || matches!(self, Self::Recover { .. })
     }
 }
 
@@ -258,6 +279,9 @@ pub(crate) async fn run(
         }
         ClusterCommand::Remove { node, undo } => {
             nodes::remove(client, NodeId::new(node), undo, limit, output).await?;
+        }
+        ClusterCommand::Recover { nodes, dry_run } => {
+            recover::run(client, nodes, dry_run, limit, output).await?;
         }
         ClusterCommand::Drain { node, undo } => {
             nodes::drain(client, NodeId::new(node), undo, limit, output).await?;

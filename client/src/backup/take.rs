@@ -14,12 +14,12 @@ use std::{
 
 use futures::{StreamExt as _, future::try_join_all, stream};
 use skein_proto::{
-    broker::{
+    ids::ShardId,
+    limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
+    schema::broker::{
         BackupHead, PrepareBackupRequest, ReadShardRequest, ReadShardResponse, Reason,
         backups_client::BackupsClient,
     },
-    ids::ShardId,
-    limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
 };
 use tokio::time;
 use tonic::{Code, Streaming};
@@ -59,6 +59,23 @@ pub struct BackupProgress {
     pub restart_count: u32,
 }
 
+/// One attempt at a backup.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    ticket: u64,
+    /// The number of message shards.
+    shard_count: u32,
+    skipped: &'a [u32],
+}
+
+impl Attempt<'_> {
+    /// Returns the shards to read, the catalog first.
+    fn shards(self) -> std::vec::IntoIter<ShardId> {
+        let ids = (0..=self.shard_count).filter(|id| !self.skipped.contains(id));
+        ids.map(ShardId::new).collect::<Vec<_>>().into_iter()
+    }
+}
+
 /// The writer, shared by consecutive blocking tasks.
 #[derive(Clone)]
 struct Output(Arc<Mutex<Option<BackupWriter>>>);
@@ -80,8 +97,23 @@ impl Client {
     pub async fn backup(
         &self,
         writer: BackupWriter,
+        on_progress: impl FnMut(BackupProgress) + Send,
+    ) -> Result<BackupSummary, BackupError> {
+        self.backup_without(&[], writer, on_progress).await
+    }
+
+    /// Like [`backup`](Self::backup), and leaves out some message shards, such as those without a quorum. Their queues
+    /// are restored empty.
+    ///
+    /// # Errors
+    /// See [`backup`](Self::backup).
+    pub async fn backup_without(
+        &self,
+        skipped: &[ShardId],
+        writer: BackupWriter,
         mut on_progress: impl FnMut(BackupProgress) + Send,
     ) -> Result<BackupSummary, BackupError> {
+        let skipped: Vec<_> = skipped.iter().map(|shard| shard.get()).filter(|id| *id != 0).collect();
         let (output, mut backoff) = (Output(Arc::new(Mutex::new(Some(writer)))), Backoff::default());
         loop {
             // The cluster refuses an attempt that lacks a shard which was added meanwhile.
@@ -92,14 +124,15 @@ impl Client {
             let cluster_id = topology.cluster_id;
             let head = BackupHead { backup_id, cluster_id, time_ms, shard_count, stopped_node_id: 0 };
             // These calls wait for leaders by themselves.
+            let attempt = Attempt { ticket, shard_count, skipped: &skipped };
             let call_counts =
-                try_join_all((0..=shard_count).map(|shard_id| self.prepare(shard_id, ticket))).await?;
+                try_join_all(attempt.shards().map(|shard| self.prepare(shard, attempt))).await?;
             let restart_count = backoff.attempt();
             let mut report = |progress| on_progress(BackupProgress { restart_count, ..progress });
             // A lost prepare call may still arrive between two freezes, so that only the shard that is frozen later
             // includes a commit.
             let read = match call_counts.iter().all(|count| *count == 1) {
-                true => Box::pin(self.read_shards(head, ticket, &output, &mut report)).await,
+                true => Box::pin(self.read_shards(head, attempt, &output, &mut report)).await,
                 false => {
                     Err(failed(Cause::unavailable("a shard was not prepared at the first attempt")).into())
                 }
@@ -116,14 +149,16 @@ impl Client {
     }
 
     /// Prepares a shard for the backup. Returns how many calls that took.
-    async fn prepare(&self, shard_id: u32, ticket: u64) -> Result<u32, Error> {
-        let request = PrepareBackupRequest { shard_id, ticket };
+    async fn prepare(&self, shard: ShardId, attempt: Attempt<'_>) -> Result<u32, Error> {
+        let Attempt { ticket, skipped, .. } = attempt;
         let call_count = AtomicU32::new(0);
         let call = |channel| {
             call_count.fetch_add(1, Ordering::Relaxed);
+            let request =
+                PrepareBackupRequest { shard_id: shard.get(), ticket, skipped_shard_ids: skipped.to_vec() };
             async move { BackupsClient::new(channel).prepare_backup(request).await }
         };
-        match self.call(Repeat::Reads, Some(ShardId::new(shard_id)), call).await {
+        match self.call(Repeat::Reads, Some(shard), call).await {
             Err(error) if error.cause().code == Code::Unimplemented => {
                 let sentence = "a node is too old to take part in a backup; upgrade every node";
                 Err(Error::NotAccepted(Cause::new(Code::Unimplemented, Reason::Unspecified, sentence)))
@@ -135,16 +170,17 @@ impl Client {
     async fn read_shards(
         &self,
         head: BackupHead,
-        ticket: u64,
+        attempt: Attempt<'_>,
         output: &Output,
         report: &mut (dyn FnMut(BackupProgress) + Send),
     ) -> Result<(), BackupError> {
-        let shards = (0..=head.shard_count).map(ShardId::new);
+        let shards = attempt.shards();
         let mut opened =
-            try_join_all(shards.clone().skip(1).map(|shard| self.open_shard(shard, ticket))).await?;
+            try_join_all(shards.clone().skip(1).map(|shard| self.open_shard(shard, attempt))).await?;
         // The catalog is frozen last: shards follow it, so it then includes every change that they have applied.
-        opened.insert(0, self.open_shard(ShardId::CATALOG, ticket).await?);
-        let mut progress = BackupProgress { shard_count: head.shard_count + 1, ..BackupProgress::default() };
+        opened.insert(0, self.open_shard(ShardId::CATALOG, attempt).await?);
+        let shard_count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
+        let mut progress = BackupProgress { shard_count, ..BackupProgress::default() };
         // All streams are read together: unread ones would use up the flow-control window of their shared connection.
         let tagged = shards.zip(opened).map(|(shard, pieces)| stream::repeat(shard).zip(pieces));
         let mut responses = stream::select_all(tagged);
@@ -168,11 +204,19 @@ impl Client {
     }
 
     /// Returns once the shard is frozen.
-    async fn open_shard(&self, shard: ShardId, ticket: u64) -> Result<Streaming<ReadShardResponse>, Error> {
+    async fn open_shard(
+        &self,
+        shard: ShardId,
+        attempt: Attempt<'_>,
+    ) -> Result<Streaming<ReadShardResponse>, Error> {
         let route = self.router().route_call(Some(shard), 0).await;
         let mut backups =
             BackupsClient::new(route.channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
-        let request = ReadShardRequest { shard_id: shard.get(), ticket };
+        let request = ReadShardRequest {
+            shard_id: shard.get(),
+            ticket: attempt.ticket,
+            skipped_shard_ids: attempt.skipped.to_vec(),
+        };
         match time::timeout(FREEZE_WAIT_MAX, backups.read_shard(request)).await {
             Ok(Ok(pieces)) => Ok(pieces.into_inner()),
             Ok(Err(status)) => Err(failed(Cause::of_node(&route.address, &status))),

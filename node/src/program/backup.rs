@@ -1,6 +1,7 @@
-//! `skein-node backup`: writes a backup from the data directory of one stopped node, and says what it may lack.
+//! `skein-node backup`: writes a backup from the data directories of stopped nodes, and says what it may lack.
 
 use std::{
+    collections::BTreeMap,
     io::{self, IsTerminal as _, Write as _},
     path::{Path, PathBuf},
     time::{Duration, UNIX_EPOCH},
@@ -10,9 +11,9 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use skein_client::{BackupSummary, BackupWriter};
 use skein_node_env::{clock::Clock, random::Random};
-use skein_node_raft::{Remedy, ReplayedShard, Section};
+use skein_node_raft::{FrozenError, Remedy, ReplayedShard, Section};
 use skein_proto::{
-    ids::ShardId,
+    ids::{NodeId, ShardId},
     names,
     schema::broker::{BackupHead, ShardSummary},
 };
@@ -27,14 +28,14 @@ What may differ from the cluster:
 - Whatever other nodes confirmed after a shard's last entry here is lost: messages, acks and definitions.
 - Entries that were not known to be committed are included, so messages may appear that were never confirmed.
 - Shards end at different moments, so a dead letter on its way between two of them may be in both, or in neither.
-- Open transactions are left out. One that was committing may be in only some of its shards.";
+- Open transactions are left out. Commits are completed, except in a shard that ends before its part was stored.";
 
 /// What `skein-node backup` takes.
 #[derive(clap::Args)]
 pub struct BackupOptions {
-    /// The data_dir of a node that does not run.
-    #[arg(value_name = "DATA_DIR")]
-    dir: PathBuf,
+    /// The data_dir of each node that is left; none may run. Each shard is taken from its newest replica.
+    #[arg(value_name = "DATA_DIR", required = true, num_args = 1..)]
+    dirs: Vec<PathBuf>,
     /// The file to write, for `skein restore`; - for standard output.
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -45,28 +46,31 @@ pub struct BackupOptions {
 
 /// The result of backing up one shard.
 enum Outcome {
-    Written { end: ShardSummary, uncommitted_count: u64, cut_short: Option<String> },
+    Written { end: ShardSummary, node: NodeId, uncommitted_count: u64, cut_short: Option<String> },
     Missing { why: String, queues: Vec<String> },
 }
 
-/// Writes everything that a stopped node has into a backup.
+/// Writes everything that the stopped nodes have into a backup.
 ///
 /// # Errors
-/// When the directory is in use, its log or its catalog cannot be read, or the file cannot be written.
+/// When a directory is in use or unreadable, none has a catalog, or the file cannot be written.
 pub fn backup(options: &BackupOptions) -> anyhow::Result<()> {
     let is_stdout = options.file == Path::new("-");
     ensure!(
         !is_stdout || !io::stdout().is_terminal(),
         "a backup is not for a terminal; name a file, or use a pipe"
     );
-    let dir = StoppedDir::open(&options.dir)?;
+    ensure!(!options.file.is_dir(), "{} is a directory; name the file to write last", options.file.display());
+    let dirs = options.dirs.iter().map(|dir| StoppedDir::open(dir)).collect::<Result<Vec<_>, _>>()?;
+    let is_of_first = |dir: &StoppedDir| dir.identity.cluster_id == dirs[0].identity.cluster_id;
+    ensure!(dirs.iter().all(is_of_first), "the directories belong to different clusters");
     let writer = if is_stdout {
         Ok(BackupWriter::to_stream(io::stdout()))
     } else {
         BackupWriter::create(&options.file)
     };
     let writer = writer.with_context(|| format!("cannot write {}", options.file.display()))?;
-    let (summary, outcomes) = write(&dir, writer).context("no backup was written")?;
+    let (summary, outcomes) = write(&dirs, writer).context("no backup was written")?;
     let report =
         if options.json { as_json(&summary, &outcomes).to_string() } else { as_text(&summary, &outcomes) };
     let printed =
@@ -75,35 +79,87 @@ pub fn backup(options: &BackupOptions) -> anyhow::Result<()> {
 }
 
 /// Returns the outcome of each shard, in the order of their ids.
-fn write(dir: &StoppedDir, mut writer: BackupWriter) -> anyhow::Result<(BackupSummary, Vec<Outcome>)> {
-    let catalog = dir.catalog()?;
-    let queues = stopped::queues(&catalog.state)?;
+fn write(dirs: &[StoppedDir], mut writer: BackupWriter) -> anyhow::Result<(BackupSummary, Vec<Outcome>)> {
+    let (catalog_dir, catalog) = newest(dirs, ShardId::CATALOG, |index| dirs[index].catalog())?;
+    let catalog_dir = &dirs[catalog_dir];
+    let (queues, identity) = (stopped::queues(&catalog.state)?, &catalog_dir.identity);
     // Added shards hold nothing but queues.
-    let shard_count = queues.iter().map(|(_, queue)| queue.shard.get()).fold(dir.identity.shards, u32::max);
+    let shard_count = queues.iter().map(|(_, queue)| queue.shard.get()).fold(identity.shards, u32::max);
+    let (shards, mut decisions) = ((1..=shard_count).map(ShardId::new), BTreeMap::new());
+    // All shards come first, since any of them may know of a commit that is still staged in another.
+    let replay = |shard| {
+        let mut known = vec![BTreeMap::new(); dirs.len()];
+        let (index, replayed) = newest(dirs, shard, |index| {
+            dirs[index].node.replay_noting(shard, &mut known[index])?.context("there is no replica of it")
+        })?;
+        // An older replica may have a commit that a later leader has replaced. For the same reason an abort wins.
+        for (id, decision) in known.swap_remove(index) {
+            if !decision.is_commit || !decisions.contains_key(&id) {
+                decisions.insert(id, decision);
+            }
+        }
+        anyhow::Ok((&dirs[index], replayed))
+    };
+    let replayed: Vec<_> = shards.clone().map(replay).collect();
     let time_ms = Clock::real().wall_ms();
     writer.begin(BackupHead {
         backup_id: format!("{time_ms}-{:016x}", Random::real().u64()),
-        cluster_id: dir.identity.cluster_id.clone(),
+        cluster_id: identity.cluster_id.clone(),
         time_ms,
         shard_count,
-        stopped_node_id: dir.identity.node().get(),
+        stopped_node_id: identity.node().get(),
     })?;
-    let mut outcomes = vec![write_shard(&mut writer, catalog)?];
-    for shard in (1..=shard_count).map(ShardId::new) {
-        let missing = |why: String| {
-            let queues = queues.iter().filter(|(_, queue)| queue.shard == shard);
-            Outcome::Missing { why, queues: queues.map(|(_, queue)| queue.name.clone()).collect() }
-        };
-        outcomes.push(match dir.node.replay(shard) {
-            Ok(Some(replayed)) => write_shard(&mut writer, replayed)?,
-            Ok(None) => missing("this node has no replica of it".to_owned()),
-            Err(error) => missing(format!("{:#}", anyhow::Error::from(error))),
+    let mut outcomes = vec![write_shard(&mut writer, catalog_dir, catalog)?];
+    for (shard, replayed) in shards.zip(replayed) {
+        outcomes.push(match replayed {
+            Ok((dir, replayed)) => {
+                dir.node.complete_commits(shard, &decisions)?;
+                write_shard(&mut writer, dir, replayed)?
+            }
+            Err(error) => {
+                let queues = queues.iter().filter(|(_, queue)| queue.shard == shard);
+                Outcome::Missing {
+                    why: format!("{error:#}"),
+                    queues: queues.map(|(_, queue)| queue.name.clone()).collect(),
+                }
+            }
         });
     }
     Ok((writer.finish()?, outcomes))
 }
 
-fn write_shard(writer: &mut BackupWriter, replayed: ReplayedShard) -> anyhow::Result<Outcome> {
+/// Returns the replica with the newest entry, and the index of its directory. Without any, returns the most telling
+/// error.
+fn newest(
+    dirs: &[StoppedDir],
+    shard: ShardId,
+    mut replay: impl FnMut(usize) -> anyhow::Result<ReplayedShard>,
+) -> anyhow::Result<(usize, ReplayedShard)> {
+    let replayed = dirs.iter().enumerate().map(|(index, dir)| {
+        let replayed = replay(index);
+        if let Some(error) =
+            replayed.as_ref().err().filter(|error| dirs.len() > 1 && error.is::<FrozenError>())
+        {
+            let node = dir.identity.node();
+            _ = writeln!(
+                io::stderr(),
+                "shard {shard} of node {node} is unreadable, and may be the newest: {error:#}"
+            );
+        }
+        Ok((index, replayed?))
+    });
+    let rank = |replayed: &anyhow::Result<(_, ReplayedShard)>| match replayed {
+        Ok((_, replayed)) => (Some(replayed.state.last()), false),
+        Err(error) => (None, error.is::<FrozenError>()),
+    };
+    replayed.max_by_key(rank).context("no directory was named")?
+}
+
+fn write_shard(
+    writer: &mut BackupWriter,
+    dir: &StoppedDir,
+    replayed: ReplayedShard,
+) -> anyhow::Result<Outcome> {
     let ReplayedShard { state, last_entry_at_ms, uncommitted_count, cut_short } = replayed;
     let (shard, mut section) = (state.shard(), Section::new(state));
     // There is nobody to repair an entry from.
@@ -113,7 +169,7 @@ fn write_shard(writer: &mut BackupWriter, replayed: ReplayedShard) -> anyhow::Re
     let mut end = section.summary();
     end.time_ms = last_entry_at_ms.unwrap_or(end.time_ms);
     writer.end_shard(shard, &end)?;
-    Ok(Outcome::Written { end, uncommitted_count, cut_short })
+    Ok(Outcome::Written { end, node: dir.identity.node(), uncommitted_count, cut_short })
 }
 
 fn as_text(summary: &BackupSummary, outcomes: &[Outcome]) -> String {
@@ -124,7 +180,7 @@ fn as_text(summary: &BackupSummary, outcomes: &[Outcome]) -> String {
     let mut losses = Vec::new();
     for (shard, outcome) in outcomes.iter().enumerate() {
         match outcome {
-            Outcome::Written { end, uncommitted_count, cut_short } => {
+            Outcome::Written { end, uncommitted_count, cut_short, .. } => {
                 let numbers = [shard as u64, end.queues, end.messages, *uncommitted_count];
                 let [id, queues, messages, uncommitted] = numbers.map(|number| number.to_string());
                 table.push(row([&id, &queues, &messages, &uncommitted, &time(end.time_ms)]));
@@ -162,8 +218,9 @@ fn as_json(summary: &BackupSummary, outcomes: &[Outcome]) -> Value {
     let (mut shards, mut missing) = (Vec::new(), Vec::new());
     for (shard, outcome) in outcomes.iter().enumerate() {
         match outcome {
-            Outcome::Written { end, uncommitted_count, cut_short } => shards.push(json!({
+            Outcome::Written { end, node, uncommitted_count, cut_short } => shards.push(json!({
                 "shard_id": shard,
+                "node_id": node.get(),
                 "index": end.index,
                 "last_entry_at_ms": (end.time_ms > 0).then_some(end.time_ms),
                 "queue_count": end.queues,

@@ -262,7 +262,7 @@ async fn a_survivor_names_the_queues_that_it_has_no_replica_of() -> Result<()> {
     let dir = source.data_dir(survivor)?.display().to_string();
     let report = shell.run(&source, &format!("skein-node backup {dir} survivor")).await?;
     ensure!(
-        report.contains("this node has no replica of it.\n    \"b\"\n")
+        report.contains("there is no replica of it.\n    \"b\"\n")
             && !report.contains("\"a\"")
             && report.contains("wrote 2 queues and 1 message;"),
         "{report}"
