@@ -10,7 +10,7 @@ pub(crate) const LARGE_RUN: u64 = 300;
 const JUDGED_PERCENT_MIN: usize = 95;
 
 /// The paths that a large run must reach, each with a part of its log message.
-pub(crate) const RARE_PATHS: [(&str, &str); 14] = [
+pub(crate) const RARE_PATHS: [(&str, &str); 16] = [
     ("elections", ": serving as leader "),
     ("step-downs", "steps down as leader"),
     ("fast failovers", "failing over a dead node's shards"),
@@ -25,6 +25,8 @@ pub(crate) const RARE_PATHS: [(&str, &str); 14] = [
     ("disks below the watermark", "is nearly full"),
     ("replicas without room", "the disk has no room for this replica"),
     ("uses of the reserve", "the log gives up a spare file"),
+    ("old copies noticed", "this data directory is an old copy"),
+    ("forced quorums", "a recovery has made this replica the only voter"),
 ];
 
 /// The paths that workloads and faults count themselves.
@@ -39,6 +41,9 @@ const COUNTED_PATHS: &[&str] = &[
     "exits on a full disk",
     "checkpoint stores set aside",
     "crashes with unflushed checkpoints",
+    "queues served at the end",
+    "shards continued from a survivor",
+    "messages kept by a recovery",
     "nodes added",
     "nodes replaced",
     "added shards with confirms",
@@ -103,6 +108,7 @@ const OTHER_COUNTERS: &[&str] = &[
     "confirms",
     "confirms during faults",
     "confirms during faults within 100 ms",
+    "confirms of healthy shards during a recovery",
     "confirms without a time limit",
     "dead letters saved in both queues",
     "deliveries to single active consumers",
@@ -114,6 +120,7 @@ const OTHER_COUNTERS: &[&str] = &[
     "keyed messages in growing queues",
     "lost invitations withdrawn",
     "messages dropped by full queues",
+    "messages lost with a quorum",
     "messages that a redrive found moved",
     "new groups held back by older partitions",
     "nodes removed",
@@ -126,6 +133,8 @@ const OTHER_COUNTERS: &[&str] = &[
     "restores",
     "settlements held to the time limit",
     "settlements without a time limit",
+    "shards restarted empty",
+    "shards that kept their quorum",
     "topics created too late to be judged",
     "torn writes given up by the operator",
     "transfers with unknown outcomes",

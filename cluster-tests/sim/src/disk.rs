@@ -165,10 +165,12 @@ impl Storage {
         }
     }
 
-    /// Deletes the log's record of a write that a power loss has torn. Returns whether such a record was deleted.
-    pub(crate) fn give_up_torn_write(&self, data_dir: &str) -> bool {
-        let note = Path::new(data_dir).join("log/lost-write.json");
-        !lock(&self.state).has_been_damaged && self.files.remove(&note).is_ok()
+    /// Returns an independent copy. The node must not be running.
+    pub(crate) fn duplicate(&self) -> Self {
+        let checkpoints =
+            damage::duplicate(&lock(&self.state).checkpoints).expect("the in-memory store does not fail");
+        let state = Arc::new(Mutex::new(State { checkpoints, ..State::default() }));
+        Self { files: self.files.duplicate(), state, ..self.clone() }
     }
 
     /// Whether a fault of this disk explains its node's exit. If the node would have to be replaced, the damage is

@@ -13,13 +13,13 @@ use skein_cluster_tests::{
 use crate::{
     availability,
     clients::Clients,
-    cluster::Cluster,
+    cluster::{Cluster, roster},
     durability,
     leaders::{self, Seen, Tenure},
     network::{CLIENTS, Interface},
     process::Process,
     system, trace, workloads,
-    world::{Fault, World},
+    world::{Fault, Kind, World},
 };
 
 /// The time limit for everything that follows the last fault.
@@ -60,6 +60,10 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
 fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     trace::count("faults", faults.len());
     let Seen { tenures, leases } = leaders::take()?;
+    // The workload of a disaster records no history, since it expects losses. It has judged them itself.
+    if faults.iter().any(|fault| fault.kind == Kind::Disaster) {
+        return Ok(());
+    }
     recorder.with_scopes(|scopes| scopes.set_leases(leases));
     record_disturbances(faults, &tenures, recorder);
     let (verdict, coverage) = recorder.verdict();
@@ -84,11 +88,17 @@ fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
             .filter(|queue| queue.starts_with(workloads::ADDED));
         trace::count("added shards with confirms", added.collect::<BTreeSet<_>>().len());
         durability::check(world, history)?;
-        if crate::cluster::roster::with(|roster| !roster.stalled_by_torn_write.is_empty()) {
-            return Ok(());
-        }
-        availability::check(world, faults, history, &tenures)
+        availability::check(world, &with_torn_writes(faults), history, &tenures)
     })
+}
+
+/// Lets power losses last until the operator gave up a write that one of them had torn.
+fn with_torn_writes(faults: &[Fault]) -> Vec<Fault> {
+    let (mut faults, given_up_at) = (faults.to_vec(), roster::with(|roster| roster.torn_write_given_up_at));
+    for fault in faults.iter_mut().filter(|fault| fault.kind == Kind::PowerLoss) {
+        fault.during.end = given_up_at.unwrap_or(fault.during.end);
+    }
+    faults
 }
 
 /// Records the periods that excuse a slow seek or a wrong time. The other checks rely on the recorded leases.

@@ -1,6 +1,10 @@
 //! Changes members, shards, leaders, settings and the feature level, whatever other faults are in effect.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    time::Duration,
+};
 
 use anyhow::{Result, bail, ensure};
 use futures::future;
@@ -8,6 +12,7 @@ use skein_client::{MemberState, NodeId, ShardId};
 use skein_proto::{
     broker::{PausePlannerRequest, ResumePlannerRequest, SetShardCountRequest},
     features::FeatureLevel,
+    schema::broker::{RecoverClusterRequest, RecoveryAction, ShardRecovery},
 };
 use tokio::time;
 use tonic::Code;
@@ -20,6 +25,8 @@ use crate::{
     world::{Fault, Kind, REPLICAS},
 };
 
+const GIVE_UP_TORN_WRITE_AFTER: Duration = Duration::from_secs(20);
+
 pub(super) async fn run(cx: &Clients) -> Result<()> {
     let transfers = cx.faults.iter().filter(|fault| fault.kind == Kind::Transfer);
     let transfers = transfers.map(async |fault| {
@@ -29,6 +36,75 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     let settings = future::try_join_all(cx.faults.iter().map(|fault| hold_setting(cx, fault)));
     let changes = future::try_join4(change_members(cx), add_shards(cx), raise_level(cx), settings);
     future::join(changes, future::join_all(transfers)).await.0.map(drop)
+}
+
+/// Gives up a torn write that still stalls a shard long after the faults, because the only other replica that may have
+/// had it has lost its state. Any other stall is a failure, and is left alone. Never returns.
+pub(crate) async fn give_up_torn_writes(cx: &Clients) -> Infallible {
+    time::sleep(time_until(cx.world.healed_at + GIVE_UP_TORN_WRITE_AFTER)).await;
+    let may_be_torn = cx.faults.iter().any(|fault| fault.kind == Kind::PowerLoss);
+    if may_be_torn
+        && roster::with(|roster| roster.has_lost_state)
+        && let Ok(plan) = cx.client.recover_cluster(&RecoverClusterRequest::default()).await
+        && plan
+            .shards
+            .iter()
+            .map(ShardRecovery::action)
+            .filter(|action| *action != RecoveryAction::None)
+            .collect::<BTreeSet<_>>()
+            == [RecoveryAction::AcceptLostWrite].into()
+    {
+        let lost: Vec<_> = plan.lost_node_ids.iter().map(|node| *node as Host).collect();
+        roster::with(|roster| roster.torn_write_given_up_at = Some(system::now()));
+        if let Err(error) = recover(cx, &lost).await {
+            trace::fail(format!("{error:#}"));
+        }
+        trace::count("torn writes given up by the operator", 1);
+    }
+    future::pending().await
+}
+
+/// Follows the runbook for a lost quorum, until no shard is blocked. Returns what was done to each shard.
+pub(crate) async fn recover(cx: &Clients, lost: &[Host]) -> Result<BTreeMap<u32, RecoveryAction>> {
+    trace::note(format!("operator: recovers without nodes {lost:?}"));
+    roster::with(|roster| roster.removed.extend(lost));
+    let mut actions = BTreeMap::new();
+    cx.retry("the recovery", async || {
+        // An attempt whose answer is lost may have recovered shards, so the plans count too.
+        let plan = cx.client.recover_cluster(&RecoverClusterRequest::default()).await?;
+        let lost_node_ids =
+            lost.iter().copied().map(u64::from).filter(|node| plan.lost_node_ids.contains(node)).collect();
+        let mut note = |shards: &[ShardRecovery]| {
+            for shard in shards.iter().filter(|shard| shard.action() != RecoveryAction::Blocked) {
+                let noted = actions.entry(shard.shard_id).or_insert(RecoveryAction::None);
+                *noted = shard.action().max(*noted);
+            }
+        };
+        if plan.lost_node_ids.len() <= lost.len() {
+            note(&plan.shards);
+        }
+        let done = cx
+            .client
+            .recover_cluster(&RecoverClusterRequest { lost_node_ids, apply: true, ..Default::default() })
+            .await?;
+        note(&done.shards);
+        ensure!(done.shards.iter().all(|shard| shard.action() != RecoveryAction::Blocked), "{done:?}");
+        Ok(())
+    })
+    .await?;
+    trace::note(format!("operator: has recovered: {actions:?}"));
+    Ok(actions)
+}
+
+/// Removes the lost nodes, which a recovery without any step leaves in the cluster, and adds as many as are needed.
+pub(crate) async fn replace_lost(cx: &Clients, lost: &[Host]) -> Result<()> {
+    for host in lost {
+        request_removal(cx, *host).await?;
+    }
+    while roster::members(cx.world.nodes).len() < REPLICAS {
+        add(cx, None).await?;
+    }
+    until_removed(cx).await
 }
 
 async fn transfer(cx: &Clients, fault: &Fault, shard: u32) {
@@ -103,6 +179,10 @@ async fn change_members(cx: &Clients) -> Result<()> {
         }
     }
     cx.until_healed().await;
+    if cx.faults.iter().any(|fault| fault.kind == Kind::Disaster) { Ok(()) } else { until_removed(cx).await }
+}
+
+async fn until_removed(cx: &Clients) -> Result<()> {
     cx.retry("removed nodes to exit and stay out", async || {
         withdraw_lost_invitations(cx).await?;
         let running = roster::with(|roster| &roster.removed - &roster.ended);
@@ -162,6 +242,10 @@ async fn remove(cx: &Clients, host: Host) -> Result<()> {
     trace::note(format!("operator: removes node {host}"));
     trace::count("nodes removed", 1);
     roster::with(|roster| roster.removed.insert(host));
+    request_removal(cx, host).await
+}
+
+async fn request_removal(cx: &Clients, host: Host) -> Result<()> {
     cx.retry("a removal", async || match cx.client.remove_node(id(host)).await {
         // An earlier attempt has taken effect.
         Err(error) if error.cause().code == Code::NotFound => Ok(()),
@@ -187,6 +271,6 @@ fn id(host: Host) -> NodeId {
     NodeId::new(host.into())
 }
 
-fn time_until(at: Duration) -> Duration {
+pub(crate) fn time_until(at: Duration) -> Duration {
     at.saturating_sub(system::now())
 }

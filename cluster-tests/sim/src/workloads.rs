@@ -4,6 +4,7 @@ mod aging;
 mod amqp;
 mod backup;
 mod compaction;
+mod disaster;
 mod groups;
 mod kafka;
 mod kafka_groups;
@@ -14,11 +15,12 @@ mod partitions;
 mod queues;
 mod reads;
 mod redrive;
+mod served;
 mod topics;
 mod transactions;
 
 use anyhow::{Context as _, Result};
-use futures::{FutureExt as _, TryStreamExt as _, stream::FuturesUnordered};
+use futures::{FutureExt as _, TryStreamExt as _, future, stream::FuturesUnordered};
 
 pub(crate) use self::{backup::restore_all, queues::ADDED};
 use crate::{
@@ -29,14 +31,22 @@ use crate::{
 
 pub(crate) async fn run(cx: &Clients) -> Result<()> {
     let working = Box::pin(async {
-        run_until_healed(cx).await?;
+        match cx.faults.iter().find(|fault| fault.kind == Kind::Disaster) {
+            Some(fault) => {
+                let others = future::try_join(operator::run(cx), replicas::ask_for_checkpoints(cx));
+                Box::pin(future::try_join(disaster::run(cx, fault), others)).await?;
+            }
+            None => run_until_healed(cx).await?,
+        }
         placement::check(cx).await?;
-        replicas::compare(cx).await.context("comparing replicas")
+        replicas::compare(cx).await.context("comparing replicas")?;
+        served::check(cx).await
     });
     tokio::select! {
         biased;
         outcome = working => outcome,
         never = placement::watch(cx) => match never {},
+        never = operator::give_up_torn_writes(cx) => match never {},
     }
 }
 

@@ -113,6 +113,9 @@ pub(crate) struct Overrides {
     /// Draw faults of these kinds.
     #[arg(long, value_delimiter = ',', value_parser = kind_names())]
     kinds: Vec<String>,
+    /// Lose nodes for good in every seed, and recover without them.
+    #[arg(long, conflicts_with_all = ["work", "rules", "script", "level"])]
+    disaster: bool,
     /// Start with this many nodes.
     #[arg(long, value_parser = clap::value_parser!(Host).range(1..=7))]
     nodes: Option<Host>,
@@ -134,8 +137,8 @@ pub(crate) struct Overrides {
     #[arg(long, value_parser = released_levels())]
     level: Option<FeatureLevel>,
     /// Inject exactly these faults, with default settings. Each is `KIND[=MS or NODE]:NODES:FROM_MS..TO_MS`.
-    /// Further kinds are `drain` and `death`, which needs --dead-after-s, and without nodes `add-shards=TOTAL`,
-    /// `resize=TOTAL`, `replicas=COUNT` and `pause-planner`.
+    /// Further kinds are `drain`, `disaster`, `old-copy` and `death`, which needs --dead-after-s, and without nodes
+    /// `add-shards=TOTAL`, `resize=TOTAL`, `replicas=COUNT` and `pause-planner`.
     #[arg(long, num_args = 0.., value_parser = parse_fault, conflicts_with = "kinds")]
     script: Option<Vec<Fault>>,
     /// Raise the level at this time.
@@ -182,28 +185,7 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         return (world.fit_segments(&faults), faults);
     }
     let (basic_work, added_work) = Work::value_variants().split_at(Work::KafkaTransactions as usize);
-    let nodes = match random.random_range(0..100) {
-        0..12 => 1,
-        12..88 => 3,
-        88..98 => 5,
-        _ => 7,
-    };
-    let mut world = World {
-        nodes,
-        shards: pick(random, &[1, 1, 2, 3]),
-        latency: Duration::from_millis(pick(random, &[1, 1, 3, 10])),
-        sync_time: Duration::from_millis(pick(random, &[1, 3, 10])),
-        rules: Rule::ALL.into_iter().filter(|_| random.random_ratio(1, 7)).collect(),
-        work: basic_work.iter().copied().filter(|_| random.random_ratio(1, 6)).collect(),
-        checkpoint_every: Duration::from_secs(pick(random, &[2, 7, 3_600])),
-        scrub_every: Duration::from_secs(pick(random, &[5, 3_600])),
-        segment_bytes: pick(random, &[512 << 10, 1 << 20, SEGMENT_BYTES_MAX]),
-        cache_bytes: pick(random, &[4 << 10, 32 << 20]),
-        lag_bytes_max: pick(random, &[16 << 10, 1 << 30]),
-        page_memory_bytes: pick(random, &[4 << 10, 128 << 20]),
-        direct_io: random.random(),
-        ..World::default()
-    };
+    let mut world = draw_settings(basic_work, random);
     // Placement has its own generator, so that these draws do not change the seeds that move no replicas.
     let placement = &mut SmallRng::seed_from_u64(seed.rotate_left(32));
     let moves_replicas = placement.random_ratio(1, 6);
@@ -211,6 +193,11 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         (world.nodes, world.zones) = pick(placement, &[(3, 3), (5, 0), (5, 2), (5, 3), (7, 3)]);
         world.dead_after = Duration::from_secs(pick(placement, &[3, 8]));
         world.shards_per_node = pick(placement, &[0, 1]);
+    }
+    // As do the bad days.
+    let bad_days = &mut SmallRng::seed_from_u64(seed.rotate_left(48));
+    if overrides.disaster || overrides.is_open() && bad_days.random_ratio(1, 10) {
+        return draw_disaster(world, overrides, bad_days);
     }
     let work = overrides.work.as_ref().unwrap_or(&world.work);
     let level = if random.random() { earlier_level(seed, work) } else { FeatureLevel::NEWEST };
@@ -238,8 +225,47 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     if placement.random_ratio(1, 6) && overrides.kinds.is_empty() && world.raise_at.is_none() {
         schedule.add_shards(&world);
     }
+    if overrides.is_open() && bad_days.random_ratio(1, 10) {
+        schedule.add(Kind::OldCopy);
+    }
     let faults = schedule.finish();
     (world.with_backlog(&faults).fit_segments(&faults), faults)
+}
+
+fn draw_settings(basic_work: &[Work], random: &mut SmallRng) -> World {
+    let nodes = match random.random_range(0..100) {
+        0..12 => 1,
+        12..88 => 3,
+        88..98 => 5,
+        _ => 7,
+    };
+    World {
+        nodes,
+        shards: pick(random, &[1, 1, 2, 3]),
+        latency: Duration::from_millis(pick(random, &[1, 1, 3, 10])),
+        sync_time: Duration::from_millis(pick(random, &[1, 3, 10])),
+        rules: Rule::ALL.into_iter().filter(|_| random.random_ratio(1, 7)).collect(),
+        work: basic_work.iter().copied().filter(|_| random.random_ratio(1, 6)).collect(),
+        checkpoint_every: Duration::from_secs(pick(random, &[2, 7, 3_600])),
+        scrub_every: Duration::from_secs(pick(random, &[5, 3_600])),
+        segment_bytes: pick(random, &[512 << 10, 1 << 20, SEGMENT_BYTES_MAX]),
+        cache_bytes: pick(random, &[4 << 10, 32 << 20]),
+        lag_bytes_max: pick(random, &[16 << 10, 1 << 30]),
+        page_memory_bytes: pick(random, &[4 << 10, 128 << 20]),
+        direct_io: random.random(),
+        ..World::default()
+    }
+}
+
+/// Returns a world that loses nodes for good, among other faults. It runs only the workload that expects losses.
+fn draw_disaster(world: World, overrides: &Overrides, random: &mut SmallRng) -> (World, Vec<Fault>) {
+    let (nodes, shards) = (pick(random, &[3, 5, 5, 7]), random.random_range(1..=4));
+    let world = World { nodes, shards, work: Vec::new(), rules: Vec::new(), ..world };
+    let world = overrides.apply(world, FeatureLevel::NEWEST, random);
+    let mut schedule = Schedule::new(random, world.nodes);
+    schedule.add_disaster();
+    schedule.add_some(&overrides.kinds);
+    (world, schedule.finish())
 }
 
 /// Returns the level of an earlier release that has all of these workloads, or else the newest.
@@ -272,6 +298,15 @@ impl Work {
 }
 
 impl Overrides {
+    /// Whether the seed chooses the workloads and the faults.
+    fn is_open(&self) -> bool {
+        self.work.is_none()
+            && self.rules.is_none()
+            && self.kinds.is_empty()
+            && self.level.is_none()
+            && self.nodes.is_none()
+    }
+
     fn apply(&self, world: World, drawn_level: FeatureLevel, random: &mut SmallRng) -> World {
         let first_level = self.level.unwrap_or(drawn_level);
         let mut work = self.work.clone().unwrap_or(world.work);
@@ -312,6 +347,8 @@ impl World {
     pub(crate) fn last_node(&self, faults: &[Fault]) -> Host {
         faults.iter().fold(self.nodes, |last, fault| match fault.kind {
             Kind::Resize(count) => last.saturating_add(count.saturating_sub(self.nodes)),
+            // Each recovery of the catalog skips ten ids, and it may have to be repeated.
+            Kind::Disaster => last.saturating_add(REPLICAS as Host - 1 + 20),
             kind => last.saturating_add(kind.changes_members().into()),
         })
     }
@@ -426,6 +463,8 @@ fn parse_fault(text: &str) -> Result<Fault> {
         let number = Host::try_from(argument).unwrap_or(Host::MAX);
         let more = [
             ("death", Kind::Death),
+            ("disaster", Kind::Disaster),
+            ("old-copy", Kind::OldCopy),
             ("add-shards", Kind::AddShards(number.into())),
             ("resize", Kind::Resize(number)),
             ("drain", Kind::Drain),

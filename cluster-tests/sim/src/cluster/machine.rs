@@ -35,10 +35,6 @@ use crate::{
 /// The delay before a node that exited with an error is restarted.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
-/// How long after the last fault the operator discards a torn write. Such a write stalls a shard permanently if the
-/// only other replica that may have it has lost its state.
-const GIVE_UP_TORN_WRITE_AFTER: Duration = Duration::from_secs(20);
-
 const LONE_CLOCK_ERROR: Duration = Duration::from_hours(3 * 365 * 24);
 
 /// The file by which a node claims its directory.
@@ -51,6 +47,8 @@ pub(super) struct Machine {
     storage: Storage,
     /// The empty directory that the node sees while `storage` is not mounted.
     mount_point: Option<Storage>,
+    /// The copy that replaces `storage` when its fault ends.
+    old_copy: Option<Storage>,
     time: Arc<SimulatedTime>,
     faults: Vec<Fault>,
     down_until: Duration,
@@ -77,6 +75,7 @@ impl Machine {
             network,
             storage: Storage::new(id),
             mount_point: None,
+            old_copy: None,
             time: Arc::default(),
             faults: Vec::new(),
             down_until: Duration::ZERO,
@@ -87,6 +86,12 @@ impl Machine {
     /// Applies the lasting effects of those faults that name this machine.
     pub(super) fn set_faults(&mut self, world: &World, faults: &[Fault]) {
         self.faults = faults.iter().filter(|fault| fault.nodes.contains(&self.id)).cloned().collect();
+        if let Some(copy) =
+            self.old_copy.take_if(|_| self.faults.iter().all(|fault| fault.kind != Kind::OldCopy))
+        {
+            self.kill();
+            self.storage = copy;
+        }
         let (mut sync_time, mut epoch, mut disk_faults) = (world.sync_time, system::EPOCH, Vec::new());
         for fault in &self.faults {
             match fault.kind {
@@ -121,6 +126,14 @@ impl Machine {
                 self.retire();
                 roster::with(|roster| roster.has_lost_state = true);
             }
+            Kind::Disaster => {
+                self.begin(world, Kind::PowerLoss);
+                roster::with(|roster| roster.kept_off.insert(self.id));
+            }
+            Kind::OldCopy => {
+                self.kill();
+                self.old_copy = Some(self.storage.duplicate());
+            }
             Kind::Stop => self.node.iter().for_each(|node| node.stop.cancel()),
             Kind::ResetConnections => self.network.reset_connections(),
             Kind::ClockAhead(_) | Kind::ClockBehind(_) => trace::count("clock jumps", 1),
@@ -139,20 +152,15 @@ impl Machine {
         if self.faults.iter().any(|fault| fault.freezes_at(now)) {
             return Ok(());
         }
-        if now == world.healed_at + GIVE_UP_TORN_WRITE_AFTER
-            && roster::with(|roster| roster.has_lost_state)
-            && self.storage.give_up_torn_write(DATA_DIR)
-        {
-            trace::count("torn writes given up by the operator", 1);
-            roster::with(|roster| roster.stalled_by_torn_write.insert(self.id));
-            self.kill();
-        }
         if let Some(node) = &mut self.node {
             if let Some(exit) = node.process.step(node.main.as_mut()) {
                 exit.or_else(|error| self.excuse(error))?;
                 self.kill();
             }
-        } else if now >= self.down_until && !self.faults.iter().any(|fault| fault.kind.keeps_down()) {
+        } else if now >= self.down_until
+            && !self.faults.iter().any(|fault| fault.kind.keeps_down())
+            && !roster::with(|roster| roster.kept_off.contains(&self.id))
+        {
             self.node = Some(self.start(world)?);
         }
         Ok(())

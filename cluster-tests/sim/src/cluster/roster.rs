@@ -1,6 +1,6 @@
 //! The lists of joining and leaving nodes, which the operator and the machines share.
 
-use std::{cell::RefCell, collections::BTreeSet};
+use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 
 use crate::network::Host;
 
@@ -19,8 +19,10 @@ pub(crate) struct Roster {
     pub(crate) ended: BTreeSet<Host>,
     /// Whether a node has lost its checkpoints or its whole disk.
     pub(crate) has_lost_state: bool,
-    /// The nodes whose torn write left a shard without a quorum until the operator discarded the write.
-    pub(crate) stalled_by_torn_write: BTreeSet<Host>,
+    /// When the operator gave up a torn write that had left a shard without a quorum.
+    pub(crate) torn_write_given_up_at: Option<Duration>,
+    /// The lost nodes, which stay off until the operator has recovered the cluster.
+    pub(crate) kept_off: BTreeSet<Host>,
 }
 
 pub(crate) fn with<T>(access: impl FnOnce(&mut Roster) -> T) -> T {

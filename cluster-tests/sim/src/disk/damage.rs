@@ -119,6 +119,19 @@ impl Patch {
     }
 }
 
+pub(super) fn duplicate(store: &MemoryEngine) -> anyhow::Result<MemoryEngine> {
+    let copy = MemoryEngine::default();
+    for name in store.tree_names() {
+        let tree = copy.open_tree(&name)?;
+        for record in store.open_tree(&name)?.range_from(Bound::Unbounded) {
+            let (key, value) = record?;
+            tree.insert(&key, &value)?;
+        }
+    }
+    copy.flush()?;
+    Ok(copy)
+}
+
 /// Removes a record of a checkpoint, or flips a bit of it. Only sled's checksums cover the rest of the store.
 pub(super) fn change_record(store: &MemoryEngine) -> anyhow::Result<()> {
     let mut records = Vec::new();

@@ -67,6 +67,11 @@ pub(crate) enum Kind {
     ReplaceDead,
     /// A node loses power and never returns, and no operator replaces it.
     Death,
+    /// These nodes lose power, and the operator recovers the cluster without them, halfway through the fault. They
+    /// return once both are over.
+    Disaster,
+    /// A founder's directory is copied when the fault begins, and replaced by that copy when it ends.
+    OldCopy,
     /// Adds message shards until there are this many.
     AddShards(u32),
     /// Adds nodes, or removes the newest, to reach this number. The replicas must be balanced when the fault ends.
@@ -95,12 +100,12 @@ impl Kind {
     }
 
     pub(crate) fn keeps_down(self) -> bool {
-        matches!(self, Self::Crash | Self::PowerLoss | Self::Stop | Self::RemoveDown)
+        matches!(self, Self::Crash | Self::PowerLoss | Self::Stop | Self::RemoveDown | Self::Disaster)
             || matches!(self, Self::Disk(disk) if disk.stops_node())
     }
 
     pub(crate) fn is_damage(self) -> bool {
-        matches!(self, Self::Disk(disk) if disk.is_damage())
+        self == Self::OldCopy || matches!(self, Self::Disk(disk) if disk.is_damage())
     }
 }
 
@@ -154,7 +159,7 @@ impl Fault {
         let is_between_sides = is_outbound != is_inbound && from != CLIENTS && to != CLIENTS;
         let is_cut = match self.kind {
             Kind::SlowLinks(delay) if is_outbound || is_inbound => return Some(latency.max(delay)),
-            Kind::PowerLoss | Kind::ReplaceDead | Kind::Death => is_outbound || is_inbound,
+            Kind::PowerLoss | Kind::ReplaceDead | Kind::Death | Kind::Disaster => is_outbound || is_inbound,
             Kind::CutOff => is_between_sides,
             Kind::CutInbound => is_between_sides && is_inbound,
             Kind::CutOutbound => is_between_sides && is_outbound,

@@ -52,6 +52,14 @@ impl<'a> Schedule<'a> {
         }
     }
 
+    /// Loses at least two nodes, but not all. Call this first, since it rules out other faults.
+    pub(super) fn add_disaster(&mut self) {
+        let count = self.random.random_range(2..self.founders.max(3)).min(self.founders - 1);
+        let nodes = (1..=self.founders).sample(self.random, count.into());
+        let during = self.draw_time(Kind::Disaster);
+        self.faults.push(Fault::new(Kind::Disaster, &nodes, during));
+    }
+
     /// Makes a whole zone fail, often for long enough that its nodes count as dead. Without zones, that is one node.
     pub(super) fn add_zone_loss(&mut self, world: &World) {
         let zone = world.zone(self.random.random_range(1..=self.founders));
@@ -115,6 +123,18 @@ impl<'a> Schedule<'a> {
         let is_redundant = self.founders >= 3;
         let may_lose_data = is_redundant && self.count(|other| other == Kind::ReplaceDead) == 0;
         match kind {
+            // The operator then changes the members, and no replica is left to repair damage from.
+            _ if self.count(|other| other == Kind::Disaster) > 0 => {
+                !(kind.changes_members() || kind.is_damage() || kind == Kind::EmptyDirectory)
+            }
+            // The node would forget that its log was damaged, or that it has stopped for good.
+            Kind::OldCopy
+                if self
+                    .count(|other| other.is_damage() || other.removes() || other == Kind::EmptyDirectory)
+                    > 0 =>
+            {
+                false
+            }
             _ if (kind.removes() || kind.is_damage()) && self.count(|other| other == Kind::Death) > 0 => {
                 false
             }
@@ -158,7 +178,9 @@ impl<'a> Schedule<'a> {
             // Long enough for the node to be deposed as leader.
             Kind::Migration => 900..1_600,
             // Long enough to fill the disk, or for the node to count as sick.
-            Kind::Disk(DiskFault::Small(_)) | Kind::LoneClock { .. } => 2_000..20_000,
+            Kind::Disk(DiskFault::Small(_)) | Kind::LoneClock { .. } | Kind::Disaster | Kind::OldCopy => {
+                2_000..20_000
+            }
             // About as long as the change takes.
             _ if kind.changes_members() => 4_000..12_000,
             _ => 1..pick(self.random, &[400, 3_000, 12_000]),

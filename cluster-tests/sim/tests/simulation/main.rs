@@ -7,6 +7,7 @@ mod exactly_once;
 mod growth;
 mod kafka_transactions;
 mod log_space;
+mod lost_quorums;
 mod maintenance;
 mod rules;
 mod scenarios;

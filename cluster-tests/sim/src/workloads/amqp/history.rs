@@ -117,9 +117,9 @@ impl Channel {
                 return false;
             }
             // A node whose torn write had to be discarded did not recover when its power returned.
-            if fault.kind == Kind::PowerLoss {
-                let stalled = roster::with(|roster| roster.stalled_by_torn_write.clone());
-                faulty.extend(fault.nodes.iter().filter(|node| stalled.contains(node)));
+            if fault.kind == Kind::PowerLoss && roster::with(|roster| roster.torn_write_given_up_at.is_some())
+            {
+                faulty.extend(&fault.nodes);
             }
             if self.during.start < unhealthy.end + RECOVERY {
                 faulty.extend(fault.nodes.iter().copied());
