@@ -22,7 +22,7 @@ struct Plant {
     is_sampled: bool,
 }
 
-const PLANTS: [Plant; 41] = [
+const PLANTS: [Plant; 45] = [
     plant("never-synced", "storage::power_loss::all_nodes_lose_their_power_at_once", "is damaged at byte"),
     plant(
         "vote-forgotten",
@@ -78,6 +78,26 @@ const PLANTS: [Plant; 41] = [
         "own-clock-trusted",
         "operating::runbook::a_clock_that_is_a_year_ahead_is_named_and_deletes_nothing",
         "a message has expired early",
+    ),
+    plant(
+        "oldest-replica-recovered",
+        "lost_quorums::a_shard_goes_on_from_its_newest_replica",
+        "than the one that is committed here",
+    ),
+    plant(
+        "lost-node-heard",
+        "lost_quorums::lost_nodes_that_return_as_a_quorum_change_nothing",
+        "a lost node was answered",
+    ),
+    plant(
+        "old-copy-trusted",
+        "lost_quorums::an_old_copy_forms_no_quorum_with_a_node_that_knows_better",
+        "than the one that is committed here",
+    ),
+    plant(
+        "orphan-kept",
+        "operating::lost_quorums::a_dead_shard_holds_up_no_other_and_restarts_empty",
+        "it still blocks the queue",
     ),
     plant(
         "snapshot-voids-base",

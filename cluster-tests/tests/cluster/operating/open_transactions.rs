@@ -124,7 +124,7 @@ async fn check_abort(cluster: &Cluster, id: &str) -> Result<()> {
 }
 
 /// Produces two records to each topic. From version 12 on, Produce adds its partition to the transaction.
-async fn open_transaction(cluster: &Cluster, owner: &str, topics: &[&str]) -> Result<()> {
+pub(super) async fn open_transaction(cluster: &Cluster, owner: &str, topics: &[&str]) -> Result<Sequenced> {
     let id = Some(TransactionalId(kafka::text(owner)));
     let init = InitProducerIdRequest::default()
         .with_transactional_id(id.clone())
@@ -149,11 +149,14 @@ async fn open_transaction(cluster: &Cluster, owner: &str, topics: &[&str]) -> Re
         })
         .await?;
     }
-    Ok(())
+    Ok(sequenced)
 }
 
 /// Tries the nodes in turn, until it reaches the leader or coordinator.
-async fn on_some_node<T>(cluster: &Cluster, call: impl AsyncFn(&mut Connection) -> Result<T>) -> Result<T> {
+pub(super) async fn on_some_node<T>(
+    cluster: &Cluster,
+    call: impl AsyncFn(&mut Connection) -> Result<T>,
+) -> Result<T> {
     let mut node_id = 0;
     wait::until("a node that serves the call", WAIT, async || {
         node_id = node_id % 3 + 1;
@@ -186,10 +189,10 @@ fn body((status, answer): (u16, String)) -> Result<Value> {
     Ok(answer.split_once("\r\n\r\n").context("no body")?.1.parse()?)
 }
 
-/// Returns the sum of a series over all nodes, rounded up.
-async fn metric(cluster: &Cluster, series: &str) -> Result<u64> {
+/// Returns the sum of a series over the running nodes, rounded up.
+pub(super) async fn metric(cluster: &Cluster, series: &str) -> Result<u64> {
     let mut text = String::new();
-    for node_id in cluster.node_ids() {
+    for node_id in cluster.running() {
         text += &cluster.metrics(node_id).await?;
     }
     let values = text.lines().filter_map(|line| line.strip_prefix(series)?.trim().parse::<f64>().ok());
@@ -197,7 +200,7 @@ async fn metric(cluster: &Cluster, series: &str) -> Result<u64> {
         as u64)
 }
 
-async fn skein(cluster: &Cluster, arguments: &str) -> Result<String> {
+pub(super) async fn skein(cluster: &Cluster, arguments: &str) -> Result<String> {
     let (has_succeeded, output) =
         migration::skein(cluster, &arguments.split(' ').collect::<Vec<_>>(), "").await?;
     ensure!(has_succeeded, "{output}");

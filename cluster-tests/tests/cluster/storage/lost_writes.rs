@@ -13,6 +13,8 @@ use skein_cluster_tests::{
 };
 use skein_proto::broker::{Message, MessageBatch, SendRequest, broker_client::BrokerClient};
 
+use crate::command_line::says;
+
 /// Timeout for a whole test.
 const LIMIT: Duration = Duration::from_secs(90);
 
@@ -172,14 +174,21 @@ async fn a_lone_node_that_lost_a_confirmed_write_says_so_and_how_to_go_on() {
         cluster.kill(1)?;
         let dir = cluster.data_dir(1)?;
         damage_last_write(&dir, Harm::BitFlip)?;
-        let marker = dir.join("log/lost-write.json");
         for _ in 0..2 {
             cluster.restart(1)?;
-            let (status, said) = (cluster.wait_ended(1, LEADER_LIMIT).await?, cluster.log_text(1)?);
-            let advice = format!("accept the loss by deleting {}", marker.display());
-            ensure!(status.code() == Some(1) && said.contains(&advice), "it ended with {status}:\n{said}");
+            says(cluster, "cluster recover --dry-run", true, &["give up a lost write"]).await?;
+            let (status, why) = cluster.get(1, "/readyz").await?;
+            ensure!(status == 503 && why.contains("recovering from a lost write"), "{why}");
+            ensure!(cluster.log_text(1)?.contains("accept the loss with `skein cluster recover`"));
+            cluster.kill(1)?;
         }
-        fs::remove_file(marker)?;
+        cluster.restart(1)?;
+        says(cluster, "cluster recover", true, &["the recovered shards have leaders"]).await?;
+        wait::until("the log to forget the loss", LEADER_LIMIT, async || {
+            ensure!(!dir.join("log/lost-write.json").exists());
+            Ok(())
+        })
+        .await?;
         cluster.heal().await?;
         every_replica_has(scenario, &[FIRST]).await
     })
@@ -205,6 +214,24 @@ async fn a_replica_stops_when_a_leader_contradicts_what_it_has_committed() {
         let (status, said) = (cluster.wait_ended(LEADER, LEADER_LIMIT).await?, cluster.log_text(LEADER)?);
         ensure!(status.code() == Some(1) && said.contains("Keep this data directory"), "{status}:\n{said}");
         Ok(())
+    })
+    .await;
+}
+
+/// The leader is gone for good, and the only other node that had its last message has lost it.
+#[tokio::test]
+async fn an_operator_gives_up_a_lost_write_that_only_a_lost_node_has() {
+    scenario::run_with(&one_shard(), LIMIT, async |scenario| {
+        confirm_by_two(scenario).await?;
+        let cluster = &mut scenario.cluster;
+        cluster.kill(LEADER)?;
+        damage_last_write(&cluster.data_dir(FOLLOWER)?, Harm::BitFlip)?;
+        cluster.restart(FOLLOWER)?;
+        cluster.restart(BEHIND)?;
+        says(cluster, "cluster recover", false, &["node 1 does not answer", "name it as lost"]).await?;
+        says(cluster, "cluster recover 1", true, &["give up a lost write"]).await?;
+        send(&scenario.client().await?, QUEUE, &[LATER]).await?;
+        every_replica_has(scenario, &[FIRST, LATER]).await
     })
     .await;
 }
