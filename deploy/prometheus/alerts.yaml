@@ -83,7 +83,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Only {{ $value }} nodes answer, fewer than a majority: nothing is published or acked."
+          summary: "Only {{ $value }} nodes answer, fewer than a majority: most shards cannot publish or ack."
 
       - alert: SkeinShardWithoutLeader
         expr: max by (job, shard) (skein_shard_leader) == 0
