@@ -108,15 +108,16 @@ impl MemberListReconciler {
             return;
         }
         let (lost, members) = in_state(MemberState::Member);
-        let commands: Vec<_> = if members.is_empty() {
-            in_state(MemberState::Leaving).1.into_iter().map(|node| NodeCommand::Keep { node }).collect()
-        } else {
-            lost.into_iter().map(|node| NodeCommand::Remove { node }).collect()
-        };
-        for command in commands {
-            self.propose(CatalogCommand::Node(command)).await;
-            // A refusal is an entry too, and would start the next round at once.
-            tokio::time::sleep(RECONCILE_EVERY / 10).await;
+        // The newest first: a leaving node cannot stay while its successor is a member.
+        for node in lost.into_iter().rev() {
+            self.propose(CatalogCommand::Node(NodeCommand::Remove { node })).await;
+        }
+        if members.is_empty() {
+            for node in in_state(MemberState::Leaving).1 {
+                self.propose(CatalogCommand::Node(NodeCommand::Keep { node })).await;
+            }
+            // The last member is not removed. That refusal is an entry too, and would start the next round at once.
+            tokio::time::sleep(RECONCILE_EVERY).await;
         }
     }
 

@@ -28,7 +28,7 @@ What may differ from the cluster:
 - Whatever other nodes confirmed after a shard's last entry here is lost: messages, acks and definitions.
 - Entries that were not known to be committed are included, so messages may appear that were never confirmed.
 - Shards end at different moments, so a dead letter on its way between two of them may be in both, or in neither.
-- Open transactions are left out. Commits are completed, except in a shard that ends before its part was stored.";
+- Open transactions are left out. A committed one may be incomplete if one of its shards ends well before the others.";
 
 /// What `skein-node backup` takes.
 #[derive(clap::Args)]

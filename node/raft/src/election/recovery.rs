@@ -79,7 +79,7 @@ impl Recovery {
         if awaits_operator {
             tracing::error!(
                 shard = %self.handle.shard,
-                "the log may have lost confirmed entries, and no other replica has them. Restore the data directory, \
+                "the log may have lost confirmed entries, and knows no other replica. Restore the data directory, \
                  or accept the loss with `skein cluster recover`"
             );
         }
@@ -102,9 +102,8 @@ impl Recovery {
                 Some(ShardLoss::EntriesUpTo(lost)) if is_made_up_for(lost) => break,
                 Some(_) => {}
             }
-            if !awaits_operator
-                && Instant::now() >= ask_at
-                && let Some(most) = self.ask_others(transport, &mut answers).await
+            if Instant::now() >= ask_at
+                && let Some(most) = self.ask_others(transport, &mut answers, awaits_operator).await
             {
                 ask_at = Instant::now() + ASK_AGAIN_EVERY;
                 answers.clear();
@@ -132,11 +131,12 @@ impl Recovery {
     }
 
     /// Asks the other nodes. Once the answers suffice, returns the highest term and the longest
-    /// log that this replica can have been counted on for.
+    /// log that this replica can have been counted on for. With `needs_leader`, only another leader's answer suffices.
     async fn ask_others(
         &self,
         transport: &dyn Transport,
         answers: &mut BTreeMap<NodeId, ReplicaStatus>,
+        needs_leader: bool,
     ) -> Option<(u64, Option<EntryId>)> {
         let mut voter_sets = self.voter_sets().await?;
         let mut others: BTreeSet<_> = voter_sets.iter().flatten().copied().chain(transport.peers()).collect();
@@ -152,7 +152,7 @@ impl Recovery {
         let unanswered = &others - &answers.keys().copied().collect();
         voter_sets.retain(|voters| !voters.is_empty());
         // Membership may have changed while this node was away. A leader that a quorum confirms has everything.
-        let is_enough = cover_all_quorums(self.handle.node, &voter_sets, &unanswered)
+        let is_enough = !needs_leader && cover_all_quorums(self.handle.node, &voter_sets, &unanswered)
             || match leader {
                 Some(leader) => transport.read_index(leader, self.handle.shard).await.is_ok(),
                 None => false,

@@ -303,16 +303,15 @@ impl Routes {
         Ok(())
     }
 
-    /// Whether the catalog cannot change, because most of its nodes are known to be down. Fails if they are silent:
-    /// they may have added the missing route, and waiting for them would hold up the messages for healthy shards.
+    /// Whether this node's catalog is complete and cannot change, because most nodes are known to be down. Fails if the
+    /// route may exist elsewhere, since waiting for the catalog would hold up the messages for healthy shards.
     fn is_catalog_frozen(&self) -> Result<bool, Error> {
-        let handles = &self.shared.handles;
-        match handles.serves_without_catalog() {
-            true if !handles.sightings.current().silent.is_empty() => {
-                Err(errors::no_leader(ShardId::CATALOG))
-            }
-            is_frozen => Ok(is_frozen),
+        if !self.shared.handles.serves_without_catalog() {
+            return Ok(false);
         }
+        let is_complete =
+            self.guard.has_caught_up() && self.shared.handles.sightings.current().silent.is_empty();
+        if is_complete { Ok(true) } else { Err(errors::no_leader(ShardId::CATALOG)) }
     }
 
     fn failover(&self) -> Failover {

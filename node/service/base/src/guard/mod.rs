@@ -340,6 +340,12 @@ impl Guard {
         Ok(())
     }
 
+    /// Whether this node's catalog has caught up at least once since the node started.
+    #[doc(hidden)]
+    pub fn has_caught_up(&self) -> bool {
+        self.view.has_caught_up()
+    }
+
     /// Whether calls can be authorized without the catalog's leader.
     #[doc(hidden)]
     pub fn knows_permissions(&self) -> bool {
