@@ -120,6 +120,7 @@ pub async fn write(fixture: &Path, programs: &Programs) -> Result<()> {
             Step::Run(command) => drop(node.run(&command).await?),
             Step::Away(command) => node.miss(&command).await.with_context(|| node.cluster.log_tails())?,
             Step::Ahead(command) => node.run_ahead(&command).await?,
+            Step::Recover => node.recover().await.with_context(|| node.cluster.log_tails())?,
             Step::Checkpoint => time::sleep(CHECKPOINT_WAIT).await,
         }
     }
@@ -189,8 +190,7 @@ impl<'a> LoneNode<'a> {
         .await
     }
 
-    /// Runs a command on two added nodes while the node is down, so that it needs a snapshot. Then removes them.
-    async fn miss(&mut self, command: &str) -> Result<()> {
+    async fn add_two_nodes(&mut self) -> Result<()> {
         for _ in 0..2 {
             let Invitation { node_id, token } = self.cluster.invite(None).await?;
             self.cluster
@@ -199,7 +199,27 @@ impl<'a> LoneNode<'a> {
             self.cluster.machine(node_id)?.set_clock(self.clock_ahead_ms)?;
             self.cluster.start_with_token(node_id, &token)?;
         }
-        self.cluster.wait_settled(MOVE_LIMIT).await?;
+        self.cluster.wait_settled(MOVE_LIMIT).await
+    }
+
+    /// Loses two added nodes, and recovers every shard without them.
+    async fn recover(&mut self) -> Result<()> {
+        self.add_two_nodes().await?;
+        let lost: Vec<_> = self.cluster.running().into_iter().filter(|node_id| *node_id != NODE).collect();
+        lost.iter().try_for_each(|node_id| self.cluster.kill(*node_id))?;
+        let recover = format!("skein cluster recover {} {} && skein cluster wait", lost[0], lost[1]);
+        wait::until("the recovery", MOVE_LIMIT, async || self.run(&recover).await).await?;
+        // They exit once they have reached the node.
+        for node_id in lost {
+            self.cluster.restart(node_id)?;
+            self.cluster.wait_removed(node_id, MOVE_LIMIT).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a command on two added nodes while the node is down, so that it needs a snapshot. Then removes them.
+    async fn miss(&mut self, command: &str) -> Result<()> {
+        self.add_two_nodes().await?;
         self.cluster.terminate(NODE).await?;
         let added = self.cluster.running();
         self.run(command).await?;
