@@ -22,7 +22,7 @@ pub(crate) type Sizes = BTreeMap<Host, Work>;
 /// Returns the arguments of a lifetime that grows to this size, and is measured.
 pub(crate) fn arguments(nodes: Host) -> String {
     // Leaders are balanced in rounds at least 15 s apart, and a larger cluster needs more rounds.
-    let end_ms = 14_000 + 1_500 * u32::from(nodes);
+    let end_ms = 30_000 + 1_500 * u32::from(nodes);
     format!("--metered --shards-per-node 2 --script resize={nodes}::1000..{end_ms}")
 }
 

@@ -40,8 +40,10 @@ fn a_shard_without_any_replica_restarts_empty() {
 #[test]
 fn lost_nodes_that_return_as_a_quorum_change_nothing() {
     let run = Run::script("disaster:1,2:6000..6002 slow-disk=60:3:5000..12000");
-    let (refused, removed) =
-        (run.logged(1, "EXITED: this node was removed"), run.logged(3, "it has left the cluster"));
+    let (refused, removed) = (
+        run.logged(1, "EXITED: this node was removed"),
+        run.logged(3, "no shard has a replica on the node any more"),
+    );
     assert!(refused[0] < removed[0], "a lost node was answered until the catalog had removed it: {}", run.0);
 }
 

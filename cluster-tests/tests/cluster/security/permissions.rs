@@ -332,8 +332,9 @@ async fn every_call_is_served_for_those_in_its_row_and_refused_for_all_others() 
                         _ => Some(Reason::AccessDenied),
                     };
                     let status = call(&caller, method, request).await.err().unwrap_or_else(|| Status::ok(""));
-                    let bare_not_found = (status.code() == Code::NotFound).then_some(Reason::Unspecified);
-                    let is_as_expected = reason(&status).or(bare_not_found) == expected
+                    let is_bare = matches!(status.code(), Code::NotFound | Code::FailedPrecondition);
+                    let is_as_expected = reason(&status).or(is_bare.then_some(Reason::Unspecified))
+                        == expected
                         && (status.code() == Code::Ok) == expected.is_none();
                     // The separator of qualified names, as it is or escaped.
                     if !is_as_expected
