@@ -23,6 +23,7 @@ use skein_cluster_tests::{
     },
     scenario, wait,
 };
+use skein_proto::schema::broker::RecoverClusterRequest;
 
 use super::open_transactions::{metric, on_some_node, open_transaction, skein};
 use crate::{command_line::says, storage::backup::Shell};
@@ -236,7 +237,7 @@ async fn a_backup_of_stopped_nodes_completes_a_commit_that_reached_only_one_shar
     scenario::run_with(&Setup { shards: 3, ..Setup::secure() }, LIMIT, async |scenario| {
         let (cluster, shell) = (&mut scenario.cluster, Shell(tempfile::tempdir()?));
         let client = cluster.admin_client().await?;
-        says(cluster, "cluster replicas 1", true, &[]).await?;
+        keep_one_replica(cluster, &client).await?;
         for queue in ["left", "right"] {
             says(cluster, &format!("queue create {queue} --retention limits --partitions 1"), true, &[])
                 .await?;
@@ -267,6 +268,17 @@ async fn a_backup_of_stopped_nodes_completes_a_commit_that_reached_only_one_shar
     .await;
 }
 
+/// Also waits until the other replicas are discarded, since a recovery would use them.
+async fn keep_one_replica(cluster: &Cluster, client: &Client) -> Result<()> {
+    says(cluster, "cluster replicas 1", true, &[]).await?;
+    wait::until("the removed replicas to be discarded", WAIT, async || {
+        let plan = client.recover_cluster(&RecoverClusterRequest::default()).await?;
+        ensure!(plan.shards.iter().skip(1).all(|shard| shard.surviving_node_ids.len() == 1), "{plan:?}");
+        Ok(())
+    })
+    .await
+}
+
 fn offline_backup(cluster: &Cluster, node_ids: &[u64]) -> Result<String> {
     let dirs = node_ids.iter().map(|node_id| Ok(cluster.data_dir(*node_id)?.display().to_string()));
     Ok(format!("skein-node backup {} rescue", dirs.collect::<Result<Vec<_>>>()?.join(" ")))
@@ -284,7 +296,7 @@ async fn a_dead_shard_holds_up_no_other_and_restarts_empty() {
     scenario::run_with(&Setup { shards: 3, ..Setup::secure() }, LIMIT, async |scenario| {
         let (cluster, shell) = (&mut scenario.cluster, Shell(tempfile::tempdir()?));
         let client = cluster.admin_client().await?;
-        says(cluster, "cluster replicas 1", true, &[]).await?;
+        keep_one_replica(cluster, &client).await?;
         says(cluster, "queue create ledger --retention limits --partitions 1", true, &[]).await?;
         let (home, lost) = open_two_transactions_elsewhere(cluster, "ledger").await?;
         send(&client, "ledger", &["behind"]).await?;
