@@ -39,7 +39,7 @@ const FIRST_ROUND_MAX: Duration = Duration::from_secs(1);
 /// How often to look whether the groups are open, once the directory is known to be old.
 const GROUPS_POLL_EVERY: Duration = Duration::from_millis(50);
 
-/// How the peers are reached.
+/// The transport for generations.
 pub(crate) trait Peers: Sync {
     /// Returns the other members.
     fn others(&self) -> Vec<NodeId>;
@@ -82,7 +82,7 @@ struct State {
     restarted: BTreeSet<NodeId>,
 }
 
-/// What votes wait for.
+/// The conditions that hold back votes.
 #[derive(Clone, Copy)]
 struct Gate {
     has_asked_all: bool,

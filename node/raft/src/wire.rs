@@ -196,7 +196,7 @@ pub enum SnapshotAnswer {
     Installed(Vote),
 }
 
-/// What a node has of a shard, for a recovery from the loss of a quorum. The flags are those of
+/// The state of a replica, for a recovery from the loss of a quorum. The flags are those of
 /// [`skein_node_core::planner::recovery::Replica`].
 #[doc(hidden)]
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use skein_proto::ids::NodeId;
 /// The term and the index of a log's last entry. The greater one is the newer log.
 pub type LogEnd = Option<(u64, u64)>;
 
-/// What a surviving node has of a shard.
+/// A surviving node's replica of a shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "the conditions are independent")]
 pub struct Replica {
@@ -26,7 +26,7 @@ pub struct Replica {
     pub lacks_room: bool,
 }
 
-/// How a shard goes on.
+/// The recovery step for a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// The survivors can elect a leader.

@@ -29,7 +29,7 @@ const SKIPPED_TERMS: u64 = 1_000;
 /// The most entries that are appended at once.
 const APPEND_ENTRIES_MAX: usize = 4_096;
 
-/// What a replica must know of the other survivors to take over.
+/// The order to make a replica the only voter, with the survivors' highest term and index.
 #[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct ForcedQuorum {

@@ -34,7 +34,7 @@ pub struct RecoveryAdmin {
     handles: Arc<NodeHandles>,
 }
 
-/// What the survivors have of one shard, and its step.
+/// The survivors' reports on one shard, and its recovery step.
 struct ShardPlan<'a> {
     shard: ShardId,
     reports: BTreeMap<NodeId, &'a ReplicaReport>,

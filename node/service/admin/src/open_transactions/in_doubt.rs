@@ -30,7 +30,7 @@ pub(super) struct InDoubt<'a> {
     pub router: &'a Router,
 }
 
-/// What a transaction has staged in one shard.
+/// A transaction's staged part in one shard.
 struct Staged {
     id: TransactionId,
     is_kafka: bool,
