@@ -42,7 +42,7 @@ pub(super) async fn run(
     output.result(&value(&done, true), || {
         let shown = if output.asks() { String::new() } else { format!("{}\n\n", table(&done)) };
         format!(
-            "{shown}the recovered shards have leaders; they may have only one replica until skein cluster wait returns"
+            "{shown}the recovered shards have leaders; add nodes and run skein cluster wait to restore their replicas"
         )
     })?;
     check_unblocked(&done)
