@@ -28,8 +28,7 @@ const WARM_UP_CONFIRMS: usize = 300;
 /// This many confirms of each publisher show that none is stuck.
 const EACH_CONFIRMS: usize = 50;
 
-/// The percentage of packets that a bad switch loses. TCP retransmits a lost packet after 200 ms at the earliest, so
-/// heartbeats are late.
+/// The percentage of packets that a bad switch loses. Heartbeats are then late, since TCP has to retransmit them.
 const LOST_PERCENT: u8 = 5;
 
 /// Longer than any timer of raft and of connections.

@@ -1,7 +1,7 @@
 //! The operating system's network.
 #![allow(clippy::disallowed_methods, reason = "the one place that opens sockets")]
 
-use std::{error::Error, io, iter, net::SocketAddr, time::Duration};
+use std::{error::Error, io, iter, net::SocketAddr, os::fd::AsRawFd, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -13,6 +13,15 @@ use super::{Listener, Network, Socket};
 /// The connections that may wait to be accepted, which is the most that Linux allows by default. Beyond that it drops
 /// packets, so that with the usual 128 a burst of connections would cost others a second.
 const BACKLOG: u32 = 4_096;
+
+/// The shortest time after which a lost packet is sent again. It is just above the 40 ms for which Linux delays an
+/// acknowledgement. With the usual 200 ms, three losses in a row hold up all of a node's calls for 0.8 s.
+#[cfg(target_os = "linux")]
+const RETRANSMIT_AFTER_US: libc::c_int = 50_000;
+
+/// The socket option for that, since Linux 6.15. `libc` lacks it.
+#[cfg(target_os = "linux")]
+const TCP_RTO_MIN_US: libc::c_int = 45;
 
 /// TCP, without Nagle's algorithm: small answers must not wait for larger ones.
 #[derive(Debug, Clone, Copy, Default)]
@@ -28,6 +37,8 @@ impl Network for Tcp {
         async move {
             let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
             socket.set_reuseaddr(true)?;
+            // Accepted connections inherit this.
+            retransmit_early(&socket);
             socket.bind(address)?;
             let listener = socket.listen(BACKLOG)?;
             Ok(Box::new(BoundListener { address: listener.local_addr()?, listener }) as Box<dyn Listener>)
@@ -48,11 +59,29 @@ impl Network for Tcp {
             connector.set_nodelay(true);
             connector.set_connect_timeout(Some(timeout));
             let stream = connector.call(uri).await.map_err(|error| io::Error::new(kind_of(&error), error))?;
+            retransmit_early(stream.inner());
             Ok(Box::new(stream.into_inner()) as Box<dyn Socket>)
         }
         .boxed()
     }
 }
+
+/// Shortens the wait for a lost packet, and keeps it from doubling while only a few packets are in flight.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "no safe call sets the shortest retransmission timeout")]
+fn retransmit_early(socket: &impl AsRawFd) {
+    for (option, value) in [(TCP_RTO_MIN_US, RETRANSMIT_AFTER_US), (libc::TCP_THIN_LINEAR_TIMEOUTS, 1)] {
+        let bytes = libc::c_int::BITS / 8;
+        // SAFETY: the socket is open, and the call reads only `value`. A kernel that lacks the option refuses it,
+        // which leaves its default.
+        unsafe {
+            libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, option, (&raw const value).cast(), bytes);
+        }
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn retransmit_early(_: &impl AsRawFd) {}
 
 /// Returns the kind of the I/O error that caused an error.
 fn kind_of(error: &(dyn Error + 'static)) -> io::ErrorKind {
