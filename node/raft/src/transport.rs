@@ -77,6 +77,8 @@ pub type SnapshotAnswers = BoxStream<'static, Result<SnapshotAnswer, TransportEr
 pub struct PeerCondition {
     /// How much longer than usual to wait for the peer, because of recent pauses on either side.
     pub grace: Duration,
+    /// The pause that this node itself has just had.
+    pub own_pause: Duration,
     /// The round trip on the network, without queueing.
     pub round_trip: Duration,
     /// Whether the peer is silent on every route.

@@ -341,8 +341,10 @@ impl Model {
     pub(crate) fn condition(&self, now: Duration, node: NodeId) -> PeerCondition {
         let Some(peer) = self.peers.get(&node) else { return PeerCondition::default() };
         let is_silent = peer.route == Route::None;
-        let grace = peer.link.grace(self.pauses.get()).max(self.recent_pause(now)).min(GRACE_MAX);
+        let own_pause = self.recent_pause(now);
+        let grace = peer.link.grace(self.pauses.get()).max(own_pause).min(GRACE_MAX);
         PeerCondition {
+            own_pause,
             grace: if is_silent || peer.is_down { Duration::ZERO } else { grace },
             round_trip: peer.link.round_trip(),
             is_silent,

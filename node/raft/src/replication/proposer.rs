@@ -20,7 +20,7 @@ use skein_node_env::{
     watches::ReadWatch as _,
 };
 use skein_proto::{features::FeatureLevel, ids::NodeId, limits::BATCH_BYTES_MAX};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::{pacing::Pacer, pause::PauseWatch};
 use crate::{
@@ -322,7 +322,7 @@ impl Proposer {
         let (clock, confirm_times) = (self.handle.clock.clone(), Arc::clone(&self.confirm_times));
         let begun = clock.monotonic();
         self.schedule_next(begun);
-        let outcome_deadline = outcome_deadline(self.handle.leadership.clone(), self.handle.node);
+        let outcome_deadline = outcome_deadline(Arc::clone(&self.handle));
         let sent = self.handle.raft.client_write_ff(Body(body), Some(responder)).await;
         self.in_flight.push_back(
             async move {
@@ -363,8 +363,9 @@ async fn renew_lease(handle: &RaftHandle) {
 
 /// Completes a while after this node has stopped leading. An outcome is then no longer waited for: a leader that is cut
 /// off would otherwise wait until it is reconnected, while others lead.
-async fn outcome_deadline(mut leadership: watch::Receiver<Leadership>, node: NodeId) {
-    let leads = |now: &Leadership| now.leader == Some(node);
+async fn outcome_deadline(handle: Arc<RaftHandle>) {
+    let mut leadership = handle.leadership.clone();
+    let leads = |now: &Leadership| now.leader == Some(handle.node);
     // This node may not know yet that it leads. An error means that the group is stopping, and openraft tells that to
     // the callers that wait.
     let begun = tokio::time::timeout(OUTCOME_WAIT_MAX, leadership.wait_for(leads)).await;
@@ -374,7 +375,9 @@ async fn outcome_deadline(mut leadership: watch::Receiver<Leadership>, node: Nod
     }
     // A leader that steps down in its own term is cut off from any successor.
     let has_successor = Some(leadership.current().term) != term;
-    if has_successor {
+    // A node that is short of CPU time may be paused again before it learns the outcome.
+    let was_paused = || handle.voter_conditions().iter().any(|peer| peer.own_pause > OUTCOME_WAIT_MAX);
+    if has_successor && !was_paused() {
         tokio::time::sleep(OUTCOME_WAIT_MAX).await;
     }
 }
