@@ -199,6 +199,28 @@ async fn check_logins(cluster: &Cluster, admin: &Api) -> Result<()> {
 }
 
 #[tokio::test]
+async fn calls_through_a_follower_outlast_their_leader() {
+    scenario::run_with(&Setup::patient().secured(), LIMIT, async |scenario| {
+        let cluster = &mut scenario.cluster;
+        Api::admin(cluster, 1)?.call("POST /queues", r#"{"name": "birds"}"#).await?;
+        let (leader, api) =
+            (cluster.leader_of("birds").await?, Api::admin(cluster, cluster.follower_of("birds").await?)?);
+        let publish_after_kill = async {
+            // The poll creates the group when it has reached the leader.
+            wait::until("the poll", WAIT, async || api.call("GET /queues/birds/groups/g", "").await).await?;
+            cluster.kill(leader)?;
+            api.call("POST /queues/birds/messages?producer_id=7&sequence=1", "two geese").await
+        };
+        let poll = api.call("POST /queues/birds/groups/g/receive", r#"{"wait_ms": 20000}"#);
+        let (received, _) = tokio::try_join!(poll, publish_after_kill)?;
+        ensure!(column(&received, "body") == ["two geese"], "{received}");
+        ensure!(api.bodies("birds").await? == ["two geese"]);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn an_open_node_serves_the_api_only_when_it_is_told_to() {
     let setup = Setup { node_count: 1, variables: Vec::new(), ..Setup::default() };
     scenario::run_with(&setup, LIMIT, async |scenario| {

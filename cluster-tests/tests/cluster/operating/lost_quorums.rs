@@ -24,6 +24,7 @@ use skein_cluster_tests::{
     scenario, wait,
 };
 use skein_proto::schema::broker::RecoverClusterRequest;
+use tonic::codegen::http::Request;
 
 use super::open_transactions::{metric, on_some_node, open_transaction, skein};
 use crate::{command_line::says, storage::backup::Shell};
@@ -153,6 +154,18 @@ async fn use_kafka(cluster: &Cluster, topic: &str) -> Result<()> {
     Ok(())
 }
 
+/// Publishes with new connections, and reads both messages.
+async fn use_grpc_and_http(cluster: &Cluster, node_id: u64, queue: &str) -> Result<()> {
+    let client = Client::connect([cluster.grpc_address(node_id)?.to_string()]).await?;
+    send(&client, queue, &["swan"]).await?;
+    let uri = format!("http://{}/api/v1/queues/{queue}/messages", cluster.http_address(node_id)?);
+    let (status, answer) = cluster.http_caller()?.send(Request::post(uri), "duck".into()).await?;
+    ensure!(status == 200, "{answer}");
+    let bodies = stored_bodies(&client, &format!("{queue}/0")).await?;
+    ensure!(bodies.ends_with(&["swan", "duck"].map(String::from)), "{bodies:?}");
+    Ok(())
+}
+
 async fn listed_broker_count(cluster: &Cluster) -> Result<usize> {
     let request = MetadataRequest::default().with_topics(Some(Vec::new()));
     Ok(kafka::connect(cluster, cluster.running()[0]).await?.call(12, &request).await?.brokers.len())
@@ -177,7 +190,9 @@ async fn split_from_catalog(cluster: &Cluster) -> Result<(Vec<u64>, Vec<u64>)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_with_a_quorum_serves_every_protocol_without_the_catalog() {
-    scenario::run_with(&Setup { node_count: 5, shards: 1, ..Setup::default() }, LIMIT, async |scenario| {
+    let mut setup = Setup { node_count: 5, shards: 1, ..Setup::default() };
+    setup.variables.push(("SKEIN_HTTP_API", "true"));
+    scenario::run_with(&setup, LIMIT, async |scenario| {
         let cluster = &mut scenario.cluster;
         let (survivors, lost) = split_from_catalog(cluster).await?;
         lost.iter().try_for_each(|node_id| cluster.kill(*node_id))?;
@@ -193,6 +208,7 @@ async fn a_shard_with_a_quorum_serves_every_protocol_without_the_catalog() {
             use_amqp(cluster, *node_id, "jobs").await?;
         }
         use_kafka(cluster, "events").await?;
+        use_grpc_and_http(cluster, survivors[0], "events").await?;
         let connection = amqp::connect(cluster, survivors[0]).await?;
         publish(&amqp::confirming_channel(&connection).await?, "unbound").await?;
 

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     delivery_body::BodySlot,
-    request::{context_of, failover_of, split_first, wrong_first_message},
+    request::{context_of, context_with_failover, failover_of, split_first, wrong_first_message},
     status,
 };
 
@@ -66,7 +66,7 @@ impl Broker for BrokerService {
     }
 
     async fn send(&self, mut request: Request<SendRequest>) -> Result<Response<SendResponse>, Status> {
-        let context = context_of(&mut request)?;
+        let context = context_with_failover(&mut request)?;
         Ok(Response::new(self.0.service()?.native().send(&context, request.into_inner()).await?))
     }
 
@@ -74,7 +74,7 @@ impl Broker for BrokerService {
         &self,
         mut request: Request<ReceiveRequest>,
     ) -> Result<Response<ReceiveResponse>, Status> {
-        let (context, body) = (context_of(&mut request)?, BodySlot::of(&request));
+        let (context, body) = (context_with_failover(&mut request)?, BodySlot::of(&request));
         let received = self.0.service()?.native().receive(&context, request.into_inner()).await?;
         let Some(body) = body else { return Ok(Response::new(received.response)) };
         body.fill(stream::iter([Ok(received)]).boxed());
@@ -82,7 +82,7 @@ impl Broker for BrokerService {
     }
 
     async fn settle(&self, mut request: Request<SettleRequest>) -> Result<Response<SettleResponse>, Status> {
-        let context = context_of(&mut request)?;
+        let context = context_with_failover(&mut request)?;
         Ok(Response::new(self.0.service()?.native().settle(&context, request.into_inner()).await?))
     }
 

@@ -62,6 +62,13 @@ pub(super) fn failover_of<T>(request: &Request<T>) -> Result<FailoverBy, Error> 
     }
 }
 
+/// Like [`context_of`], for a unary call whose failover the client may leave to the node.
+pub(super) fn context_with_failover<T>(request: &mut Request<T>) -> Result<RequestContext, Error> {
+    let mut context = context_of(request)?;
+    context.fails_over |= failover_of(request) == Ok(FailoverBy::Node);
+    Ok(context)
+}
+
 /// Why the requests of a stream have ended, unless the client has ended them.
 pub(super) struct ReadFailure(oneshot::Receiver<Status>);
 

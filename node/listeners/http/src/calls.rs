@@ -48,6 +48,7 @@ impl Call<'_> {
         self.share.grow(request.len().saturating_sub(body_bytes))?;
         let limit = if route.action == Action::Receive { CALL_WITHIN + WAIT_MAX } else { CALL_WITHIN };
         self.context = self.context.with_timeout(Some(limit));
+        self.context.fails_over = true;
         let answer = time::timeout(limit, Box::pin(self.answer(route, &headers, request))).await;
         answer.unwrap_or_else(|_| {
             let (reason, hint) = match route.action {

@@ -30,6 +30,9 @@ pub struct RequestContext {
     /// Whether the client speaks Kafka's protocol, in which ACLs can grant rights. Only its own node knows.
     #[doc(hidden)]
     pub is_kafka: bool,
+    /// Whether this node repeats a `Send`, `Receive` or `Settle` that a change of leader interrupts.
+    #[doc(hidden)]
+    pub fails_over: bool,
     /// How it reached this node.
     pub origin: Origin,
     /// Where the client connects from. Identifies its connection for limits.
@@ -105,6 +108,7 @@ impl RequestContext {
             has_credentials: false,
             namespace,
             is_kafka: false,
+            fails_over: false,
             origin,
             remote_addr,
             deadline: None,
@@ -153,7 +157,7 @@ impl RequestContext {
     /// Returns the context of the calls that this node makes in order to serve this one.
     #[doc(hidden)]
     pub fn delegated(&self) -> Self {
-        Self { origin: Origin::Internal, stats: None, ..self.clone() }
+        Self { origin: Origin::Internal, stats: None, fails_over: false, ..self.clone() }
     }
 
     /// Adds where a consumer connects from to its name, which people see in their terminals.

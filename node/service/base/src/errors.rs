@@ -487,8 +487,10 @@ pub fn refusal(refusal: Refusal) -> (Reason, &'static str) {
     }
 }
 
-pub const TOKEN_OF_ANOTHER_LEADER: (Reason, &str) =
-    (Reason::LeaseLost, "it was leased by a leader that is gone; the message is delivered again");
+pub const TOKEN_OF_ANOTHER_LEADER: (Reason, &str) = (
+    Reason::LeaseLost,
+    "it was leased by a leader that is gone; the message is delivered again unless it was settled there",
+);
 
 pub fn malformed_token(error: MalformedToken) -> (Reason, String) {
     (Reason::LeaseTokenMalformed, error.to_string())

@@ -1,17 +1,21 @@
-//! Decides whether and when a session that the node carries across leader changes connects again.
+//! Decides whether and when a session or call that the node carries across leader changes tries again.
 
 use std::time::Duration;
 
 use skein_node_env::watches::ReadWatch as _;
+use skein_proto::schema::node::Reason;
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
 
-use super::{Error, ErrorKind, errors};
+use super::{Effect, Error, ErrorKind, NodeHandles, RequestContext, errors, health::Health};
 
 /// How long a session goes without a leader before its client gets the error.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+/// The same for a call. It outlasts an election by Raft's timers; then another node may serve the client better.
+const CALL_OUTAGE_MAX: Duration = Duration::from_secs(3);
 
 /// The pause is a tenth of the outage so far, within these bounds. Consumers must be back within the new leader's
 /// grace period, but thousands of them must not poll through a long outage.
@@ -51,6 +55,51 @@ impl Failover {
     }
 }
 
+/// Makes a unary call, and repeats it for the next leader if its client leaves the failover to this node. A sick node
+/// does not, so that the client goes elsewhere. Only an idempotent call is repeated after an unknown outcome.
+pub async fn call<T, F: Future<Output = Result<T, Error>>>(
+    handles: &NodeHandles,
+    context: &RequestContext,
+    is_idempotent: bool,
+    mut attempt: impl FnMut() -> F,
+) -> Result<T, Error> {
+    let failover = Failover::with_outage_max(handles.stopping.clone(), CALL_OUTAGE_MAX);
+    let may_repeat = || context.fails_over && !Health::new(handles).is_sick(handles.node);
+    repeat_call(failover, may_repeat, is_idempotent, move || Box::pin(attempt())).await
+}
+
+async fn repeat_call<T, F: Future<Output = Result<T, Error>>>(
+    mut failover: Failover,
+    may_repeat: impl Fn() -> bool,
+    is_idempotent: bool,
+    mut attempt: impl FnMut() -> F,
+) -> Result<T, Error> {
+    let mut unknown_outcome = None;
+    loop {
+        let began = Instant::now();
+        let error = match attempt().await {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
+        };
+        // A leader has served a long poll in between.
+        if began.elapsed() > CALL_OUTAGE_MAX {
+            failover.recovered();
+        }
+        if error.effect() == Effect::Unknown {
+            unknown_outcome = Some(error.clone());
+        }
+        let is_leader_change = matches!(
+            error.reason_code(),
+            Some(Reason::NoLeader | Reason::NotLeader | Reason::OutcomeUnknown)
+        );
+        let repeats = is_leader_change && (is_idempotent || unknown_outcome.is_none()) && may_repeat();
+        if let Err(last) = if repeats { failover.pause_after(error).await } else { Err(error) } {
+            // A refusal by the next leader must not suggest that the last one did nothing.
+            return Err(unknown_outcome.unwrap_or(last));
+        }
+    }
+}
+
 /// Returns the pause before the next attempt.
 pub(crate) fn backoff(outage: Duration) -> Duration {
     (outage / 10).clamp(PAUSE_MIN, PAUSE_MAX)
@@ -72,5 +121,24 @@ mod tests {
         assert_eq!(failover.pause_after(errors::leader_gone()).await, Ok(()));
         stop.send_replace(true);
         assert_eq!(failover.pause_after(errors::leader_gone()).await, Err(errors::shutting_down()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_is_repeated_only_where_that_is_safe_and_never_hides_an_unknown_outcome() {
+        let (gone, unknown, refused) =
+            (errors::leader_gone, || errors::connection_broke(""), || errors::queue_not_found("q"));
+        for (is_idempotent, failures, expected) in [
+            (false, vec![gone(), gone()], Ok(())),
+            (false, vec![gone(), unknown()], Err(unknown())),
+            (false, vec![gone(), refused()], Err(refused())),
+            (true, vec![unknown(), gone()], Ok(())),
+            (true, vec![unknown(), refused()], Err(unknown())),
+            (true, vec![gone(); 1_000], Err(gone())),
+        ] {
+            let failover = Failover::with_outage_max(watch::channel(false).1, CALL_OUTAGE_MAX);
+            let mut failures = failures.into_iter();
+            let attempt = || std::future::ready(failures.next().map_or(Ok(()), Err));
+            assert_eq!(repeat_call(failover, || true, is_idempotent, attempt).await, expected);
+        }
     }
 }

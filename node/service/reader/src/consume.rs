@@ -4,14 +4,22 @@ mod partitioned;
 mod resuming;
 mod stream_reader;
 
-use std::sync::Arc;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use skein_node_env::tasks::boxed;
 use skein_node_service_admin::GroupAdmin;
 use skein_node_service_base::{
-    Charged, DeliveryBudget, Error, NodeHandles, Origin, RequestContext, Requests, Responses, StreamLimit,
+    Charged, DeliveryBudget, Effect, Error, NodeHandles, Origin, RequestContext, Requests, Responses,
+    StreamLimit,
     connection_stats::{StreamUse, Use},
+    failover,
     forwarding::{BROWSE, CONSUME, ReadStreamRequest, StableOffsetRequest, StableOffsetResponse},
     partition::Expansion,
     resolver::{self, QueueRef, Resolver},
@@ -21,14 +29,16 @@ use skein_node_service_base::{
 use skein_proto::{
     names,
     schema::node::{
-        BrowseRequest, BrowseResponse, ConsumeRequest, ConsumeResponse, ReceiveRequest, ReceiveResponse,
-        SettleRequest, SettleResponse, Subscribe, UseKind, consume_request::Request as Inbound,
+        BrowseRequest, BrowseResponse, ConsumeRequest, ConsumeResponse, Reason, ReceiveRequest,
+        ReceiveResponse, SettleRequest, SettleResponse, Subscribe, UseKind,
+        consume_request::Request as Inbound,
     },
 };
+use tokio::time::Instant;
 
 use self::partitioned::AllPartitions;
 pub use self::stream_reader::StreamOptions;
-use crate::{browse, session::ConsumeSession, subscriptions::Subscriptions};
+use crate::{browse, receive::WAIT_MAX, session::ConsumeSession, subscriptions::Subscriptions};
 
 /// The calls of consumers. Cheap to clone.
 #[derive(Clone)]
@@ -177,12 +187,20 @@ impl ConsumeService {
             let (namespace, name) = names::split(&request.queue);
             stats.note(Use { kind: UseKind::Consume, namespace, name, group: &request.group, consumer: "" });
         }
-        let receiving = async {
-            match self.0.local.resolver.partition_names(&request.queue).await {
-                Some(_) => Box::pin(self.all_partitions(context).receive(request)).await,
-                None => self.receive_from_queue(context, request).await,
+        let began = Instant::now();
+        let attempt = || {
+            let wait = Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
+            let left_ms = wait.as_millis().saturating_sub(began.elapsed().as_millis());
+            let request =
+                ReceiveRequest { wait_ms: u32::try_from(left_ms).unwrap_or_default(), ..request.clone() };
+            async move {
+                match self.0.local.resolver.partition_names(&request.queue).await {
+                    Some(_) => Box::pin(self.all_partitions(context).receive(request)).await,
+                    None => self.receive_from_queue(context, request).await,
+                }
             }
         };
+        let receiving = failover::call(&self.0.local.handles, context, true, attempt);
         let received = context.until_deadline(Box::pin(receiving)).await?;
         context.count_outbound(received.response.messages.len() as u64);
         Ok(received)
@@ -195,10 +213,28 @@ impl ConsumeService {
         context: &RequestContext,
         request: SettleRequest,
     ) -> Result<SettleResponse, Error> {
-        match self.0.local.resolver.partition_names(&request.queue).await {
-            Some(_) => Box::pin(self.all_partitions(context).settle(request)).await,
-            None => self.settle_with_queue(context, request).await,
+        let may_be_settled = &AtomicBool::new(false);
+        let attempt = || {
+            let request = request.clone();
+            async move {
+                let settled = match self.0.local.resolver.partition_names(&request.queue).await {
+                    Some(_) => Box::pin(self.all_partitions(context).settle(request)).await,
+                    None => self.settle_with_queue(context, request).await,
+                };
+                let is_unknown = settled.as_ref().is_err_and(|error| error.effect() == Effect::Unknown);
+                may_be_settled.fetch_or(is_unknown, Ordering::Relaxed);
+                settled
+            }
+        };
+        let mut settled = failover::call(&self.0.local.handles, context, true, attempt).await?;
+        if may_be_settled.load(Ordering::Relaxed) {
+            // The earlier attempt may be what has ended these leases.
+            for failure in settled.failures.iter_mut().filter(|it| it.reason == i32::from(Reason::LeaseLost))
+            {
+                failure.reason = Reason::OutcomeUnknown.into();
+            }
         }
+        Ok(settled)
     }
 
     /// Returns how many partitions a queue of the caller's namespace has, as far as this node knows.

@@ -10,7 +10,7 @@ use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{PublishSharesRequest, SendToGroupRequest};
 use skein_node_service_base::{
     Admission, Error, NodeHandles, Origin, RequestContext, Requests, Responses, StreamLimit, WriteBacklog,
-    errors,
+    errors, failover,
     forwarding::PUBLISH,
     partition::Expansion,
     quota::Quotas,
@@ -168,7 +168,7 @@ impl PublishService {
         Ok(permit.hold_for(self.0.topics.store_shares(context, open, requests).await?))
     }
 
-    /// Like [`Self::send`], at the rate that the caller's quotas allow.
+    /// Like [`Self::send`], for a client: at the rate that its quotas allow, and across leaders if it asks for that.
     pub async fn send_paced(
         &self,
         context: &RequestContext,
@@ -178,7 +178,8 @@ impl PublishService {
         let also = request.also.iter().map(|also| &*also.batch);
         let batches: Vec<_> = [&*request.batch].into_iter().chain(also).collect();
         self.0.quotas.pace_briefly(context, &batches).await?;
-        let sent = self.send(context, request).await?;
+        let attempt = || self.send(context, request.clone());
+        let sent = failover::call(&self.0.handles, context, request.producer_id != 0, attempt).await?;
         context.count_inbound(traffic::messages(sent.confirm.iter().chain(&sent.also)));
         Ok(sent)
     }
