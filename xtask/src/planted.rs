@@ -22,7 +22,7 @@ struct Plant {
     is_sampled: bool,
 }
 
-const PLANTS: [Plant; 45] = [
+const PLANTS: [Plant; 46] = [
     plant("never-synced", "storage::power_loss::all_nodes_lose_their_power_at_once", "is damaged at byte"),
     plant(
         "vote-forgotten",
@@ -73,6 +73,11 @@ const PLANTS: [Plant; 45] = [
         "snapshot-size-ignored",
         "operating::runbook::no_move_takes_a_node_below_its_watermark",
         "the move has filled the disk",
+    ),
+    plant(
+        "disk-stays-low",
+        "bad_days::queues_are_served_again_when_the_disks_have_room",
+        "every queue to be served",
     ),
     plant(
         "own-clock-trusted",

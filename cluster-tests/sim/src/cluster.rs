@@ -1,6 +1,7 @@
 //! The simulated machines, and the links between them.
 
 mod machine;
+mod mount;
 pub(crate) mod roster;
 
 use anyhow::{Context as _, Result};
@@ -68,9 +69,11 @@ impl Cluster {
         let delay = |(from, to)| self.faults.iter().find_map(|fault| fault.delay(from, to));
         self.network.set_links(links().filter_map(|link| Some((link, latency(link)?))).collect());
         self.network.set_delays(links().filter_map(|link| Some((link, delay(link)?))).collect());
-        for machine in &mut self.machines {
+        let founders: Vec<_> =
+            self.machines.iter().take(self.world.nodes.into()).map(Machine::storage).collect();
+        for (machine, neighbour) in self.machines.iter_mut().zip(founders.iter().cycle().skip(1)) {
             trace::enter(machine.id);
-            machine.set_faults(&self.world, &self.faults);
+            machine.set_faults(&self.world, &self.faults, neighbour);
         }
     }
 }

@@ -52,6 +52,8 @@ const COUNTED_PATHS: &[&str] = &[
     "returned nodes used again",
     "restarts of removed nodes refused",
     "empty directories refused",
+    "directories of other nodes refused",
+    "directories of other clusters refused",
     "raises from level 1",
     "raises from level 6",
     "raises from level 10",

@@ -115,6 +115,11 @@ impl Storage {
         Arc::new(self.clone())
     }
 
+    /// Returns the files without the faults and delays of the disk.
+    pub(crate) fn files(&self) -> &dyn Disk {
+        &self.files
+    }
+
     /// Sets the longest sync time and the active faults. The change also applies to syncs in progress.
     pub(crate) fn set_faults(&self, sync_time_max: Duration, faults: &[DiskFault]) {
         let mut state = lock(&self.state);
@@ -165,7 +170,7 @@ impl Storage {
         }
     }
 
-    /// Returns an independent copy. The node must not be running.
+    /// Returns an independent copy.
     pub(crate) fn duplicate(&self) -> Self {
         let checkpoints =
             damage::duplicate(&lock(&self.state).checkpoints).expect("the in-memory store does not fail");

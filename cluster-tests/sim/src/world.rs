@@ -17,7 +17,7 @@ use skein_proto::{features::FeatureLevel, limits::CLUSTER_MEMBERS_MAX};
 
 use self::schedule::{Schedule, named_kinds, pick};
 pub(crate) use self::{
-    fault::{Fault, Kind},
+    fault::{Directory, Fault, Kind},
     schedule::FAULTS_MS,
 };
 use crate::{
@@ -137,7 +137,8 @@ pub(crate) struct Overrides {
     #[arg(long, value_parser = released_levels())]
     level: Option<FeatureLevel>,
     /// Inject exactly these faults, with default settings. Each is `KIND[=MS or NODE]:NODES:FROM_MS..TO_MS`.
-    /// Further kinds are `drain`, `disaster`, `old-copy` and `death`, which needs --dead-after-s, and without nodes
+    /// Further kinds are `drain`, `disaster`, the directories `old-copy`, `other-node` and `other-cluster`, and
+    /// `death`, which needs --dead-after-s; and without nodes
     /// `add-shards=TOTAL`, `resize=TOTAL`, `replicas=COUNT` and `pause-planner`.
     #[arg(long, num_args = 0.., value_parser = parse_fault, conflicts_with = "kinds")]
     script: Option<Vec<Fault>>,
@@ -227,6 +228,9 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     }
     if overrides.is_open() && bad_days.random_ratio(1, 10) {
         schedule.add(Kind::OldCopy);
+    } else if overrides.is_open() && bad_days.random_ratio(1, 8) {
+        schedule
+            .add(Kind::WrongDirectory(pick(bad_days, &[Directory::OfOtherNode, Directory::OfOtherCluster])));
     }
     let faults = schedule.finish();
     (world.with_backlog(&faults).fit_segments(&faults), faults)
@@ -465,6 +469,8 @@ fn parse_fault(text: &str) -> Result<Fault> {
             ("death", Kind::Death),
             ("disaster", Kind::Disaster),
             ("old-copy", Kind::OldCopy),
+            ("other-node", Kind::WrongDirectory(Directory::OfOtherNode)),
+            ("other-cluster", Kind::WrongDirectory(Directory::OfOtherCluster)),
             ("add-shards", Kind::AddShards(number.into())),
             ("resize", Kind::Resize(number)),
             ("drain", Kind::Drain),

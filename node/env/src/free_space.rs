@@ -2,6 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
+use skein_node_planted::{Bug, is_planted};
 use tokio::sync::watch;
 
 use crate::{
@@ -69,7 +70,7 @@ impl DiskState {
     fn next(self, free_bytes: u64, mark_bytes: u64) -> Self {
         let next = Self { free_bytes, mark_bytes, is_low: self.is_low };
         let enough_bytes = if self.is_low { next.resume_bytes() } else { mark_bytes };
-        Self { is_low: free_bytes < enough_bytes, ..next }
+        Self { is_low: free_bytes < enough_bytes || self.is_low && is_planted(Bug::DiskStaysLow), ..next }
     }
 }
 

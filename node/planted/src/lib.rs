@@ -89,6 +89,8 @@ pub enum Bug {
     FullDiskTakesEntries,
     /// A new replica is copied although it does not fit above the disk watermark.
     SnapshotSizeIgnored,
+    /// A disk that was nearly full counts as full until its node restarts.
+    DiskStaysLow,
     /// A node uses its own clock, however far that is from the others.
     OwnClockTrusted,
     /// A shard that has lost its quorum goes on from its oldest replica.

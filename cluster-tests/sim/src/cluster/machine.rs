@@ -1,7 +1,6 @@
 //! One machine: its node, which a supervisor restarts, and what faults do to it.
 
 use std::{
-    path::Path,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -9,7 +8,6 @@ use std::{
 use anyhow::Result;
 use futures::future::LocalBoxFuture;
 use skein_node::{
-    bootstrap::BootstrapError,
     datadir::DataDirError,
     joining::JoinError,
     node::{Node, NodeFailure, StartError},
@@ -21,7 +19,7 @@ use skein_node_env::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::roster;
+use super::{mount::Mount, roster};
 use crate::{
     disk::{DiskFault, Storage},
     lock,
@@ -37,16 +35,13 @@ const RESTART_AFTER: Duration = Duration::from_secs(1);
 
 const LONE_CLOCK_ERROR: Duration = Duration::from_hours(3 * 365 * 24);
 
-/// The file by which a node claims its directory.
-const IDENTITY_FILE: &str = "node.json";
-
 pub(super) struct Machine {
     pub(super) id: Host,
     join_token: Option<String>,
     network: Interface,
     storage: Storage,
-    /// The empty directory that the node sees while `storage` is not mounted.
-    mount_point: Option<Storage>,
+    /// What the node sees instead of `storage`.
+    mount: Option<Mount>,
     /// The copy that replaces `storage` when its fault ends.
     old_copy: Option<Storage>,
     time: Arc<SimulatedTime>,
@@ -74,7 +69,7 @@ impl Machine {
             join_token,
             network,
             storage: Storage::new(id),
-            mount_point: None,
+            mount: None,
             old_copy: None,
             time: Arc::default(),
             faults: Vec::new(),
@@ -83,8 +78,12 @@ impl Machine {
         }
     }
 
-    /// Applies the lasting effects of those faults that name this machine.
-    pub(super) fn set_faults(&mut self, world: &World, faults: &[Fault]) {
+    pub(super) fn storage(&self) -> Storage {
+        self.storage.clone()
+    }
+
+    /// Applies the lasting effects of those faults that name this machine. `neighbour` is the next founder's storage.
+    pub(super) fn set_faults(&mut self, world: &World, faults: &[Fault], neighbour: &Storage) {
         self.faults = faults.iter().filter(|fault| fault.nodes.contains(&self.id)).cloned().collect();
         if let Some(copy) =
             self.old_copy.take_if(|_| self.faults.iter().all(|fault| fault.kind != Kind::OldCopy))
@@ -107,10 +106,10 @@ impl Machine {
         }
         self.storage.set_faults(sync_time, &disk_faults);
         *lock(&self.time.epoch) = epoch;
-        let is_unmounted = self.faults.iter().any(|fault| fault.kind == Kind::EmptyDirectory);
-        if is_unmounted != self.mount_point.is_some() {
+        let directory = self.faults.iter().find_map(|fault| fault.kind.wrong_directory());
+        if directory != self.mount.as_ref().map(|mount| mount.directory) {
             self.kill();
-            self.mount_point = is_unmounted.then(|| Storage::new(self.id));
+            self.mount = directory.map(|directory| Mount::new(directory, self.id, &self.storage, neighbour));
         }
     }
 
@@ -176,11 +175,7 @@ impl Machine {
         self.down_until = system::now() + RESTART_AFTER;
         let is_removed = roster::with(|roster| roster.removed.contains(&self.id));
         match error.downcast_ref() {
-            Some(StartError::Formation(
-                BootstrapError::LostDirectory { .. } | BootstrapError::Removed { .. },
-            )) if self.mount_point.is_some() => {
-                trace::count("empty directories refused", 1);
-            }
+            _ if self.mount.as_ref().is_some_and(|mount| mount.is_refused_by(&error)) => {}
             Some(StartError::Join(JoinError::DataDir(DataDirError::Removed { .. }))) if is_removed => {
                 trace::count("restarts of removed nodes refused", 1);
                 self.retire();
@@ -192,13 +187,17 @@ impl Machine {
         Ok(())
     }
 
+    fn mounted(&self) -> &Storage {
+        self.mount.as_ref().map_or(&self.storage, |mount| &mount.storage)
+    }
+
     fn retire(&mut self) {
         self.down_until = Duration::MAX;
         roster::with(|roster| roster.ended.insert(self.id));
     }
 
     fn start(&self, world: &World) -> Result<RunningNode> {
-        let storage = self.mount_point.as_ref().unwrap_or(&self.storage).clone();
+        let storage = self.mounted().clone();
         let (clock, network) = (Clock::from_source(self.time.clone()), Arc::new(self.network.clone()));
         let env = Env::new(clock, Random::seeded(rand::random()), storage.disk(), network);
         let (config, token, stop) =
@@ -219,18 +218,11 @@ impl Machine {
     }
 
     fn kill(&mut self) {
-        self.mount_point.as_ref().unwrap_or(&self.storage).end_process();
+        self.mounted().end_process();
         if let Some(RunningNode { process, main, .. }) = self.node.take() {
             process.kill(main);
         }
-        if let Some(empty) = &self.mount_point
-            && empty
-                .disk()
-                .list(Path::new(DATA_DIR))
-                .unwrap_or_default()
-                .iter()
-                .any(|name| name == IDENTITY_FILE)
-        {
+        if self.mount.as_ref().is_some_and(Mount::is_claimed) {
             trace::fail(format!("node {} has claimed an empty directory", self.id));
         }
     }

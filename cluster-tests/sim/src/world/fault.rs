@@ -45,8 +45,8 @@ pub(crate) enum Kind {
     SlowDisk(Duration),
     StalledDisk,
     Disk(DiskFault),
-    /// A founder restarts while its disk is not mounted.
-    EmptyDirectory,
+    /// A founder restarts with another directory in the place of its own.
+    WrongDirectory(Directory),
     /// Sets the wall clock ahead. The monotonic clock is not affected.
     ClockAhead(Duration),
     ClockBehind(Duration),
@@ -83,7 +83,19 @@ pub(crate) enum Kind {
     Replicas(u32),
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Directory {
+    /// The disk is not mounted.
+    Empty,
+    OfOtherNode,
+    OfOtherCluster,
+}
+
 impl Kind {
+    pub(crate) fn wrong_directory(self) -> Option<Directory> {
+        if let Self::WrongDirectory(directory) = self { Some(directory) } else { None }
+    }
+
     pub(crate) fn removes(self) -> bool {
         matches!(self, Self::Remove | Self::RemoveDown | Self::Replace | Self::ReplaceDead)
     }

@@ -7,7 +7,7 @@ use skein_proto::limits::CLUSTER_NODES_MAX;
 
 use super::{
     World,
-    fault::{Fault, Kind},
+    fault::{Directory, Fault, Kind},
 };
 use crate::{
     disk::DiskFault,
@@ -125,16 +125,18 @@ impl<'a> Schedule<'a> {
         match kind {
             // The operator then changes the members, and no replica is left to repair damage from.
             _ if self.count(|other| other == Kind::Disaster) > 0 => {
-                !(kind.changes_members() || kind.is_damage() || kind == Kind::EmptyDirectory)
+                !(kind.changes_members() || kind.is_damage() || kind.wrong_directory().is_some())
             }
             // The node would forget that its log was damaged, or that it has stopped for good.
             Kind::OldCopy
-                if self
-                    .count(|other| other.is_damage() || other.removes() || other == Kind::EmptyDirectory)
-                    > 0 =>
+                if self.count(|other| {
+                    other.is_damage() || other.removes() || other.wrong_directory().is_some()
+                }) > 0 =>
             {
                 false
             }
+            // It is a copy of the node's own directory, and would have the damage too.
+            Kind::WrongDirectory(Directory::OfOtherCluster) if self.count(Kind::is_damage) > 0 => false,
             _ if (kind.removes() || kind.is_damage()) && self.count(|other| other == Kind::Death) > 0 => {
                 false
             }
@@ -145,7 +147,7 @@ impl<'a> Schedule<'a> {
             Kind::Add => usize::from(self.founders) < CLUSTER_NODES_MAX,
             Kind::ReplaceDead => may_lose_data && self.count(Kind::is_damage) == 0,
             _ if kind.is_damage() => may_lose_data,
-            Kind::EmptyDirectory | Kind::Migration | Kind::LoneClock { .. } => is_redundant,
+            Kind::WrongDirectory(_) | Kind::Migration | Kind::LoneClock { .. } => is_redundant,
             _ => is_redundant || !kind.removes(),
         }
     }
@@ -161,7 +163,7 @@ impl<'a> Schedule<'a> {
         match kind {
             Kind::Add => Vec::new(),
             Kind::Transfer => (1..=hosts).sample(self.random, 1),
-            Kind::EmptyDirectory | Kind::LoneClock { .. } => vec![self.victim],
+            Kind::WrongDirectory(_) | Kind::LoneClock { .. } => vec![self.victim],
             _ if kind.is_damage() => vec![self.victim],
             _ if kind == Kind::Migration || kind.removes() => {
                 (1..=self.founders).filter(stays).sample(self.random, 1)
@@ -177,6 +179,8 @@ impl<'a> Schedule<'a> {
         let lengths = match kind {
             // Long enough for the node to be deposed as leader.
             Kind::Migration => 900..1_600,
+            // Long enough for the node to start, and to ask its peers.
+            Kind::WrongDirectory(Directory::OfOtherNode | Directory::OfOtherCluster) => 1_000..12_000,
             // Long enough to fill the disk, or for the node to count as sick.
             Kind::Disk(DiskFault::Small(_)) | Kind::LoneClock { .. } | Kind::Disaster | Kind::OldCopy => {
                 2_000..20_000
@@ -222,7 +226,7 @@ pub(super) fn named_kinds(
         ("lost-write", Kind::Disk(DiskFault::LostWrite)),
         ("damaged-checkpoints", Kind::Disk(DiskFault::DamagedCheckpoints)),
         ("lost-checkpoints", Kind::Disk(DiskFault::LostCheckpoints)),
-        ("empty-directory", Kind::EmptyDirectory),
+        ("empty-directory", Kind::WrongDirectory(Directory::Empty)),
         ("clock-ahead", Kind::ClockAhead(error)),
         ("clock-behind", Kind::ClockBehind(error)),
         ("lone-clock-ahead", Kind::LoneClock { is_ahead: true }),

@@ -38,6 +38,17 @@ fn no_node_stops_when_all_disks_are_small_and_unequal() {
     assert!(run.count("disks below the watermark") >= 2 && !run.0.contains("EXITED"), "{}", run.0);
 }
 
+/// The disks run low as the workloads end, so only the last check publishes afterwards.
+#[test]
+fn queues_are_served_again_when_the_disks_have_room() {
+    let run = Run::script("low-disk:1,2,3:26000..30000");
+    assert!(
+        run.count("disks below the watermark") >= 3 && run.count("queues served at the end") > 0,
+        "{}",
+        run.0
+    );
+}
+
 #[test]
 fn a_node_starts_on_a_disk_that_another_program_has_filled() {
     let run = Run::script("crash:3:14000..20000 filled-disk:3:15000..30000 --keep-segments 4");

@@ -1,4 +1,4 @@
-//! Tests nodes that are lost for good, and nodes that return on an old copy of their directory.
+//! Tests nodes that are lost for good, and nodes that return on a wrong directory.
 
 use crate::Run;
 
@@ -54,4 +54,16 @@ fn an_old_copy_forms_no_quorum_with_a_node_that_knows_better() {
     assert_eq!(run.logged(1, "this data directory is an old copy").len(), 1, "{}", run.0);
     assert!(run.elected(17..24).is_empty(), "{}", run.0);
     assert_eq!(run.logged(1, "every replica has caught up").len(), 1, "{}", run.0);
+}
+
+/// The second time, the node has no majority to ask when it starts.
+#[test]
+fn a_node_stops_on_the_directory_of_another_node_or_cluster_and_returns_on_its_own() {
+    let swaps = "other-node:3:5000..8000 other-cluster:1:10000..13000 other-cluster:2:17000..25000";
+    let run = Run::script(&format!("{swaps} cut-off:2:16000..20000"));
+    for counter in ["directories of other nodes refused", "directories of other clusters refused"] {
+        assert!(run.count(counter) > 0, "{}", run.0);
+    }
+    let stopped = |node| run.logged(node, "EXITED").first().copied();
+    assert!(matches!([1, 2].map(stopped), [Some(..11_000), Some(20_000..23_000)]), "{}", run.0);
 }
