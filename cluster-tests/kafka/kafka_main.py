@@ -17,6 +17,7 @@ import kafka_move
 import kafka_tools
 import librdkafka
 import renewed_tokens
+import restarted_coordinator
 import rolling_protocol
 import shares
 import topic_changes
@@ -50,6 +51,9 @@ def parse() -> argparse.Namespace:
     commands.add_parser("rolling", help="groups that change between the classic protocol and KIP-848, under kills")
     commands.add_parser("tokens", help="Java and librdkafka with OAuth tokens that expire every few seconds")
     commands.add_parser("frozen", help="librdkafka with short timeouts, whose leader freezes")
+    workers = commands.add_parser("workers", help="an exactly-once librdkafka worker, whose coordinator restarts")
+    workers.add_argument("--kafka", action="store_true", help="against Kafka")
+    workers.add_argument("--down", type=float, default=2, help="for how many seconds the coordinator is down")
     commands.add_parser("followers", help="consumers that fetch from a follower, which fails in several ways")
     commands.add_parser("widest", help="clients of every protocol on a topic with the most partitions")
     return parser.parse_args()
@@ -63,6 +67,9 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
     if options.command == "frozen":
         with Skein(options.node, scratch / "skein") as skein:
             return frozen_kafka.run(skein)
+    if options.command == "workers":
+        with Kafka(java, scratch / "kafka") if options.kafka else Skein(options.node, scratch / "skein") as brokers:
+            return restarted_coordinator.run(brokers, options.down)
     if options.command == "compression":
         with Skein(options.node, scratch / "skein", sections="shards = 2"):
             return compacted_bytes.run(java)

@@ -178,6 +178,7 @@ fn soak_steps(seed: u64) -> Result<Vec<Step>> {
         xtask("kafka-move", "kafka move")?,
         xtask("rolling", "kafka rolling")?,
         xtask("widest", "kafka widest")?,
+        xtask("workers", "kafka workers")?,
     ])
 }
 
