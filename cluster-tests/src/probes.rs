@@ -179,14 +179,19 @@ impl Probe {
                 continue;
             }
             let Err(error) = Box::pin(clients::session(&self, node_id, address, &mut fetch_offset)).await;
-            let error = format!("at {:.3?}, through node {node_id}: {error:#}", self.clock.now());
-            remember(&mut self.track().errors, error);
+            self.pause_after(&error, node_id).await;
             if self.protocol == Protocol::Library {
                 // The library must survive every fault by itself, so it gets no new session.
                 return;
             }
-            time::sleep(RECONNECT_AFTER).await;
         }
+    }
+
+    /// Records an error of a node, and waits before the next attempt.
+    async fn pause_after(&self, error: &anyhow::Error, node_id: u64) {
+        let error = format!("at {:.3?}, through node {node_id}: {error:#}", self.clock.now());
+        remember(&mut self.track().errors, error);
+        time::sleep(RECONNECT_AFTER).await;
     }
 
     /// Runs calls to a node, and fails once that node has been silent for [`CLIENT_TIMEOUT`].

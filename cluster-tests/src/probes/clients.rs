@@ -1,10 +1,16 @@
 //! Publishes or consumes for a probe, in each protocol, until the first error.
 
-use std::{convert::Infallible, net::SocketAddr, pin::pin, time::Duration};
+use std::{
+    convert::Infallible,
+    net::SocketAddr,
+    pin::pin,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryFutureExt as _, stream};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::{
     client::legacy::{self, connect::HttpConnector},
@@ -64,15 +70,19 @@ pub(super) async fn session(
         (Protocol::Stubs, Role::Consumer) => probe.on_node(node_id, stub_consumer(probe, address)).await,
         (Protocol::Http, _) => probe.on_node(node_id, http(probe, address)).await,
         (Protocol::Amqp, _) => probe.on_node(node_id, amqp(probe, address)).await,
-        (Protocol::Kafka, _) => {
+        (Protocol::Kafka, _) => loop {
             let metadata =
                 async { kafka::Connection::open(address, None).await?.leader_of(&probe.queue, 0).await };
             let leader = probe.on_node(node_id, metadata).await?;
             let (_, address) =
                 probe.nodes.iter().find(|(id, _)| *id == leader).context("an unknown leader")?;
-            let ended = probe.on_node(leader, kafka(probe, *address, fetch_offset)).await;
-            ended.with_context(|| format!("leader {leader}"))
-        }
+            let Err(error) = probe.on_node(leader, kafka(probe, *address, fetch_offset)).await;
+            // Like Kafka's clients, it goes on asking a node that has answered.
+            if leader == node_id {
+                return Err(error);
+            }
+            probe.pause_after(&error, leader).await;
+        },
     }
 }
 
@@ -155,8 +165,12 @@ async fn http(probe: &Probe, address: SocketAddr) -> Ended {
         Ok(answer)
     };
     if let Role::Publisher = probe.role {
-        return publish(probe, 1, |body| async move { post("messages".to_owned(), body).await.map(drop) })
-            .await;
+        let (producer_id, sequence) = (rand::random::<u64>(), AtomicU64::new(1));
+        let send = |body| {
+            let sequence = sequence.fetch_add(1, Ordering::Relaxed);
+            post(format!("messages?producer_id={producer_id}&sequence={sequence}"), body).map_ok(drop)
+        };
+        return publish(probe, 1, send).await;
     }
     loop {
         let request = json!({ "wait_ms": POLL_MS, "messages_max": WINDOW }).to_string();
