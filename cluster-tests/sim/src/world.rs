@@ -138,8 +138,8 @@ pub(crate) struct Overrides {
     level: Option<FeatureLevel>,
     /// Inject exactly these faults, with default settings. Each is `KIND[=MS or NODE]:NODES:FROM_MS..TO_MS`.
     /// Further kinds are `drain`, `disaster`, the directories `old-copy`, `other-node` and `other-cluster`, and
-    /// `death`, which needs --dead-after-s; and without nodes
-    /// `add-shards=TOTAL`, `resize=TOTAL`, `replicas=COUNT` and `pause-planner`.
+    /// `death`, which needs --dead-after-s; and without nodes `add-shards=TOTAL`, `resize=TOTAL`,
+    /// `replicas=COUNT` and `pause-planner`.
     #[arg(long, num_args = 0.., value_parser = parse_fault, conflicts_with = "kinds")]
     script: Option<Vec<Fault>>,
     /// Raise the level at this time.

@@ -77,7 +77,7 @@ pub(super) async fn session(
             let (_, address) =
                 probe.nodes.iter().find(|(id, _)| *id == leader).context("an unknown leader")?;
             let Err(error) = probe.on_node(leader, kafka(probe, *address, fetch_offset)).await;
-            // Like Kafka's clients, it goes on asking a node that has answered.
+            // Like Kafka's clients, the probe goes on asking a node that has answered.
             if leader == node_id {
                 return Err(error);
             }

@@ -40,7 +40,7 @@ pub(super) struct Machine {
     join_token: Option<String>,
     network: Interface,
     storage: Storage,
-    /// What the node sees instead of `storage`.
+    /// The wrong directory that is mounted in the place of `storage`.
     mount: Option<Mount>,
     /// The copy that replaces `storage` when its fault ends.
     old_copy: Option<Storage>,

@@ -135,7 +135,7 @@ impl<'a> Schedule<'a> {
             {
                 false
             }
-            // It is a copy of the node's own directory, and would have the damage too.
+            // That directory is a copy of the node's own, and would have the damage too.
             Kind::WrongDirectory(Directory::OfOtherCluster) if self.count(Kind::is_damage) > 0 => false,
             _ if (kind.removes() || kind.is_damage()) && self.count(|other| other == Kind::Death) > 0 => {
                 false

@@ -19,7 +19,7 @@ const BACKLOG: u32 = 4_096;
 #[cfg(target_os = "linux")]
 const RETRANSMIT_AFTER_US: libc::c_int = 50_000;
 
-/// The socket option for that, since Linux 6.15. `libc` lacks it.
+/// The socket option that sets the shortest retransmission timeout, since Linux 6.15. `libc` lacks it.
 #[cfg(target_os = "linux")]
 const TCP_RTO_MIN_US: libc::c_int = 45;
 
@@ -37,7 +37,7 @@ impl Network for Tcp {
         async move {
             let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
             socket.set_reuseaddr(true)?;
-            // Accepted connections inherit this.
+            // Accepted connections inherit the options.
             retransmit_early(&socket);
             socket.bind(address)?;
             let listener = socket.listen(BACKLOG)?;
@@ -70,6 +70,9 @@ impl Network for Tcp {
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "no safe call sets the shortest retransmission timeout")]
 fn retransmit_early(socket: &impl AsRawFd) {
+    if !crate::platform::USES_LINUX_CALLS {
+        return;
+    }
     for (option, value) in [(TCP_RTO_MIN_US, RETRANSMIT_AFTER_US), (libc::TCP_THIN_LINEAR_TIMEOUTS, 1)] {
         let bytes = libc::c_int::BITS / 8;
         // SAFETY: the socket is open, and the call reads only `value`. A kernel that lacks the option refuses it,

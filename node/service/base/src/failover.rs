@@ -14,7 +14,7 @@ use super::{Effect, Error, ErrorKind, NodeHandles, RequestContext, errors, healt
 /// How long a session goes without a leader before its client gets the error.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
 
-/// The same for a call. It outlasts an election by Raft's timers; then another node may serve the client better.
+/// How long a unary call is repeated: longer than an election by Raft's timers. Then another node may serve it better.
 const CALL_OUTAGE_MAX: Duration = Duration::from_secs(3);
 
 /// The pause is a tenth of the outage so far, within these bounds. Consumers must be back within the new leader's
@@ -57,15 +57,19 @@ impl Failover {
 
 /// Makes a unary call, and repeats it for the next leader if its client leaves the failover to this node. A sick node
 /// does not, so that the client goes elsewhere. Only an idempotent call is repeated after an unknown outcome.
-pub async fn call<T, F: Future<Output = Result<T, Error>>>(
+pub async fn call<R: Clone, T, F: Future<Output = Result<T, Error>>>(
     handles: &NodeHandles,
     context: &RequestContext,
+    request: R,
     is_idempotent: bool,
-    mut attempt: impl FnMut() -> F,
+    attempt: impl Fn(R) -> F,
 ) -> Result<T, Error> {
+    if !context.fails_over {
+        return attempt(request).await;
+    }
     let failover = Failover::with_outage_max(handles.stopping.clone(), CALL_OUTAGE_MAX);
-    let may_repeat = || context.fails_over && !Health::new(handles).is_sick(handles.node);
-    repeat_call(failover, may_repeat, is_idempotent, move || Box::pin(attempt())).await
+    let may_repeat = || !Health::new(handles).is_sick(handles.node);
+    Box::pin(repeat_call(failover, may_repeat, is_idempotent, move || attempt(request.clone()))).await
 }
 
 async fn repeat_call<T, F: Future<Output = Result<T, Error>>>(
@@ -76,15 +80,10 @@ async fn repeat_call<T, F: Future<Output = Result<T, Error>>>(
 ) -> Result<T, Error> {
     let mut unknown_outcome = None;
     loop {
-        let began = Instant::now();
         let error = match attempt().await {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        // A leader has served a long poll in between.
-        if began.elapsed() > CALL_OUTAGE_MAX {
-            failover.recovered();
-        }
         if error.effect() == Effect::Unknown {
             unknown_outcome = Some(error.clone());
         }
@@ -139,6 +138,23 @@ mod tests {
             let mut failures = failures.into_iter();
             let attempt = || std::future::ready(failures.next().map_or(Ok(()), Err));
             assert_eq!(repeat_call(failover, || true, is_idempotent, attempt).await, expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_is_not_repeated_for_ever_if_its_attempts_are_slow_nor_at_all_on_a_sick_node() {
+        for (may_repeat, attempt_count) in [(true, 2), (false, 1)] {
+            let failover = Failover::with_outage_max(watch::channel(false).1, CALL_OUTAGE_MAX);
+            let mut attempts = 0..10;
+            let attempt = || {
+                let is_failing = attempts.next().is_some();
+                async move {
+                    time::sleep(2 * CALL_OUTAGE_MAX).await;
+                    if is_failing { Err(errors::leader_gone()) } else { Ok(()) }
+                }
+            };
+            assert_eq!(repeat_call(failover, || may_repeat, true, attempt).await, Err(errors::leader_gone()));
+            assert_eq!(attempts.start, attempt_count);
         }
     }
 }

@@ -187,20 +187,16 @@ impl ConsumeService {
             let (namespace, name) = names::split(&request.queue);
             stats.note(Use { kind: UseKind::Consume, namespace, name, group: &request.group, consumer: "" });
         }
-        let began = Instant::now();
-        let attempt = || {
-            let wait = Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
-            let left_ms = wait.as_millis().saturating_sub(began.elapsed().as_millis());
-            let request =
-                ReceiveRequest { wait_ms: u32::try_from(left_ms).unwrap_or_default(), ..request.clone() };
-            async move {
-                match self.0.local.resolver.partition_names(&request.queue).await {
-                    Some(_) => Box::pin(self.all_partitions(context).receive(request)).await,
-                    None => self.receive_from_queue(context, request).await,
-                }
+        let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
+        let attempt = |mut request: ReceiveRequest| async move {
+            let left_ms = until.saturating_duration_since(Instant::now()).as_micros().div_ceil(1_000);
+            request.wait_ms = u32::try_from(left_ms).unwrap_or_default();
+            match self.0.local.resolver.partition_names(&request.queue).await {
+                Some(_) => Box::pin(self.all_partitions(context).receive(request)).await,
+                None => self.receive_from_queue(context, request).await,
             }
         };
-        let receiving = failover::call(&self.0.local.handles, context, true, attempt);
+        let receiving = failover::call(&self.0.local.handles, context, request, true, attempt);
         let received = context.until_deadline(Box::pin(receiving)).await?;
         context.count_outbound(received.response.messages.len() as u64);
         Ok(received)
@@ -214,21 +210,18 @@ impl ConsumeService {
         request: SettleRequest,
     ) -> Result<SettleResponse, Error> {
         let may_be_settled = &AtomicBool::new(false);
-        let attempt = || {
-            let request = request.clone();
-            async move {
-                let settled = match self.0.local.resolver.partition_names(&request.queue).await {
-                    Some(_) => Box::pin(self.all_partitions(context).settle(request)).await,
-                    None => self.settle_with_queue(context, request).await,
-                };
-                let is_unknown = settled.as_ref().is_err_and(|error| error.effect() == Effect::Unknown);
-                may_be_settled.fetch_or(is_unknown, Ordering::Relaxed);
-                settled
-            }
+        let attempt = |request: SettleRequest| async move {
+            let settled = match self.0.local.resolver.partition_names(&request.queue).await {
+                Some(_) => Box::pin(self.all_partitions(context).settle(request)).await,
+                None => self.settle_with_queue(context, request).await,
+            };
+            let is_unknown = settled.as_ref().is_err_and(|error| error.effect() == Effect::Unknown);
+            may_be_settled.fetch_or(is_unknown, Ordering::Relaxed);
+            settled
         };
-        let mut settled = failover::call(&self.0.local.handles, context, true, attempt).await?;
+        let mut settled = failover::call(&self.0.local.handles, context, request, true, attempt).await?;
         if may_be_settled.load(Ordering::Relaxed) {
-            // The earlier attempt may be what has ended these leases.
+            // The earlier attempt may have settled these messages.
             for failure in settled.failures.iter_mut().filter(|it| it.reason == i32::from(Reason::LeaseLost))
             {
                 failure.reason = Reason::OutcomeUnknown.into();

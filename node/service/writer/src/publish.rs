@@ -178,8 +178,8 @@ impl PublishService {
         let also = request.also.iter().map(|also| &*also.batch);
         let batches: Vec<_> = [&*request.batch].into_iter().chain(also).collect();
         self.0.quotas.pace_briefly(context, &batches).await?;
-        let attempt = || self.send(context, request.clone());
-        let sent = failover::call(&self.0.handles, context, request.producer_id != 0, attempt).await?;
+        let (is_idempotent, attempt) = (request.producer_id != 0, |request| self.send(context, request));
+        let sent = failover::call(&self.0.handles, context, request, is_idempotent, attempt).await?;
         context.count_inbound(traffic::messages(sent.confirm.iter().chain(&sent.also)));
         Ok(sent)
     }
