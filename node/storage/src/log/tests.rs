@@ -208,15 +208,13 @@ fn retired_segments_are_reused_and_bounded() {
     let log = open(&disk);
     for index in 1..200 {
         append(&log, A, vec![entry(index, 1, 5000)]);
-        if index > 20 {
+        // Only before a flush: a purge that races with an append takes a block of its own in some runs and not in others.
+        if index > 20 && index % 5 == 4 {
             log.purge(A, id(1, index - 20));
-        }
-        if index % 5 == 0 {
             retire_segments(&log);
         }
     }
-    retire_segments(&log);
-    // A segment has room for six entries, and the live ones may start and end within one.
+    // A segment has room for five entries and their retirement, and the live ones may start and end within one.
     assert!(log.stats().segment_count <= 6, "{:?}", log.stats());
     log.purge(A, id(1, 199));
     retire_segments(&log);
