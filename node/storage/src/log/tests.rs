@@ -208,7 +208,7 @@ fn retired_segments_are_reused_and_bounded() {
     let log = open(&disk);
     for index in 1..200 {
         append(&log, A, vec![entry(index, 1, 5000)]);
-        // Only before a flush: a purge that races with an append takes a block of its own in some runs and not in others.
+        // Only before a flush: a purge that races with an append takes a block of its own in some runs only.
         if index > 20 && index % 5 == 4 {
             log.purge(A, id(1, index - 20));
             retire_segments(&log);
