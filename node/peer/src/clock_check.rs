@@ -64,7 +64,9 @@ impl ClockCheck {
                 time::sleep(OPENING_RETRY_EVERY).await;
                 continue;
             }
-            match self.compare(&peers, known).await {
+            // The last node of a cluster is a majority by itself, but that does not make its outvoted clock right.
+            let is_outvoted = peers.is_empty() && clock.offset_ms() != 0;
+            match if is_outvoted { Choice::Undecided } else { self.compare(&peers, known).await } {
                 Choice::Time(chosen) => {
                     // Without peers, nobody could confirm a jump.
                     clock.follow((!peers.is_empty()).then_some(chosen.epoch_ms));

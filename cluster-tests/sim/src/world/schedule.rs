@@ -119,10 +119,17 @@ impl<'a> Schedule<'a> {
         self.faults
     }
 
+    fn has_one_survivor(&self) -> bool {
+        let mut disasters = self.faults.iter().filter(|fault| fault.kind == Kind::Disaster);
+        disasters.any(|disaster| disaster.nodes.len() + 1 == usize::from(self.founders))
+    }
+
     fn allows(&self, kind: Kind) -> bool {
         let is_redundant = self.founders >= 3;
         let may_lose_data = is_redundant && self.count(|other| other == Kind::ReplaceDead) == 0;
         match kind {
+            // The clock of the only survivor is no minority: once it has recovered or restarted, it cannot know better.
+            Kind::LoneClock { .. } if self.has_one_survivor() => false,
             // The operator then changes the members, and no replica is left to repair damage from.
             _ if self.count(|other| other == Kind::Disaster) > 0 => {
                 !(kind.changes_members() || kind.is_damage() || kind.wrong_directory().is_some())

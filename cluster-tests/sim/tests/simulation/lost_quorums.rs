@@ -47,6 +47,17 @@ fn lost_nodes_that_return_as_a_quorum_change_nothing() {
     assert!(refused[0] < removed[0], "a lost node was answered until the catalog had removed it: {}", run.0);
 }
 
+/// Three years would otherwise pass at once, and expire messages and the join token of the next node.
+#[test]
+fn the_only_survivor_does_not_take_on_its_wrong_clock() {
+    let run = Run::script("disaster:1,2:6000..20000 lone-clock-ahead:3:10000..25000");
+    let (jumped, alone) = (
+        run.logged(3, "the system clock differs from the other nodes' clocks"),
+        run.logged(3, "no shard has a replica on the node any more"),
+    );
+    assert!(jumped[0] < alone[0], "the clock jumped after the recovery: {}", run.0);
+}
+
 /// Node 3 has missed what nodes 1 and 2 confirmed, but has seen a newer directory of node 1.
 #[test]
 fn an_old_copy_forms_no_quorum_with_a_node_that_knows_better() {
