@@ -66,13 +66,15 @@ class Checks:
         return Reader(self.channel.connection.channel(), queue, offset, acks)
 
     def limits(self) -> None:
-        self.stream("small", 6, {"x-max-length-bytes": 2500})
+        self.stream("burst", 6, {"x-max-length-bytes": 500})
+        assert self.reader("burst", 0).wait(6) == [(offset, offset) for offset in range(6)]
+        self.stream("small", 6, {"x-max-length-bytes": 500, "x-stream-max-segment-size-bytes": 2500})
         assert self.reader("small", 0).wait(2) == [(4, 4), (5, 5)]
         self.stream("old", 2, {"x-max-age": "2Y"})
         self.skein("queue update old --max-messages 9")
         assert count(self.channel, "old") == 2
-        self.skein('policy set brief ^old$ {"max-age":"1s"} --apply-to streams')
-        wait_until("the policy's age to apply", lambda: count(self.channel, "old") == 0)
+        self.skein('policy set brief ^old$ {"max-age":"1s","stream-max-segment-size-bytes":1500} --apply-to streams')
+        wait_until("the policy's age to apply", lambda: count(self.channel, "old") == 1)
 
     def endings(self) -> None:
         self.stream("ending", 40, {})

@@ -26,7 +26,7 @@ pub const QUEUE_POLICY_KEYS: &[&str] = &[
 /// The policy keys of streams, which need feature level 10.
 #[doc(hidden)]
 pub const ONLY_FOR_STREAMS: [&str; 4] =
-    ["max-age", "initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"];
+    ["max-age", "initial-cluster-size", SEGMENT_BYTES, "stream-filter-size-bytes"];
 
 /// The overflow of a queue that dead-letters the messages which it refuses. Needs feature level 10.
 pub const REJECT_PUBLISH_DLX: &str = "reject-publish-dlx";
@@ -44,7 +44,6 @@ const TUNING_POLICY_KEYS: &[&str] = &[
     "max-in-memory-bytes",
     "target-group-size",
     "initial-cluster-size",
-    "stream-max-segment-size-bytes",
     "stream-filter-size-bytes",
     "ha-mode",
     "ha-params",
@@ -54,10 +53,57 @@ const TUNING_POLICY_KEYS: &[&str] = &[
     "ha-promote-on-failure",
 ];
 
+/// The policy key for the size of a stream's active segment.
+#[doc(hidden)]
+pub const SEGMENT_BYTES: &str = "stream-max-segment-size-bytes";
+
+/// RabbitMQ's default for it.
+const SEGMENT_BYTES_DEFAULT: u64 = 500_000_000;
+
+/// The limits that a stream's arguments and its policy give it.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StreamLimits {
+    pub max_age_ms: Option<u64>,
+    pub max_bytes: Option<u64>,
+    /// How many of its newest bytes the other two spare.
+    pub segment_bytes: u64,
+}
+
+impl StreamLimits {
+    /// Reads encoded arguments and an encoded policy, which overrides them. `None` if they declare no stream.
+    #[must_use]
+    pub fn of(arguments: &[u8], policy: &[u8]) -> Option<Self> {
+        let (arguments, policy) = (Arguments::decode(arguments).ok()?, Arguments::decode(policy).ok()?);
+        let values = |argument: &'static str| {
+            let given =
+                [policy.values.get(argument.trim_start_matches("x-")), arguments.values.get(argument)];
+            given.into_iter().filter_map(|value| value?.kind.as_ref())
+        };
+        let text = |argument| {
+            values(argument).find_map(|kind| if let Kind::Text(text) = kind { Some(&text[..]) } else { None })
+        };
+        let count = |argument| {
+            values(argument).find_map(|kind| match kind {
+                Kind::Integer(integer) => u64::try_from(*integer).ok(),
+                _ => None,
+            })
+        };
+        (text("x-queue-type")? == b"stream").then(|| Self {
+            max_age_ms: text("x-max-age").and_then(age_ms),
+            // A queue's least limit is 1.
+            max_bytes: count("x-max-length-bytes").map(|bytes| bytes.max(1)),
+            segment_bytes: count("x-stream-max-segment-size-bytes").unwrap_or(SEGMENT_BYTES_DEFAULT),
+        })
+    }
+}
+
 /// Whether a policy may have this key.
 #[must_use]
 pub fn is_supported_policy_key(key: &str) -> bool {
-    key == ALTERNATE_EXCHANGE || QUEUE_POLICY_KEYS.contains(&key) || TUNING_POLICY_KEYS.contains(&key)
+    [ALTERNATE_EXCHANGE, SEGMENT_BYTES].contains(&key)
+        || QUEUE_POLICY_KEYS.contains(&key)
+        || TUNING_POLICY_KEYS.contains(&key)
 }
 
 /// Reads an age as `x-max-age` has it, such as `7D`, in milliseconds.
@@ -90,8 +136,14 @@ pub fn has_any_key(encoded: &[u8], keys: &[&str]) -> bool {
 #[doc(hidden)]
 #[must_use]
 pub fn has_text(encoded: &[u8], key: &str, text: &'static str) -> bool {
-    Arguments::decode(encoded).ok().and_then(|mut all| all.values.remove(key)?.kind)
-        == Some(Kind::Text(text.into()))
+    value_of(encoded, key) == Some(Kind::Text(text.into()))
+}
+
+/// Returns the value that encoded arguments have under a key.
+#[doc(hidden)]
+#[must_use]
+pub fn value_of(encoded: &[u8], key: &str) -> Option<Kind> {
+    Arguments::decode(encoded).ok()?.values.remove(key)?.kind
 }
 
 #[cfg(test)]

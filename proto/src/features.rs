@@ -89,6 +89,10 @@ impl FeatureLevel {
     pub const TIME_CORRECTION: Self = Self(11);
     /// Places no queues in shards without a leader, and skips ids after a shard has lost entries.
     pub const LOST_QUORUMS: Self = Self(11);
+    /// Applies a policy's time to live only to the messages that are published after it.
+    pub const EARLIER_TTLS: Self = Self(11);
+    /// Spares the active segment of a stream from its limits.
+    pub const STREAM_SEGMENTS: Self = Self(11);
 }
 
 /// The level of the last release.

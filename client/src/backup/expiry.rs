@@ -11,8 +11,9 @@ use skein_proto::{
     ids::ShardId,
     limits::PARK_MS_DEFAULT,
     names, partitions,
+    schema::storage::{EarlierTtl, QueueRecord},
     storage::{
-        BackupBlock, BackupPiece, GroupRecord, KeyedRecord, OffsetRange, QueueRecord, Retention, Settings,
+        BackupBlock, BackupPiece, GroupRecord, KeyedRecord, OffsetRange, Retention, Settings,
         backup_item::Item,
     },
 };
@@ -64,6 +65,7 @@ struct CurrentQueue {
     unparked: RangeSet<u64>,
     /// The messages that a redrive has moved, and that are still stored.
     redriven: RangeSet<u64>,
+    earlier_ttls: Vec<EarlierTtl>,
     segment: Option<ActiveSegment>,
     expired_count: u64,
 }
@@ -139,6 +141,7 @@ impl CurrentQueue {
         let partition = partitions::parse(&head.name).filter(|_| settings.partitions > 0);
         Self {
             name: partition.map_or(head.name.as_str(), |(whole, _)| whole).to_owned(),
+            earlier_ttls: head.earlier_ttls,
             segment: ActiveSegment::of(&settings),
             expired_count: 0,
             settings,
@@ -191,7 +194,9 @@ impl CurrentQueue {
         }
         let is_over = |since_ms: u64, span_ms: u64| span_ms > 0 && since_ms.saturating_add(span_ms) <= now_ms;
         let due_ms = block.published_at_ms.max(block.deliver_at_ms);
-        let is_past_ttl = is_over(due_ms, block.ttl_ms) || is_over(due_ms, self.settings.message_ttl_ms);
+        let earlier = self.earlier_ttls.iter().find(|earlier| block.first_offset < earlier.end_offset);
+        let queue_ttl_ms = earlier.map_or(self.settings.message_ttl_ms, |earlier| earlier.ttl_ms);
+        let is_past_ttl = is_over(due_ms, block.ttl_ms) || is_over(due_ms, queue_ttl_ms);
         let count_in = |set: &RangeSet<u64>| -> u64 {
             set.overlapping(&range).map(|part| part.end.min(range.end) - part.start.max(range.start)).sum()
         };

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use skein_client::{Compaction, KeyHash, Overflow, Parking, Queue, Retention, Setting};
+use skein_client::{Argument, Compaction, KeyHash, Overflow, Parking, Queue, Retention, Setting};
 
 use super::{Cleared, SettingsArgs, written::MAX_DELIVERIES_DEFAULT};
 
@@ -27,6 +27,8 @@ struct RetentionRules {
     /// The Kafka configuration of a queue that may have an active segment, which is exempt from its limits and
     /// compaction.
     topic_config: Option<BTreeMap<String, String>>,
+    /// The messages of a declared queue may have the longer time to live of an earlier policy.
+    is_declared: bool,
 }
 
 /// The counts and size of a queue's messages.
@@ -47,6 +49,9 @@ pub(crate) fn may_delete(queue: &Queue, given: &SettingsArgs, clear: &[Cleared])
 impl RetentionRules {
     fn of(queue: &Queue) -> Self {
         let (has, route) = (&queue.settings, queue.dead_letter_route.as_ref());
+        let queue_type =
+            queue.declaration.as_ref().and_then(|declared| declared.arguments.get("x-queue-type"));
+        let is_topic = queue.partitioner == KeyHash::Murmur2 && !queue.kafka_config.is_empty();
         Self {
             retention: has.retention,
             drops_oldest: has.overflow == Some(Overflow::DropOldest),
@@ -62,8 +67,9 @@ impl RetentionRules {
             has_dead_letter_queue: has.dead_letter_queue.is_some(),
             route: route
                 .map(|to| (to.topic.clone(), to.key.as_deref().map(<[u8]>::to_vec), to.hold_unroutable)),
-            topic_config: (queue.partitioner == KeyHash::Murmur2 && !queue.kafka_config.is_empty())
+            topic_config: (is_topic || queue_type == Some(&Argument::from("stream")))
                 .then(|| queue.kafka_config.clone()),
+            is_declared: queue.declaration.is_some(),
         }
     }
 
@@ -105,6 +111,7 @@ impl RetentionRules {
                 let retained = config.into_iter().filter(|_| keeps(Cleared::KafkaConfig));
                 retained.chain(extra.kafka_config.iter().cloned()).collect()
             }),
+            is_declared: self.is_declared,
         }
     }
 
@@ -128,13 +135,14 @@ impl RetentionRules {
             && ((before.retention, self.retention) == (Retention::Limits, Retention::UntilAcked)
                 || (self.drops_oldest && is_over_limit && limits(self) != limits(before))
                 || times(self).into_iter().zip(times(before)).any(|(new, old)| shortens(new, old))
+                || (self.is_declared && self.message_ttl.is_some() && self.message_ttl != before.message_ttl)
                 || self.may_spare_less_than(before)
                 || (counts.parked > 0 && shortens(self.parking_time(), before.parking_time()))
                 || (counts.dead_letters > 0 && reroutes && !holds_dead_letters)
                 || self.deliveries_until_dropped() < before.deliveries_until_dropped())
     }
 
-    /// A Kafka topic's active segment is spared only as long as its limits are those of its configuration.
+    /// An active segment is spared only as long as the limits are those of the configuration or the declaration.
     fn may_spare_less_than(&self, before: &Self) -> bool {
         let limits = |of: &Self| (of.max_age, of.max_bytes, of.drops_oldest, of.spares_leased);
         let is_limited = self.max_age.is_some() || self.max_bytes.is_some() || self.compaction.is_some();
@@ -226,6 +234,9 @@ mod tests {
             assert_eq!(after.deletes_more_than(&before, counts), deletes, "{has}; {update}");
             assert!(!after.deletes_more_than(&before, QueueCounts { messages: 0, ..counts }));
         }
+        let declared = updated(&RetentionRules { is_declared: true, ..new.clone() }, "--message-ttl 1m");
+        assert!(updated(&declared, "--message-ttl 1h").deletes_more_than(&declared, counts));
+        assert!(!updated(&declared, "--lease 1m").deletes_more_than(&declared, counts));
         let topic = RetentionRules { topic_config: Some(BTreeMap::new()), ..new };
         let topic = updated(&topic, "--retention limits --max-age 1m --kafka-config retention.ms=60000");
         for (update, deletes) in [

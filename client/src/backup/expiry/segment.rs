@@ -1,18 +1,23 @@
-//! Finds the messages of a Kafka topic that are past its retention time, but are retained in its active segment.
+//! Finds the messages of a Kafka topic or a stream that are past its maximum age, but stay in its active segment.
 
 use std::collections::VecDeque;
 
-use skein_proto::storage::{BackupBlock, Overflow, Retention, Settings};
+use skein_proto::{
+    arguments::StreamLimits,
+    storage::{BackupBlock, Overflow, Retention, Settings},
+};
 
 /// Kafka's defaults of `segment.bytes` and `segment.ms`.
 const BYTES_DEFAULT: u64 = 1 << 30;
 const AGE_MS_DEFAULT: u64 = 7 * 24 * 60 * 60 * 1_000;
 
-/// The newest blocks of a partition so far. They expire together, with the newest one.
-#[derive(Debug)]
+/// The newest blocks of a partition so far.
+#[derive(Debug, Default)]
 pub(super) struct ActiveSegment {
     bytes_max: u64,
     age_ms: u64,
+    /// A topic's blocks expire together, with the newest one. A stream's stay.
+    expires: bool,
     total_bytes: u64,
     /// For each too-old block in the segment: the number of bytes before it, and its number of too-old messages.
     /// `bytes_max` bounds the length.
@@ -21,22 +26,33 @@ pub(super) struct ActiveSegment {
 }
 
 impl ActiveSegment {
-    /// `None` unless the maximum age comes from the topic's `retention.ms`.
+    /// `None` unless the maximum age comes from a topic's `retention.ms`, or from a stream's declaration.
     pub(super) fn of(settings: &Settings) -> Option<Self> {
-        let number = |name: &str| settings.kafka_config.get(name)?.parse::<u64>().ok();
-        let is_spared = settings.murmur2
-            && settings.max_age_ms == number("retention.ms")?.max(1)
-            && settings.retention() == Retention::Limits
+        let is_spared = settings.retention() == Retention::Limits
             && settings.overflow() == Overflow::DropOldest
             && !settings.limits_spare_leased;
+        Self::of_topic(settings).or_else(|| Self::of_stream(settings)).filter(|_| is_spared)
+    }
+
+    fn of_topic(settings: &Settings) -> Option<Self> {
+        let number = |name: &str| settings.kafka_config.get(name)?.parse::<u64>().ok();
         let bytes = number("internal.segment.bytes").or_else(|| number("segment.bytes"));
         let max_lag_ms = number("max.compaction.lag.ms").filter(|_| settings.compaction.is_some());
-        is_spared.then(|| Self {
+        (settings.murmur2 && settings.max_age_ms == number("retention.ms")?.max(1)).then(|| Self {
             bytes_max: bytes.unwrap_or(BYTES_DEFAULT),
             age_ms: number("segment.ms").unwrap_or(AGE_MS_DEFAULT).min(max_lag_ms.unwrap_or(u64::MAX)),
-            total_bytes: 0,
-            old: VecDeque::new(),
-            is_newest_old: false,
+            expires: true,
+            ..Self::default()
+        })
+    }
+
+    fn of_stream(settings: &Settings) -> Option<Self> {
+        let declaration = settings.declaration.as_ref()?;
+        let limits = StreamLimits::of(&declaration.arguments, &declaration.policy)?;
+        (limits.max_age_ms == Some(settings.max_age_ms)).then(|| Self {
+            bytes_max: limits.segment_bytes,
+            age_ms: u64::MAX,
+            ..Self::default()
         })
     }
 
@@ -62,7 +78,7 @@ impl ActiveSegment {
 
     /// Returns how many messages expire with the segment, after the partition's last block.
     pub(super) fn finish(self) -> u64 {
-        if self.is_newest_old { self.old.iter().map(|(_, count)| count).sum() } else { 0 }
+        if self.expires && self.is_newest_old { self.old.iter().map(|(_, count)| count).sum() } else { 0 }
     }
 }
 

@@ -1,7 +1,10 @@
-//! Kafka's active segment: the newest messages of a topic's partition, which compaction and retention spare.
+//! The active segment: the newest messages of a Kafka partition or a stream, which compaction and retention spare.
 //!
-//! Kafka's clients rely on it without knowing. Here it is a sliding window, as large as a segment of Kafka can get, so
-//! it needs no state. It only limits what a topic's own configuration has set: native settings apply to all messages.
+//! Clients rely on it without knowing. Here it is a sliding window, as large as a segment of their old broker can get,
+//! so it needs no state. It only limits what a topic's configuration or a stream's arguments and policy have set:
+//! native settings apply to all messages.
+
+use skein_proto::arguments::StreamLimits;
 
 use super::{Block, Settings};
 
@@ -40,6 +43,13 @@ impl ActiveSegment {
     pub(super) fn for_max_bytes(settings: &Settings) -> Option<Self> {
         let recorded = number(settings, "retention.bytes")?;
         Self::of(settings).filter(|_| settings.max_bytes == Some(recorded))
+    }
+
+    /// Returns the segment of a stream, if the limit in question is as it was declared. As in RabbitMQ, it never ages.
+    pub(super) fn of_stream(settings: &Settings, is_declared: impl Fn(StreamLimits) -> bool) -> Option<Self> {
+        let declaration = settings.declaration.as_ref()?;
+        let limits = StreamLimits::of(&declaration.arguments, &declaration.policy)?;
+        is_declared(limits).then_some(Self { bytes: limits.segment_bytes, age_ms: u64::MAX })
     }
 
     /// Whether it contains a block, after which the queue has `later_bytes`.

@@ -1,6 +1,9 @@
 //! Storage for the Kafka groups that a shard's leader coordinates: their opaque state, and committed offsets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::{AddAssign, SubAssign},
+};
 
 use bytes::Bytes;
 use skein_proto::ids::QueueId;
@@ -94,9 +97,56 @@ impl CoordinatedGroup {
         &self.offsets
     }
 
+    /// Returns what it takes of its shard's limits.
+    #[doc(hidden)]
+    pub fn usage(&self) -> CoordinatedUsage {
+        let bytes =
+            self.name.len() + self.state.len() + self.offsets.values().map(metadata_bytes).sum::<usize>();
+        CoordinatedUsage { groups: 1, offsets: self.offsets.len(), bytes }
+    }
+
     fn record(&self) -> KafkaStateRecord {
         let (name, state) = (self.name.clone(), self.state.clone());
         KafkaStateRecord::Group { name, state, stored_at_ms: self.stored_at_ms }
+    }
+}
+
+/// What Kafka groups take of their shard's limits.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CoordinatedUsage {
+    /// Of [`COORDINATED_GROUPS_MAX`].
+    pub groups: usize,
+    /// Of [`COMMITTED_OFFSETS_MAX`].
+    pub offsets: usize,
+    /// Of [`COORDINATED_BYTES_MAX`].
+    pub bytes: usize,
+}
+
+impl CoordinatedUsage {
+    /// Returns the used part of the limit that is nearest: 1 if that is reached.
+    pub fn ratio(self) -> f64 {
+        let used = [
+            (self.groups, COORDINATED_GROUPS_MAX),
+            (self.offsets, COMMITTED_OFFSETS_MAX),
+            (self.bytes, COORDINATED_BYTES_MAX),
+        ];
+        used.into_iter().map(|(used, limit)| used as f64 / limit as f64).fold(0.0, f64::max)
+    }
+}
+
+impl AddAssign for CoordinatedUsage {
+    fn add_assign(&mut self, other: Self) {
+        self.groups += other.groups;
+        self.offsets += other.offsets;
+        self.bytes += other.bytes;
+    }
+}
+
+impl SubAssign for CoordinatedUsage {
+    fn sub_assign(&mut self, other: Self) {
+        self.groups -= other.groups;
+        self.offsets -= other.offsets;
+        self.bytes -= other.bytes;
     }
 }
 
@@ -123,6 +173,10 @@ impl CoordinatedGroups {
 
     pub(super) fn get(&self, name: &str) -> Option<&CoordinatedGroup> {
         self.groups.get(self.numbers.get(name)?)
+    }
+
+    pub(super) fn usage(&self) -> CoordinatedUsage {
+        CoordinatedUsage { groups: self.groups.len(), offsets: self.offset_count, bytes: self.bytes }
     }
 
     pub(super) fn apply(&mut self, term: u64, change: &Coordination, now_ms: u64) -> Outcome {

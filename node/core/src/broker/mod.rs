@@ -63,7 +63,7 @@ pub use command::{
 };
 pub use coordination::{
     COMMITTED_OFFSETS_MAX, COORDINATED_BYTES_MAX, COORDINATED_GROUPS_MAX, CommittedOffset, CoordinatedGroup,
-    Coordination,
+    CoordinatedUsage, Coordination,
 };
 pub use dedup_window::{IdHash, QUEUE_IDS_MAX};
 pub use drops::{DropCounts, DropReason, Loss, Losses};
@@ -88,7 +88,7 @@ pub use page::PageHead;
 pub use placement::{Placement, place};
 pub use producers::{PRODUCER_IDLE_MAX_MS, PublishedBatch, QUEUE_PRODUCERS_MAX};
 pub use properties::{BatchRun, Properties};
-pub use queue::{Growth, PartitionProgress, Queue, Waiting};
+pub use queue::{EarlierTtl, Growth, PartitionProgress, Queue, Waiting};
 pub use record::{
     CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, GroupRecord, IdsRecord, PageRecord,
     ProducerRecord, QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, RoutedBatch,

@@ -4,6 +4,7 @@ mod adoption;
 mod append;
 mod checkpoint;
 mod deletion;
+mod earlier_ttls;
 mod expansion_barrier;
 mod invariants;
 mod kafka;
@@ -31,7 +32,7 @@ pub(super) use self::{
     append::{Batch, PerMessageBatch},
     redrive::REDRIVEN_RECORD,
 };
-pub use self::{expansion_barrier::Growth, partition_progress::PartitionProgress};
+pub use self::{earlier_ttls::EarlierTtl, expansion_barrier::Growth, partition_progress::PartitionProgress};
 use self::{kafka::KafkaState, ready::ReadyState, transactions::TransactionState};
 use super::{
     Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LiveSize, LogTime, Outcome,
@@ -69,6 +70,8 @@ pub struct Queue {
     ids: DedupWindow,
     /// All additions of partitions to its whole queue, first to last.
     growths: Vec<Growth>,
+    /// Oldest first.
+    earlier_ttls: Vec<EarlierTtl>,
     /// That of its shard.
     feature_level: FeatureLevel,
     /// Saved only from feature level 2 on.
@@ -137,6 +140,7 @@ impl Queue {
             producers: Producers::default(),
             ids: DedupWindow::default(),
             growths: Vec::new(),
+            earlier_ttls: Vec::new(),
             feature_level,
             drops: DropCounts::default(),
             ready: None,
@@ -266,7 +270,7 @@ impl Queue {
 
     /// Whether all kept messages may be delivered at once, in order, and at any later time.
     pub fn is_ordinary(&self) -> bool {
-        self.blocks.sums().special_blocks == 0 && self.settings.message_ttl_ms.is_none()
+        self.blocks.sums().special_blocks == 0 && !self.has_ttl()
     }
 
     /// Returns the kept messages from `from` on, block by block, with the times and the order in which to deliver them.
@@ -274,8 +278,7 @@ impl Queue {
         let from = from.max(self.first_offset);
         self.blocks.ending_after(from).map(move |block| {
             let Properties { deliver_at_ms, priority, key_slot, .. } = block.properties;
-            let queue_ttl_ms = self.settings.message_ttl_ms;
-            let expires_at_ms = block.properties.expires_at_ms(block.published_at_ms, queue_ttl_ms);
+            let expires_at_ms = self.expires_at_ms(&block);
             // A time to live of 1 ms stands for none at all: the message may only be taken on arrival.
             let is_transient = deliver_at_ms == 0 && expires_at_ms == block.published_at_ms.checked_add(1);
             Waiting {
@@ -404,6 +407,7 @@ impl Queue {
         }
         name.clone_into(&mut self.name);
         self.note_expansion_barrier(settings.partitions);
+        self.note_ttl_change(&settings);
         self.settings = settings;
         self.settings_revision = revision;
         self.forget_ids(time);

@@ -8,9 +8,9 @@ use skein_proto::{
 };
 
 use super::{
-    AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts, Growth,
-    IdHash, Invitation, KafkaKey, KafkaStateRecord, Layout, LogTime, PublishedBatch, RestoreKey,
-    RestoreRecord, Returned, Rewind, Settings, TopologyKey, TopologyRecord, TransactionKey,
+    AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts,
+    EarlierTtl, Growth, IdHash, Invitation, KafkaKey, KafkaStateRecord, Layout, LogTime, PublishedBatch,
+    RestoreKey, RestoreRecord, Returned, Rewind, Settings, TopologyKey, TopologyRecord, TransactionKey,
     TransactionRecord,
 };
 use crate::offsets::OffsetRange;
@@ -243,6 +243,8 @@ pub struct QueueRecord {
     pub drops: DropCounts,
     /// Whether it has forgotten a producer since feature level 2.
     pub has_forgotten_producers: bool,
+    /// The times to live that policies have replaced, oldest first.
+    pub earlier_ttls: Vec<EarlierTtl>,
 }
 
 /// A consumer group.

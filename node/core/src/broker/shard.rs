@@ -134,6 +134,12 @@ impl Shard {
         self.coordinated.iter()
     }
 
+    /// Returns what its Kafka groups take of its limits.
+    #[doc(hidden)]
+    pub fn coordinated_usage(&self) -> super::CoordinatedUsage {
+        self.coordinated.usage()
+    }
+
     /// Returns the Kafka group with this qualified name.
     pub fn coordinated_group(&self, name: &str) -> Option<&CoordinatedGroup> {
         self.coordinated.get(name)
@@ -579,15 +585,15 @@ impl Shard {
     }
 
     fn note_aging(&mut self, id: QueueId) {
-        let settings = self.queue(id).map(Queue::settings);
-        let ages = |settings: &Settings| {
-            let Settings { max_age_ms, message_ttl_ms, expires_ms, dedup_window_ms, .. } = settings;
+        let ages = |queue: &Queue| {
+            let settings @ Settings { max_age_ms, expires_ms, dedup_window_ms, .. } = queue.settings();
             // A declared queue has a timer of its own for this.
             let expires_ms = expires_ms.filter(|_| settings.declaration.is_none());
-            max_age_ms.or(*message_ttl_ms).or(expires_ms).or(*dedup_window_ms).is_some()
+            max_age_ms.or(expires_ms).or(*dedup_window_ms).is_some()
+                || queue.has_ttl()
                 || super::ActiveSegment::for_max_bytes(settings).is_some()
         };
-        if settings.is_some_and(ages) {
+        if self.queue(id).is_some_and(ages) {
             self.aging_queues.insert(id);
         } else {
             self.aging_queues.remove(&id);

@@ -13,6 +13,7 @@ mod limits;
 mod logins;
 mod model;
 mod parking;
+mod policies;
 mod ready;
 mod redrive;
 mod restore;

@@ -107,7 +107,7 @@ frozen! {
         name: String, settings: Settings, first_offset: Offset, next_offset: Offset, message_count: u64,
         next_block: u64, next_group: GroupId, settings_revision: u64, length_floor: Offset, used_index: u64,
         is_retired: bool, first_id: u64, growths: Vec<Growth>, drops: DropCounts, has_forgotten_producers: bool,
-    }
+    } only live { earlier_ttls: Vec::new() }
 }
 
 frozen! {

@@ -146,7 +146,8 @@ interface Queue extends Counts<"queue_id" | "shard_id" | "leader_node_id"> {
   name: string;
   settings: QueueSettings;
   counts: (Counts<"messages" | "bytes" | "published_total"> & { groups: Group[] }) | null;
-  declaration: { durable: boolean; exclusive: boolean; auto_delete: boolean; arguments: object | null } | null;
+  declaration:
+    { durable: boolean; exclusive: boolean; auto_delete: boolean; arguments: Record<string, unknown> | null } | null;
 }
 
 interface Group

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use prost::Message;
 use skein_node_core::broker::{
     AccessKey, Binding, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterInfo,
-    DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, KafkaKey, Labelled, LogTime,
-    ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned, Rewind, RoutedBatch,
-    ShardRecord, TopologyKey,
+    DeadLetterReason, DeadLetterRun, DropCounts, EarlierTtl, GroupRecord, Growth, IdsRecord, KafkaKey,
+    Labelled, LogTime, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned,
+    Rewind, RoutedBatch, ShardRecord, TopologyKey,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -488,7 +488,16 @@ fn queue_to_wire(record: &QueueRecord) -> wire::QueueRecord {
         growths: record.growths.iter().copied().map(growth_to_wire).collect(),
         drops: drops_to_wire(record.drops),
         has_forgotten_producers: record.has_forgotten_producers,
+        earlier_ttls: record.earlier_ttls.iter().copied().map(earlier_ttl_to_wire).collect(),
     }
+}
+
+fn earlier_ttl_to_wire(EarlierTtl { end, ttl_ms }: EarlierTtl) -> wire::EarlierTtl {
+    wire::EarlierTtl { end_offset: end.get(), ttl_ms: ttl_ms.unwrap_or_default() }
+}
+
+fn earlier_ttl_from_wire(wire::EarlierTtl { end_offset, ttl_ms }: wire::EarlierTtl) -> EarlierTtl {
+    EarlierTtl { end: Offset::new(end_offset), ttl_ms: (ttl_ms > 0).then_some(ttl_ms) }
 }
 
 fn growth_to_wire(growth: Growth) -> wire::Growth {
@@ -518,6 +527,7 @@ fn queue_from_wire(record: wire::QueueRecord) -> Result<QueueRecord, DecodeError
         growths: record.growths.into_iter().map(growth_from_wire).collect(),
         drops: drops_from_wire(record.drops)?,
         has_forgotten_producers: record.has_forgotten_producers,
+        earlier_ttls: record.earlier_ttls.into_iter().map(earlier_ttl_from_wire).collect(),
     })
 }
 

@@ -14,9 +14,9 @@ use proptest::{collection::vec, option, prelude::*};
 use skein_node_core::{
     broker::{
         Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterInfo, DeadLetterReason,
-        DeadLetterRun, DropCounts, GroupRecord, Growth, IdHash, IdsRecord, LogTime, MessageMeta, Overflow,
-        PageRecord, Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord, Record,
-        RecordKey, Retention, Return, ReturnKind, Returned, Rewind, Routed, RoutedBatch, Settings,
+        DeadLetterRun, DropCounts, EarlierTtl, GroupRecord, Growth, IdHash, IdsRecord, LogTime, MessageMeta,
+        Overflow, PageRecord, Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord,
+        Record, RecordKey, Retention, Return, ReturnKind, Returned, Rewind, Routed, RoutedBatch, Settings,
         ShardRecord, Unpark,
     },
     offsets::OffsetRange,
@@ -285,6 +285,10 @@ fn keyed_record() -> impl Strategy<Value = (RecordKey, Record)> {
                 growths,
                 drops: DropCounts(std::array::from_fn(|reason| numbers[reason])),
                 has_forgotten_producers: numbers[7] % 2 == 0,
+                earlier_ttls: vec![
+                    EarlierTtl { end: length_floor, ttl_ms: None },
+                    EarlierTtl { end: next_offset, ttl_ms: Some(numbers[2].max(1)) },
+                ],
             })
         },
     );

@@ -19,7 +19,9 @@ use skein_node_service_base::{
     router::Router,
 };
 use skein_proto::{
-    arguments::{ALTERNATE_EXCHANGE, ONLY_FOR_STREAMS, QUEUE_POLICY_KEYS, is_supported_policy_key},
+    arguments::{
+        ALTERNATE_EXCHANGE, ONLY_FOR_STREAMS, QUEUE_POLICY_KEYS, SEGMENT_BYTES, is_supported_policy_key,
+    },
     features::FeatureLevel,
     limits, names,
     schema::node::{
@@ -198,7 +200,7 @@ fn check(given: &PolicyInfo) -> Result<Policy, Error> {
     for (key, value) in given.definition.iter().flat_map(|definition| &definition.values) {
         let checked = match key.as_str() {
             ALTERNATE_EXCHANGE => check_policy_value("dead-letter-exchange", value),
-            key if QUEUE_POLICY_KEYS.contains(&key) => check_policy_value(key, value),
+            key if QUEUE_POLICY_KEYS.contains(&key) || key == SEGMENT_BYTES => check_policy_value(key, value),
             key if is_supported_policy_key(key) => Ok(()),
             key => return refuse(&format!("has the key '{}', which is not supported", shown(key))),
         };

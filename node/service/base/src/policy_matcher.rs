@@ -7,7 +7,8 @@ use prost::Message as _;
 use skein_node_core::broker::{Catalog, Policy, QueueType};
 use skein_node_raft::RaftGroups;
 use skein_proto::{
-    arguments::{ALTERNATE_EXCHANGE, ONLY_FOR_STREAMS, QUEUE_POLICY_KEYS},
+    arguments::{ALTERNATE_EXCHANGE, ONLY_FOR_STREAMS, QUEUE_POLICY_KEYS, SEGMENT_BYTES},
+    features::FeatureLevel,
     names,
     schema::node::{Arguments, Policy as PolicyInfo, value::Kind},
 };
@@ -80,10 +81,13 @@ impl Matcher {
     }
 
     /// Returns the part of its policy that a queue stores: the keys that decide its settings, encoded.
-    pub fn queue_definition(&self, name: &str, queue_type: QueueType) -> Bytes {
+    pub fn queue_definition(&self, name: &str, queue_type: QueueType, level: FeatureLevel) -> Bytes {
         let Some(candidate) = self.find_for_queue(name, queue_type) else { return Bytes::new() };
         let mut definition = candidate.definition.clone();
-        definition.values.retain(|key, _| QUEUE_POLICY_KEYS.contains(&key.as_str()));
+        definition.values.retain(|key, _| {
+            QUEUE_POLICY_KEYS.contains(&key.as_str())
+                || key == SEGMENT_BYTES && level >= FeatureLevel::STREAM_SEGMENTS
+        });
         definition.encode_to_vec().into()
     }
 
@@ -189,6 +193,10 @@ mod tests {
             ["orders", "logs"].map(|name| matcher.alternate_topic(name)),
             [None, Some("a".to_owned())]
         );
-        assert_eq!(matcher.queue_definition("logs", QueueType::Classic), "", "it has nothing for queues");
+        assert_eq!(
+            matcher.queue_definition("logs", QueueType::Classic, FeatureLevel::NEWEST),
+            "",
+            "it has nothing for queues"
+        );
     }
 }

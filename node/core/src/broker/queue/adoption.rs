@@ -8,7 +8,9 @@ use skein_proto::{
     limits::{PARTITIONS_MAX, QUEUE_GROUPS_MAX, is_valid_name},
 };
 
-use super::{Group, Growth, Queue, REDRIVEN_RECORD, retention::BLOCK_MESSAGES_MAX};
+use super::{
+    Group, Growth, Queue, REDRIVEN_RECORD, earlier_ttls::EARLIER_TTLS_MAX, retention::BLOCK_MESSAGES_MAX,
+};
 use crate::broker::{
     Block, GroupRecord, IdsRecord, LogTime, QueueRecord, Settings,
     restore::{COUNT_MAX, VALUE_MAX, require},
@@ -27,6 +29,10 @@ impl Queue {
         };
         let are_sound = head.growths.len() <= PARTITIONS_MAX as usize && head.growths.iter().all(is_sound);
         require(are_sound, "its expansion barriers are impossible")?;
+        let ttls_max = if feature_level >= FeatureLevel::EARLIER_TTLS { EARLIER_TTLS_MAX } else { 0 };
+        let are_sound = head.earlier_ttls.len() <= ttls_max
+            && head.earlier_ttls.iter().all(|earlier| earlier.end <= head.next_offset);
+        require(are_sound, "its earlier times to live are impossible at this feature level")?;
         let is_in_range = head.next_offset.get() <= COUNT_MAX && head.next_group.get() <= u32::MAX / 2;
         require(is_in_range, "its counters are too high")?;
         let record = QueueRecord {

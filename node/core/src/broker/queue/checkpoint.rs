@@ -96,6 +96,7 @@ impl Queue {
             next_group: record.next_group,
             ids: DedupWindow::starting_at(record.first_id),
             growths: record.growths,
+            earlier_ttls: record.earlier_ttls,
             // Records of earlier versions have none.
             length_floor: record.length_floor.max(record.first_offset),
             is_retired: record.is_retired,
@@ -232,6 +233,7 @@ impl Queue {
             is_retired: self.is_retired,
             first_id: self.ids.first_number(),
             growths: self.growths.clone(),
+            earlier_ttls: self.earlier_ttls.clone(),
         })
     }
 

@@ -1,7 +1,7 @@
 //! Retention: a queue drops messages that all groups have acked, or that exceed its limits.
 
 use skein_node_planted::{Bug, is_planted};
-use skein_proto::features::FeatureLevel;
+use skein_proto::{arguments::StreamLimits, features::FeatureLevel};
 
 use super::{
     super::{
@@ -224,11 +224,7 @@ impl Queue {
             if let Some(front) = self.blocks.front().filter(|front| front.published_at_ms >= oldest_ms) {
                 return front.first;
             }
-            // As in Kafka, the active segment expires as a whole, with its newest message.
-            let has_young = self.blocks.back().is_some_and(|newest| newest.published_at_ms >= oldest_ms);
-            return match ActiveSegment::for_max_age(&self.settings)
-                .filter(|_| has_young && self.spares_segment())
-            {
+            return match self.segment_for_max_age(oldest_ms) {
                 Some(segment) => {
                     self.end_of_due(segment, now_ms, |block, _| block.published_at_ms < oldest_ms)
                 }
@@ -236,13 +232,10 @@ impl Queue {
             };
         }
         // Groups declare expired messages dead themselves, unless a consumer holds them.
-        let Some(ttl_ms) = self.settings.message_ttl_ms.filter(|_| self.groups.is_empty()) else {
+        if !self.groups.is_empty() || !self.has_ttl() {
             return self.length_floor;
-        };
-        let is_expired = |block: &Block| {
-            let expires_at_ms = block.properties.expires_at_ms(block.published_at_ms, Some(ttl_ms));
-            expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
-        };
+        }
+        let is_expired = |block: &Block| self.expires_at_ms(block).is_some_and(|at_ms| at_ms <= now_ms);
         let expired = self.droppable_blocks().take_while(is_expired);
         expired.last().map_or(self.length_floor, |block| block.end())
     }
@@ -296,7 +289,7 @@ impl Queue {
         floor
     }
 
-    /// Returns the offset below which a topic's `retention.bytes` drops everything. At least so many bytes remain.
+    /// Returns the offset below which a byte limit with an active segment drops everything. At least that many remain.
     fn too_large(&self, now_ms: u64) -> Offset {
         let exceeded = self.settings.max_bytes.filter(|max_bytes| self.kept_bytes() > *max_bytes);
         let floor = exceeded.and_then(|max_bytes| {
@@ -327,8 +320,25 @@ impl Queue {
         self.blocks.ending_after(self.length_floor).take_while(move |block| block.first < end)
     }
 
+    fn segment_for_max_age(&self, oldest_ms: u64) -> Option<ActiveSegment> {
+        // As in Kafka, a topic's active segment expires as a whole, with its newest message.
+        let has_young = self.blocks.back().is_some_and(|newest| newest.published_at_ms >= oldest_ms);
+        let of_topic =
+            ActiveSegment::for_max_age(&self.settings).filter(|_| has_young && self.spares_segment());
+        of_topic
+            .or_else(|| self.segment_of_stream(|declared| declared.max_age_ms == self.settings.max_age_ms))
+    }
+
     fn segment_for_max_bytes(&self) -> Option<ActiveSegment> {
-        ActiveSegment::for_max_bytes(&self.settings).filter(|_| self.spares_segment())
+        let of_topic = ActiveSegment::for_max_bytes(&self.settings).filter(|_| self.spares_segment());
+        of_topic.or_else(|| self.segment_of_stream(|declared| declared.max_bytes == self.settings.max_bytes))
+    }
+
+    fn segment_of_stream(&self, is_declared: impl Fn(StreamLimits) -> bool) -> Option<ActiveSegment> {
+        if self.feature_level < FeatureLevel::STREAM_SEGMENTS || !self.spares_segment() {
+            return None;
+        }
+        ActiveSegment::of_stream(&self.settings, is_declared)
     }
 
     /// Whether retention spares the active segment, if the queue has one.

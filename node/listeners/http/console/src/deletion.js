@@ -17,7 +17,7 @@ const PROTECTING = ["overflow", "dead-letter-exchange", "dead-letter-strategy"];
  * Says what changed settings may delete; `false` if nothing. Without counts, the queue may hold anything.
  * @type {(queue: Queue, changed: Settings) => string | false}
  */
-export function settingsWarning({ settings, counts }, changed) {
+export function settingsWarning({ settings, counts, declaration }, changed) {
   // Each retention has its own default.
   const overflow = "retention" in changed ? { overflow: "OVERFLOW_DEFAULT" } : {};
   const [before, after] = [keeping(settings), keeping({ ...settings, ...overflow, ...changed })];
@@ -25,10 +25,13 @@ export function settingsWarning({ settings, counts }, changed) {
   const some = (count) => counts?.groups.some((group) => count(group) > 0) ?? true;
   const { messages, bytes } = counts ?? { messages: Infinity, bytes: Infinity };
   const isOverLimit = messages > after.maxMessages || bytes > after.maxBytes;
+  const isStream = declaration?.arguments?.["x-queue-type"] === "stream";
   const deletes = (before.keepsAcked && !after.keepsAcked)
     || (after.dropsOldest && isOverLimit && after.limits !== before.limits)
     || after.timesMs.some((timeMs, at) => timeMs < before.timesMs[at])
-    || (before.hasActiveSegment && after.isLimited && after.segment !== before.segment)
+    // The messages of a declared queue may have the longer time to live of an earlier policy.
+    || (Boolean(declaration) && after.ttlMs < Infinity && after.ttlMs !== before.ttlMs)
+    || ((before.hasActiveSegment || isStream) && after.isLimited && after.segment !== before.segment)
     || (after.parkMs < before.parkMs && some((group) => group.parked_messages))
     || (after.target !== before.target && !after.holdsDeadLetters && some((group) => group.dead_letters_waiting))
     || after.deliveriesUntilDropped < before.deliveriesUntilDropped;
@@ -86,6 +89,7 @@ function keeping(settings) {
     maxMessages,
     maxBytes,
     limits: [dropsOldest, maxMessages, maxBytes, Boolean(settings.limits_spare_leased)].join(),
+    ttlMs: number("message_ttl_ms"),
     timesMs: [
       ...["max_age_ms", "message_ttl_ms", "expires_ms"].map((name) => number(name)),
       compaction ? Number(compaction.tombstone_ms ?? TOMBSTONE_MS_DEFAULT) : Infinity,

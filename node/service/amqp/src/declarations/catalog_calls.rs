@@ -135,7 +135,11 @@ impl CatalogCalls {
             exclusive_to: (owner_node_id != 0).then_some(owner),
             // A copy, since a slice would keep all frames of the link's message in memory.
             arguments: arguments.to_vec().into(),
-            policy: Matcher::beside(&self.handles.groups, &name).queue_definition(&name, queue_type),
+            policy: Matcher::beside(&self.handles.groups, &name).queue_definition(
+                &name,
+                queue_type,
+                self.handles.groups.catalog().feature_level(),
+            ),
         };
         let settings = effective::settings(declaration);
         let owner = owner_of(context);

@@ -6,8 +6,7 @@ use bytes::Bytes;
 use skein_node_core::broker::{DeadLetterRoute, Overflow, QueueDeclaration, QueueType, Retention, Settings};
 use skein_node_service_base::arguments;
 use skein_proto::{
-    arguments::REJECT_PUBLISH_DLX,
-    arguments::age_ms,
+    arguments::{REJECT_PUBLISH_DLX, StreamLimits},
     limits::LONG_DELAY_MS_MAX,
     schema::node::{Arguments, value::Kind},
 };
@@ -22,10 +21,10 @@ const QUORUM_PRIORITY_MAX: u8 = 31;
 
 /// Returns the settings of a new queue.
 pub(super) fn settings(declaration: QueueDeclaration) -> Settings {
-    let sources = Sources::of(&declaration);
-    if sources.queue_type == QueueType::Stream {
-        return stream_settings(declaration, &sources);
+    if let Some(limits) = StreamLimits::of(&declaration.arguments, &declaration.policy) {
+        return stream_settings(declaration, limits);
     }
+    let sources = Sources::of(&declaration);
     let is_quorum = sources.queue_type == QueueType::Quorum;
     let overflow = sources.overflow();
     let span_ms = |span_ms: u64| span_ms.clamp(1, LONG_DELAY_MS_MAX);
@@ -53,14 +52,11 @@ pub(super) fn settings(declaration: QueueDeclaration) -> Settings {
     }
 }
 
-/// A stream's policy overrides its arguments, even with a higher limit.
-fn stream_settings(declaration: QueueDeclaration, sources: &Sources) -> Settings {
-    let ([age, policy_age], [bytes, policy_bytes]) =
-        (sources.texts("max-age"), sources.counts("max-length-bytes"));
+fn stream_settings(declaration: QueueDeclaration, limits: StreamLimits) -> Settings {
     Settings {
         retention: Retention::Limits,
-        max_age_ms: policy_age.or(age).and_then(age_ms),
-        max_bytes: policy_bytes.or(bytes).map(|bytes| bytes.max(1)),
+        max_age_ms: limits.max_age_ms,
+        max_bytes: limits.max_bytes,
         overflow: Overflow::DropOldest,
         priority_max: Some(0),
         declaration: Some(declaration),

@@ -12,7 +12,7 @@ use skein_node_service_admin::catalog_writer::CatalogWriter;
 use skein_node_service_base::{
     Error, NodeHandles, arguments, policy_matcher::Matcher, resolver::Resolver, time_slice::TimeSlice,
 };
-use skein_proto::{ids::QueueId, names};
+use skein_proto::{features::FeatureLevel, ids::QueueId, names};
 use tokio::time;
 
 use crate::declarations::{type_of, with_policy};
@@ -36,6 +36,8 @@ type Page = Vec<(String, Arc<Settings>)>;
 struct ReconciledRevisions {
     policy_revision: u64,
     revision: u64,
+    /// A higher level may give effect to more keys of the same policies.
+    level: FeatureLevel,
 }
 
 pub(super) struct PolicyReconciler {
@@ -90,8 +92,10 @@ impl PolicyReconciler {
             let now = ReconciledRevisions {
                 policy_revision: catalog.policy_revision(),
                 revision: catalog.revision(),
+                level: catalog.feature_level(),
             };
-            let before = before.filter(|before| before.policy_revision == now.policy_revision);
+            let before = before
+                .filter(|before| (before.policy_revision, before.level) == (now.policy_revision, now.level));
             (now, before.and_then(|before| catalog.queues_changed_since(before.revision)))
         });
         let Some(changed) = changed else { return self.apply_to_all(None).await.map(|()| now) };
@@ -111,13 +115,14 @@ impl PolicyReconciler {
     /// A queue that somebody else changes meanwhile is left to the next round, which sees that change.
     async fn apply(&self, page: Page) -> Result<(), Error> {
         let (mut matchers, mut slice) = (BTreeMap::new(), TimeSlice::begin());
-        let mut updates = Vec::new();
+        let (mut updates, level) = (Vec::new(), self.read(Catalog::feature_level));
         for (name, current) in &page {
             let Some(declaration) = &current.declaration else { continue };
             let matcher = matchers
                 .entry(names::split(name).0)
                 .or_insert_with(|| Matcher::beside(&self.handles.groups, name));
-            let policy = matcher.queue_definition(name, type_of(&arguments::decode(&declaration.arguments)));
+            let queue_type = type_of(&arguments::decode(&declaration.arguments));
+            let policy = matcher.queue_definition(name, queue_type, level);
             updates
                 .extend(with_policy(current, &policy).map(|settings| self.update(name, current, settings)));
             slice.yield_if_over().await;
