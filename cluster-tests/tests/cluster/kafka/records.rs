@@ -253,20 +253,32 @@ async fn a_follower_names_the_leader(cluster: &Cluster) -> Result<()> {
 }
 
 async fn a_quota_shows_as_throttle_time(cluster: &Cluster) -> Result<()> {
-    let (leader, mut connection) = kafka::leader(cluster, TOPIC, 0).await?;
-    let quota = Some(Quota { publish_messages_per_s: 100, ..Quota::default() });
-    let update = UpdateNamespaceRequest { name: DEFAULT_NAMESPACE.to_owned(), quota };
-    AccessClient::new(cluster.admin_channel(leader)?).update_namespace(update).await?;
-    let request = produce_request(TOPIC, -1, vec![batch(&vec![timed(1); 120], None)?]);
-    wait::until("a throttled response", PROMPT, async || {
-        let answer = connection.call(10, &request).await?;
-        ensure!(
-            answer.throttle_time_ms > 0 && answer.responses[0].partition_responses[0].error_code == 0,
-            "{answer:?}"
-        );
-        Ok(())
+    let (leader, _) = kafka::leader(cluster, TOPIC, 0).await?;
+    let set_rate = async |publish_messages_per_s| {
+        let quota = Some(Quota { publish_messages_per_s, ..Quota::default() });
+        let update = UpdateNamespaceRequest { name: DEFAULT_NAMESPACE.to_owned(), quota };
+        anyhow::Ok(AccessClient::new(cluster.admin_channel(leader)?).update_namespace(update).await?)
+    };
+    set_rate(1).await?;
+    // The quota allows it in five minutes, which is far beyond the test's limit.
+    let request = produce_request(TOPIC, -1, vec![batch(&vec![timed(1); 300], None)?]);
+    let (mut paused, first) = wait::until("a throttled response", PROMPT, async || {
+        let mut connection = kafka::connect(cluster, leader).await?;
+        let mut answer = connection.call(10, &request).await?;
+        ensure!(answer.throttle_time_ms > 290_000, "{answer:?}");
+        Ok((connection, answer.responses[0].partition_responses.remove(0)))
     })
-    .await
+    .await?;
+    ensure!(first.error_code == 0, "{first:?}");
+
+    // Its next request is not read until the quota is lifted, so one of another connection overtakes it.
+    paused.send(10, &request).await?;
+    let other = kafka::connect(cluster, leader).await?.call(10, &request).await?;
+    ensure!(other.responses[0].partition_responses[0].base_offset == first.base_offset + 300, "{other:?}");
+    set_rate(0).await?;
+    let next = paused.receive::<ProduceRequest>(10).await?;
+    ensure!(next.responses[0].partition_responses[0].base_offset == first.base_offset + 600, "{next:?}");
+    Ok(())
 }
 
 async fn new_topic(cluster: &Cluster, name: &str, configs: &[(&str, &str)]) -> Result<(u64, Connection)> {

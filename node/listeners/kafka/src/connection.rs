@@ -153,18 +153,24 @@ impl<'a> Connection<'a> {
             if !frame.is(ApiKey::Fetch) {
                 self.count_urgent(true);
             }
-            permit.send(if frame.is(ApiKey::Produce) {
-                self.propose(frame).await?
-            } else {
-                self.hold(frame).await?
-            });
+            if !frame.is(ApiKey::Produce) {
+                permit.send(self.hold(frame).await?);
+                continue;
+            }
+            let (proposed, throttle) = self.propose(frame).await?;
+            permit.send(proposed);
+            // As in Kafka, the answer does not wait: its client would time out, resend, and be charged again.
+            if !throttle.is_zero() {
+                self.service.kafka().producing().pause(self.context, throttle).await;
+            }
         }
     }
 
+    /// Also returns the throttle time.
     async fn propose(
         &'a self,
         Frame { bytes, memory: _memory }: Frame<'_>,
-    ) -> Result<PendingRequest<'a>, Closing> {
+    ) -> Result<(PendingRequest<'a>, Duration), Closing> {
         let charge = self.allowance.charge(&bytes).await?;
         let (header, Request::Produce(request)) = skein_kafka::decode_request(bytes)? else {
             unreachable!("the frame has the key of Produce");
@@ -174,8 +180,8 @@ impl<'a> Connection<'a> {
         let count = u32::try_from(count.min(ELEMENTS_MAX)).expect("a small number");
         let _elements = self.elements.acquire_many(count).await.map_err(|_| Closing::Ended)?;
         let context = self.context.for_request();
-        let outcome = produce::produce(&self.call(&header, &context, &charge), request).await;
-        Ok(PendingRequest::Proposed { header, wants_answer, outcome, charge, _elements })
+        let (outcome, throttle) = produce::produce(&self.call(&header, &context, &charge), request).await;
+        Ok((PendingRequest::Proposed { header, wants_answer, outcome, charge, _elements }, throttle))
     }
 
     async fn hold(&'a self, frame: Frame<'a>) -> Result<PendingRequest<'a>, Closing> {

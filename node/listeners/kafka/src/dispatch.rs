@@ -99,7 +99,7 @@ fn serve_basic<'a>(call: &'a Call<'_>, request: Request) -> Serving<'a> {
         Request::Fetch(request) => {
             fetch::fetch(call, request).map(|(response, charges)| (response.into(), charges)).boxed()
         }
-        Request::Produce(request) => boxed(produce::produce(call, request).flatten()),
+        Request::Produce(request) => boxed(produce::produce(call, request).then(|(response, _)| response)),
         Request::InitProducerId(request)
             if request.transactional_id.as_ref().is_some_and(|id| !id.is_empty()) =>
         {

@@ -1,6 +1,6 @@
 //! Produce and InitProducerId.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures::{
     FutureExt as _,
@@ -37,18 +37,18 @@ const ENLISTS_FROM: i16 = 12;
 /// The most faulty records that one response names.
 const RECORD_ERRORS_MAX: usize = 10_000;
 
-/// Proposes the batches of a request, in their order. The returned future gives the response.
+/// Proposes the batches of a request, in their order. Returns the future response, and the throttle time.
 pub(super) async fn produce(
     call: &Call<'_>,
     mut request: ProduceRequest,
-) -> BoxFuture<'static, ProduceResponse> {
+) -> (BoxFuture<'static, ProduceResponse>, Duration) {
     let mut response = blank_response(&request);
     if !(-1..=1).contains(&request.acks) {
         for partition in partitions_of(&mut response) {
             partition.error_code = ResponseError::InvalidRequiredAcks.code();
             partition.error_message = Some(StrBytes::from_static_str("acks must be -1, 0 or 1"));
         }
-        return future::ready(response).boxed();
+        return (future::ready(response).boxed(), Duration::ZERO);
     }
     let partitions = request.topic_data.iter_mut().flat_map(|topic| &mut topic.partition_data);
     let batches: Vec<_> = partitions.map(|partition| partition.records.take().unwrap_or_default()).collect();
@@ -57,15 +57,16 @@ pub(super) async fn produce(
     let (transaction, timeout) = (transaction_of(&request, call.version), timeout_of(request.timeout_ms));
     let proposed =
         call.service.kafka().producing().produce(call.context, &keys, batches, transaction, timeout).await;
-    response.throttle_time_ms = i32::try_from(proposed.throttle.as_millis()).unwrap_or(i32::MAX);
+    let throttle = proposed.throttle;
+    response.throttle_time_ms = i32::try_from(throttle.as_millis()).unwrap_or(i32::MAX);
     let (service, has_hints) = (Arc::clone(call.service), call.version >= HINTS_FROM && request.acks != 0);
-    async move {
+    let response = async move {
         let outcomes = proposed.outcomes().await;
         let hints = Hints::new(&service, has_hints, &outcomes).await;
         fill(&mut response, outcomes, hints);
         response
-    }
-    .boxed()
+    };
+    (response.boxed(), throttle)
 }
 
 /// Gives a producer a new id, also one that has one: only a transactional id would keep it.

@@ -121,6 +121,16 @@ impl Quotas {
         self.rates.pass_costs(user_of(context), &context.namespace, || [count, bytes], OWN_WAIT_MAX).await;
     }
 
+    /// Counts messages against the caller's rates without waiting. Returns how long the caller must then pause.
+    pub fn charge(&self, context: &RequestContext, count: usize, bytes: usize) -> Duration {
+        self.rates.charge(user_of(context), &context.namespace, [count, bytes])
+    }
+
+    /// Makes the pause that [`Self::charge`] has asked for. It ends early if the quota changes.
+    pub async fn pause(&self, context: &RequestContext, pause: Duration) {
+        let _ = time::timeout(pause, self.rates.until_paid(user_of(context), &context.namespace)).await;
+    }
+
     /// Like [`Self::pace`], but refuses instead of waiting long.
     pub async fn pace_briefly(&self, context: &RequestContext, batches: &[&[u8]]) -> Result<(), Error> {
         let passed = self.rates.pass(user_of(context), &context.namespace, batches, Duration::ZERO);

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future;
 use skein_node_core::{
     batch,
     broker::{Access, Quota},
@@ -23,6 +24,10 @@ const BURST_S: f64 = 1.0;
 
 /// The longest sleep of a publisher that waits, after which it sees whether its quota has changed.
 const SLEEP_MAX: Duration = Duration::from_millis(250);
+
+/// A debt of more seconds than this is forgiven when more is charged. Each connection gets a request through before it
+/// is paused, so many connections run it up, and their user must not have to pay for days.
+const DEBT_MAX_S: f64 = 300.0;
 
 /// The buckets of one node.
 #[derive(Default)]
@@ -51,6 +56,8 @@ struct Levels {
     per_s: [f64; 2],
     tokens: [f64; 2],
     at: Instant,
+    /// The sums of all costs that were charged without waiting for a turn.
+    charged: [f64; 2],
 }
 
 impl PublishRates {
@@ -98,15 +105,7 @@ impl PublishRates {
         costs: impl Fn() -> [usize; 2],
         own_wait_max: Duration,
     ) {
-        if !self.has_buckets.load(Ordering::Relaxed) {
-            return;
-        }
-        let buckets: Vec<Arc<Bucket>> = {
-            let Buckets { access, by_holder } = &*lock(&self.buckets);
-            let namespace = access.namespace(namespace).map(|namespace| Holder::Namespace(namespace.id));
-            [user, namespace].iter().flatten().filter_map(|holder| by_holder.get(holder)).cloned().collect()
-        };
-        for bucket in buckets {
+        for bucket in self.buckets_of(user, namespace) {
             let costs = costs().map(|cost| cost as f64);
             let _turn = bucket.turn.lock().await;
             bucket.take_when_paid(costs).await;
@@ -115,42 +114,89 @@ impl PublishRates {
             }
         }
     }
+
+    /// Takes the tokens for so many messages and bytes at once. Returns how long the debt then takes to pay off.
+    pub(super) fn charge(&self, user: Option<Holder>, namespace: &str, costs: [usize; 2]) -> Duration {
+        let buckets = self.buckets_of(user, namespace);
+        buckets.iter().map(|bucket| bucket.charge(costs.map(|cost| cost as f64))).max().unwrap_or_default()
+    }
+
+    /// Waits until the present debt is paid off, or its quota changes.
+    pub(super) async fn until_paid(&self, user: Option<Holder>, namespace: &str) {
+        let buckets = self.buckets_of(user, namespace);
+        future::join_all(buckets.iter().map(|bucket| bucket.take_when_paid([0.0; 2]))).await;
+    }
+
+    fn buckets_of(&self, user: Option<Holder>, namespace: &str) -> Vec<Arc<Bucket>> {
+        if !self.has_buckets.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
+        let Buckets { access, by_holder } = &*lock(&self.buckets);
+        let namespace = access.namespace(namespace).map(|namespace| Holder::Namespace(namespace.id));
+        [user, namespace].iter().flatten().filter_map(|holder| by_holder.get(holder)).cloned().collect()
+    }
 }
 
 impl Bucket {
     fn unlimited() -> Arc<Self> {
-        let levels = Levels { per_s: [0.0; 2], tokens: [0.0; 2], at: Instant::now() };
+        let levels = Levels { per_s: [0.0; 2], tokens: [0.0; 2], at: Instant::now(), charged: [0.0; 2] };
         Arc::new(Self { turn: tokio::sync::Mutex::default(), levels: Mutex::new(levels) })
     }
 
     fn set_rates(&self, per_s: [f64; 2]) {
         let mut levels = lock(&self.levels);
         if levels.per_s != per_s {
-            *levels = Levels { per_s, tokens: per_s.map(|rate| rate * BURST_S), at: Instant::now() };
+            *levels =
+                Levels { per_s, tokens: per_s.map(|rate| rate * BURST_S), at: Instant::now(), ..*levels };
         }
     }
 
+    /// Does not wait for what is charged meanwhile, or publishers that are charged would starve those that wait.
     async fn take_when_paid(&self, costs: [f64; 2]) {
-        while let Some(wait) = self.take(costs) {
+        let charged = lock(&self.levels).charged;
+        while let Some(wait) = self.take(costs, charged) {
             time::sleep(wait.min(SLEEP_MAX)).await;
         }
     }
 
     /// Takes the tokens, or returns how long the debt takes to pay off.
-    fn take(&self, costs: [f64; 2]) -> Option<Duration> {
-        let Levels { per_s, tokens, at } = &mut *lock(&self.levels);
-        let elapsed_s = std::mem::replace(at, Instant::now()).elapsed().as_secs_f64();
-        let mut wait_s: f64 = 0.0;
-        for (tokens, rate) in tokens.iter_mut().zip(*per_s).filter(|(_, rate)| *rate > 0.0) {
-            *tokens = (*tokens + elapsed_s * rate).min(rate * BURST_S);
-            wait_s = wait_s.max(-*tokens / rate);
-        }
-        if wait_s > 0.0 {
+    fn take(&self, costs: [f64; 2], charged: [f64; 2]) -> Option<Duration> {
+        let mut levels = lock(&self.levels);
+        levels.refill();
+        let debt_s = levels.debt_s(charged);
+        if debt_s > 0.0 {
             // Timers have a resolution of a millisecond.
-            return Some(Duration::from_secs_f64(wait_s.max(0.001)));
+            return Some(Duration::from_secs_f64(debt_s.max(0.001)));
         }
-        tokens.iter_mut().zip(costs).for_each(|(tokens, cost)| *tokens -= cost);
+        levels.tokens.iter_mut().zip(costs).for_each(|(tokens, cost)| *tokens -= cost);
         None
+    }
+
+    fn charge(&self, costs: [f64; 2]) -> Duration {
+        let mut levels = lock(&self.levels);
+        levels.refill();
+        for (kind, cost) in costs.into_iter().enumerate() {
+            levels.tokens[kind] = levels.tokens[kind].max(-levels.per_s[kind] * DEBT_MAX_S) - cost;
+            levels.charged[kind] += cost;
+        }
+        Duration::from_secs_f64(levels.debt_s(levels.charged))
+    }
+}
+
+impl Levels {
+    fn refill(&mut self) {
+        let elapsed_s = std::mem::replace(&mut self.at, Instant::now()).elapsed().as_secs_f64();
+        for (tokens, rate) in self.tokens.iter_mut().zip(self.per_s) {
+            *tokens = (*tokens + elapsed_s * rate).min(rate * BURST_S);
+        }
+    }
+
+    /// Returns how long the debt takes to pay off, without the charges since their sums were `charged`.
+    fn debt_s(&self, charged: [f64; 2]) -> f64 {
+        let limited = (0..2).filter(|kind| self.per_s[*kind] > 0.0);
+        let debt_s =
+            |kind: usize| -(self.tokens[kind] + (self.charged[kind] - charged[kind])) / self.per_s[kind];
+        limited.map(debt_s).filter(|debt_s| *debt_s > 0.0).fold(0.0, f64::max)
     }
 }
 
@@ -215,5 +261,33 @@ mod tests {
             rates.update(&with_quota(0, 0));
         };
         assert_eq!(tokio::join!(publish(&rates, APP, 5), lift).0, 3);
+    }
+
+    /// Charges 1,000 bytes, and returns the debt in seconds.
+    fn charge(rates: &PublishRates) -> u64 {
+        rates.charge(Some(Holder::User(APP)), DEFAULT_NAMESPACE, [1, 1_000]).as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_charge_waits_for_nothing_and_leaves_a_bounded_debt() {
+        let rates = PublishRates::default();
+        assert_eq!(charge(&rates), 0);
+        rates.update(&with_quota(0, 10));
+        assert_eq!([(); 6].map(|()| charge(&rates)), [99, 199, 299, 399, 400, 400]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn publishers_that_are_charged_keep_the_rate_and_starve_none_that_waits() {
+        let (rates, began) = (PublishRates::default(), Instant::now());
+        rates.update(&with_quota(0, 1_000));
+        let charged = async || {
+            for _ in 0..50 {
+                charge(&rates);
+                rates.until_paid(Some(Holder::User(APP)), DEFAULT_NAMESPACE).await;
+            }
+        };
+        let ((), (), waited_s) = tokio::join!(charged(), charged(), publish(&rates, APP, 3));
+        assert!(waited_s < 20, "{waited_s} s");
+        assert_eq!(began.elapsed().as_secs_f64().round() as u64, 102, "103,000 bytes, less the burst");
     }
 }

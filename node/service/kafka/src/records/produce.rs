@@ -35,9 +35,6 @@ use super::{
 };
 use crate::{epochs::Placement, shared::SharedParts, transactions::TransactionCoordinator};
 
-/// The longest throttle time that is reported. Clients pause for it once more, and a quota saves up only this much.
-const THROTTLE_REPORTED_MAX: Duration = Duration::from_secs(1);
-
 /// The pause of a new partition that waits for the older ones to learn of it.
 const OPEN_AGAIN_AFTER: Duration = Duration::from_millis(10);
 
@@ -46,7 +43,7 @@ const COUNT_POSITION: usize = 57;
 
 /// The batches of one request, on their way to a quorum.
 pub struct ProposedBatches {
-    /// How long a quota has delayed them.
+    /// How long the producer must pause to keep its quota. The batches do not wait for that.
     pub throttle: Duration,
     batches: Vec<Result<InFlightBatch, PartitionError>>,
     deadline: Instant,
@@ -141,7 +138,7 @@ impl ProduceService {
             for (_, batch) in found.iter().zip(&batches).filter(|(found, _)| found.is_ok()) {
                 (count, bytes) = (count + claimed_count(batch), bytes + batch.len());
             }
-            throttle = Box::pin(self.pace_records(context, count, bytes)).await;
+            throttle = self.quotas.charge(context, count, bytes);
         }
         let (mut proposed, deadline) = (Vec::with_capacity(found.len()), Instant::now() + timeout);
         let tickets = match transaction {
@@ -165,6 +162,13 @@ impl ProduceService {
         ProposedBatches { throttle, batches: proposed, deadline }
     }
 
+    /// Waits for a request's throttle time, or until the caller's quota changes.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn pause(&self, context: &RequestContext, throttle: Duration) {
+        self.quotas.pause(context, throttle).await;
+    }
+
     /// Call it whenever a shard's leader may have changed.
     pub(crate) fn note_terms(&self) {
         let next_queue = self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.next_queue());
@@ -172,13 +176,6 @@ impl ProduceService {
             let term = group.leadership().current().term;
             self.resumptions.note_term(group.shard(), term, next_queue);
         }
-    }
-
-    /// Waits until the caller's quotas allow the records, and returns the throttle time to report.
-    async fn pace_records(&self, context: &RequestContext, count: usize, bytes: usize) -> Duration {
-        let began = Instant::now();
-        self.quotas.pace_messages(context, count, bytes).await;
-        began.elapsed().min(THROTTLE_REPORTED_MAX)
     }
 
     async fn propose_records(
