@@ -189,6 +189,19 @@ tests:
           - exp_labels: {job: skein, queue_namespace: shop, severity: warning}
             exp_annotations: {summary: "A transaction in shop has been unfinished for 8m 0s, and holds back the readers of its queues."}
 
+  - name: Kafka groups alert well before they are evicted
+    interval: 1m
+    input_series:
+      - series: skein_kafka_groups_usage_ratio{job="skein", instance="1", shard="2"}
+        values: 0.5x4 0.7x10
+    alert_rule_test:
+      - {alertname: SkeinKafkaGroupsNearLimit, eval_time: 8m, exp_alerts: []}
+      - alertname: SkeinKafkaGroupsNearLimit
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: skein, shard: "2", severity: warning}
+            exp_annotations: {summary: "Kafka groups take 70% of the limits of shard 2."}
+
   - name: a dead replica counts as missing
     interval: 15s
     input_series:

@@ -293,6 +293,14 @@ groups:
         annotations:
           summary: "A transaction{{ with $labels.queue_namespace }} in {{ . }}{{ end }} has been unfinished for {{ $value | humanizeDuration }}, and holds back the readers of its queues."
 
+      - alert: SkeinKafkaGroupsNearLimit
+        # Empty groups are deleted from 0.9 on.
+        expr: max by (job, shard) (last_over_time(skein_kafka_groups_usage_ratio[1m])) > 0.6
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Kafka groups take {{ $value | humanizePercentage }} of the limits of shard {{ $labels.shard }}."
+
       - alert: SkeinDeadLettersWait
         expr: max by (job, queue_namespace, queue, group) (last_over_time(skein_group_dead_letters_waiting[1m])) > 0
         for: 5m

@@ -350,7 +350,7 @@ impl Member {
         join.with_subscribed_topic_regex(Some(text(regex)))
     }
 
-    fn modern_heartbeat(&self) -> ConsumerGroupHeartbeatRequest {
+    pub(crate) fn modern_heartbeat(&self) -> ConsumerGroupHeartbeatRequest {
         let request = ConsumerGroupHeartbeatRequest::default().with_group_id(id(self.group));
         request.with_member_id(text(&self.id)).with_member_epoch(self.epoch)
     }

@@ -1,5 +1,6 @@
 //! Tests Kafka's protocol.
 
+mod abandoned_groups;
 mod active_segment;
 mod admin;
 mod bridge;

@@ -2,6 +2,7 @@
 
 mod config;
 mod coordinators;
+mod eviction;
 mod expiry;
 mod lag;
 mod matcher;

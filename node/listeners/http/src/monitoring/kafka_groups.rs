@@ -26,6 +26,14 @@ pub(super) async fn add_kafka_groups(scrape: &mut Scrape, service: &Service, gro
         help,
         service.kafka().lags().rebalances_total(),
     );
+    let usage = service.kafka().lags().usage_by_shard().into_iter();
+    let usage = usage.map(|(shard, ratio)| (vec![("shard", shard.to_string())], ratio));
+    let help =
+        "The part of the shard's limits that Kafka groups take. From 0.9 on, empty groups are deleted.";
+    scrape.family("skein_kafka_groups_usage_ratio", Kind::Gauge, help, usage);
+    let help = "Empty Kafka groups that this node has deleted with their offsets, because their shard was nearly full.";
+    let evictions = service.kafka().lags().evictions_total();
+    scrape.single("skein_kafka_groups_evicted_total", Kind::Counter, help, evictions);
 }
 
 /// As for queues, only a group outside the default namespace has `queue_namespace`.

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use prometheus_client::metrics::counter::Counter;
 use skein_coordinator::RegexToMatch;
 use skein_kafka::ResponseError;
 use skein_node_env::{
@@ -16,7 +15,11 @@ use skein_node_shard::ShardServer;
 use skein_proto::ids::ShardId;
 use tokio::{sync::watch, time};
 
-use super::{matcher::Matcher, shard_of, term::Term};
+use super::{
+    matcher::Matcher,
+    shard_of,
+    term::{Counters, Term},
+};
 use crate::{authorizer::Authorizer, shared::SharedParts};
 
 /// The pause before a coordinator that could not replicate begins again in the same term.
@@ -30,7 +33,7 @@ pub(crate) struct Coordinators {
     slots: BTreeMap<ShardId, Arc<CoordinatorSlot>>,
     shard_count: u32,
     authorizer: Arc<Authorizer>,
-    rebalances: Counter,
+    counters: Counters,
     router: Router,
     matcher: Matcher,
 }
@@ -62,7 +65,7 @@ impl Coordinators {
             slots: slots.collect(),
             shard_count: handles.shard_count,
             authorizer: Arc::clone(authorizer),
-            rebalances: Counter::default(),
+            counters: Counters::default(),
             router: Router::new(handles),
             matcher: Matcher::new(handles.clock.clone()),
         }
@@ -72,7 +75,7 @@ impl Coordinators {
     pub(crate) async fn run(&self) {
         let tasks = TaskGroup::default();
         for slot in self.slots.values() {
-            tasks.spawn(Arc::clone(slot).run(self.rebalances.clone()));
+            tasks.spawn(Arc::clone(slot).run(self.counters.clone()));
         }
         std::future::pending::<()>().await;
     }
@@ -162,13 +165,13 @@ impl Coordinators {
         &self.matcher
     }
 
-    pub(super) fn rebalances_total(&self) -> u64 {
-        self.rebalances.get()
+    pub(super) const fn counters(&self) -> &Counters {
+        &self.counters
     }
 }
 
 impl CoordinatorSlot {
-    async fn run(self: Arc<Self>, rebalances: Counter) {
+    async fn run(self: Arc<Self>, counters: Counters) {
         let mut leadership = self.server.group().leadership();
         loop {
             let observed = *leadership.current_and_update();
@@ -177,7 +180,7 @@ impl CoordinatorSlot {
                     return std::future::pending().await;
                 }
                 self.wait_until_needed().await;
-                Box::pin(self.serve(observed.term, &rebalances)).await;
+                Box::pin(self.serve(observed.term, &counters)).await;
                 time::sleep(BEGIN_AGAIN_AFTER).await;
             };
             let deposed = async { leadership.wait_for(|now| *now != observed).await.is_ok() };
@@ -198,8 +201,8 @@ impl CoordinatorSlot {
         }
     }
 
-    async fn serve(&self, number: u64, rebalances: &Counter) {
-        let Some(term) = Term::begin(&self.handles, self.server.group(), number, rebalances).await else {
+    async fn serve(&self, number: u64, counters: &Counters) {
+        let Some(term) = Term::begin(&self.handles, self.server.group(), number, counters).await else {
             return;
         };
         let (term, _serving) = (Arc::new(term), TermGuard(self));

@@ -94,7 +94,21 @@ impl GroupLags {
 
     /// Returns how many generations and epochs this node's coordinators have begun.
     pub fn rebalances_total(&self) -> u64 {
-        self.coordinators.rebalances_total()
+        self.coordinators.counters().rebalances.get()
+    }
+
+    /// Returns how many empty groups this node's coordinators have deleted for lack of room.
+    #[doc(hidden)]
+    pub fn evictions_total(&self) -> u64 {
+        self.coordinators.counters().evictions.get()
+    }
+
+    /// Returns, for each shard that this node coordinates, the part of its limits that Kafka groups take.
+    #[doc(hidden)]
+    pub fn usage_by_shard(&self) -> Vec<(ShardId, f64)> {
+        let usage =
+            |term: &Term| term.raft.replica().with_messages(|shard| shard.coordinated_usage().ratio());
+        self.coordinators.running().iter().map(|term| (term.raft.shard(), usage(term))).collect()
     }
 
     /// Tells where queues end, by this node's replica of their shard.

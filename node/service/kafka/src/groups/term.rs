@@ -12,7 +12,9 @@ use futures::{StreamExt as _, stream::FuturesOrdered};
 use prometheus_client::metrics::counter::Counter;
 use skein_coordinator::{Coordinator, Effect, MemberSummary, Response, Settings, Ticket};
 use skein_kafka::{ResponseError, messages::ListGroupsRequest};
-use skein_node_core::broker::{self, Command, CoordinatedGroup, Coordination, Outcome, TransactionOutcome};
+use skein_node_core::broker::{
+    self, COORDINATED_GROUPS_MAX, Command, CoordinatedGroup, Coordination, Outcome, TransactionOutcome,
+};
 use skein_node_env::{clock::millis, lock::Mutex};
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
 use skein_node_service_base::NodeHandles;
@@ -22,12 +24,19 @@ use tokio::{
 };
 
 use super::{
-    expiry,
+    eviction, expiry,
     pending::{PendingChanges, Receipt},
 };
 
 /// A reply, and the store that must be replicated before it is sent.
 pub(crate) type DeferredReply = (Response, Option<Receipt>);
+
+/// What the coordinators of a node count together.
+#[derive(Clone, Default)]
+pub(super) struct Counters {
+    pub rebalances: Counter,
+    pub evictions: Counter,
+}
 
 /// The coordinator of a shard that this node leads.
 pub(crate) struct Term {
@@ -49,7 +58,7 @@ pub(crate) struct ShardGroups {
     next_ticket: u64,
     /// The generation or epoch of each group, as last stored.
     epochs: BTreeMap<String, i32>,
-    rebalances: Counter,
+    pub(super) counters: Counters,
     /// When the task wakes up by itself.
     wake_at_ms: u64,
 }
@@ -60,20 +69,21 @@ impl Term {
         handles: &Arc<NodeHandles>,
         raft: &Arc<RaftGroup>,
         number: u64,
-        rebalances: &Counter,
+        counters: &Counters,
     ) -> Option<Self> {
         let fence = Command::Coordinate { term: number, change: Coordination::Fence };
         verdict_of(&raft.proposals().propose(ProposedCommand::for_shard(&fence)).await)?.ok()?;
         let stored: Vec<_> = raft.replica().with_messages(|shard| {
             shard.coordinated_groups().map(|group| (group.name().to_owned(), group.state().clone())).collect()
         });
+        let settings = Settings { groups_max: COORDINATED_GROUPS_MAX, ..Settings::default() };
         let mut groups = ShardGroups {
-            coordinator: Coordinator::new(Settings::default(), handles.connections.env().random().u64()),
+            coordinator: Coordinator::new(settings, handles.connections.env().random().u64()),
             pending: PendingChanges::default(),
             tickets: BTreeMap::new(),
             next_ticket: 0,
             epochs: BTreeMap::new(),
-            rebalances: rebalances.clone(),
+            counters: counters.clone(),
             wake_at_ms: 0,
         };
         for (name, state) in &stored {
@@ -159,12 +169,16 @@ impl Term {
         *self.groups.lock() = None;
     }
 
-    /// Proposes changes, and runs timers and expiry. Returns once memory and the log may have come apart.
+    /// Proposes changes, and runs timers, expiry and eviction. Returns once memory and the log may have come apart.
     pub(super) async fn run(&self) -> Option<()> {
         let mut outcomes = FuturesOrdered::new();
         let mut sweeps = time::interval_at(Instant::now() + expiry::FIRST_SWEEP_AFTER, expiry::SWEEP_EVERY);
         sweeps.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        let mut evicts_from = Instant::now();
         loop {
+            if Instant::now() >= evicts_from {
+                evicts_from = Instant::now() + eviction::evict(self);
+            }
             let (due, wake_at_ms) = self.with(|groups| Ok(groups.advance(self.now_ms()))).ok()?;
             for (change, ticket) in due {
                 // Consumers commit often, and do not mind sharing an entry.
@@ -264,7 +278,7 @@ impl ShardGroups {
         let Some(summary) = self.coordinator.summary(group) else { return };
         let before = self.epochs.insert(group.to_owned(), summary.epoch).unwrap_or_default();
         if summary.epoch > before && summary.members > 0 {
-            self.rebalances.inc();
+            self.counters.rebalances.inc();
         }
     }
 }
