@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use skein_proto::{
     broker::{
-        self, Reason, access_client::AccessClient, namespaces_client::NamespacesClient,
-        passwords_client::PasswordsClient,
+        self, Reason, access_client::AccessClient, labels_client::LabelsClient,
+        namespaces_client::NamespacesClient, passwords_client::PasswordsClient,
     },
     features::FeatureLevel,
     limits,
@@ -193,6 +193,22 @@ impl Client {
         self.access(Repeat::Always, request, |mut to, request| async move { to.set_password(request).await })
             .await
             .map(drop)
+    }
+
+    /// Replaces a user's tags, as RabbitMQ's management API shows them, and removes its description.
+    ///
+    /// # Errors
+    /// When there is no such user, the caller is no administrator, or the cluster is below feature level 10.
+    #[doc(hidden)]
+    pub async fn set_user_tags(&self, user: &str, tags: Vec<String>) -> Result<(), Error> {
+        self.require_level(FeatureLevel::LABELS, "tags").await?;
+        let (kind, name) = ("users".to_owned(), user.to_owned());
+        let request = broker::SetLabelsRequest { kind, name, tags, description: String::new() };
+        let answer = self.call(Repeat::Always, None, |channel| {
+            let request = request.clone();
+            async move { LabelsClient::new(channel).set_labels(request).await }
+        });
+        answer.await.map(drop)
     }
 
     /// Replaces a user's rights in the permission's namespace. Without patterns, the user loses access to it.

@@ -107,6 +107,7 @@ impl Target {
                 Ok(Outcome::of(is_new))
             }
             Action::User(role, password) => self.add_user(&step.name, *role, password.as_ref()).await,
+            Action::ManagementTag => self.tag(&step.name).await,
             Action::Permission(permission) => self.permit(&step.name, permission).await,
             other => Ok(left_out(other)),
         }
@@ -159,6 +160,20 @@ impl Target {
                 imported
             }
         }
+    }
+
+    async fn tag(&self, name: &str) -> Result<Outcome, Error> {
+        if !self.new_users.contains(name) {
+            return Ok(Outcome::Unchanged(Some("its user is not new, and keeps the tags that it has")));
+        }
+        if self.feature_level < FeatureLevel::LABELS.get() {
+            let why = "it needs feature level 10; set it with the management API after the upgrade";
+            return Ok(Outcome::Skipped(why.to_owned()));
+        }
+        if !self.is_dry_run {
+            self.client.set_user_tags(name, vec!["management".to_owned()]).await?;
+        }
+        Ok(Outcome::Created(None))
     }
 
     async fn permit(&self, name: &str, permission: &Permission) -> Result<Outcome, Error> {
@@ -272,7 +287,7 @@ fn change(step: &Step, known: Option<&Outcome>) -> Option<Change> {
     }
     let (name, namespace) = (step.name.clone(), step.namespace.clone().unwrap_or_default());
     Some(match &step.action {
-        Action::Skip(_) | Action::Fail(_) => return None,
+        Action::Skip(_) | Action::Fail(_) | Action::ManagementTag => return None,
         Action::Namespace => Change::CreateNamespace(namespace, Quota::default()),
         Action::DefaultQueueType(queue_type) => Change::SetDefaultQueueType(namespace, *queue_type),
         Action::User(role, _) => Change::CreateUser(NewUser::new(name).role(*role)),

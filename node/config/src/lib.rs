@@ -18,6 +18,8 @@ use skein_node_env::disk;
 pub use skein_node_tls::{TlsConfig, TlsMode};
 use skein_proto::ids::NodeId;
 
+#[doc(hidden)]
+pub use self::memory::memory_limit_bytes;
 pub use self::{
     amqp::{AmqpConfig, Guest},
     base::{Config, Limits, LogConfig},

@@ -19,6 +19,11 @@ pub(super) const LISTENER_HALVES: usize = 13;
 /// The others: publishes, forwarded publishes, deliveries, and half of one for pages.
 const SETTING_HALVES: usize = 7;
 
+/// Returns the machine's memory, or the limit of the process's cgroup; 0 if it is unknown.
+pub fn memory_limit_bytes() -> usize {
+    Memory::detect().bytes
+}
+
 /// The memory that a node may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Memory {

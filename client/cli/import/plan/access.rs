@@ -107,7 +107,10 @@ impl Planner<'_> {
             let why = format!("hashes of {algorithm} are not accepted; set one with skein user set-password");
             self.add("password", name, None, Action::Skip(why));
         }
-        // Every user may read the management API, within its permissions.
+        // A role sees at least as much.
+        if (has("management") || has("policymaker")) && role == Role::None {
+            self.add("management tag", name, None, Action::ManagementTag);
+        }
         for tag in user
             .tags
             .iter()

@@ -61,6 +61,8 @@ pub(super) enum Action {
     Namespace,
     DefaultQueueType(QueueType),
     User(Role, Option<Password>),
+    /// Gives the user the tag `management`.
+    ManagementTag,
     Permission(Permission),
     Policy(Policy),
     Topic(TopicDeclaration),

@@ -47,6 +47,7 @@ fn users_of_old_and_new_releases_keep_their_passwords_and_roles() {
         "take user old",
         "take user new",
         "take user plain",
+        "take management tag plain",
         "skip user tag policymaker of plain",
         "skip user limits plain",
         "take user x509",
@@ -60,7 +61,7 @@ fn users_of_old_and_new_releases_keep_their_passwords_and_roles() {
     assert!(steps[0].action == Action::User(Role::Monitor, hashed(&sha256)));
     assert!(steps[1].action == Action::User(Role::Admin, hashed(&sha512)) && steps[1].note.is_some());
     assert!(steps[2].action == Action::User(Role::None, Some(Password::Plain("secret".to_owned()))));
-    assert!([5, 6].iter().all(|place| steps[*place].action == Action::User(Role::None, None)));
+    assert!([6, 7].iter().all(|place| steps[*place].action == Action::User(Role::None, None)));
 }
 
 #[test]

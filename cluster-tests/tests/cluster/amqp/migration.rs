@@ -37,7 +37,8 @@ const APP: (&str, &str) = ("app", "geese");
 const WATCHER: (&str, &str) = ("watcher", "swans");
 
 /// The command line. Building it does not count towards a test's limit.
-static SKEIN: LazyLock<PathBuf> = LazyLock::new(|| command_line_binary().expect("the command line builds"));
+pub(super) static SKEIN: LazyLock<PathBuf> =
+    LazyLock::new(|| command_line_binary().expect("the command line builds"));
 
 #[tokio::test]
 async fn imported_definitions_serve_amqp_clients_and_the_management_api() {
@@ -423,12 +424,16 @@ async fn large_and_urgent_messages_reach_one_consumer(client: &Client) -> Result
 }
 
 /// Returns whether the import has succeeded, and the outcome, kind and name of each definition.
-async fn import(cluster: &Cluster, definitions: &Value, is_dry_run: bool) -> Result<(bool, Vec<String>)> {
+pub(super) async fn import(
+    cluster: &Cluster,
+    definitions: &Value,
+    is_dry_run: bool,
+) -> Result<(bool, Vec<String>)> {
     let arguments = ["import", "rabbitmq", "-", "--json", "--dry-run"];
     let arguments = &arguments[..4 + usize::from(is_dry_run)];
     let (has_succeeded, text) = skein(cluster, arguments, &definitions.to_string()).await?;
-    let values =
-        text.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>().context(text.clone())?;
+    let steps = text.lines().filter(|line| !line.starts_with("skein: clients without credentials"));
+    let values = steps.map(serde_json::from_str).collect::<Result<Vec<Value>, _>>().context(text.clone())?;
     let line = |value: &Value| {
         Some(format!(
             "{} {} {}",
@@ -454,7 +459,7 @@ pub(crate) async fn skein(cluster: &Cluster, arguments: &[&str], input: &str) ->
     Ok((output.status.success(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
 
-async fn api(
+pub(super) async fn api(
     cluster: &Cluster,
     node_id: u64,
     (user, password): (&str, &str),
@@ -466,12 +471,17 @@ async fn api(
     Ok((status, serde_json::from_str(body).with_context(|| answer.clone())?))
 }
 
-fn column<'a>(items: &'a Value, key: &str) -> Vec<&'a str> {
+pub(super) fn column<'a>(items: &'a Value, key: &str) -> Vec<&'a str> {
     items.as_array().into_iter().flatten().filter_map(|item| item[key].as_str()).collect()
 }
 
 /// Returns whether the message was acked.
-async fn publish(channel: &Channel, exchange: &str, key: &str, properties: BasicProperties) -> Result<bool> {
+pub(super) async fn publish(
+    channel: &Channel,
+    exchange: &str,
+    key: &str,
+    properties: BasicProperties,
+) -> Result<bool> {
     let options = BasicPublishOptions::default();
     Ok(channel
         .basic_publish(exchange.into(), key.into(), options, b"body", properties)

@@ -8,5 +8,7 @@ mod dead_letter_routes;
 mod declared_queues;
 mod declared_topics;
 pub(crate) mod migration;
+mod monitoring;
+mod policies;
 mod publishing;
 mod ready_messages;

@@ -20,13 +20,13 @@ pub use skein_proto::schema::peer::{
     HomeTransactionsRequest, InDoubtRequest, KafkaCommit, KafkaReader, KafkaReadersRequest,
     KafkaReadersResponse, LedShardReport, NativeGroupBacklog, NewQueue, NodeConnectionsRequest,
     NodeHistoryRequest, NodeOverviewRequest, NodeReadingRequest, NodeReadingResponse, NodeReport,
-    NodeReportRequest, PartitionBacklog, ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest,
-    ProposeRestoreResponse, PublishSharesRequest, QueueBoundsResponse, QueueShare, QueueToDelete, QueueUse,
-    RecordEnrollmentRequest, RecordEnrollmentResponse, RedriveRoundRequest, RedriveRoundResponse,
-    ResolveRequest, ResolveResponse, SendToGroupRequest, SeriesName, SeriesReading, ShardBacklogsRequest,
-    ShardBacklogsResponse, ShardReading, ShareToStage, StageSharesRequest, StageSharesResponse, StagedShare,
-    StepOutcome, UseQueueRequest, UseQueueResponse, home_step_request::Mode as HomeStepMode,
-    step_outcome::Kind as StepKind,
+    NodeReportRequest, NodeUsage, NodeUsageRequest, PartitionBacklog, ProposeAccessRequest,
+    ProposeAccessResponse, ProposeRestoreRequest, ProposeRestoreResponse, PublishSharesRequest,
+    QueueBoundsResponse, QueueShare, QueueToDelete, QueueUse, RecordEnrollmentRequest,
+    RecordEnrollmentResponse, RedriveRoundRequest, RedriveRoundResponse, ResolveRequest, ResolveResponse,
+    SendToGroupRequest, SeriesName, SeriesReading, ShardBacklogsRequest, ShardBacklogsResponse, ShardReading,
+    ShareToStage, StageSharesRequest, StageSharesResponse, StagedShare, StepOutcome, UseQueueRequest,
+    UseQueueResponse, home_step_request::Mode as HomeStepMode, step_outcome::Kind as StepKind,
 };
 
 pub use self::{

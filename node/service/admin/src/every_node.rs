@@ -14,7 +14,7 @@ use tokio::time;
 const ANSWER_WAIT_MAX: Duration = Duration::from_millis(1_200);
 
 /// Returns each other node from `first` on with its answer. One that is down, refuses or is too old has none.
-pub(crate) async fn ask_others<R: Call + Clone>(
+pub async fn ask_others<R: Call + Clone>(
     handles: &NodeHandles,
     router: &Router,
     context: &RequestContext,

@@ -40,6 +40,7 @@ pub use self::{
     client_connections::{ConnectionAdmin, ListedConnection},
     cluster::ClusterAdmin,
     enrollment::EnrollmentAdmin,
+    every_node::ask_others,
     groups::GroupAdmin,
     health::HealthAdmin,
     history::HistoryAdmin,

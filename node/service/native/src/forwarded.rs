@@ -120,6 +120,9 @@ impl<'a> ForwardedCall<'a> {
             AllocateProducerIdsRequest::METHOD => {
                 self.unary(parts.kafka.allocate_producer_ids(context, decode(first)?))
             }
+            forward::NodeUsageRequest::METHOD => {
+                self.unary(async { Ok(crate::usage::usage_here(&parts.handles)) })
+            }
             method => return self.start_unary(method, first),
         })
     }

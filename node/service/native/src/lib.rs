@@ -16,6 +16,7 @@ mod redrive;
 mod restore;
 mod search;
 mod unary;
+mod usage;
 
 use std::sync::Arc;
 

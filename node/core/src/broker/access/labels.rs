@@ -4,7 +4,8 @@ use skein_proto::ids::{NamespaceId, UserId};
 
 use super::{Access, User};
 
-/// The only tag that has an effect.
+/// The tags that have an effect.
+const MANAGEMENT: &str = "management";
 const POLICYMAKER: &str = "policymaker";
 
 /// What an administrator has noted about a user or a namespace.
@@ -33,9 +34,20 @@ impl Access {
 
     /// Whether a tag lets a user change the policies of a namespace.
     pub fn is_policymaker(&self, user: &User, namespace: &str) -> bool {
+        self.has_tag_in(user, namespace, POLICYMAKER)
+    }
+
+    /// Whether a tag lets a user see all queues and topics of a namespace, with their settings and counts.
+    #[doc(hidden)]
+    pub fn may_inspect(&self, user: &User, namespace: &str) -> bool {
+        self.has_tag_in(user, namespace, MANAGEMENT) || self.is_policymaker(user, namespace)
+    }
+
+    /// A tag counts in the namespaces where its user has a permission.
+    fn has_tag_in(&self, user: &User, namespace: &str, wanted: &str) -> bool {
         let labels = self.labels.get(&Labelled::User(user.id));
         user.permissions.contains_key(namespace)
-            && labels.is_some_and(|labels| labels.tags.iter().any(|tag| tag == POLICYMAKER))
+            && labels.is_some_and(|labels| labels.tags.iter().any(|tag| tag == wanted))
     }
 
     pub(super) fn labelled_id(&self, of: &Labelled<String, String>) -> Option<Labelled> {

@@ -1,6 +1,6 @@
 //! The connections, channels and consumers of AMQP clients.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use futures::future;
 use serde_json::{Value, json};
@@ -83,6 +83,17 @@ pub(super) async fn consumers_of(caller: &Caller<'_>, vhost: &str, queue: &str) 
         reading.flat_map(|channel| of.describe_consumers(channel))
     });
     Some(consumers.filter(|consumer| consumer["queue"]["name"] == queue).collect())
+}
+
+/// Counts the consumers that the caller may see, by virtual host and queue.
+pub(super) async fn consumer_counts(caller: &Caller<'_>) -> Result<BTreeMap<(String, String), u64>, Refusal> {
+    let mut counts = BTreeMap::new();
+    for of in select(caller, &[]).await?.0 {
+        for consumer in of.channels.iter().flat_map(|channel| &channel.consumers) {
+            *counts.entry((of.vhost().to_owned(), consumer.queue.clone())).or_default() += 1;
+        }
+    }
+    Ok(counts)
 }
 
 /// Returns the connections that a path is about, and whether no reachable node may have more.

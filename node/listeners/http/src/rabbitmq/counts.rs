@@ -62,11 +62,13 @@ pub(super) struct Counts {
     pub(super) unacknowledged: u64,
     pub(super) consumers: u64,
     pub(super) published: u64,
-    /// Begins again with each leader.
+    /// These two begin again with each leader.
     pub(super) delivered: u64,
+    pub(super) acked: u64,
     /// Per second.
     pub(super) publish_rate: f64,
     pub(super) delivery_rate: f64,
+    pub(super) ack_rate: f64,
 }
 
 #[derive(Default)]
@@ -205,9 +207,12 @@ impl History {
         let span = self.latest.at.saturating_sub(self.base.at).max(SPAN_MIN);
         // A counter that has fallen has begun again.
         let rate = |from: u64, to: u64| to.checked_sub(from).unwrap_or(to) as f64 / span.as_secs_f64();
-        let (publish_rate, delivery_rate) =
-            (rate(base.published, latest.published), rate(base.delivered, latest.delivered));
-        Counts { publish_rate, delivery_rate, ..latest }
+        Counts {
+            publish_rate: rate(base.published, latest.published),
+            delivery_rate: rate(base.delivered, latest.delivered),
+            ack_rate: rate(base.acked, latest.acked),
+            ..latest
+        }
     }
 }
 
@@ -222,6 +227,7 @@ impl Counts {
             unacknowledged: group.leased_messages,
             consumers: group.consumers.into(),
             delivered: group.delivered_total,
+            acked: group.acked_total,
             ..all
         })
     }
@@ -235,8 +241,10 @@ impl Sum for Counts {
             consumers: sum.consumers + one.consumers,
             published: sum.published + one.published,
             delivered: sum.delivered + one.delivered,
+            acked: sum.acked + one.acked,
             publish_rate: sum.publish_rate + one.publish_rate,
             delivery_rate: sum.delivery_rate + one.delivery_rate,
+            ack_rate: sum.ack_rate + one.ack_rate,
         })
     }
 }

@@ -1,22 +1,23 @@
-//! Filters and pages a listing as RabbitMQ does, and keeps only the items that are answered.
+//! Filters, sorts and pages a listing as RabbitMQ does. Unless it sorts, it keeps only the items that are answered.
 
-use std::{
-    fmt::Display,
-    sync::{Arc, OnceLock},
-};
+use std::sync::{Arc, OnceLock};
 
 use percent_encoding::percent_decode_str;
+use serde_json::Value;
 use skein_node_env::tasks;
 use skein_node_service::regex::Regex;
 use tokio::sync::Semaphore;
 
-use super::refusal::Refusal;
+use super::{
+    refusal::Refusal,
+    sorting::{Row, Sorting},
+};
 
 /// RabbitMQ's default size of a page, and its largest.
 const PAGE_ITEMS: usize = 100;
 pub(super) const PAGE_ITEMS_MAX: usize = 500;
 
-/// The most items of a listing without pages: some tens of megabytes.
+/// The most items of a listing that is sorted or has no pages: some tens of megabytes.
 const ITEMS_MAX: usize = 100_000;
 
 /// The most steps of a regular expression for all names: less than a second, and 600 for each of [`ITEMS_MAX`].
@@ -30,6 +31,7 @@ static FILTERING: Semaphore = Semaphore::const_new(1);
 pub(super) struct Query {
     page: Option<Page>,
     filter: Filter,
+    sorting: Option<Sorting>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -74,7 +76,9 @@ impl Query {
                 .find(|(name, _)| *name == parameter)?;
             Some(percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned())
         };
-        let Some(number) = value("page") else { return Ok(Self::default()) };
+        let sorting =
+            Sorting::parse(value("sort").as_deref(), value("sort_reverse").as_deref() == Some("true"))?;
+        let Some(number) = value("page") else { return Ok(Self { sorting, ..Self::default() }) };
         let size = value("page_size").unwrap_or_else(|| PAGE_ITEMS.to_string());
         let page = match (number.parse::<usize>(), size.parse::<usize>()) {
             (Ok(number @ 1..), Ok(size @ 1..=PAGE_ITEMS_MAX)) => Page { number, size },
@@ -93,7 +97,13 @@ impl Query {
             }
             Some(name) => Filter::Text(name.to_lowercase()),
         };
-        Ok(Self { page: Some(page), filter })
+        Ok(Self { page: Some(page), filter, sorting })
+    }
+}
+
+impl Page {
+    const fn has(self, index: usize) -> bool {
+        index / self.size == self.number - 1
     }
 }
 
@@ -128,22 +138,43 @@ impl<T> Listing<T> {
         self.total_count += 1;
         let index = self.filtered_count;
         self.filtered_count += usize::from(matches);
-        match self.query.page {
-            Some(Page { number, size }) => Ok(matches && index / size == number - 1),
-            None if index < ITEMS_MAX => Ok(true),
+        match self.query.page.filter(|_| self.query.sorting.is_none()) {
+            Some(page) => Ok(matches && page.has(index)),
+            None if index < ITEMS_MAX || !matches => Ok(matches),
             None => {
-                let reason = format!("there are more than {ITEMS_MAX} items; ask for a page");
+                let reason =
+                    format!("there are more than {ITEMS_MAX} items; ask for a page, without sorting");
                 Err(Refusal::bad_request("bad_request", &reason))
             }
         }
     }
 
-    /// Returns the answer, with these values for its items. Only one of them is in memory at a time.
-    pub(super) fn to_json(&self, values: impl Iterator<Item = impl Display>) -> Result<String, Refusal> {
+    /// Returns the answer, with these values for its items. Only one of them is in memory as a tree at a time.
+    pub(super) fn to_json(&self, values: impl Iterator<Item = Value>) -> Result<String, Refusal> {
+        self.rows_to_json(values.map(|value| self.row(&value)))
+    }
+
+    /// Returns an item in the form that takes the least memory.
+    pub(super) fn row(&self, value: &Value) -> Row {
+        Row::new(value, self.query.sorting.as_ref())
+    }
+
+    pub(super) fn rows_to_json(&self, rows: impl Iterator<Item = Row>) -> Result<String, Refusal> {
+        let Some(sorting) = &self.query.sorting else { return self.answer(rows) };
+        let mut rows = Vec::from_iter(rows);
+        sorting.sort(&mut rows);
+        let of_page = rows
+            .into_iter()
+            .enumerate()
+            .filter(|(index, _)| self.query.page.is_none_or(|page| page.has(*index)));
+        self.answer(of_page.map(|(_, row)| row))
+    }
+
+    fn answer(&self, rows: impl Iterator<Item = Row>) -> Result<String, Refusal> {
         let (mut items, mut item_count) = (String::new(), 0);
-        for value in values {
+        for row in rows {
             items.push_str(if item_count == 0 { "" } else { "," });
-            items.push_str(&value.to_string());
+            items.push_str(&row.json);
             item_count += 1;
         }
         let Some(Page { number, size }) = self.query.page else { return Ok(format!("[{items}]")) };
@@ -192,8 +223,6 @@ impl Expression {
 mod tests {
     use serde_json::json;
 
-    use serde_json::Value;
-
     use super::*;
 
     #[tokio::main(flavor = "current_thread")]
@@ -216,9 +245,42 @@ mod tests {
         assert_eq!(listed("page=1&name=none").unwrap()["page_count"], 0);
     }
 
+    #[tokio::test]
+    async fn all_items_are_sorted_before_they_are_paged() {
+        for (query, expected) in [
+            ("sort=stats.count", "d b c a"),
+            ("sort=stats.count&sort_reverse=true", "a c b d"),
+            ("sort=kind,stats.count", "c a d b"),
+            ("sort_reverse=true", "d c b a"),
+            ("sort=unknown", "a b c d"),
+            ("sort=stats.count&page=2&page_size=3", "a"),
+            ("sort=stats.count&sort_reverse=true&page=1&page_size=1&use_regex=true&name=[bc]", "c"),
+        ] {
+            let all = [
+                ("a", "x", json!(10)),
+                ("b", "y", json!(9)),
+                ("c", "x", json!(9.5)),
+                ("d", "y", Value::Null),
+            ];
+            let mut listing = Listing::<()>::new(Query::parse(query).unwrap());
+            let admitted = listing.admit(all.into(), |(name, ..)| name).await.unwrap();
+            let values = admitted.iter().map(
+                |(name, kind, count)| json!({ "name": name, "kind": kind, "stats": { "count": count } }),
+            );
+            let answer: Value = serde_json::from_str(&listing.to_json(values).unwrap()).unwrap();
+            let items = answer.get("items").unwrap_or(&answer).as_array().unwrap();
+            assert_eq!(
+                Vec::from_iter(items.iter().map(|item| item["name"].as_str().unwrap())).join(" "),
+                expected,
+                "{query}"
+            );
+        }
+    }
+
     #[test]
     fn bad_parameters_are_refused() {
         for (query, error) in [
+            ("sort=a,b,c,d,e,f,g,h,i", "more than 8 fields"),
             ("page=0", "invalid_pagination_parameters"),
             ("page=x", "invalid_pagination_parameters"),
             ("page=1&page_size=501", "invalid_pagination_parameters"),

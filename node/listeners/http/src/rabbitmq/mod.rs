@@ -14,6 +14,7 @@ mod permissions;
 mod reads;
 mod refusal;
 mod routes;
+mod sorting;
 mod topology;
 mod users;
 mod vhosts;

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use skein_node_env::watches::ReadWatch as _;
 use skein_proto::{
     features::FeatureLevel,
+    ids::NodeId,
     schema::node::{GetClusterRequest, GetPlacementRequest, Node, NodeStanding, Topology},
 };
 
@@ -51,7 +52,15 @@ pub(super) async fn overview(caller: &Caller<'_>) -> Result<Value, Refusal> {
     });
     objects::extend(&mut overview, fields);
     objects::extend(&mut overview, caller.totals().await?);
-    let (connections, _) = connections::select(caller, &[]).await?;
+    let (selected, usage) = tokio::join!(
+        connections::select(caller, &[]),
+        caller.service.native().usage_of_nodes(&caller.context)
+    );
+    let ((connections, _), usage) = (selected?, usage?);
+    if !usage.is_empty() {
+        let unrouted: u64 = usage.values().map(|usage| usage.unrouted_total).sum();
+        overview["message_stats"]["drop_unroutable"] = json!(unrouted);
+    }
     overview["object_totals"]["connections"] = json!(connections.len());
     overview["object_totals"]["channels"] =
         json!(connections.iter().map(|of| of.channels.len()).sum::<usize>());
@@ -61,18 +70,22 @@ pub(super) async fn overview(caller: &Caller<'_>) -> Result<Value, Refusal> {
 pub(super) async fn get(caller: &Caller<'_>, name: Option<&str>) -> Result<Value, Refusal> {
     let nodes = topology(caller).await?.nodes;
     let context = caller.context.clone().with_timeout(Some(PLACEMENT_WITHIN));
-    let reports = caller
-        .service
-        .native()
-        .get_placement(&context, GetPlacementRequest {})
-        .await
-        .unwrap_or_default()
-        .nodes;
+    let native = caller.service.native();
+    let (placement, usage) = tokio::join!(
+        native.get_placement(&context, GetPlacementRequest {}),
+        native.usage_of_nodes(&caller.context)
+    );
+    let (reports, usage) = (placement.unwrap_or_default().nodes, usage?);
     let describe = |node: &Node| {
         let (mut value, api) = (describe(node), &caller.state.api);
         if let Some(report) = reports.iter().find(|report| report.node_id == node.node_id && report.reporting)
         {
             value["disk_free"] = json!(report.free_bytes);
+        }
+        if let Some(usage) = usage.get(&NodeId::new(node.node_id)) {
+            value["uptime"] = json!(usage.uptime_ms);
+            (value["mem_used"], value["mem_limit"]) =
+                (json!(usage.resident_bytes), json!(usage.memory_limit_bytes));
         }
         if node.node_id == api.node.get() {
             let disk = *api.disk.current();
@@ -87,6 +100,15 @@ pub(super) async fn get(caller: &Caller<'_>, name: Option<&str>) -> Result<Value
         Some(name) => members.find(|node| node["name"] == name).ok_or_else(Refusal::not_found),
         None => Ok(members.collect()),
     }
+}
+
+/// RabbitMQ divides a node's memory among the parts of Erlang's runtime. Skein has only the total.
+pub(super) async fn memory(caller: &Caller<'_>, name: &str) -> Result<Value, Refusal> {
+    let node = get(caller, Some(name)).await?;
+    let bytes = node
+        .get("mem_used")
+        .ok_or_else(|| Refusal::unavailable("the node has not reported its memory use"))?;
+    Ok(json!({ "memory": { "strategy": "rss", "total": { "rss": bytes } } }))
 }
 
 pub(super) async fn topology(caller: &Caller<'_>) -> Result<Topology, Refusal> {
@@ -168,7 +190,7 @@ fn describe(node: &Node) -> Value {
         "enabled_plugins": [
             "rabbitmq_consistent_hash_exchange", "rabbitmq_delayed_message_exchange", "rabbitmq_management",
         ],
-        // Nodes do not report these, but rabbitmqadmin fails without them.
+        // rabbitmqadmin fails without these, whether or not they are known.
         "os_pid": "0", "uptime": 0, "run_queue": 0, "processors": 0, "fd_total": 0, "proc_total": 0,
         "mem_limit": 0, "mem_alarm": false, "disk_free_limit": 0, "applications": [],
     })

@@ -45,6 +45,13 @@ pub(super) fn versions() -> Value {
     json!({ "product_name": "Skein", "product_version": version, "rabbitmq_version": RABBITMQ_VERSION })
 }
 
+/// The consumers of a stream have no group, so only their connections know them.
+pub(super) fn is_stream(queue: &Queue) -> bool {
+    let arguments = queue.declaration.as_ref().and_then(|declared| declared.arguments.as_ref());
+    let kind = arguments.and_then(|arguments| arguments.values.get("x-queue-type")?.kind.as_ref());
+    kind == Some(&Kind::Text("stream".into()))
+}
+
 pub(super) fn declared_queue(vhost: &str, queue: &Queue) -> Value {
     let created = QueueDeclaration { durable: true, ..QueueDeclaration::default() };
     let declaration = queue.declaration.as_ref().unwrap_or(&created);
@@ -86,6 +93,10 @@ pub(super) fn message_stats(counts: &Counts) -> Value {
     json!({
         "publish": counts.published,
         "publish_details": { "rate": counts.publish_rate },
+        "ack": counts.acked,
+        "ack_details": { "rate": counts.ack_rate },
+        "deliver": counts.delivered,
+        "deliver_details": { "rate": counts.delivery_rate },
         "deliver_get": counts.delivered,
         "deliver_get_details": { "rate": counts.delivery_rate },
     })

@@ -36,11 +36,13 @@ impl Caller<'_> {
     /// Returns the counts of the overview.
     pub(super) async fn totals(&self) -> Result<Value, Refusal> {
         let contexts = self.contexts(None).await?;
-        let (mut queues, mut exchange_count) = (Vec::new(), 0);
+        let (mut queues, mut streams, mut exchange_count) = (Vec::new(), Vec::new(), 0);
         for context in &contexts {
             exchange_count += self.exchanges_in(context).await?.len();
             let mut after = Some(String::new());
             while let Some(page) = self.next_queues(context, &mut after).await? {
+                let of_page = page.iter().filter(|queue| objects::is_stream(queue));
+                streams.extend(of_page.map(|stream| (vhost_of(context).to_owned(), stream.name.clone())));
                 queues.extend(page.into_iter().map(|queue| QueueToCount {
                     context,
                     name: queue.name,
@@ -56,7 +58,9 @@ impl Caller<'_> {
             overview["queue_totals"]["messages_details"] =
                 json!({ "rate": total.publish_rate - total.delivery_rate });
             overview["message_stats"] = objects::message_stats(&total);
-            overview["object_totals"]["consumers"] = json!(total.consumers);
+            let consumers = self.consumer_counts_if(!streams.is_empty()).await?;
+            let of_streams: u64 = streams.iter().filter_map(|stream| consumers.get(stream)).sum();
+            overview["object_totals"]["consumers"] = json!(total.consumers + of_streams);
         }
         Ok(overview)
     }
@@ -75,9 +79,14 @@ impl Caller<'_> {
         let counts: Option<Counts> = self.counter().count(&parts).await?.into_iter().sum();
         let (counts, policy) = (counts.ok_or_else(Refusal::not_found)?, self.policy_of(context, &queue));
         let mut value = objects::queue(vhost_of(context), &queue, policy.as_ref(), &counts);
-        if value["consumers"] == 0 {
+        let is_stream = objects::is_stream(&queue);
+        if counts.consumers == 0 && !is_stream {
             value["consumer_details"] = json!([]);
         } else if let Some(consumers) = connections::consumers_of(self, vhost, name).await {
+            if is_stream {
+                value["consumers"] =
+                    json!(counts.consumers + consumers.as_array().map_or(0, Vec::len) as u64);
+            }
             value["consumer_details"] = consumers;
         }
         Ok(value)
@@ -99,10 +108,24 @@ impl Caller<'_> {
             }
         }
         let counts = self.counter().count(&counted).await?;
+        let has_streams = listing.items.iter().any(|(queue, _)| objects::is_stream(queue));
+        let consumers = self.consumer_counts_if(has_streams).await?;
         let all = listing.items.iter().zip(&counted).zip(counts);
         listing.to_json(all.filter_map(|(((queue, policy), of), counts)| {
-            Some(objects::queue(vhost_of(of.context), queue, policy.as_deref(), &counts?))
+            let (vhost, mut counts) = (vhost_of(of.context), counts?);
+            if objects::is_stream(queue) {
+                counts.consumers += consumers.get(&(vhost.to_owned(), queue.name.clone())).unwrap_or(&0);
+            }
+            Some(objects::queue(vhost, queue, policy.as_deref(), &counts))
         }))
+    }
+
+    /// It takes a listing of every node's connections, so only streams are worth it.
+    async fn consumer_counts_if(
+        &self,
+        has_streams: bool,
+    ) -> Result<BTreeMap<(String, String), u64>, Refusal> {
+        if has_streams { connections::consumer_counts(self).await } else { Ok(BTreeMap::new()) }
     }
 
     pub(super) async fn exchange(&self, vhost: &str, name: &str) -> Result<Value, Refusal> {
@@ -278,14 +301,14 @@ impl Caller<'_> {
         &self,
         items: &mut (dyn Iterator<Item = Value> + Send),
     ) -> Result<String, Refusal> {
-        let mut listing = self.listing()?;
+        let (mut listing, mut rows) = (self.listing::<()>()?, Vec::new());
         loop {
             let next: Vec<_> = (&mut *items).take(PAGE_ITEMS_MAX).collect();
             let is_last = next.len() < PAGE_ITEMS_MAX;
             let admitted = listing.admit(next, |item| item["name"].as_str().unwrap_or_default()).await?;
-            listing.items.extend(admitted.iter().map(Value::to_string));
+            rows.extend(admitted.iter().map(|item| listing.row(item)));
             if is_last {
-                return listing.to_json(listing.items.iter());
+                return listing.rows_to_json(rows.into_iter());
             }
             task::yield_now().await;
         }

@@ -51,6 +51,7 @@ pub(super) fn read<'a>(caller: &'a Caller<'a>, path: &'a [&'a str]) -> Option<Ha
     Some(match *path {
         ["overview"] => run(nodes::overview(caller)),
         ["nodes"] | ["nodes", _] => run(nodes::get(caller, second)),
+        ["nodes", name, "memory"] => run(nodes::memory(caller, name)),
         ["cluster-name"] => ready(json!({ "name": caller.state.api.cluster_id })),
         ["feature-flags"] => ready(nodes::feature_flags(caller)),
         ["aliveness-test", vhost] => run(nodes::aliveness(caller, vhost)),

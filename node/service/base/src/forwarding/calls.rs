@@ -197,6 +197,7 @@ calls! {
     "Enrollment/Record": RecordEnrollmentRequest => RecordEnrollmentResponse;
     "Enrollment/CheckCaKey": CheckCaKeyRequest => CheckCaKeyResponse;
     "Cluster/NodeOverview": NodeOverviewRequest => GetOverviewResponse;
+    "Cluster/NodeUsage": NodeUsageRequest => NodeUsage;
     "Connections/NodeConnections": NodeConnectionsRequest => ListConnectionTrafficResponse;
     "History/NodeHistory": NodeHistoryRequest => GetHistoryResponse;
     "History/NodeReading": NodeReadingRequest => NodeReadingResponse;

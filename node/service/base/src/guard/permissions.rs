@@ -127,9 +127,14 @@ impl<'a> Rights<'a> {
     }
 
     pub fn may_on(self, resource: Resource, action: Action, namespace: &str, name: &str) -> bool {
-        let Some(acls) = self.acls(namespace) else { return self.is_permitted(action, namespace, name) };
+        let is_inspection = resource == Resource::Queue && action.in_permissions() == Action::Describe;
+        let is_permitted = || {
+            self.is_permitted(action, namespace, name)
+                || is_inspection && self.user.is_some_and(|user| self.access.may_inspect(user, namespace))
+        };
+        let Some(acls) = self.acls(namespace) else { return is_permitted() };
         !acls.denies(resource, action, name)
-            && (self.is_permitted(action, namespace, name)
+            && (is_permitted()
                 || acls.allows(resource, action, name)
                 || action == Action::Create && self.may_on_cluster(action, Role::Admin))
     }

@@ -4,6 +4,7 @@
 use std::fmt::Debug;
 
 use skein_node_core::broker::Role;
+use skein_node_peer::forward::NodeUsageRequest;
 use skein_proto::{
     limits::ACL_CHANGES_MAX,
     schema::node::{self, QueueSettings},
@@ -279,6 +280,8 @@ diagnostics! {
     node::ListConnectionTrafficRequest => Monitor;
     // Its handler leaves out the connections of other users.
     node::ListChannelsRequest => None;
+    // Its handler returns data only to monitors.
+    NodeUsageRequest => None;
     node::ListInvitationsRequest => Monitor;
     node::GetPlacementRequest => Monitor;
     Scrape => Monitor;
