@@ -117,6 +117,12 @@ test("every way to keep fewer messages gets a warning", () => {
     assert.ok(!settingsWarning({ settings, counts: { ...counts, messages: 0 } }, changed), name);
   }
 
+  const raises = (name, declaration) =>
+    Boolean(settingsWarning({ settings: { ...log, [name]: 1000 }, counts, declaration }, { [name]: 2000 }));
+  const [classic, stream] = [{ arguments: null }, { arguments: { "x-queue-type": "stream" } }];
+  assert.ok(raises("message_ttl_ms", classic) && !raises("message_ttl_ms", null), "older messages may have no TTL");
+  assert.ok(raises("max_age_ms", stream) && !raises("max_age_ms", classic), "the active segment is no longer spared");
+
   const skips = (settings, groups, name) => Boolean(skippingWarning({ settings, counts: { ...counts, groups } }, name));
   assert.ok(skips({}, groups, "mail") && skips({}, [], "new") && !skips({}, groups, "new") && !skips(log, [], "new"));
   const sets = (definition, ...existing) => Boolean(policyWarning({ apply_to: "all", definition }, existing));
