@@ -35,6 +35,7 @@ async fn a_full_shard_evicts_its_oldest_empty_groups() {
         let heartbeats = async {
             loop {
                 ensure!(at.call(1, &live.modern_heartbeat()).await?.error_code == 0);
+                // The member's heartbeat interval. The test waits for the commits, not for this.
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };

@@ -97,7 +97,7 @@ impl CoordinatedGroup {
         &self.offsets
     }
 
-    /// Returns what it takes of its shard's limits.
+    /// Returns its usage of the shard's limits.
     #[doc(hidden)]
     pub fn usage(&self) -> CoordinatedUsage {
         let bytes =
@@ -111,7 +111,7 @@ impl CoordinatedGroup {
     }
 }
 
-/// What Kafka groups take of their shard's limits.
+/// The usage of a shard's limits by Kafka groups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CoordinatedUsage {
     /// Of [`COORDINATED_GROUPS_MAX`].
@@ -123,7 +123,7 @@ pub struct CoordinatedUsage {
 }
 
 impl CoordinatedUsage {
-    /// Returns the used part of the limit that is nearest: 1 if that is reached.
+    /// Returns the highest ratio of usage to limit: 1 if a limit is reached.
     pub fn ratio(self) -> f64 {
         let used = [
             (self.groups, COORDINATED_GROUPS_MAX),

@@ -134,7 +134,7 @@ impl Shard {
         self.coordinated.iter()
     }
 
-    /// Returns what its Kafka groups take of its limits.
+    /// Returns the usage of its limits by Kafka groups.
     #[doc(hidden)]
     pub fn coordinated_usage(&self) -> super::CoordinatedUsage {
         self.coordinated.usage()

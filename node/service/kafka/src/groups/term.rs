@@ -31,7 +31,7 @@ use super::{
 /// A reply, and the store that must be replicated before it is sent.
 pub(crate) type DeferredReply = (Response, Option<Receipt>);
 
-/// What the coordinators of a node count together.
+/// The metric counters that all coordinators of a node share.
 #[derive(Clone, Default)]
 pub(super) struct Counters {
     pub rebalances: Counter,
