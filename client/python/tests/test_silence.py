@@ -47,6 +47,26 @@ async def leader_of(client, relays, shard):
     return connection, relays[connection.node_id - 1]
 
 
+def test_a_consumer_that_moves_under_traffic_gets_each_message_in_its_first_attempt(cluster, name):
+    async def run():
+        async with skein.aio.connect(cluster.servers) as client, asyncio.timeout(2 * PATIENCE):
+            await client.create_queue(name)
+            producer, consumer = await client.producer(name), await client.consumer(name)
+            [stream] = consumer._streams
+            consumer_ids, offset = set(), 0
+            while len(consumer_ids) < 20:
+                sent = await producer.send("racing")
+                await asyncio.sleep(offset % 10 / 1_000)
+                stream.prepare_move()
+                delivery = await consumer.receive()
+                assert (delivery.offset, delivery.attempt) == (offset, 1)
+                await asyncio.gather(sent, delivery.ack())
+                consumer_ids.add(stream.inbox.to_resume().consumer_id)
+                offset += 1
+
+    asyncio.run(run())
+
+
 def test_streams_and_calls_go_around_a_silent_leader_and_return(cluster, name):
     async def run():
         async with relayed(cluster) as (sender, relays), relayed(cluster) as (worker, worker_relays):

@@ -7,11 +7,16 @@ use std::{
     time::Duration,
 };
 
-use skein_proto::{broker::Reason, ids::Offset, node};
+use skein_proto::{
+    broker::Reason,
+    ids::Offset,
+    node::{self, consume_request::Request},
+};
 use tonic::Code;
 
 use super::{
     acks::{Completion, Resumed, Settle, Settled, Settlements},
+    handover::Handover,
     offset_set::OffsetSet,
     ranges::{merge, offsets_of},
 };
@@ -33,6 +38,7 @@ pub(super) struct Inbox {
     /// The messages that the next stream was asked to resume.
     asked: OffsetSet,
     membership: Membership,
+    handover: Handover,
     error: Option<ConsumeError>,
     is_closed: bool,
     /// The messages that were unread when the consumer was closed.
@@ -138,6 +144,7 @@ impl Inbox {
     /// stream, the state to resume.
     pub(super) fn begin_stream(&mut self) -> (u64, Option<node::Resume>) {
         self.stream += 1;
+        self.handover = Handover::default();
         let Membership { group_consumers, consumer_id, run } = self.membership;
         let resume = self.is_suspended.then(|| node::Resume {
             held: self.unanswered().ranges(),
@@ -172,6 +179,18 @@ impl Inbox {
         }
         self.sender = Some(sender.clone());
         Poll::Pending
+    }
+
+    /// Drains the stream for a move to another node, if the consumer holds nothing. Returns whether it is drained, and
+    /// the waker of the sender, if there is something to send.
+    pub(super) fn drain(&mut self) -> (bool, Option<Waker>) {
+        let begins = !self.is_closed && self.holds_nothing() && self.handover.begin();
+        (self.handover == Handover::Drained, self.sender.take_if(|_| begins))
+    }
+
+    /// Returns the next request on `stream` that draining it needs.
+    pub(super) fn take_handover(&mut self, stream: u64, credit: node::Credit) -> Option<Request> {
+        if stream == self.stream { self.handover.next_request(credit) } else { None }
     }
 
     /// Returns the last request on `stream`, which lists the messages that were read. Returns it only once, and only
@@ -210,6 +229,7 @@ impl Inbox {
         if response.group_consumers > 0 {
             self.membership.group_consumers = response.group_consumers;
         }
+        let has_barrier = response.settled.iter().any(Handover::is_barrier);
         for result in response.settled {
             answers.0.extend(self.settlements.answer(result));
         }
@@ -222,6 +242,9 @@ impl Inbox {
             self.settlements.on_deliveries(&response.deliveries);
             self.batches.extend(response.deliveries);
             reader = self.reader.take();
+        }
+        if has_barrier {
+            self.handover.on_barrier(self.holds_nothing());
         }
         (answers, [reader, self.sender_if_sendable()])
     }
@@ -303,7 +326,7 @@ impl Inbox {
         self.is_over() && self.is_suspended
     }
 
-    /// Whether the stream can end without any message being delivered again.
+    /// Whether every message that has arrived is settled, and every settlement is answered.
     pub(super) fn holds_nothing(&self) -> bool {
         self.unacked.is_empty() && self.settlements.is_idle()
     }
@@ -311,7 +334,7 @@ impl Inbox {
     fn sender_if_sendable(&mut self) -> Option<Waker> {
         let may_end = self.is_over();
         let may_send = !self.is_suspended && self.settlements.is_sendable();
-        if may_end || may_send { self.sender.take() } else { None }
+        if may_end || may_send || self.handover.is_sendable() { self.sender.take() } else { None }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod acks;
 mod delivery;
+mod handover;
 mod inbox;
 mod offset_set;
 mod partition_stream;

@@ -180,16 +180,19 @@ impl ConsumerSession {
                 },
             }
         };
+        // A new partition takes the stream at once, and subscribes it only once the older ones are read.
+        let mut is_subscribed = false;
         loop {
             let is_open = opening_permit.is_none();
             // Move to the leader only when that causes no message to be delivered again.
-            if has_direct_route && self.shared.lock().holds_nothing() {
+            if has_direct_route && is_subscribed && self.drain() {
                 return self.moved();
             }
             tokio::select! {
                 response = responses.message() => match response {
                     Ok(Some(response)) => {
                         opening_permit = None;
+                        is_subscribed |= response.subscribed.is_some();
                         self.on_response(response);
                     }
                     Ok(None) => return unavailable("the node ended the stream"),
@@ -206,6 +209,12 @@ impl ConsumerSession {
                 },
             }
         }
+    }
+
+    fn drain(&self) -> bool {
+        let (is_drained, sender) = self.shared.lock().drain();
+        wake(sender);
+        is_drained
     }
 
     fn moved(&mut self) -> Cause {
@@ -279,6 +288,7 @@ fn closed() -> Cause {
 struct Requests {
     shared: Arc<Shared>,
     stream: u64,
+    credit: node::Credit,
     subscribe: Option<node::Subscribe>,
 }
 
@@ -286,7 +296,7 @@ impl Requests {
     fn begin(shared: Arc<Shared>, mut subscribe: node::Subscribe) -> Self {
         let (stream, resume) = shared.lock().begin_stream();
         subscribe.resume = resume;
-        Self { shared, stream, subscribe: Some(subscribe) }
+        Self { shared, stream, credit: subscribe.credit.unwrap_or_default(), subscribe: Some(subscribe) }
     }
 }
 
@@ -299,6 +309,9 @@ impl Stream for Requests {
             return Poll::Ready(request(Request::Subscribe(subscribe)));
         }
         let mut inbox = self.shared.lock();
+        if let Some(draining) = inbox.take_handover(self.stream, self.credit) {
+            return Poll::Ready(request(draining));
+        }
         inbox.poll_send(self.stream, cx.waker()).map(|settle| match settle {
             Some(settle) => request(Request::Settle(settle)),
             None => inbox.take_leave(self.stream).and_then(|leave| request(Request::Leave(leave))),

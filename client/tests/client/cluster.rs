@@ -51,8 +51,12 @@ pub(crate) struct State {
     pub(crate) holds_answers: bool,
     /// Whether leases outlive their stream, for a consumer that reconnects.
     pub(crate) resumes: bool,
+    /// A message that is stored and delivered just before the next change of a consumer's credit takes effect.
+    pub(crate) in_flight: Option<broker::Message>,
     /// The address of every node that a publish stream was opened at, in order.
     pub(crate) publish_streams: Vec<String>,
+    /// The same for consume streams.
+    pub(crate) consume_streams: Vec<String>,
     /// The producer and sequence of each batch that arrived on a stream, in order.
     pub(crate) arrived: Vec<(u64, u64)>,
     /// The queue, producer and sequence of each unary publish, in order.

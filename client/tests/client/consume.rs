@@ -15,7 +15,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    cluster::{Node, Outgoing, Queue, SHARD, published_at_ms, queue_not_found},
+    cluster::{Batch, Node, Outgoing, Queue, SHARD, published_at_ms, queue_not_found},
     publish,
 };
 
@@ -203,13 +203,21 @@ fn serve(
             let response = tokio::select! {
                 request = requests.next() => match request.and_then(Result::ok).and_then(|request| request.request) {
                     Some(Consume::Subscribe(request)) => {
+                        node.shared.state().consume_streams.push(node.address.clone());
                         node.shared.state().subscribed.push(request.clone());
                         subscribe = request;
                         let subscribed = subscribed(&node, &subscribe, &mut held);
                         Ok(node::ConsumeResponse { subscribed: Some(subscribed), ..Default::default() })
                     }
                     Some(Consume::Settle(settle)) => Ok(settled(&node, &subscribe, &settle, &mut held)),
-                    Some(Consume::Credit(_) | Consume::Cancel(_) | Consume::Poll(_)) => continue,
+                    Some(Consume::Credit(credit)) => {
+                        store_in_flight(&node, &subscribe.queue);
+                        let response = deliver(&node, &subscribe, node::ConsumeResponse::default(), &mut held);
+                        subscribe.credit = Some(credit);
+                        let _ = responses.send(response);
+                        Ok(node::ConsumeResponse::default())
+                    }
+                    Some(Consume::Cancel(_) | Consume::Poll(_)) => continue,
                     Some(Consume::Leave(leave)) => {
                         give_back_unseen(&node, &subscribe, &leave, &mut held);
                         continue;
@@ -241,6 +249,14 @@ fn serve(
         node.shared.announce();
     });
     UnboundedReceiverStream::new(outgoing)
+}
+
+fn store_in_flight(node: &Node, queue: &str) {
+    let mut state = node.shared.state();
+    let Some(message) = state.in_flight.take() else { return };
+    let queue = state.queues.get_mut(queue).unwrap();
+    let first_offset = queue.messages().count() as u64;
+    queue.batches.push(Batch { first_offset, messages: vec![message] });
 }
 
 /// Returns a leaving consumer's unread messages to the queue, as if they had not been delivered.

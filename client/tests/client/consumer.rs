@@ -278,3 +278,31 @@ async fn consumers_follow_the_leader() {
     assert_eq!(next(&mut consumer).await.offset, Offset::new(1));
     assert!(consumer.interruptions() > 0);
 }
+
+#[tokio::test]
+async fn a_forwarded_consumer_moves_to_the_leader_only_when_nothing_is_in_flight() {
+    let cluster = Cluster::start().await;
+    cluster.set_leader(None, 2);
+    let client = cluster.client().await;
+    publish(&client, 1).await;
+    let mut consumer = consumer(&client).await;
+    soon("the answer", next(&mut consumer).await.ack()).await.unwrap();
+
+    cluster.shared.state().in_flight = Some(skein_proto::broker::Message::default());
+    let forwarder = cluster.shared.state().consume_streams[0].clone();
+    cluster.set_leader(Some(if forwarder == cluster.addresses[0] { 2 } else { 1 }), 3);
+    let in_flight = next(&mut consumer).await;
+    assert_eq!((in_flight.offset, in_flight.attempt), (Offset::new(1), 1));
+    publish(&client, 1).await;
+    let later = next(&mut consumer).await;
+    assert_eq!(cluster.shared.state().subscribed.len(), 1, "it stays, and has its credit again");
+
+    let interruptions = consumer.interruptions();
+    soon("the answers", async { (in_flight.ack().await.unwrap(), later.ack().await.unwrap()) }).await;
+    let mut changes = cluster.shared.changes.subscribe();
+    soon("the move", changes.wait_for(|_| consumer.interruptions() > interruptions)).await.unwrap();
+    publish(&client, 1).await;
+    let direct = next(&mut consumer).await;
+    assert_eq!((direct.offset, direct.attempt), (Offset::new(3), 1));
+    assert_ne!(cluster.shared.state().consume_streams[1], forwarder);
+}

@@ -1,6 +1,7 @@
 """Keeps the stream of a consumer of one queue or partition open, and extends its leases."""
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 
 from ._errors import Cause, SkeinError, closed
@@ -8,13 +9,15 @@ from ._inbox import Inbox, Settlement
 from ._lookup import Lookup
 from ._outcome import Signal, stop
 from ._router import backoff
-from ._stream import Stream
+from ._stream import MOVED, Stream
 from .broker.v1 import broker_pb2
 
 # How long a consumer that ends waits for the answers to its acks.
 _CLOSE_TIMEOUT = 5.0
 # How often leases are extended before they would run out. Two extensions may come too late.
 _EXTENSIONS_PER_LEASE = 3
+# The id of the empty settlement that drains a stream. Those of all others begin at 1.
+_BARRIER_ID = 0
 
 
 class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse]):
@@ -48,6 +51,9 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
         self._lease_changed = Signal()
         self._is_closed = False
         self._has_left = False
+        self._is_subscribed = False
+        self._is_draining = False
+        self._drain_requests: deque[broker_pb2.ConsumeRequest] = deque()
         self._task = asyncio.create_task(self._run())
         self._extender = asyncio.create_task(self._extend_leases())
 
@@ -68,7 +74,8 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
             await stop(self._task, self._extender)
 
     def first_request(self) -> broker_pb2.ConsumeRequest:
-        self._has_left = False
+        self._has_left = self._is_subscribed = self._is_draining = False
+        self._drain_requests.clear()
         request = broker_pb2.ConsumeRequest(subscribe=self._subscribe)
         if (resume := self.inbox.to_resume()) is not None:
             request.subscribe.resume.CopyFrom(resume)
@@ -77,6 +84,8 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
     def next_request(self) -> broker_pb2.ConsumeRequest | None:
         if self._has_left:
             return None
+        if self._drain_requests:
+            return self._drain_requests.popleft()
         if (settle := self.inbox.next_to_send()) is not None:
             return broker_pb2.ConsumeRequest(settle=settle)
         if self._is_closed and self.inbox.is_idle():
@@ -87,20 +96,36 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
     def is_over(self) -> bool:
         return self._has_left
 
-    def may_move(self) -> bool:
-        return self.inbox.holds_nothing()
+    def prepare_move(self) -> bool:
+        """Drains the stream first, since a message that is in flight when it ends loses an attempt.
+
+        The credit is withdrawn, and the answer to an empty settlement then shows whether a delivery was under way.
+        """
+        if self._is_subscribed and not self._is_draining and not self._is_closed and self.inbox.holds_nothing():
+            self._is_draining = True
+            no_credit = broker_pb2.Credit(messages=0, bytes=self._subscribe.credit.bytes)
+            barrier = broker_pb2.StreamSettle(settle_id=_BARRIER_ID)
+            self._drain_requests.append(broker_pb2.ConsumeRequest(credit=no_credit))
+            self._drain_requests.append(broker_pb2.ConsumeRequest(settle=barrier))
+            self.sendable.notify()
+        return False
 
     def on_response(self, response: broker_pb2.ConsumeResponse) -> Cause | None:
         self.attempt = 0
         self.partitions = max(self.partitions, response.partitions)
         if response.HasField("subscribed"):
-            self.shard, self.has_subscribed = response.subscribed.shard_id, True
+            self.shard, self.has_subscribed, self._is_subscribed = response.subscribed.shard_id, True, True
         lease_ms = response.lease_ms or response.subscribed.lease_ms
         if lease_ms not in (0, self._lease_ms):
             self._lease_ms = lease_ms
             self._lease_changed.notify()
         self.inbox.receive(response)
         self._on_news(self)
+        if any(result.settle_id == _BARRIER_ID for result in response.settled):
+            if self.inbox.holds_nothing():
+                return MOVED
+            self._is_draining = False
+            self._drain_requests.append(broker_pb2.ConsumeRequest(credit=self._subscribe.credit))
         return None
 
     async def _run(self) -> None:

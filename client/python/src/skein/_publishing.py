@@ -76,7 +76,7 @@ class PublishStream(Stream[broker_pb2.PublishRequest, broker_pb2.PublishResponse
     def is_over(self) -> bool:
         return False
 
-    def may_move(self) -> bool:
+    def prepare_move(self) -> bool:
         return True
 
     def on_response(self, response: broker_pb2.PublishResponse) -> Cause | None:

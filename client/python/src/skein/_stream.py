@@ -60,8 +60,8 @@ class Stream(ABC, Generic[Request, Response]):
         """Whether nothing will be sent any more."""
 
     @abstractmethod
-    def may_move(self) -> bool:
-        """Whether a stream that works may be given up for a direct one."""
+    def prepare_move(self) -> bool:
+        """Called while a stream that works could be given up for a direct one. Returns whether to end it at once."""
 
     def is_waiting(self) -> bool:
         """Whether the node's silence would hold anything up."""
@@ -163,7 +163,7 @@ class Stream(ABC, Generic[Request, Response]):
                 return unavailable(f"{route.address} should forward the stream, and says nothing")
             # A leader that has just failed is tried again only once this stream has shown that it lives.
             is_direct_possible = is_forwarded and self.router.to_leader(self.shard) is not None
-            if is_direct_possible and self.is_open and self.attempt == 0 and self.may_move():
+            if is_direct_possible and self.is_open and self.attempt == 0 and self.prepare_move():
                 return MOVED
             polls = is_direct_possible or is_forwarded and not self.is_open
             await self.router.changed.wait(_MOVE_CHECK_INTERVAL if polls else None)
