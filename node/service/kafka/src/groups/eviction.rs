@@ -5,8 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use skein_node_core::broker::{CoordinatedGroup, CoordinatedUsage, Shard};
 use skein_proto::names;
+use tokio::time::Instant;
 
-use super::term::{ShardGroups, Term};
+use super::{
+    pending::Receipt,
+    term::{ShardGroups, Term},
+};
 
 /// Eviction begins at this part of a shard's limits, and goes down to the other.
 const HIGH_WATERMARK: f64 = 0.9;
@@ -16,7 +20,7 @@ const LOW_WATERMARK: f64 = 0.85;
 /// assign its partitions itself. So nothing is deleted unless abandoned groups are what fills the shard.
 const RECENT_RATIO: f64 = 0.25;
 
-/// The least time between two passes, each of which looks at every group; and that after a pass which found no way.
+/// The least time between two passes, and that after a pass which found no way.
 const PASS_EVERY: Duration = Duration::from_millis(100);
 const FUTILE_PASS_EVERY: Duration = Duration::from_secs(5);
 
@@ -33,22 +37,41 @@ struct EmptyGroup {
     epoch: i32,
 }
 
-/// Deletes empty groups if the shard needs room. Returns how long to wait before the next call.
-pub(super) fn evict(term: &Term) -> Duration {
-    if term.raft.replica().with_messages(|shard| shard.coordinated_usage().ratio()) < HIGH_WATERMARK {
-        return Duration::ZERO;
+/// Decides when a pass is due. A pass blocks its thread while it looks at every group, so they must be rare.
+pub(super) struct Eviction {
+    next_pass_at: Instant,
+    /// The last deletion of the last pass. The shard looks full until that is applied.
+    last_deletion: Option<Receipt>,
+}
+
+impl Eviction {
+    pub(super) fn new() -> Self {
+        Self { next_pass_at: Instant::now(), last_deletion: None }
     }
+
+    /// Deletes empty groups if the shard needs room.
+    pub(super) fn run(&mut self, term: &Term) {
+        if Instant::now() < self.next_pass_at
+            || self.last_deletion.as_ref().is_some_and(Receipt::is_pending)
+            || term.raft.replica().with_messages(|shard| shard.coordinated_usage().ratio()) < HIGH_WATERMARK
+        {
+            return;
+        }
+        self.last_deletion = pass(term);
+        // Counted from the end of the pass, which may take longer than the pause.
+        self.next_pass_at =
+            Instant::now() + if self.last_deletion.is_some() { PASS_EVERY } else { FUTILE_PASS_EVERY };
+    }
+}
+
+/// Deletes the groups that make room. Returns the last deletion, if there is any.
+fn pass(term: &Term) -> Option<Receipt> {
     let now_ms = term.aging_ms();
     let pass = term.with(|groups| {
         let (usage, empty) = term.raft.replica().with_messages(|shard| survey(groups, shard, now_ms));
-        if usage.ratio() < HIGH_WATERMARK {
-            return Ok(PASS_EVERY);
-        }
         let victims = choose(usage, empty);
-        let Some(last) = victims.last() else { return Ok(FUTILE_PASS_EVERY) };
-        for victim in &victims {
-            groups.delete(&victim.name);
-        }
+        let Some(last) = victims.last() else { return Ok(None) };
+        let deletions: Vec<_> = victims.iter().map(|victim| groups.delete(&victim.name)).collect();
         groups.counters.evictions.inc_by(victims.len() as u64);
         tracing::warn!(
             shard = %term.raft.shard(),
@@ -57,7 +80,7 @@ pub(super) fn evict(term: &Term) -> Duration {
             idle_s = last.idle_ms / 1_000,
             "deleted empty Kafka groups with their offsets, because the shard is nearly full of groups"
         );
-        Ok(PASS_EVERY)
+        Ok(deletions.into_iter().next_back())
     });
     // Fails only if the term has ended.
     pass.unwrap_or_default()

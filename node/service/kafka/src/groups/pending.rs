@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use skein_kafka::ResponseError;
 use skein_node_core::broker::{CommittedOffset, Coordination, Ticket};
+use skein_node_env::watches::ReadWatch as _;
 use tokio::sync::watch;
 
 /// No more changes are proposed while this many bytes of them are in flight: an entry's worth. The states that wait
@@ -154,6 +155,10 @@ impl PendingChanges {
 }
 
 impl Receipt {
+    pub(super) fn is_pending(&self) -> bool {
+        self.0.current().is_none()
+    }
+
     /// Waits for the outcome. If the term ends first, the change may have been made or not.
     pub(crate) async fn replicated(mut self) -> ChangeResult {
         let verdict = self.0.wait_for(Option::is_some).await.ok().and_then(|verdict| *verdict);

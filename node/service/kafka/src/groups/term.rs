@@ -24,7 +24,8 @@ use tokio::{
 };
 
 use super::{
-    eviction, expiry,
+    eviction::Eviction,
+    expiry,
     pending::{PendingChanges, Receipt},
 };
 
@@ -174,11 +175,9 @@ impl Term {
         let mut outcomes = FuturesOrdered::new();
         let mut sweeps = time::interval_at(Instant::now() + expiry::FIRST_SWEEP_AFTER, expiry::SWEEP_EVERY);
         sweeps.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
-        let mut evicts_from = Instant::now();
+        let mut eviction = Eviction::new();
         loop {
-            if Instant::now() >= evicts_from {
-                evicts_from = Instant::now() + eviction::evict(self);
-            }
+            eviction.run(self);
             let (due, wake_at_ms) = self.with(|groups| Ok(groups.advance(self.now_ms()))).ok()?;
             for (change, ticket) in due {
                 // Consumers commit often, and do not mind sharing an entry.
