@@ -29,6 +29,17 @@ tests:
             exp_annotations: {summary: Group g of queue q gives messages up.}
       - {alertname: SkeinMessagesGivenUp, eval_time: 26m, exp_alerts: []}
 
+  - name: a delayed exchange that releases its messages is healthy
+    interval: 15s
+    input_series:
+      - series: skein_group_dead_lettered_total{job="skein", instance="1", queue="amq.delayed:later", group="default"}
+        values: 0+100x40
+      - series: skein_group_dead_letters_waiting{job="skein", instance="1", queue="amq.delayed:later", group="default"}
+        values: 9x9 4x9 7x9 2x10
+    alert_rule_test:
+      - {alertname: SkeinMessagesGivenUp, eval_time: 10m, exp_alerts: []}
+      - {alertname: SkeinDeadLettersWait, eval_time: 10m, exp_alerts: []}
+
   - name: queues of the same name in two namespaces are not merged
     interval: 15s
     input_series:

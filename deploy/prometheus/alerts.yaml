@@ -302,16 +302,22 @@ groups:
           summary: "Kafka groups take {{ $value | humanizePercentage }} of the limits of shard {{ $labels.shard }}."
 
       - alert: SkeinDeadLettersWait
-        expr: max by (job, queue_namespace, queue, group) (last_over_time(skein_group_dead_letters_waiting[1m])) > 0
+        # The messages of a busy delayed exchange wait briefly all the time, so their number must also never fall.
+        expr: >-
+          max by (job, queue_namespace, queue, group) (last_over_time(skein_group_dead_letters_waiting[1m])) > 0
+          unless max by (job, queue_namespace, queue, group)
+          (resets(skein_group_dead_letters_waiting{queue=~"amq.delayed:.*"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.queue }}{{ with $labels.queue_namespace }} in {{ . }}{{ end }} cannot get rid of {{ $value }} dead letters of group {{ $labels.group }}."
 
       - alert: SkeinMessagesGivenUp
-        # These counters are replicated, so the samples of different leaders can be compared.
+        # These counters are replicated, so the samples of different leaders can be compared. A delayed exchange
+        # releases its messages as dead letters.
         expr: >-
-          max by (job, queue_namespace, queue, group) (last_over_time(skein_group_dead_lettered_total[1m]))
+          max by (job, queue_namespace, queue, group)
+          (last_over_time(skein_group_dead_lettered_total{queue!~"amq.delayed:.*"}[1m]))
           > min by (job, queue_namespace, queue, group) (min_over_time(skein_group_dead_lettered_total[15m]))
           or max by (job, queue_namespace, queue, group) (last_over_time(skein_group_dropped_total[1m]))
           > min by (job, queue_namespace, queue, group) (min_over_time(skein_group_dropped_total[15m]))

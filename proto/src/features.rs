@@ -93,6 +93,10 @@ impl FeatureLevel {
     pub const EARLIER_TTLS: Self = Self(11);
     /// Spares the active segment of a stream from its limits.
     pub const STREAM_SEGMENTS: Self = Self(11);
+    /// Keeps the messages of a delayed exchange in a queue of its own until they are due.
+    pub const DELAY_QUEUES: Self = Self(11);
+    /// Has cluster-wide defaults for Kafka's topics, offsets and transactions.
+    pub const KAFKA_DEFAULTS: Self = Self(11);
 }
 
 /// The level of the last release.

@@ -4,6 +4,8 @@
 //! is the name itself. In any other it is the namespace between two separators, and then the name. No name has the
 //! separator, so a client cannot name anything outside its namespace, and the names of one namespace sort together.
 
+use crate::{ids::ProducerId, limits::NAME_BYTES_MAX};
+
 /// The namespace of calls that name none. It always exists.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
@@ -18,6 +20,10 @@ pub const RESERVED_PREFIX: &str = "amq.";
 
 /// The queue from which a requester consumes its direct replies. With a dot and a suffix, their address.
 pub const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
+
+/// The beginning of the name of a [delay queue](delay_queue). Its colon hides the queue from Kafka's clients.
+#[doc(hidden)]
+pub const DELAY_QUEUE_PREFIX: &str = "amq.delayed:";
 
 /// The unit separator. It sorts before every character of a name.
 const SEPARATOR: char = '\u{1f}';
@@ -75,6 +81,21 @@ pub fn before_namespace(namespace: &str) -> String {
     }
 }
 
+/// Returns the name of the queue in which the messages of a delayed exchange wait. It is qualified if `topic` is.
+#[doc(hidden)]
+#[must_use]
+pub fn delay_queue(topic: &str) -> String {
+    let (namespace, topic) = split(topic);
+    let mut name = format!("{DELAY_QUEUE_PREFIX}{topic}");
+    if name.len() > NAME_BYTES_MAX {
+        let hash = topic.bytes().fold(0, |hash, byte| ProducerId::mixed([hash, byte.into()]).get());
+        let suffix = format!("~{hash:016x}");
+        name.truncate(name.floor_char_boundary(NAME_BYTES_MAX - suffix.len()));
+        name.push_str(&suffix);
+    }
+    qualify(namespace, &name)
+}
+
 /// Whether nodes below feature level 3 accept this name: 1 to 200 of `a-z A-Z 0-9 . _ - : /`, beginning with a
 /// letter or a digit. No name outside the default namespace is plain.
 #[must_use]
@@ -103,6 +124,13 @@ mod tests {
             let next = all.iter().filter(|name| **name > before).take(names.len()).map(|name| split(name));
             assert_eq!(next.collect::<Vec<_>>(), names.map(|name| (namespace, name)));
         }
+    }
+
+    #[test]
+    fn each_topic_has_its_own_valid_name_for_a_delay_queue() {
+        assert_eq!(split(&delay_queue(&qualify("shop", "later"))), ("shop", "amq.delayed:later"));
+        let [one, other] = ["a", "b"].map(|last| delay_queue(&format!("{}{last}", "ü".repeat(127))));
+        assert!(one != other && is_valid_name(&one) && is_valid_name(&other), "{one}");
     }
 
     #[test]

@@ -123,6 +123,8 @@ struct Round {
     from_partition: Option<u32>,
     from_group: String,
     to: Destination,
+    /// Whether these are not dead letters, but the messages of a delayed exchange that are due.
+    is_release: bool,
     /// Whether the group has no dead letters behind these.
     is_last: bool,
     /// The filter of the group; `None` if it wants every message.
@@ -256,6 +258,7 @@ fn next_round(group: &RaftGroup, key: GroupKey, letters_max: usize) -> Option<Ro
         };
         Some(Round {
             producer: shard.derived_producer(producer(key)),
+            is_release: queue.settings().is_delay_queue(queue.name()),
             is_last: letters.len() as u64 == group.dead_letter_count(),
             letters,
             from_queue: partition.map_or(queue.name(), |(whole, _)| whole).to_owned(),
@@ -371,7 +374,10 @@ async fn read_round<T>(
         // A message that does not match the group's filter is dropped silently, as its delivery would have been
         // skipped. An unreadable message cannot be tested against the filter.
         let is_match = |message: &Bytes| matches.as_ref().is_none_or(|matches| matches(message));
-        if !message.as_ref().is_none_or(is_match) {
+        // Each further group of a delay queue would release the message once more.
+        if !message.as_ref().is_none_or(is_match)
+            || round.is_release && round.from_group != names::DEFAULT_GROUP
+        {
             read.push((letter.sequence, None));
             continue;
         }
@@ -398,6 +404,10 @@ fn for_route(round: &Round, route: &DeadLetterRoute, letter: &DeadLetter, encode
     let mut message = Message::decode(encoded.clone())
         .or_else(|_| Message::decode(&batch::without_later_fields(encoded)[..]))
         .unwrap_or_else(|_| Message::decode(damaged()).expect("it was just encoded"));
+    if round.is_release {
+        // One that has reached the exchange through another still has its `x-delay`, and now begins to wait.
+        return Message { delay_ms: 0, deliver_at_ms: 0, ..message };
+    }
     let queue = names::local(&round.from_queue);
     skein_amqp::dead_letter::record_death(&mut message, queue, reason_of(letter), letter.given_up.at_ms);
     message.merge(&origin(round, letter, batch::Fields::of(encoded))[..]).expect("it was just encoded");
@@ -534,6 +544,7 @@ mod tests {
             from_partition: None,
             from_group: "mail".to_owned(),
             to: Destination::Queue("dead".to_owned()),
+            is_release: false,
             is_last: true,
             filter: Some(Arc::new([1])),
         };

@@ -7,11 +7,13 @@ use bytes::{BufMut as _, Bytes};
 use skein_proto::{
     broker::{Death, Message},
     dead_letter::{DEATH_KEY_BYTES_MAX, DEATHS_MAX, REASON_MAX_DELIVERIES, REASON_OVERFLOW, REASON_REJECTED},
+    limits::LONG_DELAY_MS_MAX,
 };
 
 use crate::{
     Field, Properties, SHORT_STRING_BYTES_MAX,
     published::{CC, DELAY, for_consumers, parse_delay, parse_expiration},
+    stored::{Stored, field},
     table::{put_entry, put_long, put_number},
 };
 
@@ -55,11 +57,26 @@ pub fn record_death(message: &mut Message, queue: &str, reason: &str, time_ms: u
 /// Delays a dead letter by its header `x-delay`, as a delayed exchange does with what is published to it.
 pub fn delay_by_header(message: &mut Message) {
     let Some(properties) = Properties::locate(&message.amqp_properties) else { return };
-    let delay = properties.headers.unwrap_or_default().get(DELAY);
-    if let Some(delay_ms @ 1..) = delay.and_then(|delay| parse_delay(delay).ok()) {
+    if let delay_ms @ 1.. = requested_delay_ms(properties) {
         message.amqp_properties = for_consumers(properties, delay_ms).into();
         message.delay_ms = delay_ms;
     }
+}
+
+/// Whether a delayed exchange holds an encoded message back. The exchange that a message `enters` first has turned its
+/// `x-delay` into its delay by then.
+#[doc(hidden)]
+#[must_use]
+pub fn is_held_back(encoded: &[u8], enters: bool) -> bool {
+    let stored = Stored::of(encoded);
+    Properties::locate(stored.get(field::AMQP_PROPERTIES))
+        .is_some_and(|properties| enters && stored.delay_ms > 0 || requested_delay_ms(properties) > 0)
+}
+
+/// It is too late to refuse a delay that is too long, so it becomes the longest.
+fn requested_delay_ms(properties: Properties<'_>) -> u64 {
+    let delay = properties.headers.unwrap_or_default().get(DELAY);
+    delay.map_or(0, |delay| parse_delay(delay).unwrap_or(LONG_DELAY_MS_MAX))
 }
 
 /// Whether storing a dead letter in this queue would close a cycle that no consumer takes part in: it has died there,

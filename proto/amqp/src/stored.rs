@@ -31,16 +31,19 @@ pub(crate) struct Stored<'a> {
     encoded: &'a [u8],
     delimited: [&'a [u8]; 18],
     pub(crate) ttl_ms: u64,
+    pub(crate) delay_ms: u64,
     pub(crate) priority: u64,
     pub(crate) is_tombstone: bool,
 }
 
 impl<'a> Stored<'a> {
     pub(crate) fn of(encoded: &'a [u8]) -> Self {
-        let mut stored = Self { encoded, delimited: [&[]; 18], ttl_ms: 0, priority: 0, is_tombstone: false };
+        let mut stored =
+            Self { encoded, delimited: [&[]; 18], ttl_ms: 0, delay_ms: 0, priority: 0, is_tombstone: false };
         for (number, value) in fields(encoded) {
             match (number, value) {
                 (field::TTL_MS, Wire::Number(value)) => stored.ttl_ms = value,
+                (field::DELAY_MS, Wire::Number(value)) => stored.delay_ms = value,
                 (field::PRIORITY, Wire::Number(value)) => stored.priority = value,
                 (field::TOMBSTONE, Wire::Number(value)) => stored.is_tombstone = value != 0,
                 (0..18, Wire::Delimited(value)) => stored.delimited[usize::from(number)] = value,

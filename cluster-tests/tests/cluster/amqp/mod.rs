@@ -7,6 +7,7 @@ mod consuming;
 mod dead_letter_routes;
 mod declared_queues;
 mod declared_topics;
+mod delayed_exchanges;
 pub(crate) mod migration;
 mod monitoring;
 mod policies;

@@ -86,22 +86,6 @@ async fn check_routing(channel: &Channel, client: &Client) -> Result<()> {
     declare(channel, "first", &[]).await?;
     acked(send(channel, ("", "first"), "again").await?).await?;
     ensure!(stored_bodies(client, "first").await? == ["again"]);
-
-    let kind = ExchangeKind::Custom("x-delayed-message".to_owned());
-    channel
-        .exchange_declare(
-            "later".into(),
-            kind,
-            Default::default(),
-            table(&[("x-delayed-type", text("fanout"))]),
-        )
-        .await?;
-    channel.queue_bind("first".into(), "later".into(), "".into(), Default::default(), table(&[])).await?;
-    let delayed =
-        BasicProperties::default().with_headers(table(&[("x-delay", AMQPValue::LongInt(3_600_000))]));
-    acked(publish(channel, ("later", ""), "delayed", delayed).await?).await?;
-    let ready = declare(channel, "first", &[]).await?;
-    ensure!(ready == 1 && stored_bodies(client, "first").await? == ["again", "delayed"], "{ready} are ready");
     Ok(())
 }
 
@@ -396,7 +380,7 @@ async fn load(
 }
 
 /// Returns how many messages are ready.
-async fn declare(channel: &Channel, queue: &str, arguments: &[(&str, AMQPValue)]) -> Result<u32> {
+pub(super) async fn declare(channel: &Channel, queue: &str, arguments: &[(&str, AMQPValue)]) -> Result<u32> {
     let durable = QueueDeclareOptions { durable: true, ..Default::default() };
     Ok(channel.queue_declare(queue.into(), durable, table(arguments)).await?.message_count())
 }
@@ -406,7 +390,7 @@ async fn send(channel: &Channel, route: (&str, &str), body: &str) -> Result<Publ
 }
 
 /// Every message is mandatory, so an ack without a return means that it was routed.
-async fn publish(
+pub(super) async fn publish(
     channel: &Channel,
     (exchange, key): (&str, &str),
     body: &str,
@@ -416,28 +400,28 @@ async fn publish(
     Ok(channel.basic_publish(exchange.into(), key.into(), mandatory, body.as_bytes(), properties).await?)
 }
 
-async fn acked(confirm: PublisherConfirm) -> Result<()> {
+pub(super) async fn acked(confirm: PublisherConfirm) -> Result<()> {
     let confirmation = confirm.await?;
     ensure!(confirmation == Confirmation::Ack(None), "{confirmation:?}");
     Ok(())
 }
 
-fn fails<T>(result: lapin::Result<T>, expected: &str) -> Result<()> {
+pub(super) fn fails<T>(result: lapin::Result<T>, expected: &str) -> Result<()> {
     let error = result.err().with_context(|| format!("not refused with {expected:?}"))?;
     ensure!(error.to_string().contains(expected), "expected {expected:?}: {error}");
     Ok(())
 }
 
-async fn consume(channel: &Channel, queue: &str) -> Result<Consumer> {
+pub(super) async fn consume(channel: &Channel, queue: &str) -> Result<Consumer> {
     let no_ack = BasicConsumeOptions { no_ack: true, ..Default::default() };
     Ok(channel.basic_consume(queue.into(), "".into(), no_ack, table(&[])).await?)
 }
 
-async fn next(consumer: &mut Consumer) -> Result<Delivery> {
+pub(super) async fn next(consumer: &mut Consumer) -> Result<Delivery> {
     Ok(consumer.next().await.context("the consumer has ended")??)
 }
 
-fn table(entries: &[(&str, AMQPValue)]) -> FieldTable {
+pub(super) fn table(entries: &[(&str, AMQPValue)]) -> FieldTable {
     let mut table = FieldTable::default();
     for (name, value) in entries {
         table.insert((*name).into(), value.clone());
@@ -445,6 +429,6 @@ fn table(entries: &[(&str, AMQPValue)]) -> FieldTable {
     table
 }
 
-fn text(text: &str) -> AMQPValue {
+pub(super) fn text(text: &str) -> AMQPValue {
     AMQPValue::LongString(text.into())
 }

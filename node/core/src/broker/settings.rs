@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use skein_proto::{arguments, ids::NodeId, limits::PARK_MS_DEFAULT};
+use skein_proto::{arguments, ids::NodeId, limits::PARK_MS_DEFAULT, names};
 
 /// How a queue behaves.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,6 +85,12 @@ impl Settings {
     pub fn is_stream(&self) -> bool {
         let declared = self.declaration.as_ref().filter(|_| self.retention == Retention::Limits);
         declared.is_some_and(|declared| arguments::has_text(&declared.arguments, "x-queue-type", "stream"))
+    }
+
+    /// Whether the queue of this name holds the messages of a delayed exchange. Only nodes can declare such a name.
+    #[doc(hidden)]
+    pub fn is_delay_queue(&self, name: &str) -> bool {
+        self.declaration.is_some() && names::local(name).starts_with(names::DELAY_QUEUE_PREFIX)
     }
 
     /// Whether the queue is deleted when its last consumer has left.

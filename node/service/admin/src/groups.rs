@@ -21,6 +21,7 @@ use skein_node_service_base::{
 use skein_node_shard::Inspection;
 use skein_proto::{
     ids::Offset,
+    names,
     schema::node::{
         CreateGroupRequest, CreateGroupResponse, DeleteGroupRequest, DeleteGroupResponse, Filter,
         GetGroupRequest, GetGroupResponse, Group as GroupInfo, Position, Reason, SeekGroupRequest,
@@ -114,6 +115,11 @@ impl GroupAdmin {
         context: &RequestContext,
         request: DeleteGroupRequest,
     ) -> Result<DeleteGroupResponse, Error> {
+        let queue =
+            self.resolver.known_queue(&request.queue).filter(|_| request.group == names::DEFAULT_GROUP);
+        if queue.is_some_and(|queue| queue.settings.is_delay_queue(&queue.name)) {
+            return Err(errors::is_delay_queue(&request.queue));
+        }
         match self.resolver.partition_names(&request.queue).await {
             Some(partitions) => self.delete_in_each(context, request, partitions).await,
             None => self.delete_in_one(context, request).await,

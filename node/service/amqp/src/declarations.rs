@@ -6,6 +6,7 @@
 mod catalog_calls;
 mod connections;
 mod dead_letter_sources;
+mod delay_queues;
 mod effective;
 mod exclusive;
 mod locality;
@@ -50,6 +51,7 @@ use skein_proto::{
 pub use self::dead_letter_sources::DeadLetterSources;
 use self::{
     catalog_calls::CatalogCalls,
+    delay_queues::DelayQueues,
     exclusive::ExclusiveQueues,
     shard_calls::{ShardCalls, request},
 };
@@ -65,6 +67,7 @@ pub struct QueueDeclarations {
     catalog: CatalogCalls,
     shards: ShardCalls,
     exclusive: ExclusiveQueues,
+    pub(crate) delay_queues: DelayQueues,
 }
 
 /// A queue that exists: itself or its partitions, at least one, each with its counts.
@@ -77,6 +80,7 @@ impl QueueDeclarations {
             handles: Arc::clone(handles),
             resolver: Resolver::new(handles),
             exclusive: ExclusiveQueues::new(handles, &catalog, &shards),
+            delay_queues: DelayQueues::new(handles, &catalog, &shards),
             catalog,
             shards,
         }
@@ -214,10 +218,10 @@ impl QueueDeclarations {
         self.exclusive.release(context).await;
     }
 
-    /// Deletes the exclusive queues whose connections have ended. Never returns.
+    /// Deletes the exclusive queues whose connections have ended, and creates and removes delay queues. Never returns.
     #[boxed]
     pub async fn run(&self) {
-        self.exclusive.reconcile().await;
+        future::join(self.exclusive.reconcile(), self.delay_queues.reconcile()).await;
     }
 
     /// Serves another node's call to the catalog's leader.

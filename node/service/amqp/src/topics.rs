@@ -34,6 +34,8 @@ use skein_proto::{
     },
 };
 
+use crate::QueueDeclarations;
+
 /// How long a listing waits for a leader of the catalog: longer than a failover takes, and less than the
 /// command line waits for one node.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -44,16 +46,23 @@ pub struct TopicDeclarations {
     resolver: Resolver,
     router: Router,
     topology: Arc<TopologyWriter>,
+    queues: Arc<QueueDeclarations>,
     catch_ups: SharedCatchUp,
 }
 
 impl TopicDeclarations {
-    pub fn new(handles: &Arc<NodeHandles>, router: &Router, topology: &Arc<TopologyWriter>) -> Self {
+    pub fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        topology: &Arc<TopologyWriter>,
+        queues: &Arc<QueueDeclarations>,
+    ) -> Self {
         Self {
             handles: Arc::clone(handles),
             resolver: Resolver::new(handles),
             router: router.clone(),
             topology: Arc::clone(topology),
+            queues: Arc::clone(queues),
             catch_ups: SharedCatchUp::new(handles),
         }
     }
@@ -75,6 +84,12 @@ impl TopicDeclarations {
         }
         match declared.map(|declared| rules::declaration(name, declared)).transpose()? {
             Some(declaration) if !rules::is_reserved(name) => {
+                if declaration.delayed {
+                    retry::across_leaders(&self.handles, context, || {
+                        self.queues.delay_queues.prepare(context, name)
+                    })
+                    .await?;
+                }
                 let command = TopologyCommand::DeclareTopic { name: name.clone(), declaration };
                 self.change(context, &request, &command, |created| DeclareTopicResponse { created }).await
             }

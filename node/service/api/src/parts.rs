@@ -58,7 +58,7 @@ pub(crate) fn build(
         policies: Arc::new(PolicyAdmin::new(&handles, &router)),
         groups,
         topics: TopicAdmin::new(&handles, &router, &topology),
-        declared_topics: Arc::new(TopicDeclarations::new(&handles, &router, &topology)),
+        declared_topics: Arc::new(TopicDeclarations::new(&handles, &router, &topology, &declarations)),
         cluster: ClusterAdmin::new(&handles, &router, &streams),
         health: HealthAdmin::new(&handles),
         overview: OverviewAdmin::new(&handles, &router, Arc::new(kafka.clone())),

@@ -507,6 +507,11 @@ pub fn reserved(message: String) -> Error {
     Error::new(ErrorKind::PermissionDenied, Reason::Reserved, message)
 }
 
+pub fn is_delay_queue(qualified: &str) -> Error {
+    let name = names::local(qualified);
+    reserved(format!("queue {name:?} holds the messages of a delayed exchange, and only the nodes use it"))
+}
+
 /// The budget was used up for longer than a batch may wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(

@@ -92,6 +92,10 @@ impl Matcher {
     }
 
     fn find_for_queue(&self, name: &str, queue_type: QueueType) -> Option<&Candidate> {
+        // A policy for all queues must neither limit the messages of a delayed exchange, nor send them elsewhere.
+        if names::local(name).starts_with(names::DELAY_QUEUE_PREFIX) {
+            return None;
+        }
         let (own_kind, unknown_keys): (_, &[&[&str]]) = match queue_type {
             QueueType::Classic => ("classic_queues", &[&NOT_FOR_CLASSIC, &ONLY_FOR_STREAMS]),
             QueueType::Quorum => ("quorum_queues", &[&NOT_FOR_QUORUM, &ONLY_FOR_STREAMS]),

@@ -10,6 +10,7 @@ use skein_node_service_base::{Charged, Error, RequestContext, Requests, Response
 use skein_node_service_writer::check_commit;
 use skein_proto::{
     ids::NodeId,
+    names,
     schema::node::{
         self, CommitRequest, CommitResponse, SettleRequest, TransactionAcks, publish_request::Request::Batch,
     },
@@ -96,7 +97,10 @@ impl NativeService {
     ) -> Result<Responses<Charged<node::BrowseResponse>>, Error> {
         let call = self.parts.guard.open(context, "Browse", &mut request).await?;
         let opening = async {
-            self.parts.declarations.refuse_locked(context, &request.queue).await?;
+            // Only administrators get this far with a delay queue.
+            if !names::local(&request.queue).starts_with(names::DELAY_QUEUE_PREFIX) {
+                self.parts.declarations.refuse_locked(context, &request.queue).await?;
+            }
             self.parts.consuming.browse(context, request).await
         };
         call.responses(Box::pin(opening).await)

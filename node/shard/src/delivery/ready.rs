@@ -185,7 +185,11 @@ impl Deliverer {
 
     async fn retire_if(&mut self, queue: QueueId, condition: RetireIf, reply: Answer<u64>) {
         let checked = self.describe(queue).and_then(|described| match condition {
-            RetireIf { empty: true, .. } if described.counts.ready_messages > 0 => Err(ReadyError::NotEmpty),
+            RetireIf { empty: true, .. }
+                if described.counts.ready_messages > 0 || self.holds_delayed(queue) =>
+            {
+                Err(ReadyError::NotEmpty)
+            }
             RetireIf { unused: true, .. } if self.dispatcher.has_consumers(queue) => Err(ReadyError::InUse),
             _ => Ok(described),
         });
@@ -197,6 +201,13 @@ impl Deliverer {
             }
             Err(error) => _ = reply.send(Err(error)),
         }
+    }
+
+    /// Whether this is a delay queue that has messages, none of which is ever ready.
+    fn holds_delayed(&self, queue: QueueId) -> bool {
+        let has_any =
+            |queue: &Queue| queue.settings().is_delay_queue(queue.name()) && queue.message_count() > 0;
+        self.group.replica().with_messages(|shard| shard.queue(queue).is_some_and(has_any))
     }
 
     /// Declares the first ready messages of a group dead, as far as it has more than its queue's limits allow.

@@ -142,11 +142,8 @@ impl Caller<'_> {
             .await?
             .topic
             .unwrap_or_default();
-        Ok(objects::exchange(
-            vhost,
-            name,
-            &topic.declaration.unwrap_or_else(|| objects::plain(Routing::Topic)),
-        ))
+        let declaration = topic.declaration.unwrap_or_else(|| objects::plain(Routing::Topic));
+        Ok(self.describe_exchange(vhost, name, &declaration).await)
     }
 
     pub(super) async fn exchanges(&self, vhost: Option<&str>) -> Result<String, Refusal> {
@@ -157,9 +154,11 @@ impl Caller<'_> {
                 listing.items.push((vhost_of(context), name, declaration));
             }
         }
-        listing.to_json(
-            listing.items.iter().map(|(vhost, name, declared)| objects::exchange(vhost, name, declared)),
-        )
+        let mut rows = Vec::with_capacity(listing.items.len());
+        for (vhost, name, declared) in &listing.items {
+            rows.push(listing.row(&self.describe_exchange(vhost, name, declared).await));
+        }
+        listing.rows_to_json(rows.into_iter())
     }
 
     /// The bindings of the default exchange come first, as in RabbitMQ. Bindings have no names to filter by.
@@ -202,8 +201,34 @@ impl Caller<'_> {
         self.service.amqp().policy_of(&names::qualify(&context.namespace, &queue.name))
     }
 
-    /// Returns the page of queues after a name, and moves that on; `None` at the end.
+    /// Describes an exchange, with the number of messages that it delays if the caller may count them.
+    async fn describe_exchange(&self, vhost: &str, name: &str, declaration: &TopicDeclaration) -> Value {
+        let mut exchange = objects::exchange(vhost, name, declaration);
+        if declaration.delayed
+            && let Ok(Some(Queue { counts: Some(counts), .. })) =
+                self.counter().describe(&self.context_of(vhost), &names::delay_queue(name)).await
+            && let Some(group) = counts.groups.iter().find(|group| group.name == names::DEFAULT_GROUP)
+        {
+            exchange["messages_delayed"] = json!(group.unacked_messages);
+        }
+        exchange
+    }
+
+    /// Like [`Self::next_stored_queues`], without the queues of delayed exchanges, which RabbitMQ does not have.
     pub(super) async fn next_queues(
+        &self,
+        context: &RequestContext,
+        next: &mut Option<String>,
+    ) -> Result<Option<Vec<Queue>>, Refusal> {
+        let mut page = self.next_stored_queues(context, next).await?;
+        if let Some(queues) = &mut page {
+            queues.retain(|queue| !queue.name.starts_with(names::DELAY_QUEUE_PREFIX));
+        }
+        Ok(page)
+    }
+
+    /// Returns the page of queues after a name, and moves that on; `None` at the end.
+    pub(super) async fn next_stored_queues(
         &self,
         context: &RequestContext,
         next: &mut Option<String>,

@@ -102,7 +102,7 @@ async fn empty(caller: &Caller<'_>, context: &RequestContext) -> Result<(), Refu
         }
     }
     let mut after = Some(String::new());
-    while let Some(page) = caller.next_queues(context, &mut after).await? {
+    while let Some(page) = caller.next_stored_queues(context, &mut after).await? {
         for queue in page {
             let is_partition = queue.settings.is_some_and(|settings| settings.partitions > 0);
             let name = match partitions::parse(&queue.name).filter(|_| is_partition) {

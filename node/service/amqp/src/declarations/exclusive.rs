@@ -20,7 +20,7 @@ use skein_node_peer::{
     forward::{QueueToDelete, QueueUse},
 };
 use skein_node_service_base::{
-    Error, NodeHandles, RequestContext,
+    Error, NodeHandles, RequestContext, errors,
     health::{Health, Pauses},
     resolver::QueueRef,
     retry,
@@ -81,7 +81,7 @@ impl ExclusiveQueues {
         self.connections.register(context).ok_or_else(refusals::no_connection)
     }
 
-    /// Refuses a queue that is exclusive to another connection than the caller's.
+    /// Refuses a queue that is exclusive to another connection than the caller's, or to the nodes.
     pub(super) fn check_owner(
         &self,
         context: &RequestContext,
@@ -90,6 +90,7 @@ impl ExclusiveQueues {
     ) -> Result<(), Error> {
         match owner(settings) {
             Some(owner) if self.connections.id_of(context) != Some(owner) => Err(refusals::locked(name)),
+            None if settings.is_delay_queue(name) => Err(errors::is_delay_queue(name)),
             _ => Ok(()),
         }
     }

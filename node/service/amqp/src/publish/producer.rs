@@ -318,7 +318,9 @@ impl ProducerDriver {
             let now = shared.resolver.known_queue(&self.name);
             now.is_some_and(|now| now.id != self.producer.queue)
         };
-        !self.name.is_empty() && (!shared.catch_up.catch_up().await || is_replaced())
+        // Its exchange has been declared again, and will get another.
+        let is_delay_queue = names::local(&self.name).starts_with(names::DELAY_QUEUE_PREFIX);
+        is_delay_queue || !self.name.is_empty() && (!shared.catch_up.catch_up().await || is_replaced())
     }
 
     /// Decides what becomes of the backlog after a stream has failed, and pauses before the next one.

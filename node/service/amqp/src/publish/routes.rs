@@ -357,7 +357,9 @@ impl Topic {
 fn named(catalog: &Catalog, name: &str) -> Option<Target> {
     if let Some(queue) = catalog.queue(name) {
         let is_partition = queue.settings.partitions > 0;
-        return Some(if is_partition { Target::Partition(queue.queue) } else { Target::Queue(queue.queue) });
+        let target = if is_partition { Target::Partition(queue.queue) } else { Target::Queue(queue.queue) };
+        // It would let a client publish to an exchange without the permission.
+        return Some(target).filter(|_| !queue.settings.is_delay_queue(name));
     }
     if let Some(address) = ReplyAddress::parse(name) {
         return catalog.nodes().any(|(node, _)| node == address.node).then_some(Target::Reply(address));

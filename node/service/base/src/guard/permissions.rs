@@ -128,6 +128,10 @@ impl<'a> Rights<'a> {
 
     pub fn may_on(self, resource: Resource, action: Action, namespace: &str, name: &str) -> bool {
         let is_inspection = resource == Resource::Queue && action.in_permissions() == Action::Describe;
+        // Patterns that allow `amq.*` for temporary queues must not reach the messages of delayed exchanges.
+        if resource == Resource::Queue && name.starts_with(names::DELAY_QUEUE_PREFIX) && !is_inspection {
+            return self.has(Role::Admin);
+        }
         let is_permitted = || {
             self.is_permitted(action, namespace, name)
                 || is_inspection && self.user.is_some_and(|user| self.access.may_inspect(user, namespace))

@@ -16,7 +16,7 @@ pub fn queues_named(catalog: &Catalog, namespace: &str, message: &Message, queue
             Some(_) => catalog.queue(&partitions::name(&name, 0)),
             None => catalog.queue(&name).filter(|queue| queue.settings.partitions == 0),
         };
-        queues.extend(found.map(|found| found.queue));
+        queues.extend(found.filter(|found| !found.settings.is_delay_queue(&name)).map(|found| found.queue));
     }
     queues.sort_unstable();
     queues.dedup();

@@ -14,4 +14,5 @@ pub use self::{
     by_name::queues_named,
     filters::{RoutingTable, entry_shard},
     tables::RoutingTables,
+    walk::delay_queue_of,
 };

@@ -2,11 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use skein_amqp::dead_letter::is_held_back;
 use skein_node_core::{
     batch::Fields,
     broker::{Catalog, DeclaredBinding, Destination, Routing, Topic, TopicBindings, TopicDeclaration},
 };
-use skein_proto::ids::{QueueId, TopicId};
+use skein_proto::{
+    ids::{QueueId, TopicId},
+    names,
+};
 
 use super::{RoutingTables, consistent_hash, headers::Headers, patterns};
 
@@ -36,6 +40,12 @@ impl RoutingTables {
         let subject = Subject { key, extra_keys: Vec::new(), message: None, headers: None };
         Walk::run(self, catalog, topic, subject, queues)
     }
+}
+
+/// Returns the queue in which the messages of the delayed exchange of this qualified name wait.
+pub fn delay_queue_of(catalog: &Catalog, topic: &str) -> Option<QueueId> {
+    let name = names::delay_queue(topic);
+    catalog.queue(&name).filter(|queue| queue.settings.is_delay_queue(&name)).map(|queue| queue.queue)
 }
 
 /// The known parts of the message being routed.
@@ -77,7 +87,7 @@ impl<'a> Walk<'a> {
         let mut walk = Self { tables, catalog, subject, found };
         let first = catalog.topic(name);
         match first {
-            Some(topic) => walk.visit(topic)?,
+            Some(topic) => walk.visit(topic, true)?,
             None if catalog.topic_declaration(name).is_some() => walk.follow_alternate(name),
             None => return Some(false),
         }
@@ -85,7 +95,7 @@ impl<'a> Walk<'a> {
             if first.is_none_or(|first| first.id != next)
                 && let Some(topic) = catalog.topic_by_id(next)
             {
-                walk.visit(topic)?;
+                walk.visit(topic, false)?;
             }
         }
         walk.found.queues.sort_unstable();
@@ -94,7 +104,15 @@ impl<'a> Walk<'a> {
     }
 
     /// A binding that matches keeps the alternates out, even if it leads to a topic where the message gets nowhere.
-    fn visit(&mut self, topic: &Topic) -> Option<()> {
+    fn visit(&mut self, topic: &Topic, is_first: bool) -> Option<()> {
+        let declaration = self.catalog.declaration_of(topic);
+        if declaration.delayed
+            && let Some(delay_queue) = delay_queue_of(self.catalog, &topic.name)
+            && is_held_back(self.subject.message?, is_first)
+        {
+            self.found.queues.push(delay_queue);
+            return Some(());
+        }
         let mut is_matched = false;
         if !topic.bindings.is_empty() {
             let (before, fields) = (self.found.queues.len(), Fields::of(self.subject.message?));
@@ -102,7 +120,7 @@ impl<'a> Walk<'a> {
             is_matched = self.found.queues.len() > before;
         }
         if let Some(bindings) = self.catalog.declared_bindings(topic.id) {
-            is_matched |= self.follow_bindings(self.catalog.declaration_of(topic), bindings)?;
+            is_matched |= self.follow_bindings(declaration, bindings)?;
         }
         if !is_matched {
             self.found.queues.extend(topic.alternate);
