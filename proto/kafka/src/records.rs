@@ -15,7 +15,7 @@ use self::head::Head;
 pub use self::{
     builder::{Builder, TransactionEnd, write_empty, write_marker},
     check::{Checked, Producer, check, check_transactional},
-    compress::compress,
+    compress::{compress, recompress},
     inflate::Compression,
     native::view_message,
     to_messages::{to_messages, to_stored_messages},

@@ -39,18 +39,18 @@ const LIMIT: Duration = Duration::from_secs(90);
 const SOON: Duration = Duration::from_secs(20);
 
 // The types of resources.
-const TOPIC: i8 = 2;
-const BROKER: i8 = 4;
+pub(super) const TOPIC: i8 = 2;
+pub(super) const BROKER: i8 = 4;
 const GROUP: i8 = 32;
 
 // The operations on configurations.
-const SET: i8 = 0;
-const DELETE: i8 = 1;
+pub(super) const SET: i8 = 0;
+pub(super) const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 
 // The sources of a configuration value.
-const OWN: i8 = 1;
-const DEFAULT: i8 = 5;
+pub(super) const OWN: i8 = 1;
+pub(super) const DEFAULT: i8 = 5;
 
 /// The error of an answer, if it has one.
 type Code = Option<ResponseError>;
@@ -452,7 +452,7 @@ async fn delete(connection: &mut Connection, doomed: DeleteTopicState) -> Result
     Ok(code(connection.call(6, &request).await?.responses[0].error_code))
 }
 
-async fn alter(
+pub(super) async fn alter(
     connection: &mut Connection,
     (resource_type, resource): (i8, &str),
     (name, operation, value): (&str, i8, &str),
@@ -468,7 +468,7 @@ async fn alter(
 }
 
 /// Returns the value of one configuration, and its source.
-async fn config(
+pub(super) async fn config(
     connection: &mut Connection,
     (resource_type, resource): (i8, &str),
     name: &str,

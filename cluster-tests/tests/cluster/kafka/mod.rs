@@ -4,6 +4,7 @@ mod abandoned_groups;
 mod active_segment;
 mod admin;
 mod bridge;
+mod cluster_defaults;
 mod connections;
 mod fetching;
 pub(crate) mod groups;

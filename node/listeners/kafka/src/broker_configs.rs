@@ -6,9 +6,9 @@ use skein_kafka::{StrBytes, messages::describe_configs_response::DescribeConfigs
 use skein_node_service::{
     RequestContext,
     kafka::{
-        BROKER_TUNINGS, ClusterAccess, ConfigChange, ConfigOperation,
+        BROKER_TUNINGS, ClusterAccess, ClusterConfig, ConfigChange, ConfigOperation,
         ConfigType::{self, Boolean, Int, List},
-        GROUP_CONFIGS, TOPIC_CONFIGS, TRANSACTION_TIMEOUT_MAX_MS, TRANSACTIONAL_ID_EXPIRATION_MS, TopicError,
+        GROUP_CONFIGS, TRANSACTIONAL_ID_EXPIRATION_MS, TopicDefault, TopicError,
     },
 };
 use tracing::level_filters::LevelFilter;
@@ -31,7 +31,11 @@ pub(super) fn describe(
 ) -> Result<Vec<DescribeConfigsResourceResult>, TopicError> {
     let this = call.service.kafka().leaders().cluster().this.to_string();
     match (resource_type, name) {
-        (BROKER, "") => Ok(tunings(call, name).collect()),
+        (BROKER, "") => {
+            let cluster = call.service.kafka().admin().cluster_config();
+            let set = cluster_values(&cluster).filter(|entry| cluster.get(&entry.name).is_some());
+            Ok(set.chain(tunings(call, name)).collect())
+        }
         (BROKER | BROKER_LOGGER, _) if name != this => {
             Err(invalid_request(format!("this is broker {this}; ask broker {name:?} itself")))
         }
@@ -46,8 +50,8 @@ pub(super) fn describe(
     }
 }
 
-/// Records a broker's tunings. Of all else, it accepts the values that are in effect, which tools that apply a desired
-/// state also set.
+/// Sets the defaults of all brokers, and records tunings. Of all else, it accepts the values that are in effect, which
+/// tools that apply a desired state also set.
 pub(super) async fn alter(
     call: &Call<'_>,
     context: &RequestContext,
@@ -59,13 +63,18 @@ pub(super) async fn alter(
     let described = describe(call, (resource_type, resource))?;
     let (fixed, tunings) =
         if resource_type == BROKER { (settings(call), BROKER_TUNINGS) } else { (described, &[][..]) };
-    let replaced = tunings.iter().filter(|_| replaces);
-    let mut values: BTreeMap<_, _> = replaced.map(|tuning| (tuning.name.to_owned(), String::new())).collect();
+    let for_all = ClusterConfig::definitions().filter(|_| (resource_type, resource) == (BROKER, ""));
+    let settable: BTreeMap<_, _> =
+        for_all.chain(tunings.iter().map(|tuning| (tuning.name, tuning))).collect();
+    let replaced = settable.keys().filter(|_| replaces);
+    let mut values: BTreeMap<_, _> = replaced.map(|name| ((*name).to_owned(), String::new())).collect();
     for &ConfigChange { name, operation, value } in changes {
         let is_in_effect =
             fixed.iter().any(|of| of.name.as_str() == name && of.value.as_deref() == Some(value));
-        let value = match (tunings.iter().find(|tuning| tuning.name == name), operation) {
-            (Some(tuning), ConfigOperation::Set) => tuning.check(value).map_err(invalid_request)?,
+        let value = match (settable.get(name), operation) {
+            (Some(definition), ConfigOperation::Set) => {
+                call.service.kafka().admin().check_broker_value(definition, value).map_err(invalid_request)?
+            }
             (Some(_), ConfigOperation::Delete) => String::new(),
             (None, ConfigOperation::Delete) => continue,
             (None, ConfigOperation::Set) if is_in_effect => continue,
@@ -84,13 +93,29 @@ pub(super) async fn alter(
     call.service.kafka().admin().tune_broker(context, resource, values).await
 }
 
-fn advice(resource_type: i8, name: &str) -> String {
-    match (resource_type, TOPIC_CONFIGS.iter().find(|definition| definition.broker_name == Some(name))) {
-        (BROKER_LOGGER, _) => "set SKEIN_LOG, and restart the node".to_owned(),
-        (CLIENT_METRICS, _) => "Skein collects no metrics from clients".to_owned(),
-        (_, Some(definition)) => format!("set {} on each topic", definition.name),
-        (_, None) => "a node's settings are in its configuration file".to_owned(),
+fn advice(resource_type: i8, name: &str) -> &'static str {
+    match resource_type {
+        BROKER_LOGGER => "set SKEIN_LOG, and restart the node",
+        CLIENT_METRICS => "Skein collects no metrics from clients",
+        _ if ClusterConfig::definitions().any(|(known, _)| known == name) => {
+            "set its whole value for all brokers at once, as with --broker-defaults"
+        }
+        _ => "a node's settings are in its configuration file",
     }
+}
+
+/// Returns the values that can be set for all brokers, as they are in effect.
+fn cluster_values(cluster: &ClusterConfig) -> impl Iterator<Item = DescribeConfigsResourceResult> {
+    ClusterConfig::definitions().filter_map(|(name, definition)| {
+        let (value, source) = match (cluster.get(name), cluster.topic_default(definition)) {
+            (Some(value), _) => (value.to_owned(), FROM_ALL_BROKERS),
+            // It is set in another unit.
+            (None, TopicDefault::Value(value)) => (value, FROM_ALL_BROKERS),
+            (None, _) if ClusterConfig::is_coarse(name) => return None,
+            (None, _) => (definition.default.to_owned(), FROM_DEFAULT),
+        };
+        Some(read_only(name, value, definition.config_type(), source).with_read_only(false))
+    })
 }
 
 /// Returns the tunings that are set for a broker, or for all.
@@ -119,15 +144,14 @@ fn settings(call: &Call<'_>) -> Vec<DescribeConfigsResourceResult> {
         ("node.id", cluster.this.to_string(), Int),
         ("num.partitions", call.config.default_partitions.to_string(), Int),
         ("process.roles", "broker,controller".to_owned(), List),
-        ("transaction.max.timeout.ms", TRANSACTION_TIMEOUT_MAX_MS.to_string(), Int),
         ("transactional.id.expiration.ms", TRANSACTIONAL_ID_EXPIRATION_MS.to_string(), Int),
     ];
     let own = own.into_iter().chain(rack.map(|rack| ("broker.rack", rack, ConfigType::String)));
     let own = own.map(|(name, value, config_type)| read_only(name, value, config_type, FROM_BROKER_FILE));
-    let defaults = TOPIC_CONFIGS.iter().chain(GROUP_CONFIGS).filter_map(|of| {
+    let defaults = GROUP_CONFIGS.iter().filter_map(|of| {
         Some(read_only(of.broker_name?, of.default.to_owned(), of.config_type(), FROM_DEFAULT))
     });
-    own.chain(defaults).collect()
+    own.chain(cluster_values(&call.service.kafka().admin().cluster_config())).chain(defaults).collect()
 }
 
 fn read_only(

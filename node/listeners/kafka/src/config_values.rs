@@ -25,7 +25,8 @@ pub(super) const FROM_GROUP: i8 = 8;
 /// Returns the value of a topic's configuration, and where it comes from.
 pub(super) fn value_and_source(definition: &ConfigDefinition, overrides: &ConfigOverrides) -> (StrBytes, i8) {
     match overrides.get(definition.name) {
-        Some(value) => (StrBytes::from_string(value.to_owned()), FROM_TOPIC),
+        Some(value) if overrides.is_inherited(definition.name) => (value.to_owned().into(), FROM_ALL_BROKERS),
+        Some(value) => (value.to_owned().into(), FROM_TOPIC),
         None => (StrBytes::from_static_str(definition.default), FROM_DEFAULT),
     }
 }
@@ -36,7 +37,8 @@ pub(super) fn entry(
     source: i8,
     has_effect: bool,
 ) -> DescribeConfigsResourceResult {
-    let own = (source != FROM_DEFAULT).then(|| synonym(definition.name, value.clone(), source));
+    let set_as = definition.broker_name.filter(|_| source == FROM_ALL_BROKERS).unwrap_or(definition.name);
+    let own = (source != FROM_DEFAULT).then(|| synonym(set_as, value.clone(), source));
     let default = StrBytes::from_static_str(definition.default);
     let inherited = definition.broker_name.map(|name| synonym(name, default, FROM_DEFAULT));
     let documentation = match has_effect {

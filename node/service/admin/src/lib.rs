@@ -27,6 +27,7 @@ mod open_transactions;
 mod overview;
 mod placement;
 pub(crate) mod queues;
+pub mod reconciler;
 mod recovery;
 mod scratch_catalog;
 mod security;

@@ -1,6 +1,6 @@
 //! Checks, sets, deletes and lists policies.
 
-mod reconciler;
+mod rule;
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,9 @@ use skein_node_core::broker::{
     AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, Policy, TopologyCommand, TopologyOutcome,
 };
 use skein_node_env::tasks::boxed;
-use skein_node_service_admin::{ScratchCatalog, catalog_writer::CatalogWriter, refused_name};
+use skein_node_service_admin::{
+    ScratchCatalog, catalog_writer::CatalogWriter, reconciler::SettingsReconciler, refused_name,
+};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, arguments, errors,
     feature_levels::{require_declarations, require_level},
@@ -31,7 +33,7 @@ use skein_proto::{
 };
 use tokio::time;
 
-use self::reconciler::PolicyReconciler;
+use self::rule::PolicyRule;
 use super::declarations::check_policy_value;
 
 /// The valid targets of a policy.
@@ -48,12 +50,13 @@ pub struct PolicyAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     catalog: CatalogWriter,
-    reconciler: PolicyReconciler,
+    reconciler: SettingsReconciler,
 }
 
 impl PolicyAdmin {
     pub fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
-        let (catalog, reconciler) = (CatalogWriter::new(handles), PolicyReconciler::new(handles));
+        let reconciler = SettingsReconciler::new(handles, Box::new(PolicyRule(Arc::clone(handles))));
+        let catalog = CatalogWriter::new(handles);
         Self { handles: Arc::clone(handles), router: router.clone(), catalog, reconciler }
     }
 

@@ -1,6 +1,7 @@
 //! The topic configurations of Kafka 3 and 4: their names, defaults and allowed values.
 
 pub mod broker;
+pub mod cluster;
 pub mod effect;
 pub mod group;
 
@@ -11,6 +12,7 @@ use crate::kafka_config::Values::{
 };
 
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
+pub const COMPRESSION_TYPE: &str = "compression.type";
 pub const DELETE_RETENTION_MS: &str = "delete.retention.ms";
 pub const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
 pub const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
@@ -25,6 +27,10 @@ pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 
 /// An entry of a queue's `kafka_config` that Kafka clients see only as the number of replicas that Metadata lists.
 pub const LISTED_REPLICAS: &str = "listed.replicas";
+
+/// With a configuration's name, an entry that has the value which the topic has taken from the cluster's defaults. For
+/// as long as the configuration has that value too, it follows the default.
+pub const INHERITED: &str = "inherited.";
 
 const DEAD_LETTERS_OF_GROUPS: &str = "errors.deadletterqueue.group.enable";
 const DOWNCONVERSION: &str = "message.downconversion.enable";
@@ -54,7 +60,7 @@ pub const TOPIC_CONFIGS: &[ConfigDefinition] = &[
     define(CLEANUP_POLICY, "delete", CleanupPolicies, "log.cleanup.policy"),
     define("compression.gzip.level", "-1", GzipLevel, "compression.gzip.level"),
     define("compression.lz4.level", "9", Int(1, 17), "compression.lz4.level"),
-    define("compression.type", "producer", OneOf(CODECS), "compression.type"),
+    define(COMPRESSION_TYPE, "producer", OneOf(CODECS), COMPRESSION_TYPE),
     define("compression.zstd.level", "3", Int(-131_072, 22), "compression.zstd.level"),
     define(DELETE_RETENTION_MS, "86400000", Long(0), "log.cleaner.delete.retention.ms"),
     define(DEAD_LETTERS_OF_GROUPS, "false", Boolean, ""),
@@ -151,7 +157,7 @@ pub(crate) fn check_kafka_config(
 ) -> Result<BTreeMap<String, String>, String> {
     let check = |name: &str, value: &str| match name {
         LISTED_REPLICAS => define(LISTED_REPLICAS, "", Int(1, i16::MAX.into()), "").check(value),
-        _ => ConfigDefinition::of(name)?.check(value),
+        _ => ConfigDefinition::of(name.strip_prefix(INHERITED).unwrap_or(name))?.check(value),
     };
     given.iter().map(|(name, value)| Ok((name.clone(), check(name, value)?))).collect()
 }
@@ -209,7 +215,7 @@ impl ConfigDefinition {
     pub fn has_effect(&self) -> bool {
         let mapped =
             [CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS];
-        let sizes = [MAX_DECOMPRESSED_BYTES, MAX_MESSAGE_BYTES];
+        let sizes = [COMPRESSION_TYPE, MAX_DECOMPRESSED_BYTES, MAX_MESSAGE_BYTES];
         let times =
             [TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_DIFFERENCE_MAX_MS, TIMESTAMP_TYPE];
         let segment = [INTERNAL_SEGMENT_BYTES, MAX_COMPACTION_LAG_MS, SEGMENT_BYTES, SEGMENT_MS];

@@ -18,7 +18,7 @@ use crate::{
     Error,
     durations::{DURATION_MS_MAX, check_duration},
     errors,
-    kafka_config::{LISTED_REPLICAS, check_kafka_config, effect::in_effect, needs_segments_level},
+    kafka_config::{INHERITED, LISTED_REPLICAS, check_kafka_config, effect::in_effect, needs_segments_level},
     resolver,
 };
 
@@ -126,7 +126,9 @@ pub fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error> {
 
 /// Names the given setting that needs the highest feature level, if one needs level 4 or more.
 pub fn newest_given(given: &QueueSettings) -> Option<(&'static str, FeatureLevel)> {
+    let inherits = given.kafka_config.keys().any(|name| name.starts_with(INHERITED));
     let settings = [
+        ("inherited entries of kafka_config", FeatureLevel::KAFKA_DEFAULTS, inherits),
         (LISTED_REPLICAS, FeatureLevel::LISTED_REPLICAS, given.kafka_config.contains_key(LISTED_REPLICAS)),
         ("this number of partitions", FeatureLevel::MORE_PARTITIONS, given.partitions > PARTITIONS_RESERVED),
         (

@@ -3,6 +3,7 @@
 
 mod brokers;
 mod changes;
+mod defaults;
 mod groups;
 mod lookup;
 mod overrides;
@@ -13,17 +14,20 @@ use std::sync::Arc;
 use skein_kafka::ResponseError;
 use skein_node_service_admin::QueueAdmin;
 pub use skein_node_service_base::kafka_config::{
-    ConfigDefinition, ConfigType, TOPIC_CONFIGS, broker::BROKER_TUNINGS, group::GROUP_CONFIGS,
+    ConfigDefinition, ConfigType, TOPIC_CONFIGS,
+    broker::BROKER_TUNINGS,
+    cluster::{ClusterConfig, TopicDefault},
+    group::GROUP_CONFIGS,
 };
 use skein_node_service_base::{Error, NodeHandles, guard::Guard, router::Router};
 
-pub(crate) use self::overrides::TopicConfig;
 pub use self::{
     brokers::ClusterAccess,
     changes::NewTopic,
     lookup::TopicView,
     overrides::{ConfigChange, ConfigOperation, ConfigOverrides},
 };
+pub(crate) use self::{defaults::DefaultsRule, overrides::TopicConfig};
 use crate::{
     authorizer::Authorizer, catalog::TopicCatalog, cluster::Leaders, shared::SharedParts, topics::TopicKey,
 };

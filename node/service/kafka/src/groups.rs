@@ -16,7 +16,6 @@ use skein_proto::ids::ShardId;
 
 pub use self::{
     config::GroupConfig,
-    expiry::OFFSET_RETENTION,
     lag::GroupLags,
     share_groups::{ShareGroups, ShareOffset, ShareTopic},
 };

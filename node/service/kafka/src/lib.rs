@@ -55,11 +55,11 @@ pub mod api {
         cluster::*,
         epochs::Placement,
         group_service::{FetchedOffset, GroupQuery, GroupService, OffsetToCommit},
-        groups::{GroupConfig, GroupLags, OFFSET_RETENTION, ShareGroups, ShareOffset, ShareTopic},
+        groups::{GroupConfig, GroupLags, ShareGroups, ShareOffset, ShareTopic},
         producer_ids::ProducerIds,
         records::*,
         topics::TopicKey,
-        transactions::{TRANSACTION_TIMEOUT_MAX_MS, TransactionCoordinator, TransactionalProducer},
+        transactions::{TransactionCoordinator, TransactionalProducer},
         users::KafkaUsers,
     };
 }

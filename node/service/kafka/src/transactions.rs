@@ -17,6 +17,7 @@ use skein_node_service_base::{
 use skein_proto::{features::FeatureLevel, ids::ShardId, limits, names};
 
 use crate::{
+    admin::ClusterConfig,
     authorizer::Authorizer,
     catalog::TopicCatalog,
     cluster::{Broker, Leaders},
@@ -24,9 +25,6 @@ use crate::{
     producer_ids::ProducerIds,
     shared::SharedParts,
 };
-
-/// The longest timeout of a transaction, which is Flink's default.
-pub const TRANSACTION_TIMEOUT_MAX_MS: u32 = 3_600_000;
 
 /// How long a request waits for the home before its client is told to retry.
 const HOME_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -130,7 +128,7 @@ impl TransactionCoordinator {
     ) -> Result<(i64, i16), ResponseError> {
         let (name, home) = self.enter_home(context, "InitProducerId", Action::Publish, producer.name).await?;
         let timeout_ms = timeout_ms.cast_unsigned();
-        if !(1..=TRANSACTION_TIMEOUT_MAX_MS).contains(&timeout_ms) {
+        if !(1..=ClusterConfig::of(&self.guard.access()).transaction_timeout_max_ms()).contains(&timeout_ms) {
             return Err(ResponseError::InvalidTransactionTimeout);
         }
         let producer = match (producer.id, producer.epoch) {

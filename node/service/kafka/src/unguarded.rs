@@ -12,7 +12,7 @@ use skein_node_peer::forward::{
     AllocateProducerIdsRequest, AllocateProducerIdsResponse, FindOffsetRequest, FindOffsetResponse,
     KafkaReadersRequest, KafkaReadersResponse, QueueBoundsResponse,
 };
-use skein_node_service_admin::KafkaReaders;
+use skein_node_service_admin::{KafkaReaders, reconciler::SettingsReconciler};
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext,
     forwarding::{ClaimGroupRequest, ClaimGroupResponse},
@@ -21,6 +21,7 @@ use skein_node_service_base::{
 use skein_proto::{ids::ShardId, schema::node};
 
 use crate::{
+    admin::DefaultsRule,
     catalog::TopicCatalog,
     cluster::Leaders,
     groups::{Coordinators, GroupLags, ShareGroups},
@@ -68,13 +69,16 @@ impl UnguardedCalls {
         }
     }
 
-    /// Tracks leaders and coordinates groups. Never returns.
+    /// Tracks leaders, coordinates groups, and gives topics the cluster's defaults. Never returns.
     #[boxed]
     pub async fn run(&self) {
+        let defaults =
+            SettingsReconciler::new(&self.handles, Box::new(DefaultsRule(Arc::clone(&self.handles))));
         tokio::join!(
             self.leaders.watch(|| self.producing.note_terms()),
             self.coordinators.run(),
-            self.producer_ids.keep_stock()
+            self.producer_ids.keep_stock(),
+            defaults.run()
         );
     }
 

@@ -1,20 +1,21 @@
-//! Compresses the batches that were built for a consumer from converted records.
+//! Compresses the batches that are built for a consumer from converted records, and gives batches their topic's codec.
 
 use std::io::Write as _;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use flate2::write::GzEncoder;
 use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
 use super::{
-    Compression,
-    head::{self, CONTROL, HEAD_BYTES, Head},
+    BatchError, Compression,
+    head::{self, COMPRESSION, CONTROL, HEAD_BYTES, Head},
+    inflate::inflate,
 };
 
 /// Fewer bytes of records hardly shrink by more than a codec's framing.
 const RECORDS_BYTES_MIN: usize = 128;
 
-/// Lower than the default of 6, because each Fetch pays for it.
+/// Lower than the default of 6, because each Fetch or Produce pays for it.
 const GZIP_LEVEL: u32 = 3;
 
 /// Compresses whole batches in place. Those that are compressed already, or would not shrink, stay as they are.
@@ -30,6 +31,25 @@ pub fn compress(batches: &mut BytesMut, compression: Compression) {
         written += smaller.map_or(bytes, |batch| batch.len());
     }
     batches.truncate(written);
+}
+
+/// Returns a checked batch with a topic's compression; without any if that would not shrink it.
+///
+/// # Errors
+/// If the batch would not pass [`check()`](super::check()).
+#[doc(hidden)]
+pub fn recompress(batch: Bytes, compression: Compression) -> Result<Bytes, BatchError> {
+    let (head, records) = Head::split(&batch)?;
+    let plain = match (head.compression()?, compression) {
+        (sent, wanted) if sent == wanted => return Ok(batch),
+        // It would be compressed with gzip again.
+        (Compression::Gzip, Compression::Zstd) => return Ok(batch),
+        (Compression::None, _) => batch,
+        (sent, _) => {
+            Head { attributes: head.attributes & !COMPRESSION, ..head }.join(&inflate(sent, records)?)
+        }
+    };
+    Ok(compressed(&plain, 0, compression).map_or(plain, Bytes::from))
 }
 
 fn compressed(batch: &[u8], base_offset: u64, compression: Compression) -> Option<Vec<u8>> {

@@ -7,7 +7,7 @@ use super::{BatchError, Compression, NO_TIMESTAMP};
 pub(super) const HEAD_BYTES: usize = 61;
 
 /// Bits of the attributes.
-const COMPRESSION: u16 = 0b111;
+pub(super) const COMPRESSION: u16 = 0b111;
 pub(super) const APPEND_TIME: u16 = 1 << 3;
 pub(super) const TRANSACTIONAL: u16 = 1 << 4;
 pub(super) const CONTROL: u16 = 1 << 5;

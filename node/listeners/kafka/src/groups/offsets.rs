@@ -17,9 +17,7 @@ use skein_kafka::{
         txn_offset_commit_response::{TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic},
     },
 };
-use skein_node_service::kafka::{
-    FetchedOffset, GroupQuery, OFFSET_RETENTION, OffsetToCommit, TransactionalProducer,
-};
+use skein_node_service::kafka::{FetchedOffset, GroupQuery, OffsetToCommit, TransactionalProducer};
 
 use super::code_of;
 use crate::{call::Call, limits::bounded};
@@ -48,16 +46,17 @@ pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest)
         }));
     }
     // Versions 2 to 4 can ask for their own retention.
-    let committed =
-        if u128::try_from(request.retention_time_ms).is_ok_and(|ms| ms > OFFSET_RETENTION.as_millis()) {
-            Err(ResponseError::PolicyViolation)
-        } else {
-            call.service
-                .kafka()
-                .groups()
-                .commit_offsets(call.context, &request.group_id, &committer, None, &offsets)
-                .await
-        };
+    let retention = || call.service.kafka().admin().cluster_config().offset_retention();
+    let committed = if u128::try_from(request.retention_time_ms).is_ok_and(|ms| ms > retention().as_millis())
+    {
+        Err(ResponseError::PolicyViolation)
+    } else {
+        call.service
+            .kafka()
+            .groups()
+            .commit_offsets(call.context, &request.group_id, &committer, None, &offsets)
+            .await
+    };
     let of_group = code_of(&committed);
     let mut verdicts = committed.unwrap_or_default().into_iter();
     let topics = request.topics.iter().map(|topic| {

@@ -3,7 +3,9 @@
 
 use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, Settings};
 use skein_node_service_base::{
-    Error, ErrorKind, Principal, RequestContext, errors, kafka_config::effect, replicas, resolver, settings,
+    Error, ErrorKind, Principal, RequestContext, errors,
+    kafka_config::{cluster::ClusterConfig, effect},
+    replicas, resolver, settings,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -115,9 +117,13 @@ pub(super) fn update(
     let UpdateQueueRequest { name, settings: given, update_fields } = request.clone();
     resolver::check_queue_name(&name)?;
     let existing = catalog.queue_or_first_partition(&name).ok_or_else(|| errors::queue_not_found(&name))?;
+    if existing.settings.is_delay_queue(&name) {
+        return Err(errors::is_delay_queue(&name));
+    }
     let expected = Settings::clone(&existing.settings);
     let settings = settings::update(&name, &expected, &given.unwrap_or_default(), &update_fields)?;
     effect::check_change(&expected, &settings, replicas::count(catalog))?;
+    ClusterConfig::of(catalog.access()).check_change(&expected, &settings)?;
     Ok((CatalogCommand::UpdateQueue { name, expected, settings: settings.clone(), shard_count }, settings))
 }
 

@@ -25,3 +25,9 @@ pub const BROKER_TUNINGS: &[ConfigDefinition] = &[
     define("replica.alter.log.dirs.io.max.bytes.per.second", NEVER, Long(0), ""),
     define("sasl.kerberos.min.time.before.relogin", "60000", Long(0), ""),
 ];
+
+/// Returns the name under which a broker's values are stored, like a group's configuration. No group has a control
+/// character in its name. The empty name stands for all brokers.
+pub fn storage_key(broker: &str) -> String {
+    format!("broker\t{broker}")
+}

@@ -23,7 +23,8 @@ use skein_proto::{
 };
 
 use super::{
-    Administration, ConfigChange, ConfigOperation, ConfigOverrides, TopicError, TopicKey, lookup::view,
+    Administration, ClusterConfig, ConfigChange, ConfigOperation, ConfigOverrides, TopicError, TopicKey,
+    lookup::view, overrides::inherits_defaults,
 };
 use crate::topics::{Topic, is_topic_name};
 
@@ -68,7 +69,7 @@ impl Administration {
         if self.known_topic(context, key).is_some() {
             return Err(exists());
         }
-        let overrides = ConfigOverrides::default().changed(&new.config)?;
+        let overrides = ConfigOverrides::default().changed(&new.config, &self.cluster_config())?;
         self.check_effect(&new.config)?;
         let partitions = check_partitions(new.partitions, 0)?;
         self.check_level(partitions)?;
@@ -172,7 +173,9 @@ impl Administration {
             .await?;
         let current = &topic.first.settings;
         let before = if replaces { ConfigOverrides::default() } else { ConfigOverrides::of(current) };
-        let update = before.changed(changes)?.into_update(current);
+        let defaults =
+            if inherits_defaults(current) { self.cluster_config() } else { ClusterConfig::default() };
+        let update = before.changed(changes, &defaults)?.into_update(current);
         self.check_effect(changes)?;
         if update.1.is_empty() {
             return Ok(());

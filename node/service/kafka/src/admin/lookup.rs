@@ -220,7 +220,9 @@ impl Administration {
         match (missing, key) {
             (MissingTopicAction::Undecided, _) => Err(not_yet()),
             (MissingTopicAction::Create { partitions }, TopicKey::Name(name)) => {
-                let settings = ConfigOverrides::default().into_settings(partitions);
+                let settings = ConfigOverrides::default()
+                    .with_defaults(&self.cluster_config())
+                    .into_settings(partitions);
                 let created = Box::pin(self.create_topic_queue(context, name, settings)).await;
                 match created {
                     // The backup may have the topic.

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_kafka::ResponseError;
+use skein_kafka::{ResponseError, records::Compression};
 use skein_node_core::broker::{self, Settings};
 use skein_node_service_base::kafka_config::{
-    CLEANUP_POLICY, ConfigDefinition, ConfigType, DELETE_RETENTION_MS, LISTED_REPLICAS,
-    MAX_COMPACTION_LAG_MS, MAX_DECOMPRESSED_BYTES, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RETENTION_BYTES,
-    RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_DIFFERENCE_MAX_MS,
-    TIMESTAMP_TYPE, TOPIC_CONFIGS, effect, items,
+    CLEANUP_POLICY, COMPRESSION_TYPE, ConfigDefinition, ConfigType, DELETE_RETENTION_MS, INHERITED,
+    LISTED_REPLICAS, MAX_COMPACTION_LAG_MS, MAX_DECOMPRESSED_BYTES, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS,
+    RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS,
+    TIMESTAMP_DIFFERENCE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS,
+    cluster::{ClusterConfig, TopicDefault},
+    effect, items,
 };
 use skein_proto::schema::node::{Compaction, Overflow, Partitioner, QueueSettings, Retention};
 
@@ -21,6 +23,8 @@ pub(crate) struct TopicConfig {
     pub max_message_bytes: usize,
     /// The largest record of a compressed batch.
     pub max_decompressed_bytes: usize,
+    /// `None`: as the producer has chosen.
+    pub compression: Option<Compression>,
     pub is_log_append_time: bool,
     pub timestamp_before_max_ms: i64,
     pub timestamp_after_max_ms: i64,
@@ -28,7 +32,7 @@ pub(crate) struct TopicConfig {
     pub may_delete: bool,
 }
 
-/// The configurations that a topic sets itself. All values are checked.
+/// The configurations that a topic sets itself, or inherits from the cluster. All values are checked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConfigOverrides(BTreeMap<String, String>);
 
@@ -75,6 +79,14 @@ impl TopicConfig {
             max_message_bytes: usize::try_from(number(config, MAX_MESSAGE_BYTES)).unwrap_or_default(),
             max_decompressed_bytes: usize::try_from(number(config, MAX_DECOMPRESSED_BYTES))
                 .unwrap_or_default(),
+            compression: match text(config, COMPRESSION_TYPE) {
+                "uncompressed" => Some(Compression::None),
+                "gzip" => Some(Compression::Gzip),
+                "snappy" => Some(Compression::Snappy),
+                "lz4" => Some(Compression::Lz4),
+                "zstd" => Some(Compression::Zstd),
+                _ => None,
+            },
             is_log_append_time: text(config, TIMESTAMP_TYPE) == "LogAppendTime",
             timestamp_before_max_ms: difference_max_ms(TIMESTAMP_BEFORE_MAX_MS),
             timestamp_after_max_ms: difference_max_ms(TIMESTAMP_AFTER_MAX_MS),
@@ -112,7 +124,34 @@ impl ConfigOverrides {
         Self(effect::in_effect(&self.0, Some(replicas)))
     }
 
-    /// Returns the topic's own value; `None` if the default applies.
+    /// Takes over the cluster's defaults for all that the topic does not set itself.
+    pub(super) fn with_defaults(mut self, cluster: &ClusterConfig) -> Self {
+        for definition in TOPIC_CONFIGS {
+            let (name, default) = (definition.name, cluster.topic_default(definition));
+            if let TopicDefault::Unset(removed) = &default
+                && self.0.get(&marker(name)).is_none_or(|inherited| !removed.contains(inherited))
+            {
+                continue;
+            }
+            if self.is_inherited(name) {
+                self.0.remove(name);
+            }
+            self.0.remove(&marker(name));
+            if let TopicDefault::Value(value) = default
+                && !self.0.contains_key(name)
+            {
+                self.0.extend([(marker(name), value.clone()), (name.to_owned(), value)]);
+            }
+        }
+        self
+    }
+
+    /// Whether the topic has this value from the cluster's defaults.
+    pub fn is_inherited(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|value| self.get(&marker(name)) == Some(value))
+    }
+
+    /// Returns the topic's value; `None` if Kafka's default applies.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
@@ -124,11 +163,18 @@ impl ConfigOverrides {
             .filter(|definition| definition.is_listed() || self.0.contains_key(definition.name))
     }
 
-    pub(super) fn changed(mut self, changes: &[ConfigChange<'_>]) -> Result<Self, TopicError> {
+    pub(super) fn changed(
+        mut self,
+        changes: &[ConfigChange<'_>],
+        cluster: &ClusterConfig,
+    ) -> Result<Self, TopicError> {
         let invalid = |message: String| TopicError::Refused(ResponseError::InvalidConfig, message);
+        // A list is appended to its default.
+        self = self.with_defaults(cluster);
         for change in changes {
             self.change(*change).map_err(invalid)?;
         }
+        self = self.with_defaults(cluster);
         // Compare the lags only if this request names one: a native change may have caused the conflict.
         let is_named = |name: &str| changes.iter().any(|change| change.name == name);
         if (is_named(MIN_COMPACTION_LAG_MS) || is_named(MAX_COMPACTION_LAG_MS))
@@ -179,7 +225,9 @@ impl ConfigOverrides {
             ConfigOperation::Set => definition()?.check(value)?,
             // Any name is accepted, as in Kafka: MirrorMaker deletes every key that has its default in the source.
             ConfigOperation::Delete => {
-                self.0.remove(name);
+                if definition().is_ok() && !self.is_inherited(name) {
+                    self.0.remove(name);
+                }
                 return Ok(());
             }
             _ if definition()?.config_type() != ConfigType::List => {
@@ -192,6 +240,7 @@ impl ConfigOverrides {
                 remaining.collect::<Vec<_>>().join(",")
             }
         };
+        self.0.remove(&marker(name));
         self.0.insert(name.to_owned(), value);
         Ok(())
     }
@@ -265,6 +314,15 @@ impl Policy {
     }
 }
 
+/// Whether a queue is made as Kafka clients make topics. The cluster's defaults leave all others alone.
+pub(super) fn inherits_defaults(settings: &Settings) -> bool {
+    settings.murmur2 && settings.retention == broker::Retention::Limits
+}
+
+fn marker(name: &str) -> String {
+    format!("{INHERITED}{name}")
+}
+
 /// Returns a value, or its default.
 fn text<'a>(config: &'a BTreeMap<String, String>, name: &str) -> &'a str {
     match config.get(name) {
@@ -291,12 +349,50 @@ mod tests {
     }
 
     fn created(changes: &[ConfigChange<'_>]) -> Settings {
-        settings::check("t", ConfigOverrides::default().changed(changes).unwrap().into_settings(2)).unwrap()
+        created_in(&ClusterConfig::default(), changes)
+    }
+
+    fn created_in(cluster: &ClusterConfig, changes: &[ConfigChange<'_>]) -> Settings {
+        let overrides = ConfigOverrides::default().changed(changes, cluster).unwrap();
+        settings::check("t", overrides.into_settings(2)).unwrap()
     }
 
     fn altered(current: &Settings, change: ConfigChange<'_>) -> Settings {
-        let (given, fields) = ConfigOverrides::of(current).changed(&[change]).unwrap().into_update(current);
-        settings::update("t", current, &given, &fields).unwrap()
+        altered_in(&ClusterConfig::default(), current, &[change])
+    }
+
+    fn altered_in(cluster: &ClusterConfig, current: &Settings, changes: &[ConfigChange<'_>]) -> Settings {
+        let (given, fields) =
+            ConfigOverrides::of(current).changed(changes, cluster).unwrap().into_update(current);
+        if fields.is_empty() {
+            current.clone()
+        } else {
+            settings::update("t", current, &given, &fields).unwrap()
+        }
+    }
+
+    #[test]
+    fn a_topic_follows_the_cluster_wherever_it_has_no_value_of_its_own() {
+        let retaining = |ms: &str| ClusterConfig::from([("log.retention.ms", ms)]);
+        let unset = ConfigChange { operation: Delete, ..set(RETENTION_MS, "") };
+        let (first, second) = (retaining("1000"), retaining("2000"));
+        let topic = created_in(&first, &[]);
+        assert!(topic.max_age_ms == Some(1_000) && ConfigOverrides::of(&topic).is_inherited(RETENTION_MS));
+        assert_eq!(altered_in(&second, &topic, &[]).max_age_ms, Some(2_000));
+        assert_eq!(altered_in(&first, &topic, &[unset]), topic);
+
+        let own = altered_in(&first, &topic, &[set(RETENTION_MS, "1000")]);
+        assert_eq!(altered_in(&second, &own, &[]), own);
+        assert_eq!(altered_in(&second, &own, &[unset]).max_age_ms, Some(2_000));
+        let native = Settings { max_age_ms: Some(5), ..topic.clone() };
+        assert_eq!(altered_in(&second, &native, &[]).max_age_ms, Some(5));
+
+        let removed = retaining(&first.change("log.retention.ms", None).unwrap());
+        assert_eq!(altered_in(&removed, &topic, &[]), created(&[]));
+        let elsewhere = retaining(&second.change("log.retention.ms", None).unwrap());
+        for cluster in [ClusterConfig::default(), elsewhere] {
+            assert_eq!(altered_in(&cluster, &topic, &[unset]), topic, "it was restored into another cluster");
+        }
     }
 
     #[test]
@@ -307,6 +403,7 @@ mod tests {
         let expected = TopicConfig {
             max_message_bytes: 1_048_588,
             max_decompressed_bytes: 2_147_483_639,
+            compression: None,
             is_log_append_time: false,
             timestamp_before_max_ms: i64::MAX,
             timestamp_after_max_ms: 3_600_000,
@@ -385,7 +482,7 @@ mod tests {
         let lags = [set(MIN_COMPACTION_LAG_MS, "2"), set(MAX_COMPACTION_LAG_MS, "1")];
         let no_list = [ConfigChange { operation: Append, ..set(RETENTION_MS, "1") }];
         for changes in [&lags[..], &no_list[..], &[set("colour", "red")][..]] {
-            let refused = ConfigOverrides::default().changed(changes);
+            let refused = ConfigOverrides::default().changed(changes, &ClusterConfig::default());
             assert!(
                 matches!(refused, Err(TopicError::Refused(ResponseError::InvalidConfig, _))),
                 "{refused:?}"

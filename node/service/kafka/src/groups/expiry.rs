@@ -4,13 +4,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use skein_node_core::broker::Coordination;
 use skein_node_env::clock::millis;
-use skein_node_service_base::NodeHandles;
+use skein_node_service_base::{NodeHandles, kafka_config::cluster::ClusterConfig};
 use skein_proto::ids::QueueId;
 
 use super::term::{ShardGroups, Term};
-
-/// Kafka's default of `offsets.retention.minutes`.
-pub const OFFSET_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Kafka's default of `offsets.retention.check.interval.ms`.
 pub(super) const SWEEP_EVERY: Duration = Duration::from_secs(600);
@@ -21,6 +18,7 @@ pub(super) const FIRST_SWEEP_AFTER: Duration = Duration::from_secs(30);
 /// The inputs to one expiry sweep.
 struct Sweep {
     now_ms: u64,
+    retention: Duration,
     queues: BTreeSet<QueueId>,
     /// This node's catalog may be behind: queues from this one on are unknown, not deleted.
     next_queue: QueueId,
@@ -37,6 +35,7 @@ pub(super) fn sweep(term: &Term, handles: &NodeHandles) {
     let now_ms = term.aging_ms();
     let sweep = handles.groups.catalog().replica().with_catalog(|catalog| Sweep {
         now_ms,
+        retention: ClusterConfig::of(catalog.access()).offset_retention(),
         queues: catalog.queues().map(|(_, queue)| queue.queue).collect(),
         next_queue: catalog.next_queue(),
     });
@@ -77,7 +76,7 @@ impl Sweep {
         let is_expired = |(queue, at_ms): &&(QueueId, u64)| {
             let is_deleted = *queue < self.next_queue && !self.queues.contains(queue);
             is_deleted
-                || empty_since_ms.is_some_and(|since_ms| has_passed(since_ms.max(*at_ms), OFFSET_RETENTION))
+                || empty_since_ms.is_some_and(|since_ms| has_passed(since_ms.max(*at_ms), self.retention))
         };
         let expired: Vec<_> = offsets.iter().filter(is_expired).map(|(queue, _)| *queue).collect();
         match empty_since_ms {
@@ -101,7 +100,12 @@ mod tests {
         let queues = [1, 3].map(QueueId::new).into();
         let offsets: Vec<_> =
             offsets.iter().map(|(queue, day)| (QueueId::new(*queue), day * DAY_MS)).collect();
-        let sweep = Sweep { now_ms: 10 * DAY_MS, queues, next_queue: QueueId::new(4) };
+        let sweep = Sweep {
+            now_ms: 10 * DAY_MS,
+            retention: ClusterConfig::default().offset_retention(),
+            queues,
+            next_queue: QueueId::new(4),
+        };
         sweep.expiry_scope(empty_since.map(|day| day * DAY_MS), &offsets)
     }
 

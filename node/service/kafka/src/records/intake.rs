@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use skein_kafka::records::{self, Checked, NO_TIMESTAMP, RecordView};
+use skein_kafka::records::{self, Checked, Compression, NO_TIMESTAMP, RecordView};
 use skein_node_core::{
     batch,
     broker::{MessageMeta, RecordProducer, Settings, Ticket},
@@ -19,9 +19,10 @@ use crate::admin::TopicConfig;
 /// The most faulty records of a batch that a refusal names.
 const FAULTS_MAX: usize = 1_000;
 
-/// The largest batches that are checked, and converted, on the runtime's threads: about a millisecond of work.
+/// The largest batches that are checked, converted and compressed on the runtime's threads, in about a millisecond.
 const CHECKED_INLINE_BYTES_MAX: usize = 2 << 20;
 const CONVERTED_INLINE_BYTES_MAX: usize = 128 << 10;
+const COMPRESSED_INLINE_BYTES_MAX: usize = 8 << 10;
 
 /// The most bytes of metadata that an entry uses for one converted message.
 const META_BYTES_MAX: usize = 24;
@@ -34,6 +35,7 @@ const SURELY_CONVERTIBLE_BYTES: usize = limits::LARGE_MESSAGE_BYTES_MAX / 8;
 pub(super) struct BatchRules {
     bytes_max: usize,
     compressed_record_bytes_max: usize,
+    compression: Option<Compression>,
     /// Set if the records get the broker's time.
     pub(super) append_time_ms: Option<i64>,
     timestamps_ms: RangeInclusive<i64>,
@@ -69,6 +71,7 @@ impl BatchRules {
         Self {
             bytes_max: config.max_message_bytes.min(limits::LARGE_BODY_BYTES_MAX),
             compressed_record_bytes_max: config.max_decompressed_bytes,
+            compression: config.compression,
             append_time_ms: config.is_log_append_time.then_some(now_ms),
             timestamps_ms: earliest_ms..=now_ms.saturating_add(config.timestamp_after_max_ms),
             needs_keys,
@@ -81,7 +84,11 @@ impl BatchRules {
     /// Whether [`Self::accept`] may take too long for the runtime's threads.
     pub(super) fn is_heavy(&self, batch: &[u8]) -> bool {
         let converts = self.converts || TRACES.are_exported();
-        let inline_max = if converts { CONVERTED_INLINE_BYTES_MAX } else { CHECKED_INLINE_BYTES_MAX };
+        let inline_max = match self.compression {
+            Some(compression) if compression != Compression::None => COMPRESSED_INLINE_BYTES_MAX,
+            _ if converts => CONVERTED_INLINE_BYTES_MAX,
+            _ => CHECKED_INLINE_BYTES_MAX,
+        };
         batch.len() <= self.bytes_max && (batch.len() > inline_max || records::is_compressed(batch))
     }
 
@@ -97,6 +104,10 @@ impl BatchRules {
             Some(time_ms) => (records::with_append_time(&checked.batch, time_ms), time_ms),
             None => (checked.batch, checked.max_timestamp_ms),
         };
+        if let Some(compression) = self.compression {
+            batch = records::recompress(batch, compression)?;
+            check_size(batch.len(), self.bytes_max)?;
+        }
         let mut messages = Vec::new();
         if self.converts {
             batch = records::to_stored_messages(&batch)?;

@@ -243,3 +243,22 @@ fn a_full_response_is_shared_by_lag_and_starves_no_partition() {
     let count = |bytes_max| until_bytes((0..5).map(|first| part(first, 1, 100)), bytes_max).count();
     assert_eq!([0, 199, 200].map(count), [1, 1, 2]);
 }
+
+#[test]
+fn a_batch_gets_the_compression_of_its_topic() {
+    use records::Compression::{Gzip, Lz4, None, Snappy};
+    let stored = |codec, batch: &Bytes| {
+        let settings = Settings {
+            kafka_config: [("compression.type".to_owned(), String::from(codec))].into(),
+            ..Settings::default()
+        };
+        records::check(BatchRules::new(&settings, NOW_MS).accept(batch.clone()).unwrap().batch).unwrap()
+    };
+    let plain = kafka_batch(&[("key", NOW_MS); 20]);
+    let lz4 = stored("lz4", &plain).batch;
+    for (codec, expected) in [("producer", Lz4), ("uncompressed", None), ("snappy", Snappy), ("zstd", Gzip)] {
+        let checked = stored(codec, &lz4);
+        assert_eq!(checked.compression, expected);
+        assert_eq!(stored("uncompressed", &checked.batch).batch, plain);
+    }
+}

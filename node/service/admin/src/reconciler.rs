@@ -1,21 +1,15 @@
-//! Reconciles the settings of declared queues with the policies.
-//!
-//! Each queue records the definition that its settings reflect. So any leader of the catalog sees which queues still
-//! need updating, including one that was declared while its policy changed.
+//! Reconciles the settings of queues with a rule in the catalog, such as the policies.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::future;
 use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, Settings};
 use skein_node_env::tasks::boxed;
-use skein_node_service_admin::catalog_writer::CatalogWriter;
-use skein_node_service_base::{
-    Error, NodeHandles, arguments, policy_matcher::Matcher, resolver::Resolver, time_slice::TimeSlice,
-};
-use skein_proto::{features::FeatureLevel, ids::QueueId, names};
+use skein_node_service_base::{Error, NodeHandles, resolver::Resolver, time_slice::TimeSlice};
+use skein_proto::{features::FeatureLevel, ids::QueueId, names, partitions};
 use tokio::time;
 
-use crate::declarations::{type_of, with_policy};
+use crate::catalog_writer::CatalogWriter;
 
 /// How often to look without a change of the catalog: this node may have begun to lead, or a round may have failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,35 +25,52 @@ const SHARDS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 type Page = Vec<(String, Arc<Settings>)>;
 
+/// Returns the settings that the queue of a qualified name should have; `None` if it has them.
+pub type Evaluator<'a> = Box<dyn FnMut(&str, &Settings) -> Option<Settings> + Send + 'a>;
+
+/// Decides some settings of some queues, from the catalog alone.
+pub trait SettingsRule: Send + Sync {
+    /// Returns a number that changes whenever the rule does; `None` while the rule concerns no queue.
+    fn version(&self, catalog: &Catalog) -> Option<u64>;
+
+    /// Returns the rule as it is now, for one page of queues.
+    fn evaluator(&self) -> Evaluator<'_>;
+}
+
 /// How far a leader has looked.
 #[derive(Clone, Copy)]
 struct ReconciledRevisions {
-    policy_revision: u64,
+    rule_version: Option<u64>,
     revision: u64,
-    /// A higher level may give effect to more keys of the same policies.
+    /// A higher level may give effect to more of the same rule.
     level: FeatureLevel,
 }
 
-pub(super) struct PolicyReconciler {
+pub struct SettingsReconciler {
     handles: Arc<NodeHandles>,
     resolver: Resolver,
     catalog: CatalogWriter,
+    rule: Box<dyn SettingsRule>,
 }
 
-impl PolicyReconciler {
-    pub(super) fn new(handles: &Arc<NodeHandles>) -> Self {
+impl SettingsReconciler {
+    pub fn new(handles: &Arc<NodeHandles>, rule: Box<dyn SettingsRule>) -> Self {
         Self {
             handles: Arc::clone(handles),
             resolver: Resolver::new(handles),
             catalog: CatalogWriter::new(handles),
+            rule,
         }
     }
 
     /// Reconciles while this node leads the catalog. Never returns.
     #[boxed]
-    pub(super) async fn run(&self) {
+    pub async fn run(&self) {
         let (mut reached, mut changes) = (None, self.resolver.catalog_changes());
         loop {
+            while self.read(|catalog| self.rule.version(catalog)).is_none() && changes.changed().await.is_ok()
+            {
+            }
             let _ = time::timeout(CHECK_INTERVAL, changes.changed()).await;
             time::sleep(RECHECK_AFTER).await;
             reached = match self.handles.groups.catalog().is_leader() {
@@ -71,7 +82,7 @@ impl PolicyReconciler {
 
     /// Reconciles the queues of one namespace, or of all.
     #[boxed]
-    pub(super) async fn apply_to_all(&self, namespace: Option<&str>) -> Result<(), Error> {
+    pub async fn apply_to_all(&self, namespace: Option<&str>) -> Result<(), Error> {
         let mut after = namespace.map(names::before_namespace).unwrap_or_default();
         loop {
             let page: Page = self.read(|catalog| {
@@ -90,12 +101,12 @@ impl PolicyReconciler {
     async fn round(&self, before: Option<ReconciledRevisions>) -> Result<ReconciledRevisions, Error> {
         let (now, changed) = self.read(|catalog| {
             let now = ReconciledRevisions {
-                policy_revision: catalog.policy_revision(),
+                rule_version: self.rule.version(catalog),
                 revision: catalog.revision(),
                 level: catalog.feature_level(),
             };
-            let before = before
-                .filter(|before| (before.policy_revision, before.level) == (now.policy_revision, now.level));
+            let before =
+                before.filter(|before| (before.rule_version, before.level) == (now.rule_version, now.level));
             (now, before.and_then(|before| catalog.queues_changed_since(before.revision)))
         });
         let Some(changed) = changed else { return self.apply_to_all(None).await.map(|()| now) };
@@ -114,17 +125,16 @@ impl PolicyReconciler {
 
     /// A queue that somebody else changes meanwhile is left to the next round, which sees that change.
     async fn apply(&self, page: Page) -> Result<(), Error> {
-        let (mut matchers, mut slice) = (BTreeMap::new(), TimeSlice::begin());
-        let (mut updates, level) = (Vec::new(), self.read(Catalog::feature_level));
+        let (mut evaluate, mut updates, mut slice) = (self.rule.evaluator(), Vec::new(), TimeSlice::begin());
         for (name, current) in &page {
-            let Some(declaration) = &current.declaration else { continue };
-            let matcher = matchers
-                .entry(names::split(name).0)
-                .or_insert_with(|| Matcher::beside(&self.handles.groups, name));
-            let queue_type = type_of(&arguments::decode(&declaration.arguments));
-            let policy = matcher.queue_definition(name, queue_type, level);
-            updates
-                .extend(with_policy(current, &policy).map(|settings| self.update(name, current, settings)));
+            // A partitioned queue is changed as a whole, and its first partition has the settings of all.
+            let name = match partitions::parse(name).filter(|_| current.partitions > 0) {
+                None => name.as_str(),
+                Some((whole, 0)) => whole,
+                Some(_) => continue,
+            };
+            let changed = evaluate(name, current).filter(|settings| *settings != **current);
+            updates.extend(changed.map(|settings| self.update(name, current, settings)));
             slice.yield_if_over().await;
         }
         tokio::task::consume_budget().await;
