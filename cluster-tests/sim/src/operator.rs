@@ -212,7 +212,15 @@ async fn resize(cx: &Clients, count: usize, due: Duration) -> Result<()> {
 async fn add(cx: &Clients, replaces: Option<Host>) -> Result<()> {
     let invite = async || {
         withdraw_lost_invitations(cx).await?;
-        Ok(cx.client.add_node(replaces.map(id)).await?)
+        // A recovery may have removed the dead node meanwhile. The runbook then adds an ordinary one.
+        let is_removed =
+            || roster::with(|roster| replaces.is_some_and(|host| roster.removed.contains(&host)));
+        match cx.client.add_node(replaces.map(id)).await {
+            Err(error) if error.cause().code == Code::NotFound && is_removed() => {
+                Ok(cx.client.add_node(None).await?)
+            }
+            invited => Ok(invited?),
+        }
     };
     let ticket = cx.retry("an invitation", invite).await?;
     let host = Host::try_from(ticket.node.get())?;
