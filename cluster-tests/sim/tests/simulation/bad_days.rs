@@ -13,10 +13,11 @@ fn a_node_with_a_small_disk_falls_behind_and_catches_up_when_it_has_room() {
     assert!(run.logged(3, "EXITED").is_empty(), "{}", run.0);
 }
 
+/// The node is needed only once an entry waits. Clients may pause for seconds, but a restarted leader always has one.
 #[test]
 fn a_full_node_catches_up_once_its_shard_has_no_quorum_without_it() {
-    let run =
-        Run::script("small-disk=5:3:4000..30000 crash:1:16000..28000 --keep-segments 20 --fill-until-s 11");
+    let faults = "small-disk=5:3:4000..30000 crash:1:16000..28000 crash:2:17000..17200";
+    let run = Run::script(&format!("{faults} --keep-segments 20 --fill-until-s 11"));
     assert!(run.logged(3, NO_ROOM).first().is_some_and(|ms| *ms < 12_000), "{}", run.0);
     let installed = run.logged(3, "the snapshot has been installed here");
     assert!(installed.first().is_some_and(|ms| (16_000..20_000).contains(ms)), "{}", run.0);
