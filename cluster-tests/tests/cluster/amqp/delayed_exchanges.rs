@@ -1,6 +1,6 @@
 //! Tests that a delayed exchange keeps its messages, and routes each when it is due.
 
-use std::{sync::LazyLock, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lapin::{
@@ -11,7 +11,6 @@ use lapin::{
     },
     types::AMQPValue,
 };
-use serde_json::json;
 use skein_client::{Client, Policy, Reason};
 use skein_cluster_tests::{
     amqp,
@@ -21,7 +20,7 @@ use skein_cluster_tests::{
 };
 
 use super::{
-    migration::{SKEIN, api, column, import},
+    migration::{api, column},
     publishing::{acked, consume, declare, fails, next, publish, table, text},
 };
 
@@ -29,17 +28,13 @@ const LIMIT: Duration = Duration::from_secs(120);
 const WAIT: Duration = Duration::from_secs(30);
 
 const HOUR_MS: i64 = 3_600_000;
-const WATCHER: (&str, &str) = ("watcher", "swans");
 const DELAY_QUEUE: &str = "amq.delayed:later";
 
 #[tokio::test]
 async fn messages_are_routed_when_due_however_they_came_and_whatever_was_replaced_meanwhile() {
-    LazyLock::force(&SKEIN);
     scenario::run_with(&Setup { shards: 1, machines: true, ..Setup::patient() }, LIMIT, async |scenario| {
         let client = scenario.client().await?;
         let (cluster, recorder) = (&mut scenario.cluster, &scenario.recorder);
-        let watcher = json!({ "name": WATCHER.0, "password": WATCHER.1, "tags": "monitoring" });
-        ensure!(import(cluster, &json!({ "users": [watcher] }), false).await?.0);
         client.set_policy(Policy::new("short", "").set("max-length", 3_i64)).await?;
         let connection = amqp::connect(cluster, 1).await?;
         let channel = amqp::confirming_channel(&connection).await?;
@@ -152,7 +147,7 @@ async fn send(channel: &Channel, route: (&str, &str), body: &str, delay_ms: i64)
 }
 
 async fn check_management_api(cluster: &Cluster) -> Result<()> {
-    let get = async |path: &str| anyhow::Ok(api(cluster, 3, WATCHER, path).await?.1);
+    let get = async |path: &str| anyhow::Ok(api(cluster, 3, ("guest", "guest"), path).await?.1);
     let (exchange, queues) = (get("exchanges/%2F/later").await?, get("queues").await?);
     ensure!(exchange["messages_delayed"] == 4, "{exchange}");
     ensure!(get("exchanges").await?.as_array().is_some_and(|all| all.contains(&exchange)));

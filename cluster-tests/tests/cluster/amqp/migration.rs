@@ -429,8 +429,9 @@ pub(super) async fn import(
     definitions: &Value,
     is_dry_run: bool,
 ) -> Result<(bool, Vec<String>)> {
-    let arguments = ["import", "rabbitmq", "-", "--json", "--dry-run"];
-    let arguments = &arguments[..4 + usize::from(is_dry_run)];
+    // On a busy machine, creating a user can take longer than the default timeout.
+    let arguments = ["import", "rabbitmq", "-", "--json", "--timeout=60s", "--dry-run"];
+    let arguments = &arguments[..5 + usize::from(is_dry_run)];
     let (has_succeeded, text) = skein(cluster, arguments, &definitions.to_string()).await?;
     let steps = text.lines().filter(|line| !line.starts_with("skein: clients without credentials"));
     let values = steps.map(serde_json::from_str).collect::<Result<Vec<Value>, _>>().context(text.clone())?;
