@@ -91,6 +91,10 @@ impl Recovery {
             // An election that had this replica's lost vote is over by then.
             tokio::time::sleep(self.handle.lease).await;
         }
+        // Without entries that it has given up, it may not know the voters whose answers it needs.
+        let lost_write = self.handle.store.log.lost_write();
+        let needs_leader =
+            awaits_operator || lost_write.is_some_and(|lost| lost.is_given_up(self.handle.shard));
         let mut answers = BTreeMap::new();
         let mut ask_at = Instant::now();
         loop {
@@ -103,7 +107,7 @@ impl Recovery {
                 Some(_) => {}
             }
             if Instant::now() >= ask_at
-                && let Some(most) = self.ask_others(transport, &mut answers, awaits_operator).await
+                && let Some(most) = self.ask_others(transport, &mut answers, needs_leader).await
             {
                 ask_at = Instant::now() + ASK_AGAIN_EVERY;
                 answers.clear();

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Starts openraft, which applies the entries known to be committed and reads the rest of the log. If a damaged entry
-/// was never committed, openraft starts without it and its successors.
+/// can be dropped, openraft starts without it and its successors.
 pub(crate) async fn open(
     node: NodeId,
     timers: Timers,
@@ -41,7 +41,7 @@ pub(crate) async fn open(
             index = blocked_on_lost_entry => index,
         };
         // openraft has already noted where the log ends, so it begins again with the shorter one.
-        if !repairs.drop_uncommitted(log, shard, index) {
+        if !repairs.drop_tail(log, shard, index) {
             return Err(GroupError::EntryLost { node, shard, index });
         }
     }

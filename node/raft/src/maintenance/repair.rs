@@ -177,6 +177,8 @@ impl Repairer {
     async fn repair(&self, shard: ShardId, index: u64) {
         let known = |subject: &Subject| (Arc::clone(&subject.replica), subject.group.is_none());
         let Some((replica, is_opening)) = self.subjects().get(&shard).map(known) else { return };
+        // Asked first, so that the answers below are from after the commit.
+        let is_passed = is_opening && self.has_leader_passed(&replica, index).await;
         let (mut silent, mut messages) = (Vec::new(), None);
         for peer in self.peers(&replica) {
             match self.fetch(&replica, peer, index).await {
@@ -201,10 +203,18 @@ impl Repairer {
             }
         }
         if is_opening && let Some(first) = self.first_never_committed(&replica, index).await {
-            self.repairs.settle((shard, index), Some(Damage::NeverCommitted { first }));
+            self.repairs.settle((shard, index), Some(Damage::Droppable { first }));
             return;
         }
         let everybody_answered = silent.is_empty() || self.have_no_replica(&replica, &silent).await;
+        if is_passed && everybody_answered {
+            // The group may have started meanwhile, without another damaged entry and all after it.
+            let is_opening = self.subjects().get(&shard).is_some_and(|subject| subject.group.is_none());
+            if is_opening && self.is_in_raft(shard, index) {
+                self.give_up_tail(shard, index).await;
+            }
+            return;
+        }
         // An entry that is not known to be committed may yet be replaced by another one, and so is not lost. But a
         // group that is still starting hears from no leader, and cannot wait for ever.
         let had_time = self.have_answered_long(everybody_answered) && is_opening;

@@ -27,13 +27,14 @@ pub(crate) enum Damage {
     Substituted(Entry),
     /// No other replica has it either.
     Lost,
-    /// The entries from `first` on were never committed, this one included.
-    NeverCommitted { first: u64 },
+    /// The entries from `first` on can be dropped, this one included: they were never committed, or are recorded as a
+    /// lost write.
+    Droppable { first: u64 },
 }
 
 impl Damage {
     const fn is_unrepairable(&self) -> bool {
-        matches!(self, Self::Lost | Self::NeverCommitted { .. })
+        matches!(self, Self::Lost | Self::Droppable { .. })
     }
 }
 
@@ -169,10 +170,10 @@ impl Repairs {
         before
     }
 
-    /// Drops a damaged entry from the log, and all after it, if it was never committed. Returns whether it did.
-    pub(crate) fn drop_uncommitted(&self, log: &Log, shard: ShardId, index: u64) -> bool {
+    /// Drops a damaged entry from the log, and all after it, if that is allowed. Returns whether it did.
+    pub(crate) fn drop_tail(&self, log: &Log, shard: ShardId, index: u64) -> bool {
         let damage = self.inner.damaged.lock().get(&(shard, index)).cloned();
-        let Some(Damage::NeverCommitted { first }) = damage else { return false };
+        let Some(Damage::Droppable { first }) = damage else { return false };
         tracing::warn!(
             %shard, index, first,
             "the other replicas lack a damaged entry, or have replaced it; the entries from `first` on are dropped"

@@ -25,6 +25,8 @@ pub(crate) struct FakePeers {
     pub take_snapshot: Option<TakeSnapshot>,
     /// The response to vote requests; `None` if the peers give none.
     pub vote: Mutex<Option<VoteResponse>>,
+    /// What the peers say as leaders; `None` if they do not lead.
+    pub leader_status: Option<LeaderStatus>,
 }
 
 impl FakePeers {
@@ -133,7 +135,7 @@ impl Transport for FakePeers {
         _: ShardId,
         _: u64,
     ) -> BoxFuture<'static, Result<LeaderStatus, TransportError>> {
-        unreachable(to)
+        self.leader_status.clone().map_or_else(|| unreachable(to), |status| future::ready(Ok(status)).boxed())
     }
 
     fn wait_applied(&self, to: NodeId, _: ShardId, _: u64) -> BoxFuture<'static, Result<(), TransportError>> {

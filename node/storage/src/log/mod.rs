@@ -198,7 +198,7 @@ enum Purpose {
 pub struct Log {
     shared: Arc<Shared>,
     thread: Arc<WriterThread>,
-    lost: Option<Arc<LostFile>>,
+    lost: Arc<LostFile>,
     allocations: Arc<files::Allocations>,
 }
 
@@ -301,6 +301,7 @@ impl Log {
         let (is_witnessed, allocations) = (purpose != Purpose::Plain, Arc::clone(&files.allocations));
         let (witness, lost) =
             is_witnessed.then(|| DurableMarker::open(&files, &recovered)).transpose()?.unzip();
+        let lost = Arc::new(LostFile::new(&files, lost.flatten()));
         let mut buffer = AlignedBuffer::default();
         let active = activate(&mut files, &mut recovered, &mut buffer)?;
         let RecoveredLog { log_id, index, slots, next_batch, damaged, .. } = recovered;
@@ -326,18 +327,28 @@ impl Log {
         };
         let thread = Thread::spawn("log-writer", move || writer.run()).map_err(io_error("serve"))?;
         let thread = WriterThread { shared: shared.clone(), handle: Mutex::new(Some(thread)) };
-        Ok(Self { shared, thread: Arc::new(thread), lost: lost.flatten().map(Arc::new), allocations })
+        Ok(Self { shared, thread: Arc::new(thread), lost, allocations })
     }
 
     /// Returns the write that was missing when the log was opened, if it may have been acknowledged. Every later start
     /// reports it too, until it is [forgotten](Self::forget_lost_write).
     pub fn lost_write(&self) -> Option<LostWrite> {
-        self.lost.as_ref().map(|file| file.write.clone())
+        self.lost.write()
+    }
+
+    /// Reports a shard's entries up to `last` as a [lost write](Self::lost_write) from now on. Call it before entries
+    /// are dropped that may have been acknowledged. Blocks.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    #[doc(hidden)]
+    pub fn note_lost_entries(&self, shard: ShardId, last: EntryId) -> io::Result<()> {
+        self.lost.add(shard, last)
     }
 
     /// Returns the file that records the lost write.
     pub fn lost_write_path(&self) -> Option<PathBuf> {
-        self.lost.as_ref().map(|file| file.path())
+        self.lost.write().map(|_| self.lost.path())
     }
 
     /// Keeps later starts from reporting the lost write. Blocks.
@@ -345,7 +356,7 @@ impl Log {
     /// # Errors
     /// When the disk fails.
     pub fn forget_lost_write(&self) -> io::Result<()> {
-        self.lost.as_ref().map_or(Ok(()), |file| file.remove())
+        self.lost.write().map_or(Ok(()), |_| self.lost.remove())
     }
 
     /// Returns the highest shard that the log knows.

@@ -6,14 +6,17 @@
 //! costs no wait for the disk, and is never ahead of the log.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use serde::{Deserialize, Serialize};
-use skein_node_env::disk::{self, Access, Disk, DiskFile};
+use skein_node_env::{
+    disk::{self, Access, Disk, DiskFile},
+    lock::Mutex,
+};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -42,6 +45,9 @@ pub struct LostWrite {
     /// For each shard that it concerned: term and index of its highest entry, or `None` if it held a vote. `None` as a
     /// whole if its records cannot be told apart.
     shards: Option<BTreeMap<u32, Option<(u64, u64)>>>,
+    /// The shards that have given up entries of more than the last write.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    given_up: BTreeSet<u32>,
 }
 
 /// One shard's part of a lost write.
@@ -62,17 +68,23 @@ pub(super) struct DurableMarker {
 
 /// The file that says that a write was lost.
 pub(super) struct LostFile {
-    pub(super) write: LostWrite,
+    write: Mutex<Option<LostWrite>>,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
 }
 
 impl LostWrite {
-    const UNKNOWN: Self = Self { was_durable: true, shards: None };
+    const UNKNOWN: Self = Self { was_durable: true, shards: None, given_up: BTreeSet::new() };
 
     /// Whether the write is known to have been durable. Otherwise it may be a torn write.
     pub const fn was_durable(&self) -> bool {
         self.was_durable
+    }
+
+    /// Whether a shard has [given entries up](super::Log::note_lost_entries), which may have changed its members.
+    #[doc(hidden)]
+    pub fn is_given_up(&self, shard: ShardId) -> bool {
+        self.given_up.contains(&shard.get())
     }
 
     /// Returns a shard's part of the write; `None` if it held nothing that a peer may count on.
@@ -98,7 +110,7 @@ impl LostWrite {
                 _ => {}
             }
         }
-        Self { was_durable, shards: Some(shards) }
+        Self { was_durable, shards: Some(shards), given_up: BTreeSet::new() }
     }
 }
 
@@ -108,7 +120,7 @@ impl DurableMarker {
     pub(super) fn open(
         files: &SegmentFiles,
         recovered: &RecoveredLog,
-    ) -> Result<(Self, Option<LostFile>), OpenError> {
+    ) -> Result<(Self, Option<LostWrite>), OpenError> {
         let (path, log_id) = (files.dir.join(MARKER_FILE), recovered.log_id);
         let durable = read(files.disk.as_ref(), &path, log_id).map_err(io_error(&path, "read"))?;
         let tail = recovered.slots.last_key_value().zip(recovered.tail);
@@ -117,9 +129,11 @@ impl DurableMarker {
         let lost_path = files.dir.join(LOST_FILE);
         let earlier = read_lost(files.disk.as_ref(), &lost_path).map_err(io_error(&lost_path, "read"))?;
         let lost = match (earlier, found.clone()) {
-            (Some(earlier), Some(found)) if earlier != found => {
-                Some(LostWrite { was_durable: earlier.was_durable || found.was_durable, shards: None })
-            }
+            (Some(earlier), Some(found)) if earlier != found => Some(LostWrite {
+                was_durable: earlier.was_durable || found.was_durable,
+                shards: None,
+                ..earlier
+            }),
             (earlier, found) => earlier.or(found),
         };
         if let (Some(lost), Some(_)) = (&lost, &found) {
@@ -137,8 +151,7 @@ impl DurableMarker {
             witness.note(recovered.next_batch - 1)?;
             witness.file.sync_data().map_err(io_error(&witness.path, "sync"))?;
         }
-        let (disk, dir) = (Arc::clone(&files.disk), files.dir.clone());
-        Ok((witness, lost.map(|write| LostFile { write, disk, dir })))
+        Ok((witness, lost))
     }
 
     /// Notes that a batch is durable. Call it before anything in the batch is acknowledged.
@@ -153,6 +166,30 @@ impl DurableMarker {
 }
 
 impl LostFile {
+    pub(super) fn new(files: &SegmentFiles, write: Option<LostWrite>) -> Self {
+        Self { write: Mutex::new(write), disk: Arc::clone(&files.disk), dir: files.dir.clone() }
+    }
+
+    pub(super) fn write(&self) -> Option<LostWrite> {
+        self.write.lock().clone()
+    }
+
+    /// Adds a shard's entries up to `last` to the lost write, durably.
+    pub(super) fn add(&self, shard: ShardId, last: EntryId) -> io::Result<()> {
+        let mut recorded = self.write.lock();
+        let mut lost = recorded.clone().unwrap_or_else(|| LostWrite::of_records(&[], false));
+        lost.given_up.insert(shard.get());
+        if let Some(shards) = &mut lost.shards {
+            let id = (last.term, last.index);
+            let highest = shards.entry(shard.get()).or_insert(Some(id));
+            *highest = highest.map(|highest| highest.max(id));
+        }
+        let text = serde_json::to_string(&lost).expect("it is plain data");
+        disk::replace_text(self.disk.as_ref(), &self.dir, LOST_FILE, &text)?;
+        *recorded = Some(lost);
+        Ok(())
+    }
+
     pub(super) fn path(&self) -> PathBuf {
         self.dir.join(LOST_FILE)
     }
@@ -166,7 +203,7 @@ impl LostFile {
 /// Looks for a lost write of batch `number`, which would lie at the `tail`. Batches up to `durable` were durable.
 fn examine(tail: Option<(&Segment, u64)>, number: u64, durable: u64) -> Result<Option<LostWrite>, OpenError> {
     let was_durable = durable >= number;
-    let unknown = LostWrite { was_durable, shards: None };
+    let unknown = LostWrite { was_durable, ..LostWrite::UNKNOWN };
     let tail = tail.filter(|(segment, tail)| durable <= number && tail + BLOCK_BYTES as u64 <= segment.bytes);
     let Some((segment, tail)) = tail else { return Ok(was_durable.then_some(unknown)) };
     let unreadable = || io_error(&segment.path, "read");

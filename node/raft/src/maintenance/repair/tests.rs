@@ -5,12 +5,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::FutureExt as _;
 use skein_node_core::broker::{Catalog, CatalogCommand, NodeAddresses, NodeCommand, Shard};
 use skein_node_env::{clock::TimeSource, watches::ReadWatch as _};
-use skein_node_storage::log::{Entry, EntryId, Part, Parts};
+use skein_node_storage::log::{Entry, EntryId, Part, Parts, ShardLoss};
 
 use super::*;
 use crate::{
     GroupError, OpenGroupsError, RaftGroups, RegistryDeps,
-    codec::{self, EntryHead, ProposedCommand, metadata},
+    codec::{
+        self, EntryHead, ProposedCommand,
+        metadata::{self, Position},
+    },
     state::{damage::RepairCounts, replica::Machine},
     testing::{
         IsolatedNode,
@@ -19,7 +22,7 @@ use crate::{
         parts,
         peers::FakePeers,
     },
-    wire::{TransferRequest, Vote, VoteRequest},
+    wire::{LeaderStatus, TransferRequest, Vote, VoteRequest},
 };
 
 /// Opening groups takes milliseconds, but seconds on a busy machine.
@@ -110,6 +113,24 @@ async fn a_start_drops_a_damaged_entry_that_no_other_node_has_received() {
     peers.end_logs_at(Some(EntryId { term: 1, index: DAMAGED - 1 }));
     open_with(parts(&log, peers)).await.unwrap().shutdown().await;
     assert_eq!(log.shard_state(SHARD).live, 0..DAMAGED);
+}
+
+#[tokio::test]
+async fn a_start_gives_up_a_damaged_entry_that_the_others_have_purged_as_a_lost_write() {
+    let led_at = |index| {
+        let position = Position { applied: Some(EntryId { term: 1, index }), ..Position::default() };
+        let (vote, position) = (seeds::vote(), metadata::encode_position(&position).into());
+        FakePeers { leader_status: Some(LeaderStatus { vote, position }), ..FakePeers::default() }
+    };
+    let log = log_with_voters(DAMAGED - 1, &[&[1, 2, 3]]);
+    assert!(open(&log, led_at(DAMAGED - 1)).await.is_err() && log.lost_write().is_none());
+
+    let groups = open(&log, led_at(9)).await.unwrap();
+    assert_eq!(log.shard_state(SHARD).live, 0..DAMAGED);
+    let lost = log.lost_write().filter(|lost| lost.is_given_up(SHARD)).and_then(|lost| lost.of(SHARD));
+    assert_eq!(lost, Some(ShardLoss::EntriesUpTo(EntryId { term: 1, index: 5 })));
+    assert!(groups.get(SHARD).unwrap().is_recovering(), "it must not vote for a shorter log");
+    groups.shutdown().await;
 }
 
 #[tokio::test]

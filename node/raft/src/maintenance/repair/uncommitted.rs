@@ -1,17 +1,24 @@
 //! Finds out that a damaged entry was never committed, and drops it. A leader would replace such an entry, but a node
 //! that starts needs all entries of its log before it hears from a leader.
+//!
+//! If the others have purged the entry, nobody can tell any more. It is then dropped as a lost write.
 
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
+use skein_node_env::tasks;
 use skein_node_storage::log::EntryId;
-use skein_proto::ids::NodeId;
+use skein_proto::ids::{NodeId, ShardId};
 
 use super::{
     Repairer,
     source::{is_committed, term_at},
 };
-use crate::{state::replica::Replica, wire::VoteRequest};
+use crate::{
+    codec::metadata,
+    state::{damage::Damage, replica::Replica},
+    wire::VoteRequest,
+};
 
 /// How many entries before a damaged one are compared with those of other replicas. A leader has at most 16 entries in
 /// flight, so that no more than that are usually in one log only.
@@ -27,6 +34,34 @@ impl Repairer {
             }
         }
         self.lacks_quorum(replica, index).await.then_some(index)
+    }
+
+    /// Whether the shard's leader has applied an entry at this index, which this node does not know to be committed.
+    pub(super) async fn has_leader_passed(&self, replica: &Replica, index: u64) -> bool {
+        if self.is_known_committed(replica, index) {
+            return false;
+        }
+        for peer in self.peers(replica) {
+            if let Ok(status) = self.transport.standpoint(peer, replica.shard(), 0).await
+                && let Ok(position) = metadata::decode_position(&status.position)
+            {
+                return position.applied.is_some_and(|applied| applied.index >= index);
+            }
+        }
+        false
+    }
+
+    /// Lets the log drop its entries from an index on. A quorum may have counted on them, so that is a lost write: the
+    /// replica votes for no shorter log until it has caught up.
+    pub(super) async fn give_up_tail(&self, shard: ShardId, index: u64) {
+        let log = self.log.clone();
+        let Some(last) = log.shard_state(shard).last else { return };
+        let noted = tasks::spawn_blocking(move || log.note_lost_entries(shard, last)).await;
+        match noted.expect("writing a file does not panic") {
+            Ok(()) => drop(self.repairs.settle((shard, index), Some(Damage::Droppable { first: index }))),
+            // The entry stays pending, so this is repeated.
+            Err(error) => tracing::warn!(%shard, index, %error, "a damaged entry cannot be dropped yet"),
+        }
     }
 
     /// Whether the logs of all other nodes end before the entry, and this node cannot have committed it alone.
