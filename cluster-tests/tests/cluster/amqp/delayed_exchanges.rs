@@ -1,6 +1,6 @@
 //! Tests that a delayed exchange keeps its messages, and routes each when it is due.
 
-use std::time::Duration;
+use std::{num::NonZeroU64, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use lapin::{
@@ -11,7 +11,7 @@ use lapin::{
     },
     types::AMQPValue,
 };
-use skein_client::{Client, Policy, Reason};
+use skein_client::{Client, Message, Policy, Quota, Reason};
 use skein_cluster_tests::{
     amqp,
     cluster::{Cluster, Setup},
@@ -104,6 +104,43 @@ async fn a_delay_queue_comes_back_with_its_exchange_and_goes_after_it_once_it_is
         wait::until("the empty queue to go", WAIT, async || is_gone(&client, "amq.delayed:unused").await)
             .await?;
         ensure!(client.get_queue(DELAY_QUEUE).await?.groups[0].delayed_count == 1);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_due_message_waits_while_a_quota_is_far_exceeded() {
+    let setup = Setup { node_count: 1, shards: 1, machines: true, ..Setup::patient() };
+    scenario::run_with(&setup, LIMIT, async |scenario| {
+        let (client, cluster) = (scenario.client().await?, &scenario.cluster);
+        let connection = amqp::connect(cluster, 1).await?;
+        let channel = amqp::confirming_channel(&connection).await?;
+        declare_topology(&channel).await?;
+        let body = "x".repeat(10_000);
+        send(&channel, ("later", ""), &body, HOUR_MS).await?;
+
+        let mut quota = Quota::default();
+        quota.stored_bytes = NonZeroU64::new(1_000);
+        client.update_namespace("default", quota).await?;
+        wait::until("a measurement", WAIT, async || {
+            let sent = client.send("at-once", vec![Message::new("")]).await;
+            ensure!(sent.is_err_and(|error| error.cause().reason == Reason::QuotaExceeded));
+            Ok(())
+        })
+        .await?;
+        machine::set_clock(cluster, &scenario.recorder, 1, 2 * HOUR_MS)?;
+        wait::until("a refusal of the due message", WAIT, async || {
+            let is_refusal = |line: &str| line.contains("could not be moved") && line.contains("quota");
+            ensure!(cluster.log_text(1)?.lines().any(is_refusal));
+            Ok(())
+        })
+        .await?;
+
+        client.update_namespace("default", Quota::default()).await?;
+        let channel = connection.create_channel().await?;
+        let mut consumer = consume(&channel, "jobs").await?;
+        ensure!(next(&mut consumer).await?.data == body.as_bytes());
         Ok(())
     })
     .await;

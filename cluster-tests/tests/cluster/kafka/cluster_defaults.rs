@@ -115,7 +115,7 @@ async fn set(admin: &mut Connection, name: &str, value: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks what Kafka's clients are told, and what the queue does.
+/// Checks a topic's described `retention.ms` with its source, and its queue's `max_age`.
 async fn retains(
     admin: &mut Connection,
     client: &Client,

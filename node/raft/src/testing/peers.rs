@@ -25,7 +25,7 @@ pub(crate) struct FakePeers {
     pub take_snapshot: Option<TakeSnapshot>,
     /// The response to vote requests; `None` if the peers give none.
     pub vote: Mutex<Option<VoteResponse>>,
-    /// What the peers say as leaders; `None` if they do not lead.
+    /// The leader status that the peers report; `None` if they do not lead.
     pub leader_status: Option<LeaderStatus>,
 }
 

@@ -43,6 +43,8 @@ struct Plan {
     /// The outcome of each dead letter if no queue accepts it.
     outcomes: Vec<RouteOutcome>,
     targets: BTreeMap<QueueId, Target>,
+    /// Whether the route begins at a delayed exchange.
+    is_delayed: bool,
 }
 
 struct Target {
@@ -76,7 +78,7 @@ impl RouteFollower {
         let at_once = (IN_FLIGHT_BYTES_MAX / bytes.max(1)).clamp(1, TARGETS_AT_ONCE);
         let mut sends = Vec::with_capacity(plan.targets.len());
         for (queue, target) in &plan.targets {
-            sends.push(self.send_what_fits(*queue, target, &letters, &plan.batches));
+            sends.push(self.send_what_fits(*queue, target, &letters, &plan));
         }
         // Every queue gets its letters, even if another fails.
         let refusals: Vec<_> = stream::iter(sends).buffered(at_once).collect().await;
@@ -102,7 +104,8 @@ impl RouteFollower {
         let topic = names::qualify(&letters.namespace, &letters.topic);
         let is_delayed =
             catalog.with_catalog(|catalog| catalog.topic_declaration(&topic).is_some_and(|it| it.delayed));
-        let mut plan = Plan { batches: Vec::new(), outcomes: Vec::new(), targets: BTreeMap::new() };
+        let mut plan =
+            Plan { batches: Vec::new(), outcomes: Vec::new(), targets: BTreeMap::new(), is_delayed };
         let mut queues = Vec::new();
         for (position, (_, message)) in letters.messages.iter_mut().enumerate() {
             if is_delayed {
@@ -143,13 +146,19 @@ impl RouteFollower {
         queue: QueueId,
         target: &Target,
         letters: &RoutedLetters,
-        batches: &[Bytes],
+        plan: &Plan,
     ) -> Result<Vec<usize>, InternalClientError> {
+        let is_full = |error: &Error| match error.reason_code() {
+            Some(Reason::QueueFull) => true,
+            // Delayed messages are confirmed already, so they wait for room in a quota instead of being dropped.
+            Some(Reason::QuotaExceeded) => !plan.is_delayed,
+            _ => false,
+        };
         let (mut rest, mut count, mut refused) = (&target.letters[..], target.letters.len(), Vec::new());
         while !rest.is_empty() {
             let (part, after) = rest.split_at(count.min(rest.len()));
             let messages: Vec<_> =
-                part.iter().map(|&it| (letters.messages[it].0, batches[it].clone())).collect();
+                part.iter().map(|&it| (letters.messages[it].0, plan.batches[it].clone())).collect();
             let wait_max = send_wait_max(messages.iter().map(|(_, batch)| batch.len()).sum());
             let batch = DeadLetterBatch { producer: letters.producer, part: letters.part, messages };
             let failed =
@@ -157,9 +166,7 @@ impl RouteFollower {
             let sent = tokio::time::timeout(wait_max, self.send(queue, target, batch)).await;
             match sent.map_err(|_| failed("no answer in time"))? {
                 Ok(()) => (rest, count) = (after, 2 * part.len()),
-                Err(error)
-                    if !matches!(error.reason_code(), Some(Reason::QueueFull | Reason::QuotaExceeded)) =>
-                {
+                Err(error) if !is_full(&error) => {
                     if error.reason_code() == Some(Reason::QueueNotFound) {
                         // The next attempt follows the route without it.
                         Resolver::new(&self.handles).catch_up_catalog().await;

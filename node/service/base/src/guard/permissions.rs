@@ -129,8 +129,9 @@ impl<'a> Rights<'a> {
     pub fn may_on(self, resource: Resource, action: Action, namespace: &str, name: &str) -> bool {
         let is_inspection = resource == Resource::Queue && action.in_permissions() == Action::Describe;
         // Patterns that allow `amq.*` for temporary queues must not reach the messages of delayed exchanges.
-        if resource == Resource::Queue && name.starts_with(names::DELAY_QUEUE_PREFIX) && !is_inspection {
-            return self.has(Role::Admin);
+        let is_delay_queue = resource == Resource::Queue && name.starts_with(names::DELAY_QUEUE_PREFIX);
+        if is_delay_queue && !is_inspection && !self.has(Role::Admin) {
+            return false;
         }
         let is_permitted = || {
             self.is_permitted(action, namespace, name)
@@ -358,6 +359,17 @@ mod tests {
         );
         assert!(!may(false, "amq.default", Some("orders")) && !may(false, "*.default", None));
         assert!(may(false, "ord*", Some("orders")) && !may(false, "ord*", None) && may(false, "*", None));
+    }
+
+    #[test]
+    fn no_pattern_reaches_a_delay_queue() {
+        let mut user = User::new(UserId::new(1), "app".to_owned());
+        let permission = Permission { publish: vec!["amq.*".to_owned()], ..Permission::default() };
+        user.permissions.insert("shop".to_owned(), permission);
+        let (context, access) = (RequestContext::internal(), Access::default());
+        let rights = Rights::of_user(&context, &access, Some(&user));
+        assert!(rights.may(Action::Publish, "shop", "amq.gen-1"));
+        assert!(!rights.may(Action::Publish, "shop", "amq.delayed:later"));
     }
 
     #[test]

@@ -36,7 +36,7 @@ const REMOVED: &str = "removed ";
 #[derive(Debug, Clone, Default, Hash)]
 pub struct ClusterConfig(Arc<BTreeMap<String, String>>);
 
-/// What the cluster says about a configuration that a topic does not set.
+/// The cluster's default for a topic configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TopicDefault {
     /// Kafka's own default applies. These values were set before, one for each unit at most.
