@@ -97,6 +97,12 @@ impl FeatureLevel {
     pub const DELAY_QUEUES: Self = Self(11);
     /// Has cluster-wide defaults for Kafka's topics, offsets and transactions.
     pub const KAFKA_DEFAULTS: Self = Self(11);
+    /// Lets compaction erase single messages of a block.
+    pub const ERASED_MESSAGES: Self = Self(11);
+    /// Has Kafka's quotas for consumers, client ids and default users.
+    pub const CLIENT_QUOTAS: Self = Self(11);
+    /// Measures the bodies of a queue's backlog when the queue gets a limit of bytes.
+    pub const MEASURED_BACKLOGS: Self = Self(11);
 }
 
 /// The level of the last release.

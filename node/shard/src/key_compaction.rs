@@ -16,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 use skein_node_core::{
     batch::{self, Fields},
     broker::{ActiveSegment, BlockSlice, Command, Outcome, Queue, QueueChange},
-    offsets::OffsetRange,
+    offsets::{OffsetRange, OffsetSet},
 };
 use skein_node_env::{
     clock::{Clock, millis},
@@ -45,6 +45,9 @@ pub(super) const CONCURRENT_PASSES_MAX: usize = 2;
 /// A key takes about 45 bytes, so a pass has some 60 MiB at most. A command is a few KiB, and is applied in about a
 /// millisecond.
 const LIMITS: Limits = Limits { keys: 1 << 20, shared_keys: 1 << 18, ranges: 512, blocks: 16_384 };
+
+/// The most separate ranges of erased messages in a queue. They are one record, of some 40 MB then.
+const ERASED_RANGES_MAX: usize = 1 << 22;
 
 /// The minimum interval between checks of a shard's queues, and its increase per queue: a check locks the shard.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -90,6 +93,7 @@ struct Scan<'a> {
 /// A block that was read.
 struct ReadBlock {
     slice: BlockSlice,
+    erased: OffsetSet,
     /// `None` if no replica can read it.
     batch: Option<Bytes>,
 }
@@ -98,9 +102,14 @@ impl Cleaner {
     /// Runs until aborted. Sleeps while nothing is applied and nothing is due.
     pub(super) async fn run(self) {
         let mut applied = self.group.replica().applied_index();
-        let mut schedules = BTreeMap::new();
+        let (mut schedules, mut level) = (BTreeMap::new(), None);
         loop {
             applied.mark_unchanged();
+            // At a higher level, a pass may drop what earlier ones have left.
+            let current = self.group.replica().with_messages(|shard| shard.feature_level());
+            if level.replace(current) != Some(current) {
+                schedules.values_mut().for_each(Schedule::interrupted);
+            }
             let (views, queue_count) = self.queue_views();
             schedules.retain(|queue, _| views.contains_key(queue));
             let mut next_ms = None;
@@ -144,11 +153,17 @@ impl Cleaner {
             Some((
                 view_of(queue, shard.aging_ms(self.clock.wall_ms()))?,
                 queue.settings_revision(),
+                erasures_left(queue),
                 queue.name().to_owned(),
             ))
         });
-        let Some((view, settings_revision, name)) = found else { return };
-        let pass = Pass::new(LIMITS, view.cleaned_below, schedule.tombstones_due_below(&view, self.now_ms()));
+        let Some((view, settings_revision, erasures_left, name)) = found else { return };
+        let pass = Pass::new(
+            LIMITS,
+            erasures_left,
+            view.cleaned_below,
+            schedule.tombstones_due_below(&view, self.now_ms()),
+        );
         let (reader, salt) = (self.bodies.reader(), [self.random.u64(), self.random.u64()]);
         let mut scan = Scan { cleaner: self, queue, settings_revision, reader, salt };
         match scan.run(pass, &view).await {
@@ -165,6 +180,10 @@ impl Cleaner {
     fn now_ms(&self) -> u64 {
         millis(self.clock.monotonic())
     }
+}
+
+fn erasures_left(queue: &Queue) -> usize {
+    if queue.erases_messages() { ERASED_RANGES_MAX.saturating_sub(queue.erased().range_count()) } else { 0 }
 }
 
 /// Returns `None` for a queue that is not compacted.
@@ -270,7 +289,7 @@ impl Scan<'_> {
             *range = OffsetRange::new(range.end(), 0);
         }
         let (mut blocks, mut bytes) = (Vec::with_capacity(slices.len()), 0);
-        for slice in slices {
+        for (slice, erased) in slices {
             let batch = match self.reader.read(self.queue, &slice).await {
                 Ok(batch) => Some(batch),
                 // The next step finds what is left of it.
@@ -280,7 +299,7 @@ impl Scan<'_> {
             };
             bytes += batch.as_ref().map_or(0, Bytes::len);
             *range = OffsetRange::between(end_of(&slice).min(range.end()), range.end());
-            blocks.push(ReadBlock { slice, batch });
+            blocks.push(ReadBlock { slice, erased, batch });
             if bytes >= STEP_BYTES {
                 break;
             }
@@ -307,14 +326,19 @@ impl Scan<'_> {
     }
 }
 
-/// Returns the first blocks that begin in a range.
-fn locate(queue: &Queue, range: OffsetRange) -> Vec<BlockSlice> {
+/// Returns the first blocks that begin in a range, each with its erased messages.
+fn locate(queue: &Queue, range: OffsetRange) -> Vec<(BlockSlice, OffsetSet)> {
     let at = |from| queue.locate(queue.next_kept(from).filter(|first| *first < range.end())?, u32::MAX);
-    std::iter::successors(at(range.first), |slice| at(end_of(slice))).take(STEP_BLOCKS_MAX).collect()
+    let slices = std::iter::successors(at(range.first), |slice| at(end_of(slice))).take(STEP_BLOCKS_MAX);
+    slices.map(|slice| (slice, queue.erased().overlapping(range_of(&slice)).collect())).collect()
+}
+
+fn range_of(slice: &BlockSlice) -> OffsetRange {
+    OffsetRange::new(slice.block_first, slice.block_count.into())
 }
 
 fn end_of(slice: &BlockSlice) -> Offset {
-    slice.block_first.plus(slice.block_count.into())
+    range_of(slice).end()
 }
 
 impl ReadBlock {
@@ -324,14 +348,15 @@ impl ReadBlock {
             let hash = salted.clone().chain_update(key).finalize();
             u128::from_le_bytes(*hash.first_chunk().expect("a SHA-256 has 32 bytes"))
         };
-        let record = |(_, message)| {
+        let record = |(offset, (_, message))| {
             let fields = Fields::of(message);
-            Record { key: fields.compaction_key().map(hash), is_tombstone: fields.is_tombstone() }
+            (offset, Record { key: fields.compaction_key().map(hash), is_tombstone: fields.is_tombstone() })
         };
-        pass::Block {
-            range: OffsetRange::new(self.slice.block_first, self.slice.block_count.into()),
-            bytes: self.slice.length.into(),
-            records: self.batch.as_ref().map(|batch| batch::encoded_messages(batch).map(record).collect()),
-        }
+        let records = self.batch.as_ref().map(|batch| {
+            let offsets = (u64::from(self.slice.skip)..).map(|place| self.slice.block_first.plus(place));
+            let stored = offsets.zip(batch::encoded_messages(batch));
+            stored.filter(|(offset, _)| !self.erased.contains(*offset)).map(record).collect()
+        });
+        pass::Block { range: range_of(&self.slice), bytes: self.slice.length.into(), records }
     }
 }

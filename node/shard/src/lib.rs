@@ -9,6 +9,7 @@
 
 mod apply_events;
 mod bodies;
+mod body_sizes;
 pub mod compat;
 pub mod dead_letters;
 mod deletions;

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::{
     bodies::{Bodies, Conversions},
-    dead_letters,
+    body_sizes, dead_letters,
     delivery::{self, DeliveryEnv},
     filter_scan,
     handle::DeliveryHandle,
@@ -150,6 +150,7 @@ impl ShardServer {
         let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.env.clock.clone()));
         let corrector = tasks::spawn(time_correction::run(Arc::clone(&self.group), self.env.clock.clone()));
         let cleaner = tasks::spawn(self.cleaner().run());
+        let measurer = tasks::spawn(body_sizes::run(Arc::clone(&self.group), self.bodies.clone()));
         let sweeper = tasks::spawn(legacy_groups::sweep(Arc::clone(&self.group), handle.clone()));
         self.delivery.send_replace(Some(handle));
         let is_deposed = tokio::select! {
@@ -159,7 +160,7 @@ impl ShardServer {
         };
         self.delivery.send_replace(None);
         self.group.replica().with_messages(|shard| shard.traffic_mut().stop_counting());
-        for helper in [mover, expiry, scanner, parking_timer, corrector, cleaner, sweeper] {
+        for helper in [mover, expiry, scanner, parking_timer, corrector, cleaner, measurer, sweeper] {
             helper.abort();
         }
         parking::report(&self.group);

@@ -13,7 +13,12 @@ pub(super) struct StoredMessages<'a>(pub(super) &'a Shard);
 
 impl Stored for StoredMessages<'_> {
     fn fit(&self, queue: QueueId, first: Offset, count_max: u32, bytes_max: u64) -> Option<(u32, u64)> {
-        let slice = self.0.locate(queue, first, count_max)?;
+        let queue = self.0.queue(queue)?;
+        // The dispatcher learns of erased messages ahead of it only here.
+        let erased = queue.erased().overlapping(OffsetRange::new(first, count_max.into())).next();
+        let count_max =
+            erased.map_or(Ok(count_max), |erased| u32::try_from(erased.first.since(first))).ok()?;
+        let slice = queue.locate(first, count_max)?;
         let message_bytes = u64::from(slice.length).div_ceil(u64::from(slice.block_count)).max(1);
         let fitting = u32::try_from(bytes_max / message_bytes).unwrap_or(u32::MAX);
         let count = slice.take.min(fitting).max(1);

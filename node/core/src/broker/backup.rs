@@ -6,7 +6,8 @@ use skein_proto::ids::{Offset, QueueId};
 
 use super::{
     AccessKey, Block, CommittedOffset, GroupRecord, KafkaKey, KafkaStateRecord, LogTime, QueuePart,
-    QueueRecord, Record, RecordKey, Settings, queue::REDRIVEN_RECORD,
+    QueueRecord, Record, RecordKey, Settings,
+    queue::{ERASED_RECORD, REDRIVEN_RECORD},
 };
 
 /// The most ranges of each kind in one record of a group: together less than 1 MiB.
@@ -46,6 +47,11 @@ impl BackupItem {
     /// Whether it tells which messages were redriven, which needs feature level 7.
     pub fn is_about_redrives(&self) -> bool {
         matches!(self, Self::Record(RecordKey::Queue { part, .. }, _) if *part == QueuePart::Group(REDRIVEN_RECORD))
+    }
+
+    /// Whether it tells which messages compaction has erased, which needs feature level 11.
+    pub fn is_about_erased_messages(&self) -> bool {
+        matches!(self, Self::Record(RecordKey::Queue { part, .. }, _) if *part == QueuePart::Group(ERASED_RECORD))
     }
 
     /// Makes a part of a queue belong to the queue with this id.

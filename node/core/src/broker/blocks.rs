@@ -1,5 +1,6 @@
 //! A queue's messages, as references to the batches in the log that hold them.
 
+mod erased;
 mod invariants;
 
 use std::{cell::RefCell, collections::VecDeque, ops::Range, sync::Arc};
@@ -82,6 +83,9 @@ pub(super) struct Blocks {
     resident: RefCell<OffsetSet>,
     /// Contains the raft indexes of all blocks that were dropped since compaction last asked.
     freed: Option<Range<u64>>,
+    /// The messages that compaction has dropped from blocks that keep others.
+    erased: OffsetSet,
+    has_erased_changed: bool,
 }
 
 impl Blocks {
@@ -136,6 +140,15 @@ impl Blocks {
 
     /// Returns the first kept message from `offset` on.
     pub(super) fn next_kept(&self, offset: Offset) -> Option<Offset> {
+        let mut stored = self.next_stored(offset)?;
+        while self.erased.contains(stored) {
+            stored = self.next_stored(self.erased.first_gap(stored))?;
+        }
+        Some(stored)
+    }
+
+    /// Returns the first message in a block from `offset` on, although it may be erased.
+    fn next_stored(&self, offset: Offset) -> Option<Offset> {
         let page = self.pages.get(self.pages.partition_point(|page| page.last_place().end <= offset))?;
         if offset < page.first_place().end || page.unbroken().is_some() {
             return Some(page.first_place().first.max(offset));
@@ -237,8 +250,13 @@ impl Blocks {
         pages.map(in_page).sum()
     }
 
-    /// Returns the parts of `range` that are in no block.
+    /// Returns the parts of `range` that are in no block, and then those that are erased.
     pub(super) fn gaps(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
+        self.holes(range).chain(self.erased.overlapping(range))
+    }
+
+    /// Returns the parts of `range` that are in no block.
+    fn holes(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
         let end = OffsetRange::new(range.end(), 0);
         self.covered(range)
             .chain([end])
@@ -275,6 +293,7 @@ impl Blocks {
             let is_left = self.change_page(0, |page| page.drop_below(first_offset));
             self.note_freed(first, if is_left { self.pages[0].first_place().index } else { last });
         }
+        self.forget_erased(OffsetRange::between(Offset::ZERO, first_offset));
     }
 
     /// Drops the blocks that lie entirely in `range`.
@@ -289,6 +308,7 @@ impl Blocks {
                 place += 1;
             }
         }
+        self.forget_erased(range);
     }
 
     /// Replaces publish times in as many pages as are left. Returns whether any has changed.

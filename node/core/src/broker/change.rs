@@ -52,7 +52,7 @@ pub enum QueueChange {
     /// Drops messages that compaction has found dead, and acks them for all groups. Does nothing in a queue without
     /// compaction. Needs feature level 5.
     Compact {
-        /// The blocks go whose kept messages are all among these.
+        /// The dead messages. Below feature level 11, only the blocks go whose kept messages are all among these.
         dead: Vec<OffsetRange>,
         /// Compaction has seen the keys of all messages before this offset. Never lowers what the queue has noted.
         cleaned_below: Offset,
@@ -72,6 +72,13 @@ pub enum QueueChange {
     Redriven {
         /// Which messages.
         ranges: Vec<OffsetRange>,
+    },
+    /// Tells the sizes of messages from before the queue had a limit of bytes. Needs feature level 11.
+    Measured {
+        /// Which messages.
+        range: OffsetRange,
+        /// How many bytes of each are not its body, on average.
+        overhead_bytes: u32,
     },
 }
 

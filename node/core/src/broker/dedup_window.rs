@@ -62,6 +62,10 @@ impl DedupWindow {
         self.known.contains(&id) && !is_planted(Bug::IdForgotten)
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.order.len()
+    }
+
     pub(super) fn has_capacity(&self, count: usize) -> bool {
         self.order.len() + count <= QUEUE_IDS_MAX
     }

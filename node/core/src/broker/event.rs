@@ -7,7 +7,7 @@ use crate::offsets::OffsetRange;
 /// A state change that affects delivery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A queue was opened, or took new settings.
+    /// A queue was opened, took new settings, or learned the sizes that its limit of bytes counts.
     QueueOpened {
         /// The queue.
         queue: QueueId,

@@ -20,6 +20,7 @@ mod invitations;
 mod kafka_producers;
 mod kafka_record;
 mod layout;
+mod limit_usage;
 mod live;
 mod log_time;
 mod nodes;
@@ -77,6 +78,8 @@ pub use invitations::{Enrollment, Invitation, InvitationChange, InvitationComman
 pub use kafka_producers::RecordProducer;
 pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};
 pub use layout::{Assignment, Layout, MoveReason, PlacedNode};
+#[doc(hidden)]
+pub use limit_usage::LimitUsage;
 pub use live::{LivePart, LiveSize, LiveTally, Precision};
 pub use log_time::LogTime;
 /// Deprecated name of [`MemberState`].
@@ -88,7 +91,7 @@ pub use page::PageHead;
 pub use placement::{Placement, place};
 pub use producers::{PRODUCER_IDLE_MAX_MS, PublishedBatch, QUEUE_PRODUCERS_MAX};
 pub use properties::{BatchRun, Properties};
-pub use queue::{EarlierTtl, Growth, PartitionProgress, Queue, Waiting};
+pub use queue::{ERASED_RECORD, EarlierTtl, Growth, PartitionProgress, Queue, Waiting};
 pub use record::{
     CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, GroupRecord, IdsRecord, PageRecord,
     ProducerRecord, QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, RoutedBatch,

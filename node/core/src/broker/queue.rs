@@ -32,7 +32,10 @@ pub(super) use self::{
     append::{Batch, PerMessageBatch},
     redrive::REDRIVEN_RECORD,
 };
-pub use self::{earlier_ttls::EarlierTtl, expansion_barrier::Growth, partition_progress::PartitionProgress};
+pub use self::{
+    deletion::ERASED_RECORD, earlier_ttls::EarlierTtl, expansion_barrier::Growth,
+    partition_progress::PartitionProgress,
+};
 use self::{kafka::KafkaState, ready::ReadyState, transactions::TransactionState};
 use super::{
     Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LiveSize, LogTime, Outcome,
@@ -181,7 +184,7 @@ impl Queue {
         self.next_offset
     }
 
-    /// Returns how many messages are kept.
+    /// Returns how many messages are kept, with the erased ones.
     pub fn message_count(&self) -> u64 {
         let gone_in_front = self.blocks.front().map_or(0, |front| self.first_offset.since(front.first));
         self.blocks.sums().messages - gone_in_front
@@ -318,6 +321,11 @@ impl Queue {
         }
     }
 
+    /// Returns how many ids its deduplication window has.
+    pub(super) fn id_count(&self) -> usize {
+        self.ids.len()
+    }
+
     /// Returns how many messages it has dropped.
     pub const fn drops(&self) -> DropCounts {
         self.drops
@@ -408,6 +416,7 @@ impl Queue {
         name.clone_into(&mut self.name);
         self.note_expansion_barrier(settings.partitions);
         self.note_ttl_change(&settings);
+        self.note_byte_limit(&settings);
         self.settings = settings;
         self.settings_revision = revision;
         self.forget_ids(time);
@@ -535,7 +544,11 @@ impl Queue {
     /// Returns the offset of the newest kept message before the stable offset or, if there is none, that offset.
     pub fn newest(&self) -> Offset {
         let end = self.stable_blocks_end().filter(|end| *end > self.first_offset);
-        end.map_or(self.stable_offset(), |end| Offset::new(end.get() - 1))
+        let Some(last) = end.map(|end| Offset::new(end.get() - 1)) else { return self.stable_offset() };
+        let erased_in = self.erased().contains(last).then(|| self.blocks.find(last)).flatten();
+        let kept =
+            erased_in.and_then(|block| self.erased().gaps(OffsetRange::between(block.first, last)).last());
+        kept.map_or(last, |kept| Offset::new(kept.end().get() - 1))
     }
 
     /// Returns the offset of the first kept message that was published at this time or later or, if there is none, of

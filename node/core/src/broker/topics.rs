@@ -55,6 +55,13 @@ pub(super) struct Topics {
     changed: BTreeSet<TopicId>,
 }
 
+impl Topic {
+    /// Returns what its bindings count towards their limit of bytes.
+    pub(super) fn binding_bytes(&self) -> usize {
+        self.bindings.iter().map(|binding| binding.filter.len() + BINDING_BYTES).sum()
+    }
+}
+
 impl Topics {
     pub(super) const fn new() -> Self {
         Self {
@@ -141,8 +148,7 @@ impl Topics {
         if topic.bindings.contains(&binding) {
             return Some(Bound::AlreadySo);
         }
-        let cost = |binding: &Binding| binding.filter.len() + BINDING_BYTES;
-        let bytes: usize = topic.bindings.iter().chain([&binding]).map(cost).sum();
+        let bytes = topic.binding_bytes() + binding.filter.len() + BINDING_BYTES;
         if topic.bindings.len() >= TOPIC_BINDINGS_MAX || bytes > TOPIC_FILTER_BYTES_MAX {
             return Some(Bound::TooMany);
         }

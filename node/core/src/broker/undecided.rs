@@ -6,7 +6,8 @@ use skein_proto::ids::{Offset, QueueId};
 
 use super::{
     GroupRecord, KafkaKey, KafkaStateRecord, QueuePart, QueueRecord, Record, RecordKey, Retention,
-    TransactionKey, TransactionRecord, queue::REDRIVEN_RECORD,
+    TransactionKey, TransactionRecord,
+    queue::{ERASED_RECORD, REDRIVEN_RECORD},
 };
 use crate::offsets::{OffsetRange, OffsetSet};
 
@@ -134,5 +135,6 @@ impl UndecidedFilter {
 }
 
 fn is_group(key: RecordKey) -> bool {
-    matches!(key, RecordKey::Queue { part: QueuePart::Group(id), .. } if id != REDRIVEN_RECORD)
+    matches!(key, RecordKey::Queue { part: QueuePart::Group(id), .. }
+        if ![REDRIVEN_RECORD, ERASED_RECORD].contains(&id))
 }

@@ -79,6 +79,9 @@ frozen! {
         PublishToGroup { publish: FittedPublish, group: String },
         Redriven { ranges: Vec<OffsetRange> },
     }
+    freeze [
+        Self::Measured { .. } => return None,
+    ]
 }
 
 frozen! {

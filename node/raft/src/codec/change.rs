@@ -35,6 +35,9 @@ pub(super) fn command_to_wire(queue: QueueId, change: &QueueChange) -> wire::Cha
         QueueChange::Redriven { ranges } => {
             Change::Redriven(wire::Redriven { ranges: ranges.iter().copied().map(range_to_wire).collect() })
         }
+        &QueueChange::Measured { range, overhead_bytes } => {
+            Change::Measured(wire::OverheadRun { range: Some(range_to_wire(range)), overhead_bytes })
+        }
         QueueChange::TrimBefore { offset } => Change::TrimBeforeOffset(offset.get()),
         QueueChange::Compact { dead, cleaned_below } => Change::Compact(wire::Compact {
             dead: dead.iter().copied().map(range_to_wire).collect(),
@@ -65,6 +68,9 @@ pub(super) fn command_from_wire(command: wire::ChangeQueue) -> Result<Command, D
         Change::Retire(retire) => QueueChange::Retire { if_ends_at: retire.next_offset.map(Offset::new) },
         Change::Redriven(redriven) => {
             QueueChange::Redriven { ranges: redriven.ranges.into_iter().map(range_from_wire).collect() }
+        }
+        Change::Measured(run) => {
+            QueueChange::Measured { range: required_range(run.range)?, overhead_bytes: run.overhead_bytes }
         }
         Change::TrimBeforeOffset(offset) => QueueChange::TrimBefore { offset: Offset::new(offset) },
         Change::Compact(compact) => QueueChange::Compact {

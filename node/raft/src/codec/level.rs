@@ -99,6 +99,7 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
 const fn needed_by_change(change: &ChangeQueue) -> FeatureLevel {
     match change.change {
         Some(Change::TrimBeforeOffset(_) | Change::Compact(_)) => FeatureLevel::KAFKA,
+        Some(Change::Measured(_)) => FeatureLevel::MEASURED_BACKLOGS,
         Some(Change::Redriven(_)) => FeatureLevel::GROUP_REDRIVE,
         Some(Change::ResumeProducer(_)) => FeatureLevel::KAFKA_RECOVERY,
         _ => FeatureLevel::AMQP,

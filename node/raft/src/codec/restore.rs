@@ -39,6 +39,9 @@ pub(super) fn command_to_wire(attempt: u64, piece: &BackupPiece, payload: &Bytes
     if piece.items.iter().any(BackupItem::is_about_redrives) {
         encoded.feature_level = FeatureLevel::GROUP_REDRIVE.get();
     }
+    if piece.items.iter().any(BackupItem::is_about_erased_messages) {
+        encoded.feature_level = FeatureLevel::ERASED_MESSAGES.get();
+    }
     wire::Restore { attempt, piece: Some(encoded) }
 }
 

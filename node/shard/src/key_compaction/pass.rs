@@ -1,15 +1,16 @@
-//! Decides which blocks of a queue are dead. Pure.
+//! Decides which messages of a queue are dead. Pure.
 //!
 //! A pass first *maps* the keys of uncleaned blocks, as many as it has room for. Then it *sweeps* all blocks up to
 //! there, oldest first. A message is dead if a later one has its key, or if it is a tombstone that is due and hides no
 //! older message. A block goes when all its messages are dead.
 //!
-//! Only blocks from before the queue had compaction are *shared* by several messages. Such a block can outlive some of
-//! its messages, so the sweep remembers its keys: later messages may replace the rest, and tombstones must stay for it.
+//! Only blocks from before the queue had compaction are *shared* by several messages. Their dead messages are *erased*.
+//! Below feature level 11, or in a queue with too many erased ranges, they stay. So the sweep remembers the keys of
+//! shared blocks: a later message may have replaced one, and a tombstone must stay until that is gone.
 
 use std::collections::BTreeMap;
 
-use skein_node_core::offsets::OffsetRange;
+use skein_node_core::offsets::{OffsetRange, OffsetSet};
 use skein_proto::ids::Offset;
 
 use super::schedule::cost_of;
@@ -29,8 +30,8 @@ pub(super) struct Limits {
 pub(super) struct Block {
     pub(super) range: OffsetRange,
     pub(super) bytes: u64,
-    /// Its kept messages, which are the last of its range. `None` if they cannot be read.
-    pub(super) records: Option<Vec<Record>>,
+    /// Its kept messages. `None` if they cannot be read.
+    pub(super) records: Option<Vec<(Offset, Record)>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -52,6 +53,8 @@ pub(super) struct Summary {
 /// One pass over a queue.
 pub(super) struct Pass {
     limits: Limits,
+    /// How many more ranges it may erase. Older messages come first, so no tombstone is erased before what it hides.
+    erasures_left: usize,
     /// The offset of the newest mapped message of each key.
     newest: BTreeMap<u128, Offset>,
     /// Where the mapped blocks end.
@@ -77,6 +80,7 @@ pub(super) struct Pass {
 struct SharedKey {
     /// Its place in `shared_blocks`.
     block: usize,
+    offset: Offset,
     is_live: bool,
     /// Whether an earlier block has the key too.
     hides: bool,
@@ -89,16 +93,20 @@ struct SharedBlock {
 
 impl Block {
     fn placed(&self) -> impl Iterator<Item = (Offset, Record)> {
-        let records = self.records.as_deref().unwrap_or_default();
-        let first = self.range.end().get() - records.len() as u64;
-        (first..).map(Offset::new).zip(records.iter().copied())
+        self.records.iter().flatten().copied()
     }
 }
 
 impl Pass {
-    pub(super) fn new(limits: Limits, cleaned_below: Offset, tombstones_due_below: Offset) -> Self {
+    pub(super) fn new(
+        limits: Limits,
+        erasures_left: usize,
+        cleaned_below: Offset,
+        tombstones_due_below: Offset,
+    ) -> Self {
         Self {
             limits,
+            erasures_left,
             newest: BTreeMap::new(),
             end: cleaned_below,
             // Only below there is it certain that no older message has a block of its own.
@@ -148,9 +156,14 @@ impl Pass {
         // Counts one too many until the end, or the block could be dropped before all of it is judged.
         self.shared_blocks.push(SharedBlock { range: block.range, live_count: 1 });
         let here = self.shared_blocks.len() - 1;
+        let mut erasable = OffsetSet::new();
         for (offset, record) in block.placed() {
-            let is_live = self.judge(offset, record, place);
-            self.shared_blocks[here].live_count += usize::from(is_live);
+            if self.judge(offset, record, place) {
+                self.shared_blocks[here].live_count += 1;
+            } else if place.is_some() || self.is_replaced(offset, record) {
+                // A tombstone may hide a message of its own block, unless the keys of that are remembered.
+                erasable.insert(OffsetRange::new(offset, 1));
+            }
         }
         self.shared_blocks[here].live_count -= 1;
         let is_dead = self.shared_blocks[here].live_count == 0 && block.records.is_some();
@@ -162,6 +175,7 @@ impl Pass {
             self.has_dropped_shared |= place.is_some();
             self.drop_next(block.range);
         } else {
+            erasable.iter().for_each(|range| self.erase(range));
             self.is_run_open = false;
             self.clean_cost += cost_of(block.bytes, count as u64);
         }
@@ -211,7 +225,7 @@ impl Pass {
             false
         };
         if let Some(block) = place {
-            self.shared_keys.insert(key, SharedKey { block, is_live, hides });
+            self.shared_keys.insert(key, SharedKey { block, offset, is_live, hides });
         }
         is_live
     }
@@ -219,15 +233,27 @@ impl Pass {
     /// Notes that a key's last message in a shared block is replaced, and returns it.
     fn replace_shared(&mut self, key: u128) -> Option<SharedKey> {
         let older = self.shared_keys.get_mut(&key)?;
-        if std::mem::take(&mut older.is_live) {
+        let (was_live, older) = (std::mem::take(&mut older.is_live), *older);
+        if was_live {
             let block = &mut self.shared_blocks[older.block];
             block.live_count -= 1;
             if block.live_count == 0 {
                 self.dead.push((block.range, 1));
                 (self.has_dropped_shared, self.is_run_open) = (true, false);
+            } else {
+                self.erase(OffsetRange::new(older.offset, 1));
             }
         }
-        Some(*older)
+        Some(older)
+    }
+
+    /// Erases messages of a block that keeps others, if the queue can.
+    fn erase(&mut self, range: OffsetRange) {
+        if self.erasures_left > 0 {
+            self.erasures_left -= 1;
+            self.dead.push((range, 1));
+            (self.has_dropped_shared, self.is_run_open) = (true, false);
+        }
     }
 
     /// Drops the block that was swept last. A range may span holes.
@@ -240,8 +266,6 @@ impl Pass {
     }
 
     fn take(&mut self, count: usize) -> Vec<OffsetRange> {
-        let mut ranges: Vec<_> = self.dead.drain(..count).map(|(range, _)| range).collect();
-        ranges.sort_unstable_by_key(|range| range.first);
-        ranges
+        self.dead.drain(..count).map(|(range, _)| range).collect::<OffsetSet>().iter().collect()
     }
 }

@@ -17,6 +17,8 @@ const ROOMY: Limits = Limits { keys: 1 << 20, shared_keys: 1 << 20, ranges: 512,
 /// A queue with its leader.
 struct Model {
     limits: Limits,
+    /// How many ranges a pass may erase.
+    erasures: usize,
     lag_ms: u64,
     tombstone_ms: u64,
     /// Whether the newest message stays, as in a Kafka topic.
@@ -37,6 +39,7 @@ impl Model {
         let (blocks, published, cleaned_at_ms) = Default::default();
         Self {
             limits,
+            erasures: 0,
             lag_ms,
             tombstone_ms: TOMBSTONE_MS,
             spares_newest: false,
@@ -52,6 +55,7 @@ impl Model {
     fn publish(&mut self, records: Vec<Record>) {
         let range = OffsetRange::new(Offset::new(self.published.len() as u64), records.len() as u64);
         self.published.extend(&records);
+        let records = (range.first.get()..).map(Offset::new).zip(records).collect();
         self.blocks.push((Block { range, bytes: 1_000 * range.count, records: Some(records) }, self.now_ms));
     }
 
@@ -81,8 +85,12 @@ impl Model {
         if due_ms > self.now_ms {
             return Some(due_ms);
         }
-        let mut pass =
-            Pass::new(self.limits, view.cleaned_below, schedule.tombstones_due_below(&view, self.now_ms));
+        let mut pass = Pass::new(
+            self.limits,
+            self.erasures,
+            view.cleaned_below,
+            schedule.tombstones_due_below(&view, self.now_ms),
+        );
         let blocks = || self.blocks.iter().map(|(block, _)| block);
         blocks()
             .filter(|block| !block.range.intersect(view.old).is_empty())
@@ -107,31 +115,38 @@ impl Model {
     /// Applies a command, and checks that a reader loses nothing by it.
     fn drop_blocks(&mut self, dead: &[OffsetRange]) {
         assert!(dead.len() <= self.limits.ranges && dead.is_sorted_by(|one, next| one.end() <= next.first));
-        let is_dead = |(block, _): &mut (Block, u64)| {
-            dead.iter().any(|range| range.intersect(block.range) == block.range)
-        };
-        let dropped: Vec<_> = self.blocks.extract_if(.., is_dead).collect();
-        assert!(dropped.len() < 2 * self.limits.blocks);
-        for (block, at_ms) in dropped {
+        let is_dead = |offset: Offset| dead.iter().any(|range| range.contains(offset));
+        let mut dropped = Vec::new();
+        for (block, at_ms) in &mut self.blocks {
+            let Some(records) = &mut block.records else { continue };
+            if self.erasures > 0 || records.iter().all(|(offset, _)| is_dead(*offset)) {
+                let gone = records.extract_if(.., |(offset, _)| is_dead(*offset));
+                dropped.extend(gone.map(|(offset, _)| (offset.get() as usize, *at_ms)));
+            }
+        }
+        let emptied =
+            self.blocks.extract_if(.., |(block, _)| block.records.as_ref().is_some_and(Vec::is_empty));
+        assert!(emptied.count() < 2 * self.limits.blocks);
+        for (offset, at_ms) in dropped {
             assert!(at_ms + self.lag_ms <= self.now_ms, "dropped within the lag");
-            for offset in block.range.first.get() as usize..block.range.end().get() as usize {
-                let Record { key, is_tombstone } = self.published[offset];
-                assert!(key.is_some(), "a message without a key was dropped");
-                if !self.published[offset + 1..].iter().any(|later| later.key == key) {
-                    assert!(is_tombstone, "the newest message of a key was dropped");
-                    assert!(
-                        self.cleaned_at_ms[offset] + self.tombstone_ms <= self.now_ms,
-                        "a tombstone went early"
-                    );
-                }
+            let Record { key, is_tombstone } = self.published[offset];
+            assert!(key.is_some(), "a message without a key was dropped");
+            if !self.published[offset + 1..].iter().any(|later| later.key == key) {
+                assert!(is_tombstone, "the newest message of a key was dropped");
+                assert!(
+                    self.cleaned_at_ms[offset] + self.tombstone_ms <= self.now_ms,
+                    "a tombstone went early"
+                );
             }
         }
         assert_eq!(table(self.kept()), table((0..).zip(self.published.iter().copied())));
     }
 
     fn kept(&self) -> impl Iterator<Item = (u64, Record)> {
-        let offsets =
-            self.blocks.iter().flat_map(|(block, _)| block.range.first.get()..block.range.end().get());
+        let offsets = self.blocks.iter().flat_map(|(block, _)| match &block.records {
+            Some(records) => records.iter().map(|(offset, _)| offset.get()).collect::<Vec<_>>(),
+            None => (block.range.first.get()..block.range.end().get()).collect(),
+        });
         offsets.map(|offset| (offset, self.published[offset as usize]))
     }
 
@@ -178,7 +193,12 @@ fn readers_lose_nothing_and_at_rest_nothing_dead_is_left() {
         let (mut model, key_count) = (Model::new(limits, below(2) * 5_000), 2 + below(12));
         let record =
             || Record { key: (below(30) > 0).then(|| below(key_count).into()), is_tombstone: below(3) == 0 };
-        for _ in 0..120 {
+        // The feature level is raised at this step, if at all.
+        let raised_at = [0, below(120), 120][seed as usize % 3];
+        for step in 0..120 {
+            if step == raised_at {
+                (model.erasures, model.schedule) = (if seed % 5 == 0 { 1 } else { usize::MAX }, None);
+            }
             match below(20) {
                 0 => model.schedule = None,
                 1 => drop(model.look(below(3) as usize)),
@@ -198,10 +218,10 @@ fn readers_lose_nothing_and_at_rest_nothing_dead_is_left() {
                 let hides = same.clone().any(|other| other < block.range.first.get());
                 key.is_none() || (same.next_back() == Some(offset) && (!is_tombstone || hides))
             };
-            assert!(
-                (block.range.first.get()..block.range.end().get()).any(is_needed),
-                "seed {seed}: {block:?}"
-            );
+            let mut needed = block.records.iter().flatten().map(|(offset, _)| is_needed(offset.get()));
+            let is_clean =
+                if model.erasures == usize::MAX { needed.all(|it| it) } else { needed.any(|it| it) };
+            assert!(is_clean, "seed {seed}: {block:?}");
         }
     }
 }
@@ -221,6 +241,18 @@ fn a_tombstone_stays_for_a_block_that_cannot_be_read_or_is_shared() {
     model.publish(vec![tombstone(2)]);
     model.rest();
     assert_eq!(model.blocks.len(), 2);
+}
+
+#[test]
+fn tombstones_erase_values_in_shared_blocks_and_then_expire() {
+    for shared_keys in [ROOMY.shared_keys, 0] {
+        let mut model = Model { erasures: usize::MAX, ..Model::new(Limits { shared_keys, ..ROOMY }, 0) };
+        model.publish((0..5).map(value).collect());
+        [0, 1, 3].into_iter().for_each(|key| model.publish(vec![tombstone(key)]));
+        model.rest();
+        let expected: &[u64] = if shared_keys == 0 { &[2, 4, 5, 6, 7] } else { &[2, 4] };
+        assert_eq!(model.kept().map(|(offset, _)| offset).collect::<Vec<_>>(), expected);
+    }
 }
 
 #[test]
@@ -253,9 +285,13 @@ fn a_lowered_tombstone_retention_applies_to_the_tombstones_that_wait() {
 fn a_tombstone_stays_for_the_last_message_of_a_block_whose_others_were_deleted() {
     let (shared, clean) = (OffsetRange::new(Offset::ZERO, 2), Offset::new(3));
     for (shared_keys, dead) in [(9, vec![shared]), (0, Vec::new())] {
-        let mut pass = Pass::new(Limits { shared_keys, ..ROOMY }, clean, clean);
+        let mut pass = Pass::new(Limits { shared_keys, ..ROOMY }, 0, clean, clean);
         for (range, record) in [(shared, value(1)), (OffsetRange::new(shared.end(), 1), tombstone(1))] {
-            pass.sweep(&Block { range, bytes: 1, records: Some(vec![record]) });
+            pass.sweep(&Block {
+                range,
+                bytes: 1,
+                records: Some(vec![(Offset::new(range.end().get() - 1), record)]),
+            });
         }
         assert_eq!(pass.take_rest(), dead);
     }

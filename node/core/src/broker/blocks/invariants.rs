@@ -11,7 +11,7 @@ impl Blocks {
     pub(in crate::broker) fn item_count(&self) -> usize {
         let blocks: u64 =
             self.pages.iter().filter(|page| self.looks_into(page)).map(|page| page.sums().blocks).sum();
-        self.pages.len() + usize::try_from(blocks).expect("they are in memory")
+        self.pages.len() + self.erased.range_count() + usize::try_from(blocks).expect("they are in memory")
     }
 
     /// Also returns the stored messages. A spilled page is taken to have no holes.
@@ -33,6 +33,10 @@ impl Blocks {
         });
         require(are_ordered, "pages are out of order")?;
         require(sums == self.sums, "the sums of its pages do not add up")?;
+        for erased in self.erased.iter() {
+            require(stored.first_gap(erased.first) >= erased.end(), "an erased message is in no block")?;
+            stored.remove(erased);
+        }
         Ok(stored)
     }
 

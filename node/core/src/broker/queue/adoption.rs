@@ -9,7 +9,8 @@ use skein_proto::{
 };
 
 use super::{
-    Group, Growth, Queue, REDRIVEN_RECORD, earlier_ttls::EARLIER_TTLS_MAX, retention::BLOCK_MESSAGES_MAX,
+    ERASED_RECORD, Group, Growth, Queue, REDRIVEN_RECORD, earlier_ttls::EARLIER_TTLS_MAX,
+    retention::BLOCK_MESSAGES_MAX,
 };
 use crate::broker::{
     Block, GroupRecord, IdsRecord, LogTime, QueueRecord, Settings,
@@ -77,6 +78,10 @@ impl Queue {
         if id == REDRIVEN_RECORD {
             self.changed_groups.insert(id);
             return self.restore_redriven(record);
+        }
+        if id == ERASED_RECORD {
+            self.erased_in(record)?.iter().for_each(|range| self.blocks.erase(*range));
+            return Ok(());
         }
         if !self.groups.contains_key(&id) {
             let is_inside = (self.first_offset..=self.next_offset).contains(&record.acked_floor);

@@ -9,7 +9,7 @@ use super::{
         Packed, PageHead, QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, Retention,
         Settings, Spill, TransactionKey, TransactionRecord,
     },
-    Blocks, DedupWindow, Group, OffsetRange, Queue, QueueId, REDRIVEN_RECORD, ReadyState,
+    Blocks, DedupWindow, ERASED_RECORD, Group, OffsetRange, Queue, QueueId, REDRIVEN_RECORD, ReadyState,
 };
 
 impl Queue {
@@ -48,7 +48,8 @@ impl Queue {
     /// Takes the other records that changed since the last call; `None` for those that are gone.
     pub(in crate::broker) fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
         let mut parts = vec![(QueuePart::Head, Some(self.head()))];
-        for id in std::mem::take(&mut self.changed_groups) {
+        let erased = self.blocks.take_erased_change().then_some(ERASED_RECORD);
+        for id in std::mem::take(&mut self.changed_groups).into_iter().chain(erased) {
             parts.push((QueuePart::Group(id), self.group_record(id)));
         }
         let producers = self.producers.take_changes();
@@ -68,7 +69,9 @@ impl Queue {
 
     /// Returns the keys of all records that a checkpoint may have of this queue.
     pub(in crate::broker) fn saved_keys(&self) -> impl Iterator<Item = RecordKey> {
-        let groups = self.group_record_ids().chain(self.changed_groups.iter().copied()).map(QueuePart::Group);
+        let erased = self.blocks.has_erased_changed().then_some(ERASED_RECORD);
+        let changed = self.changed_groups.iter().copied().chain(erased);
+        let groups = self.group_record_ids().chain(changed).map(QueuePart::Group);
         let pages = self.blocks.saved_pages().map(QueuePart::Page);
         let producers = self.producers.ids().map(QueuePart::Producer);
         let ids = self.ids.saved_pages().map(QueuePart::Ids);
@@ -117,6 +120,10 @@ impl Queue {
         match (part, record) {
             (QueuePart::Group(REDRIVEN_RECORD), Record::Group(record)) => {
                 self.restore_redriven(&record).map_err(contradiction)?;
+            }
+            (QueuePart::Group(ERASED_RECORD), Record::Group(record)) => {
+                let erased = self.erased_in(&record).map_err(contradiction)?;
+                erased.iter().for_each(|range| self.blocks.restore_erased(*range));
             }
             (QueuePart::Group(id), Record::Group(record)) => {
                 let group = Group::restore(id, record);
@@ -190,6 +197,9 @@ impl Queue {
         if first_retained > self.first_offset || self.message_count() != message_count {
             return Err("blocks are missing");
         }
+        if !self.blocks.holds_erased() {
+            return Err("it has erased messages that are in no block");
+        }
         let lowest_floor = self.groups().map(Group::acked_floor).min();
         if self.settings.retention == Retention::UntilAcked
             && lowest_floor.is_some_and(|floor| floor != self.first_offset)
@@ -206,12 +216,17 @@ impl Queue {
     }
 
     fn group_record_ids(&self) -> impl Iterator<Item = GroupId> {
-        (!self.redriven.is_empty()).then_some(REDRIVEN_RECORD).into_iter().chain(self.groups.keys().copied())
+        let redriven = (!self.redriven.is_empty()).then_some(REDRIVEN_RECORD);
+        let erased = (!self.erased().is_empty()).then_some(ERASED_RECORD);
+        redriven.into_iter().chain(self.groups.keys().copied()).chain(erased)
     }
 
     fn group_record(&self, id: GroupId) -> Option<Record> {
-        let record =
-            if id == REDRIVEN_RECORD { self.redriven_record() } else { self.group(id).map(Group::record) };
+        let record = match id {
+            REDRIVEN_RECORD => self.redriven_record(),
+            ERASED_RECORD => self.erased_record(),
+            _ => self.group(id).map(Group::record),
+        };
         record.map(Record::Group)
     }
 

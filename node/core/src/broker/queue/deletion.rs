@@ -1,12 +1,18 @@
 //! Deletes messages that a command names: all before an offset, or those that compaction by key has found dead.
 
-use skein_proto::ids::{GroupId, Offset};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{GroupId, Offset},
+};
 
 use super::Queue;
 use crate::{
-    broker::{Loss, Outcome},
+    broker::{Group, GroupRecord, Loss, Outcome},
     offsets::{OffsetRange, OffsetSet},
 };
+
+/// The erased messages are saved as the acks of a group with this id, which no real group has.
+pub const ERASED_RECORD: GroupId = GroupId::new(u32::MAX);
 
 /// The messages that a compaction has dropped.
 #[derive(Debug, Default)]
@@ -41,7 +47,17 @@ impl Queue {
         Outcome::Trimmed
     }
 
-    /// Drops the blocks whose kept messages are all dead, and acks them for every group.
+    /// Whether compaction erases dead messages in blocks that keep others. If not, they stay.
+    pub fn erases_messages(&self) -> bool {
+        self.feature_level >= FeatureLevel::ERASED_MESSAGES
+    }
+
+    /// Returns the messages that compaction has dropped from blocks that keep others. No reader may get them.
+    pub const fn erased(&self) -> &OffsetSet {
+        self.blocks.erased()
+    }
+
+    /// Drops dead messages, and acks them for every group.
     pub(in crate::broker) fn compact(
         &mut self,
         dead: &[OffsetRange],
@@ -55,18 +71,57 @@ impl Queue {
         let retained = OffsetRange::between(self.first_offset, self.stable_offset());
         // Joined first, since a block may lie in several.
         let dead: OffsetSet = dead.iter().map(|range| range.intersect(retained)).collect();
-        let ranges = dead.iter().map(|range| self.blocks_inside(range));
-        let ranges: Vec<_> = ranges.filter(|range| !range.is_empty()).collect();
+        let ranges: Vec<_> = if self.erases_messages() {
+            dead.iter().for_each(|range| self.erase(range));
+            dead.iter().collect()
+        } else {
+            let whole = dead.iter().map(|range| self.blocks_inside(range));
+            whole.filter(|range| !range.is_empty()).collect()
+        };
         let mut losses = Vec::new();
         for group in self.groups.values_mut() {
             let dropped = group.count_dead_as_dropped(&ranges);
             losses.push((group.id(), Loss { dropped, parked: 0 }));
         }
         self.discard(&ranges);
+        if !self.erased().is_empty() {
+            // The groups may have acked all other messages of a block.
+            self.free_holes(ranges.iter().copied());
+        }
         CompactionResult { ranges, losses }
     }
 
-    /// Drops ranges of whole blocks, and acks them for every group.
+    /// Erases messages, and drops the blocks that have no others left.
+    fn erase(&mut self, range: OffsetRange) {
+        let whole = self.blocks_inside(range);
+        if whole.intersect(range) == range {
+            return self.blocks.drop_inside(whole);
+        }
+        self.blocks.erase(range);
+        let first_kept = self.blocks.find(range.first).map(|block| block.first.max(self.first_offset));
+        let first = first_kept.filter(|first| self.erased().first_gap(*first) > range.first);
+        let run = OffsetRange::between(first.unwrap_or(range.first), self.erased().first_gap(range.first));
+        self.blocks.drop_inside(self.blocks_inside(run));
+    }
+
+    /// Returns the record under [`ERASED_RECORD`]; `None` if no erased message is kept.
+    pub(super) fn erased_record(&self) -> Option<GroupRecord> {
+        (!self.erased().is_empty()).then(|| GroupRecord {
+            acked: self.erased().iter().collect(),
+            ..Group::new(ERASED_RECORD, String::new(), Offset::ZERO, &[]).record()
+        })
+    }
+
+    /// Returns the erased messages of a checkpoint or a backup.
+    pub(super) fn erased_in<'a>(&self, record: &'a GroupRecord) -> Result<&'a [OffsetRange], &'static str> {
+        let is_inside = |range: &OffsetRange| range.first < range.end() && range.end() <= self.next_offset;
+        match record.acked.iter().all(is_inside) {
+            true => Ok(&record.acked),
+            false => Err("it has erased messages outside the queue"),
+        }
+    }
+
+    /// Drops the blocks that lie in these ranges, and acks the ranges for every group.
     pub(super) fn discard(&mut self, ranges: &[OffsetRange]) {
         ranges.iter().for_each(|range| self.blocks.drop_inside(*range));
         self.pass_over(ranges);

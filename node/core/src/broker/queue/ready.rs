@@ -5,12 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use skein_proto::ids::{GroupId, Offset, Sequence};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{GroupId, Offset, Sequence},
+};
 
 use super::Queue;
 use crate::{
     broker::{
-        ConsumerSummary, DeadLetterReason, DropCounts, Group, Loss, ReadyRecord, Retention,
+        ConsumerSummary, DeadLetterReason, DropCounts, Group, Loss, ReadyRecord, Retention, Settings,
         group::ReturnOutcome, restore::require,
     },
     offsets::{OffsetRange, OffsetRuns},
@@ -19,6 +22,10 @@ use crate::{
 /// The most runs of messages with the same overhead that a queue remembers: a record of some 10 KiB. Further messages
 /// are taken to have the overhead of the one before, which is mostly right within a few bytes.
 const OVERHEAD_RUNS_MAX: usize = 1_024;
+
+/// The overhead of messages that the leader has yet to measure. Until then they count as empty, so that none is dropped
+/// for the size of its properties.
+const UNMEASURED: u32 = u32::MAX;
 
 /// The most separate ranges whose bytes are added up, which takes about a millisecond. More are estimated.
 const SUMMED_RANGES_MAX: usize = 4_096;
@@ -75,8 +82,8 @@ impl Queue {
         let overheads = self.ready.as_ref().map(|ready| &ready.overheads);
         let bytes_in = |range| {
             let runs = overheads.into_iter().flat_map(|overheads| overheads.overlapping(range));
-            let overhead: u64 = runs.map(|(run, &bytes)| run.count * u64::from(bytes)).sum();
-            self.blocks.bytes_in(range).saturating_sub(overhead)
+            let overheads = runs.map(|(run, &bytes)| run.count.saturating_mul(bytes.into()));
+            overheads.fold(self.blocks.bytes_in(range), u64::saturating_sub)
         };
         let bytes = ranges.by_ref().take(SUMMED_RANGES_MAX).map(bytes_in).sum();
         if ranges.next().is_none() {
@@ -136,6 +143,36 @@ impl Queue {
             _ => (next, bytes),
         };
         ready.overheads.insert(OffsetRange::between(first, next.plus(1)), bytes);
+    }
+
+    /// Marks the backlog for measuring if these settings begin to count bodies, whose sizes only such a queue is told.
+    pub(super) fn note_byte_limit(&mut self, new: &Settings) {
+        let backlog = OffsetRange::between(self.first_offset, self.next_offset);
+        let begins = new.counts_body_bytes() && !self.settings.counts_body_bytes();
+        if begins && !backlog.is_empty() && self.feature_level >= FeatureLevel::MEASURED_BACKLOGS {
+            self.change_ready().overheads = [(backlog, UNMEASURED)].into_iter().collect();
+        }
+    }
+
+    /// Returns the first messages whose sizes the limit of bytes needs, and that are not measured yet.
+    pub fn unmeasured(&self) -> Option<OffsetRange> {
+        let ready = self.ready.as_ref().filter(|_| self.settings.counts_body_bytes())?;
+        let mut runs = ready.overheads.overlapping(OffsetRange::between(self.first_offset, self.next_offset));
+        runs.find(|(_, bytes)| **bytes == UNMEASURED).map(|(range, _)| range)
+    }
+
+    /// Notes the overhead of the first unmeasured messages in a range.
+    pub(in crate::broker) fn note_measured(&mut self, range: OffsetRange, overhead_bytes: u32) {
+        let gone = OffsetRange::between(Offset::ZERO, self.first_offset);
+        let Some(unmeasured) = self.unmeasured().filter(|run| !run.intersect(range).is_empty()) else {
+            return;
+        };
+        let overheads = &mut self.change_ready().overheads;
+        overheads.remove(gone);
+        // Without room for another run, these stand for the rest.
+        let end = if overheads.run_count() < OVERHEAD_RUNS_MAX { range.end() } else { unmeasured.end() };
+        let measured = OffsetRange::between(unmeasured.first, end.min(unmeasured.end()));
+        overheads.insert(measured, overhead_bytes.min(UNMEASURED - 1));
     }
 
     /// Takes the overheads of a backup.

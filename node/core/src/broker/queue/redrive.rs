@@ -42,18 +42,21 @@ impl Queue {
     /// first of them is kept.
     pub fn next_listed(&self, from: Offset) -> Option<OffsetRange> {
         let mut first = self.next_kept(from)?;
+        let unerased_from = |first| self.erased().gaps(OffsetRange::between(first, self.next_offset)).next();
         if !self.hides_redriven() {
-            return Some(OffsetRange::between(first, self.next_offset));
+            return unerased_from(first);
         }
         while self.redriven.contains(first) {
             first = self.next_kept(self.redriven.first_gap(first))?;
         }
-        self.redriven.gaps(OffsetRange::between(first, self.next_offset)).next()
+        self.redriven.gaps(unerased_from(first)?).next()
     }
 
-    /// Returns the message count shown to users: retained messages that have not left the queue by a redrive.
+    /// Returns the message count shown to users: retained messages that were neither erased nor redriven.
     pub fn listed_count(&self) -> u64 {
-        self.message_count() - self.hidden_count_in(self.stored_range())
+        let unlisted =
+            self.hidden_count_in(self.stored_range()) + self.blocks.erased_count_from(self.first_offset);
+        self.message_count().saturating_sub(unlisted)
     }
 
     /// Returns how many of the listed messages lie before the stable offset.

@@ -52,6 +52,13 @@ impl Shard {
             QueueChange::PublishRecords(ref records) => self.publish_records(index, id, records),
             QueueChange::TrimBefore { offset } => self.trim_before(id, offset),
             QueueChange::Compact { ref dead, cleaned_below } => self.compact(id, dead, cleaned_below),
+            QueueChange::Measured { range, overhead_bytes } => {
+                let Some(queue) = self.change_queue(id) else { return self.refusal(id) };
+                queue.note_measured(range, overhead_bytes);
+                // Its leader applies the limit anew.
+                self.note(Event::QueueOpened { queue: id });
+                Outcome::Settled
+            }
             QueueChange::ResumeProducer(producer) => {
                 let elapsed_ms = self.time.elapsed_ms;
                 let Some(queue) = self.change_queue(id) else { return self.refusal(id) };

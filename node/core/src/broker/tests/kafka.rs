@@ -272,6 +272,31 @@ fn compaction_drops_only_whole_blocks_and_groups_never_wait_for_them() {
 }
 
 #[test]
+fn compaction_erases_single_messages_of_a_block_for_every_reader() {
+    let mut core = Core::new(topic());
+    core.apply(Command::RaiseFeatureLevel { level: FeatureLevel::ERASED_MESSAGES });
+    core.create_group("early", Position::First);
+    (0..3).for_each(|_| _ = core.publish(as_sent(4, 0)));
+    core.open(compacted());
+    core.compact(&[(0, 1), (2, 3), (7, 1), (11, 1)], 12);
+    core.create_group("late", Position::First);
+    let expected = vec![1, 5, 6, 8, 9, 10];
+    assert_eq!((core.open_for("early"), core.open_for("late")), (expected.clone(), expected));
+    let queue = core.queue();
+    assert_eq!((queue.listed_count(), core.starts(), queue.newest().get()), (6, (0, 1), 10));
+    assert_eq!(queue.next_listed(Offset::new(2)), Some(range_of(5, 2)));
+
+    // A block goes with its last message, and then needs no record of its erased ones.
+    core.compact(&[(1, 1), (5, 1)], 12);
+    assert_eq!((core.queue().blocks().count(), core.queue().erased().len()), (2, 4));
+    core.trim_before(7);
+    assert_eq!((core.queue().blocks().count(), core.starts()), (1, (7, 8)));
+    core.compact(&[(8, 3)], 12);
+    core.apply(Command::Trim { queue: QUEUE });
+    assert!(core.queue().erased().is_empty() && core.queue().blocks().next().is_none());
+}
+
+#[test]
 fn only_what_deletes_a_readers_messages_raises_the_start_of_the_log() {
     let mut core = Core::new(Settings { max_age_ms: Some(50), ..compacted() });
     core.time_ms = 1_000;
@@ -394,6 +419,10 @@ fn with_kafka_features(command: Command, choice: u8) -> Command {
 fn check_searches(queue: &Queue, timestamps_ms: &[i64]) {
     let retained = retained(queue);
     assert_eq!(queue.message_count(), retained.len() as u64);
+    let is_kept = |offset: &&u64| !queue.erased().contains(Offset::new(**offset));
+    let kept = std::iter::successors(queue.next_kept(Offset::ZERO), |offset| queue.next_kept(offset.plus(1)));
+    assert!(kept.map(Offset::get).eq(retained.iter().filter(is_kept).copied()));
+    assert!(queue.blocks().all(|block| queue.next_kept(block.first).is_some_and(|kept| kept < block.end())));
     let first_from = |at_ms| retained.iter().copied().find(|offset| timestamps_ms[*offset as usize] >= at_ms);
     let is_floor = |floor: Offset, at_ms| {
         (queue.first_offset().get()..=first_from(at_ms).unwrap_or(queue.next_offset().get()))
@@ -408,11 +437,14 @@ fn check_searches(queue: &Queue, timestamps_ms: &[i64]) {
 
 proptest! {
     #[test]
-    fn restarts_change_nothing_at_level_5(steps in steps(), choices in vec(0..4_u8, 7)) {
+    fn restarts_change_nothing_in_a_partition(steps in steps(), choices in vec(0..4_u8, 7), erases: bool) {
         let (mut steady, mut restarted) = (Shard::new(), CheckpointedShard::default());
+        for shard in [&mut steady, &mut restarted.shard].into_iter().filter(|_| erases) {
+            apply_one(shard, 1, 0, Command::RaiseFeatureLevel { level: FeatureLevel::ERASED_MESSAGES });
+        }
         let mut choices = choices.into_iter().cycle();
         let (mut timestamps_ms, mut log_start) = (Vec::new(), Offset::ZERO);
-        for (index, step) in (1..).zip(steps) {
+        for (index, step) in (2..).zip(steps) {
             for (command, choice) in step.commands.into_iter().zip(&mut choices) {
                 let command = with_kafka_features(command, choice);
                 let outcome = apply_one(&mut steady, index, step.time_ms, command.clone());

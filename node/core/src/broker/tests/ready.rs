@@ -1,6 +1,6 @@
 //! Declared queues, limits that count ready messages, partial batches and dead-letter routes.
 
-use skein_proto::names::DEFAULT_GROUP;
+use skein_proto::{features::FeatureLevel, names::DEFAULT_GROUP};
 
 use super::*;
 use crate::broker::{
@@ -128,6 +128,24 @@ fn only_the_bodies_of_ready_messages_count_towards_a_limit_of_bytes() {
     assert_eq!(core.publish(3, &[7, 1]), 1);
     core.exempt(100);
     assert_eq!(core.publish(4, &[10, 10, 11]), 2, "no message may be larger than the limit");
+}
+
+#[test]
+fn a_backlog_counts_towards_a_new_limit_of_bytes_as_far_as_it_is_measured() {
+    let mut core = Core::new(declared(Settings::default()));
+    core.apply(Command::RaiseFeatureLevel { level: FeatureLevel::MEASURED_BACKLOGS });
+    core.publish(1, &[3, 3, 3, 3]);
+    core.open(declared(Settings { max_bytes: Some(14), ..Settings::default() }));
+    let counted = |core: &Core, count| core.queue().counted_bytes([range_of(0, count)].into_iter(), count);
+    assert_eq!((core.queue().unmeasured(), counted(&core, 4)), (Some(range_of(0, 4)), 0));
+    core.apply(change(QueueChange::Measured { range: range_of(0, 1), overhead_bytes: OVERHEAD }));
+    assert_eq!((core.queue().unmeasured(), counted(&core, 1)), (Some(range_of(1, 3)), 3));
+    // A repeated command changes nothing.
+    for overhead_bytes in [OVERHEAD, 0] {
+        core.apply(change(QueueChange::Measured { range: range_of(1, 9), overhead_bytes }));
+    }
+    assert_eq!((core.queue().unmeasured(), counted(&core, 4)), (None, 12));
+    assert_eq!(core.publish(2, &[2, 1]), 1);
 }
 
 #[test]

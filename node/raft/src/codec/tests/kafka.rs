@@ -31,13 +31,18 @@ fn more_than_256_partitions_need_level_9() {
 }
 
 #[test]
-fn resuming_a_producer_round_trips_at_level_7() {
-    let change = QueueChange::ResumeProducer(RecordProducer { id: 1 << 62, epoch: 2, first_sequence: 3 });
-    let command = Command::Change { queue: QUEUE, change };
-    let proposed = ProposedCommand::for_shard(&command);
-    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::KAFKA_RECOVERY);
-    let entry = decode_entry(&encode_entry(HEAD, &[proposed])).unwrap();
-    assert_eq!(entry.commands, Commands::Shard(vec![command]));
+fn later_changes_round_trip_at_their_levels() {
+    let resume = QueueChange::ResumeProducer(RecordProducer { id: 1 << 62, epoch: 2, first_sequence: 3 });
+    let measured = QueueChange::Measured { range: OffsetRange::new(Offset::new(4), 5), overhead_bytes: 6 };
+    for (change, level) in
+        [(resume, FeatureLevel::KAFKA_RECOVERY), (measured, FeatureLevel::MEASURED_BACKLOGS)]
+    {
+        let command = Command::Change { queue: QUEUE, change };
+        let proposed = ProposedCommand::for_shard(&command);
+        assert_eq!(proposed.cluster_level_needed(), level);
+        let entry = decode_entry(&encode_entry(HEAD, &[proposed])).unwrap();
+        assert_eq!(entry.commands, Commands::Shard(vec![command]));
+    }
 }
 
 #[test]

@@ -20,6 +20,10 @@ impl Access {
         self.group_configs.get(group).map(|(_, values)| values)
     }
 
+    pub(in crate::broker) fn group_config_count(&self) -> usize {
+        self.group_configs.len()
+    }
+
     /// Returns the local names of a namespace's Kafka groups that have a configuration.
     pub fn configured_groups(&self, namespace: &str) -> impl Iterator<Item = &str> {
         let all = self.group_configs.keys().map(|group| names::split(group));
