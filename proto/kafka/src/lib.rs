@@ -4,6 +4,8 @@
 //! claims, so [`decode_request`] checks them first.
 
 mod apis;
+#[doc(hidden)]
+pub mod configs;
 mod decode;
 mod encode;
 mod newer;

@@ -6,27 +6,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use skein_node_core::broker::{Access, Settings};
 
 use super::{
-    ConfigDefinition, INHERITED, RETENTION_MS, SEGMENT_MS, TOPIC_CONFIGS, Values::Int, broker::storage_key,
-    define,
+    ConfigDefinition, INHERITED, TOPIC_CONFIGS,
+    broker::{COARSE_DEFAULTS, OFFSETS_RETENTION, TRANSACTION_TIMEOUT, cluster_defaults, storage_key},
 };
 use crate::{Error, errors};
-
-const OFFSETS_RETENTION: ConfigDefinition =
-    define("offsets.retention.minutes", "10080", Int(1, i32::MAX), "");
-
-/// The default is Flink's. The most is a day, well within the week for which a transactional id is remembered.
-const TRANSACTION_TIMEOUT: ConfigDefinition =
-    define("transaction.max.timeout.ms", "3600000", Int(1, 86_400_000), "");
-
-const MINUTE_MS: i64 = 60_000;
-
-/// Defaults in other units, each with the topic's configuration that it gives, and its unit in milliseconds. Of those
-/// that are set, the smallest unit takes precedence.
-const COARSE_DEFAULTS: &[(ConfigDefinition, &str, i64)] = &[
-    (define("log.retention.minutes", "10080", Int(-1, i32::MAX), ""), RETENTION_MS, MINUTE_MS),
-    (define("log.retention.hours", "168", Int(-1, i32::MAX), ""), RETENTION_MS, 60 * MINUTE_MS),
-    (define("log.roll.hours", "168", Int(1, i32::MAX), ""), SEGMENT_MS, 60 * MINUTE_MS),
-];
 
 /// Stored before a value that was removed. A topic loses only that value: one that has inherited its retention in
 /// another cluster, and was restored here, must keep it.
@@ -53,11 +36,7 @@ impl ClusterConfig {
 
     /// Returns all that can be set, each with its name for brokers.
     pub fn definitions() -> impl Iterator<Item = (&'static str, &'static ConfigDefinition)> {
-        let of_topics =
-            TOPIC_CONFIGS.iter().filter_map(|definition| Some((definition.broker_name?, definition)));
-        let others = COARSE_DEFAULTS.iter().map(|(definition, ..)| definition);
-        let others = others.chain([&OFFSETS_RETENTION, &TRANSACTION_TIMEOUT]);
-        of_topics.chain(others.map(|definition| (definition.name, definition)))
+        cluster_defaults()
     }
 
     /// Whether this name gives a default in another unit than topics have it.
@@ -145,7 +124,7 @@ impl<const N: usize> From<[(&str, &str); N]> for ClusterConfig {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::RETENTION_MS, *};
 
     #[test]
     fn the_smallest_unit_of_retention_takes_precedence() {

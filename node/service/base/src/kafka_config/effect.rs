@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use skein_node_core::broker::Settings;
-use skein_proto::limits::LARGE_BODY_BYTES_MAX;
 
 use super::{
-    CLEANUP_POLICY, DELETE_RETENTION_MS, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, MIN_INSYNC_REPLICAS,
-    REMOTE_STORAGE, RETENTION_BYTES, RETENTION_MS, items,
+    CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS, items,
+    shortfall,
 };
 use crate::{Error, errors};
 
@@ -39,28 +38,6 @@ pub fn check_change(before: &Settings, after: &Settings, replicas: usize) -> Res
     })
 }
 
-/// Returns the value that applies instead of this one, and why.
-fn shortfall(name: &str, value: &str, replicas: Option<usize>) -> Option<(String, String)> {
-    let number = value.trim().parse::<usize>().unwrap_or_default();
-    match (name, replicas) {
-        (MAX_MESSAGE_BYTES, _) if number > LARGE_BODY_BYTES_MAX => {
-            Some((LARGE_BODY_BYTES_MAX.to_string(), "a batch has at most 16 MiB".to_owned()))
-        }
-        // As in Kafka, a value above the number of replicas stands for all of them.
-        (MIN_INSYNC_REPLICAS, Some(replicas)) if number.min(replicas) > replicas / 2 + 1 => {
-            let quorum = replicas / 2 + 1;
-            Some((
-                quorum.to_string(),
-                format!("a write is confirmed once {quorum} of {replicas} replicas have it"),
-            ))
-        }
-        (REMOTE_STORAGE, _) if value.trim().eq_ignore_ascii_case("true") => {
-            Some(("false".to_owned(), "Skein has no tiered storage".to_owned()))
-        }
-        _ => None,
-    }
-}
-
 /// Names the setting that an entry stands for, if the two disagree and the change leaves that setting alone.
 fn overriding_setting(name: &str, value: &str, before: &Settings, after: &Settings) -> Option<&'static str> {
     let policy = after.kafka_config.get(CLEANUP_POLICY).map_or("delete", String::as_str);
@@ -87,7 +64,10 @@ fn overriding_setting(name: &str, value: &str, before: &Settings, after: &Settin
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{
+        super::{MAX_MESSAGE_BYTES, MIN_INSYNC_REPLICAS, REMOTE_STORAGE},
+        *,
+    };
 
     #[test]
     fn no_more_replicas_are_promised_than_a_quorum() {
