@@ -16,6 +16,8 @@ pub mod free_space;
 pub mod lock;
 pub mod net;
 pub mod platform;
+#[doc(hidden)]
+pub mod process;
 pub mod random;
 pub mod tasks;
 pub mod telemetry;

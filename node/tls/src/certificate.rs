@@ -1,16 +1,19 @@
-//! Parses a certificate's subject and expiry. Nothing here checks a signature.
+//! Parses a certificate's subject, hosts and dates. Nothing here checks a signature.
 
 use std::{
-    fmt::Write as _,
+    fmt::{Display, Write as _},
+    net::IpAddr,
     time::{Duration, UNIX_EPOCH},
 };
 
+use rustls::pki_types::CertificateDer;
 use x509_parser::{
     asn1_rs::ToDer as _,
-    prelude::{FromDer as _, GeneralName, X509Certificate},
+    oid_registry::{OID_PKCS1_MD5WITHRSAENC, OID_PKCS1_SHA1WITHRSA},
+    prelude::{FromDer as _, GeneralName, X509Certificate, X509Version},
 };
 
-use crate::pki::NodeName;
+use crate::{TlsError, pki::NodeName, watched::File};
 
 /// Two weeks leave time to renew by hand, and are less than cert-manager's renewal margin for 90 days.
 const WARN_BEFORE_S: u64 = 14 * 24 * 3_600;
@@ -38,15 +41,54 @@ pub(super) enum Subject {
     Unclear,
 }
 
-impl Expiry {
-    pub(super) fn warning(self, now_s: u64) -> Option<String> {
-        let Self { file, at_s } = self;
-        let expires = if at_s < now_s { "has expired" } else { "expires" };
-        (at_s < now_s + WARN_BEFORE_S).then(|| {
-            let at = time_text(at_s);
-            format!("a certificate in tls.{file} {expires} at {at}; replace the file, which needs no restart")
-        })
+pub(super) fn expiry_warning(file: impl Display, at_s: u64, now_s: u64) -> Option<String> {
+    let expires = if at_s < now_s { "has expired" } else { "expires" };
+    (at_s < now_s + WARN_BEFORE_S).then(|| {
+        let at = time_text(at_s);
+        format!("a certificate in {file} {expires} at {at}; replace the file, which needs no restart")
+    })
+}
+
+pub(super) fn parse<'a>(file: &File<'_>, der: &'a [u8]) -> Result<X509Certificate<'a>, TlsError> {
+    let parsed = X509Certificate::from_der(der).map(|(_, certificate)| certificate);
+    parsed.map_err(|_| file.error("has a block that is no X.509 certificate"))
+}
+
+/// Returns the host names and IP addresses of a server. If there are none, its common name counts.
+pub(super) fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let names = certificate.subject_alternative_name().ok().flatten();
+    let host = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            Some(v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    };
+    let mut hosts: Vec<_> =
+        names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
+    if hosts.is_empty() {
+        hosts.extend(
+            certificate.subject().iter_common_name().filter_map(|name| Some(name.as_str().ok()?.to_owned())),
+        );
     }
+    hosts
+}
+
+/// Says why a client's certificate cannot be verified, if it has a form that other brokers accept.
+pub(super) fn unsupported_form(der: &[u8]) -> Option<String> {
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    let algorithm = &certificate.signature_algorithm.algorithm;
+    let problem = if certificate.version() != X509Version::V3 {
+        "has version 1 of X.509; issue it again with an extension, such as extendedKeyUsage=clientAuth"
+    } else if certificate.is_ca() {
+        "is a CA's; issue one with basicConstraints=CA:FALSE"
+    } else if [OID_PKCS1_SHA1WITHRSA, OID_PKCS1_MD5WITHRSAENC].contains(algorithm) {
+        "is signed with SHA-1 or MD5; issue it again with SHA-256"
+    } else {
+        return None;
+    };
+    Some(problem.to_owned())
 }
 
 pub(super) fn subject(der: &[u8]) -> Subject {
@@ -85,10 +127,15 @@ pub(super) fn distinguished_name(der: &[u8]) -> Option<String> {
     Some(parts.join(","))
 }
 
-/// Returns the end of a certificate's validity, in seconds since the Unix epoch. `None` if it is no certificate.
-pub(super) fn not_after_s(der: &[u8]) -> Option<u64> {
-    let (_, certificate) = X509Certificate::from_der(der).ok()?;
-    Some(u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0))
+/// Returns the beginning and the end of a certificate's validity, in seconds since the Unix epoch.
+pub(super) fn validity_s(certificate: &X509Certificate<'_>) -> [u64; 2] {
+    let validity = certificate.validity();
+    [validity.not_before, validity.not_after].map(|time| u64::try_from(time.timestamp()).unwrap_or(0))
+}
+
+/// Returns when the first of the certificates of a file expires.
+pub(super) fn first_expiry_s(file: &File<'_>, all: &[CertificateDer<'_>]) -> Result<u64, TlsError> {
+    all.iter().try_fold(u64::MAX, |first, der| Ok(first.min(validity_s(&parse(file, der)?)[1])))
 }
 
 pub(super) fn time_text(at_s: u64) -> String {

@@ -1,18 +1,20 @@
-//! The error for a refused file of `[tls]`.
+//! The error for a refused certificate, key or file of CAs.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// Why a file of `[tls]` is refused. The message names the file and the cause.
+/// Why a certificate, a key or a file of CAs is refused, or missing. The message names the setting and the cause.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("tls.{field} {path} {problem}")]
-pub struct TlsError {
-    field: &'static str,
-    path: PathBuf,
-    problem: String,
-}
+#[error("{0}")]
+pub struct TlsError(String);
 
 impl TlsError {
-    pub(super) fn new(field: &'static str, path: &Path, problem: impl std::fmt::Display) -> Self {
-        Self { field, path: path.to_owned(), problem: problem.to_string() }
+    pub(super) fn new(setting: &str, path: &Path, problem: impl std::fmt::Display) -> Self {
+        Self(format!("{setting} {} {problem}", path.display()))
+    }
+
+    /// Returns the error for settings that do not fit the certificates that the node has.
+    #[doc(hidden)]
+    pub const fn of_settings(message: String) -> Self {
+        Self(message)
     }
 }

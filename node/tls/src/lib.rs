@@ -2,44 +2,45 @@
 //!
 //! Sessions are never resumed, so every connection is checked against the files as they are when it is made.
 
+mod callers;
 mod certificate;
 mod config;
 mod credentials;
 mod error;
-mod files;
+pub mod http_client;
 pub mod pem;
 pub mod pki;
+mod port;
+mod port_files;
 mod read_ahead;
-mod reload;
 mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod watched;
 
-use std::{
-    io,
-    sync::{
-        Arc, PoisonError, RwLock,
-        atomic::{AtomicU64, Ordering},
-    },
-};
+use std::{io, sync::Arc};
 
-use bytes::BytesMut;
 use rustls::ClientConfig;
 use skein_node_env::{Env, net::Socket};
 use skein_proto::ids::NodeId;
 
 pub use self::{
+    callers::Caller,
     certificate::Expiry,
     config::{TlsConfig, TlsMode},
-    credentials::{Caller, Protocol},
     error::TlsError,
+    port::{Accepted, Fallback, PortTls, Protocol},
+    port_files::{CertificateFiles, PortFiles},
     stream::{connect, hang_up},
     verify::{client_config_builder, explain, probe_config},
 };
-use self::{credentials::Credentials, files::Contents};
+use self::{
+    credentials::Credentials,
+    watched::{Reloader, Watched},
+};
 use crate::pki::NodeName;
 
 /// The first byte of a TLS connection. No HTTP request begins with it.
@@ -47,14 +48,9 @@ pub const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// The certificates of a running node. Cheap to clone.
 #[derive(Clone)]
-pub struct NodeTls(Arc<Shared>);
-
-struct Shared {
-    env: Env,
-    config: TlsConfig,
-    name: NodeName,
-    current: RwLock<Arc<Credentials>>,
-    reload_failures: AtomicU64,
+pub struct NodeTls {
+    files: Arc<Watched<TlsConfig>>,
+    name: Arc<NodeName>,
 }
 
 impl NodeTls {
@@ -71,7 +67,7 @@ impl NodeTls {
                 "is the certificate of node {}, and this is node {node}; give it one with the URI {expected}",
                 name.node
             );
-            return Err(TlsError::new("cert", &config.cert, problem));
+            return Err(TlsError::new("tls.cert", &config.cert, problem));
         }
         Ok(tls)
     }
@@ -81,25 +77,23 @@ impl NodeTls {
     /// # Errors
     /// See [`TlsError`].
     pub fn load_for_any_node(env: &Env, config: &TlsConfig) -> Result<Self, TlsError> {
-        let contents = Contents::read(env.disk().as_ref(), config)?;
-        let credentials = Credentials::new(contents, config, env.clock())?;
-        Ok(Self(Arc::new(Shared {
-            env: env.clone(),
-            config: config.clone(),
-            name: credentials.name.clone(),
-            current: RwLock::new(Arc::new(credentials)),
-            reload_failures: AtomicU64::new(0),
-        })))
+        let files = Watched::load(env, config.clone())?;
+        Ok(Self { name: Arc::new(files.current().name.clone()), files })
+    }
+
+    /// Puts changed files into use, and warns of expiry, for as long as the future is polled.
+    pub async fn watch(self) {
+        Reloader::new(&self.files).run().await;
     }
 
     /// Returns the files and the mode.
     pub fn config(&self) -> &TlsConfig {
-        &self.0.config
+        &self.files.set
     }
 
     /// Returns the cluster and the node that the certificate names. A reload does not change them.
     pub fn name(&self) -> &NodeName {
-        &self.0.name
+        &self.name
     }
 
     /// Returns when the first certificate in each of the files in use expires.
@@ -109,13 +103,12 @@ impl NodeTls {
 
     /// Returns a sentence for each file with a certificate that has expired, or does so within 14 days.
     pub fn expiry_warnings(&self) -> Vec<String> {
-        let now_s = self.0.env.clock().wall_ms() / 1_000;
-        self.current().expiries.iter().filter_map(|expiry| expiry.warning(now_s)).collect()
+        self.files.expiry_warnings()
     }
 
     /// Returns how often changed files were refused.
     pub fn reload_failures(&self) -> u64 {
-        self.0.reload_failures.load(Ordering::Relaxed)
+        self.files.reload_failures()
     }
 
     /// Whether the node's certificate has this host name.
@@ -125,7 +118,7 @@ impl NodeTls {
 
     /// Returns how to call a node of this cluster, or any of them. `None` if this node calls peers in plain text.
     pub fn peer_config(&self, target: Option<NodeId>) -> Option<Arc<ClientConfig>> {
-        (self.config().mode != TlsMode::Allow).then(|| self.current().peer_config(target, self.0.env.clock()))
+        (self.config().mode != TlsMode::Allow).then(|| self.current().peer_config(target, self.files.clock()))
     }
 
     /// Returns the certificate, as DER, with which the server at `host` proves that it is this node of the cluster.
@@ -135,39 +128,11 @@ impl NodeTls {
         host: &str,
         socket: Box<dyn Socket>,
     ) -> io::Result<Vec<u8>> {
-        let config = self.current().peer_config(Some(node), self.0.env.clock());
+        let config = self.current().peer_config(Some(node), self.files.clock());
         stream::server_certificate(config, host, socket).await
     }
 
-    /// Makes the server's side of a handshake, of which `received` has been read already.
-    pub async fn accept(
-        &self,
-        socket: Box<dyn Socket>,
-        received: BytesMut,
-        protocol: Protocol,
-    ) -> io::Result<(Box<dyn Socket>, Caller)> {
-        let (socket, caller, _) = self.accept_with_subject(socket, received, protocol).await?;
-        Ok((socket, caller))
-    }
-
-    /// Like [`Self::accept`], and returns the distinguished name of a [`Caller::User`] too.
-    #[doc(hidden)]
-    pub async fn accept_with_subject(
-        &self,
-        socket: Box<dyn Socket>,
-        received: BytesMut,
-        protocol: Protocol,
-    ) -> io::Result<(Box<dyn Socket>, Caller, Option<String>)> {
-        let credentials = self.current();
-        let stream = stream::accept(credentials.server_config(protocol), socket, received).await?;
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let caller = credentials.identify(chain, self.0.env.clock());
-        let leaf = chain.first().filter(|_| matches!(caller, Caller::User(_)));
-        let subject = leaf.and_then(|leaf| certificate::distinguished_name(leaf));
-        Ok((Box::new(stream), caller, subject))
-    }
-
     fn current(&self) -> Arc<Credentials> {
-        Arc::clone(&self.0.current.read().unwrap_or_else(PoisonError::into_inner))
+        self.files.current()
     }
 }

@@ -1,7 +1,10 @@
 //! Tests the forms of the files, what is refused and why, who is taken for whom, and reloading.
 
+mod ports;
+
 use std::{io::Write as _, process::Command};
 
+use bytes::BytesMut;
 use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
 use rustls::{SupportedProtocolVersion, version};
 use skein_node_env::{clock::Clock, disk};
@@ -9,7 +12,6 @@ use time::OffsetDateTime;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
-    reload::Reloader,
     testing::{Files, IssuedCertificate, ca_params, params},
     verify::{NodeVerifier, PROVIDER},
     *,
@@ -21,10 +23,12 @@ const NODE_1: &str = "skein://flock/node/1";
 async fn shake(client: Arc<ClientConfig>, server: &NodeTls) -> Result<Caller, String> {
     let (near, far) = tokio::io::duplex(64 << 10);
     let serve = async {
-        let (mut socket, caller) = server.accept(Box::new(far), BytesMut::new(), Protocol::Http2).await?;
+        let port = PortTls::from(server.clone());
+        let Accepted { mut socket, caller, .. } =
+            port.accept(Box::new(far), BytesMut::new(), Protocol::Http2).await?;
         socket.write_u8(7).await?;
         socket.flush().await?;
-        io::Result::Ok((caller, socket))
+        io::Result::Ok((caller.unwrap_or(Caller::Unknown), socket))
     };
     let call = async { connect(client, "any-host", Box::new(near)).await?.read_u8().await };
     let (served, called) = tokio::join!(serve, call);
@@ -244,7 +248,7 @@ async fn a_certificate_is_good_only_for_what_its_ca_is_trusted_with() {
 #[tokio::test]
 async fn each_listener_agrees_to_the_protocols_that_it_serves() {
     let ca = IssuedCertificate::ca("ca");
-    let tls = Files::new(&ca.node(1), &ca.cert).load(1).unwrap();
+    let tls = PortTls::from(Files::new(&ca.node(1), &ca.cert).load(1).unwrap());
     for (offered, served_by) in
         [("h2", Protocol::Http2), ("http/1.1", Protocol::Http1), ("http/1.0", Protocol::Http1)]
     {
@@ -264,7 +268,7 @@ async fn changed_files_are_used_once_they_fit_together() {
     let (old, new) = (IssuedCertificate::ca("old"), IssuedCertificate::ca("new"));
     let files = Files::new(&old.node(1), &old.cert);
     let tls = files.load(1).unwrap();
-    let mut reloader = Reloader::new(tls.clone());
+    let mut reloader = Reloader::new(&tls.files);
     // One configuration throughout, which would resume its session if the node let it.
     let of_old = client(Some(&old.node(2)), &version::TLS13);
     let of_new = Files::new(&new.node(2), &new.cert).load(2).unwrap();

@@ -9,7 +9,10 @@ use std::{
 use rustls::{
     AlertDescription, CertificateError, CipherSuite, ClientConfig, ConfigBuilder, DigitallySignedStruct,
     Error, OtherError, RootCertStore, ServerConfig, SignatureScheme, WantsVerifier,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_name,
+    },
     crypto::{self, CryptoProvider},
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::ParsedCertificate,
@@ -37,16 +40,16 @@ pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 pub(super) struct NodeVerifier {
     /// `None` only for probes of this machine, which send and learn nothing secret.
     pub(super) roots: Option<Arc<RootCertStore>>,
-    /// `None`: any.
+    /// `None` for probes: any.
     pub(super) cluster: Option<String>,
     /// `None`: any.
     pub(super) node: Option<NodeId>,
 }
 
-/// A valid certificate of somebody else.
+/// A problem of a certificate, in words that follow its name.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct WrongSubject(String);
+struct Problem(String);
 
 struct WallTime(Clock);
 
@@ -107,9 +110,16 @@ pub(super) fn problem_of(error: &CertificateError, trusted: &str) -> String {
             "lacks an extended key usage: a node needs serverAuth and clientAuth, a user clientAuth"
                 .to_owned()
         }
-        CertificateError::Other(OtherError(other)) if other.is::<WrongSubject>() => other.to_string(),
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            "is not valid for its host name".to_owned()
+        }
+        CertificateError::Other(OtherError(other)) if other.is::<Problem>() => other.to_string(),
         error => format!("is refused: {error}"),
     }
+}
+
+pub(super) fn refusal(problem: String) -> Error {
+    CertificateError::Other(OtherError(Arc::new(Problem(problem)))).into()
 }
 
 pub(super) fn check_server_chain(
@@ -147,15 +157,21 @@ impl ServerCertVerifier for NodeVerifier {
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
+        host: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if let Some(roots) = &self.roots {
             check_server_chain(leaf, intermediates, roots, now)?;
         }
-        self.check_subject(certificate::subject(leaf))
-            .map_err(|why| CertificateError::Other(OtherError(Arc::new(WrongSubject(why)))))?;
+        match certificate::subject(leaf) {
+            // A probe may be shown a certificate for clients.
+            Subject::User(_) | Subject::Unclear if self.cluster.is_none() && self.roots.is_none() => {}
+            Subject::User(_) | Subject::Unclear if self.cluster.is_none() => {
+                verify_server_name(&ParsedCertificate::try_from(leaf)?, host)?;
+            }
+            subject => self.check_subject(subject).map_err(refusal)?,
+        }
         Ok(ServerCertVerified::assertion())
     }
 

@@ -1,9 +1,9 @@
 //! The registry to which the parts of a node add their metrics.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use prometheus_client::{
-    encoding::prometheus_text,
+    encoding::{EncodeMetric, MetricEncoder, NoLabelSet, prometheus_text},
     metrics::MetricType,
     registry::{Metric, Registry},
 };
@@ -24,6 +24,12 @@ use crate::lock::Mutex;
 #[derive(Debug, Clone, Default)]
 pub struct Metrics(Arc<Mutex<Registry>>);
 
+/// A series whose value is read at each scrape.
+struct Reading<F> {
+    is_counter: bool,
+    read: F,
+}
+
 impl Metrics {
     /// The content type of [`Metrics::to_text`].
     pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
@@ -36,10 +42,35 @@ impl Metrics {
         self.0.lock().register(name, help.strip_suffix('.').unwrap_or(help), metric);
     }
 
+    /// Adds a series whose value is read at each scrape: a counter if its name ends in `_total`, and else a gauge.
+    #[doc(hidden)]
+    pub fn register_reading(&self, name: &str, help: &str, read: impl Fn() -> u64 + Send + Sync + 'static) {
+        self.register(name, help, Reading { is_counter: name.ends_with("_total"), read });
+    }
+
     /// Returns the metrics in the Prometheus text format 0.0.4. It has no end marker, so texts can be concatenated.
     pub fn to_text(&self) -> String {
         let mut text = String::new();
         prometheus_text::encode(&mut text, &self.0.lock()).expect("writing to a string cannot fail");
         text
+    }
+}
+
+impl<F: Fn() -> u64> EncodeMetric for Reading<F> {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        match self.is_counter {
+            true => encoder.encode_counter::<NoLabelSet, _, u64>(&(self.read)(), None),
+            false => encoder.encode_gauge(&(self.read)()),
+        }
+    }
+
+    fn metric_type(&self) -> MetricType {
+        if self.is_counter { MetricType::Counter } else { MetricType::Gauge }
+    }
+}
+
+impl<F> fmt::Debug for Reading<F> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Reading")
     }
 }
