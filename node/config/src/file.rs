@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    net::{SocketAddr, ToSocketAddrs as _},
     num::NonZero,
     path::{Path, PathBuf},
     time::Duration,
@@ -16,15 +15,18 @@ use skein_proto::{ids::NodeId, limits};
 use toml::Spanned;
 
 use super::{
-    Config, Limits, LogConfig, NodeConfig, ServiceLimits,
+    Config, Limits, LogConfig, NodeConfig, PortConfig, ServiceLimits,
     amqp::AmqpFile,
     http::HttpFile,
     kafka::KafkaFile,
+    listeners::{self, ListenerFile},
     memory::Memory,
+    paths::Paths,
     placement::{NodeFile, PlacementConfig},
+    port::PortFile,
     raft::RaftFile,
-    security::{AuthFile, Paths, TlsFile},
-    values::{Contradiction, NODE_ID, refuse, unwritten},
+    security::{AuthFile, TlsFile},
+    values::{Contradiction, NODE_ID, address, refuse, unwritten},
 };
 
 /// The most shards. Each keeps a stream open to each peer, and all of them may share a connection.
@@ -54,6 +56,8 @@ pub(super) struct File {
     amqp: Option<Spanned<AmqpFile>>,
     kafka: Option<Spanned<KafkaFile>>,
     http: Option<Spanned<HttpFile>>,
+    clients: Option<Spanned<PortFile>>,
+    listeners: Option<Spanned<Vec<ListenerFile>>>,
 }
 
 #[derive(Deserialize)]
@@ -226,7 +230,7 @@ impl File {
         let (tls, auth) = (self.tls.take(), self.auth.take());
         let (listen_amqp, amqp) = (self.listen.amqp.take(), self.amqp.take());
         let (listen_kafka, kafka) = (self.listen.kafka.take(), self.kafka.take());
-        let http = self.http.take();
+        let (http, clients, listeners) = (self.http.take(), self.clients.take(), self.listeners.take());
         let ClusterFile { dead_node_after_s, shards_per_node, .. } = &self.cluster;
         let mut placement =
             PlacementConfig::check(&self.node, dead_node_after_s.as_ref(), shards_per_node.as_ref())?;
@@ -239,7 +243,12 @@ impl File {
         config.http = http.map(|http| http.into_inner().check()).transpose()?.unwrap_or_default();
         let paths = Paths { dir, node: config.base.node.or(given) };
         config.tls = tls.map(|tls| tls.get_ref().check(&paths)).transpose()?;
-        config.auth = auth.map(|auth| auth.get_ref().check(&paths)).transpose()?.unwrap_or_default();
+        let auth = auth.map(|auth| auth.get_ref().check(&paths, &config.base.data_dir));
+        config.auth = auth.transpose()?.unwrap_or_default();
+        if let Some(clients) = clients {
+            config.clients =
+                clients.get_ref().check("clients.", &PortConfig::default(), &paths, &config.auth)?;
+        }
         config.service_limits = service_limits;
         config.failure_timeout = failure_timeout;
         config.connections_max = (connections_max > 0).then_some(connections_max);
@@ -257,6 +266,12 @@ impl File {
         if let Some(listen) = listen_kafka {
             config.kafka.listen = Some(address("listen.kafka", &listen)?);
             config.check_protocol_ports().or_else(|message| refuse(&listen, message))?;
+        }
+        if let Some(listeners) = listeners {
+            let at = Spanned::new(listeners.span(), ());
+            config.listeners =
+                listeners::check_all(listeners.into_inner(), &config.clients, &paths, &config.auth)?;
+            config.check_protocol_ports().or_else(|message| refuse(&at, message))?;
         }
         Ok(config)
     }
@@ -287,6 +302,12 @@ impl File {
         }
         if let Some(http) = &self.http {
             return refuse(http, message("[http]"));
+        }
+        if let Some(clients) = &self.clients {
+            return refuse(clients, message("[clients]"));
+        }
+        if let Some(listeners) = &self.listeners {
+            return refuse(listeners, message("[[listeners]]"));
         }
         if let Some(zone) = &self.node.zone {
             return refuse(zone, message("node.zone"));
@@ -610,20 +631,5 @@ impl RuntimeFile {
             return refuse(&self.threads, format!("runtime.threads is {threads}; write 1 to 1024"));
         }
         Ok(threads)
-    }
-}
-
-fn address(field: &str, text: &Spanned<String>) -> Result<SocketAddr, Contradiction> {
-    let resolved = text.get_ref().to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
-    match resolved {
-        Some(address) => Ok(address),
-        None => refuse(
-            text,
-            format!(
-                "{field} is {:?}, which is no address of this machine; write host:port, such as \
-                127.0.0.1:7101",
-                text.get_ref()
-            ),
-        ),
     }
 }

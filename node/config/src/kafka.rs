@@ -1,15 +1,15 @@
 //! The settings of the Kafka listener: `listen.kafka` and the section `[kafka]`.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use serde::Deserialize;
-use skein_proto::{
-    ids::NodeId,
-    limits::{NODE_TEXT_BYTES_MAX, PARTITIONS_MAX},
-};
+use skein_proto::{ids::NodeId, limits::PARTITIONS_MAX};
 use toml::Spanned;
 
-use super::values::{Contradiction, NODE_ID, refuse};
+use super::{
+    advertise::{advertised, check_advertise},
+    values::{Contradiction, refuse},
+};
 
 /// How a node speaks Kafka's protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,17 +45,7 @@ impl KafkaConfig {
     /// Sets the address that clients are told.
     #[doc(hidden)]
     pub fn set_advertise(&mut self, address: &str) -> Result<(), String> {
-        let is_host = |host: &str| {
-            let is_wildcard = ip_of(host).is_some_and(|ip| ip.is_unspecified());
-            !host.is_empty()
-                && !is_wildcard
-                && host.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/')
-        };
-        let example = address.replace(NODE_ID, "1");
-        let parts = example.rsplit_once(':').filter(|_| address.len() <= NODE_TEXT_BYTES_MAX);
-        if !parts.is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok()) {
-            return Err(format!("is {address:?}; write the host:port at which clients reach this node"));
-        }
+        check_advertise(address)?;
         self.advertise = Some(address.to_owned());
         Ok(())
     }
@@ -63,19 +53,8 @@ impl KafkaConfig {
     /// Returns the address that clients are told for a node whose gRPC clients are told `clients`.
     #[doc(hidden)]
     pub fn advertised(&self, node: NodeId, clients: &str) -> Option<String> {
-        let listen = self.listen?;
-        if let Some(address) = &self.advertise {
-            return Some(address.replace(NODE_ID, &node.to_string()));
-        }
-        let host = clients.rsplit_once(':').map_or(clients, |(host, _)| host);
-        // A name may be in the node's certificate. Another IP address than the listener's would reach nothing.
-        let is_elsewhere = ip_of(host).is_some() && !listen.ip().is_unspecified();
-        Some(if is_elsewhere { listen.to_string() } else { format!("{host}:{}", listen.port()) })
+        Some(advertised(self.advertise.as_deref(), self.listen?, node, clients))
     }
-}
-
-fn ip_of(host: &str) -> Option<IpAddr> {
-    host.trim_matches(['[', ']']).parse().ok()
 }
 
 impl KafkaFile {

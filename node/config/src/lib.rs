@@ -1,13 +1,19 @@
 //! A node's configuration: one TOML file, read once, checked once.
 
+mod advertise;
 mod amqp;
 mod base;
 mod file;
 mod http;
+mod issuers;
 mod kafka;
+mod listeners;
+mod logins;
 mod memory;
 mod node_config;
+mod paths;
 mod placement;
+mod port;
 mod raft;
 mod security;
 mod values;
@@ -24,10 +30,14 @@ pub use self::{
     amqp::{AmqpConfig, Guest},
     base::{Config, Limits, LogConfig},
     http::HttpConfig,
+    issuers::{Claim, IssuerConfig, UserRule},
     kafka::KafkaConfig,
+    listeners::{ListenerConfig, ListenerProtocol},
+    logins::{ListenerPolicy, LoginMethod, Logins},
     node_config::{NodeConfig, PeerPortError, ServiceLimits},
     placement::PlacementConfig,
-    security::{AuthConfig, JwtConfig},
+    port::{ClientTls, PortConfig, Proxies},
+    security::{AuthConfig, CertificateRule, JwtConfig},
 };
 use self::{file::File, values::Contradiction};
 

@@ -5,7 +5,8 @@ use std::{net::SocketAddr, time::Duration};
 use skein_proto::features::FeatureLevel;
 
 use super::{
-    AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, PlacementConfig, TlsConfig,
+    AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, ListenerConfig, PlacementConfig, PortConfig,
+    TlsConfig,
     memory::{BUDGET_BYTES_MAX, LISTENER_HALVES, Memory},
     raft,
 };
@@ -30,6 +31,12 @@ pub struct NodeConfig {
     pub kafka: KafkaConfig,
     /// Whether and for whom the node serves its HTTP API and console.
     pub http: HttpConfig,
+    /// The TLS, logins and proxies of the ports of `[listen]`.
+    #[doc(hidden)]
+    pub clients: PortConfig,
+    /// Further ports for clients.
+    #[doc(hidden)]
+    pub listeners: Vec<ListenerConfig>,
     /// The node's zone, and the planner's settings.
     pub placement: PlacementConfig,
     /// Whether ports on 127.0.0.1 are also opened on `::1`, as for `skein-node dev`.
@@ -78,6 +85,8 @@ impl From<Config> for NodeConfig {
             amqp: AmqpConfig::default(),
             kafka: KafkaConfig::default(),
             http: HttpConfig::default(),
+            clients: PortConfig::default(),
+            listeners: Vec::new(),
             placement: PlacementConfig::default(),
             ipv6_loopback: false,
             automatic_level_max: FeatureLevel::NEWEST,
@@ -159,13 +168,16 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Fails if another listener has the port of `listen.amqp` or `listen.kafka`.
+    /// Fails if another listener has the port of `listen.amqp`, `listen.kafka` or one of `[[listeners]]`.
     #[doc(hidden)]
     pub fn check_protocol_ports(&self) -> Result<(), String> {
-        let mut taken = vec![("listen.grpc", self.base.listen_grpc), ("listen.http", self.base.listen_http)];
-        taken.extend(self.listen_peer.map(|peer| ("listen.peer", peer)));
-        for (field, address) in [("listen.amqp", self.amqp.listen), ("listen.kafka", self.kafka.listen)] {
-            let Some(address) = address else { continue };
+        let named = |(field, address): (&str, Option<SocketAddr>)| Some((field.to_owned(), address?));
+        let (grpc, http) = (Some(self.base.listen_grpc), Some(self.base.listen_http));
+        let taken = [("listen.grpc", grpc), ("listen.http", http), ("listen.peer", self.listen_peer)];
+        let mut taken: Vec<_> = taken.into_iter().filter_map(named).collect();
+        let others = [("listen.amqp", self.amqp.listen), ("listen.kafka", self.kafka.listen)];
+        let listeners = self.listeners.iter().map(|listener| (listener.to_string(), listener.listen));
+        for (field, address) in others.into_iter().filter_map(named).chain(listeners) {
             if let Some((other, _)) = taken.iter().find(|(_, other)| collide(address, *other)) {
                 return Err(format!("{field} has the same port as {other}; write another one"));
             }

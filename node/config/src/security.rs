@@ -3,11 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use skein_node_core::broker::Acls;
 use skein_node_tls::{TlsConfig, TlsMode};
-use skein_proto::ids::NodeId;
 use toml::Spanned;
 
-use super::values::{Contradiction, NODE_ID, refuse};
+use super::{
+    issuers::{self, IssuerConfig, IssuerFile},
+    paths::Paths,
+    values::{Contradiction, check_user, refuse},
+};
 
 /// How a node authenticates clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -18,8 +22,25 @@ pub struct AuthConfig {
     pub required: bool,
     /// A file with the password of the user `admin`, who is created if the cluster has never had a user.
     pub initial_admin_password_file: Option<PathBuf>,
-    /// Which JWTs log users in. `None`: none does.
+    /// The issuer of JWTs whose keys are in a file.
     pub jwt: Option<JwtConfig>,
+    /// The issuers of JWTs whose keys are discovered.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub issuers: Vec<IssuerConfig>,
+    /// The first rule that matches a client certificate decides its user. If none does, its common name is the user.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub certificates: Vec<CertificateRule>,
+}
+
+/// Lets the client certificates with a subject, or with any subject below it, log in as a user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateRule {
+    /// A distinguished name in the canonical form.
+    subject: String,
+    /// The user's name.
+    pub user: String,
 }
 
 /// The JWTs that a node accepts.
@@ -56,6 +77,17 @@ pub(super) struct AuthFile {
     required: bool,
     initial_admin_password_file: Option<Spanned<String>>,
     jwt: Option<JwtFile>,
+    #[serde(default)]
+    issuers: Vec<IssuerFile>,
+    #[serde(default)]
+    certificates: Vec<CertificateRuleFile>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CertificateRuleFile {
+    subject: Spanned<String>,
+    user: Spanned<String>,
 }
 
 #[derive(Deserialize)]
@@ -65,14 +97,6 @@ struct JwtFile {
     audience: Spanned<String>,
     keys: Spanned<String>,
     user_claim: Option<Spanned<String>>,
-}
-
-/// Turns the paths that a configuration names into those that the node opens. The files need not exist yet.
-pub(super) struct Paths<'a> {
-    /// The directory of the configuration.
-    pub(super) dir: &'a Path,
-    /// The id that the node was started with, or that its file has.
-    pub(super) node: Option<NodeId>,
 }
 
 impl TlsFile {
@@ -102,14 +126,43 @@ impl TlsFile {
 }
 
 impl AuthFile {
-    pub(super) fn check(&self, paths: &Paths<'_>) -> Result<AuthConfig, Contradiction> {
+    pub(super) fn check(&self, paths: &Paths<'_>, data_dir: &Path) -> Result<AuthConfig, Contradiction> {
+        let of_file = self.jwt.as_ref().map(|jwt| jwt.issuer.get_ref().as_str());
         let password_file = self.initial_admin_password_file.as_ref();
         Ok(AuthConfig {
             required: self.required,
             initial_admin_password_file: paths
                 .resolve_optional("auth.initial_admin_password_file", password_file)?,
             jwt: self.jwt.as_ref().map(|jwt| jwt.check(paths)).transpose()?,
+            issuers: issuers::check_all(&self.issuers, of_file, paths, data_dir)?,
+            certificates: self
+                .certificates
+                .iter()
+                .map(CertificateRuleFile::check)
+                .collect::<Result<_, _>>()?,
         })
+    }
+}
+
+impl CertificateRule {
+    /// Whether the rule applies to a subject in the canonical form. Values have their `=` escaped, so none can pose as
+    /// further attributes.
+    pub fn matches(&self, subject: &str) -> bool {
+        subject.strip_suffix(&self.subject).is_some_and(|rest| rest.is_empty() || rest.ends_with(','))
+    }
+}
+
+impl CertificateRuleFile {
+    fn check(&self) -> Result<CertificateRule, Contradiction> {
+        let written = self.subject.get_ref();
+        let Some(subject) = Acls::canonical_subject(written).filter(|_| !written.contains('*')) else {
+            let message = format!(
+                "auth.certificates has the subject {written:?}; write a distinguished name, or its end, without \
+                 wildcards, such as \"OU=pay,O=Shop\""
+            );
+            return refuse(&self.subject, message);
+        };
+        Ok(CertificateRule { subject, user: check_user("auth.certificates", &self.user)? })
     }
 }
 
@@ -129,40 +182,10 @@ impl JwtFile {
     }
 }
 
-impl Paths<'_> {
-    fn resolve(&self, field: &str, written: &Spanned<String>) -> Result<PathBuf, Contradiction> {
-        let text = written.get_ref();
-        if text.is_empty() {
-            return refuse(written, format!("{field} is empty; write the path of a file"));
-        }
-        // The text is not repeated: it may be a key.
-        if text.contains("-----BEGIN") {
-            return refuse(
-                written,
-                format!("{field} holds PEM; put that into a file, and write its path here"),
-            );
-        }
-        match self.node {
-            Some(node) => Ok(self.dir.join(text.replace(NODE_ID, &node.to_string()))),
-            None if text.contains(NODE_ID) => refuse(
-                written,
-                format!("{field} has {NODE_ID} in {text:?}; start the node with --node-id or SKEIN_NODE_ID"),
-            ),
-            None => Ok(self.dir.join(text)),
-        }
-    }
-
-    fn resolve_optional(
-        &self,
-        field: &str,
-        written: Option<&Spanned<String>>,
-    ) -> Result<Option<PathBuf>, Contradiction> {
-        written.map(|written| self.resolve(field, written)).transpose()
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use skein_proto::ids::NodeId;
+
     use super::*;
     use crate::NodeConfig;
 
@@ -202,6 +225,28 @@ keys = "../jwks.json"
 cluster.members = [{ node_id = 2, grpc = "a:7101", http = "a:7201" }]"#;
         let founds = JOINS.replace(r#"advertise = { grpc = "new:7101", http = "new:7201" }"#, own);
         assert_eq!(parse(&founds, None).unwrap().tls.unwrap().cert, Path::new("/etc/skein/node-2.crt"));
+    }
+
+    #[test]
+    fn a_rule_for_certificates_matches_whole_attributes_at_the_end_of_a_subject() {
+        let rule = |subject| format!("{JOINS}[[auth.certificates]]\nsubject = '{subject}'\nuser = 'billing'");
+        let pay = parse(&rule("ou=pay, o=Shop"), Some(4)).unwrap().auth.certificates.remove(0);
+        for (subject, matches) in [
+            ("CN=a,OU=pay,O=Shop", true),
+            ("OU=pay,O=Shop", true),
+            ("CN=a,OU=prepay,O=Shop", false),
+            ("CN=a,OU=pay,O=Shop,C=DE", false),
+            (r"CN=a\,OU=pay,O=Shop", false),
+            ("CN=a+OU=pay,O=Shop", false),
+        ] {
+            assert_eq!(pay.matches(&Acls::canonical_subject(subject).unwrap()), matches, "{subject}");
+        }
+        for wrong in ["CN=*,O=Shop", "/O=Shop/OU=pay", "billing"] {
+            assert!(
+                parse(&rule(wrong), Some(4)).unwrap_err().contains("write a distinguished name"),
+                "{wrong}"
+            );
+        }
     }
 
     #[test]
