@@ -3,9 +3,10 @@
 use std::{fmt, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
+use skein_node_config::LoginMethod;
 use skein_proto::limits::NAME_BYTES_MAX;
 
-use super::{error::LoginError, scram::Answer};
+use super::{error::LoginError, scram::Answer, tokens};
 
 /// The longest password or token. JWTs that list many groups reach 8 KiB.
 pub(super) const CREDENTIALS_BYTES_MAX: usize = 16 << 10;
@@ -78,6 +79,18 @@ impl Credentials {
     pub fn subject(&self) -> Option<&str> {
         let Self::Certificate(names) = self else { return None };
         names.rsplit_once('\n').map(|(_, subject)| subject)
+    }
+
+    /// Returns the way to log in that these credentials belong to.
+    #[doc(hidden)]
+    pub fn method(&self) -> LoginMethod {
+        match self {
+            Self::Password { .. } => LoginMethod::Password,
+            Self::Token(token) if token.starts_with(tokens::PREFIX) => LoginMethod::Token,
+            Self::Token(_) => LoginMethod::Jwt,
+            Self::Certificate(_) => LoginMethod::Certificate,
+            Self::Scram(_) => LoginMethod::Scram,
+        }
     }
 
     /// Returns the user that the client claims to be, which is not verified. A token claims none.

@@ -16,7 +16,7 @@ pub enum LoginError {
         /// How long until the next attempt is verified.
         wait: Duration,
     },
-    /// The password was not verified, because too many others wait to be.
+    /// The password was not verified, because too many others wait to be. For a JWT: its key cannot be fetched.
     #[error("{}", Busy)]
     Busy,
 }
@@ -39,6 +39,14 @@ pub enum AuthConfigError {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
+        cause: String,
+    },
+    /// One of `[[auth.issuers]]` cannot be called.
+    #[error("the issuer {url} cannot be used: {cause}")]
+    Issuer {
+        /// Its URL.
+        url: String,
+        /// The error in its settings.
         cause: String,
     },
 }

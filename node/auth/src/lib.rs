@@ -20,16 +20,17 @@ mod tests;
 mod throttle;
 mod tokens;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use prometheus_client::metrics::gauge::Gauge;
-use skein_node_config::AuthConfig;
+use skein_node_config::{AuthConfig, CertificateRule};
 use skein_node_core::broker::Access;
 use skein_node_env::{Env, clock::Clock, tasks::boxed};
 
 pub use self::{
     credentials::Credentials,
     error::{AuthConfigError, Busy, LoginError},
+    jwt::{FetchError, check_issuer},
     login::Login,
     passwords::{Passwords, hash_password},
     tokens::new_token,
@@ -42,23 +43,25 @@ pub struct Authenticator {
     clock: Clock,
     passwords: Arc<PasswordLogins>,
     jwts: Option<Arc<JwtLogins>>,
+    certificate_rules: Arc<[CertificateRule]>,
 }
 
 impl Authenticator {
-    /// Returns the authenticator of a node. With `auth.jwt`, it reads the key set and starts a task that watches it.
+    /// Returns the authenticator of a node. It reads the keys of the issuers, and starts tasks that keep them current.
     ///
     /// # Errors
-    /// When `auth.jwt` is incomplete, or its key set cannot be used.
+    /// When `auth.jwt` is incomplete, or a file of an issuer cannot be used.
     pub fn new(env: &Env, config: &AuthConfig) -> Result<Self, AuthConfigError> {
         Self::with_passwords(env, config, Passwords::new(env))
     }
 
     fn with_passwords(env: &Env, config: &AuthConfig, passwords: Passwords) -> Result<Self, AuthConfigError> {
-        let jwts = config.jwt.as_ref().map(|jwt| JwtLogins::new(env, jwt)).transpose()?;
+        let jwts = JwtLogins::new(env, config)?;
         Ok(Self {
             clock: env.clock().clone(),
             passwords: Arc::new(PasswordLogins::new(env, passwords)),
             jwts: jwts.map(Arc::new),
+            certificate_rules: config.certificates.clone().into(),
         })
     }
 
@@ -72,14 +75,27 @@ impl Authenticator {
         self.jwts.is_some()
     }
 
-    /// Returns a warning with the problem in the file `auth.jwt.keys`, and its remedy.
-    pub fn key_set_warning(&self) -> Option<String> {
-        self.jwts.as_ref()?.keys().warning()
+    /// Whether an issuer's JWTs log in as the users that have their subjects.
+    #[doc(hidden)]
+    pub fn uses_subjects_of_users(&self) -> bool {
+        self.jwts.as_ref().is_some_and(|jwts| jwts.uses_subjects_of_users())
     }
 
-    /// Returns the gauge that is 1 while there is a [warning](Self::key_set_warning).
+    /// Returns the users that the rules for JWTs and certificates name.
+    #[doc(hidden)]
+    pub fn users_of_rules(&self) -> BTreeSet<&str> {
+        let of_jwts = self.jwts.iter().flat_map(|jwts| jwts.users_of_rules());
+        of_jwts.chain(self.certificate_rules.iter().map(|rule| rule.user.as_str())).collect()
+    }
+
+    /// Returns a warning with the problems of the issuers' keys.
+    pub fn key_set_warning(&self) -> Option<String> {
+        Some(self.jwts.as_ref()?.warnings().join(". ")).filter(|warning| !warning.is_empty())
+    }
+
+    /// Returns the gauge that counts the issuers in that [warning](Self::key_set_warning).
     pub fn key_set_faulty(&self) -> Gauge {
-        self.jwts.as_ref().map(|jwts| jwts.keys().faulty()).unwrap_or_default()
+        self.jwts.as_ref().map(|jwts| jwts.faulty.clone()).unwrap_or_default()
     }
 
     /// Begins a SCRAM exchange. It does not show whether the user exists.
@@ -114,19 +130,30 @@ impl Authenticator {
                 tokens::login(token, access, self.clock.wall_ms())
             }
             Credentials::Token(token) => match &self.jwts {
-                Some(jwts) => jwts.login(token, access, self.clock.wall_ms()),
+                Some(jwts) => jwts.login(token, access, &self.clock).await,
                 None => Err(LoginError::invalid(
                     "the token is not an API token, which begins with skein_, and this node accepts no JWTs",
                 )),
             },
             Credentials::Scram(answer) => self.passwords.login_by_scram(answer, remote, access).await,
-            Credentials::Certificate(_) => {
-                let name = credentials.claimed_user().unwrap_or_default();
-                let user = access
-                    .user(name)
-                    .ok_or_else(|| LoginError::no_such_user("the client certificate", name))?;
-                Ok(Login::new(user, Proof::Certificate))
-            }
+            Credentials::Certificate(_) => self.login_by_certificate(credentials, access),
         }
+    }
+
+    /// Returns the rule that decides the user of a client certificate.
+    #[doc(hidden)]
+    pub fn certificate_rule(&self, credentials: &Credentials) -> Option<&CertificateRule> {
+        let subject = credentials.subject()?;
+        self.certificate_rules.iter().find(|rule| rule.matches(subject))
+    }
+
+    fn login_by_certificate(&self, credentials: &Credentials, access: &Access) -> Result<Login, LoginError> {
+        let (rule, subject) = (self.certificate_rule(credentials), credentials.subject());
+        let (named_by, name) = match rule {
+            Some(rule) => ("the rule for the client certificate", rule.user.as_str()),
+            None => ("the client certificate", credentials.claimed_user().unwrap_or_default()),
+        };
+        let user = access.user(name).ok_or_else(|| LoginError::no_such_user(named_by, name))?;
+        Ok(Login::new(user, Proof::Certificate { by_rule: rule.and(subject).map(str::to_owned) }))
     }
 }

@@ -40,10 +40,22 @@ pub(super) enum Proof {
     },
     Jwt {
         key: Arc<Key>,
-        subject: String,
+        holder: JwtHolder,
         valid_until_ms: u64,
     },
-    Certificate,
+    Certificate {
+        /// Its subject, if a rule has chosen the user.
+        by_rule: Option<String>,
+    },
+}
+
+/// The subject of a JWT, and the way it was mapped to a user.
+#[derive(Debug, PartialEq)]
+pub(super) enum JwtHolder {
+    /// The catalog gives the user this subject.
+    SubjectOfUser(String),
+    /// A rule has chosen the user. It has the issuer, `#` and the subject.
+    ByRule(String),
 }
 
 impl Proof {
@@ -70,10 +82,11 @@ impl Login {
         Self(Arc::clone(&self.0), Some(Arc::new(Mutex::new(Arc::clone(&self.0)))))
     }
 
-    /// Lets this login and its clones rest on the proof of `newer`. Returns false if that is another user's, or this
-    /// one is not [renewable](Self::renewable).
+    /// Lets this login and its clones rest on the proof of `newer`. Returns false if that is another user's or
+    /// holder's, or this one is not [renewable](Self::renewable).
     pub fn renew(&self, newer: &Self) -> bool {
-        let renewal = self.1.as_ref().filter(|_| newer.user_id() == self.user_id());
+        let renewal =
+            self.1.as_ref().filter(|_| newer.user_id() == self.user_id() && newer.holder() == self.holder());
         renewal.inspect(|proof| *proof.lock() = Arc::clone(&newer.0)).is_some()
     }
 
@@ -87,13 +100,23 @@ impl Login {
         &self.0.name
     }
 
+    /// Returns who has logged in, if a rule chose the user: a certificate's subject, or a JWT's issuer and subject.
+    #[doc(hidden)]
+    pub fn holder(&self) -> Option<&str> {
+        match &self.0.proof {
+            Proof::Jwt { holder: JwtHolder::ByRule(holder), .. } => Some(holder),
+            Proof::Certificate { by_rule } => by_rule.as_deref(),
+            Proof::Password { .. } | Proof::Token { .. } | Proof::Jwt { .. } => None,
+        }
+    }
+
     /// Returns `password`, `token`, `jwt` or `certificate`.
     pub fn method(&self) -> &'static str {
         match self.0.proof {
             Proof::Password { .. } => "password",
             Proof::Token { .. } => "token",
             Proof::Jwt { .. } => "jwt",
-            Proof::Certificate => "certificate",
+            Proof::Certificate { .. } => "certificate",
         }
     }
 
@@ -127,13 +150,15 @@ impl Login {
             Proof::Jwt { key, .. } if key.is_removed() => {
                 Some("the key that signed the JWT has been removed from the key set; get a new JWT")
             }
-            Proof::Jwt { subject, .. } if access.jwt_user(subject).is_none_or(|now| now.id != user.id) => {
+            Proof::Jwt { holder: JwtHolder::SubjectOfUser(subject), .. }
+                if access.jwt_user(subject).is_none_or(|now| now.id != user.id) =>
+            {
                 Some("the subject of the JWT has been taken away from its user")
             }
             Proof::Jwt { valid_until_ms, .. } => {
                 (*valid_until_ms <= now_ms).then_some("the JWT has expired; get a new one")
             }
-            Proof::Certificate => None,
+            Proof::Certificate { .. } => None,
         };
         refusal.map_or(Ok(user), |sentence| Err(LoginError::invalid(sentence)))
     }
@@ -143,7 +168,7 @@ impl Login {
         let valid_until_ms = match &self.newest().proof {
             Proof::Jwt { valid_until_ms, .. } => *valid_until_ms,
             Proof::Token { name, .. } => access.user_by_id(self.0.user_id)?.tokens.get(name)?.expires_at_ms?,
-            Proof::Password { .. } | Proof::Certificate => return None,
+            Proof::Password { .. } | Proof::Certificate { .. } => return None,
         };
         // The rest is for a renewal that waits behind other requests. Of a JWT, that is the leeway after its `exp`.
         let left_ms = valid_until_ms.saturating_sub(now_ms);
