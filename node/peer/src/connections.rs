@@ -16,6 +16,7 @@ use skein_node_env::{Env, tasks, telemetry::LogLimit, watches::ReadWatch as _};
 use skein_node_raft::PeerCondition;
 use skein_node_tls::{self as tls, NodeTls};
 use skein_proto::{
+    features::FeatureLevel,
     ids::NodeId,
     limits::{CONNECTION_WINDOW_BYTES, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
     schema::peer::{
@@ -32,7 +33,7 @@ use tonic::{
 
 use self::directory::PeerRecords;
 use super::{
-    Identity, Members,
+    Identity, ListenerAddresses, Members,
     dial::Dialer,
     health::{model::Route, shared::SharedHealth, view::ClusterHealth},
     identity_check::IdentityStamp,
@@ -62,6 +63,7 @@ pub struct Connections {
     /// When the last heartbeat of each node arrived, by the monotonic clock.
     heard_at: watch::Sender<BTreeMap<NodeId, Duration>>,
     pub(super) health: SharedHealth,
+    listeners: ListenerAddresses,
     /// `None` without a data directory.
     records: Option<PeerRecords>,
 }
@@ -143,6 +145,7 @@ impl Connections {
             peers: RwLock::new(peers),
             heard_at: watch::Sender::default(),
             health: SharedHealth::default(),
+            listeners: ListenerAddresses::default(),
             records: None,
         })
     }
@@ -150,6 +153,12 @@ impl Connections {
     /// Returns the environment of the node.
     pub const fn env(&self) -> &Env {
         &self.env
+    }
+
+    /// Returns the addresses of the members' named listeners.
+    #[doc(hidden)]
+    pub const fn listeners(&self) -> &ListenerAddresses {
+        &self.listeners
     }
 
     /// Returns the node's certificates. `None` if it speaks only plain text.
@@ -211,6 +220,8 @@ impl Connections {
         };
         *peers = members.iter().filter_map(known).collect();
         drop(peers);
+        let own = self.identity.current().node;
+        self.listeners.retain(|node| node == own || members.contains_key(&node));
         self.heard_at.send_modify(|heard_at| heard_at.retain(|node, _| members.contains_key(node)));
         self.members.send_if_modified(|known| {
             let has_changed = *known != members;
@@ -392,6 +403,13 @@ impl Connections {
         let (this, now, heard_at) = (self.node(), self.env.clock().monotonic(), self.heard_at.current());
         let heard = heard_at.iter().filter(|(_, at)| now.saturating_sub(**at) <= time);
         heard.map(|(node, _)| *node).chain([this]).collect()
+    }
+
+    /// Returns the highest feature level that this node knows the cluster to have: from its catalog, its data directory
+    /// or its peers.
+    #[doc(hidden)]
+    pub fn cluster_level(&self) -> FeatureLevel {
+        self.identity.current().cluster_level
     }
 
     /// Returns this node's identity.

@@ -215,7 +215,12 @@ mod tests {
         };
         let wrong_node = async {
             let (socket, _) = listener.accept().await.unwrap();
-            assert!(tls.accept(socket, bytes::BytesMut::new(), Protocol::Http2).await.is_err());
+            assert!(
+                skein_node_tls::PortTls::from(tls.clone())
+                    .accept(socket, bytes::BytesMut::new(), Protocol::Http2)
+                    .await
+                    .is_err()
+            );
         };
         let ((why, took), ()) = tokio::join!(call(), wrong_node);
         assert!(why.ends_with("its certificate is of node 1, not of node 2") && took.is_zero(), "{why}");

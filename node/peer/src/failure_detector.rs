@@ -236,7 +236,12 @@ impl FailureDetector {
             };
             match received {
                 Ok(Some(heartbeat)) if heartbeat.leaving => return StreamEnd::Left,
-                Ok(Some(heartbeat)) => {
+                Ok(Some(mut heartbeat)) => {
+                    if !was_there {
+                        let listeners =
+                            heartbeat.listeners.drain(..).map(|listener| (listener.id, listener.address));
+                        self.connections.listeners().set(node, listeners);
+                    }
                     was_there = true;
                     self.on_heartbeat(node, heartbeat, &mut led);
                 }

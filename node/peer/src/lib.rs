@@ -20,6 +20,7 @@ mod heartbeats;
 mod identity;
 mod identity_check;
 mod link_service;
+mod listener_addresses;
 #[allow(deprecated, reason = "implements the deprecated type")]
 mod presence;
 mod probe;
@@ -48,6 +49,7 @@ pub use identity::{Identity, MemberList, Members};
 pub use identity_check::says_other_cluster;
 pub use identity_check::{IdentityCheck, says_removed, says_too_old};
 pub use link_service::LinkService;
+pub use listener_addresses::ListenerAddresses;
 #[allow(deprecated, reason = "exports the deprecated type")]
 pub use presence::Presence;
 pub use service::PeerService;

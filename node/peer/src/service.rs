@@ -194,10 +194,14 @@ impl Peer for PeerService {
         let start = || StatusReports::start(Arc::clone(groups), self.disk.clone(), &self.closed);
         let heartbeats = self.reports.get_or_init(start).subscribe();
         let identity = self.identity.clone();
+        let own = identity.current().node;
+        let mut listeners =
+            self.connections.as_ref().map(|connections| connections.listeners().to_proto(own));
         let heartbeats = heartbeats.map(move |heartbeat| {
+            let listeners = listeners.take().unwrap_or_default();
             let identity = identity.current();
             let (version, level) = (Some(identity.version.to_proto()), identity.cluster_level);
-            Ok(AttendResponse { version, cluster_feature_level: level.stored(), ..heartbeat })
+            Ok(AttendResponse { version, cluster_feature_level: level.stored(), listeners, ..heartbeat })
         });
         let (closed, until_closed) = (self.closed.clone(), self.until_closed());
         let mut identity = self.identity.clone();

@@ -147,7 +147,7 @@ impl Path {
 
 /// Refuses a request that a leader from before feature level 4 would answer by closing the link, with all its calls.
 fn check_size(connections: &Connections, request: &Bytes) -> Result<(), ForwardError> {
-    if request.len() <= GRPC_MESSAGE_BYTES_MAX || connections.identity().cluster_level >= FeatureLevel::AMQP {
+    if request.len() <= GRPC_MESSAGE_BYTES_MAX || connections.cluster_level() >= FeatureLevel::AMQP {
         return Ok(());
     }
     Err(ForwardError::Refused(Failure {

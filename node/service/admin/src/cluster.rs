@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{StreamExt as _, stream};
+use skein_node_config::ListenerProtocol;
 use skein_node_core::broker::MemberState;
 use skein_node_env::{tasks, tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::Verdict;
@@ -48,7 +49,9 @@ impl ClusterAdmin {
         request: GetClusterRequest,
     ) -> Result<GetClusterResponse, Error> {
         let GetClusterRequest {} = request;
-        context.until_deadline(async { Ok(GetClusterResponse { topology: Some(self.topology()) }) }).await
+        context
+            .until_deadline(async { Ok(GetClusterResponse { topology: Some(self.topology(context)) }) })
+            .await
     }
 
     /// Describes the cluster as another node sees it. Only a shard's leader knows how far its replicas are, and a
@@ -75,9 +78,13 @@ impl ClusterAdmin {
         let answer = context
             .until_deadline(self.router.remote(node, ShardId::CATALOG).call(context, GetClusterRequest {}))
             .await;
-        answer.map_err(|_| {
+        let mut answer = answer.map_err(|_| {
             Error::without_reason(ErrorKind::Unavailable, format!("node {node} does not answer"))
-        })
+        })?;
+        if let Some(topology) = &mut answer.topology {
+            self.use_listener_addresses(context, topology);
+        }
+        Ok(answer)
     }
 
     /// Streams the topology: now, and again whenever a leader or something about a node changes.
@@ -85,7 +92,7 @@ impl ClusterAdmin {
     /// # Errors
     /// When there are too many streams.
     pub fn watch(&self, context: &RequestContext) -> Result<Responses<WatchClusterResponse>, Error> {
-        Ok(self.streams.admit(context)?.hold_for(self.clone().watch_topology()))
+        Ok(self.streams.admit(context)?.hold_for(self.clone().watch_topology(context.clone())))
     }
 
     /// Moves a shard's leadership to another replica.
@@ -100,9 +107,11 @@ impl ClusterAdmin {
     }
 
     /// Returns the cluster as this node sees it.
-    fn topology(&self) -> Topology {
-        let survey = self.handles.level_survey();
-        Topology {
+    fn topology(&self, context: &RequestContext) -> Topology {
+        let mut survey = self.handles.level_survey();
+        // A catalog that is being rebuilt is empty. The data directory and the peers still know the level.
+        survey.current = survey.current.max(self.handles.connections.cluster_level());
+        let mut topology = Topology {
             cluster_id: self.handles.cluster_id.clone(),
             answering_node_id: self.handles.node.get(),
             nodes: self.nodes(),
@@ -110,6 +119,22 @@ impl ClusterAdmin {
             shard_replicas: self.handles.shard_replicas(),
             feature_level: survey.current.get(),
             feature_level_waits_for: survey.waits_for().unwrap_or_default(),
+        };
+        self.use_listener_addresses(context, &mut topology);
+        topology
+    }
+
+    /// Sends the client of a named listener to the listeners of that name, on the nodes that have them.
+    fn use_listener_addresses(&self, context: &RequestContext, topology: &mut Topology) {
+        let ids =
+            [ListenerProtocol::Grpc, ListenerProtocol::Http].map(|protocol| context.listener_id(protocol));
+        let listeners = self.handles.connections.listeners();
+        for Node { node_id, grpc_address, http_address, .. } in &mut topology.nodes {
+            for (id, address) in ids.iter().zip([grpc_address, http_address]) {
+                if let Some(own) = id.as_ref().and_then(|id| listeners.get(NodeId::new(*node_id), id)) {
+                    *address = own;
+                }
+            }
         }
     }
 
@@ -172,7 +197,7 @@ impl ClusterAdmin {
         Ok(TransferLeaderResponse { term })
     }
 
-    fn watch_topology(self) -> Responses<WatchClusterResponse> {
+    fn watch_topology(self, context: RequestContext) -> Responses<WatchClusterResponse> {
         let (responses, stream) = mpsc::channel(RESPONSES_MAX);
         let leaders = WatchStream::from_changes(self.handles.groups.leader_changes()).map(drop).boxed();
         let nodes = WatchStream::from_changes(self.handles.sightings.clone()).map(drop).boxed();
@@ -182,7 +207,7 @@ impl ClusterAdmin {
         let mut stopping = self.handles.stopping.clone();
         tasks::spawn(async move {
             loop {
-                let response = WatchClusterResponse { topology: Some(self.topology()) };
+                let response = WatchClusterResponse { topology: Some(self.topology(&context)) };
                 if responses.send(Ok(response)).await.is_err() {
                     return;
                 }

@@ -14,8 +14,8 @@ use skein_proto::{ids::NodeId, schema::node::Reason};
 
 use super::tls_files;
 
-/// The most hosts that a node may ask for: those for peers, HTTP, gRPC clients and Kafka clients.
-const HOSTS_MAX: usize = 4;
+/// The most hosts that a node may ask for: those for peers, HTTP, gRPC and Kafka, and for 16 listeners.
+const HOSTS_MAX: usize = 20;
 
 /// The longest DNS name.
 const HOST_BYTES_MAX: usize = 253;
@@ -57,7 +57,11 @@ impl MemberHosts {
             let seat = seats.entry(seat).or_insert_with(|| Seat::new(id));
             let kafka =
                 versions.get(&id).and_then(|report| report.kafka_address.as_ref()).filter(|_| has_several);
-            let all = [&addresses.grpc, &addresses.http, &addresses.clients].into_iter().chain(kafka);
+            let listeners = handles.connections.listeners();
+            let named = listeners.ids(id).into_iter().filter_map(|listener| listeners.get(id, &listener));
+            let named: Vec<_> = named.filter(|_| has_several).collect();
+            let all =
+                [&addresses.grpc, &addresses.http, &addresses.clients].into_iter().chain(kafka).chain(&named);
             seat.node = id;
             seat.peer.extend(Host::of_address(&addresses.grpc));
             seat.advertised.extend(all.filter_map(|address| Host::of_address(address).ok()));
@@ -282,7 +286,7 @@ mod tests {
             ("0.0.0.0", "not the host of one node"),
             ("skein://shop/node/1", "is neither"),
             ("a\nb", "\"a\\nb\" is neither"),
-            ("a b c d e", "at most 4 hosts"),
+            ("a b c d e f g h i j k l m n o p q r s t u", "at most 20 hosts"),
         ];
         for (asked, expected) in refusals {
             let refused = granted(&members, NEW_SEAT, asked).unwrap_err();

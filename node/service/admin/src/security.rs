@@ -1,6 +1,7 @@
 //! Warns of conditions that leave the cluster's nodes unprotected, or are about to lock them out.
 
 use std::{
+    collections::BTreeSet,
     net::SocketAddr,
     sync::{Arc, OnceLock},
     time::Duration,
@@ -8,12 +9,12 @@ use std::{
 
 use futures::future;
 use skein_node_auth::Authenticator;
-use skein_node_config::{AuthConfig, TlsMode};
+use skein_node_config::{AuthConfig, ListenerProtocol, TlsMode};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_service_base::{
     Error, NodeHandles, Origin, RequestContext, health::SICK_ANSWER_WAIT, router::Router,
 };
-use skein_node_tls::NodeTls;
+use skein_node_tls::{NodeTls, PortFiles};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
@@ -32,6 +33,8 @@ pub struct SecurityAdmin {
     is_required_by_config: bool,
     /// The first of the node's listeners that is not on loopback.
     exposed_at: OnceLock<SocketAddr>,
+    /// The certificates of the ports for clients, and the warnings about their settings.
+    ports: OnceLock<(PortFiles, Vec<String>)>,
 }
 
 /// The inputs to a node's security warnings, apart from its certificates.
@@ -55,7 +58,13 @@ impl SecurityAdmin {
             authenticator: authenticator.clone(),
             is_required_by_config: auth.required,
             exposed_at: OnceLock::new(),
+            ports: OnceLock::new(),
         }
+    }
+
+    /// Records the files of the ports for clients, and the warnings about their settings. Called at startup.
+    pub fn describe_ports(&self, files: PortFiles, warnings: Vec<String>) {
+        self.ports.get_or_init(|| (files, warnings));
     }
 
     /// Records the node's listen addresses, and logs a warning for each missing protection. Called at startup.
@@ -85,6 +94,7 @@ impl SecurityAdmin {
         let (node, security_status) = (self.handles.node, self.security_status());
         let expiring = self.handles.connections.tls().map(NodeTls::expiry_warnings).unwrap_or_default();
         let own = security_status.warnings().into_iter().chain(expiring).chain(self.jwt_warnings());
+        let own = own.chain(self.port_warnings()).chain(self.missing_listeners());
         let mut warnings: Vec<_> = own.map(|text| SecurityWarning { node_id: node.get(), text }).collect();
         if context.origin != Origin::Peer {
             let reachable = self.handles.sightings.current().reachable.clone();
@@ -105,11 +115,35 @@ impl SecurityAdmin {
         answer.and_then(|answer| answer.ok()?.ok()).map(|answer| answer.warnings).unwrap_or_default()
     }
 
+    fn port_warnings(&self) -> Vec<String> {
+        self.ports
+            .get()
+            .map(|(files, warnings)| [files.expiry_warnings(), warnings.clone()].concat())
+            .unwrap_or_default()
+    }
+
+    /// Kafka clients must reach every leader, through the listener that they came by.
+    fn missing_listeners(&self) -> Vec<String> {
+        let listeners = self.handles.connections.listeners();
+        let reachable = self.handles.sightings.current().reachable.clone();
+        let mut missing: BTreeSet<_> = reachable.into_iter().flat_map(|node| listeners.ids(node)).collect();
+        missing.retain(|id| {
+            id.starts_with(ListenerProtocol::Kafka.name()) && listeners.get(self.handles.node, id).is_none()
+        });
+        let warning = |id| {
+            format!(
+                "the node lacks the listener {id}, which other nodes have: its clients cannot use the partitions and \
+                 groups that this node leads; add it to [[listeners]]"
+            )
+        };
+        missing.into_iter().map(warning).collect()
+    }
+
     fn jwt_warnings(&self) -> Vec<String> {
         let exposed_count = self.handles.groups.catalog().replica().with_catalog(|catalog| {
             // Below that level, nothing could be done about it.
-            let matters =
-                self.authenticator.accepts_jwt() && catalog.feature_level() >= FeatureLevel::LOGIN_RECORDS;
+            let matters = self.authenticator.uses_subjects_of_users()
+                && catalog.feature_level() >= FeatureLevel::LOGIN_RECORDS;
             let access = catalog.access();
             access.users().filter(|user| matters && access.is_exposed_to_jwts(user)).count()
         });
@@ -120,7 +154,16 @@ impl SecurityAdmin {
                  NAME NAME` if that is meant"
             )
         });
-        self.authenticator.key_set_warning().into_iter().chain(exposed).collect()
+        let access =
+            self.handles.groups.catalog().replica().with_catalog(|catalog| Arc::clone(catalog.access()));
+        let missing =
+            self.authenticator.users_of_rules().into_iter().filter(|name| access.user(name).is_none());
+        let missing = missing.map(|name| {
+            format!(
+                "a rule in [auth] names the user {name:?}, who does not exist; create it, or remove the rule"
+            )
+        });
+        self.authenticator.key_set_warning().into_iter().chain(exposed).chain(missing).collect()
     }
 
     fn security_status(&self) -> SecurityStatus {

@@ -18,8 +18,8 @@ mod slot;
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use skein_node_auth::Authenticator;
-pub use skein_node_config::ServiceLimits;
 use skein_node_config::{AuthConfig, PlacementConfig};
+pub use skein_node_config::{ListenerPolicy, ServiceLimits};
 pub use skein_node_core::broker::{Acls, Labelled, Labels, Traffic};
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
 pub use skein_node_service_admin::ListedConnection;
@@ -41,6 +41,7 @@ pub use skein_node_service_kafka::api as kafka;
 use skein_node_service_native::ServiceParts;
 pub use skein_node_service_native::{FailoverBy, NativeService, browse_page};
 pub use skein_node_service_writer::{ReplyMailbox, UNROUTED};
+use skein_node_tls::PortFiles;
 
 pub use self::{connections::OpenConnection, slot::ServiceSlot};
 
@@ -145,12 +146,35 @@ impl Service {
         self.parts.security.announce(listeners);
     }
 
+    /// Records the certificates of the ports for clients, and the warnings about those ports.
+    #[doc(hidden)]
+    pub fn describe_ports(&self, files: PortFiles, warnings: Vec<String>) {
+        self.parts.security.describe_ports(files, warnings);
+    }
+
     /// Adds the metrics of refusals, transactions and placement.
     pub fn register_metrics(&self, metrics: &Metrics) {
         self.parts.guard.register_metrics(metrics);
         self.parts.quotas.register_metrics(metrics);
         self.parts.placement.register_metrics(metrics);
         self.parts.transactions.register_metrics(metrics);
+    }
+
+    /// Returns the use of each limit of the catalog and the shards that this node leads, by what is nearest to it.
+    #[doc(hidden)]
+    pub fn limit_usage(&self) -> Vec<skein_node_core::broker::LimitUsage> {
+        let (handles, mut all) = (&self.parts.handles, Vec::new());
+        if handles.groups.catalog().is_leader() {
+            let now_ms = handles.clock.wall_ms();
+            all = handles.groups.catalog().replica().with_catalog(|catalog| catalog.limit_usage(now_ms));
+            all.extend(self.parts.quotas.stored_usage());
+        }
+        for group in handles.groups.iter().skip(1).filter(|group| group.is_leader()) {
+            all.extend(group.replica().with_messages(|shard| shard.limit_usage()));
+        }
+        all.sort_by(|left, right| left.limit.cmp(right.limit).then(right.ratio.total_cmp(&left.ratio)));
+        all.dedup_by_key(|usage| usage.limit);
+        all
     }
 
     /// Counts the open streams.

@@ -5,6 +5,7 @@ mod shedding;
 use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::gauge::Gauge;
+use skein_node_config::ListenerPolicy;
 use skein_node_env::net::{ConnectionInfo, Socket};
 use skein_node_service_base::{Error, ErrorKind, connection_stats::ConnectionStats};
 use tokio::time::{self, Instant};
@@ -21,9 +22,11 @@ pub struct IncomingConnection {
     pub socket: Box<dyn Socket>,
     /// The details of the connection and its client.
     pub info: ConnectionInfo,
+    /// The settings of the port that has accepted it.
+    pub listener: Arc<ListenerPolicy>,
     /// Its counters. The socket counts the bytes.
     pub stats: Arc<ConnectionStats>,
-    /// Whether it speaks plain text to a node that requires TLS.
+    /// Whether it speaks plain text to a port that requires TLS.
     pub lacks_tls: bool,
     /// Whether the connection uses TLS.
     pub is_tls: bool,

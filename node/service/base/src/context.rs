@@ -3,6 +3,7 @@
 use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
 
 use skein_node_auth::{Credentials, Login};
+use skein_node_config::{ListenerPolicy, ListenerProtocol, Logins};
 use skein_proto::{names::DEFAULT_NAMESPACE, schema::node::UseKind};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
@@ -33,6 +34,9 @@ pub struct RequestContext {
     /// Whether this node repeats a `Send`, `Receive` or `Settle` that a change of leader interrupts.
     #[doc(hidden)]
     pub fails_over: bool,
+    /// The listener that the client has connected to. Only its own node knows.
+    #[doc(hidden)]
+    pub listener: Option<Arc<ListenerPolicy>>,
     /// How it reached this node.
     pub origin: Origin,
     /// Where the client connects from. Identifies its connection for limits.
@@ -109,6 +113,7 @@ impl RequestContext {
             namespace,
             is_kafka: false,
             fails_over: false,
+            listener: None,
             origin,
             remote_addr,
             deadline: None,
@@ -116,6 +121,24 @@ impl RequestContext {
             evict: None,
             stats: None,
         }
+    }
+
+    /// Returns the context of a client of a listener, before its login.
+    #[doc(hidden)]
+    pub fn anonymous(listener: Option<&Arc<ListenerPolicy>>, remote_addr: Option<SocketAddr>) -> Self {
+        Self { listener: listener.cloned(), ..Self::client(Principal::Anonymous, remote_addr) }
+    }
+
+    /// Returns the ways to log in that the client's listener accepts.
+    #[doc(hidden)]
+    pub fn logins(&self) -> Logins {
+        self.listener.as_ref().map(|listener| listener.logins).unwrap_or_default()
+    }
+
+    /// Returns the id of the listener of a protocol that has the name of the client's, if that has one.
+    #[doc(hidden)]
+    pub fn listener_id(&self, protocol: ListenerProtocol) -> Option<String> {
+        Some(protocol.listener_id(self.listener.as_ref()?.name.as_ref()?))
     }
 
     /// Returns the context of a call that another node has forwarded under [`Self::forwarded_principal`].

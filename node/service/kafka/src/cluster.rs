@@ -10,9 +10,10 @@ use std::{
 };
 
 use futures::future;
+use skein_node_config::ListenerProtocol;
 use skein_node_env::{lock::Mutex as SyncMutex, tasks::boxed, watches::ReadWatch as _};
-use skein_node_peer::Verdict;
-use skein_node_service_base::{NodeHandles, health::Health, shards::LEADER_WAIT_MAX};
+use skein_node_peer::{PeerHealth, Verdict};
+use skein_node_service_base::{NodeHandles, RequestContext, health::Health, shards::LEADER_WAIT_MAX};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{Mutex, watch},
@@ -80,7 +81,7 @@ pub struct Leaders {
     handles: Arc<NodeHandles>,
     last_probes: Mutex<BTreeMap<NodeId, Arc<LastProbe>>>,
     changes: watch::Sender<u64>,
-    /// The last known Kafka address of each member.
+    /// The last known address of each member's `listen.kafka`.
     addresses: SyncMutex<BTreeMap<NodeId, String>>,
     started_at: Instant,
 }
@@ -89,14 +90,16 @@ pub struct Leaders {
 type LastProbe = Mutex<Option<(Instant, bool)>>;
 
 impl ClusterView {
-    fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>, restarting: &[(NodeId, String)]) -> Self {
+    fn of(
+        handles: &NodeHandles,
+        context: &RequestContext,
+        dead: &BTreeSet<NodeId>,
+        restarting: &[(NodeId, String)],
+    ) -> Self {
         let addresses: Vec<_> = {
             let health = handles.sightings.current();
-            let live = health
-                .versions
-                .iter()
-                .filter(|(node, _)| health.reachable.contains(node) && !dead.contains(node));
-            live.filter_map(|(node, report)| Some((*node, report.kafka_address.clone()?))).collect()
+            let live = health.reachable.iter().filter(|node| !dead.contains(node));
+            live.filter_map(|node| Some((*node, address_of(handles, context, &health, *node)?))).collect()
         };
         let [mut brokers, mut restarting]: [Vec<_>; 2] =
             handles.groups.catalog().replica().with_catalog(|catalog| {
@@ -186,6 +189,19 @@ fn leave_out_sick(brokers: &mut Vec<Broker>, sick: &BTreeSet<NodeId>, shards: &B
     }
 }
 
+/// Returns the address of a reachable node for a client: that of the listener which the client has come through.
+pub(crate) fn address_of(
+    handles: &NodeHandles,
+    context: &RequestContext,
+    peers: &PeerHealth,
+    node: NodeId,
+) -> Option<String> {
+    match context.listener_id(ListenerProtocol::Kafka) {
+        Some(id) => handles.connections.listeners().get(node, &id),
+        None => peers.versions.get(&node)?.kafka_address.clone(),
+    }
+}
+
 pub(crate) fn broker_id(node: NodeId) -> i32 {
     i32::try_from(node.get()).unwrap_or(i32::MAX)
 }
@@ -202,23 +218,32 @@ impl Leaders {
     }
 
     /// Returns the cluster as this node knows it now.
-    pub fn cluster(&self) -> ClusterView {
-        ClusterView::of(&self.handles, &BTreeSet::new(), &[])
+    pub fn cluster(&self, context: &RequestContext) -> ClusterView {
+        ClusterView::of(&self.handles, context, &BTreeSet::new(), &[])
     }
 
     /// Returns the cluster once each of these shards has a leader that is alive, or after a second.
     /// An isolated node does not answer: clients would forget the brokers that serve. It closes their connections.
     #[boxed]
-    pub async fn settled_cluster(&self, shards: BTreeSet<ShardId>) -> ClusterView {
+    pub async fn settled_cluster(&self, context: &RequestContext, shards: BTreeSet<ShardId>) -> ClusterView {
         let dead = Box::pin(self.settle(&shards)).await;
-        ClusterView::of(&self.handles, &dead, &self.restarting(&dead))
+        ClusterView::of(&self.handles, context, &dead, &self.restarting(context, &dead))
     }
 
     /// Returns the members that were heard a moment ago and refuse connections now. Listing them delays no client,
     /// unlike a silent node.
-    fn restarting(&self, dead: &BTreeSet<NodeId>) -> Vec<(NodeId, String)> {
+    fn restarting(&self, context: &RequestContext, dead: &BTreeSet<NodeId>) -> Vec<(NodeId, String)> {
         let (connections, now) = (&self.handles.connections, self.handles.clock.monotonic());
-        let mut known: Vec<_> = self.addresses.lock().clone().into_iter().collect();
+        let mut known: Vec<_> = match context.listener_id(ListenerProtocol::Kafka) {
+            Some(id) => {
+                let members: Vec<_> = connections.members().current().keys().copied().collect();
+                members
+                    .into_iter()
+                    .filter_map(|node| Some((node, connections.listeners().get(node, &id)?)))
+                    .collect()
+            }
+            None => self.addresses.lock().clone().into_iter().collect(),
+        };
         known.retain(|(node, _)| connections.heard_at(*node).is_some_and(|at| now < at + STAYS_LISTED_FOR));
         let peers = self.handles.sightings.current();
         known.retain(|(node, _)| {

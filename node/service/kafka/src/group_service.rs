@@ -65,7 +65,7 @@ impl GroupService {
     ) -> Vec<Result<Broker, ResponseError>> {
         let shard_of =
             |group: &&str| self.coordinators.shard_of_group(&names::qualify(&context.namespace, group));
-        let cluster = self.leaders.settled_cluster(groups.iter().map(shard_of).collect()).await;
+        let cluster = self.leaders.settled_cluster(context, groups.iter().map(shard_of).collect()).await;
         let mut found = Vec::with_capacity(groups.len());
         for group in groups {
             let allowed = Box::pin(self.authorizer.allow_on(

@@ -3,6 +3,7 @@
 mod admin;
 mod authorizer;
 mod catalog;
+mod client_quotas;
 mod cluster;
 mod epochs;
 mod group_service;
@@ -28,6 +29,7 @@ use self::{
     admin::Administration,
     authorizer::Authorizer,
     catalog::TopicCatalog,
+    client_quotas::ClientQuotas,
     cluster::Leaders,
     group_service::GroupService,
     groups::{Coordinators, GroupLags, ShareGroups},
@@ -52,6 +54,7 @@ pub mod api {
         KafkaService,
         admin::*,
         catalog::TopicCatalog,
+        client_quotas::{ClientQuotas, QuotaClient, QuotaEntity, Selector, Traffic},
         cluster::*,
         epochs::Placement,
         group_service::{FetchedOffset, GroupQuery, GroupService, OffsetToCommit},
@@ -70,6 +73,7 @@ pub struct KafkaService {
     leaders: Arc<Leaders>,
     admin: Administration,
     users: KafkaUsers,
+    quotas: ClientQuotas,
     producer_ids: Arc<ProducerIds>,
     producing: Arc<ProduceService>,
     fetching: FetchService,
@@ -145,6 +149,7 @@ pub fn assemble(guard: &Arc<Guard>, deps: &KafkaDeps<'_>) -> (Arc<KafkaService>,
     let service = KafkaService {
         admin: Administration::new(&shared),
         users: KafkaUsers::new(guard, access),
+        quotas: ClientQuotas::new(&shared, access),
         fetching: FetchService::new(&shared, &partitions, &followers, &fetches, &compressor),
         share_fetching: ShareFetchService::new(&shared, &partitions, &share_groups, &fetches, &compressor),
         groups: GroupService::new(&shared, &coordinators, &share_groups, &transactions),
@@ -179,6 +184,11 @@ impl KafkaService {
     /// Returns the calls about users and their ACLs.
     pub const fn users(&self) -> &KafkaUsers {
         &self.users
+    }
+
+    /// Returns the quotas of users and client ids.
+    pub const fn quotas(&self) -> &ClientQuotas {
+        &self.quotas
     }
 
     /// Returns the source of producer ids.

@@ -2,6 +2,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
+use skein_node_config::ListenerProtocol;
 use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::{
@@ -122,7 +123,9 @@ impl ProducerIds {
     pub(crate) async fn keep_stock(&self) {
         let has_listener =
             |peers: &PeerHealth| peers.versions.get(&self.handles.node)?.kafka_address.as_ref().map(drop);
-        if has_listener(&self.handles.sightings.current()).is_none() {
+        let named = self.handles.connections.listeners().ids(self.handles.node);
+        let has_named = named.iter().any(|id| id.starts_with(ListenerProtocol::Kafka.name()));
+        if has_listener(&self.handles.sightings.current()).is_none() && !has_named {
             return;
         }
         loop {

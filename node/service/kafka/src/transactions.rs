@@ -101,7 +101,7 @@ impl TransactionCoordinator {
             return vec![Err(retriable(error)); ids.len()];
         }
         let shard_of = |id: &&str| self.home_of(&names::qualify(&context.namespace, id));
-        let cluster = self.leaders.settled_cluster(ids.iter().map(shard_of).collect()).await;
+        let cluster = self.leaders.settled_cluster(context, ids.iter().map(shard_of).collect()).await;
         let mut found = Vec::with_capacity(ids.len());
         for id in ids {
             let leader = cluster.leader(shard_of(id));

@@ -100,13 +100,16 @@ impl KafkaUsers {
         action: Action,
         read: impl Fn(&User) -> Option<T>,
     ) -> Result<BTreeMap<String, T>, Error> {
-        // All namespaces share the users, so the ACLs of one tenant do not reveal them.
-        let need = match &*context.namespace {
-            DEFAULT_NAMESPACE => Requirement::Cluster(action, Role::Admin),
-            _ => Requirement::Role(Role::Admin),
-        };
-        self.guard.require(context, call, need).await?;
+        self.guard.require(context, call, requirement_to_list(context, action)).await?;
         let access = self.access.read(context).await?;
         Ok(access.users().filter_map(|user| Some((user.name.clone(), read(user)?))).collect())
+    }
+}
+
+/// All namespaces share the users and their quotas, so the ACLs of one tenant do not reveal them.
+pub(crate) fn requirement_to_list(context: &RequestContext, action: Action) -> Requirement {
+    match &*context.namespace {
+        DEFAULT_NAMESPACE => Requirement::Cluster(action, Role::Admin),
+        _ => Requirement::Role(Role::Admin),
     }
 }

@@ -1,9 +1,9 @@
 //! The uptime, memory and dropped messages of each node's process, for RabbitMQ's management API.
 
-use std::{collections::BTreeMap, path::Path};
+use std::collections::BTreeMap;
 
 use skein_node_core::broker::Role;
-use skein_node_env::{clock::millis, disk, tasks::boxed};
+use skein_node_env::{clock::millis, process, tasks::boxed};
 use skein_node_peer::forward::{NodeUsage, NodeUsageRequest};
 use skein_node_service_admin::ask_others;
 use skein_node_service_base::{Error, NodeHandles, RequestContext, guard::Rights};
@@ -39,15 +39,8 @@ impl NativeService {
 pub(crate) fn usage_here(handles: &NodeHandles) -> NodeUsage {
     NodeUsage {
         uptime_ms: millis(handles.clock.monotonic()),
-        resident_bytes: resident_bytes().unwrap_or_default(),
+        resident_bytes: process::resident_bytes().unwrap_or_default(),
         memory_limit_bytes: skein_node_config::memory_limit_bytes() as u64,
         unrouted_total: UNROUTED.total(),
     }
-}
-
-fn resident_bytes() -> Option<u64> {
-    let status = disk::read_text(Path::new("/proc/self/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
 }

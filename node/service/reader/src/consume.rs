@@ -13,13 +13,13 @@ use std::{
 };
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use skein_node_env::tasks::boxed;
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_service_admin::GroupAdmin;
 use skein_node_service_base::{
     Charged, DeliveryBudget, Effect, Error, NodeHandles, Origin, RequestContext, Requests, Responses,
     StreamLimit,
     connection_stats::{StreamUse, Use},
-    failover,
+    errors, failover,
     forwarding::{BROWSE, CONSUME, ReadStreamRequest, StableOffsetRequest, StableOffsetResponse},
     partition::Expansion,
     resolver::{self, QueueRef, Resolver},
@@ -242,6 +242,10 @@ impl ConsumeService {
         inbound: Requests<ConsumeRequest>,
     ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
         let Parts { router, local, .. } = &*self.0;
+        // A stream that this node forwards would soon break, which the leader takes for the consumer's failure.
+        if *local.handles.stopping.current() {
+            return Err(errors::shutting_down());
+        }
         // A node that forwards the call has done this.
         if context.origin != Origin::Peer {
             subscribe.name = context.consumer_name(&subscribe.name);

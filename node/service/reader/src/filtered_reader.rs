@@ -5,7 +5,7 @@ use std::sync::Arc;
 use skein_node_core::{
     batch::{self, Fields},
     broker::Shard,
-    dispatch::{ConsumerId, GroupKey},
+    dispatch::{ConsumerId, Credit, GroupKey},
     offsets::OffsetRange,
 };
 use skein_node_planted::{Bug, is_planted};
@@ -164,6 +164,11 @@ impl FilteredReader {
         let settlement = vec![SettleItem { consumer: unreadable.delivery.consumer, range, kind }];
         // If it cannot be replicated, this node stops leading, and the next leader delivers them.
         drop(self.delivery.settle_later(self.key, settlement).await);
+    }
+
+    /// The consumer gets nothing more, and keeps what it holds.
+    pub(super) async fn withdraw_credit(&self, consumer: ConsumerId) {
+        self.delivery.set_credit(consumer, Credit { messages: 0, bytes: 0 }).await;
     }
 
     /// Gives back messages that were handed out but not sent, which costs no attempt. The consumer gets nothing more.

@@ -107,16 +107,23 @@ impl DeliverySender {
                 error = self.send_all(&mut responder) => error,
             }
         };
-        let error =
-            unless_stopping(&mut stopping, sending).await.unwrap_or_else(|| Some(errors::shutting_down()));
-        // Release the consumer's unacked messages now, not only when the client has read the last response.
-        drop(self.subscription);
+        let ended = unless_stopping(&mut stopping, sending).await;
+        // Release the consumer's unacked messages now, not only when the client has read the last response. If this
+        // node stops, the consumer has not failed: it keeps them, and claims them from the next leader.
+        let kept = ended.is_none().then_some(self.subscription);
         while self.answers.unread_count() > 0 {
             let (settled, _) = self.answers.take();
             responder.send(Charged::free(ConsumeResponse { settled, ..ConsumeResponse::default() }));
         }
-        if let Some(error) = error {
+        if let Some(error) = ended.unwrap_or_else(|| Some(errors::shutting_down())) {
             responder.fail(error);
+        }
+        if let Some(mut subscription) = kept {
+            drop(self.answers);
+            self.reader.withdraw_credit(subscription.consumer()).await;
+            while subscription.outbox().receive(&mut self.items, usize::MAX).await > 0 {
+                self.items.clear();
+            }
         }
     }
 

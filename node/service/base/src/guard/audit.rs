@@ -62,8 +62,10 @@ impl Audit {
     pub fn login_to(&self, api: &'static str, context: &RequestContext) {
         let Some(login) = &context.login else { return };
         let (user, method, from) = (login.name(), login.method(), context.remote_addr);
-        if self.admits_repeated(format!("{api} {user:?} {method} {:?}", from.map(|from| from.ip())), 1) {
-            tracing::info!(target: "audit", event = "login", ?user, method, from = from.map(display), api);
+        let (subject, host) = (holder_of(context), from.map(|from| from.ip()));
+        if self.admits_repeated(format!("{api} {user:?} {method} {host:?} {subject:?}"), 1) {
+            let (from, subject) = (from.map(display), subject.as_deref());
+            tracing::info!(target: "audit", event = "login", ?user, method, from, api, subject);
         }
     }
 
@@ -75,7 +77,8 @@ impl Audit {
     /// Logs that a caller has read the definitions of a namespace, or else of all, with their users.
     pub fn export(context: &RequestContext, namespace: Option<&str>) {
         let (user, from) = (user_of(context), context.remote_addr.map(display));
-        tracing::info!(target: "audit", event = "export", user, from, namespace, call = "ExportDefinitions");
+        let (call, subject) = ("ExportDefinitions", holder_of(context));
+        tracing::info!(target: "audit", event = "export", user, from, namespace, call, subject = subject.as_deref());
     }
 
     /// Logs that a user's consumer has created a group by joining it. Only the leader of the queue knows that.
@@ -96,7 +99,7 @@ impl Audit {
 
     pub(super) fn login(context: &RequestContext, login: &Login) {
         let (user, from) = (login.name(), context.remote_addr.map(display));
-        let subject = context.subject().map(|subject| shortened(subject, TEXT_BYTES_MAX));
+        let subject = context.subject().or(login.holder()).map(|subject| shortened(subject, TEXT_BYTES_MAX));
         let subject = subject.as_deref();
         tracing::info!(target: "audit", event = "login", ?user, method = login.method(), from, subject);
     }
@@ -119,7 +122,9 @@ impl Audit {
         if self.admits_refusal() {
             let (user, from) = (user_of(context), context.remote_addr.map(display));
             let (namespace, why) = (shortened(&context.namespace, NAME_BYTES_MAX), why(error));
-            tracing::info!(target: "audit", event, user, from, namespace = &*namespace, call, why = &*why);
+            let subject = holder_of(context);
+            let (namespace, subject) = (&*namespace, subject.as_deref());
+            tracing::info!(target: "audit", event, user, from, namespace, call, why = &*why, subject);
         }
     }
 
@@ -193,10 +198,15 @@ fn write_change(
     let parameters = shortened(parameters, if is_void { TEXT_BYTES_MAX } else { CHANGE_BYTES_MAX });
     let (namespace, error) = (shortened(namespace, NAME_BYTES_MAX), failure.map(why));
     let (namespace, error, parts) = (&*namespace, error.as_deref(), parts(&parameters));
+    let subject = holder_of(context);
+    let subject = subject.as_deref();
     for (number, parameters) in (1..).zip(&parts) {
         let (user, from) = (user_of(context), context.remote_addr.map(display));
         let part = (parts.len() > 1).then(|| display(format!("{number}/{}", parts.len())));
-        tracing::info!(target: "audit", event = "change", user, from, namespace, call, part, %parameters, error);
+        tracing::info!(
+            target: "audit",
+            event = "change", user, subject, from, namespace, call, part, %parameters, error
+        );
     }
 }
 
@@ -218,6 +228,11 @@ fn parts(parameters: &str) -> Vec<&str> {
 
 fn user_of(context: &RequestContext) -> Option<&str> {
     context.principal.user().map(|name| &**name)
+}
+
+/// Returns who has logged in, if a rule lets many share the user.
+fn holder_of(context: &RequestContext) -> Option<Cow<'_, str>> {
+    Some(shortened(context.login.as_ref()?.holder()?, TEXT_BYTES_MAX))
 }
 
 fn why(error: &Error) -> Cow<'_, str> {

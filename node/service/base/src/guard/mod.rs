@@ -18,7 +18,7 @@ use skein_node_auth::{
     Authenticator, Credentials, Login, LoginError,
     scram::{Challenge, Mechanism},
 };
-use skein_node_config::AuthConfig;
+use skein_node_config::{AuthConfig, LoginMethod};
 use skein_node_core::broker::{Access, Catalog, Role};
 use skein_node_env::{clock::Clock, telemetry::Metrics};
 pub use skein_proto::schema::node::AclResource as Resource;
@@ -102,7 +102,7 @@ impl Guard {
         let denied = "Calls refused for lack of a permission or a role.";
         metrics.register("skein_access_denied_total", denied, self.denied.clone());
         let faulty =
-            "1 while the file auth.jwt.keys is no key set, or has a key that is skipped, or no usable one.";
+            "Issuers of JWTs whose key set cannot be read or fetched, or has keys that cannot be used.";
         metrics.register("skein_jwt_key_set_faulty", faulty, self.authenticator.key_set_faulty());
     }
 
@@ -134,9 +134,14 @@ impl Guard {
             credentials.iter().flatten().find_map(|own| certificates::presented(own, &access));
         // A proxy may add credentials of its own to the calls of a cluster that has never asked for any.
         // SCRAM cannot be waved through: the client verifies the node too.
-        let counts =
-            |given: &Result<_, _>| self.view.is_in_use(&access) || matches!(given, Ok(Credentials::Scram(_)));
+        let admits_anonymous = context.logins().allows(LoginMethod::Anonymous);
+        let counts = |given: &Result<_, _>| {
+            self.view.is_in_use(&access) || !admits_anonymous || matches!(given, Ok(Credentials::Scram(_)))
+        };
         let Some(credentials) = credentials.filter(counts) else {
+            if !admits_anonymous {
+                return Err(self.login_failed(&context, None, listener_needs_login(&context)));
+            }
             if self.view.requires_authentication(&access) {
                 return Err(self.login_failed(&context, None, credentials_missing()));
             }
@@ -145,7 +150,9 @@ impl Guard {
         let credentials = credentials.map_err(|error| self.login_failed(&context, None, error.into()))?;
         let login = Box::pin(self.log_in(&context, &credentials, &mut access)).await;
         let is_refused = login.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unauthenticated);
-        if is_refused && certificates::admit_without_user(&mut context, &access) {
+        // Deleting the user of a rule revokes all its certificates.
+        let has_rule = self.authenticator.certificate_rule(&credentials).is_some();
+        if is_refused && !has_rule && certificates::admit_without_user(&mut context, &access) {
             Audit::login_without_user(&context);
             return Ok(context);
         }
@@ -182,7 +189,7 @@ impl Guard {
             _ => false,
         };
         if is_guest && !self.view.requires_authentication(&access) && access.user(GUEST).is_none() {
-            return Ok(context);
+            return self.authenticate(context, None).await;
         }
         if !self.view.is_in_use(&access) && !self.view.is_in_use(&*self.view.catch_up().await?) {
             return refuse(
@@ -395,6 +402,11 @@ impl Guard {
         credentials: &Credentials,
         access: &mut Arc<Access>,
     ) -> Result<Login, Error> {
+        let (method, logins) = (credentials.method(), context.logins());
+        if !logins.allows(method) {
+            let sentence = format!("this port accepts no login by {}, only: {logins}", method.name());
+            return Err(LoginError::Invalid(sentence).into());
+        }
         if access.users().next().is_none() {
             let message = "the cluster has no users yet; try again in a moment, or have its first one created with \
                            auth.initial_admin_password_file or skein-node reset-password";
@@ -407,6 +419,10 @@ impl Guard {
                 *access = current;
                 login = self.authenticator.login(credentials, context.remote_addr, access).await;
             }
+        }
+        if method == LoginMethod::Jwt && login == Err(LoginError::Busy) {
+            let message = "the node cannot fetch the keys of the JWT's issuer at the moment; try again";
+            return Err(Error::new(ErrorKind::Unavailable, Reason::Busy, message));
         }
         Ok(login?)
     }
@@ -552,6 +568,11 @@ const fn is_in_namespace(need: &Requirement) -> bool {
         need,
         Requirement::Namespace | Requirement::On(..) | Requirement::OnResource(..) | Requirement::ByName(_)
     )
+}
+
+fn listener_needs_login(context: &RequestContext) -> Error {
+    let message = format!("this port requires a login, by one of: {}", context.logins());
+    Error::new(ErrorKind::Unauthenticated, Reason::CredentialsMissing, message)
 }
 
 fn credentials_missing() -> Error {

@@ -7,7 +7,7 @@ mod stored_bytes;
 use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::counter::Counter;
-use skein_node_core::broker::{Access, Quota};
+use skein_node_core::broker::{Access, LimitUsage, Quota};
 use skein_node_env::telemetry::Metrics;
 use skein_proto::{
     ids::{NamespaceId, UserId},
@@ -140,6 +140,11 @@ impl Quotas {
                            try again later";
             Error::new(ErrorKind::ResourceExhausted, Reason::OverBudget, message)
         })
+    }
+
+    /// Returns the use of the quotas of stored bytes, as of the last measurement.
+    pub fn stored_usage(&self) -> Vec<LimitUsage> {
+        self.stored.fullest.lock().clone()
     }
 
     /// Reports a shard's storage usage to another node.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::future;
-use skein_node_core::broker::Access;
+use skein_node_core::broker::{Access, LimitUsage};
 use skein_node_env::lock::Mutex;
 use skein_node_raft::RaftGroups;
 use skein_proto::{
@@ -29,6 +29,8 @@ pub(super) struct StoredBytes {
     /// Last reported usage per shard; reused while the shard is unreachable.
     usages: Mutex<BTreeMap<ShardId, ShardUsageResponse>>,
     full: RwLock<ExceededQuotas>,
+    /// The namespace and the user that were nearest to their quotas.
+    pub(super) fullest: Mutex<Vec<LimitUsage>>,
 }
 
 /// The shards with queues of some quota holders, at one revision of the catalog.
@@ -61,6 +63,7 @@ impl StoredBytes {
             limited: Mutex::default(),
             usages: Mutex::default(),
             full: RwLock::default(),
+            fullest: Mutex::default(),
         }
     }
 
@@ -88,18 +91,23 @@ impl StoredBytes {
         let mut usages = self.usages.lock();
         usages.retain(|shard, _| shards.contains(shard));
         usages.extend(answers.into_iter().flatten());
-        let mut full = ExceededQuotas::default();
+        let (mut full, mut of_namespaces, mut of_users) = (ExceededQuotas::default(), Vec::new(), Vec::new());
         for namespace in namespaces {
             let bytes = usages.values().filter_map(|usage| usage.namespace_bytes.get(&namespace.name)).sum();
+            of_namespaces.push((&*namespace.name, bytes, namespace.quota.stored_bytes));
             let excess = excess("namespace", &namespace.name, bytes, namespace.quota.stored_bytes);
             full.namespaces.extend(excess.map(|excess| (namespace.name.clone(), excess)));
         }
         for user in users {
             let bytes = usages.values().filter_map(|usage| usage.user_bytes.get(&user.id.get())).sum();
+            of_users.push((&*user.name, bytes, user.quota.stored_bytes));
             let excess = excess("user", &user.name, bytes, user.quota.stored_bytes);
             full.users.extend(excess.map(|excess| (user.id, excess)));
         }
         *self.full.write().unwrap_or_else(PoisonError::into_inner) = full;
+        let fullest = [("namespace_stored_bytes", of_namespaces), ("user_stored_bytes", of_users)];
+        *self.fullest.lock() =
+            fullest.into_iter().filter_map(|(limit, all)| LimitUsage::fullest(limit, all)).collect();
     }
 
     /// Returns the storage usage of this node's replica of a shard.

@@ -197,8 +197,10 @@ impl Administration {
         let topic = self
             .topic_to_change(context, ("AlterConfigs", Action::AlterConfigs), TopicKey::Name(name))
             .await?;
-        let (shown, cluster) =
-            (self.catalog.with_topics(context, |topics| view(topics, topic.clone())), self.leaders.cluster());
+        let (shown, cluster) = (
+            self.catalog.with_topics(context, |topics| view(topics, topic.clone())),
+            self.leaders.cluster(context),
+        );
         let listed = |index: &i32| Some(cluster.listed_replicas(shown.shard(*index)?, shown.listed_replicas));
         let Some(current) = targets.keys().map(listed).collect::<Option<Vec<_>>>() else {
             return refused(

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, future};
-use skein_node_core::broker::Queue;
+use skein_node_core::{broker::Queue, offsets::OffsetSet};
 use skein_node_env::{
     lock::Mutex,
     watches::{ReadWatch as _, UpdateWatch as _},
@@ -37,7 +37,7 @@ use super::{
     Compressor, FetchFrom, Fetcher, FollowerReads, Isolation, LocalPartitions, PartitionError, PartitionKey,
     followers::{CHECK_EVERY, Redirects},
     partitions::{LocalPartition, PartitionBounds, deposed},
-    plan::{Allotment, FetchPlan, Part, fair_shares, parts_of, until_bytes},
+    plan::{Allotment, FetchPlan, Part, block_range, fair_shares, parts_of, until_bytes},
     writer::RecordWriter,
 };
 use crate::{cluster::Leaders, shared::SharedParts};
@@ -122,6 +122,8 @@ struct FetchCursor<'a> {
     /// As of the last round; `None` if its shard has closed the queue.
     bounds: Option<PartitionBounds>,
     allotment: Allotment,
+    /// The erased messages in the blocks of the allotment.
+    erased: OffsetSet,
     /// Its limit in a response that cannot take all that the partitions have.
     fair_bytes: usize,
     /// The follower that the client is redirected to.
@@ -205,7 +207,10 @@ impl FetchService {
         if cursors.iter().any(|cursor| cursor.local.is_follower) {
             wait = wait.min(CHECK_EVERY);
             Box::pin(self.check_followed(&mut cursors)).await;
-        } else if !is_near && !limits.rack.is_empty() && self.redirect(&mut cursors, limits.rack, redirects) {
+        } else if !is_near
+            && !limits.rack.is_empty()
+            && self.redirect(context, &mut cursors, limits.rack, redirects)
+        {
             wait = Duration::ZERO;
         }
         // Each partition is sometimes the first, so none starves behind others that fill the response.
@@ -267,12 +272,18 @@ impl FetchService {
     }
 
     /// Names a follower in the client's rack for the partitions that have one. Returns whether any has.
-    fn redirect(&self, cursors: &mut [FetchCursor<'_>], rack: &str, redirects: &mut Redirects) -> bool {
+    fn redirect(
+        &self,
+        context: &RequestContext,
+        cursors: &mut [FetchCursor<'_>],
+        rack: &str,
+        redirects: &mut Redirects,
+    ) -> bool {
         for of_shard in cursors.chunk_by_mut(FetchCursor::shares_shard) {
             let group = of_shard[0].local.server.group();
             let follower = self
                 .followers
-                .follower_in(rack, group)
+                .follower_in(context, rack, group)
                 .filter(|_| redirects.allows(group.shard(), Instant::now()));
             of_shard
                 .iter_mut()
@@ -437,6 +448,7 @@ impl<'a> FetchCursor<'a> {
             isolation,
             bounds: None,
             allotment: Allotment::Nothing,
+            erased: OffsetSet::new(),
             fair_bytes: usize::MAX,
             redirect: None,
             failure: None,
@@ -484,6 +496,13 @@ impl<'a> FetchCursor<'a> {
         {
             let parts = until_bytes(parts_of(queue, offset..end, self.isolation), self.fair_bytes);
             self.allotment = plan.add(parts, offset..end, self.from.bytes_max);
+            self.erased = match &self.allotment {
+                Allotment::Parts(parts) if !queue.erased().is_empty() => {
+                    let blocks = plan.parts[parts.clone()].iter().filter_map(Part::slice);
+                    blocks.flat_map(|slice| queue.erased().overlapping(block_range(&slice))).collect()
+                }
+                _ => OffsetSet::new(),
+            };
         }
     }
 
@@ -510,14 +529,18 @@ impl<'a> FetchCursor<'a> {
                         Part::End(end) if writer.push_end(end) => continue,
                         Part::End(_) => break,
                     };
-                    let block = match blocks[range.start + place].take() {
-                        Some(block) => Ok(block),
-                        None => reader.read_stored(self.local.queue.id, slice).await,
-                    };
-                    match block {
-                        Ok(block) if writer.push(slice, &block, settings) => {
-                            tokio::task::consume_budget().await;
+                    let (queue, erased) = (self.local.queue.id, &self.erased);
+                    let has_fitted = match blocks[range.start + place].take() {
+                        _ if erased.intersects(block_range(slice)) => Box::pin(reader.read(queue, slice))
+                            .await
+                            .map(|messages| writer.push_unerased(slice, &messages, erased, settings)),
+                        Some(block) => Ok(writer.push(slice, &block, settings)),
+                        None => {
+                            reader.read_stored(queue, slice).await.map(|it| writer.push(slice, &it, settings))
                         }
+                    };
+                    match has_fitted {
+                        Ok(true) => tokio::task::consume_budget().await,
                         // An aborted block that cannot be read must not hold its reader up.
                         Err(_) if place == 0 && matches!(part, Part::Aborted(_)) => {
                             let first = slice.block_first.get() + u64::from(slice.skip);
@@ -530,7 +553,7 @@ impl<'a> FetchCursor<'a> {
                             break;
                         }
                         // The next Fetch tells whether retention or compaction has taken a block that is gone.
-                        Ok(_) | Err(BodyError::Gone { .. }) => break,
+                        Ok(false) | Err(BodyError::Gone { .. }) => break,
                         Err(error) => {
                             result = Err(errors::from_body(&error).into());
                             break;

@@ -11,11 +11,14 @@ use std::{
 
 use skein_node_env::{lock::Mutex, watches::ReadWatch as _};
 use skein_node_raft::RaftGroup;
-use skein_node_service_base::{NodeHandles, router::Router, shards::LEADER_WAIT_MAX};
+use skein_node_service_base::{NodeHandles, RequestContext, router::Router, shards::LEADER_WAIT_MAX};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time::{self, Instant};
 
-use crate::{cluster::broker_id, shared::SharedParts};
+use crate::{
+    cluster::{address_of, broker_id},
+    shared::SharedParts,
+};
 
 /// How often a serving follower catches up with a read index of its leader, and the longest that it holds a Fetch.
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -67,11 +70,10 @@ impl FollowerReads {
     }
 
     /// As leader, returns a follower in this rack that is fit to serve.
-    pub(super) fn follower_in(&self, rack: &str, group: &RaftGroup) -> Option<i32> {
+    pub(super) fn follower_in(&self, context: &RequestContext, rack: &str, group: &RaftGroup) -> Option<i32> {
         let is_broker = |node: &NodeId| {
             let peers = self.handles.sightings.current();
-            peers.reachable.contains(node)
-                && peers.versions.get(node).is_some_and(|peer| peer.kafka_address.is_some())
+            peers.reachable.contains(node) && address_of(&self.handles, context, &peers, *node).is_some()
         };
         let is_fit = |node: &NodeId| !self.router.health().is_sick(*node) && group.caught_up().contains(node);
         let mut near = group.voters().into_iter().filter(|node| self.is_in_rack(*node, rack));

@@ -3,7 +3,10 @@
 use std::{iter, ops::Range};
 
 use skein_kafka::records::TransactionEnd;
-use skein_node_core::broker::{Block, BlockSlice, HiddenBatch, Queue};
+use skein_node_core::{
+    broker::{Block, BlockSlice, HiddenBatch, Queue},
+    offsets::OffsetRange,
+};
 use skein_proto::ids::Offset;
 
 use super::Isolation;
@@ -168,13 +171,21 @@ pub(super) fn parts_of(
         }
         _ => None,
     });
-    let kept = queue.blocks_from(from).map(move |block| Part::Block(slice_from(&block, from)));
+    // A first block with only erased records left would give its reader nothing to get past them with.
+    let kept_from =
+        if queue.erased().is_empty() { from } else { queue.next_kept(from).unwrap_or(queue.next_offset()) };
+    let kept = queue.blocks_from(kept_from).map(move |block| Part::Block(slice_from(&block, kept_from)));
     let (mut kept, mut hidden) = (kept.peekable(), hidden.peekable());
     let merged = iter::from_fn(move || {
         let is_next = |part: &Part| kept.peek().is_none_or(|block| part.first() < block.first());
         hidden.next_if(is_next).or_else(|| kept.next())
     });
     merged.take_while(move |part| part.first() < requested.end)
+}
+
+/// Returns the offsets of a slice's whole block.
+pub(super) fn block_range(slice: &BlockSlice) -> OffsetRange {
+    OffsetRange::new(slice.block_first, slice.block_count.into())
 }
 
 /// Returns the messages of a block from an offset on, which must lie before its end.

@@ -5,13 +5,18 @@ use skein_kafka::records::{self, BatchError};
 use skein_node_core::{
     batch,
     broker::{BlockSlice, Queue},
+    offsets::OffsetSet,
 };
 use skein_node_service_base::{Error, ErrorKind, errors};
 use skein_node_shard::BodyError;
 use skein_proto::{ids::Offset, schema::node::Reason};
 use tokio::sync::Semaphore;
 
-use super::{Inflater, PartitionError, partitions::LocalPartition, plan::slice_from};
+use super::{
+    Inflater, PartitionError,
+    partitions::LocalPartition,
+    plan::{block_range, slice_from},
+};
 
 /// The most searches by time at once. Each holds a block and its read-ahead, and may read for long.
 const SEARCHES_MAX: usize = 8;
@@ -56,7 +61,9 @@ impl TimeSearch {
 
     /// Returns the first record with the greatest timestamp.
     pub(super) async fn greatest(&self, local: &LocalPartition<'_>) -> Result<Option<Hit>, PartitionError> {
-        let floor = local.read(Queue::max_timestamp_floor)?.unwrap_or(Offset::ZERO);
+        // The index does not know which timestamps were erased.
+        let floor = local.read(|queue| queue.erased().is_empty().then(|| queue.max_timestamp_floor()))?;
+        let floor = floor.flatten().unwrap_or(Offset::ZERO);
         let Some(near) = self.search(local, floor, 0, SearchMode::Greatest).await? else { return Ok(None) };
         self.search(local, Offset::new(near.offset), near.timestamp_ms, SearchMode::First).await
     }
@@ -74,15 +81,15 @@ impl TimeSearch {
         let (mut reader, mut best) = (local.server.bodies().reader(), None);
         loop {
             let slices = local.read(|queue| next_slices(queue, from, end, least_ms))?.unwrap_or_default();
-            let Some(last) = slices.last() else { return Ok(best) };
+            let Some((last, _)) = slices.last() else { return Ok(best) };
             from = last.block_first.plus(last.block_count.into());
-            for slice in slices {
+            for (slice, erased) in slices {
                 let block = match reader.read_stored(local.queue.id, &slice).await {
                     Ok(block) => block,
                     Err(BodyError::Gone { .. }) => continue,
                     Err(error) => return Err(errors::from_body(&error).into()),
                 };
-                if let Some(hit) = self.search_block(slice, block, least_ms, goal).await? {
+                if let Some(hit) = self.search_block((slice, erased), block, least_ms, goal).await? {
                     best = Some(hit);
                     match hit.timestamp_ms.checked_add(1).filter(|_| goal == SearchMode::Greatest) {
                         Some(greater_ms) => least_ms = greater_ms,
@@ -96,7 +103,7 @@ impl TimeSearch {
 
     async fn search_block(
         &self,
-        slice: BlockSlice,
+        (slice, erased): (BlockSlice, OffsetSet),
         block: Bytes,
         least_ms: i64,
         goal: SearchMode,
@@ -107,12 +114,12 @@ impl TimeSearch {
             if timestamp_ms < least_ms {
                 return Ok(None);
             }
-            if goal == SearchMode::Greatest && slice.skip == 0 {
+            if goal == SearchMode::Greatest && slice.skip == 0 && erased.is_empty() {
                 return Ok(Some(Hit { offset: slice.block_first.get(), timestamp_ms }));
             }
             is_compressed = records::is_compressed(&block);
         }
-        let work = move || find_in(&slice, &block, least_ms, goal);
+        let work = move || find_in(&slice, &erased, &block, least_ms, goal);
         let found = if is_compressed { self.inflater.run(work).await.0 } else { work() };
         found.map_err(|error| {
             Error::new(
@@ -124,15 +131,18 @@ impl TimeSearch {
     }
 }
 
-fn next_slices(queue: &Queue, from: Offset, end: Offset, least_ms: i64) -> Vec<BlockSlice> {
+/// Each comes with its erased messages.
+fn next_slices(queue: &Queue, from: Offset, end: Offset, least_ms: i64) -> Vec<(BlockSlice, OffsetSet)> {
     let from = from.max(queue.time_floor(least_ms)).max(queue.first_offset());
     let blocks = queue.blocks_from(from).take_while(|block| block.first < end);
-    blocks.take(BLOCKS_PER_TURN).map(|block| slice_from(&block, from)).collect()
+    let slices = blocks.take(BLOCKS_PER_TURN).map(|block| slice_from(&block, from));
+    slices.map(|slice| (slice, queue.erased().overlapping(block_range(&slice)).collect())).collect()
 }
 
 /// Looks at each record of a slice, given its whole block.
 pub(super) fn find_in(
     slice: &BlockSlice,
+    erased: &OffsetSet,
     block: &[u8],
     least_ms: i64,
     goal: SearchMode,
@@ -140,8 +150,9 @@ pub(super) fn find_in(
     let mut best: Option<Hit> = None;
     let mut visit_record = |offset_delta: u32, timestamp_ms: i64| {
         let is_better = timestamp_ms >= least_ms && best.is_none_or(|best| timestamp_ms > best.timestamp_ms);
-        if offset_delta >= slice.skip && is_better {
-            best = Some(Hit { offset: slice.block_first.get() + u64::from(offset_delta), timestamp_ms });
+        let offset = slice.block_first.plus(offset_delta.into());
+        if offset_delta >= slice.skip && is_better && !erased.contains(offset) {
+            best = Some(Hit { offset: offset.get(), timestamp_ms });
         }
         best.is_none() || goal == SearchMode::Greatest
     };

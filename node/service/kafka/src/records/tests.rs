@@ -215,7 +215,7 @@ fn a_search_finds_the_first_or_the_greatest_retained_record() {
     let stored = kafka_batch(&[("a", 900), ("b", 100), ("c", 400), ("d", 250), ("e", 400)]);
     for block in [records::to_messages(&stored).unwrap(), stored] {
         let find = |from, least_ms, goal| {
-            let hit = find_in(&slice(10, 5, from), &block, least_ms, goal).unwrap();
+            let hit = find_in(&slice(10, 5, from), &Default::default(), &block, least_ms, goal).unwrap();
             hit.map(|hit| (hit.offset, hit.timestamp_ms))
         };
         assert_eq!(find(10, 150, SearchMode::First), Some((10, 900)));

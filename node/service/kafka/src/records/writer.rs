@@ -7,7 +7,9 @@ use skein_kafka::records::{self, Builder, Compression, TransactionEnd};
 use skein_node_core::{
     batch,
     broker::{BlockSlice, Settings},
+    offsets::OffsetSet,
 };
+use skein_proto::ids::Offset;
 
 use super::plan::COVER_BYTES;
 use crate::admin::TopicConfig;
@@ -51,12 +53,36 @@ impl<'a> RecordWriter<'a> {
             }
             return fits;
         }
+        let messages = (slice.block_first.get()..).zip(batch::encoded_messages(block));
+        let messages = messages.skip(slice.skip as usize).take(slice.take as usize);
+        self.push_native(messages.map(|(offset, (_, message))| (offset, message)), slice, settings)
+    }
+
+    /// Like [`Self::push`], but leaves out erased messages. `messages` is the slice as a native batch.
+    pub(super) fn push_unerased(
+        &mut self,
+        slice: &BlockSlice,
+        messages: &[u8],
+        erased: &OffsetSet,
+        settings: &Settings,
+    ) -> bool {
+        let messages =
+            (slice.block_first.get() + u64::from(slice.skip)..).zip(batch::encoded_messages(messages));
+        let kept = messages.filter(|(offset, _)| !erased.contains(Offset::new(*offset)));
+        self.push_native(kept.map(|(offset, (_, message))| (offset, message)), slice, settings)
+    }
+
+    fn push_native<'m>(
+        &mut self,
+        messages: impl Iterator<Item = (u64, &'m [u8])>,
+        slice: &BlockSlice,
+        settings: &Settings,
+    ) -> bool {
         let begin = || match TopicConfig::of(settings).is_log_append_time {
             true => (Builder::for_append_time(), 0),
             false => (Builder::new(), 0),
         };
-        let messages = (slice.block_first.get()..).zip(batch::encoded_messages(block));
-        for (offset, (_, message)) in messages.skip(slice.skip as usize).take(slice.take as usize) {
+        for (offset, message) in messages {
             if !self.has_capacity(message.len() + RECORD_GROWTH_BYTES) {
                 return false;
             }

@@ -15,7 +15,7 @@ use skein_node_shard::{BodyError, BodyReader, OutboxItem, SettleKind};
 use skein_proto::ids::Offset;
 
 use super::{ShareOutcome, SharePartition, consumer::ShareConsumer};
-use crate::records::{Compressor, partitions::LocalPartition, writer::RecordWriter};
+use crate::records::{Compressor, partitions::LocalPartition, plan::block_range, writer::RecordWriter};
 
 /// The redelivery delay for records that no replica can read, as for other consumers.
 const UNREADABLE_AGAIN_AFTER_MS: u32 = 60_000;
@@ -151,11 +151,28 @@ impl ReadPass<'_> {
             }
         };
         let (block, mut skip) = (self.reader.read_stored(queue, slice).await?, slice.skip);
+        // A stored batch would bring its erased records along. A lease has none of them.
+        let has_erased = self.local.read(|queue| queue.erased().intersects(block_range(slice)));
+        let is_converted = !matches!(has_erased, Ok(Some(false)));
         for (is_match, count) in runs {
             let first = slice.block_first.plus(skip.into());
             if is_match {
-                let written =
-                    self.push(&BlockSlice { skip, take: count.min(self.records_left), ..*slice }, &block);
+                let (part, before) = (
+                    BlockSlice { skip, take: count.min(self.records_left), ..*slice },
+                    self.writer.record_count,
+                );
+                let written = if is_converted {
+                    let messages = Box::pin(self.reader.read(queue, &part)).await?;
+                    self.writer.push_unerased(
+                        &part,
+                        &messages,
+                        &OffsetSet::new(),
+                        &self.local.queue.settings,
+                    );
+                    u32::try_from(self.writer.record_count - before).expect("a part of the slice")
+                } else {
+                    self.push(&part, &block)
+                };
                 self.note_acquired(OffsetRange::new(first, written.into()), delivery.attempt);
                 self.records_left -= written;
                 if written < count {
