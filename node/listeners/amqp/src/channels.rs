@@ -16,6 +16,7 @@ use super::{
     channel::Channel,
     content::{Content, ContentMemory},
     context::ChannelContext,
+    counters::{Count, Opened},
     inbox::Inbox,
     shared::Shared,
 };
@@ -42,7 +43,7 @@ struct Slot {
     state: State,
     inbox: Inbox,
     content: Content,
-    _counted: GaugeGuard,
+    _counted: (GaugeGuard, Opened),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,7 +180,8 @@ impl Channels {
             );
             return Err(Exception::new(Code::NotAllowed, explanation));
         }
-        let (inbox, _counted) = (Inbox::new(&self.backlog), GaugeGuard::new(&shared.channels));
+        let opened = self.context.counters.open(Count::ChannelsOpened, Count::ChannelsClosed);
+        let (inbox, _counted) = (Inbox::new(&self.backlog), (GaugeGuard::new(&shared.channels), opened));
         let served = Channel::boxed(self.context.for_channel(number)).run(inbox.clone());
         self.running.push(served.map(move |outcome| (number, outcome)).boxed());
         self.slots

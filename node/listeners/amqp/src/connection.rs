@@ -25,6 +25,7 @@ use super::{
     channels::{Channels, during},
     closing::{Closing, ConnectionStatus, Step},
     context::ChannelContext,
+    counters::{self, Count},
     exceptions::go_elsewhere,
     handshake::NegotiatedConnection,
     liveness::Liveness,
@@ -68,7 +69,7 @@ pub(super) struct Connection {
     /// Whether the last round has left input unread on purpose.
     was_paused: bool,
     closing: Option<Box<Closing>>,
-    _counted: GaugeGuard,
+    _counted: (GaugeGuard, counters::Opened),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,7 +110,10 @@ impl Connection {
             timer: Box::pin(time::sleep_until(now)),
             ticked_at: now,
             overrun: shared.overrun.charge(0),
-            _counted: GaugeGuard::new(&shared.connections),
+            _counted: (
+                GaugeGuard::new(&shared.connections),
+                context.counters.open(Count::ConnectionsOpened, Count::ConnectionsClosed),
+            ),
             shared,
             context,
             wire,

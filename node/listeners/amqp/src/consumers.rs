@@ -41,10 +41,11 @@ use self::{
     consumer::{Consumer, ConsumerSettings, State},
     delivery_writer::DeliveryWriter,
     streams::{Event, Failure, Streams},
-    tags::{LOST, Tags, UnknownTag},
+    tags::{LOST, TagRun, Tags, UnknownTag},
 };
 use super::{
     context::ChannelContext,
+    counters::Count,
     exceptions::{Subject, refusal, rolled_back},
     replies::DirectReplies,
 };
@@ -212,6 +213,7 @@ impl Consumers {
             }
         }
         let Some(getter) = self.streams.get_mut(id).filter(|getter| getter.backlog_count() > 0) else {
+            self.context.counters.add(Count::GotNothing, 1);
             self.writer.method(AMQPMethod::GetEmpty(basic::GetEmpty {}));
             return Ok(());
         };
@@ -230,7 +232,8 @@ impl Consumers {
 
     /// Notes an ack, a nack or a reject. It is sent at the next flush, or after the commit of its transaction.
     pub(super) fn settle(&mut self, tag: u64, multiple: bool, how: Settle) -> Result<(), Exception> {
-        self.tags.settle(tag, multiple, how, |run, how| self.streams.settle(run, how)).map_err(|UnknownTag| {
+        let apply = |run, how| carry_out(&mut self.streams, &self.context, run, how);
+        self.tags.settle(tag, multiple, how, apply).map_err(|UnknownTag| {
             Exception::new(Code::PreconditionFailed, format_args!("unknown delivery tag {tag}"))
         })
     }
@@ -254,7 +257,7 @@ impl Consumers {
 
     /// Carries out the settlements of the transaction, and waits until they are replicated.
     pub(super) async fn commit(&mut self) -> Result<(), Exception> {
-        self.tags.commit().into_iter().for_each(|(_, run, how)| self.streams.settle(run, how));
+        self.carry_out_committed();
         self.drain().await
     }
 
@@ -296,7 +299,7 @@ impl Consumers {
 
     /// Carries out the nacks and rejects of a transaction that has committed. Its acks only end their leases.
     pub(super) async fn on_committed(&mut self) -> Result<(), Exception> {
-        self.tags.commit().into_iter().for_each(|(_, run, how)| self.streams.settle(run, how));
+        self.carry_out_committed();
         self.drain_until(|consumer| consumer.subscriptions.iter().all(AmqpSubscription::has_returned_all))
             .await
     }
@@ -368,6 +371,12 @@ impl Consumers {
         }
         self.flush();
         Ok(())
+    }
+
+    fn carry_out_committed(&mut self) {
+        for (_, run, how) in self.tags.commit() {
+            carry_out(&mut self.streams, &self.context, run, how);
+        }
     }
 
     /// Adds a consumer, and waits until its leaders have taken it.
@@ -580,6 +589,7 @@ impl Consumers {
     fn write_reply(&mut self, reply: &Bytes) {
         let (consumer_tag, tag) = (self.replies.tag().unwrap_or_default(), self.tags.next());
         self.tags.skip(1);
+        self.context.counters.add(Count::DeliveredWithoutAck, 1);
         self.writer.messages(|out, framing| {
             Outgoing::of(reply).encode_deliver(out, framing, consumer_tag, tag, false);
             None
@@ -610,6 +620,12 @@ impl Consumers {
         self.watch(next);
         Ok(())
     }
+}
+
+/// Carries out a settlement of the client.
+fn carry_out(streams: &mut Streams, context: &ChannelContext, run: TagRun, how: Settle) {
+    context.counters.add(Count::Acked, if how == Settle::Ack { run.offsets.count } else { 0 });
+    streams.settle(run, how);
 }
 
 /// Whether a stream has ended because its queue or group was deleted, or its group was moved.

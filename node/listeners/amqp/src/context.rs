@@ -7,7 +7,7 @@ use skein_node_env::{Env, lock::Mutex};
 use skein_node_service::{ListedConnection, RequestContext, Service, channel_stats::ChannelStats};
 use skein_proto::{names, schema::node::ClientProtocol};
 
-use super::output::Output;
+use super::{counters::Stripe, output::Output};
 
 /// One channel. Clones share everything.
 #[derive(Clone)]
@@ -20,6 +20,7 @@ pub(super) struct ChannelContext {
     pub(super) output: Output,
     pub(super) env: Env,
     pub(super) stats: Arc<ChannelStats>,
+    pub(super) counters: Arc<Stripe>,
     reply_address: Arc<Mutex<Option<Bytes>>>,
 }
 
@@ -65,6 +66,7 @@ impl ChannelContext {
         client: Client,
         output: Output,
         env: Env,
+        counters: Arc<Stripe>,
     ) -> Self {
         let (request, client) = (Arc::new(request), Arc::new(client));
         Self {
@@ -75,6 +77,7 @@ impl ChannelContext {
             output,
             env,
             stats: Arc::default(),
+            counters,
             reply_address: Arc::default(),
         }
     }

@@ -8,6 +8,7 @@ use skein_amqp::{
     protocol::connection::{self, AMQPMethod as Method},
     types::{AMQPValue, FieldTable},
 };
+use skein_node_config::ListenerPolicy;
 use skein_node_env::net::ConnectionInfo;
 use skein_node_service::{
     ErrorKind, OpenConnection, Principal, RequestContext, Service,
@@ -67,6 +68,7 @@ struct Handshake<'a> {
     shared: &'a Shared,
     wire: Wire,
     info: ConnectionInfo,
+    listener: Arc<ListenerPolicy>,
     stats: Arc<ConnectionStats>,
     frame_max: u32,
 }
@@ -89,9 +91,15 @@ impl From<Exception> for Failure {
 
 /// Makes the handshake. `None` if the client has gone, or was refused.
 pub(super) async fn open(shared: &Shared, incoming: IncomingConnection) -> Option<NegotiatedConnection> {
-    let IncomingConnection { socket, info, stats, lacks_tls, admit, .. } = incoming;
-    let mut handshake =
-        Handshake { shared, wire: Wire::new(socket), info, stats, frame_max: FIRST_FRAME_BYTES_MAX };
+    let IncomingConnection { socket, info, listener, stats, lacks_tls, admit, .. } = incoming;
+    let mut handshake = Handshake {
+        shared,
+        wire: Wire::new(socket),
+        info,
+        listener,
+        stats,
+        frame_max: FIRST_FRAME_BYTES_MAX,
+    };
     match time::timeout(HANDSHAKE_WAIT_MAX, handshake.run(lacks_tls, &*admit)).await {
         Ok(Ok((context, tuned, admitted))) => Some(NegotiatedConnection {
             wire: handshake.wire,
@@ -120,7 +128,7 @@ impl Handshake<'_> {
         }
         if lacks_tls {
             // Said at once: the client would answer `connection.start` with its password.
-            let explanation = "this node speaks only TLS; connect with amqps:// and the CA of its cluster";
+            let explanation = "this node speaks only TLS; connect with amqps:// and its certificate's CA";
             return Err(Exception::new(Code::AccessRefused, explanation).into());
         }
         let shared = self.shared;
@@ -131,7 +139,7 @@ impl Handshake<'_> {
             Some(reason) => Err(go_elsewhere(&reason)),
             None => tokio::select! {
                 biased;
-                logged_in = log_in(shared, &service, &self.info, &start) => match logged_in {
+                logged_in = log_in(shared, &service, &self.info, &self.listener, &start) => match logged_in {
                     Err(Failure::Refused(exception)) if exception.code() == Code::ConnectionForced => Err(exception),
                     logged_in => Ok(logged_in?),
                 },
@@ -162,8 +170,8 @@ impl Handshake<'_> {
         let admitted = entered
             .map_err(|exception| exception.during(connection::CLASS_ID, connection::Open::METHOD_ID))?;
         self.send(Method::OpenOk(connection::OpenOk {}));
-        let context =
-            ChannelContext::new(service, request, client, self.wire.output.clone(), shared.env.clone());
+        let (output, env) = (self.wire.output.clone(), shared.env.clone());
+        let context = ChannelContext::new(service, request, client, output, env, shared.counters.stripe());
         Ok((context, tuned, admitted))
     }
 
@@ -173,7 +181,7 @@ impl Handshake<'_> {
             version_major: 0,
             version_minor: 9,
             server_properties: server_properties(&config.product, &config.version),
-            mechanisms: sasl::mechanisms(certificate.as_ref()).into(),
+            mechanisms: sasl::mechanisms(self.listener.logins, certificate.as_ref()).into(),
             locales: "en_US".into(),
         }));
         let Method::StartOk(start) = self.next_method().await? else { return Err(unexpected("starting")) };
@@ -279,6 +287,7 @@ async fn log_in(
     shared: &Shared,
     service: &Service,
     info: &ConnectionInfo,
+    listener: &Arc<ListenerPolicy>,
     start: &connection::StartOk,
 ) -> Result<(RequestContext, Client), Failure> {
     let (config, certificate) = (&shared.config, &info.client_certificate);
@@ -295,7 +304,7 @@ async fn log_in(
     let mechanism = start.mechanism.as_str();
     let credentials =
         sasl::credentials(mechanism, start.response.as_bytes(), certificate.as_ref()).map_err(refuse)?;
-    let mut anonymous = RequestContext::client(Principal::Anonymous, Some(info.remote_addr));
+    let mut anonymous = RequestContext::anonymous(Some(listener), Some(info.remote_addr));
     anonymous.evict = Some(info.closed.clone());
     let admits_guest = config.guest.admits(info.remote_addr);
     let request =

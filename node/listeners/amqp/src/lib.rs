@@ -11,6 +11,7 @@ mod connection;
 mod consumers;
 mod content;
 mod context;
+mod counters;
 mod declarations;
 mod exceptions;
 mod handshake;
@@ -53,6 +54,12 @@ impl AmqpListener {
     /// Registers the AMQP listener's metrics.
     pub fn register_metrics(&self, metrics: &Metrics) {
         self.0.register_metrics(metrics);
+    }
+
+    /// Returns the counts of connections, channels and messages, under the names of RabbitMQ's metrics.
+    #[doc(hidden)]
+    pub fn rabbitmq_metrics(&self) -> Metrics {
+        self.0.counters.metrics()
     }
 
     /// Closes the connections whenever the node is sick or cut off. Never returns.

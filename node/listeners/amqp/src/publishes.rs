@@ -9,6 +9,7 @@ use skein_proto::{names::DIRECT_REPLY_TO, schema::node::Reason};
 
 use super::{
     context::ChannelContext,
+    counters::{Count, Opened},
     exceptions::{Subject, failed_commit, refusal},
 };
 
@@ -24,6 +25,8 @@ pub(super) struct Publishes {
     /// Created for the first message: many channels only consume.
     publisher: Option<Box<Publisher>>,
     mode: Mode,
+    /// Set by the first message.
+    counted: Option<Opened>,
 }
 
 enum Mode {
@@ -47,7 +50,7 @@ struct Confirms {
 
 impl Publishes {
     pub(super) const fn new(context: ChannelContext) -> Self {
-        Self { context, publisher: None, mode: Mode::Plain }
+        Self { context, publisher: None, mode: Mode::Plain, counted: None }
     }
 
     pub(super) fn select_confirms(&mut self) -> Result<(), Exception> {
@@ -83,9 +86,16 @@ impl Publishes {
             let finished = Box::pin(self.publisher().wait()).await;
             self.answer(finished)?;
         }
+        let counters = &self.context.counters;
+        self.counted.get_or_insert_with(|| counters.open(Count::PublishersOpened, Count::PublishersClosed));
+        counters.add(Count::Received, 1);
+        counters.add(Count::ReceivedToConfirm, matches!(self.mode, Mode::Confirms(_)).into());
         match self.route(&message).await {
             Ok(false) if message.mandatory => self.return_unroutable(&message),
-            Ok(_) => Ok(()),
+            Ok(is_routed) => {
+                self.context.counters.add(Count::Dropped, (!is_routed).into());
+                Ok(())
+            }
             Err(exception) => {
                 if !exception.is_hard() {
                     // Their confirms tell the client which message it was.
@@ -207,6 +217,7 @@ impl Publishes {
 
     /// Returns an unroutable message. That is before its confirm, which needs a later call.
     fn return_unroutable(&mut self, message: &Published) -> Result<(), Exception> {
+        self.context.counters.add(Count::Returned, 1);
         let framing = Framing { channel: self.context.number, frame_max: self.context.client.frame_max };
         let encode = |out: &mut BytesMut| encode::returned(out, framing, Code::NoRoute, message);
         match &mut self.mode {
@@ -246,7 +257,10 @@ impl Publishes {
         }
         match &mut self.mode {
             Mode::Confirms(confirms) if last_number > confirms.answered => {
-                let refused = refusals.iter().map(|refusal| refusal.numbers.clone()).collect();
+                let refused: Vec<_> = refusals.iter().map(|refusal| refusal.numbers.clone()).collect();
+                let refused_count = refused.iter().map(|numbers| numbers.end - numbers.start).sum();
+                let answered_count = last_number - confirms.answered;
+                self.context.counters.add(Count::Confirmed, answered_count.saturating_sub(refused_count));
                 self.context
                     .output
                     .append(|out| confirms.write(out, self.context.number, last_number, refused));

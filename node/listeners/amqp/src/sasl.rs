@@ -4,10 +4,24 @@ use std::sync::Arc;
 
 use skein_amqp::{Code, Exception, Field, Table};
 use skein_node_auth::Credentials;
+use skein_node_config::{LoginMethod, Logins};
 
-/// Returns the mechanisms for a client that has shown a certificate with this name, or none.
-pub(super) const fn mechanisms(certificate: Option<&Arc<str>>) -> &'static str {
-    if certificate.is_some() { "PLAIN AMQPLAIN ANONYMOUS EXTERNAL" } else { "PLAIN AMQPLAIN ANONYMOUS" }
+/// Returns the mechanisms of a port for a client that has shown a certificate with this name, or none.
+pub(super) fn mechanisms(logins: Logins, certificate: Option<&Arc<str>>) -> String {
+    let admits_guest = logins.allows(LoginMethod::Anonymous);
+    let takes_passwords = logins.allows_plain() || admits_guest;
+    let mechanisms = [
+        ("PLAIN AMQPLAIN", takes_passwords),
+        ("ANONYMOUS", admits_guest),
+        // If nothing else is offered, trying this tells a client that it lacks a certificate.
+        ("EXTERNAL", certificate.is_some() || !takes_passwords),
+    ];
+    mechanisms
+        .iter()
+        .filter(|(_, is_offered)| *is_offered)
+        .map(|(name, _)| *name)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Decodes a response. No exception quotes it.
@@ -23,7 +37,7 @@ pub(super) fn credentials(
         ("ANONYMOUS", _) => Some((&b"guest"[..], &b"guest"[..])),
         ("EXTERNAL", Some(name)) => return Ok(Credentials::Certificate(Arc::clone(name))),
         ("EXTERNAL", None) => {
-            return Err(refused(mechanism, "it needs a client certificate that tls.client_ca has signed"));
+            return Err(refused(mechanism, "it needs a client certificate that a client_ca has signed"));
         }
         _ => {
             let explanation = format!("unknown authentication mechanism '{mechanism}'");

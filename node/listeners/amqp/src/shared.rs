@@ -17,7 +17,7 @@ use skein_node_service::{
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::exceptions::go_elsewhere;
+use super::{counters::Counters, exceptions::go_elsewhere};
 
 /// How long a node whose peers are dead keeps its clients: much longer than an election, and shorter than the others
 /// wait before they delete its exclusive queues.
@@ -36,6 +36,7 @@ pub(super) struct Shared {
     pub(super) channels: Gauge,
     pub(super) blocked: Gauge,
     pub(super) errors: Counter,
+    pub(super) counters: Arc<Counters>,
     pub(super) warnings: LogLimit,
     stopping: CancellationToken,
     pub(super) shedding: ShedWatch,
@@ -60,6 +61,7 @@ impl Shared {
             channels: Gauge::default(),
             blocked: Gauge::default(),
             errors: Counter::default(),
+            counters: Arc::default(),
             warnings: LogLimit::default(),
             stopping,
             shedding: ShedWatch::default(),

@@ -1,10 +1,12 @@
 //! Lets another listener of this node make gRPC calls without a socket.
 
+use std::sync::Arc;
+
 use bytes::{BufMut as _, Bytes};
 use http_body_util::{BodyExt as _, Full};
 use skein_node_env::net::ConnectionInfo;
 use skein_node_peer::Identity;
-use skein_node_service::{Error, ErrorKind, RequestContext, ServiceSlot};
+use skein_node_service::{Error, ErrorKind, ListenerPolicy, RequestContext, ServiceSlot};
 use skein_proto::{ASKED_NODE_METADATA, REASON_TRAILER, schema::node::Reason};
 use tokio::sync::watch;
 use tonic::{
@@ -38,12 +40,14 @@ impl InProcess {
         &self,
         headers: &HeaderMap,
         connection: &ConnectionInfo,
+        listener: &Arc<ListenerPolicy>,
     ) -> Result<RequestContext, Error> {
         let head =
             tonic::Request::from_parts(MetadataMap::from_headers(headers.clone()), Extensions::new(), ());
         self.same_cluster.clone().call(head).map_err(|refused| error_of(&refused))?;
         let mut extensions = Extensions::new();
         extensions.insert(connection.clone());
+        extensions.insert(Arc::clone(listener));
         authenticate(&self.slot, headers, &extensions).await
     }
 

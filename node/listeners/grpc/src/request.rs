@@ -8,7 +8,7 @@ use std::{
 use futures::{StreamExt as _, stream};
 use percent_encoding::percent_decode;
 use skein_node_env::net::ConnectionInfo;
-use skein_node_service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests, Responses};
+use skein_node_service::{Error, ErrorKind, FailoverBy, RequestContext, Requests, Responses};
 use skein_proto::{
     FAILOVER_METADATA, NAMESPACE_METADATA, REASON_TRAILER, limits::is_valid_name, schema::node::Reason,
 };
@@ -34,7 +34,7 @@ pub(super) fn describe_caller(headers: &HeaderMap, extensions: &Extensions) -> R
     let of_tonic = || extensions.get::<TcpConnectInfo>()?.remote_addr;
     let remote_addr = connection.map(|connection| connection.remote_addr).or_else(of_tonic);
     let timeout = headers.get("grpc-timeout").and_then(|timeout| parse_timeout(timeout.to_str().ok()?));
-    let mut context = RequestContext::client(Principal::Anonymous, remote_addr).with_timeout(timeout);
+    let mut context = RequestContext::anonymous(extensions.get(), remote_addr).with_timeout(timeout);
     // HTTP/2 cannot take back data buffered for one stream, so the whole connection is closed.
     context.evict = connection.map(|connection| connection.closed.clone());
     if let Some(encoded) = headers.get(NAMESPACE_METADATA).filter(|encoded| !encoded.is_empty()) {

@@ -8,7 +8,7 @@ use std::{
 use axum::http::HeaderMap;
 use skein_node_env::{net::ConnectionInfo, tasks, watches::UpdateWatch as _};
 use skein_node_grpc::Listing;
-use skein_node_service::{RequestContext, Service};
+use skein_node_service::{ListenerPolicy, RequestContext, Service};
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +24,7 @@ type TakeSlot = dyn Fn(&ConnectionInfo) -> bool + Send + Sync;
 
 struct Shared {
     info: ConnectionInfo,
+    listener: Arc<ListenerPolicy>,
     listing: Listing,
     take_slot: Box<TakeSlot>,
     is_busy: watch::Sender<bool>,
@@ -37,12 +38,14 @@ impl HttpConnection {
     /// `take_slot` counts the connection as a client's, unless their limit is reached.
     pub fn new(
         info: ConnectionInfo,
+        listener: Arc<ListenerPolicy>,
         listing: Listing,
         take_slot: impl Fn(&ConnectionInfo) -> bool + Send + Sync + 'static,
     ) -> Self {
         let (take_slot, is_busy) = (Box::new(take_slot), watch::Sender::new(false));
         Self(Arc::new(Shared {
             info,
+            listener,
             listing: listing.for_http(),
             take_slot,
             is_busy,
@@ -52,6 +55,10 @@ impl HttpConnection {
 
     pub(super) fn info(&self) -> &ConnectionInfo {
         &self.0.info
+    }
+
+    pub(super) fn listener(&self) -> &Arc<ListenerPolicy> {
+        &self.0.listener
     }
 
     pub(super) fn begin_request(&self) -> RequestGuard {
@@ -100,7 +107,8 @@ mod tests {
         let remote_addr = ([127, 0, 0, 1], 1).into();
         let info =
             ConnectionInfo { remote_addr, closed: closed.clone(), client_certificate: None, authenticated };
-        let connection = HttpConnection::new(info, Listing::new(false, Arc::default()), |_| true);
+        let connection =
+            HttpConnection::new(info, Arc::default(), Listing::new(false, Arc::default()), |_| true);
         let busy = connection.begin_request();
         connection.admit();
         assert!(time::timeout(3 * IDLE_MAX, closed.cancelled()).await.is_err());

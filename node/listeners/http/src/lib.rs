@@ -136,7 +136,7 @@ impl HttpApi {
         if let Some(namespace) = query.remove("namespace") {
             head.headers.insert(NAMESPACE_METADATA, request::encode_namespace(&namespace));
         }
-        let mut context = self.grpc.log_in(&head.headers, connection.info()).await?;
+        let mut context = self.grpc.log_in(&head.headers, connection.info(), connection.listener()).await?;
         connection.admit();
         connection.note_call(self.slot.service()?, &mut context, &head.headers);
         let mut share = self.budget.admit(connection.info().remote_addr.ip())?;
@@ -154,6 +154,7 @@ async fn on_connection(
 ) -> Response {
     let _busy = connection.begin_request();
     request.extensions_mut().insert(ConnectInfo(connection.info().remote_addr));
+    request.extensions_mut().insert(Arc::clone(connection.listener()));
     next.run(request).await
 }
 

@@ -29,7 +29,7 @@ pub(super) fn describe(
     call: &Call<'_>,
     (resource_type, name): (i8, &str),
 ) -> Result<Vec<DescribeConfigsResourceResult>, TopicError> {
-    let this = call.service.kafka().leaders().cluster().this.to_string();
+    let this = call.service.kafka().leaders().cluster(call.context).this.to_string();
     match (resource_type, name) {
         (BROKER, "") => {
             let cluster = call.service.kafka().admin().cluster_config();
@@ -131,7 +131,7 @@ fn tunings(call: &Call<'_>, broker: &str) -> impl Iterator<Item = DescribeConfig
 
 /// Returns this node's settings under Kafka's names, and the defaults of topics and groups.
 fn settings(call: &Call<'_>) -> Vec<DescribeConfigsResourceResult> {
-    let cluster = call.service.kafka().leaders().cluster();
+    let cluster = call.service.kafka().leaders().cluster(call.context);
     let rack = cluster.broker(cluster.this).and_then(|broker| broker.rack.clone());
     let own = [
         ("auto.create.topics.enable", call.config.auto_create_topics.to_string(), Boolean),

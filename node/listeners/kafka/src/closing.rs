@@ -11,9 +11,7 @@ use super::limits::{PRODUCE_BYTES_MAX, REQUEST_BYTES_MAX};
 pub(super) enum Closing {
     #[error("the client has gone, or was idle for long")]
     Ended,
-    #[error(
-        "this node speaks only TLS; set security.protocol to SASL_SSL or SSL, with the CA of the cluster"
-    )]
+    #[error("this node speaks only TLS; set security.protocol to SASL_SSL or SSL, with its certificate's CA")]
     LacksTls,
     #[error("the client speaks TLS, and this node has no [tls]; set security.protocol to PLAINTEXT")]
     SpeaksTls,

@@ -71,7 +71,7 @@ pub(super) async fn list_resources(
                 .map(|of| of.name)
                 .collect(),
             BROKER | BROKER_LOGGER => {
-                kafka.leaders().cluster().brokers.iter().map(|of| of.id.to_string()).collect()
+                kafka.leaders().cluster(call.context).brokers.iter().map(|of| of.id.to_string()).collect()
             }
             GROUP => kafka.admin().configured_groups(call.context),
             CLIENT_METRICS => Vec::new(),

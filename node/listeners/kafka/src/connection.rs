@@ -11,11 +11,14 @@ use std::{
 
 use futures::future::{self, BoxFuture};
 use skein_kafka::{
-    AnyRequest, AnyResponse, ELEMENTS_MAX, Header, Request,
+    AnyRequest, AnyResponse, ELEMENTS_MAX, Header, Request, StrBytes,
     messages::{ApiKey, ProduceResponse},
 };
 use skein_node_config::KafkaConfig;
-use skein_node_service::{Charge, ListedConnection, RequestContext, Service, kafka::Fetcher};
+use skein_node_service::{
+    Charge, ListedConnection, RequestContext, Service,
+    kafka::{Fetcher, QuotaClient, Traffic},
+};
 use skein_proto::schema::node::ClientProtocol;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -157,20 +160,26 @@ impl<'a> Connection<'a> {
                 permit.send(self.hold(frame).await?);
                 continue;
             }
-            let (proposed, throttle) = self.propose(frame).await?;
+            let (proposed, client_id, throttle) = self.propose(frame).await?;
             permit.send(proposed);
             // As in Kafka, the answer does not wait: its client would time out, resend, and be charged again.
             if !throttle.is_zero() {
-                self.service.kafka().producing().pause(self.context, throttle).await;
+                let kafka = self.service.kafka();
+                let client = QuotaClient { context: self.context, id: &client_id, traffic: Traffic::Produce };
+                let paused = future::join(
+                    kafka.producing().pause(self.context, throttle),
+                    kafka.quotas().pause(client),
+                );
+                Box::pin(paused).await;
             }
         }
     }
 
-    /// Also returns the throttle time.
+    /// Also returns the client id and the throttle time.
     async fn propose(
         &'a self,
         Frame { bytes, memory: _memory }: Frame<'_>,
-    ) -> Result<(PendingRequest<'a>, Duration), Closing> {
+    ) -> Result<(PendingRequest<'a>, StrBytes, Duration), Closing> {
         let charge = self.allowance.charge(&bytes).await?;
         let (header, Request::Produce(request)) = skein_kafka::decode_request(bytes)? else {
             unreachable!("the frame has the key of Produce");
@@ -181,7 +190,13 @@ impl<'a> Connection<'a> {
         let _elements = self.elements.acquire_many(count).await.map_err(|_| Closing::Ended)?;
         let context = self.context.for_request();
         let (outcome, throttle) = produce::produce(&self.call(&header, &context, &charge), request).await;
-        Ok((PendingRequest::Proposed { header, wants_answer, outcome, charge, _elements }, throttle))
+        let client_id =
+            if throttle.is_zero() { StrBytes::default() } else { header.client_id.to_string().into() };
+        Ok((
+            PendingRequest::Proposed { header, wants_answer, outcome, charge, _elements },
+            client_id,
+            throttle,
+        ))
     }
 
     async fn hold(&'a self, frame: Frame<'a>) -> Result<PendingRequest<'a>, Closing> {

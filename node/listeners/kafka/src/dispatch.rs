@@ -13,7 +13,8 @@ use super::{
     call::Call,
     configs,
     features::{self, api_versions},
-    fetch, groups, metadata, offsets, produce, replicas, share, share_offsets, topics, transactions, users,
+    fetch, groups, metadata, offsets, produce, quotas, replicas, share, share_offsets, topics, transactions,
+    users,
 };
 
 type Serving<'a> = BoxFuture<'a, (AnyResponse, Vec<Charge>)>;
@@ -72,8 +73,8 @@ pub(super) fn serve<'a>(call: &'a Call<'_>, request: AnyRequest) -> Serving<'a> 
             boxed(users::describe_credentials(call, request))
         }
         AnyRequest::AlterUserScramCredentials(request) => boxed(users::alter_credentials(call, request)),
-        AnyRequest::DescribeClientQuotas(request) => boxed(users::describe_quotas(call, request)),
-        AnyRequest::AlterClientQuotas(request) => boxed(users::alter_quotas(call, request)),
+        AnyRequest::DescribeClientQuotas(request) => boxed(quotas::describe(call, request)),
+        AnyRequest::AlterClientQuotas(request) => boxed(quotas::alter(call, request)),
         AnyRequest::WriteTxnMarkers(request) => boxed(transactions::write_markers(call, request)),
         AnyRequest::DescribeLogDirs(request) => boxed(replicas::describe_log_dirs(call, request)),
         AnyRequest::AlterReplicaLogDirs(request) => boxed(async { replicas::alter_log_dirs(request) }),

@@ -13,13 +13,15 @@ use skein_node_service::{
     Charge,
     kafka::{
         FetchFrom, FetchLimits, FetchedRecords, Isolation, PartitionError, PartitionKey, SessionPartition,
-        TopicKey,
+        TopicKey, Traffic,
     },
 };
+use tokio::time::Instant;
 
 use super::{
     call::Call,
     partitions::{Hints, read_code_of, topic_key},
+    quotas,
     traffic::record_count,
 };
 
@@ -49,10 +51,19 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
             });
         }
     }
+    let (wait, began) =
+        (Duration::from_millis(request.max_wait_ms.try_into().unwrap_or_default()), Instant::now());
+    let allowed_bytes = match quotas::admit_fetch(call, wait).await {
+        Ok(bytes) => bytes,
+        // It names no session, so the client begins a new one.
+        Err(throttle) => {
+            return (FetchResponse::default().with_throttle_time_ms(quotas::millis(throttle)), Vec::new());
+        }
+    };
     let limits = FetchLimits {
-        wait: Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or_default()),
+        wait: if allowed_bytes == usize::MAX { wait } else { wait.saturating_sub(began.elapsed()) },
         bytes_min: size(request.min_bytes),
-        bytes_max: size(request.max_bytes),
+        bytes_max: size(request.max_bytes).min(allowed_bytes),
         is_old_client: call.version <= OLD_CLIENTS_UNTIL,
         isolation: isolation_of(request.isolation_level),
         rack: &request.rack_id,
@@ -85,7 +96,9 @@ async fn response(
     results: Vec<Result<FetchedRecords, PartitionError>>,
 ) -> FetchResponse {
     call.context.count_outbound(results.iter().flatten().map(|read| record_count(&read.batches)).sum());
-    let mut hints = Hints::new(call.service, call.version >= HINTS_FROM, &results).await;
+    let throttle =
+        quotas::charge(call, Traffic::Fetch, results.iter().flatten().map(|read| read.batches.len()).sum());
+    let mut hints = Hints::new(call.service, call.context, call.version >= HINTS_FROM, &results).await;
     let (mut results, mut topics) = (results.into_iter(), Vec::new());
     for of_topic in partitions.chunk_by(|left, right| left.0 == right.0) {
         let data = of_topic.iter().zip(&mut results);
@@ -100,6 +113,7 @@ async fn response(
         NodeEndpoint::default().with_node_id(id.into()).with_host(host).with_port(port).with_rack(rack)
     };
     FetchResponse::default()
+        .with_throttle_time_ms(quotas::millis(throttle))
         .with_responses(topics)
         .with_node_endpoints(hints.endpoints().map(endpoint).collect())
 }

@@ -22,6 +22,7 @@ mod metadata;
 mod offsets;
 mod partitions;
 mod produce;
+mod quotas;
 mod ranks;
 mod refusal;
 mod replicas;
@@ -52,7 +53,7 @@ use self::{
     closing::Closing,
     connection::Connection,
     frames::{FrameMemory, Reader, Writer},
-    login::{AdmittedConnection, Login},
+    login::{AdmittedConnection, ConnectionGate, Login},
     ranks::Ranks,
 };
 
@@ -134,7 +135,7 @@ impl KafkaListener {
     }
 
     async fn run_connection(&self, incoming: IncomingConnection) -> Closing {
-        let IncomingConnection { socket, info, stats, lacks_tls, is_tls, admit } = incoming;
+        let IncomingConnection { socket, info, listener, stats, lacks_tls, is_tls, admit } = incoming;
         if lacks_tls {
             return Closing::LacksTls;
         }
@@ -142,8 +143,8 @@ impl KafkaListener {
         let (read, write) = io::split(socket);
         let (mut reader, mut writer) = (Reader::new(read, &self.memory), Writer::new(write, &self.memory));
         // Boxed, so that an open connection does not keep the memory of its login.
-        let login =
-            Box::pin(Login::run(&self.env, &self.slot, &info, &*admit, &mut reader, &mut writer)).await;
+        let gate = ConnectionGate { info: &info, listener: &listener, admit: &*admit };
+        let login = Box::pin(Login::run(&self.env, &self.slot, gate, &mut reader, &mut writer)).await;
         let AdmittedConnection { service, mut context, mut admitted } = match login {
             Ok(logged_in) => logged_in,
             Err(closing) => return closing,

@@ -9,10 +9,10 @@ use skein_kafka::{
     messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
 };
 use skein_node_auth::{self as auth, Credentials};
+use skein_node_config::{ListenerPolicy, LoginMethod, Logins};
 use skein_node_env::{Env, clock, net::ConnectionInfo};
 use skein_node_service::{
-    Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, ServiceSlot,
-    listener::retry_while_unavailable,
+    Error, ErrorKind, OpenConnection, RequestContext, Service, ServiceSlot, listener::retry_while_unavailable,
 };
 use skein_proto::names::DEFAULT_NAMESPACE;
 use tokio::{
@@ -53,9 +53,10 @@ pub(super) struct Login<'a, 'm, R, W> {
 
 /// The parts of a new connection that admit it.
 #[derive(Clone, Copy)]
-struct ConnectionGate<'a> {
-    info: &'a ConnectionInfo,
-    admit: &'a (dyn Fn() -> bool + Send + Sync),
+pub(super) struct ConnectionGate<'a> {
+    pub(super) info: &'a ConnectionInfo,
+    pub(super) listener: &'a Arc<ListenerPolicy>,
+    pub(super) admit: &'a (dyn Fn() -> bool + Send + Sync),
 }
 
 /// Why a client is not admitted.
@@ -93,15 +94,14 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
     pub(super) async fn run(
         env: &'a Env,
         slot: &'a ServiceSlot,
-        info: &'a ConnectionInfo,
-        admit: &'a (dyn Fn() -> bool + Send + Sync),
+        gate: ConnectionGate<'a>,
         reader: &'a mut Reader<'m, R>,
         writer: &'a mut Writer<'m, W>,
     ) -> Result<AdmittedConnection, Closing> {
         let service = retry_while_unavailable(|| future::ready(slot.shared())).await;
         let service = service.map_err(|error| Closing::Refused(error.to_string()))?;
         let mut login = Self { env, service, reader, writer, asked: None };
-        let outcome = login.log_in(slot, ConnectionGate { info, admit }).await;
+        let outcome = login.log_in(slot, gate).await;
         login.conclude(outcome).await
     }
 
@@ -145,7 +145,9 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
         // SASL, that must not run into the deadline for logins.
         let certificate = gate.info.client_certificate.clone().map(Credentials::Certificate);
         let claim = certificate.map(|credentials| Claim { credentials, namespace: None });
-        let needs_sasl = claim.is_none() && slot.requires_authentication();
+        let logins = gate.listener.logins;
+        let needs_sasl =
+            claim.is_none() && (slot.requires_authentication() || !logins.allows(LoginMethod::Anonymous));
         let mut implicit = if needs_sasl { None } else { Some(self.enter(gate, claim).await) };
         loop {
             let frame = time::timeout(IDLE_MAX, self.reader.next(matches!(implicit, Some(Ok(_))))).await;
@@ -153,7 +155,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
             if !frame.is(ApiKey::ApiVersions) && !frame.is(ApiKey::SaslHandshake) {
                 self.reader.put_back(frame);
                 let missing =
-                    "the cluster requires a login; set security.protocol to SASL_SSL, with a mechanism";
+                    "this port requires a login; set security.protocol to SASL_SSL, with a mechanism";
                 return implicit.take().unwrap_or_else(|| Err(LoginFailure::Denied(missing.to_owned())));
             }
             match dispatch::decode(&self.service, frame.bytes).map_err(Closing::from)? {
@@ -161,7 +163,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
                 DecodedFrame::Request(header, AnyRequest::Basic(Request::SaslHandshake(request))) => {
                     drop(implicit);
                     let by_sasl = async {
-                        let (claim, last_word) = self.exchange(&header, &request.mechanism).await?;
+                        let (claim, last_word) = self.exchange(&header, &request.mechanism, logins).await?;
                         let session = self.enter(gate, Some(claim)).await?;
                         self.send(last_word, self.service.login_lifetime(&session.context)).await?;
                         Ok(session)
@@ -183,7 +185,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
             unreachable!("the frame has the key of SaslHandshake");
         };
         let (Claim { credentials, namespace }, last_word) =
-            self.exchange(&header, &request.mechanism).await?;
+            self.exchange(&header, &request.mechanism, context.logins()).await?;
         if namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE) != context.namespace {
             return Err(LoginFailure::Denied("a connection cannot change its namespace".to_owned()));
         }
@@ -193,14 +195,20 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
     }
 
     /// Returns the client's claim, and the last message, which is sent once the claim is verified.
-    async fn exchange(&mut self, handshake: &Header, name: &str) -> Result<(Claim, String), LoginFailure> {
-        let mechanism = Mechanism::named(name);
+    async fn exchange(
+        &mut self,
+        handshake: &Header,
+        name: &str,
+        logins: Logins,
+    ) -> Result<(Claim, String), LoginFailure> {
+        let mechanism =
+            Mechanism::offered(logins).find(|(known, _)| *known == name).map(|(_, mechanism)| mechanism);
         let error_code = mechanism.map_or(ResponseError::UnsupportedSaslMechanism.code(), |_| 0);
-        let offered = Mechanism::ALL.map(|(name, _)| StrBytes::from_static_str(name)).to_vec();
+        let offered = Mechanism::offered(logins).map(|(name, _)| StrBytes::from_static_str(name)).collect();
         let response = SaslHandshakeResponse::default().with_error_code(error_code).with_mechanisms(offered);
         self.respond(handshake, response.into()).await?;
-        let mechanism =
-            mechanism.ok_or_else(|| LoginFailure::Denied("the SASL mechanism is unknown".to_owned()))?;
+        let mechanism = mechanism
+            .ok_or_else(|| LoginFailure::Denied("this port does not offer the SASL mechanism".to_owned()))?;
         let is_bare = handshake.version == 0;
         let first = self.receive(is_bare).await?;
         Ok(match mechanism {
@@ -224,10 +232,10 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
 
     async fn enter(
         &mut self,
-        ConnectionGate { info, admit }: ConnectionGate<'_>,
+        ConnectionGate { info, listener, admit }: ConnectionGate<'_>,
         claim: Option<Claim>,
     ) -> Result<AdmittedConnection, LoginFailure> {
-        let mut anonymous = RequestContext::client(Principal::Anonymous, Some(info.remote_addr));
+        let mut anonymous = RequestContext::anonymous(Some(listener), Some(info.remote_addr));
         anonymous.is_kafka = true;
         anonymous.evict = Some(info.closed.clone());
         let (credentials, namespace) = claim.map(|claim| (claim.credentials, claim.namespace)).unzip();

@@ -38,7 +38,7 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
     call.charge(found.iter().flatten().map(|topic| 1 + topic.partitions.len()).sum(), 0).await;
     let shards =
         found.iter().flatten().flat_map(|topic| &topic.partitions).map(|placement| placement.shard).collect();
-    let cluster = service.kafka().leaders().settled_cluster(shards).await;
+    let cluster = service.kafka().leaders().settled_cluster(call.context, shards).await;
 
     let mut response = MetadataResponse::default();
     let mut keys = keys.into_iter().flatten();
@@ -87,7 +87,7 @@ pub(super) async fn describe_cluster(
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_static_str(message)));
     }
-    let cluster = call.service.kafka().leaders().settled_cluster(BTreeSet::new()).await;
+    let cluster = call.service.kafka().leaders().settled_cluster(call.context, BTreeSet::new()).await;
     let brokers = cluster.brokers.iter().map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(BrokerId(broker.id))

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use skein_kafka::{ResponseError, StrBytes, Uuid, messages::TopicName};
 use skein_node_service::{
-    Service,
+    RequestContext, Service,
     kafka::{ClusterView, Leader, PartitionError, RecordFault, TopicKey},
 };
 
@@ -27,14 +27,18 @@ impl Hints {
     /// Waits a moment for an election to end, if a partition has moved and the response has room for its leader.
     pub(super) async fn new<T>(
         service: &Service,
+        context: &RequestContext,
         supports_hints: bool,
         results: &[Result<T, PartitionError>],
     ) -> Self {
         let moved: BTreeSet<_> =
             results.iter().filter_map(|result| Some(result.as_ref().err()?.moved()?.shard)).collect();
         let is_needed = supports_hints && !moved.is_empty();
-        let cluster =
-            if is_needed { Some(service.kafka().leaders().settled_cluster(moved).await) } else { None };
+        let cluster = if is_needed {
+            Some(service.kafka().leaders().settled_cluster(context, moved).await)
+        } else {
+            None
+        };
         Self { cluster, named: Vec::new() }
     }
 

@@ -16,13 +16,14 @@ use skein_kafka::{
     },
 };
 use skein_node_service::{
-    ErrorKind,
-    kafka::{PartitionError, PartitionKey, ProduceTransaction, StoredBatch},
+    ErrorKind, RequestContext,
+    kafka::{PartitionError, PartitionKey, ProduceTransaction, StoredBatch, Traffic},
 };
 
 use super::{
     call::{Call, Messages},
     partitions::{Hints, code_of, timeout_of, topic_key},
+    quotas,
     traffic::record_count,
 };
 
@@ -53,16 +54,18 @@ pub(super) async fn produce(
     let partitions = request.topic_data.iter_mut().flat_map(|topic| &mut topic.partition_data);
     let batches: Vec<_> = partitions.map(|partition| partition.records.take().unwrap_or_default()).collect();
     call.context.count_inbound(batches.iter().map(|batch| record_count(batch)).sum());
+    let of_client = quotas::charge(call, Traffic::Produce, batches.iter().map(|batch| batch.len()).sum());
     let keys = keys_of(&request, call.version);
     let (transaction, timeout) = (transaction_of(&request, call.version), timeout_of(request.timeout_ms));
     let proposed =
         call.service.kafka().producing().produce(call.context, &keys, batches, transaction, timeout).await;
-    let throttle = proposed.throttle;
-    response.throttle_time_ms = i32::try_from(throttle.as_millis()).unwrap_or(i32::MAX);
+    let throttle = proposed.throttle.max(of_client);
+    response.throttle_time_ms = quotas::millis(throttle);
     let (service, has_hints) = (Arc::clone(call.service), call.version >= HINTS_FROM && request.acks != 0);
+    let context = RequestContext::anonymous(call.context.listener.as_ref(), None);
     let response = async move {
         let outcomes = proposed.outcomes().await;
-        let hints = Hints::new(&service, has_hints, &outcomes).await;
+        let hints = Hints::new(&service, &context, has_hints, &outcomes).await;
         fill(&mut response, outcomes, hints);
         response
     };

@@ -88,7 +88,8 @@ pub(super) async fn elect_leaders(call: &Call<'_>, request: ElectLeadersRequest)
         .topic_partitions
         .map(|topics| topics.into_iter().map(|of| (of.topic, of.partitions)).collect());
     let is_for_all = named.is_none();
-    let (selections, cluster) = (select(call, named).await, call.service.kafka().leaders().cluster());
+    let (selections, cluster) =
+        (select(call, named).await, call.service.kafka().leaders().cluster(call.context));
     let mut response = ElectLeadersResponse::default();
     for selection in selections {
         let results = selection.shards().filter_map(|(index, shard)| {
@@ -122,7 +123,8 @@ pub(super) async fn list_reassignments(
     }
     let named =
         request.topics.map(|topics| topics.into_iter().map(|of| (of.name, of.partition_indexes)).collect());
-    let (mut selections, cluster) = (select(call, named).await, call.service.kafka().leaders().cluster());
+    let (mut selections, cluster) =
+        (select(call, named).await, call.service.kafka().leaders().cluster(call.context));
     // Tools would take a move of replicas that Metadata omits for a change of the replication factor.
     selections.retain(|of| of.topic.as_ref().is_some_and(|topic| topic.listed_replicas.is_none()));
     let move_of = |shard| {

@@ -5,6 +5,7 @@ use skein_node_auth::{
     Credentials,
     scram::{self, Challenge},
 };
+use skein_node_config::{LoginMethod, Logins};
 use skein_proto::limits;
 
 /// With PLAIN, the user whose password is an API token or a JWT.
@@ -49,15 +50,20 @@ pub(super) struct ChallengedExchange {
 }
 
 impl Mechanism {
-    pub(super) const ALL: [(&str, Self); 4] = [
+    const ALL: [(&str, Self); 4] = [
         ("PLAIN", Self::Plain),
         ("SCRAM-SHA-256", Self::Scram(scram::Mechanism::Sha256)),
         ("SCRAM-SHA-512", Self::Scram(scram::Mechanism::Sha512)),
         ("OAUTHBEARER", Self::OAuthBearer),
     ];
 
-    pub(super) fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|(known, _)| *known == name).map(|(_, mechanism)| mechanism)
+    /// Returns the mechanisms that can carry any of these logins, with their names.
+    pub(super) fn offered(logins: Logins) -> impl Iterator<Item = (&'static str, Self)> {
+        Self::ALL.into_iter().filter(move |(_, mechanism)| match mechanism {
+            Self::Plain => logins.allows_plain(),
+            Self::Scram(_) => logins.allows(LoginMethod::Scram),
+            Self::OAuthBearer => logins.allows_bearer(),
+        })
     }
 }
 

@@ -14,7 +14,7 @@ use skein_node_service::{
     Charge,
     kafka::{
         Acknowledgement, OffsetRange, PartitionError, ShareFetch, ShareOutcome, SharePartition, ShareRequest,
-        ShareResponse,
+        ShareResponse, Traffic,
     },
 };
 use skein_proto::ids::Offset;
@@ -22,6 +22,7 @@ use skein_proto::ids::Offset;
 use super::{
     call::{Call, Messages},
     partitions::{Hints, code_of, read_code_of},
+    quotas,
 };
 
 /// The most acknowledgement types of a request: more than 25 full responses need. Each may take some 100 bytes.
@@ -58,13 +59,15 @@ macro_rules! share_request {
 /// Returns the response, and its charges to the delivery budget.
 pub(super) async fn fetch(call: &Call<'_>, request: ShareFetchRequest) -> (ShareFetchResponse, Vec<Charge>) {
     let forgotten = request.forgotten_topics_data.iter();
+    // The acknowledgements of a client over its quota must not wait, or their locks would expire.
+    let allowed_bytes = quotas::admit_fetch(call, Duration::ZERO).await;
     let fetch = ShareFetch {
         forgotten: forgotten
             .flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index)))
             .collect(),
         wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or_default()),
         records_max: request.max_records.try_into().unwrap_or_default(),
-        bytes_max: request.max_bytes.try_into().unwrap_or_default(),
+        bytes_max: allowed_bytes.unwrap_or(0).min(request.max_bytes.try_into().unwrap_or_default()),
     };
     let (request, fetcher) = (share_request!(call, request), &mut *call.fetcher.lock().await);
     let mut response = ShareFetchResponse::default();
@@ -92,6 +95,12 @@ pub(super) async fn fetch(call: &Call<'_>, request: ShareFetchRequest) -> (Share
             .responses
             .push(ShareFetchableTopicResponse::default().with_topic_id(topic).with_partitions(partitions));
     }
+    let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+    let bytes = partitions.filter_map(|partition| Some(partition.records.as_ref()?.len())).sum();
+    if allowed_bytes.is_err() {
+        let _ = quotas::admit_fetch(call, fetch.wait).await;
+    }
+    response.throttle_time_ms = quotas::millis(quotas::charge(call, Traffic::Fetch, bytes));
     for (id, host, port, rack) in hints.endpoints() {
         let node = NodeEndpoint::default().with_node_id(id.into());
         response.node_endpoints.push(node.with_host(host).with_port(port).with_rack(rack));
@@ -134,7 +143,7 @@ pub(super) async fn acknowledge(
 
 async fn hints_for(call: &Call<'_>, served: &ShareResponse) -> Hints {
     let errors: Vec<_> = served.partitions.values().flat_map(errors_of).cloned().map(Err::<(), _>).collect();
-    Hints::new(call.service, true, &errors).await
+    Hints::new(call.service, call.context, true, &errors).await
 }
 
 fn errors_of(outcome: &ShareOutcome) -> impl Iterator<Item = &PartitionError> {

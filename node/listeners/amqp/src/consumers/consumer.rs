@@ -11,7 +11,7 @@ use skein_proto::{limits::CREDIT_MESSAGES_MAX, partitions, schema::node::Subscri
 use tokio::time::Instant;
 
 use super::{
-    super::context::ChannelContext,
+    super::{context::ChannelContext, counters::Count},
     delivery_writer::DeliveryWriter,
     tags::{Deadline, TagRun, Tags},
 };
@@ -182,7 +182,7 @@ impl Consumer {
             (DeliverySource { consumer: self.id, partition }, &mut self.subscriptions[partition]);
         let ConsumerSettings { subscribe, as_stream, no_ack, timeout, .. } = &self.terms;
         let deadline = timeout.filter(|_| !no_ack).map(|timeout| Deadline { since: Instant::now(), timeout });
-        let mut bytes_left = TURN_BYTES;
+        let (mut bytes_left, first_tag, mut redelivered_count) = (TURN_BYTES, tags.next(), 0);
         while count_max > 0 && bytes_left > 0 && subscription.backlog.count() > 0 {
             writer.messages(|out, framing| {
                 out.reserve(subscription.backlog.bytes().min(bytes_left));
@@ -198,6 +198,7 @@ impl Consumer {
                             .with_stream_offset(as_stream.is_some().then_some(offset));
                         encode(&message, out, framing, tag, history.is_redelivered);
                         (tag, offset) = (tag + 1, offset + 1);
+                        redelivered_count += u64::from(history.is_redelivered);
                     })?;
                 (count_max, bytes_left) = (count_max - offsets.count, bytes_left.saturating_sub(bytes));
                 subscription.hold(offsets);
@@ -210,6 +211,14 @@ impl Consumer {
                 Some(charge)
             });
         }
+        let count = match (self.terms.tag.is_some(), no_ack) {
+            (true, false) => Count::DeliveredToAck,
+            (true, true) => Count::DeliveredWithoutAck,
+            (false, false) => Count::GotToAck,
+            (false, true) => Count::GotWithoutAck,
+        };
+        writer.counters.add(count, tags.next() - first_tag);
+        writer.counters.add(Count::Redelivered, redelivered_count);
         deadline?.at()
     }
 

@@ -1,11 +1,14 @@
 //! Where the consumers of a channel write their frames.
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
 use skein_amqp::{AMQPClass, Framing, encode, protocol::basic};
 use skein_node_service::Charge;
 
 use super::super::{
     context::ChannelContext,
+    counters::Stripe,
     output::{Output, Position},
 };
 
@@ -15,12 +18,18 @@ pub(super) struct DeliveryWriter {
     framing: Framing,
     /// Where its last delivery ends.
     last: Position,
+    pub(super) counters: Arc<Stripe>,
 }
 
 impl DeliveryWriter {
     pub(super) fn new(context: &ChannelContext) -> Self {
         let framing = Framing { channel: context.number, frame_max: context.client.frame_max };
-        Self { output: context.output.clone(), framing, last: Position::default() }
+        Self {
+            output: context.output.clone(),
+            framing,
+            last: Position::default(),
+            counters: Arc::clone(&context.counters),
+        }
     }
 
     /// Whether deliveries may be written. A channel whose last ones are on the wire may, even at capacity: a busy one

@@ -12,7 +12,8 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use skein_node_auth::Credentials;
-use skein_node_service::{Error, ErrorKind, Principal, RequestContext, ServiceSlot};
+use skein_node_config::LoginMethod;
+use skein_node_service::{Error, ErrorKind, RequestContext, ServiceSlot};
 
 use super::HttpState;
 
@@ -22,15 +23,17 @@ pub(super) async fn require_monitor(
     next: Next,
 ) -> Response {
     let catalog = state.api.groups.catalog().replica();
-    let is_closed = catalog.with_catalog(|catalog| catalog.access().is_authentication_required());
+    let remote_addr = request.extensions().get().map(|ConnectInfo::<SocketAddr>(address)| *address);
+    let context = RequestContext::anonymous(request.extensions().get(), remote_addr);
+    let is_closed = catalog.with_catalog(|catalog| catalog.access().is_authentication_required())
+        || !context.logins().allows(LoginMethod::Anonymous);
     // A node that is starting has metrics, but cannot check a login yet.
     let needs_login =
         |clients: &ServiceSlot| is_closed || clients.is_open() || clients.requires_authentication();
     let Some(clients) = state.clients.filter(needs_login) else {
         return next.run(request).await;
     };
-    let remote_addr = request.extensions().get().map(|ConnectInfo::<SocketAddr>(address)| *address);
-    match authorize(&clients, remote_addr, request.headers().get(AUTHORIZATION).cloned()).await {
+    match authorize(&clients, context, request.headers().get(AUTHORIZATION).cloned()).await {
         Ok(()) => next.run(request).await,
         Err(error) => refusal(&error),
     }
@@ -38,12 +41,11 @@ pub(super) async fn require_monitor(
 
 async fn authorize(
     clients: &ServiceSlot,
-    remote_addr: Option<SocketAddr>,
+    context: RequestContext,
     authorization: Option<HeaderValue>,
 ) -> Result<(), Error> {
     let service = clients.service()?;
     let credentials = authorization.map(|value| Credentials::from_authorization(value.as_bytes()));
-    let context = RequestContext::client(Principal::Anonymous, remote_addr);
     let context = service.authenticate(context, credentials).await?;
     service.audit_login("metrics", &context);
     service.authorize_scrape(&context).await

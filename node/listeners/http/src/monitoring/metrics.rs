@@ -1,6 +1,6 @@
 //! Metrics of this node and of its shards.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use axum::{
     extract::{RawQuery, State},
@@ -13,7 +13,11 @@ use skein_node_env::{
 };
 use skein_node_peer::Symptom;
 use skein_node_raft::{FollowerLag, RaftGroup};
-use skein_proto::{ids::ShardId, names::DEFAULT_NAMESPACE};
+use skein_node_service::{NodeHandles, Service};
+use skein_proto::{
+    ids::ShardId,
+    names::{self, DEFAULT_NAMESPACE},
+};
 use tokio::time;
 
 use super::{
@@ -55,19 +59,21 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
         queues::add_queues(&mut scrape, &state.api, queues_max).await;
         add_transactions(&mut scrape, &state);
         if let Some(service) = state.clients.as_ref().and_then(|clients| clients.service().ok()) {
+            add_limits(&mut scrape, service);
             kafka_groups::add_kafka_groups(&mut scrape, service, queues_max).await;
         }
     });
-    if health.has(state.api.node, Symptom::DiskStalled) {
-        // These come from tasks that may wait for the disk, and must not hold back the metrics that report the stall.
-        let _ = time::timeout(STALLED_WAIT_MAX, adding).await;
-    } else {
-        adding.await;
-    }
+    unless_stalled(&state.api, adding).await;
     (
         [(CONTENT_TYPE, Metrics::CONTENT_TYPE)],
         scrape.into_text() + &state.metrics.to_text() + &profile::to_text(),
     )
+}
+
+/// Waits for figures from tasks that may wait for the disk. They must not hold back the metrics that report a stall.
+pub(super) async fn unless_stalled<T>(api: &NodeHandles, reading: impl Future<Output = T>) -> Option<T> {
+    let is_stalled = api.connections.health().current().has(api.node, Symptom::DiskStalled);
+    if is_stalled { time::timeout(STALLED_WAIT_MAX, reading).await.ok() } else { Some(reading.await) }
 }
 
 /// The leader of its home reports a transaction, so that each counts once. While the home has no quorum, the leaders of
@@ -88,6 +94,17 @@ fn add_transactions(scrape: &mut Scrape, state: &HttpState) {
     let ages = open.iter().map(|(namespace, (_, age))| (labels(namespace), age.as_secs_f64()));
     let help = "Age of the oldest unfinished transaction that this node decides; 0 without any.";
     scrape.family("skein_transactions_oldest_age_seconds", Gauge, help, ages);
+}
+
+fn add_limits(scrape: &mut Scrape, service: &Service) {
+    let samples = service.limit_usage().into_iter().map(|usage| {
+        let namespace = names::namespace(&usage.holder).map(|name| ("queue_namespace", name.to_owned()));
+        let labels = [("limit", usage.limit.to_owned()), ("holder", names::local(&usage.holder).to_owned())];
+        (labels.into_iter().chain(namespace).collect(), usage.ratio)
+    });
+    let help =
+        "The used part of a limit or quota, for the queue, topic, user or namespace that is nearest to it.";
+    scrape.family("skein_limit_usage_ratio", Gauge, help, samples);
 }
 
 type ScalarMetric = (&'static str, Kind, &'static str, u64);
@@ -198,15 +215,24 @@ fn add_clients(scrape: &mut Scrape, state: &HttpState) {
 }
 
 fn add_tls(scrape: &mut Scrape, state: &HttpState) {
-    let Some(tls) = state.api.connections.tls() else { return };
+    let (tls, ports) = (state.api.connections.tls(), &state.port_files);
+    if tls.is_none() && ports.is_empty() {
+        return;
+    }
+    let of_node =
+        tls.iter().flat_map(|tls| tls.expiries()).map(|expiry| (expiry.file.to_owned(), expiry.at_s));
+    let of_ports = ports.expiries().into_iter().map(|(path, at_s)| (path.display().to_string(), at_s));
+    // One file may serve several purposes.
+    let expiries: BTreeMap<_, _> = of_node.chain(of_ports).collect();
     scrape.family(
         "skein_tls_certificate_expiry_timestamp_seconds",
         Gauge,
-        "When the first certificate in a file of [tls] expires, in seconds since the Unix epoch.",
-        tls.expiries().into_iter().map(|expiry| (vec![("file", expiry.file.to_owned())], expiry.at_s)),
+        "When the first certificate in a file expires, in seconds since the Unix epoch.",
+        expiries.into_iter().map(|(file, at_s)| (vec![("file", file)], at_s)),
     );
-    let help = "Times that changed files of [tls] were refused, and the earlier ones stayed in use.";
-    scrape.single("skein_tls_reload_failures_total", Counter, help, tls.reload_failures());
+    let help = "Times that changed certificates or keys were refused, and the earlier ones stayed in use.";
+    let failures = tls.map_or(0, |tls| tls.reload_failures()) + ports.reload_failures();
+    scrape.single("skein_tls_reload_failures_total", Counter, help, failures);
 }
 
 fn add_disk(scrape: &mut Scrape, state: &HttpState) {

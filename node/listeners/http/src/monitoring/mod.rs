@@ -5,6 +5,7 @@ mod kafka_groups;
 mod login;
 mod metrics;
 mod queues;
+mod rabbitmq_metrics;
 mod scrape;
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
@@ -21,6 +22,7 @@ use skein_node_env::{lock::Mutex, telemetry::Metrics, watches::ReadWatch as _};
 use skein_node_raft::RaftGroup;
 use skein_node_service::{NodeHandles, Service, ServiceSlot};
 use skein_node_storage::log::Log;
+use skein_node_tls::PortFiles;
 use skein_proto::ids::ShardId;
 
 use crate::rabbitmq::{self, GuestRule, Management};
@@ -34,11 +36,14 @@ pub struct HttpState {
     pub log: Log,
     pub(crate) clients: Option<ServiceSlot>,
     metrics: Metrics,
+    /// Those of the AMQP listener, under RabbitMQ's names.
+    rabbitmq_metrics: Metrics,
     /// The shards whose replicas must still catch up after this node's start; `None` for all. Others may come and go.
     behind: Arc<Mutex<Option<BTreeSet<ShardId>>>>,
     pub(crate) management: Arc<Management>,
     pub(crate) admits_guest: GuestRule,
     pub(crate) listeners: Arc<[(&'static str, SocketAddr)]>,
+    port_files: PortFiles,
 }
 
 impl HttpState {
@@ -49,9 +54,11 @@ impl HttpState {
             log,
             clients: None,
             metrics: Metrics::default(),
+            rabbitmq_metrics: Metrics::default(),
             behind: Arc::default(),
             management: Arc::default(),
             listeners: Arc::default(),
+            port_files: PortFiles::default(),
             admits_guest: Arc::new(|address: SocketAddr| address.ip().to_canonical().is_loopback()),
         }
     }
@@ -70,10 +77,31 @@ impl HttpState {
         Self { listeners, ..self }
     }
 
+    /// Adds listeners, with their protocols, to those that the management API reports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn also_listening_on(self, more: impl Iterator<Item = (&'static str, SocketAddr)>) -> Self {
+        Self { listeners: self.listeners.iter().copied().chain(more).collect(), ..self }
+    }
+
+    /// Makes `/metrics` include the certificates of the ports for clients.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_port_files(self, port_files: PortFiles) -> Self {
+        Self { port_files, ..self }
+    }
+
     /// Makes `/metrics` include a registry, to which listeners and other parts can add at any time.
     #[must_use]
     pub fn with_metrics(self, metrics: Metrics) -> Self {
         Self { metrics, ..self }
+    }
+
+    /// Makes `/metrics/rabbitmq` include a registry.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_rabbitmq_metrics(self, rabbitmq_metrics: Metrics) -> Self {
+        Self { rabbitmq_metrics, ..self }
     }
 
     /// Makes the node ready only once it answers clients.
@@ -99,6 +127,8 @@ pub async fn serve<L: Listener<Addr: std::fmt::Debug>>(
 pub fn router(state: HttpState) -> Router {
     Router::new()
         .route("/metrics", get(metrics::metrics))
+        .route("/metrics/rabbitmq", get(rabbitmq_metrics::aggregated))
+        .route("/metrics/rabbitmq/per-object", get(rabbitmq_metrics::per_object))
         .route_layer(middleware::from_fn_with_state(state.clone(), login::require_monitor))
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))

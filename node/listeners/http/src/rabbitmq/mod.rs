@@ -9,7 +9,7 @@ mod limits;
 mod listing;
 mod messages;
 mod nodes;
-mod objects;
+pub(crate) mod objects;
 mod permissions;
 mod reads;
 mod refusal;
@@ -35,7 +35,7 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use skein_node_auth::Credentials;
-use skein_node_service::{Principal, RequestContext, Service};
+use skein_node_service::{RequestContext, Service};
 use skein_proto::names::namespace_of_vhost;
 use tokio::{sync::Semaphore, time};
 
@@ -173,7 +173,7 @@ async fn change(caller: &Caller<'_>, path: &[&str], body: Fields<'_>) -> Outcome
 
 async fn log_in(state: &HttpState, service: &Service, head: &Parts) -> Result<RequestContext, Refusal> {
     let remote_addr = head.extensions.get().map(|ConnectInfo::<SocketAddr>(address)| *address);
-    let context = RequestContext::client(Principal::Anonymous, remote_addr);
+    let context = RequestContext::anonymous(head.extensions.get(), remote_addr);
     let credentials =
         head.headers.get(AUTHORIZATION).map(|value| Credentials::from_authorization(value.as_bytes()));
     let context = match credentials {

@@ -15,7 +15,7 @@ use skein_proto::{
 use super::counts::Counts;
 
 /// The release whose API this follows. Tools use it to decide which requests are supported.
-const RABBITMQ_VERSION: &str = "4.2.0";
+pub(crate) const RABBITMQ_VERSION: &str = "4.2.0";
 
 /// The exchanges that every virtual host has. The first is the default exchange.
 pub(super) const IMPLICIT_EXCHANGES: [(&str, Routing); 6] = [
@@ -36,7 +36,7 @@ pub(super) fn topic_name(exchange: &str) -> &str {
     if exchange == "amq.default" { "" } else { exchange }
 }
 
-pub(super) fn node_name(id: u64) -> String {
+pub(crate) fn node_name(id: u64) -> String {
     format!("skein@{id}")
 }
 
