@@ -18,6 +18,8 @@ mod loopback;
 mod opening;
 mod other_cluster;
 mod pending;
+pub(crate) mod ports;
+mod proxy_protocol;
 mod removal;
 mod saved_members;
 mod security;
@@ -224,24 +226,24 @@ impl Node {
     ) -> Result<Self, StartError> {
         let dir = DataDir::open(&node_config.base.data_dir, Arc::clone(env.disk()))?;
         let env = env.with_unchecked_clock();
-        let (grpc_ports, late_ports) = listeners::bind(&env, &node_config).await?;
+        let mut sockets = listeners::bind(&env, &node_config).await?;
         let owner = joining::join_node(&env, &mut node_config, token, &dir).await?;
         let (config, local) = (&node_config.base, LocalNode::new(&node_config.base, owner));
         let (identity, identity_watch) = watch::channel(local.identity(&node_config, dir.feature_level()));
         let background = TaskGroup::default();
-        let tls = security::load_tls(&env, &node_config, local.node, &background)?;
+        let (tls, ports) = security::load_tls(&env, &node_config, local.node, &background)?;
         let authenticator = Authenticator::new(&env, &node_config.auth)?;
-        let listeners = Listeners::new(tls.clone(), node_config.connections_max);
+        let listeners = Listeners::new(ports, node_config.connections_max);
         let links = Connections::with_tls(env.clone(), local.members.clone(), identity.subscribe(), tls)?;
         let connections = Arc::new(dir.attach_peer_records(links, identity.clone())?);
+        local.report_listeners(&node_config, &connections);
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
         let late = LateParts { service: ServiceSlot::new(&node_config.auth), ..LateParts::default() };
         let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
-        let (peers, slot) = (peers.with_connections(&connections), late.service.clone());
+        let (peers, slot) = (peers.with_connections(&connections), &late.service);
         let (services, health) =
-            services(peers, &connections, &identity_watch, &late.service, &node_config, listeners.closed())
-                .await;
-        listeners.serve_grpc(grpc_ports, &services, &connections, move || slot.requires_authentication());
+            services(peers, &connections, &identity_watch, slot, &node_config, listeners.closed()).await;
+        listeners.serve_grpc(&mut sockets, &services, &connections, slot.clone());
 
         let mut owner = match local.owner.clone() {
             Some(owner) if owner.has_joined() => owner,
@@ -267,10 +269,10 @@ impl Node {
             Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
         let handles =
             build_handles(&node_config, controllers, &groups, &log, connections, transport, watches);
-        let serving =
-            ServiceDeps { authenticator, slot: late.service.clone(), health, is_founding, owner: &owner };
-        let start = |metrics| serving.start(&node_config, &handles, &log, &background, metrics);
-        listeners.serve_late(late_ports, &env, &node_config, &late.service, &identity_watch, start);
+        let serving = ServiceDeps { authenticator, slot: slot.clone(), health, is_founding, owner: &owner };
+        let start =
+            |metrics| serving.start(&node_config, &listeners.ports, &handles, &log, &background, metrics);
+        listeners.serve_late(sockets, &env, &node_config, slot, &identity_watch, start);
         let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());
         Ok(Self {
             drain,

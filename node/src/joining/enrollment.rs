@@ -10,7 +10,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use skein_node_config::{NodeConfig, TlsConfig};
+use skein_node_config::{ClientTls, NodeConfig, PortConfig, TlsConfig};
 use skein_node_core::broker::NodeAddresses;
 use skein_node_env::{
     Env,
@@ -39,9 +39,8 @@ const TLS_DIR: &str = "tls";
 /// The node's key until its enrollment is recorded, in the data directory.
 const PENDING_KEY_FILE: &str = "enrolling.key";
 
-/// The most hosts that a member below feature level 7 accepts, and how it says so.
-const OLDER_HOSTS_MAX: usize = 3;
-const OLDER_HOSTS_REFUSAL: &str = "at most 3 hosts";
+/// The most hosts that members of older releases certify.
+const OLDER_HOSTS_MAX: [usize; 2] = [3, 4];
 
 /// The record of an enrollment.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -214,13 +213,16 @@ impl Enrollment {
 async fn enroll(channel: Channel, mut request: EnrollNodeRequest) -> Result<EnrollNodeResponse, Failure> {
     let mut member = EnrollmentClient::new(channel);
     let mut answer = member.enroll_node(request.clone()).await;
-    if request.hosts.len() > OLDER_HOSTS_MAX
-        && answer.as_ref().is_err_and(|status| status.message().contains(OLDER_HOSTS_REFUSAL))
+    let is_limit = |count: &usize| {
+        answer.as_ref().is_err_and(|status| status.message().contains(&format!("at most {count} hosts")))
+    };
+    if let Some(count) =
+        OLDER_HOSTS_MAX.into_iter().find(is_limit).filter(|count| request.hosts.len() > *count)
     {
-        let left_out = request.hosts.split_off(OLDER_HOSTS_MAX);
+        let left_out = request.hosts.split_off(count);
         tracing::warn!(
             ?left_out,
-            "the member is too old to certify the Kafka host; add it with skein-node certificate"
+            "the member is too old to certify all hosts; add these with skein-node certificate"
         );
         answer = member.enroll_node(request).await;
     }
@@ -259,12 +261,16 @@ fn has_own_certificate(env: &Env, config: &NodeConfig, name: &NodeName) -> bool 
     pem.and_then(|pem| Certificate::from_pem(&pem).ok()?.node()).as_ref() == Some(name)
 }
 
-/// Returns the hosts that the node advertises, that for Kafka last.
+/// Returns the hosts that the node advertises for the ports that show its own certificate.
 fn hosts(config: &NodeConfig, node: NodeId) -> Result<Vec<String>, PkiError> {
     let own = &config.base.advertised;
     let kafka = config.kafka.advertised(node, &own.clients);
+    let shows_own = |port: &PortConfig| port.certificates.is_empty() && port.tls != Some(ClientTls::Off);
+    let named = config.listeners.iter().filter(|listener| shows_own(&listener.port));
+    let named = named.filter_map(|listener| listener.advertised(node, &own.clients));
+    let others: Vec<_> = kafka.filter(|_| shows_own(&config.clients)).into_iter().chain(named).collect();
     let mut hosts = Vec::new();
-    for address in [&own.grpc, &own.http, &own.clients].into_iter().chain(&kafka) {
+    for address in [&own.grpc, &own.http, &own.clients].into_iter().chain(&others) {
         let host = Host::of_address(address)?.to_string();
         if !hosts.contains(&host) {
             hosts.push(host);

@@ -13,7 +13,7 @@ use skein_node_env::{
     net::{Coalescing, Listener, Socket, coalesce},
     tasks,
 };
-use skein_node_tls::{NodeTls, Protocol};
+use skein_node_tls::Protocol;
 use tokio::{
     sync::mpsc,
     time::{self, Instant},
@@ -26,6 +26,7 @@ use super::{
     connection_limit::{ConnectionClaim, Slots},
     opening::{Encryption, Opener},
     pending::{Pending, PendingPool},
+    ports::Port,
 };
 
 /// The pause after a connection could not be accepted, for example because the whole system has no file left.
@@ -92,7 +93,7 @@ impl Acceptor {
         listener: Box<dyn Listener>,
         serves: ListenerKind,
         limits: PendingLimits,
-        tls: Option<NodeTls>,
+        port: Port,
         close_all: CancellationToken,
     ) -> Self {
         let (protocol, speaking) = match serves {
@@ -108,7 +109,7 @@ impl Acceptor {
         let (sender, ready) = mpsc::unbounded_channel();
         let accept_state = Arc::new(AcceptState {
             serves,
-            opener: Opener::new(protocol, tls, limits.handshakes),
+            opener: Opener::new(protocol, port, limits.handshakes),
             speaking: PendingPool::new(limits.speaking, speaking),
             ready: sender,
         });
@@ -156,12 +157,12 @@ impl AcceptState {
         closed: CancellationToken,
         mut pending: Pending,
     ) {
-        let (remote_addr, deadline) = (accepted.1, Instant::now() + DEADLINE);
+        let deadline = Instant::now() + DEADLINE;
         let opening = async {
             let opened = self.opener.open(accepted, &closed, &mut pending).await.ok()?;
             let (admission, deadline) =
-                self.admit(&opened.encryption, remote_addr, &closed, deadline).await?;
-            Some((Connection::new(opened, remote_addr, closed.clone(), admission), deadline))
+                self.admit(&opened.encryption, opened.remote_addr, &closed, deadline).await?;
+            Some((Connection::new(opened, &self.opener.port.policy, closed.clone(), admission), deadline))
         };
         let opened = tokio::select! {
             biased;
@@ -197,7 +198,10 @@ impl AcceptState {
                 return Some((admission, deadline));
             }
         };
-        if *encryption == Encryption::Missing || requires_authentication() {
+        if *encryption == Encryption::Missing
+            || !self.opener.port.admits_anonymous()
+            || requires_authentication()
+        {
             return Some((slots.pending(pending().await, true), deadline));
         }
         if let Some(admission) = slots.try_admit() {

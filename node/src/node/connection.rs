@@ -2,7 +2,6 @@
 
 use std::{
     io, mem,
-    net::SocketAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -10,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use skein_node_config::{ListenerPolicy, LoginMethod};
 use skein_node_env::{
     net::{ConnectionInfo, Socket},
     tasks,
@@ -51,6 +51,7 @@ pub(super) struct Connection {
 #[derive(Clone)]
 pub(super) struct ConnectionContext {
     pub(super) info: ConnectionInfo,
+    pub(super) listener: Arc<ListenerPolicy>,
     pub(super) encryption: Encryption,
     pub(super) admission: Arc<ConnectionClaim>,
     /// Used only on gRPC and HTTP ports.
@@ -77,13 +78,15 @@ impl CloseSignal {
 impl Connection {
     pub(super) fn new(
         opened: OpenedSocket,
-        remote_addr: SocketAddr,
+        listener: &Arc<ListenerPolicy>,
         closed: CancellationToken,
         admission: ConnectionClaim,
     ) -> Self {
-        let OpenedSocket { socket, received, encryption } = opened;
+        let OpenedSocket { socket, remote_addr, received, encryption } = opened;
         let client_certificate = match &encryption {
-            Encryption::Tls(Caller::User(name)) => Some(Arc::clone(name)),
+            Encryption::Tls(Caller::User(name)) if listener.logins.allows(LoginMethod::Certificate) => {
+                Some(Arc::clone(name))
+            }
             _ => None,
         };
         let [read_closed, write_closed] =
@@ -95,7 +98,8 @@ impl Connection {
         let info = ConnectionInfo { remote_addr, closed, client_certificate, authenticated };
         admission.stats().inbound.add_bytes(received.len());
         let listing = Listing::new(matches!(encryption, Encryption::Tls(_)), Arc::clone(admission.stats()));
-        let accepted = ConnectionContext { info, encryption, admission: Arc::new(admission), listing };
+        let (listener, admission) = (Arc::clone(listener), Arc::new(admission));
+        let accepted = ConnectionContext { info, listener, encryption, admission, listing };
         Self { socket, received, accepted, read_closed, write_closed, budget }
     }
 

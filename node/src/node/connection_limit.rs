@@ -83,6 +83,10 @@ impl ConnectionLimit {
         self.0.add_permits(count);
     }
 
+    pub(super) fn free_count(&self) -> usize {
+        self.0.available_permits()
+    }
+
     fn try_take(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0).try_acquire_owned().ok()
     }

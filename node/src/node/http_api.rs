@@ -10,25 +10,31 @@ use axum::{
     serve::IncomingStream,
 };
 use skein_node_config::NodeConfig;
+use skein_node_env::watches::ReadWatch as _;
 use skein_node_grpc::InProcess;
 use skein_node_http::{Hosts, HttpApi, HttpConnection};
 use skein_node_peer::Identity;
 use skein_node_service::ServiceSlot;
-use skein_node_tls::NodeTls;
 use tokio::sync::watch;
 use tonic::transport::server::Connected as _;
 
-use super::{acceptor::Acceptor, connection::ConnectionContext};
+use super::{acceptor::Acceptor, connection::ConnectionContext, ports::Ports};
 
 pub(super) fn build(
     config: &NodeConfig,
     slot: &ServiceSlot,
     identity: &watch::Receiver<Identity>,
-    tls: Option<NodeTls>,
+    ports: &Ports,
 ) -> HttpApi {
     let own = &config.base.advertised;
-    let names = [&own.grpc, &own.http, &own.clients].into_iter().chain(&config.http.hosts);
-    let is_certified = move |host: &str| tls.as_ref().is_some_and(|tls| tls.is_valid_for(host));
+    let node = identity.current().node;
+    let of_listeners: Vec<_> =
+        config.listeners.iter().filter_map(|of| of.advertised(node, &own.clients)).collect();
+    let names =
+        [&own.grpc, &own.http, &own.clients].into_iter().chain(&config.http.hosts).chain(&of_listeners);
+    let tls: Vec<_> =
+        [&ports.http].into_iter().chain(&ports.named).filter_map(|port| port.tls.clone()).collect();
+    let is_certified = move |host: &str| tls.iter().any(|tls| tls.is_valid_for(host));
     let hosts = Hosts::new(names.map(String::as_str), is_certified);
     let grpc = InProcess::new(slot, identity.clone());
     HttpApi::new(config.http.api, hosts, slot.clone(), grpc, config.listener_budget_bytes())
@@ -49,7 +55,7 @@ pub(super) struct AcceptedConnection(HttpConnection);
 
 impl Connected<IncomingStream<'_, Acceptor>> for AcceptedConnection {
     fn connect_info(stream: IncomingStream<'_, Acceptor>) -> Self {
-        let ConnectionContext { info, admission, listing, .. } = stream.io().connect_info();
-        Self(HttpConnection::new(info, listing, move |info| admission.admit_client(info)))
+        let ConnectionContext { info, listener, admission, listing, .. } = stream.io().connect_info();
+        Self(HttpConnection::new(info, listener, listing, move |info| admission.admit_client(info)))
     }
 }

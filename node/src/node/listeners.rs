@@ -2,27 +2,25 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use rustix::process::{Resource, getrlimit};
+use axum::Router;
 use skein_node_amqp::AmqpListener;
-use skein_node_config::NodeConfig;
+use skein_node_config::{ListenerProtocol, NodeConfig};
 use skein_node_env::{
     Env,
     net::{Listener, ListenerRole},
+    process::files_max,
     tasks::{self, TaskGroup},
     telemetry::Metrics,
     watches::UpdateWatch as _,
 };
-use skein_node_http::{
-    HttpApi,
-    monitoring::{self, HttpState},
-};
+use skein_node_http::monitoring::{self, HttpState};
 use skein_node_kafka::KafkaListener;
 use skein_node_peer::{Connections, Identity, Members};
 use skein_node_service::{
     ServiceSlot,
     listener::{IncomingConnection, ShedPolicy, ShedWatch},
 };
-use skein_node_tls::{NodeTls, Protocol};
+use skein_node_tls::Protocol;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::transport::server::Connected as _;
@@ -34,6 +32,7 @@ use super::{
     connection_limit::{ConnectionLimit, Slots},
     http_api, loopback,
     opening::Encryption,
+    ports::{Port, Ports},
     services::Services,
 };
 
@@ -73,55 +72,73 @@ const SILENT_MAX: usize = 4_096;
 const TALKING_PART: usize = 32;
 const TALKING_MAX: usize = 1_024;
 
-/// The shares of the other ports, as parts of the client port's.
+/// The shares of the other ports, as parts of the client port's. Those of `[[listeners]]` divide one among them.
 const PEER_PORT_PART: usize = 2;
 const STREAM_PORT_PART: usize = 2;
 const HTTP_PORT_PART: usize = 8;
 
 /// The listeners of a node. Dropping them stops them from accepting.
 pub(super) struct Listeners {
-    tls: Option<NodeTls>,
+    pub(super) ports: Ports,
     tasks: TaskGroup,
     /// Resets every connection that is still open.
     close_all: CancellationToken,
     /// Shared by the clients of all protocols.
     clients: ConnectionLimit,
+    clients_max: usize,
     /// For the connections of gRPC and HTTP.
     shedding: Arc<ShedWatch>,
     amqp_stopping: CancellationToken,
     amqp_connections: TaskTracker,
 }
 
-/// The ports that are served once the node has a service.
-pub(super) struct LatePorts {
-    http: Box<dyn Listener>,
-    amqp: Option<Box<dyn Listener>>,
-    kafka: Option<Box<dyn Listener>>,
+/// The sockets of a node, bound and not served yet. Those of gRPC are served first, the others once there is a service.
+pub(super) struct Sockets {
+    peers: Option<Box<dyn Listener>>,
+    clients: Vec<ClientSocket>,
 }
 
-/// The gRPC ports, bound and not served yet.
-pub(super) struct GrpcPorts {
-    clients: Box<dyn Listener>,
-    peers: Option<Box<dyn Listener>>,
+struct ClientSocket {
+    protocol: ListenerProtocol,
+    /// Its place in `[[listeners]]`. `None` if it is of `[listen]`.
+    named: Option<usize>,
+    listener: Box<dyn Listener>,
+}
+
+/// A socket with its settings, and its share of the files.
+struct OpenPort {
+    listener: Box<dyn Listener>,
+    port: Port,
+    files: usize,
 }
 
 /// Binds all ports, so that one that is taken shows before the node does anything.
-pub(super) async fn bind(env: &Env, config: &NodeConfig) -> Result<(GrpcPorts, LatePorts), StartError> {
-    let clients = listen(env, config, "listen.grpc", config.base.listen_grpc).await?;
+pub(super) async fn bind(env: &Env, config: &NodeConfig) -> Result<Sockets, StartError> {
+    let of_listen = [
+        ("listen.grpc", ListenerProtocol::Grpc, Some(config.base.listen_grpc)),
+        ("listen.http", ListenerProtocol::Http, Some(config.base.listen_http)),
+        ("listen.amqp", ListenerProtocol::Amqp, config.amqp.listen),
+        ("listen.kafka", ListenerProtocol::Kafka, config.kafka.listen),
+    ];
+    let mut clients = Vec::new();
+    for (field, protocol, address) in of_listen {
+        if let Some(address) = address {
+            clients.push(ClientSocket {
+                protocol,
+                named: None,
+                listener: listen(env, config, field, address).await?,
+            });
+        }
+    }
+    for (at, named) in config.listeners.iter().enumerate() {
+        let listener = listen(env, config, "the listener at", named.listen).await?;
+        clients.push(ClientSocket { protocol: named.protocol, named: Some(at), listener });
+    }
     let peers = match config.listen_peer() {
         Some(address) => Some(listen(env, config, "listen.peer", address).await?),
         None => None,
     };
-    let http = listen(env, config, "listen.http", config.base.listen_http).await?;
-    let amqp = match config.amqp.listen {
-        Some(address) => Some(listen(env, config, "listen.amqp", address).await?),
-        None => None,
-    };
-    let kafka = match config.kafka.listen {
-        Some(address) => Some(listen(env, config, "listen.kafka", address).await?),
-        None => None,
-    };
-    Ok((GrpcPorts { clients, peers }, LatePorts { http, amqp, kafka }))
+    Ok(Sockets { peers, clients })
 }
 
 async fn listen(
@@ -139,19 +156,16 @@ async fn listen(
 }
 
 fn incoming(connection: Connection) -> IncomingConnection {
-    let ConnectionContext { info, encryption, admission, .. } = connection.connect_info();
+    let ConnectionContext { info, listener, encryption, admission, .. } = connection.connect_info();
     IncomingConnection {
         socket: Box::new(connection),
         info: info.clone(),
+        listener,
         stats: Arc::clone(admission.stats()),
         lacks_tls: encryption == Encryption::Missing,
         is_tls: matches!(encryption, Encryption::Tls(_)),
         admit: Box::new(move || admission.admit_client(&info)),
     }
-}
-
-fn files_max() -> usize {
-    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
 }
 
 fn pending_limits(files: usize) -> PendingLimits {
@@ -174,7 +188,7 @@ async fn grow_reserve(reserve: ConnectionLimit, mut count: usize, mut members: w
 }
 
 impl Listeners {
-    pub(super) fn new(tls: Option<NodeTls>, connections_max: Option<usize>) -> Self {
+    pub(super) fn new(ports: Ports, connections_max: Option<usize>) -> Self {
         let clients_max = connections_max.unwrap_or(usize::MAX).min(files_max() / CLIENTS_PART);
         if connections_max.is_some_and(|configured| configured > clients_max) {
             tracing::warn!(
@@ -184,9 +198,10 @@ impl Listeners {
         }
         let tasks = TaskGroup::default();
         Self {
-            tls,
+            ports,
             close_all: CancellationToken::new(),
             clients: ConnectionLimit::new(clients_max),
+            clients_max,
             shedding: Arc::default(),
             amqp_stopping: tasks.token().child_token(),
             amqp_connections: TaskTracker::new(),
@@ -201,43 +216,64 @@ impl Listeners {
 
     pub(super) fn serve_grpc(
         &self,
-        ports: GrpcPorts,
+        sockets: &mut Sockets,
         services: &Services,
         connections: &Connections,
-        requires_authentication: impl Fn() -> bool + Send + Sync + 'static,
+        slot: ServiceSlot,
     ) {
-        let requires_authentication: Arc<dyn Fn() -> bool + Send + Sync> = Arc::new(requires_authentication);
+        let requires_authentication: Arc<dyn Fn() -> bool + Send + Sync> =
+            Arc::new(move || slot.requires_authentication());
         let files = files_max();
         let clients = self.clients.clone();
         let peers_max = (files / PEERS_PART).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
         let reserve = ConnectionLimit::new(peers_max);
         self.tasks.spawn(grow_reserve(reserve.clone(), peers_max, connections.members()));
-        let serve = |listener, role, slots: Slots| {
+        let serve = |open: OpenPort, role, slots: Slots| {
             let slots = slots.with_shedding(&self.shedding);
             let requires_authentication = Arc::clone(&requires_authentication);
-            let limits =
-                pending_limits(if role == ListenerRole::Peers { files / PEER_PORT_PART } else { files });
-            let acceptor =
-                self.acceptor(listener, ListenerKind::Grpc { slots, requires_authentication }, limits);
-            self.tasks.spawn_graceful(services.serve(acceptor, role, self.closed()));
+            let limits = pending_limits(open.files);
+            let acceptor = self.acceptor(open, ListenerKind::Grpc { slots, requires_authentication }, limits);
+            self.tasks.spawn_graceful(services.serve(
+                acceptor,
+                role,
+                self.ports.peers_need_tls,
+                self.closed(),
+            ));
         };
-        let Some(peer_port) = ports.peers else {
-            return serve(
-                ports.clients,
-                ListenerRole::Shared,
-                Slots::new([clients]).with_peer_reserve(reserve),
-            );
+        for open in self.take(sockets, ListenerProtocol::Grpc) {
+            let slots = Slots::new([clients.clone()]);
+            match sockets.peers.is_none() && open.port.policy.name.is_none() {
+                true => serve(open, ListenerRole::Shared, slots.with_peer_reserve(reserve.clone())),
+                false => serve(open, ListenerRole::Clients, slots),
+            }
+        }
+        if let Some(listener) = sockets.peers.take() {
+            // While a cluster moves from one port to two, its clients still come here, and count against their limit.
+            let slots = Slots::new([ConnectionLimit::new(peers_max), clients]).with_peer_reserve(reserve);
+            let open = OpenPort { listener, port: self.ports.peer.clone(), files: files / PEER_PORT_PART };
+            serve(open, ListenerRole::Peers, slots);
+        }
+    }
+
+    /// Takes the sockets for the clients of one protocol.
+    fn take(&self, sockets: &mut Sockets, protocol: ListenerProtocol) -> Vec<OpenPort> {
+        let Ports { grpc, http, streams, named, .. } = &self.ports;
+        let open = |socket: ClientSocket| {
+            let (port, part) = match (socket.named, protocol) {
+                (Some(at), _) => (&named[at], named.len().max(STREAM_PORT_PART)),
+                (None, ListenerProtocol::Grpc) => (grpc, 1),
+                (None, ListenerProtocol::Http) => (http, HTTP_PORT_PART),
+                (None, ListenerProtocol::Amqp | ListenerProtocol::Kafka) => (streams, STREAM_PORT_PART),
+            };
+            OpenPort { listener: socket.listener, port: port.clone(), files: files_max() / part }
         };
-        serve(ports.clients, ListenerRole::Clients, Slots::new([clients.clone()]));
-        // While a cluster moves from one port to two, its clients still come here, and count against their limit.
-        let slots = Slots::new([ConnectionLimit::new(peers_max), clients]).with_peer_reserve(reserve);
-        serve(peer_port, ListenerRole::Peers, slots);
+        sockets.clients.extract_if(.., |socket| socket.protocol == protocol).map(open).collect()
     }
 
     /// Serves HTTP, and AMQP and Kafka's protocol where they have ports. `start` gets the registry of metrics.
     pub(super) fn serve_late(
         &self,
-        ports: LatePorts,
+        mut sockets: Sockets,
         env: &Env,
         config: &NodeConfig,
         slot: &ServiceSlot,
@@ -251,22 +287,38 @@ impl Listeners {
         let budget_bytes = config.listener_budget_bytes();
         let amqp = AmqpListener::new(env, &config.amqp, budget_bytes, slot, self.amqp_stopping.clone());
         amqp.register_metrics(&metrics);
+        let (clients, clients_max) = (self.clients.clone(), self.clients_max);
+        let open = move || clients_max.saturating_sub(clients.free_count()) as u64;
+        metrics.register_reading("skein_connections", "Connections of clients, in all protocols.", open);
+        let help = "Connections of clients that may be open.";
+        metrics.register_reading("skein_connections_limit", help, move || clients_max as u64);
+        let rabbitmq_metrics = amqp.rabbitmq_metrics();
         let kafka = KafkaListener::new(env, &config.kafka, budget_bytes, slot, &metrics);
-        let api = http_api::build(config, slot, identity, self.tls.clone());
-        self.serve_http(ports.http, api, start(metrics));
-        if let Some(port) = ports.amqp {
-            self.serve_amqp(port, amqp, slot.clone());
+        let state = start(metrics).with_rabbitmq_metrics(rabbitmq_metrics);
+        let routes = http_api::build(config, slot, identity, &self.ports).router(monitoring::router(state));
+        for open in self.take(&mut sockets, ListenerProtocol::Http) {
+            self.serve_http(open, routes.clone());
         }
-        if let Some(port) = ports.kafka {
-            self.serve_kafka(port, kafka, slot.clone());
+        let amqp_ports = self.take(&mut sockets, ListenerProtocol::Amqp);
+        if !amqp_ports.is_empty() {
+            self.tasks.spawn(amqp.clone().watch_quorum());
+        }
+        for open in amqp_ports {
+            self.serve_amqp(open, amqp.clone(), slot.clone());
+        }
+        let kafka_ports = self.take(&mut sockets, ListenerProtocol::Kafka);
+        if !kafka_ports.is_empty() {
+            self.tasks.spawn(Arc::clone(&kafka).watch_quorum());
+        }
+        for open in kafka_ports {
+            self.serve_kafka(open, Arc::clone(&kafka), slot.clone());
         }
     }
 
-    fn serve_amqp(&self, port: Box<dyn Listener>, amqp: AmqpListener, slot: ServiceSlot) {
+    fn serve_amqp(&self, port: OpenPort, amqp: AmqpListener, slot: ServiceSlot) {
         let mut acceptor = self.stream_acceptor(port, Protocol::Amqp, slot);
         let (stopping, connections, closed) =
             (self.amqp_stopping.clone(), self.amqp_connections.clone(), self.closed());
-        self.tasks.spawn(amqp.clone().watch_quorum());
         self.tasks.spawn(async move {
             while let Some(connection) = stopping.run_until_cancelled(acceptor.next()).await {
                 let served =
@@ -277,9 +329,8 @@ impl Listeners {
     }
 
     /// Kafka connections stay open while the node hands its shards over, so that clients are told the new leaders.
-    fn serve_kafka(&self, port: Box<dyn Listener>, kafka: Arc<KafkaListener>, slot: ServiceSlot) {
+    fn serve_kafka(&self, port: OpenPort, kafka: Arc<KafkaListener>, slot: ServiceSlot) {
         let (mut acceptor, closed) = (self.stream_acceptor(port, Protocol::Kafka, slot), self.closed());
-        self.tasks.spawn(Arc::clone(&kafka).watch_quorum());
         self.tasks.spawn(async move {
             loop {
                 let served = Arc::clone(&kafka).serve(incoming(acceptor.next().await));
@@ -288,13 +339,14 @@ impl Listeners {
         });
     }
 
-    fn stream_acceptor(&self, port: Box<dyn Listener>, protocol: Protocol, slot: ServiceSlot) -> Acceptor {
+    fn stream_acceptor(&self, port: OpenPort, protocol: Protocol, slot: ServiceSlot) -> Acceptor {
         let serves = ListenerKind::Stream {
             protocol,
             slots: Slots::new([self.clients.clone()]),
             requires_authentication: Arc::new(move || slot.requires_authentication()),
         };
-        self.acceptor(port, serves, pending_limits(files_max() / STREAM_PORT_PART))
+        let limits = pending_limits(port.files);
+        self.acceptor(port, serves, limits)
     }
 
     /// Stops accepting AMQP connections, and gives the open ones a moment to finish the requests already read. They
@@ -305,12 +357,11 @@ impl Listeners {
         let _ = tokio::time::timeout(AMQP_CLOSE_WAIT_MAX, self.amqp_connections.wait()).await;
     }
 
-    fn serve_http(&self, listener: Box<dyn Listener>, api: HttpApi, state: HttpState) {
-        let limits =
-            PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(files_max() / HTTP_PORT_PART) };
+    fn serve_http(&self, port: OpenPort, routes: Router) {
+        let limits = PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(port.files) };
         let serves = ListenerKind::Http(Slots::new([self.clients.clone()]).with_shedding(&self.shedding));
-        let (acceptor, closed) = (self.acceptor(listener, serves, limits), self.closed());
-        let service = http_api::with_connections(api.router(monitoring::router(state)));
+        let (acceptor, closed) = (self.acceptor(port, serves, limits), self.closed());
+        let service = http_api::with_connections(routes);
         self.tasks.spawn_graceful(async move {
             if let Err(error) =
                 axum::serve(acceptor, service).with_graceful_shutdown(closed.cancelled_owned()).await
@@ -320,8 +371,8 @@ impl Listeners {
         });
     }
 
-    fn acceptor(&self, listener: Box<dyn Listener>, serves: ListenerKind, limits: PendingLimits) -> Acceptor {
-        Acceptor::new(listener, serves, limits, self.tls.clone(), self.close_all.clone())
+    fn acceptor(&self, open: OpenPort, serves: ListenerKind, limits: PendingLimits) -> Acceptor {
+        Acceptor::new(open.listener, serves, limits, open.port, self.close_all.clone())
     }
 
     /// Stops accepting, gives connections a moment to end, and resets those that do not.

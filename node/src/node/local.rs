@@ -2,7 +2,7 @@
 //! configuration.
 
 use skein_node_config::{Config, NodeConfig};
-use skein_node_peer::{Identity, Members, NodeVersion};
+use skein_node_peer::{Connections, Identity, Members, NodeVersion};
 use skein_node_raft::RaftGroups;
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 
@@ -59,6 +59,14 @@ impl LocalNode {
             );
         }
         Ok(())
+    }
+
+    /// Records the addresses of this node's named listeners, which its peers are then told.
+    pub(super) fn report_listeners(&self, config: &NodeConfig, connections: &Connections) {
+        let clients = &config.base.advertised.clients;
+        let addresses =
+            config.listeners.iter().filter_map(|of| Some((of.id(), of.advertised(self.node, clients)?)));
+        connections.listeners().set(self.node, addresses);
     }
 
     pub(super) fn identity(&self, config: &NodeConfig, cluster_level: FeatureLevel) -> Identity {

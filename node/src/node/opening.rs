@@ -1,4 +1,5 @@
-//! The beginning of an accepted connection: its first bytes tell TLS from plain text, and TLS makes its handshake.
+//! The beginning of an accepted connection: a proxy's header, the first bytes, which tell TLS from plain text, and the
+//! handshake.
 
 use std::{io, net::SocketAddr};
 
@@ -6,13 +7,15 @@ use bytes::{Bytes, BytesMut};
 use skein_node_auth::Credentials;
 use skein_node_core::broker::Acls;
 use skein_node_env::{net::Socket, telemetry::LogLimit};
-use skein_node_tls::{self as tls, Caller, HANDSHAKE_RECORD, NodeTls, Protocol, TlsMode};
+use skein_node_tls::{self as tls, Accepted, Caller, HANDSHAKE_RECORD, Protocol};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     handshake_queue::HandshakeQueue,
     pending::{Pending, PendingPool},
+    ports::Port,
+    proxy_protocol::{self, HeaderError},
 };
 
 /// The HTTP/2 client preface. The server has no timer until it has read that.
@@ -22,20 +25,25 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HTTP1_HEAD_BYTES_MAX: usize = 16 << 10;
 
 const HTTP1_TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
-                                  this node speaks only TLS; use https:// and the CA of its cluster\n";
+                                  this port speaks only TLS; use https:// and its certificate's CA\n";
 
 /// Opens the connections of one listener.
 pub(super) struct Opener {
     protocol: Protocol,
-    tls: Option<NodeTls>,
+    pub(super) port: Port,
     queue: HandshakeQueue,
     handshakes: PendingPool,
+    /// One for each kind of log line, so that none hides another.
+    bad_headers: LogLimit,
+    bad_certificates: LogLimit,
     failures: LogLimit,
 }
 
 /// A connection that has begun to speak its listener's protocol, or something that the server will refuse.
 pub(super) struct OpenedSocket {
     pub(super) socket: Box<dyn Socket>,
+    /// The client's address, which is not the socket's behind a proxy.
+    pub(super) remote_addr: SocketAddr,
     /// The bytes already read from the socket.
     pub(super) received: Bytes,
     pub(super) encryption: Encryption,
@@ -44,17 +52,26 @@ pub(super) struct OpenedSocket {
 /// How a connection is protected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Encryption {
-    /// Plain text, which the node accepts.
+    /// Plain text, which the port accepts from clients.
     None,
-    /// Plain text, and the node requires TLS. Its calls are only told so.
+    /// Plain text, and the port requires TLS of clients. Their calls are only told so.
     Missing,
     Tls(Caller),
 }
 
 impl Opener {
-    pub(super) fn new(protocol: Protocol, tls: Option<NodeTls>, handshakes_max: usize) -> Self {
+    pub(super) fn new(protocol: Protocol, port: Port, handshakes_max: usize) -> Self {
         let handshakes = PendingPool::new(handshakes_max, "unfinished TLS handshakes");
-        Self { protocol, tls, queue: HandshakeQueue::new(), handshakes, failures: LogLimit::default() }
+        let (bad_headers, bad_certificates, failures) = Default::default();
+        Self {
+            protocol,
+            port,
+            queue: HandshakeQueue::new(),
+            handshakes,
+            bad_headers,
+            bad_certificates,
+            failures,
+        }
     }
 
     /// Waits for a connection's first bytes, after a handshake if it begins one. `pending` is moved to the pool for
@@ -65,20 +82,26 @@ impl Opener {
         closed: &CancellationToken,
         pending: &mut Pending,
     ) -> io::Result<OpenedSocket> {
-        let received = self.read_beginning(&mut socket).await?;
-        let encryption = match &self.tls {
+        let (remote_addr, received) =
+            proxy_protocol::read_client_address(&mut socket, remote_addr, &self.port.proxies)
+                .await
+                .map_err(|error| self.report_header(remote_addr, error))?;
+        let received = self.read_beginning(&mut socket, received).await?;
+        let encryption = match &self.port.tls {
             Some(tls) if received.first() == Some(&HANDSHAKE_RECORD) => {
                 self.queue.wait(pending).await;
                 *pending = self.handshakes.enter(remote_addr.ip(), closed).await;
                 // Boxed, so that a silent connection does not pay for the size of a handshake.
-                let accepted = Box::pin(tls.accept_with_subject(socket, received, self.protocol)).await;
-                let (mut socket, caller, subject) =
+                let accepted = Box::pin(tls.accept(socket, received, self.protocol)).await;
+                let Accepted { mut socket, caller, subject } =
                     accepted.inspect_err(|error| self.report(remote_addr, error))?;
-                let received = self.read_beginning(&mut socket).await?.freeze();
-                let encryption = Encryption::Tls(with_subject(caller, subject.as_deref()));
-                return Ok(OpenedSocket { socket, received, encryption });
+                let caller = caller.inspect_err(|why| self.report_certificate(remote_addr, why));
+                let encryption =
+                    Encryption::Tls(with_subject(caller.unwrap_or(Caller::Unknown), subject.as_deref()));
+                let received = self.read_beginning(&mut socket, BytesMut::new()).await?.freeze();
+                return Ok(OpenedSocket { socket, remote_addr, received, encryption });
             }
-            Some(tls) if tls.config().mode == TlsMode::Require => Encryption::Missing,
+            _ if self.port.requires_tls => Encryption::Missing,
             _ => Encryption::None,
         };
         if encryption == Encryption::Missing && self.protocol == Protocol::Http1 {
@@ -86,20 +109,21 @@ impl Opener {
             Box::pin(tls::hang_up(socket)).await;
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        Ok(OpenedSocket { socket, received: received.freeze(), encryption })
+        Ok(OpenedSocket { socket, remote_addr, received: received.freeze(), encryption })
     }
 
     /// Reads the preface of HTTP/2, the head of an HTTP/1 request or the header of AMQP, or until it is clear that this
     /// is something else.
-    async fn read_beginning(&self, socket: &mut Box<dyn Socket>) -> io::Result<BytesMut> {
-        let mut received = BytesMut::with_capacity(HTTP2_PREFACE.len());
+    async fn read_beginning(
+        &self,
+        socket: &mut Box<dyn Socket>,
+        mut received: BytesMut,
+    ) -> io::Result<BytesMut> {
+        let mut searched = 0;
         loop {
-            let searched = received.len().saturating_sub(2);
-            if socket.read_buf(&mut received).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
             let has_new = |end: &[u8]| received[searched..].windows(end.len()).any(|bytes| bytes == end);
             let is_enough = match self.protocol {
+                _ if received.is_empty() => false,
                 Protocol::Http2 => {
                     received.len() >= HTTP2_PREFACE.len() || !HTTP2_PREFACE.starts_with(&received)
                 }
@@ -115,6 +139,26 @@ impl Opener {
             if is_enough {
                 return Ok(received);
             }
+            searched = received.len().saturating_sub(2);
+            if socket.read_buf(&mut received).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+    }
+
+    fn report_header(&self, remote_addr: SocketAddr, error: HeaderError) -> io::Error {
+        if let HeaderError::Io(error) = error {
+            return error;
+        }
+        if self.bad_headers.allows() {
+            tracing::warn!(%remote_addr, why = %error, "a connection is closed");
+        }
+        io::ErrorKind::InvalidData.into()
+    }
+
+    fn report_certificate(&self, remote_addr: SocketAddr, why: &str) {
+        if self.bad_certificates.allows() {
+            tracing::warn!(%remote_addr, why, "the certificate of a caller is not accepted for a login");
         }
     }
 

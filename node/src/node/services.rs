@@ -137,12 +137,19 @@ impl Services {
         &self,
         acceptor: Acceptor,
         role: ListenerRole,
+        peers_need_tls: bool,
         closed: CancellationToken,
     ) -> impl Future<Output = ()> + use<> {
         let routes = if role == ListenerRole::Clients { &self.public } else { &self.all };
         let (peers, refusals) = (self.identity_check.clone(), LogLimit::default());
-        let gate =
-            Gate { routes: routes.clone().prepare(), role, peers, refusals, budget: self.budget.clone() };
+        let gate = Gate {
+            routes: routes.clone().prepare(),
+            role,
+            peers,
+            peers_need_tls,
+            refusals,
+            budget: self.budget.clone(),
+        };
         let server = Server::builder()
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -246,8 +253,14 @@ mod tests {
         let slots = Slots::new([ConnectionLimit::new(2)]);
         let serves = ListenerKind::Grpc { slots, requires_authentication: Arc::new(|| false) };
         let limits = PendingLimits { silent: 2, handshakes: 2, speaking: 2 };
-        let acceptor = Acceptor::new(listener, serves, limits, None, CancellationToken::new());
-        tasks::spawn(services.serve(acceptor, ListenerRole::Shared, CancellationToken::new()));
+        let acceptor = Acceptor::new(
+            listener,
+            serves,
+            limits,
+            crate::node::ports::Port::default(),
+            CancellationToken::new(),
+        );
+        tasks::spawn(services.serve(acceptor, ListenerRole::Shared, false, CancellationToken::new()));
 
         let mut call = async || {
             let channel = dial(&network, &Endpoint::from_static("http://127.0.0.1:7"), KEEPALIVE_EVERY);

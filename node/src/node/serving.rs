@@ -1,9 +1,9 @@
 //! Starts the service with its background tasks and metrics, and opens it to clients.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use skein_node_auth::Authenticator;
-use skein_node_config::{Guest, NodeConfig};
+use skein_node_config::{Guest, ListenerProtocol, LoginMethod, NodeConfig};
 use skein_node_env::{tasks::TaskGroup, telemetry::Metrics};
 use skein_node_http::monitoring::HttpState;
 use skein_node_service::{NodeHandles, Service, ServiceSlot};
@@ -12,7 +12,7 @@ use skein_node_storage::log::Log;
 use skein_proto::ids::NodeId;
 use tonic_health::server::HealthReporter;
 
-use super::{level, services::open_to_clients};
+use super::{level, ports::Ports, services::open_to_clients};
 use crate::datadir::NodeIdentity;
 
 /// How long a new cluster waits for its first administrator before it answers clients all the same.
@@ -33,6 +33,7 @@ impl ServiceDeps<'_> {
     pub(super) fn start(
         self,
         config: &NodeConfig,
+        ports: &Ports,
         handles: &Arc<NodeHandles>,
         log: &Log,
         tasks: &TaskGroup,
@@ -51,10 +52,10 @@ impl ServiceDeps<'_> {
             Box::new(log_size),
         ));
         service.register_metrics(&metrics);
-        let open_amqp = config.amqp.listen.filter(|_| config.amqp.guest == Guest::Anywhere);
-        let listeners = [config.base.listen_grpc, config.base.listen_http].into_iter();
-        service
-            .warn_if_open(listeners.chain(config.listen_peer()).chain(open_amqp).chain(config.kafka.listen));
+        service.warn_if_open(anonymous_addresses(config));
+        let warnings = ports.warnings(config, owner.node());
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        service.describe_ports(ports.files.clone(), warnings);
         handles.shards.start(&(Arc::clone(&service) as Arc<dyn InternalClient>));
         tasks.spawn(Arc::clone(&service).run(config.base.data_dir.clone()));
         let http = HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(slot.clone());
@@ -68,10 +69,28 @@ impl ServiceDeps<'_> {
         });
         log_started(owner.node(), config);
         let guest = config.amqp.guest;
+        let of_rabbitmq = config.listeners.iter();
+        let of_rabbitmq =
+            of_rabbitmq.filter(|of| matches!(of.protocol, ListenerProtocol::Amqp | ListenerProtocol::Http));
         http.with_metrics(metrics)
             .listening_on(config.base.listen_http, config.amqp.listen)
+            .also_listening_on(of_rabbitmq.map(|listener| (listener.protocol.name(), listener.listen)))
+            .with_port_files(ports.files.clone())
             .admitting_guests(move |address| guest.admits(address))
     }
+}
+
+/// Returns the addresses at which others than the operator may get in while no login is required.
+fn anonymous_addresses(config: &NodeConfig) -> impl Iterator<Item = SocketAddr> {
+    let admits_guests = config.amqp.guest == Guest::Anywhere;
+    let of_listen =
+        [config.base.listen_grpc, config.base.listen_http].into_iter().chain(config.listen_peer());
+    let named = config.listeners.iter().filter(move |listener| {
+        listener.port.logins.allows(LoginMethod::Anonymous)
+            && (admits_guests || listener.protocol != ListenerProtocol::Amqp)
+    });
+    let of_listen = of_listen.chain(config.amqp.listen.filter(|_| admits_guests)).chain(config.kafka.listen);
+    of_listen.chain(named.map(|listener| listener.listen))
 }
 
 fn log_started(node: NodeId, config: &NodeConfig) {
@@ -80,4 +99,7 @@ fn log_started(node: NodeId, config: &NodeConfig) {
     let amqp = config.amqp.listen.map(tracing::field::display);
     let kafka = config.kafka.listen.map(tracing::field::display);
     tracing::info!(%node, %grpc, peer, %http, amqp, kafka, "the node takes calls");
+    for listener in &config.listeners {
+        tracing::info!(listener = listener.id(), address = %listener.listen, "a named listener is open");
+    }
 }

@@ -13,7 +13,7 @@ use skein_client::{Message, Provenance};
 use skein_kafka::records;
 use skein_node_core::{
     batch,
-    broker::{Block, GroupRecord, QueuePart, Record, RecordKey, SavedRecords as _},
+    broker::{Block, ERASED_RECORD, GroupRecord, QueuePart, Record, RecordKey, SavedRecords as _},
 };
 use skein_node_raft::FrozenState;
 use skein_proto::{
@@ -104,20 +104,22 @@ impl Export<'_> {
         // A queue that was created a moment before the end is not in its shard yet.
         let Some(Record::Queue(head)) = self.state.record(key)? else { return Ok(0) };
         let undecided = self.state.undecided(self.queue)?;
-        let (mut reader, mut damaged_count) = (None, 0);
+        let (mut reader, mut erased, mut damaged_count) = (None, None, 0);
+        let erased_key = RecordKey::Queue { queue: self.queue, part: QueuePart::Group(ERASED_RECORD) };
         while let Some((next @ RecordKey::Queue { queue, .. }, record)) =
             self.state.record_after(Some(key))?
             && queue == self.queue
         {
             key = next;
             match record {
+                Record::Group(record) if key == erased_key => erased = Some(record),
                 Record::Group(group) if Some(group.name.as_str()) == self.group => reader = Some(group),
                 // The groups come before the pages.
                 Record::Page(page) if reader.is_some() == self.group.is_some() => {
                     let is_wanted = |offset| {
                         offset >= head.first_offset
                             && !undecided.contains(offset)
-                            && !reader.as_ref().is_some_and(|group| has_acked(group, offset))
+                            && !reader.iter().chain(&erased).any(|group| has_acked(group, offset))
                     };
                     for block in &page.blocks {
                         damaged_count += self.print_block(block, &is_wanted)?;

@@ -14,11 +14,9 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper_util::client::legacy::Error as ClientError;
 use rustls::ClientConfig;
 use skein_node_config::NodeConfig;
-use skein_node_env::{clock::Clock, disk};
-use skein_node_tls::{self as tls, pem};
+use skein_node_env::{Env, clock::Clock, disk};
+use skein_node_tls::{self as tls, http_client, pem};
 use skein_proto::ids::NodeId;
-
-use super::http_client::Connector;
 
 /// A node on the same machine answers in a thousandth of this. Probes give up later.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -114,11 +112,11 @@ impl Target {
 
 fn ask(target: &Target) -> anyhow::Result<String> {
     let (url, path) = (&target.url, target.url.path());
-    let plain = (url.scheme_str() == Some("http")).then(|| fetch(url, Connector(None))).transpose()?;
+    let plain = (url.scheme_str() == Some("http")).then(|| fetch(url, None)).transpose()?;
     // That is how a node says that it speaks only TLS.
     let (status, body) = match plain.filter(|(status, _)| *status != StatusCode::BAD_REQUEST) {
         Some(answer) => answer,
-        None => fetch(url, Connector(Some(target.tls()?)))?,
+        None => fetch(url, Some(target.tls()?))?,
     };
     let body = String::from_utf8_lossy(&body);
     let body = body.trim();
@@ -130,10 +128,10 @@ fn ask(target: &Target) -> anyhow::Result<String> {
     }
 }
 
-fn fetch(url: &Uri, connector: Connector) -> anyhow::Result<(StatusCode, Bytes)> {
+fn fetch(url: &Uri, tls: Option<Arc<ClientConfig>>) -> anyhow::Result<(StatusCode, Bytes)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("the async runtime does not start")?;
-    let answer = runtime.block_on(async { tokio::time::timeout(ANSWER_TIMEOUT, get(url, connector)).await? });
+    let answer = runtime.block_on(async { tokio::time::timeout(ANSWER_TIMEOUT, get(url, tls)).await? });
     // A name lookup that hangs is not waited for.
     runtime.shutdown_background();
     let address = url.authority().context("the URL has no host")?;
@@ -153,8 +151,8 @@ fn fetch(url: &Uri, connector: Connector) -> anyhow::Result<(StatusCode, Bytes)>
     })
 }
 
-async fn get(url: &Uri, connector: Connector) -> anyhow::Result<(StatusCode, Bytes)> {
-    let answer = connector.into_client().get(url.clone()).await?;
+async fn get(url: &Uri, tls: Option<Arc<ClientConfig>>) -> anyhow::Result<(StatusCode, Bytes)> {
+    let answer = http_client::new(&Env::real(), tls).get(url.clone()).await?;
     let status = answer.status();
     let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
     Ok((status, body.map_err(anyhow::Error::from_boxed)?.to_bytes()))

@@ -10,7 +10,6 @@ mod dev;
 mod dump;
 mod export;
 mod health;
-mod http_client;
 mod init;
 mod reset_password;
 mod run;

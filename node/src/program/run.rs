@@ -85,6 +85,14 @@ pub struct RunOptions {
     /// Overrides kafka.advertise: the address that Kafka clients are told for this node, unless it is empty.
     #[arg(long, value_name = "HOST:PORT", env = "SKEIN_KAFKA_ADVERTISE")]
     kafka_advertise: Option<String>,
+    /// Overrides `advertise` of named listeners, as in kafka/outside=mq-1.example.org:9094.
+    #[arg(
+        long,
+        value_name = "PROTOCOL/NAME=HOST:PORT,...",
+        env = "SKEIN_ADVERTISE_LISTENERS",
+        value_delimiter = ','
+    )]
+    advertise_listeners: Vec<String>,
     /// Overrides http.api: whether the node serves the HTTP API and the console. An empty value overrides nothing.
     #[arg(long, value_name = "BOOL", env = "SKEIN_HTTP_API")]
     #[arg(value_parser = ["true", "false", ""], hide_possible_values = true)]
@@ -194,8 +202,20 @@ fn configure(options: &RunOptions) -> anyhow::Result<NodeConfig> {
         let refused = |why| anyhow::anyhow!("--shards-per-node or SKEIN_SHARDS_PER_NODE {why}");
         config.placement.set_shards_per_node(given).map_err(refused)?;
     }
+    for given in options.advertise_listeners.iter().filter(|given| !given.is_empty()) {
+        let refused = |why| anyhow::anyhow!("--advertise-listeners or SKEIN_ADVERTISE_LISTENERS: {why}");
+        advertise_listener(&mut config, given).map_err(refused)?;
+    }
     config.check_protocol_ports().map_err(anyhow::Error::msg)?;
     Ok(config)
+}
+
+fn advertise_listener(config: &mut NodeConfig, given: &str) -> Result<(), String> {
+    let (id, address) =
+        given.split_once('=').ok_or_else(|| format!("{given:?} is not PROTOCOL/NAME=HOST:PORT"))?;
+    let listener = config.listeners.iter_mut().find(|listener| listener.id() == id);
+    let listener = listener.ok_or_else(|| format!("the configuration has no listener {id:?}"))?;
+    listener.set_advertise(address).map_err(|why| format!("the address of {id} {why}"))
 }
 
 fn with_peer_port(config: NodeConfig, options: &RunOptions) -> anyhow::Result<NodeConfig> {

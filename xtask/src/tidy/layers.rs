@@ -67,7 +67,6 @@ const RESTRICTIONS: [Restriction; 15] = [
             "src/node",
             "src/bootstrap.rs",
             "src/joining",
-            "src/program/http_client.rs",
         ],
     },
     // Only `dev` and `demo` drive nodes through the client. The HTTP API shares its text forms.

@@ -3,13 +3,13 @@
 use futures::FutureExt as _;
 use skein_node_env::net::{Network, Tcp, memory::MemoryNetwork};
 use skein_node_tls::{
-    HANDSHAKE_RECORD,
+    HANDSHAKE_RECORD, NodeTls,
     testing::{Files, IssuedCertificate},
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::node::{connection::PENDING_BYTES_MAX, connection_limit::ConnectionLimit};
+use crate::node::{connection::PENDING_BYTES_MAX, connection_limit::ConnectionLimit, ports};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -50,7 +50,9 @@ impl Port {
         let listener = network.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().to_string();
         let limits = PendingLimits { silent: POOL, handshakes: POOL, speaking: POOL };
-        let mut acceptor = Acceptor::new(listener, serves, limits, tls, CancellationToken::new());
+        let port =
+            ports::Port { requires_tls: tls.is_some(), tls: tls.map(Into::into), ..ports::Port::default() };
+        let mut acceptor = Acceptor::new(listener, serves, limits, port, CancellationToken::new());
         let (sender, accepted) = mpsc::unbounded_channel();
         tasks::spawn(async move { while sender.send(acceptor.next().await).is_ok() {} });
         Self { network, address, accepted }

@@ -49,6 +49,8 @@ pub(super) struct Gate {
     pub(super) routes: Routes,
     pub(super) role: ListenerRole,
     pub(super) peers: IdentityCheck,
+    /// Whether other nodes are refused in plain text, whatever holds for the clients of this port.
+    pub(super) peers_need_tls: bool,
     pub(super) refusals: LogLimit,
     pub(super) budget: RequestBudget,
 }
@@ -68,9 +70,18 @@ impl Gate {
                     tracing::info!(target: "audit", event = "peer_refused", %remote_addr, why);
                 }
             })?;
+        } else if JOINING.contains(&path) {
+            if connection.listener.name.is_some() {
+                return Err(Status::unimplemented(
+                    "this listener is only for clients; nodes join at listen.grpc",
+                ));
+            }
+            if self.peers_need_tls && !matches!(connection.encryption, Encryption::Tls(_)) {
+                return Err(tls_required());
+            }
         } else if connection.encryption == Encryption::Missing {
             return Err(tls_required());
-        } else if !JOINING.contains(&path) && !connection.admission.admit_client(&connection.info) {
+        } else if !connection.admission.admit_client(&connection.info) {
             let why = "the node has reached its limit of connections, and nothing was done; retry, or use another node";
             return Err(refusal(Code::Unavailable, Reason::Busy, why));
         }
@@ -90,16 +101,16 @@ impl Gate {
             ));
         }
         match connection.encryption {
-            Encryption::Missing => return Err(tls_required()),
             Encryption::Tls(Caller::Node(node)) => self.peers.check_certified(headers, node)?,
             Encryption::Tls(_) => {
                 return Err(Status::unauthenticated(
                     "the peer service needs a node certificate of this cluster, signed by tls.ca",
                 ));
             }
-            Encryption::None if self.peers.is_from_peer(headers) => {}
+            _ if self.peers_need_tls => return Err(tls_required()),
+            _ if self.peers.is_from_peer(headers) => {}
             // Nothing proves a peer in plain text, so this is served too.
-            Encryption::None => return Ok(()),
+            _ => return Ok(()),
         }
         connection.admission.admit_peer();
         connection.info.authenticated.cancel();
@@ -108,8 +119,7 @@ impl Gate {
 }
 
 fn tls_required() -> Status {
-    let why =
-        "the node speaks only TLS, and this call came in plain text; connect with TLS and the cluster's CA";
+    let why = "this port speaks only TLS, and the call came in plain text; connect with TLS and its certificate's CA";
     refusal(Code::Unauthenticated, Reason::TlsRequired, why)
 }
 
@@ -146,6 +156,7 @@ impl Service<Request<Body>> for Gate {
         extensions
             .insert(TcpConnectInfo { local_addr: None, remote_addr: Some(connection.info.remote_addr) });
         extensions.insert(connection.info);
+        extensions.insert(connection.listener);
         extensions.insert(connection.listing);
         extensions.insert(self.role);
         extensions.insert(self.budget.clone());

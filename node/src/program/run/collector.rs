@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 use anyhow::{Context as _, anyhow, ensure};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use percent_encoding::percent_decode_str;
-use rustls::{ClientConfig, RootCertStore};
-use skein_node_env::{clock::Clock, disk};
-use skein_node_tls::{self as tls, pem};
+use rustls::ClientConfig;
+use skein_node_env::Env;
+use skein_node_tls::http_client;
 
 /// The only encoding and transport that is spoken, and OpenTelemetry's default.
 const PROTOCOL: &str = "http/protobuf";
@@ -48,8 +48,11 @@ impl Collector {
         let is_http = |url: &Uri| matches!(url.scheme_str(), Some("http" | "https"));
         let url = url.parse().ok().filter(is_http);
         let url = url.context("OTEL_EXPORTER_OTLP_ENDPOINT must be a URL such as http://collector:4318")?;
+        let trusting =
+            || http_client::trusting(&Env::real(), setting("CERTIFICATE").as_deref().map(Path::new));
+        let tls = (url.scheme_str() == Some("https")).then(trusting).transpose();
         let tls =
-            (url.scheme_str() == Some("https")).then(|| trusting(setting("CERTIFICATE"))).transpose()?;
+            tls.map_err(|why| anyhow!("{why}; name the collector's CA in OTEL_EXPORTER_OTLP_CERTIFICATE"))?;
 
         // No error repeats a header, which usually holds a key.
         let header = |(name, value): (String, String)| {
@@ -80,24 +83,6 @@ fn pairs(list: Option<String>) -> Option<Vec<(String, String)>> {
         Some((name.trim().to_owned(), percent_decode_str(value.trim()).decode_utf8().ok()?.into_owned()))
     };
     list.unwrap_or_default().split(',').filter(|text| !text.trim().is_empty()).map(pair).collect()
-}
-
-/// Trusts the CAs in a file, or else those of the system.
-pub(super) fn trusting(file: Option<String>) -> anyhow::Result<Arc<ClientConfig>> {
-    let cas = match file {
-        Some(file) => {
-            let text =
-                disk::read_text(Path::new(&file)).with_context(|| format!("{file:?} cannot be read"))?;
-            pem::certificates(text.as_bytes()).map_err(|error| anyhow!("{file:?} {error}"))?
-        }
-        None => rustls_native_certs::load_native_certs().certs,
-    };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(cas);
-    ensure!(!roots.is_empty(), "no CA is known; name the collector's in OTEL_EXPORTER_OTLP_CERTIFICATE");
-    Ok(Arc::new(
-        tls::client_config_builder(&Clock::real()).with_root_certificates(roots).with_no_client_auth(),
-    ))
 }
 
 #[cfg(test)]

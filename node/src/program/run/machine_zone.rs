@@ -9,9 +9,7 @@ use anyhow::{Context as _, ensure};
 use axum::http::{Request, Uri, header::AUTHORIZATION};
 use http_body_util::{BodyExt as _, Full, Limited};
 use skein_node_env::{Env, disk};
-
-use super::collector::trusting;
-use crate::program::http_client::Connector;
+use skein_node_tls::http_client;
 
 const LABEL: &str = "topology.kubernetes.io/zone";
 
@@ -41,7 +39,8 @@ impl MachineZone {
             return Ok(None);
         };
         let saved = disk::read_text(&data_dir.join(ZONE_FILE)).ok();
-        let answer = async { tokio::time::timeout(ANSWER_TIMEOUT, get_label(url, account)).await? }.await;
+        let answer =
+            async { tokio::time::timeout(ANSWER_TIMEOUT, get_label(env, url, account)).await? }.await;
         let zone = match (answer.with_context(|| format!("the zone cannot be read from {url}")), saved) {
             // Without a write, since a node must start on a full disk.
             (Ok(zone), Some(saved)) if zone == saved => zone,
@@ -61,11 +60,11 @@ impl MachineZone {
     }
 }
 
-async fn get_label(url: &Uri, account: &Path) -> anyhow::Result<String> {
+async fn get_label(env: &Env, url: &Uri, account: &Path) -> anyhow::Result<String> {
     let token = disk::read_text(&account.join("token")).context("the service account has no token")?;
-    let tls = trusting(Some(account.join("ca.crt").display().to_string()))?;
+    let tls = http_client::trusting(env, Some(&account.join("ca.crt"))).map_err(anyhow::Error::msg)?;
     let request = Request::get(url).header(AUTHORIZATION, format!("Bearer {}", token.trim()));
-    let answer = Connector(Some(tls)).into_client().request(request.body(Full::default())?).await?;
+    let answer = http_client::new(env, Some(tls)).request(request.body(Full::default())?).await?;
     ensure!(answer.status().is_success(), "Kubernetes answers {}", answer.status());
     let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
     let node: serde_json::Value =

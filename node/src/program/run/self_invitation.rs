@@ -2,11 +2,11 @@
 //!
 //! With TLS it logs in with a certificate that it signs itself. That needs the CA's key, and so grants nothing new.
 
-use std::{path::Path, time::Duration};
+use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use skein_client::{Client, Error, JoinTicket, JoinTokenOptions, MemberState, Tls};
-use skein_node_config::{Config, NodeConfig, TlsConfig};
+use skein_node_config::{Config, LoginMethod, NodeConfig, TlsConfig};
 use skein_node_env::{Env, disk};
 use skein_node_tls::pki::{Authority, PrivateKey, files};
 use skein_proto::ids::NodeId;
@@ -42,6 +42,12 @@ pub(super) async fn join_token(
         return Ok(None);
     }
     ensure!(!base.members.is_empty(), "cluster.members lists no node to ask");
+    let method = if config.tls.is_some() { LoginMethod::Certificate } else { LoginMethod::Anonymous };
+    ensure!(
+        config.clients.logins.allows(method),
+        "it needs {:?} in clients.logins; or use a token of `skein cluster add` instead",
+        method.name()
+    );
     // This refuses a directory that cannot join, before an invitation is spent on it.
     let dir = DataDir::open(&base.data_dir, env.disk().clone())?;
     dir.name_from(env.random())?;
@@ -74,7 +80,10 @@ pub(super) async fn join_token(
 
 /// After an error, no invitation was added.
 async fn attempt(config: &Config, tls: Option<Tls>, number: Option<NodeId>) -> anyhow::Result<Attempt> {
-    let mut builder = Client::builder().servers(config.members.values().map(|member| &member.clients));
+    // The address for clients may show a certificate of another CA, and that for peers may lack the host.
+    let addresses: BTreeSet<_> =
+        config.members.values().flat_map(|member| [&member.clients, &member.grpc]).collect();
+    let mut builder = Client::builder().servers(addresses);
     if let Some(tls) = tls {
         builder = builder.tls(tls);
     }

@@ -8,16 +8,17 @@ use axum::http::{Method, Request, StatusCode, header::CONTENT_TYPE};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use skein_node_env::{
+    Env,
     clock::Clock,
     random::Random,
     tasks,
     telemetry::{LogLimit, OtlpRequests, TRACES},
 };
+use skein_node_tls::http_client::{self, HttpClient};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::collector::Collector;
-use crate::program::http_client::{Connector, HttpClient};
 
 /// OpenTelemetry's default.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +53,7 @@ impl TraceExport {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut requests = OtlpRequests::start(&TRACES, &collector.resource, Clock::real(), Random::real());
         tracing::info!(collector = collector.url.host(), "exporting traces");
-        let client = Connector(collector.tls.clone()).into_client();
+        let client = http_client::new(&Env::real(), collector.tls.clone());
         let (exporter, stop) =
             (Exporter { collector, client, warnings: LogLimit::default() }, CancellationToken::new());
         let stopped = stop.clone();
