@@ -8,6 +8,7 @@ mod backup;
 mod bench;
 mod bodies;
 mod browse;
+mod check;
 mod cluster;
 mod completions;
 mod connect;
@@ -152,6 +153,9 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Load a backup into a new cluster.
     Restore(restore::RestoreArgs),
+    /// Read a running RabbitMQ or Kafka, and list what would differ on Skein.
+    #[command(subcommand)]
+    Check(check::CheckCommand),
     /// Import the definitions of another broker.
     #[command(subcommand)]
     Import(import::ImportCommand),
@@ -221,16 +225,12 @@ fn with_negative_values(command: clap::Command) -> clap::Command {
 }
 
 async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
-    if let Command::Context(command) = cli.command {
-        return context::run(command, &cli.connect, output);
-    }
-    if let Command::Completions(args) = &cli.command {
-        return Ok(completions::run(args, command())?);
-    }
-    if let Command::Backup(args) = &cli.command
-        && args.verify
-    {
-        return backup::verify(args, output);
+    match cli.command {
+        Command::Context(command) => return context::run(command, &cli.connect, output),
+        Command::Completions(ref args) => return Ok(completions::run(args, command())?),
+        Command::Backup(ref args) if args.verify => return backup::verify(args, output),
+        Command::Check(command) => return Box::pin(check::run(command, &cli.connect, output)).await,
+        _ => {}
     }
     let mut options = cli.connect.options(output)?;
     let timeout = cli.connect.timeout;
@@ -281,7 +281,11 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Backup(args) => backup::run(&client, &args, output).await,
         Command::Restore(args) => restore::run(&client, args, output).await,
         Command::Namespace(command) => namespace::run(&client, command, output).await,
-        Command::Context(_) | Command::Completions(_) | Command::Import(_) | Command::Definitions(_) => {
+        Command::Check(_)
+        | Command::Context(_)
+        | Command::Completions(_)
+        | Command::Import(_)
+        | Command::Definitions(_) => {
             unreachable!("these commands are handled earlier")
         }
     }

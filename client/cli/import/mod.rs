@@ -14,7 +14,11 @@ use skein_client::ConnectOptions;
 use skein_proto::names::{DEFAULT_NAMESPACE, namespace_of_vhost};
 
 pub(crate) use self::file::{decode, read_bytes};
-use self::{plan::Plan, report::Report, target::Target};
+use self::{
+    plan::{Action, Plan},
+    report::Report,
+    target::Target,
+};
 use crate::{
     connect::{self, ConnectArgs},
     output::Output,
@@ -45,6 +49,29 @@ pub(crate) enum ImportCommand {
         #[arg(long)]
         dry_run: bool,
     },
+}
+
+/// A definition that an import would leave out.
+pub(crate) struct Omission {
+    /// Its kind, in RabbitMQ's terms.
+    pub(crate) kind: &'static str,
+    /// Its kind, name and virtual host.
+    pub(crate) subject: String,
+    pub(crate) reason: String,
+    /// Whether the import would fail for it, and not only skip it.
+    pub(crate) fails: bool,
+}
+
+/// Returns the definitions of a whole broker that no cluster could import.
+pub(crate) fn omissions(definitions: Vec<u8>) -> anyhow::Result<Vec<Omission>> {
+    let plan = Plan::new(file::parse(definitions)?, DEFAULT_NAMESPACE);
+    let steps = plan.cluster.into_iter().chain(plan.namespaces.into_values().flatten());
+    let omitted = steps.filter_map(|step| {
+        let (Action::Skip(reason) | Action::Fail(reason)) = &step.action else { return None };
+        let fails = matches!(step.action, Action::Fail(_));
+        Some(Omission { kind: step.kind, subject: step.subject(), reason: reason.clone(), fails })
+    });
+    Ok(omitted.collect())
 }
 
 pub(crate) async fn run(

@@ -4,7 +4,6 @@ use std::io;
 
 use anyhow::{Context as _, ensure};
 use serde_json::json;
-use skein_proto::names;
 
 use super::plan::Step;
 use crate::{output::Output, text::visible};
@@ -68,12 +67,8 @@ impl<'a> Report<'a> {
         });
         let word = WORDS[place][1 + usize::from(self.is_dry_run)];
         self.written = self.output.result(&value, || {
-            let name = if *kind == "binding" { name.clone() } else { format!("{name:?}") };
-            let namespace = namespace.as_deref().filter(|_| *kind != "vhost");
-            let vhost =
-                namespace.map(|name| format!(" in vhost {:?}", names::vhost(name))).unwrap_or_default();
             let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
-            visible(&format!("{word:12} {kind} {name}{vhost}{reason}"))
+            visible(&format!("{word:12} {}{reason}", step.subject()))
         });
     }
 

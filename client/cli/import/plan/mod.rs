@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use skein_client::{
     DeclaredBinding, Permission, Policy, QueueDeclaration, QueueType, Role, TopicDeclaration, limits,
 };
-use skein_proto::names::{DEFAULT_NAMESPACE, namespace_of_vhost};
+use skein_proto::names::{self, DEFAULT_NAMESPACE, namespace_of_vhost};
 
 pub(super) use self::access::Password;
 use super::file::{Definitions, Parameter};
@@ -79,6 +79,17 @@ struct Planner<'a> {
     steps: Vec<Step>,
     /// The index of each step, by kind, namespace and name.
     places: BTreeMap<(&'static str, Option<String>, String), usize>,
+}
+
+impl Step {
+    /// Returns its kind, name and virtual host, for people.
+    pub(super) fn subject(&self) -> String {
+        let Self { kind, name, namespace, .. } = self;
+        let name = if *kind == "binding" { name.clone() } else { format!("{name:?}") };
+        let namespace = namespace.as_deref().filter(|_| *kind != "vhost");
+        let vhost = namespace.map(|name| format!(" in vhost {:?}", names::vhost(name))).unwrap_or_default();
+        format!("{kind} {name}{vhost}")
+    }
 }
 
 impl Plan {
