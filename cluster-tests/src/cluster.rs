@@ -10,12 +10,13 @@ mod threads;
 mod timers;
 
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::ExitStatus,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
@@ -48,10 +49,15 @@ use crate::{
     wait,
 };
 
-/// How many clusters run at a time: two cores can run this many, with three nodes and their load each, without
+/// How many tests run clusters at a time: two cores can run this many, with three nodes and their load each, without
 /// elections caused by CPU starvation.
 const CLUSTERS_MAX: usize = 2;
 static CLUSTERS: Semaphore = Semaphore::const_new(CLUSTERS_MAX);
+
+thread_local! {
+    /// The clusters of one test share a permit. Otherwise two tests that each start a second one wait for each other.
+    static PERMIT: RefCell<Weak<SemaphorePermit<'static>>> = const { RefCell::new(Weak::new()) };
+}
 
 /// A leader is elected within this time, as long as a majority is running.
 pub const LEADER_LIMIT: Duration = Duration::from_secs(15);
@@ -77,7 +83,7 @@ pub struct Cluster {
     seed: u64,
     has_default_timers: bool,
     zones: Vec<&'static str>,
-    _permit: SemaphorePermit<'static>,
+    _permit: Arc<SemaphorePermit<'static>>,
 }
 
 #[derive(Debug)]
@@ -157,7 +163,11 @@ impl Cluster {
     }
 
     pub(crate) async fn prepare_seeded(setup: &Setup, seed: u64) -> Result<Self> {
-        let permit = CLUSTERS.acquire().await.context("the semaphore is never closed")?;
+        let permit = match PERMIT.with_borrow(Weak::upgrade) {
+            Some(permit) => permit,
+            None => Arc::new(CLUSTERS.acquire().await.context("the semaphore is never closed")?),
+        };
+        PERMIT.set(Arc::downgrade(&permit));
         let dir = tempfile::Builder::new().prefix("skein-").tempdir().context("cannot make a directory")?;
         let node_ids: Vec<_> = (1..=setup.node_count).collect();
         let network = setup.network.then(|| Network::new(&node_ids)).transpose()?;

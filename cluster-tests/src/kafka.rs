@@ -1,6 +1,7 @@
 //! A Kafka client that sends one request at a time, with a third-party codec.
 
 mod offsets;
+mod quotas;
 mod records;
 mod routing;
 mod scram;
@@ -77,7 +78,8 @@ impl Connection {
         Ok(Self::over(stream))
     }
 
-    pub(crate) fn over(stream: Box<dyn Stream>) -> Self {
+    /// Speaks over a stream that is connected already.
+    pub fn over(stream: Box<dyn Stream>) -> Self {
         Self { stream, client_id: text("cluster-tests"), sent: 0, received: 0 }
     }
 

@@ -14,14 +14,15 @@ use hyper_util::{
     rt::TokioIo,
 };
 use rustls::{
-    ClientConfig, RootCertStore,
+    ClientConfig, RootCertStore, ServerConfig,
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpStream, ToSocketAddrs},
 };
-use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 use tonic::codegen::{Service, http::Uri};
 
 use crate::pki::Identity;
@@ -36,6 +37,24 @@ pub struct Connector {
 #[derive(Debug)]
 pub struct Stream(TlsStream<TcpStream>);
 
+/// Returns the server's side of TLS with this certificate.
+///
+/// # Errors
+/// When the certificate or the key cannot be parsed.
+pub fn acceptor(Identity { cert, key }: &Identity) -> Result<TlsAcceptor> {
+    let chain = CertificateDer::pem_slice_iter(cert.as_bytes()).collect::<Result<_, _>>()?;
+    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let config = builder
+        .with_no_client_auth()
+        .with_single_cert(chain, PrivateKeyDer::from_pem_slice(key.as_bytes())?)?;
+    Ok(Arc::new(config).into())
+}
+
+#[expect(deprecated, reason = "ring has no post-quantum algorithms, and nodes use it too")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 impl Connector {
     /// Returns a connector that trusts these CAs, and presents a client certificate if it is given one.
     ///
@@ -46,9 +65,7 @@ impl Connector {
         for cert in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
             roots.add(cert?)?;
         }
-        #[expect(deprecated, reason = "ring has no post-quantum algorithms, and nodes use it too")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots);
         let mut config = match identity {
@@ -83,7 +100,14 @@ impl Connector {
     /// # Errors
     /// When nothing listens there, or the handshake fails.
     pub async fn connect_as(&self, name: &str, address: impl ToSocketAddrs) -> Result<TlsStream<TcpStream>> {
-        let stream = TcpStream::connect(address).await?;
+        self.handshake(name, TcpStream::connect(address).await?).await
+    }
+
+    /// Makes the handshake with `name` over a stream that is connected already.
+    ///
+    /// # Errors
+    /// When the handshake fails.
+    pub async fn handshake(&self, name: &str, stream: TcpStream) -> Result<TlsStream<TcpStream>> {
         stream.set_nodelay(true)?;
         let name = ServerName::try_from(name.to_owned())?;
         Ok(TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await?)

@@ -171,6 +171,26 @@ impl Cluster {
         fs::write(config, with_section(&text, name, lines)).context("cannot configure")
     }
 
+    /// Adds sections to the end of a node's configuration. The node reads them at its next start.
+    ///
+    /// # Errors
+    /// When there is no such node, or the file cannot be written.
+    pub fn add_sections(&self, node_id: u64, text: &str) -> Result<()> {
+        let config = self.config_file(node_id)?;
+        fs::write(config, fs::read_to_string(config)? + "\n" + text).context("cannot configure")
+    }
+
+    /// Runs `skein-node run --check` on a node's configuration. Returns whether that succeeds, and what it prints.
+    ///
+    /// # Errors
+    /// When there is no such node, or the program cannot be run.
+    pub async fn check_config(&self, node_id: u64) -> Result<(bool, String)> {
+        let mut command = tokio::process::Command::new(crate::process::node_binary()?);
+        let ran =
+            command.args(["run", "--check", "--config"]).arg(self.config_file(node_id)?).output().await?;
+        Ok((ran.status.success(), String::from_utf8([ran.stdout, ran.stderr].concat())?))
+    }
+
     /// Gives every node a certificate, and sections that require TLS and authentication.
     pub(super) fn secure(&mut self) -> Result<()> {
         let security = Security::generate(self.dir())?;
