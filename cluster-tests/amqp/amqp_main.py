@@ -13,14 +13,18 @@ import differential
 import frozen_amqp
 import management
 import move_amqp
+import operator_actions
 import oslo_fanout
 import rabbit_hole
+import rabbitmq_check
+import rabbitmq_metrics
 import routing
 import stream_cases
 import stream_queues
 import suites
 import tx_commits
-from harness import ISOLATED, Certificates, Skein, isolate, peer_program
+from harness import ISOLATED, Certificates, Skein, is_listening, isolate, peer_program, wait_until
+from management_api import Api
 from rabbitmq import RabbitMq
 
 RABBITMQ_PORTS = (5682, 5683, 5684)
@@ -43,6 +47,12 @@ def parse() -> argparse.Namespace:
     compared.add_argument("--seed", type=int, default=1, help="the first seed")
     compared.add_argument("--seeds", type=int, default=100)
     compared.add_argument("--steps", type=int, default=200, help="operations for each seed")
+    acted = commands.add_parser("operators", help="random actions of an operator on RabbitMQ and on Skein")
+    acted.add_argument("--seed", type=int, default=1, help="the first seed")
+    acted.add_argument("--seeds", type=int, default=200)
+    acted.add_argument(
+        "--plugins", type=Path, help="a directory with the delayed-message plugin, to compare delays too"
+    )
     commands.add_parser("celery", help="a Celery application, while leaders are killed")
     commands.add_parser("spring", help="a Spring AMQP application, while leaders are killed; needs Java 17 and Maven")
     commands.add_parser("routing", help="consistent hashing, reject-publish-dlx, and a get after a dead letter")
@@ -53,6 +63,9 @@ def parse() -> argparse.Namespace:
     commands.add_parser("transactions", help="tx.commit with pika, also while leaders are killed")
     managed = commands.add_parser("management", help="the calls that tools make of the management API")
     managed.add_argument("--rabbitmq", action="store_true", help="also against RabbitMQ, and with its rabbitmqadmin")
+    metrics = commands.add_parser("metrics", help="the rabbitmq_* metrics after a known piece of work")
+    metrics.add_argument("--rabbitmq", action="store_true", help="against RabbitMQ, with the same expectations")
+    commands.add_parser("check", help="skein check rabbitmq, on a RabbitMQ")
     commands.add_parser("rabbit-hole", help="the integration tests of that client of the management API; needs Go")
     return parser.parse_args()
 
@@ -72,7 +85,7 @@ def install(options: argparse.Namespace) -> None:
             suites.fetch(suite, options.tools)
             if suite.name == "celery":
                 peer_program(options.tools, "redis-server")
-    if options.command in ("differential", "move") or getattr(options, "rabbitmq", False):
+    if options.command in ("check", "differential", "move", "operators") or getattr(options, "rabbitmq", False):
         peer_program(options.tools, "rabbitmq-server")
     if options.command == "spring":
         applications.build_spring(options.tools)
@@ -99,6 +112,17 @@ def run_suites(options: argparse.Namespace, scratch: Path) -> bool:
     return all(verdicts)
 
 
+def compare_operators(options: argparse.Namespace, skein: Skein, scratch: Path) -> bool:
+    rabbitmq = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS[:1])
+    rabbitmq.plugins = ("rabbitmq_management", *(["rabbitmq_delayed_message_exchange"] if options.plugins else []))
+    rabbitmq.more_plugins = options.plugins
+    with rabbitmq:
+        wait_until("RabbitMQ's management API", lambda: is_listening(management.RABBITMQ_PORT))
+        apis = Api([management.RABBITMQ_PORT], is_skein=False), Api([7201], is_skein=True)
+        seeds = range(options.seed, options.seed + options.seeds)
+        return operator_actions.run(seeds, (RABBITMQ_PORTS[0], skein.ports[0]), apis, options.plugins is not None)
+
+
 def run_command(options: argparse.Namespace, scratch: Path) -> bool:
     if options.command == "suites":
         return run_suites(options, scratch)
@@ -106,7 +130,15 @@ def run_command(options: argparse.Namespace, scratch: Path) -> bool:
         peer = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS[:1]) if options.rabbitmq else None
         with management.Cluster(options.node, scratch / "skein") as cluster:
             return management.run(cluster, peer)
-    sections = "[http]\napi = true" if options.command in ("transactions", "rabbit-hole") else ""
+    if options.command == "check":
+        rabbitmq = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS[:1])
+        return rabbitmq_check.run(rabbitmq, options.programs / "skein")
+    if options.command == "metrics" and options.rabbitmq:
+        rabbitmq = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS[:1])
+        rabbitmq.plugins = ("rabbitmq_prometheus",)
+        with rabbitmq:
+            return rabbitmq_metrics.run("RabbitMQ", rabbitmq.ports, rabbitmq_metrics.RABBITMQ_URLS)
+    sections = "[http]\napi = true" if options.command in ("transactions", "rabbit-hole", "operators") else ""
     sections += stream_queues.SECTIONS if options.command == "streams" else ""
     skein = Skein(options.node, scratch / "skein", sections=sections)
     with skein:
@@ -125,6 +157,10 @@ def run_command(options: argparse.Namespace, scratch: Path) -> bool:
         if options.command == "move":
             with RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS[:1]) as rabbitmq:
                 return move_amqp.run(skein, rabbitmq, options.programs)
+        if options.command == "metrics":
+            return rabbitmq_metrics.run("Skein", skein.ports, rabbitmq_metrics.SKEIN_URLS)
+        if options.command == "operators":
+            return compare_operators(options, skein, scratch)
         if options.command == "celery":
             return applications.celery(skein, options.programs / "skein")
         if options.command == "spring":

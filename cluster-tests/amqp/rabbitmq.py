@@ -15,6 +15,8 @@ class RabbitMq(Processes):
     name = "rabbitmq"
     tls_port = 5671
     plugins: tuple[str, ...] = ("rabbitmq_consistent_hash_exchange",)
+    # A directory with plugins that RabbitMQ does not ship.
+    more_plugins: Path | None = None
 
     def __init__(
         self, tools: Path, directory: Path, ports: Sequence[int], certificates: Certificates | None = None
@@ -57,6 +59,10 @@ class RabbitMq(Processes):
             "RABBITMQ_LOG_BASE": str(self.directory / "logs"),
             "RABBITMQ_PID_FILE": str(self.directory / f"{port}.pid"),
         }
+        if self.more_plugins:
+            variables["RABBITMQ_PLUGINS_DIR"] = (
+                f"{self.program.parents[1] / 'lib/rabbitmq/plugins'}:{self.more_plugins}"
+            )
         self.spawn(f"r{port}", [self.program], variables)
 
     def process_ids(self) -> list[int]:

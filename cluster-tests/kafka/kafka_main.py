@@ -12,8 +12,10 @@ import exactly_once
 import followers
 import frozen_kafka
 import kafka_applications
+import kafka_check
 import kafka_mirror
 import kafka_move
+import kafka_operators
 import kafka_tools
 import librdkafka
 import renewed_tokens
@@ -22,7 +24,7 @@ import rolling_protocol
 import shares
 import topic_changes
 import widest_topic
-from apache import Java, Kafka, SingleKafka
+from apache import SERVERS, Java, Kafka, SingleKafka
 from harness import ISOLATED, Skein, isolate
 
 
@@ -48,6 +50,10 @@ def parse() -> argparse.Namespace:
     tools.add_argument("--kafka", action="store_true", help="against Kafka, which confirms the expected output")
     commands.add_parser("compression", help="the bytes that consumers get from compacted topics, for each codec")
     commands.add_parser("move", help="docs/moving-from-kafka.md under live traffic, to Skein and back")
+    commands.add_parser("check", help="skein check kafka, on a Kafka broker")
+    acted = commands.add_parser("operators", help="random actions of an operator on Kafka and on Skein")
+    acted.add_argument("--seed", type=int, default=1, help="the first seed")
+    acted.add_argument("--seeds", type=int, default=150)
     commands.add_parser("rolling", help="groups that change between the classic protocol and KIP-848, under kills")
     commands.add_parser("tokens", help="Java and librdkafka with OAuth tokens that expire every few seconds")
     commands.add_parser("frozen", help="librdkafka with short timeouts, whose leader freezes")
@@ -99,6 +105,13 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
         source = SingleKafka(java, scratch / "kafka", kafka_move.KAFKA_SETTINGS, kafka_mirror.SOURCE_PORT)
         with source, Skein(options.node, scratch / "skein") as skein:
             return kafka_move.run(skein, java, Java(options.tools, "mirror"))
+    if options.command == "check":
+        return kafka_check.run(options.node, options.programs / "skein", java, scratch)
+    if options.command == "operators":
+        source = SingleKafka(java, scratch / "kafka", kafka_operators.KAFKA_SETTINGS, kafka_mirror.SOURCE_PORT)
+        with source, Skein(options.node, scratch / "skein", sections=kafka_operators.SKEIN_SETTINGS):
+            seeds = range(options.seed, options.seed + options.seeds)
+            return kafka_operators.run(seeds, (kafka_mirror.SOURCE, SERVERS))
     if options.command == "rolling":
         with Skein(options.node, scratch / "skein", sections="shards = 2") as skein:
             return rolling_protocol.run(skein, java)

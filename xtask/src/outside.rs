@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 25] = [
+const JOBS: [(&str, &str); 27] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -51,12 +51,14 @@ const JOBS: [(&str, &str); 25] = [
     ("amqp/celery", "amqp celery"),
     ("amqp/frozen", "amqp frozen"),
     ("amqp/management", "amqp management"),
+    ("amqp/metrics", "amqp metrics"),
     ("amqp/routing", "amqp routing"),
     ("amqp/spring", "amqp spring"),
     ("amqp/streams", "amqp streams"),
     ("amqp/transactions", "amqp transactions"),
     ("kafka/applications", "kafka applications"),
     ("kafka/changes", "kafka changes"),
+    ("kafka/check", "kafka check"),
     ("kafka/compression", "kafka compression"),
     ("kafka/exactly-once", "kafka exactly-once"),
     ("kafka/frozen", "kafka frozen"),
@@ -176,6 +178,7 @@ fn is_skipped(command: &str) -> Result<bool> {
                 "spring",
                 "applications",
                 "changes",
+                "check",
                 "compression",
                 "exactly-once",
                 "shares",

@@ -54,6 +54,7 @@ async fn run_until_healed(cx: &Clients) -> Result<()> {
     let drawn = cx.world.work.iter().map(|work| {
         let workload = match work {
             Work::Amqp => amqp::run(cx).boxed_local(),
+            Work::AmqpOperator => amqp::operator_actions::run(cx).boxed_local(),
             Work::Kafka => kafka::run(cx).boxed_local(),
             Work::KafkaGroups => kafka_groups::run(cx).boxed_local(),
             Work::KafkaShares => kafka_shares::run(cx).boxed_local(),

@@ -99,6 +99,7 @@ pub(crate) enum Work {
     KafkaTransactions,
     Transactions,
     KafkaShares,
+    AmqpOperator,
 }
 
 /// Choices that replace those of the seed.
@@ -280,7 +281,7 @@ fn earlier_level(seed: u64, work: &[Work]) -> FeatureLevel {
     let draw = SmallRng::seed_from_u64(seed.rotate_left(16)).random_range(0..8);
     match needed {
         _ if draw < 2 && needed <= SECOND_RELEASE => SECOND_RELEASE,
-        _ if draw == 2 => THIRD_RELEASE,
+        _ if draw == 2 && needed <= THIRD_RELEASE => THIRD_RELEASE,
         FeatureLevel::FIRST => FeatureLevel::FIRST,
         _ => FeatureLevel::NEWEST,
     }
@@ -297,6 +298,7 @@ impl Work {
             | Self::KafkaTransactions
             | Self::Transactions
             | Self::KafkaShares => THIRD_RELEASE,
+            Self::AmqpOperator => FeatureLevel::NEWEST,
         }
     }
 }

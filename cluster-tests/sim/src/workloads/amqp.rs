@@ -2,6 +2,7 @@
 
 mod connection;
 mod history;
+pub(super) mod operator_actions;
 
 use std::{
     cell::RefCell,

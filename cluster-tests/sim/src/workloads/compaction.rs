@@ -12,6 +12,7 @@ use skein_cluster_tests::kafka::{
     },
     text,
 };
+use skein_proto::features::FeatureLevel;
 use tokio::time::{self, Instant};
 
 use super::kafka::client::{Partition, Topic};
@@ -43,12 +44,26 @@ struct Log {
 pub(super) async fn run(cx: &Clients) -> Result<()> {
     let retention_ms: u64 = [0, 1_000, 8_000, 86_400_000][rand::random_range(0..4)];
     let (segment, retention) = (SEGMENT_BYTES.to_string(), retention_ms.to_string());
+    // A topic that gets compaction later has batches in which only some records die.
+    let late_batches =
+        if cx.world.first_level == FeatureLevel::NEWEST { rand::random_range(0..3) * 5 } else { 0 };
+    let policy = if late_batches == 0 { "compact" } else { "delete" };
     let configs =
-        [("cleanup.policy", "compact"), ("segment.bytes", &segment), ("delete.retention.ms", &retention)];
+        [("cleanup.policy", policy), ("segment.bytes", &segment), ("delete.retention.ms", &retention)];
     let topic = Topic::create(cx, TOPIC, 1, &configs).await?;
     let log = Log { sent: RefCell::default(), tombstone_retention: Duration::from_millis(retention_ms) };
     let (mut writer, mut reader) = (topic.partition(0), topic.partition(0));
     let write = async {
+        for _ in 0..late_batches {
+            writer.append(&log.next_batch()).await?;
+        }
+        if late_batches > 0 {
+            writer
+                .link
+                .call("IncrementalAlterConfigs", async |node| set_policy(node, "compact").await)
+                .await?;
+            trace::count("batches from before compaction", late_batches);
+        }
         while cx.is_running() {
             writer.append(&log.next_batch()).await?;
             time::sleep(WRITE_EVERY).await;
@@ -64,13 +79,13 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     };
     topic.in_time(try_join(write, read)).await?;
     topic.in_time(log.until_compacted(&mut reader)).await.context("waiting for compaction")?;
+    // Otherwise tombstones could expire while the replicas' counts are compared.
+    let end_compaction = async |node: &mut Connection| set_policy(node, "delete").await;
     topic.in_time(reader.link.call("IncrementalAlterConfigs", end_compaction)).await
 }
 
-/// Turns compaction off. Otherwise tombstones could expire while the replicas' counts are compared.
-async fn end_compaction(node: &mut Connection) -> Result<(i16, ())> {
-    let policy =
-        AlterableConfig::default().with_name(text("cleanup.policy")).with_value(Some(text("delete")));
+async fn set_policy(node: &mut Connection, policy: &str) -> Result<(i16, ())> {
+    let policy = AlterableConfig::default().with_name(text("cleanup.policy")).with_value(Some(text(policy)));
     let topic =
         AlterConfigsResource::default().with_resource_type(TOPIC_RESOURCE).with_resource_name(text(TOPIC));
     let request =

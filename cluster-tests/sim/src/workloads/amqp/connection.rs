@@ -61,8 +61,19 @@ impl Connection {
 
     pub(super) fn publish(&mut self, exchange: &'static str, body: String) {
         let to = Publish { exchange: exchange.into(), mandatory: true, ..Publish::default() };
-        let message = Published::new(to, Bytes::from_static(&[0, 0]), body.into());
-        encode::publish(&mut self.output, Framing { channel: CHANNEL, frame_max: FRAME_BYTES_MAX }, &message);
+        self.push(&Published::new(to, Bytes::from_static(&[0, 0]), body.into()));
+    }
+
+    pub(super) fn publish_delayed(&mut self, exchange: &'static str, body: String, delay: Duration) {
+        let delay_ms = u32::try_from(delay.as_millis()).expect("a lifetime takes minutes").to_be_bytes();
+        // The flag of the headers, the length of their table, and its one entry.
+        let properties = [&b"\x20\x00\x00\x00\x00\x0d\x07x-delayI"[..], &delay_ms].concat();
+        let to = Publish { exchange: exchange.into(), ..Publish::default() };
+        self.push(&Published::new(to, properties.into(), body.into()));
+    }
+
+    fn push(&mut self, message: &Published) {
+        encode::publish(&mut self.output, Framing { channel: CHANNEL, frame_max: FRAME_BYTES_MAX }, message);
     }
 
     /// Sends a method, and waits for its `-ok`.
