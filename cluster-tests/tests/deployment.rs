@@ -519,6 +519,9 @@ fn the_values_of_the_chart_reach_the_nodes_and_mistakes_are_refused() {
         "initialNodes=9",
         "replicas=65",
         "replicaCount=3",
+        "replicas=2",
+        r#"outside.kafkaAddress="k:3009{ordinal}" replicas=10"#,
+        r#"outside.sourceRanges=["10.0.0.0/8"] outside.type="NodePort" outside.host="a""#,
         r#"externalKafka.address="k.example.com:9092""#,
     ] {
         let refusal = chart("mq", mistake).unwrap().unwrap_err();
@@ -527,9 +530,51 @@ fn the_values_of_the_chart_reach_the_nodes_and_mistakes_are_refused() {
 }
 
 #[test]
+fn clients_outside_get_listeners_that_a_node_accepts_and_services_that_keep_their_addresses() {
+    let values = r#"security.mode="open" outside.host="mq.example.com" outside.kafkaAddress="k{ordinal}.example.com:443"
+        outside.logins=["scram","jwt"] outside.proxies=["10.0.0.0/24"] outside.certificateSecret="mq-tls"
+        settings={"auth":{"issuers":[{"url":"https://id.example.com","users":[{"group":"a","user":"b"}]}]}}"#;
+    let Some(manifests) = chart("mq", values).transpose().unwrap() else { return };
+    let (container, spec) =
+        (&pod(&manifests)["containers"][0], |name| &object(&manifests, "Service", name)["spec"]);
+    let address = &named(&container["env"], "SKEIN_ADVERTISE_LISTENERS")["value"];
+    assert_eq!(address, "kafka/outside=k$(SKEIN_NODE_ID).example.com:443");
+    assert_eq!(named(&pod(&manifests)["volumes"], "outside")["secret"]["secretName"], "mq-tls");
+    let text = string(&object(&manifests, "ConfigMap", "mq-node")["data"]["node.toml"]);
+    let config: toml::Value = toml::from_str(text).unwrap();
+    assert_eq!(config["auth"]["issuers"][0]["users"][0]["group"].as_str(), Some("a"));
+    for listener in config["listeners"].as_array().unwrap() {
+        let protocol = listener["protocol"].as_str().unwrap();
+        let service = spec(if protocol == "kafka" { "mq-outside-3" } else { "mq-outside" });
+        let port = named(&container["ports"], string(&named(&service["ports"], protocol)["targetPort"]));
+        assert_eq!(
+            listener["listen"].as_str().unwrap(),
+            format!("0.0.0.0:{}", port["containerPort"].as_u64().unwrap())
+        );
+        assert_eq!(service["externalTrafficPolicy"], "Local");
+    }
+
+    // The node accepts all that it can check without the pod's files.
+    let dir = tempfile::tempdir().unwrap();
+    let (file, without_issuer) =
+        (dir.path().join("node.toml"), text.replace("https://id.example.com", "http://127.0.0.1:1"));
+    fs::write(&file, without_issuer).unwrap();
+    let mut check = Command::new(node_binary().unwrap());
+    check.args(["run", "--check", "--node-id", "1", "--config"]).arg(file);
+    let said = check
+        .env("SKEIN_ADVERTISE_LISTENERS", string(address).replace("$(SKEIN_NODE_ID)", "1"))
+        .output()
+        .unwrap();
+    let (said, mount) = (String::from_utf8_lossy(&said.stderr), named(&container["volumeMounts"], "outside"));
+    assert!(said.contains(&format!("cert {}/tls.crt cannot be read", string(&mount["mountPath"]))), "{said}");
+}
+
+#[test]
 fn pods_learn_their_zone_and_get_api_access_only_on_request() {
     // Null stands for the values of an older release.
-    let Some(old) = chart("mq", "zoneFrom=null joinAs=null requireZoneSpread=null") else { return };
+    let Some(old) = chart("mq", "outside=null zoneFrom=null joinAs=null requireZoneSpread=null") else {
+        return;
+    };
     let render = |values| chart("mq", values).unwrap().unwrap();
     let default = render("");
     assert_eq!(old.unwrap(), default);

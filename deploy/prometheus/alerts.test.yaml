@@ -213,6 +213,36 @@ tests:
           - exp_labels: {job: skein, shard: "2", severity: warning}
             exp_annotations: {summary: "Kafka groups take 70% of the limits of shard 2."}
 
+  - name: a limit alerts although its fullest holder changes
+    interval: 1m
+    input_series:
+      - series: skein_limit_usage_ratio{job="skein", instance="1", limit="queue_groups", holder="orders"}
+        values: 0.5x4 0.85x2 stale
+      - series: skein_limit_usage_ratio{job="skein", instance="1", limit="queue_groups", holder="events"}
+        values: _x7 0.9x10
+    alert_rule_test:
+      - {alertname: SkeinNearLimit, eval_time: 8m, exp_alerts: []}
+      - alertname: SkeinNearLimit
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: skein, limit: queue_groups, severity: warning}
+            exp_annotations: {summary: "90% of the limit queue_groups is used."}
+
+  - name: connections alert before they are refused
+    interval: 1m
+    input_series:
+      - series: skein_connections{job="skein", instance="1"}
+        values: 80x4 90x10
+      - series: skein_connections_limit{job="skein", instance="1"}
+        values: 100x15
+    alert_rule_test:
+      - {alertname: SkeinConnectionsNearLimit, eval_time: 8m, exp_alerts: []}
+      - alertname: SkeinConnectionsNearLimit
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: skein, instance: "1", severity: warning}
+            exp_annotations: {summary: "1 has 90 connections, and soon refuses more."}
+
   - name: a dead replica counts as missing
     interval: 15s
     input_series:

@@ -224,6 +224,14 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} has nearly all the streams and long polls that it may."
 
+      - alert: SkeinConnectionsNearLimit
+        # The limit is limits.connections_max.
+        expr: skein_connections > 0.8 * skein_connections_limit
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} connections, and soon refuses more."
+
       - alert: SkeinCertificateExpires
         # Two weeks. cert-manager renews its certificates a month before their end.
         expr: skein_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -244,7 +252,7 @@ groups:
           summary: "Node {{ $labels.instance }} refused changed certificate files and keeps the old ones; it may not start again."
 
       - alert: SkeinJwtKeysFaulty
-        expr: skein_jwt_key_set_faulty == 1
+        expr: skein_jwt_key_set_faulty > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -300,6 +308,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Kafka groups take {{ $value | humanizePercentage }} of the limits of shard {{ $labels.shard }}."
+
+      - alert: SkeinNearLimit
+        # The fullest holder may change from scrape to scrape, so the alert leaves it out.
+        expr: max by (job, limit) (last_over_time(skein_limit_usage_ratio[1m])) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the limit {{ $labels.limit }} is used."
 
       - alert: SkeinDeadLettersWait
         # The messages of a busy delayed exchange wait briefly all the time, so their number must also never fall.

@@ -50,7 +50,29 @@ service:
   type: ClusterIP
   annotations: {}
 
-# A Service for each pod, for Kafka clients outside Kubernetes. {ordinal} stands for the pod's number.
+# Listeners and Services for clients outside Kubernetes. Clients inside keep their own addresses and certificates.
+outside:
+  # The DNS name of the Service RELEASE-outside: gRPC at 7102, HTTP at 7202, AMQP at 5671. Empty: no such listeners.
+  host: ""
+  # The address of each pod's Service, which Kafka clients need: "kafka-{ordinal}.example.com:9094", or with NodePort
+  # "machines.example.com:3009{ordinal}". {ordinal} stands for the pod's number. Empty: no Kafka.
+  kafkaAddress: ""
+  type: LoadBalancer
+  # For all these Services, and in addition for those of the pods, where {ordinal} may be used.
+  annotations: {}
+  kafkaAnnotations: {}
+  # A Secret of type kubernetes.io/tls with the certificate for those names. Default: the nodes' own certificates.
+  certificateSecret: ""
+  # The ways to log in, such as [scram, jwt]. Default: all.
+  logins: []
+  # Local keeps clients' addresses, and Cluster replaces them with a machine's. Default: Local for a LoadBalancer.
+  externalTrafficPolicy: ""
+  # The networks of load balancers that send the PROXY protocol, which keeps clients' addresses too.
+  proxies: []
+  # The networks that a LoadBalancer admits. Default: all.
+  sourceRanges: []
+
+# Like outside.kafkaAddress, but on the one Kafka listener, so that clients inside must reach these addresses too.
 externalKafka:
   # What each node advertises to all Kafka clients: "kafka-{ordinal}.example.com:9092", or with NodePort
   # "machines.example.com:3009{ordinal}". Empty: no such Services.

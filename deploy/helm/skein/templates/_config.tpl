@@ -30,6 +30,7 @@ members = [
 # The addresses of a node that joins later (skein cluster add), and whose number is not listed above.
 [advertise]
 {{ join "\n" $addresses }}
+{{- include "skein.outsideListeners" . }}
 {{- /* [tls] and [auth] come last: to secure a running cluster, the runbook replaces all that is above them. */}}
 {{- range $section := concat (omit $settings "cluster" "tls" "auth" | keys | sortAlpha) (list "tls" "auth") }}
 {{- with get $settings $section }}
@@ -64,7 +65,26 @@ auth:
 {{- if kindIs "map" $value }}
 {{- include "skein.keys" $value | replace "\n" (printf "\n%s." $key) }}
 {{- else if not (kindIs "invalid" $value) }}
-{{ $key }} = {{ toJson $value }}
+{{ $key }} = {{ include "skein.value" (list $value) }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* One value, which is passed in a list. A map in a list becomes an inline table. */}}
+{{- define "skein.value" -}}
+{{- $value := first . }}
+{{- $parts := list }}
+{{- if kindIs "map" $value }}
+{{- range $key, $inner := $value }}
+{{- $parts = append $parts (print $key " = " (include "skein.value" (list $inner))) }}
+{{- end }}
+{{- print "{" (join ", " $parts) "}" }}
+{{- else if kindIs "slice" $value }}
+{{- range $value }}
+{{- $parts = append $parts (include "skein.value" (list .)) }}
+{{- end }}
+{{- print "[" (join "," $parts) "]" }}
+{{- else }}
+{{- toJson $value }}
 {{- end }}
 {{- end }}

@@ -6,6 +6,12 @@
 {{- fail "an installed cluster cannot change initialNodes (set replicas), nor security.mode" }}
 {{- end }}
 {{- end }}
+{{- /* Later, nodes may have been removed. */}}
+{{- if and .Release.IsInstall (lt (include "skein.replicas" . | int) (int .Values.initialNodes)) }}
+{{- if not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (print "data-" .Release.Name "-1")) }}
+{{- fail "replicas is less than initialNodes, all of which are needed to form the cluster" }}
+{{- end }}
+{{- end }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- if and (not $.Values.replicas) (gt (int .spec.replicas) (int $.Values.initialNodes)) }}
 {{- fail "this would stop the nodes that were added: set replicas, or use --reuse-values" }}

@@ -1,9 +1,5 @@
 {{- $kafka := .Values.externalKafka }}
 {{- if $kafka.address }}
-{{- $port := splitList ":" $kafka.address | last }}
-{{- if not (contains "{ordinal}" (eq $kafka.type "NodePort" | ternary $port $kafka.address)) }}
-{{- fail "externalKafka.address must differ between pods: put {ordinal} into it, with NodePort into its port" }}
-{{- end }}
 {{- range seq (include "skein.replicas" . | int) | splitList " " }}
 ---
 apiVersion: v1
@@ -21,9 +17,7 @@ spec:
   ports:
     - name: kafka
       targetPort: kafka
-      port: {{ replace "{ordinal}" . $port }}
-      {{- if eq $kafka.type "NodePort" }}
-      nodePort: {{ replace "{ordinal}" . $port }}
-      {{- end }}
+      {{- $port := dict "name" "externalKafka.address" "address" $kafka.address "type" $kafka.type "ordinal" . }}
+      {{- include "skein.kafkaPort" $port | nindent 6 }}
 {{- end }}
 {{- end }}

@@ -113,6 +113,10 @@ spec:
             - name: SKEIN_KAFKA_ADVERTISE
               value: {{ replace "{ordinal}" "$(SKEIN_NODE_ID)" . | quote }}
             {{- end }}
+            {{- with (.Values.outside).kafkaAddress }}
+            - name: SKEIN_ADVERTISE_LISTENERS
+              value: {{ print "kafka/outside=" (replace "{ordinal}" "$(SKEIN_NODE_ID)" .) | quote }}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -124,6 +128,9 @@ spec:
             - {name: http, containerPort: 7201}
             - {name: amqp, containerPort: 5672}
             - {name: kafka, containerPort: 9092}
+            {{- range $protocol, $port := include "skein.outsidePorts" . | fromYaml }}
+            - {name: outside-{{ $protocol }}, containerPort: {{ $port }}}
+            {{- end }}
           # A node answers here once it has read its log and found the others, which may take long. Ending it meanwhile
           # would not help, so it has half an hour.
           startupProbe:
@@ -155,6 +162,9 @@ spec:
             # The whole volume: files that are mounted by subPath do not follow a changed Secret.
             - {name: secrets, mountPath: /etc/skein-secrets, readOnly: true}
             {{- end }}
+            {{- if (.Values.outside).certificateSecret }}
+            - {name: outside, mountPath: /etc/skein-outside, readOnly: true}
+            {{- end }}
             - {name: data, mountPath: /var/lib/skein}
             - {name: config, mountPath: /etc/skein, readOnly: true}
             # skein-node dump copies checkpoints there.
@@ -182,6 +192,10 @@ spec:
                   items: [{key: tls.crt, path: node-{{ . }}.crt}, {key: tls.key, path: node-{{ . }}.key}]
               {{- end }}
               {{- end }}
+        {{- end }}
+        {{- with (.Values.outside).certificateSecret }}
+        - name: outside
+          secret: {secretName: {{ quote . }}, defaultMode: 288}
         {{- end }}
         - name: config
           configMap: {name: {{ .Release.Name }}-node}
