@@ -3,6 +3,7 @@
 mod chaos;
 mod clocks_and_disks;
 mod failover;
+mod graceful_stops;
 mod gray_failures;
 mod leader_changes;
 mod network_partitions;

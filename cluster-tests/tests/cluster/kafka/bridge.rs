@@ -195,9 +195,8 @@ async fn compacts(cluster: &mut Cluster) -> Result<()> {
     flag.insert("skein-tombstone".into(), AMQPValue::Boolean(true));
     ensure!(publish(&channel, ("changes", "d"), b"", BasicProperties::default().with_headers(flag)).await?);
     cluster.make_leader("table", 2).await?;
-    // The tombstone of `c` stays because `pin` keeps the older block alive. The dead letter without a key is not
-    // compacted.
-    until_retained(cluster, &[(2, "c"), (3, "pin"), (4, ""), (6, "a"), (9, "c")]).await?;
+    // `c` is erased from the block that `pin` keeps alive. The dead letter without a key is not compacted.
+    until_retained(cluster, &[(3, "pin"), (4, ""), (6, "a")]).await?;
 
     send(cluster, to("table", &["pin", "a"])).await?;
     cluster.kill(2)?;

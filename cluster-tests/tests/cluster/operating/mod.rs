@@ -4,6 +4,7 @@ pub(crate) mod administering;
 mod backlog_and_search;
 mod health_signals;
 mod init;
+mod limit_usage;
 mod lost_quorums;
 mod monitoring;
 mod on_call;

@@ -17,11 +17,9 @@ use skein_cluster_tests::{
         ResponseError::{self, *},
         Transactional,
         messages::{
-            AlterClientQuotasRequest, AlterUserScramCredentialsRequest, CreateAclsRequest,
-            CreatePartitionsRequest, DeleteAclsRequest, DeleteTopicsRequest, DescribeAclsRequest,
-            DescribeClientQuotasRequest, DescribeConfigsRequest, DescribeUserScramCredentialsRequest,
-            IncrementalAlterConfigsRequest,
-            alter_client_quotas_request::{EntityData, EntryData, OpData},
+            AlterUserScramCredentialsRequest, CreateAclsRequest, CreatePartitionsRequest, DeleteAclsRequest,
+            DeleteTopicsRequest, DescribeAclsRequest, DescribeClientQuotasRequest, DescribeConfigsRequest,
+            DescribeUserScramCredentialsRequest, IncrementalAlterConfigsRequest,
             alter_user_scram_credentials_request::{ScramCredentialDeletion, ScramCredentialUpsertion},
             create_acls_request::AclCreation,
             create_partitions_request::CreatePartitionsTopic,
@@ -266,11 +264,7 @@ async fn set_credential(at: &mut Connection, user: &str, mechanism: i8, password
 }
 
 async fn set_quota(at: &mut Connection, entity_type: &str, key: &str, value: f64) -> Result<i16> {
-    let entity =
-        EntityData::default().with_entity_type(text(entity_type)).with_entity_name(Some(text("bob")));
-    let op = OpData::default().with_key(text(key)).with_value(value).with_remove(value == 0.0);
-    let entries = vec![EntryData::default().with_entity(vec![entity]).with_ops(vec![op])];
-    Ok(at.call(0, &AlterClientQuotasRequest::default().with_entries(entries)).await?.entries[0].error_code)
+    at.set_quota(&[(entity_type, Some("bob"))], key, value).await
 }
 
 #[tokio::test]
@@ -301,17 +295,12 @@ async fn credentials_and_quotas_are_set_one_at_a_time_and_read_back() -> Result<
     assert_eq!(set_credential(&mut admin, "admin", 2, "").await?, 0);
     assert_eq!(set_credential(&mut admin, "admin", 1, "").await?, PolicyViolation.code());
 
-    for (entity, key, value) in
-        [("client-id", rate, 1.0), ("user", "consumer_byte_rate", 1.0), ("user", rate, 1.5)]
+    for (entity, key, value) in [("ip", rate, 1.0), ("user", "request_percentage", 1.0), ("user", rate, 1.5)]
     {
         assert_eq!(set_quota(&mut admin, entity, key, value).await?, InvalidRequest.code());
     }
-    let subject =
-        EntityData::default().with_entity_type(text("user")).with_entity_name(Some(text("CN=bob,O=Shop")));
-    let ops = vec![OpData::default().with_key(text(rate)).with_value(1.0)];
-    let entries = vec![EntryData::default().with_entity(vec![subject]).with_ops(ops)];
-    let altered = admin.call(0, &AlterClientQuotasRequest::default().with_entries(entries)).await?;
-    assert_ne!(altered.entries[0].error_code, 0, "no certificate logs in as such a user");
+    let code = admin.set_quota(&[("user", Some("CN=bob,O=Shop"))], rate, 1.0).await?;
+    assert_ne!(code, 0, "no certificate logs in as such a user");
     let bob = ComponentData::default().with_entity_type(text("user")).with_match(Some(text("bob")));
     let request = DescribeClientQuotasRequest::default().with_components(vec![bob]).with_strict(true);
     for value in [Some(1_024.0), None] {

@@ -160,6 +160,26 @@ async fn a_lost_page_that_a_start_does_not_read_is_found_by_scrubbing_and_rebuil
 }
 
 #[tokio::test]
+async fn a_node_that_waits_for_its_catalog_reports_the_clusters_feature_level() {
+    scenario::run_with(&one_shard(), LIMIT, async |scenario| {
+        fill(scenario).await?;
+        let level = scenario.client().await?.topology().await?.feature_level;
+        let cluster = &mut scenario.cluster;
+        for node_id in cluster.node_ids() {
+            cluster.terminate(node_id).await?;
+        }
+        lose_group(&cluster.data_dir(VICTIM)?)?;
+        cluster.restart(VICTIM)?;
+        let address = cluster.grpc_address(VICTIM)?.to_string();
+        let asking = async || Ok(Client::connect([address.clone()]).await?.topology().await?);
+        let reported = wait::until("the node to answer", READY_LIMIT, asking).await?.feature_level;
+        ensure!(level > 1 && reported == level, "it reports {reported}, and the cluster has {level}");
+        cluster.heal().await
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_lone_node_replays_its_log_or_refuses_a_damaged_checkpoint_with_a_sentence() {
     scenario::run_with(&Setup { node_count: 1, ..one_shard() }, LIMIT, async |scenario| {
         let client = scenario.client().await?;
