@@ -1,7 +1,9 @@
 //! Measures the backlog of a queue that has got a limit of bytes, which counts only the bodies of messages.
 //!
 //! A queue without such a limit does not know how much of a batch is properties. The leader reads a sample of each part
-//! of the backlog, and replicates its mean. A backlog of up to 32 MiB is usually read whole.
+//! of the backlog, and replicates its mean. A backlog of up to 32 MiB is usually read whole. A mean says
+//! nothing about single messages of a batch, so the newest ones are parts of their own, and older batches stay or go
+//! whole.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,8 +21,11 @@ use tokio::time;
 
 use super::bodies::{Bodies, BodyError};
 
-/// The most parts of a backlog. Each takes one of the runs that a queue remembers.
+/// The most parts of a backlog, besides its newest messages. Each takes one of the runs that a queue remembers.
 const PARTS_MAX: u64 = 128;
+
+/// How many of the newest messages are measured one by one.
+const EXACT_COUNT: u64 = 128;
 
 /// A sample ends at so many blocks, or once they have so many bytes.
 const SAMPLE_BLOCKS_MAX: usize = 1_024;
@@ -66,10 +71,13 @@ fn unmeasured(shard: &Shard, measured: &mut BTreeSet<(QueueId, u64)>) -> Vec<(Qu
 async fn measure(group: &RaftGroup, bodies: &Bodies, queue: QueueId, mut backlog: OffsetRange) {
     let part_count = backlog.count.div_ceil(PARTS_MAX);
     while !backlog.is_empty() {
-        let range;
-        (range, backlog) = backlog.split_at(backlog.first.plus(part_count));
-        let sample = group.replica().with_messages(|shard| Some(sample_of(shard.queue(queue)?, range)));
-        let Some(sample) = sample else { return };
+        let part = group.replica().with_messages(|shard| {
+            let queue = shard.queue(queue)?;
+            let range = first_part(queue, backlog, part_count);
+            Some((range, sample_of(queue, range)))
+        });
+        let Some((range, sample)) = part else { return };
+        backlog = OffsetRange::between(range.end(), backlog.end());
         let Ok(overhead_bytes) = mean_overhead(bodies, queue, &sample).await else { return };
         let change = QueueChange::Measured { range, overhead_bytes };
         let outcome =
@@ -78,6 +86,21 @@ async fn measure(group: &RaftGroup, bodies: &Bodies, queue: QueueId, mut backlog
             return;
         }
     }
+}
+
+/// Returns one message, or about `count` up to the end of a block.
+fn first_part(queue: &Queue, backlog: OffsetRange, count: u64) -> OffsetRange {
+    let block = queue.locate(backlog.first.plus(count - 1), 1);
+    let count =
+        block.map_or(count, |block| block.block_first.plus(block.block_count.into()).since(backlog.first));
+    OffsetRange::new(backlog.first, count.min(backlog.count.saturating_sub(EXACT_COUNT)).max(1))
+}
+
+/// Returns the block of a message, if only the mean size of its messages is known.
+pub(super) fn estimated_block(queue: &Queue, offset: Offset) -> Option<OffsetRange> {
+    let is_old = queue.settings().counts_body_bytes() && offset.plus(EXACT_COUNT) < queue.next_offset();
+    let block = is_old.then(|| queue.locate(offset, 1))??;
+    (block.block_count > 1).then(|| OffsetRange::new(block.block_first, block.block_count.into()))
 }
 
 /// Returns the first messages of a range.
@@ -110,7 +133,7 @@ async fn mean_overhead(bodies: &Bodies, queue: QueueId, sample: &[BlockSlice]) -
         let body_bytes =
             batch::encoded_messages(&messages).map(|(_, message)| Fields::of(message).body().len());
         // The queue takes a block's messages to be of one size.
-        let stored = u64::from(slice.length) * u64::from(slice.take) / u64::from(slice.block_count);
+        let stored = (u64::from(slice.length) * u64::from(slice.take)).div_ceil(slice.block_count.into());
         overhead += stored.saturating_sub(body_bytes.sum::<usize>() as u64);
         count += u64::from(slice.take);
     }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use skein_node_core::{
     batch::{self, Fields},
-    broker::{ActiveSegment, BlockSlice, Command, Outcome, Queue, QueueChange},
+    broker::{ActiveSegment, BlockSlice, Command, ERASED_RANGES_MAX, Outcome, Queue, QueueChange},
     offsets::{OffsetRange, OffsetSet},
 };
 use skein_node_env::{
@@ -45,9 +45,6 @@ pub(super) const CONCURRENT_PASSES_MAX: usize = 2;
 /// A key takes about 45 bytes, so a pass has some 60 MiB at most. A command is a few KiB, and is applied in about a
 /// millisecond.
 const LIMITS: Limits = Limits { keys: 1 << 20, shared_keys: 1 << 18, ranges: 512, blocks: 16_384 };
-
-/// The most separate ranges of erased messages in a queue. They are one record, of some 40 MB then.
-const ERASED_RANGES_MAX: usize = 1 << 22;
 
 /// The minimum interval between checks of a shard's queues, and its increase per queue: a check locks the shard.
 const CHECK_EVERY: Duration = Duration::from_millis(500);

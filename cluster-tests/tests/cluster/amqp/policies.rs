@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lapin::{BasicProperties, Channel, options::BasicGetOptions};
-use skein_client::{Client, Policy, QueueDeclaration};
+use skein_client::{Client, Message, Policy, QueueDeclaration};
 use skein_cluster_tests::{amqp, cluster::Setup, scenario, wait};
 
 use super::migration::publish;
@@ -40,6 +40,30 @@ async fn a_time_to_live_applies_to_the_messages_published_under_it() {
         wait::until("a dead letter", WAIT, async || has_dead_letters(&client).await).await?;
         ensure!(ids_in(&channel, "jobs").await? == ["before", "after"]);
         ensure!(ids_in(&channel, "expired").await? == ["under"]);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_limit_of_bytes_drops_no_small_message_for_a_large_one_in_its_batch() {
+    scenario::run_with(&Setup { node_count: 1, shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {
+        let client = scenario.client().await?;
+        client.declare_queue("jobs", QueueDeclaration::new()).await?;
+        let small = |count| vec![Message::new("ten bytes."); count];
+        client.send("jobs", small(3_000)).await?;
+        client.send("jobs", [vec![Message::new(vec![0; 200_000])], small(299)].concat()).await?;
+        // The first limit ends in the second batch, which stays whole. The other ends among the newest messages,
+        // each of which may count up to a byte less.
+        for (bytes_max, kept) in [(5_000_i64, 300..=300), (1_000, 100..=111)] {
+            client.set_policy(Policy::new("bytes", "^jobs$").set("max-length-bytes", bytes_max)).await?;
+            wait::until("the limit to apply", WAIT, async || {
+                let group = client.get_group("jobs", "default").await?;
+                ensure!(kept.contains(&group.unacked_count), "{group:?}");
+                Ok(())
+            })
+            .await?;
+        }
         Ok(())
     })
     .await;

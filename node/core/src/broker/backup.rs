@@ -7,7 +7,7 @@ use skein_proto::ids::{Offset, QueueId};
 use super::{
     AccessKey, Block, CommittedOffset, GroupRecord, KafkaKey, KafkaStateRecord, LogTime, QueuePart,
     QueueRecord, Record, RecordKey, Settings,
-    queue::{ERASED_RECORD, REDRIVEN_RECORD},
+    queue::{ERASED_RECORD, REDRIVEN_RECORD, UNMEASURED},
 };
 
 /// The most ranges of each kind in one record of a group: together less than 1 MiB.
@@ -52,6 +52,12 @@ impl BackupItem {
     /// Whether it tells which messages compaction has erased, which needs feature level 11.
     pub fn is_about_erased_messages(&self) -> bool {
         matches!(self, Self::Record(RecordKey::Queue { part, .. }, _) if *part == QueuePart::Group(ERASED_RECORD))
+    }
+
+    /// Whether it marks a backlog for measuring, which needs feature level 11.
+    pub fn has_unmeasured_messages(&self) -> bool {
+        let Self::Record(_, record) = self else { return false };
+        matches!(&**record, Record::Ready(ready) if ready.overheads.iter().any(|(_, bytes)| *bytes == UNMEASURED))
     }
 
     /// Makes a part of a queue belong to the queue with this id.

@@ -5,7 +5,9 @@ use skein_proto::limits::{
     USERS_MAX,
 };
 
-use super::{ApiToken, Catalog, GROUP_CONFIGS_MAX, PARKED_RANGES_MAX, QUEUE_IDS_MAX, Shard};
+use super::{
+    ApiToken, Catalog, ERASED_RANGES_MAX, GROUP_CONFIGS_MAX, PARKED_RANGES_MAX, QUEUE_IDS_MAX, Shard,
+};
 
 /// The use of one limit, by whatever comes nearest to it.
 #[derive(Debug, Clone, PartialEq)]
@@ -96,6 +98,11 @@ impl Shard {
                 self.queues().map(|it| (it.name(), it.id_count())),
             ),
             LimitUsage::of_counts("parked_ranges", PARKED_RANGES_MAX, parked),
+            LimitUsage::of_counts(
+                "erased_ranges",
+                ERASED_RANGES_MAX,
+                self.queues().map(|it| (it.name(), it.erased().range_count())),
+            ),
         ];
         all.into_iter().flatten().collect()
     }

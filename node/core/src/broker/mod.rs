@@ -91,7 +91,7 @@ pub use page::PageHead;
 pub use placement::{Placement, place};
 pub use producers::{PRODUCER_IDLE_MAX_MS, PublishedBatch, QUEUE_PRODUCERS_MAX};
 pub use properties::{BatchRun, Properties};
-pub use queue::{ERASED_RECORD, EarlierTtl, Growth, PartitionProgress, Queue, Waiting};
+pub use queue::{ERASED_RANGES_MAX, ERASED_RECORD, EarlierTtl, Growth, PartitionProgress, Queue, Waiting};
 pub use record::{
     CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, GroupRecord, IdsRecord, PageRecord,
     ProducerRecord, QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, RoutedBatch,

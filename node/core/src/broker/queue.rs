@@ -30,10 +30,13 @@ use skein_proto::{
 
 pub(super) use self::{
     append::{Batch, PerMessageBatch},
+    ready::UNMEASURED,
     redrive::REDRIVEN_RECORD,
 };
 pub use self::{
-    deletion::ERASED_RECORD, earlier_ttls::EarlierTtl, expansion_barrier::Growth,
+    deletion::{ERASED_RANGES_MAX, ERASED_RECORD},
+    earlier_ttls::EarlierTtl,
+    expansion_barrier::Growth,
     partition_progress::PartitionProgress,
 };
 use self::{kafka::KafkaState, ready::ReadyState, transactions::TransactionState};

@@ -42,6 +42,9 @@ pub(super) fn command_to_wire(attempt: u64, piece: &BackupPiece, payload: &Bytes
     if piece.items.iter().any(BackupItem::is_about_erased_messages) {
         encoded.feature_level = FeatureLevel::ERASED_MESSAGES.get();
     }
+    if piece.items.iter().any(BackupItem::has_unmeasured_messages) {
+        encoded.feature_level = FeatureLevel::MEASURED_BACKLOGS.get();
+    }
     wire::Restore { attempt, piece: Some(encoded) }
 }
 

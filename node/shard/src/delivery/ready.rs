@@ -14,6 +14,7 @@ use skein_proto::{
 
 use super::{
     super::{
+        body_sizes::estimated_block,
         handle::{Question, Subscribe},
         pending_settlements::{COMMAND_RANGES_MAX, PendingSettlements},
         questions::{Answer, ReadyCounts, ReadyError, RetireIf},
@@ -252,27 +253,33 @@ pub(super) fn ready_count(dispatcher: &Dispatcher, shard: &Shard, key: GroupKey)
 
 /// Returns the first of a group's `ready` messages, without which the others are within the queue's limits.
 fn excess(dispatcher: &Dispatcher, queue: &Queue, key: GroupKey, ready: u64) -> Vec<OffsetRange> {
-    let settings = queue.settings();
-    let mut messages = settings.max_messages.map_or(0, |max| ready.saturating_sub(max));
-    let max_bytes = settings.max_bytes.filter(|max| queue.kept_bytes() > *max);
-    let mut bytes = max_bytes
-        .map_or(0, |max| queue.counted_bytes(dispatcher.ready_ranges(key), ready).saturating_sub(max));
+    let by_count = queue.settings().max_messages.map_or(0, |max| ready.saturating_sub(max));
+    let mut left = by_count.max(excess_by_bytes(dispatcher, queue, key, ready));
+    let heads = dispatcher.ready_ranges(key).map_while(|range| {
+        let count = (left > 0).then_some(left.min(range.count))?;
+        left -= count;
+        Some(OffsetRange::new(range.first, count))
+    });
+    heads.collect()
+}
+
+/// Returns how many of the first ready messages certainly exceed the queue's limit of bytes.
+fn excess_by_bytes(dispatcher: &Dispatcher, queue: &Queue, key: GroupKey, ready: u64) -> u64 {
+    let Some(max) = queue.settings().max_bytes.filter(|max| queue.kept_bytes() > *max) else { return 0 };
+    let mut bytes = queue.counted_bytes(dispatcher.ready_ranges(key), ready).saturating_sub(max);
     let bytes_in = |range: OffsetRange| queue.counted_bytes([range].into_iter(), range.count);
     let mut excess = Vec::new();
     for range in dispatcher.ready_ranges(key) {
-        if messages == 0 && bytes == 0 {
+        if bytes == 0 {
             break;
         }
-        let mut count = messages.min(range.count);
-        if bytes > 0 {
-            count = count
-                .max(fewest(range.count, |count| bytes_in(OffsetRange::new(range.first, count)) >= bytes));
-            bytes = bytes.saturating_sub(bytes_in(OffsetRange::new(range.first, count)));
-        }
-        messages = messages.saturating_sub(count);
-        excess.push(OffsetRange::new(range.first, count));
+        let head = |count| OffsetRange::new(range.first, count);
+        let over = head(fewest(range.count, |count| bytes_in(head(count)) >= bytes));
+        bytes = bytes.saturating_sub(bytes_in(over));
+        excess.push(over);
     }
-    excess
+    let spared = excess.last().and_then(|last| estimated_block(queue, last.first.plus(last.count - 1)));
+    excess.iter().map(|range| range.count - spared.map_or(0, |block| block.intersect(*range).count)).sum()
 }
 
 /// Returns the lowest count from 1 on that is enough, or else `count_max`. Tries low ones first: it mostly is one.

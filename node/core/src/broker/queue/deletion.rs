@@ -14,6 +14,9 @@ use crate::{
 /// The erased messages are saved as the acks of a group with this id, which no real group has.
 pub const ERASED_RECORD: GroupId = GroupId::new(u32::MAX);
 
+/// The most separate ranges of erased messages in a queue. They are one record, of some 40 MB then.
+pub const ERASED_RANGES_MAX: usize = 1 << 22;
+
 /// The messages that a compaction has dropped.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct CompactionResult {

@@ -25,7 +25,7 @@ const OVERHEAD_RUNS_MAX: usize = 1_024;
 
 /// The overhead of messages that the leader has yet to measure. Until then they count as empty, so that none is dropped
 /// for the size of its properties.
-const UNMEASURED: u32 = u32::MAX;
+pub(in crate::broker) const UNMEASURED: u32 = u32::MAX;
 
 /// The most separate ranges whose bytes are added up, which takes about a millisecond. More are estimated.
 const SUMMED_RANGES_MAX: usize = 4_096;
