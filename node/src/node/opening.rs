@@ -86,6 +86,7 @@ impl Opener {
             proxy_protocol::read_client_address(&mut socket, remote_addr, &self.port.proxies)
                 .await
                 .map_err(|error| self.report_header(remote_addr, error))?;
+        pending.set_source(remote_addr.ip());
         let received = self.read_beginning(&mut socket, received).await?;
         let encryption = match &self.port.tls {
             Some(tls) if received.first() == Some(&HANDSHAKE_RECORD) => {
@@ -93,8 +94,15 @@ impl Opener {
                 *pending = self.handshakes.enter(remote_addr.ip(), closed).await;
                 // Boxed, so that a silent connection does not pay for the size of a handshake.
                 let accepted = Box::pin(tls.accept(socket, received, self.protocol)).await;
-                let Accepted { mut socket, caller, subject } =
+                let Accepted { mut socket, caller, subject, is_of_port_ca } =
                     accepted.inspect_err(|error| self.report(remote_addr, error))?;
+                let subject = subject.as_deref().and_then(Acls::canonical_subject);
+                let caller = match &subject {
+                    Some(subject) if is_of_port_ca && !self.port.admits_subject(subject) => {
+                        Err("no rule in auth.certificates matches its subject")
+                    }
+                    _ => caller,
+                };
                 let caller = caller.inspect_err(|why| self.report_certificate(remote_addr, why));
                 let encryption =
                     Encryption::Tls(with_subject(caller.unwrap_or(Caller::Unknown), subject.as_deref()));
@@ -173,8 +181,8 @@ impl Opener {
 
 /// Adds a user's distinguished name to its common name, which is how listeners pass both to the guard.
 fn with_subject(caller: Caller, subject: Option<&str>) -> Caller {
-    match (caller, subject.and_then(Acls::canonical_subject)) {
-        (Caller::User(name), Some(subject)) => Caller::User(Credentials::certificate_names(&name, &subject)),
+    match (caller, subject) {
+        (Caller::User(name), Some(subject)) => Caller::User(Credentials::certificate_names(&name, subject)),
         // No denial by its subject would hold.
         (Caller::User(_), None) => Caller::Unknown,
         (other, _) => other,

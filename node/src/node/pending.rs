@@ -111,6 +111,16 @@ impl Pending {
         self.number
     }
 
+    /// Counts the connection under its client's address, once a proxy has named that.
+    pub(super) fn set_source(&mut self, source: IpAddr) {
+        if source != self.source {
+            let mut entries = self.pool.entries();
+            let entry = entries.change(self.source, |own| own.remove_entry(&self.number));
+            entries.change(source, |own| own.extend(entry));
+            self.source = source;
+        }
+    }
+
     /// Returns how many connections in the pool come from this one's address.
     pub(super) fn count_of_source(&self) -> usize {
         self.pool.entries().by_source.get(&self.source).map_or(0, BTreeMap::len)
@@ -157,6 +167,17 @@ mod tests {
             drop(pending);
         });
         closed
+    }
+
+    #[tokio::test]
+    async fn the_clients_of_a_proxy_are_counted_by_their_own_addresses() {
+        let (pool, closed, proxy) =
+            (PendingPool::new(2, "tests"), CancellationToken::new(), [10, 0, 0, 1].into());
+        let (mut first, second) = (pool.enter(proxy, &closed).await, pool.enter(proxy, &closed).await);
+        first.set_source([192, 0, 2, 1].into());
+        assert_eq!((first.count_of_source(), second.count_of_source()), (1, 1));
+        drop((first, second));
+        assert!(pool.entries().ranks.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

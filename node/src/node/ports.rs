@@ -3,7 +3,8 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use skein_node_config::{
-    ClientTls, ListenerPolicy, ListenerProtocol, LoginMethod, NodeConfig, PortConfig, Proxies, TlsMode,
+    CertificateRule, ClientTls, ListenerPolicy, ListenerProtocol, LoginMethod, NodeConfig, PortConfig,
+    Proxies, TlsMode,
 };
 use skein_node_env::Env;
 use skein_node_tls::{Fallback, NodeTls, PortFiles, PortTls, TlsError};
@@ -18,6 +19,7 @@ pub(super) struct Port {
     pub(super) requires_tls: bool,
     pub(super) proxies: Proxies,
     pub(super) policy: Arc<ListenerPolicy>,
+    pub(super) certificate_rules: Vec<CertificateRule>,
 }
 
 /// All ports of a node.
@@ -37,6 +39,12 @@ pub(crate) struct Ports {
 impl Port {
     pub(super) fn admits_anonymous(&self) -> bool {
         self.policy.logins.allows(LoginMethod::Anonymous)
+    }
+
+    /// Whether a certificate of the port's own `client_ca` may log in. Rules confine that CA, which could otherwise
+    /// name any user.
+    pub(super) fn admits_subject(&self, subject: &str) -> bool {
+        self.certificate_rules.is_empty() || self.certificate_rules.iter().any(|rule| rule.matches(subject))
     }
 
     /// `may_enroll`: the node may yet get a certificate and a client CA from the cluster.
@@ -106,6 +114,7 @@ impl Ports {
                 requires_tls: port.tls.map_or(by_default, |tls| tls == ClientTls::Require),
                 proxies: port.proxies.clone(),
                 policy: Arc::new(ListenerPolicy { name: name.cloned(), logins: port.logins }),
+                certificate_rules: config.auth.certificates.clone(),
             })
         };
         let clients = &config.clients;
@@ -127,9 +136,10 @@ impl Ports {
     /// own certificate from the cluster.
     pub(crate) fn check(&self, config: &NodeConfig, may_enroll: bool) -> Result<(), TlsError> {
         let is_restricted = self.grpc.requires_tls || !self.grpc.admits_anonymous();
-        if is_restricted && self.peer.tls.is_none() && config.listen_peer().is_none() && !may_enroll {
-            let message = "[clients] requires TLS or a login at listen.grpc, but without [tls] anybody can pose as a \
-                           peer there; add [tls], set listen.peer, or give those clients [[listeners]] of their own";
+        if is_restricted && !self.peers_need_tls && config.listen_peer().is_none() && !may_enroll {
+            let message = "[clients] requires TLS or a login at listen.grpc, but anybody can pose as a peer there; \
+                           add [tls] with the mode \"require\", set listen.peer, or give those clients [[listeners]] \
+                           of their own";
             return Err(TlsError::of_settings(message.to_owned()));
         }
         let named = self

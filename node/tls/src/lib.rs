@@ -4,6 +4,7 @@
 
 mod callers;
 mod certificate;
+mod compat;
 mod config;
 mod credentials;
 mod error;

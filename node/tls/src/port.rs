@@ -60,6 +60,8 @@ pub struct Accepted {
     pub caller: Result<Caller, &'static str>,
     /// The distinguished name of a [`Caller::User`].
     pub subject: Option<String>,
+    /// Whether only the port's `client_ca` has signed that user's certificate, and not `tls.client_ca`.
+    pub is_of_port_ca: bool,
 }
 
 impl From<NodeTls> for PortTls {
@@ -121,7 +123,11 @@ impl PortTls {
         let caller = verifier.identify(chain, verify::now(&self.0.clock));
         let leaf = chain.first().filter(|_| matches!(caller, Ok(Caller::User(_))));
         let subject = leaf.and_then(|leaf| certificate::distinguished_name(leaf));
-        Ok(Accepted { socket: Box::new(stream), caller, subject })
+        let is_of_port_ca = leaf.filter(|_| self.0.client_ca.is_some()).is_some_and(|leaf| {
+            let of_node = self.0.node.as_ref().and_then(|node| node.current().users.clone());
+            of_node.is_none_or(|cas| cas.verify(leaf, &chain[1..], verify::now(&self.0.clock)).is_err())
+        });
+        Ok(Accepted { socket: Box::new(stream), caller, subject, is_of_port_ca })
     }
 
     /// Made for each handshake, since the files change independently. That costs far less than its signature.

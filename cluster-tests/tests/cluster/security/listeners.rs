@@ -114,6 +114,10 @@ async fn clients_outside_get_the_companys_certificate_and_their_own_addresses() 
     let pay = Connector::new(ca.cert_pem(), Some(&ca.issue_in_unit("worker-7", "pay")?))?;
     Box::pin(addresses_are_those_of_the_listener(&cluster, &outside, &pay)).await?;
     Box::pin(the_address_in_a_proxy_header_counts(&cluster, &outside, &pay)).await?;
+    let unmatched = Connector::new(ca.cert_pem(), Some(&ca.issue_in_unit(ADMIN, "marketing")?))?;
+    let mut client = through_proxy(outside[&(1, "kafka")], "192.0.2.7", &unmatched).await?;
+    ensure!(brokers(&mut client).await.is_err(), "the company's CA has named the administrator");
+    ensure!(cluster.log_text(1)?.contains("no rule in auth.certificates matches"));
     Box::pin(a_renewed_certificate_is_used(&cluster, &outside, &ca)).await
 }
 
@@ -156,7 +160,11 @@ async fn the_address_in_a_proxy_header_counts(
     for (from, code) in [("192.0.2.8", 0), ("192.0.2.9", ResponseError::TopicAuthorizationFailed.code())] {
         let mut client = through_proxy(outside[&(leader, "kafka")], from, pay).await?;
         let batch = kafka::batch(&[kafka::record(None, Some(b"m"))], None)?;
-        ensure!(client.produce("orders", 0, batch).await?.error_code == code, "{from}");
+        wait::until("the leader to know the ACL", ANSWER_LIMIT, async || {
+            ensure!(client.produce("orders", 0, batch.clone()).await?.error_code == code, "{from}");
+            Ok(())
+        })
+        .await?;
         let (_, listed) = cluster.get(leader, "/api/v1/connections").await?;
         ensure!(listed.contains(&format!("{from}:50000")), "{listed}");
     }
