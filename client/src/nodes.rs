@@ -1,7 +1,7 @@
 //! Invites, removes and drains nodes, and reports the progress.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fmt::{self, Display},
 };
 
@@ -160,15 +160,15 @@ impl Client {
     /// When no node answers within the request timeout.
     pub async fn topology_of_leaders(&self) -> Result<Topology, Error> {
         let mut topology = self.topology().await?;
-        let leaders: BTreeMap<NodeId, String> = topology
+        let leaders: BTreeSet<NodeId> = topology
             .shards
             .iter()
             .filter_map(|shard| topology.leader_of(shard.id))
-            .map(|node| (node.id, node.grpc_address.clone()))
+            .map(|node| node.id)
             .collect();
         let mut versioned = Some(topology.clone()).filter(Topology::tells_versions);
-        for (leader, address) in leaders {
-            let Ok(view) = self.router().ask(&address).await else { continue };
+        for leader in leaders {
+            let Ok(view) = self.router().ask(leader).await else { continue };
             let leads_catalog =
                 topology.shard(ShardId::CATALOG).is_some_and(|shard| shard.leader == Some(leader));
             if view.tells_versions() && (leads_catalog || versioned.is_none()) {
@@ -188,7 +188,7 @@ impl Client {
             // In a rolling upgrade, the node that was just upgraded leads nothing yet.
             let leads = |node: &Node| topology.shards.iter().any(|shard| shard.leader == Some(node.id));
             let others = topology.nodes.iter().filter(|node| node.reachable && !leads(node));
-            let views = future::join_all(others.map(|node| self.router().ask(&node.grpc_address))).await;
+            let views = future::join_all(others.map(|node| self.router().ask(node.id))).await;
             versioned = views.into_iter().flatten().find(Topology::tells_versions);
         }
         if let Some(view) = versioned {

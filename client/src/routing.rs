@@ -214,12 +214,11 @@ impl Router {
         lock(&self.shards).remove(queue);
     }
 
-    /// Asks the node that advertises `address` for the topology, and caches it. If the node cannot be reached from
+    /// Asks a node for the topology, and caches it. If the node cannot be reached from
     /// here, another one forwards the request.
-    pub(crate) async fn ask(&self, address: &str) -> Result<Topology, Cause> {
-        // A node may have the address of the older one that it replaces.
-        let node = self.topology.borrow().nodes.iter().rfind(|node| node.grpc_address == address).cloned();
-        let node = node.ok_or_else(|| Cause::unavailable(format!("no node advertises {address}")))?;
+    pub(crate) async fn ask(&self, id: NodeId) -> Result<Topology, Cause> {
+        let node = self.topology.borrow().nodes.iter().find(|node| node.id == id).cloned();
+        let node = node.ok_or_else(|| Cause::unavailable(format!("node {id} is not a member")))?;
         // A caller that asks one node asks the others next, so dial them all concurrently.
         self.dial_all();
         let mut directly = pin!(self.ask_directly(node.id));
@@ -227,7 +226,7 @@ impl Router {
             return directly.await;
         }
         let through_another =
-            pin!(async { self.ask_on(self.in_turn(0, 0, Some(address)), Some(node.id)).await });
+            pin!(async { self.ask_on(self.in_turn(0, 0, Some(&node.grpc_address)), Some(node.id)).await });
         match time::timeout(HEAD_START, &mut directly).await {
             Ok(Ok(view)) => Ok(view),
             Ok(Err(_)) => through_another.await,
