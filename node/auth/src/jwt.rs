@@ -115,8 +115,7 @@ impl JwtLogins {
             jsonwebtoken::crypto::verify(signature, message.as_bytes(), key.public(), algorithm)
                 .unwrap_or_default()
         };
-        let key = issuer.keys_for(field("kid"), algorithm).await?.into_iter().find(has_signed);
-        let key = key.ok_or_else(|| LoginError::invalid("the signature of the JWT is wrong"))?;
+        let key = issuer.signing_key(field("kid"), algorithm, has_signed).await?;
         Ok((issuer, key, claims.ok_or_else(malformed)?))
     }
 

@@ -27,8 +27,8 @@ pub struct IssuerConfig {
     pub audience: String,
     /// The CAs of its HTTPS. `None`: those of the system.
     pub ca: Option<PathBuf>,
-    /// The hosts, besides its own, from which it may tell the node to fetch keys.
-    pub key_hosts: Vec<String>,
+    /// The hosts, besides its own, that may serve its keys, and its tokens to the console.
+    pub other_hosts: Vec<String>,
     /// The claim that is the subject.
     pub user_claim: String,
     /// The claim that lists the subject's groups.
@@ -37,6 +37,22 @@ pub struct IssuerConfig {
     pub users: Vec<UserRule>,
     /// The directory with its last keys.
     pub keys_dir: PathBuf,
+    /// `None`: the console has no login button for it.
+    pub console: Option<ConsoleClient>,
+}
+
+/// The console as a public OAuth client of an issuer.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ConsoleClient {
+    /// The id under which it is registered there.
+    pub client_id: String,
+    /// The scopes that it asks for, besides `openid`.
+    #[serde(default)]
+    pub scopes: Vec<String>,
+    /// The issuer's name on the button. `None`: its host.
+    pub label: Option<String>,
 }
 
 /// Lets the JWTs that have a claim log in as a user.
@@ -66,11 +82,12 @@ pub(super) struct IssuerFile {
     audience: Option<Spanned<String>>,
     ca: Option<Spanned<String>>,
     #[serde(default)]
-    key_hosts: Vec<Spanned<String>>,
+    other_hosts: Vec<Spanned<String>>,
     user_claim: Option<Spanned<String>>,
     groups_claim: Option<Spanned<String>>,
     #[serde(default)]
     users: Vec<RuleFile>,
+    console: Option<ConsoleClient>,
 }
 
 #[derive(Deserialize)]
@@ -87,17 +104,28 @@ impl IssuerConfig {
     pub fn callable(&self, url: &str) -> Result<Uri, String> {
         let (url, own) = (parse_url(url)?, parse_url(&self.url)?);
         let host = url.host().unwrap_or_default();
-        let mut hosts = self.key_hosts.iter().map(String::as_str).chain(own.host());
+        let mut hosts = self.other_hosts.iter().map(String::as_str).chain(own.host());
         if url.scheme() != own.scheme() {
             return Err("has another scheme than the issuer".to_owned());
         }
         if !hosts.any(|allowed| allowed.eq_ignore_ascii_case(host)) {
             return Err(format!(
-                "is on another host than the issuer; if that is right, add {host:?} to key_hosts"
+                "is on another host than the issuer; if that is right, add {host:?} to other_hosts"
             ));
         }
         Ok(url)
     }
+
+    /// Returns the origins that [`Self::callable`] allows, as sources of a content security policy.
+    pub fn origins(&self) -> Vec<String> {
+        let Ok(own) = parse_url(&self.url) else { return Vec::new() };
+        let hosts = own.host().into_iter().chain(self.other_hosts.iter().map(String::as_str));
+        hosts.map(|host| format!("{}://{host}:*", own.scheme_str().unwrap_or_default())).collect()
+    }
+}
+
+fn is_host_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte))
 }
 
 fn parse_url(text: &str) -> Result<Uri, &'static str> {
@@ -156,22 +184,42 @@ impl IssuerFile {
             }
             given => Ok(given.map_or(default, |given| given.get_ref()).to_owned()),
         };
-        if let Some(wrong) = self.key_hosts.iter().find(|host| host.get_ref().contains(['/', ':', '*'])) {
+        if let Some(wrong) = self.other_hosts.iter().find(|host| !is_host_name(host.get_ref())) {
             return refuse(
                 wrong,
-                "auth.issuers: key_hosts takes host names without scheme, port or wildcard",
+                "auth.issuers: other_hosts takes host names without scheme, port or wildcard",
             );
+        }
+        if let Some(problem) = self.console.as_ref().and_then(|console| console.problem(url)) {
+            return refuse(&self.url, format!("auth.issuers: console {problem}"));
         }
         Ok(IssuerConfig {
             url: url.clone(),
             audience: text("audience", self.audience.as_ref(), "skein")?,
             ca: paths.resolve_optional("auth.issuers: ca", self.ca.as_ref())?,
-            key_hosts: self.key_hosts.iter().map(|host| host.get_ref().clone()).collect(),
+            other_hosts: self.other_hosts.iter().map(|host| host.get_ref().clone()).collect(),
             user_claim: text("user_claim", self.user_claim.as_ref(), "sub")?,
             groups_claim: text("groups_claim", self.groups_claim.as_ref(), "groups")?,
             users: self.users.iter().map(RuleFile::check).collect::<Result<_, _>>()?,
             keys_dir: data_dir.join(KEYS_DIR),
+            console: self.console.clone(),
         })
+    }
+}
+
+impl ConsoleClient {
+    fn problem(&self, issuer: &str) -> Option<&'static str> {
+        if self.client_id.is_empty() {
+            Some("has an empty client_id")
+        } else if self.scopes.iter().any(|scope| scope.is_empty() || scope.contains(char::is_whitespace)) {
+            Some("takes its scopes as a list of single words")
+        } else if !parse_url(issuer).is_ok_and(|url| url.host().is_some_and(is_host_name)) {
+            Some(
+                "needs an issuer with a DNS name or an IPv4 address, since a browser's policy can allow no other",
+            )
+        } else {
+            None
+        }
     }
 }
 
@@ -218,7 +266,7 @@ url = "https://id.example.org/shop"
 
     #[test]
     fn a_node_calls_only_the_hosts_of_its_configuration() {
-        let issuer = parse(&format!("{GOOD}key_hosts = ['keys.example.org']")).unwrap().remove(0);
+        let issuer = parse(&format!("{GOOD}other_hosts = ['keys.example.org']")).unwrap().remove(0);
         assert_eq!((&*issuer.audience, &*issuer.keys_dir), ("skein", Path::new("data/issuers")));
         for (url, is_callable) in [
             ("https://ID.example.org:8443/keys?v=2", true),
@@ -231,6 +279,7 @@ url = "https://id.example.org/shop"
         ] {
             assert_eq!(issuer.callable(url).is_ok(), is_callable, "{url}");
         }
+        assert_eq!(issuer.origins(), ["https://id.example.org:*", "https://keys.example.org:*"]);
     }
 
     #[test]
@@ -242,6 +291,10 @@ url = "https://id.example.org/shop"
             (other("https://id.example.org/shop"), "is listed twice"),
             (other("https://other.example.org"), "needs `users`, since the subjects of `skein user jwt`"),
             ("audience = ''".to_owned(), ":6: auth.issuers: audience is empty"),
+            ("other_hosts = ['a; script-src b']".to_owned(), "takes host names"),
+            ("console = { client_id = '' }".to_owned(), "console has an empty client_id"),
+            ("console = { client_id = 'a', scopes = ['b c'] }".to_owned(), "a list of single words"),
+            ("console = { client_id = 'a', client_secret = 'b' }".to_owned(), "client_secret"),
             ("users = [{ user = 'ops' }]".to_owned(), "exactly one group, one scope or one subject"),
             ("users = [{ scope = 'a b', user = 'ops' }]".to_owned(), "exactly one group, one scope"),
             ("users = [{ group = 'team-*', user = 'ops' }]".to_owned(), "write a whole value, no pattern"),

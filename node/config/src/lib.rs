@@ -30,7 +30,7 @@ pub use self::{
     amqp::{AmqpConfig, Guest},
     base::{Config, Limits, LogConfig},
     http::HttpConfig,
-    issuers::{Claim, IssuerConfig, UserRule},
+    issuers::{Claim, ConsoleClient, IssuerConfig, UserRule},
     kafka::KafkaConfig,
     listeners::{ListenerConfig, ListenerProtocol},
     logins::{ListenerPolicy, LoginMethod, Logins},

@@ -37,7 +37,14 @@ pub(super) fn build(
     let is_certified = move |host: &str| tls.iter().any(|tls| tls.is_valid_for(host));
     let hosts = Hosts::new(names.map(String::as_str), is_certified);
     let grpc = InProcess::new(slot, identity.clone());
-    HttpApi::new(config.http.api, hosts, slot.clone(), grpc, config.listener_budget_bytes())
+    HttpApi::new(
+        config.http.api,
+        hosts,
+        slot.clone(),
+        grpc,
+        config.listener_budget_bytes(),
+        &config.auth.issuers,
+    )
 }
 
 /// Gives each request its `ConnectInfo<HttpConnection>`.

@@ -126,7 +126,8 @@ async fn who(cluster: &Cluster, jwt: &str) -> Result<(u16, String)> {
 }
 
 async fn expect(cluster: &Cluster, jwt: &str, status: u16, text: &str) -> Result<()> {
-    let answer = who(cluster, jwt).await?;
+    // A node may wait longer for its issuer than the harness waits for one answer.
+    let answer = wait::until("an answer", ANSWER_LIMIT, async || who(cluster, jwt).await).await?;
     ensure!(answer.0 == status && answer.1.contains(text), "{status} {text}: {answer:?}");
     Ok(())
 }
@@ -167,6 +168,14 @@ async fn groups_and_scopes_stand_for_users_through_new_keys_and_an_outage() -> R
     cluster.client_builder().token(&ann).connect().await?.create_user(NewUser::new("new")).await?;
     let parts = ["\"change\"", "\"ops\"", &format!("{}#ann", people.url), "CreateUser"];
     ensure!(cluster.log_text(1)?.lines().any(|line| parts.iter().all(|part| line.contains(part))));
+
+    // A single key without an id fits every header, so only its signature shows that it was replaced.
+    for key in [Issuer::new()?, Issuer::new()?] {
+        let mut unnamed = key.jwk();
+        unnamed.as_object_mut().context("a key is an object")?.remove("kid");
+        machines.with(|answers| answers.keys = json!({"keys": [unnamed]}));
+        expect(&cluster, &machines.sign(&key, "orders", json!({})), 200, "\"orders\"").await?;
+    }
 
     let next_key = Issuer::new()?;
     Box::pin(a_new_key_renews_open_connections(&cluster, &people, [&key, &next_key])).await?;
@@ -238,7 +247,7 @@ async fn a_check_tells_a_wrong_issuer_from_one_that_is_down() -> Result<()> {
         (
             |answers| answers.document["jwks_uri"] = json!("https://127.0.0.2:1/"),
             false,
-            "add \"127.0.0.2\" to key_hosts",
+            "add \"127.0.0.2\" to other_hosts",
         ),
         (|answers| answers.keys = json!({"keys": []}), false, "it has no key for signatures"),
         (|answers| answers.keys["padding"] = json!("a".repeat(1 << 20)), false, "more than 1 MiB"),

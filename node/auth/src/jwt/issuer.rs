@@ -12,7 +12,7 @@ use super::{
     advice,
     claims::Claims,
     key_file::KeyFile,
-    key_set::{KeySet, Keys, NoKey},
+    key_set::{KeySet, NoKey},
     refresh::{Refresh, Refresher},
 };
 use crate::{
@@ -89,15 +89,21 @@ impl Issuer {
         })
     }
 
-    /// Returns the keys that may have signed a JWT with this header. An unknown one may be new, so it is asked for.
-    pub(super) async fn keys_for(&self, id: Option<&str>, algorithm: Algorithm) -> Result<Keys, LoginError> {
-        let found = match (self.keys.find(id, algorithm), &self.refresh) {
-            (Err(NoKey::Unknown), Some(refresh)) => {
-                match (refresh.now().await, self.keys.find(id, algorithm)) {
-                    (false, Err(NoKey::Unknown)) => return Err(LoginError::Busy),
-                    (_, found) => found,
-                }
-            }
+    /// Returns the key that has signed a JWT with this header. If none has, the keys are fetched: the issuer may have
+    /// a new one, also under an old id.
+    pub(super) async fn signing_key(
+        &self,
+        id: Option<&str>,
+        algorithm: Algorithm,
+        has_signed: impl Fn(&Arc<Key>) -> bool,
+    ) -> Result<Arc<Key>, LoginError> {
+        let find =
+            || self.keys.find(id, algorithm)?.into_iter().find(&has_signed).ok_or(NoKey::WrongSignature);
+        let found = match (find(), &self.refresh) {
+            (Err(_), Some(refresh)) => match (refresh.now().await, find()) {
+                (false, Err(NoKey::Unknown)) => return Err(LoginError::Busy),
+                (_, found) => found,
+            },
             (Err(NoKey::Unknown), None) => {
                 return Err(LoginError::Invalid(format!("{} (auth.jwt.keys)", NoKey::Unknown)));
             }

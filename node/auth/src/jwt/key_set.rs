@@ -37,7 +37,7 @@ pub(super) struct LoadedKeys {
     pub(super) fault: Option<String>,
 }
 
-/// Why no key fits the header of a JWT. It displays as the sentence for the client.
+/// Why no key fits a JWT. It displays as the sentence for the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum NoKey {
     #[error("the JWT does not name its key (kid), and the node's key set has several")]
@@ -46,6 +46,8 @@ pub(super) enum NoKey {
     Unknown,
     #[error("the algorithm of the JWT is not one that its key is for")]
     OtherAlgorithm,
+    #[error("the signature of the JWT is wrong")]
+    WrongSignature,
 }
 
 impl KeySet {

@@ -55,6 +55,7 @@ pub(super) const ASSETS: &[(&str, &[u8])] = assets![
     "session.js",
     "settings.js",
     "shell.js",
+    "sign-on.js",
     "theme.css",
     "topic.js",
     "topics.js",

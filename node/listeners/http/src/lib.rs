@@ -20,6 +20,7 @@ mod rabbitmq;
 mod request;
 mod routes;
 mod schema;
+mod sign_on;
 #[cfg(test)]
 mod tests;
 mod to_json;
@@ -30,30 +31,35 @@ use axum::{
     Extension, Router,
     body::Body,
     extract::{ConnectInfo, Request, State},
-    http::{HeaderMap, HeaderValue, Method, StatusCode, header::CONTENT_TYPE, request::Parts},
+    http::{
+        HeaderMap, HeaderValue, Method, StatusCode,
+        header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE},
+        request::Parts,
+    },
     middleware::{self, Next},
     response::{IntoResponse as _, Response},
     routing::{any, get},
 };
 use bytes::Bytes;
+use skein_node_config::IssuerConfig;
 use skein_node_env::tasks;
 use skein_node_grpc::InProcess;
 use skein_node_service::ServiceSlot;
 use skein_proto::NAMESPACE_METADATA;
 
-use self::{budget::Budget, calls::Call, failure::Failure, request::RequestInput};
+use self::{budget::Budget, calls::Call, failure::Failure, request::RequestInput, sign_on::SignOn};
 pub use self::{connection::HttpConnection, origin::Hosts};
 
 const PREFIX: &str = "/api/v1";
 
+const CONTENT_POLICY: &str = "\
+    default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; \
+    connect-src 'self'; manifest-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'; trusted-types 'none'";
+
 /// The browser security headers on every response of the API and the console.
 const SECURITY_HEADERS: [(&str, &str); 6] = [
-    (
-        "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; \
-         connect-src 'self'; manifest-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
-         require-trusted-types-for 'script'; trusted-types 'none'",
-    ),
+    ("content-security-policy", CONTENT_POLICY),
     ("x-content-type-options", "nosniff"),
     ("x-frame-options", "DENY"),
     ("referrer-policy", "same-origin"),
@@ -69,6 +75,7 @@ pub struct HttpApi {
     slot: ServiceSlot,
     grpc: InProcess,
     budget: Budget,
+    sign_on: SignOn,
 }
 
 impl HttpApi {
@@ -79,8 +86,9 @@ impl HttpApi {
         slot: ServiceSlot,
         grpc: InProcess,
         budget_bytes: usize,
+        issuers: &[IssuerConfig],
     ) -> Self {
-        Self { is_on, hosts, slot, grpc, budget: Budget::new(budget_bytes) }
+        Self { is_on, hosts, slot, grpc, budget: Budget::new(budget_bytes), sign_on: SignOn::new(issuers) }
     }
 
     /// Returns the routes of the port, whose requests need a `ConnectInfo<HttpConnection>`. `others` get all paths that
@@ -171,9 +179,17 @@ async fn serve_api(
 }
 
 /// Other sites may link to the console: its files are the same for everybody.
-async fn serve_console(State(api): State<Arc<HttpApi>>, request: Request) -> Response {
+async fn serve_console(
+    State(api): State<Arc<HttpApi>>,
+    ConnectInfo(connection): ConnectInfo<HttpConnection>,
+    request: Request,
+) -> Response {
     secured(match api.admit(request.headers()) {
-        Ok(()) => console::file(request.uri().path(), request.headers()),
+        Ok(()) if request.uri().path() == sign_on::PATH => api.sign_on.list(connection.listener().logins),
+        Ok(()) => {
+            let policy = [(CONTENT_SECURITY_POLICY, api.sign_on.content_policy.clone())];
+            (policy, console::file(request.uri().path(), request.headers())).into_response()
+        }
         Err(failure) => {
             let status =
                 if failure.reason == Some("API_OFF") { StatusCode::NOT_FOUND } else { failure.status };

@@ -8,8 +8,8 @@ const CHANGE_MS_MAX = 60_000;
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Query Empty values are left out. */
 /** @typedef {{ query?: Query, body?: object, authorization?: string, timeoutMs?: number }} Options */
 
-/** Who calls, and what happens when the node no longer accepts them. */
-export const caller = { authorization: "", onRefused: () => {} };
+/** The credentials of calls, the hook that renews them, and the hook for when the node refuses them. */
+export const caller = { authorization: "", beforeCall: async () => {}, onRefused: () => {} };
 
 export class ApiError extends Error {
   /**
@@ -56,6 +56,7 @@ export const basic = (user, password) =>
  * @returns {Promise<T>}
  */
 export async function call(method, route, options = {}) {
+  await caller.beforeCall();
   const { query = {}, body, authorization = caller.authorization } = options;
   const headers = new Headers(authorization ? { authorization } : {});
   if (body) headers.set("content-type", "application/json");

@@ -4,16 +4,19 @@ import { explain } from "./dialog.js";
 import { h, patch } from "./dom.js";
 import { Entered, folded, input } from "./fields.js";
 import { logInWithPassword, logInWithToken } from "./session.js";
-import { notice } from "./widgets.js";
+import { beginSignOn, listIssuers } from "./sign-on.js";
+import { button, notice } from "./widgets.js";
 
 /** @import { Child } from "./dom.js" */
 
 export const brand = () =>
   h("div", { class: "brand" }, h("img", { src: "console/icon.svg", alt: "", width: 30, height: 30 }), "Skein");
 
-/** @type {(onDone: () => Promise<void>, note: string) => void} */
-export function showLogin(onDone, note) {
-  const problem = h("div", { role: "alert" }, note && notice("accent", note));
+/** @type {(onDone: () => Promise<void>, note: string, tone?: "accent" | "bad") => void} */
+export function showLogin(onDone, note, tone = "accent") {
+  const problem = h("div", { role: "alert" }, note && notice(tone, note));
+  /** @type {(error: unknown) => void} */
+  const showProblem = (error) => patch(problem, notice("bad", explain(error)));
   /** @type {(logIn: (entered: Entered) => Promise<void>, ...content: Child[]) => HTMLElement} */
   const form = (logIn, ...content) => {
     /** @type {(event: Event) => Promise<void>} */
@@ -25,7 +28,7 @@ export function showLogin(onDone, note) {
         await logIn(new Entered(event));
         await onDone();
       } catch (error) {
-        patch(problem, notice("bad", explain(error)));
+        showProblem(error);
       }
       element.ariaBusy = null;
     };
@@ -34,6 +37,7 @@ export function showLogin(onDone, note) {
   };
   frame("Log in",
     !isSecureContext && notice("warn", "This connection is not encrypted. Others on the network can read a password."),
+    signOnButtons(showProblem),
     form((entered) => logInWithPassword(entered.exact("user"), entered.exact("password")),
       input("User", "user", { required: true, autocomplete: "username", autocapitalize: "none" }),
       input("Password", "password", { required: true, type: "password", autocomplete: "current-password" }),
@@ -43,6 +47,16 @@ export function showLogin(onDone, note) {
       h("button", { class: "button" }, "Log in with the token"))),
     problem);
   document.querySelector("input")?.focus();
+}
+
+/** @type {(onError: (error: unknown) => void) => HTMLElement} */
+function signOnButtons(onError) {
+  const buttons = h("div", { class: "stack sign-on" });
+  listIssuers().then((issuers) => patch(buttons, issuers.map((issuer) => {
+    const label = `Log in with ${issuer.label || new URL(issuer.url).hostname}`;
+    return button(label, () => beginSignOn(issuer).catch(onError), "primary");
+  })), onError);
+  return buttons;
 }
 
 /** @type {(reason: string) => void} */

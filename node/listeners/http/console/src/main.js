@@ -11,8 +11,10 @@ const RETRY_MS = 2000;
 let running = new AbortController();
 
 applyTheme();
-resume();
-void start();
+resume().then(start, (/** @type {unknown} */ error) => {
+  forget();
+  showLogin(start, explain(error), "bad");
+});
 
 async function start() {
   try {

@@ -1,6 +1,7 @@
 // Logs in and out, and knows what the user may do. That only decides what is offered: nodes check every call.
 
 import { ApiError, basic, call, caller, path } from "./http.js";
+import { endSignOn, resumeSignOn } from "./sign-on.js";
 
 /** A working day. */
 const TOKEN_TTL_MS = 8 * 3_600_000;
@@ -17,10 +18,15 @@ export const session = {
   namespaces: [],
 };
 
-/** Continues the login of this tab after a reload. */
-export function resume() {
+/** Continues the login of this tab after a reload. Throws if a single sign-on has just failed. */
+export async function resume() {
   const token = ownToken();
   if (token) caller.authorization = `Bearer ${token.secret}`;
+  if (!(await resumeSignOn())) return;
+  // The node's reason tells the user why the provider's token is not enough.
+  await call("GET", "/whoami").catch((/** @type {unknown} */ error) => {
+    if (!(error instanceof ApiError && error.isTransient)) throw error;
+  });
 }
 
 /** Reads who the user is, and which namespaces it has. */
@@ -67,6 +73,7 @@ export async function logOut() {
 }
 
 export function forget() {
+  endSignOn();
   caller.authorization = "";
   sessionStorage.removeItem(STORAGE_KEY);
   Object.assign(session, { user: null, namespaces: [] });
