@@ -79,8 +79,8 @@ pub(crate) struct ConnectArgs {
 }
 
 impl ConnectArgs {
-    /// Returns the settings of flags, variables and the context together.
-    pub(crate) fn options(&self, output: &Output) -> anyhow::Result<ConnectOptions> {
+    /// Returns the settings of flags, variables and the context together, and that context's name if its token is used.
+    pub(crate) fn options(&self, output: &Output) -> anyhow::Result<(ConnectOptions, Option<String>)> {
         let given = self.given()?;
         let named = self.context_name();
         let contexts = match Contexts::load() {
@@ -88,7 +88,8 @@ impl ConnectArgs {
             Err(_) if named.is_none() && !given.servers.is_empty() => Contexts::default(),
             loaded => loaded?,
         };
-        let mut options = match named.as_deref().or(contexts.current()) {
+        let (context, is_token_given) = (named.as_deref().or(contexts.current()), given.token.is_some());
+        let mut options = match context {
             Some(name) => {
                 let saved = contexts.get(name)?;
                 if named.is_some() && !are_among(&given.servers, &saved.servers) {
@@ -105,10 +106,9 @@ impl ConnectArgs {
             options.servers = SERVERS_DEFAULT.map(str::to_owned).to_vec();
         }
         ask_for_password(&mut options)?;
-        if exposes_credentials(&options) {
-            output.note("the credentials are sent in plain text; use TLS, with --ca or SKEIN_CA");
-        }
-        Ok(options)
+        warn_of_plain_text(&options, output);
+        let token_context = context.filter(|_| options.token.is_some() && !is_token_given).map(str::to_owned);
+        Ok((options, token_context))
     }
 
     /// Returns the name of the context that a flag or variable asks for.
@@ -243,11 +243,19 @@ pub(crate) fn uses_tls(options: &ConnectOptions) -> bool {
     *tls || ca.is_some() || cert.is_some() || tls_server_name.is_some() || has_scheme
 }
 
+pub(crate) fn warn_of_plain_text(options: &ConnectOptions, output: &Output) {
+    if exposes_credentials(options) {
+        output.note("the credentials are sent in plain text; use TLS, with --ca or SKEIN_CA");
+    }
+}
+
+pub(crate) fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
 fn exposes_credentials(options: &ConnectOptions) -> bool {
-    let is_local = |server: &String| {
-        let host = address(server).rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
-        host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-    };
+    let is_local =
+        |server: &String| address(server).rsplit_once(':').is_some_and(|(host, _)| is_loopback(host));
     let has_secret = options.password.is_some() || options.token.is_some();
     has_secret && !uses_tls(options) && !options.servers.iter().all(is_local)
 }

@@ -57,7 +57,8 @@ fn hint(reason: Reason, sentence: &str) -> Option<&'static str> {
         Reason::GroupNotFound => Some("`skein queue show` has the groups of a queue"),
         Reason::NoLeader | Reason::NotLeader => Some("see `skein cluster status`, and try again"),
         Reason::CredentialsMissing => Some(
-            "log in with --user or SKEIN_USER and SKEIN_PASSWORD, with SKEIN_TOKEN, or with a `skein context`",
+            "log in with --user or SKEIN_USER and SKEIN_PASSWORD, with SKEIN_TOKEN, with `skein login`, \
+             or with a `skein context`",
         ),
         Reason::CredentialsInvalid => {
             Some("check SKEIN_USER, SKEIN_PASSWORD, SKEIN_TOKEN and `skein context show`")

@@ -17,12 +17,14 @@ mod consume;
 mod context;
 mod definitions;
 mod destructive;
+mod dialer;
 mod group;
 mod hints;
 mod history;
 mod import;
 mod interrupt;
 mod kafka_group;
+mod login;
 mod namespace;
 mod output;
 mod permission;
@@ -47,6 +49,7 @@ mod waits;
 use std::{any::TypeId, io, path::PathBuf, process::ExitCode, thread};
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand, builder::FalseyValueParser};
+use skein_client::ClientBuilder;
 use skein_proto::names::DEFAULT_NAMESPACE;
 use tokio::runtime::{Builder, Runtime};
 
@@ -162,6 +165,10 @@ enum Command {
     /// Save connections with their credentials, and switch between them.
     #[command(subcommand)]
     Context(context::ContextCommand),
+    /// Log in through your company's OpenID provider.
+    Login(login::LoginArgs),
+    /// End the login of `skein login`.
+    Logout,
     /// Print a script that completes commands and options in a shell.
     Completions(completions::CompletionsArgs),
 }
@@ -230,24 +237,18 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Completions(ref args) => return Ok(completions::run(args, command())?),
         Command::Backup(ref args) if args.verify => return backup::verify(args, output),
         Command::Check(command) => return Box::pin(check::run(command, &cli.connect, output)).await,
+        Command::Login(args) => return Box::pin(login::log_in(args, &cli.connect, output)).await,
+        Command::Logout => return Box::pin(login::log_out(&cli.connect, output)).await,
         _ => {}
     }
-    let mut options = cli.connect.options(output)?;
-    let timeout = cli.connect.timeout;
+    let (builder, chosen) = Box::pin(client_builder(&cli, output)).await?;
     if let Command::Import(command) = cli.command {
-        return Box::pin(import::run(command, options, &cli.connect, output)).await;
+        return Box::pin(import::run(command, builder, chosen, &cli.connect, output)).await;
     }
     if let Command::Definitions(command) = cli.command {
-        return Box::pin(definitions::run(command, options, &cli.connect, output)).await;
+        return Box::pin(definitions::run(command, builder, &cli.connect, output)).await;
     }
-    let namespace = options.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
-    if is_cluster_wide(&cli.command) {
-        options.namespace = None;
-    }
-    // If a command waits for the cluster to change, `--timeout` limits that wait, and each call has the default
-    // timeout.
-    let waits = matches!(&cli.command, Command::Cluster(command) if command.waits());
-    let builder = connect::builder(&options, timeout.filter(|_| !waits))?;
+    let (namespace, timeout) = (chosen.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned()), cli.connect.timeout);
     let client = connect::connect(&builder, output).await?;
     if output.asks()
         && let Some(question) = Box::pin(destructive::question(&client, &cli.command)).await
@@ -283,12 +284,32 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Namespace(command) => namespace::run(&client, command, output).await,
         Command::Check(_)
         | Command::Context(_)
+        | Command::Login(_)
+        | Command::Logout
         | Command::Completions(_)
         | Command::Import(_)
         | Command::Definitions(_) => {
             unreachable!("these commands are handled earlier")
         }
     }
+}
+
+/// Returns the builder of the command's clients, and the namespace that flags, variables or the context choose.
+async fn client_builder(cli: &Cli, output: &Output) -> anyhow::Result<(ClientBuilder, Option<String>)> {
+    let (mut options, token_context) = cli.connect.options(output)?;
+    let namespace = options.namespace.clone();
+    options.namespace.take_if(|_| is_cluster_wide(&cli.command));
+    // If a command waits for the cluster to change, `--timeout` limits that wait, and each call has the default
+    // timeout.
+    let waits = matches!(&cli.command, Command::Cluster(command) if command.waits());
+    let timeout = cli.connect.timeout.filter(|_| !waits);
+    let mut builder = connect::builder(&options, timeout)?;
+    if let Some(context) = token_context
+        && let Some(token) = login::resume(context, timeout, output).await?
+    {
+        builder = builder.renewable_token(&token);
+    }
+    Ok((builder, namespace))
 }
 
 /// These commands are about the whole cluster, and must work before the namespace exists.
@@ -303,6 +324,8 @@ const fn is_cluster_wide(command: &Command) -> bool {
             | Command::Namespace(_)
             | Command::Backup(_)
             | Command::Restore(_)
+            | Command::Import(_)
+            | Command::Definitions(_)
     )
 }
 

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Writes results to stdout and everything else to stderr.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Output {
     json: bool,
     is_terminal: bool,

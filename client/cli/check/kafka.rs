@@ -62,7 +62,7 @@ const BROKER_ADVICE: &[(&str, &[&str], &str)] = &[
     (
         "ssl.principal.mapping.rules",
         &["DEFAULT"],
-        "in Skein, a certificate logs in as the user that its CN names",
+        "in Skein, a certificate logs in by its CN, or by the rules of [[auth.certificates]]",
     ),
     ("super.users", &[], "give these users the role admin"),
     ("transactional.id.expiration.ms", &["604800000"], "Skein remembers a transactional id for up to a week"),
@@ -116,7 +116,9 @@ async fn check_broker(
     check_defaults(found, &described.configs);
     for config in described.configs.iter().filter(|config| config.config_source != FROM_DEFAULT) {
         let (name, value) = (config.name.as_str(), config.value.as_deref());
-        let advice = BROKER_ADVICE.iter().find(|(known, ..)| name.ends_with(known));
+        let of_listener = name.strip_prefix("listener.name.").and_then(|rest| rest.split_once('.'));
+        let advice =
+            BROKER_ADVICE.iter().find(|(known, ..)| *known == of_listener.map_or(name, |(_, name)| name));
         // Kafka hides the values of configurations that it does not define itself.
         let is_harmless = |harmless: &[&str]| {
             let is_listed = |item: &str| item.rsplit('.').next().is_some_and(|last| harmless.contains(&last));

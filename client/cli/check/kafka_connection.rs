@@ -16,7 +16,8 @@ use kafka_protocol::{
 use ring::{digest, hmac, pbkdf2};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::source::{ANSWER_BYTES_MAX, Source, Stream};
+use super::source::{ANSWER_BYTES_MAX, Source};
+use crate::dialer::Stream;
 
 /// Kafka allows no more iterations of SCRAM. Many more would take minutes.
 const ITERATIONS_MAX: u32 = 16_384;
@@ -48,7 +49,7 @@ impl<'a> KafkaConnection<'a> {
         mechanism: Mechanism,
     ) -> anyhow::Result<Self> {
         let versions = BTreeMap::from([(ApiVersionsRequest::KEY, 0..=0)]);
-        let mut this = Self { source, stream: source.connect(address).await?, versions, last_id: 0 };
+        let mut this = Self { source, stream: source.dialer.connect(address).await?, versions, last_id: 0 };
         let answer = this.call(0..=0, &ApiVersionsRequest::default()).await;
         let answer = answer
             .with_context(|| format!("{address} does not answer as Kafka does; does it need --tls?"))?;
@@ -81,7 +82,7 @@ impl<'a> KafkaConnection<'a> {
         request.encode(&mut frame, version)?;
         let length = u32::try_from(frame.len() - 4)?;
         frame[..4].copy_from_slice(&length.to_be_bytes());
-        let mut answer = self.source.in_time(exchange(&mut self.stream, &frame, self.last_id)).await?;
+        let mut answer = self.source.dialer.in_time(exchange(&mut self.stream, &frame, self.last_id)).await?;
         ResponseHeader::decode(&mut answer, R::Response::header_version(version))?;
         R::Response::decode(&mut answer, version)
     }

@@ -3,18 +3,20 @@
 use anyhow::{Context as _, anyhow, bail, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
+use http_body_util::Full;
 use hyper::{
     Request, StatusCode, Uri,
-    client::conn::http1,
     header::{AUTHORIZATION, HOST},
     http::request::Builder,
 };
-use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 
-use super::source::{ANSWER_BYTES_MAX, Source, Stream, host_of};
-use crate::{connect::ConnectArgs, output::Output};
+use super::source::{ANSWER_BYTES_MAX, Source};
+use crate::{
+    connect::ConnectArgs,
+    dialer::{Stream, host_of, send_http},
+    output::Output,
+};
 
 /// The API of one node.
 pub(super) struct ManagementApi {
@@ -55,7 +57,8 @@ impl ManagementApi {
             let login = BASE64_STANDARD.encode(format!("{user}:{}", password.expose()));
             request = request.header(AUTHORIZATION, format!("Basic {login}"));
         }
-        let read = self.source.in_time(send(self.source.connect(&self.address).await?, request)).await;
+        let read =
+            self.source.dialer.in_time(send(self.source.dialer.connect(&self.address).await?, request)).await;
         read.with_context(|| format!("cannot read /api/{}", resource.split('?').next().unwrap_or_default()))
     }
 
@@ -63,22 +66,21 @@ impl ManagementApi {
     pub(super) async fn metrics(&self, port: u16) -> anyhow::Result<String> {
         let address = format!("{}:{port}", host_of(&self.address));
         let request = Request::get("/metrics").header(HOST, &address);
-        let text = self.source.in_time(send(self.source.connect_plain(&address).await?, request)).await?;
+        let text = self
+            .source
+            .dialer
+            .in_time(send(self.source.dialer.connect_plain(&address).await?, request))
+            .await?;
         Ok(String::from_utf8_lossy(&text).into_owned())
     }
 }
 
 async fn send(stream: impl Stream + 'static, request: Builder) -> anyhow::Result<Bytes> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
-    match response.status() {
-        StatusCode::OK => {}
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+    match send_http(stream, request.body(Full::default())?, ANSWER_BYTES_MAX).await? {
+        (StatusCode::OK, body) => Ok(body),
+        (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => {
             bail!("it needs --user with the tag administrator")
         }
-        status => bail!("the answer is {status}"),
+        (status, _) => bail!("the answer is {status}"),
     }
-    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-    Ok(body.map_err(|error| anyhow!(error))?.to_bytes())
 }

@@ -13,6 +13,8 @@ use anyhow::{Context as _, anyhow};
 use serde::{Deserialize, Serialize};
 use skein_client::{ConnectOptions, Secret};
 
+use crate::login::SignOn;
+
 /// All saved connections, and the one that is used unless another is named.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -35,6 +37,24 @@ struct Saved {
     password: Option<String>,
     token: Option<String>,
     namespace: Option<String>,
+    sign_on: Option<SignOn>,
+}
+
+/// The contexts while no other command can change them.
+pub(crate) struct LockedContexts {
+    pub(crate) contexts: Contexts,
+    path: PathBuf,
+    dir: File,
+}
+
+impl LockedContexts {
+    /// Replaces the file atomically, and unlocks it.
+    pub(crate) fn save(self) -> anyhow::Result<()> {
+        let text = toml::to_string(&self.contexts).with_context(|| cannot_write(&self.path))?;
+        replace(&self.path, &text)
+            .and_then(|()| self.dir.sync_all())
+            .with_context(|| cannot_write(&self.path))
+    }
 }
 
 impl Contexts {
@@ -44,17 +64,20 @@ impl Contexts {
     }
 
     /// Changes the file atomically. A lock serialises concurrent commands.
-    pub(super) fn change(change: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    pub(crate) fn change(change: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let mut locked = Self::lock()?;
+        change(&mut locked.contexts)?;
+        locked.save()
+    }
+
+    /// Waits for the file's lock, and reads it.
+    pub(crate) fn lock() -> anyhow::Result<LockedContexts> {
         let path = location()
             .context("there is no home directory; set SKEIN_CONTEXTS_FILE to a file for the contexts")?;
         // Resolve a symbolic link, so that its target is replaced and not the link.
         let path = fs::canonicalize(&path).or_else(|_| path::absolute(&path))?;
-        let cannot_write = || format!("cannot write {}", path.display());
-        let dir = lock_parent(&path).with_context(cannot_write)?;
-        let mut contexts = Self::read(&path)?;
-        change(&mut contexts)?;
-        let text = toml::to_string(&contexts).with_context(cannot_write)?;
-        replace(&path, &text).and_then(|()| dir.sync_all()).with_context(cannot_write)
+        let dir = lock_parent(&path).with_context(|| cannot_write(&path))?;
+        Ok(LockedContexts { contexts: Self::read(&path)?, path, dir })
     }
 
     pub(crate) fn current(&self) -> Option<&str> {
@@ -74,8 +97,17 @@ impl Contexts {
         (options.tls, options.tls_server_name) = (saved.tls, saved.tls_server_name);
         (options.ca, options.cert, options.key) = (saved.ca, saved.cert, saved.key);
         (options.user, options.namespace) = (saved.user, saved.namespace);
-        (options.password, options.token) = (saved.password.map(Secret::from), saved.token.map(Secret::from));
+        let token = saved.sign_on.and_then(|sign_on| sign_on.jwt()).or(saved.token);
+        (options.password, options.token) = (saved.password.map(Secret::from), token.map(Secret::from));
         Ok(options)
+    }
+
+    pub(crate) fn sign_on(&self, name: &str) -> Option<&SignOn> {
+        self.contexts.get(name)?.sign_on.as_ref()
+    }
+
+    pub(crate) fn set_sign_on(&mut self, name: &str, sign_on: SignOn) {
+        self.contexts.entry(name.to_owned()).or_default().sign_on = Some(sign_on);
     }
 
     /// Saves a connection, with absolute paths.
@@ -94,6 +126,7 @@ impl Contexts {
             password: exposed(options.password),
             token: exposed(options.token),
             namespace: options.namespace,
+            sign_on: None,
         };
         self.contexts.insert(name.to_owned(), saved);
         Ok(())
@@ -117,6 +150,10 @@ impl Contexts {
             anyhow!("line {line} of {} is malformed; correct it, or delete the file", path.display())
         })
     }
+}
+
+fn cannot_write(path: &Path) -> String {
+    format!("cannot write {}", path.display())
 }
 
 fn location() -> Option<PathBuf> {

@@ -18,11 +18,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 use serde_json::json;
-use skein_client::{ClientBuilder, ConnectOptions};
+use skein_client::ClientBuilder;
 
 use self::{live::LiveState, model::Scope, plan::Step};
 use crate::{
-    connect::{self, ConnectArgs},
+    connect::ConnectArgs,
     import,
     output::{Output, visible_json},
 };
@@ -65,13 +65,12 @@ pub(crate) enum DefinitionsCommand {
 
 pub(crate) async fn run(
     command: DefinitionsCommand,
-    mut options: ConnectOptions,
+    builder: ClientBuilder,
     flags: &ConnectArgs,
     output: &Output,
 ) -> anyhow::Result<()> {
     // Only a flag restricts the command to one namespace: a variable or the context would omit definitions unnoticed.
-    options.namespace = None;
-    let (builder, only) = (connect::builder(&options, flags.timeout)?, flags.namespace_name.as_deref());
+    let only = flags.namespace_name.as_deref();
     match command {
         DefinitionsCommand::Export => export(&builder, only, output).await,
         DefinitionsCommand::Apply { file, dry_run, prune } => {

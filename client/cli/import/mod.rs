@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::Subcommand;
-use skein_client::ConnectOptions;
+use skein_client::ClientBuilder;
 use skein_proto::names::{DEFAULT_NAMESPACE, namespace_of_vhost};
 
 pub(crate) use self::file::{decode, read_bytes};
@@ -19,10 +19,7 @@ use self::{
     report::Report,
     target::Target,
 };
-use crate::{
-    connect::{self, ConnectArgs},
-    output::Output,
-};
+use crate::{connect::ConnectArgs, output::Output};
 
 /// The exchanges that every namespace has.
 pub(crate) const IMPLICIT_EXCHANGES: [&str; 5] =
@@ -76,12 +73,12 @@ pub(crate) fn omissions(definitions: Vec<u8>) -> anyhow::Result<Vec<Omission>> {
 
 pub(crate) async fn run(
     ImportCommand::Rabbitmq { file, dry_run }: ImportCommand,
-    mut options: ConnectOptions,
+    builder: ClientBuilder,
+    chosen: Option<String>,
     flags: &ConnectArgs,
     output: &Output,
 ) -> anyhow::Result<()> {
     let definitions = file::read(&file)?;
-    let chosen = options.namespace.take();
     let original = definitions.original_vhost_name.as_deref();
     let home = chosen.as_deref().or(original).map_or(DEFAULT_NAMESPACE, namespace_of_vhost).to_owned();
     let plan = Plan::new(definitions, &home);
@@ -92,7 +89,7 @@ pub(crate) async fn run(
         );
     }
     let mut report = Report::new(output, dry_run);
-    let target = Target::connect(connect::builder(&options, flags.timeout)?, dry_run).await?;
+    let target = Target::connect(builder, dry_run).await?;
     let imported = Box::pin(target.import(&plan, &mut report)).await;
     report.finish(imported)
 }
