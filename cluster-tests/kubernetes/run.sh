@@ -9,7 +9,7 @@ here=$(dirname "$(realpath "$0")")
 if [ "${1:?name the directory that cargo xtask dist wrote}" = --missing ]; then
   [ "$(id -u)" = 0 ] || echo root
   for tool in etcd kube-{apiserver,controller-manager,scheduler,proxy} kubelet kubectl helm coredns containerd ctr \
-    runc catatonit /usr/lib/cni/ptp ip iptables openssl kcat; do
+    runc catatonit /usr/lib/cni/ptp ip iptables nsenter pgrep openssl kcat; do
     command -v "$tool" >/dev/null || echo "$tool"
   done
   exit 0

@@ -43,8 +43,14 @@ kubectl label node machine topology.kubernetes.io/zone=east
 skein-node init --shared --name skein --hosts 'skein-{node_id}.skein-nodes.skein.svc' \
   --san "skein.skein.svc,$MACHINE" >/dev/null
 kubectl create secret generic skein --from-file skein-cluster/shared
+key=(-newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 30)
+openssl req -x509 "${key[@]}" -subj /CN=company -keyout company.key -out company.crt
+openssl req -x509 "${key[@]}" -subj /CN=mq -CA company.crt -CAkey company.key -keyout mq.key -out mq.crt \
+  -addext "subjectAltName=IP:$MACHINE" -addext basicConstraints=CA:FALSE
+kubectl create secret tls mq --cert mq.crt --key mq.key
 helm install skein "$chart" --wait --set oneNodePerMachine=false,resources.requests.cpu=300m,zoneFrom=machine \
-  --set "externalKafka.type=NodePort,externalKafka.address=$MACHINE:3009{ordinal},monitoring.dashboard=true"
+  --set "outside.type=NodePort,outside.host=$MACHINE,outside.kafkaAddress=$MACHINE:3008{ordinal}" \
+  --set outside.certificateSecret=mq,monitoring.dashboard=true
 SKEIN_PASSWORD=$(<skein-cluster/admin-password)
 export SKEIN_SERVERS=skein.skein.svc:7101 SKEIN_CA=skein-cluster/ca.crt SKEIN_USER=admin SKEIN_PASSWORD
 settle
@@ -60,6 +66,27 @@ for ((sent = 0; ; sent += 100)); do
   sleep 0.1
 done | tee sent | skein publish orders &
 publisher=$!
+
+step "connect Kafka clients inside and outside at once, each with its own CA and addresses"
+kafka=(kcat -m 60 -X security.protocol=SASL_SSL -X sasl.mechanism=PLAIN -X sasl.username=admin
+  -X "sasl.password=$SKEIN_PASSWORD")
+# The client inside has the network of a pod.
+inside=(nsenter --net --target "$(pgrep --oldest --exact skein-node)" "${kafka[@]}" -b skein.skein.svc:9092
+  -X "ssl.ca.location=$SKEIN_CA")
+outside=("${kafka[@]}" -b "$MACHINE:30081" -X ssl.ca.location=company.crt)
+skein queue create events --partitions 8 --retention limits --max-age 1d
+[ "$("${inside[@]}" -L | grep -c "broker \(.\) at skein-\1.skein-nodes")" = 3 ] || fail "wrong addresses inside"
+[ "$("${outside[@]}" -L | grep -c "broker \(.\) at $MACHINE:3008\1")" = 3 ] || fail "wrong addresses outside"
+"${inside[@]}" -C -t events -c 2000 -q >inside &
+readers=($!)
+"${outside[@]}" -C -t events -c 2000 -q >outside &
+readers+=($!)
+seq 1 1000 | sed 's/.*/&:&/' | "${inside[@]}" -P -t events -K :
+seq 1001 2000 | sed 's/.*/&:&/' | "${outside[@]}" -P -t events -K :
+wait "${readers[@]}"
+for side in inside outside; do sort -n "$side" | cmp - <(seq 2000); done
+[[ $(skein --servers "$MACHINE:30102" --ca company.crt cluster status --json) == *"$MACHINE:30102"* ]] ||
+  fail "gRPC's clients outside are told other addresses"
 
 step "delete a pod"
 kubectl delete pod skein-1
@@ -101,15 +128,15 @@ skein cluster wait
 touch stop
 wait "$publisher"
 
-step "uninstall, and install over the same volumes"
+step "uninstall, and install over the same volumes with externalKafka"
 helm get values skein --output yaml >values.yaml
 helm uninstall skein --wait --cascade foreground
-helm install skein "$chart" --values values.yaml >/dev/null
+helm install skein "$chart" --values values.yaml \
+  --set "externalKafka.type=NodePort,externalKafka.address=$MACHINE:3009{ordinal}" >/dev/null
 settle
 
 step "read everything, with Kafka's protocol through the node ports and with gRPC"
-kafka=(kcat -b "$MACHINE:30091" -m 60 -X security.protocol=SASL_SSL -X "ssl.ca.location=$SKEIN_CA"
-  -X sasl.mechanism=PLAIN -X sasl.username=admin -X "sasl.password=$SKEIN_PASSWORD")
+kafka+=(-b "$MACHINE:30091" -X "ssl.ca.location=$SKEIN_CA")
 [ "$("${kafka[@]}" -L | grep -c "broker \(.\) at $MACHINE:3009\1")" = 5 ] || fail "nodes advertise other addresses"
 "${kafka[@]}" -C -t orders -e -q | sort -n | cmp - sent
 skein consume orders | sort -n | cmp - sent

@@ -520,6 +520,8 @@ fn the_values_of_the_chart_reach_the_nodes_and_mistakes_are_refused() {
         "replicas=65",
         "replicaCount=3",
         "replicas=2",
+        r#"security.mode="open" outside.host="a""#,
+        r#"outside.logins=["scram"] outside.host="a""#,
         r#"outside.kafkaAddress="k:3009{ordinal}" replicas=10"#,
         r#"outside.sourceRanges=["10.0.0.0/8"] outside.type="NodePort" outside.host="a""#,
         r#"externalKafka.address="k.example.com:9092""#,

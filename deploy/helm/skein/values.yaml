@@ -58,6 +58,8 @@ outside:
   # "machines.example.com:3009{ordinal}". {ordinal} stands for the pod's number. Empty: no Kafka.
   kafkaAddress: ""
   type: LoadBalancer
+  # With NodePort, the ports at `host`.
+  nodePorts: {grpc: 30102, http: 30202, amqp: 30671}
   # For all these Services, and in addition for those of the pods, where {ordinal} may be used.
   annotations: {}
   kafkaAnnotations: {}

@@ -20,6 +20,9 @@ name = "outside"
 listen = "0.0.0.0:{{ $port }}"
 {{- /* The address for Kafka differs between pods, so it is in their environment. */}}
 {{- if has $protocol (list "grpc" "http") }}
+{{- if eq ($outside.type | default "") "NodePort" }}
+{{- $port = get ($outside.nodePorts | required "outside.host with a NodePort needs outside.nodePorts") $protocol | int }}
+{{- end }}
 advertise = "{{ $outside.host }}:{{ $port }}"
 {{- end }}
 {{- if $outside.certificateSecret }}

@@ -1,6 +1,12 @@
 {{- $outside := .Values.outside | default dict }}
 {{- with include "skein.outsidePorts" . | fromYaml }}
+{{- if and (eq $.Values.security.mode "open") (not $outside.logins) }}
+{{- fail "security.mode is open, so anybody outside could do everything; set outside.logins, with anonymous if that is meant" }}
+{{- end }}
 {{- if $outside.host }}
+{{- if and $outside.logins (not (without $outside.logins "scram")) }}
+{{- fail "outside.logins has only scram, which only Kafka's clients can use; add another method, or leave outside.host out" }}
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +18,12 @@ spec:
   selector: {{ include "skein.labels" $ }}
   ports:
     {{- range $protocol, $port := . }}
-    - {name: {{ $protocol }}, port: {{ $port }}, targetPort: outside-{{ $protocol }}}
+    - name: {{ $protocol }}
+      port: {{ $port }}
+      targetPort: outside-{{ $protocol }}
+      {{- if eq ($outside.type | default "") "NodePort" }}
+      nodePort: {{ get $outside.nodePorts $protocol | int }}
+      {{- end }}
     {{- end }}
 {{- end }}
 {{- end }}
