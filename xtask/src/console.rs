@@ -25,7 +25,8 @@ pub(crate) const NODE: Prerequisite<'_> = (
         "npm -v && node -e 'const [a, b] = process.versions.node.split(`.`); process.exit(+(a * 1e3 + +b < 20019))'",
     ],
 );
-const CHROMIUM: Prerequisite<'_> = ("Chromium", &["sh", "-c", r#""${SKEIN_CHROMIUM:-chromium}" --version"#]);
+pub(crate) const CHROMIUM: Prerequisite<'_> =
+    ("Chromium", &["sh", "-c", r#""${SKEIN_CHROMIUM:-chromium}" --version"#]);
 
 /// Returns the job for `cargo xtask test`, which runs [`test()`].
 pub(crate) fn job() -> Result<Job> {
@@ -51,7 +52,7 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
 }
 
 /// Installs the tools, only once for concurrent callers, and returns the package's directory.
-fn install(root: &Path) -> Result<PathBuf> {
+pub(crate) fn install(root: &Path) -> Result<PathBuf> {
     let lock = File::create(target_dir()?.join("console.lock"))?;
     lock.lock()?;
     let dir = root.join(DIR);

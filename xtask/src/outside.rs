@@ -32,7 +32,7 @@ pub(crate) type Prerequisite<'a> = (&'a str, &'a [&'a str]);
 const HARNESS: &str = "harness";
 
 /// The folders of [`DIR`] that have Python code.
-const PYTHON_DIRS: [&str; 5] = [HARNESS, "amqp", "bench", "kafka", "released"];
+const PYTHON_DIRS: [&str; 6] = [HARNESS, "amqp", "bench", "company", "kafka", "released"];
 
 /// The programs that the benchmark runs.
 const BENCH_PROGRAMS: [&str; 3] = ["skein-node", "skein", "amqp-load"];
@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 27] = [
+const JOBS: [(&str, &str); 28] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -56,6 +56,7 @@ const JOBS: [(&str, &str); 27] = [
     ("amqp/spring", "amqp spring"),
     ("amqp/streams", "amqp streams"),
     ("amqp/transactions", "amqp transactions"),
+    ("company/renewals", "company renewals"),
     ("kafka/applications", "kafka applications"),
     ("kafka/changes", "kafka changes"),
     ("kafka/check", "kafka check"),
@@ -123,6 +124,7 @@ pub(crate) fn job(root: &Path, protocol: &str, arguments: &[&str]) -> Result<Exi
         ("python", ["pages"]) => pytest(root, "cluster-tests/bench", &[]),
         ("python", _) => pytest(root, CLIENT_DIR, &[]),
         ("stubs", [language]) => pytest(root, STUBS_DIR, &["-k", &format!("[{language}]")]),
+        ("company", _) => company(root),
         _ => runner(root, protocol, &suite::planted_node()?, &target_dir()?.join("debug"), arguments),
     }?;
     exit_code(&mut command)
@@ -163,7 +165,7 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
 fn is_skipped(command: &str) -> Result<bool> {
     let python = ["python3", "-c", "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"];
     let network = ["unshare", "--map-root-user", "--net", "ip", "link", "set", "lo", "up"];
-    let needs: [(&str, &[&str], bool); 8] = [
+    let needs: [(&str, &[&str], bool); 10] = [
         ("Python 3.11 with venv", &python, true),
         (
             "a network namespace",
@@ -181,6 +183,7 @@ fn is_skipped(command: &str) -> Result<bool> {
                 "check",
                 "compression",
                 "exactly-once",
+                "renewals",
                 "shares",
                 "mirror",
                 "tokens",
@@ -192,7 +195,13 @@ fn is_skipped(command: &str) -> Result<bool> {
         ),
         // From this version on, Go fetches the toolchain that go.mod names.
         ("Go 1.21", &["sh", "-c", "go env GOTOOLCHAIN | grep -q ."], command == "go"),
-        (console::NODE.0, console::NODE.1, command == "typescript"),
+        (console::NODE.0, console::NODE.1, ["renewals", "typescript"].contains(&command)),
+        (console::CHROMIUM.0, console::CHROMIUM.1, command == "renewals"),
+        (
+            "HAProxy, OpenSSL and certutil",
+            &["which", "haproxy", "openssl", "certutil"],
+            command == "renewals",
+        ),
         ("kcat", &["kcat", "-V"], command == "applications"),
         ("make and g++, with zlib, zstd and OpenSSL", &["sh", "-c", NATIVE_PROBE], command == "librdkafka"),
     ];
@@ -217,6 +226,14 @@ fn pytest(root: &Path, dir: &str, arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(environment(root)?);
     command.args(["-m", "pytest", "-q", "-p", "no:cacheprovider"]).args(arguments);
     command.env("PYTHONDONTWRITEBYTECODE", "1").envs(programs()?).current_dir(root.join(dir));
+    Ok(command)
+}
+
+/// Returns the test of `cluster-tests/company`, whose OpenID provider and browser driver are among the console's tools.
+fn company(root: &Path) -> Result<Command> {
+    console::install(root)?;
+    let mut command = python(root, &[HARNESS])?;
+    command.arg(root.join(DIR).join("company/company_main.py")).arg(tools_dir()?).envs(programs()?);
     Ok(command)
 }
 

@@ -22,5 +22,5 @@ export default [
     },
   },
   { files: ["node/listeners/http/console/src/*.js"], languageOptions: { globals: globals.browser } },
-  { files: ["cluster-tests/console/*.mjs"], languageOptions: { globals: { ...globals.node, ...globals.browser } } },
+  { files: ["cluster-tests/*/*.mjs"], languageOptions: { globals: { ...globals.node, ...globals.browser } } },
 ];
