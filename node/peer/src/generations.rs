@@ -15,7 +15,7 @@ use std::{
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use skein_node_env::{
-    disk::{self, Disk},
+    disk::{self, Access, Disk},
     lock::Mutex,
     tasks,
 };
@@ -138,7 +138,7 @@ impl Generations {
         loop {
             self.advance(sync_count());
             if let Err(error) = self.save().await {
-                // As on a full disk. The next round tries again.
+                // The next round tries again.
                 tracing::debug!(%error, "the generations of the data directory were not saved");
             }
             self.tell_all(peers).await;
@@ -181,7 +181,7 @@ impl Generations {
         };
         let Some(record) = changed else { return Ok(()) };
         let (disk, dir, text) = (Arc::clone(&self.disk), self.dir.clone(), serde_json::to_string(&record)?);
-        let saved = tasks::spawn_blocking(move || disk::replace_text(disk.as_ref(), &dir, FILE, &text));
+        let saved = tasks::spawn_blocking(move || write(disk.as_ref(), &dir, &text));
         saved.await.map_err(io::Error::other)??;
         self.state.lock().saved = record;
         Ok(())
@@ -223,6 +223,21 @@ impl Generations {
 impl Record {
     fn sent_to(&self, peer: NodeId) -> u64 {
         self.sent.get(&peer.get()).copied().unwrap_or_default()
+    }
+}
+
+/// Replaces the file. A full disk takes no new file while the log still grows within its segments, so the file is then
+/// overwritten. If that write is torn, the directory counts as an old copy, which is safe.
+fn write(disk: &dyn Disk, dir: &Path, text: &str) -> io::Result<()> {
+    match disk::replace_text(disk, dir, FILE, text) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+            let file = disk.open(&dir.join(FILE), Access::Write { direct: false })?;
+            let mut padded = text.as_bytes().to_vec();
+            padded.resize(text.len().max(usize::try_from(file.bytes()?).map_err(io::Error::other)?), b' ');
+            file.write_cached(&padded)?;
+            file.sync_data()
+        }
+        replaced => replaced,
     }
 }
 
@@ -278,6 +293,18 @@ mod tests {
         let text = disk::read_text_from(&copy, &Path::new("data").join(FILE)).unwrap();
         assert_eq!(text, r#"{"outdated":true,"sent":{"2":2},"received":{}}"#);
         assert!(start(&copy).gate.current().must_distrust, "a restart must not end the distrust");
+    }
+
+    #[tokio::test]
+    async fn a_copy_is_noticed_although_the_disk_has_been_full_since() {
+        let (disk, peer) = (FaultyDisk::new(1), start(&FaultyDisk::new(2)));
+        round(&start(&disk), Some(&peer), 1).await;
+        let copy = disk.duplicate();
+        disk.refuse_creations(u64::MAX);
+        round(&start(&disk), Some(&peer), 1).await;
+        disk.restart();
+        assert_eq!(start(&disk).may_vote_with(&Some(&peer), PEER).now_or_never(), Some(true));
+        assert_eq!(start(&copy).may_vote_with(&Some(&peer), PEER).now_or_never(), None);
     }
 
     #[tokio::test]
