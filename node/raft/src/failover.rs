@@ -80,7 +80,7 @@ impl FastFailover {
         }
     }
 
-    async fn elect_leaders(&self, dead: NodeId, mut orphans: Vec<LeaderlessShard>) {
+    async fn elect_leaders(self: &Arc<Self>, dead: NodeId, mut orphans: Vec<LeaderlessShard>) {
         if orphans.is_empty() {
             return;
         }
@@ -102,7 +102,7 @@ impl FastFailover {
             let last_of = |node| status_of(node).map_or(status.last, |status| status.last);
             let others: Vec<_> = living.map(|node| (node, last_of(node))).collect();
             let turn = ElectionOrder::new(group.shard(), (self.node, status.last), &others);
-            tasks::spawn(campaign(orphan, turn));
+            tasks::spawn(campaign(Arc::clone(self), dead, orphan, turn));
         }
     }
 
@@ -120,6 +120,15 @@ impl FastFailover {
             }
         }
         orphans
+    }
+
+    /// Whether so many replicas answer with a longer log than `last` that this one cannot get a quorum.
+    async fn cannot_win(&self, dead: NodeId, orphan: &LeaderlessShard, last: Option<EntryId>) -> bool {
+        let answers = self.ask_others(dead, std::slice::from_ref(orphan)).await;
+        let longer = answers.values().flat_map(BTreeMap::values).filter(|other| other.last > last).count();
+        let voters = orphan.group.voters();
+        let living = voters.iter().filter(|voter| **voter != dead).count();
+        longer > 0 && living.saturating_sub(longer) <= voters.len() / 2
     }
 
     /// Asks the other surviving nodes for the status of their replicas.
@@ -208,8 +217,8 @@ impl ElectionOrder {
 }
 
 /// Stands for election whenever it is this replica's turn, until the shard has a leader or the last attempt has failed.
-async fn campaign(orphan: LeaderlessShard, turn: ElectionOrder) {
-    let LeaderlessShard { group, term: dead_term, .. } = orphan;
+async fn campaign(failover: Arc<FastFailover>, dead: NodeId, orphan: LeaderlessShard, turn: ElectionOrder) {
+    let LeaderlessShard { ref group, term: dead_term, .. } = orphan;
     let mut leadership = group.leadership();
     let mut voted_in = dead_term;
     let mut attempt = 0;
@@ -219,14 +228,16 @@ async fn campaign(orphan: LeaderlessShard, turn: ElectionOrder) {
         if time::timeout(pause, current).await.is_ok() {
             return;
         }
-        let Some(ReplicaStatus { vote, .. }) = group.replica_status().await else { return };
+        let Some(ReplicaStatus { vote, last }) = group.replica_status().await else { return };
         if vote.node != group.node() && vote.term > voted_in {
             // Another node has this replica's vote, and is about to lead. To stand now would only depose it.
             voted_in = vote.term;
             pause = VOTED_PAUSE;
             continue;
         }
-        if attempt < ATTEMPTS_MAX {
+        // The rank may rest on a missing answer. A replica with a shorter log that went on standing would spend its
+        // vote in each term just before the better one asks for it.
+        if attempt == 0 || attempt < ATTEMPTS_MAX && !failover.cannot_win(dead, &orphan, last).await {
             group.eligibility.campaign(vote).await;
         }
         attempt += 1;

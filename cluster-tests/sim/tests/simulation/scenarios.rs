@@ -115,3 +115,11 @@ fn after_a_restart_of_all_nodes_the_election_waits_for_no_lease() {
     let run = Run::script("crash:1,2,3:5000..6000");
     assert!(!run.elected(6..7).is_empty(), "{}", run.0);
 }
+
+/// Node 3 lags, and gets no answer when it asks for node 1's log, so it stands first.
+#[test]
+fn a_lagging_replica_does_not_split_every_vote_of_a_failover() {
+    let run = Run::script("cut-off:3:4850..5002 crash:2:5000..9000 freeze:1:5000..5090");
+    assert!(run.logged(1, "fast failover elected no leader").is_empty(), "{}", run.0);
+    assert_eq!(run.elected(5..6), [1], "{}", run.0);
+}
