@@ -294,7 +294,6 @@ url = "https://id.example.org/shop"
             ("other_hosts = ['a; script-src b']".to_owned(), "takes host names"),
             ("console = { client_id = '' }".to_owned(), "console has an empty client_id"),
             ("console = { client_id = 'a', scopes = ['b c'] }".to_owned(), "a list of single words"),
-            ("console = { client_id = 'a', client_secret = 'b' }".to_owned(), "client_secret"),
             ("users = [{ user = 'ops' }]".to_owned(), "exactly one group, one scope or one subject"),
             ("users = [{ scope = 'a b', user = 'ops' }]".to_owned(), "exactly one group, one scope"),
             ("users = [{ group = 'team-*', user = 'ops' }]".to_owned(), "write a whole value, no pattern"),
@@ -304,5 +303,7 @@ url = "https://id.example.org/shop"
             let refused = parse(&format!("{GOOD}{lines}")).unwrap_err();
             assert!(refused.contains(expected), "{refused}");
         }
+        assert!(parse(&format!("{GOOD}console = {{ client_id = 'a' }}")).unwrap()[0].console.is_some());
+        assert!(parse(&format!("{GOOD}console = {{ client_id = 'a', client_secret = 'b' }}")).is_err());
     }
 }

@@ -1,6 +1,6 @@
 //! Tests fetch sessions, reads from disk, and fetching from a follower in the client's rack.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use skein_cluster_tests::{
@@ -36,6 +36,14 @@ async fn a_session_names_only_the_partitions_that_have_changed() {
             |epoch, moved: &[_]| request(moved).with_session_id(full.session_id).with_session_epoch(epoch);
         ensure!(ends(&reader.call(VERSION, &next(1, &[])).await?).is_empty());
 
+        // A node ends waits early for a second after its leaders have changed, as at its start.
+        wait::until("the leaders to settle", LIMIT, async || {
+            let asked_at = Instant::now();
+            writer.call(VERSION, &request(&[(0, 0)]).with_max_wait_ms(1_000)).await?;
+            ensure!(asked_at.elapsed() >= Duration::from_secs(1), "the wait has ended early");
+            Ok(())
+        })
+        .await?;
         reader.send(VERSION, &next(2, &[]).with_max_wait_ms(30_000)).await?;
         produce(&mut writer, 299).await?;
         ensure!(
