@@ -151,7 +151,8 @@ class Side:
             if message is not None and message.error() and message.error().code() == KafkaError._PARTITION_EOF:
                 break
             if message is None or message.error():
-                raise RuntimeError(f"{self.name} cannot be read: {'no answer' if message is None else message.error()}")
+                why = "no answer" if message is None else message.error()
+                raise RuntimeError(f"{self.name} cannot be read at {self.settings['bootstrap.servers']}: {why}")
             numbers.add(int(dict(message.headers())["number"]))
             if start == OFFSET_STORED:
                 consumer.commit(message=message, asynchronous=False)
@@ -207,6 +208,12 @@ def compare(seed: int, servers: tuple[str, str]) -> bool | None:
 
 def run(seeds: range, servers: tuple[str, str]) -> bool:
     """`servers` are Kafka's, and then Skein's."""
+    # Kafka creates its topic of offsets on first use, and answers NOT_COORDINATOR until it has loaded that.
+    kafka, groups = AdminClient({"bootstrap.servers": servers[0]}), [f"seed-{seed}" for seed in seeds]
+    wait_until(
+        "Kafka's coordinators",
+        lambda: not any(it.exception() for it in kafka.describe_consumer_groups(groups).values()),
+    )
     with ThreadPoolExecutor(AT_ONCE) as pool:
         verdicts = list(pool.map(lambda seed: compare(seed, servers), seeds))
     agreed, harmed, slow = (verdicts.count(verdict) for verdict in (True, False, None))
