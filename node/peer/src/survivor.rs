@@ -153,7 +153,7 @@ impl Survivor<'_> {
                     group.accept_lost_write(term, entry(last_log_id)).await;
                     Ok(())
                 }
-                Step::ForceQuorum(ForceQuorum { expected_log_id, index, surviving_node_ids }) => {
+                Step::ForceQuorum(ForceQuorum { expected_log_id, index, surviving_node_ids, is_prefix }) => {
                     let survivors = surviving_node_ids.into_iter().map(NodeId::new).collect();
                     group
                         .force_quorum(&ForcedQuorum {
@@ -161,6 +161,7 @@ impl Survivor<'_> {
                             term,
                             index,
                             survivors,
+                            is_prefix,
                         })
                         .await
                 }

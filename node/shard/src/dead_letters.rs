@@ -244,8 +244,14 @@ fn next_round(group: &RaftGroup, key: GroupKey, letters_max: usize) -> Option<Ro
     group.replica().with_messages(|shard| {
         let queue = shard.queue(key.queue)?;
         let group = queue.group(key.group)?;
-        let part = part_of(group.dead_letters().next()?.sequence);
-        let of_part = group.dead_letters().take_while(|letter| part_of(letter.sequence) == part);
+        let batch_of = |letter: &DeadLetter| {
+            (
+                shard.epoch().dead_letter_producer(key.queue, key.group, letter.sequence),
+                part_of(letter.sequence),
+            )
+        };
+        let (producer, part) = batch_of(&group.dead_letters().next()?);
+        let of_part = group.dead_letters().take_while(|letter| batch_of(letter) == (producer, part));
         let located = of_part.map_while(|letter| Some((letter, queue.locate(letter.offset, 1)?)));
         let letters: Vec<_> = located.take(letters_max).collect();
         if letters.is_empty() {
@@ -257,7 +263,7 @@ fn next_round(group: &RaftGroup, key: GroupKey, letters_max: usize) -> Option<Ro
             None => Destination::Queue(queue.settings().dead_letter_queue.clone()?),
         };
         Some(Round {
-            producer: shard.derived_producer(producer(key)),
+            producer,
             is_release: queue.settings().is_delay_queue(queue.name()),
             is_last: letters.len() as u64 == group.dead_letter_count(),
             letters,
@@ -479,11 +485,6 @@ fn first_origin(message: batch::Fields<'_>) -> Vec<(String, Bytes)> {
     told.collect()
 }
 
-/// Returns the producer that publishes a group's dead letters, the same under every leader.
-fn producer(key: GroupKey) -> ProducerId {
-    ProducerId::mixed([key.queue.get(), u64::from(key.group.get())])
-}
-
 /// Returns which part a dead letter belongs to: 1, 2, 3, ...
 fn part_of(sequence: Sequence) -> Sequence {
     Sequence::new((sequence.get() - Sequence::FIRST.get()) / PART_LETTERS + Sequence::FIRST.get())
@@ -505,7 +506,7 @@ mod tests {
     use super::*;
     use crate::bodies::Conversions;
 
-    /// FilterPredicate no message, and has no other answer.
+    /// Matches no message, and has no other answer.
     struct NoMatchClient;
 
     impl InternalClient for NoMatchClient {

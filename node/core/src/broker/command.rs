@@ -164,6 +164,8 @@ pub enum Command {
     BeginEpoch {
         /// Above every epoch and serial that the shard has used, even if it has lost its whole state.
         epoch_min: u64,
+        /// Whether the lost entries can only have followed the surviving ones, and not replaced any.
+        is_prefix: bool,
     },
     /// Notes that the group's dead letters up to a sequence are in the dead-letter queue.
     DeadLettersMoved {

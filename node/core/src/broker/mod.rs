@@ -14,6 +14,7 @@ mod command;
 mod coordination;
 mod dedup_window;
 mod drops;
+mod epoch;
 mod event;
 mod group;
 mod invitations;
@@ -68,6 +69,8 @@ pub use coordination::{
 };
 pub use dedup_window::{IdHash, QUEUE_IDS_MAX};
 pub use drops::{DropCounts, DropReason, Loss, Losses};
+#[doc(hidden)]
+pub use epoch::{Epoch, FormerEpoch};
 pub use event::Event;
 /// Deprecated name of [`DeadLetterReason`]. Not a type alias, through which variants could not be imported.
 pub use group::DeadLetterReason as GiveUpReason;

@@ -9,9 +9,9 @@ use skein_proto::{
 
 use super::{
     AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts,
-    EarlierTtl, Growth, IdHash, Invitation, KafkaKey, KafkaStateRecord, Layout, LogTime, PublishedBatch,
-    RestoreKey, RestoreRecord, Returned, Rewind, Settings, TopologyKey, TopologyRecord, TransactionKey,
-    TransactionRecord,
+    EarlierTtl, Epoch, Growth, IdHash, Invitation, KafkaKey, KafkaStateRecord, Layout, LogTime,
+    PublishedBatch, RestoreKey, RestoreRecord, Returned, Rewind, Settings, TopologyKey, TopologyRecord,
+    TransactionKey, TransactionRecord,
 };
 use crate::offsets::OffsetRange;
 
@@ -198,8 +198,8 @@ pub struct ShardRecord {
     pub time: LogTime,
     /// The rewind of its time, until the clocks have reached the former time.
     pub rewind: Option<Rewind>,
-    /// Rises whenever the shard goes on after a loss of entries.
-    pub epoch: u64,
+    /// Changes whenever the shard goes on after a loss of entries.
+    pub epoch: Epoch,
     /// The highest index known to be on the disks of all replicas.
     pub replicated_index: u64,
     /// The queues that were closed and never open again: the first and the last id of each range, lowest first.

@@ -22,9 +22,9 @@ use skein_proto::{
 
 use self::staging::Staging;
 use super::{
-    BlockSlice, Command, CoordinatedGroup, DropCounts, EntryMeta, Event, Home, LivePart, LiveSize, LogTime,
-    Losses, Outcome, Participant, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned, Rewind,
-    Settings,
+    BlockSlice, Command, CoordinatedGroup, DropCounts, EntryMeta, Epoch, Event, Home, LivePart, LiveSize,
+    LogTime, Losses, Outcome, Participant, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned,
+    Rewind, Settings,
     closed_queues::ClosedQueues,
     coordination::CoordinatedGroups,
     group::ReturnOutcome,
@@ -44,8 +44,7 @@ pub struct Shard {
     /// The time of the newest entry.
     time: LogTime,
     rewind: Option<Rewind>,
-    /// Rises whenever the shard goes on after a loss of entries.
-    epoch: u64,
+    epoch: Epoch,
     replicated_index: u64,
     /// Ids are not used again: a command that opens one of these comes from a node that does not know of the deletion.
     closed_queues: ClosedQueues,
@@ -232,11 +231,10 @@ impl Shard {
         self.time.leader_ms
     }
 
-    /// Returns a producer whose id is derived from this shard's offsets or sequences, for the shard's present epoch.
-    /// After a loss of entries those numbers are used again, and other queues would take new messages for duplicates.
+    /// Returns its epoch, which names the producers of its dead letters and redrives.
     #[doc(hidden)]
-    pub fn derived_producer(&self, producer: ProducerId) -> ProducerId {
-        if self.epoch == 0 { producer } else { ProducerId::mixed([producer.get(), self.epoch]) }
+    pub const fn epoch(&self) -> &Epoch {
+        &self.epoch
     }
 
     /// Returns the time by which the idleness of producers is measured.
@@ -325,9 +323,10 @@ impl Shard {
             }
             Command::Trim { queue } => self.trim(*queue),
             Command::CorrectTime => self.correct_time(),
-            Command::BeginEpoch { epoch_min } => {
-                self.epoch = self.epoch.saturating_add(1).max(*epoch_min);
-                self.home.skip_serials(self.epoch).into()
+            Command::BeginEpoch { epoch_min, is_prefix } => {
+                let former = is_prefix.then(|| self.epoch.ending_at(index, self.queues()));
+                self.epoch = Epoch { number: self.epoch.number.saturating_add(1).max(*epoch_min), former };
+                self.home.skip_serials(self.epoch.number).into()
             }
             Command::DeadLettersMoved { queue, group, up_to } => match self.change_dead_letters(*queue) {
                 Some(queue) => queue.dead_letters_moved(*group, *up_to),

@@ -98,7 +98,7 @@ frozen! {
     struct ShardRecord {
         time: LogTime, replicated_index: u64, closed_queues: Vec<(QueueId, QueueId)>, feature_level: FeatureLevel,
         drops: DropCounts,
-    } only live { rewind: None, epoch: 0 }
+    } only live { rewind: None, epoch: crate::broker::Epoch::default() }
 }
 
 frozen! {

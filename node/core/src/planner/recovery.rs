@@ -95,6 +95,15 @@ pub fn decide(replicas: &BTreeMap<NodeId, Replica>, survivors: &BTreeSet<NodeId>
     if chosen.is_damaged { Step::Blocked(Obstacle::Damaged(seed)) } else { Step::Continue(seed) }
 }
 
+/// Whether no leader can have replaced entries of a node's log and then served: its first entry would be on a quorum.
+pub fn is_prefix(replicas: &BTreeMap<NodeId, Replica>, node: NodeId) -> bool {
+    replicas.get(&node).filter(|chosen| chosen.has_state).is_some_and(|chosen| {
+        let witnesses =
+            replicas.iter().filter(|(_, other)| other.last.is_some() && other.last <= chosen.last);
+        is_quorum(chosen, &witnesses.map(|(node, _)| *node).collect())
+    })
+}
+
 fn restart_empty(replicas: &BTreeMap<NodeId, Replica>, survivors: &BTreeSet<NodeId>, turn: usize) -> Step {
     if let Some(node) = survivors.iter().find(|node| !replicas.contains_key(node)) {
         return Step::Blocked(Obstacle::NotOpen(*node));
@@ -135,6 +144,18 @@ mod tests {
 
     fn set(ids: &[u64]) -> BTreeSet<NodeId> {
         ids.iter().copied().map(NodeId::new).collect()
+    }
+
+    #[test]
+    fn a_log_is_a_prefix_only_if_a_quorum_has_nothing_newer() {
+        let at =
+            |last| Replica { last, voter_sets: vec![set(&[1, 2, 3])], has_state: true, ..Replica::default() };
+        let beside = |node, last| {
+            let replicas = [(NodeId::new(1), at(Some((2, 9)))), (NodeId::new(node), at(last))];
+            is_prefix(&replicas.into(), NodeId::new(1))
+        };
+        assert!(beside(2, Some((2, 5))));
+        assert!(!beside(2, Some((3, 6))) && !beside(2, None) && !beside(4, Some((2, 5))));
     }
 
     /// Returns an intact replica of a shard with the voters 1, 2 and 3.

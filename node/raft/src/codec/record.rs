@@ -6,9 +6,9 @@ use bytes::Bytes;
 use prost::Message;
 use skein_node_core::broker::{
     AccessKey, Binding, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterInfo,
-    DeadLetterReason, DeadLetterRun, DropCounts, EarlierTtl, GroupRecord, Growth, IdsRecord, KafkaKey,
-    Labelled, LogTime, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned,
-    Rewind, RoutedBatch, ShardRecord, TopologyKey,
+    DeadLetterReason, DeadLetterRun, DropCounts, EarlierTtl, Epoch, FormerEpoch, GroupRecord, Growth,
+    IdsRecord, KafkaKey, Labelled, LogTime, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record,
+    RecordKey, Returned, Rewind, RoutedBatch, ShardRecord, TopologyKey,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -418,13 +418,35 @@ fn shard_to_wire(record: &ShardRecord) -> wire::ShardRecord {
         passed_at_highest_ms: Some(record.time.passed_at_highest_ms),
         feature_level: record.feature_level.stored(),
         drops: drops_to_wire(record.drops),
-        epoch: record.epoch,
+        epoch: record.epoch.number,
+        former_epoch: record.epoch.former.as_ref().map(former_epoch_to_wire),
         rewind: record.rewind.map(|Rewind { from_ms, to_ms, undo_to_ms }| wire::TimeRewind {
             from_ms,
             to_ms,
             undo_to_ms,
         }),
     }
+}
+
+fn former_epoch_to_wire(former: &FormerEpoch) -> wire::FormerEpoch {
+    let letters = former.last_dead_letters.iter().map(|((queue, group), sequence)| wire::LastDeadLetter {
+        queue_id: queue.get(),
+        group_id: group.get(),
+        sequence: sequence.get(),
+    });
+    wire::FormerEpoch {
+        number: former.number,
+        end_index: former.end_index,
+        last_dead_letters: letters.collect(),
+    }
+}
+
+fn former_epoch_from_wire(former: &wire::FormerEpoch) -> FormerEpoch {
+    let letters = former
+        .last_dead_letters
+        .iter()
+        .map(|it| ((QueueId::new(it.queue_id), GroupId::new(it.group_id)), Sequence::new(it.sequence)));
+    FormerEpoch { number: former.number, end_index: former.end_index, last_dead_letters: letters.collect() }
 }
 
 fn shard_from_wire(record: wire::ShardRecord) -> Result<ShardRecord, DecodeError> {
@@ -447,7 +469,10 @@ fn shard_from_wire(record: wire::ShardRecord) -> Result<ShardRecord, DecodeError
     };
     Ok(ShardRecord {
         time,
-        epoch: record.epoch,
+        epoch: Epoch {
+            number: record.epoch,
+            former: record.former_epoch.as_ref().map(former_epoch_from_wire),
+        },
         rewind: record.rewind.map(|wire::TimeRewind { from_ms, to_ms, undo_to_ms }| Rewind {
             from_ms,
             to_ms,

@@ -14,10 +14,10 @@ use proptest::{collection::vec, option, prelude::*};
 use skein_node_core::{
     broker::{
         Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterInfo, DeadLetterReason,
-        DeadLetterRun, DropCounts, EarlierTtl, GroupRecord, Growth, IdHash, IdsRecord, LogTime, MessageMeta,
-        Overflow, PageRecord, Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord,
-        Record, RecordKey, Retention, Return, ReturnKind, Returned, Rewind, Routed, RoutedBatch, Settings,
-        ShardRecord, Unpark,
+        DeadLetterRun, DropCounts, EarlierTtl, Epoch, FormerEpoch, GroupRecord, Growth, IdHash, IdsRecord,
+        LogTime, MessageMeta, Overflow, PageRecord, Position, ProducerRecord, Properties, PublishedBatch,
+        QueuePart, QueueRecord, Record, RecordKey, Retention, Return, ReturnKind, Returned, Rewind, Routed,
+        RoutedBatch, Settings, ShardRecord, Unpark,
     },
     offsets::OffsetRange,
 };
@@ -159,7 +159,7 @@ fn shard_command() -> impl Strategy<Value = (Command, Bytes)> {
         (queue(), group(), position()).prop_map(|(queue, group, to)| Command::SeekGroup { queue, group, to }),
         queue().prop_map(|queue| Command::Trim { queue }),
         Just(Command::CorrectTime),
-        any::<u64>().prop_map(|epoch_min| Command::BeginEpoch { epoch_min }),
+        any::<(u64, bool)>().prop_map(|(epoch_min, is_prefix)| Command::BeginEpoch { epoch_min, is_prefix }),
         (queue(), group(), vec(range(), 0..4), vec(back, 0..4), vec(range(), 0..4), any::<u32>()).prop_map(
             |(queue, group, acks, returns, expired, seek_count)| Command::Settle {
                 queue,
@@ -253,7 +253,11 @@ fn keyed_record() -> impl Strategy<Value = (RecordKey, Record)> {
         let undo_to_ms = (leader_ms % 2 == 0).then_some(elapsed_ms);
         let rewind =
             (passed_ms % 2 == 0).then_some(Rewind { from_ms: highest_ms, to_ms: leader_ms, undo_to_ms });
-        let epoch = passed_at_highest_ms % 3;
+        let last_dead_letters =
+            [((QueueId::new(leader_ms), GroupId::new(7)), Sequence::new(passed_ms))].into();
+        let former = FormerEpoch { number: elapsed_ms, end_index: replicated_index, last_dead_letters };
+        let epoch =
+            Epoch { number: passed_at_highest_ms % 3, former: (highest_ms % 2 == 0).then_some(former) };
         Record::Shard(ShardRecord {
             time,
             rewind,

@@ -41,6 +41,8 @@ pub struct ForcedQuorum {
     pub index: u64,
     /// The surviving nodes. Those with a replica become learners.
     pub survivors: BTreeSet<NodeId>,
+    /// Whether the lost entries can only have followed those of this replica, and not replaced any.
+    pub is_prefix: bool,
 }
 
 /// Why a replica did not become the only voter.
@@ -95,8 +97,9 @@ impl Forcing<'_> {
         let padding_count = order.index.saturating_sub(last.map_or(0, |last| last.index));
         let padding =
             iter::repeat_with(|| EntryPayload::Blank).take(usize::try_from(padding_count).map_err(failed)?);
-        let mut payloads =
-            iter::once(EntryPayload::Membership(membership)).chain(self.new_ids()).chain(padding);
+        let mut payloads = iter::once(EntryPayload::Membership(membership))
+            .chain(self.new_ids(order.is_prefix))
+            .chain(padding);
         loop {
             let first = last.map_or(0, |last| last.index + 1);
             let entries = (first..).zip(payloads.by_ref().take(APPEND_ENTRIES_MAX));
@@ -122,7 +125,7 @@ impl Forcing<'_> {
     }
 
     /// Returns the entry after which no id of a lost entry is used again. It must precede every proposal.
-    fn new_ids(&self) -> Option<EntryPayload<Body, Membership>> {
+    fn new_ids(&self, is_prefix: bool) -> Option<EntryPayload<Body, Membership>> {
         let (command, leader_time_ms) = if self.handle.shard == ShardId::CATALOG {
             (ProposedCommand::for_catalog(&CatalogCommand::SkipIds), 0)
         } else {
@@ -130,7 +133,7 @@ impl Forcing<'_> {
             let epoch_min = self.handle.clock.wall_ms().saturating_mul(1_000);
             // This node's clock may be wrong, with no majority left to say so.
             let time_ms = self.handle.replica().with_messages(|shard| shard.leader_time_ms());
-            (ProposedCommand::for_shard(&Command::BeginEpoch { epoch_min }), time_ms)
+            (ProposedCommand::for_shard(&Command::BeginEpoch { epoch_min, is_prefix }), time_ms)
         };
         let body = || codec::encode_entry(EntryHead { leader_time_ms, replicated_index: 0 }, &[command]);
         (self.level >= FeatureLevel::LOST_QUORUMS).then(|| EntryPayload::Normal(Body(body())))

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::future;
-use skein_node_core::planner::recovery::{LogEnd, Obstacle, Replica, Step, decide, newest};
+use skein_node_core::planner::recovery::{LogEnd, Obstacle, Replica, Step, decide, is_prefix, newest};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::survivor::{
     AcceptLostWrite, ForceQuorum, LogId, RecoverReplicaRequest, ReplicaReport, ReportReplicasRequest,
@@ -253,10 +253,12 @@ impl ShardPlan<'_> {
             Step::AcceptLostWrite(last) => accept(last).collect(),
             Step::Continue(node) | Step::RestartEmpty(node) => {
                 let ends = self.reports.values().filter_map(|report| report.last_log_id);
+                let replicas = self.reports.iter().map(|(node, report)| (*node, replica(report))).collect();
                 let force = ForceQuorum {
                     expected_log_id: self.reports[&node].last_log_id,
                     index: ends.map(|last| last.index).max().unwrap_or_default(),
                     surviving_node_ids: survivors.to_vec(),
+                    is_prefix: is_prefix(&replicas, node),
                 };
                 vec![(node, request(WireStep::ForceQuorum(force)))]
             }

@@ -189,7 +189,7 @@ impl Shard {
         Record::Shard(ShardRecord {
             time: self.time,
             rewind: self.rewind,
-            epoch: self.epoch,
+            epoch: self.epoch.clone(),
             replicated_index: self.replicated_index,
             closed_queues: self.closed_queues.record(),
             feature_level: self.feature_level(),

@@ -192,3 +192,30 @@ fn a_redriven_message_pushes_out_no_other() {
         );
     }
 }
+
+#[test]
+fn only_messages_that_have_certainly_kept_their_numbers_keep_their_producers_in_a_new_epoch() {
+    for is_prefix in [false, true] {
+        let (mut core, group) = (Core::new(settings(20, Some("dead")), &["charge"]), GroupId::new(1));
+        let returns = vec![Return { range: range_of(0, 2), attempt: 1, kind: ReturnKind::Rejected }];
+        core.apply(Command::Settle {
+            queue: QUEUE,
+            group,
+            acks: Vec::new(),
+            returns,
+            expired: Vec::new(),
+            seek_count: 0,
+        });
+        let last_index = core.1;
+        let producers = |core: &Core| {
+            let epoch = core.0.shard.epoch();
+            let of_letter = |sequence| epoch.dead_letter_producer(QUEUE, group, Sequence::new(sequence));
+            let of_entry = |index| epoch.redrive_producer(ProducerId::mixed([1]), index);
+            [of_letter(2), of_entry(last_index), of_letter(3), of_entry(last_index + 2)]
+        };
+        let before = producers(&core);
+        core.apply(Command::BeginEpoch { epoch_min: 50, is_prefix });
+        let kept: Vec<_> = producers(&core).into_iter().zip(before).map(|(new, old)| new == old).collect();
+        assert_eq!(kept, [is_prefix, is_prefix, false, false]);
+    }
+}

@@ -95,6 +95,7 @@ struct Target {
 /// A message to be moved.
 struct Letter {
     offset: Offset,
+    producer: ProducerId,
     target: Arc<Target>,
     /// The only group that gets it; `None` for all.
     group: Option<String>,
@@ -179,7 +180,7 @@ impl Round {
                     || scanned_bytes >= SCAN_BYTES_MAX
                     || (!letters.is_empty() && letter_bytes + encoded.len() > ROUND_BYTES_MAX);
                 scanned_bytes += encoded.len();
-                if !is_full && let Some(letter) = self.examine(offset, encoded).await? {
+                if !is_full && let Some(letter) = self.examine(offset, slice.index, encoded).await? {
                     letter_bytes += letter.batch.len();
                     letters.push(letter);
                 }
@@ -193,7 +194,7 @@ impl Round {
     }
 
     /// Returns how a message is moved; `None` if it stays, or if its target has to be authorised first.
-    async fn examine(&mut self, offset: Offset, encoded: Bytes) -> Result<Option<Letter>, Error> {
+    async fn examine(&mut self, offset: Offset, index: u64, encoded: Bytes) -> Result<Option<Letter>, Error> {
         let RedriveRoundRequest { to, reason, headers, targets, .. } = &self.request;
         let message = Message::decode(encoded).ok().filter(|it| letter::is_selected(it, reason, headers));
         let Some(message) = message else { return Ok(None) };
@@ -223,7 +224,20 @@ impl Round {
         let group = letter::group(&message).filter(|_| is_trusted && origin == Some(name.as_str()));
         let group = group.map(str::to_owned);
         let batch = batch::single(&letter::revive(message, &name).encode_to_vec(), &[]);
-        Ok(Some(Letter { offset, target, group, batch }))
+        let producer = self.producer(offset, index, &target)?;
+        Ok(Some(Letter { offset, producer, target, group, batch }))
+    }
+
+    /// Returns the producer of a message, which lies in the entry at `index`.
+    fn producer(&self, offset: Offset, index: u64, target: &Target) -> Result<ProducerId, Error> {
+        let base = ProducerId::mixed(if target.is_partitioned() {
+            // Its partition may have changed since an earlier attempt, so each message has a producer of its own.
+            [SINGLE_PRODUCER_SALT, self.source.id.get(), offset.get()]
+        } else {
+            [PART_PRODUCER_SALT, self.source.id.get(), offset.get() / u64::from(PART_MESSAGES)]
+        });
+        let replica = self.rounds.shards.group(self.source.shard)?.replica();
+        Ok(replica.with_messages(|shard| shard.epoch().redrive_producer(base, index)))
     }
 
     async fn target(&mut self, local_name: &str) -> Result<Option<Arc<Target>>, Error> {
@@ -323,23 +337,13 @@ impl Round {
 
     /// Publishes letters that share a batch, and returns how many were not stored before.
     async fn send(&self, letters: &[Letter]) -> Result<u32, Error> {
-        let Letter { offset, target, group, .. } = &letters[0];
-        let (producer, routed) = if target.is_partitioned() {
-            // Its partition may have changed since an earlier attempt, so each message has a producer of its own.
-            ([SINGLE_PRODUCER_SALT, self.source.id.get(), offset.get()], None)
-        } else {
-            let places =
-                letters.iter().map(|letter| saturated(letter.offset.get() % u64::from(PART_MESSAGES)));
-            let routed = Routed { follows: 0, places: places.collect() };
-            ([PART_PRODUCER_SALT, self.source.id.get(), part_of(*offset)], Some(routed))
-        };
-        let replica = self.rounds.shards.group(self.source.shard)?.replica();
+        let Letter { producer, target, group, .. } = &letters[0];
+        let places = letters.iter().map(|letter| saturated(letter.offset.get() % u64::from(PART_MESSAGES)));
+        let routed = (!target.is_partitioned()).then(|| Routed { follows: 0, places: places.collect() });
         let request = SendRequest {
             queue: target.name.clone(),
             queue_id: target.queue.id.get(),
-            producer_id: replica
-                .with_messages(|shard| shard.derived_producer(ProducerId::mixed(producer)))
-                .get(),
+            producer_id: producer.get(),
             sequence: Sequence::FIRST.get(),
             batch: letters.iter().map(|letter| &letter.batch[..]).collect::<Vec<_>>().concat().into(),
             routed,
@@ -406,17 +410,12 @@ impl Target {
 impl Letter {
     fn shares_batch(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.target, &other.target)
-            && !self.target.is_partitioned()
             && self.group == other.group
-            && part_of(self.offset) == part_of(other.offset)
+            && self.producer == other.producer
     }
 }
 
 fn is_transient(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
         || error.reason_code() == Some(Reason::OverBudget)
-}
-
-fn part_of(offset: Offset) -> u64 {
-    offset.get() / u64::from(PART_MESSAGES)
 }
