@@ -76,6 +76,10 @@ impl Pressure {
     const fn is_disk(self) -> bool {
         matches!(self, Self::Disk { .. })
     }
+
+    const fn has_room_for(self, bytes: u64) -> bool {
+        !matches!(self, Self::Disk { room_bytes, .. } if room_bytes < bytes)
+    }
 }
 
 /// Compacts the log, pass by pass.
@@ -123,6 +127,7 @@ impl Compactor {
             // Segments that were rewritten once must not be rewritten again and again.
             return;
         }
+        let written_before = self.log.stats().bytes_written;
         let snapshots_begun =
             groups.iter().map(|group| (group.shard(), group.receiver.begun_count())).collect();
         let (log, groups_of_plan) = (self.log.clone(), groups.to_vec());
@@ -144,16 +149,25 @@ impl Compactor {
             self.failed.clear();
         }
         let chosen = plan.choose_rewrites(pressure, self.log.segment_bytes(), &self.failed);
-        let are_left = chosen.len() < plan.rewrite.len();
+        let mut left_count = plan.rewrite.len();
         let bytes_per_s = REWRITE_BYTES_PER_S * if pressure.is_disk() { LOW_DISK_SPEEDUP } else { 1 };
-        for segment in chosen {
+        for (segment, live_bytes) in chosen {
+            // Replicas append meanwhile, and the end of a segment may stay unused. They leave room for one rewrite only.
+            let taken_bytes = match plan.retire.is_empty() {
+                true => 0,
+                false => self.log.stats().bytes_written - written_before + self.log.segment_bytes(),
+            };
+            if !pressure.has_room_for(taken_bytes + live_bytes) {
+                break;
+            }
+            left_count -= 1;
             if self.rewrite(segment, groups, bytes_per_s).await {
                 plan.retire.push(segment);
             } else {
                 self.failed.insert(segment);
             }
         }
-        self.has_more = are_left && !plan.retire.is_empty();
+        self.has_more = left_count > 0 && !plan.retire.is_empty();
         let unsaved = groups.iter().map(|group| group.shard()).collect();
         self.plan = Some(Plan { unsaved, snapshots_begun, ..plan });
     }
@@ -223,26 +237,22 @@ impl Compactor {
 }
 
 impl Plan {
-    /// Returns the segments to rewrite in this pass. Those that have `failed` before come last.
+    /// Returns the segments to rewrite in this pass, if there is room. Those that have `failed` before come last.
     fn choose_rewrites(
         &self,
         pressure: Pressure,
         segment_bytes: u64,
         failed: &BTreeSet<SegmentId>,
-    ) -> Vec<SegmentId> {
-        let (mut candidates, mut room_bytes) = (self.rewrite.clone(), u64::MAX);
-        if let Pressure::Disk { room_bytes: left_bytes, .. } = pressure {
+    ) -> Vec<(SegmentId, u64)> {
+        let mut candidates = self.rewrite.clone();
+        if pressure.is_disk() {
             // Rewriting takes space before it frees any, so what costs none goes first.
             candidates.retain(|_| self.retire.is_empty());
             candidates.sort_by_key(|(_, live_bytes)| live_bytes * ORDER_PARTS / segment_bytes);
-            room_bytes = left_bytes;
         }
         candidates.sort_by_key(|(segment, _)| failed.contains(segment));
-        let fitting = candidates.into_iter().map_while(|(segment, live_bytes)| {
-            room_bytes = room_bytes.checked_sub(live_bytes)?;
-            Some(segment)
-        });
-        fitting.take(REWRITES_PER_PASS_MAX).collect()
+        candidates.truncate(REWRITES_PER_PASS_MAX);
+        candidates
     }
 }
 
@@ -443,16 +453,14 @@ mod tests {
         let node = IsolatedNode::start(None).await;
         (0..2).for_each(|_| fill_segment(&node.log, ShardId::new(99)));
         let [dead, fuller, emptier] = [0, 1, 2].map(|place| node.log.survey()[place].id);
-        let mut plan =
-            Plan { retire: vec![dead], rewrite: vec![(fuller, 900), (emptier, 200)], ..Plan::default() };
+        let (fuller, emptier) = ((fuller, 900), (emptier, 200));
+        let mut plan = Plan { retire: vec![dead], rewrite: vec![fuller, emptier], ..Plan::default() };
         let (none, low) = (BTreeSet::new(), |room_bytes| Pressure::Disk { room_bytes, is_low: true });
         assert_eq!(plan.choose_rewrites(Pressure::None, 1_000, &none), [fuller, emptier]);
         assert_eq!(plan.choose_rewrites(low(9_000), 1_000, &none), []);
         plan.retire.clear();
         assert_eq!(plan.choose_rewrites(low(1_100), 1_000, &none), [emptier, fuller]);
-        assert_eq!(plan.choose_rewrites(low(1_099), 1_000, &none), [emptier]);
-        assert_eq!(plan.choose_rewrites(low(199), 1_000, &none), []);
-        assert_eq!(plan.choose_rewrites(low(1_099), 1_000, &[emptier].into()), [fuller]);
+        assert_eq!(plan.choose_rewrites(low(1_100), 1_000, &[emptier.0].into()), [fuller, emptier]);
     }
 
     /// Runs passes for as long as they have work, the first of them on a low disk or not.
@@ -496,6 +504,14 @@ mod tests {
         compact(&node, Pressure::None).await;
         let (before, low) =
             (node.log.stats().segment_count, Pressure::Disk { room_bytes: 1 << 30, is_low: true });
+        // Each segment has three quarters to rewrite. The second rewrite must leave a segment for appends.
+        let (groups, segment_bytes) =
+            (node.groups.iter().cloned().collect::<Vec<_>>(), node.log.segment_bytes());
+        for (room_bytes, rewrite_count) in [(segment_bytes / 8, 0), (2 * segment_bytes, 1)] {
+            let mut compactor = Compactor::new(node.log.clone(), Repairs::default());
+            compactor.begin(&groups, Pressure::Disk { room_bytes, is_low: true }).await;
+            assert_eq!(compactor.plan.unwrap().retire.len(), rewrite_count);
+        }
         compact(&node, low).await;
         let after = node.log.stats();
         assert!(before - after.segment_count >= before / 5, "from {before} to {after:?}");
