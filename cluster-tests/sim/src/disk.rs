@@ -15,7 +15,7 @@ use std::{
 use skein_cluster_tests::stamp;
 use skein_node_env::{
     blocking,
-    disk::{Access, DirLock, Disk, DiskFile, FreeSpace, WRITE_ALIGNMENT_BYTES, faulty::FaultyDisk},
+    disk::{Access, DirLock, Disk, DiskFile, FreeSpace, faulty::FaultyDisk},
 };
 use skein_node_storage::checkpoint::{
     CheckpointError, Checkpoints, StoreProvider, engine::memory::MemoryEngine,
@@ -342,13 +342,6 @@ impl DiskFile for File {
     }
 
     fn write_cached(&self, bytes: &[u8]) -> io::Result<()> {
-        // A file can grow within its last block, also on a full disk. The new length may be durable before the bytes.
-        let length = usize::try_from(self.inner.bytes()?).expect("files fit in memory");
-        if (length + 1..=length.next_multiple_of(WRITE_ALIGNMENT_BYTES)).contains(&bytes.len()) {
-            let mut grown = self.storage.files.contents(&self.path);
-            grown.resize(bytes.len(), 0);
-            self.storage.files.overwrite(&self.path, grown);
-        }
         self.inner.write_cached(bytes)
     }
 

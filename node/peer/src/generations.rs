@@ -29,6 +29,7 @@ use tokio::{
 };
 
 const FILE: &str = "generations.json";
+const BLOCK_BYTES: usize = 4_096;
 
 /// A copy that lacks less than this may go unnoticed, unless the node has started since it was made.
 const ADVANCE_EVERY: Duration = Duration::from_secs(5);
@@ -229,12 +230,15 @@ impl Record {
 /// Replaces the file. A full disk takes no new file while the log still grows within its segments, so the file is then
 /// overwritten. If that write is torn, the directory counts as an old copy, which is safe.
 fn write(disk: &dyn Disk, dir: &Path, text: &str) -> io::Result<()> {
-    match disk::replace_text(disk, dir, FILE, text) {
+    // Spaces leave room for the numbers to grow.
+    let padded = text.to_owned() + &" ".repeat(text.len().next_multiple_of(BLOCK_BYTES) - text.len());
+    match disk::replace_text(disk, dir, FILE, &padded) {
         Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
             let file = disk.open(&dir.join(FILE), Access::Write { direct: false })?;
-            let mut padded = text.as_bytes().to_vec();
-            padded.resize(text.len().max(usize::try_from(file.bytes()?).map_err(io::Error::other)?), b' ');
-            file.write_cached(&padded)?;
+            if file.bytes()? != padded.len() as u64 {
+                return Err(error);
+            }
+            file.write_cached(padded.as_bytes())?;
             file.sync_data()
         }
         replaced => replaced,
@@ -291,7 +295,7 @@ mod tests {
         assert_eq!(old.may_vote_with(&Some(&peer), PEER).now_or_never(), None);
         old.save().await.unwrap();
         let text = disk::read_text_from(&copy, &Path::new("data").join(FILE)).unwrap();
-        assert_eq!(text, r#"{"outdated":true,"sent":{"2":2},"received":{}}"#);
+        assert_eq!(text.trim_end(), r#"{"outdated":true,"sent":{"2":2},"received":{}}"#);
         assert!(start(&copy).gate.current().must_distrust, "a restart must not end the distrust");
     }
 
