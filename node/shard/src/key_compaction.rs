@@ -163,7 +163,7 @@ impl Cleaner {
         );
         let (reader, salt) = (self.bodies.reader(), [self.random.u64(), self.random.u64()]);
         let mut scan = Scan { cleaner: self, queue, settings_revision, reader, salt };
-        match scan.run(pass, &view).await {
+        match scan.run(pass, &view, schedule.unmapped_tombstones(&view, self.now_ms())).await {
             Ok(pass) => schedule.passed(pass.summary()),
             Err(PassError::Body(error)) => {
                 let (namespace, queue) = (names::namespace(&name), names::local(&name));
@@ -233,7 +233,15 @@ fn first_young(
 }
 
 impl Scan<'_> {
-    async fn run(&mut self, mut pass: Pass, view: &QueueView) -> Result<Pass, PassError> {
+    async fn run(
+        &mut self,
+        mut pass: Pass,
+        view: &QueueView,
+        mut tombstones: OffsetRange,
+    ) -> Result<Pass, PassError> {
+        while !tombstones.is_empty() && pass.has_capacity_for_tombstones() {
+            pass = self.step(pass, &mut tombstones, Pass::map_tombstones).await?;
+        }
         let mut range = view.old;
         while !range.is_empty() && pass.has_capacity() {
             pass = self.step(pass, &mut range, Pass::map).await?;

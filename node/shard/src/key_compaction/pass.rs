@@ -6,7 +6,8 @@
 //!
 //! Only blocks from before the queue had compaction are *shared* by several messages. Their dead messages are *erased*.
 //! Below feature level 11, or in a queue with too many erased ranges, they stay. So the sweep remembers the keys of
-//! shared blocks: a later message may have replaced one, and a tombstone must stay until that is gone.
+//! shared blocks: a later message may have replaced one, and a tombstone must stay until that is gone. If
+//! those keys are too many, the next pass maps the due tombstones again, and so finds all that they hide.
 
 use std::collections::BTreeMap;
 
@@ -48,6 +49,8 @@ pub(super) struct Summary {
     pub(super) clean_cost: u64,
     /// The first tombstone that a later pass can drop without new messages.
     pub(super) first_tombstone: Option<Offset>,
+    /// The first tombstone that the next pass must map again to drop it.
+    pub(super) first_unmapped: Option<Offset>,
 }
 
 /// One pass over a queue.
@@ -65,6 +68,8 @@ pub(super) struct Pass {
     shared_blocks: Vec<SharedBlock>,
     /// Whether a block stays whose keys are not remembered, so that any tombstone may hide a message in it.
     is_blind: bool,
+    /// Whether a message may stay although a mapped one has replaced it.
+    has_leftover: bool,
     has_dropped_shared: bool,
     /// Dead ranges, each with its number of blocks, in an order in which they can be dropped.
     dead: Vec<(OffsetRange, usize)>,
@@ -74,6 +79,7 @@ pub(super) struct Pass {
     /// The first tombstone that is not due, and the first that is due and may hide a message.
     first_young: Option<Offset>,
     first_held: Option<Offset>,
+    first_unmapped: Option<Offset>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -114,12 +120,14 @@ impl Pass {
             shared_keys: BTreeMap::new(),
             shared_blocks: Vec::new(),
             is_blind: false,
+            has_leftover: erasures_left == 0,
             has_dropped_shared: false,
             dead: Vec::new(),
             is_run_open: false,
             clean_cost: 0,
             first_young: None,
             first_held: None,
+            first_unmapped: None,
         }
     }
 
@@ -130,6 +138,19 @@ impl Pass {
     /// Returns the offset below which the queue is clean after this pass.
     pub(super) const fn end(&self) -> Offset {
         self.end
+    }
+
+    /// Tombstones get half of the keys, so that the clean part still grows.
+    pub(super) fn has_capacity_for_tombstones(&self) -> bool {
+        self.newest.len() < self.limits.keys.div_ceil(2)
+    }
+
+    /// Notes the tombstones of a clean block, if there is room. Comes before the uncleaned blocks.
+    pub(super) fn map_tombstones(&mut self, block: &Block) {
+        if self.has_capacity_for_tombstones() {
+            let tombstones = block.placed().filter(|(_, record)| record.is_tombstone);
+            self.newest.extend(tombstones.filter_map(|(offset, record)| Some((record.key?, offset))));
+        }
     }
 
     /// Notes the keys of the next uncleaned block, if there is room.
@@ -160,13 +181,14 @@ impl Pass {
         for (offset, record) in block.placed() {
             if self.judge(offset, record, place) {
                 self.shared_blocks[here].live_count += 1;
-            } else if place.is_some() || self.is_replaced(offset, record) {
-                // A tombstone may hide a message of its own block, unless the keys of that are remembered.
+            } else if place.is_some() || self.is_mapped(offset, record) {
+                // Any other tombstone may hide a message of its own block.
                 erasable.insert(OffsetRange::new(offset, 1));
             }
         }
         self.shared_blocks[here].live_count -= 1;
         let is_dead = self.shared_blocks[here].live_count == 0 && block.records.is_some();
+        self.has_leftover |= block.records.is_none();
         if place.is_none() {
             self.shared_blocks.pop();
             self.is_blind |= !is_dead && (is_shared || block.records.is_none());
@@ -199,7 +221,13 @@ impl Pass {
     pub(super) fn summary(&self) -> Summary {
         // The older messages that these tombstones hid may be gone now.
         let freed = self.first_held.filter(|_| self.has_dropped_shared);
-        Summary { clean_cost: self.clean_cost, first_tombstone: freed.or(self.first_young) }
+        let first_tombstone = freed.or(self.first_unmapped).or(self.first_young);
+        Summary { clean_cost: self.clean_cost, first_tombstone, first_unmapped: self.first_unmapped }
+    }
+
+    /// Whether all older messages with its key count as replaced.
+    fn is_mapped(&self, offset: Offset, record: Record) -> bool {
+        record.key.and_then(|key| self.newest.get(&key)).is_some_and(|newest| *newest >= offset)
     }
 
     fn is_replaced(&self, offset: Offset, record: Record) -> bool {
@@ -218,8 +246,11 @@ impl Pass {
         } else if offset >= self.tombstones_due_below {
             self.first_young.get_or_insert(offset);
             true
-        } else if hides || self.is_blind {
+        } else if hides || self.is_blind && (self.has_leftover || !self.is_mapped(offset, record)) {
             self.first_held.get_or_insert(offset);
+            if self.is_blind && !self.has_leftover {
+                self.first_unmapped.get_or_insert(offset);
+            }
             true
         } else {
             false
@@ -249,6 +280,7 @@ impl Pass {
 
     /// Erases messages of a block that keeps others, if the queue can.
     fn erase(&mut self, range: OffsetRange) {
+        self.has_leftover |= self.erasures_left == 0;
         if self.erasures_left > 0 {
             self.erasures_left -= 1;
             self.dead.push((range, 1));

@@ -79,6 +79,7 @@ impl Schedule {
             clean_cost: share(cost_of(view.bytes, view.message_count), clean_count, view.message_count),
             // Any message that an earlier leader has left may be one.
             first_tombstone: (view.cleaned_below > Offset::ZERO).then_some(Offset::ZERO),
+            first_unmapped: None,
         };
         Self { marks: VecDeque::new(), marked_at_ms: 0, last, waiting_since_ms: None, not_before_ms: 0 }
     }
@@ -108,6 +109,12 @@ impl Schedule {
         let due =
             self.marks.iter().take_while(|(_, at_ms)| at_ms.saturating_add(view.tombstone_ms) <= now_ms);
         due.last().map_or(Offset::ZERO, |(below, _)| view.spared_from.min(*below))
+    }
+
+    /// Returns where the due tombstones lie that the next pass must map again.
+    pub(super) fn unmapped_tombstones(&self, view: &QueueView, now_ms: u64) -> OffsetRange {
+        let end = self.tombstones_due_below(view, now_ms).min(view.cleaned_below);
+        OffsetRange::between(self.last.first_unmapped.unwrap_or(end).min(end), end)
     }
 
     pub(super) const fn passed(&mut self, summary: Summary) {

@@ -92,6 +92,10 @@ impl Model {
             schedule.tombstones_due_below(&view, self.now_ms),
         );
         let blocks = || self.blocks.iter().map(|(block, _)| block);
+        let tombstones = schedule.unmapped_tombstones(&view, self.now_ms);
+        blocks()
+            .filter(|block| !block.range.intersect(tombstones).is_empty())
+            .for_each(|block| pass.map_tombstones(block));
         blocks()
             .filter(|block| !block.range.intersect(view.old).is_empty())
             .for_each(|block| pass.map(block));
@@ -245,13 +249,15 @@ fn a_tombstone_stays_for_a_block_that_cannot_be_read_or_is_shared() {
 
 #[test]
 fn tombstones_erase_values_in_shared_blocks_and_then_expire() {
-    for shared_keys in [ROOMY.shared_keys, 0] {
-        let mut model = Model { erasures: usize::MAX, ..Model::new(Limits { shared_keys, ..ROOMY }, 0) };
+    // Without erasures at first, as below feature level 11.
+    for (shared_keys, erasures) in [(ROOMY.shared_keys, usize::MAX), (0, usize::MAX), (0, 0)] {
+        let mut model = Model { erasures, ..Model::new(Limits { keys: 2, shared_keys, ..ROOMY }, 0) };
         model.publish((0..5).map(value).collect());
         [0, 1, 3].into_iter().for_each(|key| model.publish(vec![tombstone(key)]));
         model.rest();
-        let expected: &[u64] = if shared_keys == 0 { &[2, 4, 5, 6, 7] } else { &[2, 4] };
-        assert_eq!(model.kept().map(|(offset, _)| offset).collect::<Vec<_>>(), expected);
+        (model.erasures, model.schedule) = (usize::MAX, None);
+        model.rest();
+        assert_eq!(model.kept().map(|(offset, _)| offset).collect::<Vec<_>>(), [2, 4]);
     }
 }
 
