@@ -26,6 +26,8 @@ async fn each_limit_shows_whatever_is_nearest_to_it() {
             let metrics = cluster.metrics(1).await?;
             for series in [
                 r#"{limit="queue_groups",holder="leaky"} 0.015625"#,
+                r#"{limit="queue_producers",holder="quiet"} 0.0001"#,
+                r#"{limit="transactional_ids",holder=""} 0"#,
                 r#"{limit="namespaces",holder=""} 0.001"#,
                 r#"{limit="namespace_queues",holder="default"} 0.25"#,
                 r#"{limit="namespace_stored_bytes",holder="default"} 0.60"#,

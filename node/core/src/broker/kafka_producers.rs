@@ -150,6 +150,10 @@ impl KafkaProducers {
         self.by_id.keys().chain(&self.changed).copied()
     }
 
+    pub(super) fn count_used_since(&self, since_ms: u64) -> usize {
+        self.by_use.iter().rev().take_while(|(used_at_ms, _)| *used_at_ms >= since_ms).count()
+    }
+
     fn make_room(&mut self) {
         while self.by_id.len() >= QUEUE_PRODUCERS_MAX {
             self.forget_longest_idle();

@@ -6,8 +6,12 @@ use skein_proto::limits::{
 };
 
 use super::{
-    ApiToken, Catalog, ERASED_RANGES_MAX, GROUP_CONFIGS_MAX, PARKED_RANGES_MAX, QUEUE_IDS_MAX, Shard,
+    ApiToken, Catalog, ERASED_RANGES_MAX, GROUP_CONFIGS_MAX, OWNERS_MAX, PARKED_RANGES_MAX, QUEUE_IDS_MAX,
+    QUEUE_PRODUCERS_MAX, Shard,
 };
+
+/// Producers and transactional ids make room for new ones, longest idle first. Only those used this recently count.
+const RECENT_USE_MS: u64 = 3_600_000;
 
 /// The use of one limit, by whatever comes nearest to it.
 #[derive(Debug, Clone, PartialEq)]
@@ -81,8 +85,10 @@ impl Catalog {
 }
 
 impl Shard {
-    /// Returns the use of the limits of its queues.
+    /// Returns the use of the limits of its queues and transactions.
     pub fn limit_usage(&self) -> Vec<LimitUsage> {
+        let since_ms = self.elapsed_ms().saturating_sub(RECENT_USE_MS);
+        let producers = self.queues().map(|queue| (queue.name(), queue.producers_used_since(since_ms)));
         let parked = self
             .queues()
             .flat_map(|queue| queue.groups().map(|group| (queue.name(), group.parked_range_count())));
@@ -96,6 +102,12 @@ impl Shard {
                 "queue_message_ids",
                 QUEUE_IDS_MAX,
                 self.queues().map(|it| (it.name(), it.id_count())),
+            ),
+            LimitUsage::of_counts("queue_producers", QUEUE_PRODUCERS_MAX, producers),
+            LimitUsage::of_counts(
+                "transactional_ids",
+                OWNERS_MAX,
+                [("", self.home().count_used_since(since_ms))],
             ),
             LimitUsage::of_counts("parked_ranges", PARKED_RANGES_MAX, parked),
             LimitUsage::of_counts(

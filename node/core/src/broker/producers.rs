@@ -229,6 +229,10 @@ impl Producers {
         }
     }
 
+    pub(super) fn count_used_since(&self, since_ms: u64) -> usize {
+        self.by_use.iter().rev().take_while(|(used_at_ms, _)| *used_at_ms >= since_ms).count()
+    }
+
     fn make_room(&mut self) {
         while self.by_id.len() >= QUEUE_PRODUCERS_MAX {
             self.forget_longest_idle();

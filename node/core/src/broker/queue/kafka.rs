@@ -39,6 +39,12 @@ impl Default for KafkaState {
 }
 
 impl Queue {
+    /// Returns how many native or Kafka producers were used since a time, whichever are more. Each kind has its limit.
+    pub(in crate::broker) fn producers_used_since(&self, since_ms: u64) -> usize {
+        let of_kafka = self.kafka.as_ref().map_or(0, |kafka| kafka.producers.count_used_since(since_ms));
+        of_kafka.max(self.producers.count_used_since(since_ms))
+    }
+
     /// Returns the lowest offset that a reader may ask for. Unlike the first offset, compaction does not raise it: a
     /// reader that it has overtaken has missed nothing.
     pub fn log_start_offset(&self) -> Offset {

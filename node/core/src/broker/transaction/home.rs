@@ -44,6 +44,11 @@ pub struct Home {
 
 /// Reads.
 impl Home {
+    /// Returns how many owners have an open transaction, or were used since a time.
+    pub(in crate::broker) fn count_used_since(&self, since_ms: u64) -> usize {
+        self.owners.len() - self.idle.len() + self.idle.range((since_ms, 0)..).count()
+    }
+
     /// Returns all owners: Kafka's by name, and then the native ones.
     pub fn owners(&self) -> impl Iterator<Item = &OwnerRecord> {
         self.numbers.values().filter_map(|number| self.owners.get(number))
