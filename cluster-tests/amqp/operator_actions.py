@@ -90,7 +90,8 @@ class Outcome:
 class Side:
     """One seed's exchange, queue and dead-letter queue on one broker. Its methods are the steps."""
 
-    def __init__(self, port: int, api: Api, name: str) -> None:
+    def __init__(self, port: int, api: Api, name: str, model: "Side | None" = None) -> None:
+        self.model = model
         self.api, self.name, self.dead = api, name, f"{name}-dead"
         self.connection: Any = pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port, heartbeat=0))
         self.channel: Any = self.open()
@@ -135,6 +136,9 @@ class Side:
         properties = pika.BasicProperties(expiration=expiration, headers={"x-delay": SPAN_MS} if has_delay else None)
         for number in range(len(self.due_at), len(self.due_at) + count):
             self.due_at[number] = time.monotonic() + (SPAN_MS / 1000 if has_delay else 0)
+            # Both brokers must get the same messages, since each one can push another out of a full queue.
+            if self.model and number not in self.model.outcome.confirmed:
+                continue
             with suppress(exceptions.NackError):
                 self.channel.basic_publish(self.name, "key", f"{number:05}", properties)
                 self.outcome.confirmed.add(number)
@@ -241,7 +245,8 @@ def harm(theirs: Outcome, ours: Outcome) -> dict[str, list[int]]:
 def compare(seed: int, ports: tuple[int, int], apis: tuple[Api, Api], has_delays: bool) -> bool | None:
     """Returns None if the machine was too slow to tell."""
     name, steps = f"seed-{seed}", list(draw(seed, has_delays))
-    sides = [Side(port, api, name) for port, api in zip(ports, apis, strict=True)]
+    rabbitmq = Side(ports[0], apis[0], name)
+    sides = [rabbitmq, Side(ports[1], apis[1], name, model=rabbitmq)]
     ending: list[Step] = [("disconnect", {}), ("drain", {"queue": name}), ("drain", {"queue": f"{name}-dead"})]
     began_at, is_in_time = time.monotonic(), True
     for step in steps + ending:

@@ -3,18 +3,25 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use prost::Message as _;
 use skein_node_core::{
     broker::{Command, Outcome, Queue, QueueChange},
     dispatch::GroupKey,
 };
 use skein_node_env::clock::millis;
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand};
-use skein_proto::ids::{Offset, QueueId};
+use skein_proto::{
+    broker::{Arguments, value::Kind},
+    ids::{Offset, QueueId},
+};
 
 use super::{
     super::questions::{Answer, ReadyError},
     Deliverer, OrderedStep,
 };
+
+/// RabbitMQ checks only this often whether a quorum queue has expired. Its messages must not be gone sooner here.
+const QUORUM_EXPIRY_DELAY_MS: u64 = 5_000;
 
 /// A command to retire a queue that came back from replication.
 pub(super) struct RetireResult {
@@ -68,7 +75,10 @@ impl Deliverer {
             // However short that time is, a consumer that is lost may resume.
             let wait_ms =
                 if missing_until_ms.is_some() { expires_ms.max(millis(self.grace)) } else { expires_ms };
-            self.deletions.unused_since_ms(id, now_ms).saturating_add(wait_ms)
+            self.deletions
+                .unused_since_ms(id, now_ms)
+                .saturating_add(wait_ms)
+                .saturating_add(expiry_delay_ms(queue))
         });
         is_abandoned.then(|| missing_until_ms.unwrap_or(now_ms)).into_iter().chain(expires_at_ms).min()
     }
@@ -119,5 +129,17 @@ impl RetireResult {
             });
         }
         goes_on
+    }
+}
+
+/// Returns how long a declared queue outlives its `x-expires`.
+fn expiry_delay_ms(queue: &Queue) -> u64 {
+    let declaration = queue.settings().declaration.as_ref().filter(|_| queue.message_count() > 0);
+    let queue_type = declaration
+        .and_then(|it| Arguments::decode(it.arguments.clone()).ok()?.values.remove("x-queue-type")?.kind);
+    if matches!(queue_type, Some(Kind::Text(name)) if &name[..] == b"quorum") {
+        QUORUM_EXPIRY_DELAY_MS
+    } else {
+        0
     }
 }
