@@ -457,6 +457,13 @@ impl RaftGroup {
         self.hints.note(from, announced);
     }
 
+    /// Repeats a founder's election if voters have opened their replicas only after it began.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn repeat_first_election(&self) {
+        self.eligibility.repeat_first_election().await;
+    }
+
     /// Answers a candidate. `None` if the group has failed, or if this replica's log is damaged.
     #[boxed]
     pub async fn handle_vote(&self, request: VoteRequest) -> Option<VoteResponse> {

@@ -2,12 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
     time::Duration,
 };
 
 use futures::future;
-use skein_node_raft::{GroupFailure, RaftGroups};
+use skein_node_raft::{GroupFailure, RaftGroup, RaftGroups};
 use skein_proto::ids::{NodeId, ShardId};
+use tokio::time;
 
 use crate::{
     controller::placed_at_first,
@@ -17,6 +19,9 @@ use crate::{
 /// How long a group may have no leader before others than its founder form it: the founder may be lost for good. Much
 /// longer than founders take to start.
 const FOUNDER_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// How long a founder waits for its first election, and how much longer for each further one.
+const FIRST_ELECTION_PAUSE: Duration = Duration::from_millis(100);
 
 /// Forms the groups that are this node's to form, if it may have any. Those that were formed before stay as they are.
 pub(super) async fn form_own(owner: &NodeIdentity, groups: &RaftGroups) -> Result<(), GroupFailure> {
@@ -38,8 +43,12 @@ pub(super) async fn form_rest(dir: &DataDir, owner: &mut NodeIdentity, groups: &
         let mut leadership = group.leadership();
         let mut is_led = async || {
             // An error means that the group has stopped, which others notice.
-            let led = leadership.wait_for(|now| now.leader.is_some());
-            tokio::time::timeout(FOUNDER_WAIT_MAX, led).await.is_ok()
+            let led = time::timeout(FOUNDER_WAIT_MAX, leadership.wait_for(|now| now.leader.is_some()));
+            tokio::select! {
+                biased;
+                led = led => led.is_ok(),
+                never = keep_campaigning(group), if founder_of(*shard, nodes) == Some(node) => match never {},
+            }
         };
         while !is_led().await {
             if nodes.contains(&node) {
@@ -61,6 +70,16 @@ pub(super) async fn form_rest(dir: &DataDir, owner: &mut NodeIdentity, groups: &
         }
     }
     future::pending().await
+}
+
+/// The founder's first election fails if it is the first to open the group. It need not wait for its election timeout.
+async fn keep_campaigning(group: &RaftGroup) -> Infallible {
+    let mut pause = FIRST_ELECTION_PAUSE;
+    loop {
+        time::sleep(pause).await;
+        group.repeat_first_election().await;
+        pause += FIRST_ELECTION_PAUSE;
+    }
 }
 
 /// Returns the groups that this node and others form, each with the nodes that should have a replica. None are left

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use futures::future;
 use skein_node_env::{lock::Mutex, watches::ReadWatch as _};
 use skein_node_storage::log::ShardLoss;
 use tokio::sync::watch;
@@ -108,6 +109,26 @@ impl Eligibility {
             TransferRequest { shard: self.handle.shard, from: vote, to: self.handle.node, last: None };
         // A refusal means that another replica was faster.
         self.handle_transfer(request).await;
+    }
+
+    /// Repeats a founder's election if voters have opened their replicas only after it began.
+    pub(crate) async fn repeat_first_election(&self) {
+        let RaftHandle { node, shard, transport, .. } = &*self.handle;
+        let Some(own) = self.status().await else { return };
+        if own.vote.node != *node || own.vote.committed || own.last.is_none_or(|last| last.index > 0) {
+            return;
+        }
+        let voters = self.handle.voters();
+        let asked = voters
+            .iter()
+            .filter(|voter| *voter != node)
+            .map(|voter| transport.standings(*voter, vec![*shard]));
+        let answers: Vec<_> = future::join_all(asked).await.into_iter().flatten().flatten().collect();
+        let granted_count = answers.iter().filter(|(_, status)| status.vote == own.vote).count();
+        let empty_count = answers.iter().filter(|(_, status)| status.last.is_none()).count();
+        if granted_count < voters.len() / 2 && empty_count >= voters.len() / 2 {
+            self.campaign(own.vote).await;
+        }
     }
 
     fn configure(&self, change: impl FnOnce(&mut Conditions)) {
