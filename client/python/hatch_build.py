@@ -31,7 +31,8 @@ def generate() -> None:
     target.mkdir(parents=True, exist_ok=True)
     (target / "__init__.py").touch()
     (target.parent / "__init__.py").touch()
-    with tempfile.TemporaryDirectory(dir=target.parent) as out:
+    # On the target's file system, but outside src, where another build would pack these files as they vanish.
+    with tempfile.TemporaryDirectory(dir=HERE, prefix=".stubs", suffix="_cache") as out:
         copy = shutil.copytree(schema, Path(out) / "schema")
         track_presence(copy / PACKAGE / "queues.proto")
         files = sorted(str(file) for file in (copy / PACKAGE).glob("*.proto"))
