@@ -3,9 +3,13 @@
 from . import aio, filters
 from ._blocking import Client, Consumer, Delivery, Pending, Producer, Requester, Transaction, connect
 from ._errors import AlreadyProcessed, ErrorReply, LeaseLost, OutcomeUnknown, Refused, RequestTimeout, SkeinError
+from ._handlers import Reject, RetryAfter
 from ._message import Message, Stored
+from ._settings import QueueOptions
 from .broker.v1.queues_pb2 import Filter, Group, Queue, QueueSettings
 from .broker.v1.topics_pb2 import Topic
+
+__version__ = "0.2.0"
 
 __all__ = [
     "AlreadyProcessed",
@@ -21,10 +25,13 @@ __all__ = [
     "Pending",
     "Producer",
     "Queue",
+    "QueueOptions",
     "QueueSettings",
     "Refused",
+    "Reject",
     "RequestTimeout",
     "Requester",
+    "RetryAfter",
     "SkeinError",
     "Stored",
     "Topic",

@@ -1,15 +1,16 @@
 """Manages queues, consumer groups and topics."""
 
 from datetime import datetime
-from typing import Literal
+from typing import Literal, Unpack
 
 from google.protobuf.message import Message as Proto
 
-from ._errors import OutcomeUnknown
+from ._errors import OutcomeUnknown, Refused, SkeinError
 from ._lookup import Lookup
 from ._message import epoch_ms
 from ._resource import Resource
 from ._router import Response
+from ._settings import QueueOptions, field_of, merged
 from .broker.v1 import cluster_pb2 as cluster
 from .broker.v1 import queues_pb2 as queues
 from .broker.v1 import topics_pb2 as topics
@@ -40,18 +41,38 @@ class Admin(Resource):
         """Describes the nodes and shards."""
         return (await self._router.call(cluster.GetClusterRequest(), cluster.GetClusterResponse, reads=True)).topology
 
-    async def create_queue(self, name: str, settings: queues.QueueSettings | None = None) -> queues.Queue:
+    async def create_queue(
+        self, name: str, settings: queues.QueueSettings | None = None, **options: Unpack[QueueOptions]
+    ) -> queues.Queue:
         """Creates a queue, or returns the one that has this name and these settings."""
-        request = queues.CreateQueueRequest(name=name, settings=settings)
+        request = queues.CreateQueueRequest(name=name, settings=merged(settings, options))
         return (await self._router.call(request, queues.CreateQueueResponse)).queue
+
+    async def ensure_queue(
+        self, name: str, settings: queues.QueueSettings | None = None, **options: Unpack[QueueOptions]
+    ) -> queues.Queue:
+        """Creates a queue if it is missing. One that exists stays as it is, whatever its settings."""
+        settings = merged(settings, options)
+        # Looking first needs no permission to create.
+        if found := await self._find_queue(name):
+            return found
+        try:
+            return await self.create_queue(name, settings)
+        except SkeinError as error:
+            if error.reason == "QUEUE_EXISTS" and (found := await self._find_queue(name)):
+                return found
+            raise
 
     async def get_queue(self, name: str) -> queues.Queue:
         """Describes a queue, with its counts and groups."""
         return await self._lookup.queue(name)
 
-    async def update_queue(self, name: str, settings: queues.QueueSettings, *resets: str) -> queues.Queue:
-        """Changes the settings that are given, even as False or 0, and resets those named in `resets`."""
-        fields = [field.name for field, _ in settings.ListFields()]
+    async def update_queue(
+        self, name: str, settings: queues.QueueSettings | None = None, *resets: str, **options: Unpack[QueueOptions]
+    ) -> queues.Queue:
+        """Changes the settings that are given, even as False or 0, and resets those that are `None` or in `resets`."""
+        settings = merged(settings, options)
+        fields = sorted({field.name for field, _ in settings.ListFields()} | set(map(field_of, options)))
         request = queues.UpdateQueueRequest(name=name, settings=settings, update_fields=[*fields, *resets])
         return (await self._router.call(request, queues.UpdateQueueResponse)).queue
 
@@ -127,6 +148,14 @@ class Admin(Resource):
         """Removes the binding with this filter. Returns `False` if there was none."""
         request = topics.UnbindRequest(topic=topic, queue=queue, filter=filter)
         return (await self._router.call(request, topics.UnbindResponse)).changed
+
+    async def _find_queue(self, name: str) -> queues.Queue | None:
+        try:
+            return await self.get_queue(name)
+        except Refused as error:
+            if error.reason != "QUEUE_NOT_FOUND":
+                raise
+            return None
 
     async def _delete(self, request: Proto, response: type[Proto], gone: str) -> None:
         try:

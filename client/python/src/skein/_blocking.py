@@ -4,8 +4,9 @@ import asyncio
 import atexit
 import functools
 import itertools
-from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+import threading
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import closing
 from typing import Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from google.protobuf.message import Message as Proto
@@ -15,10 +16,14 @@ from ._consumer import DeliveryBase
 from ._errors import SkeinError
 from ._handlers import refuse_deferring
 from ._inbox import Action
+from ._loops import STOP_TIMEOUT, BlockingLoop, Loop
 from ._message import Duration, Message, Sendable, Stored, check_many, seconds
+from ._pool import HandlerThreads
 from ._resource import Resource, Resources
 from ._router import Response, log
+from ._sigterm import sigterm
 from ._thread import loop_thread
+from ._transaction import TransactionBase
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -35,7 +40,11 @@ class _Blocking(Generic[Twin]):
         self._thread = loop_thread()
 
     def close(self) -> None:
-        """Finishes what is on its way, and ends. A producer raises the first failure since its last flush."""
+        """Finishes what is on its way, and ends. A producer raises the first failure since its last flush.
+
+        Running handlers, and loops over a consumer, first finish their messages. Called from one of them, or from a
+        signal handler that interrupts one, this returns at once, and closing goes on in the background.
+        """
         self._thread.run(self._twin.close())
 
     def __enter__(self) -> Self:
@@ -113,20 +122,20 @@ class Delivery(DeliveryBase):
         """The message is done with."""
         return self._settle("ack", None)
 
-    def nack(self, delay: Duration | None = None) -> Pending[None]:
-        """Returns the message, to be delivered again after `delay` or the queue's backoff."""
-        return self._settle("nack", delay)
+    def nack(self, delay: Duration | None = None, *, error: str = "") -> Pending[None]:
+        """Returns the message, to be delivered again after `delay` or the queue's backoff. `error` says why."""
+        return self._settle("nack", delay, error)
 
-    def reject(self) -> Pending[None]:
-        """Gives the message up: it goes to the dead-letter queue, if there is one."""
-        return self._settle("reject", None)
+    def reject(self, *, error: str = "") -> Pending[None]:
+        """Gives the message up: it goes to the dead-letter queue, if there is one. `error` says why."""
+        return self._settle("reject", None, error)
 
     def extend(self, lease: Duration | None = None) -> Pending[None]:
         """Makes the lease end after `lease`, or the queue's lease, from now."""
         return self._settle("extend", lease)
 
-    def _settle(self, action: Action, duration: Duration | None) -> Pending[None]:
-        settlement = self._settlement(action, duration)
+    def _settle(self, action: Action, duration: Duration | None, error: str = "") -> Pending[None]:
+        settlement = self._settlement(action, duration, error)
         loop_thread().post(self._stream.settle, settlement)
         return Pending(settlement.outcome)
 
@@ -134,12 +143,15 @@ class Delivery(DeliveryBase):
 class Consumer(_Blocking[aio.Consumer]):
     """Takes messages for one group, and keeps them across failovers. Made by `Client.consumer`."""
 
-    def __iter__(self) -> Self:
-        return self
+    def __iter__(self) -> Iterator[Delivery]:
+        return BlockingLoop(threading.current_thread(), self._next)
 
     def __next__(self) -> Delivery:
-        if delivery := self.receive():
-            return delivery
+        return self._next(None)
+
+    def _next(self, loop: Loop | None) -> Delivery:
+        if taken := self._thread.run(self._twin._take_for(loop)):
+            return Delivery(*taken)
         raise StopIteration
 
     def receive(self, timeout: Duration | None = None) -> Delivery | None:
@@ -162,11 +174,12 @@ class Requester(_Blocking[aio.Requester]):
         return self._twin.reply_queue
 
 
-class Transaction:
+class Transaction(TransactionBase):
     """Acks and messages that take effect together, for one thread. See `skein.aio.Transaction`."""
 
     def __init__(self, twin: aio.Transaction) -> None:
         self._twin = twin
+        self._handled = twin._handled
 
     def ack(self, *deliveries: Delivery) -> Self:
         """Acks messages. Only one transaction can ever ack a message for a group, regardless of leases."""
@@ -205,6 +218,7 @@ class Client(_Blocking[aio.Client]):
 
     topology = _blocking(aio.Client.topology)
     create_queue = _blocking(aio.Client.create_queue)
+    ensure_queue = _blocking(aio.Client.ensure_queue)
     get_queue = _blocking(aio.Client.get_queue)
     update_queue = _blocking(aio.Client.update_queue)
     list_queues = _blocking(aio.Client.list_queues)
@@ -225,31 +239,46 @@ class Client(_Blocking[aio.Client]):
         """Makes any unary RPC of `skein.broker.v1`. It is repeated only while it certainly had no effect."""
         return self._thread.run(self._twin.call(request, response))
 
-    def serve(self, queue: str, handler: Callable[[Message], Sendable], *, concurrency: int = 1) -> None:
+    def serve(
+        self,
+        queue: str,
+        handler: Callable[[Message], Sendable],
+        *,
+        concurrency: int = 1,
+        stop_timeout: Duration = STOP_TIMEOUT,
+    ) -> None:
         """Answers requests on `concurrency` threads until the client is closed. See `skein.aio.Client.serve`."""
         refuse_deferring(handler, is_blocking=True)
-        with ThreadPoolExecutor(concurrency, "skein-handler") as threads:
+        with sigterm.caught(), closing(HandlerThreads()) as threads:
 
             async def handle(request: Message) -> Sendable:
-                return await asyncio.get_running_loop().run_in_executor(threads, handler, request)
+                return await threads.run(handler, request)
 
-            self._thread.run(self._twin.serve(queue, handle, concurrency=concurrency))
+            worker = self._twin.serve(queue, handle, concurrency=concurrency, stop_timeout=stop_timeout)
+            self._thread.run(worker, waits_for_cleanup=True)
 
     def transaction(self) -> Transaction:
         """Returns an empty transaction, for acks and messages that take effect together or not at all."""
         return Transaction(self._twin.transaction())
 
     def process(
-        self, queue: str, group: str, handler: Callable[[Message, Transaction], object], *, concurrency: int = 1
+        self,
+        queue: str,
+        group: str,
+        handler: Callable[[Message, Transaction], object],
+        *,
+        concurrency: int = 1,
+        stop_timeout: Duration = STOP_TIMEOUT,
     ) -> None:
         """Commits a transaction for each message, on `concurrency` threads. See `skein.aio.Client.process`."""
         refuse_deferring(handler, is_blocking=True)
-        with ThreadPoolExecutor(concurrency, "skein-handler") as threads:
+        with sigterm.caught(), closing(HandlerThreads()) as threads:
 
             async def handle(message: Message, twin: aio.Transaction) -> object:
-                return await asyncio.get_running_loop().run_in_executor(threads, handler, message, Transaction(twin))
+                return await threads.run(handler, message, Transaction(twin))
 
-            self._thread.run(self._twin.process(queue, group, handle, concurrency=concurrency))
+            worker = self._twin.process(queue, group, handle, concurrency=concurrency, stop_timeout=stop_timeout)
+            self._thread.run(worker, waits_for_cleanup=True)
 
 
 def _connecting(twin: Callable[P, aio.Opening[aio.Client]]) -> Callable[P, Client]:
@@ -270,6 +299,6 @@ def _close_clients() -> None:
     for twin in list(_open_clients):
         if loop_thread().is_of_this_process():
             try:
-                loop_thread().run(twin.close())
+                loop_thread().run(twin.__aexit__(None))
             except SkeinError as error:
                 log.error("at exit: %r", str(error))

@@ -1,21 +1,26 @@
 """Connects to a cluster, and opens producers, consumers and requesters."""
 
+import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
-from typing import Self
+from typing import Any, Self
 
 from ._admin import Admin
 from ._config import Config, Options, Pem
 from ._consumer import Consumer, ConsumerSettings
+from ._errors import Refused, closed
 from ._handlers import refuse_deferring
 from ._lookup import Lookup
+from ._loops import STOP_TIMEOUT
 from ._message import Duration, Sendable, Stored, seconds, to_wire
 from ._outcome import Opening
 from ._producer import Producer, ProducerSettings
-from ._request import SERVER_GROUP, Handler, Requester, serve
+from ._request import SERVER_GROUP, Handler, Requester, Serving
 from ._resource import Resources
 from ._router import Router
-from ._transaction import Committer, Processor, Transaction, process
+from ._sigterm import sigterm
+from ._transaction import Committer, Processing, Processor, Transaction
+from ._worker import Job, Worker, current_worker
 
 
 def connect(
@@ -52,6 +57,8 @@ class Client(Admin):
         super().__init__(Lookup(router))
         self._resources: Resources = {}
         self._committer = Committer(self._lookup)
+        self._workers: set[Worker[Any]] = set()
+        self._is_stopped = False
 
     @classmethod
     async def _open(cls, config: Config) -> Self:
@@ -108,37 +115,88 @@ class Client(Admin):
         """Opens a requester, with a private reply queue that is deleted when it is closed."""
         return Opening(lambda: Requester._open(self._lookup, self._resources))
 
-    async def serve(self, queue: str, handler: Handler, *, concurrency: int = 64) -> None:
-        """Answers requests until the client is closed.
+    async def serve(
+        self, queue: str, handler: Handler, *, concurrency: int = 64, stop_timeout: Duration = STOP_TIMEOUT
+    ) -> None:
+        """Answers requests until the client is closed, and stops gracefully like `process`.
 
-        If the handler raises `ErrorReply`, the requester gets that error. After any other exception, the request is
-        delivered again. A handler that returns before its work has run ends this with `TypeError`, as in `process`.
+        If the handler raises `ErrorReply`, the requester gets that error. Other exceptions, and a handler that
+        returns before its work has run, are treated as in `process`.
         """
         refuse_deferring(handler, is_blocking=False)
-        async with self.consumer(queue, SERVER_GROUP, credit_messages=concurrency, auto_extend=True) as requests:
-            await requests._handle_each(lambda request: serve(self._lookup, request, handler), concurrency)
+        await self._work(queue, SERVER_GROUP, Serving(self._lookup, handler), concurrency, stop_timeout)
 
     def transaction(self) -> Transaction:
         """Returns an empty transaction, for acks and messages that take effect together or not at all."""
         return Transaction(self._committer)
 
-    async def process(self, queue: str, group: str, handler: Processor, *, concurrency: int = 64) -> None:
+    async def process(
+        self,
+        queue: str,
+        group: str,
+        handler: Processor,
+        *,
+        concurrency: int = 64,
+        stop_timeout: Duration = STOP_TIMEOUT,
+    ) -> None:
         """Commits a transaction for each message, until the client is closed.
 
         The handler gets a message and a transaction that acks it, and adds its results. It may run more than once for
         a message, but only one run's results are published. If it raises, or the transaction is refused, the message
-        is nacked. While a destination is full or unavailable, the worker waits and keeps the message.
+        is nacked; see also `Reject` and `RetryAfter`. While a destination is full or unavailable, the worker waits and
+        keeps the message.
+
+        After `close`, Ctrl-C or a cancellation, no more handlers begin, and those that run have `stop_timeout` to
+        finish and commit. In the main thread, SIGTERM closes the client in this way, unless the program handles it.
 
         If the handler returns work that has yet to run, such as a coroutine, a generator or a future, this raises
         `TypeError`, and the message stays in its queue.
         """
         refuse_deferring(handler, is_blocking=False)
         self._committer.require_level()
-        async with self.consumer(queue, group, credit_messages=concurrency, auto_extend=True) as consumer:
-            await consumer._handle_each(lambda delivery: process(self._committer, delivery, handler), concurrency)
+        await self._work(queue, group, Processing(self._committer, handler), concurrency, stop_timeout)
+
+    async def _work(self, queue: str, group: str, job: Job[Any], concurrency: int, stop_timeout: Duration) -> None:
+        if concurrency < 1:
+            raise ValueError("concurrency must be at least 1")
+        worker = Worker(job, concurrency, seconds(stop_timeout, "stop_timeout"))
+        opening = self.consumer(queue, group, credit_messages=concurrency, auto_extend=True)
+        with sigterm.caught():
+            if self._is_stopped:
+                raise Refused(closed("client"))
+            self._workers.add(worker)
+            try:
+                with sigterm.calling(worker.stop):
+                    await worker.run(opening)
+            finally:
+                self._workers.remove(worker)
+            if sigterm.is_received:
+                # Their handlers may use this client, and the program may exit once this returns.
+                await sigterm.until_all_stopped()
+            if sigterm.is_received or self._deferred_close:
+                await self.close()
+
+    def _stop_taking(self) -> None:
+        self._is_stopped = True
+        for worker in self._workers:
+            worker.stop()
+        for resource in self._resources:
+            resource._stop_taking()
+
+    def _waits_for_caller(self) -> bool:
+        return current_worker.get() in self._workers or any(each._waits_for_caller() for each in self._resources)
+
+    def _forget_caller(self) -> None:
+        for resource in self._resources:
+            resource._forget_caller()
 
     async def _close(self) -> None:
-        async with AsyncExitStack() as stack:
-            stack.push_async_callback(self._router.close)
-            for resource in list(self._resources):
-                stack.push_async_exit(resource)
+        try:
+            # Until they have finished, handlers and loops may use all that the client has opened.
+            loops = [each._loops.until_settled() for each in self._resources if isinstance(each, Consumer)]
+            await asyncio.gather(*loops, *(worker.ended.wait() for worker in self._workers))
+        finally:
+            async with AsyncExitStack() as stack:
+                stack.push_async_callback(self._router.close)
+                for resource in list(self._resources):
+                    stack.push_async_exit(resource)

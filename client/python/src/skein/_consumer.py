@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Self
@@ -11,19 +11,17 @@ from . import _partitions
 from ._config import process_name
 from ._consuming import ConsumeStream
 from ._errors import Cause, Refused
-from ._handlers import HandlerTypeError
-from ._inbox import Action, Received, Settlement
+from ._inbox import SETTLE_MS_MAX, Action, Received, Settlement, shortened
 from ._lookup import Lookup
+from ._loops import AsyncLoop, Loop, Loops
 from ._message import Duration, from_wire, seconds, wall_time, whole_ms
-from ._outcome import Pending, Signal, stop
+from ._outcome import Pending, Signal
 from ._resource import Resource, Resources
-from ._router import log
+from ._thread import caller
 from .broker.v1 import broker_pb2, message_pb2, queues_pb2
 
 _CREDIT_MAX = 1 << 17
-# The longest lease, and the longest delay of a nack.
-_SETTLE_MS_MAX = 24 * 60 * 60 * 1_000
-_EXCLUSIVE_LEVEL = 4
+_EXCLUSIVE_LEVEL = _CANCEL_LEVEL = 4
 # A caller that never has to wait lets other tasks run after this many seconds, so that its acks are sent.
 _YIELD_AFTER = 0.001
 
@@ -66,10 +64,10 @@ class DeliveryBase:
         """The dead-letter routes that the message came through, newest first."""
         return self._received.message.deaths
 
-    def _settlement(self, action: Action, duration: Duration | None) -> Settlement:
+    def _settlement(self, action: Action, duration: Duration | None, error: str = "") -> Settlement:
         what = "delay" if action == "nack" else "lease"
-        ms = None if duration is None else whole_ms(duration, what, _SETTLE_MS_MAX)
-        return Settlement(action, self._received, ms, Pending())
+        ms = None if duration is None else whole_ms(duration, what, SETTLE_MS_MAX)
+        return Settlement(action, self._received, ms, Pending(), shortened(error))
 
     def __repr__(self) -> str:
         return f"Delivery(offset={self.offset}, partition={self.partition}, attempt={self.attempt})"
@@ -84,20 +82,20 @@ class Delivery(DeliveryBase):
         """The message is done with."""
         return self._settle("ack", None)
 
-    def nack(self, delay: Duration | None = None) -> Pending[None]:
-        """Returns the message, to be delivered again after `delay` or the queue's backoff."""
-        return self._settle("nack", delay)
+    def nack(self, delay: Duration | None = None, *, error: str = "") -> Pending[None]:
+        """Returns the message, to be delivered again after `delay` or the queue's backoff. `error` says why."""
+        return self._settle("nack", delay, error)
 
-    def reject(self) -> Pending[None]:
-        """Gives the message up: it goes to the dead-letter queue, if there is one."""
-        return self._settle("reject", None)
+    def reject(self, *, error: str = "") -> Pending[None]:
+        """Gives the message up: it goes to the dead-letter queue, if there is one. `error` says why."""
+        return self._settle("reject", None, error)
 
     def extend(self, lease: Duration | None = None) -> Pending[None]:
         """Makes the lease end after `lease`, or the queue's lease, from now."""
         return self._settle("extend", lease)
 
-    def _settle(self, action: Action, duration: Duration | None) -> Pending[None]:
-        settlement = self._settlement(action, duration)
+    def _settle(self, action: Action, duration: Duration | None, error: str = "") -> Pending[None]:
+        settlement = self._settlement(action, duration, error)
         self._stream.settle(settlement)
         return settlement.outcome
 
@@ -116,7 +114,9 @@ class Consumer(Resource):
         self._yielded_at = 0.0
         self._failure: Cause | None = None
         self._is_partitioned = False
-        self._is_closed = False
+        self._is_alone = False
+        self._is_stopped = False
+        self._loops = Loops()
 
     @classmethod
     async def _open(cls, lookup: Lookup, owner: Resources, queue: str, group: str, settings: ConsumerSettings) -> Self:
@@ -142,6 +142,7 @@ class Consumer(Resource):
             name=process_name() if settings.name is None else settings.name,
         )
         consumer = cls(lookup, owner, subscribe, settings.auto_extend)
+        consumer._is_alone = settings.exclusive or found.settings.single_active_consumer
         try:
             await consumer._start(found.shard_id, partitions)
         except BaseException:
@@ -149,13 +150,11 @@ class Consumer(Resource):
             raise
         return consumer
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncIterator[Delivery]:
+        return AsyncLoop(caller(), self._next)
 
     async def __anext__(self) -> Delivery:
-        if delivery := await self.receive():
-            return delivery
-        raise StopAsyncIteration
+        return await self._next(None)
 
     async def receive(self, timeout: Duration | None = None) -> Delivery | None:
         """Returns the next message; `None` after `timeout`, or once closed. Cancelling this loses no message."""
@@ -165,35 +164,18 @@ class Consumer(Resource):
         """Waits for one message like `receive`, and adds those that have arrived, up to `count_max` in all."""
         return [Delivery(*taken) for taken in await self._take(count_max, timeout)]
 
-    async def _handle_each(self, handle: Callable[[Delivery], Coroutine[None, None, None]], concurrency: int) -> None:
-        """Runs until the consumer is closed, or `handle` raises `HandlerTypeError`.
+    async def _next(self, loop: Loop | None) -> Delivery:
+        if taken := await self._take_for(loop):
+            return Delivery(*taken)
+        raise StopAsyncIteration
 
-        The credit alone would not bound the handlers: each partition has some, and a lost lease frees it.
-        """
-        handling: set[asyncio.Task[None]] = set()
-        failures: list[HandlerTypeError] = []
-
-        def on_done(task: asyncio.Task[None]) -> None:
-            handling.discard(task)
-            failure = None if task.cancelled() else task.exception()
-            if isinstance(failure, HandlerTypeError):
-                failures.append(failure)
-                self._is_closed = True
-                self._news.notify()
-            elif failure:
-                log.error("a message was not settled", exc_info=failure)
-
-        try:
-            async for delivery in self:
-                task = asyncio.create_task(handle(delivery))
-                handling.add(task)
-                task.add_done_callback(on_done)
-                while len(handling) >= concurrency:
-                    await asyncio.wait(handling, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            await stop(*handling)
-        if failures:
-            raise failures[0]
+    async def _take_for(self, loop: Loop | None) -> tuple[ConsumeStream, Received] | None:
+        if loop:
+            self._loops.current.pop(loop, None)
+        taken = next(iter(await self._take(1, None)), None)
+        if loop and taken:
+            self._loops.current[loop] = taken[1]
+        return taken
 
     async def _take(self, count_max: int, timeout: Duration | None) -> list[tuple[ConsumeStream, Received]]:
         if count_max < 1:
@@ -203,7 +185,7 @@ class Consumer(Resource):
         if now - self._yielded_at >= _YIELD_AFTER:
             await asyncio.sleep(0)
             self._yielded_at = time.monotonic()
-        while not self._is_closed:
+        while not self._is_stopped:
             if self._failure:
                 raise Refused(self._failure)
             if taken := self._take_waiting(count_max):
@@ -226,10 +208,27 @@ class Consumer(Resource):
                 break
         return taken
 
+    def _stop_taking(self) -> None:
+        if not self._is_stopped:
+            self._is_stopped = True
+            self._news.notify()
+            # After Cancel, the successor of a group's only consumer would overtake the messages that are held here.
+            cancels = not self._is_alone and self._lookup.router.feature_level >= _CANCEL_LEVEL
+            for stream in self._streams:
+                stream.stop_deliveries(cancels)
+
+    def _waits_for_caller(self) -> bool:
+        return bool(self._loops.of_caller())
+
+    def _forget_caller(self) -> None:
+        for loop in self._loops.of_caller():
+            del self._loops.current[loop]
+
     async def _close(self) -> None:
-        self._is_closed = True
-        self._news.notify()
-        await asyncio.gather(*(stream.close() for stream in self._streams))
+        try:
+            await self._loops.until_settled()
+        finally:
+            await asyncio.gather(*(stream.close() for stream in self._streams))
 
     async def _start(self, shard: int, partitions: int) -> None:
         """Subscribes, and reports a refusal. A shard without a leader is no reason to fail."""
@@ -254,6 +253,6 @@ class Consumer(Resource):
 
     def _on_news(self, stream: ConsumeStream) -> None:
         self._failure = self._failure or stream.failure
-        if self._is_partitioned and not self._is_closed:
+        if self._is_partitioned and not self._is_stopped:
             self._add_partitions(stream.partitions)
         self._news.notify()

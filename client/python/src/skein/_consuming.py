@@ -4,11 +4,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from ._errors import Cause, SkeinError, closed
-from ._inbox import Inbox, Settlement
+from ._errors import Cause, LeaseLost, SkeinError, closed
+from ._inbox import NOT_HELD, Inbox, Settlement
 from ._lookup import Lookup
 from ._outcome import Signal, stop
-from ._router import backoff
+from ._router import backoff, log
 from ._stream import MOVED, Stream
 from .broker.v1 import broker_pb2
 
@@ -49,33 +49,54 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
         self._on_news = on_news
         self._lease_ms = 0
         self._lease_changed = Signal()
-        self._is_closed = False
+        self.is_closed = False
+        self._stop_request: broker_pb2.ConsumeRequest | None = None
         self._has_left = False
         self._is_subscribed = False
         self._is_draining = False
-        self._drain_requests: deque[broker_pb2.ConsumeRequest] = deque()
+        self._control_requests: deque[broker_pb2.ConsumeRequest] = deque()
         self._task = asyncio.create_task(self._run())
         self._extender = asyncio.create_task(self._extend_leases())
 
     def settle(self, settlement: Settlement) -> None:
+        if self.is_closed:
+            # Few callers look at the outcome.
+            if not settlement.received.is_settled:
+                sentence = "the %s of offset %d in %r has no effect, because the consumer is closed"
+                log.warning(sentence, settlement.action, settlement.received.offset, self.name)
+            return settlement.outcome._set(error=LeaseLost(NOT_HELD))
         self.inbox.settle(settlement)
+        self.sendable.notify()
+
+    def stop_deliveries(self, cancels: bool) -> None:
+        """Keeps the leases, also on later streams. With `cancels`, this no longer counts as a consumer."""
+        if cancels:
+            self._stop_request = broker_pb2.ConsumeRequest(cancel=broker_pb2.Cancel())
+        else:
+            self._stop_request = broker_pb2.ConsumeRequest(credit=broker_pb2.Credit(messages=0))
+        self._control_requests.append(self._stop_request)
         self.sendable.notify()
 
     async def close(self) -> None:
         """Sends the settlements that wait, and returns all other messages."""
-        self._is_closed = True
+        self.is_closed = True
         self._extender.cancel()
         self.sendable.notify()
         try:
             if self.is_open or not self.inbox.is_idle():
                 await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT)
         finally:
+            if count := self.inbox.unconfirmed_count():
+                log.warning("a consumer of %r is closed with %d settlement(s) unconfirmed", self.name, count)
             self.inbox.lose(closed("consumer"))
             await stop(self._task, self._extender)
 
     def first_request(self) -> broker_pb2.ConsumeRequest:
         self._has_left = self._is_subscribed = self._is_draining = False
-        self._drain_requests.clear()
+        self._control_requests.clear()
+        if self._stop_request:
+            # The subscription itself keeps its credit, which bounds how many leases the node resumes.
+            self._control_requests.append(self._stop_request)
         request = broker_pb2.ConsumeRequest(subscribe=self._subscribe)
         if (resume := self.inbox.to_resume()) is not None:
             request.subscribe.resume.CopyFrom(resume)
@@ -84,11 +105,11 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
     def next_request(self) -> broker_pb2.ConsumeRequest | None:
         if self._has_left:
             return None
-        if self._drain_requests:
-            return self._drain_requests.popleft()
+        if self._control_requests:
+            return self._control_requests.popleft()
         if (settle := self.inbox.next_to_send()) is not None:
             return broker_pb2.ConsumeRequest(settle=settle)
-        if self._is_closed and self.inbox.is_idle():
+        if self.is_closed and self.inbox.is_idle():
             self._has_left = True
             return broker_pb2.ConsumeRequest(leave=self.inbox.leave())
         return None
@@ -101,12 +122,12 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
 
         The credit is withdrawn, and the answer to an empty settlement then shows whether a delivery was under way.
         """
-        if self._is_subscribed and not self._is_draining and not self._is_closed and self.inbox.holds_nothing():
+        if self._is_subscribed and not self._is_draining and not self.is_closed and self.inbox.holds_nothing():
             self._is_draining = True
             no_credit = broker_pb2.Credit(messages=0, bytes=self._subscribe.credit.bytes)
             barrier = broker_pb2.StreamSettle(settle_id=_BARRIER_ID)
-            self._drain_requests.append(broker_pb2.ConsumeRequest(credit=no_credit))
-            self._drain_requests.append(broker_pb2.ConsumeRequest(settle=barrier))
+            self._control_requests.append(broker_pb2.ConsumeRequest(credit=no_credit))
+            self._control_requests.append(broker_pb2.ConsumeRequest(settle=barrier))
             self.sendable.notify()
         return False
 
@@ -125,7 +146,9 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
             if self.inbox.holds_nothing():
                 return MOVED
             self._is_draining = False
-            self._drain_requests.append(broker_pb2.ConsumeRequest(credit=self._subscribe.credit))
+            self._control_requests.append(
+                self._stop_request or broker_pb2.ConsumeRequest(credit=self._subscribe.credit)
+            )
         return None
 
     async def _run(self) -> None:
@@ -139,7 +162,7 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
                 cause = ended
                 break
             self.inbox.suspend()
-            if self._is_closed and self.inbox.is_idle():
+            if self.is_closed and self.inbox.is_idle():
                 return
             await self.pause(ended)
         self.inbox.lose(cause)

@@ -62,9 +62,10 @@ def closed(what: str) -> Cause:
 class SkeinError(Exception):
     """A failed operation. `Refused` and `OutcomeUnknown` tell whether it may have taken effect."""
 
-    def __init__(self, cause: Cause) -> None:
+    def __init__(self, cause: Cause | str) -> None:
+        """A test can make one from a reason, as in `Refused("QUEUE_FULL")`. Its code is "UNKNOWN"."""
         super().__init__(cause)
-        self.cause = cause
+        self.cause = Cause("UNKNOWN", cause, cause) if isinstance(cause, str) else cause
 
     @property
     def reason(self) -> str:

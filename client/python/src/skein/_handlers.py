@@ -1,4 +1,4 @@
-"""Runs the handlers of `process` and `serve`, and notices those that return before they have done their work."""
+"""How a handler of `process` or `serve` may end: the errors that it can raise, and the results that are refused."""
 
 import concurrent.futures
 import functools
@@ -6,12 +6,32 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from typing import TypeGuard, TypeVar
 
+from ._inbox import SETTLE_MS_MAX
+from ._message import Duration, whole_ms
 from ._outcome import Pending
 
 T = TypeVar("T")
 
 # How many levels of nested containers are searched in a result.
 _DEPTH_MAX = 8
+
+
+class Reject(Exception):
+    """A handler raises this to give its message up without further attempts. `text` goes into the dead letter."""
+
+    def __init__(self, text: str = "") -> None:
+        super().__init__(text)
+        self.text = str(text)
+
+
+class RetryAfter(Exception):
+    """A handler raises this to get its message again after `delay`, at most a day. The attempt counts as failed."""
+
+    def __init__(self, delay: Duration, text: str = "") -> None:
+        whole_ms(delay, "delay", SETTLE_MS_MAX)
+        super().__init__(delay, text)
+        self.delay = delay
+        self.text = str(text)
 
 
 class HandlerTypeError(TypeError):

@@ -14,6 +14,12 @@ _IN_FLIGHT_MAX = 4
 # The most ranges that a node takes in one settlement, and in a Resume.
 _SETTLE_PARTS_MAX = 16_384
 _RESUME_RANGES_MAX = 65_536
+# The longest lease, and the longest delay of a nack.
+SETTLE_MS_MAX = 24 * 60 * 60 * 1_000
+# What a node keeps of a nack's error.
+_ERROR_BYTES_MAX = 1_024
+# The most errors in one settlement, which thus stays below 1 MiB.
+_SETTLE_ERRORS_MAX = 256
 
 Action = Literal["ack", "nack", "reject", "extend"]
 
@@ -38,6 +44,8 @@ class Settlement:
     # The delay of a nack, or the lease of an extension.
     ms: int | None
     outcome: Pending[None]
+    # Why the attempt has failed.
+    error: str = ""
     # Whether it was sent on a stream that was lost.
     was_sent: bool = False
 
@@ -60,6 +68,10 @@ class Inbox:
 
     def is_idle(self) -> bool:
         return not self._unsent and not self._unanswered
+
+    def unconfirmed_count(self) -> int:
+        """How many acks, nacks and rejects have no answer."""
+        return sum(part.action != "extend" for parts in (self._unsent, *self._unanswered.values()) for part in parts)
 
     def holds_nothing(self) -> bool:
         return not self._held and self.is_idle()
@@ -106,21 +118,25 @@ class Inbox:
     def next_to_send(self) -> broker_pb2.StreamSettle | None:
         if not self._unsent or len(self._unanswered) >= _IN_FLIGHT_MAX:
             return None
-        parts = [self._unsent.popleft() for _ in range(min(len(self._unsent), _SETTLE_PARTS_MAX))]
+        parts: list[Settlement] = []
+        error_count = 0
+        while self._unsent and len(parts) < _SETTLE_PARTS_MAX and error_count < _SETTLE_ERRORS_MAX:
+            parts.append(self._unsent.popleft())
+            error_count += bool(parts[-1].error)
         self._settle_id += 1
         self._unanswered[self._settle_id] = parts
-        alike: dict[tuple[Action, int | None], list[int]] = {}
+        alike: dict[tuple[Action, int | None, str], list[int]] = {}
         for part in parts:
-            alike.setdefault((part.action, part.ms), []).append(part.received.offset)
+            alike.setdefault((part.action, part.ms, part.error), []).append(part.received.offset)
         request = broker_pb2.StreamSettle(settle_id=self._settle_id)
-        for (action, ms), offsets in alike.items():
+        for (action, ms, error), offsets in alike.items():
             for offset_range in ranges_of(offsets):
                 if action == "ack":
                     request.acks.append(offset_range)
                 elif action == "extend":
                     request.extends.add(offsets=offset_range, lease_ms=ms)
                 else:
-                    request.nacks.add(offsets=offset_range, delay_ms=ms, reject=action == "reject")
+                    request.nacks.add(offsets=offset_range, delay_ms=ms, reject=action == "reject", error=error)
         return request
 
     def leave(self) -> broker_pb2.Leave:
@@ -198,6 +214,13 @@ class Inbox:
                 if part.action == "nack" and part.received.offset in again:
                     part.outcome._set()
             parts[:] = [part for part in parts if not part.outcome.done()]
+
+
+def shortened(error: str) -> str:
+    """Returns valid UTF-8, although a file name may bring surrogates, and the cut may split a character."""
+    if not isinstance(error, str):
+        raise TypeError(f"error must be str, not {type(error).__name__}")
+    return error and error[:_ERROR_BYTES_MAX].encode(errors="replace")[:_ERROR_BYTES_MAX].decode(errors="ignore")
 
 
 def ranges_of(offsets: Iterable[int]) -> list[message_pb2.OffsetRange]:

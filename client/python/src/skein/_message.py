@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
+from . import _tracing
 from .broker.v1 import message_pb2
 
 # A number is a number of seconds.
@@ -146,7 +147,14 @@ def wall_time(ms: int) -> datetime:
     return _EPOCH + timedelta(milliseconds=ms)
 
 
-def to_wire(sendable: Sendable) -> message_pb2.Message:
+def to_wire(sendable: Sendable, handled: message_pb2.Message | None = None) -> message_pb2.Message:
+    """Encodes a message for publishing, with a trace context. `handled` is the message that it results from."""
+    wire = encode(sendable)
+    _tracing.inject(wire, handled)
+    return wire
+
+
+def encode(sendable: Sendable) -> message_pb2.Message:
     if not isinstance(sendable, Message):
         return message_pb2.Message(body=as_bytes(sendable, "a body"))
     message = sendable

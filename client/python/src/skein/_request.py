@@ -5,11 +5,12 @@ import copy
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Self
 
 from ._consumer import Consumer, ConsumerSettings, Delivery
 from ._errors import Cause, ErrorReply, OutcomeUnknown, Refused, RequestTimeout, SkeinError, closed
-from ._handlers import HandlerTypeError, completed
+from ._handlers import completed
 from ._lookup import Lookup
 from ._message import Duration, Message, Sendable, as_message, from_wire, seconds, to_wire
 from ._outcome import Pending
@@ -50,7 +51,8 @@ class Requester(Resource):
         settings = queues_pb2.QueueSettings(expires_ms=_REPLY_QUEUE_EXPIRES_MS)
         creation = queues_pb2.CreateQueueRequest(name=name, settings=settings)
         await lookup.router.call(creation, queues_pb2.CreateQueueResponse)
-        replies = await Consumer._open(lookup, owner, name, "requester", ConsumerSettings(_REPLY_CREDIT))
+        # Not among the client's consumers, which stop first: handlers need their replies until they have finished.
+        replies = await Consumer._open(lookup, {}, name, "requester", ConsumerSettings(_REPLY_CREDIT))
         return cls(lookup, owner, name, replies)
 
     async def request(self, queue: str, message: Sendable, timeout: Duration = 10.0) -> Message:
@@ -108,40 +110,39 @@ def _checked(reply: Message) -> Message:
     return reply
 
 
-async def serve(lookup: Lookup, request: Delivery, handler: Handler) -> None:
-    try:
-        # The handler gets a copy, which it may change and return.
-        reply = to_wire(await _answer(handler, from_wire(request._received.message)))
-    except HandlerTypeError:
-        raise
-    except Exception:
-        log.exception("the handler failed for %r", request)
-        request.nack()
-        return
-    reply.correlation_id = request.message.correlation_id
-    try:
-        if request.message.reply_to:
-            await lookup.send(request.message.reply_to, [reply])
-    except SkeinError as error:
-        if error.reason != "QUEUE_NOT_FOUND":
-            log.warning("the reply to %r is not stored: %r", request, str(error))
-            return _give_back(request, error)
-    request.ack()
+@dataclass(frozen=True)
+class Serving:
+    lookup: Lookup
+    handler: Handler
 
+    async def handle(self, delivery: Delivery) -> Sendable:
+        try:
+            # The handler gets a copy, which it may change and return.
+            return await completed(self.handler(from_wire(delivery._received.message)))
+        except ErrorReply as error:
+            return Message(error.text, headers={_ERROR_HEADER: error.kind})
 
-async def _answer(handler: Handler, request: Message) -> Sendable:
-    try:
-        return await completed(handler(request))
-    except ErrorReply as error:
-        return Message(error.text, headers={_ERROR_HEADER: error.kind})
+    async def finish(self, delivery: Delivery, result: Sendable) -> None:
+        request = delivery._received.message
+        reply = to_wire(result, request)
+        reply.correlation_id = request.correlation_id
+        try:
+            if request.reply_to:
+                await self.lookup.send(request.reply_to, [reply])
+        except SkeinError as error:
+            if error.reason != "QUEUE_NOT_FOUND":
+                log.warning("the reply to %r is not stored: %r", delivery, str(error))
+                return _give_back(delivery, error)
+        delivery.ack()
 
 
 def _give_back(request: Delivery, error: SkeinError) -> None:
+    text = f"the reply is not stored: {error}"
     is_server_at_fault = error.reason in ("CLOSED", "TLS_FAILED") or error.cause.is_denial
     if error.is_retryable:
-        request.nack()
+        request.nack(error=text)
     elif error.reason in ("QUEUE_FULL", "QUOTA_EXCEEDED") or is_server_at_fault and error.reason != "ACCESS_DENIED":
-        request.nack(_FULL_PAUSE)
+        request.nack(_FULL_PAUSE, error=text)
     else:
         # Another attempt would fail in the same way.
-        request.reject()
+        request.reject(error=text)

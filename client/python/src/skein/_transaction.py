@@ -1,15 +1,16 @@
-"""Transactions, and the worker that commits one for each message."""
+"""Transactions, and the job that commits one for each message."""
 
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Self
 
 from ._batcher import random_producer_id
 from ._consumer import Delivery, DeliveryBase
 from ._consuming import ConsumeStream
 from ._errors import AlreadyProcessed, Cause, OutcomeUnknown, Refused, SkeinError
-from ._handlers import HandlerTypeError, completed
+from ._handlers import completed
 from ._inbox import Received, ranges_of
 from ._lookup import Lookup
 from ._message import Message, Sendable, to_wire
@@ -83,15 +84,42 @@ class Committer:
             await asyncio.sleep(_RETRY_PAUSE)
 
 
-class Transaction:
+class TransactionBase:
+    """What the blocking and the asyncio transaction tell a handler of `process` about its message."""
+
+    _handled: DeliveryBase | None
+
+    @property
+    def attempt(self) -> int:
+        """1 for the first delivery of the handled message to this group."""
+        return self._delivery().attempt
+
+    @property
+    def offset(self) -> int:
+        """The offset of the handled message."""
+        return self._delivery().offset
+
+    @property
+    def partition(self) -> int | None:
+        """The partition of the handled message; `None` without partitions."""
+        return self._delivery().partition
+
+    def _delivery(self) -> DeliveryBase:
+        if self._handled is None:
+            raise AttributeError("only a transaction of `process` has an attempt, an offset and a partition")
+        return self._handled
+
+
+class Transaction(TransactionBase):
     """Acks and messages that take effect together. Made by `Client.transaction`.
 
     Nothing is sent before `commit`. As a context manager, it commits at the end unless the block raises.
     """
 
-    def __init__(self, committer: Committer) -> None:
+    def __init__(self, committer: Committer, handled: DeliveryBase | None = None) -> None:
+        self._handled = handled
         self._committer = committer
-        self._deliveries: list[DeliveryBase] = []
+        self._deliveries: list[DeliveryBase] = [handled] if handled else []
         self._messages: dict[str, list[message_pb2.Message]] = {}
 
     def ack(self, *deliveries: DeliveryBase) -> Self:
@@ -103,7 +131,8 @@ class Transaction:
 
     def publish(self, queue: str, *messages: Sendable) -> Self:
         """Publishes to a queue or a topic. Messages with the same destination keep their order."""
-        if encoded := [to_wire(message) for message in messages]:
+        handled = self._handled._received.message if self._handled else None
+        if encoded := [to_wire(message, handled) for message in messages]:
             self._messages.setdefault(queue, []).extend(encoded)
         return self
 
@@ -129,7 +158,8 @@ class Transaction:
             raise
         # A commit leaves leases alone. These acks free the credit, and it does no harm if they fail.
         for delivery in deliveries:
-            delivery._stream.settle(delivery._settlement("ack", None))
+            if not delivery._stream.is_closed:
+                delivery._stream.settle(delivery._settlement("ack", None))
 
     async def __aenter__(self) -> Self:
         return self
@@ -166,18 +196,21 @@ def _add_batches(request: CommitRequest, messages: dict[str, list[message_pb2.Me
 Processor = Callable[[Message, Transaction], Awaitable[object]]
 
 
-async def process(committer: Committer, delivery: Delivery, handler: Processor) -> None:
-    transaction = Transaction(committer).ack(delivery)
-    try:
-        await completed(handler(delivery.message, transaction))
-        await _commit_patiently(transaction)
-    except HandlerTypeError:
-        raise
-    except AlreadyProcessed:
-        delivery.nack()
-    except Exception:
-        log.exception("processing failed for %r", delivery)
-        delivery.nack()
+@dataclass(frozen=True)
+class Processing:
+    committer: Committer
+    handler: Processor
+
+    async def handle(self, delivery: Delivery) -> Transaction:
+        transaction = Transaction(self.committer, delivery)
+        await completed(self.handler(delivery.message, transaction))
+        return transaction
+
+    async def finish(self, delivery: Delivery, result: Transaction) -> None:
+        try:
+            await _commit_patiently(result)
+        except AlreadyProcessed:
+            delivery.nack()
 
 
 async def _commit_patiently(transaction: Transaction) -> None:
