@@ -15,6 +15,7 @@ from nodes import until
 import skein
 
 PROJECT = Path(__file__).parent.parent
+PROGRAMS = re.findall(r"```python\n(.*?)```", (PROJECT / "README.md").read_text(), re.DOTALL)
 
 
 def test_the_package_is_typed_and_has_the_version_of_the_nodes():
@@ -22,7 +23,7 @@ def test_the_package_is_typed_and_has_the_version_of_the_nodes():
     assert not installed.is_relative_to(PROJECT)
     assert all((installed / file).exists() for file in ("py.typed", "LICENSE", "broker/v1/queues_pb2.pyi"))
     workspace = tomllib.loads((PROJECT.parent.parent / "Cargo.toml").read_text())["workspace"]
-    assert importlib.metadata.version("skein-client") == workspace["package"]["version"]
+    assert importlib.metadata.version("skein-client") == skein.__version__ == workspace["package"]["version"]
 
 
 def test_the_examples_producer_goes_on_after_a_refusal_and_with_partitions(cluster, client, name, monkeypatch):
@@ -52,8 +53,7 @@ def test_the_programs_of_the_readme(cluster, client):
             [sys.executable, "-c", program], env=os.environ | cluster.environment, text=True, **pipes
         )
 
-    programs = re.findall(r"```python\n(.*?)```", (PROJECT / "README.md").read_text(), re.DOTALL)
-    publisher, blocking, with_asyncio, requests, administration = programs
+    publisher, blocking, with_asyncio, _, requests, administration, _ = PROGRAMS
     client.create_queue("orders")
     for group in "packing", "billing":
         client.create_group("orders", group)
@@ -73,3 +73,12 @@ def test_the_programs_of_the_readme(cluster, client):
     finally:
         for worker in workers.values():
             worker.kill()
+
+
+def test_the_worker_of_the_readme_passes_its_tests(tmp_path):
+    (tmp_path / "billing.py").write_text(PROGRAMS[3])
+    (tmp_path / "test_billing.py").write_text(PROGRAMS[-1])
+    # The fixture must hide the developer's own variables.
+    variables = os.environ | {"SKEIN_NAMESPACE": "production", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    ran = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=variables, capture_output=True, text=True)
+    assert "2 passed in" in ran.stdout, ran.stdout + ran.stderr
