@@ -1,58 +1,57 @@
-// Example publishes the lines of its input, or prints the messages of a queue, with 20 concurrent handlers.
+// Example publishes the lines of its input, or prints the messages of a queue with 20 concurrent handlers.
 package main
 
 import (
 	"bufio"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log"
 	"os"
-	"strings"
+	"os/signal"
+	"syscall"
 
-	"golang.org/x/sync/errgroup"
-
-	pb "example/gen/skein/broker/v1"
+	"skein"
 )
 
-const handlers = 20
-
 func main() {
-	if err := run(os.Args[1:]); err != nil {
+	if err := run(context.Background(), os.Args[1:]); err != nil {
 		log.Fatal(err)
 	}
 }
 
-func run(args []string) error {
-	servers := cmp.Or(os.Getenv("SKEIN_SERVERS"), "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103")
-	cluster, err := Connect(strings.Split(servers, ","))
+func run(ctx context.Context, args []string) error {
+	produces, works := len(args) == 2 && args[0] == "produce", len(args) == 3 && args[0] == "work"
+	if !produces && !works {
+		return errors.New("usage: produce QUEUE | work QUEUE GROUP")
+	}
+	client, err := skein.Connect(ctx, skein.Config{})
 	if err != nil {
 		return err
 	}
-	tasks, ctx := errgroup.WithContext(context.Background())
-	tasks.SetLimit(handlers)
-	switch {
-	case len(args) == 2 && args[0] == "produce":
-		producer, lines := NewProducer(cluster, args[1]), bufio.NewScanner(os.Stdin)
-		for ctx.Err() == nil && lines.Scan() {
-			message := &pb.Message{Body: []byte(lines.Text())}
-			tasks.Go(func() error { return producer.Send(ctx, message) })
-		}
-		return errors.Join(tasks.Wait(), lines.Err())
-	case len(args) == 3 && args[0] == "work":
-		for range handlers {
-			tasks.Go(func() error { return Work(ctx, cluster, args[1], args[2], handle) })
-		}
-		return tasks.Wait()
+	defer client.Close()
+	if produces {
+		return produce(ctx, client.NewProducer(args[1]))
 	}
-	return errors.New("usage: produce QUEUE | work QUEUE GROUP")
+	// After a signal, Process lets the running handlers finish.
+	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	return client.Process(ctx, args[1], args[2], handle, skein.WorkerOptions{Concurrency: 20})
 }
 
-func handle(message *pb.Message) error {
-	if len(message.GetBody()) == 0 {
+func produce(ctx context.Context, producer *skein.Producer) (err error) {
+	lines := bufio.NewScanner(os.Stdin)
+	for err == nil && lines.Scan() {
+		_, err = producer.Send(ctx, skein.Message{Body: lines.Bytes()})
+	}
+	// Close waits for the confirms.
+	return errors.Join(err, lines.Err(), producer.Close(ctx))
+}
+
+func handle(_ context.Context, delivery *skein.Delivery, _ *skein.Tx) error {
+	if len(delivery.Body) == 0 {
 		return errors.New("the message is empty")
 	}
-	_, err := fmt.Printf("%q\n", message.Body)
+	_, err := fmt.Printf("%q\n", delivery.Body)
 	return err
 }
