@@ -1,9 +1,0 @@
-version: v2
-clean: true
-inputs:
-  - directory: ../../../proto/schema
-    paths: [../../../proto/schema/skein/broker]
-plugins:
-  - local: protoc-gen-es
-    out: src/gen
-    opt: [target=ts, import_extension=js]
