@@ -3,15 +3,15 @@
 package skein_test
 
 import (
-	"bufio"
 	"context"
-	"encoding/json"
 	"errors"
 	"log"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"reflect"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -33,33 +33,49 @@ func TestMain(m *testing.M) {
 		}
 	}
 	dir, err := os.MkdirTemp("", "skein")
+	check(err)
+	defer os.RemoveAll(dir)
+	// "skein-node dev" would take the default ports, where other programs look.
+	ports, cluster := freePorts(3), filepath.Join(dir, "cluster")
+	run(nodeProgram, "init", "--out", cluster, "--nodes", "1", "--amqp-port", "0", "--kafka-port", "0",
+		"--port", ports[0], "--http-port", ports[1], "--peer-port", ports[2])
+	password, err := os.ReadFile(filepath.Join(cluster, "admin-password"))
+	check(err)
+	node := exec.Command(nodeProgram, "run", "--config", filepath.Join(cluster, "node-1", "node.toml"))
+	node.Stderr = os.Stderr
+	check(node.Start())
+	defer node.Wait()
+	defer node.Process.Kill()
+	for name, value := range map[string]string{
+		"SERVERS": "127.0.0.1:" + ports[0], "CA": filepath.Join(cluster, "ca.crt"),
+		"USER": "admin", "PASSWORD": strings.TrimSpace(string(password)), "CONTEXTS_FILE": filepath.Join(dir, "none"),
+	} {
+		os.Setenv("SKEIN_"+name, value)
+	}
+	run(cliProgram, "--timeout", "2m", "cluster", "wait")
+	m.Run()
+}
+
+func freePorts(count int) (ports []string) {
+	for range count {
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		check(err)
+		defer listener.Close()
+		ports = append(ports, strconv.Itoa(listener.Addr().(*net.TCPAddr).Port))
+	}
+	return ports
+}
+
+func run(program string, args ...string) {
+	if output, err := exec.Command(program, args...).CombinedOutput(); err != nil {
+		log.Panicf("%s: %v: %s", program, err, output)
+	}
+}
+
+func check(err error) {
 	if err != nil {
 		log.Panic(err)
 	}
-	defer os.RemoveAll(dir)
-	node := exec.Command(nodeProgram, "dev", "--nodes", "1", "--secure", "--dir", dir)
-	node.Stderr = os.Stderr
-	output, err := node.StdoutPipe()
-	if err := errors.Join(err, node.Start()); err != nil {
-		log.Panic(err)
-	}
-	defer node.Wait()
-	defer node.Process.Signal(os.Interrupt)
-	for lines := bufio.NewScanner(output); lines.Scan() && !strings.Contains(lines.Text(), "cluster.json"); {
-	}
-	var cluster struct {
-		Nodes              []struct{ GRPC string }
-		CA, User, Password string
-	}
-	description, err := os.ReadFile(filepath.Join(dir, "cluster.json"))
-	if err := errors.Join(err, json.Unmarshal(description, &cluster)); err != nil {
-		log.Panic(err)
-	}
-	for name, value := range map[string]string{"SERVERS": cluster.Nodes[0].GRPC, "CA": cluster.CA,
-		"USER": cluster.User, "PASSWORD": cluster.Password, "CONTEXTS_FILE": filepath.Join(dir, "none")} {
-		os.Setenv("SKEIN_"+name, value)
-	}
-	m.Run()
 }
 
 // fixture has a namespace of its own, with the queue "orders".

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"io"
+	"log/slog"
 	"time"
 
 	"google.golang.org/grpc"
@@ -15,6 +16,9 @@ import (
 
 // A lease survives one renewal that is lost or late.
 const renewalsPerLease = 3
+
+// A consumer retries for ever. It warns once that has taken a few seconds, longer than an ordinary failover.
+const quietAttempts, warnInterval = 12, 20 * time.Second
 
 type subscription struct {
 	consumer  *Consumer
@@ -44,6 +48,7 @@ func (s *subscription) settle(request *settlement) *Pending {
 
 func (s *subscription) run(ctx context.Context) {
 	c, began := s.consumer, time.Now()
+	var warned time.Time
 	for attempt := 0; ; attempt++ {
 		n, opened := c.cluster.node.Load(), time.Now()
 		err := s.stream(ctx, n)
@@ -65,7 +70,11 @@ func (s *subscription) run(ctx context.Context) {
 			return
 		}
 		c.mu.Unlock()
-		c.cluster.config.Logger.Debug("skein: a stream ended", "queue", s.queue, "error", err)
+		level := slog.LevelDebug
+		if attempt >= quietAttempts && time.Since(warned) > warnInterval {
+			level, warned = slog.LevelWarn, time.Now()
+		}
+		c.cluster.config.Logger.Log(ctx, level, "skein: a consumer reconnects", "queue", s.queue, "error", err)
 		c.cluster.suspect.notify()
 		if time.Since(opened) > time.Second {
 			attempt = 0
