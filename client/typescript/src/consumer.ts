@@ -99,6 +99,10 @@ export class Consumer implements AsyncIterable<Delivery> {
     // A single partition has the settings of the whole queue, but also a shard.
     const partitions = queue?.shardId === 0 ? (queue.settings?.partitions ?? 0) : 0;
     const terms = termsOf(this.#options, partitions || 1);
+    if (partitions) {
+      // An added partition waits only for older ones that have the group, and would otherwise overtake them.
+      await this.#router.call((node, options) => node.queues.createGroup({ queue: name, group }, options), signal);
+    }
     const growTo = (count: number) => {
       for (let at = this.#subscriptions.length; at < count && !signal.aborted; at++) {
         const [stream, partition] = partitions ? [`${name}/${at}`, at] : [name, undefined];

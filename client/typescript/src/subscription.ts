@@ -57,6 +57,8 @@ export class Subscription {
 
   /** Ends the deliveries, and keeps the leases. */
   cancel(): void {
+    // Cancel would let the next consumer in, to overtake the messages that are held here.
+    if (this.terms.exclusive) return;
     this.#isCancelled = true;
     this.inbox.changed.notify();
   }

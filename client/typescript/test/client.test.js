@@ -107,6 +107,29 @@ test("a cancelled consumer keeps its messages and acks across a reconnect", asyn
   await assert.rejects(c.ack(), { reason: "CLOSED" });
 });
 
+test("an exclusive consumer stays alone until it is closed", async (t) => {
+  const { client } = await open(t, { alone: {} });
+  await client.producer("alone").sendAll(["a", "b"]);
+  const stop = new AbortController();
+  const delivery = await next(await client.consume("alone", "g", { exclusive: true, signal: stop.signal }));
+  stop.abort();
+  await delivery.ack();
+  await assert.rejects(client.consume("alone", "g"), { reason: "CONSUMER_EXCLUSIVE" });
+});
+
+test("an added partition waits for the older ones, also for a new group", async (t) => {
+  const { client } = await open(t, { grown: { partitions: 1 } });
+  const messages = [..."abcdefgh"].map((key) => ({ body: key, key }));
+  await client.producer("grown").sendAll(messages);
+  await cli("queue update grown --partitions 2");
+  await client.producer("grown").sendAll(messages);
+  const consumer = await client.consume("grown", "g");
+  assert.equal((await group("grown/1")).consumer_count, 0);
+  let delivery;
+  while ((delivery = await next(consumer)).partition === 0) await delivery.ack();
+  assert.equal(delivery.offset, 0n);
+});
+
 test("a consumer follows a moved group, and only one transaction acks a message", async (t) => {
   const { client } = await open(t, { moved: { retention: "limits", maxAgeMs: 3_600_000 }, copies: {} });
   await client.producer("moved").send({ body: "a", headers: { from: "Zoë" } });
