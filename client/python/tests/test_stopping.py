@@ -166,6 +166,20 @@ def test_closing_waits_for_the_loop_of_another_task(cluster, client, queue):
     assert attempts_of_the_rest(client, queue) == {"b": 1, "c": 1}
 
 
+def test_a_close_in_the_loops_own_task_is_complete_when_it_returns(cluster, client, queue):
+    async def run():
+        aio = await skein.aio.connect(cluster.servers)
+        producer = await aio.producer(queue)
+        async for delivery in await aio.consumer(queue, "server"):
+            if delivery.message.text == "b":
+                await producer.send("d")
+                return await aio.close()
+            delivery.ack()
+
+    asyncio.run(run())
+    assert attempts_of_the_rest(client, queue) == {"b": 2, "c": 1, "d": 1}
+
+
 def test_the_next_single_active_consumer_does_not_overtake_one_that_stops(client, queue):
     client.update_queue(queue, single_active_consumer=True)
     with client.consumer(queue, credit_messages=2) as first:

@@ -6,6 +6,7 @@ from typing import Self
 
 from ._errors import SkeinError
 from ._router import log
+from ._thread import caller
 
 # What a client has open, oldest first.
 Resources = dict["Resource", None]
@@ -36,9 +37,12 @@ class Resource(ABC):
     async def close(self) -> None:
         """Finishes what is on its way, and ends. A producer raises the first failure since its last flush.
 
-        Running handlers, and loops over a consumer, first finish their messages. Called from one of them, this
-        returns at once, and closing goes on in the background.
+        Running handlers, and loops over a consumer, first finish their messages. Called from a handler, this
+        returns at once, and closing goes on in the background. It does not wait for the calling task's own loop.
         """
+        if isinstance(caller(), asyncio.Task):
+            # The event loop may end right after this call, which would cancel a close in the background.
+            self._forget_caller()
         self._stop_taking()
         if not self._waits_for_caller():
             await self._close_once()
