@@ -27,7 +27,10 @@ pub const HEADER_TIME: &str = "skein-dead-letter-time-ms";
 /// Set if no replica could read the message any more. The dead letter has neither its body nor its headers.
 pub const HEADER_DAMAGED: &str = "skein-dead-letter-damaged";
 
-/// All headers of a dead letter.
+/// The last error that a consumer has reported for the message. Missing or empty if there is none.
+pub const HEADER_ERROR: &str = "skein-dead-letter-error";
+
+/// All headers of a dead letter, except [`HEADER_ERROR`].
 pub const HEADERS: [&str; 8] = [
     HEADER_QUEUE,
     HEADER_PARTITION,

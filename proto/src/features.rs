@@ -103,6 +103,10 @@ impl FeatureLevel {
     pub const CLIENT_QUOTAS: Self = Self(11);
     /// Measures the bodies of a queue's backlog when the queue gets a limit of bytes.
     pub const MEASURED_BACKLOGS: Self = Self(11);
+    /// Keeps the errors that consumers report for their messages.
+    pub const MESSAGE_ERRORS: Self = Self(11);
+    /// Lets an operator pause a group.
+    pub const PAUSED_GROUPS: Self = Self(11);
 }
 
 /// The level of the last release.

@@ -44,6 +44,9 @@ pub const SETTLES_IN_FLIGHT_MAX: usize = 256;
 /// patterns of acks lead to more than a few hundred.
 pub const RESUME_RANGES_MAX: usize = 65_536;
 
+/// The error that a consumer reports for a message is cut off after this many bytes.
+pub const ERROR_BYTES_MAX: usize = 1_024;
+
 /// The most parts of one settlement: ranges of offsets, or lease tokens.
 pub const SETTLE_RANGES_MAX: usize = 16_384;
 

@@ -101,6 +101,11 @@ impl Generations {
         Self { disk, dir: dir.to_owned(), state: Mutex::new(state), gate, changed: Notify::new() }
     }
 
+    /// Whether the directory is an old copy, whose replicas have not caught up yet.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.state.lock().current.outdated
+    }
+
     /// Notes a peer's generation, and returns the highest that it has told before.
     pub(crate) fn receive(&self, peer: NodeId, generation: u64) -> u64 {
         let State { current, restarted, .. } = &mut *self.state.lock();

@@ -51,10 +51,24 @@ impl Connections {
         newer: u32,
         group: &str,
     ) -> Option<PartitionProgress> {
+        Some(self.partition_with_pauses(leader, shard, queue, newer, group).await?.0)
+    }
+
+    /// Like [`Self::look_at_partition`], with the names of the partition's paused groups.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn partition_with_pauses(
+        &self,
+        leader: NodeId,
+        shard: ShardId,
+        queue: QueueId,
+        newer: u32,
+        group: &str,
+    ) -> Option<(PartitionProgress, Vec<String>)> {
         let mut peer = self.peer(leader)?;
         let (shard_id, queue_id, group) = (shard.get(), queue.get(), group.to_owned());
         let asked = peer.look_at_partition(LookAtPartitionRequest { shard_id, queue_id, newer, group });
-        let answer = tokio::time::timeout(ANSWER_WAIT_MAX, asked).await.ok()?.ok()?;
-        answer.into_inner().look.map(convert::progress_from_proto)
+        let answer = tokio::time::timeout(ANSWER_WAIT_MAX, asked).await.ok()?.ok()?.into_inner();
+        Some((convert::progress_from_proto(answer.look?), answer.paused_groups))
     }
 }

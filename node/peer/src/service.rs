@@ -382,10 +382,12 @@ impl Peer for PeerService {
             return Err(Status::failed_precondition("this node does not lead the shard"));
         }
         let now_ms = self.clock.wall_ms();
-        let look = group.replica().with_messages(|shard| {
-            Some(shard.queue(QueueId::new(queue_id))?.progress_for(newer, &name, now_ms))
+        let found = group.replica().with_messages(|shard| {
+            let queue = shard.queue(QueueId::new(queue_id))?;
+            let look = Some(convert::progress_to_proto(queue.progress_for(newer, &name, now_ms)));
+            Some(LookAtPartitionResponse { look, paused_groups: queue.paused_groups() })
         });
-        Ok(Response::new(LookAtPartitionResponse { look: look.map(convert::progress_to_proto) }))
+        Ok(Response::new(found.unwrap_or_default()))
     }
 
     async fn wait_applied(

@@ -123,7 +123,10 @@ impl Survivor<'_> {
         let mut replicas = BTreeMap::new();
         for group in groups.iter() {
             let survey = group.survey().await.ok_or_else(|| Status::unavailable("the node is stopping"))?;
-            replicas.insert(group.shard().get(), describe(group, survey, next_queue));
+            replicas.insert(
+                group.shard().get(),
+                describe(group, survey, next_queue, connections.is_directory_outdated()),
+            );
         }
         let member_node_ids = ids(connections.members().current().keys());
         Ok(ReportReplicasResponse {
@@ -175,7 +178,12 @@ impl Survivor<'_> {
     }
 }
 
-fn describe(group: &RaftGroup, survey: ReplicaSurvey, next_queue: QueueId) -> ReplicaReport {
+fn describe(
+    group: &RaftGroup,
+    survey: ReplicaSurvey,
+    next_queue: QueueId,
+    is_old_copy: bool,
+) -> ReplicaReport {
     let ReplicaSurvey { status, replicas, has_state, is_damaged, has_lost_write, lacks_room } = survey;
     let (message_count, last_change_ms, newer_queues) = match group.shard() {
         ShardId::CATALOG => Default::default(),
@@ -197,6 +205,7 @@ fn describe(group: &RaftGroup, survey: ReplicaSurvey, next_queue: QueueId) -> Re
         has_state,
         is_damaged,
         has_lost_write,
+        is_old_copy,
         lacks_room,
         message_count,
         last_change_ms,

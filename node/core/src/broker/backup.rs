@@ -212,6 +212,8 @@ pub(super) fn is_exclusive(settings: &Settings) -> bool {
 
 /// Cuts a group into records of bounded size, at least one.
 fn split(mut group: GroupRecord) -> Vec<GroupRecord> {
+    // They are only for diagnosis, and would be repeated in each record.
+    group.errors.clear();
     let mut acked = std::mem::take(&mut group.acked).into_iter();
     let mut returned = std::mem::take(&mut group.returned).into_iter();
     let mut dead_letters = std::mem::take(&mut group.dead_letters).into_iter();

@@ -1,5 +1,7 @@
 //! Changes of one queue, and the consumer summary that a leader leaves its successor.
 
+use std::collections::BTreeMap;
+
 use skein_proto::ids::{GroupId, Offset, ProducerId, Sequence};
 
 use super::{BlockSpan, MessageMeta, RecordProducer, Routed};
@@ -79,6 +81,22 @@ pub enum QueueChange {
         range: OffsetRange,
         /// How many bytes of each are not its body, on average.
         overhead_bytes: u32,
+    },
+    /// Keeps the errors that a consumer has reported. Comes before the return of the messages. Needs feature level 11.
+    Failed {
+        /// The group.
+        group: GroupId,
+        /// The error of each message.
+        errors: BTreeMap<Offset, String>,
+        /// As in [`Command::Settle`](super::Command::Settle).
+        seek_count: u32,
+    },
+    /// Stops or resumes a group's deliveries. Needs feature level 11.
+    Pause {
+        /// The group.
+        group: GroupId,
+        /// False to resume.
+        is_paused: bool,
     },
 }
 

@@ -3,16 +3,21 @@
 
 mod adoption;
 mod dead_letters;
+mod errors;
 mod invariants;
 mod parked;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use skein_proto::ids::{GroupId, Offset, Sequence};
 
-use self::{dead_letters::DeadLetters, parked::ParkedMessages};
+use self::{dead_letters::DeadLetters, errors::LastErrors, parked::ParkedMessages};
 pub use self::{
     dead_letters::{DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun},
+    errors::{ERRORS_COST_MAX, error_cost},
     parked::PARKED_RANGES_MAX,
 };
 use super::{DropCounts, DropReason, GroupRecord, Loss, Return, ReturnKind, rewind::Restamp};
@@ -38,6 +43,8 @@ pub struct Group {
     seek_count: u32,
     /// Which messages the group wants. Read by the code that delivers.
     filter: Option<Arc<[u8]>>,
+    errors: LastErrors,
+    is_paused: bool,
 }
 
 /// The redelivery state of a returned message.
@@ -94,6 +101,8 @@ impl Group {
             dropped_total: 0,
             seek_count: 0,
             filter: shared(filter),
+            errors: LastErrors::default(),
+            is_paused: false,
         }
     }
 
@@ -184,6 +193,36 @@ impl Group {
         self.filter.as_ref()
     }
 
+    /// Whether an operator has stopped its deliveries.
+    #[doc(hidden)]
+    pub const fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// Returns the last error that a consumer has reported for an unacked message.
+    #[doc(hidden)]
+    pub fn last_error(&self, offset: Offset) -> Option<&str> {
+        self.errors.all().get(&offset).map(String::as_str)
+    }
+
+    /// Returns how many deliveries of a message that is neither acked nor dead have failed.
+    #[doc(hidden)]
+    pub fn failed_attempts(&self, offset: Offset) -> u32 {
+        self.returned
+            .overlapping(OffsetRange::new(offset, 1))
+            .next()
+            .map_or(0, |(_, returned)| returned.attempts)
+    }
+
+    /// Returns its oldest unacked message, which may only be scheduled, and its oldest returned one. `known` is the
+    /// former as of an earlier call, which spares a walk over all parked messages.
+    pub(super) fn oldest_pending(&self, known: Option<Offset>) -> [Option<Offset>; 2] {
+        let from = known.filter(|_| self.parked_count() > 0).unwrap_or(self.acked_floor);
+        let unacked = self.unacked_in(OffsetRange::between(from, Offset::new(u64::MAX)));
+        let oldest = unacked.flat_map(|part| self.parked.0.gaps(part)).next();
+        [oldest.map(|range| range.first), self.returned.iter().next().map(|(range, _)| range.first)]
+    }
+
     /// Returns the messages that wait to be moved to the dead-letter queue, in order of sequence.
     pub fn dead_letters(&self) -> impl Iterator<Item = DeadLetter> {
         self.dead_letters.runs().flat_map(DeadLetterRun::messages)
@@ -266,6 +305,7 @@ impl Group {
         self.returned.remove(range);
         self.dead_letters.remove(range);
         self.parked.0.remove(range);
+        self.errors.remove(range);
         if range.first == self.acked_floor {
             self.acked_floor = range.end();
             self.acked.remove(range);
@@ -339,6 +379,7 @@ impl Group {
             taken.has_dead_letters = true;
         } else if let Some(park_ms) = policy.park_ms.filter(|_| reason == DeadLetterReason::MaxDeliveries) {
             self.returned.remove(range);
+            self.errors.remove(range);
             self.parked.push(range, policy.now_ms, park_ms);
             taken.loss.parked += range.count;
             while let Some(excess) = self.parked.excess() {
@@ -448,7 +489,21 @@ impl Group {
         self.acked.clear();
         self.returned.clear();
         self.parked.0.clear();
+        self.errors = LastErrors::default();
         self.dead_letters.clear();
+    }
+
+    pub(super) const fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+    }
+
+    /// Keeps the errors of messages that are neither acked nor dead, unless the group was moved since their delivery.
+    pub(super) fn note_errors(&mut self, errors: &BTreeMap<Offset, String>, seek_count: u32) {
+        let mut errors = errors.clone();
+        errors.retain(|offset, _| {
+            seek_count == self.seek_count && self.open_in(OffsetRange::new(*offset, 1)).next().is_some()
+        });
+        self.errors.add(&errors, &self.dead_letters.offsets);
     }
 
     pub(super) fn set_filter(&mut self, filter: &[u8]) {
@@ -493,6 +548,8 @@ impl Group {
             seek_count: self.seek_count,
             filter: self.filter.as_deref().unwrap_or_default().to_vec(),
             parked: self.parked.0.iter().map(|(range, at_ms)| (range, *at_ms)).collect(),
+            errors: self.errors.all().clone(),
+            is_paused: self.is_paused,
         }
     }
 
@@ -513,6 +570,8 @@ impl Group {
             dropped_total: record.dropped_total,
             seek_count: record.seek_count,
             filter: shared(&record.filter),
+            errors: LastErrors::restore(record.errors),
+            is_paused: record.is_paused,
         }
     }
 

@@ -77,6 +77,8 @@ pub use group::DeadLetterReason as GiveUpReason;
 pub use group::{
     DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun, Group, PARKED_RANGES_MAX, Returned,
 };
+#[doc(hidden)]
+pub use group::{ERRORS_COST_MAX, error_cost};
 pub use invitations::{Enrollment, Invitation, InvitationChange, InvitationCommand, InvitationOutcome};
 pub use kafka_producers::RecordProducer;
 pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};

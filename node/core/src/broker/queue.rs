@@ -640,7 +640,7 @@ impl Queue {
         }
     }
 
-    fn change_group<T>(&mut self, id: GroupId, change: impl FnOnce(&mut Group) -> T) -> Option<T> {
+    pub(super) fn change_group<T>(&mut self, id: GroupId, change: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let group = self.groups.get_mut(&id)?;
         let floor_before = group.acked_floor();
         let result = change(group);

@@ -1,6 +1,9 @@
 //! The state cut into keyed records, so that a checkpoint rewrites only what changed.
 
-use std::{cmp::Ordering, collections::BTreeSet};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use skein_proto::{
     features::FeatureLevel,
@@ -272,6 +275,10 @@ pub struct GroupRecord {
     pub filter: Vec<u8>,
     /// The messages that are parked, and since when.
     pub parked: Vec<(OffsetRange, u64)>,
+    /// The last reported errors of unacked messages.
+    pub errors: BTreeMap<Offset, String>,
+    /// Whether an operator has stopped its deliveries.
+    pub is_paused: bool,
 }
 
 /// The kept blocks among [`PAGE_BLOCKS`](super::PAGE_BLOCKS) consecutive blocks of a queue. May begin with blocks below

@@ -487,7 +487,7 @@ impl Shard {
             let taken = queue.enforce_limits(limits_ms);
             let (stable_offset, stored) =
                 (queue.stable_offset(), if queue.is_staging() { 0 } else { stored });
-            self.traffic.count_published(id, stored);
+            self.traffic.count_published(id, stored, self.time.leader_ms);
             self.traffic.count_bytes(batch.span.length.into());
             self.note_dropped(id, taken);
             if let Some(observer) = &mut self.observer {
@@ -553,6 +553,9 @@ impl Shard {
         };
         let acked = settlement.acks.iter().fold(0, |sum: u64, range| sum.saturating_add(range.count));
         self.traffic.count_acked(id, group, acked, time_ms);
+        if let Some(group) = self.queues.get(&id).and_then(|queue| queue.group(group)) {
+            self.traffic.note_oldest(id, group, time_ms);
+        }
         self.note_taken_back(id, group, taken_back);
         Outcome::Settled
     }

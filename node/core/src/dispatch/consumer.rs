@@ -219,6 +219,12 @@ impl Consumer {
         Some(lease)
     }
 
+    /// Returns the attempt in which it holds a message.
+    pub(super) fn attempt_of(&self, offset: Offset) -> Option<u32> {
+        let (_, lease) = self.leases.range(..=offset).next_back()?;
+        lease.range.contains(offset).then_some(lease.attempt)
+    }
+
     /// Ends the lowest lease that has messages in `range`. A lease that reaches beyond is split: `ended` is the part
     /// inside, and `remaining` are the parts that continue.
     pub(super) fn end_in(&mut self, range: OffsetRange) -> Option<EndedLease> {

@@ -4,6 +4,7 @@ mod abandon;
 mod deprecated;
 mod filter_scan;
 mod invariants;
+mod operator;
 mod pull;
 mod ready;
 mod resume;
@@ -23,7 +24,7 @@ use skein_proto::{
     limits::GROUP_CONSUMERS_MAX,
 };
 
-pub use self::resume::Resumption;
+pub use self::{operator::MessageState, resume::Resumption};
 use super::{
     AddConsumerError, AddWithError, ConsumerId, ConsumerOptions, Credit, Delivery, Expired, GroupKey,
     GroupStart, Now, Ready, Returned, Rules, Stored,
@@ -427,7 +428,9 @@ impl Dispatcher {
                     deadlines: &mut self.deadlines,
                     scan_budget: LOOKAHEAD_MESSAGES_MAX,
                 };
-                round.hand_out(deliveries);
+                if !round.group.is_paused {
+                    round.hand_out(deliveries);
+                }
                 if round.scan_budget == 0 {
                     self.unfinished.insert(key);
                 }

@@ -11,7 +11,7 @@ use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
-    ConsumerId, GroupKey, GroupStart, Ready, Rules, Stored, Waiting,
+    ConsumerId, GroupKey, GroupStart, MessageState, Ready, Rules, Stored, Waiting,
     consumer::Consumer,
     keys::{KeyQueueMax, KeyQueues, LOOKAHEAD_CLAIMED_MAX, LOOKAHEAD_MESSAGES_MAX, LOOKAHEAD_STEP},
     priority_queues::PriorityQueues,
@@ -46,6 +46,8 @@ pub(super) struct Group {
     pub(super) grace_until_ms: u64,
     /// Nothing is delivered before this steady time, as a backoff.
     pub(super) paused_until_ms: u64,
+    /// Whether an operator has stopped its deliveries.
+    pub(super) is_paused: bool,
     /// Whether nothing is delivered or expired until the caller says so.
     pub(super) is_held: bool,
     /// The same, for all groups of its queue.
@@ -116,6 +118,7 @@ impl Group {
             skipped: OffsetSet::new(),
             grace_until_ms: start.held_back_until_ms,
             paused_until_ms: 0,
+            is_paused: false,
             is_held: false,
             is_suspended: false,
             is_watched: false,
@@ -276,6 +279,18 @@ impl Group {
     /// Returns how many of the ready messages wait for an earlier one with their key.
     pub(super) fn behind_key_count(&self) -> u64 {
         self.keys.len() - self.keys.open_count()
+    }
+
+    pub(super) fn state_of_unleased(&self, offset: Offset) -> MessageState {
+        let range = OffsetRange::new(offset, 1);
+        let is_next =
+            || !self.ready.overlapping(range).is_empty() || self.keys.open_in(range).next().is_some();
+        match self.delayed.overlapping(range).next() {
+            Some((_, ready)) => MessageState::Delayed(ready.not_before_ms),
+            None if self.returning.contains(offset) => MessageState::Returning,
+            None if self.rules.by_key && offset < self.fresh_from && !is_next() => MessageState::BehindKey,
+            None => MessageState::Ready,
+        }
     }
 
     /// Notes that the first messages of the next work, `range`, were delivered.

@@ -18,6 +18,8 @@ mod tests;
 mod timers;
 mod waits;
 
+#[doc(hidden)]
+pub use dispatcher::MessageState;
 pub use dispatcher::{Dispatcher, Resumption};
 use skein_proto::ids::{GroupId, Offset, QueueId};
 pub use waits::{BlockReason, ConsumerLoad, DelayedMessages, Waits};

@@ -78,6 +78,11 @@ impl Connections {
         }
     }
 
+    /// See [`Generations::is_outdated`].
+    pub(crate) fn is_directory_outdated(&self) -> bool {
+        self.records.as_ref().is_some_and(|records| records.generations.is_outdated())
+    }
+
     /// See [`Generations::receive`].
     pub(crate) fn receive_generation(&self, peer: NodeId, generation: u64) -> u64 {
         self.records.as_ref().map_or(0, |records| records.generations.receive(peer, generation))

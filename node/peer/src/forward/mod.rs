@@ -15,10 +15,11 @@ mod window;
 use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
 pub use skein_proto::schema::peer::{
     AbsenceReport, AcksToStage, AllocateProducerIdsRequest, AllocateProducerIdsResponse, BlockingTransaction,
-    ChangeQueuesRequest, ChangeQueuesResponse, CheckCaKeyRequest, CheckCaKeyResponse, DiskReport,
-    FindOffsetRequest, FindOffsetResponse, FindOrphansRequest, FindOrphansResponse, HomeStepRequest,
-    HomeTransactionsRequest, InDoubtRequest, KafkaCommit, KafkaReader, KafkaReadersRequest,
-    KafkaReadersResponse, LedShardReport, NativeGroupBacklog, NewQueue, NodeConnectionsRequest,
+    ChangeQueuesRequest, ChangeQueuesResponse, CheckCaKeyRequest, CheckCaKeyResponse, CopyFramesRequest,
+    CopyFramesResponse, DiskReport, FindOffsetRequest, FindOffsetResponse, FindOrphansRequest,
+    FindOrphansResponse, HistoryFrame, HistoryRow, HomeStepRequest, HomeTransactionsRequest, InDoubtRequest,
+    KafkaCommit, KafkaReader, KafkaReadersRequest, KafkaReadersResponse, LastReadingRequest,
+    LastReadingResponse, LedShardReport, NativeGroupBacklog, NewQueue, NodeConnectionsRequest,
     NodeHistoryRequest, NodeOverviewRequest, NodeReadingRequest, NodeReadingResponse, NodeReport,
     NodeReportRequest, NodeUsage, NodeUsageRequest, PartitionBacklog, ProposeAccessRequest,
     ProposeAccessResponse, ProposeRestoreRequest, ProposeRestoreResponse, PublishSharesRequest,

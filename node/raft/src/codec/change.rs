@@ -38,6 +38,14 @@ pub(super) fn command_to_wire(queue: QueueId, change: &QueueChange) -> wire::Cha
         &QueueChange::Measured { range, overhead_bytes } => {
             Change::Measured(wire::OverheadRun { range: Some(range_to_wire(range)), overhead_bytes })
         }
+        QueueChange::Failed { group, errors, seek_count } => Change::Failed(wire::FailedMessages {
+            group_id: group.get(),
+            errors: errors.iter().map(|(offset, text)| (offset.get(), text.clone())).collect(),
+            seek_count: *seek_count,
+        }),
+        &QueueChange::Pause { group, is_paused } => {
+            Change::Pause(wire::PauseGroup { group_id: group.get(), is_paused })
+        }
         QueueChange::TrimBefore { offset } => Change::TrimBeforeOffset(offset.get()),
         QueueChange::Compact { dead, cleaned_below } => Change::Compact(wire::Compact {
             dead: dead.iter().copied().map(range_to_wire).collect(),
@@ -71,6 +79,14 @@ pub(super) fn command_from_wire(command: wire::ChangeQueue) -> Result<Command, D
         }
         Change::Measured(run) => {
             QueueChange::Measured { range: required_range(run.range)?, overhead_bytes: run.overhead_bytes }
+        }
+        Change::Failed(failed) => QueueChange::Failed {
+            group: GroupId::new(failed.group_id),
+            errors: failed.errors.into_iter().map(|(offset, text)| (Offset::new(offset), text)).collect(),
+            seek_count: failed.seek_count,
+        },
+        Change::Pause(pause) => {
+            QueueChange::Pause { group: GroupId::new(pause.group_id), is_paused: pause.is_paused }
         }
         Change::TrimBeforeOffset(offset) => QueueChange::TrimBefore { offset: Offset::new(offset) },
         Change::Compact(compact) => QueueChange::Compact {

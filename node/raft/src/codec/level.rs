@@ -100,6 +100,8 @@ const fn needed_by_change(change: &ChangeQueue) -> FeatureLevel {
     match change.change {
         Some(Change::TrimBeforeOffset(_) | Change::Compact(_)) => FeatureLevel::KAFKA,
         Some(Change::Measured(_)) => FeatureLevel::MEASURED_BACKLOGS,
+        Some(Change::Failed(_)) => FeatureLevel::MESSAGE_ERRORS,
+        Some(Change::Pause(_)) => FeatureLevel::PAUSED_GROUPS,
         Some(Change::Redriven(_)) => FeatureLevel::GROUP_REDRIVE,
         Some(Change::ResumeProducer(_)) => FeatureLevel::KAFKA_RECOVERY,
         _ => FeatureLevel::AMQP,

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use prost::{Message, encoding};
 use skein_node_core::broker::{
-    BackupItem, BackupPiece, Block, CatalogCommand, Command, CommittedOffset, RestoreStep,
+    BackupItem, BackupPiece, Block, CatalogCommand, Command, CommittedOffset, Record, RestoreStep,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -36,6 +36,7 @@ pub fn decode_piece(payload: &Bytes) -> Result<BackupPiece, DecodeError> {
 /// The blocks of the piece lie in `payload`.
 pub(super) fn command_to_wire(attempt: u64, piece: &BackupPiece, payload: &Bytes) -> wire::Restore {
     let mut encoded = piece_to_wire(piece, payload);
+    let is_paused = |record: &Record| matches!(record, Record::Group(group) if group.is_paused);
     if piece.items.iter().any(BackupItem::is_about_redrives) {
         encoded.feature_level = FeatureLevel::GROUP_REDRIVE.get();
     }
@@ -44,6 +45,9 @@ pub(super) fn command_to_wire(attempt: u64, piece: &BackupPiece, payload: &Bytes
     }
     if piece.items.iter().any(BackupItem::has_unmeasured_messages) {
         encoded.feature_level = FeatureLevel::MEASURED_BACKLOGS.get();
+    }
+    if piece.items.iter().any(|item| matches!(item, BackupItem::Record(_, record) if is_paused(record))) {
+        encoded.feature_level = FeatureLevel::PAUSED_GROUPS.get();
     }
     wire::Restore { attempt, piece: Some(encoded) }
 }

@@ -327,6 +327,8 @@ fn group_record() -> impl Strategy<Value = Record> {
         |(name, acked, returned, dead_letters, (numbers, seek_count, filter))| {
             let [floor, next, dead_lettered_total, dropped_total] = numbers;
             Record::Group(GroupRecord {
+                errors: acked.iter().map(|range| (range.first, name.clone())).collect(),
+                is_paused: floor % 2 == 0,
                 parked: returned.iter().map(|(range, returned)| (*range, returned.not_before_ms)).collect(),
                 name,
                 acked_floor: Offset::new(floor),

@@ -27,6 +27,7 @@ impl Group {
             dead_letters: DeadLetters::starting_at(next_dead_letter),
             dead_lettered_total,
             dropped_total,
+            is_paused: record.is_paused,
             ..Self::new(id, record.name.clone(), record.acked_floor, &record.filter)
         })
     }

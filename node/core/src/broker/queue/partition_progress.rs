@@ -51,6 +51,12 @@ impl Queue {
         }
     }
 
+    /// Returns the names of its paused groups.
+    #[doc(hidden)]
+    pub fn paused_groups(&self) -> Vec<String> {
+        self.groups().filter(|group| group.is_paused()).map(|group| group.name().to_owned()).collect()
+    }
+
     /// Deprecated name of [`progress_for`](Self::progress_for).
     #[deprecated(note = "use `progress_for`")]
     pub fn look(&self, newer: u32, group: &str, now_ms: u64) -> PartitionProgress {

@@ -59,6 +59,12 @@ impl Shard {
                 self.note(Event::QueueOpened { queue: id });
                 Outcome::Settled
             }
+            QueueChange::Failed { group, ref errors, seek_count } => {
+                let Some(queue) = self.change_queue(id) else { return Outcome::QueueNotFound };
+                let noted = queue.change_group(group, |group| group.note_errors(errors, seek_count));
+                noted.map_or(Outcome::GroupNotFound, |()| Outcome::Settled)
+            }
+            QueueChange::Pause { group, is_paused } => self.pause_group(id, group, is_paused),
             QueueChange::ResumeProducer(producer) => {
                 let elapsed_ms = self.time.elapsed_ms;
                 let Some(queue) = self.change_queue(id) else { return self.refusal(id) };
@@ -66,6 +72,16 @@ impl Shard {
                 Outcome::Settled
             }
         }
+    }
+
+    fn pause_group(&mut self, id: QueueId, group: GroupId, is_paused: bool) -> Outcome {
+        let Some(queue) = self.change_queue(id) else { return self.refusal(id) };
+        if queue.change_group(group, |group| group.set_paused(is_paused)).is_none() {
+            return Outcome::GroupNotFound;
+        }
+        // Its leader reads the queue's settings and pauses anew.
+        self.note(Event::QueueOpened { queue: id });
+        Outcome::GroupUpdated
     }
 
     fn publish_records(&mut self, index: u64, id: QueueId, records: &RecordsPublish) -> Outcome {

@@ -130,7 +130,7 @@ impl Shard {
             let stable_before = queue.stable_offset();
             let (kept_count, acks) = queue.resolve_messages(id, staged.producer, is_commit, self.time);
             let stable = queue.stable_offset();
-            self.traffic.count_published(queue_id, kept_count);
+            self.traffic.count_published(queue_id, kept_count, self.time.leader_ms);
             if let Some(observer) = self.observer.as_mut().filter(|_| stable > stable_before) {
                 observer.appended.insert(queue_id, stable);
                 observer.reserved.push((queue_id, OffsetRange::between(stable_before, stable)));

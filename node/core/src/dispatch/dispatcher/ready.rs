@@ -69,7 +69,7 @@ impl Dispatcher {
         let consumer =
             self.consumers.get_mut(&id).filter(|consumer| consumer.options.polls && !consumer.detached)?;
         let key = consumer.key;
-        let group = self.groups.get_mut(&key).filter(|group| !group.is_waiting())?;
+        let group = self.groups.get_mut(&key).filter(|group| !group.is_waiting() && !group.is_paused)?;
         // A poll cannot wait for capacity, so neither its credit nor isolation applies.
         consumer.credit.bytes = u64::MAX;
         consumer.is_exempt = true;
@@ -109,7 +109,8 @@ impl Dispatcher {
     pub fn exempt_count(&self, key: GroupKey) -> u64 {
         let Some(group) = self.groups.get(&key) else { return 0 };
         // Credit that is unused although messages are ready is of no use.
-        let takers_max = if group.ready_count() == 0 || group.is_held { SUMMED_CONSUMERS_MAX } else { 0 };
+        let may_take = !group.is_paused && (group.ready_count() == 0 || group.is_held);
+        let takers_max = if may_take { SUMMED_CONSUMERS_MAX } else { 0 };
         let takers = group.round_robin.ready().take(takers_max).filter_map(|id| self.consumers.get(&id));
         let unused: u64 = takers.map(|consumer| u64::from(consumer.messages_left())).sum();
         group.leased.len() + group.delayed_count() + unused

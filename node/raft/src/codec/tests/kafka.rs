@@ -34,9 +34,13 @@ fn more_than_256_partitions_need_level_9() {
 fn later_changes_round_trip_at_their_levels() {
     let resume = QueueChange::ResumeProducer(RecordProducer { id: 1 << 62, epoch: 2, first_sequence: 3 });
     let measured = QueueChange::Measured { range: OffsetRange::new(Offset::new(4), 5), overhead_bytes: 6 };
-    for (change, level) in
-        [(resume, FeatureLevel::KAFKA_RECOVERY), (measured, FeatureLevel::MEASURED_BACKLOGS)]
-    {
+    let (group, errors) = (GroupId::new(2), [(Offset::new(4), "no".to_owned())].into());
+    for (change, level) in [
+        (QueueChange::Failed { group, errors, seek_count: 3 }, FeatureLevel::MESSAGE_ERRORS),
+        (QueueChange::Pause { group, is_paused: true }, FeatureLevel::PAUSED_GROUPS),
+        (resume, FeatureLevel::KAFKA_RECOVERY),
+        (measured, FeatureLevel::MEASURED_BACKLOGS),
+    ] {
         let command = Command::Change { queue: QUEUE, change };
         let proposed = ProposedCommand::for_shard(&command);
         assert_eq!(proposed.cluster_level_needed(), level);
