@@ -185,6 +185,7 @@ pub struct Node {
     groups: Arc<RaftGroups>,
     log: Log,
     handles: Arc<NodeHandles>,
+    service: ServiceSlot,
     /// Dropping it tells the service to end its streams.
     serving: DropGuard,
     listeners: Listeners,
@@ -273,15 +274,15 @@ impl Node {
         let start =
             |metrics| serving.start(&node_config, &listeners.ports, &handles, &log, &background, metrics);
         listeners.serve_late(sockets, &env, &node_config, slot, &identity_watch, start);
-        let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());
         Ok(Self {
-            drain,
+            drain: config.drain,
             owner,
-            identity,
+            identity: identity_watch,
             groups,
             log,
             handles,
-            serving,
+            service: slot.clone(),
+            serving: stopping.drop_guard(),
             listeners,
             background,
             failures,
@@ -307,12 +308,15 @@ impl Node {
 
     /// Stops gracefully: ends streams with a hint, hands leadership over, stops the groups, and closes the log.
     pub async fn stop(self) {
-        let Self { drain, groups, log, handles, serving, listeners, background, .. } = self;
+        let Self { drain, groups, log, handles, service, serving, listeners, background, .. } = self;
         listeners.close_amqp().await;
         drop(serving);
         // Streams are to end because the node stops, not because their leader moves. An error means the same as true.
         let _ = handles.stopping.clone().wait_for(|stopping| *stopping).await;
         hand_over(&handles, drain).await;
+        if let Ok(service) = service.service() {
+            service.hand_over_history().await;
+        }
         listeners.close().await;
         groups.shutdown().await;
         background.shutdown().await;

@@ -1,21 +1,22 @@
 //! Keeps the last hour of the cluster's numbers and events in memory.
 //!
 //! At each step, every node reads the shards that it leads and fetches the readings of the others. So each node has the
-//! history of the whole cluster, and can fill the gaps of one that was down.
+//! history of the whole cluster, and one that was down copies what it missed. Nothing is written to disk.
 
 mod events;
 mod frames;
 mod reading;
+mod shard_step;
 
-use std::{
-    sync::{Arc, MutexGuard},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use skein_node_core::broker::{Permission, Role};
-use skein_node_env::{lock::Mutex, tasks::boxed};
-use skein_node_peer::forward::{NodeHistoryRequest, NodeReadingRequest, NodeReadingResponse, SeriesName};
+use skein_node_env::{lock::Mutex, tasks::boxed, watches::ReadWatch as _};
+use skein_node_peer::forward::{
+    CopyFramesRequest, CopyFramesResponse, LastReadingRequest, LastReadingResponse, NodeHistoryRequest,
+    NodeReadingRequest, NodeReadingResponse, SeriesName,
+};
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, Origin, RequestContext,
     forwarding::Call,
@@ -23,7 +24,7 @@ use skein_node_service_base::{
     router::Router,
 };
 use skein_proto::{
-    ids::NodeId,
+    ids::{NodeId, ShardId},
     schema::node::{
         GetHistoryRequest, GetHistoryResponse, KafkaGroup, ListEventsRequest, ListEventsResponse, Reason,
     },
@@ -48,6 +49,17 @@ const SKEW_MS: u64 = 250;
 
 /// How often leaders and health are compared. Changes of reachability are noticed at once.
 const EVENTS_PERIOD: Duration = Duration::from_secs(1);
+
+/// The pause between two attempts to copy what this node has missed. It begins short, because the next node of a
+/// rolling restart may stop soon, and doubles.
+const COPY_PAUSE_MIN: Duration = Duration::from_millis(100);
+const COPY_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// How long one node is copied from at a time: enough for a full hour at 20 Mbit/s. The next attempt gets the rest.
+const COPY_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// How long a node that does not answer can delay a stop: a round trip around the world.
+const HAND_OVER_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Returns up to so many of the Kafka groups that this node coordinates, greatest lag first.
 type KafkaGroups = Box<dyn Fn(usize) -> BoxFuture<'static, Vec<KafkaGroup>> + Send + Sync>;
@@ -81,7 +93,42 @@ impl HistoryAdmin {
     /// Records. Never returns.
     #[boxed]
     pub async fn run(&self) {
-        tokio::join!(self.record_frames(), self.record_events());
+        tokio::join!(self.record_frames(), self.record_events(), self.copy_missed());
+    }
+
+    /// Sends the others what this node has counted since its last reading, since it will be gone at the next.
+    #[boxed]
+    pub async fn hand_over(&self) {
+        let send = async {
+            let request = self.reader.lock().await.last(&self.handles);
+            if !request.unled_shards.is_empty() {
+                self.ask(&RequestContext::internal(), &request).await;
+            }
+        };
+        // A node that does not get it marks the step as partial.
+        let _ = time::timeout(HAND_OVER_WAIT_MAX, send).await;
+    }
+
+    /// Keeps the counts of a node that stops, until their step is recorded.
+    #[boxed]
+    pub async fn keep_last_reading(
+        &self,
+        context: &RequestContext,
+        request: LastReadingRequest,
+    ) -> Result<LastReadingResponse, Error> {
+        self.frames.lock().keep_last_reading(request);
+        context.until_deadline(async { Ok(LastReadingResponse {}) }).await
+    }
+
+    /// Returns some of the frames that another node lacks.
+    #[boxed]
+    pub async fn frames_to_copy(
+        &self,
+        context: &RequestContext,
+        request: CopyFramesRequest,
+    ) -> Result<CopyFramesResponse, Error> {
+        let frames = self.frames.lock().export(&request);
+        context.until_deadline(async { Ok(CopyFramesResponse { frames }) }).await
     }
 
     /// Returns the points of a series; none if the caller may not see it.
@@ -101,7 +148,7 @@ impl HistoryAdmin {
         let after_ms = after_ms.max(now_ms.saturating_sub(SPAN_MS));
         let request = NodeHistoryRequest { series: Some(series), after_ms };
         let mut history = self.of_node(context, request.clone()).await?;
-        if lock(&self.frames).has_gaps(after_ms, now_ms) {
+        if self.frames.lock().has_gaps(after_ms, now_ms) {
             for other in self.ask(context, &request).await {
                 frames::fill_gaps(&mut history.points, other.points);
             }
@@ -116,7 +163,7 @@ impl HistoryAdmin {
         context: &RequestContext,
         request: NodeHistoryRequest,
     ) -> Result<GetHistoryResponse, Error> {
-        let points = lock(&self.frames).points(&request.series.unwrap_or_default(), request.after_ms);
+        let points = self.frames.lock().points(&request.series.unwrap_or_default(), request.after_ms);
         let history = GetHistoryResponse { points, step_ms: STEP_MS, now_ms: self.handles.clock.wall_ms() };
         context.until_deadline(async { Ok(history) }).await
     }
@@ -132,20 +179,19 @@ impl HistoryAdmin {
         context.until_deadline(async { Ok(self.reader.lock().await.current(&self.handles).await) }).await
     }
 
-    /// Lists the events as one node saw them: merging the lists of several would repeat each event.
+    /// Lists the events of each time as one node saw them: merging the lists of several would repeat each event.
     #[boxed]
     pub async fn events(
         &self,
         context: &RequestContext,
         request: ListEventsRequest,
     ) -> Result<ListEventsResponse, Error> {
-        let from_ms = self.handles.clock.wall_ms().saturating_sub(SPAN_MS);
-        let own = lock(&self.events).list(from_ms);
-        if context.origin == Origin::Peer || own.since_ms <= from_ms {
-            return Ok(own);
+        let ListEventsRequest {} = request;
+        if context.origin != Origin::Peer {
+            self.copy_events(context).await;
         }
-        let oldest = self.ask(context, &request).await.into_iter().min_by_key(|other| other.since_ms);
-        Ok(oldest.filter(|oldest| oldest.since_ms < own.since_ms).unwrap_or(own))
+        let from_ms = self.handles.clock.wall_ms().saturating_sub(SPAN_MS);
+        Ok(self.events.lock().list(from_ms))
     }
 
     async fn record_frames(&self) {
@@ -157,7 +203,7 @@ impl HistoryAdmin {
                 tokio::join!(self.reading(&context, request), self.ask(&context, &request));
             readings.extend(own);
             let shard_count = self.handles.groups.formed_shard_count();
-            lock(&self.frames).record(at_ms, shard_count, &readings);
+            self.frames.lock().record(at_ms, shard_count, &readings);
         }
     }
 
@@ -165,12 +211,60 @@ impl HistoryAdmin {
         let mut peers = self.handles.sightings.clone();
         loop {
             let view = View::of(&self.handles);
-            lock(&self.events).observe(&view, self.handles.clock.wall_ms());
+            self.events.lock().observe(&view, self.handles.clock.wall_ms());
             tokio::select! {
                 biased;
                 Ok(()) = peers.changed() => {}
                 () = time::sleep(EVENTS_PERIOD) => {}
             }
+        }
+    }
+
+    async fn copy_missed(&self) {
+        let (context, mut peers) = (RequestContext::internal(), self.handles.sightings.clone());
+        let mut pause = COPY_PAUSE_MIN;
+        loop {
+            let reachable = peers.current().reachable.clone();
+            self.copy_events(&context).await;
+            for &node in &reachable {
+                if node != self.handles.node {
+                    // What has arrived by then stays.
+                    let _ = time::timeout(COPY_WAIT_MAX, self.copy_frames(&context, node)).await;
+                }
+            }
+            tokio::select! {
+                biased;
+                Ok(_) = peers.wait_for(|now| !now.reachable.is_subset(&reachable)) => pause = COPY_PAUSE_MIN,
+                () = time::sleep(pause) => pause = COPY_PAUSE_MAX.min(pause * 2),
+            }
+        }
+    }
+
+    #[boxed]
+    async fn copy_events(&self, context: &RequestContext) {
+        let since_ms = self.events.lock().since_ms();
+        if since_ms > self.handles.clock.wall_ms().saturating_sub(SPAN_MS) {
+            let others = self.ask(context, &ListEventsRequest {}).await;
+            if let Some(oldest) = others.into_iter().min_by_key(|other| other.since_ms) {
+                self.events.lock().add_earlier(oldest);
+            }
+        }
+    }
+
+    /// Copies until a node has nothing more to add. One of an older release refuses.
+    #[boxed]
+    async fn copy_frames(&self, context: &RequestContext, node: NodeId) {
+        let remote = self.router.remote(node, ShardId::CATALOG);
+        for _ in 0..frames::COPY_CALLS_MAX {
+            let request = self.frames.lock().gaps(self.handles.clock.wall_ms());
+            if request == CopyFramesRequest::default() {
+                return;
+            }
+            let Ok(answer) = remote.call(context, request).await else { return };
+            if answer.frames.is_empty() {
+                return;
+            }
+            self.frames.lock().import(&answer.frames);
         }
     }
 
@@ -206,10 +300,6 @@ fn covers_all_names(permission: &Permission) -> bool {
     let universal: &[&str] = if permission.regex { &[".*", "^.*", "^.*$"] } else { &["*"] };
     let mut patterns = permission.configure.iter().chain(&permission.publish).chain(&permission.consume);
     patterns.any(|pattern| universal.contains(&pattern.as_str()))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 #[cfg(test)]

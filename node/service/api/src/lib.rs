@@ -135,6 +135,13 @@ impl Service {
         );
     }
 
+    /// Gives the other nodes the traffic that the history lacks yet. For a node that stops, once it no longer leads.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn hand_over_history(&self) {
+        self.parts.history.hand_over().await;
+    }
+
     /// Waits until a new cluster has the administrator that the node's settings ask for.
     #[boxed]
     pub async fn wait_first_admin(&self) {

@@ -155,6 +155,8 @@ impl<'a> ForwardedCall<'a> {
             node::DeletePolicyRequest => policies.delete,
             node::ShardUsageRequest => quotas.shard_usage,
             forward::NodeConnectionsRequest => clients.traffic_of_node,
+            forward::CopyFramesRequest => history.frames_to_copy,
+            forward::LastReadingRequest => history.keep_last_reading,
             forward::NodeHistoryRequest => history.of_node,
             forward::NodeReadingRequest => history.reading,
             forward::NodeReportRequest => placement.report,

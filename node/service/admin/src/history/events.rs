@@ -79,6 +79,18 @@ impl EventLog {
         ListEventsResponse { events, observer_node_id: self.node.get(), since_ms: self.since_ms }
     }
 
+    pub(super) const fn since_ms(&self) -> u64 {
+        self.since_ms
+    }
+
+    /// Adds another node's events from before this log begins.
+    pub(super) fn add_earlier(&mut self, other: ListEventsResponse) {
+        let since_ms = self.since_ms;
+        self.events.extend(other.events.into_iter().filter(|event| event.at_ms < since_ms));
+        self.events.truncate(EVENTS_MAX);
+        self.since_ms = since_ms.min(other.since_ms);
+    }
+
     pub(super) fn observe(&mut self, view: &View, now_ms: u64) {
         self.compare_members(view, now_ms);
         self.compare_faults(view, now_ms);
@@ -238,5 +250,17 @@ mod tests {
             events(sickness.into_iter().chain([view(1, None, false)])),
             ["sick", "Node 2 is well again", "sick", "Node 2 became unreachable"]
         );
+    }
+
+    #[test]
+    fn a_restarted_node_gets_each_earlier_event_once() {
+        let (mut old, mut restarted) = (EventLog::new(NodeId::new(1), 10), EventLog::new(NodeId::new(2), 30));
+        old.note(20, Severity::Info, "before".to_owned());
+        old.note(40, Severity::Info, "after".to_owned());
+        restarted.add_earlier(old.list(0));
+        restarted.add_earlier(old.list(0));
+        let texts: Vec<_> = restarted.list(0).events.into_iter().map(|event| event.text).collect();
+        assert_eq!(texts, ["Node 2 started", "before", "Node 1 started"]);
+        assert_eq!(restarted.since_ms(), 10);
     }
 }

@@ -2,15 +2,33 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, VecDeque},
-    hash::{BuildHasher as _, RandomState},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
 };
 
-use skein_node_peer::forward::{NodeReadingResponse, SeriesName, SeriesReading};
-use skein_proto::schema::node::{HistoryPoint, TrafficRates};
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+use skein_node_peer::forward::{
+    CopyFramesRequest, HistoryFrame, HistoryRow, LastReadingRequest, NodeReadingResponse, SeriesName,
+    SeriesReading,
+};
+use skein_proto::{
+    limits::CLUSTER_NODES_MAX,
+    schema::node::{HistoryPoint, TrafficRates},
+};
 
-use super::{SPAN_MS, STEP_MS};
+use super::{SPAN_MS, STEP_MS, shard_step::ShardStep};
+
+const FRAMES_MAX: usize = (SPAN_MS / STEP_MS) as usize;
+
+/// The most frames of one answer to another node: about 400 KiB.
+const COPIED_FRAMES_MAX: usize = 16;
+
+/// The calls that it takes to copy an hour.
+pub(super) const COPY_CALLS_MAX: usize = FRAMES_MAX.div_ceil(COPIED_FRAMES_MAX);
+
+/// The most last readings that wait for their step: enough for each node to stop twice.
+const LAST_READINGS_MAX: usize = 2 * CLUSTER_NODES_MAX;
 
 /// The most series of a frame. At 56 bytes each, an hour takes at most 10 MiB.
 const ROWS_MAX: usize = 512;
@@ -18,27 +36,38 @@ const ROWS_MAX: usize = 512;
 /// A rate weighs as much as the backlog that it would build in this many seconds.
 const RATE_WEIGHT: f32 = 600.0;
 
+/// Rows have hashes for names, so that short-lived queues cost no more than others. All nodes use the same hash, which
+/// is so long that nobody can choose a name that shows another's numbers.
+type Key = [u8; 15];
+
 #[derive(Default)]
 pub(super) struct Frames {
     /// Oldest first.
     frames: VecDeque<Frame>,
-    /// Rows have hashes for names, so that short-lived queues cost no more than others. The key is random: nobody can
-    /// choose a name that shows another's numbers.
-    hasher: RandomState,
+    last_readings: VecDeque<LastReadingRequest>,
 }
 
 struct Frame {
     at_ms: u64,
-    has_all_shards: bool,
+    /// Whether every leader of every shard has reported.
+    is_whole: bool,
     /// Sorted by key. Equal frames in a row, as in an idle cluster, share them.
     rows: Arc<[Row]>,
 }
 
 #[derive(Default, PartialEq)]
 struct Row {
-    key: u64,
+    key: Key,
     numbers: Numbers,
     is_partial: bool,
+}
+
+/// What the nodes have reported of one series.
+#[derive(Default)]
+struct Shares<'a> {
+    of_leaders: Vec<&'a SeriesReading>,
+    of_others: Vec<&'a SeriesReading>,
+    lacks_traffic: bool,
 }
 
 /// The numbers of a [`SeriesReading`].
@@ -51,34 +80,38 @@ pub(super) struct Numbers {
 impl Frames {
     /// Adds up the readings of all nodes that answered, and keeps the heaviest series.
     pub(super) fn record(&mut self, at_ms: u64, shard_count: u32, readings: &[NodeReadingResponse]) {
-        // While a lead moves, two nodes may report the same shard or Kafka group.
-        let shards: BTreeMap<_, _> =
-            readings.iter().flat_map(|node| &node.shards).map(|shard| (shard.shard_id, shard)).collect();
-        let kafka_groups: BTreeMap<_, _> = readings
-            .iter()
-            .flat_map(|node| &node.kafka_groups)
-            .map(|group| (self.key(group.name.as_ref()), group))
-            .collect();
+        let due = self.last_readings.iter().filter(|last| last.at_ms == at_ms);
+        let of_stopped: Vec<_> = due.flat_map(|last| last.unled_shards.clone()).collect();
+        self.last_readings.retain(|last| last.at_ms > at_ms);
+        let shards = ShardStep::by_shard(readings, &of_stopped);
         let has_all_shards = (1..=shard_count).all(|shard| shards.contains_key(&shard));
-        let has_whole_sums = has_all_shards && shards.values().all(|shard| !shard.lacks_namespaces);
-        let mut series: BTreeMap<u64, Vec<&SeriesReading>> = BTreeMap::new();
-        for share in shards.values().flat_map(|shard| &shard.series).chain(kafka_groups.into_values()) {
-            series.entry(self.key(share.name.as_ref())).or_default().push(share);
+        let has_whole_sums = has_all_shards && shards.values().all(|shard| !shard.leader.lacks_namespaces);
+        let mut series = BTreeMap::new();
+        for shard in shards.values() {
+            add_shares(&mut series, shard);
         }
+        // While a lead moves, two nodes may report the same Kafka group.
+        for group in readings.iter().flat_map(|node| &node.kafka_groups) {
+            series
+                .insert(key_of(group.name.as_ref()), Shares { of_leaders: vec![group], ..Shares::default() });
+        }
+        // Without a leader's share, the depths are unknown.
+        series.retain(|_, shares| !shares.of_leaders.is_empty());
         let mut rows: Vec<_> =
             series.iter().map(|(key, shares)| Row::sum(*key, shares, has_whole_sums)).collect();
         rows.sort_by_key(|row| Reverse(row.numbers.weight()));
-        rows.truncate(ROWS_MAX);
-        rows.sort_by_key(|row| row.key);
         // Later frames exist if the clock was set back.
         self.frames.retain(|frame| frame.at_ms < at_ms && at_ms - frame.at_ms < SPAN_MS);
-        let same = self.frames.back().filter(|last| *last.rows == *rows);
-        let rows = same.map_or_else(|| rows.into(), |last| Arc::clone(&last.rows));
-        self.frames.push_back(Frame { at_ms, has_all_shards, rows });
+        self.insert(at_ms, has_all_shards && shards.values().all(ShardStep::has_all_terms), rows);
+    }
+
+    pub(super) fn keep_last_reading(&mut self, reading: LastReadingRequest) {
+        self.last_readings.push_front(reading);
+        self.last_readings.truncate(LAST_READINGS_MAX);
     }
 
     pub(super) fn points(&self, series: &SeriesName, after_ms: u64) -> Vec<HistoryPoint> {
-        let key = self.key(Some(series));
+        let key = key_of(Some(series));
         let point = |Frame { at_ms, rows, .. }: &Frame| {
             Some(rows[rows.binary_search_by_key(&key, |row| row.key).ok()?].point(*at_ms))
         };
@@ -87,25 +120,124 @@ impl Frames {
 
     /// Whether another node may know more about the steps after `after_ms`.
     pub(super) fn has_gaps(&self, after_ms: u64, now_ms: u64) -> bool {
-        let whole = self.frames.iter().filter(|frame| frame.at_ms > after_ms && frame.has_all_shards);
+        let whole = self.frames.iter().filter(|frame| frame.at_ms > after_ms && frame.is_whole);
         (whole.count() as u64) < (now_ms / STEP_MS).saturating_sub(after_ms / STEP_MS)
     }
 
-    fn key(&self, series: Option<&SeriesName>) -> u64 {
-        self.hasher.hash_one(series)
+    /// Returns the steps of the last hour of which another node may have a better frame.
+    pub(super) fn gaps(&self, now_ms: u64) -> CopyFramesRequest {
+        let mut gaps = CopyFramesRequest::default();
+        for at_ms in (0..=now_ms / STEP_MS).rev().take(FRAMES_MAX).map(|step| step * STEP_MS) {
+            match self.position(at_ms) {
+                Ok(at) if self.frames[at].is_whole => {}
+                Ok(_) => gaps.partial_at_ms.push(at_ms),
+                Err(_) => gaps.missing_at_ms.push(at_ms),
+            }
+        }
+        gaps
+    }
+
+    /// Returns the newest frames that fill another node's gaps.
+    pub(super) fn export(&self, gaps: &CopyFramesRequest) -> Vec<HistoryFrame> {
+        let useful = self.frames.iter().rev().filter(|frame| {
+            gaps.missing_at_ms.contains(&frame.at_ms)
+                || (frame.is_whole && gaps.partial_at_ms.contains(&frame.at_ms))
+        });
+        let export = |frame: &Frame| HistoryFrame {
+            at_ms: frame.at_ms,
+            is_whole: frame.is_whole,
+            rows: frame.rows.iter().map(Row::export).collect(),
+        };
+        useful.take(COPIED_FRAMES_MAX).map(export).collect()
+    }
+
+    pub(super) fn import(&mut self, frames: &[HistoryFrame]) {
+        for frame in frames {
+            self.insert(frame.at_ms, frame.is_whole, frame.rows.iter().filter_map(Row::import).collect());
+        }
+    }
+
+    /// Makes a frame of the first rows, unless the step has a whole one.
+    fn insert(&mut self, at_ms: u64, is_whole: bool, mut rows: Vec<Row>) {
+        rows.truncate(ROWS_MAX);
+        rows.sort_by_key(|row| row.key);
+        let position = self.position(at_ms);
+        let (Ok(at) | Err(at)) = position;
+        let same = self.frames.iter().skip(at.saturating_sub(1)).take(2).find(|near| *near.rows == *rows);
+        let rows = same.map_or_else(|| rows.into(), |near| Arc::clone(&near.rows));
+        let frame = Frame { at_ms, is_whole, rows };
+        if position.is_err() {
+            self.frames.insert(at, frame);
+        } else if !self.frames[at].is_whole {
+            self.frames[at] = frame;
+        }
+        if self.frames.len() > FRAMES_MAX {
+            self.frames.pop_front();
+        }
+    }
+
+    fn position(&self, at_ms: u64) -> Result<usize, usize> {
+        self.frames.binary_search_by_key(&at_ms, |frame| frame.at_ms)
     }
 }
 
+fn add_shares<'a>(series: &mut BTreeMap<Key, Shares<'a>>, shard: &ShardStep<'a>) {
+    // The series of each earlier leader that had too many to report.
+    let mut truncated: Vec<BTreeSet<Key>> = Vec::new();
+    for &other in &shard.others {
+        let mut keys = BTreeSet::new();
+        for share in &other.series {
+            let key = key_of(share.name.as_ref());
+            series.entry(key).or_default().of_others.push(share);
+            keys.insert(key);
+        }
+        if other.lacks_traffic && (other.term_before > 0 || other.has_begun_term) {
+            truncated.push(keys);
+        }
+    }
+    let has_all_terms = shard.has_all_terms();
+    for share in &shard.leader.series {
+        let key = key_of(share.name.as_ref());
+        let shares = series.entry(key).or_default();
+        shares.of_leaders.push(share);
+        shares.lacks_traffic |= !has_all_terms || truncated.iter().any(|keys| !keys.contains(&key));
+    }
+}
+
+fn key_of(series: Option<&SeriesName>) -> Key {
+    let hash = Sha256::digest(series.map(SeriesName::encode_to_vec).unwrap_or_default());
+    std::array::from_fn(|at| hash[at])
+}
+
 impl Row {
-    fn sum(key: u64, shares: &[&SeriesReading], has_whole_sums: bool) -> Self {
-        let mut row = Self { key, ..Self::default() };
-        for share in shares {
+    fn sum(key: Key, shares: &Shares<'_>, has_whole_sums: bool) -> Self {
+        let mut row = Self { key, is_partial: shares.lacks_traffic, ..Self::default() };
+        for share in &shares.of_others {
+            row.numbers.add(&share.rates, &[]);
+        }
+        for share in &shares.of_leaders {
             let is_namespace =
                 share.name.as_ref().is_some_and(|name| name.queue.is_empty() && name.group.is_empty());
             row.numbers.add(&share.rates, &share.depths);
-            row.is_partial |= shares.len() < share.partitions as usize || (is_namespace && !has_whole_sums);
+            row.is_partial |=
+                shares.of_leaders.len() < share.partitions as usize || (is_namespace && !has_whole_sums);
         }
         row
+    }
+
+    fn export(&self) -> HistoryRow {
+        HistoryRow {
+            key: self.key.to_vec().into(),
+            rates: self.numbers.rates.into(),
+            depths: self.numbers.depths.into(),
+            is_partial: self.is_partial,
+        }
+    }
+
+    fn import(row: &HistoryRow) -> Option<Self> {
+        let mut numbers = Numbers::default();
+        numbers.add(&row.rates, &row.depths);
+        Some(Self { key: Key::try_from(&row.key[..]).ok()?, numbers, is_partial: row.is_partial })
     }
 
     fn point(&self, at_ms: u64) -> HistoryPoint {
@@ -120,6 +252,10 @@ impl Numbers {
     pub(super) fn add(&mut self, rates: &[f32], depths: &[u64]) {
         self.rates.iter_mut().zip(rates).for_each(|(sum, rate)| *sum += rate);
         self.depths.iter_mut().zip(depths).for_each(|(sum, depth)| *sum = sum.saturating_add(*depth));
+    }
+
+    pub(super) fn has_traffic(&self) -> bool {
+        self.rates.iter().any(|rate| *rate > 0.0)
     }
 
     /// Decides which series are kept. Messages that are merely stored only break ties: retention keeps many.
@@ -152,8 +288,40 @@ mod tests {
     }
 
     fn node(shard_id: u32, series: Vec<SeriesReading>) -> NodeReadingResponse {
-        let shards = vec![ShardReading { shard_id, series, lacks_namespaces: false }];
-        NodeReadingResponse { shards, kafka_groups: Vec::new() }
+        let shards = vec![ShardReading { shard_id, series, ..ShardReading::default() }];
+        NodeReadingResponse { shards, ..NodeReadingResponse::default() }
+    }
+
+    /// A reading of shard 1, where `orders` has as many unacked messages as the term says.
+    fn led(term_before: u64, term: u64, published: f32) -> ShardReading {
+        let series = vec![SeriesReading { rates: vec![published], ..share("orders", term, 0) }];
+        let has_begun_term = term > term_before;
+        ShardReading { shard_id: 1, series, term, term_before, has_begun_term, ..ShardReading::default() }
+    }
+
+    /// Records a step, and returns the rate and depth of `orders` unless they are partial.
+    fn record(frames: &mut Frames, step: u64, readings: Vec<ShardReading>) -> Option<(f64, u64)> {
+        let (shards, unled_shards) = readings.into_iter().partition(|reading| reading.term > 0);
+        frames.record(
+            step * STEP_MS,
+            1,
+            &[NodeReadingResponse { shards, unled_shards, kafka_groups: Vec::new() }],
+        );
+        let point =
+            frames.points(&name("orders"), step * STEP_MS - 1).pop().filter(|point| !point.partial)?;
+        Some((point.rates?.published, point.unacked_messages))
+    }
+
+    /// Returns the number of answers that had frames.
+    fn copy(from: &Frames, to: &mut Frames, step: u64) -> usize {
+        for count in 0..FRAMES_MAX {
+            let frames = from.export(&to.gaps(step * STEP_MS));
+            if frames.is_empty() {
+                return count;
+            }
+            to.import(&frames);
+        }
+        panic!("the copying does not end");
     }
 
     #[test]
@@ -184,5 +352,52 @@ mod tests {
         assert!(360 * ROWS_MAX * size_of::<Row>() <= 10 << 20);
         frames.record(12 * STEP_MS, 1, &readings);
         assert_eq!(frames.frames.len(), 2, "the clock was set back");
+    }
+
+    #[test]
+    fn a_step_has_the_traffic_of_all_its_leaders_or_is_partial() {
+        let between = ShardReading { has_begun_term: true, ..led(0, 0, 15.0) };
+        let truncated = ShardReading { lacks_traffic: true, ..led(3, 0, 40.0) };
+        let left_out = ShardReading { series: Vec::new(), ..truncated.clone() };
+        for (case, readings, expected) in [
+            ("one leader", vec![led(3, 3, 50.0)], Some((50.0, 3))),
+            ("a handover", vec![led(3, 0, 40.0), led(0, 4, 10.0)], Some((50.0, 4))),
+            ("both say that they lead", vec![led(0, 4, 1.0), led(3, 3, 49.0)], Some((50.0, 4))),
+            ("there and back", vec![led(3, 5, 35.0), between], Some((50.0, 5))),
+            ("among the busiest", vec![truncated, led(0, 4, 10.0)], Some((50.0, 4))),
+            ("not among the busiest", vec![left_out, led(0, 4, 10.0)], None),
+            ("the first leader died", vec![led(0, 4, 10.0)], None),
+            ("the second leader died", vec![led(3, 0, 25.0), led(0, 5, 10.0)], None),
+            ("no leader yet", vec![led(3, 0, 40.0)], None),
+        ] {
+            assert_eq!(record(&mut Frames::default(), 1, readings), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn the_last_reading_of_a_stopped_node_counts_in_its_step_only() {
+        let mut frames = Frames::default();
+        frames.keep_last_reading(LastReadingRequest {
+            at_ms: 2 * STEP_MS,
+            unled_shards: vec![led(3, 0, 40.0)],
+        });
+        assert_eq!(record(&mut frames, 1, vec![led(3, 3, 50.0)]), Some((50.0, 3)));
+        assert_eq!(record(&mut frames, 2, vec![led(0, 4, 10.0)]), Some((50.0, 4)));
+        assert_eq!(record(&mut frames, 3, vec![led(4, 4, 50.0)]), Some((50.0, 4)));
+        assert!(frames.last_readings.is_empty());
+    }
+
+    #[test]
+    fn a_restarted_node_copies_the_hour_once_and_whole_frames_replace_partial_ones() {
+        let (mut old, mut restarted) = (Frames::default(), Frames::default());
+        for step in 1..=400 {
+            record(&mut old, step, vec![led(if step == 100 { 0 } else { 3 }, 3, 50.0)]);
+        }
+        record(&mut restarted, 400, vec![led(0, 3, 10.0)]);
+        assert_eq!(copy(&restarted, &mut old, 400), 0);
+        assert_eq!(copy(&old, &mut restarted, 400), COPY_CALLS_MAX);
+        assert_eq!(restarted.points(&name("orders"), 0), old.points(&name("orders"), 0));
+        assert_eq!(restarted.gaps(400 * STEP_MS).partial_at_ms, [100 * STEP_MS]);
+        assert_eq!(Arc::strong_count(&restarted.frames[359].rows), 300);
     }
 }

@@ -1,10 +1,12 @@
-//! Reads the numbers of the shards that this node leads, once in each step.
+//! Reads the numbers of the shards that this node leads or has just led, once in each step.
 
 use std::{cmp::Reverse, collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Shard, Traffic};
 use skein_node_env::watches::ReadWatch as _;
-use skein_node_peer::forward::{NodeReadingResponse, SeriesName, SeriesReading, ShardReading};
+use skein_node_peer::forward::{
+    LastReadingRequest, NodeReadingResponse, SeriesName, SeriesReading, ShardReading,
+};
 use skein_node_service_base::{NodeHandles, shards::LocalShards, stats::message_end};
 use skein_proto::{
     ids::{GroupId, QueueId, ShardId},
@@ -25,6 +27,9 @@ const KAFKA_GROUPS_MAX: usize = 128;
 /// Rates over a shorter time would be noise.
 const RATE_SPAN_MIN: Duration = Duration::from_secs(1);
 
+/// If the reading before is older, this node has missed one, and cannot tell which step its counts belong to.
+const STEP_SPAN_MAX: Duration = Duration::from_millis(STEP_MS * 3 / 2);
+
 /// How long Kafka's coordinators may take to answer: less than half of what other nodes wait for a reading.
 const COMMITS_WAIT_MAX: Duration = Duration::from_millis(500);
 
@@ -43,6 +48,10 @@ pub(super) struct Reader {
 struct ShardReader {
     series_max: usize,
     read_at: Duration,
+    /// The term in which this node led the shard; 0 if it did not.
+    term: u64,
+    /// When it had last begun to lead.
+    started_at_ms: u64,
     /// `None` if Kafka's commits, which are in other shards, have changed since.
     applied_index: Option<u64>,
     traffic: Traffic,
@@ -60,6 +69,16 @@ struct Candidate<'a> {
     group: &'a str,
     partitions: u32,
     numbers: Numbers,
+}
+
+/// Picks the series that a shard reports.
+struct Selection<'a> {
+    candidates: Vec<Candidate<'a>>,
+    count_max: usize,
+    /// Only a leader reports depths.
+    leads: bool,
+    /// How many of the offered series had traffic.
+    busy_count: usize,
 }
 
 impl Reader {
@@ -91,21 +110,32 @@ impl Reader {
             reading.kafka_groups.push(Candidate { namespace, group, numbers, ..Candidate::default() }.into());
         }
         for (shard_id, reader) in (1..).zip(&mut self.shards) {
-            let (id, now) = (ShardId::new(shard_id), handles.clock.monotonic());
-            let Some(here) = local.replica_of(id) else {
-                (reader.read_at, reader.reading) = (now, None);
+            let Some(shard) = reader.read(&local, shard_id, &commits, handles.clock.monotonic()) else {
                 continue;
             };
-            let (leads, applied_index) =
-                (local.current_delivery(id).is_some(), *here.replica().applied_index().current());
-            here.replica().with_messages(|shard| reader.update(shard, &commits, applied_index, leads, now));
-            reading.shards.extend(reader.reading.clone().map(|shard| ShardReading { shard_id, ..shard }));
-            if leads {
-                task::yield_now().await;
+            if shard.term > 0 {
+                reading.shards.push(shard);
+            } else {
+                reading.unled_shards.push(shard);
             }
+            task::yield_now().await;
         }
         self.latest = Some((step, reading.clone()));
         reading
+    }
+
+    /// Returns the traffic since the last reading, of the shards that this node does not lead.
+    pub(super) fn last(&mut self, handles: &NodeHandles) -> LastReadingRequest {
+        self.add_shards(handles);
+        let (local, commits) = (LocalShards::new(handles), ReadersByQueue::new());
+        let mut unled_shards = Vec::new();
+        for (shard_id, reader) in (1..).zip(&mut self.shards) {
+            if local.leader_of(ShardId::new(shard_id)) != Some(handles.node) {
+                unled_shards.extend(reader.read(&local, shard_id, &commits, handles.clock.monotonic()));
+            }
+        }
+        let step = self.latest.as_ref().map_or_else(|| handles.clock.wall_ms() / STEP_MS, |(step, _)| *step);
+        LastReadingRequest { at_ms: (step + 1) * STEP_MS, unled_shards }
     }
 
     /// Adds a reader for each new shard, and divides the series among all.
@@ -127,29 +157,67 @@ impl Reader {
 }
 
 impl ShardReader {
-    /// Looks at the queues only if something has changed.
+    fn read(
+        &mut self,
+        local: &LocalShards,
+        shard_id: u32,
+        commits: &ReadersByQueue<'_>,
+        now: Duration,
+    ) -> Option<ShardReading> {
+        let id = ShardId::new(shard_id);
+        let Some(here) = local.replica_of(id) else {
+            (self.read_at, self.term, self.reading) = (now, 0, None);
+            return None;
+        };
+        let term =
+            local.current_delivery(id).filter(|_| here.is_leader()).map_or(0, |delivery| delivery.term());
+        let applied_index = *here.replica().applied_index().current();
+        let reading =
+            here.replica().with_messages(|shard| self.update(shard, commits, applied_index, term, now))?;
+        Some(ShardReading { shard_id, ..reading })
+    }
+
+    /// Returns what there is to report. Looks at the queues only if something has changed.
     fn update(
         &mut self,
         shard: &Shard,
         commits: &ReadersByQueue<'_>,
         applied_index: u64,
-        leads: bool,
+        term: u64,
         now: Duration,
-    ) {
-        let traffic = shard.traffic().total();
-        let is_stale = self.reading.is_none() || Some(applied_index) != self.applied_index;
-        // A deposed leader scans once more, or its last traffic would show up when it leads again.
-        if traffic != self.traffic || (leads && is_stale) {
-            let span = now.saturating_sub(self.read_at).max(RATE_SPAN_MIN);
-            self.reading = Some(self.scan(shard, commits, span.as_secs_f32()));
+    ) -> Option<ShardReading> {
+        let (traffic, started_at_ms) = (shard.traffic().total(), shard.traffic().started_at_ms());
+        let (leads, span) = (term > 0, now.saturating_sub(self.read_at));
+        let (is_steady, has_begun_term) = (leads && term == self.term, started_at_ms != self.started_at_ms);
+        // A snapshot resets the counters, and their start with them.
+        let is_of_step = is_steady || (span <= STEP_SPAN_MAX && started_at_ms >= self.started_at_ms);
+        let is_stale = term != self.term || (leads && Some(applied_index) != self.applied_index);
+        if traffic != self.traffic || has_begun_term || is_stale {
+            // The shares of several nodes add up only if each is spread over the whole step.
+            let span = if is_steady { span.max(RATE_SPAN_MIN) } else { Duration::from_millis(STEP_MS) };
+            self.reading = Some(self.scan(shard, commits, leads, span.as_secs_f32()));
         } else if let Some(unchanged) = &mut self.reading {
             unchanged.series.iter_mut().for_each(|series| series.rates.fill(0.0));
+            unchanged.lacks_traffic = false;
         }
-        self.reading.take_if(|_| !leads);
-        (self.read_at, self.applied_index, self.traffic) = (now, Some(applied_index), traffic);
+        let term_before = mem::replace(&mut self.term, term);
+        (self.read_at, self.applied_index) = (now, Some(applied_index));
+        (self.traffic, self.started_at_ms) = (traffic, started_at_ms);
+        let reading = if leads { self.reading.clone()? } else { self.reading.take()? };
+        if is_of_step {
+            Some(ShardReading { term, term_before, has_begun_term, ..reading })
+        } else {
+            leads.then_some(ShardReading { term, ..reading })
+        }
     }
 
-    fn scan(&mut self, shard: &Shard, commits: &ReadersByQueue<'_>, seconds: f32) -> ShardReading {
+    fn scan(
+        &mut self,
+        shard: &Shard,
+        commits: &ReadersByQueue<'_>,
+        leads: bool,
+        seconds: f32,
+    ) -> ShardReading {
         let (before, mut totals) = (mem::take(&mut self.totals), Vec::new());
         let mut rates = |key, counters: [u64; 4]| {
             if counters == [0; 4] {
@@ -159,7 +227,8 @@ impl ShardReader {
             let before = before.get(&key).copied().unwrap_or_default();
             [0, 1, 2, 3].map(|at| counters[at].saturating_sub(before[at]) as f32 / seconds)
         };
-        let (mut series, mut sums) = (Vec::new(), BTreeMap::<&str, Numbers>::new());
+        let (mut series, mut sums) =
+            (Selection::new(self.series_max, leads), BTreeMap::<&str, Numbers>::new());
         for queue in shard.queues().filter(|queue| !queue.is_retired()) {
             let ((namespace, name), partitions) = (names::split(queue.name()), queue.settings().partitions);
             let whole = partitions::parse(name).filter(|_| partitions > 0).map_or(name, |(whole, _)| whole);
@@ -174,39 +243,60 @@ impl ShardReader {
                 let traffic = shard.traffic().of_group(queue.id(), group.id());
                 let counters = [0, traffic.delivered, traffic.acked, group.dropped_total()];
                 let [_, delivered, acked, dropped] = rates((queue.id(), Some(group.id())), counters);
-                // That counter is replicated, so it has also grown under other leaders.
-                let dropped = if self.reading.is_some() { dropped } else { 0.0 };
+                // That counter is replicated, so the step's first leader reports it for all.
+                let dropped = if self.term > 0 { dropped } else { 0.0 };
                 let (unacked, parked) = (group.backlog_count(queue.next_offset()), group.parked_count());
                 let numbers = Numbers {
                     rates: [numbers.rates[0], delivered, acked, dropped],
                     depths: [stored, unacked, parked],
                 };
                 of_queue.numbers.add(&[], &[0, unacked, parked]);
-                series.push(Candidate { group: group.name(), numbers, ..of_queue });
+                series.offer(Candidate { group: group.name(), numbers, ..of_queue });
             }
             for (_, commit) in commits.get(&queue.id().get()).into_iter().flatten() {
                 of_queue.numbers.add(&[], &[0, unread(commit, message_end(queue), stored)]);
             }
             sums.entry(namespace).or_default().add(&of_queue.numbers.rates, &of_queue.numbers.depths);
-            series.push(of_queue);
-            if series.len() > 4 * self.series_max {
-                keep_heaviest(&mut series, self.series_max);
-            }
+            series.offer(of_queue);
         }
         self.totals = totals.into_iter().collect();
         let lacks_namespaces =
             sums.values().filter(|sum| **sum != Numbers::default()).count() > self.series_max;
-        let mut sums = sums
-            .into_iter()
-            .map(|(namespace, numbers)| Candidate { namespace, numbers, ..Candidate::default() })
-            .collect();
-        keep_heaviest(&mut sums, self.series_max);
-        keep_heaviest(&mut series, self.series_max);
-        ShardReading {
-            shard_id: 0,
-            series: sums.into_iter().chain(series).map(Into::into).collect(),
-            lacks_namespaces,
+        let mut namespaces = Selection::new(self.series_max, leads);
+        for (namespace, numbers) in sums {
+            namespaces.offer(Candidate { namespace, numbers, ..Candidate::default() });
         }
+        let mut reading = ShardReading { lacks_namespaces, ..ShardReading::default() };
+        namespaces.add_to(&mut reading);
+        series.add_to(&mut reading);
+        reading
+    }
+}
+
+impl<'a> Selection<'a> {
+    const fn new(count_max: usize, leads: bool) -> Self {
+        Self { candidates: Vec::new(), count_max, leads, busy_count: 0 }
+    }
+
+    fn offer(&mut self, candidate: Candidate<'a>) {
+        let is_busy = candidate.numbers.has_traffic();
+        self.busy_count += usize::from(is_busy);
+        if self.leads {
+            self.candidates.push(candidate);
+        } else if is_busy {
+            let numbers = Numbers { depths: [0; 3], ..candidate.numbers };
+            self.candidates.push(Candidate { numbers, ..candidate });
+        }
+        if self.candidates.len() > 4 * self.count_max {
+            keep_heaviest(&mut self.candidates, self.count_max);
+        }
+    }
+
+    fn add_to(mut self, reading: &mut ShardReading) {
+        keep_heaviest(&mut self.candidates, self.count_max);
+        let busy_count = self.candidates.iter().filter(|each| each.numbers.has_traffic()).count();
+        reading.lacks_traffic |= busy_count < self.busy_count;
+        reading.series.extend(self.candidates.into_iter().map(SeriesReading::from));
     }
 }
 
@@ -238,7 +328,7 @@ mod tests {
     /// Queues 1 to 20 with one group each. Queue `n` has `10 * n` messages.
     fn shard() -> Shard {
         let mut shard = Shard::new();
-        shard.traffic_mut().start_counting(0);
+        shard.traffic_mut().start_counting(1);
         for number in 1..=20_u32 {
             let (queue, name) = (QueueId::new(number.into()), names::qualify("shop", &number.to_string()));
             let (block, count) = (BlockSpan { position: 0, length: 1_000 }, 10 * number);
@@ -260,9 +350,9 @@ mod tests {
         let (shard, mut reader) = (shard(), ShardReader { series_max: 2, ..ShardReader::default() });
         let (kafka, commit) = (KafkaReader::default(), KafkaCommit { offset: 193, ..KafkaCommit::default() });
         let commits = [(20, vec![(&kafka, &commit)])].into();
-        let mut read = |leads, at_s| {
-            reader.update(&shard, &commits, 20, leads, Duration::from_secs(at_s));
-            let lines = reader.reading.iter().flat_map(|reading| &reading.series).map(|series| {
+        let mut read = |term, at_s| {
+            let reading = reader.update(&shard, &commits, 20, term, Duration::from_secs(at_s));
+            let lines = reading.iter().flat_map(|reading| &reading.series).map(|series| {
                 let SeriesName { namespace, queue, group } = series.name.as_ref().unwrap();
                 format!("{namespace}/{queue}/{group} {} {}", series.rates[0], series.depths[1])
             });
@@ -270,10 +360,28 @@ mod tests {
             lines.sort();
             lines
         };
-        assert_eq!(read(true, 10), ["shop// 210 2107", "shop/20/ 20 207", "shop/20/g 20 200"]);
+        assert_eq!(read(1, 10), ["shop// 210 2107", "shop/20/ 20 207", "shop/20/g 20 200"]);
         let idle = ["shop// 0 2107", "shop/20/ 0 207", "shop/20/g 0 200"];
-        assert_eq!(read(true, 20), idle);
-        assert!(read(false, 30).is_empty());
-        assert_eq!(read(true, 40), idle);
+        assert_eq!(read(1, 20), idle);
+        assert!(read(0, 30).is_empty());
+        assert_eq!(read(3, 40), idle);
+    }
+
+    #[test]
+    fn a_deposed_leader_reports_its_share_of_the_step_once() {
+        let (shard, commits) = (shard(), ReadersByQueue::new());
+        let leader = || ShardReader { series_max: 2, term: 3, started_at_ms: 1, ..ShardReader::default() };
+        let mut reader = leader();
+        let reading = reader.update(&shard, &commits, 20, 0, Duration::from_secs(4)).unwrap();
+        assert_eq!((reading.term_before, reading.term, reading.has_begun_term), (3, 0, false));
+        assert_eq!(reading.series[0].rates, [210.0, 0.0, 0.0, 0.0]);
+        assert!(reading.lacks_traffic && reading.series.len() == 3);
+        assert_eq!(reader.update(&shard, &commits, 21, 0, Duration::from_secs(10)), None);
+        assert_eq!(leader().update(&shard, &commits, 20, 0, Duration::from_secs(30)), None, "it was frozen");
+        assert_eq!(
+            leader().update(&Shard::new(), &commits, 20, 0, Duration::from_secs(10)),
+            None,
+            "a snapshot"
+        );
     }
 }

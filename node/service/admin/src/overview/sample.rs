@@ -97,7 +97,10 @@ impl Sample {
                 row.recent = combine(row.total, base, u64::saturating_sub);
             }
         }
-        let span = before.map(|before| taken_at.saturating_sub(before.taken_at));
+        // After a handover, no node has counted the whole span, and a rate would show an outage.
+        let span = before
+            .filter(|before| before.shards.keys().eq(shards.keys()))
+            .map(|before| taken_at.saturating_sub(before.taken_at));
         let span = span.filter(|span| !span.is_zero() && *span <= RATE_SPAN_MAX);
         Self { taken_at, span, shards, readers: ReadersByShard::new() }
     }
@@ -295,9 +298,11 @@ mod tests {
             async |sample: &Sample| sample.sum("default", 2, &|_| true).await.rates.map(|all| all.published);
         let first = sample(None, 0, vec![(1, vec![row(1, "a", 10), row(2, "deleted", 500)])]);
         assert_eq!(rate(&first).await, None);
-        let shards = vec![(1, vec![row(1, "a", 14), row(3, "new", 2)]), (2, vec![row(4, "led before", 900)])];
+        let shards = vec![(1, vec![row(1, "a", 14), row(3, "new", 2)])];
         let second = sample(Some(&first), 2, shards);
         assert_eq!(rate(&second).await, Some(3.0));
-        assert_eq!(rate(&sample(Some(&second), 63, Vec::new())).await, None);
+        let more = vec![(1, Vec::new()), (2, vec![row(4, "led before", 900)])];
+        assert_eq!(rate(&sample(Some(&second), 4, more)).await, None);
+        assert_eq!(rate(&sample(Some(&second), 63, vec![(1, Vec::new())])).await, None);
     }
 }
