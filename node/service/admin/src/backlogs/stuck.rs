@@ -1,9 +1,13 @@
 //! Decides whether a group is stuck in a partition. A busy group also has a backlog and no credit left, so what counts
-//! is whether it has made progress since `recent_ms`.
+//! is whether it has made progress since `recent_ms`, and whether its oldest message has.
 
-use skein_node_core::dispatch::{BlockReason, Waits};
+use skein_node_core::dispatch::{BlockReason, MessageState, Waits};
 use skein_node_peer::forward::{BlockingTransaction, KafkaCommit, KafkaReader, PartitionBacklog};
-use skein_proto::{ids::GroupId, schema::node::StuckReason};
+use skein_node_shard::UnackedMessage;
+use skein_proto::{
+    ids::{GroupId, Offset},
+    schema::node::StuckReason,
+};
 
 use crate::{group_waits::TransactionWait, kafka_readers::unread};
 
@@ -16,6 +20,9 @@ pub(super) struct StoredGroup {
     /// The time of its oldest unacked message, or of this leader's start: progress before that is unknown.
     pub waiting_since_ms: u64,
     pub has_progressed: bool,
+    pub is_paused: bool,
+    /// Its oldest pending messages, if they have been the same since before `recent_ms`.
+    pub overtaken: Vec<Offset>,
     pub transaction: Option<TransactionWait>,
 }
 
@@ -34,6 +41,9 @@ pub(super) fn awaited_by_kafka<'a>(
 }
 
 pub(super) fn of_native(group: &StoredGroup, waits: &Waits, recent_ms: u64) -> StuckReason {
+    if group.is_paused {
+        return StuckReason::Paused;
+    }
     if let Some(wait) = awaited_by_native(group, waits) {
         return if wait.since_ms < recent_ms { StuckReason::Transaction } else { StuckReason::Unspecified };
     }
@@ -47,6 +57,16 @@ pub(super) fn of_native(group: &StoredGroup, waits: &Waits, recent_ms: u64) -> S
         None if waits.behind_key > 0 => StuckReason::HeldKey,
         _ if waits.backoff.count > 0 => StuckReason::Retrying,
         _ => StuckReason::NotAcking,
+    }
+}
+
+/// Judges a group that acks other messages. One that is scheduled, or has a low priority, is meant to be overtaken.
+pub(super) const fn of_overtaken(oldest: &UnackedMessage, waits: &Waits) -> StuckReason {
+    match oldest.failed_attempts {
+        0 if !matches!(oldest.state, MessageState::Leased(..)) => StuckReason::Unspecified,
+        _ if waits.behind_key > 0 => StuckReason::HeldKey,
+        0 => StuckReason::NotAcking,
+        _ => StuckReason::Retrying,
     }
 }
 
@@ -91,6 +111,8 @@ mod tests {
                 dead_letter_count,
                 waiting_since_ms,
                 has_progressed: false,
+                is_paused: false,
+                overtaken: Vec::new(),
                 transaction: None,
             }
         };

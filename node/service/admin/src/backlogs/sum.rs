@@ -9,16 +9,33 @@ use skein_proto::schema::node::{GroupBacklog, QueueBacklog, StuckReason};
 use super::stuck;
 use crate::kafka_readers::{ReadersByQueue, unread};
 
+/// A [`QueueBacklog`] without the room for details, which would be most of a scan's memory.
+#[derive(Clone)]
+pub(super) struct QueueSum {
+    pub name: String,
+    pub backlog_messages: u64,
+    pub consumers: u32,
+    pub published_per_s: f64,
+    pub groups: Vec<GroupBacklog>,
+}
+
+impl From<QueueSum> for QueueBacklog {
+    fn from(QueueSum { name, backlog_messages, consumers, published_per_s, groups }: QueueSum) -> Self {
+        Self { name, backlog_messages, consumers, groups, published_per_s, details: None }
+    }
+}
+
 pub(super) fn of_queue<'a>(
     name: String,
     partitions: impl Iterator<Item = &'a PartitionBacklog>,
     readers: &ReadersByQueue<'_>,
     recent_ms: u64,
-) -> QueueBacklog {
+) -> QueueSum {
     let mut native: BTreeMap<&str, (GroupBacklog, DistinctConsumers<u32>)> = BTreeMap::new();
     let mut kafka: BTreeMap<&str, GroupBacklog> = BTreeMap::new();
-    let mut backlog_messages = 0;
+    let (mut backlog_messages, mut published_per_s) = (0, 0.0);
     for partition in partitions {
+        published_per_s += partition.published_per_s;
         let mut slowest = None;
         let mut add = |sum: &mut GroupBacklog, count: u64, stuck: i32, transaction_id: &str| {
             slowest = slowest.max(Some(count));
@@ -53,8 +70,9 @@ pub(super) fn of_queue<'a>(
     let kafka =
         kafka.into_iter().map(|(name, sum)| GroupBacklog { name: name.to_owned(), kafka: true, ..sum });
     let groups: Vec<_> = native.chain(kafka).collect();
-    QueueBacklog {
+    QueueSum {
         name,
+        published_per_s,
         backlog_messages,
         consumers: groups.iter().map(|group| group.consumers).sum(),
         groups,
