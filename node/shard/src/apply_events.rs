@@ -42,6 +42,9 @@ pub(super) fn apply_event(dispatcher: &mut Dispatcher, shard: &Shard, event: &Ev
             if let Some(settings) = shard.queue(queue).map(Queue::settings) {
                 dispatcher.change_queue(queue, rules(settings), stored);
             }
+            for group in shard.queue(queue).into_iter().flat_map(Queue::groups) {
+                dispatcher.set_paused(GroupKey { queue, group: group.id() }, group.is_paused());
+            }
         }
         Event::QueueClosed { queue } => effects.ended = dispatcher.remove_queue(queue),
         Event::Appended { queue, next_offset } => {
@@ -115,5 +118,6 @@ fn add_group(
     let deferred = held_acks(queue, key.group).flat_map(|held| &held.deferred).map(|back| back.range);
     dispatcher.await_returns(key, &deferred.collect(), &StoredMessages(shard));
     let group = queue.group(key.group)?;
+    dispatcher.set_paused(key, group.is_paused());
     (group.dead_letter_count() > 0).then_some(key)
 }

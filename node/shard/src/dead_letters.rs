@@ -8,7 +8,7 @@
 mod routed;
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -26,7 +26,7 @@ use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::{ProposeError, ProposedCommand, RaftGroup};
 use skein_proto::{
     dead_letter,
-    ids::{ProducerId, QueueId, Sequence},
+    ids::{Offset, ProducerId, QueueId, Sequence},
     limits::{self, NAME_BYTES_MAX},
     names, partitions,
     schema::broker::Message,
@@ -56,8 +56,9 @@ const ROUNDS_AT_ONCE: usize = 16;
 const STEP_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The most that [`origin`] adds to a message, in bytes: two names, four numbers, a reason, seven header names and what
-/// protobuf puts around them; and the headers from an earlier origin, each no longer than a name.
-const ORIGIN_BYTES_MAX: usize = 1_024 + dead_letter::HEADERS.len() * (NAME_BYTES_MAX + 64);
+/// protobuf puts around them; and the headers from an earlier origin, each no longer than a name; and two errors.
+const ORIGIN_BYTES_MAX: usize =
+    1_024 + 2 * (limits::ERROR_BYTES_MAX + 64) + dead_letter::HEADERS.len() * (NAME_BYTES_MAX + 64);
 
 /// The largest dead letter below feature level 4. Its queue takes it whatever publishers may send now: a larger message
 /// may have been accepted before, and would hold up all later ones for ever.
@@ -118,6 +119,8 @@ enum Destination {
 struct Round {
     producer: ProducerId,
     letters: Vec<(DeadLetter, BlockSlice)>,
+    /// The errors that consumers have reported for them.
+    errors: BTreeMap<Offset, String>,
     /// The name of the queue; for a partition, that of the whole queue.
     from_queue: String,
     from_partition: Option<u32>,
@@ -262,7 +265,9 @@ fn next_round(group: &RaftGroup, key: GroupKey, letters_max: usize) -> Option<Ro
             Some(route) => Destination::Route(route.clone()),
             None => Destination::Queue(queue.settings().dead_letter_queue.clone()?),
         };
+        let error_of = |offset| Some((offset, group.last_error(offset)?.to_owned()));
         Some(Round {
+            errors: letters.iter().filter_map(|(letter, _)| error_of(letter.offset)).collect(),
             producer,
             is_release: queue.settings().is_delay_queue(queue.name()),
             is_last: letters.len() as u64 == group.dead_letter_count(),
@@ -453,7 +458,10 @@ fn origin(round: &Round, letter: &DeadLetter, message: batch::Fields<'_>) -> Vec
     let has_partition = message.header(dead_letter::HEADER_PARTITION).is_some();
     let partition = round.from_partition.map(|number| number.to_string()).or(has_partition.then(String::new));
     let partition = partition.map(|number| (dead_letter::HEADER_PARTITION, number));
-    let headers = headers.into_iter().chain(partition);
+    let has_error = message.header(dead_letter::HEADER_ERROR).is_some();
+    let error = round.errors.get(&letter.offset).cloned().or(has_error.then(String::new));
+    let headers =
+        headers.into_iter().chain(partition).chain(error.map(|text| (dead_letter::HEADER_ERROR, text)));
     let headers = headers.map(|(name, value)| (name.to_owned(), value.into()));
     let headers = headers.chain(first_origin(message)).collect();
     let mut origin = Message { headers, ..Message::default() }.encode_to_vec();
@@ -477,11 +485,14 @@ fn first_origin(message: batch::Fields<'_>) -> Vec<(String, Bytes)> {
     if !has(dead_letter::HEADER_QUEUE) || has(&dead_letter::first(dead_letter::HEADER_QUEUE)) {
         return Vec::new();
     }
-    let told = dead_letter::HEADERS.into_iter().filter_map(|name| {
-        // Any client can publish headers of these names, of any size.
-        let value = message.header(name).filter(|value| value.len() <= NAME_BYTES_MAX)?;
-        Some((dead_letter::first(name), Bytes::copy_from_slice(value)))
-    });
+    let names = dead_letter::HEADERS.map(|name| (name, NAME_BYTES_MAX)).into_iter();
+    let told = names.chain([(dead_letter::HEADER_ERROR, limits::ERROR_BYTES_MAX)]).filter_map(
+        |(name, bytes_max)| {
+            // Any client can publish headers of these names, of any size.
+            let value = message.header(name).filter(|value| value.len() <= bytes_max)?;
+            Some((dead_letter::first(name), Bytes::copy_from_slice(value)))
+        },
+    );
     told.collect()
 }
 
@@ -501,7 +512,6 @@ mod tests {
     use futures::future::BoxFuture;
     use skein_node_core::broker::DeadLetterInfo;
     use skein_node_raft::testing::{IsolatedNode, QUEUE, send, snapshot_without_entries};
-    use skein_proto::ids::Offset;
 
     use super::*;
     use crate::bodies::Conversions;
@@ -541,6 +551,7 @@ mod tests {
         let round = Round {
             producer: ProducerId::mixed([1]),
             letters: vec![(letter, slice.unwrap())],
+            errors: BTreeMap::new(),
             from_queue: "orders".to_owned(),
             from_partition: None,
             from_group: "mail".to_owned(),

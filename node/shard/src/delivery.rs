@@ -8,6 +8,7 @@
 mod backoff;
 mod filter_scan;
 mod lifetime;
+mod operator;
 mod pull;
 mod ready;
 mod settle;
@@ -449,7 +450,12 @@ impl Deliverer {
                 self.dispatcher.detach(consumer);
                 let _ = done.send(());
             }
-            Request::Settle { key, items, reply } => self.settle(key, items, reply).await,
+            Request::Settle { key, items, errors, reply } => self.settle(key, items, errors, reply).await,
+            Request::Unacked { key, from, count_max, reply } => {
+                let _ = reply.send(
+                    self.group.replica().with_messages(|shard| self.unacked(shard, key, from, count_max)),
+                );
+            }
             Request::NextFilterScan { reply } => self.scanner = Some(reply),
             Request::Scanned { scanned, unmatched, reply } => {
                 self.on_scanned(&scanned, &unmatched, reply).await;

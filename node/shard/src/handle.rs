@@ -18,6 +18,7 @@ use super::{
     outbox::{DeliveryOutbox, OutboxItem},
     questions::{Answer, ReadyCounts, ReadyError, RetireIf},
     redrive::Suspension,
+    unacked::{ReportedErrors, Resolution, ResolveError, UnackedMessage},
 };
 
 /// Handle to a running delivery task.
@@ -242,6 +243,16 @@ pub(super) struct Pull {
     pub(super) reply: oneshot::Sender<u64>,
 }
 
+/// See [`DeliveryHandle::resolve`].
+pub(super) struct Resolve {
+    pub(super) key: GroupKey,
+    pub(super) offset: Offset,
+    pub(super) resolution: Resolution,
+    /// Answered before the settlement is proposed, and `reply` when it is replicated.
+    pub(super) accepted: oneshot::Sender<Result<(), ResolveError>>,
+    pub(super) reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
+}
+
 /// Messages to scan for a group.
 #[derive(Debug)]
 pub(super) struct FilterScan {
@@ -276,6 +287,7 @@ pub(super) enum Question {
         consumer: ConsumerId,
         reply: oneshot::Sender<u64>,
     },
+    Resolve(Resolve),
     Suspend {
         reply: oneshot::Sender<Suspension>,
     },
@@ -331,6 +343,7 @@ pub(super) enum Request {
     Settle {
         key: GroupKey,
         items: Vec<SettleItem>,
+        errors: ReportedErrors,
         reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
     },
     Counts {
@@ -341,6 +354,12 @@ pub(super) enum Request {
         key: GroupKey,
         leases: Vec<(ConsumerId, Offset)>,
         reply: oneshot::Sender<Option<GroupRun>>,
+    },
+    Unacked {
+        key: GroupKey,
+        from: Offset,
+        count_max: usize,
+        reply: oneshot::Sender<Vec<UnackedMessage>>,
     },
     Inspect {
         key: GroupKey,
@@ -560,14 +579,57 @@ impl DeliveryHandle {
         key: GroupKey,
         items: Vec<SettleItem>,
     ) -> impl Future<Output = Result<Vec<UnsettledRange>, SettleError>> + Send + 'static {
+        self.settle_with_errors(key, items, ReportedErrors::default()).await
+    }
+
+    /// Like [`DeliveryHandle::settle_later`], with the errors of returned messages.
+    #[doc(hidden)]
+    pub async fn settle_with_errors(
+        &self,
+        key: GroupKey,
+        items: Vec<SettleItem>,
+        errors: ReportedErrors,
+    ) -> impl Future<Output = Result<Vec<UnsettledRange>, SettleError>> + Send + use<> {
         let (reply, answer) = oneshot::channel();
-        let sent = self.requests.send(Request::Settle { key, items, reply }).await.is_ok();
+        let sent = self.requests.send(Request::Settle { key, items, errors, reply }).await.is_ok();
         async move {
             if !sent {
                 return Err(SettleError::Ended);
             }
             answer.await.unwrap_or(Err(SettleError::OutcomeUnknown))
         }
+    }
+
+    /// Returns a group's first unacked messages from an offset on; `None` if this node no longer leads.
+    #[doc(hidden)]
+    pub async fn unacked(
+        &self,
+        key: GroupKey,
+        from: Offset,
+        count_max: usize,
+    ) -> Option<Vec<UnackedMessage>> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Unacked { key, from, count_max, reply }).await;
+        answer.await.ok()
+    }
+
+    /// Settles one message for an operator, once it is known who holds it. Returns when that is replicated.
+    ///
+    /// # Errors
+    /// See [`ResolveError`].
+    #[doc(hidden)]
+    pub async fn resolve(
+        &self,
+        key: GroupKey,
+        offset: Offset,
+        resolution: Resolution,
+    ) -> Result<(), ResolveError> {
+        let ((accepted, verdict), (reply, answer)) = (oneshot::channel(), oneshot::channel());
+        let question = Question::Resolve(Resolve { key, offset, resolution, accepted, reply });
+        self.send(Request::Ask { queue: key.queue, question }).await;
+        verdict.await.map_err(|_| SettleError::Ended)??;
+        answer.await.unwrap_or(Err(SettleError::OutcomeUnknown))?;
+        Ok(())
     }
 
     /// Returns a group's run if each of these consumers holds its message in that group.

@@ -34,6 +34,7 @@ mod stored;
 mod tests;
 mod time_correction;
 mod tracked_group;
+mod unacked;
 
 pub use bodies::{Bodies, BodyError, BodyReader, Piece};
 pub use group_updates::{GroupUpdate, GroupUpdates};
@@ -48,6 +49,8 @@ pub use questions::{ReadyCounts, ReadyError, RetireIf};
 pub use redrive::Suspension;
 pub use server::{ShardServer, ShardServers, raise_of};
 pub use skein_node_core::dispatch::ConsumerOptions;
+#[doc(hidden)]
+pub use unacked::{ReportedErrors, Resolution, ResolveError, UnackedMessage};
 
 /// The former name of [`GroupUpdates`].
 #[deprecated(since = "0.2.0", note = "use `GroupUpdates`")]

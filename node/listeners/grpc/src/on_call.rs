@@ -32,6 +32,9 @@ unary_calls! {
     Backlogs for OnCallService by native {
         list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse;
         reset_kafka_group(ResetKafkaGroupRequest) -> ResetKafkaGroupResponse;
+        list_unacked(ListUnackedRequest) -> ListUnackedResponse;
+        resolve_message(ResolveMessageRequest) -> ResolveMessageResponse;
+        pause_group(PauseGroupRequest) -> PauseGroupResponse;
     }
 }
 

@@ -73,6 +73,12 @@ pub(crate) fn describe_waits(
     described
 }
 
+/// Returns the entry of a paused group, which stands for all its ready messages, even if there are none.
+pub(crate) fn paused(waits: &mut Waits, ready_count: u64) -> GroupWait {
+    (waits.ready, waits.behind_key) = (None, 0);
+    GroupWait { reason: ExtraWaitReason::Paused.into(), messages: ready_count, next_due_at_ms: 0 }
+}
+
 pub(crate) fn describe_consumer((name, load): (String, ConsumerLoad)) -> GroupConsumer {
     GroupConsumer {
         name,

@@ -1,5 +1,7 @@
 //! Creates, moves, describes and deletes consumer groups, and redrives their parked messages.
 
+mod unacked;
+
 use std::time::Duration;
 
 use futures::future;
@@ -345,15 +347,20 @@ impl GroupAdmin {
         self.expansion.ensure_open(queue).await?;
         let key = GroupKey { queue: queue.id, group: self.shards.find_group(queue, &request.group)? };
         let group = self.describe_group(queue, &request.group).await?;
-        let Inspection { consumers, waits } = self.shards.delivery(queue.shard).await?.inspect(key).await;
+        let Inspection { consumers, mut waits } = self.shards.delivery(queue.shard).await?.inspect(key).await;
+        let paused =
+            self.is_paused(queue, key)?.then(|| group_waits::paused(&mut waits, group.ready_messages));
         let lacks_consumer = matches!(waits.ready, Some((BlockReason::NoConsumer, _)));
         // Its consumers join only once it is done with the older partitions.
         let is_behind =
             lacks_consumer && Box::pin(self.expansion.is_behind_older(queue, &request.group)).await;
         let replica = self.shards.group(queue.shard)?.replica();
         let transaction = replica.with_messages(|shard| group_waits::TransactionWait::of(shard, key));
+        let mut waits =
+            group_waits::describe_waits(&waits, is_behind, group.dead_letters_waiting, transaction);
+        waits.extend(paused);
         Ok(GetGroupResponse {
-            waits: group_waits::describe_waits(&waits, is_behind, group.dead_letters_waiting, transaction),
+            waits,
             group: Some(group),
             consumers: consumers.into_iter().map(group_waits::describe_consumer).collect(),
         })

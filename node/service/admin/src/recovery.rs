@@ -253,7 +253,8 @@ impl ShardPlan<'_> {
             Step::AcceptLostWrite(last) => accept(last).collect(),
             Step::Continue(node) | Step::RestartEmpty(node) => {
                 let ends = self.reports.values().filter_map(|report| report.last_log_id);
-                let replicas = self.reports.iter().map(|(node, report)| (*node, replica(report))).collect();
+                let witnesses = self.reports.iter().filter(|(_, report)| !report.is_old_copy);
+                let replicas = witnesses.map(|(node, report)| (*node, replica(report))).collect();
                 let force = ForceQuorum {
                     expected_log_id: self.reports[&node].last_log_id,
                     index: ends.map(|last| last.index).max().unwrap_or_default(),

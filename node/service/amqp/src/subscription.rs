@@ -314,7 +314,12 @@ impl AmqpSubscription {
             for &(range, how) in chunk {
                 self.delivered.remove(range);
                 let offsets = on_wire(range);
-                let nack = |delay_ms, reject| StreamNack { offsets: Some(offsets), delay_ms, reject };
+                let nack = |delay_ms, reject| StreamNack {
+                    offsets: Some(offsets),
+                    delay_ms,
+                    reject,
+                    error: String::new(),
+                };
                 match how {
                     Settle::Ack => settle.acks.push(offsets),
                     Settle::Requeue => settle.nacks.push(nack(Some(0), false)),

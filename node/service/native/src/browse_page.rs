@@ -29,6 +29,8 @@ const SEPARATOR: &str = "-";
 /// The oldest of the messages that were offered.
 pub struct Page {
     messages_max: usize,
+    /// Messages from this time on belong to no page.
+    until_ms: Option<u64>,
     entries: BTreeMap<SortKey, Entry>,
     bytes: usize,
     /// The first message that did not fit. No later one is added, so that the page has no gaps.
@@ -64,7 +66,11 @@ pub async fn read(
     if parts.len() > 1 && (request.from_offset > 0 || matches!(position, Some(Choice::Offset(1..)))) {
         return Err(needs_partition(&request.queue));
     }
-    let mut page = Page::new(messages_max as usize);
+    if request.last > 0 && request.until_time_ms.is_some() {
+        let message = "the last messages count from the end of the queue, and cannot end at a time";
+        return Err(Error::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message));
+    }
+    let mut page = Page::new(messages_max as usize, request.until_time_ms);
     // One after the other: open streams would each hold a response of the delivery budget.
     for (index, (partition, queue)) in parts.into_iter().enumerate() {
         let end = match partition {
@@ -180,8 +186,15 @@ fn parse_cursor(text: &str, count_max: usize) -> Result<Option<Vec<u64>>, Error>
 }
 
 impl Page {
-    const fn new(messages_max: usize) -> Self {
-        Self { messages_max, entries: BTreeMap::new(), bytes: 0, cut: None, next_offsets: Vec::new() }
+    const fn new(messages_max: usize, until_ms: Option<u64>) -> Self {
+        Self {
+            messages_max,
+            until_ms,
+            entries: BTreeMap::new(),
+            bytes: 0,
+            cut: None,
+            next_offsets: Vec::new(),
+        }
     }
 
     /// Whether messages follow the page.
@@ -208,7 +221,7 @@ impl Page {
     fn offer(&mut self, message: ReceivedMessage, parked_at_ms: u64) -> bool {
         let index = self.next_offsets.len() - 1;
         let key = (message.published_at_ms, index, message.offset);
-        if self.cut.is_some_and(|cut| key > cut) {
+        if self.cut.is_some_and(|cut| key > cut) || self.until_ms.is_some_and(|until_ms| key.0 >= until_ms) {
             self.next_offsets[index] = message.offset;
             return false;
         }
@@ -239,7 +252,7 @@ mod tests {
         let message = Some(Message { body: vec![0; body_bytes].into(), ..Message::default() });
         let (mut pages, mut cursor) = (Vec::new(), vec![0; partitions.len()]);
         loop {
-            let mut page = Page::new(messages_max);
+            let mut page = Page::new(messages_max, None);
             for (times, from) in partitions.iter().zip(cursor) {
                 page.next_offsets.push(times.len() as u64);
                 for (offset, &published_at_ms) in (0..).zip(*times).filter(|(offset, _)| *offset >= from) {
@@ -257,6 +270,16 @@ mod tests {
             }
             cursor = page.next_offsets;
         }
+    }
+
+    #[test]
+    fn an_end_time_ends_the_last_page_and_its_cursor() {
+        let mut page = Page::new(9, Some(20));
+        page.next_offsets.push(5);
+        let at = |offset, published_at_ms| ReceivedMessage { offset, published_at_ms, ..Default::default() };
+        assert!(page.offer(at(0, 19), 0));
+        assert!(!page.offer(at(1, 20), 0));
+        assert_eq!((page.entries.len(), page.has_more(), page.cursor()), (1, false, "1".to_owned()));
     }
 
     #[test]

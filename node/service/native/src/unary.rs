@@ -97,6 +97,9 @@ forwarded_calls! {
     delete_group(DeleteGroupRequest) -> DeleteGroupResponse = groups.delete;
     get_group(GetGroupRequest) -> GetGroupResponse = groups.get;
     unpark(UnparkRequest) -> UnparkResponse = groups.unpark;
+    list_unacked(ListUnackedRequest) -> ListUnackedResponse = groups.list_unacked;
+    resolve_message(ResolveMessageRequest) -> ResolveMessageResponse = groups.resolve_message;
+    pause_group(PauseGroupRequest) -> PauseGroupResponse = groups.pause;
 
     create_topic(CreateTopicRequest) -> CreateTopicResponse = topics.create localizing topic;
     update_topic(UpdateTopicRequest) -> UpdateTopicResponse = topics.update localizing topic;

@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, mem};
 
 use skein_node_core::offsets::{OffsetRange, OffsetRuns, OffsetSet};
+use skein_node_shard::ReportedErrors;
 use skein_proto::{
     ids::Offset,
     limits,
@@ -79,9 +80,14 @@ impl Ledger {
                 .for_each(|(part, attempt)| attempts.insert(part.intersect(range), *attempt));
         }
         settled_by(settle).for_each(|range| self.unacked.remove(range));
-        let ranges = 1 + settle.acks.len() + settle.nacks.len() + settle.extends.len();
+        let mut settle = settle.clone();
+        let mut ranges = 1 + settle.acks.len() + settle.nacks.len() + settle.extends.len();
+        for nack in &mut settle.nacks {
+            nack.error = ReportedErrors::cut(&nack.error).to_owned();
+            ranges += nack.error.len() / size_of::<RangeRequest>();
+        }
         self.unanswered_ranges += ranges;
-        self.unanswered.push_back(PendingSettlement { settle: settle.clone(), attempts, ranges });
+        self.unanswered.push_back(PendingSettlement { settle, attempts, ranges });
     }
 
     /// Forgets deliveries that the consumer has not seen: other consumers may hold them by the time of a claim.
@@ -150,9 +156,9 @@ impl Ledger {
                     resumed.overlapping(part).flat_map(move |unacked| range_requests(unacked.intersect(part)))
                 });
                 let parts = if nack.reject { without(nack.offsets, &ended) } else { open.collect() };
-                settle
-                    .nacks
-                    .extend(parts.into_iter().map(|offsets| StreamNack { offsets: Some(offsets), ..nack }));
+                settle.nacks.extend(
+                    parts.into_iter().map(|offsets| StreamNack { offsets: Some(offsets), ..nack.clone() }),
+                );
             }
             for extend in extends {
                 let parts = without(extend.offsets, &ended).into_iter();
@@ -182,7 +188,7 @@ mod tests {
     }
 
     fn nack(first: u64, reject: bool) -> StreamNack {
-        StreamNack { offsets: Some(range(first, 1)), delay_ms: None, reject }
+        StreamNack { offsets: Some(range(first, 1)), reject, ..StreamNack::default() }
     }
 
     fn delivery(first_offset: u64, count: u32, attempt: u32) -> DeliveryBatch {

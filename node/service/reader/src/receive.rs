@@ -16,7 +16,7 @@ use skein_node_service_base::{
     response_size::{self, MatchedMessages},
 };
 use skein_node_shard::{
-    ConsumerOptions, JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, UnsettledRange,
+    ConsumerOptions, JoinMode, LeaseToken, OutboxItem, ReportedErrors, SettleItem, SettleKind, UnsettledRange,
 };
 use skein_proto::{
     ids::Offset,
@@ -175,13 +175,18 @@ impl Subscriptions {
         for token in request.acks {
             settlement.add(token, SettleKind::Ack);
         }
+        let mut reported = ReportedErrors::default();
         for nack in request.nacks {
+            if let Ok(LeaseToken { offset, .. }) = nack.lease_token.parse() {
+                reported.add(OffsetRange::new(offset, 1), &nack.error);
+            }
             let kind = wire::returned(nack.delay_ms, nack.reject)?;
             settlement.add(nack.lease_token, kind);
         }
         let key = GroupKey { queue: queue.id, group };
         let items = std::mem::take(&mut settlement.items);
-        let unsettled = delivery.settle(key, items).await.map_err(errors::from_settle)?;
+        let unsettled =
+            delivery.settle_with_errors(key, items, reported).await.await.map_err(errors::from_settle)?;
         Ok(SettleResponse { failures: settlement.failures(&unsettled) })
     }
 }

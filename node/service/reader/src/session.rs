@@ -27,7 +27,10 @@ use super::{
     answers::{Answers, SettlementFuture},
     sender::{DeliverySender, OrderedRequest, stalled_after, updates_of},
     subscriptions::Subscriptions,
-    wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
+    wire::{
+        CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, reported_errors, run_request,
+        settle_items,
+    },
 };
 
 /// The most polls and cancels that wait for the sender. Beyond them, the client's requests wait.
@@ -162,9 +165,9 @@ impl RequestReceiver {
             let Some(ConsumeRequest { request }) = request else { break };
             match request {
                 Some(Inbound::Settle(settle)) => {
-                    let settle_id = settle.settle_id;
+                    let (settle_id, reported) = (settle.settle_id, reported_errors(&settle));
                     let items = settle_items(self.consumer, settle)?;
-                    let outcome = self.delivery.settle_later(self.key, items).await;
+                    let outcome = self.delivery.settle_with_errors(self.key, items, reported).await;
                     self.settling.push(Box::pin(async move { Ok((settle_id, outcome.await)) }));
                 }
                 Some(Inbound::Credit(credit)) => {

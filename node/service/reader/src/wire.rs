@@ -5,7 +5,7 @@ use skein_node_core::{
     offsets::{OffsetRange, OffsetSet},
 };
 use skein_node_service_base::{Error, durations::check_duration, errors, response_size};
-use skein_node_shard::{SettleError, SettleItem, SettleKind, UnsettledRange};
+use skein_node_shard::{ReportedErrors, SettleError, SettleItem, SettleKind, UnsettledRange};
 use skein_proto::{
     ids::{GroupId, Offset, QueueId},
     limits,
@@ -33,6 +33,15 @@ pub(super) fn settle_items(consumer: ConsumerId, settle: StreamSettle) -> Result
     // A message may be extended and acked at once: in this order, both take effect.
     let extends = extensions(consumer, settle.extends)?.into_iter().map(Ok);
     extends.chain(acks).chain(nacks).collect()
+}
+
+pub(super) fn reported_errors(settle: &StreamSettle) -> ReportedErrors {
+    let mut errors = ReportedErrors::default();
+    for nack in &settle.nacks {
+        let RangeRequest { first, count } = nack.offsets.unwrap_or_default();
+        errors.add(OffsetRange::new(Offset::new(first), count.into()), &nack.error);
+    }
+    errors
 }
 
 /// Returns the extensions of leases. Where some overlap, the last one counts, so that no message is looked at twice.

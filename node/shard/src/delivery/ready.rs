@@ -105,7 +105,9 @@ impl Deliverer {
             }
             Question::Suspend { ref reply } if reply.is_closed() => {}
             Question::Flush { ref reply } if reply.is_closed() => {}
+            Question::Resolve(ref resolve) if resolve.accepted.is_closed() => {}
             _ if is_waiting => return Some(question),
+            Question::Resolve(resolve) => Box::pin(self.resolve(resolve)).await,
             Question::Flush { reply } => self.answer_after_settlements(reply),
             Question::Suspend { reply } => self.suspend(queue, reply),
             Question::Counts { renews, reply } => {

@@ -6,12 +6,12 @@ use futures::FutureExt as _;
 use skein_node_core::{
     broker::{Command, Outcome, QueueChange, Return, ReturnKind, Shard},
     dispatch::{ConsumerId, Expired, GroupKey, GroupRun, Now, Refusal, Returned},
-    offsets::OffsetRange,
+    offsets::{OffsetRange, OffsetSet},
 };
 use skein_node_env::{clock::millis, telemetry::TRACES};
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
-use skein_proto::ids::Offset;
+use skein_proto::{features::FeatureLevel, ids::Offset};
 
 use super::{
     super::{
@@ -19,6 +19,7 @@ use super::{
         pending_settlements::{PendingSettlements, later},
         stored::StoredMessages,
         tracked_group::InFlightCounts,
+        unacked::ReportedErrors,
     },
     Deliverer, OrderedStep, SettleReply,
     backoff::{Wait, wait_after_nack},
@@ -36,7 +37,13 @@ pub(super) struct SettlementResult {
 }
 
 impl Deliverer {
-    pub(super) async fn settle(&mut self, key: GroupKey, items: Vec<SettleItem>, reply: SettleReply) {
+    pub(super) async fn settle(
+        &mut self,
+        key: GroupKey,
+        items: Vec<SettleItem>,
+        errors: ReportedErrors,
+        reply: SettleReply,
+    ) {
         let now = self.now();
         let mut ended = PendingSettlements::default();
         let mut unsettled = Vec::new();
@@ -95,12 +102,31 @@ impl Deliverer {
             let _ = reply.send(Ok(unsettled));
             return;
         }
+        if !errors.by_offset.is_empty() {
+            Box::pin(self.replicate_errors(key, errors.by_offset, &ended.returns)).await;
+        }
         if is_planted(Bug::AckAnsweredEarly) {
             let _ = reply.send(Ok(unsettled));
             self.replicate(key, ended, Vec::new(), None).await;
             return;
         }
         self.replicate(key, ended, unsettled, Some(reply)).await;
+    }
+
+    /// Comes before the returns, since a dead letter is moved as soon as its return is applied.
+    async fn replicate_errors(
+        &mut self,
+        key: GroupKey,
+        mut errors: BTreeMap<Offset, String>,
+        returns: &[Return],
+    ) {
+        let returned: OffsetSet = returns.iter().map(|back| back.range).collect();
+        errors.retain(|offset, _| returned.contains(*offset));
+        if !errors.is_empty() && self.group.feature_level() >= FeatureLevel::MESSAGE_ERRORS {
+            let change =
+                QueueChange::Failed { group: key.group, errors, seek_count: self.dispatcher.seek_count(key) };
+            self.propose(&Command::Change { queue: key.queue, change }, Vec::new(), None).await;
+        }
     }
 
     pub(super) fn run_of_leases(&self, key: GroupKey, leases: &[(ConsumerId, Offset)]) -> Option<GroupRun> {

@@ -112,7 +112,9 @@ pub(super) async fn get(caller: &Caller<'_>, vhost: &str, queue: &str, body: Fie
         (value["redelivered"], value["message_count"]) = (json!(each.attempt > 1), json!(ready_count));
         listed.push(value);
         match &nack {
-            Some(nack) => settle.nacks.push(TokenNack { lease_token: each.lease_token.clone(), ..*nack }),
+            Some(nack) => {
+                settle.nacks.push(TokenNack { lease_token: each.lease_token.clone(), ..nack.clone() });
+            }
             None => settle.acks.push(each.lease_token.clone()),
         }
     }

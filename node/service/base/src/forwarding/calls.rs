@@ -149,6 +149,9 @@ calls! {
     "KafkaGroups/DeleteKafkaGroup": DeleteKafkaGroupRequest => DeleteKafkaGroupResponse;
     "KafkaGroups/ShardKafkaGroups": ShardKafkaGroupsRequest => ListKafkaGroupsResponse;
     "KafkaGroups/QueueEnds": QueueEndsRequest => QueueBoundsResponse;
+    "Backlogs/ListUnacked": ListUnackedRequest => ListUnackedResponse by queue;
+    "Backlogs/ResolveMessage": ResolveMessageRequest => ResolveMessageResponse by queue;
+    "Backlogs/PauseGroup": PauseGroupRequest => PauseGroupResponse by queue;
     "Backlogs/ResetKafkaGroup": ResetKafkaGroupRequest => ResetKafkaGroupResponse;
     "Connections/ListChannels": ListChannelsRequest => ListChannelsResponse;
     "Connections/CloseConnection": CloseConnectionRequest => CloseConnectionResponse;
@@ -199,6 +202,8 @@ calls! {
     "Cluster/NodeOverview": NodeOverviewRequest => GetOverviewResponse;
     "Cluster/NodeUsage": NodeUsageRequest => NodeUsage;
     "Connections/NodeConnections": NodeConnectionsRequest => ListConnectionTrafficResponse;
+    "History/CopyFrames": CopyFramesRequest => CopyFramesResponse;
+    "History/LastReading": LastReadingRequest => LastReadingResponse;
     "History/NodeHistory": NodeHistoryRequest => GetHistoryResponse;
     "History/NodeReading": NodeReadingRequest => NodeReadingResponse;
     "Placement/NodeReport": NodeReportRequest => NodeReport;

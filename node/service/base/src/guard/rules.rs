@@ -105,6 +105,9 @@ rules! {
     SeekGroupRequest changes |seek| in_group(&mut seek.queue, Consume, &seek.group);
     DeleteGroupRequest changes |delete| in_group(&mut delete.queue, Delete, &delete.group);
     GetGroupRequest |get| [Use::Queue(&[Describe], &mut get.queue), group(Describe, &get.group)];
+    ListUnackedRequest |list| in_group(&mut list.queue, Consume, &list.group);
+    ResolveMessageRequest changes |resolve| in_group(&mut resolve.queue, Consume, &resolve.group);
+    PauseGroupRequest changes |pause| in_group(&mut pause.queue, Consume, &pause.group);
     UnparkRequest changes |unpark| {
         let queue = Use::Queue(if unpark.discard { &[Consume] } else { &[Consume, Publish] }, &mut unpark.queue);
         [queue, group(Consume, &unpark.group)]

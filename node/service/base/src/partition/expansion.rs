@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future;
 use skein_node_core::{
-    broker::{Command, Outcome, PartitionProgress, Position},
+    broker::{Command, Outcome, PartitionProgress, Position, QueueChange},
     dispatch::GroupKey,
 };
 use skein_node_planted::{Bug, is_planted};
@@ -39,6 +39,14 @@ pub struct Expansion {
     resolver: Resolver,
     shards: LocalShards,
     checks: Arc<SharedChecks>,
+}
+
+/// The groups that a newer partition inherits from the first.
+#[derive(Default)]
+struct InheritedGroups {
+    /// Their names and filters.
+    all: Vec<(String, Vec<u8>)>,
+    paused: Vec<String>,
 }
 
 impl Expansion {
@@ -125,7 +133,7 @@ impl Expansion {
         }
         // One call at a time: a call that deletes a group either finds it here, or no call is about to create it.
         let _creating = self.handles.creating_groups_of_older.lock().await;
-        if has_messages() || self.creations(queue, &self.groups_of(&first, queue, newer).await?)?.is_empty() {
+        if has_messages() || self.missing(queue, &self.groups_of(&first, queue, newer).await?)?.is_empty() {
             return Ok(());
         }
         // The groups may have been deleted without this node knowing.
@@ -141,36 +149,61 @@ impl Expansion {
         future::join_all(creating).await.into_iter().collect()
     }
 
-    async fn create_groups(&self, queue: QueueRef, groups: &[(String, Vec<u8>)]) -> Result<(), Error> {
-        for create in self.creations(&queue, groups)? {
-            match self.shards.propose(&queue, create).await? {
-                Outcome::GroupCreated { .. } => {}
-                outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
+    async fn create_groups(&self, queue: QueueRef, groups: &InheritedGroups) -> Result<(), Error> {
+        // Twice, since only a group that exists can be paused.
+        for _ in 0..2 {
+            for command in self.missing(&queue, groups)? {
+                match self.shards.propose(&queue, command).await? {
+                    Outcome::GroupCreated { .. } | Outcome::GroupUpdated => {}
+                    outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
+                }
             }
         }
         Ok(())
     }
 
-    /// Returns the groups that a newer partition inherits from the first, with names and filters.
+    /// Reads them from this node's replica of the first partition, which may lag, or else from its leader.
     async fn groups_of(
         &self,
         first: &QueueRef,
         queue: &QueueRef,
         newer: u32,
-    ) -> Result<Vec<(String, Vec<u8>)>, Error> {
-        let first = self.progress(first, newer, "").await;
-        let first = first.ok_or_else(|| errors::partition_count_pending(&queue.name))?;
-        Ok(if first.has_grown { first.groups } else { Vec::new() })
+    ) -> Result<InheritedGroups, Error> {
+        let found = match (self.shards.replica_of(first.shard), self.shards.leader_of(first.shard)) {
+            (Some(here), _) => {
+                let paused =
+                    here.replica().with_messages(|shard| Some(shard.queue(first.id)?.paused_groups()));
+                self.local_progress(first, newer, "").zip(paused)
+            }
+            (None, Some(leader)) if leader != self.handles.node => {
+                self.handles.connections.partition_with_pauses(leader, first.shard, first.id, newer, "").await
+            }
+            (None, _) => None,
+        };
+        let (first, paused) = found.ok_or_else(|| errors::partition_count_pending(&queue.name))?;
+        Ok(if first.has_grown {
+            InheritedGroups { all: first.groups, paused }
+        } else {
+            InheritedGroups::default()
+        })
     }
 
-    /// Returns the commands that create the missing groups of a partition, if it is open and has never had a message.
-    fn creations(&self, queue: &QueueRef, groups: &[(String, Vec<u8>)]) -> Result<Vec<Command>, Error> {
+    /// Returns the commands that create and pause groups of a partition, if it is open and has never had a message.
+    fn missing(&self, queue: &QueueRef, groups: &InheritedGroups) -> Result<Vec<Command>, Error> {
         let create =
             |(name, filter)| Command::CreateGroup { queue: queue.id, name, start: Position::First, filter };
+        let pause = |group| Command::Change {
+            queue: queue.id,
+            change: QueueChange::Pause { group, is_paused: true },
+        };
         Ok(self.shards.group(queue.shard)?.replica().with_messages(|shard| {
-            let here = shard.queue(queue.id).filter(|queue| queue.next_offset() == Offset::ZERO);
-            let is_missing = |name: &str| here.is_some_and(|queue| queue.group_by_name(name).is_none());
-            groups.iter().filter(|(name, _)| is_missing(name)).cloned().map(create).collect()
+            let Some(here) = shard.queue(queue.id).filter(|queue| queue.next_offset() == Offset::ZERO) else {
+                return Vec::new();
+            };
+            let absent = groups.all.iter().filter(|(name, _)| here.group_by_name(name).is_none());
+            let running =
+                groups.paused.iter().filter_map(|name| here.group_by_name(name)).filter(|it| !it.is_paused());
+            absent.cloned().map(create).chain(running.map(|group| pause(group.id()))).collect()
         }))
     }
 

@@ -6,8 +6,8 @@ use skein_proto::{
     limits::GROUP_CONSUMERS_LISTED_MAX,
     schema::node::{
         CreateGroupResponse, GetGroupResponse, GetQueueResponse, Group as GroupInfo, GroupConsumer,
-        GroupWait, PurgeQueueResponse, Queue as QueueInfo, QueueCounts, SeekGroupResponse,
-        UpdateGroupResponse,
+        GroupWait, ListUnackedResponse, PauseGroupResponse, PurgeQueueResponse, Queue as QueueInfo,
+        QueueCounts, SeekGroupResponse, UpdateGroupResponse,
     },
 };
 
@@ -45,6 +45,23 @@ impl Merge for PurgeQueueResponse {
 impl Merge for CreateGroupResponse {
     fn merge(_: &str, answers: Vec<Self>) -> Self {
         Self { created: answers.iter().any(|answer| answer.created) }
+    }
+}
+
+impl Merge for PauseGroupResponse {
+    fn merge(_: &str, _: Vec<Self>) -> Self {
+        Self {}
+    }
+}
+
+impl Merge for ListUnackedResponse {
+    const IS_CHANGE: bool = false;
+
+    fn merge(_: &str, answers: Vec<Self>) -> Self {
+        let paused = answers.iter().any(|answer| answer.paused);
+        let mut messages: Vec<_> = answers.into_iter().flat_map(|answer| answer.messages).collect();
+        messages.sort_by_key(|message| message.published_at_ms);
+        Self { messages, paused }
     }
 }
 

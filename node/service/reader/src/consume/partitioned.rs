@@ -126,7 +126,13 @@ impl AllPartitions<'_> {
         for mut nack in nacks {
             let skein_proto::schema::node::TokenNack { delay_ms, reject, .. } = nack;
             at(&mut nack.lease_token, &mut |settle, lease_token| {
-                settle.nacks.push(skein_proto::schema::node::TokenNack { lease_token, delay_ms, reject });
+                let error = std::mem::take(&mut nack.error);
+                settle.nacks.push(skein_proto::schema::node::TokenNack {
+                    lease_token,
+                    delay_ms,
+                    reject,
+                    error,
+                });
             });
         }
         for mut extend in extends {
