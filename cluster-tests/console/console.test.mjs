@@ -85,7 +85,7 @@ test("a queue is created, published to, browsed and changed", async () => {
 test("a stuck group says why, and leads to the connection to close", async () => {
   await tab.open("/queues/orders", "orders");
   await tab.press("Create group");
-  await tab.submitWarned({ Name: "billing", "Start at": "1" });
+  await tab.submitWarned({ Name: "billing", "Start from": "1" });
   await publish("orders", { body: "later", delay_ms: 3_600_000 });
   await tab.press("billing");
   await tab.sees("No consumer: 60 messages wait");
@@ -114,7 +114,7 @@ test("a stuck group says why, and leads to the connection to close", async () =>
   await tab.press("workers");
   await tab.main.locator(".heading").getByText("stuck: ").waitFor();
 
-  await tab.row("127.0.0.1").getByRole("link").press("Enter");
+  await page.getByRole("region", { name: "Consumers" }).getByRole("link").press("Enter");
   await tab.titled("Connections");
   await tab.row("consumes keyed").getByText("gRPC", { exact: true }).waitFor();
   assert.equal(await tab.main.locator("tbody tr").count(), 1);
@@ -134,7 +134,7 @@ test("a stuck group says why, and leads to the connection to close", async () =>
   consumer.kill("SIGKILL");
 });
 
-test("a Kafka group shows its lag, and is reset after a preview", async () => {
+test("a Kafka group shows what is unacked, and is reset after a preview", async () => {
   await api("POST", "/queues", { name: "clicks", settings: { partitions: 2, retention: "RETENTION_LIMITS" } });
   await publish("clicks/0", { body: "a" }, { body: "b" }, { body: "c" });
   await eventually(() => cluster.commitKafkaOffset("analytics", "clicks", 1));
@@ -159,7 +159,7 @@ test("a Kafka group shows its lag, and is reset after a preview", async () => {
   await tab.open("/", "Overview");
   await tab.hasRow("clicks", ["clicks", "1"]);
   await tab.open("/queues?q=clicks", "Queues");
-  await eventually(async () => assert.deepEqual((await tab.cells("clicks")).slice(4, 6), ["1", "1"]));
+  await eventually(async () => assert.deepEqual((await tab.cells("clicks")).slice(4, 7), ["1", "0", "1"]));
   await tab.press("clicks");
   await tab.hasRow("analytics", ["analytics", "no consumer", "0", "1"]);
   await tab.screenshot("queue");
@@ -176,7 +176,7 @@ test("a waiting group leads to the open transaction, which is aborted", async ()
   await eventually(() => cluster.openKafkaTransaction(MARKUP, "ledger"));
   // The transaction has no records, so the wait is made up.
   const json = { ...await api("GET", "/queues/ledger/groups/books"), waits: [{ reason: "11", messages: 2 }] };
-  await page.route(/\/ledger\/groups\/books/, (route) => route.fulfill({ json }));
+  await page.route(/\/ledger\/groups\/books\?/, (route) => route.fulfill({ json }));
   await tab.open("/queues/ledger/books", "books");
   await tab.sees("Open transaction: 2 messages wait");
   await tab.press("Show transactions");
@@ -306,9 +306,9 @@ test("names and bodies stay text, and deleting asks first", async () => {
   await publish(names[0], { body: `${MARKUP}\u202e\u001b`, key: MARKUP, headers }, { body: { hex: "ff00" } });
   await tab.open("/queues", "Queues");
   await tab.screenshot("queues");
-  await tab.fill({ "Name contains": "onerror" });
+  await tab.fill({ "Queue or group": "ONERROR" });
   await tab.row("orders").waitFor({ state: "detached" });
-  assert.equal(await page.locator(":focus").inputValue(), "onerror");
+  assert.equal(await page.locator(":focus").inputValue(), "ONERROR");
   await tab.press(names[0]);
   await tab.titled(names[0]);
   await tab.press("Messages");
@@ -373,7 +373,7 @@ test("a long list comes in pages, with one row for all partitions of a queue", a
   await eventually(async () => assert.equal((await tab.cells("3 partitions"))[2], "2"));
   assert.equal(await tab.main.locator("tbody tr").count(), 50);
   await tab.press("Next");
-  await tab.sees("many.54");
+  await tab.sees("Queues 51–55 of 55");
   assert.deepEqual(await tab.main.locator("tbody a").allInnerTexts(), names.slice(50));
   await tab.press("Previous");
   await tab.sees("many.00");

@@ -3,6 +3,12 @@
 type Bytes = string | { hex: string };
 type Counts<Names extends string> = Record<Names, number>;
 
+// Access to JSON's source text, which TypeScript's library lacks.
+interface JSON {
+  parse(text: string, reviver: (key: string, value: unknown, context?: { source?: string }) => unknown): any;
+  rawJSON(text: string): unknown;
+}
+
 interface ClusterNode extends Counts<"node_id" | "feature_level"> {
   grpc_address: string;
   http_address: string;
@@ -113,9 +119,25 @@ interface ClusterEvents extends Counts<"observer_node_id" | "since_ms"> {
   events: { at_ms: number; severity: string; text: string }[];
 }
 
-interface QueueBacklog extends Counts<"backlog_messages" | "consumers"> {
+interface BacklogPage {
+  queues: QueueBacklog[];
+  more: boolean;
+  missing_shard_ids: number[];
+  totals: Counts<"queues" | "stuck_groups" | "paused_groups"> | null;
+}
+
+interface QueueBacklog extends Counts<"backlog_messages" | "consumers" | "published_per_s"> {
   name: string;
   groups: GroupBacklog[];
+  details: Queue | null;
+}
+
+interface UnackedMessage extends Counts<"offset" | "published_at_ms" | "attempts" | "due_at_ms"> {
+  partition: number | null;
+  key: Bytes;
+  state: string;
+  consumer: string;
+  error: string;
 }
 
 interface GroupBacklog extends Counts<"backlog_messages" | "consumers"> {

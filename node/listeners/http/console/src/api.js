@@ -27,6 +27,9 @@ export const getQueue = (name) => read(path`/queues/${name}`);
 /** @type {(queue: string, group: string) => Promise<{ group: Group, consumers: Consumer[], waits: Wait[] }>} */
 export const getGroup = (queue, group) => read(path`/queues/${queue}/groups/${group}`);
 
+/** @type {(queue: string, group: string) => Promise<{ messages: UnackedMessage[] }>} */
+export const listUnacked = (queue, group) => read(path`/queues/${queue}/groups/${group}/unacked`);
+
 /** @type {(queue: string, query: Query) => Promise<{ messages: Message[], more: boolean, cursor: string }>} */
 export const browse = (queue, query) => read(path`/queues/${queue}/messages`, query);
 
@@ -51,7 +54,7 @@ export const listKafkaGroups = (query) => read("/kafka-groups", query);
 /** @type {(name: string) => Promise<KafkaGroupDetails>} */
 export const getKafkaGroup = (name) => read(path`/kafka-groups/${name}`);
 
-/** @type {(query: Query) => Promise<{ queues: QueueBacklog[], more: boolean, missing_shard_ids: number[] }>} */
+/** @type {(query: Query) => Promise<BacklogPage>} */
 export const listBacklogs = (query) => read("/backlogs", query);
 
 /** @type {(of: Query) => Promise<{ connections: ConnectionTraffic[], total: number, missing_node_ids: number[] }>} */

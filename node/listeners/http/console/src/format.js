@@ -1,5 +1,7 @@
 // Writes numbers, sizes and times for people, and reads those that they type.
 
+import { LargeInteger } from "./json.js";
+
 const WHOLE = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 const COMPACT = new Intl.NumberFormat("en-US", { notation: "compact", maximumSignificantDigits: 3 });
 
@@ -7,8 +9,8 @@ const COMPACT = new Intl.NumberFormat("en-US", { notation: "compact", maximumSig
 const TIME_UNITS = new Map([["d", 86_400_000], ["h", 3_600_000], ["m", 60_000], ["s", 1000], ["ms", 1]]);
 const SIZE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
-/** @type {(value: number) => string} */
-export const count = (value) => WHOLE.format(value);
+/** @type {(value: number | LargeInteger) => string} */
+export const count = (value) => WHOLE.format(value instanceof LargeInteger ? BigInt(String(value)) : value);
 
 /** @type {(value: number) => string} */
 export const compact = (value) => COMPACT.format(Math.round(value * 10) / 10);
@@ -93,7 +95,7 @@ export function parseSize(text) {
  * Writes a size so that `parseSize` reads the same number.
  * @type {(bytes: number) => string}
  */
-export const exactSize = (bytes) => (parseSize(size(bytes)) === bytes ? size(bytes) : String(bytes));
+export const exactSize = (bytes) => (bytes < 2 ** 52 && parseSize(size(bytes)) === bytes ? size(bytes) : String(bytes));
 
 /**
  * Indents JSON without parsing its values, which would round large numbers. Returns nothing for other text.

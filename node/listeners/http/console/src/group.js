@@ -1,6 +1,6 @@
-// A consumer group's page: why it waits, its lag, and its consumers.
+// A consumer group's page: why it waits, its oldest unacked messages, and its consumers.
 
-import { change, getGroup, getQueue } from "./api.js";
+import { change, getGroup, getQueue, listUnacked } from "./api.js";
 import { backlogOf, groupState, ownGroup } from "./backlogs.js";
 import { chart } from "./chart.js";
 import { connectionsLink } from "./connections.js";
@@ -9,12 +9,13 @@ import { ask, confirm } from "./dialog.js";
 import { input } from "./fields.js";
 import { age, count, plural, size } from "./format.js";
 import { counter, gauge } from "./history.js";
-import { path } from "./http.js";
+import { attempt, path } from "./http.js";
 import { PAGE_SIZE, pager } from "./paging.js";
 import { isOldest, parsePosition, positionField } from "./position.js";
 import { readHistory } from "./recorded.js";
 import { go, href, may, namespace, parameter } from "./router.js";
-import { waitNotice } from "./waits.js";
+import { unackedCard } from "./unacked.js";
+import { PAUSED, waitNotice } from "./waits.js";
 import { amount, badge, button, card, code, columns, heading, link, notice, row, stats, table } from "./widgets.js";
 
 /** @import { Child } from "./dom.js" */
@@ -22,8 +23,13 @@ import { amount, badge, button, card, code, columns, heading, link, notice, row,
 /** @type {import("./page.js").View} */
 export async function groupView(page, queue, name) {
   const space = namespace();
-  const [{ group, consumers, waits }, backlog, withHistory] =
-    await Promise.all([getGroup(queue, name), backlogOf(queue), readHistory(page, { queue, group: name })]);
+  const [{ group, consumers, waits }, backlog, withHistory, unacked] = await Promise.all([
+    getGroup(queue, name),
+    backlogOf(queue),
+    readHistory(page, { queue, group: name }),
+    may("consume", queue) && attempt(listUnacked(queue, name)),
+  ]);
+  const isPaused = waits.some(({ reason }) => reason === PAUSED);
   /** @type {(keep: typeof gauge, label: string, value: number) => import("./chart.js").Series} */
   const series = (keep, label, value) => withHistory([label, keep([space, queue, name, label], value)]);
   const parkedTab = href(["queues", queue], { tab: "parked", group: name });
@@ -32,6 +38,7 @@ export async function groupView(page, queue, name) {
       crumbs: [link(href(["queues"]), "Queues"), link(href(["queues", queue]), queue)],
       about: ["Consumer group", groupState(ownGroup(backlog, name)), group.filter && code(group.filter)],
       actions: may("consume", queue) && [
+        button(isPaused ? "Resume" : "Pause", () => pause(queue, name, isPaused), isPaused ? "primary" : undefined),
         button("Set filter", () => setFilter(queue, group)),
         button("Seek", () => seek(queue, name)),
         button("Delete", () => remove(queue, group), "danger"),
@@ -40,10 +47,11 @@ export async function groupView(page, queue, name) {
     stats([
       ["Unacked", count(group.unacked_messages), `oldest: ${age(group.oldest_unacked_at_ms)}`],
       ["Ready", count(group.ready_messages), `${count(group.delayed_messages)} delayed`],
-      ["In flight", count(group.leased_messages), plural(group.consumers, "consumer")],
+      ["Leased", count(group.leased_messages), plural(group.consumers, "consumer")],
       ["Parked", count(group.parked_messages), "out of attempts", group.parked_messages > 0 && "warn"],
       ["Dead-lettered", count(group.dead_lettered_total), `${count(group.dropped_total)} dropped`],
     ]),
+    waits.map((wait) => waitNotice(wait, queue)),
     columns(
       chart("Messages per second", [
         series(counter, "Delivered", group.delivered_total),
@@ -51,13 +59,13 @@ export async function groupView(page, queue, name) {
         series(counter, "Dead-lettered", group.dead_lettered_total),
         series(counter, "Dropped", group.dropped_total),
       ]),
-      chart("Lag", [
+      chart("Depth", [
         series(gauge, "Unacked", group.unacked_messages),
-        series(gauge, "In flight", group.leased_messages),
+        series(gauge, "Leased", group.leased_messages),
       ])),
-    waits.map((wait) => waitNotice(wait, queue)),
     group.parked_messages > 0 && may("consume", queue) &&
       notice("accent", "Parked messages wait for you to ", link(parkedTab, "inspect and redrive them"), "."),
+    unacked && unackedCard(queue, name, unacked),
     consumerTable(queue, name, consumers),
   ];
 }
@@ -72,7 +80,7 @@ export const filterField = (value) =>
 
 /** @type {(queue: string) => void} */
 export function createGroup(queue) {
-  const content = [input("Name", "group", { required: true }), positionField("Start at", "oldest"), filterField()];
+  const content = [input("Name", "group", { required: true }), positionField("Start from", "first"), filterField()];
   ask(`Create a group of ${queue}`, "Create", content, async (entered) => {
     const group = entered.text("group");
     const body = { group, position: parsePosition(entered.text("position")), filter: entered.text("filter") };
@@ -95,9 +103,9 @@ function consumerTable(queue, group, consumers) {
     table(consumers.slice(from, to), ({ name }) => name, "No consumer is connected.", [
       ["Name and address", ({ name, standby }) =>
         row(connectionsLink(name, { queue, group, consumer: name }), standby && badge("stands by"))],
-      ["#Holds", (consumer) => amount(consumer.leased_messages)],
+      ["#Leased", (consumer) => amount(consumer.leased_messages)],
       ["#Credit", (consumer) => count(consumer.credit_messages)],
-      ["#Size held", (consumer) => size(consumer.leased_bytes)],
+      ["#Leased size", (consumer) => size(consumer.leased_bytes)],
       ["#Priority", (consumer) => consumer.priority],
     ]),
     pager(plural(consumers.length, "consumer"), to < consumers.length && String(to)));
@@ -109,6 +117,17 @@ const setFilter = (queue, { name, filter }) =>
     [filterField(filter), notice("warn", "Messages that do not match count as acked, and may then be deleted.")],
     (entered) => change("PATCH", path`/queues/${queue}/groups/${name}`, { filter: entered.text("filter") }),
     (entered) => entered.text("filter") !== "" && skipping(queue, name));
+
+/** @type {(queue: string, name: string, resume: boolean) => void} */
+function pause(queue, name, resume) {
+  const [verb, effect] = resume
+    ? ["Resume", "Its consumers get messages again."]
+    : ["Pause", "Its consumers stay connected and can settle their leased messages, but get no more."];
+  ask(`${verb} ${name}?`, verb, effect, async () => {
+    await change("POST", path`/queues/${queue}/groups/${name}/pause`, { resume });
+    return `${verb}d ${name}`;
+  });
+}
 
 /** @type {(queue: string, name: string) => void} */
 function seek(queue, name) {

@@ -1,46 +1,50 @@
 // The lists of consumer groups: those of queues, those of Kafka clients, and the stuck ones of both.
 
-import { listBacklogs, listKafkaGroups } from "./api.js";
-import { backlogsOf, groupState, isStuck, ownGroup, stuckKafkaGroups } from "./backlogs.js";
+import { listKafkaGroups } from "./api.js";
+import { groupState, isStuck, stuckKafkaGroups } from "./backlogs.js";
 import { age, plural } from "./format.js";
-import { PAGE_SIZE, pager, searchBar } from "./paging.js";
-import { listWholeQueues } from "./partitions.js";
+import { isNarrowed, listingBar, listingPager, matchingGroups, missingNotice, readListing } from "./listing.js";
+import { PAGE_SIZE, pager } from "./paging.js";
 import { href, parameter } from "./router.js";
-import { named } from "./topology.js";
-import { amount, badge, code, heading, link, muted, notice, panel, row, table, tabs } from "./widgets.js";
+import { amount, badge, code, heading, link, muted, panel, row, table, tabs } from "./widgets.js";
 
 /** @import { Child } from "./dom.js" */
+/** @typedef {GroupBacklog & { queue: string, omitted: number, details?: Group }} GroupRow */
 
 /** Of one queue. Its own page has the rest. */
 const GROUPS_SHOWN_MAX = 20;
 const TABS = [["groups", "Skein and AMQP"], ["kafka", "Kafka"], ["stuck", "Stuck"]];
 
+/** @type {Record<string, ((group: GroupBacklog) => number) | undefined>} Orders the groups within one queue. */
+const RANKS = {
+  unacked: (group) => group.backlog_messages,
+  consumers: (group) => group.consumers,
+  stuck: (group) => (group.stuck === "STUCK_REASON_PAUSED" ? 1 : isStuck(group) ? 2 + group.backlog_messages : 0),
+};
+
 /** @type {import("./page.js").View} */
 export async function groupsView() {
-  const { queues, next } = await listWholeQueues(parameter("q"), parameter("after"));
-  const backlogs = await backlogsOf(queues, parameter("q"), parameter("after"));
-  const rows = queues.flatMap(({ name: queue, counts }) =>
-    (counts?.groups ?? []).slice(0, GROUPS_SHOWN_MAX).map((group, at) => {
-      const omitted = at === GROUPS_SHOWN_MAX - 1 ? (counts?.groups.length ?? 0) - GROUPS_SHOWN_MAX : 0;
-      return { queue, omitted, backlog: ownGroup(backlogs.get(queue), group.name), ...group };
-    }));
+  const listing = await readListing({ only_with_own_groups: true, details: true });
+  const isComplete = listing.missing_shard_ids.length === 0;
+  const rows = listing.queues.filter((queue) => queue.details)
+    .flatMap((queue) => rowsOf(queue, (group) => !group.kafka, parameter("sort")));
   return [
     header("groups"),
+    missingNotice(listing),
     panel(
-      searchBar("Queue name contains"),
-      table(rows, ({ queue, name }) => href([queue, name]), "These queues have no consumer groups.", [
-        ["Group", ({ queue, name, omitted }) =>
-          [link(href(["queues", queue, name]), name), omitted > 0 && muted(` and ${omitted} more`)]],
+      listingBar(),
+      table(rows, address, isNarrowed() ? "No group matches." : "There are no consumer groups yet.", [
+        ["Group", groupLink],
         ["Queue", ({ queue }) => link(href(["queues", queue]), queue)],
-        ["State", ({ backlog }) => groupState(backlog)],
-        ["Filter", ({ filter }) => (filter ? code(filter) : muted("–"))],
-        ["#Consumers", ({ backlog }) => amount(backlog?.consumers)],
-        ["#Unacked", (group) => amount(group.unacked_messages)],
-        ["#Oldest unacked", (group) => age(group.oldest_unacked_at_ms)],
-        ["#Parked", (group) => amount(group.parked_messages, "warn")],
-        ["#Dead-lettered", (group) => amount(group.dead_lettered_total)],
+        ["State", (group) => groupState(isComplete ? group : undefined)],
+        ["Filter", ({ details }) => (details?.filter ? code(details.filter) : muted("–"))],
+        ["#Consumers", (group) => amount(group.consumers)],
+        ["#Unacked", (group) => amount(isComplete ? group.backlog_messages : group.details?.unacked_messages)],
+        ["#Oldest unacked", ({ details }) => age(details?.oldest_unacked_at_ms ?? 0)],
+        ["#Parked", ({ details }) => amount(details?.parked_messages, "warn")],
+        ["#Dead-lettered", ({ details }) => amount(details?.dead_lettered_total)],
       ]),
-      pager(`The groups of ${plural(queues.length, "queue")}`, next)),
+      listingPager(listing)),
   ];
 }
 
@@ -56,7 +60,7 @@ export async function kafkaGroupsView() {
         ["State", (group) => kafkaState(group, stuck)],
         ["Protocol", (group) => group.protocol],
         ["#Members", (group) => amount(group.members)],
-        ["#Lag", (group) => amount(group.lag)],
+        ["#Unacked", (group) => amount(group.lag)],
         ["#Coordinator", (group) => `Node ${group.coordinator_node_id}`],
       ]),
       pager(plural(groups.length, "group"), more && groups.at(-1)?.name)),
@@ -65,28 +69,21 @@ export async function kafkaGroupsView() {
 
 /** @type {import("./page.js").View} */
 export async function stuckGroupsView() {
-  const { queues, more, missing_shard_ids: missing } =
-    await listBacklogs({ contains: parameter("q"), after: parameter("after") });
-  const stuck = queues.flatMap(({ name: queue, groups }) => groups.filter(isStuck).map((one) => ({ queue, ...one })))
-    .sort((a, b) => b.backlog_messages - a.backlog_messages);
-  /** @type {(group: typeof stuck[0]) => string} */
-  const address = ({ queue, name, kafka }) => href(kafka ? ["kafka", name] : ["queues", queue, name]);
-  const none = `No stuck group was found in ${plural(queues.length, "queue")}.`;
+  const listing = await readListing({ only_stuck: true, order: "BACKLOG_ORDER_STUCK" });
+  const rows = listing.queues.flatMap((queue) => rowsOf(queue, isStuck, "stuck"));
   return [
     header("stuck"),
-    missing.length > 0 && notice("warn", `No leader answers for ${named("shard", missing)}: groups may be missing.`),
-    stuck.length > PAGE_SIZE &&
-      notice("accent", `Of ${plural(stuck.length, "stuck group")}, these ${PAGE_SIZE} have the longest backlogs.`),
+    missingNotice(listing),
     panel(
-      searchBar("Queue name contains"),
-      table(stuck.slice(0, PAGE_SIZE), (group) => `${address(group)} ${group.queue}`, none, [
-        ["Group", (group) => row(link(address(group), group.name), group.kafka && badge("Kafka"))],
+      listingBar(false),
+      table(rows, (group) => `${address(group)} ${group.queue}`, "No stuck or paused group was found.", [
+        ["Group", groupLink],
         ["Queue", ({ queue }) => link(href(["queues", queue]), queue)],
         ["State", groupState],
         ["#Consumers", (group) => amount(group.consumers)],
-        ["#Backlog", (group) => amount(group.backlog_messages)],
+        ["#Unacked", (group) => amount(group.backlog_messages)],
       ]),
-      pager(`The groups of ${plural(queues.length, "queue")}`, more && queues.at(-1)?.name)),
+      listingPager(listing)),
   ];
 }
 
@@ -95,6 +92,25 @@ export const kafkaState = ({ name, state }, stuck) =>
   stuck.has(name)
     ? row(badge(state), groupState(stuck.get(name)))
     : badge(state, state === "Stable" ? "good" : state === "Empty" ? undefined : "warn");
+
+/** @type {(queue: QueueBacklog, isShown: (group: GroupBacklog) => boolean, order: string) => GroupRow[]} */
+function rowsOf(queue, isShown, order) {
+  const rank = RANKS[order] ?? (() => 0);
+  const groups = matchingGroups(queue).filter(isShown).sort((a, b) => rank(b) - rank(a));
+  return groups.slice(0, GROUPS_SHOWN_MAX).map((group, at) => ({
+    ...group,
+    queue: queue.name,
+    omitted: at === GROUPS_SHOWN_MAX - 1 ? groups.length - GROUPS_SHOWN_MAX : 0,
+    details: queue.details?.counts?.groups.find(({ name }) => name === group.name),
+  }));
+}
+
+/** @type {(group: GroupRow) => string} */
+const address = ({ queue, name, kafka }) => href(kafka ? ["kafka", name] : ["queues", queue, name]);
+
+/** @type {(group: GroupRow) => Child} */
+const groupLink = (group) => row(link(address(group), group.name), group.kafka && badge("Kafka"),
+  group.omitted > 0 && muted(`and ${group.omitted} more`));
 
 /** @type {(current: string) => Child} */
 const header = (current) => [

@@ -1,5 +1,7 @@
 // Makes calls to the HTTP API of the node that served the page.
 
+import { parseJson } from "./json.js";
+
 /** A node that was cut off closes no connection, so a read has to time out for the console to notice. */
 const READ_MS_MAX = 12_000;
 /** Longer than a node waits for a leader, so that its own answer comes first. */
@@ -70,7 +72,7 @@ export async function call(method, route, options = {}) {
     const outcome = method === "GET" ? "" : "; the change may have been made, so check before you repeat it";
     throw new ApiError(0, "", `the node does not answer${outcome}`);
   }
-  if (response.ok) return JSON.parse(text);
+  if (response.ok) return parseJson(text);
   if (response.status === 401 && !options.authorization && authorization === caller.authorization) caller.onRefused();
   // A proxy in front of a dead node answers in words of its own.
   const isJson = response.headers.get("content-type")?.startsWith("application/json");

@@ -50,20 +50,20 @@ export async function kafkaGroupView(page, name) {
       ],
     }),
     stats([
-      ["Lag", count(group.lag), plural(offsets.length, "partition")],
+      ["Unacked", count(group.lag), plural(offsets.length, "partition")],
       ["Members", count(group.members), `${group.protocol} protocol`],
       ["Coordinator", `Node ${group.coordinator_node_id}`],
     ]),
-    group.members === 0 && group.lag > 0 && notice("warn", h("strong", {}, "No member. "), "Nothing reads the lag."),
+    group.members === 0 && group.lag > 0 && notice("warn", h("strong", {}, "No member. "), "Messages wait."),
     truncated && notice("warn", "The group is too large for one answer: some members or offsets are left out."),
-    chart("Lag", [withHistory(["Lag", gauge([space, name, "Kafka lag"], group.lag)])]),
+    chart("Depth", [withHistory(["Unacked", gauge([space, name, "Kafka lag"], group.lag)])]),
     card("Offsets", false,
       table(offsets.slice(from, to), (offset) => `${offset.partition} ${offset.queue}`, "It has no offsets.", [
         ["Queue", ({ queue }) => link(href(["queues", queue]), queue)],
         ["#Partition", (offset) => offset.partition],
         ["#Committed", (offset) => amount(offset.committed_offset)],
         ["#End", (offset) => amount(offset.end_offset)],
-        ["#Lag", (offset) => amount(offset.lag)],
+        ["#Unacked", (offset) => amount(offset.lag)],
         ["#Since the last commit", (offset) => age(offset.committed_at_ms)],
       ]),
       pager(plural(offsets.length, "partition"), to < offsets.length && String(to))),
@@ -115,7 +115,7 @@ function preview(offsets) {
     ["#Partition", (reset) => reset.partition],
     ["#Committed", (reset) => amount(reset.previous_offset)],
     ["#New offset", (reset) => count(reset.offset)],
-    ["#New lag", (reset) => amount(Math.max(0, reset.end_offset - reset.offset))],
+    ["#Unacked then", (reset) => amount(Math.max(0, reset.end_offset - reset.offset))],
     ["Effect", effect],
   ]);
 }

@@ -1,8 +1,9 @@
 // Shows one message. Whatever it holds is shown as text, and never rendered or run.
 
+import { CHARS_MAX, describeBody, toBytes } from "./body.js";
 import { closeDialogs, show } from "./dialog.js";
 import { h } from "./dom.js";
-import { count, dateTime, indentJson, size } from "./format.js";
+import { dateTime, size } from "./format.js";
 import { redriveOne, unpark } from "./redrive.js";
 import { may } from "./router.js";
 import { button, code, facts, muted, notice, row } from "./widgets.js";
@@ -10,8 +11,8 @@ import { button, code, facts, muted, notice, row } from "./widgets.js";
 /** @import { Child } from "./dom.js" */
 
 const PREVIEW_CHARS = 200;
-/** Browsers take seconds to lay out megabytes of text. The download has the whole body. */
-const BODY_CHARS_MAX = 100_000;
+/** Narrower windows get 8 bytes in a line of a dump, instead of 16. */
+const WIDE_PX = 700;
 /** Fields that have a place of their own in the dialog. */
 const SHOWN_APART = new Set(["amqp", "body", "headers", "offset", "partition"]);
 const DELIVERY_MODES = new Map([[1, "1 (transient)"], [2, "2 (persistent)"]]);
@@ -34,8 +35,8 @@ export function deathOf({ headers, deaths }) {
   return queue ? { queue, reason: headers["skein-dead-letter-reason"] ?? "unknown" } : deaths?.[0];
 }
 
-/** @type {(queue: string, message: Message, parked: { group: string } | false) => void} */
-export function showMessage(queue, message, parked) {
+/** @type {(queue: string, message: Message, parked: { group: string } | false) => Promise<void>} */
+export async function showMessage(queue, message, parked) {
   const { offset, partition, body } = message;
   // An offset means something only in one partition.
   const source = partition === undefined || queue.endsWith(`/${partition}`) ? queue : `${queue}/${partition}`;
@@ -46,9 +47,8 @@ export function showMessage(queue, message, parked) {
   const properties = Object.entries(message)
     .filter(([name]) => !SHOWN_APART.has(name) && !(name === "amqp_properties" && message.amqp));
   const amqpProperties = Object.entries(amqp).filter(([name, value]) => value !== message[name]);
-  const bytes = typeof body === "string" ? new TextEncoder().encode(body) : fromHex(body.hex);
-  const text = typeof body === "string" ? body : body.hex.slice(0, BODY_CHARS_MAX).replace(/../g, "$& ");
-  const isCut = text.length > BODY_CHARS_MAX;
+  const bytes = toBytes(body);
+  const { text, isBinary, notes } = await describeBody(bytes, innerWidth < WIDE_PX ? 8 : 16);
   /** @type {(next: () => void) => () => void} */
   const instead = (next) => () => [closeDialogs(), next()];
   show(`Message ${offset} of ${source}`, [
@@ -56,9 +56,9 @@ export function showMessage(queue, message, parked) {
     facts(properties.map(([name, value]) => property(name, value))),
     amqpProperties.length > 0 && [h("h3", {}, "AMQP properties"), facts(amqpProperties.map(amqpProperty))],
     headers.length > 0 && [h("h3", {}, "Headers"), facts(headers.map(([name, value]) => [name, field(value)]))],
-    h("h3", {}, "Body ", muted(`${size(bytes.length)}${typeof body === "string" ? "" : ", in hexadecimal"}`)),
-    h("pre", { tabindex: 0 }, isCut ? text.slice(0, BODY_CHARS_MAX) : (indentJson(text) ?? text)),
-    isCut && muted(`Only the first ${count(BODY_CHARS_MAX)} characters are shown.`),
+    h("h3", {}, "Body ", muted(size(bytes.length))),
+    h("pre", { tabindex: 0, class: isBinary && "dump" }, text),
+    notes.length > 0 && muted(notes.join(" ")),
     row(
       button("Download the body", () => download(bytes, `message-${offset}.bin`)),
       parked && may("publish", queue) && button("Redrive", instead(() => unpark(source, { ...parked, offset }))),
@@ -84,12 +84,8 @@ function amqpProperty([name, value]) {
 function field(value) {
   const isHex = value instanceof Object && "hex" in value && typeof value.hex === "string";
   const isBytes = typeof value === "string" || (isHex && Object.keys(value).length === 1);
-  return code((isBytes ? asText(/** @type {Bytes} */ (value)) : JSON.stringify(value)).slice(0, BODY_CHARS_MAX));
+  return code((isBytes ? asText(/** @type {Bytes} */ (value)) : JSON.stringify(value)).slice(0, CHARS_MAX));
 }
-
-/** @type {(hex: string) => Uint8Array<ArrayBuffer>} */
-const fromHex = (hex) =>
-  Uint8Array.from({ length: hex.length / 2 }, (_, at) => parseInt(hex.slice(2 * at, 2 * at + 2), 16));
 
 /** @type {(bytes: Uint8Array<ArrayBuffer>, name: string) => void} */
 function download(bytes, name) {

@@ -4,7 +4,7 @@ import { browse } from "./api.js";
 import { explain } from "./dialog.js";
 import { h } from "./dom.js";
 import { Entered, input, select } from "./fields.js";
-import { dateTime, plural } from "./format.js";
+import { dateTime, parseCount, plural } from "./format.js";
 import { ApiError, attempt } from "./http.js";
 import { brief, deathOf, preview, showMessage } from "./message.js";
 import { PAGE_SIZE, pager } from "./paging.js";
@@ -63,44 +63,63 @@ export function messageTable(queue, messages, none, parked) {
 
 /** @type {(queue: Queue, isParked: boolean) => ReturnType<typeof browse>} */
 async function read(queue, isParked) {
-  const { name, settings } = queue;
-  const [cursor, from] = [parameter("after"), parameter("from")];
-  const query = { messages_max: PAGE_SIZE, filter: parameter("filter"), parked: isParked };
-  const shared = { ...query, parked_group: isParked && parameter("group") };
-  if (cursor) return browse(name, { ...shared, cursor });
-  if (from === "newest") {
-    const partitions = hasPartitions(queue) ? settings.partitions : 1;
-    return browse(name, { ...shared, last: Math.max(1, Math.floor(PAGE_SIZE / partitions)) });
-  }
-  let position;
+  let range;
   try {
-    position = parsePosition(from || "oldest");
+    range = { ...start(queue), until_time_ms: end() };
   } catch (error) {
     throw new ApiError(400, "", explain(error));
   }
-  const { start, offset, time_ms } = position;
-  return browse(name, { ...shared, "position.start": start, from_offset: offset, from_time_ms: time_ms });
+  const parked = { parked: isParked, parked_group: isParked && parameter("group") };
+  const page = { messages_max: PAGE_SIZE, cursor: parameter("after") };
+  return browse(queue.name, { ...range, ...parked, ...page, filter: parameter("filter") });
+}
+
+/** @type {(queue: Queue) => import("./http.js").Query} */
+function start(queue) {
+  const [from, last] = [parameter("from"), parameter("last")];
+  if (last) {
+    if (from || parameter("until")) throw new Error("Last counts from the queue's end; clear it, or From and Until");
+    if (parseCount(last) === 0) throw new Error("Last must be at least 1");
+    return { last: parseCount(last) };
+  }
+  // In links of earlier releases, this stands for the last page.
+  if (from === "newest") {
+    return { last: Math.max(1, Math.floor(PAGE_SIZE / (hasPartitions(queue) ? queue.settings.partitions : 1))) };
+  }
+  const position = parsePosition(from || "first");
+  return { "position.start": position.start, from_offset: position.offset, from_time_ms: position.time_ms };
+}
+
+function end() {
+  const until = parameter("until");
+  const timeMs = until && parsePosition(until).time_ms;
+  if (timeMs === undefined) throw new Error(`"${until}" is not a time such as 10m or 2026-11-26 14:30`);
+  return timeMs;
 }
 
 /** @type {(page: Page, queue: Queue, isParked: boolean) => Child} */
-function toolbar(page, { counts }, isParked) {
+function toolbar(page, queue, isParked) {
   /** @type {(event: Event) => void} */
   const onsubmit = (event) => {
     event.preventDefault();
     const { text, exact } = new Entered(event);
-    const address = here({ filter: text("filter"), from: text("from"), group: exact("group"), after: "" });
+    const range = { from: text("from"), until: text("until"), last: text("last") };
+    const address = here({ filter: text("filter"), ...range, group: exact("group"), after: "" });
     if (address === here({})) page.reload();
     else go(address);
   };
-  const groups = [["", "Any group"], ...(counts?.groups ?? []).map(({ name }) => [name])];
+  const groups = [["", "Any group"], ...(queue.counts?.groups ?? []).map(({ name }) => [name])];
   const example = "key ~ orders.* and header.region = eu";
   return h("form", { class: "toolbar", role: "search", onsubmit },
     input("Filter", "filter", { value: parameter("filter"), placeholder: example, wide: true }),
     isParked
       ? select("Group", "group", groups, parameter("group"))
-      : input("From", "from", {
-        value: parameter("from"), placeholder: "oldest", list: "starts", title: `newest, ${POSITION_HINT}`,
-      }),
-    h("datalist", { id: "starts" }, ["oldest", "newest", "10m", "1h", "1d"].map((value) => h("option", { value }))),
+      : [
+        input("From", "from", { value: parameter("from"), placeholder: "first", list: "starts", title: POSITION_HINT }),
+        input("Until", "until", { value: parameter("until"), placeholder: "10m, or a date" }),
+        input(hasPartitions(queue) ? "Last, per partition" : "Last", "last",
+          { value: parameter("last"), placeholder: "such as 20", inputmode: "numeric", size: 9 }),
+      ],
+    h("datalist", { id: "starts" }, ["first", "last", "10m", "1h", "1d"].map((value) => h("option", { value }))),
     h("button", { class: "button" }, "Browse"));
 }

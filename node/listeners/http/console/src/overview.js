@@ -1,6 +1,6 @@
 // The first page: totals and rates of the namespace, the cluster's map, and the longest backlogs.
 
-import { getOverview, getQueue } from "./api.js";
+import { getOverview, getQueue, listBacklogs } from "./api.js";
 import { backlogOf } from "./backlogs.js";
 import { chart } from "./chart.js";
 import { explain } from "./dialog.js";
@@ -28,7 +28,8 @@ export async function overviewView(page) {
   }
   const space = namespace();
   void readEvents(page);
-  const [overview, withHistory] = await Promise.all([attempt(getOverview()), readHistory(page, {})]);
+  const [overview, withHistory, stuck] = await Promise.all(
+    [attempt(getOverview()), readHistory(page, {}), optional(listBacklogs({ only_stuck: true, page_size: 1 }))]);
   if (overview instanceof ApiError) {
     return () => [title(), notice("warn", explain(overview)), clusterMap(), eventLog(8)];
   }
@@ -37,21 +38,22 @@ export async function overviewView(page) {
   const missing = overview.missing_shard_ids;
   /** @type {(name: string, value: number | undefined) => import("./chart.js").Series} */
   const series = (name, value) => withHistory([name, gauge([space, name], value)]);
-  const rates = [
-    series("Published", overview.rates?.published),
-    series("Delivered", overview.rates?.delivered),
-    series("Acked", overview.rates?.acked),
-    series("Dropped", overview.rates?.dropped),
-  ];
   // A sum without some shards would look like a drop.
+  const whole = missing.length === 0 ? overview : undefined;
+  const rates = [
+    series("Published", whole?.rates?.published),
+    series("Delivered", whole?.rates?.delivered),
+    series("Acked", whole?.rates?.acked),
+    series("Dropped", whole?.rates?.dropped),
+  ];
   const depths = [
-    series("Stored", missing.length === 0 ? overview.messages : undefined),
-    series("Unacked", missing.length === 0 ? overview.unacked_messages : undefined),
-    series("Parked", missing.length === 0 ? overview.parked_messages : undefined),
+    series("Stored", whole?.messages),
+    series("Unacked", whole?.unacked_messages),
+    series("Parked", whole?.parked_messages),
   ];
   return () => [
     title(),
-    totals(overview),
+    totals(overview, stuck),
     columns(chart("Messages per second", rates), chart("Depth", depths)),
     clusterMap(),
     missing.length > 0 &&
@@ -60,8 +62,9 @@ export async function overviewView(page) {
   ];
 }
 
-/** @type {(overview: Overview) => Child} */
-function totals(overview) {
+/** @type {(overview: Overview, stuck?: BacklogPage) => Child} */
+function totals(overview, stuck) {
+  const groups = stuck?.missing_shard_ids.length === 0 && stuck.totals;
   /** @type {Parameters<typeof stats>[0]} */
   const items = [
     ["Queues", count(overview.queues), plural(overview.groups, "consumer group")],
@@ -69,6 +72,10 @@ function totals(overview) {
     ["Stored", count(overview.messages), size(overview.bytes)],
     ["Unacked", count(overview.unacked_messages), plural(overview.consumers, "consumer")],
     ["Parked", count(overview.parked_messages), "out of attempts", overview.parked_messages > 0 && "warn"],
+    groups
+      ? ["Stuck groups", link(href(["stuck"]), count(groups.stuck_groups)), `${count(groups.paused_groups)} paused`,
+        groups.stuck_groups > 0 && "bad"]
+      : ["Stuck groups", "–", "not known"],
   ];
   const missing = overview.missing_shard_ids.length;
   return stats(missing > 0 ? items.map(([label]) => [label, "–", `${plural(missing, "shard")} missing`]) : items);
@@ -77,10 +84,10 @@ function totals(overview) {
 /** @type {(overview: Overview) => Child} */
 function backlogs({ deepest_queues: deepest, queues, missing_shard_ids: missing }) {
   const none = missing.length > 0 ? "Not known." : queues > 0 ? "No message is waiting." : "There are no queues yet.";
-  return card("Longest backlogs", link(href(["stuck"]), "Stuck groups"),
+  return card("Most unacked", link(href(["queues"], { sort: "unacked" }), "All queues"),
     table(deepest, ({ name }) => name, none, [
       ["Queue", ({ name }) => link(href(["queues", name]), name)],
-      ["#Backlog", (queue) => count(queue.backlog_messages)],
+      ["#Unacked", (queue) => count(queue.backlog_messages)],
       ["#Size", (queue) => size(queue.bytes)],
       ["#Consumers", (queue) => (queue.consumers > 0 ? amount(queue.consumers) : badge("none", "warn"))],
     ]));

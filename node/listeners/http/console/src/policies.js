@@ -5,6 +5,7 @@ import { policyWarning } from "./deletion.js";
 import { ask, confirm } from "./dialog.js";
 import { fields, input, select, textarea } from "./fields.js";
 import { path } from "./http.js";
+import { parseJson } from "./json.js";
 import { isAdmin } from "./session.js";
 import { button, code, heading, panel, row, table } from "./widgets.js";
 
@@ -58,7 +59,7 @@ const read = (entered) => ({
 /** @type {(text: string) => object | null} */
 function parseDefinition(text) {
   try {
-    return JSON.parse(text);
+    return parseJson(text);
   } catch (cause) {
     throw new Error('the definition is not JSON; write it like {"max-length": 1000}', { cause });
   }

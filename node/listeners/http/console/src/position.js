@@ -5,7 +5,7 @@ import { parseCount, parseDuration } from "./format.js";
 
 /** @typedef {{ start?: string, offset?: number, time_ms?: number }} Position */
 
-export const POSITION_HINT = "oldest, end, an offset such as 120, 10m for ten minutes ago, or 2026-11-26 14:30";
+export const POSITION_HINT = "first, last, next, an offset such as 120, 10m for ten minutes ago, or 2026-11-26 14:30";
 
 /** The names of a queue's ends, as on the command line. */
 const ENDS = new Map([

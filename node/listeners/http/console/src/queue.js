@@ -67,8 +67,8 @@ export async function queueView(page, name) {
     queue.counts && stats([
       ["Stored", count(queue.counts.messages), size(queue.counts.bytes)],
       ["Published", rate(latest(rates[0][1])), `${count(queue.counts.published_total)} in all`],
-      ["Backlog", amount(backlog?.backlog_messages ?? ownBacklog(queue)),
-        backlog && plural(backlog.groups.length, "consumer group")],
+      ["Unacked", amount(backlog?.backlog_messages ?? ownBacklog(queue)),
+        backlog && `${backlog.groups.length > 1 ? "slowest of " : ""}${plural(backlog.groups.length, "group")}`],
       ["Consumers", amount(backlog?.consumers), "connected"],
       ["Parked", count(parked), "out of attempts", parked > 0 && "warn"],
     ]),
@@ -112,13 +112,13 @@ function groupCards(queue, backlog) {
   const kafka = backlog?.groups.filter((group) => group.kafka) ?? [];
   const none = kafka.length > 0
     ? "Only Kafka groups read this queue."
-    : "No group yet. A consumer creates its group when it connects; until then all messages are kept.";
+    : "No group yet. A consumer creates its group when it connects; until then all messages stay stored.";
   return [
     kafka.length > 0 && card("Kafka groups", false, table(kafka, (group) => group.name, "", [
       ["Group", (group) => link(href(["kafka", group.name]), group.name)],
       ["State", groupState],
       ["#Consumers", (group) => amount(group.consumers)],
-      ["#Lag in this queue", (group) => amount(group.backlog_messages)],
+      ["#Unacked", (group) => amount(group.backlog_messages)],
     ])),
     card("Consumer groups", may("consume", name) && button("Create group", () => createGroup(name)),
       table(counts?.groups ?? [], (group) => group.name, none, [
@@ -127,7 +127,7 @@ function groupCards(queue, backlog) {
         ["State", (group) => (isLed ? groupState(ownGroup(backlog, group.name)) : badge("no leader", "bad"))],
         ["#Consumers", (group) => amount((ownGroup(backlog, group.name) ?? group).consumers)],
         ["#Unacked", (group) => amount(group.unacked_messages)],
-        ["#In flight", (group) => amount(group.leased_messages)],
+        ["#Leased", (group) => amount(group.leased_messages)],
         ["#Oldest unacked", (group) => age(group.oldest_unacked_at_ms)],
         ["#Parked", (group) => amount(group.parked_messages, "warn")],
         ["#Dead-lettered", (group) => amount(group.dead_lettered_total)],

@@ -1,14 +1,14 @@
 // The list of queues.
 
 import { change } from "./api.js";
-import { backlogsOf, ownBacklog } from "./backlogs.js";
+import { isStuck, ownBacklog } from "./backlogs.js";
 import { ask } from "./dialog.js";
 import { input } from "./fields.js";
 import { age, plural, rate, size, sum } from "./format.js";
-import { counter, latest } from "./history.js";
-import { pager, searchBar } from "./paging.js";
-import { hasPartitions, listWholeQueues, oldestUnacked } from "./partitions.js";
-import { go, href, may, namespace, parameter } from "./router.js";
+import { counter } from "./history.js";
+import { isNarrowed, listingBar, listingPager, missingNotice, readListing } from "./listing.js";
+import { hasPartitions, oldestUnacked } from "./partitions.js";
+import { go, href, may } from "./router.js";
 import { changedSettings, settingFields } from "./settings.js";
 import { amount, badge, button, heading, link, muted, panel, row, table } from "./widgets.js";
 
@@ -16,26 +16,30 @@ import { amount, badge, button, heading, link, muted, panel, row, table } from "
 
 /** @type {import("./page.js").View} */
 export async function queuesView() {
-  const [space, contains] = [namespace(), parameter("q")];
-  const { queues, next } = await listWholeQueues(contains, parameter("after"));
-  const backlogs = await backlogsOf(queues, contains, parameter("after"));
+  const listing = await readListing({ details: true });
+  const isComplete = listing.missing_shard_ids.length === 0;
+  const queues = listing.queues.flatMap((listed) =>
+    (listed.details ? { ...listed.details, backlog: isComplete ? listed : undefined } : []));
   /** @type {(queue: Queue) => Group[]} */
   const groups = (queue) => queue.counts?.groups ?? [];
   return [
     heading("Queues", { actions: may("configure") && button("Create queue", createQueue, "primary") }),
+    missingNotice(listing),
     panel(
-      searchBar("Name contains"),
-      table(queues, ({ name }) => name, contains ? "No queue has such a name." : "There are no queues yet.", [
-        ["Name", (queue) => row(link(href(["queues", queue.name]), queue.name), queueBadges(queue))],
-        ["#Published", (queue) => rate(latest(published(space, queue)))],
+      listingBar(),
+      table(queues, ({ name }) => name, isNarrowed() ? "No queue matches." : "There are no queues yet.", [
+        ["Name", (queue) =>
+          row(link(href(["queues", queue.name]), queue.name), queueBadges(queue), stuckBadges(queue.backlog))],
+        ["#Published", ({ backlog }) => rate(backlog?.published_per_s)],
         ["#Stored", ({ counts }) => amount(counts?.messages)],
         ["#Size", ({ counts }) => (counts ? size(counts.bytes) : muted("–"))],
-        ["#Groups", ({ name, counts }) => amount((backlogs.get(name) ?? counts)?.groups.length)],
-        ["#Backlog", (queue) => amount(backlogs.get(queue.name)?.backlog_messages ?? ownBacklog(queue))],
+        ["#Groups", ({ backlog, counts }) => amount((backlog ?? counts)?.groups.length)],
+        ["#Consumers", ({ backlog }) => amount(backlog?.consumers)],
+        ["#Unacked", (queue) => amount(queue.backlog?.backlog_messages ?? ownBacklog(queue))],
         ["#Oldest unacked", (queue) => age(oldestUnacked(groups(queue)))],
         ["#Parked", (queue) => amount(queue.counts && sum(groups(queue), (group) => group.parked_messages), "warn")],
       ]),
-      pager(plural(queues.length, "queue"), next)),
+      listingPager(listing)),
   ];
 }
 
@@ -52,6 +56,14 @@ export const queueBadges = (queue) => [
   queue.declaration?.auto_delete && badge("auto-delete"),
   !queue.counts && badge("no replica answers", "bad"),
 ];
+
+/** @type {(backlog: QueueBacklog | undefined) => Child} */
+function stuckBadges(backlog) {
+  const halted = backlog?.groups.filter(isStuck) ?? [];
+  const paused = halted.filter(({ stuck }) => stuck === "STUCK_REASON_PAUSED").length;
+  const stuck = halted.length - paused;
+  return [stuck > 0 && badge(plural(stuck, "stuck group"), "bad"), paused > 0 && badge(plural(paused, "paused group"))];
+}
 
 function createQueue() {
   ask("Create queue", "Create", [input("Name", "name", { required: true }), settingFields()], async (entered) => {

@@ -23,7 +23,6 @@ const VALUES = {
   Dropped: (point) => point.rates?.dropped,
   Stored: (point) => point.messages,
   Unacked: (point) => point.unacked_messages,
-  Lag: (point) => point.unacked_messages,
   Parked: (point) => point.parked_messages,
 };
 const TONES = new Map([

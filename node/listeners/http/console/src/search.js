@@ -135,6 +135,6 @@ function toolbar(page) {
   return h("form", { class: "toolbar", role: "search", onsubmit },
     input("Search for", "q", { value: parameter("q"), placeholder: "A-10333", required: true, wide: true }),
     select("In", "in", PLACES, parameter("in")),
-    input("Published since", "since", { value: parameter("since"), placeholder: "10m, or a date" }),
+    input("From", "since", { value: parameter("since"), placeholder: "10m, or a date" }),
     h("button", { class: "button" }, "Search"));
 }

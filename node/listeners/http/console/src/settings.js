@@ -7,6 +7,7 @@ import { h } from "./dom.js";
 import { checkbox, fields, folded, input, select } from "./fields.js";
 import { duration, exactSize, parseCount, parseDuration, parseSize } from "./format.js";
 import { path } from "./http.js";
+import { parseJson } from "./json.js";
 import { asText } from "./message.js";
 import { href, may } from "./router.js";
 import { button, card, code, link, muted, table } from "./widgets.js";
@@ -33,7 +34,7 @@ const USUAL_COUNT = 6;
 
 /** @type {Setting[]} */
 const SETTINGS = [
-  ["retention", "Retention", RETENTIONS, "How long messages are kept"],
+  ["retention", "Retention", RETENTIONS, "How long messages are stored"],
   ["partitions", "Partitions", "count", "Can only grow; a queue without any cannot get them"],
   ["max_deliveries", "Maximum deliveries", "count", "Then a message is dead-lettered or parked"],
   ["dead_letter_queue", "Dead-letter queue", "name", "An existing queue that gets dead messages"],
@@ -151,6 +152,7 @@ function written([name, , kind], settings) {
   if (name === "max_deliveries" && value === UNLIMITED) return NO_LIMIT;
   if (name === "priority_max") return String(value ?? "");
   if (!value || (name === "kafka_config" && Object.keys(value).length === 0)) return "";
+  if (Number(value) > Number.MAX_SAFE_INTEGER) return kind === "duration" ? `${value}ms` : String(value);
   if (kind === "duration") return duration(Number(value));
   if (kind === "size") return exactSize(Number(value));
   return kind === "json" ? JSON.stringify(value) : kind === "flag" ? "on" : String(value);
@@ -161,5 +163,5 @@ function parse(kind, text) {
   if (kind === "count") return parseCount(text);
   if (kind === "duration") return parseDuration(text);
   if (kind === "size") return parseSize(text);
-  return kind === "json" ? JSON.parse(text) : kind === "flag" || text;
+  return kind === "json" ? parseJson(text) : kind === "flag" || text;
 }

@@ -9,6 +9,8 @@ import { link, notice } from "./widgets.js";
 
 /** `EXTRA_WAIT_REASON_TRANSACTION`, which JSON has as its number. */
 const TRANSACTION = "11";
+/** `EXTRA_WAIT_REASON_PAUSED`, likewise. */
+export const PAUSED = "12";
 
 /** @type {Record<string, [tone: Tone, title: string, explanation: string] | undefined>} */
 const REASONS = {
@@ -31,6 +33,7 @@ const REASONS = {
     "Consumers were lost while they held messages. Those are delivered one at a time, to find a poison message.",
   ],
   OLDER_PARTITIONS: ["accent", "Older partitions", "Partitions were added. The group first finishes what came before."],
+  [PAUSED]: ["accent", "Paused", "Nothing is delivered until the group is resumed."],
   [TRANSACTION]: ["accent", "Open transaction", "Its messages, and all later ones, are held back until it ends."],
 };
 

@@ -12,6 +12,9 @@ import { icon } from "./icons.js";
  * @typedef {[title: string, cell: (row: T) => Child]} Column
  */
 
+/** A cell with more text may break within a word. A shorter one, such as an address, keeps its width. */
+const SHORT_CHARS_MAX = 24;
+
 /** @type {(title: string, parts?: { crumbs?: Child, about?: Child, actions?: Child }) => HTMLElement} */
 export const heading = (title, { crumbs, about, actions } = {}) =>
   h("header", { class: "heading" },
@@ -98,8 +101,13 @@ export function table(rows, key, whenEmpty, layout) {
   const head = layout.map(([title], at) =>
     h("th", { scope: "col", class: align[at] },
       h("span", { class: title.startsWith("_") && "unseen" }, title.replace(/^[#_]/, ""))));
-  const body = rows.map((item) =>
-    h("tr", { "data-key": key(item) }, layout.map(([, cell], at) => h("td", { class: align[at] }, cell(item)))));
+  // A narrow screen shows each cell with its label.
+  const labels = layout.map(([title]) => !title.startsWith("_") && title.replace(/^#/, ""));
+  const body = rows.map((item) => h("tr", { "data-key": key(item) }, layout.map(([, cell], at) => {
+    const element = h("td", { class: align[at], "data-label": labels[at] }, cell(item));
+    if (element.textContent.length > SHORT_CHARS_MAX) element.dataset.long = "";
+    return element;
+  })));
   return h("div", { class: "scroll" },
     h("table", { class: "table" }, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
 }
