@@ -1,5 +1,7 @@
 //! Reads a queue without consuming from it, either up to its end or following new messages.
 
+mod range;
+
 use std::{
     collections::VecDeque,
     pin::Pin,
@@ -60,6 +62,8 @@ type Messages = BoxStream<'static, Result<Browsed, Error>>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BrowseOptions {
     from: Position,
+    until: Option<Position>,
+    last: Option<u32>,
     filter: Option<Filter>,
     messages_max: Option<u64>,
     follow: bool,
@@ -78,6 +82,20 @@ impl BrowseOptions {
     #[must_use]
     pub fn from(mut self, position: Position) -> Self {
         self.from = position;
+        self
+    }
+
+    /// Ends before this position, or at the present end of the queue. Overrides [`BrowseOptions::follow`].
+    #[must_use]
+    pub fn until(mut self, position: Position) -> Self {
+        self.until = Some(position);
+        self
+    }
+
+    /// Reads only this many of the selected messages: the newest ones of all partitions, oldest first.
+    #[must_use]
+    pub fn last(mut self, messages: u32) -> Self {
+        self.last = Some(messages);
         self
     }
 
@@ -165,7 +183,14 @@ impl Client {
         // The queue may have been recreated, with or without partitions.
         self.router().forget_shard(queue);
         let messages_max = usize::try_from(options.messages_max.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
-        let messages = match self.partitions_of(queue).await? {
+        let partitions = self.partitions_of(queue).await?;
+        if let Some(partitions) = partitions {
+            refuse_offsets(queue, partitions, &options)?;
+        }
+        let messages = match partitions {
+            _ if options.until.is_some() || options.last.is_some() => {
+                Box::pin(range::browse(self, queue, partitions, options)).await?
+            }
             None => self.browse_one(queue, None, options).await?,
             Some(partitions) => self.browse_all(queue, partitions, options).await?,
         };
@@ -178,14 +203,6 @@ impl Client {
         partitions: u32,
         options: BrowseOptions,
     ) -> Result<Messages, Error> {
-        if matches!(options.from, Position::Offset(offset) if offset != Offset::ZERO) {
-            let sentence = format!(
-                "queue {queue:?} has {partitions} partitions with offsets of their own; name one of them, such as \
-                 {queue}/0, or begin at a time"
-            );
-            let cause = Cause::new(Code::InvalidArgument, Reason::InvalidPosition, sentence);
-            return Err(Error::NotAccepted(cause));
-        }
         let of_each = (0..partitions).map(|partition| {
             let options = options.clone();
             async move { self.browse_one(&partitions::name(queue, partition), Some(partition), options).await }
@@ -234,6 +251,19 @@ impl Client {
         });
         Ok(batches.map_ok(move |batch| stream::iter(browsed(batch, partition))).try_flatten().boxed())
     }
+}
+
+fn refuse_offsets(queue: &str, partitions: u32, options: &BrowseOptions) -> Result<(), Error> {
+    let is_offset =
+        |position: Position| matches!(position, Position::Offset(offset) if offset != Offset::ZERO);
+    if is_offset(options.from) || options.until.is_some_and(is_offset) {
+        let sentence = format!(
+            "queue {queue:?} has {partitions} partitions with offsets of their own; name one of them, such as \
+             {queue}/0, or give a time"
+        );
+        return Err(Error::NotAccepted(Cause::new(Code::InvalidArgument, Reason::InvalidPosition, sentence)));
+    }
+    Ok(())
 }
 
 /// Merges the messages of several partitions in the order in which they were published. Ends after an error.

@@ -26,6 +26,8 @@
 //! # }
 //! ```
 //!
+//! A [`Worker`] runs a handler for each message, and stops gracefully.
+//!
 //! For TLS, credentials and namespaces, see [`ClientBuilder`].
 //!
 //! Errors distinguish a definite failure (`NotAccepted`) from an unknown outcome (`OutcomeUnknown`). They carry a
@@ -81,6 +83,7 @@ mod transaction;
 mod unary;
 mod waits;
 mod wire_time;
+mod worker;
 
 pub use bytes::Bytes;
 pub use skein_proto::{
@@ -129,7 +132,7 @@ pub use crate::{
     queues::{CreateOptions, Group, GroupConsumer, Queue},
     redrive::{DeadLetterReason, REDRIVE_GROUP, RedriveOptions, RedriveProgress},
     request::{ErrorReply, Requester},
-    serve::{HandlerError, SERVER_GROUP},
+    serve::SERVER_GROUP,
     settings::{Compaction, DeadLetterRoute, Overflow, QueueSettings, QueueUpdate, Retention, Setting},
     tls::{Tls, TlsError},
     topics::{Binding, Topic, TopicPublishResult},
@@ -137,6 +140,7 @@ pub use crate::{
     transaction::Transaction,
     unary::{LeaseToken, NotSettled, Received, Settlement},
     waits::{GroupWait, WaitReason},
+    worker::{HandlerError, Job, Reject, RetryAfter, Worker},
 };
 
 /// The former name of [`JoinTicket`].

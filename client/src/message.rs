@@ -147,6 +147,18 @@ impl Message {
         self
     }
 
+    /// Copies the W3C trace context of the message that has caused this one, unless this one has its own.
+    pub(crate) fn inherit_trace(&mut self, parent: &Self) {
+        if self.headers.contains_key("traceparent") {
+            return;
+        }
+        for name in ["traceparent", "tracestate"] {
+            if let Some(value) = parent.headers.get(name) {
+                self.headers.entry(name.to_owned()).or_insert_with(|| value.clone());
+            }
+        }
+    }
+
     pub(crate) fn from_wire(bytes: Bytes) -> Result<(Self, Provenance), MalformedMessage> {
         broker::Message::decode(bytes).map(Provenance::split).map_err(|_| MalformedMessage)
     }

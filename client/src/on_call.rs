@@ -38,8 +38,12 @@ calls! {
     ConnectionsClient.list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse, Reads;
     /// Closes a client's connection to any node. Needs the role admin.
     ConnectionsClient.close_connection(CloseConnectionRequest) -> CloseConnectionResponse, IfNotDone;
-    /// Lists one page of queues with their unread messages and their groups of all protocols.
-    BacklogsClient.list_backlogs(ListBacklogsRequest) -> ListBacklogsResponse, Reads;
+    /// Lists a group's oldest unacked messages.
+    BacklogsClient.list_unacked(ListUnackedRequest) -> ListUnackedResponse, Reads;
+    /// Acks, dead-letters or retries one unacked message.
+    BacklogsClient.resolve_message(ResolveMessageRequest) -> ResolveMessageResponse, IfNotDone;
+    /// Stops or resumes a group's deliveries.
+    BacklogsClient.pause_group(PauseGroupRequest) -> PauseGroupResponse, Always;
     /// Sets the committed offsets of a Kafka group that has no members.
     BacklogsClient.reset_kafka_group(ResetKafkaGroupRequest) -> ResetKafkaGroupResponse, IfNotDone;
     /// Lists the namespace's unfinished transactions, the oldest first.
@@ -69,6 +73,31 @@ calls! {
 }
 
 impl Client {
+    /// Lists one page of queues with their unread messages and their groups of all protocols.
+    ///
+    /// # Errors
+    /// When the cluster refuses or does not answer; with [`Reason::NodeTooOld`] if a node lacks the call.
+    pub async fn list_backlogs(
+        &self,
+        request: &skein_proto::broker::ListBacklogsRequest,
+    ) -> Result<skein_proto::broker::ListBacklogsResponse, Error> {
+        self.backlogs(&request.clone().into()).await.map(Into::into)
+    }
+
+    /// Like [`list_backlogs`](Self::list_backlogs), with the fields that were added since its release.
+    #[doc(hidden)]
+    pub async fn backlogs(
+        &self,
+        request: &broker::ListBacklogsRequest,
+    ) -> Result<broker::ListBacklogsResponse, Error> {
+        let answer = self.call(Repeat::Reads, None, |channel| async move {
+            let mut stub =
+                BacklogsClient::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
+            stub.list_backlogs(request.clone()).await
+        });
+        answer.await.map_err(explain_unimplemented)
+    }
+
     /// Describes zones, disk use, moves of replicas and fault tolerance. Needs the role monitor or admin.
     ///
     /// # Errors

@@ -242,6 +242,27 @@ impl Client {
         self.create_queue_with(name, settings, CreateOptions::new()).await
     }
 
+    /// Creates a queue if it is missing, and returns whether it did. A queue that exists is left as it is, whatever its
+    /// settings, so a service still starts after an operator has changed them.
+    ///
+    /// # Errors
+    /// When the queue is missing and cannot be created, or the cluster does not answer.
+    pub async fn ensure_queue(&self, name: &str, settings: QueueSettings) -> Result<bool, Error> {
+        // Looking first spares the permission to configure a queue that exists.
+        match self.get_queue(name).await {
+            Ok(_) => return Ok(false),
+            Err(error) if error.reason() == Reason::QueueNotFound => {}
+            Err(error) => return Err(error),
+        }
+        match self.create_queue(name, settings).await {
+            // Another client was faster, or else the name of a partition is taken.
+            Err(error) if error.reason() == Reason::QueueExists => {
+                self.get_queue(name).await.map(|_| false).map_err(|_| error)
+            }
+            created => created,
+        }
+    }
+
     /// Creates a queue in the shard of the queue `with`, so that [`Client::send_atomic`] can publish to both at once.
     /// Otherwise like [`Client::create_queue`].
     ///

@@ -1,8 +1,7 @@
 //! Answers requests that come over a queue.
 
-use std::{error::Error as StdError, time::Duration};
+use std::time::Duration;
 
-use futures::{StreamExt as _, stream::FuturesUnordered};
 use skein_proto::broker::Reason;
 
 use crate::{
@@ -11,19 +10,14 @@ use crate::{
     error::{Error, ServeError},
     message::Message,
     request::ErrorReply,
+    worker::{self, HandlerError, Invocation, Job, Worker},
 };
-
-/// Requests that one server handles at a time.
-const REQUESTS_AT_ONCE_MAX: u32 = 64;
 
 /// The redelivery delay of a request whose reply queue was full.
 const FULL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The group that servers of one queue share.
 pub const SERVER_GROUP: &str = "server";
-
-/// Why a request cannot be answered now, or an [`ErrorReply`] to answer it with.
-pub type HandlerError = Box<dyn StdError + Send + Sync>;
 
 impl Client {
     /// Answers the requests in a queue, up to 64 at a time, until the queue cannot be read. Several servers of one
@@ -38,6 +32,9 @@ impl Client {
     /// A handler that fails with an [`ErrorReply`] has answered: its requester gets that, and the request is acked.
     ///
     /// The user needs the consume permission on the queue, and the publish permission on `reply.*`.
+    ///
+    /// It listens for no signal, and dropping the future abandons the running handlers. [`Worker::serve`] stops
+    /// gracefully, and has more options.
     ///
     /// ```no_run
     /// # async fn run(client: skein_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -55,71 +52,73 @@ impl Client {
         H: Fn(Message) -> F,
         F: Future<Output = Result<Message, HandlerError>>,
     {
-        // Extend leases, so that no other server handles a slow request as well.
-        let requests = self.consumer(queue, SERVER_GROUP).credit_messages(REQUESTS_AT_ONCE_MAX).auto_extend();
-        let mut requests = requests.build().await?;
-        let mut handling = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                next = requests.next() => match next {
-                    Some(Ok(request)) => {
-                        let answer = handler(request.message.clone());
-                        handling.push(self.handle(request, answer));
-                    }
-                    Some(Err(error)) => return Err(error.into()),
-                    None => return Ok(()),
-                },
-                Some(()) = handling.next(), if !handling.is_empty() => {}
-            }
-        }
+        let worker = self.worker(queue).unmanaged();
+        worker.serve(move |job: Job| handler(job.message)).await
     }
+}
 
-    /// Handles one request, and settles it.
-    async fn handle(&self, request: Delivery, answer: impl Future<Output = Result<Message, HandlerError>>) {
-        let (offset, attempt) = (request.offset, request.attempt);
-        let Message { reply_to, correlation_id, .. } = &request.message;
-        let answer =
-            answer.await.or_else(|error| error.downcast::<ErrorReply>().map(|reply| reply.into_message()));
-        let answer = match answer {
-            Ok(answer) => Message { correlation_id: correlation_id.clone(), ..answer },
-            Err(error) => {
-                tracing::warn!(%offset, attempt, %error, "a request failed");
-                drop(request.nack());
-                return;
-            }
+impl Worker {
+    /// Answers the queue's requests, as [`Client::serve`] does, until the worker is stopped.
+    ///
+    /// # Errors
+    /// When the queue does not exist or cannot be read any more.
+    pub async fn serve<H, F>(self, handler: H) -> Result<(), ServeError>
+    where
+        H: Fn(Job) -> F,
+        F: Future<Output = Result<Message, HandlerError>>,
+    {
+        let (client, catches) = (self.client(), self.catches_panics);
+        let begin = move |request: Delivery| {
+            let invocation = Invocation::begin(catches, || handler(Job::of(&request)));
+            handle(client.clone(), request, invocation)
         };
-        match self.reply(reply_to, answer).await {
-            Ok(()) => drop(request.ack()),
-            Err(error) if error.is_retryable() => {
-                tracing::warn!(%offset, attempt, reply_to, %error, "an answer is not stored yet");
-                drop(request.nack());
-            }
-            Err(error) if is_full(&error) => {
-                tracing::warn!(%offset, attempt, reply_to, %error, "an answer waits for room");
-                drop(request.nack_after(FULL_AGAIN_AFTER));
-            }
-            // The request is not at fault, so leave it for another server.
-            Err(error) if error.cause().bars_connection() && error.reason() != Reason::AccessDenied => {
-                tracing::warn!(%offset, attempt, reply_to, %error, "this server is refused");
-                drop(request.nack_after(FULL_AGAIN_AFTER));
-            }
-            // Another attempt would fail in the same way, and other requests are waiting.
-            Err(error) => {
-                tracing::warn!(%offset, attempt, reply_to, %error, "an answer cannot be stored");
-                drop(request.reject());
-            }
-        }
+        self.run(SERVER_GROUP, begin).await.map(drop)
     }
+}
 
-    async fn reply(&self, reply_to: &str, answer: Message) -> Result<(), Error> {
-        if reply_to.is_empty() {
-            return Ok(());
-        }
-        match self.send(reply_to, vec![answer]).await {
-            Ok(_) => Ok(()),
-            Err(error) if error.reason() == Reason::QueueNotFound => Ok(()),
-            Err(error) => Err(error),
-        }
+/// Handles one request, and settles it.
+async fn handle<F>(client: Client, request: Delivery, invocation: Invocation<F>)
+where
+    F: Future<Output = Result<Message, HandlerError>>,
+{
+    let (offset, attempt) = (request.offset, request.attempt);
+    let Message { reply_to, correlation_id, .. } = &request.message;
+    let mut answer = match invocation.finish().await {
+        Ok(answer) => answer,
+        Err(error) => match error.downcast::<ErrorReply>() {
+            Ok(refusal) => refusal.into_message(),
+            Err(error) => return worker::fail(&request, &*error),
+        },
+    };
+    answer.correlation_id.clone_from(correlation_id);
+    answer.inherit_trace(&request.message);
+    let Err(error) = reply(&client, reply_to, answer).await else { return drop(request.ack()) };
+    let text = format!("the answer was not stored: {error}");
+    if error.is_retryable() {
+        tracing::warn!(%offset, attempt, reply_to, %error, "an answer is not stored yet");
+        drop(request.nack_with(&text));
+    } else if is_full(&error) {
+        tracing::warn!(%offset, attempt, reply_to, %error, "an answer waits for room");
+        drop(request.nack_after_with(FULL_AGAIN_AFTER, &text));
+    } else if error.cause().bars_connection() && error.reason() != Reason::AccessDenied {
+        // The request is not at fault, so leave it for another server.
+        tracing::warn!(%offset, attempt, reply_to, %error, "this server is refused");
+        drop(request.nack_after_with(FULL_AGAIN_AFTER, &text));
+    } else {
+        // Another attempt would fail in the same way, and other requests are waiting.
+        tracing::warn!(%offset, attempt, reply_to, %error, "an answer cannot be stored");
+        drop(request.reject_with(&text));
+    }
+}
+
+async fn reply(client: &Client, reply_to: &str, answer: Message) -> Result<(), Error> {
+    if reply_to.is_empty() {
+        return Ok(());
+    }
+    match client.send(reply_to, vec![answer]).await {
+        Ok(_) => Ok(()),
+        Err(error) if error.reason() == Reason::QueueNotFound => Ok(()),
+        Err(error) => Err(error),
     }
 }
 

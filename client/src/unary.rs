@@ -7,8 +7,8 @@ use skein_proto::{
     broker::Reason,
     ids::{Offset, Sequence},
     limits,
-    node::{self, broker_client::BrokerClient},
     partitions::{self, KeyHash},
+    schema::node::{self, broker_client::BrokerClient},
 };
 use tokio::time::{self, Instant};
 use tonic::Code;
@@ -325,7 +325,7 @@ impl Settlement {
     #[must_use]
     pub fn nack(mut self, lease_token: LeaseToken) -> Self {
         let lease_token = lease_token.0;
-        self.nacks.push(node::TokenNack { lease_token, delay_ms: None, reject: false });
+        self.nacks.push(node::TokenNack { lease_token, ..Default::default() });
         self
     }
 
@@ -333,7 +333,7 @@ impl Settlement {
     #[must_use]
     pub fn reject(mut self, lease_token: LeaseToken) -> Self {
         let lease_token = lease_token.0;
-        self.nacks.push(node::TokenNack { lease_token, delay_ms: None, reject: true });
+        self.nacks.push(node::TokenNack { lease_token, reject: true, ..Default::default() });
         self
     }
 
@@ -342,7 +342,7 @@ impl Settlement {
     #[must_use]
     pub fn nack_after(mut self, lease_token: LeaseToken, delay: Duration) -> Self {
         let (lease_token, delay_ms) = (lease_token.0, Some(duration_ms(delay)));
-        self.nacks.push(node::TokenNack { lease_token, delay_ms, reject: false });
+        self.nacks.push(node::TokenNack { lease_token, delay_ms, ..Default::default() });
         self
     }
 

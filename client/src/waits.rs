@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use skein_proto::broker;
+use skein_proto::schema::broker;
 
 use crate::wire_time::wall_time;
 
@@ -46,6 +46,8 @@ pub enum WaitReason {
     Other,
     /// An unfinished transaction publishes or acks them, or has published an earlier message.
     Transaction,
+    /// An operator has paused the group.
+    Paused,
 }
 
 impl WaitReason {
@@ -64,6 +66,7 @@ impl WaitReason {
             Self::Isolation => "isolation",
             Self::OlderPartitions => "older-partitions",
             Self::Transaction => "transaction",
+            Self::Paused => "paused",
             Self::Other => "other",
         }
     }
@@ -83,6 +86,7 @@ impl From<broker::GroupWait> for GroupWait {
             broker::WaitReason::Isolation => WaitReason::Isolation,
             broker::WaitReason::OlderPartitions => WaitReason::OlderPartitions,
             _ if wire.reason == broker::ExtraWaitReason::Transaction as i32 => WaitReason::Transaction,
+            _ if wire.reason == broker::ExtraWaitReason::Paused as i32 => WaitReason::Paused,
             broker::WaitReason::Unspecified => WaitReason::Other,
         };
         let next_due_at = (wire.next_due_at_ms != 0).then(|| wall_time(wire.next_due_at_ms));

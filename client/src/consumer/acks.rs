@@ -16,7 +16,9 @@ use skein_proto::{
     broker::Reason,
     ids::Offset,
     limits,
-    node::{OffsetRange, Returned, SettleFailure, SettleResult, StreamExtend, StreamNack, StreamSettle},
+    schema::node::{
+        OffsetRange, Returned, SettleFailure, SettleResult, StreamExtend, StreamNack, StreamSettle,
+    },
 };
 use tonic::Code;
 
@@ -35,27 +37,33 @@ const SETTLES_IN_FLIGHT: usize = 4;
 
 const _: () = assert!(SETTLES_IN_FLIGHT <= limits::SETTLES_IN_FLIGHT_MAX);
 
+/// The error texts of one settlement. With the most ranges, it is still far smaller than the largest request.
+const SETTLE_ERROR_BYTES_MAX: usize = 1 << 20;
+
 /// The action to take on a range of messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Settle {
+pub(super) enum Settle<'a> {
     Ack,
     /// Without a delay, the queue's redelivery delay applies.
     Nack {
         delay: Option<Duration>,
         /// The attempt in which the messages were delivered.
         attempt: u32,
+        error: &'a str,
     },
-    Reject,
+    Reject {
+        error: &'a str,
+    },
     Extend {
         lease: Duration,
     },
 }
 
-impl Settle {
+impl Settle<'_> {
     /// Returns the requested delay or lease.
     pub(super) fn duration(&self) -> Option<Duration> {
         match self {
-            Self::Ack | Self::Reject => None,
+            Self::Ack | Self::Reject { .. } => None,
             Self::Nack { delay, .. } => *delay,
             Self::Extend { lease } => Some(*lease),
         }
@@ -129,7 +137,7 @@ struct Settlement {
 pub(super) type Completion = (Arc<Outcome<Answer>>, Answer);
 
 impl Settlements {
-    pub(super) fn add(&mut self, settle: Settle, first: Offset, count: u32) -> Settled {
+    pub(super) fn add(&mut self, settle: Settle<'_>, first: Offset, count: u32) -> Settled {
         let range = OffsetRange { first: first.get(), count };
         let gathering = self.gathering.get_or_insert_with(|| Settlement {
             request: StreamSettle::default(),
@@ -241,16 +249,17 @@ impl Settlement {
         self.request.acks.is_empty() && self.request.nacks.is_empty() && self.request.extends.is_empty()
     }
 
-    fn add(&mut self, settle: Settle, range: OffsetRange) {
+    fn add(&mut self, settle: Settle<'_>, range: OffsetRange) {
         match settle {
             Settle::Ack => push(&mut self.request.acks, range),
-            Settle::Nack { delay, attempt } => {
+            Settle::Nack { delay, attempt, error } => {
                 self.attempts.push(Returned { offsets: Some(range), attempt });
-                let delay_ms = delay.map(duration_ms);
-                self.request.nacks.push(StreamNack { offsets: Some(range), delay_ms, reject: false });
+                self.request
+                    .nacks
+                    .push(StreamNack { delay_ms: delay.map(duration_ms), ..nack_of(range, error) });
             }
-            Settle::Reject => {
-                self.request.nacks.push(StreamNack { offsets: Some(range), delay_ms: None, reject: true });
+            Settle::Reject { error } => {
+                self.request.nacks.push(StreamNack { reject: true, ..nack_of(range, error) });
             }
             Settle::Extend { lease } => {
                 self.request
@@ -261,7 +270,12 @@ impl Settlement {
     }
 }
 
-/// Leaves up to `parts_max` ranges in a settlement, and returns the rest.
+fn nack_of(range: OffsetRange, error: &str) -> StreamNack {
+    let error = error[..error.floor_char_boundary(limits::ERROR_BYTES_MAX)].to_owned();
+    StreamNack { offsets: Some(range), error, ..StreamNack::default() }
+}
+
+/// Leaves up to `parts_max` ranges and [`SETTLE_ERROR_BYTES_MAX`] of error texts in a settlement, and returns the rest.
 fn split_off(request: &mut StreamSettle, parts_max: usize) -> Option<StreamSettle> {
     let mut left = parts_max;
     let mut take = |length: usize| {
@@ -270,7 +284,12 @@ fn split_off(request: &mut StreamSettle, parts_max: usize) -> Option<StreamSettl
         taken
     };
     let acks = request.acks.split_off(take(request.acks.len()));
-    let nacks = request.nacks.split_off(take(request.nacks.len()));
+    let mut error_bytes = 0;
+    let too_long_from = request.nacks.iter().position(|nack| {
+        error_bytes += nack.error.len();
+        error_bytes > SETTLE_ERROR_BYTES_MAX
+    });
+    let nacks = request.nacks.split_off(take(too_long_from.unwrap_or(request.nacks.len())));
     let extends = request.extends.split_off(take(request.extends.len()));
     let is_empty = acks.is_empty() && nacks.is_empty() && extends.is_empty();
     (!is_empty).then(|| StreamSettle { acks, nacks, extends, ..StreamSettle::default() })
@@ -361,7 +380,11 @@ mod tests {
     fn a_settlement_has_no_more_parts_than_a_node_takes() {
         let mut settlements = Settlements::default();
         for offset in 0..=limits::SETTLE_RANGES_MAX as u64 {
-            drop(settlements.add(Settle::Nack { delay: None, attempt: 1 }, Offset::new(offset), 1));
+            drop(settlements.add(
+                Settle::Nack { delay: None, attempt: 1, error: "" },
+                Offset::new(offset),
+                1,
+            ));
         }
         assert_eq!(settlements.next_to_send().unwrap().nacks.len(), limits::SETTLE_RANGES_MAX);
         assert_eq!(settlements.next_to_send().unwrap().nacks.len(), 1);
@@ -372,7 +395,9 @@ mod tests {
     async fn a_split_settlement_waits_for_all_parts_and_reports_every_failure() {
         let mut settlements = Settlements::default();
         let all: Vec<_> = (0..=limits::SETTLE_RANGES_MAX as u64)
-            .map(|offset| settlements.add(Settle::Nack { delay: None, attempt: 1 }, Offset::new(offset), 1))
+            .map(|offset| {
+                settlements.add(Settle::Nack { delay: None, attempt: 1, error: "" }, Offset::new(offset), 1)
+            })
             .collect();
         let parts = [settlements.next_to_send().unwrap(), settlements.next_to_send().unwrap()];
         let result = |part: &StreamSettle, failed| {
@@ -393,11 +418,22 @@ mod tests {
     }
 
     #[test]
+    fn error_texts_are_cut_between_characters_and_bound_their_settlement() {
+        let (mut settlements, error) = (Settlements::default(), "€".repeat(1_000));
+        for offset in 0..2_000 {
+            drop(settlements.add(Settle::Reject { error: &error }, Offset::new(offset), 1));
+        }
+        let parts: Vec<_> = std::iter::from_fn(|| settlements.next_to_send()).collect();
+        assert_eq!(parts.iter().map(|part| part.nacks.len()).collect::<Vec<_>>(), [1_025, 975]);
+        assert_eq!(parts[1].nacks[0].error, "€".repeat(341));
+    }
+
+    #[test]
     fn a_return_says_its_delay_only_where_it_has_one() {
         let mut settlements = Settlements::default();
         let delays = [None, Some(Duration::ZERO), Some(Duration::from_millis(5))];
         for (offset, delay) in (0..).zip(delays) {
-            drop(settlements.add(Settle::Nack { delay, attempt: 1 }, Offset::new(offset), 1));
+            drop(settlements.add(Settle::Nack { delay, attempt: 1, error: "" }, Offset::new(offset), 1));
         }
         let sent = settlements.next_to_send().unwrap();
         let delays_ms: Vec<_> = sent.nacks.iter().map(|nack| nack.delay_ms).collect();
@@ -409,7 +445,7 @@ mod tests {
         let mut settlements = Settlements::default();
         let sent = settlements.add(Settle::Ack, Offset::ZERO, 1);
         settlements.next_to_send().unwrap();
-        let unsent = settlements.add(Settle::Nack { delay: None, attempt: 1 }, Offset::new(1), 1);
+        let unsent = settlements.add(Settle::Nack { delay: None, attempt: 1, error: "" }, Offset::new(1), 1);
         let cause = Cause::new(Code::Unavailable, Reason::Unspecified, "gone");
         for (outcome, answer) in settlements.lose(&cause) {
             outcome.set(answer);

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The longest lease, and the longest delay of a nacked message.
-const SETTLE_DURATION_MAX: Duration = Duration::from_millis(limits::SETTLE_DURATION_MS_MAX as u64);
+pub(crate) const SETTLE_DURATION_MAX: Duration = Duration::from_millis(limits::SETTLE_DURATION_MS_MAX as u64);
 
 /// One message, leased to this consumer.
 ///
@@ -74,19 +74,41 @@ impl Delivery {
     /// Returns the message to the queue, to be redelivered after the queue's redelivery delay. Without such a delay,
     /// redelivery is immediate after the first three attempts, and then waits 100 ms, doubling up to a minute.
     pub fn nack(&self) -> Settled {
-        self.settle(Settle::Nack { delay: None, attempt: self.attempt })
+        self.nack_with("")
+    }
+
+    /// Like [`Delivery::nack`], and says why. If the message becomes a dead letter, the first 1,024 bytes of `error`
+    /// are its header `skein-dead-letter-error`. The text is ignored below feature level 11.
+    pub fn nack_with(&self, error: &str) -> Settled {
+        self.settle(Settle::Nack { delay: None, attempt: self.attempt, error })
     }
 
     /// Returns the message to the queue, to be redelivered no sooner than `delay` from now, whatever the queue's
     /// redelivery delay is. `delay` has millisecond precision, and is at most a day.
     pub fn nack_after(&self, delay: Duration) -> Settled {
-        self.settle(Settle::Nack { delay: Some(delay), attempt: self.attempt })
+        self.nack_after_with(delay, "")
+    }
+
+    /// Like [`Delivery::nack_after`], with an error text as in [`Delivery::nack_with`].
+    pub fn nack_after_with(&self, delay: Duration, error: &str) -> Settled {
+        self.settle(Settle::Nack { delay: Some(delay), attempt: self.attempt, error })
     }
 
     /// Rejects the message: it is not delivered to this group again, and goes to the dead-letter queue if there is one.
     /// Meant for messages that would fail on every retry.
     pub fn reject(&self) -> Settled {
-        self.settle(Settle::Reject)
+        self.reject_with("")
+    }
+
+    /// Like [`Delivery::reject`], with an error text as in [`Delivery::nack_with`].
+    pub fn reject_with(&self, error: &str) -> Settled {
+        self.settle(Settle::Reject { error })
+    }
+
+    /// Makes this delivery cost no attempt when the consumer closes, as if it had not been taken.
+    #[doc(hidden)]
+    pub fn mark_unseen(&self) {
+        self.lease.shared.lock().mark_unseen(self.offset);
     }
 
     /// Makes the lease end `lease` from now; zero stands for the queue's lease. `lease` has millisecond precision, and
@@ -95,7 +117,7 @@ impl Delivery {
         self.settle(Settle::Extend { lease })
     }
 
-    fn settle(&self, settle: Settle) -> Settled {
+    fn settle(&self, settle: Settle<'_>) -> Settled {
         self.lease.settle(settle, self.offset, 1)
     }
 }
@@ -152,18 +174,18 @@ impl DeliveryBatch {
 
     /// Returns all messages to the queue, to be redelivered as after [`Delivery::nack`].
     pub fn nack(&self) -> Settled {
-        self.settle(Settle::Nack { delay: None, attempt: self.attempt() })
+        self.settle(Settle::Nack { delay: None, attempt: self.attempt(), error: "" })
     }
 
     /// Returns all messages to the queue, to be redelivered no sooner than `delay` from now, whatever the queue's
     /// redelivery delay is. `delay` has millisecond precision, and is at most a day.
     pub fn nack_after(&self, delay: Duration) -> Settled {
-        self.settle(Settle::Nack { delay: Some(delay), attempt: self.attempt() })
+        self.settle(Settle::Nack { delay: Some(delay), attempt: self.attempt(), error: "" })
     }
 
     /// Rejects all messages, like [`Delivery::reject`].
     pub fn reject(&self) -> Settled {
-        self.settle(Settle::Reject)
+        self.settle(Settle::Reject { error: "" })
     }
 
     /// Makes all leases end `lease` from now; zero stands for the queue's lease. `lease` has millisecond precision, and
@@ -172,7 +194,7 @@ impl DeliveryBatch {
         self.settle(Settle::Extend { lease })
     }
 
-    fn settle(&self, settle: Settle) -> Settled {
+    fn settle(&self, settle: Settle<'_>) -> Settled {
         self.lease.settle(settle, self.first_offset(), self.batch.count)
     }
 }
@@ -193,7 +215,7 @@ impl Iterator for BatchMessages {
 }
 
 impl Lease {
-    fn settle(&self, settle: Settle, first: Offset, count: u32) -> Settled {
+    fn settle(&self, settle: Settle<'_>, first: Offset, count: u32) -> Settled {
         if let Some(duration) = settle.duration()
             && duration > SETTLE_DURATION_MAX
         {
@@ -205,6 +227,10 @@ impl Lease {
         let (settled, waker) = {
             let mut inbox = self.shared.lock();
             if self.shared.losses.load(Ordering::Relaxed) != self.losses {
+                if inbox.is_over() && settle == Settle::Ack {
+                    // Many programs drop the future that reports it.
+                    tracing::warn!(offset = %first, "an ack came after its consumer was closed, and has no effect");
+                }
                 // The inbox may contain the same message again, but from a later delivery.
                 return Settled::failed(SettleError::LeaseLost(lease_lost()));
             }

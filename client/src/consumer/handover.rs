@@ -4,7 +4,7 @@
 //! first withdraws its credit, and then sends an empty settlement: its answer comes with or after the next
 //! of the earlier deliveries.
 
-use skein_proto::node::{self, consume_request::Request};
+use skein_proto::schema::node::{self, consume_request::Request};
 
 /// The id of the empty settlement. Those of all others begin at 1.
 const BARRIER_ID: u64 = 0;

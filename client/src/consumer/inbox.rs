@@ -10,7 +10,7 @@ use std::{
 use skein_proto::{
     broker::Reason,
     ids::Offset,
-    node::{self, consume_request::Request},
+    schema::node::{self, consume_request::Request},
 };
 use tonic::Code;
 
@@ -40,6 +40,10 @@ pub(super) struct Inbox {
     membership: Membership,
     handover: Handover,
     error: Option<ConsumeError>,
+    /// Whether the consumer wants no more deliveries, but keeps its leases.
+    is_cancelled: bool,
+    /// The last stream on which `Cancel` was sent.
+    cancelled_stream: u64,
     is_closed: bool,
     /// The messages that were unread when the consumer was closed.
     unseen: OffsetSet,
@@ -104,7 +108,12 @@ impl Inbox {
     }
 
     /// Settles messages. Also returns the waker of the sender, if there is something to send.
-    pub(super) fn settle(&mut self, settle: Settle, first: Offset, count: u32) -> (Settled, Option<Waker>) {
+    pub(super) fn settle(
+        &mut self,
+        settle: Settle<'_>,
+        first: Offset,
+        count: u32,
+    ) -> (Settled, Option<Waker>) {
         let range = node::OffsetRange { first: first.get(), count };
         // If a message is settled twice, for example because it was delivered here again meanwhile, both settlements go
         // to the node, which decides.
@@ -191,6 +200,24 @@ impl Inbox {
     /// Returns the next request on `stream` that draining it needs.
     pub(super) fn take_handover(&mut self, stream: u64, credit: node::Credit) -> Option<Request> {
         if stream == self.stream { self.handover.next_request(credit) } else { None }
+    }
+
+    /// Ends the deliveries, and keeps the leases. Returns the waker of the sender.
+    pub(super) fn cancel(&mut self) -> Option<Waker> {
+        self.is_cancelled = true;
+        self.sender.take()
+    }
+
+    /// Whether to send `Cancel` on `stream` now. Each stream needs its own, since a resumed consumer is active again.
+    pub(super) fn take_cancel(&mut self, stream: u64) -> bool {
+        self.is_cancelled
+            && stream == self.stream
+            && mem::replace(&mut self.cancelled_stream, stream) != stream
+    }
+
+    /// Leaves a message out of those that the last request lists as read.
+    pub(super) fn mark_unseen(&mut self, offset: Offset) {
+        self.unseen.insert(&node::OffsetRange { first: offset.get(), count: 1 });
     }
 
     /// Returns the last request on `stream`, which lists the messages that were read. Returns it only once, and only

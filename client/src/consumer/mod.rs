@@ -19,7 +19,7 @@ use std::{
 use futures::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use skein_proto::{ids::ShardId, limits, partitions};
 
-pub(crate) use self::delivery::PendingAcks;
+pub(crate) use self::delivery::{PendingAcks, SETTLE_DURATION_MAX};
 use self::partition_stream::PartitionStream;
 pub use self::{
     acks::Settled,
@@ -246,6 +246,11 @@ impl Consumer {
     pub async fn close(mut self) {
         self.begin_close();
         future::join_all(self.streams.iter_mut().map(PartitionStream::ended)).await;
+    }
+
+    /// Ends the deliveries, and keeps the leases. Needs feature level 4.
+    pub(crate) fn cancel(&self) {
+        self.streams.iter().for_each(PartitionStream::cancel);
     }
 
     fn poll_delivery(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Delivery, ConsumeError>>> {

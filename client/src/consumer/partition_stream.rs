@@ -112,6 +112,11 @@ impl PartitionStream {
         self.shared.reached.store(offset, Ordering::Relaxed);
     }
 
+    pub(super) fn cancel(&self) {
+        let waker = self.shared.lock().cancel();
+        wake(waker);
+    }
+
     pub(super) fn begin_close(&self) {
         let rest = self.current.as_ref().and_then(BatchCursor::rest);
         let waker = self.shared.lock().close(rest);

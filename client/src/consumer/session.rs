@@ -11,8 +11,8 @@ use futures::{Stream, future};
 use skein_proto::{
     broker::Reason,
     ids::ShardId,
-    node::{self, consume_request::Request},
     runtime::WhenWoken,
+    schema::node::{self, consume_request::Request},
 };
 use tokio::{
     sync::watch,
@@ -309,6 +309,9 @@ impl Stream for Requests {
             return Poll::Ready(request(Request::Subscribe(subscribe)));
         }
         let mut inbox = self.shared.lock();
+        if inbox.take_cancel(self.stream) {
+            return Poll::Ready(request(Request::Cancel(node::Cancel {})));
+        }
         if let Some(draining) = inbox.take_handover(self.stream, self.credit) {
             return Poll::Ready(request(draining));
         }

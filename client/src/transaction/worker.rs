@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
 use skein_proto::{broker::Reason, features::FeatureLevel};
 use tokio::time;
 
@@ -12,11 +11,8 @@ use crate::{
     consumer::Delivery,
     error::{ServeError, TransactionError},
     message::Message,
-    serve::HandlerError,
+    worker::{self, HandlerError, Invocation, Job, Worker},
 };
-
-/// Messages that one worker processes at a time.
-const CONCURRENCY: u32 = 64;
 
 /// The pause before retrying a transaction that found a queue full or unavailable.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -27,6 +23,9 @@ impl Client {
     /// The handler adds its results to a transaction, which is committed with the message's ack. It may run more than
     /// once for a message, but only one run's results are published. If it fails, or the transaction is refused, the
     /// message is nacked. While a destination is full or unavailable, the worker waits and keeps the message leased.
+    ///
+    /// It listens for no signal, and dropping the future abandons the running handlers. [`Worker::process`] stops
+    /// gracefully, and has more options.
     ///
     /// ```no_run
     /// # async fn run(client: skein_client::Client) -> Result<(), skein_client::ServeError> {
@@ -43,31 +42,48 @@ impl Client {
         H: Fn(Message, Transaction) -> F,
         F: Future<Output = Result<Transaction, HandlerError>>,
     {
-        self.require_level(FeatureLevel::TRANSACTIONS, "transactions").await?;
-        let consumer = self.consumer(queue, group).credit_messages(CONCURRENCY).auto_extend().build().await?;
-        let processing = consumer.try_for_each_concurrent(CONCURRENCY as usize, |delivery| {
-            let handled = handler(delivery.message.clone(), self.transaction());
-            async move {
-                let transaction = handled.await.map_err(|error| error.to_string());
-                settle(&delivery, transaction).await;
-                Ok(())
-            }
-        });
-        Ok(processing.await?)
+        let worker = self.worker(queue).unmanaged();
+        worker.process(group, move |job: Job, transaction| handler(job.message, transaction)).await
     }
 }
 
-async fn settle(delivery: &Delivery, handled: Result<Transaction, String>) {
-    let (offset, attempt) = (delivery.offset, delivery.attempt);
-    match handled {
-        Ok(transaction) => match commit_patiently(transaction.ack(delivery)).await {
-            Ok(()) => return,
-            Err(TransactionError::AlreadyProcessed(_)) => {}
-            Err(error) => tracing::warn!(%offset, attempt, %error, "a transaction failed"),
-        },
-        Err(error) => tracing::warn!(%offset, attempt, %error, "a handler failed"),
+impl Worker {
+    /// Processes the queue's messages for a group, as [`Client::process`] does, until the worker is stopped.
+    ///
+    /// # Errors
+    /// When the cluster's feature level is below 8, or the queue does not exist or cannot be read any more.
+    pub async fn process<H, F>(self, group: &str, handler: H) -> Result<(), ServeError>
+    where
+        H: Fn(Job, Transaction) -> F,
+        F: Future<Output = Result<Transaction, HandlerError>>,
+    {
+        let (client, catches) = (self.client(), self.catches_panics);
+        client.require_level(FeatureLevel::TRANSACTIONS, "transactions").await?;
+        let begin = move |delivery: Delivery| {
+            let invocation = Invocation::begin(catches, || handler(Job::of(&delivery), client.transaction()));
+            settle(delivery, invocation)
+        };
+        self.run(group, begin).await.map(drop)
     }
-    drop(delivery.nack());
+}
+
+async fn settle<F>(delivery: Delivery, invocation: Invocation<F>)
+where
+    F: Future<Output = Result<Transaction, HandlerError>>,
+{
+    let mut transaction = match invocation.finish().await {
+        Ok(transaction) => transaction.ack(&delivery),
+        Err(error) => return worker::fail(&delivery, &*error),
+    };
+    transaction.messages.values_mut().flatten().for_each(|message| message.inherit_trace(&delivery.message));
+    match commit_patiently(transaction).await {
+        Ok(()) => {}
+        Err(TransactionError::AlreadyProcessed(_)) => drop(delivery.nack()),
+        Err(error) => {
+            tracing::warn!(offset = %delivery.offset, attempt = delivery.attempt, %error, "a transaction failed");
+            drop(delivery.nack_with(&format!("the transaction failed: {error}")));
+        }
+    }
 }
 
 /// Retries while a destination is full or unavailable: a nack would use up the attempts of a message that is not at

@@ -5,7 +5,9 @@ use std::{collections::VecDeque, mem};
 use skein_proto::{
     broker::Reason,
     limits,
-    node::{DeliveryBatch, OffsetRange, Returned, SettleFailure, StreamExtend, StreamNack, StreamSettle},
+    schema::node::{
+        DeliveryBatch, OffsetRange, Returned, SettleFailure, StreamExtend, StreamNack, StreamSettle,
+    },
 };
 
 use super::{Completion, Settlement, Settlements};
@@ -34,11 +36,14 @@ impl Settlements {
         }
         let again = OffsetSet::of(&again);
         for Settlement { request, .. } in &mut self.unanswered {
-            let (rejects, nacks) = mem::take(&mut request.nacks).into_iter().partition(|nack| nack.reject);
+            let (rejects, nacks): (Vec<_>, Vec<_>) =
+                mem::take(&mut request.nacks).into_iter().partition(|nack| nack.reject);
             request.nacks = rejects;
             for nack in nacks {
                 let open = again.split(&nack.offsets.unwrap_or_default()).1.into_iter();
-                request.nacks.extend(open.map(|offsets| StreamNack { offsets: Some(offsets), ..nack }));
+                request
+                    .nacks
+                    .extend(open.map(|offsets| StreamNack { offsets: Some(offsets), ..nack.clone() }));
             }
         }
     }
@@ -95,7 +100,8 @@ impl Settlement {
         }
         for nack in nacks {
             let (retained, missing) = resumed.unacked.split(&nack.offsets.unwrap_or_default());
-            let retained = retained.into_iter().map(|offsets| StreamNack { offsets: Some(offsets), ..nack });
+            let retained =
+                retained.into_iter().map(|offsets| StreamNack { offsets: Some(offsets), ..nack.clone() });
             self.request.nacks.extend(retained);
             let open = without(&without(&missing, &resumed.settled), &resumed.given_up);
             // A nack that was sent needs no further action: a message that is no longer leased to this consumer has
@@ -146,8 +152,8 @@ mod tests {
     #[tokio::test]
     async fn only_settlements_of_resumed_messages_are_resent() {
         let mut settlements = Settlements::default();
-        let nack = Settle::Nack { delay: None, attempt: 1 };
-        let kinds = [Settle::Ack, Settle::Ack, Settle::Ack, nack, Settle::Reject, Settle::Ack];
+        let nack = Settle::Nack { delay: None, attempt: 1, error: "" };
+        let kinds = [Settle::Ack, Settle::Ack, Settle::Ack, nack, Settle::Reject { error: "" }, Settle::Ack];
         let add = |settlements: &mut Settlements, offset: u64| {
             let kinds = kinds[usize::try_from(offset % 10).unwrap()];
             settlements.add(kinds, Offset::new(offset), 1)
@@ -185,9 +191,9 @@ mod tests {
     #[tokio::test]
     async fn a_redelivered_message_is_not_nacked_again() {
         let mut settlements = Settlements::default();
-        let nack = Settle::Nack { delay: None, attempt: 1 };
+        let nack = Settle::Nack { delay: None, attempt: 1, error: "" };
         let returned = settlements.add(nack, Offset::new(0), 2);
-        let rejected = settlements.add(Settle::Reject, Offset::new(5), 1);
+        let rejected = settlements.add(Settle::Reject { error: "" }, Offset::new(5), 1);
         settlements.next_to_send().unwrap();
         let delivery =
             |first_offset, attempt| DeliveryBatch { first_offset, count: 1, attempt, ..Default::default() };
@@ -218,9 +224,9 @@ mod tests {
     #[test]
     fn an_unanswered_nack_is_reported_with_its_attempt() {
         let mut settlements = Settlements::default();
-        let nack = |attempt| Settle::Nack { delay: None, attempt };
+        let nack = |attempt| Settle::Nack { delay: None, attempt, error: "" };
         drop(settlements.add(nack(1), Offset::new(0), 4));
-        drop(settlements.add(Settle::Reject, Offset::new(4), 1));
+        drop(settlements.add(Settle::Reject { error: "" }, Offset::new(4), 1));
         drop(settlements.add(Settle::Ack, Offset::new(5), 1));
         drop(settlements.add(nack(3), Offset::new(6), 1));
         settlements.next_to_send().unwrap();

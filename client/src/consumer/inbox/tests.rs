@@ -101,6 +101,18 @@ fn the_sender_of_a_lost_stream_learns_of_its_end() {
 }
 
 #[test]
+fn a_cancel_is_sent_once_on_each_stream() {
+    let mut inbox = Inbox::default();
+    let (first, _) = inbox.begin_stream();
+    assert!(!inbox.take_cancel(first));
+    inbox.cancel();
+    assert_eq!([first, first].map(|stream| inbox.take_cancel(stream)), [true, false]);
+    inbox.suspend();
+    let (second, _) = inbox.begin_stream();
+    assert_eq!([second, first, second].map(|stream| inbox.take_cancel(stream)), [true, false, false]);
+}
+
+#[test]
 fn a_closed_consumer_sends_its_acks_before_the_end() {
     let mut inbox = Inbox::default();
     let (stream, _) = inbox.begin_stream();
@@ -143,7 +155,7 @@ async fn a_nacked_message_may_be_redelivered_before_the_answer() {
     let mut inbox = Inbox::default();
     let (stream, _) = inbox.begin_stream();
     inbox.receive(delivery(0, 1)).0.publish();
-    let (given_back, _) = inbox.settle(Settle::Nack { delay: None, attempt: 1 }, Offset::ZERO, 1);
+    let (given_back, _) = inbox.settle(Settle::Nack { delay: None, attempt: 1, error: "" }, Offset::ZERO, 1);
     let sent = next_sent(&mut inbox, stream);
     inbox.receive(delivery(0, 1)).0.publish();
     let settled = vec![node::SettleResult { settle_id: sent.settle_id, failures: Vec::new() }];
@@ -197,7 +209,7 @@ fn unanswered_settlements_are_resumed_and_resent() {
     inbox.receive(delivery(0, 3)).0.publish();
     drop(inbox.settle(Settle::Ack, Offset::ZERO, 1));
     assert!(inbox.poll_send(stream, Waker::noop()).is_ready());
-    drop(inbox.settle(Settle::Nack { delay: None, attempt: 1 }, Offset::new(1), 1));
+    drop(inbox.settle(Settle::Nack { delay: None, attempt: 1, error: "" }, Offset::new(1), 1));
     drop(inbox.suspend());
     let (stream, resume) = inbox.begin_stream();
     let resumed = resume.unwrap().held;
