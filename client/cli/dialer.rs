@@ -1,4 +1,4 @@
-//! Connects to servers other than Skein's nodes: a broker that is checked, or an OpenID provider.
+//! Connects to servers other than Skein's nodes: a broker that is checked, an OpenID provider, or a push endpoint.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -42,6 +42,7 @@ impl Dialer {
     /// Connects to `host:port`.
     pub(crate) async fn connect(&self, address: &str) -> anyhow::Result<Box<dyn Stream>> {
         let tcp = self.connect_plain(address).await?;
+        tcp.set_nodelay(true)?;
         let Some(tls) = &self.tls else { return Ok(Box::new(tcp)) };
         let host = self.server_name.as_deref().unwrap_or_else(|| host_of(address).trim_matches(['[', ']']));
         let name = ServerName::try_from(host.to_owned())

@@ -5,6 +5,7 @@ mod forwarding;
 mod http_api;
 mod isolation;
 mod pipes;
+mod push;
 mod request_costs;
 mod routing;
 mod shop;
