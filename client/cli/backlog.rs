@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 use skein_client::{Client, Queue};
 use skein_proto::{
-    broker::{GroupBacklog, ListBacklogsRequest, QueueBacklog, StuckReason},
     partitions,
+    schema::broker::{GroupBacklog, ListBacklogsRequest, QueueBacklog, StuckReason},
 };
 use tokio::time;
 
 use crate::{
     kafka_group::BESIDE_WAIT_MAX,
-    output::{Output, enum_word, or_dash, titled},
+    output::{Output, count_name, enum_word, or_dash, titled},
 };
 
 /// The backlogs of queues by name.
@@ -22,9 +22,10 @@ pub(crate) type Backlogs = BTreeMap<String, QueueBacklog>;
 pub(crate) async fn list_groups(
     client: &Client,
     request: ListBacklogsRequest,
-    only_stuck: bool,
     output: &Output,
 ) -> anyhow::Result<()> {
+    // The node selects queues, with all their groups. An older node returns all queues.
+    let only_stuck = request.only_stuck;
     let (queues, missing_shards) = read(client, request).await?;
     let all = queues.values().flat_map(|queue| queue.groups.iter().map(|group| (&queue.name, group)));
     let (mut groups, others): (Vec<_>, Vec<_>) = all.partition(|(_, group)| stuck_word(group).is_some());
@@ -52,13 +53,18 @@ pub(crate) async fn list_groups(
         };
         vec![queue.clone(), label(&group.name, group.kafka), backlog, consumers, stuck]
     });
-    output.list(&groups, value, || titled(&["QUEUE", "GROUP", "BACKLOG", "CONSUMERS", "STUCK"], rows))?;
+    let heading = ["QUEUE", "GROUP", count_name("UNACKED", "BACKLOG"), "CONSUMERS", "STUCK"];
+    output.list(&groups, value, || titled(&heading, rows))?;
+    note_missing(&missing_shards, output);
+    Ok(())
+}
+
+pub(crate) fn note_missing(missing_shards: &BTreeSet<u32>, output: &Output) {
     for shard in missing_shards {
         output.note(&format!(
             "groups of shard {shard} may be missing: its leader is down, or runs an older release"
         ));
     }
-    Ok(())
 }
 
 /// For commands that also work without backlogs: returns none unless the cluster reports all of them promptly.
@@ -95,6 +101,7 @@ pub(crate) fn stuck_text(group: &GroupBacklog) -> Option<&'static str> {
         StuckReason::NotAcking => "its consumers do not ack",
         StuckReason::HeldKey => "an unacked message blocks its key",
         StuckReason::Retrying => "messages are retried, and none is acked",
+        StuckReason::Paused => "it is paused",
         StuckReason::DeadLetters => "its dead letters are not accepted",
         StuckReason::NotCommitting => "its members do not commit",
         StuckReason::Rebalancing => "it is rebalancing",
@@ -104,13 +111,13 @@ pub(crate) fn stuck_text(group: &GroupBacklog) -> Option<&'static str> {
 }
 
 /// Reads all pages. Also returns the shards that are missing from them.
-async fn read(
+pub(crate) async fn read(
     client: &Client,
     mut request: ListBacklogsRequest,
 ) -> anyhow::Result<(Backlogs, BTreeSet<u32>)> {
     let (mut queues, mut missing_shards) = (Backlogs::new(), BTreeSet::new());
     loop {
-        let page = client.list_backlogs(&request).await?;
+        let page = client.backlogs(&request).await?;
         let after = page.queues.last().filter(|_| page.more).map(|last| last.name.clone());
         queues.extend(page.queues.into_iter().map(|queue| (queue.name.clone(), queue)));
         missing_shards.extend(page.missing_shard_ids);

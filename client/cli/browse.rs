@@ -1,23 +1,29 @@
 //! `skein browse`: reads messages without consuming them.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use clap::{Args, ValueEnum as _};
+use clap::Args;
 use futures::TryStreamExt;
-use skein_client::{BrowseOptions, Client, Filter, Offset, Position};
+use skein_client::{BrowseOptions, Client, Filter, Position};
 
 use crate::{
     args,
     bodies::BodyArgs,
-    group::Start,
+    connect::within,
     interrupt::interrupted,
     output::{MessageMeta, Output},
+    position,
 };
+
+/// The positions of this many messages take a few megabytes for each partition that is being searched.
+const LAST_MAX: i64 = 100_000;
 
 const EXAMPLES: &str = "\
 Examples:
+  skein browse orders --last 10                   the newest ten
+  skein browse orders --from 2h --until 1h        the hour before the last
   skein browse orders --from 100 --count 10 --json
-  skein browse orders --from-time 10m --follow    the last ten minutes, then new messages
+  skein browse orders --from 10m --follow         the last ten minutes, then new messages
   skein browse pictures --count 1 --raw > a.png   a body, byte for byte
   skein browse orders --parked                    messages that exhausted their attempts
   skein browse orders --filter 'key ~ orders.*.failed and header.region = eu'";
@@ -28,14 +34,19 @@ pub(crate) struct BrowseArgs {
     /// The queue to read; messages of a partitioned one are ordered by the time they were published, or with --follow
     /// shown as they arrive.
     queue: String,
-    /// Start at first, last, next, or an offset; for an offset in a partitioned queue, name one partition, such as
-    /// orders/0 [default: first]
-    #[arg(long, value_name = "POSITION", value_parser = position)]
+    /// Start at first, last, next, an offset, a time such as 2026-11-26T12:00:00Z, or 10m for ten minutes ago; an
+    /// offset needs one partition, such as orders/0 [default: first]
+    #[arg(long, value_name = "POSITION", value_parser = position::parse)]
     from: Option<Position>,
-    /// Start at the first message published since then: a time such as 2026-11-26T12:00:00Z (UTC if it has no zone),
-    /// Unix time, or 10m for ten minutes ago.
-    #[arg(long, value_name = "WHEN", value_parser = args::when, conflicts_with = "from")]
+    /// The former option for a time.
+    #[arg(long, hide = true, value_name = "WHEN", value_parser = args::when, conflicts_with = "from")]
     from_time: Option<SystemTime>,
+    /// Stop before this position.
+    #[arg(long, value_name = "POSITION", value_parser = position::parse, conflicts_with = "follow")]
+    until: Option<Position>,
+    /// Read only the newest N of the selected messages, oldest first.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=LAST_MAX))]
+    last: Option<u32>,
     /// Read only messages that match; skein group create --help explains filters.
     #[arg(long)]
     filter: Option<Filter>,
@@ -55,12 +66,19 @@ pub(crate) struct BrowseArgs {
     bodies: BodyArgs,
 }
 
-pub(crate) async fn run(client: &Client, args: BrowseArgs, output: &Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    client: &Client,
+    args: BrowseArgs,
+    idle_max: Option<Duration>,
+    output: &Output,
+) -> anyhow::Result<()> {
     args.bodies.check(output)?;
-    let mut messages = client.browse_with(&args.queue, options(&args)).await?;
+    // In these cases a healthy cluster may be silent for long.
+    let idle_max = idle_max.filter(|_| !args.follow && args.filter.is_none());
+    let mut messages = Box::pin(client.browse_with(&args.queue, options(&args))).await?;
     loop {
         let next = tokio::select! {
-            next = messages.try_next() => next?,
+            next = within(idle_max, "message", messages.try_next()) => next??,
             _ = interrupted() => None,
         };
         let Some(browsed) = next else { return Ok(()) };
@@ -78,6 +96,12 @@ pub(crate) async fn run(client: &Client, args: BrowseArgs, output: &Output) -> a
 fn options(args: &BrowseArgs) -> BrowseOptions {
     let from = args.from.or(args.from_time.map(Position::Time)).unwrap_or(Position::First);
     let mut options = BrowseOptions::new().from(from);
+    if let Some(until) = args.until {
+        options = options.until(until);
+    }
+    if let Some(last) = args.last {
+        options = options.last(last);
+    }
     if let Some(filter) = &args.filter {
         options = options.filter(filter.clone());
     }
@@ -88,13 +112,4 @@ fn options(args: &BrowseArgs) -> BrowseOptions {
         options = options.parked_by(args.group.clone().unwrap_or_default());
     }
     if args.follow { options.follow() } else { options }
-}
-
-fn position(text: &str) -> Result<Position, &'static str> {
-    match text.parse() {
-        Ok(offset) => Ok(Position::Offset(Offset::new(offset))),
-        Err(_) => {
-            Start::from_str(text, false).map(Position::from).or(Err("use first, last, next, or an offset"))
-        }
-    }
 }

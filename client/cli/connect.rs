@@ -12,7 +12,12 @@ use anyhow::{Context as _, ensure};
 use clap::{Args, builder::FalseyValueParser};
 use skein_client::{Client, ClientBuilder, ConnectError, ConnectOptions};
 
-use crate::{args, context::Contexts, output::Output, secrets};
+use crate::{
+    args,
+    context::Contexts,
+    output::{Output, span},
+    secrets,
+};
 
 /// Where the nodes of `skein-node dev` listen.
 const SERVERS_DEFAULT: [&str; 3] = ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"];
@@ -27,8 +32,8 @@ const SILENCE_MAX: Duration = Duration::from_millis(1_200);
 /// A year is effectively unlimited, and far below the point at which a deadline would overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 
-/// The heading for these options, which are listed below each command's own.
-const HEADING: &str = "Connection options";
+/// Marks these options, which only the top level's help lists.
+pub(crate) const HEADING: &str = "Connection options";
 
 /// How to reach the cluster. Global arguments share their ids with those of every command, hence the long names.
 #[derive(Debug, Clone, Default, Args)]
@@ -71,8 +76,9 @@ pub(crate) struct ConnectArgs {
     /// The key of the client certificate, if it is in a file of its own [env: SKEIN_KEY]
     #[arg(long, global = true, help_heading = HEADING, value_name = "FILE")]
     cert_key: Option<PathBuf>,
-    /// Give up when the cluster has not answered, confirmed or changed within this time [default: 5s for a call, 60s
-    /// for a confirm, 10m for a change of the cluster]
+    /// Give up when the cluster has not answered, confirmed or changed within this time. As a flag, it also limits the
+    /// wait for a message, except with --follow [default: 5s for a call, 60s for a confirm,
+    /// 10m for a change of the cluster]
     #[arg(long, global = true, help_heading = HEADING, value_name = "DURATION", env = "SKEIN_TIMEOUT")]
     #[arg(value_parser = timeout)]
     pub(crate) timeout: Option<Duration>,
@@ -162,6 +168,17 @@ pub(crate) async fn connect(builder: &ClientBuilder, output: &Output) -> Result<
         output.note("no server has answered yet; still trying, until --timeout");
     }
     connected.await
+}
+
+/// Waits for something that has no timeout of its own. `what` names it in the error.
+pub(crate) async fn within<T>(
+    limit: Option<Duration>,
+    what: &str,
+    wait: impl Future<Output = T>,
+) -> anyhow::Result<T> {
+    let Some(limit) = limit else { return Ok(wait.await) };
+    let arrived = tokio::time::timeout(limit, wait).await.ok();
+    arrived.with_context(|| format!("no {what} has arrived for {} (--timeout)", span(limit)))
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {

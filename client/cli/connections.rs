@@ -29,7 +29,7 @@ const WHAT: [&str; 7] = ["CLIENT", "ID", "IN/S", "BYTES IN/S", "OUT/S", "BYTES O
 #[command(after_help = "\
 Examples:
   skein connections --count 5               the five busiest
-  skein connections --queue orders --by bytes
+  skein connections --queue orders --sort bytes
   skein connections close ID --reason 'floods orders'
 
 IN/S counts the messages that the client publishes, OUT/S those that it is sent.")]
@@ -46,7 +46,7 @@ pub(crate) struct ConnectionsArgs {
     #[arg(long, value_name = "TEXT")]
     contains: Option<String>,
     /// The rate to sort by.
-    #[arg(long, value_enum, default_value_t = SortKey::Messages)]
+    #[arg(long = "sort", alias = "by", value_name = "RATE", value_enum, default_value_t = SortKey::Messages)]
     by: SortKey,
     /// List only this many, up to 1000.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(TRAFFIC_MAX)))]

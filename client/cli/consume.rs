@@ -1,17 +1,19 @@
 //! `skein consume`: takes messages, prints them, and acks them.
 
+mod idle;
 mod unacked;
 
 use std::{io, time::Duration};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use skein_client::{Client, Consumer, Delivery, Group, Message, Reason, Received, Retention, Settlement};
+use skein_client::{Client, Consumer, Delivery, Message, Received, Retention, Settlement};
 use tokio::time;
 
-use self::unacked::Unacked;
+use self::{idle::Idle, unacked::Unacked};
 use crate::{
     bodies::BodyArgs,
+    connect::within,
     interrupt::interrupted,
     output::{MessageMeta, Output, progress_bar},
     text::shell_word,
@@ -63,6 +65,9 @@ pub(crate) struct ConsumeArgs {
     follow: bool,
     #[command(flatten)]
     bodies: BodyArgs,
+    // How long to wait for a message: the global `--timeout`.
+    #[arg(skip)]
+    idle_max: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -77,7 +82,13 @@ enum Settle {
     Reject,
 }
 
-pub(crate) async fn run(client: &Client, args: ConsumeArgs, output: &Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    client: &Client,
+    args: ConsumeArgs,
+    idle_max: Option<Duration>,
+    output: &Output,
+) -> anyhow::Result<()> {
+    let args = ConsumeArgs { idle_max: idle_max.filter(|_| !args.follow), ..args };
     if args.settle == Settle::Nack && args.count.is_none() {
         bail!(
             "messages are held until the end, so limit them with --count; to only look at them, use skein browse"
@@ -177,7 +188,7 @@ async fn print_all(
 ) -> anyhow::Result<()> {
     let args = printer.args;
     let mut last_settled = None;
-    while let Some(delivery) = next(client, consumer, args).await? {
+    while let Some(delivery) = next(client, consumer, Idle::begin(args, printer.output)).await? {
         let Delivery { offset, published_at, attempt, partition, .. } = delivery;
         let provenance = delivery.provenance.clone();
         let meta = MessageMeta { offset, published_at, attempt: Some(attempt), partition, provenance };
@@ -189,7 +200,7 @@ async fn print_all(
         });
     }
     if let Some(settled) = last_settled {
-        settled.await?;
+        within(args.idle_max, "answer to the last settlement", settled).await??;
     }
     Ok(())
 }
@@ -205,7 +216,7 @@ async fn take_so_many(
 ) -> anyhow::Result<()> {
     let args = printer.args;
     let ConsumeArgs { queue, group, follow, .. } = args;
-    let mut idle_count = 0;
+    let (mut idle, mut idle_count) = (Idle::begin(args, printer.output), 0);
     while printer.count < count {
         let messages_max = u32::try_from(count - printer.count).unwrap_or(u32::MAX).min(CREDIT_MESSAGES);
         let received = tokio::select! {
@@ -215,12 +226,11 @@ async fn take_so_many(
         if received.is_empty() {
             idle_count += u32::from(!follow && !unacked.is_empty());
             let is_blocked = idle_count >= IDLE_WHILE_HOLDING_MAX;
-            if is_blocked || !follow && is_drained(client, args, Group::is_drained).await? {
+            if is_blocked || Box::pin(idle.is_over(client)).await? {
                 return Ok(());
             }
             continue;
         }
-        idle_count = 0;
         let received = unacked.hold(received).await?;
         let mut printed_count = 0;
         let printed = received.iter().try_for_each(
@@ -244,6 +254,7 @@ async fn take_so_many(
         unacked.release(unprinted).await;
         settled?;
         printed?;
+        (idle, idle_count) = (Idle::begin(args, printer.output), 0);
     }
     Ok(())
 }
@@ -268,33 +279,18 @@ async fn settle(unacked: &Unacked, messages: &[Received], how: Settle) -> anyhow
 async fn next(
     client: &Client,
     consumer: &mut Consumer,
-    args: &ConsumeArgs,
+    mut idle: Idle<'_>,
 ) -> anyhow::Result<Option<Delivery>> {
     loop {
         let waited = tokio::select! {
             waited = time::timeout(IDLE, consumer.next()) => waited,
             _ = interrupted() => return Ok(None),
         };
-        match waited {
-            Ok(delivery) => return Ok(delivery.transpose()?),
-            Err(_) if !args.follow && is_drained(client, args, |group| group.is_drained_for(0)).await? => {
-                return Ok(None);
-            }
-            Err(_) => {}
+        if let Ok(delivery) = waited {
+            return Ok(delivery.transpose()?);
         }
-    }
-}
-
-/// Whether nothing is left for this group.
-async fn is_drained(
-    client: &Client,
-    args: &ConsumeArgs,
-    is_drained: impl Fn(&Group) -> bool,
-) -> anyhow::Result<bool> {
-    match client.get_group(&args.queue, &args.group).await {
-        Ok(group) => Ok(is_drained(&group)),
-        // The subscription that creates the group may still be in flight.
-        Err(error) if error.reason() == Reason::GroupNotFound => Ok(false),
-        Err(error) => Err(error.into()),
+        if Box::pin(idle.is_over(client)).await? {
+            return Ok(None);
+        }
     }
 }

@@ -15,6 +15,7 @@ use crate::{
     queue::{QueueCommand, deletion},
     topic::TopicCommand,
     transaction::TransactionCommand,
+    unacked::MessageArgs,
     user::{JwtCommand, TokenCommand, UserCommand},
 };
 
@@ -30,6 +31,9 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         }
         Command::Group(GroupCommand::Seek { queue, group, to, place, kafka }) => {
             about_seek(client, queue, group, place.position_or(*to), *kafka).await
+        }
+        Command::Group(GroupCommand::Ack(MessageArgs { of, offset, .. })) => {
+            format!("Ack message {offset} of {:?} for {:?}? It may then be deleted.", of.queue, of.group)
         }
         Command::Connections(ConnectionsArgs {
             command: Some(ConnectionsCommand::Close { id, .. }), ..
@@ -105,9 +109,9 @@ async fn about_seek(
     let request =
         ResetKafkaGroupRequest { dry_run: true, ..kafka_group::seek_request(queue, group, position) };
     let outcome = client.reset_kafka_group(&request).await.map(|planned| {
-        let lag: u64 =
+        let unacked: u64 =
             planned.offsets.iter().map(|reset| reset.end_offset.saturating_sub(reset.offset)).sum();
-        format!(" Its lag there will be {lag}.")
+        format!(" It will have {unacked} unacked there.")
     });
     format!("Replace the offsets of Kafka group {group:?} in {queue:?}?{}", outcome.unwrap_or_default())
 }

@@ -3,24 +3,26 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::bail;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use skein_client::{Client, Filter, GroupConsumer, Offset, Position};
-use skein_proto::broker::ListBacklogsRequest;
+use skein_proto::schema::broker::{ListBacklogsRequest, MessageAction};
 
 use crate::{
     args, backlog,
     connections::GroupConnections,
     kafka_group,
     output::{Output, table},
+    position,
     queue::{group_table, group_value, parked_note},
+    unacked::{self, GroupArgs, MessageArgs},
     waits::{wait_sentence, wait_value},
 };
 
 const CREATE_EXAMPLES: &str = "\
 Examples:
-  skein group create orders mail --start next
-  skein group create orders audit --time 2026-11-26T12:00:00Z
+  skein group create orders mail --from next
+  skein group create orders audit --from 2026-11-26T12:00:00Z
   skein group create orders europe --filter 'header.region ^= eu and not header.test exists'";
 
 const UPDATE_EXAMPLES: &str = "\
@@ -30,11 +32,23 @@ Examples:
 
 const SEEK_EXAMPLES: &str = "\
 Examples:
-  skein group seek orders mail --to next        skip all existing messages
-  skein group seek orders mail --time 10m       read the last ten minutes again
-  skein group seek orders mail --offset 4711
+  skein group seek orders mail --from next      skip all existing messages
+  skein group seek orders mail --from 10m       read the last ten minutes again
+  skein group seek orders mail --from 4711
 
 A Kafka group is moved in the same way, once its members have stopped.";
+
+const UNACKED_EXAMPLES: &str = "\
+Examples:
+  skein group unacked payments charge           find the message that blocks a key
+  skein group retry payments charge 7           deliver it again now
+  skein group dead-letter payments charge 7     set it aside
+  skein group ack payments charge 7             skip it for good";
+
+const PAUSE_EXAMPLES: &str = "\
+Examples:
+  skein group pause orders mail
+  skein group resume orders mail";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
@@ -45,9 +59,11 @@ pub(crate) enum GroupCommand {
         queue: String,
         /// The consumer group.
         group: String,
-        /// Where to start reading [default: first]
-        #[arg(long, value_enum, conflicts_with_all = ["offset", "time"])]
-        start: Option<Start>,
+        /// Start at first, last, next, an offset, a time such as 2026-11-26T12:00:00Z, or 10m for ten minutes ago
+        /// [default: first]
+        #[arg(long = "from", alias = "start", value_name = "POSITION", value_parser = position::parse)]
+        #[arg(conflicts_with_all = ["offset", "time"])]
+        start: Option<Position>,
         #[command(flatten)]
         place: PositionArgs,
         /// Deliver only messages that match: `key` or `header.NAME` with = or ^= (starts with), key ~ PATTERN,
@@ -76,14 +92,10 @@ pub(crate) enum GroupCommand {
         queue: String,
         /// The consumer group.
         group: String,
-        /// Where to continue reading.
-        #[arg(
-            long,
-            value_enum,
-            required_unless_present_any = ["offset", "time"],
-            conflicts_with_all = ["offset", "time"]
-        )]
-        to: Option<Start>,
+        /// Continue at first, last, next, an offset, a time such as 2026-11-26T12:00:00Z, or 10m for ten minutes ago.
+        #[arg(long = "from", alias = "to", value_name = "POSITION", value_parser = position::parse)]
+        #[arg(required_unless_present_any = ["offset", "time"], conflicts_with_all = ["offset", "time"])]
+        to: Option<Position>,
         #[command(flatten)]
         place: PositionArgs,
         /// Move the Kafka group of this name, even if the queue has a group of its own with the same name.
@@ -97,7 +109,7 @@ pub(crate) enum GroupCommand {
         /// List only the groups that are stuck.
         #[arg(long)]
         stuck: bool,
-        /// How long consumers may go without an ack or a commit, while messages wait, before their group is stuck.
+        /// How long a group's oldest message may go without an ack or a commit before the group is stuck.
         #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = args::duration)]
         stuck_after: Duration,
     },
@@ -108,6 +120,30 @@ pub(crate) enum GroupCommand {
         /// The consumer group.
         group: String,
     },
+    /// List a group's oldest unacked messages, with key, attempts, consumer and last error.
+    #[command(after_help = UNACKED_EXAMPLES)]
+    Unacked {
+        #[command(flatten)]
+        of: GroupArgs,
+        /// The most messages to list, up to 100.
+        #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
+        count: u32,
+    },
+    /// Ack one message, so that the group does not get it again.
+    #[command(after_help = UNACKED_EXAMPLES)]
+    Ack(MessageArgs),
+    /// Move one message to the dead-letter queue, or park it if there is none.
+    #[command(after_help = UNACKED_EXAMPLES)]
+    DeadLetter(MessageArgs),
+    /// Deliver one message again now, even if a consumer holds it.
+    #[command(after_help = UNACKED_EXAMPLES)]
+    Retry(MessageArgs),
+    /// Stop a group's deliveries; its consumers stay connected, and finish what they hold.
+    #[command(after_help = PAUSE_EXAMPLES)]
+    Pause(GroupArgs),
+    /// Resume the deliveries of a paused group.
+    #[command(after_help = PAUSE_EXAMPLES)]
+    Resume(GroupArgs),
     /// Delete a consumer group.
     Delete {
         /// The queue.
@@ -117,49 +153,22 @@ pub(crate) enum GroupCommand {
     },
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum Start {
-    /// The oldest message that is kept. Also: oldest, earliest.
-    #[value(aliases = ["oldest", "earliest"])]
-    First,
-    /// The newest message that is kept. Also: newest.
-    #[value(alias = "newest")]
-    Last,
-    /// The next message that is published. Also: end, and latest as in Kafka.
-    #[value(aliases = ["end", "latest"])]
-    Next,
-}
-
-impl From<Start> for Position {
-    fn from(start: Start) -> Self {
-        match start {
-            Start::First => Self::First,
-            Start::Last => Self::Last,
-            Start::Next => Self::Next,
-        }
-    }
-}
-
-/// A position in a queue other than its start or end.
+/// The options that `--from` has replaced.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PositionArgs {
-    /// Start at the message with this offset, or the next one that is kept.
-    #[arg(long)]
+    /// The former option for an offset.
+    #[arg(long, hide = true)]
     offset: Option<u64>,
-    /// Start at the first message published since then: a time such as 2026-11-26T12:00:00Z, or 10m for ten minutes
-    /// ago.
-    #[arg(long, value_name = "WHEN", value_parser = args::when, conflicts_with = "offset")]
+    /// The former option for a time.
+    #[arg(long, hide = true, value_name = "WHEN", value_parser = args::when, conflicts_with = "offset")]
     time: Option<SystemTime>,
 }
 
 impl PositionArgs {
-    /// Returns the position that is given, or else `end`, which defaults to the first message.
-    pub(crate) fn position_or(&self, end: Option<Start>) -> Position {
-        match (self.offset, self.time, end) {
-            (Some(offset), _, _) => Position::Offset(Offset::new(offset)),
-            (None, Some(time), _) => Position::Time(time),
-            (None, None, end) => end.map_or(Position::First, Position::from),
-        }
+    /// Returns the position that is given, or else `from`, which defaults to the first message.
+    pub(crate) fn position_or(&self, from: Option<Position>) -> Position {
+        let offset = self.offset.map(Offset::new).map(Position::Offset);
+        offset.or(self.time.map(Position::Time)).or(from).unwrap_or_default()
     }
 }
 
@@ -192,39 +201,60 @@ pub(crate) async fn run(client: &Client, command: GroupCommand, output: &Output)
             output.result(&group_value(&updated), || format!("updated {group} of {queue}"))?;
         }
         GroupCommand::Seek { queue, group, to, place, kafka } => {
-            let found = client.get_queue(&queue).await?;
-            if kafka || kafka_group::is_meant(client, &found, &group).await {
-                let request = kafka_group::seek_request(&queue, &group, place.position_or(to));
-                return kafka_group::seek(client, &request, output).await;
-            }
-            let offset = client.seek_group(&queue, &group, place.position_or(to)).await?;
-            // Each partition has its own offset.
-            let offset = (!found.is_partitioned()).then_some(offset.get());
-            let value = json!({ "queue": queue, "group": group, "offset": offset });
-            output.result(&value, || match offset {
-                Some(offset) => format!("{group} of {queue} goes on at offset {offset}"),
-                None => format!("moved {group} in all partitions of {queue}"),
-            })?;
+            seek(client, &queue, &group, place.position_or(to), kafka, output).await?;
         }
         GroupCommand::List { queue, stuck, stuck_after } => {
             let request = ListBacklogsRequest {
                 queue: queue.clone().unwrap_or_default(),
                 // On the wire, 0 stands for the default.
                 stuck_after_ms: u64::try_from(stuck_after.as_millis())?.max(1),
+                only_stuck: stuck,
                 ..Default::default()
             };
             match queue {
                 Some(queue) if !stuck => list(client, &queue, request, output).await?,
-                _ => backlog::list_groups(client, request, stuck, output).await?,
+                _ => backlog::list_groups(client, request, output).await?,
             }
         }
         GroupCommand::Show { queue, group } => show(client, &queue, &group, output).await?,
+        GroupCommand::Unacked { of, count } => unacked::list(client, of, count, output).await?,
+        GroupCommand::Ack(it) => unacked::resolve(client, it, MessageAction::Ack, output).await?,
+        GroupCommand::DeadLetter(it) => {
+            unacked::resolve(client, it, MessageAction::DeadLetter, output).await?;
+        }
+        GroupCommand::Retry(it) => unacked::resolve(client, it, MessageAction::Retry, output).await?,
+        GroupCommand::Pause(of) => unacked::pause(client, of, true, output).await?,
+        GroupCommand::Resume(of) => unacked::pause(client, of, false, output).await?,
         GroupCommand::Delete { queue, group } => {
             client.delete_group(&queue, &group).await?;
             let value = json!({ "queue": queue, "group": group, "deleted": true });
             output.result(&value, || format!("deleted {group} of {queue}"))?;
         }
     }
+    Ok(())
+}
+
+async fn seek(
+    client: &Client,
+    queue: &str,
+    group: &str,
+    position: Position,
+    kafka: bool,
+    output: &Output,
+) -> anyhow::Result<()> {
+    let found = client.get_queue(queue).await?;
+    if kafka || kafka_group::is_meant(client, &found, group).await {
+        let request = kafka_group::seek_request(queue, group, position);
+        return kafka_group::seek(client, &request, output).await;
+    }
+    let offset = client.seek_group(queue, group, position).await?;
+    // Each partition has its own offset.
+    let offset = (!found.is_partitioned()).then_some(offset.get());
+    let value = json!({ "queue": queue, "group": group, "offset": offset });
+    output.result(&value, || match offset {
+        Some(offset) => format!("{group} of {queue} goes on at offset {offset}"),
+        None => format!("moved {group} in all partitions of {queue}"),
+    })?;
     Ok(())
 }
 

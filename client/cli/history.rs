@@ -9,16 +9,14 @@ use skein_proto::broker::{ClusterEvent, GetHistoryRequest, HistoryPoint, ListEve
 
 use crate::{
     args,
-    output::{Output, enum_word, rate, timestamp, titled, unix_ms},
+    output::{Output, count_name, enum_word, rate, timestamp, titled, unix_ms},
+    position,
 };
-
-const HEADING: [&str; 8] =
-    ["TIME", "PUBLISHED/S", "DELIVERED/S", "ACKED/S", "DROPPED/S", "KEPT", "UNACKED", "PARKED"];
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  skein history --since 10m
+  skein history --from 10m
   skein history orders --group mail
   skein history --kafka-group search")]
 pub(crate) struct HistoryArgs {
@@ -27,11 +25,14 @@ pub(crate) struct HistoryArgs {
     /// Only this consumer group of the queue.
     #[arg(long, requires = "queue")]
     group: Option<String>,
-    /// Show the lag of this Kafka group.
+    /// Show the unacked messages of this Kafka group.
     #[arg(long, value_name = "GROUP", conflicts_with_all = ["queue", "group"])]
     kafka_group: Option<String>,
     /// Start at a time such as 2026-11-26T12:00:00Z, or 10m for ten minutes ago [default: 1h]
-    #[arg(long, value_name = "WHEN", value_parser = args::when)]
+    #[arg(long, value_name = "POSITION", value_parser = position::time)]
+    from: Option<SystemTime>,
+    /// The former option for a time.
+    #[arg(long, hide = true, value_name = "WHEN", value_parser = args::when, conflicts_with = "from")]
     since: Option<SystemTime>,
 }
 
@@ -40,13 +41,15 @@ pub(crate) async fn run(client: &Client, args: HistoryArgs, output: &Output) -> 
         queue: args.queue.unwrap_or_default(),
         group: args.group.unwrap_or_default(),
         kafka_group: args.kafka_group.unwrap_or_default(),
-        after_ms: args.since.map_or(0, unix_ms),
+        after_ms: args.from.or(args.since).map_or(0, unix_ms),
     };
     let points = client.get_history(&request).await?.points;
+    let stored = count_name("STORED", "KEPT");
+    let heading = ["TIME", "PUBLISHED/S", "DELIVERED/S", "ACKED/S", "DROPPED/S", stored, "UNACKED", "PARKED"];
     let lag_row = |point: &HistoryPoint| row(point, [point.unacked_messages.to_string()]);
     output.list(&points, point_value, || match request.kafka_group.is_empty() {
-        true => titled(&HEADING, points.iter().map(traffic_row)),
-        false => titled(&["TIME", "LAG"], points.iter().map(lag_row)),
+        true => titled(&heading, points.iter().map(traffic_row)),
+        false => titled(&["TIME", count_name("UNACKED", "LAG")], points.iter().map(lag_row)),
     })?;
     if points.is_empty() {
         output.note("nothing is recorded that you may see; nodes record only the busiest and deepest queues");

@@ -12,7 +12,7 @@ use skein_proto::broker::{KafkaOffsetReset, ResetKafkaGroupRequest};
 
 use crate::{
     connections::GroupConnections,
-    output::{Output, age, or_dash, titled, unix_ms},
+    output::{Output, age, count_name, or_dash, titled, unix_ms},
 };
 
 /// How long a command waits for extras that need every node or shard, such as the Kafka groups of a queue.
@@ -23,13 +23,13 @@ pub(crate) const NOT_KNOWN: &str = "Kafka groups are not known at the moment; se
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KafkaGroupCommand {
-    /// List Kafka consumer groups with their lag.
+    /// List Kafka consumer groups with their unacked messages, which Kafka calls lag.
     List {
-        /// Only groups that read this queue, with their lag in it.
+        /// Only groups that read this queue, with their unacked messages in it.
         #[arg(long)]
         queue: Option<String>,
     },
-    /// Show the members of a Kafka consumer group, and its offset and lag in each partition.
+    /// Show the members of a Kafka consumer group, and its offset and unacked messages in each partition.
     Show {
         /// The Kafka consumer group.
         group: String,
@@ -156,7 +156,7 @@ fn details_value(details: &KafkaGroupDetails, connections: &GroupConnections) ->
 fn details_text(details: &KafkaGroupDetails, connections: Option<&GroupConnections>) -> String {
     let mut parts = vec![group_table(std::slice::from_ref(&details.group))];
     if !details.offsets.is_empty() {
-        let heading = ["QUEUE", "PARTITION", "OFFSET", "END", "LAG", "COMMITTED"];
+        let heading = ["QUEUE", "PARTITION", "OFFSET", "END", count_name("UNACKED", "LAG"), "COMMITTED"];
         parts.push(titled(&heading, details.offsets.iter().map(offset_row)));
     }
     if !details.members.is_empty() {
@@ -184,7 +184,10 @@ fn group_table(groups: &[KafkaGroup]) -> String {
             group.coordinator.to_string(),
         ]
     };
-    titled(&["KAFKA GROUP", "LAG", "MEMBERS", "STATE", "PROTOCOL", "COORDINATOR"], groups.iter().map(row))
+    titled(
+        &["KAFKA GROUP", count_name("UNACKED", "LAG"), "MEMBERS", "STATE", "PROTOCOL", "COORDINATOR"],
+        groups.iter().map(row),
+    )
 }
 
 fn offset_row(offset: &KafkaOffset) -> Vec<String> {

@@ -19,6 +19,7 @@ mod definitions;
 mod destructive;
 mod dialer;
 mod group;
+mod help;
 mod hints;
 mod history;
 mod import;
@@ -29,10 +30,13 @@ mod namespace;
 mod output;
 mod permission;
 mod policy;
+mod position;
 mod publish;
+mod push;
 mod question;
 mod queue;
 mod quota;
+mod readable;
 mod request;
 mod restore;
 mod search;
@@ -43,12 +47,16 @@ mod tips;
 mod top;
 mod topic;
 mod transaction;
+mod unacked;
 mod user;
 mod waits;
 
-use std::{any::TypeId, io, path::PathBuf, process::ExitCode, thread};
+use std::{any::TypeId, io, path::PathBuf, process::ExitCode, thread, time::Duration};
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand, builder::FalseyValueParser};
+use clap::{
+    CommandFactory as _, FromArgMatches as _, Parser, Subcommand, builder::FalseyValueParser,
+    parser::ValueSource,
+};
 use skein_client::ClientBuilder;
 use skein_proto::names::DEFAULT_NAMESPACE;
 use tokio::runtime::{Builder, Runtime};
@@ -63,7 +71,7 @@ const GLOBAL_OPTIONS: &str = "Global options";
 
 /// Publish to, consume from and manage a Skein cluster.
 #[derive(Debug, Parser)]
-#[command(name = "skein", version, propagate_version = true, after_help = EXAMPLES)]
+#[command(name = "skein", version, propagate_version = true, before_help = EXAMPLES, after_help = VALUES)]
 struct Cli {
     #[command(flatten)]
     connect: ConnectArgs,
@@ -88,26 +96,28 @@ Examples:
   skein consume orders --group mail
   skein --servers 10.0.0.1:7101,10.0.0.2:7101 cluster status
   skein --servers mq1:7101 --ca ca.pem --user ann --namespace shop queue list
-  skein context add prod --from cluster.json
+  skein context add prod --from cluster.json";
 
+const VALUES: &str = "\
 Durations are written as 500ms, 30s, 10m, 1h30m or 7d; a number without a unit means seconds.
-Times are written as 2026-11-26T12:00:00Z, or as Unix time; a time without a zone is UTC.";
+Times are written as 2026-11-26T12:00:00Z, or as Unix time; a time without a zone is UTC.
+A position is first, last, next, an offset, a time (Unix time as @1795694400), or a duration ago.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create, declare, update, list, show, purge and delete queues, and redrive dead letters.
+    /// Manage queues, and redrive dead letters.
     #[command(subcommand)]
     Queue(queue::QueueCommand),
-    /// Create, update, seek, list, show and delete consumer groups.
+    /// Manage consumer groups and their unacked messages.
     #[command(subcommand)]
     Group(group::GroupCommand),
     /// List, show and delete the consumer groups of Kafka clients.
     #[command(subcommand)]
     KafkaGroup(kafka_group::KafkaGroupCommand),
-    /// Create, declare, bind, show and delete topics, which route messages to queues.
+    /// Manage topics, which route messages to queues.
     #[command(subcommand)]
     Topic(topic::TopicCommand),
-    /// Give settings to all declared queues or topics whose names match a pattern.
+    /// Give settings to declared queues or topics by a name pattern.
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
     /// Publish messages to a queue or a topic.
@@ -117,46 +127,48 @@ enum Command {
     Request(request::RequestArgs),
     /// Take messages from a queue, print them and ack them.
     Consume(consume::ConsumeArgs),
+    /// Post the messages of a queue to an HTTP endpoint.
+    Push(push::PushArgs),
     /// Read messages without consuming them.
     Browse(browse::BrowseArgs),
     /// Find messages by id, key or text, without consuming them.
     Search(search::SearchArgs),
-    /// Show the cluster, add, replace and remove nodes, and move leaders.
+    /// Show the cluster, add and remove nodes, and move leaders.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Show the busiest queues, and which consumer groups keep up.
     Top(top::TopArgs),
-    /// List the connections of clients with their traffic, the busiest first, or close one.
+    /// List clients' connections, the busiest first, or close one.
     Connections(connections::ConnectionsArgs),
     /// List open transactions, or abort one.
     #[command(subcommand)]
     Transaction(transaction::TransactionCommand),
-    /// Show the last hour's rates and backlog of the namespace, a queue or a group.
+    /// Show the last hour's rates and counts.
     History(history::HistoryArgs),
-    /// Show what has happened to nodes, links and leaders in the last hour.
+    /// Show the last hour's changes of nodes, links and leaders.
     Events,
-    /// Benchmark a cluster: publish and consume for a while, then report throughput, latency and lost messages.
+    /// Measure throughput, latency and lost messages.
     Bench(bench::BenchArgs),
     /// Manage users, their passwords, API tokens and quotas.
     #[command(subcommand)]
     User(user::UserCommand),
-    /// Set what users may do with the queues and topics of a namespace.
+    /// Set what users may do in a namespace.
     #[command(subcommand)]
     Permission(permission::PermissionCommand),
     /// List, add and remove ACLs, which allow or deny single operations.
     #[command(subcommand)]
     Acl(acl::AclCommand),
-    /// Manage namespaces, which hold queues and topics, and their quotas.
+    /// Manage namespaces of queues and topics, and their quotas.
     #[command(subcommand)]
     Namespace(namespace::NamespaceCommand),
-    /// Export queues, topics, users and all other definitions to a file, and apply such a file.
+    /// Export queues, topics, users and the like, or apply such a file.
     #[command(subcommand)]
     Definitions(definitions::DefinitionsCommand),
-    /// Write a backup of the whole cluster while it runs, or verify one.
+    /// Back up the whole cluster while it runs, or verify a backup.
     Backup(backup::BackupArgs),
     /// Load a backup into a new cluster.
     Restore(restore::RestoreArgs),
-    /// Read a running RabbitMQ or Kafka, and list what would differ on Skein.
+    /// List what would differ on Skein for a running RabbitMQ or Kafka.
     #[command(subcommand)]
     Check(check::CheckCommand),
     /// Import the definitions of another broker.
@@ -169,7 +181,7 @@ enum Command {
     Login(login::LoginArgs),
     /// End the login of `skein login`.
     Logout,
-    /// Print a script that completes commands and options in a shell.
+    /// Print a completion script for a shell.
     Completions(completions::CompletionsArgs),
 }
 
@@ -179,8 +191,11 @@ fn main() -> ExitCode {
     let cli = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
     let output = Output::new(cli.json).assuming_yes(cli.yes);
     times::zone_notes(&arguments).iter().for_each(|note| output.note(note));
+    // SKEIN_TIMEOUT is set for all commands, so it must not end those that wait for messages.
+    let is_flag = arguments.value_source("timeout") == Some(ValueSource::CommandLine);
+    let idle_max = cli.connect.timeout.filter(|_| is_flag);
     let ran = runtime_for(&cli.command).map_err(anyhow::Error::from).and_then(|runtime| {
-        let ran = runtime.block_on(run(cli, &output));
+        let ran = runtime.block_on(run(cli, idle_max, &output));
         // Dropping the runtime would wait for a read of stdin, which may never end.
         runtime.shutdown_background();
         ran
@@ -206,7 +221,16 @@ fn runtime_for(command: &Command) -> io::Result<Runtime> {
 }
 
 fn command() -> clap::Command {
-    with_negative_values(Cli::command()).mut_subcommands(|noun| noun.mut_subcommands(with_aliases))
+    let command = with_short_options(with_negative_values(Cli::command()));
+    help::arranged(command.mut_subcommands(|noun| noun.mut_subcommands(with_aliases)))
+}
+
+fn with_short_options(command: clap::Command) -> clap::Command {
+    command.mut_subcommands(with_short_options).mut_args(|option| match option.get_long() {
+        Some("group") => option.short('g'),
+        Some("key") => option.short('k'),
+        _ => option,
+    })
 }
 
 /// Adds the names that other tools use for the same verb.
@@ -231,7 +255,7 @@ fn with_negative_values(command: clap::Command) -> clap::Command {
     })
 }
 
-async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
+async fn run(cli: Cli, idle_max: Option<Duration>, output: &Output) -> anyhow::Result<()> {
     match cli.command {
         Command::Context(command) => return context::run(command, &cli.connect, output),
         Command::Completions(ref args) => return Ok(completions::run(args, command())?),
@@ -263,8 +287,9 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Policy(command) => policy::run(&client, command, output).await,
         Command::Publish(args) => publish::run(&client, args, timeout, output).await,
         Command::Request(args) => request::run(&client, args, timeout, output).await,
-        Command::Consume(args) => consume::run(&client, args, output).await,
-        Command::Browse(args) => browse::run(&client, args, output).await,
+        Command::Consume(args) => consume::run(&client, args, idle_max, output).await,
+        Command::Push(args) => Box::pin(push::run(&client, args, timeout, output)).await,
+        Command::Browse(args) => browse::run(&client, args, idle_max, output).await,
         Command::Cluster(command) => cluster::run(&client, command, timeout, output).await,
         Command::Connections(args) => connections::run(&client, args, output).await,
         Command::Transaction(command) => transaction::run(&client, command, output).await,
@@ -379,6 +404,10 @@ mod tests {
             "topic describe t",
             "queue create q --lease 1m30s --redelivery-delay 1.5s --lower-priority-percent 0",
             "queue redrive q --reason max_deliveries",
+            "history --since 600",
+            "search q -k a --from-time 1795694400",
+            "top --by backlog",
+            "connections -g mail --by bytes",
             "--timeout 1s cluster wait",
             "cluster drain 2 --timeout 0",
         ] {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use skein_client::{Death, Message, Offset, Provenance, Reason, gateway};
 
 use crate::{
-    arguments, question,
+    arguments, question, readable,
     text::{visible, visible_lines, width},
 };
 
@@ -84,13 +84,13 @@ impl Output {
         if self.json { writeln!(io::stderr().lock(), "{line}") } else { self.line(line) }
     }
 
-    /// Writes a message that was taken or read. Its body is escaped for a terminal, and unchanged otherwise.
+    /// Writes a message that was taken or read. Its body is formatted for a terminal, and unchanged otherwise.
     pub(crate) fn message(&self, message: &Message, meta: &MessageMeta) -> io::Result<()> {
         if self.json {
             return self.line(&message_value(message, meta).to_string());
         }
         if self.is_terminal {
-            return self.line(&visible_body(&message.body));
+            return self.line(&readable::body(&message.body));
         }
         let mut stdout = io::stdout().lock();
         stdout.write_all(&message.body)?;
@@ -118,15 +118,6 @@ impl Output {
     pub(crate) fn error(&self, sentence: &str) {
         let _ = writeln!(io::stderr().lock(), "skein: {}", visible_lines(sentence));
     }
-}
-
-/// Escapes terminal control characters, and bytes that are not UTF-8. Line breaks and tabs are preserved.
-fn visible_body(body: &[u8]) -> String {
-    let chunk = |chunk: std::str::Utf8Chunk<'_>| {
-        let cells: Vec<_> = chunk.valid().split('\t').map(visible_lines).collect();
-        format!("{}{}", cells.join("\t"), chunk.invalid().escape_ascii())
-    };
-    body.utf8_chunks().map(chunk).collect()
 }
 
 /// Escapes the control characters that JSON allows in strings, and that a terminal would interpret. The JSON value is
@@ -231,6 +222,11 @@ fn table_within(rows: &[Vec<String>], width_max: usize) -> String {
 pub(crate) fn unix_ms(time: SystemTime) -> u64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the name of a count. A pipe gets the one that was released, because scripts may look for it.
+pub(crate) fn count_name(name: &'static str, released: &'static str) -> &'static str {
+    if io::stdout().is_terminal() { name } else { released }
 }
 
 pub(crate) fn titled(heading: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
@@ -382,7 +378,6 @@ mod tests {
 
     #[test]
     fn a_terminal_gets_no_control_characters() {
-        assert_eq!(visible_body(b"a\tb\n\x1b]0;t\x07\xff\xc3\xbc"), "a\tb\n\\u{1b}]0;t\\u{7}\\xffü");
         let value = json!("\u{1b}\u{9b}\u{202e}ü");
         let shown = visible_json(&value.to_string());
         assert_eq!(shown, r#""\u001b\u009b\u202eü""#);

@@ -10,6 +10,7 @@ use crate::{
     args, arguments,
     interrupt::{self, interrupted},
     output::{MessageMeta, Output, progress_bar, timestamp, unix_ms, wall_time},
+    position,
     text::visible,
 };
 
@@ -21,7 +22,7 @@ const PAGE_MAX: u32 = 1_000;
 Examples:
   skein search orders A-10333
   skein search orders --message-id m-333 --count 1 --json
-  skein search orders --body refund --from-time 2h
+  skein search orders --body refund --from 2h
 
 A message must meet all conditions, which are case-sensitive. There is no index: the queue is read from its
 oldest message on. Ctrl-C stops the search.")]
@@ -44,7 +45,10 @@ pub(crate) struct SearchArgs {
     #[arg(long, value_name = "TEXT", group = "condition")]
     body: Option<String>,
     /// Skip messages published before a time such as 2026-11-26T12:00:00Z, or 10m for ten minutes ago.
-    #[arg(long, value_name = "WHEN", value_parser = args::when)]
+    #[arg(long, value_name = "POSITION", value_parser = position::time)]
+    from: Option<SystemTime>,
+    /// The former option for a time.
+    #[arg(long, hide = true, value_name = "WHEN", value_parser = args::when, conflicts_with = "from")]
     from_time: Option<SystemTime>,
     /// Stop after this many matches.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
@@ -59,7 +63,7 @@ pub(crate) async fn run(client: &Client, args: SearchArgs, output: &Output) -> a
         correlation_id: args.correlation_id.unwrap_or_default(),
         key: args.key.unwrap_or_default().into(),
         body_contains: args.body.unwrap_or_default(),
-        from_time_ms: args.from_time.map_or(0, unix_ms),
+        from_time_ms: args.from.or(args.from_time).map_or(0, unix_ms),
         ..Default::default()
     };
     let (bar, mut found) = (progress_bar(Some(0)), 0);

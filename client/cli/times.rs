@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use chrono::{DateTime, FixedOffset, Local, Offset as _, Utc};
 use clap::ArgMatches;
 use prost_types::Timestamp;
+use skein_client::Position;
 
 /// The lengths of Unix times from 2001 to 2286, in seconds and in milliseconds. As durations they would exceed 31
 /// years.
@@ -32,7 +33,10 @@ pub(crate) fn time_or_ago(text: &str, ago: Option<Duration>) -> Result<SystemTim
 /// Returns a note for each time on the command line that has no zone, if the local one is not UTC.
 pub(crate) fn zone_notes(matches: &ArgMatches) -> Vec<String> {
     let note = |id: &clap::Id| {
-        let time = matches.try_get_one::<SystemTime>(id.as_str()).ok()??;
+        let time = match matches.try_get_one::<Position>(id.as_str()) {
+            Ok(Some(Position::Time(time))) => time,
+            _ => matches.try_get_one::<SystemTime>(id.as_str()).ok()??,
+        };
         let text = matches.get_raw(id.as_str())?.next()?.to_str()?;
         zone_note(text, utc(*time)?.with_timezone(&Local).offset().fix())
     };

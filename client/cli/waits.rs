@@ -36,6 +36,7 @@ fn sentence(reason: WaitReason, count: u64, due_in: Option<Duration>) -> String 
         WaitReason::Isolation => "while messages that lost consumers held are retried in small batches",
         WaitReason::OlderPartitions => "until the group has finished the older partitions",
         WaitReason::Transaction => "for an open transaction: see skein transaction list",
+        WaitReason::Paused => "because the group is paused: see skein group resume",
         _ => "for a reason that only a newer skein can name",
     };
     let subject = if count == 1 { "message waits" } else { "messages wait" };

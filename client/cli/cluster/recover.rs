@@ -11,7 +11,7 @@ use skein_proto::schema::broker::{
 
 use super::{WaitLimit, survey::POLL_INTERVAL};
 use crate::{
-    output::{Output, enum_word, or_dash, span, timestamp, titled},
+    output::{Output, count_name, enum_word, or_dash, span, timestamp, titled},
     text::visible,
 };
 
@@ -92,7 +92,7 @@ fn check_unblocked(plan: &RecoverClusterResponse) -> anyhow::Result<()> {
 }
 
 fn table(plan: &RecoverClusterResponse) -> String {
-    let titles = ["SHARD", "LEFT ON", "QUEUES", "MESSAGES", "ACTION", "MAY BE LOST"];
+    let titles = ["SHARD", "LEFT ON", "QUEUES", count_name("STORED", "MESSAGES"), "ACTION", "MAY BE LOST"];
     let warnings = plan.warnings.iter().map(|warning| format!("\n\nwarning: {}", visible(warning)));
     iter::once(titled(&titles, plan.shards.iter().map(cells))).chain(warnings).collect()
 }

@@ -3,6 +3,7 @@
 mod create;
 mod extra;
 mod parked;
+mod ranking;
 mod redrive;
 mod settings;
 mod view;
@@ -11,7 +12,7 @@ use anyhow::ensure;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use skein_client::{Client, QueueDeclaration};
-use skein_proto::{broker::ListBacklogsRequest, partitions};
+use skein_proto::{partitions, schema::broker::ListBacklogsRequest};
 
 pub(crate) use self::{
     create::CreateArgs,
@@ -69,6 +70,12 @@ pub(crate) enum QueueCommand {
         /// Only queues whose names start with this.
         #[arg(default_value = "")]
         prefix: String,
+        /// Show unacked messages, publish rate, consumers and stuck groups, and sort by one of them, largest first.
+        #[arg(long, value_enum, alias = "by", value_name = "COLUMN")]
+        sort: Option<ranking::SortKey>,
+        /// Only queues with unacked messages, with the columns of --sort.
+        #[arg(long)]
+        unacked: bool,
     },
     /// Show a queue, its settings and the progress of its consumer groups.
     Show {
@@ -124,7 +131,10 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
             let queue = update(client, &name, &settings, &clear).await?;
             output.result(&view::queue_value(&queue), || format!("updated {name}"))?;
         }
-        QueueCommand::List { prefix } => list(client, &prefix, output).await?,
+        QueueCommand::List { prefix, sort: None, unacked: false } => list(client, &prefix, output).await?,
+        QueueCommand::List { prefix, sort, unacked } => {
+            ranking::list(client, &prefix, sort, unacked, output).await?;
+        }
         QueueCommand::Show { name } => {
             let queue = client.get_queue(&name).await?;
             let mut partitions = Vec::new();

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     backlog::{Backlogs, whole_name},
-    output::{age, table, unix_ms, wide_table},
+    output::{age, count_name, table, unix_ms, wide_table},
     text::command_line,
 };
 
@@ -94,8 +94,10 @@ pub(crate) fn group_value(group: &Group) -> Value {
 }
 
 pub(crate) fn queue_table(queues: &[Queue], backlogs: Option<&Backlogs>) -> String {
-    let mut heading = ["QUEUE", "MESSAGES", "BYTES", "GROUPS", "SHARD", "LEADER"].map(str::to_owned).to_vec();
-    heading.extend(backlogs.map(|_| "BACKLOG".to_owned()));
+    let mut heading = ["QUEUE", count_name("STORED", "MESSAGES"), "BYTES", "GROUPS", "SHARD", "LEADER"]
+        .map(str::to_owned)
+        .to_vec();
+    heading.extend(backlogs.map(|_| "UNACKED".to_owned()));
     let row = |queue: &Queue| {
         let mut row = vec![
             queue.name.clone(),
@@ -120,7 +122,10 @@ pub(crate) fn queue_table(queues: &[Queue], backlogs: Option<&Backlogs>) -> Stri
 pub(crate) fn queue_text(queue: &Queue, partitions: &[Queue]) -> String {
     let mut state = vec![
         ("queue", queue.name.clone()),
-        ("messages", counted(queue, &format!("{} ({} bytes)", queue.message_count, queue.message_bytes))),
+        (
+            count_name("stored", "messages"),
+            counted(queue, &format!("{} ({} bytes)", queue.message_count, queue.message_bytes)),
+        ),
     ];
     if partitions.is_empty() {
         let offsets = match queue.message_count {

@@ -3,13 +3,13 @@
 use crate::text::{shortened, visible, width};
 
 pub(super) const HEADING: [&str; 9] =
-    ["QUEUE", "PUBLISHED/S", "KEPT", "GROUP", "DONE/S", "UNACKED", "HELD", "CONSUMERS", "OLDEST"];
+    ["QUEUE", "PUBLISHED/S", "STORED", "GROUP", "DONE/S", "UNACKED", "LEASED", "CONSUMERS", "OLDEST"];
 
 /// The columns with names, which can be shortened.
 const QUEUE: usize = 0;
 const GROUP: usize = 3;
 
-/// The columns that are left out when the terminal is narrow, in that order: KEPT, HELD, OLDEST, CONSUMERS, DONE/S.
+/// The columns that are left out when the terminal is narrow, in that order: STORED, LEASED, OLDEST, CONSUMERS, DONE/S.
 const DISPENSABLE: [usize; 5] = [2, 6, 8, 7, 4];
 
 /// Columns are left out before names get shorter than this, at which most can still be told apart.

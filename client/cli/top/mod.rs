@@ -15,7 +15,7 @@ use clap::{Args, ValueEnum};
 use console::{Key, Term};
 use futures::future;
 use skein_client::{Client, Error, Queue, Topology};
-use skein_proto::broker::ListBacklogsRequest;
+use skein_proto::schema::broker::ListBacklogsRequest;
 use tokio::{
     sync::oneshot,
     time::{self, Instant},
@@ -37,11 +37,11 @@ const INTERVAL_MIN: Duration = Duration::from_millis(100);
 #[command(after_help = "\
 Examples:
   skein top                        until q or Ctrl-C
-  skein top --by backlog           largest backlog first
+  skein top --sort unacked         most unacked messages first
   skein --json top --count 1       one JSON snapshot
 
 Columns: messages published and done (acked or given up) per second; messages that the group has not
-acked, how many of them consumers hold, the number of consumers, and the age of the oldest unacked one.
+acked, how many of them are leased, the number of consumers, and the age of the oldest unacked one.
 For a Kafka group, acked means committed. On a terminal, queues and columns that do not fit are left out.")]
 pub(crate) struct TopArgs {
     /// Time between updates.
@@ -51,7 +51,7 @@ pub(crate) struct TopArgs {
     #[arg(long, value_name = "N", default_value_t = 20)]
     queues: usize,
     /// How to sort the queues.
-    #[arg(long, value_enum, default_value_t = SortKey::Rate)]
+    #[arg(long = "sort", alias = "by", value_name = "COLUMN", value_enum, default_value_t = SortKey::Rate)]
     by: SortKey,
     /// Exit after this many updates [default: run until q or Ctrl-C]
     #[arg(long, value_name = "N")]
@@ -63,8 +63,9 @@ pub(crate) struct TopArgs {
 pub(crate) enum SortKey {
     /// Highest rate first.
     Rate,
-    /// Largest backlog first.
-    Backlog,
+    /// Most unacked messages first.
+    #[value(alias = "backlog")]
+    Unacked,
 }
 
 pub(crate) async fn run(client: &Client, args: TopArgs, output: &Output) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use skein_client::{Group, Queue};
-use skein_proto::broker::GroupBacklog;
+use skein_proto::schema::broker::GroupBacklog;
 use tokio::time::Instant;
 
 use super::SortKey;
@@ -142,7 +142,7 @@ pub(super) fn sort(queues: &mut [QueueActivity], by: SortKey) {
         let by_backlog = other.backlog().cmp(&one.backlog());
         let order = match by {
             SortKey::Rate => by_rate.then(by_backlog),
-            SortKey::Backlog => by_backlog.then(by_rate),
+            SortKey::Unacked => by_backlog.then(by_rate),
         };
         order.then_with(|| one.name.cmp(&other.name))
     });
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(busy.iter().map(rates).collect::<Vec<_>>(), [(30.0, 40.0), (0.0, 0.0), (2.5, 0.0)]);
         sort(&mut busy, SortKey::Rate);
         assert_eq!(names(&busy), ["a", "c", "b"]);
-        sort(&mut busy, SortKey::Backlog);
+        sort(&mut busy, SortKey::Unacked);
         assert_eq!(names(&busy), ["a", "b", "c"], "b was moved back");
     }
 }

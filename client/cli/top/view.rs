@@ -18,6 +18,10 @@ use crate::{
 /// The lines other than table rows: the cluster summary, a blank line, the heading, and the note on omitted queues.
 const OTHER_LINES: usize = 4;
 
+/// The released names, which scripts may look for.
+const PIPED_HEADING: [&str; 9] =
+    ["QUEUE", "PUBLISHED/S", "KEPT", "GROUP", "DONE/S", "UNACKED", "HELD", "CONSUMERS", "OLDEST"];
+
 /// `left_out` queues are not in `queues`. With a screen, those that do not fit are left out too.
 pub(super) fn text(
     topology: &Topology,
@@ -33,7 +37,8 @@ pub(super) fn text(
 fn queue_table(queues: &[QueueActivity], left_out: usize, screen: Option<Screen>) -> String {
     let rows_max = screen.map_or(usize::MAX, |screen| screen.rows.saturating_sub(OTHER_LINES).max(1));
     let age = if screen.is_some() { short_age } else { age };
-    let mut rows = vec![fit::HEADING.map(str::to_owned).to_vec()];
+    let heading = if screen.is_some() { fit::HEADING } else { PIPED_HEADING };
+    let mut rows = vec![heading.map(str::to_owned).to_vec()];
     let (mut queues_left_out, mut groups_left_out) = (left_out, 0);
     for queue in queues {
         let room = rows_max - (rows.len() - 1);
