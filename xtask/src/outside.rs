@@ -1,6 +1,6 @@
 //! Runs `cluster-tests/amqp` and `cluster-tests/kafka`, which check those listeners with outside clients, the benchmark
-//! of `cluster-tests/bench`, and the tests of `client/python` and `cluster-tests/stubs`, in a Python environment of
-//! their own.
+//! of `cluster-tests/bench`, and the tests of `client/python` and `cluster-tests/libraries`, in a Python environment
+//! of their own.
 
 use std::{
     env,
@@ -22,8 +22,8 @@ const DIR: &str = "cluster-tests";
 
 const CLIENT_DIR: &str = "client/python";
 
-/// The test of the Go, Java and TypeScript examples, which also runs their linters.
-const STUBS_DIR: &str = "cluster-tests/stubs";
+/// The scenarios for all client libraries, and the checks of the Go, Java and TypeScript code.
+const LIBRARIES_DIR: &str = "cluster-tests/libraries";
 
 /// The name of a tool that a check needs, and a command that succeeds if it is installed.
 pub(crate) type Prerequisite<'a> = (&'a str, &'a [&'a str]);
@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 28] = [
+const JOBS: [(&str, &str); 30] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -68,9 +68,11 @@ const JOBS: [(&str, &str); 28] = [
     ("kafka/shares", "kafka shares"),
     ("kafka/tokens", "kafka tokens"),
     ("kafka/tools", "kafka tools"),
-    ("stubs/go", "stubs go"),
-    ("stubs/java", "stubs java"),
-    ("stubs/typescript", "stubs typescript"),
+    ("libraries/go", "libraries go"),
+    ("libraries/java", "libraries java"),
+    ("libraries/python", "libraries python"),
+    ("libraries/rust", "libraries rust"),
+    ("libraries/typescript", "libraries typescript"),
 ];
 
 /// Builds the programs, and runs a check of a protocol.
@@ -123,7 +125,7 @@ pub(crate) fn job(root: &Path, protocol: &str, arguments: &[&str]) -> Result<Exi
     let mut command = match (protocol, arguments) {
         ("python", ["pages"]) => pytest(root, "cluster-tests/bench", &[]),
         ("python", _) => pytest(root, CLIENT_DIR, &[]),
-        ("stubs", [language]) => pytest(root, STUBS_DIR, &["-k", &format!("[{language}]")]),
+        ("libraries", [language]) => pytest(root, LIBRARIES_DIR, &["-k", &format!("[{language}")]),
         ("company", _) => company(root),
         _ => runner(root, protocol, &suite::planted_node()?, &target_dir()?.join("debug"), arguments),
     }?;
@@ -149,7 +151,7 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
         (root.join(DIR).join(HARNESS), &folders[..], &all[..]),
         (root.join(CLIENT_DIR), &[], &all[..]),
         // Tests have no annotations for mypy to check.
-        (root.join(STUBS_DIR), &[], &all[..2]),
+        (root.join(LIBRARIES_DIR), &[], &all[..2]),
     ];
     for (dir, paths, checks) in projects {
         for check in checks {
@@ -170,7 +172,7 @@ fn is_skipped(command: &str) -> Result<bool> {
         (
             "a network namespace",
             &network,
-            !["lint", "client", "pages", "go", "java", "typescript"].contains(&command),
+            !["lint", "client", "pages", "go", "java", "python", "rust", "typescript"].contains(&command),
         ),
         ("micromamba", &["micromamba", "--version"], command == "differential"),
         (

@@ -132,6 +132,8 @@ const OTHER_COUNTERS: &[&str] = &[
     "nodes removed",
     "planted bugs",
     "queues followed on every node",
+    "messages resolved by an operator",
+    "partial steps of the history",
     "redriven messages",
     "redriven messages held to their order",
     "replies",

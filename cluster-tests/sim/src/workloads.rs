@@ -6,12 +6,14 @@ mod backup;
 mod compaction;
 mod disaster;
 mod groups;
+mod history;
 mod kafka;
 mod kafka_groups;
 mod kafka_shares;
 mod kafka_transactions;
 mod limits;
 mod partitions;
+mod poison;
 mod queues;
 mod reads;
 mod redrive;
@@ -65,6 +67,8 @@ async fn run_until_healed(cx: &Clients) -> Result<()> {
             Work::Groups => groups::run(cx).boxed_local(),
             Work::Limits => limits::run(cx).boxed_local(),
             Work::Redrive => redrive::run(cx).boxed_local(),
+            Work::Poison => poison::run(cx).boxed_local(),
+            Work::History => history::run(cx).boxed_local(),
             Work::Backup => backup::run(cx).boxed_local(),
             Work::Reads => reads::run(cx).boxed_local(),
             Work::Transactions => transactions::run(cx).boxed_local(),

@@ -100,6 +100,9 @@ pub(crate) enum Work {
     Transactions,
     KafkaShares,
     AmqpOperator,
+    Poison,
+    // No seed draws those from here on.
+    History,
 }
 
 /// Choices that replace those of the seed.
@@ -186,7 +189,8 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         world.healed_at = faults.iter().map(|fault| fault.during.end).fold(world.healed_at, Duration::max);
         return (world.fit_segments(&faults), faults);
     }
-    let (basic_work, added_work) = Work::value_variants().split_at(Work::KafkaTransactions as usize);
+    let (basic_work, added_work) =
+        Work::value_variants()[..Work::History as usize].split_at(Work::KafkaTransactions as usize);
     let mut world = draw_settings(basic_work, random);
     // Placement has its own generator, so that these draws do not change the seeds that move no replicas.
     let placement = &mut SmallRng::seed_from_u64(seed.rotate_left(32));
@@ -298,7 +302,7 @@ impl Work {
             | Self::KafkaTransactions
             | Self::Transactions
             | Self::KafkaShares => THIRD_RELEASE,
-            Self::AmqpOperator => FeatureLevel::NEWEST,
+            Self::AmqpOperator | Self::Poison | Self::History => FeatureLevel::NEWEST,
         }
     }
 }

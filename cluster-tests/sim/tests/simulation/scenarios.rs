@@ -123,3 +123,28 @@ fn a_lagging_replica_does_not_split_every_vote_of_a_failover() {
     assert!(run.logged(1, "fast failover elected no leader").is_empty(), "{}", run.0);
     assert_eq!(run.elected(5..6), [1], "{}", run.0);
 }
+
+#[test]
+fn a_founder_that_is_ahead_of_its_peers_waits_for_no_election_timeout() {
+    let run = Run::script("");
+    assert!(run.logged(1, "the cluster's feature level is raised")[0] < 600, "{}", run.0);
+}
+
+#[test]
+fn the_history_is_true_through_handovers_and_survives_a_rolling_restart() {
+    let restarts = "stop:3:23000..24000 stop:1:33000..34000 stop:2:43000..44000";
+    let run = Run::script(&format!(
+        "transfer:3:13000..14000 {restarts} pause-planner::54000..55000 --work history"
+    ));
+    assert!(run.elected(10..50).len() >= 2, "{}", run.0);
+    assert_eq!(run.count("partial steps of the history"), 0, "{}", run.0);
+    let run = Run::script("crash:2:13000..30000 --work history");
+    assert_eq!(run.count("partial steps of the history"), 1, "{}", run.0);
+}
+
+#[test]
+fn an_operator_resolves_poison_messages_while_leaders_die() {
+    let run =
+        Run::script("crash:2:5000..7000 power-loss:1:12000..14000 cut-off:3:19000..22000 --work poison");
+    assert!(run.count("messages resolved by an operator") >= 10, "{}", run.0);
+}

@@ -169,7 +169,7 @@ async fn check_kafka_group(cluster: &Cluster, skein: &Skein) -> Result<()> {
     })
     .await?;
     let (has_succeeded, said) = skein.on_terminal("group seek clicks stats --to first", "n\n").await?;
-    ensure!(!has_succeeded && said.contains("Its lag there will be 5. [y/N]"), "{said}");
+    ensure!(!has_succeeded && said.contains("It will have 5 unacked there. [y/N]"), "{said}");
     let top = "top --count 1 --interval 100ms --by backlog";
     shows(skein, top, "/queues/0/kafka_groups/0/unacked_count", 4).await?;
     let moved = first(skein, "group seek clicks stats --to next").await?;

@@ -282,6 +282,9 @@ fn on_call_rows() -> Vec<Row> {
         "Connections/CloseConnection" CloseConnectionRequest { id: "1-gone" } => ADMIN, Unspecified;
         "Backlogs/ListBacklogs" ListBacklogsRequest {} => IN_NAMESPACE;
         "Backlogs/ListBacklogs" ListBacklogsRequest { queue: "parts" } => DESCRIBERS;
+        "Backlogs/ListUnacked" ListUnackedRequest { queue: "q", group: "g" } => CONSUMERS;
+        "Backlogs/ResolveMessage" ResolveMessageRequest { queue: "q", group: "g" } => CONSUMERS, InvalidSetting;
+        "Backlogs/PauseGroup" PauseGroupRequest { queue: "q", group: "g", resume: true } => CONSUMERS;
         "Backlogs/ResetKafkaGroup" ResetKafkaGroupRequest { name: "gone", queue: "q", position: first }
             => CONSUMERS, GroupNotFound;
         "Backlogs/ResetKafkaGroup" ResetKafkaGroupRequest { name: "gone", queue: "other", position: first }

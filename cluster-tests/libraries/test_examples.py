@@ -20,14 +20,16 @@ PATIENCE_S = 120
 ORDERS = [f"order {number:03}" for number in range(500)]
 
 # The build and run commands of each example. Java's lints are in pom.xml, and tsc is part of the build.
+# The builds for Go and TypeScript also lint and test the package that the example uses.
 LANGUAGES = {
-    "go": ('./generate.sh && go build -o bin/example && go vet . && ! gofmt -l *.go | grep ""', "bin/example"),
+    "go": ('../../go/check.sh && go build -o bin/example && go vet . && ! gofmt -l *.go | grep ""', "bin/example"),
     "java": (
         "mvn -B -q compile dependency:copy-dependencies",
         "java -XX:TieredStopAtLevel=1 -cp target/classes:target/dependency/* example.Main",
     ),
     "typescript": (
-        "npm ci --loglevel=error --ignore-scripts --no-audit --no-fund && npm run build && npm run lint",
+        "npm install --loglevel=error --no-audit --no-fund && npm run build && npm run lint"
+        " && cd ../../typescript && npm run lint && npm test",
         "node dist/main.js",
     ),
 }
