@@ -12,7 +12,7 @@ use skein_proto::{
     CLUSTER_ID_METADATA, REASON_TRAILER,
     broker::{self, Reason, cluster_server, queues_server, topics_server},
     limits,
-    node::{self, broker_server},
+    schema::node::{self, broker_server},
 };
 use tokio::{
     net::TcpListener,

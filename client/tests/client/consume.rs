@@ -6,7 +6,7 @@ use futures::{Stream, StreamExt};
 use prost::Message as _;
 use skein_proto::{
     broker::{self, Reason},
-    node::{
+    schema::node::{
         self, GroupStart, broker_server, consume_request::Request as Consume, position::Position as Place,
     },
 };

@@ -107,3 +107,13 @@ async fn an_answer_that_nobody_waits_for_holds_up_no_server() {
     let ended = soon("an end", server).await.unwrap_err();
     assert_eq!(ended.reason(), Reason::QueueNotFound);
 }
+
+#[tokio::test]
+async fn a_reply_continues_the_trace_of_its_request() {
+    let (_cluster, client, serving) = start().await;
+    let requester = client.requester().await.unwrap();
+    let request = Message::new("a").header("traceparent", "00-4bf9-00f0-01").header("tracestate", "shop=7");
+    let asking = requester.request("tax", request.clone().header("region", "eu"), TIMEOUT);
+    assert_eq!(soon("an answer", asking).await.unwrap().headers, request.headers);
+    serving.abort();
+}
