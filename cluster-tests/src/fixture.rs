@@ -268,6 +268,10 @@ impl<'a> LoneNode<'a> {
             let ran = time::timeout(COMMAND_LIMIT, Box::pin(self.move_message(queues))).await;
             return ran.context("it does not end")?.map(|()| String::new());
         }
+        if let Some(queue) = command.strip_prefix("@fail ") {
+            let ran = time::timeout(COMMAND_LIMIT, Box::pin(self.fail_message(queue))).await;
+            return ran.context("it does not end")?.map(|()| String::new());
+        }
         if let Some(command) = command.strip_prefix("@labels ") {
             let ran = time::timeout(COMMAND_LIMIT, labels::run(self.cluster.channel(NODE)?, command)).await;
             return ran.context("it does not end")?.with_context(|| format!("`@labels {command}`"));
@@ -290,6 +294,15 @@ impl<'a> LoneNode<'a> {
         let mut consumer = client.consumer(from, "movers").credit_messages(1).build().await?;
         let delivery = consumer.next().await.context("the consumer has ended")??;
         client.transaction().ack(&delivery).publish(to, Message::new("moved")).commit().await?;
+        consumer.close().await;
+        Ok(())
+    }
+
+    /// Nacks a message with an error text.
+    async fn fail_message(&self, queue: &str) -> Result<()> {
+        let client = self.cluster.client_builder().servers(self.cluster.addresses()).connect().await?;
+        let mut consumer = client.consumer(queue, "default").build().await?;
+        consumer.next().await.context("the consumer has ended")??.nack_with("no card").await?;
         consumer.close().await;
         Ok(())
     }

@@ -44,10 +44,7 @@ use skein_node_env::{
     telemetry::TRACES,
 };
 use skein_node_raft::RaftGroup;
-use skein_proto::{
-    ids::{Offset, QueueId},
-    limits::GROUP_CONSUMERS_LISTED_MAX,
-};
+use skein_proto::ids::{Offset, QueueId};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
@@ -65,8 +62,8 @@ use super::{
     departures::Departures,
     group_updates::GroupMembers,
     handle::{
-        DeliveryHandle, FilterScan, GroupCounts, Inspection, JoinError, JoinMode, Question, Request,
-        ResumedMessages, SettleError, Subscribe, SubscribeError, SubscribeReply, UnsettledRange,
+        DeliveryHandle, FilterScan, GroupCounts, JoinError, JoinMode, Question, Request, ResumedMessages,
+        SettleError, Subscribe, SubscribeError, SubscribeReply, UnsettledRange,
     },
     internal_client::InternalClient,
     outbox::{OutboxItem, OutboxSender, outbox},
@@ -472,17 +469,6 @@ impl Deliverer {
                     has_begun: self.dispatcher.has_begun(key),
                 });
             }
-        }
-    }
-
-    fn inspect(&self, key: GroupKey) -> Inspection {
-        let ready = self.group.replica().with_messages(|shard| ready_count(&self.dispatcher, shard, key));
-        let members = self.members.consumers(key);
-        let consumers =
-            members.filter_map(|(id, name)| Some((name.to_owned(), self.dispatcher.load_of(id)?)));
-        Inspection {
-            consumers: consumers.take(GROUP_CONSUMERS_LISTED_MAX).collect(),
-            waits: self.dispatcher.waits(key, ready, self.now()),
         }
     }
 

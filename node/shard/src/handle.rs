@@ -18,7 +18,7 @@ use super::{
     outbox::{DeliveryOutbox, OutboxItem},
     questions::{Answer, ReadyCounts, ReadyError, RetireIf},
     redrive::Suspension,
-    unacked::{ReportedErrors, Resolution, ResolveError, UnackedMessage},
+    unacked::{ReportedErrors, Resolution, UnackedMessage},
 };
 
 /// Handle to a running delivery task.
@@ -180,6 +180,26 @@ impl From<SettleError> for ReadyError {
             SettleError::OutcomeUnknown => Self::OutcomeUnknown,
         }
     }
+}
+
+/// Why a message was not resolved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ResolveError {
+    /// The group has no such unacked message.
+    #[error("the group has acked it or given it up, or it was never published")]
+    NotUnacked,
+    /// The dispatcher cannot take it out now.
+    #[error("it is being settled, or lies too far behind the oldest unacked message; try again later")]
+    Busy,
+    /// A retry would not lead to a delivery, for this reason.
+    #[error("{0}")]
+    NoRetry(&'static str),
+    /// A dead message would be dropped.
+    #[error("the queue has no dead-letter queue and parks nothing; ack the message to drop it")]
+    NowhereToKeep,
+    /// This node has stopped leading.
+    #[error(transparent)]
+    Settle(#[from] SettleError),
 }
 
 /// A group's counts that only the leader knows.

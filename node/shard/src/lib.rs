@@ -38,6 +38,8 @@ mod unacked;
 
 pub use bodies::{Bodies, BodyError, BodyReader, Piece};
 pub use group_updates::{GroupUpdate, GroupUpdates};
+#[doc(hidden)]
+pub use handle::ResolveError;
 pub use handle::{
     DeliveryHandle, GroupConsumer, GroupCounts, Inspection, JoinError, JoinMode, LeaderSubscription,
     ResumedMessages, SettleError, SettleItem, SettleKind, SubscribeError, UnsettledRange,
@@ -50,7 +52,7 @@ pub use redrive::Suspension;
 pub use server::{ShardServer, ShardServers, raise_of};
 pub use skein_node_core::dispatch::ConsumerOptions;
 #[doc(hidden)]
-pub use unacked::{ReportedErrors, Resolution, ResolveError, UnackedMessage};
+pub use unacked::{ReportedErrors, Resolution, UnackedMessage};
 
 /// The former name of [`GroupUpdates`].
 #[deprecated(since = "0.2.0", note = "use `GroupUpdates`")]

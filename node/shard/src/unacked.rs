@@ -9,8 +9,6 @@ use skein_node_core::{
 };
 use skein_proto::{ids::Offset, limits::ERROR_BYTES_MAX};
 
-use super::handle::SettleError;
-
 /// A message that a group has neither acked nor given up.
 #[derive(Debug, Clone)]
 pub struct UnackedMessage {
@@ -37,26 +35,6 @@ pub enum Resolution {
     DeadLetter,
     /// It is delivered again now.
     Retry,
-}
-
-/// Why a message was not resolved.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ResolveError {
-    /// The group has no such unacked message.
-    #[error("the group has acked it or given it up, or it was never published")]
-    NotUnacked,
-    /// The dispatcher cannot take it out now.
-    #[error("it is being settled, or lies too far behind the oldest unacked message; try again later")]
-    Busy,
-    /// A retry would not lead to a delivery, for this reason.
-    #[error("{0}")]
-    NoRetry(&'static str),
-    /// A dead message would be dropped.
-    #[error("the queue has no dead-letter queue and parks nothing; ack the message to drop it")]
-    NowhereToKeep,
-    /// This node has stopped leading.
-    #[error(transparent)]
-    Settle(#[from] SettleError),
 }
 
 /// The errors in one settlement, as far as a group could keep them.

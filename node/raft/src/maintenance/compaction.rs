@@ -152,7 +152,7 @@ impl Compactor {
         let mut left_count = plan.rewrite.len();
         let bytes_per_s = REWRITE_BYTES_PER_S * if pressure.is_disk() { LOW_DISK_SPEEDUP } else { 1 };
         for (segment, live_bytes) in chosen {
-            // Replicas append meanwhile, and the end of a segment may stay unused. They leave room for one rewrite only.
+            // Replicas append meanwhile, and the end of a segment may stay unused. Only one rewrite is sure to fit.
             let taken_bytes = match plan.retire.is_empty() {
                 true => 0,
                 false => self.log.stats().bytes_written - written_before + self.log.segment_bytes(),

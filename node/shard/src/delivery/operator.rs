@@ -1,4 +1,4 @@
-//! Lists a group's unacked messages, and settles one of them for an operator.
+//! Describes a group and its unacked messages, and settles one of them for an operator.
 
 use std::sync::Arc;
 
@@ -7,19 +7,31 @@ use skein_node_core::{
     dispatch::{GroupKey, MessageState},
     offsets::OffsetRange,
 };
-use skein_proto::{features::FeatureLevel, ids::Offset};
+use skein_proto::{features::FeatureLevel, ids::Offset, limits::GROUP_CONSUMERS_LISTED_MAX};
 
 use super::{
     super::{
-        handle::Resolve,
+        handle::{Inspection, Resolve, ResolveError},
         pending_settlements::PendingSettlements,
         stored::{StoredMessages, held_acks},
-        unacked::{Resolution, ResolveError, UnackedMessage},
+        unacked::{Resolution, UnackedMessage},
     },
     Deliverer,
+    ready::ready_count,
 };
 
 impl Deliverer {
+    pub(super) fn inspect(&self, key: GroupKey) -> Inspection {
+        let ready = self.group.replica().with_messages(|shard| ready_count(&self.dispatcher, shard, key));
+        let members = self.members.consumers(key);
+        let consumers =
+            members.filter_map(|(id, name)| Some((name.to_owned(), self.dispatcher.load_of(id)?)));
+        Inspection {
+            consumers: consumers.take(GROUP_CONSUMERS_LISTED_MAX).collect(),
+            waits: self.dispatcher.waits(key, ready, self.now()),
+        }
+    }
+
     /// Returns the first unacked messages from an offset on.
     pub(super) fn unacked(
         &self,

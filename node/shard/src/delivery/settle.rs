@@ -44,6 +44,28 @@ impl Deliverer {
         errors: ReportedErrors,
         reply: SettleReply,
     ) {
+        let (ended, unsettled) = self.end_leases(key, items);
+        if ended.is_empty() {
+            let _ = reply.send(Ok(unsettled));
+            return;
+        }
+        if !errors.by_offset.is_empty() {
+            Box::pin(self.replicate_errors(key, errors.by_offset, &ended.returns)).await;
+        }
+        if is_planted(Bug::AckAnsweredEarly) {
+            let _ = reply.send(Ok(unsettled));
+            self.replicate(key, ended, Vec::new(), None).await;
+            return;
+        }
+        self.replicate(key, ended, unsettled, Some(reply)).await;
+    }
+
+    /// Returns what has to be replicated, and the messages that their consumers do not hold.
+    fn end_leases(
+        &mut self,
+        key: GroupKey,
+        items: Vec<SettleItem>,
+    ) -> (PendingSettlements, Vec<UnsettledRange>) {
         let now = self.now();
         let mut ended = PendingSettlements::default();
         let mut unsettled = Vec::new();
@@ -98,19 +120,7 @@ impl Deliverer {
                 }
             }
         }
-        if ended.is_empty() {
-            let _ = reply.send(Ok(unsettled));
-            return;
-        }
-        if !errors.by_offset.is_empty() {
-            Box::pin(self.replicate_errors(key, errors.by_offset, &ended.returns)).await;
-        }
-        if is_planted(Bug::AckAnsweredEarly) {
-            let _ = reply.send(Ok(unsettled));
-            self.replicate(key, ended, Vec::new(), None).await;
-            return;
-        }
-        self.replicate(key, ended, unsettled, Some(reply)).await;
+        (ended, unsettled)
     }
 
     /// Comes before the returns, since a dead letter is moved as soon as its return is applied.

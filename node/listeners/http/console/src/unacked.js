@@ -38,10 +38,13 @@ export function unackedCard(queue, group, found) {
     ["#Attempts", (message) => amount(message.attempts)],
     ["Consumer", ({ consumer }) => consumer || muted("–")],
     ["Last error", ({ error }) => foldedText(error)],
-    ["_Actions", (message) => row(ACTIONS.map((how) =>
+    ["_Actions", (message) => row(ACTIONS.filter(({ action }) => action !== "RETRY" || mayRetry(message)).map((how) =>
       button(how.verb, () => resolve(queue, group, message, how), how.action === "ACK" ? "danger" : undefined)))],
   ]));
 }
+
+/** @type {(message: UnackedMessage) => boolean} */
+const mayRetry = ({ state, attempts }) => attempts > 0 && /_(LEASED|DELAYED)$/.test(state);
 
 /**
  * The page of one partition is told that partition's number too.

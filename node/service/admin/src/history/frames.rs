@@ -398,6 +398,6 @@ mod tests {
         assert_eq!(copy(&old, &mut restarted, 400), COPY_CALLS_MAX);
         assert_eq!(restarted.points(&name("orders"), 0), old.points(&name("orders"), 0));
         assert_eq!(restarted.gaps(400 * STEP_MS).partial_at_ms, [100 * STEP_MS]);
-        assert_eq!(Arc::strong_count(&restarted.frames[359].rows), 300);
+        assert_eq!(Arc::strong_count(&restarted.frames[359].rows), 359, "all but the partial one");
     }
 }
