@@ -10,6 +10,7 @@ mod labels;
 mod script;
 
 use std::{
+    collections::BTreeSet,
     env, fs,
     path::{Path, PathBuf},
     process::Stdio,
@@ -21,6 +22,7 @@ use futures::future;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skein_client::Message;
+use skein_proto::{features::FeatureLevel, names};
 use tokio::{process::Command, time};
 
 use self::script::{Script, Step};
@@ -240,10 +242,12 @@ impl<'a> LoneNode<'a> {
     /// Starts the node, asks all questions at once, and stops it.
     async fn ask(&mut self, opening: &Opening) -> Result<Vec<Vec<Value>>> {
         self.start(opening.after_s).await?;
+        let added = self.wait_for_delay_queues(opening).await.with_context(|| self.cluster.log_tails())?;
         let answers = future::try_join_all(opening.questions.iter().map(async |question| {
             let printed = self.run(&question.command).await?;
             let mut values = printed.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
             values.iter_mut().for_each(|value| abridge(value, &question.ignored));
+            subtract_queues(&mut values, &added);
             if question.command.contains(" consume ") {
                 // The order of deliveries is the dispatcher's choice, and not stored.
                 values.sort_by_cached_key(|value| (value["offset"].as_u64(), value["key"].to_string()));
@@ -253,6 +257,25 @@ impl<'a> LoneNode<'a> {
         let answers = answers.await.with_context(|| self.cluster.log_tails())?;
         self.cluster.terminate(NODE).await?;
         Ok(answers)
+    }
+
+    /// Waits for the queues that the upgrade creates for older delayed exchanges, and returns their names.
+    async fn wait_for_delay_queues(&self, opening: &Opening) -> Result<BTreeSet<String>> {
+        let nodes = self.cluster.topology(NODE).await?.nodes;
+        if nodes.iter().all(|node| node.feature_level < FeatureLevel::DELAY_QUEUES.get()) {
+            return Ok(BTreeSet::new());
+        }
+        let recorded = || opening.questions.iter().flat_map(|question| &question.answer);
+        let added: BTreeSet<_> = recorded()
+            .filter(|value| value["declaration"]["delayed"] == true)
+            .filter_map(|topic| topic["topic"].as_str().map(names::delay_queue))
+            .filter(|name| !recorded().any(|value| value["queue"] == *name))
+            .collect();
+        for name in &added {
+            let show = format!("skein queue show '{name}'");
+            wait::until("the delay queue", COMMAND_LIMIT, async || self.run(&show).await).await?;
+        }
+        Ok(added)
     }
 
     async fn run(&self, command: &str) -> Result<String> {
@@ -340,6 +363,16 @@ fn check_coverage(dump: &Value) -> Result<()> {
         "a shard lacks checkpoint or tail: {dump}"
     );
     Ok(())
+}
+
+/// Removes queues of the default namespace from an answer's lists and counts.
+fn subtract_queues(answer: &mut Vec<Value>, queues: &BTreeSet<String>) {
+    answer.retain(|value| !value["queue"].as_str().is_some_and(|name| queues.contains(name)));
+    for namespace in answer.iter_mut().filter(|value| value["namespace"] == "default") {
+        if let Some(count) = namespace["queue_count"].as_u64() {
+            namespace["queue_count"] = json!(count.checked_sub(queues.len() as u64));
+        }
+    }
 }
 
 fn abridge(value: &mut Value, ignored: &[String]) {
