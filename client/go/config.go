@@ -58,7 +58,7 @@ func (c *Config) resolve() error {
 		}
 		match := serverPattern.FindStringSubmatch(server)
 		if match == nil {
-			// What precedes an @ may be a password.
+			// The text before an @ may be a password.
 			shown := regexp.MustCompile(".*@").ReplaceAllString(server, "...@")
 			return invalid("%q is not the address of a node; write host:port", shown)
 		}

@@ -23,7 +23,7 @@ use crate::{
 /// The shortest key that Standard Webhooks allows.
 const KEY_BYTES_MIN: usize = 24;
 
-/// What CloudEvents escapes in a header, besides all that is not ASCII.
+/// The ASCII characters that CloudEvents escapes in a header. Non-ASCII characters are always escaped.
 const ESCAPED_IN_ATTRIBUTE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
 const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');

@@ -144,7 +144,7 @@ function isOn(name: string): boolean {
 
 function addressOf(server: string): string {
   const [, address, port] = ADDRESS.exec(server) ?? [];
-  // What precedes an @ may be a password.
+  // The text before an @ may be a password.
   const problem = `"${server.replace(/.*@/s, "...@")}" is not the address of a node; write host:port`;
   check(address && Number(port) > 0 && URL.canParse(`http://${address}`), problem);
   return address;

@@ -1,4 +1,4 @@
-// What `process` and `serve` do with one message.
+// The handling of one message in `process` and `serve`.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { isGeneratorFunction, isGeneratorObject } from "node:util/types";

@@ -1,4 +1,4 @@
-// What the shared scenarios in cluster-tests/libraries leave out.
+// Tests of behaviour that the shared scenarios in cluster-tests/libraries do not cover.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";

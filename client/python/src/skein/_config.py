@@ -154,7 +154,7 @@ def _addresses(servers: str | Sequence[str]) -> tuple[list[str], set[str]]:
     for server in filter(None, map(str.strip, given)):
         match = _ADDRESS.fullmatch(server)
         if not match or not 0 < int(match[3]) < 2**16:
-            # What precedes an @ may be a password.
+            # The text before an @ may be a password.
             shown = re.sub(r".*@", "...@", server)
             raise ValueError(f"{shown!r} is not the address of a node; write host:port")
         addresses.append(match[2])
