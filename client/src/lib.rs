@@ -160,52 +160,52 @@ pub use crate::topology::MemberState as NodeStanding;
 mod guide {
     #[doc = include_str!("../../README.md")]
     struct Readme;
-    #[doc = include_str!("../../docs/guide/connecting.md")]
+    #[doc = include_str!("../../docs/build-services/connecting.md")]
     struct Connecting;
-    #[doc = include_str!("../../docs/guide/users.md")]
+    #[doc = include_str!("../../docs/operate/users.md")]
     struct Users;
-    #[doc = include_str!("../../docs/guide/publishing.md")]
+    #[doc = include_str!("../../docs/build-services/publishing.md")]
     struct Publishing;
-    #[doc = include_str!("../../docs/guide/consuming.md")]
+    #[doc = include_str!("../../docs/build-services/consuming.md")]
     struct Consuming;
-    #[doc = include_str!("../../docs/guide/dead-letters.md")]
+    #[doc = include_str!("../../docs/build-services/dead-letters.md")]
     struct DeadLetters;
-    #[doc = include_str!("../../docs/guide/parking.md")]
+    #[doc = include_str!("../../docs/build-services/parking.md")]
     struct Parking;
-    #[doc = include_str!("../../docs/guide/retention.md")]
+    #[doc = include_str!("../../docs/build-services/retention.md")]
     struct Retention;
-    #[doc = include_str!("../../docs/guide/length-limits.md")]
+    #[doc = include_str!("../../docs/build-services/length-limits.md")]
     struct LengthLimits;
-    #[doc = include_str!("../../docs/guide/expiry.md")]
+    #[doc = include_str!("../../docs/build-services/expiry.md")]
     struct Expiry;
-    #[doc = include_str!("../../docs/guide/scheduling.md")]
+    #[doc = include_str!("../../docs/build-services/scheduling.md")]
     struct Scheduling;
-    #[doc = include_str!("../../docs/guide/priorities.md")]
+    #[doc = include_str!("../../docs/build-services/priorities.md")]
     struct Priorities;
-    #[doc = include_str!("../../docs/guide/single-active-consumer.md")]
+    #[doc = include_str!("../../docs/build-services/single-active-consumer.md")]
     struct SingleActiveConsumer;
-    #[doc = include_str!("../../docs/guide/request-reply.md")]
+    #[doc = include_str!("../../docs/build-services/request-reply.md")]
     struct RequestReply;
-    #[doc = include_str!("../../docs/guide/nodes.md")]
+    #[doc = include_str!("../../docs/operate/nodes.md")]
     struct Nodes;
-    #[doc = include_str!("../../docs/guide/placement.md")]
+    #[doc = include_str!("../../docs/operate/placement.md")]
     struct Placement;
-    #[doc = include_str!("../../docs/guide/order-by-key.md")]
+    #[doc = include_str!("../../docs/build-services/order-by-key.md")]
     struct OrderByKey;
-    #[doc = include_str!("../../docs/guide/partitions.md")]
+    #[doc = include_str!("../../docs/build-services/partitions.md")]
     struct Partitions;
-    #[doc = include_str!("../../docs/guide/topics.md")]
+    #[doc = include_str!("../../docs/build-services/topics.md")]
     struct Topics;
-    #[doc = include_str!("../../docs/guide/deduplication.md")]
+    #[doc = include_str!("../../docs/build-services/deduplication.md")]
     struct Deduplication;
-    #[doc = include_str!("../../docs/guide/filters.md")]
+    #[doc = include_str!("../../docs/build-services/filters.md")]
     struct Filters;
-    #[doc = include_str!("../../docs/guide/replay.md")]
+    #[doc = include_str!("../../docs/build-services/replay.md")]
     struct Replay;
-    #[doc = include_str!("../../docs/guide/changing-settings.md")]
+    #[doc = include_str!("../../docs/build-services/changing-settings.md")]
     struct ChangingSettings;
-    #[doc = include_str!("../../docs/guide/compaction.md")]
+    #[doc = include_str!("../../docs/build-services/compaction.md")]
     struct Compaction;
-    #[doc = include_str!("../../docs/guide/transactions.md")]
+    #[doc = include_str!("../../docs/build-services/transactions.md")]
     struct Transactions;
 }

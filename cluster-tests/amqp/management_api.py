@@ -12,7 +12,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-MANUAL = Path(__file__).parents[2] / "docs" / "management-api.md"
+MANUAL = Path(__file__).parents[2] / "docs/operate/management-api.md"
 STATISTICS_LIMIT_S = 15
 
 

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/moving-from-rabbitmq.md under traffic, and counts every message."""
+"""Runs the commands of docs/operate/moving-from-rabbitmq.md under traffic, and counts every message."""
 
 import os
 import re
@@ -14,7 +14,7 @@ from harness import KILLS, Killer, Skein, wait_until
 from rabbitmq import RabbitMq
 from stream_queues import Reader, connect, count
 
-PAGE = Path(__file__).parents[2] / "docs" / "moving-from-rabbitmq.md"
+PAGE = Path(__file__).parents[2] / "docs/operate/moving-from-rabbitmq.md"
 
 
 class Application:

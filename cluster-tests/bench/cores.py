@@ -1,4 +1,4 @@
-"""Measures the CPU time of a node's serial parts, and models three nodes with 16 cores each. See docs/many-cores.md."""
+"""Measures the CPU time of a node's serial parts, and models three nodes with 16 cores each. See docs/contribute/many-cores.md."""
 
 import os
 import re

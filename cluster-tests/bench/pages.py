@@ -31,8 +31,8 @@ from results import (
 )
 from wording import MEANINGS, amount, number, times
 
-PUBLISHED = "docs/performance.json"
-PAGE = "docs/performance.md"
+PUBLISHED = "docs/learn/performance.json"
+PAGE = "docs/learn/performance.md"
 
 NO_PEER = "No peer was measured."
 

@@ -1,4 +1,4 @@
-"""Sets up the company of docs/guide/company.md from that page's own settings: names, a CA, nodes and HAProxy."""
+"""Sets up the company of docs/operate/company.md from that page's own settings: names, a CA, nodes and HAProxy."""
 
 import json
 import os
@@ -24,7 +24,7 @@ NEW_CERTIFICATE = "openssl req -x509 -newkey rsa:2048 -noenc -days 60"
 
 
 def blocks(language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", (HERE / "../../docs/guide/company.md").read_text(), re.S)
+    return re.findall(rf"```{language}\n(.*?)```", (HERE / "../../docs/operate/company.md").read_text(), re.S)
 
 
 def words(line: str) -> list[str]:

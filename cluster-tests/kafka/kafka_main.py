@@ -49,7 +49,7 @@ def parse() -> argparse.Namespace:
     tools = commands.add_parser("tools", help="Kafka's command line tools, and requests that are not supported")
     tools.add_argument("--kafka", action="store_true", help="against Kafka, which confirms the expected output")
     commands.add_parser("compression", help="the bytes that consumers get from compacted topics, for each codec")
-    commands.add_parser("move", help="docs/moving-from-kafka.md under live traffic, to Skein and back")
+    commands.add_parser("move", help="docs/operate/moving-from-kafka.md under live traffic, to Skein and back")
     commands.add_parser("check", help="skein check kafka, on a Kafka broker")
     acted = commands.add_parser("operators", help="random actions of an operator on Kafka and on Skein")
     acted.add_argument("--seed", type=int, default=1, help="the first seed")

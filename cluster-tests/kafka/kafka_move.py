@@ -1,4 +1,4 @@
-"""Follows docs/moving-from-kafka.md under live traffic, to Skein and back, and counts every record."""
+"""Follows docs/operate/moving-from-kafka.md under live traffic, to Skein and back, and counts every record."""
 
 import re
 import subprocess
@@ -14,7 +14,7 @@ from harness import Skein, wait_until
 from kafka_mirror import INTERNAL_TOPICS, SOURCE
 from traffic import PARTITIONS, TOPIC, Traffic
 
-PAGE = Path(__file__).parents[2] / "docs/moving-from-kafka.md"
+PAGE = Path(__file__).parents[2] / "docs/operate/moving-from-kafka.md"
 GROUP = "mail"
 TOOLS = {
     "kafka-consumer-groups.sh": "consumer.group.ConsumerGroupCommand",

@@ -1,7 +1,7 @@
 //! Runs real Skein clusters under faults, and checks their behaviour.
 //!
 //! A run is recorded as a [`history::History`]; [`checks::judge`] decides whether the broker met its guarantees in it.
-//! `docs/testing.md` explains how the pieces fit, and how to repeat a run that failed.
+//! `docs/contribute/testing.md` explains how the pieces fit, and how to repeat a run that failed.
 
 pub mod amqp;
 pub mod by_hand;

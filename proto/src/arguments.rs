@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn the_docs_list_the_policy_keys_without_effect() {
-        let page = include_str!("../../docs/without-effect.md");
+        let page = include_str!("../../docs/build-services/without-effect.md");
         for key in TUNING_POLICY_KEYS {
             assert!(page.contains(&format!("`{key}`")), "{key}");
         }

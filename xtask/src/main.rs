@@ -35,7 +35,7 @@ usage: cargo xtask <command>
   lints    clippy; ruff and mypy for Python; eslint and tsc for the console; helm and shellcheck; package
   amqp     outside clients' tests, and the comparison with RabbitMQ; see amqp --help
   kafka    the same for Kafka's protocol; see kafka --help
-  bench    Skein beside its latest release and its peers; writes docs/performance.md; see bench --help
+  bench    Skein beside its latest release and its peers; writes docs/learn/performance.md; see bench --help
   tidy     the rules of this repository that neither rustfmt nor clippy checks
   package  packages the published crates, and checks what is in them
   install  installs the programs from those packages and from the last commit, and runs the demo with each

@@ -227,7 +227,7 @@ const fn sampled(bug: &'static str, test: &'static str, check: &'static str) -> 
 pub(crate) fn run(root: &Path, bugs: &[&str]) -> Result<ExitCode> {
     for bug in bugs {
         let is_known = PLANTS.iter().any(|plant| plant.bug == *bug);
-        ensure!(is_known, "there is no bug {bug:?}; docs/testing.md has their names");
+        ensure!(is_known, "there is no bug {bug:?}; docs/contribute/testing.md has their names");
     }
     let chosen = PLANTS.iter().filter(|plant| bugs.is_empty() || bugs.contains(&plant.bug));
     suite::run_jobs(root, jobs(&Build::cluster_tests(root)?, chosen)?)
@@ -279,14 +279,17 @@ mod tests {
         let variants = node.lines().filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
         let is_name = |name: &&str| name.chars().all(char::is_alphanumeric);
         let mut planted: BTreeSet<_> = variants.filter(is_name).collect();
-        let documentation = include_str!("../../docs/testing.md");
+        let documentation = include_str!("../../docs/contribute/testing.md");
         for Plant { bug, test, .. } in PLANTS {
             let variant =
                 bug.split('-').map(|word| word[..1].to_uppercase() + &word[1..]).collect::<String>();
             assert!(planted.remove(variant.as_str()), "{bug} is none of the node's");
             let (_, name) = test.rsplit_once("::").unwrap();
             let row = documentation.lines().find(|line| line.starts_with(&format!("| `{bug}` |")));
-            assert!(row.is_some_and(|row| row.contains(name)), "{bug} is not in docs/testing.md with {name}");
+            assert!(
+                row.is_some_and(|row| row.contains(name)),
+                "{bug} is not in docs/contribute/testing.md with {name}"
+            );
         }
         assert!(planted.is_empty(), "{planted:?} are never planted");
     }

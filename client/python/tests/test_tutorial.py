@@ -1,4 +1,4 @@
-"""Performs docs/tutorial.md: the commands of its `console` blocks, in order, on a cluster of their own.
+"""Performs docs/learn/tutorial.md: the commands of its `console` blocks, in order, on a cluster of their own.
 
 A line in brackets is the output of a service in the background, and `…` stands for anything.
 """
@@ -15,7 +15,7 @@ from nodes import PATIENCE, Cluster, program, until
 
 PROJECT = Path(__file__).parent.parent
 SHOP = PROJECT / "examples" / "shop"
-PAGE = (PROJECT.parent.parent / "docs" / "tutorial.md").read_text()
+PAGE = (PROJECT.parent.parent / "docs/learn/tutorial.md").read_text()
 
 
 def test_the_page_shows_the_programs_as_they_are():

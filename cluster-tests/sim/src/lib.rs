@@ -1,6 +1,6 @@
 //! Runs real nodes and clients on one thread, in simulated time. A seed decides everything that happens.
 //!
-//! Each seed runs in a process of its own, because libraries keep state in statics. See `docs/testing.md`.
+//! Each seed runs in a process of its own, because libraries keep state in statics. See `docs/contribute/testing.md`.
 #![cfg(target_os = "linux")]
 
 mod availability;

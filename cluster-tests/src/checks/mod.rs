@@ -30,7 +30,7 @@ const EVIDENCE_MAX: usize = 12;
 /// The most violations that are printed for one property.
 const PRINTED_PER_PROPERTY_MAX: usize = 5;
 
-/// A guarantee of the broker, as described in `docs/testing.md`.
+/// A guarantee of the broker, as described in `docs/contribute/testing.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Property {
     /// A confirmed message reaches every group, and stays in a queue that retains every message.

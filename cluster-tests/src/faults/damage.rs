@@ -24,7 +24,7 @@ pub const LOSE_DIRECTORY: &str = "lose a data directory";
 /// How many bits change at a time: enough that some of them belong to bodies.
 const FLIPS: usize = 32;
 
-// The log's format, as `docs/log-format.md` describes it.
+// The log's format, as `docs/contribute/log-format.md` describes it.
 const BLOCK_BYTES: usize = 4096;
 const SEGMENT_MAGIC: &[u8] = b"SKEINSEG";
 const SEGMENT_NUMBER_AT: usize = 24;

@@ -1,7 +1,7 @@
 //! Bugs that are planted on purpose, one at a time, to see whether the tests notice them.
 //!
 //! An ordinary build has none: [`is_planted`] is a constant there, and the code behind it is left out.
-//! `docs/testing.md` lists which test catches which bug.
+//! `docs/contribute/testing.md` lists which test catches which bug.
 
 pub mod compat;
 

@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn the_docs_list_exactly_those_without_effect() {
-        let page = include_str!("../../../docs/without-effect.md");
+        let page = include_str!("../../../docs/build-services/without-effect.md");
         for definition in TOPIC_CONFIGS.iter().chain(broker::BROKER_TUNINGS) {
             let name = definition.name;
             assert_eq!(page.contains(&format!("`{name}`")), !definition.has_effect(), "{name}");

@@ -30,7 +30,7 @@ const CATALOG: u32 = 0;
 const SHARD: u32 = 1;
 const VICTIM: u64 = 2;
 
-// The keys of checkpoint records, as `docs/log-format.md` describes them.
+// The keys of checkpoint records, as `docs/contribute/log-format.md` describes them.
 const POSITION_KEY: &[u8] = b"";
 const GROUP_KEY: &[u8] = &[2, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 1];
 const PAGE_KEY: &[u8] = &[2, 0, 0, 0, 0, 0, 0, 0, 2, 3, 0, 0, 0, 0, 0, 0, 0, 100];

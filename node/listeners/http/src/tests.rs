@@ -74,10 +74,10 @@ fn every_client_rpc_has_a_documented_route_or_a_reason_for_none() {
         }
     }
     assert!(routed.iter().all(|rpc| !rpc.is_client_streaming() && !rpc.is_server_streaming()));
-    let manual = include_str!("../../../../docs/http.md");
+    let manual = include_str!("../../../../docs/build-services/http.md");
     for route in ROUTES {
         let has_row = |row: &str| row.contains(route.method) && row.contains(&format!(" {}`", route.path));
-        assert!(manual.lines().any(has_row), "docs/http.md lacks {route:?}");
+        assert!(manual.lines().any(has_row), "docs/build-services/http.md lacks {route:?}");
         assert_eq!(routes::find(route.method, route.path).unwrap().0.action, route.action);
     }
 }

@@ -1,4 +1,4 @@
-//! The encoding of segments, batches and records on disk. `docs/log-format.md` describes the bytes.
+//! The encoding of segments, batches and records on disk. `docs/contribute/log-format.md` describes the bytes.
 
 use std::fmt;
 
@@ -213,7 +213,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Returns the name that `docs/log-format.md` uses.
+    /// Returns the name that `docs/contribute/log-format.md` uses.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Entry => "entry",

@@ -88,7 +88,7 @@ pub struct RecordReport {
     pub segment: SegmentId,
     /// The place, in bytes from the start of the file.
     pub offset: u64,
-    /// Its kind, as `docs/log-format.md` names it.
+    /// Its kind, as `docs/contribute/log-format.md` names it.
     pub kind: &'static str,
     /// Its shard.
     pub shard: ShardId,

@@ -5,7 +5,7 @@
 //! An append goes this way: [`Log::append`] adds the entries to the shard's metadata and to the cache, where they are
 //! readable at once, and queues their records ([`state`]). The [`writer`] writes everything queued as one batch
 //! ([`mod@format`]), makes it durable, notes in the [`index`] where the entries lie, and calls back.
-//! `docs/log-format.md` describes the bytes on disk.
+//! `docs/contribute/log-format.md` describes the bytes on disk.
 
 mod batch;
 mod block_checksums;

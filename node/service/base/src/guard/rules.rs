@@ -1,4 +1,4 @@
-//! The permissions that each request needs, and the fields that name queues and topics. `docs/security.md` has the same
+//! The permissions that each request needs, and the fields that name queues and topics. `docs/operate/security.md` has the same
 //! as a table.
 
 use std::fmt::Debug;
