@@ -204,6 +204,31 @@ members = [
         assert!(!parse(&held).unwrap().auto_raise_feature_level);
     }
 
+    /// `cluster-tests/manual` checks that the example lacks no setting.
+    #[test]
+    fn every_default_in_the_example_is_the_real_one() {
+        let is_toml = |line: &&str| line.starts_with('[') || line.split(' ').nth(1) == Some("=");
+        let example = include_str!("../../../deploy/node.example.toml");
+        // A port for peers would need other addresses in `cluster.members`, and `[advertise]` a node that joins.
+        let sections = example.split("\n\n").filter(|section| !section.contains("# [advertise]\n"));
+        let lines: Vec<_> =
+            sections.flat_map(str::lines).filter(|line| !line.starts_with("# peer =")).collect();
+        let uncommented = |has_defaults: bool| {
+            let is_wanted = |line: &&str| has_defaults || line.starts_with('[') || line.ends_with("example");
+            let mut text = String::new();
+            for &line in &lines {
+                text += line.strip_prefix("# ").filter(is_toml).filter(is_wanted).unwrap_or(line);
+                text.push('\n');
+            }
+            let mut config = parse_all(&text).unwrap();
+            // These two get their defaults only where they are used.
+            config.failure_timeout = Some(config.failure_timeout());
+            config.auth.jwt.as_mut().unwrap().user_claim.get_or_insert_with(|| "sub".to_owned());
+            config
+        };
+        assert_eq!(uncommented(true), uncommented(false));
+    }
+
     #[test]
     fn the_settings_for_placement_are_checked() {
         let placement = |lines: &str| {

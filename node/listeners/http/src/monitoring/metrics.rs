@@ -131,7 +131,7 @@ fn add_node(scrape: &mut Scrape, state: &HttpState) {
         (
             "skein_page_memory_bytes",
             Gauge,
-            "Bytes of memory for where queued messages lie, at the newest checkpoints.",
+            "Bytes of memory for the positions of queued messages, as of the newest checkpoints.",
             groups.page_memory().taken_bytes(),
         ),
         (
@@ -152,7 +152,7 @@ fn add_node(scrape: &mut Scrape, state: &HttpState) {
             "Bytes of snapshots sent to other nodes.",
             groups.snapshot_bytes_sent(),
         ),
-        ("skein_snapshots_installed_total", Counter, "Snapshots taken over from leaders.", installed),
+        ("skein_snapshots_installed_total", Counter, "Snapshots installed from leaders.", installed),
         (
             "skein_log_damaged_entries",
             Gauge,
@@ -243,7 +243,7 @@ fn add_disk(scrape: &mut Scrape, state: &HttpState) {
         (
             "skein_log_rewritten_bytes_total",
             Counter,
-            "Of them, bytes written anew out of segments with little left in them.",
+            "Bytes written to the log to move live entries out of nearly empty segments.",
             log.bytes_rewritten,
         ),
         ("skein_log_syncs_total", Counter, "Batches of records made durable.", log.sync_count),
@@ -262,7 +262,7 @@ fn add_disk(scrape: &mut Scrape, state: &HttpState) {
             "Bytes the log can still take: free on its disk, or held by files that wait to be used again.",
             disk.free_bytes,
         ),
-        ("skein_disk_low_mark_bytes", Gauge, "Publishes are refused below this.", disk.mark_bytes),
+        ("skein_disk_low_mark_bytes", Gauge, "Free bytes needed to publish.", disk.mark_bytes),
         (
             "skein_disk_low",
             Gauge,
@@ -272,7 +272,7 @@ fn add_disk(scrape: &mut Scrape, state: &HttpState) {
         (
             "skein_disk_full",
             Gauge,
-            "1 when this node stores no messages that other replicas have, because its disk is fuller still.",
+            "1 when this node stores no messages that other replicas have, because its disk is full.",
             u64::from(disk.free_bytes < disk.full_bytes()),
         ),
     ];
@@ -354,13 +354,13 @@ fn add_shards(scrape: &mut Scrape, state: &HttpState) {
     });
     let changes = state.api.groups.leader_changes().current().clone();
     let changes = changes.into_iter().map(|(shard, count)| (vec![("shard", shard.to_string())], count));
-    let help = "Times that this node saw another node, or none, come to lead the shard.";
+    let help = "Times that this node saw the shard change or lose its leader.";
     scrape.family("skein_shard_leader_changes_total", Counter, help, changes);
     let leading = state.api.groups.iter().filter(|group| group.is_leader());
     let replicas = leading.map(|group| {
         (vec![("shard", group.shard().to_string())], group.known_replicas().voters.len() as u64)
     });
-    let help = "Replicas that count of a shard that this node leads, whether or not they are up.";
+    let help = "Voting replicas of a shard that this node leads, whether or not they are up.";
     scrape.family("skein_shard_replicas", Gauge, help, replicas);
     let reachable = state.api.sightings.current().reachable.clone();
     let up = state.api.groups.iter().filter(|group| group.is_leader()).map(|group| {
@@ -385,12 +385,12 @@ fn add_shards(scrape: &mut Scrape, state: &HttpState) {
     };
     by_follower(
         "skein_shard_follower_lag_entries",
-        "Raft entries that a follower lacks, told by the leader.",
+        "Raft entries that a follower lacks, reported by the leader.",
         &|lag| lag.entries,
     );
     by_follower(
         "skein_shard_follower_lag_bytes",
-        "Bytes of the log, about, that hold what a follower lacks.",
+        "Approximate bytes of the log that a follower lacks.",
         &|lag| lag.bytes,
     );
 }

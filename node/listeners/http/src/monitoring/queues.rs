@@ -18,7 +18,7 @@ pub(super) async fn add_queues(scrape: &mut Scrape, api: &NodeHandles, queues_ma
         scrape.family(name, Gauge, help, samples);
     };
     by_queue("skein_queue_messages", "Messages that the queue keeps.", |queue| queue.messages);
-    by_queue("skein_queue_bytes", "Bytes of the batches that hold them.", |queue| queue.bytes);
+    by_queue("skein_queue_bytes", "Bytes of the queue's stored batches.", |queue| queue.bytes);
     let mut by_limit = |name, help, limit: fn(&QueueStats) -> Option<u64>| {
         let samples = queues.iter().filter_map(|queue| Some((labels(&queue.name, None), limit(queue)?)));
         scrape.family(name, Gauge, help, samples);
@@ -43,7 +43,7 @@ fn add_groups(scrape: &mut Scrape, queues: &[QueueStats]) {
     by_group("skein_group_unacked_messages", Gauge, "Messages that the group has not acked.", |group| {
         group.unacked_messages
     });
-    by_group("skein_group_unacked_bytes", Gauge, "Bytes of the batches that hold them.", |group| {
+    by_group("skein_group_unacked_bytes", Gauge, "Bytes of batches with unacked messages.", |group| {
         group.unacked_bytes
     });
     by_group(
@@ -89,7 +89,7 @@ fn add_groups(scrape: &mut Scrape, queues: &[QueueStats]) {
     scrape.family(
         "skein_group_oldest_unacked_age_seconds",
         Gauge,
-        "Since when the oldest message that is not acked waits; 0 when all are.",
+        "Age of the group's oldest unacked message; 0 if there is none.",
         each_group(queues, |group| group.oldest_unacked_age.unwrap_or_default().as_secs_f64()),
     );
 }
@@ -107,7 +107,7 @@ fn add_drops(scrape: &mut Scrape, api: &NodeHandles, queues: &[QueueStats]) {
     });
     let help = "Messages that the queues of the shard dropped.";
     scrape.family("skein_shard_dropped_total", Kind::Counter, help, by_shard);
-    let help = "Messages that were published to a topic through this node, and that no queue wanted.";
+    let help = "Messages that were published to a topic through this node, and that matched no queue.";
     scrape.single("skein_topic_unrouted_total", Kind::Counter, help, UNROUTED.total());
 }
 

@@ -77,7 +77,7 @@ fn add_node(scrape: &mut Scrape, api: &NodeHandles) {
         ("rabbitmq_erlang_uptime_seconds", "How long the node has run.", api.clock.monotonic().as_secs()),
         ("rabbitmq_process_max_fds", "Files and sockets that may be open.", process::files_max() as u64),
         ("rabbitmq_disk_space_available_bytes", "Bytes that the log can still take.", disk.free_bytes),
-        ("rabbitmq_disk_space_available_limit_bytes", "Publishes are refused below this.", disk.mark_bytes),
+        ("rabbitmq_disk_space_available_limit_bytes", "Free bytes needed to publish.", disk.mark_bytes),
         ("rabbitmq_alarms_free_disk_space_watermark", "1 when the disk is nearly full.", disk.is_low.into()),
         (
             "rabbitmq_alarms_memory_used_watermark",
@@ -121,7 +121,7 @@ fn add_queues(scrape: &mut Scrape, queues: &[QueueStats], is_per_object: bool) {
     );
     let consumers = queues.iter().map(|queue| queue.consumers).sum();
     for name in ["rabbitmq_consumers", "rabbitmq_global_consumers"] {
-        scrape.single(name, Gauge, "Consumers of those queues.", consumers);
+        scrape.single(name, Gauge, "Consumers of the queues that this node leads.", consumers);
     }
     let mut by_queue = |name, help, value: fn(&QueueFigures<'_>) -> u64| match is_per_object {
         true => scrape.family(name, Gauge, help, queues.iter().map(|queue| (queue.labels(), value(queue)))),
@@ -130,7 +130,7 @@ fn add_queues(scrape: &mut Scrape, queues: &[QueueStats], is_per_object: bool) {
     by_queue("rabbitmq_queue_messages", "Ready and unacked messages.", |queue| queue.ready + queue.unacked);
     by_queue("rabbitmq_queue_messages_ready", "Messages that wait for a consumer.", |queue| queue.ready);
     by_queue("rabbitmq_queue_messages_unacked", "Messages that consumers hold.", |queue| queue.unacked);
-    by_queue("rabbitmq_queue_messages_bytes", "Bytes of the batches that hold them.", |queue| queue.bytes);
+    by_queue("rabbitmq_queue_messages_bytes", "Bytes of the queue's stored batches.", |queue| queue.bytes);
     by_queue("rabbitmq_queue_consumers", "Consumers that are connected.", |queue| queue.consumers);
 }
 
