@@ -66,12 +66,20 @@ use self::{connect::ConnectArgs, output::Output, permission::Scope};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// The release, and the commit if this was built in a git checkout.
+const VERSION: &str = git_version::git_version!(
+    args = ["--always", "--abbrev=8", "--exclude=*"],
+    prefix = concat!(env!("CARGO_PKG_VERSION"), " ("),
+    suffix = ")",
+    fallback = env!("CARGO_PKG_VERSION"),
+);
+
 /// The heading for the options of every command, which are listed below the command's own.
 const GLOBAL_OPTIONS: &str = "Global options";
 
 /// Publish to, consume from and manage a Skein cluster.
 #[derive(Debug, Parser)]
-#[command(name = "skein", version, propagate_version = true, before_help = EXAMPLES, after_help = VALUES)]
+#[command(name = "skein", version = VERSION, propagate_version = true, before_help = EXAMPLES, after_help = VALUES)]
 struct Cli {
     #[command(flatten)]
     connect: ConnectArgs,

@@ -13,12 +13,20 @@ use skein_node_storage::checkpoint::hooks;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// The release, and the commit if this was built in a git checkout.
+const VERSION: &str = git_version::git_version!(
+    args = ["--always", "--abbrev=8", "--exclude=*"],
+    prefix = concat!(env!("CARGO_PKG_VERSION"), " ("),
+    suffix = ")",
+    fallback = env!("CARGO_PKG_VERSION"),
+);
+
 /// How often the allocator is asked to return memory that has been free for long enough.
 const PURGE_EVERY: Duration = Duration::from_secs(1);
 
 /// A node of Skein, a replicated message queue.
 #[derive(Parser)]
-#[command(version, about, max_term_width = 110)]
+#[command(version = VERSION, about, max_term_width = 110)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

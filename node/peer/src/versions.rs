@@ -53,6 +53,11 @@ impl NodeVersion {
     pub(super) fn from_proto(reported: Option<peer::NodeVersion>) -> Self {
         let peer::NodeVersion { version, feature_level, holds_feature_level, kafka_address } =
             reported.unwrap_or_default();
+        let version = match version.strip_prefix("0.2.0") {
+            // The programs of release 0.3.0 call themselves 0.2.0. Only their feature level tells the two apart.
+            Some(build) if feature_level == FeatureLevel::ACLS.get() => format!("0.3.0{build}"),
+            _ => version,
+        };
         Self {
             // It ends up in terminals.
             version: version.chars().filter(char::is_ascii_graphic).take(VERSION_CHARS_MAX).collect(),
@@ -178,6 +183,17 @@ mod tests {
             assert_eq!(survey.waits_for().as_deref(), waits_for, "{survey:?}");
         }
         assert_eq!(survey(1, &[new, held]).obstacles(FeatureLevel::PARKING), None, "a command may raise it");
+    }
+
+    #[test]
+    fn the_two_releases_that_report_the_same_version_are_told_apart() {
+        for (version, feature_level, shown) in
+            [("0.2.0", 6, "0.2.0"), ("0.2.0", 10, "0.3.0"), ("0.4.0", 11, "0.4.0")]
+        {
+            let reported =
+                peer::NodeVersion { version: version.to_owned(), feature_level, ..Default::default() };
+            assert_eq!(NodeVersion::from_proto(Some(reported)).version, shown);
+        }
     }
 
     #[test]

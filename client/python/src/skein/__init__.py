@@ -9,7 +9,7 @@ from ._settings import QueueOptions
 from .broker.v1.queues_pb2 import Filter, Group, Queue, QueueSettings
 from .broker.v1.topics_pb2 import Topic
 
-__version__ = "0.2.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "AlreadyProcessed",

@@ -83,6 +83,7 @@ impl Roll {
             self.check_level(self.old_level).await?;
             if node_id == 1 && is_raised {
                 self.check_raise_refused("nodes 2, 3 run a version that is too old").await?;
+                self.check_releases_shown().await?;
             }
         }
         self.visit(Version::Old, &mut load).await?;
@@ -241,6 +242,19 @@ impl Roll {
             let refused = skein.run("cluster raise-level").await.err().context("the level was raised")?;
             ensure!(refused.to_string().contains(words), "{refused}");
         }
+        Ok(())
+    }
+
+    /// Checks that node 1, which runs the new version, shows its own release and that of node 2.
+    async fn check_releases_shown(&self) -> Result<()> {
+        let old = match self.old_level {
+            FIRST => None,
+            6 => Some("0.2.0"),
+            _ => Some("0.3.0"),
+        };
+        let nodes = &self.status().await?["nodes"];
+        let shown = [0, 1].map(|index| nodes[index]["version"].as_str()?.split('+').next());
+        ensure!(shown == [Some(env!("CARGO_PKG_VERSION")), old], "the status shows the releases {shown:?}");
         Ok(())
     }
 

@@ -23,7 +23,7 @@ use crate::{
 /// Defines the unary calls of each protocol's service.
 macro_rules! unary_calls {
     ($($service:ident: $note:literal { $($name:ident($request:ident) -> $response:ident;)* })*) => {$(
-        #[deprecated(since = "0.2.0", note = $note)]
+        #[deprecated(since = "0.4.0", note = $note)]
         impl Service {$(
             #[doc = concat!("Serves a [`node::", stringify!($request), "`].")]
             #[inline]
@@ -142,7 +142,7 @@ unary_calls! {
     }
 }
 
-#[deprecated(since = "0.2.0", note = "call it on `native()`")]
+#[deprecated(since = "0.4.0", note = "call it on `native()`")]
 impl Service {
     /// See [`crate::NativeService::publish`].
     #[inline]
@@ -247,7 +247,7 @@ impl Service {
     }
 }
 
-#[deprecated(since = "0.2.0", note = "call it on `amqp()`")]
+#[deprecated(since = "0.4.0", note = "call it on `amqp()`")]
 impl Service {
     /// See [`crate::AmqpService::publisher`].
     #[inline]
@@ -332,7 +332,7 @@ impl Service {
 }
 
 #[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "call it on `kafka().users()`")]
+#[deprecated(since = "0.4.0", note = "call it on `kafka().users()`")]
 impl Service {
     /// See [`crate::kafka::KafkaUsers::scram_users`].
     #[inline]
@@ -386,7 +386,7 @@ impl Service {
 
 impl Service {
     /// See [`Self::list_connection`].
-    #[deprecated(since = "0.2.0", note = "use `list_connection`")]
+    #[deprecated(since = "0.4.0", note = "use `list_connection`")]
     #[inline]
     pub fn add_to_list(
         &self,

@@ -107,7 +107,7 @@ impl Error {
     }
 
     /// Like [`Self::reason_code`], as the schema's released type.
-    #[deprecated(since = "0.2.0", note = "use `reason_code`")]
+    #[deprecated(since = "0.4.0", note = "use `reason_code`")]
     #[allow(
         clippy::useless_conversion,
         reason = "the released type is the live one only until it gains a value"
