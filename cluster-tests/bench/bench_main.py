@@ -254,9 +254,9 @@ def main() -> None:
     saved.parent.mkdir(parents=True, exist_ok=True)
     print(f"logs are in {scratch}, which stays after a failure; raw results go to {saved}", flush=True)
     results = measure(options, scratch, saved)
+    tables = (draw(results) for draw in (pages.comparisons, pages.tool_cpu, pages.ratios, pages.earlier_release))
+    print(*(f"\n{table}\n" for table in tables if table.startswith("|")), sep="", end="")
     if options.systems or options.loads or options.set:
-        tables = (pages.comparisons(results), pages.ratios(results), pages.earlier_release(results))
-        print(*(f"\n{table}\n" for table in tables if table.startswith("|")), sep="", end="")
         print(f"\na part of a run is not published; --render {saved} does that, and --only-failovers keeps the rest")
     else:
         publish(results)

@@ -1,4 +1,7 @@
-"""Measures the CPU time of a node's serial parts, and models three nodes with 16 cores each. See docs/contribute/many-cores.md."""
+"""Measures the CPU time of a node's serial parts, and models three nodes with 16 cores each.
+
+See docs/contribute/benchmarks.md.
+"""
 
 import os
 import re

@@ -2,12 +2,13 @@
 
 import json
 import re
+import textwrap
 from collections.abc import Iterable
 from itertools import groupby
 from pathlib import Path
 
 import chart
-from loads import ALL_TOOL_LOADS, LOADS, MANY, PACED, SINGLE, SOLOS, SYSTEMS, TOOL_LOADS, TOPIC_400, TOPIC_4000, Metric
+from loads import ALL_TOOL_LOADS, LOADS, SOLOS, SYSTEMS, TOOL_LOADS, TOPIC_400, TOPIC_4000, Metric
 from results import (
     CLUSTER_ROWS,
     FAULT_ROWS,
@@ -33,13 +34,15 @@ from wording import MEANINGS, amount, number, times
 
 PUBLISHED = "docs/learn/performance.json"
 PAGE = "docs/learn/performance.md"
+COMMANDS_PAGE = "docs/contribute/benchmarks.md"
+PAGE_COLUMNS = 120
 
 NO_PEER = "No peer was measured."
 
 LOAD_METRICS: tuple[Metric, ...] = ("rate", "cpu", "p50", "p99")
 
 DURABILITY = {
-    **dict.fromkeys(("skein", "skein-amqp", "skein-kafka", "old"), "fsynced on two of three nodes"),
+    **dict.fromkeys(("skein", "skein-amqp", "skein-kafka"), "fsynced on two of three nodes"),
     **dict.fromkeys(SOLOS, "fsynced on the only node"),
     "rabbitmq": "fsynced on two of three nodes (quorum queues)",
     "kafka-fsync": "fsynced on all in-sync replicas, at least two (`acks=all`, `flush.messages=1`)",
@@ -53,6 +56,7 @@ def files(results: Results, root: Path) -> dict[str, str]:
     return {
         PUBLISHED: json.dumps(results, indent=1) + "\n",
         PAGE: fill((root / PAGE).read_text(), sections(results)),
+        COMMANDS_PAGE: fill((root / COMMANDS_PAGE).read_text(), {"loads": load_list()}),
         "docs/images/performance.svg": chart.draw(results),
     }
 
@@ -75,13 +79,11 @@ def sections(results: Results) -> dict[str, str]:
     return {
         "run": run(results),
         "comparisons": comparisons(results),
-        "tools": tool_cpu(results),
-        "ratios": ratios(results),
         "losses": loss_list(lost) if headlines else NO_PEER,
-        **{metric: load_table(results, metric) for metric in LOAD_METRICS},
+        "rate": load_table(results, "rate"),
+        "cpu": load_table(results, "cpu"),
+        "latency": load_table(results, "p50", "p99"),
         "cluster": cluster_table(results),
-        "release": earlier_release(results),
-        "loads": load_list(),
     }
 
 
@@ -91,14 +93,14 @@ def run(results: Results) -> str:
         text += f" Not installed: {'; '.join(SYSTEMS[system] for system in results['not_installed'])}."
     for report in reports_of(results, "kafka", WARM_UP):
         outcome = "until its rate was steady" if report["is_steady"] else "and its rate was not yet steady"
-        text += f"\nKafka was warmed for {report['span_s']:.0f} s, {outcome}."
+        text += f" Kafka was warmed for {report['span_s']:.0f} s, {outcome}."
     for later, faults in groupby(FAULT_ROWS, lambda row: results.get("amended", {}).get(row.key)):
         if later:
             titles = " and ".join(f'"{row.title}"' for row in faults)
-            text += f"\n\nThe figures for {titles} were measured separately.\n{conditions(later)}"
-    systems = [system for system in SYSTEMS if system in results["systems"]]
-    rows = [[SYSTEMS[system], results["systems"][system]["version"], DURABILITY[system]] for system in systems]
-    return f"{text}\n\n{table(['system', 'version', 'a confirmed message is'], rows, 3)}"
+            text += f"\n\nThe figures for {titles} were measured separately. {conditions(later)}"
+    text = "\n\n".join(textwrap.fill(part, PAGE_COLUMNS, break_on_hyphens=False) for part in text.split("\n\n"))
+    rows = [[SYSTEMS[system], results["systems"][system]["version"], DURABILITY[system]] for system in columns(results)]
+    return f"{text}\n\n{table(['System', 'Reported version', 'A confirmed message is'], rows, 3)}"
 
 
 def conditions(results: Run) -> str:
@@ -106,10 +108,9 @@ def conditions(results: Run) -> str:
     return (
         f"The run of {results['date']} took {results['minutes']:.0f} minutes on {machine['cores']} cores "
         f"({machine['cpu']}) with {machine['memory_gib']} GiB and Linux {machine['kernel']}. The load average before "
-        f"it was {machine['load_average']:.1f}.\nThe disk ({machine['file_system']}) took "
-        f"{machine['disk_mb_per_s']:,} MB/s from one writer that fsyncs every MiB. The options were\n`"
-        + " ".join(f"--{name.replace('_', '-')} {value}" for name, value in options.items())
-        + "`."
+        f"it was {machine['load_average']:.1f}. The disk ({machine['file_system']}) took "
+        f"{machine['disk_mb_per_s']:,} MB/s from one writer that fsyncs every MiB. Generated loads ran for "
+        f"{options['seconds']} s each; [the raw results](performance.json) have all options and rounds."
     )
 
 
@@ -119,17 +120,13 @@ def comparisons(results: Results) -> str:
         wanted.append((Row(tool_load.key, tool_load.title, tool_load.metric), tool_load.systems))
         if tool_load.metric == "rchar":
             wanted.append((Row(tool_load.key, tool_load.title, "disk"), tool_load.systems))
-    wanted += [(Row(load.key, load.title, load.metric), ("skein", "old")) for load in (MANY, PACED)]
-    for load in (SINGLE, PACED):
-        wanted += [(Row(load.key, load.title, metric), ("skein", "nats")) for metric in ("p50", "p99")]
     rows = []
     for row, (ours, theirs) in wanted:
         if reports_of(results, theirs, row.key):
-            against = f"Skein at {results['release']}" if theirs == "old" else SYSTEMS[theirs]
             amounts = [amount(figure(results, system, row), row.metric) for system in (ours, theirs)]
             ratio = advantage(results, ours, theirs, row)
-            rows.append([title(row), against, *amounts, "" if ratio is None else marked(ratio)])
-    return table(["", "against", "Skein", "the other", "Skein is"], rows, 2) if rows else NO_PEER
+            rows.append([title(row), SYSTEMS[theirs], *amounts, "" if ratio is None else marked(ratio)])
+    return table(["Load", "Peer", "On Skein", "On the peer", "Ratio"], rows, 2) if rows else NO_PEER
 
 
 def tool_cpu(results: Results) -> str:
@@ -191,19 +188,21 @@ def load_rows(metric: Metric) -> list[Row]:
     return [Row(load.key, load.title, metric) for load in LOADS]
 
 
-def load_table(results: Results, metric: Metric) -> str:
+def load_table(results: Results, *metrics: Metric) -> str:
+    def cell(system: str, key: str) -> str:
+        parts = [amount(figure(results, system, Row(key, "", metric)), metric, has_unit=False) for metric in metrics]
+        has_result = figure(results, system, Row(key, "", metrics[0])).values
+        return " / ".join(parts) if has_result else parts[0]
+
     systems = columns(results)
-    rows = [
-        [row.title, *(amount(figure(results, system, row), metric, has_unit=False) for system in systems)]
-        for row in load_rows(metric)
-        if was_run(results, row.key)
-    ]
+    loads = [load for load in LOADS if was_run(results, load.key)]
+    rows = [[load.title, *(cell(system, load.key) for system in systems)] for load in loads]
     return table(["", *(SYSTEMS[system] for system in systems)], rows)
 
 
 def cluster_table(results: Results) -> str:
     memories, rows = (Row(MEMORY_AT_ONCE, "", "memory"), CLUSTER_ROWS[0]), []
-    for system in (system for system in SYSTEMS if system in results["systems"]):
+    for system in columns(results):
         cells = [amount(figure(results, system, row), "memory") for row in memories]
         for gaps in (figure(results, system, row) for row in FAULT_ROWS):
             cells += [amount(gaps, "gap"), "; ".join(number(gap) for gap in sorted(gaps.values))]

@@ -103,7 +103,16 @@ def test_tools_are_compared_on_the_same_protocol(results):
     table = pages.comparisons(results)
     assert cells(table, "Cold read, 1 ") == ["Kafka, no fsync", "300/s", "100/s", "3.0×"]
     assert cells(table, "Cold read, one of 64 partitions: bytes read")[1:] == ["4.00", "2.00", "**0.50×**"]
-    assert cells(table, "100 queues") == ["Skein at abc1234", "10,000/s", "4,000/s", "2.5×"]
+
+
+def test_the_page_leaves_the_earlier_release_out(results):
+    with_release = pages.sections(results)
+    del results["systems"]["old"]
+    assert pages.sections(results) == with_release
+
+
+def test_a_cell_has_both_latencies_or_one_reason(results):
+    assert cells(pages.sections(results)["latency"], "Pipelined, 100 B") == ["timed out", "not run", "1.00 / 2.00"]
 
 
 @pytest.mark.parametrize(
