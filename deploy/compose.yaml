@@ -3,7 +3,8 @@
 #   docker compose --file deploy/compose.yaml up --detach
 #
 # Each node has a volume of its own: `down` keeps the volumes, `down --volumes` deletes them with every message.
-# SKEIN_JOIN_TOKEN lets a node with an empty volume take the place of a node that lost its volume; see RUNBOOK.md.
+# SKEIN_JOIN_TOKEN lets a node with an empty volume take the place of a node that lost its volume.
+# See docs/operate/nodes.md.
 # SKEIN_IMAGE names another image, and SKEIN_CONFIG another configuration for all nodes than compose.toml.
 # SKEIN_1_GRPC_PORT, SKEIN_1_HTTP_PORT, SKEIN_1_AMQP_PORT, SKEIN_1_KAFKA_PORT and so on publish a node elsewhere.
 

@@ -64,7 +64,8 @@ pub(crate) async fn give_up_torn_writes(cx: &Clients) -> Infallible {
     future::pending().await
 }
 
-/// Follows the runbook for a lost quorum, until no shard is blocked. Returns what was done to each shard.
+/// Follows `docs/operate/recovery.md` for a lost quorum, until no shard is blocked.
+/// Returns what was done to each shard.
 pub(crate) async fn recover(cx: &Clients, lost: &[Host]) -> Result<BTreeMap<u32, RecoveryAction>> {
     trace::note(format!("operator: recovers without nodes {lost:?}"));
     roster::with(|roster| roster.removed.extend(lost));
@@ -212,7 +213,7 @@ async fn resize(cx: &Clients, count: usize, due: Duration) -> Result<()> {
 async fn add(cx: &Clients, replaces: Option<Host>) -> Result<()> {
     let invite = async || {
         withdraw_lost_invitations(cx).await?;
-        // A recovery may have removed the dead node meanwhile. The runbook then adds an ordinary one.
+        // A recovery may have removed the dead node meanwhile. The operator then adds an ordinary one.
         let is_removed =
             || roster::with(|roster| replaces.is_some_and(|host| roster.removed.contains(&host)));
         match cx.client.add_node(replaces.map(id)).await {

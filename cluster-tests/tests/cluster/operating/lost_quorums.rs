@@ -1,4 +1,4 @@
-//! Follows the runbook's entries on lost quorums and old copies of a directory, with its commands.
+//! Follows `docs/operate/recovery.md` on lost quorums and old copies of a directory, with its commands.
 
 use std::{collections::BTreeMap, fs, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Follows the runbook's entries on full disks, wrong clocks and wrong volumes, with its commands.
+//! Follows `docs/operate/disks.md`, and the runbook on wrong clocks and wrong volumes, with their commands.
 
 use std::{
     fs::{self, File},
@@ -22,7 +22,7 @@ use crate::command_line::says;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// The runbook promises space "within two minutes".
+/// `docs/operate/disks.md` promises space "within two minutes".
 const FREE_LIMIT: Duration = Duration::from_secs(120);
 
 const MIB: u64 = 1 << 20;

@@ -1,4 +1,4 @@
-//! Tests the procedures of `deploy/RUNBOOK.md` that secure a running cluster and rotate its CA.
+//! Tests the procedures of `docs/operate/tls.md` that secure a running cluster and rotate its CA.
 //!
 //! The test runs their commands, while applications must see no failure.
 

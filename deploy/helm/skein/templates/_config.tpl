@@ -31,7 +31,7 @@ members = [
 [advertise]
 {{ join "\n" $addresses }}
 {{- include "skein.outsideListeners" . }}
-{{- /* [tls] and [auth] come last: to secure a running cluster, the runbook replaces all that is above them. */}}
+{{- /* [tls] and [auth] come last: to secure a running cluster, docs/operate/tls.md replaces all above them. */}}
 {{- range $section := concat (omit $settings "cluster" "tls" "auth" | keys | sortAlpha) (list "tls" "auth") }}
 {{- with get $settings $section }}
 

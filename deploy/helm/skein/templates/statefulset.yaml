@@ -83,7 +83,8 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-            # Lets a node with a new volume take the place of the node that was here before; see RUNBOOK.md.
+            # Lets a node with a new volume take the place of the node that was here before.
+            # See docs/operate/nodes.md.
             - name: SKEIN_JOIN_TOKEN
               valueFrom:
                 secretKeyRef: {name: {{ .Release.Name }}-join, key: token, optional: true}
