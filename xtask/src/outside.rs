@@ -1,6 +1,6 @@
 //! Runs `cluster-tests/amqp` and `cluster-tests/kafka`, which check those listeners with outside clients, the benchmark
 //! of `cluster-tests/bench`, and the tests of `client/python` and `cluster-tests/libraries`, in a Python environment
-//! of their own.
+//! of their own. `cluster-tests/manual` generates the manual's reference pages there.
 
 use std::{
     env,
@@ -32,7 +32,7 @@ pub(crate) type Prerequisite<'a> = (&'a str, &'a [&'a str]);
 const HARNESS: &str = "harness";
 
 /// The folders of [`DIR`] that have Python code.
-const PYTHON_DIRS: [&str; 6] = [HARNESS, "amqp", "bench", "company", "kafka", "released"];
+const PYTHON_DIRS: [&str; 7] = [HARNESS, "amqp", "bench", "company", "kafka", "manual", "released"];
 
 /// The programs that the benchmark runs.
 const BENCH_PROGRAMS: [&str; 3] = ["skein-node", "skein", "amqp-load"];
@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 30] = [
+const JOBS: [(&str, &str); 31] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -73,6 +73,7 @@ const JOBS: [(&str, &str); 30] = [
     ("libraries/python", "libraries python"),
     ("libraries/rust", "libraries rust"),
     ("libraries/typescript", "libraries typescript"),
+    ("manual/reference", "manual pages"),
 ];
 
 /// Builds the programs, and runs a check of a protocol.
@@ -107,6 +108,12 @@ pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     exit_code(command.args(arguments))
 }
 
+/// Builds the programs, and rewrites the generated pages of `docs/reference`.
+pub(crate) fn write_reference(root: &Path) -> Result<ExitCode> {
+    suite::build_programs(root, &[])?;
+    exit_code(&mut reference(root, "write")?)
+}
+
 /// Returns the jobs that run with the other tests. Each runs [`job`].
 pub(crate) fn jobs() -> Result<Vec<Job>> {
     let job = |(name, arguments): (&str, &str)| {
@@ -126,6 +133,7 @@ pub(crate) fn job(root: &Path, protocol: &str, arguments: &[&str]) -> Result<Exi
         ("python", ["pages"]) => pytest(root, "cluster-tests/bench", &[]),
         ("python", _) => pytest(root, CLIENT_DIR, &[]),
         ("libraries", [language]) => pytest(root, LIBRARIES_DIR, &["-k", &format!("[{language}")]),
+        ("manual", _) => reference(root, "check"),
         ("company", _) => company(root),
         _ => runner(root, protocol, &suite::planted_node()?, &target_dir()?.join("debug"), arguments),
     }?;
@@ -236,6 +244,13 @@ fn company(root: &Path) -> Result<Command> {
     console::install(root)?;
     let mut command = python(root, &[HARNESS])?;
     command.arg(root.join(DIR).join("company/company_main.py")).arg(tools_dir()?).envs(programs()?);
+    Ok(command)
+}
+
+/// Returns the generator of `docs/reference`, which starts its cluster as the Python client's tests do.
+fn reference(root: &Path, action: &str) -> Result<Command> {
+    let mut command = python(root, &["../client/python/tests"])?;
+    command.arg(root.join(DIR).join("manual/manual_main.py")).arg(action).envs(programs()?);
     Ok(command)
 }
 
