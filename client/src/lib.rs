@@ -155,57 +155,31 @@ pub type Routed = TopicPublishResult;
 #[doc(hidden)]
 pub use crate::topology::MemberState as NodeStanding;
 
-/// Compiles the examples of the README and the guide.
+/// Compiles the examples of the README and the manual.
 #[cfg(doctest)]
 mod guide {
     #[doc = include_str!("../../README.md")]
     struct Readme;
+    #[doc = include_str!("../../docs/build-services/changing-settings.md")]
+    struct ChangingSettings;
     #[doc = include_str!("../../docs/build-services/connecting.md")]
     struct Connecting;
-    #[doc = include_str!("../../docs/operate/users.md")]
-    struct Users;
-    #[doc = include_str!("../../docs/build-services/publishing.md")]
-    struct Publishing;
     #[doc = include_str!("../../docs/build-services/consuming.md")]
     struct Consuming;
     #[doc = include_str!("../../docs/build-services/dead-letters.md")]
     struct DeadLetters;
-    #[doc = include_str!("../../docs/build-services/parking.md")]
-    struct Parking;
-    #[doc = include_str!("../../docs/build-services/retention.md")]
-    struct Retention;
-    #[doc = include_str!("../../docs/build-services/length-limits.md")]
-    struct LengthLimits;
-    #[doc = include_str!("../../docs/build-services/expiry.md")]
-    struct Expiry;
-    #[doc = include_str!("../../docs/build-services/scheduling.md")]
-    struct Scheduling;
-    #[doc = include_str!("../../docs/build-services/priorities.md")]
-    struct Priorities;
-    #[doc = include_str!("../../docs/build-services/single-active-consumer.md")]
-    struct SingleActiveConsumer;
-    #[doc = include_str!("../../docs/build-services/request-reply.md")]
-    struct RequestReply;
-    #[doc = include_str!("../../docs/operate/nodes.md")]
-    struct Nodes;
-    #[doc = include_str!("../../docs/operate/placement.md")]
-    struct Placement;
-    #[doc = include_str!("../../docs/build-services/order-by-key.md")]
-    struct OrderByKey;
-    #[doc = include_str!("../../docs/build-services/partitions.md")]
-    struct Partitions;
-    #[doc = include_str!("../../docs/build-services/topics.md")]
-    struct Topics;
-    #[doc = include_str!("../../docs/build-services/deduplication.md")]
-    struct Deduplication;
     #[doc = include_str!("../../docs/build-services/filters.md")]
     struct Filters;
-    #[doc = include_str!("../../docs/build-services/replay.md")]
-    struct Replay;
-    #[doc = include_str!("../../docs/build-services/changing-settings.md")]
-    struct ChangingSettings;
-    #[doc = include_str!("../../docs/build-services/compaction.md")]
-    struct Compaction;
+    #[doc = include_str!("../../docs/build-services/parking.md")]
+    struct Parking;
+    #[doc = include_str!("../../docs/build-services/publishing.md")]
+    struct Publishing;
+    #[doc = include_str!("../../docs/build-services/request-reply.md")]
+    struct RequestReply;
+    #[doc = include_str!("../../docs/build-services/topics.md")]
+    struct Topics;
     #[doc = include_str!("../../docs/build-services/transactions.md")]
     struct Transactions;
+    #[doc = include_str!("../../docs/learn/first-worker.md")]
+    struct FirstWorker;
 }

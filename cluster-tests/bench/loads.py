@@ -121,7 +121,7 @@ OPTIONAL_TOOL_LOADS = (
 )
 ALL_TOOL_LOADS = TOOL_LOADS + OPTIONAL_TOOL_LOADS
 
-LATEST_RELEASE = "fd72d02"
+LATEST_RELEASE = "88e3fe2f"
 
 # Clusters of one node, and their runtime threads. They run only if `--systems` names them.
 SOLOS = {"solo-1": 1, "solo-2": 2}

@@ -1,4 +1,4 @@
-//! Tests the examples in the pages of `docs/guide/`: each `console` block is run against a cluster, line by line.
+//! Tests the examples in the users' pages of `docs/`: each `console` block is run against a cluster, line by line.
 //!
 //! A line that begins with `$ ` is a command. The lines up to the next command are what it prints, first on stdout and
 //! then on stderr. `…` stands for anything. A command whose output begins with `skein: ` or `error: ` has to fail, and
@@ -17,6 +17,11 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use skein_cluster_tests::{cluster::Cluster, process::command_line_binary};
 use tokio::{process::Command, time};
 
+const PARTS: [&str; 3] = ["learn", "build-services", "operate"];
+
+/// It has a test of its own, which also starts its services.
+const TUTORIAL: &str = "learn/tutorial.md";
+
 /// Limit for one command. The slowest ones wait for messages that are due, or expire, within seconds.
 const COMMAND_LIMIT: Duration = Duration::from_secs(30);
 
@@ -27,8 +32,22 @@ const PROGRAMS: [&str; 3] = ["skein", "printf", "seq"];
 const FAILURES: [&str; 2] = ["skein: ", "error: "];
 
 /// The allowed languages of code blocks. A block with a misspelt language would go untested.
-const FENCES: [&str; 11] =
-    ["", "console", "go", "java", "json", "python", "rust,no_run", "sh", "text", "toml", "typescript"];
+const FENCES: [&str; 14] = [
+    "",
+    "console",
+    "go",
+    "java",
+    "json",
+    "python",
+    "rust,no_run",
+    "properties",
+    "sh",
+    "shell",
+    "text",
+    "toml",
+    "typescript",
+    "yaml",
+];
 
 /// The same limit as for code.
 const LINE_CHARS_MAX: usize = 120;
@@ -52,15 +71,19 @@ struct Outcome {
 }
 
 fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guide")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")
 }
 
 /// Returns the names and texts of all pages, sorted by name.
 fn pages() -> Result<Vec<(String, String)>> {
     let mut pages = Vec::new();
-    for entry in fs::read_dir(directory()).context("there is no guide")? {
-        let entry = entry?;
-        pages.push((entry.file_name().to_string_lossy().into_owned(), fs::read_to_string(entry.path())?));
+    for part in PARTS {
+        for entry in fs::read_dir(directory().join(part))? {
+            let name = format!("{part}/{}", entry?.file_name().to_string_lossy());
+            if name.ends_with(".md") && name != TUTORIAL {
+                pages.push((name.clone(), fs::read_to_string(directory().join(name))?));
+            }
+        }
     }
     pages.sort();
     Ok(pages)
@@ -153,7 +176,7 @@ async fn what_the_guide_shows_is_what_happens() {
         for example in examples(&page) {
             if let Some(complaint) = complaint(&example, &cluster, &skein).await {
                 let Example { line, command, .. } = example;
-                complaints.push(format!("docs/guide/{name}:{line}: $ {command}\n{complaint}"));
+                complaints.push(format!("docs/{name}:{line}: $ {command}\n{complaint}"));
             }
         }
     }
@@ -161,13 +184,11 @@ async fn what_the_guide_shows_is_what_happens() {
 }
 
 #[test]
-fn every_page_is_in_the_index_and_is_compiled() {
-    let index = fs::read_to_string(directory().join("README.md")).unwrap();
-    let compiled = fs::read_to_string(directory().join("../../client/src/lib.rs")).unwrap();
+fn every_page_is_compiled_and_has_known_languages() {
+    let compiled = fs::read_to_string(directory().join("../client/src/lib.rs")).unwrap();
     for (name, page) in pages().unwrap() {
-        assert!(name == "README.md" || index.contains(&format!("]({name})")), "README.md lacks {name}");
         if page.contains("```rust") {
-            assert!(compiled.contains(&format!("docs/guide/{name}")), "client/src/lib.rs lacks {name}");
+            assert!(compiled.contains(&format!("docs/{name}")), "client/src/lib.rs lacks {name}");
         }
         for (number, line) in (1..).zip(page.lines()) {
             let fence = line.strip_prefix("```");

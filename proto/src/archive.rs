@@ -1,4 +1,4 @@
-//! The framing of a backup file. `docs/operate/backup.md` describes it.
+//! The framing of a backup file. `docs/contribute/backup-format.md` describes it.
 
 /// The first bytes of a backup file. The format's version follows, as four bytes.
 pub const MAGIC: &[u8; 8] = b"SKEINBAK";

@@ -67,6 +67,7 @@ pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
         anyhow::Ok(Step::new(name, Command::new(suite::planted_node()?), &format!("demo --json {options}")))
     };
     steps.extend([
+        xtask("site", "site --check")?,
         xtask("compile", "compile")?,
         xtask("test", "test")?,
         // The pause limit fails if a dead leader is detected by timers, or anything as slow, which would take a second.

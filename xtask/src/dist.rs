@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::{
     ci::NO_SKIP_VARIABLE,
-    repository, suite,
+    repository, site, suite,
     upgrade::{exit_code, succeed, target_dir},
 };
 
@@ -33,6 +33,9 @@ pub(crate) fn write(root: &Path, programs: Option<&str>) -> Result<ExitCode> {
     output(Command::new("helm").arg("package").arg(root.join(CHART)).arg("--destination").arg(&out))?;
     let wheel = ["-m", "pip", "wheel", "--no-deps", "--wheel-dir"];
     output(Command::new("python3").args(wheel).arg(&out).arg(root.join("client/python")))?;
+    let (pages, manual) = (format!("skein-{VERSION}-manual"), format!("skein-{VERSION}-manual.tar.gz"));
+    fs::rename(site::build(root)?, work.join(&pages))?;
+    succeed(tar(&work, 0).arg("-czf").arg(out.join(&manual)).arg(pages))?;
 
     let files = work.join("image");
     succeed(Command::new(root.join("deploy/image-files.sh")).arg(built(root, programs)?).arg(&files))?;
@@ -44,7 +47,8 @@ pub(crate) fn write(root: &Path, programs: Option<&str>) -> Result<ExitCode> {
 
     // The files are listed by name, so that a chart or a wheel of another version is an error.
     let (chart, wheel) = (format!("skein-{VERSION}.tgz"), format!("skein_client-{VERSION}-py3-none-any.whl"));
-    let sums = output(Command::new("sha256sum").args([archive, image, chart, wheel]).current_dir(&out))?;
+    let sums =
+        output(Command::new("sha256sum").args([archive, image, chart, wheel, manual]).current_dir(&out))?;
     fs::write(out.join("SHA256SUMS"), &sums)?;
     fs::rename(&out, &dist)?;
     fs::remove_dir_all(&work)?;
@@ -168,6 +172,20 @@ fn skip(why: &str) -> Result<ExitCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_packages_the_chart_and_the_changelog_have_the_version_of_the_programs() {
+        for (path, text) in [
+            ("client/python/src/skein/__init__.py", format!("__version__ = \"{VERSION}\"")),
+            ("client/typescript/package.json", format!("\"version\": \"{VERSION}\"")),
+            ("deploy/helm/skein/Chart.yaml", format!("version: {VERSION}\nappVersion: {VERSION}\n")),
+            ("CHANGELOG.md", format!("\n## {VERSION}")),
+        ] {
+            let file =
+                fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).unwrap();
+            assert!(file.contains(&text), "{path} lacks {text:?}");
+        }
+    }
 
     #[test]
     fn the_image_has_every_setting_of_the_dockerfile() {

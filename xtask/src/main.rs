@@ -13,10 +13,12 @@ mod ci;
 mod console;
 mod dist;
 mod install;
+mod markdown;
 mod outside;
 mod planted;
 mod released_api;
 mod repository;
+mod site;
 mod suite;
 mod tidy;
 mod upgrade;
@@ -37,9 +39,12 @@ usage: cargo xtask <command>
   kafka    the same for Kafka's protocol; see kafka --help
   bench    Skein beside its latest release and its peers; writes docs/learn/performance.md; see bench --help
   tidy     the rules of this repository that neither rustfmt nor clippy checks
+  site     builds the manual into target/site; --check also checks its links, and tries it in a browser
+  reference
+           rewrites the generated pages in docs/reference
   package  packages the published crates, and checks what is in them
   install  installs the programs from those packages and from the last commit, and runs the demo with each
-  dist     writes a release into target/dist: the programs, the image, the chart, the wheel and their checksums;
+  dist     writes a release into target/dist: the programs, the image, the chart, the wheel, the manual, checksums;
            with --programs DIR, takes skein-node and skein from there instead of building them
   kubernetes
            does the same, then runs the chart under load on a Kubernetes cluster of its own; needs root
@@ -77,9 +82,12 @@ fn run() -> Result<ExitCode> {
         [protocol @ ("amqp" | "kafka"), ref arguments @ ..] => outside::run(root, protocol, arguments),
         ["bench", ref arguments @ ..] => outside::bench(root, arguments),
         ["outside-job", protocol, ref arguments @ ..] => outside::job(root, protocol, arguments),
+        ["reference"] => outside::write_reference(root),
         ["python-lint"] => outside::lint(root),
         ["console-job"] => console::test(root),
         ["console-lint"] => console::lint(root),
+        ["site"] => site::write(root),
+        ["site", "--check"] => site::check(root),
         ["package"] => install::package(root),
         ["install"] => install::install(root),
         ["dist"] => dist::write(root, None),

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use crate::suite;
 
 /// The commits of the releases, the oldest first.
-const RELEASES: [&str; 3] = [
+pub(crate) const RELEASES: [&str; 3] = [
     "13f3d92259a48ff2765a55f13d9cc68cfca55804",
     "fd72d0242198f829a1bfe1e070e13a0a8da1d50b",
     "88e3fe2f0cee5d3a74b1ee09385265f29f59d568",

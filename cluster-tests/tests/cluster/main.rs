@@ -1,6 +1,7 @@
 //! Tests real clusters: their features, and their behaviour when nodes die.
 //!
-//! Every test has a cluster of its own. `docs/contribute/testing.md` explains how they are scheduled, and how to repeat one.
+//! Every test has a cluster of its own. `docs/contribute/testing.md` explains how they are scheduled, and how to repeat
+//! one.
 
 mod amqp;
 mod callers;

@@ -201,7 +201,7 @@ fn next_steps(options: &InitOptions, plan: &Plan, cluster: &str) -> String {
         });
         format!(
             "Copy these files beside each node's configuration, append security.toml to it, and restart the nodes one \
-             by one:\n{from}The nodes then accept TLS and logins. deploy/RUNBOOK.md says how to require them.\n"
+             by one:\n{from}The nodes then accept TLS and logins. docs/operate/tls.md says how to require them.\n"
         )
     } else if options.shared {
         let run = each(&|id, host| {

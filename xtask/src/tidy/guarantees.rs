@@ -1,9 +1,9 @@
-//! Checks that every test named in `docs/learn/guarantees.md` exists.
+//! Checks that every test named in `docs/contribute/guarantees.md` exists.
 
 use super::Finding;
 use crate::repository::Repository;
 
-const PAGE: &str = "docs/learn/guarantees.md";
+const PAGE: &str = "docs/contribute/guarantees.md";
 
 pub(super) fn check(repository: &Repository, findings: &mut Vec<Finding>) {
     let Some(page) = repository.files.iter().find(|file| file.path == PAGE) else { return };

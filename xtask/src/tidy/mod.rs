@@ -8,6 +8,7 @@ use crate::repository::Repository;
 mod guarantees;
 mod layers;
 mod links;
+mod manual;
 mod shape;
 mod source;
 mod words;
@@ -49,6 +50,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Finding> {
     }
     layers::check_cycles(repository, &mut findings);
     links::check(repository, &mut findings);
+    manual::check(repository, &mut findings);
     guarantees::check(repository, &mut findings);
     findings.sort();
     // One line may name the same module twice.

@@ -1,4 +1,4 @@
-// The lints of the console and its tests. `npm run lint` runs them from the repository's root, which has both.
+// The lints of the console, the manual's script and their tests. `npm run lint` runs them from the repository's root.
 
 import js from "@eslint/js";
 import globals from "globals";
@@ -21,6 +21,6 @@ export default [
       "prefer-const": "error",
     },
   },
-  { files: ["node/listeners/http/console/src/*.js"], languageOptions: { globals: globals.browser } },
+  { files: ["node/listeners/http/console/src/*.js", "docs/site/*.js"], languageOptions: { globals: globals.browser } },
   { files: ["cluster-tests/*/*.mjs"], languageOptions: { globals: { ...globals.node, ...globals.browser } } },
 ];

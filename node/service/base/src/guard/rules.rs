@@ -1,5 +1,5 @@
-//! The permissions that each request needs, and the fields that name queues and topics. `docs/operate/security.md` has the same
-//! as a table.
+//! The permissions that each request needs, and the fields that name queues and topics. `docs/operate/security.md` has
+//! the same as a table.
 
 use std::fmt::Debug;
 
