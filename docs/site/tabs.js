@@ -43,7 +43,7 @@
       tab.button.addEventListener("click", () => choose(tab));
       tab.button.addEventListener("keydown", (event) => {
         const step = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-        if (!step) return;
+        if (!step || event.altKey) return;
         // mdBook would turn the page.
         event.stopPropagation();
         choose(tabs[(index + step + tabs.length) % tabs.length]);
@@ -85,7 +85,11 @@
     const sections = sectionsFrom(heading);
     if (sections.length > 1) addGroup(sections.map(createTab));
   }
-  show(localStorage.getItem(STORAGE_KEY));
+  try {
+    show(localStorage.getItem(STORAGE_KEY));
+  } catch {
+    // The browser blocks storage, so each page begins with its first tab.
+  }
   showLinked();
   addEventListener("hashchange", showLinked);
 })();

@@ -33,12 +33,15 @@ pub(crate) fn write(root: &Path) -> Result<ExitCode> {
 
 /// Builds the site, checks its links and anchors, and tries it in a browser.
 pub(crate) fn check(root: &Path) -> Result<ExitCode> {
-    if outside::lacks("site", &[MDBOOK, LYCHEE, console::NODE, console::CHROMIUM])? {
+    if outside::lacks("site", &[MDBOOK, LYCHEE])? {
         return Ok(ExitCode::SUCCESS);
     }
     let site = build(root)?;
     let options = ["--offline", "--include-fragments", "--no-progress", "--root-dir"];
     succeed(Command::new("lychee").args(options).arg(&site).arg("**/*.html").current_dir(&site))?;
+    if outside::lacks("the site's test in a browser", &[console::NODE, console::CHROMIUM])? {
+        return Ok(ExitCode::SUCCESS);
+    }
     console::install(root)?;
     let test = root.join("cluster-tests/manual/site.test.mjs");
     exit_code(Command::new("node").arg("--test").arg(test).env("SKEIN_SITE", site))
