@@ -133,9 +133,8 @@ impl Compactor {
         let (log, groups_of_plan) = (self.log.clone(), groups.to_vec());
         let thorough_before = match pressure.is_disk() {
             true => Some(log.oldest_within(0)),
-            false => self.thorough_before.filter(|_| self.has_more),
+            false => self.thorough_before,
         };
-        self.thorough_before = thorough_before;
         let mut usage = std::mem::take(&mut self.usage);
         // On a blocking thread, because this reads spilled pages of the states again.
         let planned = tasks::spawn_blocking(move || {
@@ -168,6 +167,8 @@ impl Compactor {
             }
         }
         self.has_more = left_count > 0 && !plan.retire.is_empty();
+        // A pass on a low disk purges the log, and only the next one can judge the segments of those entries.
+        self.thorough_before = thorough_before.filter(|_| self.has_more || pressure.is_disk());
         let unsaved = groups.iter().map(|group| group.shard()).collect();
         self.plan = Some(Plan { unsaved, snapshots_begun, ..plan });
     }
@@ -464,9 +465,12 @@ mod tests {
     }
 
     /// Runs passes for as long as they have work, the first of them on a low disk or not.
-    async fn compact(node: &IsolatedNode, mut pressure: Pressure) {
+    async fn compact(node: &IsolatedNode, pressure: Pressure) {
+        compact_with(Compactor::new(node.log.clone(), Repairs::default()), node, pressure).await;
+    }
+
+    async fn compact_with(mut compactor: Compactor, node: &IsolatedNode, mut pressure: Pressure) {
         let groups: Vec<_> = node.groups.iter().cloned().collect();
-        let mut compactor = Compactor::new(node.log.clone(), Repairs::default());
         loop {
             for group in &groups {
                 group.checkpoint().await.unwrap();
@@ -482,8 +486,8 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_low_disk_gets_back_what_was_purged_from_segments_that_are_mostly_needed() {
+    /// Returns a node whose segments are three quarters live.
+    async fn partly_purged() -> IsolatedNode {
         let node = IsolatedNode::start(None).await;
         node.lead().await;
         let propose = async |command| node.group().proposals().propose(command).await.unwrap();
@@ -501,6 +505,24 @@ mod tests {
             propose(ProposedCommand::publish(queue, None, 1, vec![7; BATCH_BYTES].into(), &[], 0)).await;
         }
         propose(ProposedCommand::for_shard(&Command::PurgeQueue { queue: purged })).await;
+        node
+    }
+
+    #[tokio::test]
+    async fn segments_whose_entries_are_purged_only_after_the_last_pass_on_a_low_disk_are_compacted_too() {
+        let node = partly_purged().await;
+        let (groups, before) =
+            (node.groups.iter().cloned().collect::<Vec<_>>(), node.log.stats().segment_count);
+        let mut compactor = Compactor::new(node.log.clone(), Repairs::default());
+        compactor.begin(&groups, Pressure::Disk { room_bytes: 1 << 30, is_low: true }).await;
+        assert!(compactor.plan.take().unwrap().rewrite.is_empty());
+        compact_with(compactor, &node, Pressure::None).await;
+        assert!(before - node.log.stats().segment_count >= before / 5);
+    }
+
+    #[tokio::test]
+    async fn a_low_disk_gets_back_what_was_purged_from_segments_that_are_mostly_needed() {
+        let node = partly_purged().await;
         compact(&node, Pressure::None).await;
         let (before, low) =
             (node.log.stats().segment_count, Pressure::Disk { room_bytes: 1 << 30, is_low: true });
