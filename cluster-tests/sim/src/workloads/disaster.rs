@@ -30,7 +30,7 @@ use crate::{
 const GROUP: &str = "readers";
 const SEND_EVERY: Duration = Duration::from_millis(150);
 
-/// A publish that is confirmed within this time was sent only once, and has waited for no election.
+/// A publish that is confirmed within this time has waited for no election timeout.
 const QUICK: Duration = Duration::from_millis(250);
 
 struct Confirmed {
@@ -144,8 +144,14 @@ impl Ledger {
                 && during.end - during.start <= QUICK
                 && (action != RecoveryAction::RestartEmpty || during.start > disaster.during.start);
             let is_kept = stored.get(offset) == Some(&Some(*uuid));
+            // A leader that was cut off has stored the first attempt, at another offset than its lost successor did.
+            let first_host = synced::times(*uuid).into_iter().min_by_key(|(_, at)| *at).map(|(host, _)| host);
+            let is_first_attempt_kept = !is_kept
+                && action == RecoveryAction::Continue
+                && first_host.is_some_and(|host| !disaster.nodes.contains(&host))
+                && stored.values().any(|found| *found == Some(*uuid));
             ensure!(
-                is_kept || !(has_survived || action == RecoveryAction::None),
+                is_kept || is_first_attempt_kept || !(has_survived || action == RecoveryAction::None),
                 "the recovery has lost offset {offset} of {}, confirmed during {during:?}; node {survivor:?} had it",
                 self.queue
             );
