@@ -9,6 +9,8 @@
 //! - timers and deadlines are tokio's, and follow tokio's clock.
 
 pub mod blocking;
+#[doc(hidden)]
+pub mod bucket;
 pub mod clock;
 pub mod disk;
 pub mod free_space;
@@ -27,6 +29,7 @@ use std::sync::Arc;
 
 use self::net::{Network, Tcp};
 use crate::{
+    bucket::Bucket,
     clock::Clock,
     disk::{Disk, RealDisk},
     random::Random,
@@ -39,6 +42,7 @@ pub struct Env {
     random: Random,
     disk: Arc<dyn Disk>,
     network: Arc<dyn Network>,
+    bucket: Option<Arc<dyn Bucket>>,
 }
 
 impl Env {
@@ -49,7 +53,7 @@ impl Env {
 
     /// Returns an environment of these parts.
     pub fn new(clock: Clock, random: Random, disk: Arc<dyn Disk>, network: Arc<dyn Network>) -> Self {
-        Self { clock, random, disk, network }
+        Self { clock, random, disk, network, bucket: None }
     }
 
     /// Returns this environment for a node, which has to compare its clock with those of its cluster.
@@ -57,6 +61,19 @@ impl Env {
     #[must_use]
     pub fn with_unchecked_clock(self) -> Self {
         Self { clock: self.clock.unchecked(), ..self }
+    }
+
+    /// Returns this environment with a bucket that takes the place of the configured archive's.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_bucket(self, bucket: Arc<dyn Bucket>) -> Self {
+        Self { bucket: Some(bucket), ..self }
+    }
+
+    /// Returns that bucket.
+    #[doc(hidden)]
+    pub const fn bucket(&self) -> Option<&Arc<dyn Bucket>> {
+        self.bucket.as_ref()
     }
 
     /// Returns the clock.

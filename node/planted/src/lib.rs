@@ -101,6 +101,16 @@ pub enum Bug {
     OldCopyTrusted,
     /// A participant waits for ever for a transaction that its home has forgotten.
     OrphanKept,
+    /// Leaders go on proposing while the archive takes a cut.
+    ArchiveNotHeld,
+    /// The archive goes on as before after entries that it has missed.
+    ArchiveGapIgnored,
+    /// The archive's packs lack some live messages.
+    ArchivePackLacks,
+    /// Packs are deleted although a later base reuses them.
+    ArchivePackCollected,
+    /// A restore from the archive leaves out the parts of a committed transaction that are still staged.
+    ArchiveCommitTorn,
 }
 
 /// Whether a bug is planted in this process.

@@ -13,6 +13,7 @@
 //! | [`failover`] | elects new leaders for a dead node's shards without waiting for timeouts |
 //! | [`registry`] | opens, holds and closes all groups of the node |
 //! | [`maintenance`] | checkpoints, compaction, scrubbing, repair, comparing and rebuilding replicas |
+//! | [`archive`] | gives the archive a shard's entries and state, and rebuilds a state from them |
 //! | [`group`] | wires one shard's parts, and is their public face |
 //! | [`backup`] | freezes a shard's state for a backup |
 //! | [`membership`] | adds and removes replicas |
@@ -28,6 +29,8 @@
 //! openraft's types do not leave this module, and nothing here knows protobuf services or sockets.
 
 mod adapter;
+#[doc(hidden)]
+pub mod archive;
 mod backup;
 pub mod codec;
 pub mod compat;

@@ -167,7 +167,12 @@ impl Scheduler {
     async fn purge(&self) -> Result<(), GroupFailure> {
         let lag_bytes = if self.disk.current().is_low { 0 } else { self.lag_bytes_max };
         let oldest_retained = self.log.oldest_within(lag_bytes);
+        // The archive gives way long before the disk is low.
+        let DiskState { free_bytes, mark_bytes, .. } = *self.disk.current();
+        let room_bytes = (free_bytes.saturating_sub(mark_bytes) / 2).max(self.log.segment_bytes());
+        let oldest_for_archive = self.log.oldest_within(room_bytes);
         for group in self.groups.iter() {
+            group.purger.limit_archive_lag(oldest_for_archive);
             group.purger.purge(oldest_retained).await?;
         }
         Ok(())

@@ -7,6 +7,7 @@
 //! Entries that lose their last message while a snapshot is under way are left out. The receiver learns of the acks
 //! from the log after S; before that it cannot lead, and so cannot be asked for those entries.
 
+mod live;
 mod offer;
 mod outgoing;
 mod pin;
@@ -15,8 +16,10 @@ mod resume;
 mod send;
 mod throttle;
 
+pub use live::LiveEntries;
 pub(super) use outgoing::OutgoingSnapshots;
 pub use outgoing::SnapshotProgress;
+pub(super) use pin::PinLimits;
 pub use receive::ReceiveError;
 pub(super) use receive::SnapshotReceiver;
 #[cfg(any(test, feature = "testing"))]

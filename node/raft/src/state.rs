@@ -7,6 +7,7 @@ pub(super) mod heads;
 pub(super) mod load;
 pub(super) mod offline;
 pub(super) mod pages;
+pub(super) mod removals;
 pub(super) mod replica;
 pub(super) mod section;
 pub(super) mod stopped;

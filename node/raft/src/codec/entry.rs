@@ -461,6 +461,13 @@ pub(crate) fn has_messages(payload: &Bytes) -> bool {
     false
 }
 
+/// Returns the beginning of an entry, which is an entry with its first commands.
+pub(crate) fn first_commands(payload: &Bytes, count: u32) -> Bytes {
+    let (mut rest, mut next) = (payload.clone(), wire::Command::default());
+    let has_all = (0..count).all(|_| decode_next_command(&mut rest, &mut next) == Ok(true));
+    if has_all { payload.slice(..payload.len() - rest.len()) } else { payload.clone() }
+}
+
 /// Decodes the next command in the rest of an entry, in place. Returns false if there is none.
 fn decode_next_command(rest: &mut Bytes, command: &mut wire::Command) -> Result<bool, prost::DecodeError> {
     while !rest.is_empty() {

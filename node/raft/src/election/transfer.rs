@@ -204,7 +204,7 @@ impl LeadershipTransfer {
     /// Stops proposing, and waits up to [`QUIET_WITHIN`] until no entry is in flight and the target has them all.
     /// Otherwise nothing could be confirmed from the moment when this node ceases to lead until the other one has
     /// written its missing entries. Commands that come meanwhile wait until the other one leads, and are then refused.
-    async fn quiesce(&self, to: NodeId) -> PauseGuard<'_> {
+    async fn quiesce(&self, to: NodeId) -> PauseGuard {
         let paused = self.pause.begin();
         self.pacer.recall_spare();
         let is_quiet = async {

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The lost nodes may have held elections that no survivor knows of. Clients ignore leaders of lower terms.
-const SKIPPED_TERMS: u64 = 1_000;
+pub(crate) const SKIPPED_TERMS: u64 = 1_000;
 
 /// The most entries that are appended at once.
 const APPEND_ENTRIES_MAX: usize = 4_096;

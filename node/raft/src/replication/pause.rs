@@ -1,9 +1,10 @@
-//! Makes a shard's proposer wait while leadership is transferred.
+//! Makes a shard's proposer wait while leadership is transferred, or the archive takes a cut.
 
 use skein_node_env::watches::ReadWatch as _;
 use tokio::sync::watch;
 
 /// The end that makes the proposer wait.
+#[derive(Clone)]
 pub(crate) struct Pause {
     /// How many pauses are in force.
     requests: watch::Sender<u32>,
@@ -17,7 +18,7 @@ pub(crate) struct PauseWatch {
 }
 
 /// The proposer proposes nothing until this is dropped.
-pub(crate) struct PauseGuard<'a>(&'a Pause);
+pub(crate) struct PauseGuard(Pause);
 
 /// Makes both ends of a pause.
 pub(crate) fn pause() -> (Pause, PauseWatch) {
@@ -28,13 +29,13 @@ pub(crate) fn pause() -> (Pause, PauseWatch) {
 
 impl Pause {
     /// Makes the proposer wait.
-    pub(crate) fn begin(&self) -> PauseGuard<'_> {
+    pub(crate) fn begin(&self) -> PauseGuard {
         self.requests.send_modify(|requests| *requests += 1);
-        PauseGuard(self)
+        PauseGuard(self.clone())
     }
 }
 
-impl PauseGuard<'_> {
+impl PauseGuard {
     /// Waits until no entry is in flight.
     pub(crate) async fn wait_idle(&self) {
         // An error means that the group is stopping, and nothing will be proposed.
@@ -42,7 +43,7 @@ impl PauseGuard<'_> {
     }
 }
 
-impl Drop for PauseGuard<'_> {
+impl Drop for PauseGuard {
     fn drop(&mut self) {
         self.0.requests.send_modify(|requests| *requests -= 1);
     }

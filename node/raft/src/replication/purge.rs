@@ -26,6 +26,8 @@ pub(crate) struct Purger {
     requested_index: AtomicU64,
     /// The newest entry that a follower has had no room for.
     refused_index: AtomicU64,
+    /// The newest entry that the archive has; `u64::MAX` without an archive.
+    archived_index: AtomicU64,
     lagging: Mutex<LaggingFollowers>,
     /// Ends the streams to lagging followers, so that their entries can be purged.
     abandonments: Abandonments,
@@ -34,7 +36,26 @@ pub(crate) struct Purger {
 impl Purger {
     pub(crate) fn new(handle: Arc<RaftHandle>, progress: Progress, abandonments: Abandonments) -> Self {
         let (requested_index, refused_index) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
-        Self { handle, progress, requested_index, refused_index, lagging: Mutex::default(), abandonments }
+        Self {
+            handle,
+            progress,
+            requested_index,
+            refused_index,
+            archived_index: AtomicU64::new(u64::MAX),
+            lagging: Mutex::default(),
+            abandonments,
+        }
+    }
+
+    /// Makes the archive count as a replica that has the entries up to an index.
+    pub(crate) fn note_archived(&self, index: u64) {
+        self.archived_index.store(index, Ordering::Relaxed);
+    }
+
+    /// Stops keeping entries for the archive that lie before a segment, until it is next noted.
+    pub(crate) fn limit_archive_lag(&self, oldest_retained: SegmentId) {
+        let too_old = self.handle.store.log.last_index_before(self.handle.shard, oldest_retained);
+        self.archived_index.fetch_max(too_old.unwrap_or(0), Ordering::Relaxed);
     }
 
     /// As leader, purges the entry after an index, once it is committed.
@@ -60,7 +81,8 @@ impl Purger {
         let RaftHandle { shard, raft, store, clock, .. } = &*self.handle;
         let metrics = self.handle.metrics();
         let Some(saved) = metrics.snapshot.as_ref().map(|id| id.index()) else { return Ok(()) };
-        let unwanted = store.replica.replicated_index().max(self.refused_index.load(Ordering::Relaxed));
+        let everywhere = store.replica.replicated_index().min(self.archived_index.load(Ordering::Relaxed));
+        let unwanted = everywhere.max(self.refused_index.load(Ordering::Relaxed));
         let too_old = store.log.last_index_before(*shard, oldest_retained);
         let upto = saved.min(too_old.map_or(unwanted, |too_old| too_old.max(unwanted)));
         let lacking = self.lacking(&metrics, upto);

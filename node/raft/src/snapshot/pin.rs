@@ -16,7 +16,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 const SOFT_BYTES_MAX: u64 = 1 << 30;
 
 /// The limits of one snapshot's pin. They count the whole log, since a few entries of one shard pin whole segments.
-pub(super) struct PinLimits {
+pub(crate) struct PinLimits {
     log: Log,
     disk: watch::Receiver<DiskState>,
     /// The disk, and the bytes written to the log, when the pin began.
@@ -26,7 +26,7 @@ pub(super) struct PinLimits {
 }
 
 impl PinLimits {
-    pub(super) fn new(log: Log, disk: watch::Receiver<DiskState>, time_max: Duration) -> Self {
+    pub(crate) fn new(log: Log, disk: watch::Receiver<DiskState>, time_max: Duration) -> Self {
         let state = *disk.current();
         Self { before: (state, log.stats().bytes_written), log, disk, since: Instant::now(), time_max }
     }
@@ -42,6 +42,12 @@ impl PinLimits {
     pub(super) async fn hard(&self) {
         let DiskState { free_bytes, mark_bytes, .. } = self.before.0;
         self.reached(free_bytes.saturating_sub(mark_bytes / 2), || self.disk.current().is_low).await;
+    }
+
+    /// Waits until a pin must end that no publisher may wait for.
+    pub(crate) async fn half_of_room(&self) {
+        let DiskState { free_bytes, mark_bytes, .. } = self.before.0;
+        self.reached(free_bytes.saturating_sub(mark_bytes) / 2, || self.disk.current().is_low).await;
     }
 
     async fn reached(&self, growth_bytes: u64, time_counts: impl Fn() -> bool) {

@@ -1,32 +1,20 @@
 //! Sends a snapshot: live entries first, then the checkpoint.
 
-use std::{
-    cmp::Ordering,
-    collections::{BTreeMap, VecDeque},
-    ops::Range,
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::VecDeque, ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use skein_node_core::broker::LivePart;
 use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
 use skein_node_storage::{
     checkpoint::{CheckpointError, StoredRecord},
-    log::{Part, Parts, ReadError, RetainedEntry},
+    log::{ReadError, RetainedEntry},
 };
-use skein_proto::{
-    features::FeatureLevel,
-    ids::{NodeId, ShardId},
-    limits::BATCH_BYTES_MAX,
-};
+use skein_proto::{features::FeatureLevel, ids::NodeId, limits::BATCH_BYTES_MAX};
 use tokio::sync::mpsc;
 
 use super::{
-    OutgoingSnapshots, PIECE_BYTES, SnapshotProgress, Throttle, offer::Offer, outgoing::Meter,
+    LiveEntries, OutgoingSnapshots, PIECE_BYTES, SnapshotProgress, Throttle, offer::Offer, outgoing::Meter,
     pin::PinLimits, record_bytes,
 };
 use crate::{
@@ -44,9 +32,6 @@ use crate::{
 
 /// How many pieces with entries or offers may be unanswered.
 const PIECES_IN_FLIGHT_MAX: usize = 8;
-
-/// How many entries the state is asked about at a time, while its lock is held.
-const LIVE_ENTRIES_MAX: u64 = 4_096;
 
 /// How long to wait for an answer before the stream is abandoned.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -194,25 +179,18 @@ impl SnapshotSender {
     }
 
     async fn send_entries(&self, call: &mut Call, entries: Range<u64>) -> Result<(), SendError> {
-        let mut next = entries.start;
-        let mut piece = Vec::new();
-        let mut bytes = 0;
-        while let Some(first) = self.store.replica.next_live_index(next).filter(|first| *first < entries.end)
-        {
-            let range = first..entries.end.min(first + LIVE_ENTRIES_MAX);
-            next = range.end;
-            let mut remaining = by_entry(self.store.replica.live_parts(range));
-            while let Some((&index, _)) = remaining.first_key_value() {
-                for entry in self.read(index, &mut remaining).await? {
-                    if is_planted(Bug::SnapshotLacks) && entry.index.is_multiple_of(4) {
-                        continue;
-                    }
-                    bytes += entry.parts.bytes();
-                    piece.push(entry);
-                    if bytes >= PIECE_BYTES {
-                        bytes = 0;
-                        call.send_entries(std::mem::take(&mut piece)).await?;
-                    }
+        let mut live = LiveEntries::new(self.store.clone(), entries);
+        let (mut piece, mut bytes) = (Vec::new(), 0);
+        while let Some(read) = live.read().await? {
+            for entry in read {
+                if is_planted(Bug::SnapshotLacks) && entry.index.is_multiple_of(4) {
+                    continue;
+                }
+                bytes += entry.parts.bytes();
+                piece.push(entry);
+                if bytes >= PIECE_BYTES {
+                    bytes = 0;
+                    call.send_entries(std::mem::take(&mut piece)).await?;
                 }
             }
         }
@@ -220,55 +198,6 @@ impl SnapshotSender {
             call.send_entries(piece).await?;
         }
         Ok(())
-    }
-
-    /// Reads the entry at `index` and those of `remaining` that lie near it, and removes them from `remaining`. An
-    /// entry that cannot be read is repaired first. If no replica has it any more, it is removed from `remaining` and
-    /// left out: the receiver refuses its messages, as this node does. Entries that are no longer live are left out
-    /// too.
-    async fn read(
-        &self,
-        index: u64,
-        remaining: &mut BTreeMap<u64, Vec<LivePart>>,
-    ) -> Result<Vec<RetainedEntry>, SendError> {
-        let shard = self.store.replica.shard();
-        let mut repaired = None;
-        loop {
-            let (log, list) = (self.store.log.clone(), std::mem::take(remaining));
-            let read = tasks::spawn_blocking(move || (read_live(&log, shard, index, &list), list));
-            let (read, list) = read.await.expect("reading the log does not panic");
-            *remaining = list;
-            let UnreadableEntry { index: unreadable, error } = match read {
-                Ok(found) => {
-                    found.iter().for_each(|entry| drop(remaining.remove(&entry.index)));
-                    return Ok(found);
-                }
-                Err(unreadable) => unreadable,
-            };
-            let needed = self.store.replica.live_parts(unreadable..unreadable + 1);
-            if remaining.get(&unreadable) != Some(&needed) {
-                // A part that has since lost its last reader may be gone; that is not damage.
-                remaining.remove(&unreadable);
-                if !needed.is_empty() {
-                    remaining.insert(unreadable, needed);
-                }
-                return Ok(Vec::new());
-            }
-            self.store.repairs.report(shard, unreadable);
-            // An entry that is lost as a whole may still have its messages back.
-            let is_settled = self.store.repairs.wait(shard, unreadable).await
-                || self.store.repairs.is_lost(shard, unreadable);
-            if is_settled && repaired != Some(unreadable) {
-                repaired = Some(unreadable);
-                continue;
-            }
-            if !self.store.repairs.is_lost(shard, unreadable) {
-                return Err(error.into());
-            }
-            tracing::warn!(%shard, index = unreadable, "a snapshot lacks an entry that no replica has any more");
-            remaining.remove(&unreadable);
-            return Ok(Vec::new());
-        }
     }
 
     /// Sends the records. If they are not those that were saved, this replica is rebuilt instead.
@@ -321,55 +250,6 @@ async fn release_at<G, T>(
         done = &mut work => return done,
     }
     work.await
-}
-
-fn by_entry(parts: Vec<LivePart>) -> BTreeMap<u64, Vec<LivePart>> {
-    let mut entries: BTreeMap<u64, Vec<LivePart>> = BTreeMap::new();
-    for part in parts {
-        entries.entry(part.index).or_default().push(part);
-    }
-    entries
-}
-
-/// An entry that should be in the log, but cannot be read.
-struct UnreadableEntry {
-    index: u64,
-    error: ReadError,
-}
-
-/// Reads the live parts of the entry at `first`, and of those in `list` that the same read of the log returns.
-fn read_live(
-    log: &skein_node_storage::log::Log,
-    shard: ShardId,
-    first: u64,
-    list: &BTreeMap<u64, Vec<LivePart>>,
-) -> Result<Vec<RetainedEntry>, UnreadableEntry> {
-    let unreadable = |index| move |error| UnreadableEntry { index, error };
-    let mut live = Vec::new();
-    let mut remaining = list.range(first..).peekable();
-    for stored in log.read_kept(shard, first, PIECE_BYTES).map_err(unreadable(first))? {
-        // The read may leave out entries that lie elsewhere. Stop at a gap: the receiver takes entries in order.
-        let Some((index, parts)) = remaining.peek() else { break };
-        match stored.index.cmp(index) {
-            Ordering::Less => continue,
-            Ordering::Greater => break,
-            Ordering::Equal => {}
-        }
-        let slices = parts.iter().map(|part| {
-            let LivePart { index, position, length } = *part;
-            let bytes = match stored.parts.get(position, length) {
-                Some(bytes) => bytes,
-                // Another copy of the entry has more of it, with this part.
-                None => log.read_part(shard, Part { index, position, length }).map_err(unreadable(index))?,
-            };
-            Ok((position, bytes))
-        });
-        let slices = slices.collect::<Result<Vec<_>, UnreadableEntry>>()?;
-        let parts = Parts::new(slices).expect("the state's parts of an entry rise and do not overlap");
-        live.push(RetainedEntry { index: stored.index, term: stored.term, parts });
-        remaining.next();
-    }
-    Ok(live)
 }
 
 /// The approximate size of a piece in bytes.
@@ -470,57 +350,5 @@ impl Call {
             Ok(None) => Err(SendError::Ended { node: self.to }),
             Err(_) => Err(SendError::Silent { node: self.to, waited: wait }),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use skein_node_core::broker::Shard;
-    use skein_node_env::clock::Clock;
-    use skein_node_storage::checkpoint::Checkpoints;
-
-    use super::*;
-    use crate::{
-        maintenance::repair::Repairer,
-        state::{
-            damage::Repairs,
-            pages::PageMemory,
-            replica::{Machine, Replica},
-        },
-        testing::{
-            damaged::{DAMAGED, SHARD, entries, log, whole_entry},
-            peers::FakePeers,
-        },
-    };
-
-    /// Returns the indexes of the entries that a snapshot contains when its sender's peers have these entries.
-    async fn sent(peers: Vec<RetainedEntry>) -> Vec<u64> {
-        let dir = tempfile::tempdir().unwrap();
-        let (log, repairs) = (log(5), Repairs::default());
-        let replica = Arc::new(Replica::new(SHARD, Machine::Messages(Shard::new()), None));
-        for entry in &entries()[1..4] {
-            replica.apply_commands(entry).unwrap();
-        }
-        let transport = Arc::new(FakePeers::with_entries(peers));
-        let repairer = Repairer::new(repairs.clone(), log.clone(), transport, NodeId::new(1), Clock::real());
-        repairer.add_replica(&replica);
-        tasks::spawn(Arc::new(repairer).run());
-        let checkpoint = Checkpoints::open(dir.path()).unwrap().shard(SHARD).unwrap();
-        let store = ShardStore { checkpoint, replica, log, memory: PageMemory::new(0), repairs };
-        let sender = SnapshotSender { store, shared: OutgoingSnapshots::unthrottled() };
-
-        let mut remaining = by_entry(sender.store.replica.live_parts(0..9));
-        assert_eq!(remaining.keys().copied().collect::<Vec<_>>(), [2, 3]);
-        let mut found = Vec::new();
-        while let Some((&index, _)) = remaining.first_key_value() {
-            found.extend(sender.read(index, &mut remaining).await.unwrap());
-        }
-        found.into_iter().map(|entry| entry.index).collect()
-    }
-
-    #[tokio::test]
-    async fn a_damaged_entry_is_repaired_and_sent_or_left_out_when_nobody_has_it() {
-        assert_eq!(sent(vec![whole_entry()]).await, [DAMAGED, 3]);
-        assert_eq!(sent(Vec::new()).await, [3]);
     }
 }

@@ -14,11 +14,14 @@ use skein_node_env::{telemetry::profile::Held, watches};
 use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{
     features::FeatureLevel,
-    ids::{QueueId, ShardId},
+    ids::{Offset, QueueId, ShardId},
 };
 use tokio::sync::{Notify, watch};
 
-use super::appends::{self, AppendWaiters, AppendWatch};
+use super::{
+    appends::{self, AppendWaiters, AppendWatch},
+    removals::Removals,
+};
 use crate::{
     codec::{self, Commands, DecodeError, digest::Digest, metadata::Position},
     types::{Membership, Outcomes, StoredMembership},
@@ -68,6 +71,7 @@ pub struct Replica {
     catalog: Option<Box<RwLock<Catalog>>>,
     applied_index: watch::Sender<u64>,
     appends: AppendWaiters,
+    pub(crate) removals: Removals,
     /// Changes under the state's lock. Read without the lock, because every append reads it.
     is_hollow: AtomicBool,
     /// The same goes for the catalog's feature level, which every proposal reads.
@@ -193,6 +197,7 @@ impl Replica {
             catalog: catalog.map(|catalog| Box::new(RwLock::new(catalog))),
             applied_index,
             appends: AppendWaiters::default(),
+            removals: Removals::default(),
             is_hollow,
             feature_level,
             is_wrong: watch::Sender::new(false),
@@ -367,6 +372,12 @@ impl Replica {
         }
     }
 
+    /// Tells the archive that the coming acks from an offset on are a purge, which is how AMQP's is replicated.
+    #[doc(hidden)]
+    pub fn expect_purge(&self, queue: QueueId, first: Offset, count: u64) {
+        self.removals.expect_purge(queue, first, count);
+    }
+
     /// Bytes of entries applied since the last checkpoint.
     pub fn bytes_since_checkpoint(&self) -> u64 {
         self.lock().bytes_since_checkpoint
@@ -436,11 +447,15 @@ impl Replica {
         let outcomes = match (&mut state.messages, &decoded.commands) {
             (Some(shard), Commands::Shard(commands)) => {
                 resolved = appends::resolved_by(shard, commands);
+                self.removals.note_commands(shard, meta, commands);
                 Outcomes::Shard(shard.apply_entry(meta, commands))
             }
-            (None, Commands::Catalog(commands)) => {
-                Outcomes::Catalog(self.change_catalog(|catalog| catalog.apply_entry(meta, commands)))
-            }
+            (None, Commands::Catalog(commands)) => Outcomes::Catalog(self.change_catalog(|catalog| {
+                let revision = catalog.revision();
+                let outcomes = catalog.apply_entry(meta, commands);
+                self.removals.note_deleted(catalog, meta, revision);
+                outcomes
+            })),
             // An entry without commands suits either kind of shard.
             (None, Commands::Shard(commands)) if commands.is_empty() => {
                 Outcomes::Catalog(self.change_catalog(|catalog| catalog.apply_entry(meta, &[])))
@@ -463,6 +478,8 @@ impl Replica {
         let mut state = self.lock();
         if let Some(membership) = membership {
             state.membership = StoredMembership::new(Some(log_id(id)), membership);
+        } else {
+            self.removals.note_new_term();
         }
         self.advance(state, id);
     }

@@ -53,7 +53,15 @@ impl StoppedNode {
     /// Opens the checkpoint store, which is written to: give it a copy.
     pub fn open(checkpoints: &Path, log: LogReader) -> Result<Self, CheckpointError> {
         let checkpoints = Checkpoints::catch_panics(checkpoints, || Checkpoints::open(checkpoints))??;
-        Ok(Self { checkpoints, log })
+        Ok(Self::new(checkpoints, log))
+    }
+
+    pub(crate) const fn new(checkpoints: Checkpoints, log: LogReader) -> Self {
+        Self { checkpoints, log }
+    }
+
+    pub(crate) fn checkpoint(&self, shard: ShardId) -> Result<Checkpoint, CheckpointError> {
+        self.checkpoints.shard(shard)
     }
 
     /// Applies all entries after the checkpoint, committed or not: a quorum that is gone may have confirmed them.
@@ -69,7 +77,7 @@ impl StoppedNode {
         shard: ShardId,
         decisions: &mut Decisions,
     ) -> Result<Option<ReplayedShard>, FrozenError> {
-        Checkpoints::catch_panics(Path::new("checkpoint"), || self.replay_intact(shard, decisions))?
+        Checkpoints::catch_panics(Path::new("checkpoint"), || self.replay_intact(shard, decisions, true))?
     }
 
     /// Commits the transactions that are still staged in a replayed message shard, and that are decided that way. Its
@@ -103,10 +111,12 @@ impl StoppedNode {
         Ok(replay.save()?)
     }
 
-    fn replay_intact(
+    /// Unless it `saves`, it only notes the decisions, and returns the state of the checkpoint.
+    pub(crate) fn replay_intact(
         &self,
         shard: ShardId,
         decisions: &mut Decisions,
+        saves: bool,
     ) -> Result<Option<ReplayedShard>, FrozenError> {
         let (checkpoint, memory) = (self.checkpoints.shard(shard)?, PageMemory::new(PAGE_BYTES_MAX));
         let (machine, position) = load::machine(shard, &checkpoint, &memory)?;
@@ -130,11 +140,13 @@ impl StoppedNode {
                 entries.iter().try_for_each(|entry| replay.apply(entry, decisions).map(|()| next += 1))
             });
             cut_short = applied.err();
-            if replay.replica.bytes_since_checkpoint() >= SAVE_EVERY_BYTES {
+            if saves && replay.replica.bytes_since_checkpoint() >= SAVE_EVERY_BYTES {
                 replay.save()?;
             }
         }
-        replay.save()?;
+        if saves {
+            replay.save()?;
+        }
         let state = FrozenState::new(shard, replay.checkpoint, self.log.clone())?;
         let committed = log.committed.and_then(|bytes| metadata::decode_log_id(&bytes).ok());
         let known_index = committed.into_iter().chain(saved).map(|id| id.index).max().unwrap_or(0);

@@ -173,10 +173,11 @@ impl Deliverer {
             acks.iter().map(|range| stored.open_in(key, *range).len()).sum()
         });
         let _ = counted.send(Ok(count));
-        if acks.is_empty() {
+        let Some(range) = acks.first() else {
             let _ = reply.send(Ok(Vec::new()));
             return;
-        }
+        };
+        self.group.replica().expect_purge(queue, range.first, count);
         self.replicate(
             key,
             PendingSettlements { acks, ..PendingSettlements::default() },
