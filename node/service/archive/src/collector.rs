@@ -1,0 +1,64 @@
+//! Deletes the objects that no cut of the window needs.
+//!
+//! It writes nothing, so it also frees a bucket that is full. It judges objects by the cut in their names and never by
+//! their age, so it cannot take an upload that is still to be entered, however late either of them runs.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use skein_node_config::ArchiveConfig;
+use skein_node_env::clock::millis;
+use skein_node_planted::{Bug, is_planted};
+
+use crate::{
+    format::{self, CUTS, Manifest, TAILS},
+    history::History,
+    participant::IDLE_INTERVALS,
+    store::{Store, Unreadable},
+};
+
+pub(crate) async fn collect(history: &History, config: &ArchiveConfig, now_ms: u64) -> Result<()> {
+    let History { store, newest, .. } = history;
+    let start_ms = now_ms.saturating_sub(millis(config.window));
+    // Even an idle cluster has so many cuts in a window. Keeping them limits what a wrong clock can take.
+    let count_min = millis(config.window) / millis(config.interval * IDLE_INTERVALS);
+    // The last whole cut stays, however old it is.
+    let first_kept =
+        newest.number.saturating_sub(count_min).min(newest.whole.map_or(u64::MAX, |whole| whole.last));
+    let kept = history.first_where(|cut| cut.time_ms >= start_ms || cut.number >= first_kept).await?;
+    // The search passes over cuts that it cannot read. They may lie in the window, and only lack their key.
+    if let Some(before) = history.numbers.iter().rfind(|number| **number < kept.number)
+        && let Err(error) = store.cut(*before).await
+        && (kept.time_ms >= start_ms || !error.is::<Unreadable>())
+    {
+        return Err(error);
+    }
+    let needed = kept.oldest_needed();
+    let oldest = history.first_where(|cut| cut.oldest_needed() >= needed).await?;
+    let oldest = if oldest.number < kept.number { oldest } else { kept };
+
+    // The cuts go first: readers tell from them what is left.
+    for folder in [CUTS, TAILS] {
+        delete_before(store, folder, needed, &BTreeSet::new()).await?;
+    }
+    for (shard, at) in &oldest.shards {
+        // Each later manifest was begun in a later cut, and has older packs only from the one before it.
+        let mut used = BTreeSet::new();
+        for manifest in at.base.iter().chain(&at.newest) {
+            used.insert(manifest.name.clone());
+            if !is_planted(Bug::ArchivePackCollected) {
+                used.extend(store.read::<Manifest>(&manifest.name).await?.objects().cloned());
+            }
+        }
+        let before = at.newest.as_ref().map_or(0, |manifest| manifest.cut).max(at.since_cut);
+        delete_before(store, &format::shard_folder(*shard), before, &used).await?;
+    }
+    Ok(())
+}
+
+async fn delete_before(store: &Store, folder: &str, cut: u64, used: &BTreeSet<String>) -> Result<()> {
+    let listed = store.list(folder, 0).await?.into_iter();
+    let unused: Vec<_> =
+        listed.filter(|(of, name)| *of < cut && !used.contains(name)).map(|(_, name)| name).collect();
+    store.delete(&unused).await
+}

@@ -1,0 +1,45 @@
+//! The archive: a bucket or a folder as one more replica of every shard (docs/decisions/0052).
+//!
+//! | module | job |
+//! |---|---|
+//! | [`archiver`] | a node's part as a whole: its tasks, its calls and its metrics |
+//! | [`coordinator`] | on the catalog's leader, takes a cut every few seconds |
+//! | [`participant`] | on each node, holds the shards that it leads, and uploads their entries |
+//! | [`bases`] | uploads a shard's checkpoint and its live messages |
+//! | [`collector`] | deletes what no cut of the window needs |
+//! | [`restore`], [`mod@verify`] | rebuild the shards at a cut, and check all objects, without a cluster |
+//! | [`history`] | finds cuts, and the purges and deletions in them |
+//! | [`store`], [`buckets`] | sealed objects in S3 or a folder |
+//! | [`mod@format`], [`seal`], [`calls`] | what is stored, how it is encrypted, and what nodes send each other |
+//!
+//! Nearly every error is only shown to an operator, and the work is repeated. So errors are chains of sentences, and
+//! [`Unreadable`] is the one kind that callers tell apart.
+
+#![allow(
+    missing_docs,
+    reason = "only the node uses this crate, so its items are documented like private ones"
+)]
+
+mod archiver;
+mod bases;
+mod buckets;
+mod calls;
+mod collector;
+mod coordinator;
+mod format;
+mod history;
+mod participant;
+mod restore;
+mod seal;
+mod store;
+mod verify;
+
+pub use self::{
+    archiver::{Archiver, NodeArchive},
+    calls::ArchiveRequest,
+    format::Cut,
+    history::{History, QueueRemoval},
+    restore::{Restored, Target},
+    store::{Store, Unreadable},
+    verify::{Verification, verify},
+};
