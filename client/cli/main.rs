@@ -174,7 +174,7 @@ enum Command {
     Definitions(definitions::DefinitionsCommand),
     /// Back up the whole cluster while it runs, or verify a backup.
     Backup(backup::BackupArgs),
-    /// Load a backup into a new cluster.
+    /// Load a backup into a new cluster, or one queue into this one.
     Restore(restore::RestoreArgs),
     /// List what would differ on Skein for a running RabbitMQ or Kafka.
     #[command(subcommand)]
@@ -356,7 +356,7 @@ const fn is_cluster_wide(command: &Command) -> bool {
             | Command::Permission(_)
             | Command::Namespace(_)
             | Command::Backup(_)
-            | Command::Restore(_)
+            | Command::Restore(restore::RestoreArgs { queue: None, .. })
             | Command::Import(_)
             | Command::Definitions(_)
     )

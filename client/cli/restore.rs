@@ -1,11 +1,11 @@
-//! `skein restore`: loads a backup into an empty cluster.
+//! `skein restore`: loads a backup into an empty cluster, or one of its queues into any cluster.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use serde_json::json;
-use skein_client::{BackupError, BackupFile, Client};
+use skein_client::{BackupError, BackupFile, Client, Restored};
 
 use crate::{
     backup::{self, bytes_bar},
@@ -16,10 +16,13 @@ use crate::{
 const EXAMPLES: &str = "\
 Examples:
   skein restore monday.skein
-  skein restore --abort         discard a restore that was interrupted
+  skein restore monday.skein --queue orders                  a queue that was deleted
+  skein restore monday.skein --queue orders --as orders.old  a copy, beside the queue
+  skein restore --abort                                      discard a restore that was interrupted
 
-The cluster must have no queues, topics or policies. It may have any number of nodes and shards. Clients see
-nothing before all is there. If the command is interrupted, run it again: it continues where it stopped.";
+Without --queue, the cluster must have no queues, topics or policies. It may have any number of nodes and
+shards. Clients see nothing before all is there. If the command is interrupted, run it again: it continues
+where it stopped.";
 
 const GO_ON: &str = "run the same command again to continue, or `skein restore --abort`";
 
@@ -29,7 +32,13 @@ pub(crate) struct RestoreArgs {
     /// A file from `skein backup` or `skein-node backup`. It is verified before anything is changed.
     #[arg(required_unless_present = "abort", conflicts_with = "abort")]
     file: Option<PathBuf>,
-    /// Discard an unfinished restore, which leaves the cluster empty.
+    /// Restore only this queue, into a cluster that may be in use.
+    #[arg(long, conflicts_with = "abort")]
+    pub(crate) queue: Option<String>,
+    /// Give the restored queue this name.
+    #[arg(long = "as", value_name = "NAME", requires = "queue", conflicts_with = "abort")]
+    new_name: Option<String>,
+    /// Discard an unfinished restore.
     #[arg(long)]
     abort: bool,
 }
@@ -44,12 +53,12 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs, output: &Output) -> 
     let file = BackupFile::open(&path, |bytes| bar.set_position(bytes));
     bar.finish_and_clear();
     let file = file.with_context(|| format!("cannot use {}", path.display()))?;
+    if let Some(queue) = &args.queue {
+        return restore_queue(client, &file, queue, args.new_name.as_ref().unwrap_or(queue), output).await;
+    }
     backup::note_expired(file.summary(), output);
     let bar = bytes_bar("restoring", Some(file.piece_bytes()));
-    let restored = tokio::select! {
-        restored = Box::pin(client.restore(&file, |bytes| bar.set_position(bytes))) => restored.map_err(explain),
-        () = interrupted() => Err(anyhow!("interrupted; {GO_ON}")),
-    };
+    let restored = unless_interrupted(Box::pin(client.restore(&file, |bytes| bar.set_position(bytes)))).await;
     bar.finish_and_clear();
     let (restored, summary) = (restored?, file.summary());
     let mut value = backup::value(summary);
@@ -64,6 +73,47 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs, output: &Output) -> 
     backup::note_losses(summary, output);
     restored.notes.iter().for_each(|note| output.note(note));
     Ok(())
+}
+
+async fn restore_queue(
+    client: &Client,
+    file: &BackupFile,
+    queue: &str,
+    name: &str,
+    output: &Output,
+) -> anyhow::Result<()> {
+    let mut summary = file.summary().clone();
+    summary.expired.retain(|expired| expired.namespace == client.namespace() && expired.queue == queue);
+    backup::note_expired(&summary, output);
+    if summary.expired_count() > 0 {
+        output.confirm("They go to the queue's dead-letter queue or exchange, if it has one. Restore it?")?;
+    }
+    let bar = bytes_bar("restoring", Some(file.piece_bytes()));
+    let restore = Box::pin(client.restore_queue(file, queue, name, |bytes| bar.set_position(bytes)));
+    let restored = unless_interrupted(restore).await;
+    bar.finish_and_clear();
+    let restored = restored?;
+    let value = json!({
+        "backup_id": summary.id,
+        "queue": queue,
+        "restored_as": name,
+        "expired_count": summary.expired_count(),
+        "was_resumed": restored.was_resumed,
+        "notes": restored.notes,
+    });
+    let renamed = if name == queue { String::new() } else { format!(" as {name:?}") };
+    output.result(&value, || format!("restored the queue {queue:?}{renamed}"))?;
+    restored.notes.iter().for_each(|note| output.note(note));
+    Ok(())
+}
+
+async fn unless_interrupted(
+    restore: impl Future<Output = Result<Restored, BackupError>>,
+) -> anyhow::Result<Restored> {
+    tokio::select! {
+        restored = restore => restored.map_err(explain),
+        () = interrupted() => Err(anyhow!("interrupted; {GO_ON}")),
+    }
 }
 
 async fn abort(client: &Client, output: &Output) -> anyhow::Result<()> {

@@ -107,6 +107,10 @@ impl FeatureLevel {
     pub const MESSAGE_ERRORS: Self = Self(11);
     /// Lets an operator pause a group.
     pub const PAUSED_GROUPS: Self = Self(11);
+    /// Restores one queue of a backup into a cluster that is in use.
+    pub const QUEUE_RESTORE: Self = Self(11);
+    /// Every node knows the steps of the archive's cuts.
+    pub const ARCHIVE: Self = Self(11);
 }
 
 /// The level of the last release.

@@ -1,4 +1,4 @@
-//! Restores a backup into an empty cluster.
+//! Restores a backup into an empty cluster, or one of its queues into any cluster.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -7,12 +7,12 @@ use std::{
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use skein_proto::{
-    broker::{
-        AbortRestoreRequest, BeginRestoreRequest, FinishRestoreRequest, RestorePieceRequest,
-        backups_client::BackupsClient,
-    },
     features::FeatureLevel,
     ids::ShardId,
+    schema::broker::{
+        AbortRestoreRequest, BeginQueueRestoreRequest, BeginRestoreRequest, FinishRestoreRequest,
+        RestorePieceRequest, backups_client::BackupsClient,
+    },
 };
 
 use super::{
@@ -67,19 +67,54 @@ impl Client {
         let begun =
             self.call_with_extra_time(EXTRA_TIME, Repeat::Always, Some(ShardId::CATALOG), begin).await?;
         if !begun.finished {
-            self.send_shards(file, on_progress).await?;
+            self.send_shards(file, backup_id, on_progress).await?;
         }
-        let shard_ids: Vec<u32> = file.summary().shards.iter().map(|shard| shard.id.get()).collect();
-        let finish = |channel| {
-            let request = FinishRestoreRequest { backup_id: backup_id.clone(), shard_ids: shard_ids.clone() };
-            async move { BackupsClient::new(channel).finish_restore(request).await }
-        };
-        let ended =
-            self.call_with_extra_time(EXTRA_TIME, Repeat::Always, Some(ShardId::CATALOG), finish).await?;
-        Ok(Restored { was_finished: begun.finished, was_resumed: begun.resumed, notes: ended.notes })
+        let notes = self.finish_restore(file, backup_id).await?;
+        Ok(Restored { was_finished: begun.finished, was_resumed: begun.resumed, notes })
     }
 
-    /// Discards an unfinished restore, which leaves the cluster empty. Returns whether there was one.
+    /// Restores one queue of this client's namespace under `name`, which may be its old one, while the cluster is in
+    /// use. It has its partitions, offsets and groups, and the offsets of Kafka's groups. Otherwise like
+    /// [`Self::restore`].
+    ///
+    /// # Errors
+    /// When the name is taken, the backup lacks the queue, the cluster lacks its dead-letter queue or does not answer,
+    /// another restore is unfinished, or the file cannot be read.
+    pub async fn restore_queue(
+        &self,
+        file: &BackupFile,
+        queue: &str,
+        name: &str,
+        on_progress: impl FnMut(u64) + Send,
+    ) -> Result<Restored, BackupError> {
+        self.require_level(FeatureLevel::QUEUE_RESTORE, "restores of one queue").await?;
+        let summary = file.summary();
+        let begin = |channel| {
+            let (backup_id, queue, name) = (summary.id.clone(), queue.to_owned(), name.to_owned());
+            let request = BeginQueueRestoreRequest { backup_id, queue, name, shard_ids: shard_ids(file) };
+            async move { BackupsClient::new(channel).begin_queue_restore(request).await }
+        };
+        let begun =
+            self.call_with_extra_time(EXTRA_TIME, Repeat::Always, Some(ShardId::CATALOG), begin).await?;
+        // Any section may have Kafka's offsets for the queue.
+        self.send_shards(file, &begun.restore_id, on_progress).await?;
+        let mut notes = self.finish_restore(file, &begun.restore_id).await?;
+        let missing: Vec<_> = summary.missing_shards().iter().map(ToString::to_string).collect();
+        if !missing.is_empty() {
+            let missing = missing.join(", ");
+            notes.push(format!(
+                "the backup lacks shards {missing}, and the offsets of any Kafka groups in them"
+            ));
+        }
+        if let count @ 1.. = summary.damaged_count() {
+            notes.push(format!(
+                "{count} messages of the backup were damaged; any in this queue have no content"
+            ));
+        }
+        Ok(Restored { was_finished: false, was_resumed: begun.resumed, notes })
+    }
+
+    /// Discards an unfinished restore, of a cluster or of one queue. Returns whether there was one.
     ///
     /// # Errors
     /// When the caller is no administrator, or the cluster does not answer.
@@ -93,9 +128,18 @@ impl Client {
             .aborted)
     }
 
+    async fn finish_restore(&self, file: &BackupFile, id: &str) -> Result<Vec<String>, Error> {
+        let finish = |channel| {
+            let request = FinishRestoreRequest { backup_id: id.to_owned(), shard_ids: shard_ids(file) };
+            async move { BackupsClient::new(channel).finish_restore(request).await }
+        };
+        Ok(self.call_with_extra_time(EXTRA_TIME, Repeat::Always, Some(ShardId::CATALOG), finish).await?.notes)
+    }
+
     async fn send_shards(
         &self,
         file: &BackupFile,
+        id: &str,
         on_progress: impl FnMut(u64) + Send,
     ) -> Result<(), BackupError> {
         let progress = Mutex::new((0, on_progress));
@@ -105,10 +149,10 @@ impl Client {
             on_progress(*sent_bytes);
         };
         // The catalog goes first, because it determines where the other shards' queues are placed.
-        self.send_shard(file, ShardId::CATALOG, &advance).await?;
+        self.send_shard(file, id, ShardId::CATALOG, &advance).await?;
         let mut others = Vec::new();
         for shard in file.summary().shards.iter().filter(|shard| shard.id != ShardId::CATALOG) {
-            others.push(self.send_shard(file, shard.id, &advance));
+            others.push(self.send_shard(file, id, shard.id, &advance));
         }
         stream::iter(others).buffer_unordered(SHARDS_AT_ONCE).try_collect().await
     }
@@ -117,6 +161,7 @@ impl Client {
     async fn send_shard(
         &self,
         file: &BackupFile,
+        id: &str,
         shard: ShardId,
         advance: &(dyn Fn(u64) + Sync),
     ) -> Result<(), BackupError> {
@@ -124,7 +169,7 @@ impl Client {
         while next < file.piece_count(shard) {
             let source = file.clone();
             let piece = blocking(self, move || source.piece(shard, next)).await?;
-            let request = RestorePieceRequest { backup_id: file.summary().id.clone(), piece };
+            let request = RestorePieceRequest { backup_id: id.to_owned(), piece };
             let send = |channel| {
                 let request = request.clone();
                 async move { BackupsClient::new(channel).restore_piece(request).await }
@@ -145,4 +190,8 @@ impl Client {
         }
         Ok(())
     }
+}
+
+fn shard_ids(file: &BackupFile) -> Vec<u32> {
+    file.summary().shards.iter().map(|shard| shard.id.get()).collect()
 }

@@ -116,6 +116,9 @@ impl Survivor<'_> {
                 |error| Status::internal(format!("the list of lost nodes cannot be saved: {error}"));
             connections.fence(&lost).await.map_err(unsaved)?;
         }
+        // The lost entries may have finished the restore of a queue.
+        let reserved: Vec<_> =
+            groups.catalog().replica().with_catalog(|catalog| catalog.reserved_queues().collect());
         let (next_queue, requires_authentication) = groups
             .catalog()
             .replica()
@@ -125,7 +128,12 @@ impl Survivor<'_> {
             let survey = group.survey().await.ok_or_else(|| Status::unavailable("the node is stopping"))?;
             replicas.insert(
                 group.shard().get(),
-                describe(group, survey, next_queue, connections.is_directory_outdated()),
+                describe(
+                    group,
+                    survey,
+                    |id| id >= next_queue || reserved.binary_search(&id).is_ok(),
+                    connections.is_directory_outdated(),
+                ),
             );
         }
         let member_node_ids = ids(connections.members().current().keys());
@@ -134,7 +142,7 @@ impl Survivor<'_> {
             running_node_ids: ids(&connections.heard_within(HEARTBEAT_TIMEOUT)),
             fenced_node_ids: ids(&connections.fenced()),
             replicas,
-            next_queue_id: next_queue.get(),
+            next_queue_id: reserved.first().unwrap_or(&next_queue).get(),
             requires_authentication,
         })
     }
@@ -181,14 +189,14 @@ impl Survivor<'_> {
 fn describe(
     group: &RaftGroup,
     survey: ReplicaSurvey,
-    next_queue: QueueId,
+    is_unknown: impl Fn(QueueId) -> bool,
     is_old_copy: bool,
 ) -> ReplicaReport {
     let ReplicaSurvey { status, replicas, has_state, is_damaged, has_lost_write, lacks_room } = survey;
     let (message_count, last_change_ms, newer_queues) = match group.shard() {
         ShardId::CATALOG => Default::default(),
         _ => group.replica().with_messages(|shard| {
-            let newer = shard.queues().filter(|queue| queue.id() >= next_queue).take(NEWER_QUEUES_MAX);
+            let newer = shard.queues().filter(|queue| is_unknown(queue.id())).take(NEWER_QUEUES_MAX);
             let newer = newer.map(|queue| (queue.id().get(), queue.message_count())).collect();
             (shard.queues().map(Queue::message_count).sum(), shard.leader_time_ms(), newer)
         }),

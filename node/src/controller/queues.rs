@@ -33,6 +33,9 @@ const RECHECK_AFTER: Duration = Duration::from_millis(20);
 /// that had not yet applied its deletion.
 const FULL_SCAN_EVERY: Duration = Duration::from_secs(10);
 
+/// The same while nothing changes: a piece of a discarded restore may arrive after the last change.
+const IDLE_SCAN_EVERY: Duration = Duration::from_secs(600);
+
 /// How long one shard may take before the others are looked at again.
 const SHARD_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -77,7 +80,7 @@ pub async fn reconcile_queues(groups: Arc<RaftGroups>, clock: Clock) {
     let leader_changes = WatchStream::from_changes(groups.leader_changes()).map(drop).boxed();
     let mut changes = stream::select_all([leader_changes, catalog_changes]);
     let mut reached = BTreeMap::new();
-    while changes.next().await.is_some() {
+    while tokio::time::timeout(IDLE_SCAN_EVERY, changes.next()).await != Ok(None) {
         while !reconcile(&groups, &mut reached, clock.monotonic()).await {
             tokio::time::sleep(RETRY_AFTER).await;
         }
@@ -144,11 +147,13 @@ async fn reconcile_shard(
             let name_of = |queue: &QueueId| catalog.queue_name(*queue);
             let known =
                 changed.iter().filter_map(name_of).filter_map(|name| Some((name, catalog.queue(name)?)));
-            difference(known.filter_map(|queue| desired_in(shard, queue)), &actual, catalog.next_queue())
+            difference(known.filter_map(|queue| desired_in(shard, queue)), &actual, |id| {
+                catalog.has_created(id)
+            })
         }
         None => {
             let desired = catalog.queues().filter_map(|queue| desired_in(shard, queue));
-            difference(desired, &actual, catalog.next_queue())
+            difference(desired, &actual, |id| catalog.has_created(id))
         }
     });
     let commands: Vec<_> = raise_of(group).into_iter().chain(commands).collect();
@@ -182,17 +187,17 @@ fn desired_in<'a>(shard: ShardId, (name, queue): (&'a str, &'a CatalogQueue)) ->
     (queue.shard == shard).then_some((queue.queue, name, queue))
 }
 
-/// Returns the changes that turn the actual queues, sorted by id, into the desired ones. Leaves queues from `next` on
-/// alone: they were created after the state of the catalog that this node knows.
+/// Returns the changes that turn the actual queues, sorted by id, into the desired ones. Closes only queues that the
+/// catalog has created: the others are being restored, or are newer than the state that this node knows.
 fn difference<'a>(
     desired: impl Iterator<Item = DesiredQueue<'a>>,
     actual: &[ActualQueue],
-    next: QueueId,
+    has_created: impl Fn(QueueId) -> bool,
 ) -> Difference {
     let mut open = Vec::new();
     let mut retired = BTreeSet::new();
     let mut surplus: BTreeSet<_> =
-        actual.iter().map(|actual| actual.queue).filter(|&queue| queue < next).collect();
+        actual.iter().map(|actual| actual.queue).filter(|&queue| has_created(queue)).collect();
     for (queue, name, CatalogQueue { settings, settings_revision, .. }) in desired {
         surplus.remove(&queue);
         let place = actual.binary_search_by_key(&queue, |actual| actual.queue);
@@ -244,7 +249,7 @@ mod tests {
         };
         let commands = vec![Command::CloseQueue { queue: queue(3) }, open(1, 0), open(4, 3), open(6, 9)];
         let expected = Difference { commands, retired: BTreeSet::from([queue(5)]) };
-        assert_eq!(difference(desired, &actual, queue(7)), expected);
+        assert_eq!(difference(desired, &actual, |id| id < queue(7)), expected);
     }
 
     async fn change_catalog(groups: &RaftGroups, command: CatalogCommand) {

@@ -290,9 +290,15 @@ impl Catalog {
         self.revision
     }
 
-    /// Returns the id that the next created queue gets: every queue below it was created, and exists or was deleted.
+    /// Returns the id that the next created queue gets: every queue below it exists, was deleted, or is staged.
     pub const fn next_queue(&self) -> QueueId {
         self.next_queue
+    }
+
+    /// Whether a queue exists or was deleted. Any other may exist in a newer state of the catalog.
+    #[doc(hidden)]
+    pub fn has_created(&self, queue: QueueId) -> bool {
+        queue < self.next_queue && !self.is_reserved(queue)
     }
 
     /// Returns the highest index that is known to be on the disks of all replicas.

@@ -107,6 +107,8 @@ pub use restore::{
     RestoreSurvey, Section, StagedQueue, restored_shard,
 };
 #[doc(hidden)]
+pub use restore::{QueueRestore, QueueSelection, RestoreObstacle};
+#[doc(hidden)]
 pub use rewind::Rewind;
 pub use settings::{
     Backoff, Compaction, ConnectionId, DeadLetterRoute, Overflow, QueueDeclaration, Retention, Settings,

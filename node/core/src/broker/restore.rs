@@ -2,7 +2,7 @@
 //!
 //! Pieces come from a file. Their content is checked as it is applied, and a refusal leaves a state that can be saved.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skein_proto::ids::{Offset, QueueId, ShardId};
 
@@ -33,6 +33,8 @@ pub struct BackupPiece {
 pub enum RestoreStep {
     /// Begins a restore, or continues it. Discards an unfinished one of another backup.
     Begin,
+    /// Begins or continues to restore one queue. Later steps name the id that its head gets. Needs feature level 11.
+    BeginQueue(QueueSelection),
     /// Stages a piece of the catalog's section.
     Define(BackupPiece),
     /// Turns the staged definitions into real ones. The shards then open their staged queues like any others.
@@ -72,6 +74,53 @@ pub enum RestoreOutcome {
     OutOfOrder,
     /// The piece is refused, for this reason.
     Invalid(String),
+    /// The selected queue cannot be restored. The text says why, and what to do.
+    Refused(RestoreObstacle, String),
+}
+
+/// What keeps one queue from being restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RestoreObstacle {
+    /// Another restore is unfinished.
+    OtherRestore,
+    /// The backup lacks the queue, or all its messages.
+    NotInBackup,
+    /// A queue, a partition or a topic has the name.
+    NameTaken,
+    /// The cluster lacks the namespace.
+    NoNamespace,
+    /// Its namespace or its owner may have no more queues.
+    Quota,
+    /// Its settings cannot work in this cluster.
+    Settings,
+}
+
+/// The one queue that a restore takes from a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct QueueSelection {
+    /// Its qualified name in the backup.
+    pub queue: String,
+    /// The qualified name that it gets.
+    pub name: String,
+    /// The sections that the backup has.
+    pub sections: BTreeSet<ShardId>,
+    /// The number of message shards that this cluster was formed with.
+    pub shard_count: u32,
+}
+
+/// What the catalog knows of a restore of one queue, besides its [`RestoreHead`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct QueueRestore {
+    /// The id of the backup. The head has one of its own, so that no call for another queue counts for this one.
+    pub backup: String,
+    /// The queue.
+    pub selection: QueueSelection,
+    /// Once the definitions are whole: the ids of its partitions here, by their ids in the backup.
+    pub ids: BTreeMap<QueueId, QueueId>,
+    /// Likewise, the shards of its partitions.
+    pub shards: BTreeMap<ShardId, ShardId>,
+    /// Once it has finished: sentences for the operator.
+    pub notes: Vec<String>,
 }
 
 /// A shard's report, used to keep Kafka's offsets within their restored partitions.
@@ -94,6 +143,8 @@ pub enum RestoreKey {
     Section(ShardId),
     /// A [`RestoreRecord::Queue`].
     Queue(QueueId),
+    /// The catalog's [`RestoreRecord::OneQueue`].
+    OneQueue,
 }
 
 /// One piece of the state of a restore.
@@ -107,6 +158,8 @@ pub enum RestoreRecord {
     Section(Section),
     /// Marks a queue that is not open yet.
     Queue(StagedQueue),
+    /// Limits the restore to one queue.
+    OneQueue(Box<QueueRestore>),
 }
 
 /// A restore, as the catalog knows it.

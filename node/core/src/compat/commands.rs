@@ -225,6 +225,9 @@ frozen! {
         Finish { attempt: u64, shard_count: u32, is_logged_in: bool },
         Abort,
     }
+    freeze [
+        Self::BeginQueue(_) => return None,
+    ]
 }
 
 frozen! {

@@ -52,6 +52,9 @@ frozen! {
     thaw [
         Self::Transaction(_) => return None,
     ]
+    freeze [
+        Self::Refused(..) => return None,
+    ]
 }
 
 frozen! {

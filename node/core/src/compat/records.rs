@@ -282,6 +282,9 @@ frozen! {
         Section(a: ShardId),
         Queue(a: QueueId),
     }
+    freeze [
+        Self::OneQueue => return None,
+    ]
 }
 
 frozen! {
@@ -292,6 +295,9 @@ frozen! {
         Section(a: Section),
         Queue(a: StagedQueue),
     }
+    freeze [
+        Self::OneQueue(_) => return None,
+    ]
 }
 
 frozen! {

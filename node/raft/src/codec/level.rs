@@ -118,6 +118,9 @@ fn has_exhausted(settle: &wire::Settle) -> bool {
 
 /// A backup may come from a cluster with a higher level than the one that it is restored into.
 fn needed_by_definitions(restore: &CatalogRestore) -> FeatureLevel {
+    if let Some(Step::BeginQueue(_)) = restore.step {
+        return FeatureLevel::QUEUE_RESTORE;
+    }
     let Some(Step::Define(piece)) = &restore.step else { return FeatureLevel::BACKUPS };
     piece.items.iter().map(needed_by_definition).fold(FeatureLevel::BACKUPS, Ord::max)
 }

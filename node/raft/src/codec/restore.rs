@@ -5,7 +5,8 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use prost::{Message, encoding};
 use skein_node_core::broker::{
-    BackupItem, BackupPiece, Block, CatalogCommand, Command, CommittedOffset, Record, RestoreStep,
+    BackupItem, BackupPiece, Block, CatalogCommand, Command, CommittedOffset, QueueSelection, Record,
+    RestoreStep,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -60,6 +61,7 @@ pub(super) fn command_from_wire(command: &wire::Restore, payload: &Bytes) -> Res
 pub(super) fn step_to_wire(backup: &str, step: &RestoreStep) -> wire::CatalogRestore {
     let (step, attempt, shard_count) = match *step {
         RestoreStep::Begin => (Step::Begin(true), 0, 0),
+        RestoreStep::BeginQueue(ref selection) => (Step::BeginQueue(selection_to_wire(selection)), 0, 0),
         RestoreStep::Define(ref piece) => (Step::Define(piece_to_wire(piece, &Bytes::new())), 0, 0),
         RestoreStep::Finish { attempt, shard_count, is_logged_in } => {
             (Step::Finish(is_logged_in), attempt, shard_count)
@@ -72,6 +74,7 @@ pub(super) fn step_to_wire(backup: &str, step: &RestoreStep) -> wire::CatalogRes
 pub(super) fn step_from_wire(command: &wire::CatalogRestore) -> Result<CatalogCommand, DecodeError> {
     let step = match command.step.as_ref().ok_or(DecodeError::Missing("step"))? {
         Step::Begin(_) => RestoreStep::Begin,
+        Step::BeginQueue(selection) => RestoreStep::BeginQueue(selection_from_wire(selection.clone())),
         Step::Define(piece) => {
             if piece.items.iter().any(|item| matches!(item.item, Some(Item::Block(_)))) {
                 return Err(DecodeError::MixedCommands);
@@ -86,6 +89,21 @@ pub(super) fn step_from_wire(command: &wire::CatalogRestore) -> Result<CatalogCo
         Step::Abort(_) => RestoreStep::Abort,
     };
     Ok(CatalogCommand::Restore { backup: command.backup_id.clone(), step })
+}
+
+pub(super) fn selection_to_wire(selection: &QueueSelection) -> wire::QueueSelection {
+    let QueueSelection { queue, name, sections, shard_count } = selection.clone();
+    wire::QueueSelection {
+        queue,
+        name,
+        shard_ids: sections.into_iter().map(ShardId::get).collect(),
+        shard_count,
+    }
+}
+
+pub(super) fn selection_from_wire(selection: wire::QueueSelection) -> QueueSelection {
+    let wire::QueueSelection { queue, name, shard_ids, shard_count } = selection;
+    QueueSelection { queue, name, sections: shard_ids.into_iter().map(ShardId::new).collect(), shard_count }
 }
 
 fn piece_to_wire(piece: &BackupPiece, payload: &Bytes) -> wire::BackupPiece {

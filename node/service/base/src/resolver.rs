@@ -136,8 +136,7 @@ impl Resolver {
         }
         check_queue_name(name)?;
         let id = QueueId::new(id);
-        let knows_all =
-            self.with_catalog(|catalog| id < catalog.next_queue()) || self.catch_up_catalog().await;
+        let knows_all = self.with_catalog(|catalog| catalog.has_created(id)) || self.catch_up_catalog().await;
         let queue = self.known_queue(name).filter(|queue| queue.id == id);
         queue.ok_or_else(
             || if knows_all { errors::queue_not_found(name) } else { errors::catalog_behind(name) },
@@ -151,7 +150,7 @@ impl Resolver {
                 catalog.queue_name(id).and_then(|name| Some(QueueRef::new(name, catalog.queue(name)?)));
             // A catalog that is being rebuilt knows less than it did.
             let missing =
-                if id < catalog.next_queue() { errors::queue_not_found } else { errors::catalog_behind };
+                if catalog.has_created(id) { errors::queue_not_found } else { errors::catalog_behind };
             queue.ok_or_else(|| missing(&format!("#{id}")))
         })
     }

@@ -9,7 +9,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use skein_node_core::broker::{
-    BackupPiece, Catalog, CatalogCommand, RestoreHead, RestoreStage, RestoreStep, restored_shard,
+    BackupPiece, Catalog, CatalogCommand, QueueRestore, QueueSelection, RestoreHead, RestoreStage,
+    RestoreStep,
 };
 use skein_node_env::tasks::{self, boxed};
 use skein_node_peer::forward::ProposeRestoreResponse;
@@ -18,7 +19,7 @@ use skein_node_service_admin::catalog_writer::CatalogWriter;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, RequestContext, errors,
     feature_levels::require_level,
-    resolver::{QueueRef, Resolver},
+    resolver::{self, QueueRef, Resolver},
     retry::across_leaders,
     router::Router,
 };
@@ -27,10 +28,11 @@ use skein_node_service_writer::WritePath;
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
-    limits,
+    limits, names,
     schema::node::{
-        AbortRestoreRequest, AbortRestoreResponse, BeginRestoreRequest, BeginRestoreResponse,
-        FinishRestoreRequest, FinishRestoreResponse, Reason, RestorePieceRequest, RestorePieceResponse,
+        AbortRestoreRequest, AbortRestoreResponse, BeginQueueRestoreRequest, BeginQueueRestoreResponse,
+        BeginRestoreRequest, BeginRestoreResponse, FinishRestoreRequest, FinishRestoreResponse, Reason,
+        RestorePieceRequest, RestorePieceResponse,
     },
 };
 use tokio::time;
@@ -48,6 +50,9 @@ const OPEN_WAITS_MAX: usize = 64;
 
 /// The most users that a note names.
 const USERS_NAMED_MAX: usize = 100;
+
+/// A restore, with its details if it is of one queue.
+type Restore = (RestoreHead, Option<QueueRestore>);
 
 /// The calls that restore a backup.
 pub struct Restorer {
@@ -79,8 +84,36 @@ impl Restorer {
     ) -> Result<BeginRestoreResponse, Error> {
         self.check_restore(&backup).await?;
         let begun = self.take_step(context, &backup, RestoreStep::Begin).await?;
-        let finished = self.current_restore(context, &backup).await?.stage == RestoreStage::Finished;
+        let finished = self.current_restore(context, &backup).await?.0.stage == RestoreStage::Finished;
         Ok(BeginRestoreResponse { finished, resumed: !finished && !begun.changed })
+    }
+
+    pub(crate) async fn begin_queue(
+        &self,
+        context: &RequestContext,
+        BeginQueueRestoreRequest { backup_id: backup, queue, name, shard_ids }: BeginQueueRestoreRequest,
+    ) -> Result<BeginQueueRestoreResponse, Error> {
+        self.check_restore(&backup).await?;
+        require_level(&self.handles, FeatureLevel::QUEUE_RESTORE, "restoring one queue").await?;
+        resolver::check_new_queue_name(&name)?;
+        if name != queue && names::local(&name).starts_with(names::RESERVED_PREFIX) {
+            return Err(errors::reserved(
+                "names that begin with amq. are reserved; choose another".to_owned(),
+            ));
+        }
+        let selection = QueueSelection {
+            queue,
+            name,
+            sections: sections(shard_ids)?,
+            shard_count: self.handles.shard_count,
+        };
+        let begun = self.take_step(context, &backup, RestoreStep::BeginQueue(selection.clone())).await?;
+        match self.latest_restore(context).await? {
+            Some((head, Some(restore))) if restore.backup == backup && restore.selection == selection => {
+                Ok(BeginQueueRestoreResponse { restore_id: head.backup, resumed: !begun.changed })
+            }
+            _ => Err(out_of_order("it was discarded")),
+        }
     }
 
     pub(crate) async fn abort(
@@ -124,20 +157,22 @@ impl Restorer {
         mut piece: BackupPiece,
         payload: &Bytes,
     ) -> Result<ProposeRestoreResponse, Error> {
-        let head = self.current_restore(context, backup).await?;
+        let (head, _) = self.current_restore(context, backup).await?;
         let shard_count = self.handles.shard_count;
-        let offsets = self.with_restoring_catalog(|catalog| {
+        let translated = self.with_restoring_catalog(|catalog| {
             // Ids belong to one attempt, which may have ended since it was looked up.
             let is_current = head.stage == RestoreStage::Defined && catalog.restore_head() == Some(&head);
-            is_current.then(|| piece::translate(&mut piece, catalog, &head, shard_count))
+            let target = catalog.shard_of_section(piece.source, shard_count);
+            is_current.then(|| (target, piece::translate(&mut piece, catalog, &head, shard_count)))
         });
-        let offsets = offsets.ok_or_else(|| out_of_order("the catalog's pieces must come first"))?;
+        let (target, offsets) =
+            translated.ok_or_else(|| out_of_order("the catalog's pieces must come first"))?;
         // These come first: once the piece counts as stored, nobody sends it again.
         for (shard, offsets) in offsets {
             self.submit_restore(context, shard, &ProposedCommand::for_restore(0, &offsets, payload)).await?;
         }
         let proposed = ProposedCommand::for_restore(head.attempt, &piece, payload);
-        self.submit_restore(context, restored_shard(piece.source, shard_count), &proposed).await
+        self.submit_restore(context, target, &proposed).await
     }
 
     pub(crate) async fn finish(
@@ -146,20 +181,19 @@ impl Restorer {
         FinishRestoreRequest { backup_id: backup, shard_ids }: FinishRestoreRequest,
     ) -> Result<FinishRestoreResponse, Error> {
         self.check_restore(&backup).await?;
-        if shard_ids.len() > SECTIONS_MAX {
-            return Err(invalid(&format!("it has more than {SECTIONS_MAX} sections")));
-        }
-        let (head, shard_count) = (self.current_restore(context, &backup).await?, self.handles.shard_count);
+        let (mut sources, shard_count) = (sections(shard_ids)?, self.handles.shard_count);
+        let (head, one_queue) = self.current_restore(context, &backup).await?;
+        sources.extend(one_queue.iter().flat_map(|restore| &restore.selection.sections));
         // The catalog's last piece could arrive before the step below, which would then finish without any section.
         if head.stage == RestoreStage::Defining {
             return Err(out_of_order("pieces of the catalog are missing"));
         }
         if head.stage == RestoreStage::Defined {
-            let sources: BTreeSet<_> = shard_ids.into_iter().map(ShardId::new).collect();
             for source in sources.into_iter().filter(|source| *source != ShardId::CATALOG) {
                 let probe = ProposedCommand::for_restore(head.attempt, &piece::probe(source), &Bytes::new());
-                let reached =
-                    self.submit_restore(context, restored_shard(source, shard_count), &probe).await?;
+                let shard =
+                    self.with_restoring_catalog(|catalog| catalog.shard_of_section(source, shard_count));
+                let reached = self.submit_restore(context, shard, &probe).await?;
                 if !reached.is_whole {
                     return Err(out_of_order(&format!(
                         "piece {} of shard {source} is missing",
@@ -167,22 +201,31 @@ impl Restorer {
                     )));
                 }
             }
-            self.clamp_kafka_offsets(context, &head).await?;
+            self.clamp_kafka_offsets(context, &head, one_queue.as_ref()).await?;
         }
         let finish =
             RestoreStep::Finish { attempt: head.attempt, shard_count, is_logged_in: context.login.is_some() };
         self.take_step(context, &backup, finish).await?;
-        let head = self.current_restore(context, &backup).await?;
-        self.wait_for_restored_queues().await?;
-        Ok(FinishRestoreResponse { notes: notes(&head) })
+        let (head, one_queue) = self.current_restore(context, &backup).await?;
+        let opened = self.wait_for_restored_queues(one_queue.as_ref()).await;
+        let Some(restore) = one_queue else {
+            return opened.map(|()| FinishRestoreResponse { notes: access_notes(&head) });
+        };
+        // An error would suggest running the restore again, which would find the name taken.
+        let mut notes = restore.notes;
+        notes.extend(opened.err().map(|_| "the queue opens once all its shards have leaders".to_owned()));
+        Ok(FinishRestoreResponse { notes })
     }
 
     /// Waits until all nodes know the queues, and the shards have opened them.
-    async fn wait_for_restored_queues(&self) -> Result<(), Error> {
+    async fn wait_for_restored_queues(&self, one_queue: Option<&QueueRestore>) -> Result<(), Error> {
         let writer = &CatalogWriter::new(&self.handles);
         writer.propagate().await;
+        let only: Option<BTreeSet<_>> = one_queue.map(|restore| restore.ids.values().copied().collect());
+        let is_restored = |id| only.as_ref().is_none_or(|only| only.contains(&id));
         let queues: Vec<_> = self.with_restoring_catalog(|catalog| {
-            catalog.queues().map(|(name, queue)| QueueRef::new(name, queue)).collect()
+            let restored = catalog.queues().filter(|(_, queue)| is_restored(queue.queue));
+            restored.map(|(name, queue)| QueueRef::new(name, queue)).collect()
         });
         let opened = stream::iter(queues).for_each_concurrent(OPEN_WAITS_MAX, |queue: QueueRef| async move {
             writer.wait_open(&queue).await;
@@ -207,16 +250,21 @@ impl Restorer {
     }
 
     /// Returns the restore of this backup, with all steps that were confirmed before the call.
+    async fn current_restore(&self, context: &RequestContext, backup: &str) -> Result<Restore, Error> {
+        let restore = self.latest_restore(context).await?.filter(|(head, _)| head.backup == backup);
+        restore.ok_or_else(|| out_of_order("it has not begun, or was discarded"))
+    }
+
     #[boxed]
-    async fn current_restore(&self, context: &RequestContext, backup: &str) -> Result<RestoreHead, Error> {
+    async fn latest_restore(&self, context: &RequestContext) -> Result<Option<Restore>, Error> {
         let resolver = &Resolver::new(&self.handles);
         let catch_up = move || async move {
             resolver.catch_up_catalog().await.then_some(()).ok_or_else(|| errors::no_leader(ShardId::CATALOG))
         };
         across_leaders(&self.handles, context, catch_up).await?;
-        let head = self.with_restoring_catalog(|catalog| catalog.restore_head().cloned());
-        head.filter(|head| head.backup == backup)
-            .ok_or_else(|| out_of_order("it has not begun, or was discarded"))
+        Ok(self.with_restoring_catalog(|catalog| {
+            Some((catalog.restore_head()?.clone(), catalog.queue_restore().cloned()))
+        }))
     }
 
     async fn take_step(
@@ -235,7 +283,14 @@ impl Restorer {
     }
 }
 
-fn notes(head: &RestoreHead) -> Vec<String> {
+fn sections(shard_ids: Vec<u32>) -> Result<BTreeSet<ShardId>, Error> {
+    if shard_ids.len() > SECTIONS_MAX {
+        return Err(invalid(&format!("it has more than {SECTIONS_MAX} sections")));
+    }
+    Ok(shard_ids.into_iter().map(ShardId::new).collect())
+}
+
+fn access_notes(head: &RestoreHead) -> Vec<String> {
     let users = &head.users_without_tokens;
     let named: Vec<_> = users.iter().take(USERS_NAMED_MAX).map(|user| format!("{user:?}")).collect();
     let others = match users.len() - named.len() {

@@ -37,8 +37,10 @@ impl Catalog {
     /// The shards may know queues, settings and producers from the lost entries. A new queue with such an id would
     /// inherit the messages of the old one.
     pub(super) fn skip_ids(&mut self) -> CatalogOutcome {
-        // An unfinished restore derives its ids from the next one, and no queue is created meanwhile.
-        if !self.restoration.is_unfinished() {
+        // A restore of a cluster derives its ids from the next one, and no queue is created meanwhile.
+        if !self.is_restoring() {
+            // The lost entries may have ended a restore of one queue, and its shards may have closed what was staged.
+            self.abort_restore();
             self.next_queue = QueueId::new(self.next_queue.get() + SKIPPED_IDS);
         }
         self.producer_id_count = self.producer_id_count.saturating_add(SKIPPED_PRODUCER_IDS);

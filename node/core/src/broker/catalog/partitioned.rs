@@ -104,7 +104,7 @@ impl Catalog {
     }
 
     /// Returns why there cannot be as many partitions as these settings say, of which `existing` exist already.
-    fn refuse_partitions(
+    pub(super) fn refuse_partitions(
         &self,
         name: &str,
         existing: u32,

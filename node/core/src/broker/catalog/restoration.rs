@@ -1,14 +1,16 @@
 //! Stages the definitions of a backup, and puts all of them in force at once.
 
+mod one_queue;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use skein_proto::ids::{QueueId, ShardId, TopicId};
 
 use super::{Catalog, CatalogCommand, CatalogQueue, RecentChanges, definitions};
 use crate::broker::{
-    BackupItem, BackupPiece, Binding, CatalogTopicRecord, Destination, Record, RecordKey, RestoreError,
-    RestoreHead, RestoreKey, RestoreOutcome, RestoreRecord, RestoreStage, RestoreStep, TopologyKey,
-    TopologyRecord, restored_shard,
+    BackupItem, BackupPiece, Binding, CatalogTopicRecord, Destination, QueueRestore, Record, RecordKey,
+    RestoreError, RestoreHead, RestoreKey, RestoreObstacle, RestoreOutcome, RestoreRecord, RestoreStage,
+    RestoreStep, TopologyKey, TopologyRecord, restored_shard,
 };
 
 /// The most pieces of definitions, which are in memory. At 1 MiB each, several times the limits of a catalog.
@@ -21,6 +23,8 @@ const PRODUCER_IDS_SKIPPED: u64 = 1 << 32;
 #[derive(Debug, Default)]
 pub(super) struct Restoration {
     head: Option<RestoreHead>,
+    /// `None` if the whole backup is restored.
+    one_queue: Option<QueueRestore>,
     pieces: Vec<Vec<(RecordKey, Record)>>,
     /// The shard of each queue in the backup, by its id there. Derived from `pieces`.
     sources: BTreeMap<QueueId, ShardId>,
@@ -32,6 +36,7 @@ impl Restoration {
     /// Whether a command would make the cluster non-empty during a restore.
     pub(super) fn forbids(&self, command: &CatalogCommand) -> bool {
         self.is_unfinished()
+            && self.one_queue.is_none()
             && matches!(
                 command,
                 CatalogCommand::CreateQueue { .. }
@@ -42,7 +47,7 @@ impl Restoration {
     }
 
     pub(super) fn records(&self) -> impl Iterator<Item = (RecordKey, Record)> {
-        let keys = [RestoreKey::Head].into_iter().chain(self.piece_keys());
+        let keys = [RestoreKey::Head].into_iter().chain(self.piece_keys()).chain([RestoreKey::OneQueue]);
         keys.filter_map(|key| Some((RecordKey::Restore(key), self.record(key)?)))
     }
 
@@ -56,6 +61,7 @@ impl Restoration {
     pub(super) fn load(&mut self, key: RestoreKey, record: RestoreRecord) -> Result<(), RestoreError> {
         match (key, record) {
             (RestoreKey::Head, RestoreRecord::Head(head)) => self.head = Some(head),
+            (RestoreKey::OneQueue, RestoreRecord::OneQueue(restore)) => self.one_queue = Some(*restore),
             (RestoreKey::Definitions(number), RestoreRecord::Definitions(records))
                 if number == self.pieces.len() as u64 =>
             {
@@ -66,13 +72,14 @@ impl Restoration {
         Ok(())
     }
 
-    pub(super) fn is_unfinished(&self) -> bool {
+    fn is_unfinished(&self) -> bool {
         self.head.as_ref().is_some_and(|head| head.stage != RestoreStage::Finished)
     }
 
     fn record(&self, key: RestoreKey) -> Option<Record> {
         Some(Record::Restore(match key {
             RestoreKey::Head => RestoreRecord::Head(self.head.clone()?),
+            RestoreKey::OneQueue => RestoreRecord::OneQueue(Box::new(self.one_queue.clone()?)),
             RestoreKey::Definitions(number) => {
                 RestoreRecord::Definitions(self.pieces.get(usize::try_from(number).ok()?)?.clone())
             }
@@ -98,6 +105,13 @@ impl Restoration {
         self.changed.insert(RestoreKey::Head);
     }
 
+    fn set_one_queue(&mut self, restore: Option<QueueRestore>) {
+        if self.one_queue != restore {
+            self.one_queue = restore;
+            self.changed.insert(RestoreKey::OneQueue);
+        }
+    }
+
     fn clear_pieces(&mut self) {
         self.changed.extend(self.piece_keys());
         self.pieces.clear();
@@ -111,9 +125,9 @@ impl Catalog {
         self.restoration.head.as_ref()
     }
 
-    /// Whether a restore has begun, and has neither finished nor been discarded.
+    /// Whether a restore of a whole cluster has begun, and has neither finished nor been discarded.
     pub fn is_restoring(&self) -> bool {
-        self.restoration.is_unfinished()
+        self.restoration.is_unfinished() && self.restoration.one_queue.is_none()
     }
 
     /// Returns how many restores have led to this catalog, in this cluster and in those that its backups came from.
@@ -125,12 +139,23 @@ impl Catalog {
     /// Returns the id that a queue of the backup gets here, and its shard in the backup. `None` if it is not defined.
     pub fn restored_queue(&self, backed_up: QueueId) -> Option<(QueueId, ShardId)> {
         let source = self.restoration.sources.get(&backed_up)?;
-        Some((self.shifted(backed_up), *source))
+        match self.queue_restore() {
+            Some(restore) => Some((*restore.ids.get(&backed_up)?, *source)),
+            None => Some((self.shifted(backed_up), *source)),
+        }
+    }
+
+    /// Returns the shard that stores a section. One without a part of the selected queue is only counted there.
+    #[doc(hidden)]
+    pub fn shard_of_section(&self, source: ShardId, shard_count: u32) -> ShardId {
+        let shards = self.queue_restore().map(|restore| &restore.shards);
+        let chosen = shards.and_then(|shards| shards.get(&source).or_else(|| shards.values().next()));
+        chosen.copied().unwrap_or_else(|| restored_shard(source, shard_count))
     }
 
     /// Returns the ids that the queues of the backup get here.
     pub fn restored_queue_ids(&self) -> impl Iterator<Item = QueueId> {
-        self.restoration.sources.keys().map(|backed_up| self.shifted(*backed_up))
+        self.restoration.sources.keys().filter_map(|backed_up| Some(self.restored_queue(*backed_up)?.0))
     }
 
     pub(super) fn apply_restore(&mut self, backup: &str, step: &RestoreStep) -> RestoreOutcome {
@@ -140,7 +165,9 @@ impl Catalog {
             (RestoreStep::Begin, Some(head)) if head.stage != RestoreStage::Finished || !self.is_blank() => {
                 RestoreOutcome::Unchanged
             }
-            (RestoreStep::Begin, _) => self.begin_restore(backup),
+            (RestoreStep::Begin, _) if !self.is_blank() => RestoreOutcome::NotEmpty,
+            (RestoreStep::Begin, _) => self.begin_restore(backup, None),
+            (RestoreStep::BeginQueue(selection), _) => self.begin_queue_restore(backup, selection),
             (RestoreStep::Define(piece), Some(head)) if head.stage != RestoreStage::Finished => {
                 self.define(head, piece).unwrap_or_else(RestoreOutcome::Invalid)
             }
@@ -169,11 +196,9 @@ impl Catalog {
         QueueId::new(backed_up.get().saturating_add(self.next_queue.get().saturating_sub(1)))
     }
 
-    fn begin_restore(&mut self, backup: &str) -> RestoreOutcome {
-        if !self.is_blank() {
-            return RestoreOutcome::NotEmpty;
-        }
+    fn begin_restore(&mut self, backup: &str, one_queue: Option<QueueRestore>) -> RestoreOutcome {
         self.abort_restore();
+        self.restoration.set_one_queue(one_queue);
         self.revision += 1;
         self.restoration.set_head(Some(RestoreHead {
             backup: backup.to_owned(),
@@ -186,7 +211,7 @@ impl Catalog {
         RestoreOutcome::Changed
     }
 
-    fn abort_restore(&mut self) -> RestoreOutcome {
+    pub(super) fn abort_restore(&mut self) -> RestoreOutcome {
         match self.restore_head().map(|head| head.stage) {
             None | Some(RestoreStage::Finished) => return RestoreOutcome::Unchanged,
             // No shard has staged anything, and the ids are unchecked.
@@ -194,12 +219,15 @@ impl Catalog {
             Some(RestoreStage::Defined) => {}
         }
         self.end_restore(None);
+        self.restoration.set_one_queue(None);
         RestoreOutcome::Changed
     }
 
     /// Uses up the ids of the staged queues. Their shards then open those that the catalog has, and close the others.
     fn end_restore(&mut self, head: Option<RestoreHead>) {
-        if let Some((&highest, _)) = self.restoration.sources.last_key_value() {
+        if let Some((&highest, _)) = self.restoration.sources.last_key_value()
+            && self.queue_restore().is_none()
+        {
             self.next_queue = QueueId::new(self.shifted(highest).get().saturating_add(1));
         }
         self.restoration.clear_pieces();
@@ -226,9 +254,17 @@ impl Catalog {
         let records = records.collect::<Result<Vec<_>, _>>()?;
         if piece.is_last {
             let backup = definitions::read(self.restoration.pieces.iter().flatten().chain(&records))?;
-            let own_producer_ids = self.producer_id_count;
-            let highest = own_producer_ids.max(backup.producer_id_count);
-            self.producer_id_count = highest.saturating_add(PRODUCER_IDS_SKIPPED);
+            let own_producer_ids = if let Some(restore) = self.queue_restore().cloned() {
+                if let Err(refused) = self.reserve_queue(&backup, restore) {
+                    self.abort_restore();
+                    return Ok(refused);
+                }
+                // Skipping ids would raise every leader epoch, so any id may be given out here.
+                u64::MAX
+            } else {
+                let highest = self.producer_id_count.max(backup.producer_id_count);
+                std::mem::replace(&mut self.producer_id_count, highest.saturating_add(PRODUCER_IDS_SKIPPED))
+            };
             let stage = RestoreStage::Defined;
             self.restoration.set_head(Some(RestoreHead { stage, own_producer_ids, ..head }));
         }
@@ -245,6 +281,14 @@ impl Catalog {
         is_logged_in: bool,
     ) -> Result<RestoreOutcome, String> {
         let backup = definitions::read(self.restoration.pieces.iter().flatten())?;
+        if let Some(restore) = self.queue_restore().cloned() {
+            let refused = self.finish_queue_restore(&backup, head, restore).err();
+            // The queue that took the name has a higher id, and Kafka's clients would ignore a lower one after it.
+            if matches!(refused, Some(RestoreOutcome::Refused(RestoreObstacle::NameTaken, _))) {
+                self.abort_restore();
+            }
+            return Ok(refused.unwrap_or(RestoreOutcome::Changed));
+        }
         self.revision += 1;
         let merged = self.access.merge(&backup.access, is_logged_in, self.nodes.feature_level());
         for (name, defined) in backup.queues() {

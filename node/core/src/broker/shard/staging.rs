@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_proto::ids::{QueueId, ShardId};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{QueueId, ShardId},
+};
 
 use super::{Event, Outcome, Queue, Shard};
 use crate::broker::{
@@ -54,7 +57,7 @@ impl Staging {
         Some(Record::Restore(match key {
             RestoreKey::Section(source) => RestoreRecord::Section(*self.sections.get(&source)?),
             RestoreKey::Queue(id) => RestoreRecord::Queue(*self.queues.get(&id)?),
-            RestoreKey::Head | RestoreKey::Definitions(_) => return None,
+            RestoreKey::Head | RestoreKey::Definitions(_) | RestoreKey::OneQueue => return None,
         }))
     }
 
@@ -152,9 +155,12 @@ impl Shard {
     }
 
     fn begin_section(&mut self, source: ShardId, attempt: u64) -> Section {
-        // Close the queues left by an earlier restore.
-        for (id, _) in self.staging.queues_of(source) {
-            self.close_queue(id);
+        // Close the queues left by an earlier restore. A whole one may be about to open, which the controller knows.
+        let keeps_whole = self.feature_level() >= FeatureLevel::QUEUE_RESTORE;
+        for (id, staged) in self.staging.queues_of(source) {
+            if !(keeps_whole && staged.is_whole) {
+                self.close_queue(id);
+            }
         }
         let section = Section { attempt, next_piece: 0, is_whole: false };
         self.staging.set_section(source, section);

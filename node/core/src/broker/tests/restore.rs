@@ -1,6 +1,7 @@
 //! Tests that a shard which is backed up and restored behaves as before, and that no piece can harm one.
 
 mod catalog;
+mod one_queue;
 mod undecided;
 
 use proptest::sample::Index;

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use prost::Message;
 use skein_node_core::broker::{
-    Record, RecordKey, RestoreHead, RestoreKey, RestoreRecord, RestoreStage, Section, StagedQueue,
+    QueueRestore, Record, RecordKey, RestoreHead, RestoreKey, RestoreRecord, RestoreStage, Section,
+    StagedQueue,
 };
 use skein_proto::{
     ids::{QueueId, ShardId},
@@ -11,6 +12,7 @@ use skein_proto::{
 };
 
 use super::{DecodeError, decode_key, decode_record, encode_key, encode_record, kind};
+use crate::codec::restore::{selection_from_wire, selection_to_wire};
 
 /// The byte after the kind of a key: which record it is.
 mod part {
@@ -18,6 +20,7 @@ mod part {
     pub(super) const DEFINITIONS: u8 = 2;
     pub(super) const SECTION: u8 = 3;
     pub(super) const QUEUE: u8 = 4;
+    pub(super) const ONE_QUEUE: u8 = 5;
 }
 
 pub(in crate::codec) fn keyed_to_wire(key: RecordKey, record: &Record) -> wire::KeyedRecord {
@@ -40,6 +43,7 @@ pub(super) fn encode_key_of(key: RestoreKey, bytes: &mut Vec<u8>) {
         RestoreKey::Definitions(number) => (part::DEFINITIONS, number),
         RestoreKey::Section(source) => (part::SECTION, source.get().into()),
         RestoreKey::Queue(queue) => (part::QUEUE, queue.get()),
+        RestoreKey::OneQueue => (part::ONE_QUEUE, 0),
     };
     bytes.extend([kind::RESTORE, part]);
     bytes.extend(id.to_be_bytes());
@@ -55,6 +59,7 @@ pub(super) fn decode_part(rest: &[u8]) -> Result<RestoreKey, DecodeError> {
         (part::DEFINITIONS, _) => Ok(RestoreKey::Definitions(id)),
         (part::SECTION, Ok(source)) => Ok(RestoreKey::Section(ShardId::new(source))),
         (part::QUEUE, _) => Ok(RestoreKey::Queue(QueueId::new(id))),
+        (part::ONE_QUEUE, Ok(0)) => Ok(RestoreKey::OneQueue),
         (unknown, _) => Err(DecodeError::Unknown { field: "restore part", value: unknown.into() }),
     }
 }
@@ -75,6 +80,14 @@ pub(super) fn encode(record: &RestoreRecord) -> Vec<u8> {
             is_left_open: head.is_left_open,
         }
         .encode_to_vec(),
+        RestoreRecord::OneQueue(ref restore) => wire::QueueRestoreRecord {
+            backup_id: restore.backup.clone(),
+            selection: Some(selection_to_wire(&restore.selection)),
+            queue_ids: restore.ids.iter().map(|(from, to)| (from.get(), to.get())).collect(),
+            shard_ids: restore.shards.iter().map(|(from, to)| (from.get(), to.get())).collect(),
+            notes: restore.notes.clone(),
+        }
+        .encode_to_vec(),
         RestoreRecord::Definitions(ref records) => {
             let records = records.iter().map(|(key, record)| keyed_to_wire(*key, record)).collect();
             wire::StagedDefinitionsRecord { records }.encode_to_vec()
@@ -92,6 +105,17 @@ pub(super) fn encode(record: &RestoreRecord) -> Vec<u8> {
 pub(super) fn decode(key: RestoreKey, value: Bytes) -> Result<RestoreRecord, DecodeError> {
     Ok(match key {
         RestoreKey::Head => RestoreRecord::Head(head_from_wire(Message::decode(value)?)?),
+        RestoreKey::OneQueue => {
+            let wire::QueueRestoreRecord { backup_id, selection, queue_ids, shard_ids, notes } =
+                Message::decode(value)?;
+            RestoreRecord::OneQueue(Box::new(QueueRestore {
+                backup: backup_id,
+                selection: selection_from_wire(selection.ok_or(DecodeError::Missing("selection"))?),
+                ids: queue_ids.iter().map(|(from, to)| (QueueId::new(*from), QueueId::new(*to))).collect(),
+                shards: shard_ids.iter().map(|(from, to)| (ShardId::new(*from), ShardId::new(*to))).collect(),
+                notes,
+            }))
+        }
         RestoreKey::Definitions(_) => {
             let wire::StagedDefinitionsRecord { records } = Message::decode(value)?;
             RestoreRecord::Definitions(records.iter().map(keyed_from_wire).collect::<Result<_, _>>()?)

@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 
 use prost::Message as _;
-use skein_node_core::broker::{BackupItem, BackupPiece, Catalog, EntryMeta, RestoreKey, RestoreStep, Shard};
+use skein_node_core::broker::{
+    BackupItem, BackupPiece, Catalog, EntryMeta, QueueSelection, RestoreKey, RestoreStep, Shard,
+};
 use skein_proto::{ids::ShardId, schema::storage as wire};
 
 use super::*;
@@ -86,6 +88,28 @@ fn the_steps_of_the_catalog_and_what_they_stage_are_read_as_they_were_written() 
         assert_saved_alike(target.all_records());
     }
     assert!(target.queue("a").is_some());
+}
+
+#[test]
+fn a_restore_of_one_queue_needs_its_level_and_is_read_as_it_was_written() {
+    let (mut source, mut target) = (Catalog::with_queues(&["other"]), Catalog::new());
+    source.declare_queue("a", Settings { expires_ms: Some(1), ..Settings::default() });
+    let selection =
+        QueueSelection { queue: "a".into(), name: "copy".into(), sections: [SHARD].into(), shard_count: 4 };
+    let begin = CatalogCommand::Restore { backup: "b".into(), step: RestoreStep::BeginQueue(selection) };
+    let proposed = ProposedCommand::for_catalog(&begin);
+    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::QUEUE_RESTORE);
+    let decoded = decode_entry(&encode_entry(HEAD, &[proposed])).unwrap();
+    assert_eq!(decoded.commands, Commands::Catalog(vec![begin.clone()]));
+    target.run(begin);
+    let head = target.restore_head().unwrap().clone();
+    let piece = decode_piece(&pieces_of(ShardId::CATALOG, source.all_records(), &[])[0]).unwrap();
+    let finish = RestoreStep::Finish { attempt: head.attempt, shard_count: 4, is_logged_in: true };
+    for step in [RestoreStep::Define(piece), finish] {
+        target.run(CatalogCommand::Restore { backup: head.backup.clone(), step });
+        assert_saved_alike(target.all_records());
+    }
+    assert_eq!(target.queue_restore().unwrap().notes.len(), 1);
 }
 
 #[test]

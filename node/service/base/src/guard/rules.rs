@@ -155,6 +155,9 @@ rules! {
     PrepareBackupRequest changes |_prepare| [ADMIN];
     ReadShardRequest |_read| [ADMIN];
     BeginRestoreRequest changes |_begin| [ADMIN];
+    BeginQueueRestoreRequest changes |begin| {
+        [ADMIN, Use::Queue(&[Consume], &mut begin.queue), Use::Queue(&[Create], &mut begin.name)]
+    };
     RestorePieceRequest |_piece| [ADMIN];
     FinishRestoreRequest changes |_finish| [ADMIN];
     AbortRestoreRequest changes |_abort| [ADMIN];
@@ -287,6 +290,7 @@ diagnostics! {
     NodeUsageRequest => None;
     node::ListInvitationsRequest => Monitor;
     node::GetPlacementRequest => Monitor;
+    node::GetArchiveRequest => Monitor;
     Scrape => Monitor;
 }
 

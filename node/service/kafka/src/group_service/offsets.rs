@@ -12,6 +12,7 @@ use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, RequestContext,
     guard::{Action, DeleteOffsets, Rights},
+    resolver::Resolver,
 };
 use skein_proto::{
     ids::{QueueId, ShardId},
@@ -264,6 +265,10 @@ impl GroupService {
             return Err(ResponseError::NotCoordinator);
         }
         term.with(|groups| groups.coordinator.check_fetch(&group, query.member_id, query.member_epoch))?;
+        // The client may have heard from another node that the restore has finished.
+        if self.has_staged_offsets(&term, &group) && !Resolver::new(&self.handles).catch_up_catalog().await {
+            return Err(ResponseError::CoordinatorLoadInProgress);
+        }
         // Read before the offsets, or a transaction that is resolved in between would be missing from both.
         let unstable = match requires_stable {
             true => term.raft.replica().with_messages(|shard| shard.participant().unstable_offsets(&group)),
@@ -287,6 +292,15 @@ impl GroupService {
             },
         );
         Ok(fetched.collect())
+    }
+
+    /// Whether a group has offsets in a queue that is being restored, as far as this node knows.
+    fn has_staged_offsets(&self, term: &Term, group: &str) -> bool {
+        let catalog = self.handles.groups.catalog().replica();
+        let staged: Vec<_> = catalog.with_catalog(|catalog| catalog.reserved_queues().collect());
+        !staged.is_empty()
+            && term.stored(group, |stored| staged.iter().any(|queue| stored.offsets().contains_key(queue)))
+                == Some(true)
     }
 
     /// Refuses during a restore, and while this node's catalog lacks a queue: "none" would reset a consumer.

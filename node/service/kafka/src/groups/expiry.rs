@@ -36,7 +36,7 @@ pub(super) fn sweep(term: &Term, handles: &NodeHandles) {
     let sweep = handles.groups.catalog().replica().with_catalog(|catalog| Sweep {
         now_ms,
         retention: ClusterConfig::of(catalog.access()).offset_retention(),
-        queues: catalog.queues().map(|(_, queue)| queue.queue).collect(),
+        queues: catalog.queues().map(|(_, queue)| queue.queue).chain(catalog.reserved_queues()).collect(),
         next_queue: catalog.next_queue(),
     });
     for name in term.names("").unwrap_or_default() {

@@ -1,9 +1,9 @@
 //! Lowers the restored offsets of Kafka's groups to the ends of their partitions, which may lie in other shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use skein_node_core::broker::{BackupItem, BackupPiece, RestoreHead};
+use skein_node_core::broker::{BackupItem, BackupPiece, QueueRestore, RestoreHead};
 use skein_node_raft::ProposedCommand;
 use skein_node_service_base::{Error, RequestContext};
 use skein_proto::ids::{Offset, QueueId, ShardId};
@@ -16,6 +16,7 @@ impl Restorer {
         &self,
         context: &RequestContext,
         head: &RestoreHead,
+        one_queue: Option<&QueueRestore>,
     ) -> Result<(), Error> {
         // The queues of a lost shard are staged nowhere, and begin anew.
         let ends: Option<BTreeMap<QueueId, Offset>> = self.with_restoring_catalog(|catalog| {
@@ -24,11 +25,12 @@ impl Restorer {
         });
         // The attempt has ended since it was looked up. Its last step will say how.
         let Some(mut ends) = ends else { return Ok(()) };
+        let mut shards: BTreeSet<_> = (1..=self.handles.shard_count).map(ShardId::new).collect();
+        shards.extend(one_queue.into_iter().flat_map(|restore| restore.shards.values()));
         let probe =
             ProposedCommand::for_restore(head.attempt, &piece::probe(ShardId::CATALOG), &Bytes::new());
         let mut committed = Vec::new();
-        for number in 1..=self.handles.shard_count {
-            let shard = ShardId::new(number);
+        for shard in shards {
             let survey = self.submit_restore(context, shard, &probe).await?;
             for (queue, end) in survey.queue_ends {
                 ends.entry(QueueId::new(queue)).and_modify(|known| *known = Offset::new(end));

@@ -1,6 +1,6 @@
 //! Gets a step of a restore to the leader of its shard, and turns the outcome into an answer.
 
-use skein_node_core::broker::{CatalogOutcome, Outcome, RestoreOutcome};
+use skein_node_core::broker::{CatalogOutcome, Outcome, RestoreObstacle, RestoreOutcome};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse};
 use skein_node_raft::{CommandOutcome, ProposedCommand};
@@ -35,6 +35,10 @@ impl Restorer {
         let local = |request: ProposeRestoreRequest| async move {
             let shards = LocalShards::new(&self.handles);
             let group = shards.group(shard)?;
+            if shard == ShardId::CATALOG {
+                // A backup freezes the catalog last. It must not find a queue of which its shards had only a part.
+                group.freezer().allow_removal().await;
+            }
             // No quota limits a restore.
             let admitted = self.path.begin(group, None)?.admit(1, request.command.len()).await?;
             let accepted = admitted.check(|| {
@@ -83,6 +87,17 @@ fn answer(outcome: RestoreOutcome) -> Result<ProposeRestoreResponse, Error> {
             Err(out_of_order("it has not begun, was discarded, or lacks pieces of the catalog"))
         }
         RestoreOutcome::Invalid(what) => Err(invalid(&what)),
+        RestoreOutcome::Refused(obstacle, why) => {
+            let (kind, reason) = match obstacle {
+                RestoreObstacle::OtherRestore => (ErrorKind::FailedPrecondition, Reason::RestoreInProgress),
+                RestoreObstacle::NotInBackup => (ErrorKind::InvalidArgument, Reason::BackupInvalid),
+                RestoreObstacle::NameTaken => (ErrorKind::AlreadyExists, Reason::QueueExists),
+                RestoreObstacle::NoNamespace => (ErrorKind::NotFound, Reason::NamespaceNotFound),
+                RestoreObstacle::Quota => (ErrorKind::ResourceExhausted, Reason::QuotaExceeded),
+                RestoreObstacle::Settings => (ErrorKind::InvalidArgument, Reason::InvalidSetting),
+            };
+            Err(Error::new(kind, reason, format!("the queue cannot be restored: {why}")))
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use crate::broker::{
     TopicDeclaration, TopologyCommand, TopologyRecord, restored_shard,
 };
 
-fn step(catalog: &mut Catalog, backup: &str, step: RestoreStep) -> RestoreOutcome {
+pub(super) fn step(catalog: &mut Catalog, backup: &str, step: RestoreStep) -> RestoreOutcome {
     match catalog.run(CatalogCommand::Restore { backup: backup.to_owned(), step }) {
         CatalogOutcome::Restore(outcome) => outcome,
         other => panic!("came out as {other:?}"),
@@ -18,7 +18,7 @@ fn step(catalog: &mut Catalog, backup: &str, step: RestoreStep) -> RestoreOutcom
 }
 
 /// Finishes the attempt that the catalog has.
-fn finish(catalog: &mut Catalog, backup: &str, is_logged_in: bool) -> RestoreOutcome {
+pub(super) fn finish(catalog: &mut Catalog, backup: &str, is_logged_in: bool) -> RestoreOutcome {
     let attempt = catalog.restore_head().map_or(0, |head| head.attempt);
     step(catalog, backup, RestoreStep::Finish { attempt, shard_count: 2, is_logged_in })
 }
@@ -36,12 +36,12 @@ fn restore(target: &mut Catalog, source: &Catalog, is_logged_in: bool) {
     assert_eq!(finish(target, "b", is_logged_in), RestoreOutcome::Changed);
 }
 
-fn create(name: &str, settings: Settings) -> CatalogCommand {
+pub(super) fn create(name: &str, settings: Settings) -> CatalogCommand {
     CatalogCommand::CreateQueue { name: name.to_owned(), settings, shard_count: 3, colocated_with: None }
 }
 
 /// Describes a catalog by names, without ids, shards and revisions.
-fn described(catalog: &Catalog) -> Vec<String> {
+pub(super) fn described(catalog: &Catalog) -> Vec<String> {
     let topic_name = |id| catalog.topic_by_id(id).map(|topic| topic.name.as_str());
     let mut lines: Vec<_> = catalog.access().users().map(|user| format!("{user:?}")).collect();
     for namespace in catalog.access().namespaces() {
@@ -113,7 +113,7 @@ fn declaration() -> impl Strategy<Value = CatalogCommand> {
 }
 
 /// Takes the changes into the store, and returns the catalog that this holds.
-fn restarted(catalog: &mut Catalog, store: &mut BTreeMap<RecordKey, Option<Record>>) -> Catalog {
+pub(super) fn restarted(catalog: &mut Catalog, store: &mut BTreeMap<RecordKey, Option<Record>>) -> Catalog {
     store.extend(catalog.take_changed_records());
     let loaded =
         Catalog::from_records(store.iter().filter_map(|(key, record)| Some((*key, record.clone()?))));
