@@ -241,8 +241,8 @@ async fn flush(producer: &Producer, output: &Output) -> Result<(), ConfirmError>
         return flushed;
     }
     output.note(
-        "still waiting for confirms; skein cluster status shows whether all shards have leaders, and skein \
- user whoami and skein namespace list whether a quota limits the rate",
+        "still waiting for confirms; skein cluster status shows whether shards have leaders and disk space, and \
+ skein user whoami and skein namespace list whether a quota limits the rate",
     );
     tokio::select! {
         flushed = &mut flushed => return flushed,

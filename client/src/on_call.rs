@@ -3,9 +3,10 @@
 use skein_proto::{
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
     schema::broker::{
-        self, Reason, backlogs_client::BacklogsClient, connections_client::ConnectionsClient,
-        history_client::HistoryClient, open_transactions_client::OpenTransactionsClient,
-        placement_client::PlacementClient, search_client::SearchClient,
+        self, Reason, backlogs_client::BacklogsClient, backups_client::BackupsClient,
+        connections_client::ConnectionsClient, history_client::HistoryClient,
+        open_transactions_client::OpenTransactionsClient, placement_client::PlacementClient,
+        search_client::SearchClient,
     },
 };
 use tonic::Code;
@@ -116,6 +117,15 @@ impl Client {
             let mut stub =
                 PlacementClient::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
             stub.get_placement(broker::GetPlacementRequest {}).await
+        });
+        answer.await.map_err(explain_unimplemented)
+    }
+
+    /// Says how current the continuous backup is. Needs the role monitor or admin.
+    #[doc(hidden)]
+    pub async fn archive_status(&self) -> Result<broker::GetArchiveResponse, Error> {
+        let answer = self.call(Repeat::Reads, None, |channel| async move {
+            BackupsClient::new(channel).get_archive(broker::GetArchiveRequest {}).await
         });
         answer.await.map_err(explain_unimplemented)
     }

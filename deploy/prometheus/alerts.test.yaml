@@ -291,3 +291,18 @@ tests:
     promql_expr_test:
       - {expr: &lost 'count(ALERTS{alertname="SkeinMajorityLost"})', eval_time: 5m, exp_samples: []}
       - {expr: *lost, eval_time: 9m, exp_samples: [{labels: '{}', value: 1}]}
+
+  - name: one node that hears nothing of the archive raises no alert about it
+    interval: 1m
+    input_series:
+      - {series: 'skein_archive_lag_seconds{job="skein", instance="1"}', values: 0+60x40}
+      - {series: 'skein_archive_lag_seconds{job="skein", instance="2"}', values: 3x20 60+60x19}
+      - {series: 'skein_archive_problem{job="skein", instance="1"}', values: 1x40}
+      - {series: 'skein_archive_problem{job="skein", instance="2"}', values: 0x20 1x19}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="SkeinArchiveBehind"}', value: 1}
+          - {labels: '{alertname="SkeinArchiveProblem"}', value: 1}

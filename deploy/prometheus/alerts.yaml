@@ -232,6 +232,22 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} connections, and soon refuses more."
 
+      - alert: SkeinArchiveBehind
+        # Twice the longest archive.interval_ms. A node that is cut off hears of no progress, so the least lag counts.
+        expr: min by (job) (skein_archive_lag_seconds) > 120
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "The archive lacks the last {{ $value | humanizeDuration }}."
+
+      - alert: SkeinArchiveProblem
+        # All nodes hear of a problem. One that reports it alone is cut off, which other alerts say.
+        expr: min by (job) (skein_archive_problem) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive has a problem, which skein cluster status names."
+
       - alert: SkeinCertificateExpires
         # Two weeks. cert-manager renews its certificates a month before their end.
         expr: skein_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400

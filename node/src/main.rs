@@ -52,6 +52,8 @@ enum Command {
     /// Write a backup from what one stopped node has on disk, and say what it may lack. Never writes there. For a
     /// cluster that runs, use `skein backup`.
     Backup(program::BackupOptions),
+    /// List, verify or extract the continuous backup in a bucket or a folder. Needs no running cluster.
+    Archive(program::ArchiveOptions),
     /// Print the messages that a stopped node has of a queue, for `skein publish --format json`. Never writes there.
     Export(program::ExportOptions),
     /// Make a user an administrator with a new password, through the data directory of a node that runs on this
@@ -69,6 +71,7 @@ fn main() -> ExitCode {
         Command::Demo(options) => program::demo(&options),
         Command::Dump(options) => program::dump(&options),
         Command::Backup(options) => program::backup(&options),
+        Command::Archive(options) => program::archive(&options),
         Command::Export(options) => program::export(&options),
         Command::ResetPassword(options) => program::reset_password(&options),
     };

@@ -16,7 +16,7 @@ use crate::{
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The crates that are published.
-const CRATES: [&str; 29] = [
+const CRATES: [&str; 30] = [
     "skein-proto",
     "skein-amqp",
     "skein-kafka",
@@ -39,6 +39,7 @@ const CRATES: [&str; 29] = [
     "skein-node-service-reader",
     "skein-node-service-amqp",
     "skein-node-service-kafka",
+    "skein-node-service-archive",
     "skein-node-service-native",
     "skein-node-service",
     "skein-node-grpc",

@@ -1,5 +1,6 @@
 //! `skein cluster`: shows the cluster, moves its leaders and replicas, and adds and removes nodes.
 
+mod archive;
 mod health;
 mod invitations;
 mod nodes;
@@ -332,8 +333,13 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
     let survey =
         async { if check { Survey::take_for_check(client).await } else { Survey::take(client).await } };
     let placed = Box::pin(placement::if_available(client));
-    let (survey, placed, security, invited) =
-        tokio::join!(Box::pin(survey), placed, client.security(), client.invitations());
+    let (survey, placed, security, invited, archived) = tokio::join!(
+        Box::pin(survey),
+        placed,
+        client.security(),
+        client.invitations(),
+        Box::pin(client.archive_status())
+    );
     let survey = survey?;
     // Old nodes lack these calls, and not every user may make them. The rest of the status is still worth showing.
     let is_expected = |error: &Error| matches!(error.reason(), Reason::NodeTooOld | Reason::AccessDenied);
@@ -346,6 +352,10 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
     if let Err(error) = &placed {
         output.note(&format!("zones and fault tolerance are left out: {error}"));
     }
+    if let Some(error) = archived.as_ref().err().filter(|error| !is_expected(error)) {
+        output.note(&format!("the archive is left out: {error}"));
+    }
+    let archived = archived.ok().filter(|archived| archived.enabled);
     let (security, invited, placed) = (security.ok(), invited.ok(), placed.ok().flatten());
     let warnings = security.as_ref().map_or(&[][..], |security| &security.warnings);
     let mut value = status::value(&survey);
@@ -357,6 +367,7 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
         .collect();
     invitations::add_to_status(&mut value, invited.as_ref());
     value["placement"] = placed.as_ref().map(placement::value).into();
+    value["archive"] = archived.as_ref().map(archive::value).into();
     let faults = survey.faults();
     value["healthy"] = faults.is_none().into();
     // The extra column is only for terminals, because scripts rely on column positions.
@@ -364,6 +375,7 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
     let shown = output.result(&value, || {
         let invited = invited.as_ref().map(invitations::text).unwrap_or_default();
         status::text(&survey, &placed.unwrap_or_default(), with_peers)
+            + &archived.as_ref().map(archive::text).unwrap_or_default()
             + &invited
             + &status::warnings_text(warnings)
     });

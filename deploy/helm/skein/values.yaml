@@ -106,7 +106,7 @@ podAnnotations: {}
 
 # Sections of node.toml, such as {http: {api: true}, log: {cache_bytes: 67108864}}. See node.example.toml.
 settings: {}
-# Additions to the pod, such as OTEL_* variables or a JWT key set.
+# Additions to the pod, such as OTEL_* variables, a JWT key set, or a Secret with the archive's key and credentials.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

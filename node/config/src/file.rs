@@ -17,6 +17,7 @@ use toml::Spanned;
 use super::{
     Config, Limits, LogConfig, NodeConfig, PortConfig, ServiceLimits,
     amqp::AmqpFile,
+    archive::ArchiveFile,
     http::HttpFile,
     kafka::KafkaFile,
     listeners::{self, ListenerFile},
@@ -58,6 +59,7 @@ pub(super) struct File {
     http: Option<Spanned<HttpFile>>,
     clients: Option<Spanned<PortFile>>,
     listeners: Option<Spanned<Vec<ListenerFile>>>,
+    archive: Option<Spanned<ArchiveFile>>,
 }
 
 #[derive(Deserialize)]
@@ -227,7 +229,7 @@ impl File {
         let (peer, connections_max) = (self.listen.peer.take(), *self.limits.connections_max.get_ref());
         let memory = self.runtime.check_memory()?;
         let service_limits = self.limits.check_service_limits(memory)?;
-        let (tls, auth) = (self.tls.take(), self.auth.take());
+        let (tls, auth, archive) = (self.tls.take(), self.auth.take(), self.archive.take());
         let (listen_amqp, amqp) = (self.listen.amqp.take(), self.amqp.take());
         let (listen_kafka, kafka) = (self.listen.kafka.take(), self.kafka.take());
         let (http, clients, listeners) = (self.http.take(), self.clients.take(), self.listeners.take());
@@ -243,6 +245,7 @@ impl File {
         config.http = http.map(|http| http.into_inner().check()).transpose()?.unwrap_or_default();
         let paths = Paths { dir, node: config.base.node.or(given) };
         config.tls = tls.map(|tls| tls.get_ref().check(&paths)).transpose()?;
+        config.archive = archive.map(|archive| archive.get_ref().check(&paths)).transpose()?;
         let auth = auth.map(|auth| auth.get_ref().check(&paths, &config.base.data_dir));
         config.auth = auth.transpose()?.unwrap_or_default();
         if let Some(clients) = clients {
@@ -281,6 +284,9 @@ impl File {
         let message = |field| format!("{field} needs NodeConfig and Node::start_in; Config cannot hold it");
         if let Some(tls) = &self.tls {
             return refuse(tls, message("[tls]"));
+        }
+        if let Some(archive) = &self.archive {
+            return refuse(archive, message("[archive]"));
         }
         if let Some(auth) = &self.auth {
             return refuse(auth, message("[auth]"));

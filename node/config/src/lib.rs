@@ -2,6 +2,7 @@
 
 mod advertise;
 mod amqp;
+mod archive;
 mod base;
 mod file;
 mod http;
@@ -25,6 +26,8 @@ pub use skein_node_tls::{TlsConfig, TlsMode};
 use skein_proto::ids::NodeId;
 
 #[doc(hidden)]
+pub use self::archive::{ArchiveConfig, ArchiveLocation, S3Location};
+#[doc(hidden)]
 pub use self::memory::memory_limit_bytes;
 pub use self::{
     amqp::{AmqpConfig, Guest},
@@ -39,7 +42,7 @@ pub use self::{
     port::{ClientTls, PortConfig, Proxies},
     security::{AuthConfig, CertificateRule, JwtConfig},
 };
-use self::{file::File, values::Contradiction};
+use self::{archive::OnlyArchive, file::File, paths::Paths, values::Contradiction};
 
 /// The longest line or message that an error repeats whole.
 const QUOTED_BYTES_MAX: usize = 1_000;
@@ -89,7 +92,7 @@ impl Config {
     /// # Errors
     /// See [`ConfigError`]. A setting that only [`NodeConfig`] can hold is refused, so that it is not lost.
     pub fn parse(path: &Path, text: &str, given: Option<NodeId>) -> Result<Self, ConfigError> {
-        parse_with(path, text, |file| file.check_base_only(given))
+        parse_with(path, text, |file: File| file.check_base_only(given))
     }
 }
 
@@ -109,7 +112,19 @@ impl NodeConfig {
     /// See [`ConfigError`].
     pub fn parse(path: &Path, text: &str, given: Option<NodeId>) -> Result<Self, ConfigError> {
         let dir = path.parent().unwrap_or(Path::new(""));
-        parse_with(path, text, |file| file.check_all(dir, given))
+        parse_with(path, text, |file: File| file.check_all(dir, given))
+    }
+}
+
+impl ArchiveConfig {
+    /// Reads this section alone from a node's configuration, or from a file that has nothing else.
+    pub fn load(path: &Path) -> Result<Self, ConfigError> {
+        Self::parse(path, &read(path)?)
+    }
+
+    fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
+        let paths = Paths { dir: path.parent().unwrap_or(Path::new("")), node: None };
+        parse_with(path, text, |file: OnlyArchive| file.archive.check(&paths))
     }
 }
 
@@ -117,16 +132,16 @@ fn read(path: &Path) -> Result<String, ConfigError> {
     disk::read_text(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })
 }
 
-fn parse_with<T>(
+fn parse_with<F: serde::de::DeserializeOwned, T>(
     path: &Path,
     text: &str,
-    check: impl FnOnce(File) -> Result<T, Contradiction>,
+    check: impl FnOnce(F) -> Result<T, Contradiction>,
 ) -> Result<T, ConfigError> {
     let refuse = |at: usize, message: &str| {
         let line = 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count();
         ConfigError::Contradiction { path: path.to_owned(), line, message: shortened(message) }
     };
-    let file: File = toml::from_str(text).map_err(|source| {
+    let file: F = toml::from_str(text).map_err(|source| {
         // The library's error quotes the whole line.
         match text.lines().any(|line| line.len() > QUOTED_BYTES_MAX)
             || source.message().len() > QUOTED_BYTES_MAX

@@ -5,8 +5,8 @@ use std::{net::SocketAddr, time::Duration};
 use skein_proto::features::FeatureLevel;
 
 use super::{
-    AmqpConfig, AuthConfig, Config, HttpConfig, KafkaConfig, ListenerConfig, PlacementConfig, PortConfig,
-    TlsConfig,
+    AmqpConfig, ArchiveConfig, AuthConfig, Config, HttpConfig, KafkaConfig, ListenerConfig, PlacementConfig,
+    PortConfig, TlsConfig,
     memory::{BUDGET_BYTES_MAX, LISTENER_HALVES, Memory},
     raft,
 };
@@ -39,6 +39,9 @@ pub struct NodeConfig {
     pub listeners: Vec<ListenerConfig>,
     /// The node's zone, and the planner's settings.
     pub placement: PlacementConfig,
+    /// Where the cluster is backed up continuously.
+    #[doc(hidden)]
+    pub archive: Option<ArchiveConfig>,
     /// Whether ports on 127.0.0.1 are also opened on `::1`, as for `skein-node dev`.
     #[doc(hidden)]
     pub ipv6_loopback: bool,
@@ -88,6 +91,7 @@ impl From<Config> for NodeConfig {
             clients: PortConfig::default(),
             listeners: Vec::new(),
             placement: PlacementConfig::default(),
+            archive: None,
             ipv6_loopback: false,
             automatic_level_max: FeatureLevel::NEWEST,
             failure_timeout: None,

@@ -52,6 +52,7 @@ impl ServiceDeps<'_> {
             Box::new(log_size),
         ));
         service.register_metrics(&metrics);
+        service.start_archive(config, &metrics, tasks);
         service.warn_if_open(anonymous_addresses(config));
         let warnings = ports.warnings(config, owner.node());
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));

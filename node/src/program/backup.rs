@@ -207,7 +207,6 @@ fn as_text(summary: &BackupSummary, outcomes: &[Outcome]) -> String {
             }
         }
     }
-    let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     let queues = counted(summary.queue_count(), "queue");
     let messages = counted(summary.message_count(), "message");
     let end = format!("\nwrote {queues} and {messages}; load them with `skein restore`");
@@ -248,7 +247,11 @@ fn as_json(summary: &BackupSummary, outcomes: &[Outcome]) -> Value {
     })
 }
 
-fn time(time_ms: u64) -> String {
+pub(super) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+pub(super) fn time(time_ms: u64) -> String {
     match time_ms {
         1..=TIME_MS_MAX => {
             humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time_ms)).to_string()

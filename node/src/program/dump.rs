@@ -14,7 +14,7 @@ use skein_node_raft::SavedStates;
 use skein_node_storage::log::{self, Inspection, RecordReport, SegmentReport, ShardReport, ShardShare};
 use skein_proto::ids::ShardId;
 
-use super::stopped::{self, CheckpointCopy};
+use super::stopped::{self, ScratchDir};
 
 mod print;
 
@@ -124,7 +124,7 @@ impl Report<'_> {
 }
 
 fn saved_states(dir: &Path, inspection: &Inspection) -> anyhow::Result<SavedStates> {
-    let copy = CheckpointCopy::of(dir)?;
+    let copy = ScratchDir::with_checkpoints_of(dir)?;
     Ok(SavedStates::load(copy.path(), shards(inspection).into_iter())?)
 }
 

@@ -1,6 +1,7 @@
 //! The subcommands of `skein-node`: set up a secure cluster and its certificates, run a node, ask a node for its
 //! health, run a cluster for trying things out, demonstrate a cluster, and read what a node left on disk.
 
+mod archive;
 mod backup;
 mod certificate;
 mod cluster;
@@ -18,6 +19,8 @@ mod stopped;
 mod teardown;
 mod unconfigured;
 
+#[doc(hidden)]
+pub use archive::{ArchiveOptions, archive};
 pub use backup::{BackupOptions, backup};
 pub use certificate::{CertificateOptions, certificate};
 pub use demo::{DemoOptions, demo};

@@ -137,6 +137,9 @@ pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     if let Some(warning) = config.memory_warning() {
         tracing::warn!("{warning}");
     }
+    if let Some(archive) = &config.archive {
+        skein_node_service_archive::Store::check_files(&Env::real(), archive)?;
+    }
     if options.check {
         return check::report(config, join_token);
     }

@@ -23,12 +23,12 @@ use crate::datadir::NodeIdentity;
 pub(super) struct StoppedDir {
     pub identity: NodeIdentity,
     pub node: StoppedNode,
-    _copy: CheckpointCopy,
+    _copy: ScratchDir,
     _lock: Option<DirLock>,
 }
 
-/// A copy of a node's checkpoints, since the store writes when it is opened. Removed when this is dropped.
-pub(super) struct CheckpointCopy(PathBuf);
+/// A private directory in TMPDIR, which is removed when this is dropped.
+pub(super) struct ScratchDir(PathBuf);
 
 impl StoppedDir {
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
@@ -36,7 +36,7 @@ impl StoppedDir {
         let no_data = || format!("{} has never been part of a cluster", dir.display());
         let identity = NodeIdentity::read(&RealDisk, dir)?.with_context(no_data)?;
         let log = LogReader::open(Arc::new(RealDisk), &dir.join("log"))?.with_context(no_data)?;
-        let copy = CheckpointCopy::of(dir)?;
+        let copy = ScratchDir::with_checkpoints_of(dir)?;
         let node = StoppedNode::open(copy.path(), log).context("the checkpoints cannot be read")?;
         Ok(Self { identity, node, _copy: copy, _lock: lock })
     }
@@ -75,20 +75,23 @@ pub(super) fn lock(dir: &Path) -> anyhow::Result<Option<DirLock>> {
     }
 }
 
-impl CheckpointCopy {
-    pub(super) fn of(dir: &Path) -> anyhow::Result<Self> {
-        let temporary = std::env::temp_dir();
-        let copy = Self(temporary.join(format!("skein-dump-{:016x}", Random::real().u64())));
-        let store = dir.join("checkpoint");
-        let copied = || {
-            // The catalog has password verifiers and join tokens, and all users share the directory around the copy.
-            fs::DirBuilder::new().mode(0o700).create(&copy.0)?;
-            // A node that finds no store begins with an empty one.
-            if store.try_exists()? { copy_files(&store, &copy.0) } else { Ok(()) }
-        };
-        copied().with_context(|| {
-            format!("the checkpoints cannot be copied to {} (TMPDIR)", temporary.display())
-        })?;
+impl ScratchDir {
+    pub(super) fn create() -> anyhow::Result<Self> {
+        let path = std::env::temp_dir().join(format!("skein-dump-{:016x}", Random::real().u64()));
+        // The catalog has password verifiers and join tokens, and all users share the directory around this one.
+        let created = fs::DirBuilder::new().mode(0o700).create(&path);
+        created.with_context(|| format!("{} cannot be created (TMPDIR)", path.display()))?;
+        Ok(Self(path))
+    }
+
+    /// Copies a node's checkpoints, since the store writes when it is opened.
+    pub(super) fn with_checkpoints_of(dir: &Path) -> anyhow::Result<Self> {
+        let (copy, store) = (Self::create()?, dir.join("checkpoint"));
+        // A node that finds no store begins with an empty one.
+        let copied =
+            store.try_exists().and_then(|exists| if exists { copy_files(&store, &copy.0) } else { Ok(()) });
+        copied
+            .with_context(|| format!("the checkpoints cannot be copied to {} (TMPDIR)", copy.0.display()))?;
         // sled panics on damage, which is reported like any other.
         let report = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
@@ -104,7 +107,7 @@ impl CheckpointCopy {
     }
 }
 
-impl Drop for CheckpointCopy {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // Leftovers of the copy do no harm.
         let _ = fs::remove_dir_all(&self.0);

@@ -14,9 +14,11 @@ unary_calls! {
     Backups for BackupsService by native {
         prepare_backup(PrepareBackupRequest) -> PrepareBackupResponse;
         begin_restore(BeginRestoreRequest) -> BeginRestoreResponse;
+        begin_queue_restore(BeginQueueRestoreRequest) -> BeginQueueRestoreResponse;
         restore_piece(RestorePieceRequest) -> RestorePieceResponse;
         finish_restore(FinishRestoreRequest) -> FinishRestoreResponse;
         abort_restore(AbortRestoreRequest) -> AbortRestoreResponse;
+        get_archive(GetArchiveRequest) -> GetArchiveResponse;
     }
 
     type ReadShardStream = BoxStream<'static, Result<node::ReadShardResponse, Status>>;

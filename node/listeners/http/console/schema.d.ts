@@ -67,6 +67,11 @@ interface NodeHealth {
   links: ({ state: string } & Counts<"node_id" | "relay_node_id">)[];
 }
 
+interface Archive extends Counts<"restorable_at_ms" | "lag_ms"> {
+  enabled: boolean;
+  problem: string;
+}
+
 interface Security {
   authentication_required: boolean;
   warnings: { node_id: number; text: string }[];

@@ -84,6 +84,7 @@ pub(super) const ROUTES: &[Route] = &[
     call("GET", "/cluster", "Cluster/GetCluster"),
     call("PATCH", "/cluster", "Cluster/SetReplicas"),
     call("GET", "/cluster/health", "Health/GetHealth"),
+    call("GET", "/cluster/archive", "Backups/GetArchive"),
     call("POST", "/cluster/feature-level/raise", "Cluster/RaiseFeatureLevel"),
     call("GET", "/cluster/placement", "Placement/GetPlacement"),
     call("POST", "/cluster/placement/pause", "Placement/PausePlanner"),

@@ -17,7 +17,7 @@ use super::{
 };
 
 /// The RPCs that have no route of their own, by the beginning of their names, and why.
-const WITHOUT_ROUTE: [(&str, &str); 9] = [
+const WITHOUT_ROUTE: [(&str, &str); 14] = [
     ("Broker.Publish", "a stream; Send does the same"),
     ("Broker.Consume", "a stream; Receive and Settle do the same"),
     ("Broker.Browse", "a stream, which is read in pages"),
@@ -26,8 +26,15 @@ const WITHOUT_ROUTE: [(&str, &str); 9] = [
     ("DeadLetters.Redrive", "its route answers with the progress alone, and with an error for a refusal"),
     ("Definitions.CheckChanges", "a stream of changes, from a file that only the command line reads"),
     ("Enrollment.", "only for nodes"),
-    ("Backups.", "moves the pieces of a file that only the command line writes"),
+    ("Backups.PrepareBackup", FOR_BACKUP_FILES),
+    ("Backups.ReadShard", FOR_BACKUP_FILES),
+    ("Backups.Begin", FOR_BACKUP_FILES),
+    ("Backups.Restore", FOR_BACKUP_FILES),
+    ("Backups.FinishRestore", FOR_BACKUP_FILES),
+    ("Backups.AbortRestore", FOR_BACKUP_FILES),
 ];
+
+const FOR_BACKUP_FILES: &str = "moves the pieces of a file that only the command line writes";
 
 /// Returns the call that `METHOD /path?query` makes.
 fn call(line: &str, headers: &[(&'static str, &str)], body: &str) -> Result<DynamicMessage, Failure> {

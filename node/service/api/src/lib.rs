@@ -18,16 +18,20 @@ mod slot;
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use skein_node_auth::Authenticator;
-use skein_node_config::{AuthConfig, PlacementConfig};
+use skein_node_config::{AuthConfig, NodeConfig, PlacementConfig};
 pub use skein_node_config::{ListenerPolicy, ServiceLimits};
 pub use skein_node_core::broker::{Acls, Labelled, Labels, Traffic};
-use skein_node_env::{tasks::boxed, telemetry::Metrics};
+use skein_node_env::{
+    tasks::{TaskGroup, boxed},
+    telemetry::Metrics,
+};
 pub use skein_node_service_admin::ListedConnection;
 use skein_node_service_admin::LogSize;
 use skein_node_service_amqp::AmqpDeps;
 pub use skein_node_service_amqp::{
     AmqpService, DeadLetterSources, PublishOutcomes, Publisher, Refusal, subscription,
 };
+use skein_node_service_archive::Archiver;
 use skein_node_service_base::Opaque;
 #[doc(hidden)]
 pub use skein_node_service_base::time_slice::TimeSlice;
@@ -132,6 +136,18 @@ impl Service {
             self.parts.placement.run(),
             self.parts.clients.run(),
             Box::pin(self.parts.access.reconcile(data_dir)),
+        );
+    }
+
+    /// Begins to take part in the archive, if the node has one.
+    #[doc(hidden)]
+    pub fn start_archive(&self, config: &NodeConfig, metrics: &Metrics, tasks: &TaskGroup) {
+        let Some(settings) = config.archive.clone() else { return };
+        let ServiceParts { archive, handles, router, .. } = &*self.parts;
+        archive.start(
+            Archiver::new(handles, router, settings, config.base.log.segment_bytes),
+            metrics,
+            tasks,
         );
     }
 

@@ -10,6 +10,7 @@ use skein_node_service_admin::{
     SecurityAdmin, TopicAdmin, TransactionAdmin, topology::TopologyWriter,
 };
 use skein_node_service_amqp::{PolicyAdmin, QueueDeclarations, TopicDeclarations};
+use skein_node_service_archive::NodeArchive;
 use skein_node_service_base::{
     DeliveryBudget, NodeHandles, StreamLimit, guard::Guard, partition::Expansion, quota::Quotas,
     router::Router, transactions::Transactions,
@@ -32,8 +33,7 @@ pub(crate) fn build(
     let path = Arc::new(WritePath::new(&handles, &quotas));
     let transactions = Transactions::new(&handles, &router);
     let groups = GroupAdmin::new(&handles, &router, &expansion);
-    let publishing =
-        PublishService::new(&handles, &router, &expansion, &streams, &quotas, &transactions, &path);
+    let publish = PublishService::new(&handles, &router, &expansion, &streams, &quotas, &transactions, &path);
     let queues = QueueAdmin::new(&handles, &router, &expansion);
     let declarations = Arc::new(QueueDeclarations::new(&handles, &router));
     let topology = Arc::new(TopologyWriter::new(&handles));
@@ -52,8 +52,8 @@ pub(crate) fn build(
     };
     let (kafka_clients, kafka) = skein_node_service_kafka::assemble(&guard, &deps);
     let parts = ServiceParts {
-        redriver: Redriver::new(&handles, &router, &guard, &quotas, &declarations, &publishing),
-        publishing,
+        redriver: Redriver::new(&handles, &router, &guard, &quotas, &declarations, &publish),
+        publishing: publish,
         consuming: ConsumeService::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
         policies: Arc::new(PolicyAdmin::new(&handles, &router)),
         groups,
@@ -72,6 +72,7 @@ pub(crate) fn build(
         invitations: InvitationAdmin::new(&handles, &router),
         enrollment: EnrollmentAdmin::new(&handles, &router, auth),
         backups: BackupReads::new(&handles, &router, &streams, &transactions),
+        archive: NodeArchive::default(),
         restorer: Restorer::new(&handles, &router, &path, &kafka),
         dry_runs: DryRuns::new(&handles, &guard, &declarations),
         queues,

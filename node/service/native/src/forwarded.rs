@@ -8,6 +8,7 @@ use skein_node_peer::forward::{
     CheckCaKeyRequest, IncomingCall, NodeOverviewRequest, ProposeAccessRequest, ProposeRestoreRequest,
     RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
 };
+use skein_node_service_archive::ArchiveRequest;
 use skein_node_service_base::{
     Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors,
     forwarding::{
@@ -144,6 +145,7 @@ impl<'a> ForwardedCall<'a> {
             ClaimGroupRequest => kafka.claim_group,
             StableOffsetRequest => consuming.stable_offset,
             ConfirmPreparedRequest => backups.confirm_prepared,
+            ArchiveRequest => archive.serve,
             node::SendRequest => publishing.send,
             forward::StageSharesRequest => publishing.stage_shares,
             node::ListQueuesRequest => queues.list,

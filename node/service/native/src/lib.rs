@@ -26,6 +26,7 @@ use skein_node_service_admin::{
     SecurityAdmin, TopicAdmin, TransactionAdmin,
 };
 use skein_node_service_amqp::{PolicyAdmin, QueueDeclarations, TopicDeclarations};
+use skein_node_service_archive::NodeArchive;
 use skein_node_service_base::{
     DeliveryBudget, NodeHandles, Opaque, StreamLimit, guard::Guard, quota::Quotas, router::Router,
     transactions::Transactions,
@@ -73,6 +74,7 @@ pub struct ServiceParts {
     pub access: Arc<AccessAdmin>,
     pub security: SecurityAdmin,
     pub backups: BackupReads,
+    pub archive: NodeArchive,
     pub restorer: Restorer,
     pub dry_runs: DryRuns,
     pub kafka: UnguardedCalls,

@@ -76,9 +76,11 @@ unary_calls! {
     list_acls(ListAclsRequest) -> ListAclsResponse = access.list_acls;
     change_acls(ChangeAclsRequest) -> ChangeAclsResponse = access.change_acls;
     begin_restore(BeginRestoreRequest) -> BeginRestoreResponse = restorer.begin;
+    begin_queue_restore(BeginQueueRestoreRequest) -> BeginQueueRestoreResponse = restorer.begin_queue;
     restore_piece(RestorePieceRequest) -> RestorePieceResponse = restorer.store_piece;
     finish_restore(FinishRestoreRequest) -> FinishRestoreResponse = restorer.finish;
     abort_restore(AbortRestoreRequest) -> AbortRestoreResponse = restorer.abort;
+    get_archive(GetArchiveRequest) -> GetArchiveResponse = archive.get;
     list_kafka_groups(ListKafkaGroupsRequest) -> ListKafkaGroupsResponse = kafka.list_groups;
 }
 

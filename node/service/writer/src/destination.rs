@@ -7,7 +7,7 @@ use skein_node_service_base::{
 };
 use skein_proto::{
     features::FeatureLevel,
-    ids::ShardId,
+    ids::{QueueId, ShardId},
     partitions,
     schema::node::{PublishOpen, Reason, SendRequest, TransactionBatch},
 };
@@ -126,7 +126,7 @@ impl DestinationQuery {
         if let Some(count) = first_partition.and_then(|_| catalog.partitions(name)) {
             return Ok(Some(ResolvedDestination::Partitioned(count)));
         }
-        if (1..catalog.next_queue().get()).contains(&self.queue_id) {
+        if self.queue_id > 0 && catalog.has_created(QueueId::new(self.queue_id)) {
             return Err(errors::queue_not_found(name));
         }
         Ok(ReplyAddress::parse(name).filter(|_| !is_for_queue).map(ResolvedDestination::Reply))

@@ -72,6 +72,9 @@ export const listEvents = () => call("GET", "/cluster/events");
 /** @type {() => Promise<Placement>} */
 export const getPlacement = () => call("GET", "/cluster/placement");
 
+/** @type {() => Promise<Archive>} */
+export const getArchive = () => call("GET", "/cluster/archive");
+
 /** @type {() => Promise<Invitations>} */
 export const listInvitations = () => call("GET", "/invitations");
 

@@ -1,10 +1,10 @@
 // The cluster's page: its map, its nodes, and what can be done with them.
 
-import { change, getSecurity, listInvitations } from "./api.js";
+import { change, getArchive, getSecurity, listInvitations } from "./api.js";
 import { ask, confirm } from "./dialog.js";
 import { h } from "./dom.js";
 import { select } from "./fields.js";
-import { plural, size } from "./format.js";
+import { dateTime, plural, roughly, size } from "./format.js";
 import { findings } from "./health.js";
 import { ApiError, attempt, path } from "./http.js";
 import { addNode, invitationCards, lastHolderWarning } from "./invitations.js";
@@ -27,8 +27,10 @@ export async function clusterView(page) {
   void readPlacement(page);
   const security = isMonitor() ? await page.once(() => attempt(getSecurity())) : undefined;
   const warnings = security instanceof ApiError ? [] : (security?.warnings ?? []);
-  // The nodes are shown even if this call fails.
-  const invitations = isMonitor() ? await listInvitations().catch(() => undefined) : undefined;
+  // The nodes are shown even if these calls fail.
+  const [invitations, archive] = isMonitor()
+    ? await Promise.all([listInvitations().catch(() => undefined), getArchive().catch(() => undefined)])
+    : [];
   const holders = invitations?.ca_key;
   return () => {
     const { topology, placement } = cluster;
@@ -51,11 +53,13 @@ export async function clusterView(page) {
         ["Shards", topology.shards.length - 1, "and the catalog"],
         ["Replicas", Math.min(topology.shard_replicas, nodes.length), "of each shard"],
         ...toleranceStats(placement),
+        ...archiveStats(archive),
         ["Feature level", topology.feature_level || 1, topology.feature_level_waits_for],
       ]),
       clusterMap(true),
       found.slice(0, FINDINGS_SHOWN_MAX).map((finding) => notice(finding.tone, finding.text)),
       found.length > FINDINGS_SHOWN_MAX && muted(`and ${found.length - FINDINGS_SHOWN_MAX} more`),
+      archive?.problem ? notice("warn", `Archive: ${archive.problem}`) : false,
       placement
         ? [placementNotices(placement), planCard(placement)]
         : busy.map((shard) => notice("accent", `Shard ${shard.shard_id}: ${shard.activity}`)),
@@ -68,6 +72,14 @@ export async function clusterView(page) {
       ])),
     ];
   };
+}
+
+/** @type {(archive?: Archive) => Parameters<typeof stats>[0]} */
+function archiveStats(archive) {
+  if (!archive?.enabled) return [];
+  const { restorable_at_ms: atMs, lag_ms: lagMs, problem } = archive;
+  const note = atMs ? `restorable up to ${dateTime(atMs)}` : "no restorable time is known";
+  return [["Archive lag", atMs ? roughly(lagMs) : "–", note, problem !== "" && "warn"]];
 }
 
 /** @type {(topology: Topology, holders: KeyHolders) => Child} */
