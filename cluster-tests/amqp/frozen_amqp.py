@@ -1,4 +1,4 @@
-"""Freezes the node of a pika client that has the settings of docs/build-services/amqp.md. The client must move to another node."""
+"""Freezes the node of a pika client that has the manual's settings. The client must move to another node."""
 
 import os
 import signal

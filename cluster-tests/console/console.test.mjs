@@ -431,6 +431,17 @@ test("the cluster's page shows zones and what may fail, and pauses the planner",
   await page.getByText("paused for").waitFor({ state: "detached" });
 });
 
+test("the archive's lag and problem are shown only if there is an archive", async () => {
+  const off = await api("GET", "/cluster/archive");
+  const json = { ...off, enabled: true, restorable_at_ms: Date.now(), lag_ms: 7_000, problem: MARKUP };
+  await page.route("**/cluster/archive", (route) => route.fulfill({ json }));
+  await tab.sees("restorable up to");
+  await tab.sees(`Archive: ${MARKUP}`);
+  await tab.screenshot("archive");
+  await page.unrouteAll({ behavior: "wait" });
+  await page.getByText("Archive lag").waitFor({ state: "detached" });
+});
+
 test("32 nodes and 64 shards fit on the screen, and running copies come first in the plan", async () => {
   // The real answers, multiplied: so many processes would take too long.
   const [{ topology }, placement] = [await api("GET", "/cluster"), await api("GET", "/cluster/placement")];

@@ -1,4 +1,4 @@
-"""Freezes the leader of librdkafka clients that have the settings of docs/build-services/kafka.md. They must find the next one."""
+"""Freezes the leader of librdkafka clients that have the manual's settings. They must find the next one."""
 
 import signal
 import time

@@ -53,7 +53,7 @@ SECTIONS = {
     "Clients and limits": "skein_(admission|connections|delivery|evicted|limit|quota|streams)",
     "AMQP and Kafka": "skein_(amqp|kafka)_",
     "Security": "skein_(access|jwt|logins|tls)_",
-    "Storage": "skein_(checkpoints|disk|log|page)_",
+    "Storage": "skein_(archive|checkpoints|disk|log|page)_",
     "Shards and replication": "skein_(confirm|replicas|shard|snapshot|state)",
     "Nodes and the cluster": "(?!rabbitmq_)",
     RABBITMQ: "rabbitmq_",
@@ -85,7 +85,7 @@ def collect() -> dict[str, Metric]:
     metrics: dict[str, Metric] = {}
     with (
         tempfile.TemporaryDirectory() as directory,
-        Cluster(Path(directory), node_count=3, is_secure=True, has_all_protocols=True) as cluster,
+        prepare(Path(directory)) as cluster,
         exercise(cluster) as consumer,
     ):
         deadline = time.monotonic() + 2 * PATIENCE
@@ -109,6 +109,16 @@ def names_in_sources() -> set[str]:
     names = set(re.findall(r'"((?:skein|rabbitmq)_\w+)"', code))
     assert names, "the sources of the metrics have moved"
     return names
+
+
+def prepare(directory: Path) -> Cluster:
+    """Returns a cluster with every feature that has metrics."""
+    cluster = Cluster(directory, node_count=3, is_secure=True, has_all_protocols=True)
+    archive, key = directory / "archive", directory / "archive.key"
+    archive.mkdir()
+    key.write_bytes(base64.b64encode(bytes(32)))
+    cluster.configure(f'[archive]\nurl = "file://{archive}"\nkey_file = "{key}"\n')
+    return cluster
 
 
 def exercise(cluster: Cluster) -> Consumer:

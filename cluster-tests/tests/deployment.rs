@@ -127,8 +127,12 @@ fn alerts() -> Vec<Value> {
     sequence(&document("prometheus/alerts.yaml")["groups"][0]["rules"]).to_vec()
 }
 
-async fn metrics_with_a_kafka_group() -> anyhow::Result<String> {
-    let cluster = Cluster::start(1).await?;
+async fn metrics_with_an_archive_and_a_kafka_group() -> anyhow::Result<String> {
+    let dir = tempfile::tempdir()?;
+    let key = dir.path().join("key");
+    fs::write(&key, "A".repeat(43) + "=")?;
+    let settings = format!("[archive]\nurl = 'file://{}'\nkey_file = {key:?}\n", dir.path().display());
+    let cluster = Cluster::start_with(&Setup { node_count: 1, settings, ..Setup::default() }).await?;
     kafka::create_topic(&cluster, "events", 1, &[]).await?;
     let offsets = OffsetCommitRequestTopic::default().with_name(kafka::topic("events"));
     let offsets = offsets.with_partitions(vec![OffsetCommitRequestPartition::default()]);
@@ -152,7 +156,7 @@ async fn the_dashboard_and_the_alerts_name_figures_that_a_node_gives() {
     let settings = QueueSettings { max_messages: Some(1), max_bytes: Some(1), ..QueueSettings::default() };
     client.create_queue("orders", settings).await.unwrap();
     client.create_group("orders", "mail", Position::First).await.unwrap();
-    let mut metrics = metrics_with_a_kafka_group().await.unwrap();
+    let mut metrics = metrics_with_an_archive_and_a_kafka_group().await.unwrap();
     for node_id in cluster.node_ids() {
         metrics += &cluster.metrics(node_id).await.unwrap();
     }

@@ -238,9 +238,11 @@ fn cluster_rows() -> Vec<Row> {
         "Backups/PrepareBackup" PrepareBackupRequest { shard_id: 99_u32 } => ADMIN, ShardNotFound;
         "Backups/ReadShard" ReadShardRequest { shard_id: 99_u32 } => ADMIN, ShardNotFound;
         "Backups/BeginRestore" BeginRestoreRequest { backup_id: "b" } => ADMIN, ClusterNotEmpty;
+        "Backups/BeginQueueRestore" BeginQueueRestoreRequest { queue: "q", name: "q" } => ADMIN, BackupInvalid;
         "Backups/RestorePiece" RestorePieceRequest {} => ADMIN, BackupInvalid;
         "Backups/FinishRestore" FinishRestoreRequest {} => ADMIN, BackupInvalid;
         "Backups/AbortRestore" AbortRestoreRequest {} => ADMIN;
+        "Backups/GetArchive" GetArchiveRequest {} => "monitor admin";
         "Access/WhoAmI" WhoAmIRequest {} => USERS;
         "Access/GetSecurity" GetSecurityRequest {} => "monitor admin";
         "Access/RequireAuthentication" RequireAuthenticationRequest { required: true } => ADMIN;

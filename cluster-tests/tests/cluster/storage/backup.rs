@@ -95,7 +95,7 @@ impl Shell {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    async fn json(&self, cluster: &Cluster, script: &str) -> Result<Value> {
+    pub(crate) async fn json(&self, cluster: &Cluster, script: &str) -> Result<Value> {
         Ok(serde_json::from_str(&self.run(cluster, script).await?)?)
     }
 
@@ -107,7 +107,7 @@ impl Shell {
         Ok(())
     }
 
-    async fn refused(&self, cluster: &Cluster, command: &str, why: &str) -> Result<()> {
+    pub(crate) async fn refused(&self, cluster: &Cluster, command: &str, why: &str) -> Result<()> {
         let said = self.run(cluster, &format!("! {command} 2>&1")).await?;
         ensure!(said.contains(why), "`{command}` says {said}");
         Ok(())

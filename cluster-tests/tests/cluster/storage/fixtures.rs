@@ -11,7 +11,8 @@ async fn data_of_every_format_is_read_in_full() -> Result<()> {
     let mut opened = Vec::new();
     for entry in fs::read_dir(fixture::directory())? {
         let path = entry?.path();
-        if path.is_dir() {
+        let is_archive = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("archive-"));
+        if path.is_dir() && !is_archive {
             fixture::compare(&path, &programs).await.with_context(|| path.display().to_string())?;
             opened.push(path);
         }

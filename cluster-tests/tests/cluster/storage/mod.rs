@@ -1,5 +1,6 @@
 //! Tests the log and the checkpoints: space, damage, snapshots, backups and old data directories.
 
+mod archive;
 pub(crate) mod backup;
 mod catch_up;
 mod damage;
@@ -12,5 +13,6 @@ mod incremental_snapshots;
 mod log_space;
 pub(crate) mod lost_writes;
 mod power_loss;
+mod queue_restore;
 mod rebuilding;
 mod spilling;
