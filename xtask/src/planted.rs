@@ -22,7 +22,7 @@ struct Plant {
     is_sampled: bool,
 }
 
-const PLANTS: [Plant; 46] = [
+const PLANTS: [Plant; 51] = [
     plant("never-synced", "storage::power_loss::all_nodes_lose_their_power_at_once", "is damaged at byte"),
     plant(
         "vote-forgotten",
@@ -213,6 +213,23 @@ const PLANTS: [Plant; 46] = [
         "kafka_transactions::transfers_are_atomic_however_they_end",
         "waiting for the stable offsets to reach the ends",
     ),
+    plant(
+        "archive-not-held",
+        "archive::no_cut_has_an_ack_without_the_publish_before_it",
+        "gone without their outputs",
+    ),
+    plant("archive-gap-ignored", "archive::the_archive_goes_on_after_a_gap", "the archive lacks the entries"),
+    plant(
+        "archive-pack-lacks",
+        "archive::cuts_are_restored_and_purges_undone_after_faults_of_the_bucket",
+        "archived without content",
+    ),
+    plant(
+        "archive-pack-collected",
+        "archive::cuts_are_restored_and_purges_undone_after_faults_of_the_bucket",
+        "the archive has faults",
+    ),
+    plant("archive-commit-torn", "archive::no_cut_has_half_of_a_transaction", "a transfer is torn"),
 ];
 
 const fn plant(bug: &'static str, test: &'static str, check: &'static str) -> Plant {

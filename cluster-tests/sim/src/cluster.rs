@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 
 use self::machine::Machine;
 use crate::{
+    archive::bucket,
     leaders,
     network::{CLIENTS, Interface},
     observation::Observation,
@@ -53,6 +54,7 @@ impl Cluster {
             self.apply_faults();
         }
         self.network.deliver();
+        bucket::step();
         for machine in &mut self.machines {
             trace::enter(machine.id);
             machine.step(&self.world).with_context(|| format!("node {} exited", machine.id))?;
@@ -61,6 +63,7 @@ impl Cluster {
     }
 
     fn apply_faults(&mut self) {
+        bucket::set_faults(&self.faults);
         let hosts = || self.machines.iter().map(|machine| machine.id).chain([CLIENTS]);
         let links = || hosts().flat_map(|from| hosts().map(move |to| (from, to)));
         let latency = |(from, to)| {

@@ -10,7 +10,7 @@ pub(crate) const LARGE_RUN: u64 = 300;
 const JUDGED_PERCENT_MIN: usize = 95;
 
 /// The paths that a large run must reach, each with a part of its log message.
-pub(crate) const RARE_PATHS: [(&str, &str); 16] = [
+pub(crate) const RARE_PATHS: [(&str, &str); 17] = [
     ("elections", ": serving as leader "),
     ("step-downs", "steps down as leader"),
     ("fast failovers", "failing over a dead node's shards"),
@@ -26,6 +26,7 @@ pub(crate) const RARE_PATHS: [(&str, &str); 16] = [
     ("replicas without room", "the disk has no room for this replica"),
     ("uses of the reserve", "the log gives up a spare file"),
     ("old copies noticed", "this data directory is an old copy"),
+    ("gaps in the archive", "the archive gets a gap"),
     ("forced quorums", "a recovery has made this replica the only voter"),
 ];
 
@@ -91,6 +92,17 @@ const COUNTED_PATHS: &[&str] = &[
     "resumed restores",
     "restored tokens judged",
     "backups that started over",
+    "writes to a full bucket",
+    "lost answers of the bucket",
+    "late requests to the bucket",
+    "objects collected",
+    "reused packs",
+    "reused packs collected",
+    "cuts rebuilt",
+    "archived digests compared",
+    "restored inputs judged",
+    "purges undone",
+    "archives current after a recovery",
 ];
 
 /// The counters that a large run need not reach.
@@ -131,6 +143,7 @@ const OTHER_COUNTERS: &[&str] = &[
     "new groups held back by older partitions",
     "nodes removed",
     "planted bugs",
+    "purges that a new leader did not know",
     "queues followed on every node",
     "messages resolved by an operator",
     "partial steps of the history",

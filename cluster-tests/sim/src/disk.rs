@@ -23,7 +23,7 @@ use skein_node_storage::checkpoint::{
 
 use self::damage::LogDamage;
 use crate::{
-    lock,
+    archive, lock,
     meter::{self, Measure},
     network::Host,
     observation::ObservedLog,
@@ -277,6 +277,9 @@ impl Disk for Storage {
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
+        if path == Path::new(archive::KEY_FILE) {
+            return archive::key_disk()?.open(path, access);
+        }
         let is_direct = access == Access::Write { direct: true };
         let inner =
             self.files.open(path, if is_direct { Access::Write { direct: false } } else { access })?;

@@ -3,6 +3,7 @@
 //! Each seed runs in a process of its own, because libraries keep state in statics. See `docs/contribute/testing.md`.
 #![cfg(target_os = "linux")]
 
+mod archive;
 mod availability;
 mod clients;
 mod cluster;
@@ -26,7 +27,7 @@ mod workloads;
 mod world;
 
 pub use coverage::is_counter;
-pub use observation::{Observation, ObservedLog, ObservedPlacement};
+pub use observation::{Observation, ObservedCut, ObservedLog, ObservedPlacement};
 pub use runner::main;
 
 /// Locks a mutex, which is never contended: there is only one thread, but the simulated interfaces must be `Sync`.

@@ -11,7 +11,7 @@ use skein_cluster_tests::{
 };
 
 use crate::{
-    availability,
+    archive, availability,
     clients::Clients,
     cluster::{Cluster, roster},
     durability,
@@ -51,6 +51,7 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
         trace::enter(CLIENTS);
         if process.step(clients.as_mut()).transpose()?.is_some() {
             judge(world, faults, &recorder)?;
+            archive::judge(world, faults)?;
             return workloads::restore_all(world);
         }
     }
@@ -59,6 +60,8 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
 
 fn judge(world: &World, faults: &[Fault], recorder: &Recorder) -> Result<()> {
     trace::count("faults", faults.len());
+    // The bucket's faults excuse nothing.
+    let faults: &Vec<_> = &faults.iter().filter(|it| !matches!(it.kind, Kind::Bucket(_))).cloned().collect();
     let Seen { tenures, leases } = leaders::take()?;
     // The workload of a disaster records no history, since it expects losses. It has judged them itself.
     if faults.iter().any(|fault| fault.kind == Kind::Disaster) {

@@ -14,6 +14,8 @@ pub enum Observation {
     Placement(ObservedPlacement),
     /// The size of a node's log, recorded for each node just before a fault ends.
     Log(ObservedLog),
+    /// A whole cut that the archive has at the end.
+    Cut(ObservedCut),
 }
 
 /// The placement, as reported to the clients.
@@ -42,6 +44,17 @@ pub struct ObservedLog {
     pub segments: u64,
     /// The number of segments that the log has ever started.
     pub segments_begun: u64,
+}
+
+/// A cut of the archive. Its times count from the start of the run.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ObservedCut {
+    /// The instant that it restores.
+    pub taken_at_ms: u64,
+    /// When it reached the bucket.
+    pub stored_at_ms: u64,
+    /// The number of all requests to the bucket until then.
+    pub request_count: u64,
 }
 
 impl Observation {

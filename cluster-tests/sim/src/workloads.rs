@@ -24,8 +24,12 @@ mod transactions;
 use anyhow::{Context as _, Result};
 use futures::{FutureExt as _, TryStreamExt as _, future, stream::FuturesUnordered};
 
-pub(crate) use self::{backup::restore_all, queues::ADDED};
+pub(crate) use self::{
+    backup::{archived, restore_all},
+    queues::ADDED,
+};
 use crate::{
+    archive,
     clients::Clients,
     meter, operator, placement, replicas,
     world::{FAULTS_MS, Kind, Work},
@@ -35,14 +39,19 @@ pub(crate) async fn run(cx: &Clients) -> Result<()> {
     let working = Box::pin(async {
         match cx.faults.iter().find(|fault| fault.kind == Kind::Disaster) {
             Some(fault) => {
-                let others = future::try_join(operator::run(cx), replicas::ask_for_checkpoints(cx));
+                let others = future::try_join3(
+                    operator::run(cx),
+                    replicas::ask_for_checkpoints(cx),
+                    archive::take_images(cx),
+                );
                 Box::pin(future::try_join(disaster::run(cx, fault), others)).await?;
             }
             None => run_until_healed(cx).await?,
         }
         placement::check(cx).await?;
         replicas::compare(cx).await.context("comparing replicas")?;
-        served::check(cx).await
+        served::check(cx).await?;
+        archive::until_current(cx).await
     });
     tokio::select! {
         biased;
@@ -70,6 +79,7 @@ async fn run_until_healed(cx: &Clients) -> Result<()> {
             Work::Poison => poison::run(cx).boxed_local(),
             Work::History => history::run(cx).boxed_local(),
             Work::Backup => backup::run(cx).boxed_local(),
+            Work::Archive => archived::run(cx).boxed_local(),
             Work::Reads => reads::run(cx).boxed_local(),
             Work::Transactions => transactions::run(cx).boxed_local(),
         };
@@ -88,8 +98,9 @@ async fn run_until_healed(cx: &Clients) -> Result<()> {
             replicas::ask_for_checkpoints(cx).boxed_local()
         },
     ];
+    let images = cx.world.archive.map(|_| archive::take_images(cx).boxed_local());
     // Unlike `try_join`, this polls only the workloads that were woken.
-    drawn.chain(always).collect::<FuturesUnordered<_>>().try_collect::<()>().await
+    drawn.chain(always).chain(images).collect::<FuturesUnordered<_>>().try_collect::<()>().await
 }
 
 /// Waits for the shards that are added before the faults, so that every workload's queues can be placed on them.

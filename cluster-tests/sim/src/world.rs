@@ -15,12 +15,13 @@ use skein_cluster_tests::rules::Rule;
 use skein_node_config::NodeConfig;
 use skein_proto::{features::FeatureLevel, limits::CLUSTER_MEMBERS_MAX};
 
-use self::schedule::{Schedule, named_kinds, pick};
+use self::schedule::{Schedule, bucket_kinds, named_kinds, pick};
 pub(crate) use self::{
     fault::{Directory, Fault, Kind},
     schedule::FAULTS_MS,
 };
 use crate::{
+    archive::Pace,
     disk::DiskFault,
     network::{Host, address},
 };
@@ -39,7 +40,7 @@ const SECOND_RELEASE: FeatureLevel = FeatureLevel::new(6);
 const THIRD_RELEASE: FeatureLevel = FeatureLevel::new(10);
 
 /// The largest segment size. It fits the largest entry that a proposer builds.
-const SEGMENT_BYTES_MAX: u64 = 4 << 20;
+pub(crate) const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
 /// The latest end of a scripted fault. It is limited because a lifetime's history and disks are in memory.
 const SCRIPT_MS_MAX: u64 = 600_000;
@@ -49,6 +50,9 @@ const BACKLOG_BYTES_PER_S: u64 = 16 << 10;
 
 /// How many segments of messages are kept if a disk is small, so that it fills.
 const BACKLOG_SEGMENTS: u64 = 6;
+
+/// The seeds up to this one are regression tests, and draw no archive.
+const FIXED_SEEDS: u64 = 40;
 
 #[derive(Debug, Clone)]
 pub(crate) struct World {
@@ -79,6 +83,7 @@ pub(crate) struct World {
     pub(crate) lag_bytes_max: u64,
     pub(crate) page_memory_bytes: u64,
     pub(crate) direct_io: bool,
+    pub(crate) archive: Option<Pace>,
     pub(crate) tuning: Tuning,
 }
 
@@ -101,8 +106,10 @@ pub(crate) enum Work {
     KafkaShares,
     AmqpOperator,
     Poison,
-    // No seed draws those from here on.
+    // Those from here on are not drawn with the others.
     History,
+    // It takes the place of `Backup`, whose queues it uses.
+    Archive,
 }
 
 /// Choices that replace those of the seed.
@@ -120,6 +127,9 @@ pub(crate) struct Overrides {
     /// Lose nodes for good in every seed, and recover without them.
     #[arg(long, conflicts_with_all = ["work", "rules", "script", "level"])]
     disaster: bool,
+    /// Turn the archive on, as the workload `archive` does too.
+    #[arg(long, num_args = 0..=1, default_missing_value = "quick")]
+    archive: Option<Pace>,
     /// Start with this many nodes.
     #[arg(long, value_parser = clap::value_parser!(Host).range(1..=7))]
     nodes: Option<Host>,
@@ -141,9 +151,10 @@ pub(crate) struct Overrides {
     #[arg(long, value_parser = released_levels())]
     level: Option<FeatureLevel>,
     /// Inject exactly these faults, with default settings. Each is `KIND[=MS or NODE]:NODES:FROM_MS..TO_MS`.
-    /// Further kinds are `drain`, `disaster`, the directories `old-copy`, `other-node` and `other-cluster`, and
-    /// `death`, which needs --dead-after-s; and without nodes `add-shards=TOTAL`, `resize=TOTAL`,
-    /// `replicas=COUNT` and `pause-planner`.
+    /// Further kinds are `drain`, `disaster`, the directories `old-copy`, `other-node` and `other-cluster`,
+    /// `detour-from=NODE`, and `death`, which needs --dead-after-s; and without nodes `add-shards=TOTAL`,
+    /// `resize=TOTAL`, `replicas=COUNT`, `pause-planner`, `bucket-slow=MS`, `bucket-down`, `bucket-full`,
+    /// `bucket-loses-answers` and `bucket-late`.
     #[arg(long, num_args = 0.., value_parser = parse_fault, conflicts_with = "kinds")]
     script: Option<Vec<Fault>>,
     /// Raise the level at this time.
@@ -174,6 +185,9 @@ pub(crate) struct Tuning {
     /// Leave it to the nodes when they save checkpoints.
     #[arg(long)]
     pub(crate) own_checkpoints: bool,
+    /// Judge this many images of the bucket besides the last.
+    #[arg(long)]
+    pub(crate) archive_images: Option<usize>,
 }
 
 fn released_levels() -> impl TypedValueParser<Value = FeatureLevel> {
@@ -182,6 +196,30 @@ fn released_levels() -> impl TypedValueParser<Value = FeatureLevel> {
 
 /// Returns a seed's world, and its faults in the order of their start times.
 pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
+    let (mut world, mut faults) = draw_cluster(seed, overrides);
+    // The archive has its own generator, so that it changes no seed's settings and other faults.
+    let random = &mut SmallRng::seed_from_u64(seed.rotate_left(24));
+    let is_open = overrides.is_open() && overrides.script.is_none();
+    let is_drawn = is_open && seed > FIXED_SEEDS && random.random_ratio(1, 4);
+    world.archive =
+        overrides.archive.or((is_drawn || world.work.contains(&Work::Archive)).then_some(Pace::Quick));
+    let takes_work = world.raise_at.is_none() && faults.iter().all(|fault| fault.kind != Kind::Disaster);
+    if world.archive.is_some() && is_open && takes_work && random.random() {
+        world.work.push(Work::Archive);
+    }
+    if world.work.contains(&Work::Archive) {
+        world.work.retain(|work| *work != Work::Backup);
+    }
+    if world.archive.is_some() && overrides.script.is_none() {
+        let mut schedule = Schedule::new(random, world.nodes);
+        schedule.add_bucket_faults();
+        faults.extend(schedule.finish());
+        faults.sort_by_key(|fault| fault.during.start);
+    }
+    (world, faults)
+}
+
+fn draw_cluster(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     let random = &mut SmallRng::seed_from_u64(seed);
     if let Some(mut faults) = overrides.script.clone() {
         faults.sort_by_key(|fault| fault.during.start);
@@ -302,7 +340,7 @@ impl Work {
             | Self::KafkaTransactions
             | Self::Transactions
             | Self::KafkaShares => THIRD_RELEASE,
-            Self::AmqpOperator | Self::Poison | Self::History => FeatureLevel::NEWEST,
+            Self::AmqpOperator | Self::Poison | Self::History | Self::Archive => FeatureLevel::NEWEST,
         }
     }
 }
@@ -371,7 +409,15 @@ impl World {
     /// Returns the settings for a cluster to restore into, which needs the newest feature level and large entries.
     pub(crate) fn resized(&self, nodes: Host, shards: u32) -> Self {
         let first_level = FeatureLevel::NEWEST;
-        Self { nodes, shards, first_level, raise_at: None, segment_bytes: SEGMENT_BYTES_MAX, ..self.clone() }
+        Self {
+            nodes,
+            shards,
+            first_level,
+            archive: None,
+            raise_at: None,
+            segment_bytes: SEGMENT_BYTES_MAX,
+            ..self.clone()
+        }
     }
 
     /// Keeps enough messages to fill a small disk, unless the segments are so large that this takes too long.
@@ -411,11 +457,12 @@ impl World {
         let (per_node, dead_after_s) = (self.shards_per_node, self.dead_after.as_secs());
         let timeout = self.tuning.failure_timeout_ms.map(|ms| format!("raft.failure_timeout_ms = {ms}"));
         let timeout = timeout.unwrap_or_default();
+        let archive = self.archive.map(Pace::section).unwrap_or_default();
         let text = format!(
             "{identity}\n{zone}\n{timeout}\ndata_dir = '{DATA_DIR}'\nruntime.threads = 1\namqp.guest = 'anywhere'\n\
              listen = {{ {own}, amqp = '{amqp}', kafka = '{kafka}' }}\n\
              [cluster]\nshards = {shards}\nmembers = [{members}]\n\
-             shards_per_node = {per_node}\ndead_node_after_s = {dead_after_s}"
+             shards_per_node = {per_node}\ndead_node_after_s = {dead_after_s}\n{archive}"
         );
         let mut config = NodeConfig::parse(Path::new("node.toml"), &text, None)?;
         config.base.auto_raise_feature_level = self.first_level > FeatureLevel::FIRST;
@@ -455,6 +502,7 @@ impl Default for World {
             lag_bytes_max: 1 << 30,
             page_memory_bytes: 128 << 20,
             direct_io: false,
+            archive: None,
             tuning: Tuning::default(),
         }
     }
@@ -479,6 +527,7 @@ fn parse_fault(text: &str) -> Result<Fault> {
             ("other-cluster", Kind::WrongDirectory(Directory::OfOtherCluster)),
             ("add-shards", Kind::AddShards(number.into())),
             ("resize", Kind::Resize(number)),
+            ("detour-from", Kind::DetourFrom(number)),
             ("drain", Kind::Drain),
             ("pause-planner", Kind::PausePlanner),
             ("replicas", Kind::Replicas(number.into())),
@@ -486,6 +535,7 @@ fn parse_fault(text: &str) -> Result<Fault> {
         named_kinds(argument, argument, number, number)
             .into_iter()
             .chain(more)
+            .chain(bucket_kinds(argument))
             .find_map(|(known, kind)| (known == name).then_some(kind))
     };
     ensure!(argument != "0" || with(0) == with(1), "{name} needs a number after =");
@@ -493,7 +543,7 @@ fn parse_fault(text: &str) -> Result<Fault> {
     let nodes = nodes.split_terminator(',').map(str::parse).collect::<Result<Vec<Host>, _>>()?;
     ensure!(
         nodes.is_empty() != kind.names_nodes(),
-        "add, add-shards, resize, replicas and pause-planner take no nodes; the others need one"
+        "add, add-shards, resize, replicas, pause-planner and bucket-* take no nodes; others need one"
     );
     if let Kind::Resize(count) = kind {
         let sizes = REPLICAS..=CLUSTER_MEMBERS_MAX;

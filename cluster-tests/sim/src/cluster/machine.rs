@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{mount::Mount, roster};
 use crate::{
+    archive::bucket::FaultyBucket,
     disk::{DiskFault, Storage},
     lock,
     network::{Host, Interface},
@@ -199,7 +200,8 @@ impl Machine {
     fn start(&self, world: &World) -> Result<RunningNode> {
         let storage = self.mounted().clone();
         let (clock, network) = (Clock::from_source(self.time.clone()), Arc::new(self.network.clone()));
-        let env = Env::new(clock, Random::seeded(rand::random()), storage.disk(), network);
+        let env = Env::new(clock, Random::seeded(rand::random()), storage.disk(), network)
+            .with_bucket(Arc::new(FaultyBucket));
         let (config, token, stop) =
             (world.config(self.id)?, self.join_token.clone(), CancellationToken::new());
         let stopped = stop.clone();

@@ -1,7 +1,9 @@
 //! Takes backups while messages are published, acked, transferred and dead-lettered. [`restore_all`] checks them
 //! afterwards, because a restore needs an empty cluster.
 
+pub(crate) mod archived;
 mod ledger;
+mod pipeline;
 mod restore;
 mod transfers;
 
@@ -37,30 +39,7 @@ struct Workload<'a> {
 }
 
 pub(super) async fn run(cx: &Clients) -> Result<()> {
-    let has_archive = rand::random();
-    let settings = QueueSettings {
-        dead_letter_queue: Some(DEAD.to_owned()),
-        max_deliveries: Some(1_000),
-        ..QueueSettings::default()
-    };
-    cx.retry("creating queues", async || {
-        cx.client.create_queue(DEAD, QueueSettings::default()).await?;
-        cx.client.create_queue(QUEUE, settings.clone()).await?;
-        transfers::create_accounts(cx).await?;
-        if has_archive {
-            cx.client.create_group(QUEUE, ARCHIVE, Position::First).await?;
-        }
-        Ok(cx.client.create_group(QUEUE, GROUP, Position::First).await?)
-    })
-    .await?;
-    // With large bodies, a shard has several pieces and fills the network's window.
-    let body_bytes = if rand::random_ratio(1, 4) { 20_000 } else { 20 };
-    let workload = Workload {
-        cx,
-        ledger: RefCell::new(Ledger { has_archive, ..Ledger::default() }),
-        body_bytes,
-        is_transferring: watch::Sender::new(false),
-    };
+    let workload = Workload::create(cx).await?;
     tokio::select! {
         biased;
         failed = workload.consume() => failed,
@@ -79,10 +58,37 @@ pub(crate) fn restore_all(world: &World) -> Result<()> {
         trace::note(&what);
         restore::run(world, backup, index == 0).context(what)?;
     }
-    Ok(())
+    archived::restore_all(world)
 }
 
-impl Workload<'_> {
+impl<'a> Workload<'a> {
+    async fn create(cx: &'a Clients) -> Result<Self> {
+        let has_archive = rand::random();
+        let settings = QueueSettings {
+            dead_letter_queue: Some(DEAD.to_owned()),
+            max_deliveries: Some(1_000),
+            ..QueueSettings::default()
+        };
+        cx.retry("creating queues", async || {
+            cx.client.create_queue(DEAD, QueueSettings::default()).await?;
+            cx.client.create_queue(QUEUE, settings.clone()).await?;
+            transfers::create_accounts(cx).await?;
+            if has_archive {
+                cx.client.create_group(QUEUE, ARCHIVE, Position::First).await?;
+            }
+            Ok(cx.client.create_group(QUEUE, GROUP, Position::First).await?)
+        })
+        .await?;
+        // With large bodies, a shard has several pieces and fills the network's window.
+        let body_bytes = if rand::random_ratio(1, 4) { 20_000 } else { 20 };
+        Ok(Self {
+            cx,
+            ledger: RefCell::new(Ledger { has_archive, ..Ledger::default() }),
+            body_bytes,
+            is_transferring: watch::Sender::new(false),
+        })
+    }
+
     async fn back_up_repeatedly(&self) -> Result<()> {
         let cx = self.cx;
         let up_to = |time| rand::random_range(Duration::ZERO..time);
@@ -117,7 +123,9 @@ impl Workload<'_> {
             self.cx.client.backup(writer, |progress| restart_count = progress.restart_count).await?;
         trace::count("backups that started over", usize::from(restart_count > 0));
         let (during, after) = (start..system::now(), self.ledger.borrow().clone());
-        BACKUPS.with_borrow_mut(|backups| backups.push(Backup { file, summary, during, before, after }));
+        BACKUPS.with_borrow_mut(|backups| {
+            backups.push(Backup { file, summary, during, before, after, undone: None });
+        });
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::{fmt, ops::Range, time::Duration};
 
 use crate::{
+    archive::bucket::BucketFault,
     disk::DiskFault,
     network::{CLIENTS, Host},
 };
@@ -18,6 +19,9 @@ const MIGRATION_LEAD: Duration = Duration::from_millis(80);
 
 /// The interval at which the peers' delayed responses arrive after a migration.
 const MIGRATION_STAGGER: Duration = Duration::from_millis(12);
+
+/// Long enough for a few commits elsewhere, and too short to make a node sick.
+const DETOUR: Duration = Duration::from_millis(40);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Fault {
@@ -41,6 +45,8 @@ pub(crate) enum Kind {
     CutOutbound,
     CutFrom(Host),
     SlowLinks(Duration),
+    /// What the nodes get from this other node takes [`DETOUR`] longer.
+    DetourFrom(Host),
     ResetConnections,
     SlowDisk(Duration),
     StalledDisk,
@@ -81,6 +87,7 @@ pub(crate) enum Kind {
     PausePlanner,
     /// Sets the number of replicas of each message shard, until the fault ends.
     Replicas(u32),
+    Bucket(BucketFault),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +114,12 @@ impl Kind {
     pub(crate) fn names_nodes(self) -> bool {
         !matches!(
             self,
-            Self::Add | Self::AddShards(_) | Self::Resize(_) | Self::PausePlanner | Self::Replicas(_)
+            Self::Add
+                | Self::AddShards(_)
+                | Self::Resize(_)
+                | Self::PausePlanner
+                | Self::Replicas(_)
+                | Self::Bucket(_)
         )
     }
 
@@ -161,6 +173,9 @@ impl Fault {
 
     /// Returns the fixed time that this fault adds to a link's latency.
     pub(crate) fn delay(&self, from: Host, to: Host) -> Option<Duration> {
+        if self.kind == Kind::DetourFrom(from) && self.nodes.contains(&to) {
+            return Some(DETOUR);
+        }
         (self.kind == Kind::Migration && self.nodes.contains(&to) && ![to, CLIENTS].contains(&from))
             .then(|| self.during.end.saturating_sub(self.during.start) + MIGRATION_STAGGER * from.into())
     }

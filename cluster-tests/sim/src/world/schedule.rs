@@ -10,6 +10,7 @@ use super::{
     fault::{Directory, Fault, Kind},
 };
 use crate::{
+    archive::bucket::BucketFault,
     disk::DiskFault,
     network::{CLIENTS, Host},
 };
@@ -104,6 +105,15 @@ impl<'a> Schedule<'a> {
         }
     }
 
+    pub(super) fn add_bucket_faults(&mut self) {
+        for _ in 0..self.random.random_range(0..=4) {
+            let kinds = bucket_kinds(pick(self.random, &[100, 1_000, 20_000]));
+            let (_, kind) = pick(self.random, &kinds);
+            let during = self.draw_time(kind);
+            self.faults.push(Fault::new(kind, &[], during));
+        }
+    }
+
     /// Adds a fault, unless the cluster need not survive it.
     pub(super) fn add(&mut self, kind: Kind) {
         let kind =
@@ -192,6 +202,8 @@ impl<'a> Schedule<'a> {
             Kind::Disk(DiskFault::Small(_)) | Kind::LoneClock { .. } | Kind::Disaster | Kind::OldCopy => {
                 2_000..20_000
             }
+            // Up to more than the archive's window.
+            Kind::Bucket(_) => 500..pick(self.random, &[3_000, 16_000]),
             // About as long as the change takes.
             _ if kind.changes_members() => 4_000..12_000,
             _ => 1..pick(self.random, &[400, 3_000, 12_000]),
@@ -244,6 +256,16 @@ pub(super) fn named_kinds(
         ("remove-down", Kind::RemoveDown),
         ("replace", Kind::Replace),
         ("replace-dead", Kind::ReplaceDead),
+    ]
+}
+
+pub(super) fn bucket_kinds(delay_ms: u64) -> [(&'static str, Kind); 5] {
+    [
+        ("bucket-slow", Kind::Bucket(BucketFault::Slow(Duration::from_millis(delay_ms)))),
+        ("bucket-down", Kind::Bucket(BucketFault::Down)),
+        ("bucket-full", Kind::Bucket(BucketFault::Full)),
+        ("bucket-loses-answers", Kind::Bucket(BucketFault::LostAnswers)),
+        ("bucket-late", Kind::Bucket(BucketFault::Late)),
     ]
 }
 

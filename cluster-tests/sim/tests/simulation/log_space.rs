@@ -4,12 +4,12 @@ use crate::Run;
 
 /// The log is filled for 30 s, with about 20 segments. Nodes free space every 30 s, and entries that Raft purges in one
 /// round are freed in the next.
-const FILL_THEN_REST: &str = "--own-checkpoints --fill-until-s 30";
+pub(crate) const FILL_THEN_REST: &str = "--own-checkpoints --fill-until-s 30";
 
 /// Twice the live bytes, the limit of the lag, and the six segments that may have no live data.
 const SEGMENTS_MAX: u64 = 2 + 1 + 6;
 
-fn has_freed_space(run: &Run, node: u8) -> bool {
+pub(crate) fn has_freed_space(run: &Run, node: u8) -> bool {
     let log = run.log_at(95, node);
     assert!(log.segments_begun > 2 * SEGMENTS_MAX, "too little was written: {log:?}");
     log.segments <= SEGMENTS_MAX

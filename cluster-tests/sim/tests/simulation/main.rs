@@ -1,6 +1,7 @@
 //! Runs the simulator's program on fixed seeds and on scripted faults. Every run has all of its checks.
 #![cfg(target_os = "linux")]
 
+mod archive;
 mod bad_days;
 mod catch_up;
 mod exactly_once;
@@ -111,7 +112,7 @@ impl Run {
         let mut lines = self.lines().filter(|(ms, _)| *ms == 1000 * second);
         let found = lines.find_map(|(_, line)| match Observation::parse(line)? {
             Observation::Log(log) => (log.node == node).then_some(log),
-            Observation::Placement(_) => None,
+            _ => None,
         });
         found.expect("no fault ends at that time")
     }

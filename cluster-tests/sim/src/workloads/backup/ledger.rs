@@ -17,6 +17,8 @@ use crate::trace;
 pub(super) const QUEUE: &str = "backup";
 pub(super) const DEAD: &str = "backup.dead";
 pub(super) const ACCOUNTS: [&str; 3] = ["backup.account-0", "backup.account-1", "backup.account-2"];
+pub(super) const INPUTS: &str = "backup.inputs";
+pub(super) const OUTPUTS: &str = "backup.outputs";
 pub(super) const GROUP: &str = "workers";
 
 /// A group without consumers, which makes the queue retain every message.
@@ -36,6 +38,9 @@ pub(super) struct Ledger {
     pub(super) settled: BTreeSet<u64>,
     /// How many transfers of each token were confirmed.
     pub(super) hops: BTreeMap<u64, u64>,
+    /// The confirmed messages of the pipeline, the outputs with their offsets.
+    pub(super) inputs: Vec<Bytes>,
+    pub(super) outputs: Vec<(u64, Bytes)>,
 }
 
 pub(super) struct Backup {
@@ -44,6 +49,16 @@ pub(super) struct Backup {
     pub(super) during: Range<Duration>,
     pub(super) before: Ledger,
     pub(super) after: Ledger,
+    /// The purge just before which it ends. Only that queue is judged then.
+    pub(super) undone: Option<Purge>,
+}
+
+#[derive(Debug)]
+pub(super) struct Purge {
+    pub(super) queue: String,
+    pub(super) during: Range<Duration>,
+    /// The messages that it removed, by offset.
+    pub(super) bodies: BTreeMap<u64, Bytes>,
 }
 
 /// The queues and messages of a restored cluster.
@@ -69,12 +84,38 @@ pub(super) fn read_token(body: &[u8]) -> Result<(u64, u64)> {
     Ok((token.parse()?, hops.parse()?))
 }
 
+impl Ledger {
+    /// Returns a number that rises with every change.
+    pub(super) fn event_count(&self) -> u64 {
+        let messages = self.bodies.len() + self.delivered.len() + self.settled.len();
+        (self.queues.len() + messages + self.inputs.len() + self.outputs.len()) as u64
+            + self.hops.values().sum::<u64>()
+    }
+}
+
 impl Backup {
+    pub(super) fn check_pipeline(
+        &self,
+        unacked: &BTreeMap<u64, Bytes>,
+        outputs: &BTreeMap<u64, Bytes>,
+    ) -> Result<()> {
+        for (offset, body) in &self.before.outputs {
+            ensure!(outputs.get(offset) == Some(body), "the confirmed output {offset} is lost");
+        }
+        let found: BTreeSet<_> = unacked.values().chain(outputs.values()).collect();
+        let lost_count = self.before.inputs.iter().filter(|body| !found.contains(body)).count();
+        ensure!(lost_count == 0, "{lost_count} inputs are gone without their outputs");
+        trace::count("restored inputs judged", self.before.inputs.len());
+        Ok(())
+    }
+
     fn check_transfers(&self, tokens: &[Bytes]) -> Result<()> {
         let restored: BTreeMap<_, _> = tokens.iter().map(|body| read_token(body)).collect::<Result<_>>()?;
-        ensure!(restored.len() == tokens.len(), "a transfer has its message without its ack: {tokens:?}");
+        ensure!(restored.len() == tokens.len(), "a transfer is torn, and lacks its ack: {tokens:?}");
         for (token, hops) in &self.before.hops {
-            let found = restored.get(token).with_context(|| format!("token {token} is in no account"))?;
+            let found = restored
+                .get(token)
+                .with_context(|| format!("a transfer is torn: {token} is in no account"))?;
             ensure!(found >= hops, "token {token} has {found} of its {hops} confirmed transfers");
         }
         trace::count("restored tokens judged", self.before.hops.len());

@@ -20,7 +20,7 @@ use skein_cluster_tests::recorder::Recorder;
 use skein_proto::broker::{GetQueueRequest, ListQueuesRequest, queues_client::QueuesClient};
 use tokio::time;
 
-use super::ledger::{ACCOUNTS, Backup, Contents, DEAD, GROUP, QUEUE};
+use super::ledger::{ACCOUNTS, Backup, Contents, DEAD, GROUP, INPUTS, OUTPUTS, QUEUE};
 use crate::{
     clients::{Clients, STEP_LIMIT},
     cluster::{Cluster, roster},
@@ -103,6 +103,13 @@ fn draw_fault(world: &World) -> Fault {
 }
 
 async fn restore_and_check(cx: &Clients, backup: &Backup, healed_at: Duration) -> Result<()> {
+    if let Some(purge) = &backup.undone {
+        restore(cx, backup).await?;
+        let stored = browse(cx, &purge.queue).await?;
+        ensure!(stored == purge.bodies, "undoing {purge:?} gives {stored:?}");
+        trace::count("purges undone", 1);
+        return Ok(());
+    }
     let shown = RefCell::default();
     let restoring = async {
         restore(cx, backup).await?;
@@ -119,6 +126,9 @@ async fn restore_and_check(cx: &Clients, backup: &Backup, healed_at: Duration) -
         shown.lists.iter().all(|list| list == queues) && shown.ends.iter().all(|shown| shown == end);
     ensure!(is_whole, "a part of {queues:?} with the end {end} was visible: {shown:?}");
     trace::count("restores", 1);
+    if !backup.before.inputs.is_empty() {
+        backup.check_pipeline(&drain(cx, INPUTS).await?.1, &browse(cx, OUTPUTS).await?)?;
+    }
     backup.check(&contents)
 }
 
