@@ -193,7 +193,13 @@ impl From<broker::Node> for Node {
             },
             replaces: node_id(wire.replaces_node_id),
             drained: wire.drained,
-            version: Some(wire.version).filter(|version| !version.is_empty()),
+            version: match wire.version.strip_prefix("0.2.0") {
+                // An older node passes on that release 0.3.0 calls itself 0.2.0.
+                Some(build) if wire.feature_level == FeatureLevel::ACLS.get() => {
+                    Some(format!("0.3.0{build}"))
+                }
+                _ => Some(wire.version).filter(|version| !version.is_empty()),
+            },
             feature_level: Some(wire.feature_level).filter(|level| *level != 0),
             grpc_address: wire.grpc_address,
             http_address: wire.http_address,
