@@ -45,7 +45,7 @@ pub(crate) enum Kind {
     CutOutbound,
     CutFrom(Host),
     SlowLinks(Duration),
-    /// What the nodes get from this other node takes [`DETOUR`] longer.
+    /// Packets from this other node to the nodes take [`DETOUR`] longer.
     DetourFrom(Host),
     ResetConnections,
     SlowDisk(Duration),

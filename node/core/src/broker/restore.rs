@@ -78,7 +78,7 @@ pub enum RestoreOutcome {
     Refused(RestoreObstacle, String),
 }
 
-/// What keeps one queue from being restored.
+/// The reason why one queue cannot be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestoreObstacle {
     /// Another restore is unfinished.
@@ -108,7 +108,7 @@ pub struct QueueSelection {
     pub shard_count: u32,
 }
 
-/// What the catalog knows of a restore of one queue, besides its [`RestoreHead`].
+/// The catalog's state of a restore of one queue, besides its [`RestoreHead`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QueueRestore {
     /// The id of the backup. The head has one of its own, so that no call for another queue counts for this one.

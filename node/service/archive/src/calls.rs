@@ -32,7 +32,7 @@ pub(crate) enum Step {
     Announce(Announcement),
 }
 
-/// What all nodes learn after each attempt.
+/// The archive's status and positions, sent to all nodes after each attempt.
 #[derive(Clone, Message)]
 pub(crate) struct Announcement {
     #[prost(message, required, tag = "1")]

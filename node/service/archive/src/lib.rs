@@ -10,7 +10,7 @@
 //! | [`restore`], [`mod@verify`] | rebuild the shards at a cut, and check all objects, without a cluster |
 //! | [`history`] | finds cuts, and the purges and deletions in them |
 //! | [`store`], [`buckets`] | sealed objects in S3 or a folder |
-//! | [`mod@format`], [`seal`], [`calls`] | what is stored, how it is encrypted, and what nodes send each other |
+//! | [`mod@format`], [`seal`], [`calls`] | the stored messages, their encryption, and the calls between nodes |
 //!
 //! Nearly every error is only shown to an operator, and the work is repeated. So errors are chains of sentences, and
 //! [`Unreadable`] is the one kind that callers tell apart.
