@@ -111,6 +111,18 @@ pub enum Bug {
     ArchivePackCollected,
     /// A restore from the archive leaves out the parts of a committed transaction that are still staged.
     ArchiveCommitTorn,
+    /// A primary goes on confirming while it is handed over.
+    HandOverKeepsWriting,
+    /// A primary goes on serving after its standby was promoted.
+    PrimaryNotFenced,
+    /// A standby is promoted at a cut that is not one instant of all shards.
+    PromotionTorn,
+    /// A Kafka consumer that has read into lost entries is not told where they began.
+    LostEpochHidden,
+    /// Messages leave the disks before their object is stored.
+    ColdBeforeStored,
+    /// An object is deleted although a queue has its only copy of messages there.
+    ColdObjectCollected,
 }
 
 /// Whether a bug is planted in this process.

@@ -22,6 +22,7 @@ mod tests;
 mod topology;
 mod transaction;
 mod transaction_record;
+pub(super) mod write_mode;
 
 pub use access::{decode_access_command, encode_access_command};
 pub use backup::PieceEncoder;

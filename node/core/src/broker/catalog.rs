@@ -4,6 +4,7 @@ mod checkpoint;
 mod definitions;
 mod lost_quorums;
 mod partitioned;
+mod promotion;
 mod recent;
 mod restoration;
 mod topics;
@@ -158,6 +159,7 @@ impl Catalog {
                 CatalogCommand::SetLayout(layout) => self.set_layout(layout),
                 CatalogCommand::SetUnavailableShards(shards) => self.set_unavailable_shards(shards),
                 CatalogCommand::SkipIds => self.skip_ids(),
+                CatalogCommand::Promote { nodes, placement } => self.promote(nodes, placement),
                 CatalogCommand::Access(command) => {
                     CatalogOutcome::Access(self.change_access(command, entry.leader_time_ms))
                 }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use skein_proto::{
     features::FeatureLevel,
-    ids::{GroupId, Offset, ProducerId, QueueId, Sequence, ShardId},
+    ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId},
 };
 
 use super::{
     AccessCommand, BackupPiece, BatchRun, Coordination, Decision, HomeCommand, IdHash, InvitationCommand,
-    Layout, NodeCommand, Properties, QueueChange, RestoreStep, Settings, Ticket, TopologyCommand,
-    TransactionId,
+    Layout, NodeAddresses, NodeCommand, Placement, Properties, QueueChange, RestoreStep, Settings, Ticket,
+    TopologyCommand, TransactionId,
 };
 use crate::offsets::OffsetRange;
 
@@ -429,6 +429,13 @@ pub enum CatalogCommand {
     SetUnavailableShards(BTreeSet<ShardId>),
     /// Skips the queue ids, producer ids and revisions that lost entries may have used.
     SkipIds,
+    /// Replaces all nodes by those of a standby.
+    Promote {
+        /// The standby's nodes. Former nodes may have had their ids.
+        nodes: Vec<(NodeId, NodeAddresses)>,
+        /// The voters of all shards, without gaps.
+        placement: Placement,
+    },
     /// Changes the users or the namespaces.
     Access(AccessCommand),
     /// Like [`CatalogCommand::CreateQueue`], for a user against whose quota the queue counts.

@@ -217,6 +217,10 @@ impl Invitations {
         }
     }
 
+    pub(super) fn clear(&mut self) {
+        self.changed.extend(std::mem::take(&mut self.invitations).into_keys());
+    }
+
     pub(super) fn take_changes(&mut self) -> Vec<(NodeId, Option<Invitation>)> {
         let changed = std::mem::take(&mut self.changed).into_iter();
         changed.map(|node| (node, self.get(node).cloned())).collect()

@@ -260,10 +260,20 @@ impl Nodes {
         if self.next != NodeId::new(1) {
             return NodeOutcome::Unchanged;
         }
+        self.insert_founders(nodes);
+        NodeOutcome::Changed
+    }
+
+    pub(super) fn replace_all(&mut self, nodes: &[(NodeId, NodeAddresses)], layout: Layout) {
+        self.changed.extend(std::mem::take(&mut self.nodes).into_keys());
+        self.insert_founders(nodes);
+        (self.layout, self.layout_changed) = (Some(layout), true);
+    }
+
+    fn insert_founders(&mut self, nodes: &[(NodeId, NodeAddresses)]) {
         for (id, addresses) in nodes {
             self.insert(*id, ClusterNode::new(MemberState::Member, addresses.clone(), *id));
         }
-        NodeOutcome::Changed
     }
 
     fn invite(&mut self, token: &str, replaces: Option<NodeId>) -> NodeOutcome {

@@ -153,7 +153,7 @@ frozen! {
     freeze [
         Self::Invitation(command) => CatalogCommand::Access(AccessCommand::Invitation(command)),
         Self::SetLayout(layout) => CatalogCommand::Access(AccessCommand::SetLayout(layout)),
-        Self::SetUnavailableShards(_) | Self::SkipIds => return None,
+        Self::SetUnavailableShards(_) | Self::SkipIds | Self::Promote { .. } => return None,
     ]
 }
 

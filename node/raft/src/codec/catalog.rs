@@ -78,6 +78,7 @@ pub(super) fn command_to_wire(command: &CatalogCommand) -> WireCommand {
             WireCommand::CatalogSetUnavailableShards(wire::CatalogSetUnavailableShards { shard_ids })
         }
         CatalogCommand::SkipIds => WireCommand::CatalogSkipIds(wire::CatalogSkipIds {}),
+        CatalogCommand::Promote { nodes, placement } => nodes::promotion_to_wire(nodes, placement),
     }
 }
 
@@ -147,6 +148,7 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<CatalogC
             command.shard_ids.iter().copied().map(ShardId::new).collect(),
         ),
         WireCommand::CatalogSkipIds(_) => CatalogCommand::SkipIds,
+        WireCommand::CatalogPromote(command) => nodes::promotion_from_wire(command)?,
         command => return Ok(nodes::command_from_wire(command)?.map(CatalogCommand::Node)),
     }))
 }

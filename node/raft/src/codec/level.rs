@@ -35,6 +35,7 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
         Command::BeginEpoch(_) | Command::CatalogSkipIds(_) | Command::CatalogSetUnavailableShards(_) => {
             FeatureLevel::LOST_QUORUMS
         }
+        Command::CatalogPromote(_) => FeatureLevel::ARCHIVE,
         Command::Home(_) | Command::Resolve(_) => FeatureLevel::TRANSACTIONS,
         Command::CatalogRestore(restore) => needed_by_definitions(restore),
         Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::GROUP_REDRIVE,

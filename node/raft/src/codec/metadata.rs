@@ -11,7 +11,10 @@ use prost::Message as _;
 use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{ids::NodeId, schema::storage};
 
-use super::digest::{Digest, Tally};
+use super::{
+    digest::{Digest, Tally},
+    write_mode::WriteMode,
+};
 use crate::{
     types::{Body, Membership, RaftEntry},
     wire::{Vote, entry_id, log_id},
@@ -66,6 +69,10 @@ pub(crate) fn entry_from_log(entry: Entry) -> Result<RaftEntry, RecordError> {
     Ok(RaftEntry::new(log_id(EntryId { term: entry.term, index: entry.index }), payload))
 }
 
+pub(crate) fn is_membership(payload: &[u8]) -> bool {
+    payload.first() == Some(&MEMBERSHIP_MARK)
+}
+
 pub(crate) fn encode_vote(vote: Vote) -> Bytes {
     let record = storage::VoteRecord { term: vote.term, node_id: vote.node.get(), committed: vote.committed };
     record.encode_to_vec().into()
@@ -98,6 +105,7 @@ pub(crate) struct Position {
     pub is_rebuilding: bool,
     /// The digest of the checkpoint's records; `None` in format 1.
     pub digest: Option<Digest>,
+    pub write_mode: WriteMode,
 }
 
 impl Position {
@@ -114,6 +122,7 @@ pub(crate) fn encode_position(position: &Position) -> Vec<u8> {
         membership_id: position.membership_id.map(log_id_record),
         hollow: position.is_hollow,
         rebuilding: position.is_rebuilding,
+        write_mode: Some(position.write_mode.clone()).filter(|mode| *mode != WriteMode::default()),
         digest: position.digest.map(|Digest { stored, replicated }| storage::DigestRecord {
             record_count: stored.count,
             stored_sum: stored.sum,
@@ -134,6 +143,7 @@ pub(crate) fn decode_position(bytes: &[u8]) -> Result<Position, RecordError> {
         membership_id: record.membership_id.map(|id| EntryId { term: id.term, index: id.index }),
         is_hollow: record.hollow,
         is_rebuilding: record.rebuilding,
+        write_mode: record.write_mode.unwrap_or_default(),
         digest: record.digest.map(|digest| Digest {
             stored: Tally { count: digest.record_count, sum: digest.stored_sum },
             replicated: digest.replicated_sum,
@@ -145,7 +155,7 @@ fn log_id_record(id: EntryId) -> storage::LogIdRecord {
     storage::LogIdRecord { term: id.term, index: id.index }
 }
 
-fn encode_marked_membership(membership: &Membership) -> Bytes {
+pub(crate) fn encode_marked_membership(membership: &Membership) -> Bytes {
     let record = membership_record(membership);
     let mut bytes = BytesMut::with_capacity(1 + record.encoded_len());
     bytes.put_u8(MEMBERSHIP_MARK);

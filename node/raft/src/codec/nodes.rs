@@ -1,9 +1,11 @@
 //! Encodes and decodes the cluster's nodes: the commands that change them, and their checkpoint records.
 
-use skein_node_core::broker::{ClusterNode, MemberState, NodeAddresses, NodeCommand};
+use skein_node_core::broker::{
+    CatalogCommand, ClusterNode, MemberState, NodeAddresses, NodeCommand, Placement,
+};
 use skein_proto::{
     features::FeatureLevel,
-    ids::NodeId,
+    ids::{NodeId, ShardId},
     schema::storage::{self as wire, command::Command as WireCommand},
 };
 
@@ -12,12 +14,7 @@ use super::DecodeError;
 pub(super) fn command_to_wire(command: &NodeCommand) -> WireCommand {
     match command {
         NodeCommand::Found { nodes } => {
-            let founding = |(id, addresses): &(NodeId, NodeAddresses)| wire::FoundingNode {
-                node_id: id.get(),
-                addresses: Some(addresses_to_wire(addresses)),
-            };
-            let nodes = nodes.iter().map(founding).collect();
-            WireCommand::CatalogFoundNodes(wire::CatalogFoundNodes { nodes })
+            WireCommand::CatalogFoundNodes(wire::CatalogFoundNodes { nodes: founders_to_wire(nodes) })
         }
         NodeCommand::Invite { token, replaces } => {
             let replaces_node_id = replaces.map_or(0, NodeId::get);
@@ -59,11 +56,7 @@ pub(super) fn command_to_wire(command: &NodeCommand) -> WireCommand {
 pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<NodeCommand>, DecodeError> {
     Ok(Some(match command {
         WireCommand::CatalogFoundNodes(command) => {
-            let founding = |node: &wire::FoundingNode| {
-                Ok((NodeId::new(node.node_id), addresses_from_wire(node.addresses.clone())?))
-            };
-            let nodes = command.nodes.iter().map(founding).collect::<Result<_, DecodeError>>()?;
-            NodeCommand::Found { nodes }
+            NodeCommand::Found { nodes: founders_from_wire(&command.nodes)? }
         }
         WireCommand::CatalogInviteNode(command) => NodeCommand::Invite {
             token: command.token.clone(),
@@ -87,6 +80,38 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<NodeComm
         },
         _ => return Ok(None),
     }))
+}
+
+pub(super) fn promotion_to_wire(nodes: &[(NodeId, NodeAddresses)], placement: &Placement) -> WireCommand {
+    let shards = placement
+        .values()
+        .map(|voters| wire::VoterSet { node_ids: voters.iter().map(|id| id.get()).collect() });
+    WireCommand::CatalogPromote(wire::CatalogPromote {
+        nodes: founders_to_wire(nodes),
+        shards: shards.collect(),
+    })
+}
+
+pub(super) fn promotion_from_wire(command: &wire::CatalogPromote) -> Result<CatalogCommand, DecodeError> {
+    let voters =
+        command.shards.iter().map(|voters| voters.node_ids.iter().copied().map(NodeId::new).collect());
+    let placement = (0..).map(ShardId::new).zip(voters).collect();
+    Ok(CatalogCommand::Promote { nodes: founders_from_wire(&command.nodes)?, placement })
+}
+
+fn founders_to_wire(nodes: &[(NodeId, NodeAddresses)]) -> Vec<wire::FoundingNode> {
+    let founder = |(id, addresses): &(NodeId, NodeAddresses)| wire::FoundingNode {
+        node_id: id.get(),
+        addresses: Some(addresses_to_wire(addresses)),
+    };
+    nodes.iter().map(founder).collect()
+}
+
+fn founders_from_wire(nodes: &[wire::FoundingNode]) -> Result<Vec<(NodeId, NodeAddresses)>, DecodeError> {
+    nodes
+        .iter()
+        .map(|node| Ok((NodeId::new(node.node_id), addresses_from_wire(node.addresses.clone())?)))
+        .collect()
 }
 
 pub(super) fn record_to_wire(node: &ClusterNode) -> wire::CatalogNodeRecord {

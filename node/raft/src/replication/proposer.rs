@@ -54,6 +54,9 @@ const ROUND_TRIP_READ_EVERY: Duration = Duration::from_millis(250);
 /// publish costs no fsync of its own.
 const LINGER: Duration = Duration::from_millis(1);
 
+/// Commands wait while their shard is read-only, and the proposer checks this often whether it still is.
+const READ_ONLY_CHECK_EVERY: Duration = Duration::from_millis(100);
+
 /// How long to wait for an outcome once this node no longer leads: its successor may be about to tell it.
 const OUTCOME_WAIT_MAX: Duration = Duration::from_millis(300);
 
@@ -219,7 +222,7 @@ impl Proposer {
 
     /// Runs until every handle to the mailbox is gone and everything in flight has its outcome.
     pub(crate) async fn run(mut self, mut mailbox: mpsc::Receiver<Proposal>) {
-        let mut open = true;
+        let (mut open, mut is_read_only) = (true, false);
         // One reading of the clock decides both whether to propose and whether to wait. With two, a command that became
         // due in between would be neither proposed nor waited for.
         let mut linger_left = self.linger_left();
@@ -236,6 +239,7 @@ impl Proposer {
                 () = tokio::time::sleep(linger_left), if !self.queued.is_empty() && !linger_left.is_zero() => {}
                 // An error means that the group is stopping, and that nothing wants a pause any more.
                 Ok(()) = self.pause.changed() => {}
+                () = async { tokio::time::sleep(READ_ONLY_CHECK_EVERY).await }, if is_read_only => {}
             }
             while self.wants_more()
                 && let Ok(proposal) = mailbox.try_recv()
@@ -243,7 +247,8 @@ impl Proposer {
                 self.on_proposal(proposal);
             }
             linger_left = self.linger_left();
-            while self.is_worthwhile(linger_left) && !self.pause.is_requested() {
+            is_read_only = open && self.handle.replica().is_read_only();
+            while self.is_worthwhile(linger_left) && !self.pause.is_requested() && !is_read_only {
                 self.propose().await;
                 linger_left = self.linger_left();
             }
@@ -398,7 +403,7 @@ fn on_finished(waiting: Vec<OutcomeWaiter>, result: Result<ClientWriteResult<Typ
             answer(waiting, outcomes.into_iter().map(CommandOutcome::Shard));
         }
         Ok(Outcomes::Catalog(outcomes)) => answer(waiting, outcomes.into_iter().map(CommandOutcome::Catalog)),
-        // This replica is being rebuilt, and has skipped the entry.
+        // This replica is being rebuilt or read-only, and has skipped the entry.
         Ok(Outcomes::None) => refuse(waiting, ProposeError::OutcomeUnknown),
         Err(error) => refuse(waiting, error),
     }

@@ -23,7 +23,12 @@ use super::{
     removals::Removals,
 };
 use crate::{
-    codec::{self, Commands, DecodeError, digest::Digest, metadata::Position},
+    codec::{
+        self, Commands, DecodeError,
+        digest::Digest,
+        metadata::Position,
+        write_mode::{self, WriteMode},
+    },
     types::{Membership, Outcomes, StoredMembership},
     wire::{StateDigest, entry_id, log_id},
 };
@@ -76,6 +81,8 @@ pub struct Replica {
     is_hollow: AtomicBool,
     /// The same goes for the catalog's feature level, which every proposal reads.
     feature_level: AtomicU32,
+    /// And for the write mode.
+    is_read_only: AtomicBool,
     /// Set from when the state is found wrong until it is discarded.
     is_wrong: watch::Sender<bool>,
 }
@@ -87,6 +94,7 @@ struct State {
     membership: StoredMembership,
     bytes_since_checkpoint: u64,
     is_rebuilding: bool,
+    write_mode: WriteMode,
     /// The digest of the newest checkpoint.
     saved_digest: Digest,
     /// The changes from that checkpoint up to the newest mark, if there was one since.
@@ -124,6 +132,7 @@ impl State {
         let applied = position.as_ref().and_then(|position| position.applied);
         let is_rebuilding = position.as_ref().is_some_and(|position| position.is_rebuilding);
         let saved_digest = position.as_ref().and_then(|position| position.digest).unwrap_or_default();
+        let write_mode = position.as_ref().map(|position| position.write_mode.clone()).unwrap_or_default();
         let membership = position.map_or_else(StoredMembership::default, |position| {
             StoredMembership::new(position.membership_id.map(log_id), position.membership)
         });
@@ -133,6 +142,7 @@ impl State {
             membership,
             bytes_since_checkpoint: 0,
             is_rebuilding,
+            write_mode,
             saved_digest,
             marked: None,
             mark_index: 0,
@@ -193,6 +203,7 @@ impl Replica {
         let applied_index = watch::Sender::new(state.readable_index());
         Self {
             shard,
+            is_read_only: AtomicBool::new(state.write_mode.read_only),
             state: Mutex::new(state),
             catalog: catalog.map(|catalog| Box::new(RwLock::new(catalog))),
             applied_index,
@@ -211,6 +222,7 @@ impl Replica {
         let new = State::at(messages, position);
         let index = new.readable_index();
         let mut state = self.lock();
+        self.is_read_only.store(new.write_mode.read_only, Ordering::Release);
         *state = new;
         self.replace_catalog(catalog, is_hollow);
         drop(state);
@@ -293,6 +305,15 @@ impl Replica {
     /// whatever [`applied_index`](Self::applied_index) says.
     pub fn is_hollow(&self) -> bool {
         self.is_hollow.load(Ordering::Acquire)
+    }
+
+    /// Whether commands have no effect, because the cluster is being handed over to a standby.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.is_read_only.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn write_mode(&self) -> WriteMode {
+        self.lock().write_mode.clone()
     }
 
     /// The cluster's feature level, if this is the catalog.
@@ -439,7 +460,8 @@ impl Replica {
         })?;
         let meta = decoded.head.at(index);
         let mut state = self.lock();
-        if state.is_rebuilding {
+        let is_mark = matches!(&decoded.commands, Commands::Shard(commands) if commands.is_empty());
+        if state.is_rebuilding || state.write_mode.read_only && !is_mark {
             self.advance(state, EntryId { term: entry.term, index });
             return Ok(Outcomes::None);
         }
@@ -462,8 +484,12 @@ impl Replica {
             }
             _ => return Err(ApplyError::WrongKind { shard, index }),
         };
-        if matches!(&decoded.commands, Commands::Shard(commands) if commands.is_empty()) {
+        if is_mark {
             self.mark(&mut state, index);
+            if let Some(mode) = write_mode::set_by(&entry.payload, &state.write_mode) {
+                self.is_read_only.store(mode.read_only, Ordering::Release);
+                state.write_mode = mode;
+            }
         }
         state.bytes_since_checkpoint += entry.payload.len() as u64;
         self.advance(state, EntryId { term: entry.term, index });
@@ -495,6 +521,7 @@ impl Replica {
             membership_id: state.membership.log_id().as_ref().map(entry_id),
             is_hollow: self.is_hollow(),
             is_rebuilding: state.is_rebuilding,
+            write_mode: state.write_mode.clone(),
             digest: None,
         };
         Changes { saved_digest: state.saved_digest, marked: state.marked.take(), records, position }

@@ -61,6 +61,10 @@ pub(super) fn catalog_command() -> impl Strategy<Value = CatalogCommand> {
         access_command().prop_map(CatalogCommand::Access),
         owned_queue(),
         Just(CatalogCommand::SkipIds),
+        (vec((node(), addresses()), 0..4), vec(vec(node(), 0..4), 0..3)).prop_map(|(nodes, voters)| {
+            let voters = voters.into_iter().map(FromIterator::from_iter);
+            CatalogCommand::Promote { nodes, placement: (0..).map(ShardId::new).zip(voters).collect() }
+        }),
         vec(1..9_u32, 0..4).prop_map(|ids| CatalogCommand::SetUnavailableShards(
             ids.into_iter().map(ShardId::new).collect()
         )),
