@@ -1,6 +1,6 @@
 //! An object store as the archive needs it: small enough that a faulty twin can stand in for it.
 
-use std::io;
+use std::{io, ops::Range};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -13,6 +13,16 @@ pub trait Bucket: Send + Sync + 'static {
 
     /// Reads an object. Fails with [`io::ErrorKind::NotFound`] if there is none.
     fn get(&self, name: &str) -> BoxFuture<'static, io::Result<Bytes>>;
+
+    /// Like [`Bucket::get`], for the bytes of a range, or as many of them as the object has.
+    fn get_range(&self, name: &str, range: Range<u64>) -> BoxFuture<'static, io::Result<Bytes>> {
+        let whole = self.get(name);
+        Box::pin(async move {
+            let whole = whole.await?;
+            let end = range.end.min(whole.len() as u64);
+            Ok(whole.slice(range.start.min(end) as usize..end as usize))
+        })
+    }
 
     /// Returns the whole names of the objects below a folder that sort after `after`, in no particular order.
     fn list(&self, folder: &str, after: &str) -> BoxFuture<'static, io::Result<Vec<String>>>;
