@@ -59,8 +59,8 @@ pub enum QueueChange {
         /// Compaction has seen the keys of all messages before this offset. Never lowers what the queue has noted.
         cleaned_below: Offset,
     },
-    /// Makes this sequence the next of a Kafka producer that the queue does not know, or knows only from a backup. Does
-    /// nothing for any other. Needs feature level 7.
+    /// Makes this sequence the next of a Kafka producer that the queue does not know, or knows only from a backup or
+    /// from before a loss of entries. Does nothing for any other. Needs feature level 7.
     ResumeProducer(RecordProducer),
     /// Appends messages like [`QueueChange::Publish`], and acks them for all groups but one. Nothing is appended if the
     /// queue has only other groups. Needs feature level 7.
@@ -97,6 +97,11 @@ pub enum QueueChange {
         group: GroupId,
         /// False to resume.
         is_paused: bool,
+    },
+    /// Changes nothing, and tells the archive that the next acks are AMQP's purge. Needs feature level 11.
+    AnnouncePurge {
+        /// How many messages they remove.
+        message_count: u64,
     },
 }
 

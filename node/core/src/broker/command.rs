@@ -166,6 +166,8 @@ pub enum Command {
         epoch_min: u64,
         /// Whether the lost entries can only have followed the surviving ones, and not replaced any.
         is_prefix: bool,
+        /// The term of its own entry, which is above those of the lost ones.
+        term: u64,
     },
     /// Notes that the group's dead letters up to a sequence are in the dead-letter queue.
     DeadLettersMoved {

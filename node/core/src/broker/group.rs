@@ -12,7 +12,10 @@ use std::{
     sync::Arc,
 };
 
-use skein_proto::ids::{GroupId, Offset, Sequence};
+use skein_proto::{
+    ids::{GroupId, Offset, Sequence},
+    names::REDRIVE_GROUP,
+};
 
 use self::{dead_letters::DeadLetters, errors::LastErrors, parked::ParkedMessages};
 pub use self::{
@@ -513,7 +516,15 @@ impl Group {
     /// Moves the group, as if nothing from there on had ever been delivered.
     pub(super) fn seek(&mut self, to: Offset) {
         self.skip_to(to);
-        self.seek_count += 1;
+        self.seek_count = self.seek_count.wrapping_add(1);
+    }
+
+    /// Voids its earlier deliveries as so many moves would, and stays where it is.
+    pub(super) fn skip_seeks(&mut self, count: u32) {
+        // That group has no consumers, and its acks count only if it was never moved.
+        if self.name() != REDRIVE_GROUP {
+            self.seek_count = self.seek_count.wrapping_add(count);
+        }
     }
 
     /// Acks the messages below `below` that are not acked yet, and counts them as dropped.

@@ -86,7 +86,8 @@ impl KafkaProducers {
         known.recent.push(published);
     }
 
-    /// Whether a batch is ahead of a producer that has stored nothing here since the queue was created or restored.
+    /// Whether a batch is ahead of a producer that has stored nothing here since the queue was created or restored,
+    /// or has lost entries.
     pub(super) fn has_missed_batches(&self, batch: RecordProducer) -> bool {
         match self.by_id.get(&batch.id) {
             Some(known) if known.stored_count > 0 || batch.epoch < known.epoch => false,
@@ -115,6 +116,13 @@ impl KafkaProducers {
         };
         self.restore(id, record);
         self.changed.insert(id);
+    }
+
+    pub(super) fn forget_stored_counts(&mut self) {
+        for (&id, known) in &mut self.by_id {
+            known.stored_count = 0;
+            self.changed.insert(id);
+        }
     }
 
     pub(super) fn restore(&mut self, id: u64, record: KafkaProducerRecord) {

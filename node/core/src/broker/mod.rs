@@ -70,7 +70,7 @@ pub use coordination::{
 pub use dedup_window::{IdHash, QUEUE_IDS_MAX};
 pub use drops::{DropCounts, DropReason, Loss, Losses};
 #[doc(hidden)]
-pub use epoch::{Epoch, FormerEpoch};
+pub use epoch::{Epoch, FormerEpoch, Truncation};
 pub use event::Event;
 /// Deprecated name of [`DeadLetterReason`]. Not a type alias, through which variants could not be imported.
 pub use group::DeadLetterReason as GiveUpReason;

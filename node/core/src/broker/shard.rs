@@ -3,6 +3,7 @@
 mod change;
 mod checkpoint;
 mod invariants;
+mod lost_entries;
 mod parking;
 mod queue_expiry;
 mod staging;
@@ -323,10 +324,8 @@ impl Shard {
             }
             Command::Trim { queue } => self.trim(*queue),
             Command::CorrectTime => self.correct_time(),
-            Command::BeginEpoch { epoch_min, is_prefix } => {
-                let former = is_prefix.then(|| self.epoch.ending_at(index, self.queues()));
-                self.epoch = Epoch { number: self.epoch.number.saturating_add(1).max(*epoch_min), former };
-                self.home.skip_serials(self.epoch.number).into()
+            Command::BeginEpoch { epoch_min, is_prefix, term } => {
+                self.begin_epoch(index, *term, *epoch_min, *is_prefix)
             }
             Command::DeadLettersMoved { queue, group, up_to } => match self.change_dead_letters(*queue) {
                 Some(queue) => queue.dead_letters_moved(*group, *up_to),
@@ -384,6 +383,7 @@ impl Shard {
         let Some(queue) = self.queues.remove(&id) else {
             return Outcome::QueueNotFound;
         };
+        self.epoch.forget_queue(id);
         self.staging.remove(id);
         self.traffic.forget_queue(id, queue.groups().map(super::Group::id));
         self.changed_queues.remove(&id);
@@ -498,11 +498,14 @@ impl Shard {
     }
 
     fn create_group(&mut self, id: QueueId, name: &str, start: Position, filter: &[u8]) -> Outcome {
+        let skipped_seeks = self.epoch.skipped_seeks();
         let Some(queue) = self.change_queue(id) else {
             return Outcome::QueueNotFound;
         };
         let outcome = queue.create_group(name, start, filter);
         if let Outcome::GroupCreated { group, created: true } = outcome {
+            // A lost group may have had the same id.
+            queue.change_group(group, |group| group.skip_seeks(skipped_seeks));
             self.legacy_queues.extend((name == REDRIVE_GROUP).then_some(id));
             self.note(Event::GroupCreated { queue: id, group });
         }

@@ -80,7 +80,7 @@ frozen! {
         Redriven { ranges: Vec<OffsetRange> },
     }
     freeze [
-        Self::Measured { .. } | Self::Failed { .. } | Self::Pause { .. } => return None,
+        Self::Measured { .. } | Self::Failed { .. } | Self::Pause { .. } | Self::AnnouncePurge { .. } => return None,
     ]
 }
 

@@ -46,6 +46,7 @@ pub(super) fn command_to_wire(queue: QueueId, change: &QueueChange) -> wire::Cha
         &QueueChange::Pause { group, is_paused } => {
             Change::Pause(wire::PauseGroup { group_id: group.get(), is_paused })
         }
+        QueueChange::AnnouncePurge { message_count } => Change::AnnouncePurge(*message_count),
         QueueChange::TrimBefore { offset } => Change::TrimBeforeOffset(offset.get()),
         QueueChange::Compact { dead, cleaned_below } => Change::Compact(wire::Compact {
             dead: dead.iter().copied().map(range_to_wire).collect(),
@@ -88,6 +89,7 @@ pub(super) fn command_from_wire(command: wire::ChangeQueue) -> Result<Command, D
         Change::Pause(pause) => {
             QueueChange::Pause { group: GroupId::new(pause.group_id), is_paused: pause.is_paused }
         }
+        Change::AnnouncePurge(message_count) => QueueChange::AnnouncePurge { message_count },
         Change::TrimBeforeOffset(offset) => QueueChange::TrimBefore { offset: Offset::new(offset) },
         Change::Compact(compact) => QueueChange::Compact {
             dead: compact.dead.into_iter().map(range_from_wire).collect(),

@@ -303,8 +303,8 @@ impl ProposedCommand {
             }
             Command::Trim { queue } => WireCommand::Trim(wire::Trim { queue_id: queue.get() }),
             Command::CorrectTime => WireCommand::CorrectTime(wire::CorrectTime {}),
-            &Command::BeginEpoch { epoch_min, is_prefix } => {
-                WireCommand::BeginEpoch(wire::BeginEpoch { epoch_min, is_prefix })
+            &Command::BeginEpoch { epoch_min, is_prefix, term } => {
+                WireCommand::BeginEpoch(wire::BeginEpoch { epoch_min, is_prefix, term })
             }
             Command::DeleteGroup { queue, group } => {
                 WireCommand::DeleteGroup(wire::DeleteGroup { queue_id: queue.get(), group_id: group.get() })
@@ -523,8 +523,8 @@ fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Comm
             to: position_from_wire(command.start, command.offset, command.time_ms)?,
         },
         WireCommand::CorrectTime(wire::CorrectTime {}) => Command::CorrectTime,
-        WireCommand::BeginEpoch(wire::BeginEpoch { epoch_min, is_prefix }) => {
-            Command::BeginEpoch { epoch_min, is_prefix }
+        WireCommand::BeginEpoch(wire::BeginEpoch { epoch_min, is_prefix, term }) => {
+            Command::BeginEpoch { epoch_min, is_prefix, term }
         }
         WireCommand::Trim(command) => Command::Trim { queue: QueueId::new(command.queue_id) },
         WireCommand::DeleteGroup(command) => Command::DeleteGroup {

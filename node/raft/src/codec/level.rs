@@ -103,6 +103,7 @@ const fn needed_by_change(change: &ChangeQueue) -> FeatureLevel {
         Some(Change::Measured(_)) => FeatureLevel::MEASURED_BACKLOGS,
         Some(Change::Failed(_)) => FeatureLevel::MESSAGE_ERRORS,
         Some(Change::Pause(_)) => FeatureLevel::PAUSED_GROUPS,
+        Some(Change::AnnouncePurge(_)) => FeatureLevel::ARCHIVE,
         Some(Change::Redriven(_)) => FeatureLevel::GROUP_REDRIVE,
         Some(Change::ResumeProducer(_)) => FeatureLevel::KAFKA_RECOVERY,
         _ => FeatureLevel::AMQP,

@@ -106,6 +106,7 @@ pub(crate) struct Position {
     /// The digest of the checkpoint's records; `None` in format 1.
     pub digest: Option<Digest>,
     pub write_mode: WriteMode,
+    pub removals: Vec<storage::RemovalRecord>,
 }
 
 impl Position {
@@ -122,6 +123,7 @@ pub(crate) fn encode_position(position: &Position) -> Vec<u8> {
         membership_id: position.membership_id.map(log_id_record),
         hollow: position.is_hollow,
         rebuilding: position.is_rebuilding,
+        removals: position.removals.clone(),
         write_mode: Some(position.write_mode.clone()).filter(|mode| *mode != WriteMode::default()),
         digest: position.digest.map(|Digest { stored, replicated }| storage::DigestRecord {
             record_count: stored.count,
@@ -143,6 +145,7 @@ pub(crate) fn decode_position(bytes: &[u8]) -> Result<Position, RecordError> {
         membership_id: record.membership_id.map(|id| EntryId { term: id.term, index: id.index }),
         is_hollow: record.hollow,
         is_rebuilding: record.rebuilding,
+        removals: record.removals,
         write_mode: record.write_mode.unwrap_or_default(),
         digest: record.digest.map(|digest| Digest {
             stored: Tally { count: digest.record_count, sum: digest.stored_sum },

@@ -8,7 +8,7 @@ use skein_node_core::broker::{
     AccessKey, Binding, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterInfo,
     DeadLetterReason, DeadLetterRun, DropCounts, EarlierTtl, Epoch, FormerEpoch, GroupRecord, Growth,
     IdsRecord, KafkaKey, Labelled, LogTime, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record,
-    RecordKey, Returned, Rewind, RoutedBatch, ShardRecord, TopologyKey,
+    RecordKey, Returned, Rewind, RoutedBatch, ShardRecord, TopologyKey, Truncation,
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -420,6 +420,7 @@ fn shard_to_wire(record: &ShardRecord) -> wire::ShardRecord {
         drops: drops_to_wire(record.drops),
         epoch: record.epoch.number,
         former_epoch: record.epoch.former.as_ref().map(former_epoch_to_wire),
+        truncations: record.epoch.truncations.iter().map(truncation_to_wire).collect(),
         rewind: record.rewind.map(|Rewind { from_ms, to_ms, undo_to_ms }| wire::TimeRewind {
             from_ms,
             to_ms,
@@ -449,6 +450,16 @@ fn former_epoch_from_wire(former: &wire::FormerEpoch) -> FormerEpoch {
     FormerEpoch { number: former.number, end_index: former.end_index, last_dead_letters: letters.collect() }
 }
 
+fn truncation_to_wire(truncation: &Truncation) -> wire::Truncation {
+    let ends = truncation.ends.iter().map(|(queue, end)| (queue.get(), end.get()));
+    wire::Truncation { term: truncation.term, ends: ends.collect() }
+}
+
+fn truncation_from_wire(truncation: &wire::Truncation) -> Truncation {
+    let ends = truncation.ends.iter().map(|(&queue, &end)| (QueueId::new(queue), Offset::new(end)));
+    Truncation { term: truncation.term, ends: ends.collect() }
+}
+
 fn shard_from_wire(record: wire::ShardRecord) -> Result<ShardRecord, DecodeError> {
     let feature_level = FeatureLevel::new(record.feature_level);
     if feature_level > FeatureLevel::NEWEST {
@@ -472,6 +483,7 @@ fn shard_from_wire(record: wire::ShardRecord) -> Result<ShardRecord, DecodeError
         epoch: Epoch {
             number: record.epoch,
             former: record.former_epoch.as_ref().map(former_epoch_from_wire),
+            truncations: record.truncations.iter().map(truncation_from_wire).collect(),
         },
         rewind: record.rewind.map(|wire::TimeRewind { from_ms, to_ms, undo_to_ms }| Rewind {
             from_ms,

@@ -17,7 +17,7 @@ use skein_node_core::{
         DeadLetterRun, DropCounts, EarlierTtl, Epoch, FormerEpoch, GroupRecord, Growth, IdHash, IdsRecord,
         LogTime, MessageMeta, Overflow, PageRecord, Position, ProducerRecord, Properties, PublishedBatch,
         QueuePart, QueueRecord, Record, RecordKey, Retention, Return, ReturnKind, Returned, Rewind, Routed,
-        RoutedBatch, Settings, ShardRecord, Unpark,
+        RoutedBatch, Settings, ShardRecord, Truncation, Unpark,
     },
     offsets::OffsetRange,
 };
@@ -159,7 +159,11 @@ fn shard_command() -> impl Strategy<Value = (Command, Bytes)> {
         (queue(), group(), position()).prop_map(|(queue, group, to)| Command::SeekGroup { queue, group, to }),
         queue().prop_map(|queue| Command::Trim { queue }),
         Just(Command::CorrectTime),
-        any::<(u64, bool)>().prop_map(|(epoch_min, is_prefix)| Command::BeginEpoch { epoch_min, is_prefix }),
+        any::<(u64, bool, u64)>().prop_map(|(epoch_min, is_prefix, term)| Command::BeginEpoch {
+            epoch_min,
+            is_prefix,
+            term
+        }),
         (queue(), group(), vec(range(), 0..4), vec(back, 0..4), vec(range(), 0..4), any::<u32>()).prop_map(
             |(queue, group, acks, returns, expired, seek_count)| Command::Settle {
                 queue,
@@ -253,11 +257,7 @@ fn keyed_record() -> impl Strategy<Value = (RecordKey, Record)> {
         let undo_to_ms = (leader_ms % 2 == 0).then_some(elapsed_ms);
         let rewind =
             (passed_ms % 2 == 0).then_some(Rewind { from_ms: highest_ms, to_ms: leader_ms, undo_to_ms });
-        let last_dead_letters =
-            [((QueueId::new(leader_ms), GroupId::new(7)), Sequence::new(passed_ms))].into();
-        let former = FormerEpoch { number: elapsed_ms, end_index: replicated_index, last_dead_letters };
-        let epoch =
-            Epoch { number: passed_at_highest_ms % 3, former: (highest_ms % 2 == 0).then_some(former) };
+        let epoch = epoch_of(numbers);
         Record::Shard(ShardRecord {
             time,
             rewind,
@@ -560,4 +560,12 @@ fn catalog_round_trip(proposed: ProposedCommand) -> CatalogCommand {
         panic!("it is not the catalog's")
     };
     commands.remove(0)
+}
+
+fn epoch_of([number, former, end_index, queue, end, term]: [u64; 6]) -> Epoch {
+    let last_dead_letters = [((QueueId::new(queue), GroupId::new(7)), Sequence::new(end))].into();
+    let former =
+        former.is_multiple_of(2).then_some(FormerEpoch { number: former, end_index, last_dead_letters });
+    let truncations = vec![Truncation { term, ends: [(QueueId::new(queue), Offset::new(end))].into() }];
+    Epoch { number: number % 3, former, truncations }
 }

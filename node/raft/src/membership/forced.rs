@@ -98,7 +98,7 @@ impl Forcing<'_> {
         let padding =
             iter::repeat_with(|| EntryPayload::Blank).take(usize::try_from(padding_count).map_err(failed)?);
         let mut payloads = iter::once(EntryPayload::Membership(membership))
-            .chain(self.new_ids(order.is_prefix))
+            .chain(self.new_ids(order.is_prefix, term))
             .chain(padding);
         loop {
             let first = last.map_or(0, |last| last.index + 1);
@@ -125,7 +125,7 @@ impl Forcing<'_> {
     }
 
     /// Returns the entry after which no id of a lost entry is used again. It must precede every proposal.
-    fn new_ids(&self, is_prefix: bool) -> Option<EntryPayload<Body, Membership>> {
+    fn new_ids(&self, is_prefix: bool, term: u64) -> Option<EntryPayload<Body, Membership>> {
         let (command, leader_time_ms) = if self.handle.shard == ShardId::CATALOG {
             (ProposedCommand::for_catalog(&CatalogCommand::SkipIds), 0)
         } else {
@@ -133,7 +133,7 @@ impl Forcing<'_> {
             let epoch_min = self.handle.clock.wall_ms().saturating_mul(1_000);
             // This node's clock may be wrong, with no majority left to say so.
             let time_ms = self.handle.replica().with_messages(|shard| shard.leader_time_ms());
-            (ProposedCommand::for_shard(&Command::BeginEpoch { epoch_min, is_prefix }), time_ms)
+            (ProposedCommand::for_shard(&Command::BeginEpoch { epoch_min, is_prefix, term }), time_ms)
         };
         let body = || codec::encode_entry(EntryHead { leader_time_ms, replicated_index: 0 }, &[command]);
         (self.level >= FeatureLevel::LOST_QUORUMS).then(|| EntryPayload::Normal(Body(body())))

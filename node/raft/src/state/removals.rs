@@ -1,16 +1,12 @@
 //! Remembers where in a shard's log queues were purged or deleted, so that the archive can go back to just before.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    ops::Range,
-};
+use std::{collections::VecDeque, ops::Range};
 
 use skein_node_core::broker::{Catalog, Command, EntryMeta, QueueChange, Shard};
 use skein_node_env::lock::Mutex;
-use skein_proto::{
-    ids::{Offset, QueueId},
-    limits::PARTITIONS_MAX,
-};
+use skein_proto::{ids::QueueId, limits::PARTITIONS_MAX, schema::storage::RemovalRecord};
+
+use crate::codec::metadata::Position;
 
 /// The archive asks every few seconds. What is forgotten before that can still be restored by its time.
 const REMOVALS_MAX: usize = 2 * PARTITIONS_MAX as usize;
@@ -32,25 +28,21 @@ pub struct Removal {
     pub is_deletion: bool,
 }
 
-/// The newest removals that a replica has applied since the node started.
+/// The newest removals that a replica has applied. Checkpoints and snapshots carry them in their position.
 #[derive(Default)]
 pub(crate) struct Removals {
     applied: Mutex<VecDeque<Removal>>,
-    /// The purges that this node has proposed as acks, each with its first offset and its number of messages.
-    expected: Mutex<BTreeMap<QueueId, (Offset, u64)>>,
 }
 
 impl Removals {
     /// Notes the removals among commands that are about to be applied.
     pub(super) fn note_commands(&self, shard: &Shard, entry: EntryMeta, commands: &[Command]) {
-        let mut expected = self.expected.lock();
         for (command, each) in (0..).zip(commands) {
             let (queue, count_max) = match *each {
                 Command::PurgeQueue { queue } | Command::CloseQueue { queue } => (queue, u64::MAX),
-                Command::Settle { queue, ref acks, .. } => match expected.get(&queue).zip(acks.first()) {
-                    Some((&(first, count), acked)) if acked.first == first => (queue, count),
-                    _ => continue,
-                },
+                Command::Change { queue, change: QueueChange::AnnouncePurge { message_count } } => {
+                    (queue, message_count)
+                }
                 Command::Change { queue, change: QueueChange::TrimBefore { offset } } => {
                     // Kafka Streams trims these topics all the time.
                     let Some(open) = shard.queue(queue).filter(|open| !open.name().contains("-repartition"))
@@ -61,7 +53,6 @@ impl Removals {
                 }
                 _ => continue,
             };
-            expected.remove(&queue);
             let Some(open) = shard.queue(queue) else { continue };
             let message_count = open.message_count().min(count_max);
             // An empty partition counts, since it is restored together with the others.
@@ -73,13 +64,37 @@ impl Removals {
         }
     }
 
-    pub(super) fn expect_purge(&self, queue: QueueId, first: Offset, count: u64) {
-        self.expected.lock().insert(queue, (first, count));
+    /// Replaces them with those of a checkpoint.
+    pub(super) fn load(&self, position: Option<&Position>) {
+        self.applied.lock().clear();
+        for record in position.into_iter().flat_map(|position| &position.removals) {
+            let RemovalRecord { index, leader_time_ms, replicated_index, command, message_count, .. } =
+                *record;
+            let entry = EntryMeta { index, leader_time_ms, replicated_index };
+            let (queue, name) = (QueueId::new(record.queue_id), record.name.clone());
+            self.push(Removal {
+                entry,
+                command,
+                queue,
+                name,
+                message_count,
+                is_deletion: record.is_deletion,
+            });
+        }
     }
 
-    /// Forgets the expected purges once a new term begins, after which their entries can no longer come.
-    pub(super) fn note_new_term(&self) {
-        self.expected.lock().clear();
+    pub(super) fn records(&self) -> Vec<RemovalRecord> {
+        let record = |removal: &Removal| RemovalRecord {
+            index: removal.entry.index,
+            leader_time_ms: removal.entry.leader_time_ms,
+            replicated_index: removal.entry.replicated_index,
+            command: removal.command,
+            queue_id: removal.queue.get(),
+            name: removal.name.clone(),
+            message_count: removal.message_count,
+            is_deletion: removal.is_deletion,
+        };
+        self.applied.lock().iter().map(record).collect()
     }
 
     /// Notes the queues that an entry has just deleted from a catalog of this revision.
@@ -107,5 +122,32 @@ impl Removals {
             removals.pop_front();
         }
         removals.push_back(removal);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_node_core::broker::{BlockSpan, Settings};
+
+    use super::*;
+    use crate::codec::metadata::{decode_position, encode_position};
+
+    #[test]
+    fn an_announced_purge_outlasts_a_checkpoint() {
+        let at = |index| EntryMeta { index, leader_time_ms: 50, replicated_index: 0 };
+        let (queue, block) = (QueueId::new(7), BlockSpan { position: 1, length: 30 });
+        let open = Command::OpenQueue { queue, name: "a".into(), settings: Settings::default(), revision: 1 };
+        let publish =
+            Command::Publish { queue, producer: None, count: 5, block, runs: Vec::new(), partitions: 0 };
+        let (mut shard, before, after) = (Shard::new(), Removals::default(), Removals::default());
+        shard.apply_entry(at(1), &[open, publish]);
+        let purge = Command::Change { queue, change: QueueChange::AnnouncePurge { message_count: 3 } };
+        before.note_commands(&shard, at(2), &[Command::Trim { queue }, purge]);
+
+        let saved = encode_position(&Position { removals: before.records(), ..Position::default() });
+        after.load(Some(&decode_position(&saved).unwrap()));
+        let found = after.within(&(2..3)).remove(0);
+        assert_eq!((found.entry, found.command, found.queue), (at(2), 1, queue));
+        assert_eq!((found.name.as_str(), found.message_count, found.is_deletion), ("a", 3, false));
     }
 }

@@ -14,7 +14,7 @@ use skein_node_env::{telemetry::profile::Held, watches};
 use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{
     features::FeatureLevel,
-    ids::{Offset, QueueId, ShardId},
+    ids::{QueueId, ShardId},
 };
 use tokio::sync::{Notify, watch};
 
@@ -199,6 +199,8 @@ impl Replica {
         let (catalog, messages) = machine.into_parts();
         let feature_level =
             AtomicU32::new(catalog.as_ref().map_or(FeatureLevel::FIRST, Catalog::feature_level).get());
+        let removals = Removals::default();
+        removals.load(position.as_ref());
         let state = State::at(messages, position);
         let applied_index = watch::Sender::new(state.readable_index());
         Self {
@@ -208,7 +210,7 @@ impl Replica {
             catalog: catalog.map(|catalog| Box::new(RwLock::new(catalog))),
             applied_index,
             appends: AppendWaiters::default(),
-            removals: Removals::default(),
+            removals,
             is_hollow,
             feature_level,
             is_wrong: watch::Sender::new(false),
@@ -219,6 +221,7 @@ impl Replica {
     pub(crate) fn replace(&self, machine: Machine, position: Option<Position>) {
         let is_hollow = is_hollow(position.as_ref());
         let (catalog, messages) = machine.into_parts();
+        self.removals.load(position.as_ref());
         let new = State::at(messages, position);
         let index = new.readable_index();
         let mut state = self.lock();
@@ -393,12 +396,6 @@ impl Replica {
         }
     }
 
-    /// Tells the archive that the coming acks from an offset on are a purge, which is how AMQP's is replicated.
-    #[doc(hidden)]
-    pub fn expect_purge(&self, queue: QueueId, first: Offset, count: u64) {
-        self.removals.expect_purge(queue, first, count);
-    }
-
     /// Bytes of entries applied since the last checkpoint.
     pub fn bytes_since_checkpoint(&self) -> u64 {
         self.lock().bytes_since_checkpoint
@@ -504,8 +501,6 @@ impl Replica {
         let mut state = self.lock();
         if let Some(membership) = membership {
             state.membership = StoredMembership::new(Some(log_id(id)), membership);
-        } else {
-            self.removals.note_new_term();
         }
         self.advance(state, id);
     }
@@ -522,6 +517,7 @@ impl Replica {
             is_hollow: self.is_hollow(),
             is_rebuilding: state.is_rebuilding,
             write_mode: state.write_mode.clone(),
+            removals: self.removals.records(),
             digest: None,
         };
         Changes { saved_digest: state.saved_digest, marked: state.marked.take(), records, position }

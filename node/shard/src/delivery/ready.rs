@@ -8,6 +8,7 @@ use skein_node_core::{
     offsets::OffsetRange,
 };
 use skein_proto::{
+    features::FeatureLevel,
     ids::{Offset, QueueId},
     names::DEFAULT_GROUP,
 };
@@ -173,11 +174,14 @@ impl Deliverer {
             acks.iter().map(|range| stored.open_in(key, *range).len()).sum()
         });
         let _ = counted.send(Ok(count));
-        let Some(range) = acks.first() else {
+        if acks.is_empty() {
             let _ = reply.send(Ok(Vec::new()));
             return;
-        };
-        self.group.replica().expect_purge(queue, range.first, count);
+        }
+        if self.group.feature_level() >= FeatureLevel::ARCHIVE {
+            let change = QueueChange::AnnouncePurge { message_count: count };
+            self.propose(&Command::Change { queue, change }, Vec::new(), None).await;
+        }
         self.replicate(
             key,
             PendingSettlements { acks, ..PendingSettlements::default() },

@@ -102,6 +102,13 @@ impl Queue {
             .map_or(batch.first_sequence != 0, |kafka| kafka.producers.has_missed_batches(batch))
     }
 
+    /// Lets each Kafka producer skip ahead once, since its last batches may be lost.
+    pub(in crate::broker) fn let_producers_resume(&mut self) {
+        if self.kafka.is_some() {
+            self.change_kafka().producers.forget_stored_counts();
+        }
+    }
+
     pub(in crate::broker) fn resume_producer(&mut self, batch: RecordProducer, elapsed_ms: u64) {
         if self.has_missed_batches(batch) {
             self.change_kafka().producers.resume(batch, elapsed_ms);

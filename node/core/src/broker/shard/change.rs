@@ -65,6 +65,7 @@ impl Shard {
                 noted.map_or(Outcome::GroupNotFound, |()| Outcome::Settled)
             }
             QueueChange::Pause { group, is_paused } => self.pause_group(id, group, is_paused),
+            QueueChange::AnnouncePurge { .. } => Outcome::Settled,
             QueueChange::ResumeProducer(producer) => {
                 let elapsed_ms = self.time.elapsed_ms;
                 let Some(queue) = self.change_queue(id) else { return self.refusal(id) };

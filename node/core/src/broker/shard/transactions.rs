@@ -33,6 +33,9 @@ impl Shard {
     pub(super) fn take_transaction_step(&mut self, index: u64, step: &TransactionCommand) -> Outcome {
         match *step {
             TransactionCommand::Home { home, ref command } => {
+                if self.epoch.number > 0 {
+                    self.home.adopt_lost_epoch(command, self.time);
+                }
                 self.home.apply(home, command, self.time).into()
             }
             TransactionCommand::Stage { ticket, ref command } => self.stage_command(index, ticket, command),

@@ -1,11 +1,11 @@
 //! Kafka's batches and producers, the time index, trimming, and compaction by key.
 
-use skein_proto::features::FeatureLevel;
+use skein_proto::{features::FeatureLevel, ids::ShardId};
 
 use super::*;
 use crate::broker::{
-    Compaction, DropReason, Event, PAGE_BLOCKS, QUEUE_PRODUCERS_MAX, Queue, QueueChange, RecordProducer,
-    RecordsPublish,
+    Compaction, DropReason, Event, HomeCommand, PAGE_BLOCKS, ProducerEpoch, QUEUE_PRODUCERS_MAX, Queue,
+    QueueChange, RecordProducer, RecordsPublish, Scope, TransactionCommand, TransactionOutcome,
 };
 
 const QUEUE: QueueId = QueueId::new(1);
@@ -188,6 +188,90 @@ fn only_a_producer_that_has_stored_nothing_is_resumed() {
     assert_eq!(core.apply(sent_by(7, 1, 40, 2)), gap(32));
     assert_eq!(core.apply(sent_by(7, 1, 30, 2)), published(0, 2, true));
     assert_eq!(core.apply(sent_by(7, 1, 28, 2)), gap(32), "it is not known to be stored");
+}
+
+const fn loss_before(term: u64) -> Command {
+    Command::BeginEpoch { epoch_min: 0, is_prefix: true, term }
+}
+
+#[test]
+fn after_a_loss_a_producer_skips_ahead_once() {
+    let resume = |first_sequence| {
+        change(QueueChange::ResumeProducer(RecordProducer { id: 7, epoch: 0, first_sequence }))
+    };
+    let mut core = Core::new(topic());
+    core.apply(sent_by(7, 0, 0, 2));
+    core.apply(loss_before(1_000));
+    assert_eq!(core.apply(sent_by(7, 0, 0, 2)), published(0, 2, true));
+    assert_eq!(core.apply_all(&[resume(10), sent_by(7, 0, 10, 2)])[1], published(2, 2, false));
+    assert_eq!(core.apply_all(&[resume(20), sent_by(7, 0, 20, 2)])[1], gap(12));
+}
+
+#[test]
+fn a_term_ends_no_later_than_at_the_next_loss() {
+    let mut core = Core::new(topic());
+    for number in 1..=5 {
+        core.apply_all(&[sent_by(number, 0, 0, 2), loss_before(number * 1_000)]);
+    }
+    core.saved.restart();
+    let end = |queue, term| core.saved.shard.epoch().truncated_at(queue, term).map(Offset::get);
+    // The first two losses are merged.
+    let ends = [0, 1_000, 2_000, 4_999, 5_000].map(|term| end(QUEUE, term));
+    assert_eq!(ends, [Some(2), Some(2), Some(6), Some(10), None]);
+    assert_eq!(end(QueueId::new(2), 4_000), Some(0), "only lost entries have opened it");
+}
+
+#[test]
+fn acks_from_before_a_loss_are_void_even_if_their_group_was_lost() {
+    let create = || Command::CreateGroup {
+        queue: QUEUE,
+        name: "a".into(),
+        start: Position::First,
+        filter: Vec::new(),
+    };
+    for (commands, floor) in
+        [([create(), create()], 2), ([create(), loss_before(1_000)], 0), ([loss_before(1_000), create()], 0)]
+    {
+        let mut core = Core::new(topic());
+        for command in commands {
+            core.apply(command);
+        }
+        core.apply_all(&[sent_by(7, 0, 0, 2), acks_of(QUEUE, GROUP, vec![range_of(0, 2)])]);
+        assert_eq!(core.saved.shard.queue(QUEUE).unwrap().group(GROUP).unwrap().acked_floor().get(), floor);
+    }
+}
+
+#[test]
+fn after_a_loss_a_transactional_producer_must_abort_and_goes_on() {
+    let at = |epoch| ProducerEpoch { id: 7, epoch };
+    let step = |command| Command::from(TransactionCommand::Home { home: ShardId::new(1), command });
+    let end = |epoch, is_commit| {
+        step(HomeCommand::End {
+            name: "a".into(),
+            producer: at(epoch),
+            is_commit,
+            bumps_epoch: true,
+            fresh_id: None,
+        })
+    };
+    let fenced = Outcome::from(TransactionOutcome::Fenced);
+    for epoch in [0, 5] {
+        let mut core = Core::new(topic());
+        core.apply(step(HomeCommand::Init {
+            name: "a".into(),
+            producer: None,
+            timeout_ms: 9,
+            fresh_id: Some(7),
+        }));
+        core.apply(step(HomeCommand::Enlist { name: "a".into(), producer: at(0), scope: Scope::default() }));
+        assert_eq!(core.apply(end(5, false)), fenced);
+        core.apply(loss_before(1_000));
+        assert_eq!(core.apply(end(epoch, true)), fenced);
+        assert_eq!(
+            core.apply(end(epoch, false)),
+            Outcome::from(TransactionOutcome::Continues(at(epoch + 1)))
+        );
+    }
 }
 
 #[test]

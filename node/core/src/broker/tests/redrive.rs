@@ -214,7 +214,7 @@ fn only_messages_that_have_certainly_kept_their_numbers_keep_their_producers_in_
             [of_letter(2), of_entry(last_index), of_letter(3), of_entry(last_index + 2)]
         };
         let before = producers(&core);
-        core.apply(Command::BeginEpoch { epoch_min: 50, is_prefix });
+        core.apply(Command::BeginEpoch { epoch_min: 50, is_prefix, term: 1_000 });
         let kept: Vec<_> = producers(&core).into_iter().zip(before).map(|(new, old)| new == old).collect();
         assert_eq!(kept, [is_prefix, is_prefix, false, false]);
     }

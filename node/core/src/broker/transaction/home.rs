@@ -145,6 +145,31 @@ impl Home {
         TransactionOutcome::Done
     }
 
+    /// Aborts Kafka's open transactions as their timeouts would. After a loss of entries, they may lack records.
+    pub(in crate::broker) fn abort_kafka_transactions(&mut self, time: LogTime) {
+        let of_kafka = self.owners.values().filter(|record| matches!(record.owner, Owner::Kafka(_)));
+        for serial in Vec::from_iter(of_kafka.filter_map(|record| record.open)) {
+            let _ = self.decide(serial, Ending::Abort, time);
+        }
+    }
+
+    /// Accepts an epoch that only lost entries can have given out, once its producer gives its transaction up.
+    pub(in crate::broker) fn adopt_lost_epoch(&mut self, command: &HomeCommand, time: LogTime) {
+        let (HomeCommand::Init { name, producer: Some(producer), .. }
+        | HomeCommand::End { name, producer, is_commit: false, .. }) = command
+        else {
+            return;
+        };
+        if let Some((record, kafka)) = self.kafka(name)
+            && kafka.current.id == producer.id
+            && kafka.current.epoch < producer.epoch
+            && producer.epoch <= EPOCH_MAX
+        {
+            let state = OwnerState::Kafka(KafkaOwner { current: *producer, previous: None, ..kafka });
+            self.store(OwnerRecord { state, ..record }, time);
+        }
+    }
+
     fn begin(
         &mut self,
         owner: &Owner,

@@ -38,6 +38,7 @@ fn later_changes_round_trip_at_their_levels() {
     for (change, level) in [
         (QueueChange::Failed { group, errors, seek_count: 3 }, FeatureLevel::MESSAGE_ERRORS),
         (QueueChange::Pause { group, is_paused: true }, FeatureLevel::PAUSED_GROUPS),
+        (QueueChange::AnnouncePurge { message_count: 3 }, FeatureLevel::ARCHIVE),
         (resume, FeatureLevel::KAFKA_RECOVERY),
         (measured, FeatureLevel::MEASURED_BACKLOGS),
     ] {
