@@ -143,7 +143,6 @@ const OTHER_COUNTERS: &[&str] = &[
     "new groups held back by older partitions",
     "nodes removed",
     "planted bugs",
-    "purges that a new leader did not know",
     "queues followed on every node",
     "messages resolved by an operator",
     "partial steps of the history",

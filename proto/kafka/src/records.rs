@@ -16,6 +16,7 @@ pub use self::{
     builder::{Builder, TransactionEnd, write_empty, write_marker},
     check::{Checked, Producer, check, check_transactional},
     compress::{compress, recompress},
+    head::set_leader_epoch,
     inflate::Compression,
     native::view_message,
     to_messages::{to_messages, to_stored_messages},

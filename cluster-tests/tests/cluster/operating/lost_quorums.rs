@@ -19,7 +19,12 @@ use skein_cluster_tests::{
     faults::kill,
     kafka::{
         self, Sequenced,
-        messages::{EndTxnRequest, InitProducerIdRequest, MetadataRequest, TransactionalId},
+        messages::{
+            EndTxnRequest, GroupId, InitProducerIdRequest, MetadataRequest, OffsetCommitRequest,
+            OffsetForLeaderEpochRequest, TransactionalId,
+            offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+            offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
+        },
     },
     scenario, wait,
 };
@@ -70,6 +75,40 @@ async fn fill(client: &Client) -> Result<(Vec<String>, Vec<String>)> {
     Ok((queues, bodies))
 }
 
+/// Returns the leader epoch with which a Kafka consumer gets the records of `q1`.
+async fn served_epoch(cluster: &Cluster) -> Result<i32> {
+    on_some_node(cluster, async |at| {
+        let records = kafka::records_in(&at.fetch("q1", 0, 0, 0).await?)?;
+        Ok(records.last().context("no records")?.partition_leader_epoch)
+    })
+    .await
+}
+
+/// Returns where a Kafka consumer goes on that has read `q1` up to 201 in an epoch: at once, and after a commit.
+async fn resumed_at(cluster: &Cluster, epoch: i32) -> Result<[i64; 2]> {
+    let partitions = vec![OffsetForLeaderPartition::default().with_leader_epoch(epoch)];
+    let topic = OffsetForLeaderTopic::default().with_topic(kafka::topic("q1")).with_partitions(partitions);
+    let check = OffsetForLeaderEpochRequest::default().with_topics(vec![topic]);
+    let checked = on_some_node(cluster, async |at| {
+        let end = at.call(4, &check).await?.topics.remove(0).partitions.remove(0);
+        ensure!(end.error_code == 0, "{end:?}");
+        Ok(end.end_offset)
+    })
+    .await?;
+    let position = OffsetCommitRequestPartition::default().with_committed_offset(201);
+    let partitions = vec![position.with_committed_leader_epoch(epoch)];
+    let topic = OffsetCommitRequestTopic::default().with_name(kafka::topic("q1")).with_partitions(partitions);
+    let commit =
+        OffsetCommitRequest::default().with_group_id(GroupId(kafka::text("audit"))).with_topics(vec![topic]);
+    on_some_node(cluster, async |at| {
+        ensure!(at.call(8, &commit).await?.topics[0].partitions[0].error_code == 0);
+        let (error_code, committed) = at.committed("audit", "q1", 0).await?;
+        ensure!(error_code == 0);
+        Ok([checked, committed])
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn five_nodes_lose_two_and_go_on_in_place() {
     let setup = Setup { node_count: 5, shards: 4, ..Setup::secure() };
@@ -78,6 +117,7 @@ async fn five_nodes_lose_two_and_go_on_in_place() {
         let client = cluster.admin_client().await?;
         let (queues, bodies) = fill(&client).await?;
         cluster.wait_replicated().await?;
+        let lost_epoch = served_epoch(cluster).await?;
         let placed = replicas(cluster, &queues).await?;
         let [a, b] = [placed["q1"][0], placed["q1"][1]];
         says(cluster, &format!("cluster recover {a}"), false, &["is running"]).await?;
@@ -111,6 +151,8 @@ async fn five_nodes_lose_two_and_go_on_in_place() {
             let mut consumer = client.consumer(queue, "mail").build().await?;
             ensure!(take_bodies(&mut consumer, 1).await? == ["50"], "the group has lost its position");
         }
+        ensure!(resumed_at(cluster, lost_epoch).await? == [200; 2], "a Kafka consumer skips the new record");
+        ensure!(resumed_at(cluster, served_epoch(cluster).await?).await? == [201; 2]);
         says(cluster, "cluster wait --healthy", true, &[]).await
     })
     .await;

@@ -157,9 +157,9 @@ pub(super) async fn on_some_node<T>(
     cluster: &Cluster,
     call: impl AsyncFn(&mut Connection) -> Result<T>,
 ) -> Result<T> {
-    let mut node_id = 0;
+    let (mut node_id, node_count) = (0, cluster.node_ids().len() as u64);
     wait::until("a node that serves the call", WAIT, async || {
-        node_id = node_id % 3 + 1;
+        node_id = node_id % node_count + 1;
         call(&mut log_in(cluster, node_id).await?).await
     })
     .await

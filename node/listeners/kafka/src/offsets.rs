@@ -16,7 +16,9 @@ use super::{
     partitions::{code_of, read_code_of, timeout_of},
 };
 
-/// Answers without leader epochs, so that clients do not check for a truncation that cannot happen.
+/// The first version of ListOffsets whose answer has a leader epoch.
+const EPOCH_SINCE: i16 = 4;
+
 pub(super) async fn list_offsets(call: &Call<'_>, request: ListOffsetsRequest) -> ListOffsetsResponse {
     let (mut keys, mut queries) = (Vec::new(), Vec::new());
     for requested in &request.topics {
@@ -39,9 +41,10 @@ pub(super) async fn list_offsets(call: &Call<'_>, request: ListOffsetsRequest) -
             let answer =
                 ListOffsetsPartitionResponse::default().with_partition_index(partition.partition_index);
             match result {
-                Ok(Some(ListedOffset { offset, timestamp_ms })) => {
-                    answer.with_offset(offset.cast_signed()).with_timestamp(timestamp_ms.unwrap_or(-1))
-                }
+                Ok(Some(ListedOffset { offset, timestamp_ms, leader_epoch })) => answer
+                    .with_offset(offset.cast_signed())
+                    .with_timestamp(timestamp_ms.unwrap_or(-1))
+                    .with_leader_epoch(if call.version >= EPOCH_SINCE { leader_epoch } else { -1 }),
                 Ok(None) => answer,
                 Err(error) => answer.with_error_code(read_code_of(&error)),
             }
@@ -57,14 +60,16 @@ pub(super) async fn offset_for_leader_epoch(
     call: &Call<'_>,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
-    let mut keys = Vec::new();
+    let (mut keys, mut epochs) = (Vec::new(), Vec::new());
     for requested in &request.topics {
         for partition in &requested.partitions {
             let (index, leader_epoch) = (partition.partition, partition.current_leader_epoch);
             keys.push(PartitionKey { topic: TopicKey::Name(bounded(&requested.topic)), index, leader_epoch });
+            epochs.push(partition.leader_epoch);
         }
     }
-    let mut results = call.service.kafka().offsets().epoch_ends(call.context, &keys).await.into_iter();
+    let mut results =
+        call.service.kafka().offsets().epoch_ends(call.context, &keys, epochs).await.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             let answer = EpochEndOffset::default().with_partition(partition.partition);

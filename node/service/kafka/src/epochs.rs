@@ -4,7 +4,7 @@
 //! Terms differ between shards, and begin anew in a new cluster. So each queue adds a base to the term, which rises
 //! with the queue's id and with each restore.
 
-use skein_node_core::broker::Catalog;
+use skein_node_core::broker::{Catalog, Shard};
 use skein_node_service_base::resolver::QueueRef;
 use skein_proto::{
     features::FeatureLevel,
@@ -41,6 +41,22 @@ impl Placement {
     pub(crate) fn epoch(self, term: u64) -> i32 {
         i32::try_from(self.epoch_base.saturating_add(term)).unwrap_or(i32::MAX)
     }
+
+    /// Returns the term of a leader epoch; `None` if that is from another topic of this name, or another cluster.
+    pub(crate) fn term_of(self, epoch: i32, current_term: u64) -> Option<u64> {
+        u64::try_from(epoch).ok()?.checked_sub(self.epoch_base).filter(|term| *term <= current_term)
+    }
+
+    /// Returns the leader epoch that is served with records and offsets. Clients keep it with their position, and ask
+    /// each new leader where it ends. It changes only with a loss of entries, since nothing else truncates a partition.
+    pub(crate) fn served_epoch(self, shard: &Shard) -> i32 {
+        // Older nodes would send the reader of a recreated topic to its end.
+        if shard.feature_level() >= FeatureLevel::LOST_QUORUMS {
+            self.epoch(shard.epoch().first_term())
+        } else {
+            -1
+        }
+    }
 }
 
 const fn base(queue: QueueId, restore_count: u64) -> u64 {
@@ -59,6 +75,13 @@ mod tests {
     fn a_newer_or_restored_queue_has_a_higher_epoch_in_a_lower_term() {
         assert!(epoch(8, 0, 1) > epoch(7, 0, 1_000));
         assert!(epoch(7, 1, 1) > epoch(1_000, 0, 1_000));
+    }
+
+    #[test]
+    fn only_its_own_epochs_have_a_term() {
+        let placement = Placement { shard: ShardId::new(1), epoch_base: 2_048 };
+        let terms = [-1, 2_047, 2_048, 2_051, 2_052].map(|epoch| placement.term_of(epoch, 3));
+        assert_eq!(terms, [None, None, Some(0), Some(3), None]);
     }
 
     #[test]

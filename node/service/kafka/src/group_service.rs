@@ -1,6 +1,7 @@
 //! Serves the requests of Kafka's clients about groups, on their coordinators.
 
 mod administration;
+mod lost_positions;
 mod membership;
 mod offsets;
 
@@ -20,6 +21,7 @@ use crate::{
     catalog::TopicCatalog,
     cluster::{Broker, Leaders},
     groups::{Coordinators, ShareGroups},
+    records::PartitionOffsets,
     shared::SharedParts,
     transactions::TransactionCoordinator,
 };
@@ -34,6 +36,7 @@ pub struct GroupService {
     coordinators: Arc<Coordinators>,
     share_groups: Arc<ShareGroups>,
     transactions: Arc<TransactionCoordinator>,
+    offsets: Arc<PartitionOffsets>,
 }
 
 impl GroupService {
@@ -42,6 +45,7 @@ impl GroupService {
         coordinators: &Arc<Coordinators>,
         share_groups: &Arc<ShareGroups>,
         transactions: &Arc<TransactionCoordinator>,
+        offsets: &Arc<PartitionOffsets>,
     ) -> Self {
         Self {
             handles: Arc::clone(&shared.handles),
@@ -52,6 +56,7 @@ impl GroupService {
             coordinators: Arc::clone(coordinators),
             share_groups: Arc::clone(share_groups),
             transactions: Arc::clone(transactions),
+            offsets: Arc::clone(offsets),
         }
     }
 

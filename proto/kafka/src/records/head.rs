@@ -124,6 +124,17 @@ pub(super) fn matches_crc(batch: &[u8]) -> bool {
     batch[CRC_AT..ATTRIBUTES_AT] == crc32c::crc32c(&batch[ATTRIBUTES_AT..]).to_be_bytes()
 }
 
+/// Sets the leader epoch of whole batches. Their CRCs do not cover it.
+#[doc(hidden)]
+pub fn set_leader_epoch(mut batches: &mut [u8], epoch: i32) {
+    while let Some((_, bytes)) = first_of(batches)
+        && (FORMAT_AT..=batches.len()).contains(&bytes)
+    {
+        batches[LEADER_EPOCH_AT..FORMAT_AT].copy_from_slice(&epoch.to_be_bytes());
+        batches = &mut batches[bytes..];
+    }
+}
+
 /// Sets a batch's base offset, and removes its leader epoch.
 pub(super) fn place(batch: &mut [u8], base_offset: u64) {
     if let Some(head) = batch.first_chunk_mut::<FORMAT_AT>() {

@@ -73,26 +73,19 @@ pub(crate) fn add_cut(file: File, summary: BackupSummary, during: Range<Duration
 
 /// Keeps a backup from just before a purge, if the image has one around which all cuts are whole.
 pub(crate) async fn add_purge(image: &Image, faults: &[Fault]) -> Result<()> {
-    let archived_at = |purge: &Purge| {
+    let is_archived = |purge: &Purge| {
         let periods = || image.cuts.iter().map(|cut| archive::period_of(cut, faults));
         let first = periods().rposition(|period| period.end < purge.during.start)?;
-        let (last, period) = periods().enumerate().find(|(_, period)| period.start > purge.during.end)?;
-        image.cuts[first..=last].iter().all(Cut::is_whole).then_some(period.end)
+        let last = periods().position(|period| period.start > purge.during.end)?;
+        Some(image.cuts[first..=last].iter().all(Cut::is_whole))
     };
     let found = PURGES.with_borrow_mut(|purges| {
-        let (index, at) =
-            purges.iter().enumerate().find_map(|(index, purge)| Some((index, archived_at(purge)?)))?;
-        Some((purges.remove(index), at))
+        let index = purges.iter().position(|purge| is_archived(purge) == Some(true))?;
+        Some(purges.remove(index))
     });
-    let Some((purge, archived_at)) = found else { return Ok(()) };
-    let Some(removal) = image.history.removals(Some(&purge.queue), u64::MAX, usize::MAX).await?.pop() else {
-        // A leader knows only the purges that it has applied since it started.
-        let mut troubles = faults.iter().filter_map(Fault::unhealthy);
-        let is_excused = troubles.any(|time| time.start < archived_at && purge.during.start < time.end);
-        ensure!(is_excused, "the archive does not list {purge:?}");
-        trace::count("purges that a new leader did not know", 1);
-        return Ok(());
-    };
+    let Some(purge) = found else { return Ok(()) };
+    let removal = image.history.removals(Some(&purge.queue), u64::MAX, usize::MAX).await?.pop();
+    let removal = removal.with_context(|| format!("the archive does not list {purge:?}"))?;
     let target = Target::before(&image.history, &removal).await?;
     let (file, summary) = image.extract(&target).await.with_context(|| format!("before {purge:?}"))?;
     let (during, before, after) = (purge.during.clone(), Ledger::default(), Ledger::default());

@@ -141,8 +141,12 @@ impl GroupService {
         self.catalog.catch_up().await;
         let (mut confirmed, mut answers) = (BTreeMap::new(), Vec::new());
         for query in queries {
-            answers
-                .push(Box::pin(self.fetch_of_group(context, query, requires_stable, &mut confirmed)).await);
+            let fetched =
+                Box::pin(self.fetch_of_group(context, query, requires_stable, &mut confirmed)).await;
+            answers.push(match fetched {
+                Ok(offsets) => Box::pin(self.rewind_lost(context, offsets)).await,
+                Err(error) => Err(error),
+            });
         }
         answers
     }

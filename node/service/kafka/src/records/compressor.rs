@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use skein_kafka::records::{self, Compression};
 use skein_node_env::tasks;
 use tokio::sync::Semaphore;
@@ -23,12 +23,12 @@ impl Compressor {
     }
 
     /// Compresses one partition's batches. The result keeps their buffer, so their former size stays charged.
-    pub(super) async fn compress(&self, mut batches: BytesMut, compression: Option<Compression>) -> Bytes {
-        let Some(compression) = compression else { return batches.freeze() };
+    pub(super) async fn compress(&self, mut batches: BytesMut, compression: Option<Compression>) -> BytesMut {
+        let Some(compression) = compression else { return batches };
         let is_small = batches.len() <= INLINE_BYTES_MAX;
         let work = move || {
             records::compress(&mut batches, compression);
-            batches.freeze()
+            batches
         };
         if is_small {
             // A Fetch may have thousands of such partitions.

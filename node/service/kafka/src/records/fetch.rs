@@ -14,6 +14,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, future};
+use skein_kafka::records::set_leader_epoch;
 use skein_node_core::{broker::Queue, offsets::OffsetSet};
 use skein_node_env::{
     lock::Mutex,
@@ -121,6 +122,7 @@ struct FetchCursor<'a> {
     isolation: Isolation,
     /// As of the last round; `None` if its shard has closed the queue.
     bounds: Option<PartitionBounds>,
+    served_epoch: i32,
     allotment: Allotment,
     /// The erased messages in the blocks of the allotment.
     erased: OffsetSet,
@@ -259,7 +261,9 @@ impl FetchService {
             }
             let PartitionBounds { start, stable, end } = cursor.bounds.unwrap_or_default();
             bytes += out.len();
-            let batches = self.compressor.compress(out.split(), compression).await;
+            let mut batches = self.compressor.compress(out.split(), compression).await;
+            set_leader_epoch(&mut batches, cursor.served_epoch);
+            let batches = batches.freeze();
             // Return the batches read before a damaged block. The next Fetch begins with that block.
             let failure = cursor.failure.take().filter(|_| batches.is_empty());
             results[cursor.request_index] = match failure {
@@ -403,6 +407,7 @@ impl FetchService {
             let group = of_shard[0].local.server.group();
             group.replica().with_messages(|shard| {
                 for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
+                    cursor.served_epoch = cursor.local.placement.served_epoch(shard);
                     cursor.locate(shard.queue(cursor.local.queue.id), plan);
                 }
             });
@@ -451,6 +456,7 @@ impl<'a> FetchCursor<'a> {
             erased: OffsetSet::new(),
             fair_bytes: usize::MAX,
             redirect: None,
+            served_epoch: -1,
             failure: None,
         }
     }

@@ -49,6 +49,8 @@ pub struct ListedOffset {
     pub offset: u64,
     /// The timestamp of its record, if it was found by that.
     pub timestamp_ms: Option<i64>,
+    /// The leader epoch with which the client checks this position later; -1 for none.
+    pub leader_epoch: i32,
 }
 
 /// Serves the requests about the offsets of partitions.
@@ -93,21 +95,18 @@ impl PartitionOffsets {
         listed
     }
 
-    /// Returns the leader epoch and the end of each key's partition. Applied records are never truncated, so that is
-    /// where every epoch may be taken to end.
+    /// Returns the current leader epoch of each key's partition, and where one of `epochs` ends in it.
     #[boxed]
     pub async fn epoch_ends(
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
+        epochs: Vec<i32>,
     ) -> Vec<Result<(i32, u64), PartitionError>> {
         let mut found =
             self.partitions.open_partitions(context, ("OffsetForLeaderEpoch", Action::Describe), keys).await;
         confirm_partitions(&mut found).await;
-        found
-            .into_iter()
-            .map(|found| found.and_then(|local| Ok((local.placement.epoch(local.term), local.bounds()?.end))))
-            .collect()
+        found.into_iter().zip(epochs).map(|(found, epoch)| epoch_end(&found?, epoch)).collect()
     }
 
     /// Deletes the records before an offset of each key's partition; all of them for -1. Returns the new starts,
@@ -132,7 +131,7 @@ impl PartitionOffsets {
         future::join_all(trims).await
     }
 
-    /// Asks a partition's leader for its bounds, and for the offset of a timestamp. Checks no permission.
+    /// Asks a partition's leader for its bounds, and for the offset of a timestamp or a loss. Checks no permission.
     #[boxed]
     pub(crate) async fn find_offset(
         &self,
@@ -141,7 +140,7 @@ impl PartitionOffsets {
     ) -> Result<FindOffsetResponse, Error> {
         let context = context.clone().with_timeout(Some(SEARCH_TIME_MAX));
         let local = |queue, request: FindOffsetRequest| async move {
-            self.find_offset_here(queue, request.timestamp_ms).await.map_err(|error| match error {
+            self.find_offset_here(queue, &request).await.map_err(|error| match error {
                 PartitionError::Failed(error) => error,
                 PartitionError::UnknownPartition => errors::queue_not_found(&request.queue),
                 _ => errors::leader_moved(),
@@ -153,7 +152,7 @@ impl PartitionOffsets {
     async fn find_offset_here(
         &self,
         queue: QueueRef,
-        timestamp_ms: Option<i64>,
+        request: &FindOffsetRequest,
     ) -> Result<FindOffsetResponse, PartitionError> {
         let shards = LocalShards::new(&self.handles);
         let (term, server) = (shards.delivery(queue.shard).await?.term(), &**shards.server(queue.shard)?);
@@ -164,10 +163,11 @@ impl PartitionOffsets {
             return Err(PartitionError::NotLeader(placement));
         }
         let local = LocalPartition { queue, placement, server, term, is_follower: false };
+        let truncated_at = request.leader_epoch.and_then(|epoch| local.truncated_at(epoch));
         let bounds = local.bounds()?;
-        let found_offset = match timestamp_ms {
+        let found_offset = match request.timestamp_ms {
             Some(timestamp_ms) => self.search.first_from(&local, timestamp_ms).await?.map(|hit| hit.offset),
-            None => None,
+            None => truncated_at,
         };
         Ok(FindOffsetResponse { first_offset: bounds.start, next_offset: bounds.end, found_offset })
     }
@@ -181,15 +181,18 @@ impl PartitionOffsets {
         let local = found?;
         let bounds = local.bounds()?;
         let end = bounds.end_for(isolation);
+        let replica = local.server.group().replica();
+        let leader_epoch = replica.with_messages(|shard| local.placement.served_epoch(shard));
+        let listed = |offset, timestamp_ms| ListedOffset { offset, timestamp_ms, leader_epoch };
         let hit = match query {
-            OffsetQuery::Start => return Ok(Some(ListedOffset { offset: bounds.start, timestamp_ms: None })),
-            OffsetQuery::End => return Ok(Some(ListedOffset { offset: end, timestamp_ms: None })),
+            OffsetQuery::Start => return Ok(Some(listed(bounds.start, None))),
+            OffsetQuery::End => return Ok(Some(listed(end, None))),
             OffsetQuery::Time(timestamp_ms) => self.search.first_from(&local, timestamp_ms).await?,
             OffsetQuery::GreatestTime => self.search.greatest(&local).await?,
             OffsetQuery::Unknown => return Err(PartitionError::UnknownQuery),
         };
         let hit = hit.filter(|hit| isolation == Isolation::Uncommitted || hit.offset < end);
-        Ok(hit.map(|Hit { offset, timestamp_ms }| ListedOffset { offset, timestamp_ms: Some(timestamp_ms) }))
+        Ok(hit.map(|Hit { offset, timestamp_ms }| listed(offset, Some(timestamp_ms))))
     }
 
     async fn trim_before(
@@ -222,4 +225,12 @@ impl PartitionOffsets {
             refused => Err(errors::from_outcome(&refused, &local.queue.name).into()),
         }
     }
+}
+
+/// Only a loss of entries truncates a partition. Without one, every epoch may be taken to last until its end.
+fn epoch_end(local: &LocalPartition<'_>, epoch: i32) -> Result<(i32, u64), PartitionError> {
+    let end = local.truncated_at(epoch).unwrap_or(local.bounds()?.end);
+    // A position in an earlier topic of this name is left to Fetch, and so to the client's `auto.offset.reset`.
+    let is_foreign = epoch >= 0 && local.placement.term_of(epoch, local.term).is_none();
+    Ok((local.placement.epoch(local.term), if is_foreign { i64::MAX.cast_unsigned() } else { end }))
 }

@@ -102,6 +102,13 @@ impl LocalPartition<'_> {
         if replica.is_hollow() { Err(PartitionError::NotLeader(self.placement)) } else { Ok(found) }
     }
 
+    /// Returns the offset from which the records that were served in a leader epoch are lost, if any may be.
+    pub(super) fn truncated_at(&self, epoch: i32) -> Option<u64> {
+        let term = self.placement.term_of(epoch, self.term)?;
+        let replica = self.server.group().replica();
+        Some(replica.with_messages(|shard| shard.epoch().truncated_at(self.queue.id, term))?.get())
+    }
+
     /// Returns the offsets of a partition that was opened, as far as this node has applied the log.
     pub(super) fn bounds(&self) -> Result<PartitionBounds, PartitionError> {
         self.read(PartitionBounds::of)?.ok_or(PartitionError::UnknownPartition)

@@ -264,7 +264,13 @@ impl ProduceService {
                 ahead: SequencedBatch::of(batch).filter(|batch| queue.has_missed_batches(batch.producer)),
             })
         };
-        Ok(local.read(prepare)?.flatten())
+        let Some(mut prepared) = local.read(prepare)?.flatten() else { return Ok(None) };
+        // The lost batches may belong to this transaction. At a gap, its client aborts it and takes a new epoch.
+        let replica = local.server.group().replica();
+        prepared.ahead.take_if(|batch| {
+            batch.is_transactional && replica.with_messages(|shard| shard.epoch().number > 0)
+        });
+        Ok(Some(prepared))
     }
 
     async fn open_for_records(

@@ -53,10 +53,10 @@ impl UnguardedCalls {
         // Not the caller's context: a call that was forwarded is not forwarded again.
         let (context, mut asking) = (RequestContext::internal(), Vec::new());
         for (_, queue) in &partitions {
-            asking.push(
-                self.offsets
-                    .find_offset(&context, FindOffsetRequest { queue: queue.name.clone(), timestamp_ms }),
-            );
+            asking.push(self.offsets.find_offset(
+                &context,
+                FindOffsetRequest { queue: queue.name.clone(), timestamp_ms, leader_epoch: None },
+            ));
         }
         let found = try_join_all(asking).await?;
         let before = GroupProgress::without_topics(term, &name).ok_or_else(errors::leader_moved)?.offsets;

@@ -1,5 +1,5 @@
 //! Decides whether an idempotent producer may go on in a partition that lacks its earlier batches, as after its topic
-//! was created again or restored.
+//! was created again or restored, or has lost entries.
 //!
 //! Kafka always allows that. But the batch may also have overtaken an earlier one that was refused, which its client
 //! would then take for stored, or could never store. Such a batch gets an error that clients retry. They resend their
@@ -24,6 +24,10 @@ const REFUSALS_MAX: usize = 65_536;
 const PRODUCER_POSITION: usize = 43;
 const PRODUCER_BYTES: usize = 18;
 
+/// The byte and the bit of its attributes that mark a batch as part of a transaction.
+const TRANSACTIONAL_POSITION: usize = 22;
+const TRANSACTIONAL_BIT: u8 = 1 << 4;
+
 /// Sequences wrap at 2^31. Half of them count as earlier than a given one.
 const SEQUENCE_MASK: u32 = (1 << 31) - 1;
 
@@ -32,6 +36,7 @@ const SEQUENCE_MASK: u32 = (1 << 31) - 1;
 pub(super) struct SequencedBatch {
     pub(super) producer: RecordProducer,
     count: u32,
+    pub(super) is_transactional: bool,
 }
 
 /// One node's record of batches that may have been overtaken.
@@ -55,7 +60,8 @@ impl SequencedBatch {
             epoch: fields.get_i16().try_into().ok()?,
             first_sequence: fields.get_i32().try_into().ok()?,
         };
-        Some(Self { producer, count: fields.get_u32() })
+        let is_transactional = batch[TRANSACTIONAL_POSITION] & TRANSACTIONAL_BIT != 0;
+        Some(Self { producer, count: fields.get_u32(), is_transactional })
     }
 
     fn hash_with(self, key: &PartitionKey<'_>) -> u64 {
@@ -114,7 +120,11 @@ mod tests {
     const SHARD: ShardId = ShardId::new(1);
 
     const fn batch(first_sequence: u32) -> SequencedBatch {
-        SequencedBatch { producer: RecordProducer { id: 7, epoch: 0, first_sequence }, count: 2 }
+        SequencedBatch {
+            producer: RecordProducer { id: 7, epoch: 0, first_sequence },
+            count: 2,
+            is_transactional: false,
+        }
     }
 
     #[test]

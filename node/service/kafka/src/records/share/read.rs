@@ -97,7 +97,8 @@ impl ShareSource<'_> {
         }
         let failure = result.err().filter(|_| acquired.is_empty());
         outcome.fetch_error = failure.map(|error| errors::from_body(&error).into());
-        (outcome.batches, outcome.acquired) = (compressor.compress(out, compression).await, acquired);
+        (outcome.batches, outcome.acquired) =
+            (compressor.compress(out, compression).await.freeze(), acquired);
         let has_settled = !settled.is_empty();
         if has_settled {
             // If that cannot be replicated, the next leader reads them again.
