@@ -412,6 +412,12 @@ impl Connections {
         self.identity.current().cluster_level
     }
 
+    /// Returns the cluster's id [as peers see it](crate::cluster_ids).
+    #[doc(hidden)]
+    pub fn cluster_id(&self) -> String {
+        self.identity.current().cluster_id.clone().unwrap_or_default()
+    }
+
     /// Returns this node's identity.
     pub(super) fn identity(&self) -> Identity {
         self.identity.current().clone()

@@ -150,10 +150,12 @@ pub fn says_removed(refused: &Status) -> bool {
     refused.metadata().contains_key(REMOVED)
 }
 
-/// Returns the id of a peer's cluster, if the peer refuses a call because this node belongs to another.
+/// Returns the id of a peer's cluster, if the peer refuses a call because this node belongs to another. A
+/// standby has none: it may be about to be promoted like this node.
 pub fn says_other_cluster(refused: &Status) -> Option<&str> {
     let (_, rest) = refused.message().split_once(BELONGS_TO[0])?;
-    Some(rest.split_once(BELONGS_TO[1])?.0).filter(|_| refused.code() == Code::PermissionDenied)
+    Some(rest.split_once(BELONGS_TO[1])?.0)
+        .filter(|id| refused.code() == Code::PermissionDenied && *id != crate::cluster_ids::STANDBY)
 }
 
 /// Returns the cluster's feature level, if a peer refuses a call because this node does not support it.

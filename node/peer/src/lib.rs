@@ -5,6 +5,8 @@
 //! is broken. A fourth connection, for the heartbeats that measure that link, is always direct.
 
 mod clock_check;
+#[doc(hidden)]
+pub mod cluster_ids;
 mod connections;
 mod convert;
 mod dial;

@@ -1,11 +1,15 @@
-//! A shard's side of the archive, which is one more replica: what a leader gives it, and how a state is rebuilt from
-//! that.
+//! A shard's side of the archive, which is one more replica: what a leader gives it, and how a state is rebuilt or a
+//! standby is fed from that.
 
+mod promotion;
 mod rebuild;
+mod sink;
 mod source;
 
 pub use self::{
+    promotion::PromotionEntries,
     rebuild::{RebuildError, Rebuilder},
+    sink::{ArchiveSink, BasePieces, SinkError},
     source::{ArchiveSource, Continuity, Hold, PinnedRecords, SourceError},
 };
 pub use crate::{snapshot::LiveEntries, state::removals::Removal};

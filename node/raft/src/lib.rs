@@ -69,7 +69,7 @@ pub use maintenance::{
 pub use membership::MembershipError;
 #[doc(hidden)]
 pub use membership::forced::{ForceError, ForcedQuorum};
-pub use registry::{OpenGroupsError, RaftGroups, RegistryDeps};
+pub use registry::{OpenGroupsError, RaftGroups, RegistryDeps, StandbyGroups};
 pub use replication::{
     follower::NeedsSnapshot,
     progress::FollowerLag,

@@ -2,6 +2,7 @@
 //! closes them together.
 
 mod opener;
+mod standby;
 mod startup;
 
 use std::{
@@ -32,6 +33,7 @@ use tokio::{
 };
 
 use self::opener::Opener;
+pub use self::standby::StandbyGroups;
 use super::{
     election::{
         leader_hints::LeaderAnnouncement,
@@ -118,6 +120,12 @@ pub enum OpenGroupsError {
     Group(#[from] GroupError),
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Member,
+    Standby,
+}
+
 /// All raft groups of this node.
 pub struct RaftGroups {
     groups: ShardTable<Arc<RaftGroup>>,
@@ -146,9 +154,24 @@ impl RaftGroups {
         dir: &Path,
         open: &OpenStore,
     ) -> Result<Self, OpenGroupsError> {
-        let repairs = deps.repairs.clone();
+        let opened = Self::open_as(Role::Member, deps, dir, open).await?;
+        opened.follow_catalog();
+        Ok(opened)
+    }
+
+    #[boxed]
+    async fn open_as(
+        role: Role,
+        mut deps: RegistryDeps,
+        dir: &Path,
+        open: &OpenStore,
+    ) -> Result<Self, OpenGroupsError> {
+        let (repairs, shard_count) = (deps.repairs.clone(), deps.shard_count);
         let memory = PageMemory::new(deps.page_memory_bytes);
+        // A standby's count has yet to be compared with the archive, and must leave no trace if it is wrong.
+        deps.shard_count = if role == Role::Standby { 0 } else { shard_count };
         let (loaded, checkpoints, was_store_damaged) = startup::load_all(&deps, dir, open, &memory)?;
+        deps.shard_count = shard_count;
         let throttle = Arc::new(Throttle::new(deps.snapshot_bytes_per_s, deps.clock.clone()));
         for (shard, index) in deps.log.damaged() {
             repairs.report(shard, index);
@@ -177,15 +200,23 @@ impl RaftGroups {
             }
             groups.push(group);
         }
-        allow_elections(&groups);
+        match role {
+            Role::Member => allow_elections(&groups),
+            // Nobody has counted on its last write, and the archive has those entries.
+            Role::Standby => groups.iter().for_each(|group| group.eligibility.clear_loss()),
+        }
         let comparisons = start_background(&opener.deps, groups.clone());
-        let (adding, follower) = (TaskGroup::default(), Arc::clone(&opener));
-        adding.spawn(async move {
+        Ok(Self { groups, opener, adding: TaskGroup::default(), comparisons, was_store_damaged })
+    }
+
+    /// Opens the shards that the catalog adds from now on.
+    fn follow_catalog(&self) {
+        let follower = Arc::clone(&self.opener);
+        self.adding.spawn(async move {
             let Err(failure) = follower.follow_catalog().await;
             // Nobody listens once the node is stopping.
             let _ = follower.deps.failures.send(failure);
         });
-        Ok(Self { groups, opener, adding, comparisons, was_store_damaged })
     }
 
     /// One shard's group, once this node has opened it.

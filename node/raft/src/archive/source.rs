@@ -19,12 +19,14 @@ use crate::{
     codec::{
         digest::{Digest, Tally},
         metadata,
+        write_mode::{self, WriteMode},
     },
     group::RaftGroup,
     membership::forced::SKIPPED_TERMS,
     replication::pause::PauseGuard,
     snapshot::{LiveEntries, PinLimits},
     state::{load, removals::Removal, store::ShardStore},
+    types::Body,
 };
 
 /// How long the entries of a cut may take to be committed.
@@ -43,6 +45,8 @@ pub struct SourceError(String);
 pub struct ArchiveSource {
     group: Arc<RaftGroup>,
     term: u64,
+    /// As of before any position that it has given.
+    write_mode: WriteMode,
 }
 
 /// The shard proposes nothing while this lives.
@@ -77,8 +81,11 @@ impl ArchiveSource {
     /// Returns `None` unless this node leads the shard.
     pub fn of(group: &Arc<RaftGroup>) -> Option<Self> {
         let leadership = *group.handle.leadership.current();
-        (leadership.leader == Some(group.node()))
-            .then(|| Self { group: Arc::clone(group), term: leadership.term })
+        (leadership.leader == Some(group.node())).then(|| Self {
+            group: Arc::clone(group),
+            term: leadership.term,
+            write_mode: group.replica().write_mode(),
+        })
     }
 
     /// Makes any replica keep the entries after this index, as it would for a follower that lags.
@@ -104,6 +111,22 @@ impl ArchiveSource {
         };
         let confirmed = time::timeout(COMMIT_WAIT_MAX, Box::pin(confirm)).await;
         confirmed.ok().flatten().ok_or_else(|| failed("its leader has changed, or has no quorum"))
+    }
+
+    /// Returns the archive and the cut that have made the shard read-only.
+    pub fn read_only_since(&self) -> Option<(&str, u64)> {
+        let WriteMode { archive_id, cut, read_only } = &self.write_mode;
+        read_only.then_some((archive_id, *cut))
+    }
+
+    /// Tries to make the shard read-only or writable, on the order of a cut. A later source shows the outcome.
+    pub async fn set_read_only(&self, archive_id: &str, cut: u64, read_only: bool) {
+        let mode = WriteMode { archive_id: archive_id.to_owned(), cut, read_only };
+        // Commands behind the entry would have no effect, so they are made to wait.
+        let _pause = self.group.transfer.pause.begin();
+        let written =
+            self.handle().raft.client_write(Body(write_mode::encode(mode, self.handle().clock.wall_ms())));
+        let _ = time::timeout(COMMIT_WAIT_MAX, Box::pin(written)).await;
     }
 
     /// Returns the index of the newest applied entry.

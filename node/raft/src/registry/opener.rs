@@ -95,20 +95,30 @@ impl Opener {
     }
 
     async fn add(&self, shard: ShardId, founders: &BTreeSet<NodeId>) -> Result<(), AddError> {
+        let group = self.add_passive(shard, founders).await?;
+        // Founders open the shard at the same moment, and would split the vote. They take turns to go first.
+        let order = founders.iter().cycle().skip(shard.get() as usize).take(founders.len());
+        let turn =
+            (0..).zip(order).find(|(_, founder)| **founder == self.deps.node).map_or(0, |(turn, _)| turn);
+        tasks::spawn(allow_election(group, self.deps.timers.election_max * turn));
+        tracing::info!(%shard, "opened an added shard");
+        Ok(())
+    }
+
+    /// Opens a new shard, which does not stand for election.
+    pub(super) async fn add_passive(
+        &self,
+        shard: ShardId,
+        founders: &BTreeSet<NodeId>,
+    ) -> Result<Arc<RaftGroup>, AddError> {
         self.write_first_record(shard, founders).await?;
         let (checkpoints, memory) = (Arc::clone(&self.checkpoints), Arc::clone(&self.memory));
         let loaded = tasks::spawn_blocking(move || load_shard(shard, &checkpoints, &memory)).await??;
         let group = self.start(loaded).await?;
         group.eligibility.clear_loss();
-        // Founders open the shard at the same moment, and would split the vote. They take turns to go first.
-        let order = founders.iter().cycle().skip(shard.get() as usize).take(founders.len());
-        let turn =
-            (0..).zip(order).find(|(_, founder)| **founder == self.deps.node).map_or(0, |(turn, _)| turn);
-        tasks::spawn(allow_election(Arc::clone(&group), self.deps.timers.election_max * turn));
         tasks::spawn(keep_intact(Arc::clone(&group), Arc::clone(&self.deps.transport)));
-        self.groups.push(group);
-        tracing::info!(%shard, "opened an added shard");
-        Ok(())
+        self.groups.push(Arc::clone(&group));
+        Ok(group)
     }
 
     /// Makes the shard durable in the log before it answers any peer. Every later start then opens it, and a lost last
