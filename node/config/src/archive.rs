@@ -22,6 +22,8 @@ pub struct ArchiveConfig {
     pub window: Duration,
     /// The time between two cuts.
     pub interval: Duration,
+    /// The name of the standby that this node belongs to until it is promoted.
+    pub standby: Option<String>,
 }
 
 /// Where an archive is.
@@ -61,6 +63,7 @@ pub(super) struct ArchiveFile {
     ca_file: Option<Spanned<String>>,
     window_s: Option<Spanned<u64>>,
     interval_ms: Option<Spanned<u64>>,
+    standby: Option<Spanned<String>>,
 }
 
 /// A file of which only this section is read.
@@ -82,11 +85,18 @@ impl ArchiveFile {
         let (window_min_s, window_max_s) = (interval_ms / 50, interval_ms * 2_000);
         let window_s = within("window_s", &self.window_s, window_min_s, window_max_s, 2 * 86_400)?;
         let key_file = self.key_file.clone().unwrap_or_else(|| unwritten("archive.key".to_owned()));
+        if let Some(name) = self.standby.as_ref().filter(|name| !is_plain(name.get_ref())) {
+            return refuse(
+                name,
+                "archive.standby is a name of letters, digits, '-', '_' and '.', such as \"west\"",
+            );
+        }
         Ok(ArchiveConfig {
             location: self.check_location(paths)?,
             key_file: paths.resolve("archive.key_file", &key_file)?,
             window: Duration::from_secs(window_s),
             interval: Duration::from_millis(interval_ms),
+            standby: self.standby.clone().map(Spanned::into_inner),
         })
     }
 
@@ -173,6 +183,7 @@ mod tests {
             key_file: "/etc/skein/archive.key".into(),
             window: Duration::from_secs(172_800),
             interval: Duration::from_secs(5),
+            standby: None,
         };
         assert_eq!(parse("url = 'file:///mnt/archive'").unwrap(), expected);
     }
@@ -185,6 +196,7 @@ mod tests {
             ("url = 'file:///a/{node_id}'", "share one archive"),
             ("url = 'file:///a'\nregion = 'eu'", "is for a bucket"),
             ("url = 'file:///a'\nwindow_s = 2", "window_s must be from 100 to"),
+            ("url = 'file:///a'\nstandby = ''", "standby is a name"),
             ("url = 's3://a/../b'", "take letters"),
             ("url = 's3://a/b'", "needs archive.credentials_file"),
             ("url = 's3://a'\nendpoint = 'store:9000'", "must be https://"),

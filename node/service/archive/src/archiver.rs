@@ -1,6 +1,9 @@
 //! A node's part in the archive as a whole: its tasks, its calls and its metrics.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use anyhow::Result;
 use skein_node_config::ArchiveConfig;
@@ -11,6 +14,7 @@ use skein_node_env::{
     telemetry::Metrics,
     watches::UpdateWatch as _,
 };
+use skein_node_raft::archive::ArchiveSource;
 use skein_node_service_base::{Error, ErrorKind, NodeHandles, RequestContext, router::Router};
 use skein_proto::schema::node::{GetArchiveRequest, GetArchiveResponse};
 use tokio::time::{self, Instant};
@@ -20,10 +24,14 @@ use crate::{
     calls::{ArchiveRequest, ArchiveResponse},
     collector,
     coordinator::Coordinator,
+    fence,
     history::History,
     participant::{IDLE_INTERVALS, Participant},
     store::Store,
 };
+
+/// How often a node without an archive looks for shards that a hand-over has left read-only.
+const WRITABLE_CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// The archive's calls, on a node with or without `[archive]`.
 #[derive(Default)]
@@ -37,8 +45,14 @@ pub struct Archiver {
 }
 
 impl NodeArchive {
-    /// Call it once, before the log is first purged.
-    pub fn start(&self, archiver: Archiver, metrics: &Metrics, tasks: &TaskGroup) {
+    /// Call it once, before the log is first purged. `on_fenced` is called if a standby has been promoted.
+    pub fn start(
+        &self,
+        archiver: Archiver,
+        metrics: &Metrics,
+        tasks: &TaskGroup,
+        on_fenced: Box<dyn FnOnce() + Send>,
+    ) {
         let archiver = Arc::clone(self.0.get_or_init(|| Arc::new(archiver)));
         let (lagging, failing) = (Arc::clone(&archiver), Arc::clone(&archiver));
         metrics.register_reading(
@@ -51,11 +65,28 @@ impl NodeArchive {
             "1 while the archive has a problem, which skein cluster status names.",
             move || (!failing.status().problem.is_empty()).into(),
         );
+        let watching = Arc::clone(&archiver);
+        tasks.spawn(async move {
+            Box::pin(watching.wait_fenced()).await;
+            on_fenced();
+        });
         let stopping = tasks.token().clone();
         tasks.spawn_graceful(async move {
             stopping.run_until_cancelled(Box::pin(archiver.run())).await;
             archiver.node.stop();
         });
+    }
+
+    /// Runs on a node without `[archive]`. Removing that section ends a hand-over whose bucket is gone for good.
+    pub async fn keep_writable(handles: Arc<NodeHandles>) {
+        loop {
+            time::sleep(WRITABLE_CHECK_EVERY).await;
+            let mut led: Vec<_> = handles.groups.iter().filter_map(ArchiveSource::of).collect();
+            led.retain(|source| source.read_only_since().is_some());
+            for source in led {
+                source.set_read_only("", 0, false).await;
+            }
+        }
     }
 
     pub async fn get(&self, _: &RequestContext, _: GetArchiveRequest) -> Result<GetArchiveResponse, Error> {
@@ -117,6 +148,30 @@ impl Archiver {
         }
     }
 
+    /// Asks the bucket whenever the catalog's leader has not just found the cluster to be the primary.
+    async fn wait_fenced(&self) {
+        let Participant { handles, config, announced, .. } = &self.node;
+        loop {
+            // Each round reads the keys and the credentials again.
+            let mut store = None;
+            for _ in 0..5 * IDLE_INTERVALS {
+                time::sleep(config.interval / 5).await;
+                if matches!(&*announced.lock(), (last, at) if last.is_primary && at.elapsed() < 2 * config.interval)
+                {
+                    continue;
+                }
+                if store.is_none() {
+                    store = Store::open(handles.connections.env(), config).await.ok();
+                }
+                if let Some(store) = &store
+                    && fence::is_fenced(store, &handles.connections.cluster_id()).await.unwrap_or(false)
+                {
+                    return;
+                }
+            }
+        }
+    }
+
     async fn collect_continually(&self, problem: &Mutex<Option<String>>) {
         let period = bases::period(self.node.config.window, 0);
         let soon = period.min(self.node.config.interval * IDLE_INTERVALS);
@@ -133,7 +188,7 @@ impl Archiver {
     async fn collect(&self) -> Result<()> {
         let Participant { handles, config, .. } = &self.node;
         let history = History::open(Store::open(handles.connections.env(), config).await?).await?;
-        if history.newest.cluster_id != handles.cluster_id {
+        if history.newest.cluster_id != handles.connections.cluster_id() {
             return Ok(());
         }
         collector::collect(&history, config, handles.clock.wall_ms()).await

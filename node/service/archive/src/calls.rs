@@ -43,6 +43,9 @@ pub(crate) struct Announcement {
     /// Each shard's index in it.
     #[prost(btree_map = "uint32, uint64", tag = "3")]
     pub indexes: BTreeMap<u32, u64>,
+    /// Whether this attempt has shown that no standby is promoted or about to be.
+    #[prost(bool, tag = "4")]
+    pub is_primary: bool,
 }
 
 #[derive(Clone, Message)]

@@ -11,7 +11,7 @@ use skein_node_env::clock::millis;
 use skein_node_planted::{Bug, is_planted};
 
 use crate::{
-    format::{self, CUTS, Manifest, TAILS},
+    format::{self, CUTS, Manifest, REPORTS, TAILS},
     history::History,
     participant::IDLE_INTERVALS,
     store::{Store, Unreadable},
@@ -33,12 +33,19 @@ pub(crate) async fn collect(history: &History, config: &ArchiveConfig, now_ms: u
     {
         return Err(error);
     }
+    // A cut that is not whole may be void, and then says nothing about the needs of later ones.
+    let kept = match kept.whole.filter(|_| !kept.is_whole()) {
+        Some(whole) if history.numbers.binary_search(&whole.last).is_err() => return Ok(()),
+        Some(whole) => store.cut(whole.last).await?,
+        None => kept,
+    };
     let needed = kept.oldest_needed();
     let oldest = history.first_where(|cut| cut.oldest_needed() >= needed).await?;
-    let oldest = if oldest.number < kept.number { oldest } else { kept };
+    let may_be_void = !oldest.is_whole() && oldest.cluster_id != kept.cluster_id;
+    let oldest = if oldest.number < kept.number && !may_be_void { oldest } else { kept };
 
     // The cuts go first: readers tell from them what is left.
-    for folder in [CUTS, TAILS] {
+    for folder in [CUTS, TAILS, REPORTS] {
         delete_before(store, folder, needed, &BTreeSet::new()).await?;
     }
     for (shard, at) in &oldest.shards {

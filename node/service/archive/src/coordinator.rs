@@ -10,6 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::future::join_all;
+use skein_node_config::ArchiveConfig;
 use skein_node_env::{clock::millis, lock::Mutex, watches::ReadWatch as _};
 use skein_node_raft::archive::ArchiveSource;
 use skein_node_service_base::{RequestContext, router::Router};
@@ -21,9 +22,9 @@ use tokio::time::{self, Instant};
 
 use crate::{
     calls::{Announcement, ArchiveRequest, ArchiveResponse, Step},
-    format::{CUTS, Cut, WholeCuts},
+    format::{Cut, WholeCuts},
     participant::{IDLE_INTERVALS, Participant},
-    store::Store,
+    store::{Store, if_readable},
 };
 
 /// The limit of a hold, besides two round trips. It doubles with each attempt at a cut.
@@ -38,6 +39,11 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// After a cut that is not whole, so many follow at a fifth of the interval: enough to begin a base and enter it.
 const QUICK_CUTS_MAX: u32 = 5;
 
+/// Returns for how long a primary stays read-only for a hand-over that is not completed.
+pub(crate) fn hand_over_limit(config: &ArchiveConfig) -> Duration {
+    (config.interval * 6).max(Duration::from_secs(10))
+}
+
 /// The coordinator of one term.
 pub(crate) struct Coordinator<'a> {
     node: &'a Participant,
@@ -49,6 +55,8 @@ pub(crate) struct Coordinator<'a> {
     problems: Vec<String>,
     /// A cut whose write has failed. It may still arrive, so its tails must stay, and are not uploaded again.
     unwritten: Option<Cut>,
+    /// The cut that asked for the last hand-over, and when this coordinator first saw it.
+    hand_over: (u64, Instant),
 }
 
 /// The instant of a cut, and the nodes that took part.
@@ -67,7 +75,15 @@ impl<'a> Coordinator<'a> {
         collector_problem: &'a Mutex<Option<String>>,
     ) -> Self {
         let announcement = node.announced.lock().0.clone();
-        Self { node, router, collector_problem, announcement, problems: Vec::new(), unwritten: None }
+        Self {
+            node,
+            router,
+            collector_problem,
+            announcement,
+            problems: Vec::new(),
+            unwritten: None,
+            hand_over: (0, Instant::now()),
+        }
     }
 
     /// Never returns.
@@ -78,9 +94,13 @@ impl<'a> Coordinator<'a> {
             // After any failure the newest cut is read again: a write may have arrived, or that of another leader.
             let taken = self.take_cut(newest.take()).await;
             newest = taken.inspect_err(|error| self.problems.push(format!("{error:#}"))).ok();
+            let is_handing_over = newest.as_ref().is_some_and(|cut| cut.hand_over_cut != 0);
+            self.problems
+                .extend(is_handing_over.then(|| "the cluster is read-only for a hand-over".to_owned()));
+            self.announcement.is_primary = newest.is_some() && !is_handing_over;
             self.announce().await;
             quick_count = if newest.as_ref().is_some_and(Cut::is_whole) { 0 } else { quick_count + 1 };
-            let part = if (1..=QUICK_CUTS_MAX).contains(&quick_count) { 5 } else { 1 };
+            let part = if is_handing_over || (1..=QUICK_CUTS_MAX).contains(&quick_count) { 5 } else { 1 };
             time::sleep_until(begun + self.node.config.interval / part).await;
         }
     }
@@ -110,13 +130,23 @@ impl<'a> Coordinator<'a> {
             }
             return Err(refusal);
         }
-        let next = following(&previous, &held, uploads.into_values(), 2 * idle_ms);
+        let next = Cut {
+            feature_level: self.node.handles.groups.catalog().feature_level().get(),
+            initial_shard_count: self.node.handles.shard_count,
+            hand_over_cut: self.unexpired(previous.hand_over_cut),
+            ..following(&previous, &held, uploads.into_values(), 2 * idle_ms)
+        };
         self.problems
             .extend(next.absent_shards.first().map(|shard| format!("shard {shard} has no working leader")));
         self.problems
             .extend(next.shards_without_base().next().map(|shard| format!("shard {shard} is being copied")));
-        let is_same = (&next.shards, &next.absent_shards) == (&previous.shards, &previous.absent_shards);
+        let is_same = (&next.shards, &next.absent_shards, next.hand_over_cut)
+            == (&previous.shards, &previous.absent_shards, previous.hand_over_cut);
         let newest = if is_same && held.time_ms.abs_diff(previous.time_ms) < idle_ms {
+            // A promotion may have written the next cut. A busy cluster learns that when its own write fails.
+            if if_readable(self.node.store_with(&previous).await?.cut(next.number).await)?.is_some() {
+                return self.find_newest().await;
+            }
             previous
         } else {
             let write = async { self.node.store_with(&previous).await?.write_cut(&next).await };
@@ -125,6 +155,14 @@ impl<'a> Coordinator<'a> {
         };
         self.note(&newest, if newest.is_whole() { held.time_ms } else { 0 });
         Ok(newest)
+    }
+
+    /// Returns 0 for a hand-over that has taken too long: its command may have been killed.
+    fn unexpired(&mut self, hand_over_cut: u64) -> u64 {
+        if self.hand_over.0 != hand_over_cut {
+            self.hand_over = (hand_over_cut, Instant::now());
+        }
+        if self.hand_over.1.elapsed() < hand_over_limit(&self.node.config) { hand_over_cut } else { 0 }
     }
 
     /// Refuses uploads that must not become a cut.
@@ -155,13 +193,12 @@ impl<'a> Coordinator<'a> {
         let (handles, known) = (&self.node.handles, self.announcement.cut);
         let env = handles.connections.env();
         let store = Store::open(env, &self.node.config).await?;
-        let mut listed = store.list(CUTS, known).await?;
-        if listed.is_empty() && known > 0 {
-            listed = store.list(CUTS, 0).await?;
+        let newest = store.newest_cut(known).await?;
+        if newest.as_ref().map_or(0, |newest| newest.number) < known {
             self.announcement = Announcement::default();
         }
-        let Some((number, _)) = listed.last() else {
-            let (cluster_id, archive_id) = (handles.cluster_id.clone(), env.random().name());
+        let Some(newest) = newest else {
+            let (cluster_id, archive_id) = (handles.connections.cluster_id(), env.random().name());
             let first =
                 Cut { number: 1, cluster_id, archive_id, time_ms: handles.clock.wall_ms(), ..Cut::default() };
             store.probe().await?;
@@ -169,10 +206,9 @@ impl<'a> Coordinator<'a> {
             tracing::info!("a new archive is begun");
             return Ok(first);
         };
-        let newest = store.cut(*number).await?;
         let owner = &newest.cluster_id;
         ensure!(
-            *owner == handles.cluster_id,
+            *owner == handles.connections.cluster_id(),
             "the archive belongs to the cluster {owner}; use another archive.url"
         );
         store.probe().await?;
@@ -219,7 +255,7 @@ impl<'a> Coordinator<'a> {
 
     /// Notes the newest cut, and a time to which the archive can restore the whole cluster.
     fn note(&mut self, cut: &Cut, restorable_at_ms: u64) {
-        let Announcement { status, cut: number, indexes } = &mut self.announcement;
+        let Announcement { status, cut: number, indexes, .. } = &mut self.announcement;
         if restorable_at_ms > status.restorable_at_ms
             || status.restorable_at_ms > self.node.handles.clock.wall_ms()
         {
@@ -293,8 +329,7 @@ fn following(
     pause_max_ms: u64,
 ) -> Cut {
     let (number, time_ms, absent_shards) = (previous.number + 1, held.time_ms, held.shards.clone());
-    let mut cut =
-        Cut { number, time_ms, absent_shards, tails: Vec::new(), removals: Vec::new(), ..previous.clone() };
+    let mut cut = Cut { time_ms, absent_shards, ..previous.repeated() };
     for upload in uploads {
         cut.absent_shards.retain(|shard| !upload.shards.contains_key(shard));
         cut.shards.extend(upload.shards);

@@ -1,13 +1,25 @@
 //! The names and contents of the archive's objects. `docs/contribute/archive-format.md` describes them.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
+use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use prost::Message;
-use skein_node_storage::log::EntryId;
+use skein_node_storage::{
+    checkpoint::StoredRecord,
+    log::{self, EntryId, Parts, RetainedEntry},
+};
 
 pub(crate) const CUTS: &str = "cuts";
 pub(crate) const TAILS: &str = "tails";
+pub(crate) const REPORTS: &str = "standbys";
+pub(crate) const PROMOTIONS: &str = "promotions";
+
+/// How many nodes of a standby have each message shard.
+const STANDBY_REPLICAS: usize = 3;
 
 /// One instant of the cluster, and where to find each shard's state at it. Only a cut makes other objects count.
 #[derive(Clone, PartialEq, Message)]
@@ -38,6 +50,77 @@ pub struct Cut {
     /// The newest unbroken run of whole cuts up to this one.
     #[prost(message, optional, tag = "10")]
     pub(crate) whole: Option<WholeCuts>,
+    /// No entry up to this cut needs a higher level.
+    #[prost(uint32, tag = "11")]
+    pub(crate) feature_level: u32,
+    /// The number of message shards that the cluster was formed with.
+    #[prost(uint32, tag = "12")]
+    pub(crate) initial_shard_count: u32,
+    /// The cut that has asked for a hand-over, while one is under way; otherwise 0.
+    #[prost(uint64, tag = "13")]
+    pub(crate) hand_over_cut: u64,
+    /// The newest promotion up to this cut.
+    #[prost(message, optional, tag = "14")]
+    pub(crate) promotion: Option<Promotion>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Promotion {
+    /// The cut whose tail gives the shards to the standby.
+    #[prost(uint64, tag = "1")]
+    pub cut: u64,
+    /// The cut that it continues. Those in between are void.
+    #[prost(uint64, tag = "2")]
+    pub follows_cut: u64,
+    /// The names of the promoted data directories, by node.
+    #[prost(btree_map = "uint64, string", tag = "3")]
+    pub directories: BTreeMap<u64, String>,
+    /// Unless it was a hand-over, the time of the cut that it continues.
+    #[prost(uint64, optional, tag = "4")]
+    pub lost_after_ms: Option<u64>,
+}
+
+/// The state of a standby's node.
+#[derive(Clone, PartialEq, Message)]
+pub struct Report {
+    #[prost(string, tag = "1")]
+    pub standby: String,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    #[prost(string, tag = "3")]
+    pub(crate) directory: String,
+    #[prost(btree_map = "uint64, message", tag = "4")]
+    pub(crate) members: BTreeMap<u64, Member>,
+    #[prost(uint64, tag = "5")]
+    pub time_ms: u64,
+    /// The newest cut that it has applied, and that cut's time; 0 until it has caught up after its start.
+    #[prost(uint64, tag = "6")]
+    pub cut: u64,
+    #[prost(uint64, tag = "7")]
+    pub cut_time_ms: u64,
+    /// How often a replica has had the primary's digest since the start.
+    #[prost(uint64, tag = "8")]
+    pub compared_count: u64,
+    /// Why it does not follow; empty if it does.
+    #[prost(string, tag = "9")]
+    pub problem: String,
+    /// The members that it cannot call.
+    #[prost(uint64, repeated, tag = "10")]
+    pub unreachable: Vec<u64>,
+    /// Set in its last report.
+    #[prost(bool, tag = "11")]
+    pub is_promoted: bool,
+}
+
+/// A node's addresses.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Member {
+    #[prost(string, tag = "1")]
+    pub grpc: String,
+    #[prost(string, tag = "2")]
+    pub http: String,
+    #[prost(string, tag = "3")]
+    pub clients: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -72,6 +155,9 @@ pub(crate) struct ShardCut {
     pub digest_index: u64,
     #[prost(fixed64, tag = "7")]
     pub digest: u64,
+    /// Whether the current hand-over has made it read-only, so that it has confirmed nothing after this position.
+    #[prost(bool, tag = "8")]
+    pub is_read_only: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -179,11 +265,24 @@ impl Cut {
             && self.shards_without_base().next().is_none()
     }
 
+    /// Returns the next cut, with the same state and nothing of its own.
+    pub(crate) fn repeated(&self) -> Self {
+        let mut next =
+            Self { number: self.number + 1, tails: Vec::new(), removals: Vec::new(), ..self.clone() };
+        next.shards.values_mut().for_each(|shard| shard.is_read_only = false);
+        next
+    }
+
+    /// Returns the shards up to the first that is missing. Any later one is still being formed, and has no queues.
+    pub(crate) fn consecutive_shards(&self) -> Vec<(u32, &ShardCut)> {
+        (0..).map_while(|shard| Some((shard, self.shards.get(&shard)?))).collect()
+    }
+
     pub(crate) fn shards_without_base(&self) -> impl Iterator<Item = u32> {
         self.shards.iter().filter(|(_, shard)| shard.base.is_none()).map(|(id, _)| *id)
     }
 
-    /// Returns the oldest cut whose tails this one or any later one needs. It never falls from cut to cut.
+    /// Returns the oldest cut whose tails this one or any later one needs. It falls only after void cuts.
     pub(crate) fn oldest_needed(&self) -> u64 {
         let needed = |shard: &ShardCut| shard.base.as_ref().map_or(shard.since_cut, |base| base.cut);
         self.shards.values().map(needed).fold(self.number, u64::min)
@@ -193,6 +292,49 @@ impl Cut {
 impl ShardCut {
     pub(crate) const fn last(&self) -> EntryId {
         EntryId { term: self.term, index: self.index }
+    }
+}
+
+impl Promotion {
+    pub(crate) fn names(&self, node: &Report) -> bool {
+        self.directories.get(&node.node_id) == Some(&node.directory)
+    }
+}
+
+impl Report {
+    /// Returns the standby's nodes that have a shard. They take turns, so that an added shard moves no other.
+    pub(crate) fn voters(&self, shard: u32) -> BTreeSet<u64> {
+        let count = if shard == 0 { self.members.len() } else { STANDBY_REPLICAS };
+        self.members.keys().copied().cycle().skip(shard as usize * count).take(count).collect()
+    }
+
+    /// Addresses may differ, since nodes may reach each other by different ones.
+    pub(crate) fn has_members_of(&self, other: &Self) -> bool {
+        self.members.keys().eq(other.members.keys())
+    }
+}
+
+impl Entries {
+    /// Returns those of a tail.
+    pub(crate) fn into_whole(self) -> Vec<log::Entry> {
+        self.entries
+            .into_iter()
+            .map(|Entry { index, term, payload, .. }| log::Entry { index, term, payload })
+            .collect()
+    }
+
+    /// Returns those of a pack.
+    pub(crate) fn into_parts(self) -> Result<Vec<RetainedEntry>> {
+        let entries = self.entries.into_iter().map(|Entry { index, term, parts, .. }| {
+            Some(RetainedEntry { index, term, parts: Parts::new(parts.into_iter().collect())? })
+        });
+        entries.collect::<Option<_>>().context("a pack is malformed")
+    }
+}
+
+impl Records {
+    pub(crate) fn into_pairs(self) -> Vec<StoredRecord> {
+        self.keys.into_iter().zip(self.values).collect()
     }
 }
 

@@ -3,11 +3,12 @@
 use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, Result, anyhow};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use skein_proto::partitions;
 
 use crate::{
     format::{CUTS, Cut, Removal},
-    store::{Store, Unreadable, if_readable},
+    store::{DOWNLOADS_MAX, Store, Unreadable, if_readable},
 };
 
 /// The purges of a queue's partitions belong together if they are at most this far apart.
@@ -128,6 +129,25 @@ impl History {
     async fn kept(&self, number: u64) -> Result<Option<Cut>> {
         if number < self.oldest.number { Ok(None) } else { self.store.cut(number).await.map(Some) }
     }
+}
+
+/// Returns the tails of the wanted cuts that lead to the last one, in order: the cut of each, and their names.
+pub(crate) async fn tails(
+    store: &Store,
+    cuts: RangeInclusive<u64>,
+    is_wanted: &(dyn Fn(&Cut) -> bool + Sync),
+) -> Result<(Vec<u64>, Vec<String>)> {
+    let (mut cuts, mut tails) =
+        (stream::iter(cuts).map(|number| store.cut(number)).buffered(DOWNLOADS_MAX), Vec::new());
+    while let Some(cut) = cuts.try_next().await? {
+        if let Some(promotion) = cut.promotion.as_ref().filter(|promotion| promotion.cut == cut.number) {
+            tails.retain(|(number, _)| *number <= promotion.follows_cut);
+        }
+        if is_wanted(&cut) {
+            tails.extend(cut.tails.into_iter().map(|name| (cut.number, name)));
+        }
+    }
+    Ok(tails.into_iter().unzip())
 }
 
 /// Returns the first of these cuts that can be read, or else the error of the first.

@@ -8,6 +8,8 @@
 //! | [`bases`] | uploads a shard's checkpoint and its live messages |
 //! | [`collector`] | deletes what no cut of the window needs |
 //! | [`restore`], [`mod@verify`] | rebuild the shards at a cut, and check all objects, without a cluster |
+//! | [`standby`], [`reports`] | on a standby's node, follow the cuts and report on that |
+//! | [`promotion`], [`fence`] | hand the cluster to a standby, and stop the former primary |
 //! | [`history`] | finds cuts, and the purges and deletions in them |
 //! | [`store`], [`buckets`] | sealed objects in S3 or a folder |
 //! | [`mod@format`], [`seal`], [`calls`] | the stored messages, their encryption, and the calls between nodes |
@@ -26,20 +28,28 @@ mod buckets;
 mod calls;
 mod collector;
 mod coordinator;
+mod fence;
 mod format;
 mod history;
 mod participant;
+mod promotion;
+mod reports;
 mod restore;
 mod seal;
+mod standby;
 mod store;
 mod verify;
 
 pub use self::{
     archiver::{Archiver, NodeArchive},
     calls::ArchiveRequest,
-    format::Cut,
+    fence::has_successor,
+    format::{Cut, Report},
     history::{History, QueueRemoval},
+    promotion::{Promoted, PromotionMode, promote},
+    reports::standby_reports,
     restore::{Restored, Target},
+    standby::{Standby, StandbyNode},
     store::{Store, Unreadable},
     verify::{Verification, verify},
 };

@@ -160,6 +160,7 @@ impl Participant {
             if let Some(mark) = source.digest_up_to(last.index) {
                 (next.digest_index, next.digest) = mark;
             }
+            next.is_read_only = follow_hand_over(&source, previous).await;
             response.shards.insert(shard, next);
         }
         response.tails = tails.finish().await?;
@@ -207,6 +208,21 @@ impl Participant {
         ensure!(round.id == id, "another cut has begun");
         Ok(change(&mut round))
     }
+}
+
+/// Makes a shard read-only during a hand-over, and writable otherwise. Returns whether it already was read-only for it.
+async fn follow_hand_over(source: &ArchiveSource, cut: &Cut) -> bool {
+    let (is_wanted, since) = (cut.hand_over_cut != 0, source.read_only_since());
+    // A late entry can still undo the order of an earlier hand-over, but not that of this one.
+    let is_current =
+        since.is_some_and(|(archive, since)| archive == cut.archive_id && since >= cut.hand_over_cut);
+    if is_wanted && (is_current || is_planted(Bug::HandOverKeepsWriting)) {
+        return true;
+    }
+    if is_wanted || since.is_some() {
+        source.set_read_only(&cut.archive_id, cut.number, is_wanted).await;
+    }
+    false
 }
 
 fn at(EntryId { term, index }: EntryId, rest: ShardCut) -> ShardCut {

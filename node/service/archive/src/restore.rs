@@ -3,21 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
-use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use prost::Message;
+use futures::TryStreamExt as _;
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::{Section, archive::Rebuilder};
-use skein_node_storage::log::{self, Parts, RetainedEntry};
+use skein_node_storage::log;
 use skein_proto::ids::ShardId;
 
 use crate::{
-    format::{Cut, Entries, Entry, Manifest, ManifestRef, Records, Removal, ShardCut},
-    history::{History, QueueRemoval},
+    format::{Cut, Entries, Manifest, ManifestRef, Records, Removal, ShardCut},
+    history::{self, History, QueueRemoval},
     store::Store,
 };
-
-/// How many objects are downloaded at once.
-pub(crate) const DOWNLOADS_MAX: usize = 8;
 
 /// The position to which each shard is restored.
 pub struct Target {
@@ -106,19 +102,16 @@ impl Target {
             target.stop_if_due(*shard, into, &mut digests)?;
         }
         let first_cut = self.shards.values().map(|target| target.base.cut).fold(self.last_cut, u64::min);
-        let cuts =
-            stream::iter(first_cut..=self.last_cut).map(|number| store.cut(number)).buffered(DOWNLOADS_MAX);
-        let tails =
-            cuts.map_ok(|cut| cut.tails.into_iter().map(|name| (cut.number, name)).collect::<Vec<_>>());
-        let tails = tails.try_concat().await?;
-        let mut objects = download::<Entries>(store, tails.iter().map(|(_, name)| name));
-        for (number, _) in &tails {
-            for Entries { shard, entries } in objects.try_next().await?.unwrap_or_default() {
+        let (numbers, names) = history::tails(store, first_cut..=self.last_cut, &|_| true).await?;
+        let mut objects = store.download::<Entries>(names);
+        for number in numbers {
+            for chunk in objects.try_next().await?.unwrap_or_default() {
+                let shard = chunk.shard;
                 // Older tails may have entries that a recovery has replaced since.
-                let Some(target) = self.shards.get(&shard).filter(|target| target.base.cut <= *number) else {
+                let Some(target) = self.shards.get(&shard).filter(|target| target.base.cut <= number) else {
                     continue;
                 };
-                let entries = target.select(entries, into.last_index(ShardId::new(shard)));
+                let entries = target.select(chunk.into_whole(), into.last_index(ShardId::new(shard)));
                 for run in entries.split_inclusive(|entry| entry.index == target.stop.0) {
                     into.append(ShardId::new(shard), run.to_vec()).await?;
                     target.stop_if_due(shard, into, &mut digests)?;
@@ -160,10 +153,8 @@ impl ShardTarget {
     }
 
     /// Returns the entries after an index that lead to this position.
-    fn select(&self, entries: Vec<Entry>, after: u64) -> Vec<log::Entry> {
-        let wanted = entries.into_iter().filter(|entry| after < entry.index && entry.index <= self.index);
-        let mut wanted: Vec<_> =
-            wanted.map(|Entry { index, term, payload, .. }| log::Entry { index, term, payload }).collect();
+    fn select(&self, mut wanted: Vec<log::Entry>, after: u64) -> Vec<log::Entry> {
+        wanted.retain(|entry| after < entry.index && entry.index <= self.index);
         if let Some((last, count)) =
             wanted.last_mut().filter(|last| last.index == self.index).zip(self.command_count)
         {
@@ -190,28 +181,17 @@ impl ShardTarget {
 
 async fn load_base(store: &Store, shard: ShardId, base: &ManifestRef, into: &Rebuilder) -> Result<()> {
     let Manifest { packs, position, records } = store.read(&base.name).await?;
-    let mut objects = download::<Entries>(store, packs.iter().map(|pack| &pack.name));
+    let mut objects = store.download::<Entries>(packs.into_iter().map(|pack| pack.name).collect());
     while let Some(chunks) = objects.try_next().await? {
-        let entries =
-            chunks.into_iter().flat_map(|chunk| chunk.entries).map(|Entry { index, term, parts, .. }| {
-                Some(RetainedEntry { index, term, parts: Parts::new(parts.into_iter().collect())? })
-            });
-        into.add_parts(shard, &entries.collect::<Option<Vec<_>>>().context("a pack is malformed")?).await?;
+        let entries = chunks.into_iter().map(Entries::into_parts).collect::<Result<Vec<_>>>()?;
+        into.add_parts(shard, &entries.concat()).await?;
     }
     // An empty state has a position, but may have no records.
     into.add_records(shard, &position, Vec::new())?;
-    let mut objects = download::<Records>(store, records.iter());
+    let mut objects = store.download::<Records>(records);
     while let Some(chunks) = objects.try_next().await? {
-        let records = chunks.into_iter().flat_map(|Records { keys, values }| keys.into_iter().zip(values));
+        let records = chunks.into_iter().flat_map(Records::into_pairs);
         into.add_records(shard, &position, records.collect())?;
     }
     Ok(())
-}
-
-/// Returns the chunks of each of these objects, in order.
-fn download<'a, M: Message + Default + 'static>(
-    store: &'a Store,
-    names: impl Iterator<Item = &'a String>,
-) -> impl Stream<Item = Result<Vec<M>>> + Unpin {
-    stream::iter(names).map(|name| store.chunks(name)).buffered(DOWNLOADS_MAX)
 }

@@ -4,6 +4,10 @@ use std::{io, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 use prost::Message;
 use skein_node_config::{ArchiveConfig, ArchiveLocation};
 use skein_node_env::{Env, bucket::Bucket, disk, random::Random, tasks};
@@ -12,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     buckets,
-    format::{self, Cut},
+    format::{self, CUTS, Cut},
     seal::{Fault, Keys, Sealer},
 };
 
@@ -24,6 +28,9 @@ const LIST_TIME_MAX: Duration = Duration::from_secs(1_800);
 
 /// S3 deletes this many objects with one request.
 const DELETES_MAX: usize = 1_000;
+
+/// How many objects are downloaded at once.
+pub(crate) const DOWNLOADS_MAX: usize = 8;
 
 /// The archive's bucket with its keys. Cheap to clone.
 #[derive(Clone)]
@@ -132,6 +139,15 @@ impl Store {
         Ok(tasks::spawn_blocking(open).await?.map_err(unreadable)?)
     }
 
+    /// Returns the chunks of each of these objects, in order.
+    pub(crate) fn download<M: Message + Default + 'static>(
+        &self,
+        names: Vec<String>,
+    ) -> BoxStream<'static, Result<Vec<M>>> {
+        let reads = stream::repeat(self.clone()).zip(stream::iter(names));
+        reads.map(|(store, name)| async move { store.chunks(&name).await }).buffered(DOWNLOADS_MAX).boxed()
+    }
+
     /// Reads an object of one chunk.
     pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M> {
         Ok(self
@@ -145,12 +161,26 @@ impl Store {
         self.read(&format::cut_name(number)).await
     }
 
+    /// Returns the newest cut. The listing begins at a known one, unless that is gone.
+    pub(crate) async fn newest_cut(&self, known: u64) -> Result<Option<Cut>> {
+        let mut listed = self.list(CUTS, known).await?;
+        if listed.is_empty() && known > 0 {
+            listed = self.list(CUTS, 0).await?;
+        }
+        let Some((number, _)) = listed.last() else { return Ok(None) };
+        self.cut(*number).await.map(Some)
+    }
+
     /// Writes a cut, unless another of its number is there.
     pub(crate) async fn write_cut(&self, cut: &Cut) -> Result<()> {
-        let name = format::cut_name(cut.number);
-        let mut sealer = self.keys.seal(&name, &self.random);
-        sealer.push(&cut.encode_to_vec());
-        let created = within(CALL_TIME_MAX, self.bucket.create(&name, sealer.finish())).await;
+        self.write(&format::cut_name(cut.number), cut).await
+    }
+
+    /// Writes an object of one chunk, unless the name is taken.
+    pub(crate) async fn write(&self, name: &str, chunk: &impl Message) -> Result<()> {
+        let mut sealer = self.keys.seal(name, &self.random);
+        sealer.push(&chunk.encode_to_vec());
+        let created = within(CALL_TIME_MAX, self.bucket.create(name, sealer.finish())).await;
         created.with_context(|| format!("the archive's object {name} cannot be written"))
     }
 

@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use futures::{StreamExt as _, stream};
 
-use crate::{format::Manifest, history::History, restore::DOWNLOADS_MAX, store::Unreadable};
+use crate::{
+    format::Manifest,
+    history::History,
+    store::{DOWNLOADS_MAX, Unreadable},
+};
 
 #[derive(Debug, Default)]
 pub struct Verification {

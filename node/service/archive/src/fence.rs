@@ -1,0 +1,43 @@
+//! Tells a former primary that a standby has taken its place.
+//!
+//! The chain of cuts says so first, but cuts are collected. So each promotion also leaves an object for good, whose
+//! name the former primary can derive. The successor serves nobody before that is stored.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use skein_node_config::ArchiveConfig;
+use skein_node_env::Env;
+use skein_node_peer::cluster_ids;
+use skein_node_planted::{Bug, is_planted};
+use tokio::time;
+
+use crate::{
+    format::PROMOTIONS,
+    store::{Store, if_readable},
+};
+
+/// How long a start waits for the bucket. The running node asks again.
+const START_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Whether the archive says at once that this cluster has a successor.
+pub async fn has_successor(env: &Env, config: &ArchiveConfig, cluster_id: &str) -> bool {
+    let asked = async { is_fenced(&Store::open(env, config).await?, cluster_id).await };
+    matches!(time::timeout(START_WAIT_MAX, Box::pin(asked)).await, Ok(Ok(true)))
+}
+
+pub(crate) async fn is_fenced(store: &Store, cluster_id: &str) -> Result<bool> {
+    Ok(exists(store, &cluster_ids::successor(cluster_id)).await? && !is_planted(Bug::PrimaryNotFenced))
+}
+
+/// Fences the predecessor of this cluster.
+pub(crate) async fn write(store: &Store, cluster_id: &str) -> Result<()> {
+    match store.write(&format!("{PROMOTIONS}/{cluster_id}"), &()).await {
+        Err(error) if !exists(store, cluster_id).await? => Err(error),
+        _ => Ok(()),
+    }
+}
+
+async fn exists(store: &Store, cluster_id: &str) -> Result<bool> {
+    Ok(if_readable(store.read::<()>(&format!("{PROMOTIONS}/{cluster_id}")).await)?.is_some())
+}
