@@ -289,11 +289,7 @@ impl DataDir {
     /// # Errors
     /// See [`name`](Self::name).
     pub fn name_from(&self, random: &Random) -> Result<String, DataDirError> {
-        let unlisted = |source| DataDirError::Io { dir: self.dir.clone(), doing: "list it", source };
-        let entries = self.disk.list(&self.dir).map_err(unlisted)?;
-        if entries.iter().any(|entry| [LOG_DIR, CHECKPOINT_DIR].contains(&entry.as_str())) {
-            return Err(DataDirError::NotEmpty { dir: self.dir.clone() });
-        }
+        self.check_empty()?;
         let file = self.dir.join(NAME_FILE);
         if let Some(text) = self.read(&file, "read joining.json in it")? {
             return serde_json::from_str(&text).map_err(|source| DataDirError::Unreadable { file, source });
@@ -301,6 +297,24 @@ impl DataDir {
         let name = random.name();
         self.write(NAME_FILE, &format!("{name:?}\n"), "write joining.json in it")?;
         Ok(name)
+    }
+
+    /// Refuses a directory with a log or a checkpoint.
+    pub(crate) fn check_empty(&self) -> Result<(), DataDirError> {
+        let unlisted = |source| DataDirError::Io { dir: self.dir.clone(), doing: "list it", source };
+        let entries = self.disk.list(&self.dir).map_err(unlisted)?;
+        if entries.iter().any(|entry| [LOG_DIR, CHECKPOINT_DIR].contains(&entry.as_str())) {
+            return Err(DataDirError::NotEmpty { dir: self.dir.clone() });
+        }
+        Ok(())
+    }
+
+    pub(crate) fn read_text(&self, file: &str) -> Result<Option<String>, DataDirError> {
+        self.read(&self.dir.join(file), "read a file in it")
+    }
+
+    pub(crate) fn write_text(&self, file: &str, text: &str) -> Result<(), DataDirError> {
+        self.write(file, text, "write a file in it")
     }
 
     /// Returns the member list that was saved last, which is empty if none was.

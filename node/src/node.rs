@@ -3,11 +3,13 @@
 //! Starting: data directory → cluster joined, if it exists → gRPC listeners (answer Hello) → cluster bootstrapped or
 //! found → log → raft groups → shards → service → HTTP, AMQP and Kafka. Stopping: AMQP connections close → streams
 //! end with a hint → leaders move → listeners close → groups stop → controllers stop → log closes.
+//! A [standby] waits after its raft groups until it is promoted.
 
 mod acceptor;
 mod connection;
 mod connection_limit;
 mod controllers;
+mod fence;
 mod handshake_queue;
 mod http_api;
 mod initial_groups;
@@ -21,10 +23,12 @@ mod pending;
 pub(crate) mod ports;
 mod proxy_protocol;
 mod removal;
+mod replicas;
 mod saved_members;
 mod security;
 mod services;
 mod serving;
+mod standby;
 #[cfg(test)]
 mod tests;
 
@@ -38,20 +42,17 @@ use skein_node_auth::{AuthConfigError, Authenticator};
 use skein_node_config::{Config, NodeConfig};
 use skein_node_env::{
     Env,
-    free_space::{self, DiskState},
+    free_space::DiskState,
     tasks::{self, TaskGroup},
     watches::ReadWatch as _,
 };
-use skein_node_peer::{ClockCheck, Connections, Identity, PeerService, PeerTransport, Verdict};
-use skein_node_raft::{
-    GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
-    Transport,
-};
+use skein_node_peer::{ClockCheck, Connections, Identity, PeerService, Verdict, cluster_ids};
+use skein_node_raft::{GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RepairSource};
 use skein_node_service::{Admission, NodeHandles, RoutingTables, ServiceSlot, WriteBacklog};
 use skein_node_shard::ShardServers;
 use skein_node_storage::{
     checkpoint::{Checkpoints, OpenStore},
-    log::{Log, LogFailure, LogOptions, OpenError},
+    log::{Log, LogFailure, OpenError},
 };
 use skein_node_tls::TlsError;
 use skein_proto::{features::FeatureLevel, ids::NodeId};
@@ -59,11 +60,16 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::{
-    controllers::Controllers, listeners::Listeners, local::LocalNode, services::services,
+    controllers::Controllers,
+    listeners::Listeners,
+    local::LocalNode,
+    replicas::{OpenReplicas, Origin, ReplicaOpener},
+    services::services,
     serving::ServiceDeps,
+    standby::StandbyDir,
 };
 use crate::{
-    bootstrap::{self, BootstrapError},
+    bootstrap::BootstrapError,
     datadir::{DataDir, DataDirError, NodeIdentity},
     joining::{self, JoinError},
 };
@@ -193,11 +199,12 @@ pub struct Node {
     background: TaskGroup,
     failures: mpsc::UnboundedReceiver<NodeFailure>,
     dir: DataDir,
+    origin: Origin,
 }
 
 impl Node {
     /// Starts a node, and returns once it takes calls, if only to answer that it is not up to date yet. A node without
-    /// a cluster joins one with `token`.
+    /// a cluster joins one with `token`. For a standby, this returns after its promotion.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -229,53 +236,45 @@ impl Node {
         let env = env.with_unchecked_clock();
         let mut sockets = listeners::bind(&env, &node_config).await?;
         let owner = joining::join_node(&env, &mut node_config, token, &dir).await?;
-        let (config, local) = (&node_config.base, LocalNode::new(&node_config.base, owner));
-        let (identity, identity_watch) = watch::channel(local.identity(&node_config, dir.feature_level()));
+        fence::check(&env, &node_config, &dir, owner.as_ref()).await?;
+        let standby = StandbyDir::open(&env, &node_config, &dir, owner.as_ref())?;
+        let (config, local) = (&node_config, LocalNode::new(&node_config.base, owner));
+        let (identity, identity_watch) = watch::channel(local.identity(config, dir.feature_level()));
         let background = TaskGroup::default();
-        let (tls, ports) = security::load_tls(&env, &node_config, local.node, &background)?;
-        let authenticator = Authenticator::new(&env, &node_config.auth)?;
-        let listeners = Listeners::new(ports, node_config.connections_max);
+        let (tls, ports) = security::load_tls(&env, config, local.node, &background)?;
+        let authenticator = Authenticator::new(&env, &config.auth)?;
+        let listeners = Listeners::new(ports, config.connections_max);
         let links = Connections::with_tls(env.clone(), local.members.clone(), identity.subscribe(), tls)?;
         let connections = Arc::new(dir.attach_peer_records(links, identity.clone())?);
-        local.report_listeners(&node_config, &connections);
-        let (disk_state, disk_watch) = watch::channel(DiskState::default());
-        let late = LateParts { service: ServiceSlot::new(&node_config.auth), ..LateParts::default() };
-        let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
+        local.report_listeners(config, &connections);
+        let late = LateParts { service: ServiceSlot::new(&config.auth), ..LateParts::default() };
+        let peers = late.peer_service(&env, &identity_watch, listeners.closed());
         let (peers, slot) = (peers.with_connections(&connections), &late.service);
         let (services, health) =
-            services(peers, &connections, &identity_watch, slot, &node_config, listeners.closed()).await;
+            services(peers, &connections, &identity_watch, slot, config, listeners.closed()).await;
         listeners.serve_grpc(&mut sockets, &services, &connections, slot.clone());
 
-        let mut owner = match local.owner.clone() {
-            Some(owner) if owner.has_joined() => owner,
-            owner => bootstrap::join(config, local.node, owner, &dir, &connections, &identity).await?,
+        let (failed, mut failures) = mpsc::unbounded_channel();
+        let (tasks, connections, late) = (&background, &connections, &late);
+        let opener =
+            ReplicaOpener { config, dir: &dir, store, local, identity, connections, late, tasks, failed };
+        let replicas = match standby {
+            Some(of) => {
+                Box::pin(standby::follow(&opener, of, (&listeners, &mut sockets), &mut failures)).await?
+            }
+            None => Box::pin(opener.open()).await?,
         };
-        let (failed, failures) = mpsc::unbounded_channel();
-        let (is_founding, repairs) = (!owner.has_log && !owner.has_joined(), Repairs::default());
-        let log = open_log(&env, config, &dir, &mut owner, failed.clone())?;
-        // Peers may need it to open their groups. Each part is set only here, so that cannot fail.
-        let _ = late.repair_source.set(RepairSource::new(&log, &repairs));
-        background.spawn(watch_disk(&env, config, &log, disk_state));
-        let transport: Arc<dyn Transport> = Arc::new(PeerTransport::new(Arc::clone(&connections)));
-        let peers = Peers { transport: &transport, connections: &connections, local: &local, dir: &dir };
-        let parts = registry_deps(config, &owner, &log, repairs, peers, disk_watch.clone(), failed.clone());
-        late.check_peers(&connections, &owner, &log, &background).await?;
-        let groups = removal::open_groups(parts, store, &connections, &dir, &config.data_dir, &owner).await?;
-        local.check_joined_addresses(&node_config, &groups)?;
-        late.serve_groups(&groups, &owner).await?;
 
         let stopping = CancellationToken::new();
-        let watches = Watches { disk: disk_watch, stopping: flag_of(stopping.clone()) };
-        let controllers =
-            Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
-        let handles =
-            build_handles(&node_config, controllers, &groups, &log, connections, transport, watches);
-        let serving = ServiceDeps { authenticator, slot: slot.clone(), health, is_founding, owner: &owner };
-        let start =
-            |metrics| serving.start(&node_config, &listeners.ports, &handles, &log, &background, metrics);
-        listeners.serve_late(sockets, &env, &node_config, slot, &identity_watch, start);
+        let failed = opener.failed.clone();
+        let handles = build_handles(opener, &replicas, flag_of(stopping.clone()));
+        let OpenReplicas { owner, log, groups, origin, .. } = replicas;
+        let serving =
+            ServiceDeps { authenticator, slot: slot.clone(), health, origin, owner: &owner, failed };
+        let start = |metrics| serving.start(config, &listeners.ports, &handles, &log, tasks, metrics);
+        listeners.serve_late(sockets, &env, config, slot, &identity_watch, start);
         Ok(Self {
-            drain: config.drain,
+            drain: config.base.drain,
             owner,
             identity: identity_watch,
             groups,
@@ -287,6 +286,7 @@ impl Node {
             background,
             failures,
             dir,
+            origin,
         })
     }
 
@@ -295,13 +295,15 @@ impl Node {
         let groups = Arc::clone(&self.groups);
         let failure = tokio::select! {
             Some(failure) = self.failures.recv() => failure,
-            failure = groups.maintain() => failure.into(),
+            failure = groups.maintain(), if self.origin != Origin::Promoted => failure.into(),
             failure = initial_groups::form_rest(&self.dir, &mut self.owner, &groups) => failure.into(),
             never = level::record(&self.dir, self.identity.clone()) => never,
             never = saved_members::record(&self.dir, &self.handles.connections) => never,
         };
         if let NodeFailure::Removed { .. } = failure {
             removal::record(&self.dir, &self.owner);
+        } else if failure.is_fenced() {
+            fence::record(&self.dir);
         }
         failure
     }
@@ -332,6 +334,7 @@ struct LateParts {
     repair_source: Arc<OnceLock<RepairSource>>,
     groups: Arc<OnceLock<Arc<RaftGroups>>>,
     service: ServiceSlot,
+    disk: watch::Sender<DiskState>,
 }
 
 impl LateParts {
@@ -362,7 +365,6 @@ impl LateParts {
         &self,
         env: &Env,
         identity: &watch::Receiver<Identity>,
-        disk: &watch::Receiver<DiskState>,
         closed: CancellationToken,
     ) -> PeerService {
         let (repair_source, groups) = (Arc::clone(&self.repair_source), Arc::clone(&self.groups));
@@ -370,7 +372,7 @@ impl LateParts {
             identity.clone(),
             repair_source,
             groups,
-            disk.clone(),
+            self.disk.subscribe(),
             closed,
             env.clock().clone(),
         )
@@ -411,116 +413,19 @@ fn check_level(groups: &RaftGroups) -> Result<(), StartError> {
     if level > FeatureLevel::NEWEST { Err(StartError::TooOld { level }) } else { Ok(()) }
 }
 
-/// Opens the log, or creates one in a directory that has never had any.
-fn open_log(
-    env: &Env,
-    config: &Config,
-    dir: &DataDir,
-    owner: &mut NodeIdentity,
-    failures: mpsc::UnboundedSender<NodeFailure>,
-) -> Result<Log, StartError> {
-    let (disk, path) = (Arc::clone(env.disk()), dir.log());
-    let unreadable = |source| OpenError::Io { path: path.clone(), action: "list", source };
-    if owner.has_log && !Log::is_in(disk.as_ref(), &path).map_err(unreadable)? {
-        return Err(StartError::LostLog { dir: path, node: owner.node() });
-    }
-    let options = LogOptions {
-        segment_bytes: config.log.segment_bytes,
-        cache_bytes: config.log.cache_bytes,
-        direct_io: config.log.direct_io,
-        ..LogOptions::default()
-    };
-    // The receiver is gone if the node is already stopping.
-    let on_failure = move |failure: LogFailure| drop(failures.send(failure.into()));
-    let log = Log::open_for_node(env, &path, options, on_failure)?;
-    if !owner.has_log {
-        owner.has_log = true;
-        dir.claim(owner)?;
-    }
-    Ok(log)
-}
-
-/// Watches the disk's free space until there are no more listeners.
-fn watch_disk(
-    env: &Env,
-    config: &Config,
-    log: &Log,
-    state: watch::Sender<DiskState>,
-) -> impl Future<Output = ()> + use<> {
-    let watched = free_space::WatchedDisk {
-        disk: Arc::clone(env.disk()),
-        dir: config.data_dir.clone(),
-        disk_low_bytes: config.limits.disk_low_bytes,
-        segment_bytes: config.log.segment_bytes,
-    };
-    let log = log.clone();
-    async move { free_space::watch_with(watched, || log.stats().spare_bytes, || log.allocated(), state).await }
-}
-
-/// How this node reaches the others.
-#[derive(Clone, Copy)]
-struct Peers<'a> {
-    transport: &'a Arc<dyn Transport>,
-    connections: &'a Arc<Connections>,
-    local: &'a LocalNode,
-    dir: &'a DataDir,
-}
-
-/// Returns the dependencies of the raft groups. Their failures are passed on to `failures`.
-fn registry_deps(
-    config: &Config,
-    owner: &NodeIdentity,
-    log: &Log,
-    repairs: Repairs,
-    peers: Peers<'_>,
-    disk: watch::Receiver<DiskState>,
-    failures: mpsc::UnboundedSender<NodeFailure>,
-) -> RegistryDeps {
-    let (group_failures, mut group_failure) = mpsc::unbounded_channel();
-    tasks::spawn(async move {
-        while let Some(failure) = group_failure.recv().await {
-            let _ = failures.send(NodeFailure::Group(failure));
-        }
-    });
-    RegistryDeps {
-        node: owner.node(),
-        shard_count: owner.shards,
-        timers: config.timers,
-        log: log.clone(),
-        lag_bytes_max: config.log.lag_bytes_max,
-        page_memory_bytes: config.page_memory_bytes,
-        snapshot_bytes_per_s: config.log.snapshot_bytes_per_s,
-        scrubbing: config.log.scrubbing,
-        repairs,
-        transport: Arc::clone(peers.transport),
-        on_catalog: Box::new(saved_members::introduce(peers.dir, peers.connections, &peers.local.members)),
-        clock: peers.connections.env().clock().clone(),
-        disk,
-        failures: group_failures,
-    }
-}
-
-/// The states that the service watches.
-struct Watches {
-    disk: watch::Receiver<DiskState>,
-    stopping: watch::Receiver<bool>,
-}
-
+/// Starts the controllers, and returns the parts that the service uses.
 fn build_handles(
-    node_config: &NodeConfig,
-    controllers: Controllers<'_>,
-    groups: &Arc<RaftGroups>,
-    log: &Log,
-    connections: Arc<Connections>,
-    transport: Arc<dyn Transport>,
-    watches: Watches,
+    opener: ReplicaOpener<'_>,
+    replicas: &OpenReplicas,
+    stopping: watch::Receiver<bool>,
 ) -> Arc<NodeHandles> {
+    let ReplicaOpener { config: node_config, local, identity, connections, late, tasks, failed, .. } = opener;
+    let (OpenReplicas { owner, log, groups, transport, .. }, disk) = (replicas, late.disk.subscribe());
     let (config, clock) = (&node_config.base, connections.env().clock().clone());
     let shards =
         Arc::new(ShardServers::new_in(groups, log, &clock, connections.env().random(), config.grace));
-    let owner = controllers.owner.clone();
-    let (sightings, activities) =
-        controllers.start(groups, &connections, &transport, log, &watches.disk, node_config);
+    let controllers = Controllers { owner, local, identity, failures: failed, tasks };
+    let (sightings, activities) = controllers.start(groups, connections, transport, log, &disk, node_config);
     let in_flight_bytes_max = config.limits.in_flight_bytes_max;
     // The backlog includes this node's writes as a follower, which must not make it refuse publishes as a leader.
     let followed_bytes_max = u64::from(owner.shards) * FOLLOWED_BYTES_MAX;
@@ -528,21 +433,21 @@ fn build_handles(
     let write_backlog = WriteBacklog { bytes: log.waiting_bytes(), bytes_max };
     Arc::new(NodeHandles {
         node: owner.node(),
-        cluster_id: owner.cluster_id,
+        cluster_id: cluster_ids::for_clients(&owner.cluster_id).to_owned(),
         shard_count: owner.shards,
         groups: Arc::clone(groups),
         shards,
-        connections,
-        transport,
+        connections: Arc::clone(connections),
+        transport: Arc::clone(transport),
         sightings,
         activities,
-        disk: watches.disk,
+        disk,
         admission: Admission::new(in_flight_bytes_max, write_backlog),
         passing_on: Admission::new(in_flight_bytes_max, WriteBacklog::default()),
         clock,
         routing_tables: RoutingTables::default(),
         creating_groups_of_older: tokio::sync::Mutex::default(),
         message_bytes_max: config.limits.message_bytes_max,
-        stopping: watches.stopping,
+        stopping,
     })
 }

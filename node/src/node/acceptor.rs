@@ -30,7 +30,7 @@ use super::{
 };
 
 /// The pause after a connection could not be accepted, for example because the whole system has no file left.
-const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// How long a connection has for its handshake, its first bytes and, where that is required, its first login.
 const DEADLINE: Duration = Duration::from_secs(10);

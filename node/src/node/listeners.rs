@@ -1,13 +1,17 @@
 //! The node's listeners: their ports, their shares of the open files, and their shutdown.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::Router;
+use futures::{
+    FutureExt as _,
+    future::{self, BoxFuture},
+};
 use skein_node_amqp::AmqpListener;
 use skein_node_config::{ListenerProtocol, NodeConfig};
 use skein_node_env::{
     Env,
-    net::{Listener, ListenerRole},
+    net::{Listener, ListenerRole, Socket},
     process::files_max,
     tasks::{self, TaskGroup},
     telemetry::Metrics,
@@ -21,13 +25,13 @@ use skein_node_service::{
     listener::{IncomingConnection, ShedPolicy, ShedWatch},
 };
 use skein_node_tls::Protocol;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::transport::server::Connected as _;
 
 use super::{
     StartError,
-    acceptor::{Acceptor, ListenerKind, PendingLimits},
+    acceptor::{ACCEPT_AGAIN_AFTER, Acceptor, ListenerKind, PendingLimits},
     connection::{Connection, ConnectionContext},
     connection_limit::{ConnectionLimit, Slots},
     http_api, loopback,
@@ -110,6 +114,35 @@ struct OpenPort {
     listener: Box<dyn Listener>,
     port: Port,
     files: usize,
+}
+
+/// A socket that is served by a standby first, and by the promoted node afterwards.
+#[derive(Clone)]
+struct SharedListener(Arc<Mutex<Box<dyn Listener>>>, SocketAddr);
+
+impl Listener for SharedListener {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Socket>, SocketAddr)>> {
+        async { self.0.lock().await.accept().await }.boxed()
+    }
+
+    fn local_addr(&self) -> SocketAddr {
+        self.1
+    }
+}
+
+impl Sockets {
+    /// Returns second handles to the clients' sockets.
+    fn share(&mut self) -> Self {
+        let twice = |ClientSocket { protocol, named, listener }| {
+            let address = listener.local_addr();
+            let shared = SharedListener(Arc::new(Mutex::new(listener)), address);
+            let handle = || ClientSocket { protocol, named, listener: Box::new(shared.clone()) };
+            (handle(), handle())
+        };
+        let (kept, clients) = self.clients.drain(..).map(twice).unzip();
+        self.clients = kept;
+        Self { peers: None, clients }
+    }
 }
 
 /// Binds all ports, so that one that is taken shows before the node does anything.
@@ -270,6 +303,26 @@ impl Listeners {
         sockets.clients.extract_if(.., |socket| socket.protocol == protocol).map(open).collect()
     }
 
+    /// Serves these routes until it is dropped, and closes the connections of other clients, which then go elsewhere.
+    pub(super) async fn serve_standby(&self, sockets: &mut Sockets, routes: Router) -> Infallible {
+        let (mut shared, ended) = (sockets.share(), self.closed().child_token());
+        for open in self.take(&mut shared, ListenerProtocol::Http) {
+            self.serve_http(open, routes.clone(), ended.clone());
+        }
+        for ClientSocket { mut listener, .. } in shared.clients {
+            let close_all = async move {
+                loop {
+                    if listener.accept().await.is_err() {
+                        tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
+                    }
+                }
+            };
+            self.tasks.spawn(ended.clone().run_until_cancelled_owned(close_all).map(|_: Option<()>| ()));
+        }
+        let _ends = ended.drop_guard();
+        future::pending().await
+    }
+
     /// Serves HTTP, and AMQP and Kafka's protocol where they have ports. `start` gets the registry of metrics.
     pub(super) fn serve_late(
         &self,
@@ -297,7 +350,7 @@ impl Listeners {
         let state = start(metrics).with_rabbitmq_metrics(rabbitmq_metrics);
         let routes = http_api::build(config, slot, identity, &self.ports).router(monitoring::router(state));
         for open in self.take(&mut sockets, ListenerProtocol::Http) {
-            self.serve_http(open, routes.clone());
+            self.serve_http(open, routes.clone(), self.closed());
         }
         let amqp_ports = self.take(&mut sockets, ListenerProtocol::Amqp);
         if !amqp_ports.is_empty() {
@@ -357,10 +410,10 @@ impl Listeners {
         let _ = tokio::time::timeout(AMQP_CLOSE_WAIT_MAX, self.amqp_connections.wait()).await;
     }
 
-    fn serve_http(&self, port: OpenPort, routes: Router) {
+    fn serve_http(&self, port: OpenPort, routes: Router, closed: CancellationToken) {
         let limits = PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(port.files) };
         let serves = ListenerKind::Http(Slots::new([self.clients.clone()]).with_shedding(&self.shedding));
-        let (acceptor, closed) = (self.acceptor(port, serves, limits), self.closed());
+        let acceptor = self.acceptor(port, serves, limits);
         let service = http_api::with_connections(routes);
         self.tasks.spawn_graceful(async move {
             if let Err(error) =

@@ -10,9 +10,10 @@ use skein_node_service::{NodeHandles, Service, ServiceSlot};
 use skein_node_shard::InternalClient;
 use skein_node_storage::log::Log;
 use skein_proto::ids::NodeId;
+use tokio::sync::mpsc;
 use tonic_health::server::HealthReporter;
 
-use super::{level, ports::Ports, services::open_to_clients};
+use super::{NodeFailure, fence, level, ports::Ports, replicas::Origin, services::open_to_clients};
 use crate::datadir::NodeIdentity;
 
 /// How long a new cluster waits for its first administrator before it answers clients all the same.
@@ -23,8 +24,8 @@ pub(super) struct ServiceDeps<'a> {
     pub(super) authenticator: Authenticator,
     pub(super) slot: ServiceSlot,
     pub(super) health: HealthReporter,
-    /// Whether the node has just formed its cluster.
-    pub(super) is_founding: bool,
+    pub(super) origin: Origin,
+    pub(super) failed: mpsc::UnboundedSender<NodeFailure>,
     pub(super) owner: &'a NodeIdentity,
 }
 
@@ -39,7 +40,7 @@ impl ServiceDeps<'_> {
         tasks: &TaskGroup,
         metrics: Metrics,
     ) -> HttpState {
-        let Self { authenticator, slot, health, is_founding, owner } = self;
+        let Self { authenticator, slot, health, origin, owner, failed } = self;
         let (handles, has_joined) = (Arc::clone(handles), owner.has_joined());
         let (measured, segment_bytes) = (log.clone(), config.base.log.segment_bytes);
         let log_size = move || (measured.stats().segment_count as u64 * segment_bytes, segment_bytes);
@@ -52,7 +53,8 @@ impl ServiceDeps<'_> {
             Box::new(log_size),
         ));
         service.register_metrics(&metrics);
-        service.start_archive(config, &metrics, tasks);
+        let on_fenced = move || drop(failed.send(fence::failure().into()));
+        service.start_archive(config, &metrics, tasks, Box::new(on_fenced));
         service.warn_if_open(anonymous_addresses(config));
         let warnings = ports.warnings(config, owner.node());
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -62,7 +64,7 @@ impl ServiceDeps<'_> {
         let http = HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(slot.clone());
         let highest_level = config.automatic_level_max;
         tasks.spawn(async move {
-            if is_founding {
+            if origin == Origin::Founded {
                 level::wait_first_raise(Arc::clone(&handles), highest_level).await;
                 let _ = tokio::time::timeout(FIRST_ADMIN_WAIT_MAX, service.wait_first_admin()).await;
             }

@@ -1,4 +1,6 @@
-//! `skein-node archive`: lists, verifies and extracts an archive. It needs no cluster, and never writes to the archive.
+//! `skein-node archive`: lists, verifies and extracts an archive, and promotes a standby. It calls no node.
+
+mod standby;
 
 use std::{
     io::{self, Write as _},
@@ -43,7 +45,7 @@ pub struct ArchiveOptions {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Show the times that can be restored, and the purges and deletions among them, the newest first.
+    /// Show the times that can be restored, the purges and deletions among them, and the standbys.
     List {
         /// The most lines of each kind.
         #[arg(long, default_value_t = 20)]
@@ -53,6 +55,8 @@ enum Command {
     Verify,
     /// Write the cluster's state at a time into a backup file, for `skein restore`. Needs room for it in TMPDIR too.
     Extract(Extract),
+    /// Make a standby the cluster, and stop the primary for good. Without --force, nothing is lost.
+    Promote(standby::Promote),
 }
 
 #[derive(clap::Args)]
@@ -80,7 +84,7 @@ struct Report {
     faults: Vec<String>,
 }
 
-/// Reads an archive.
+/// Runs a command on an archive.
 ///
 /// # Errors
 /// When it cannot be read or is damaged, or lacks what is asked for.
@@ -88,11 +92,15 @@ pub fn archive(options: &ArchiveOptions) -> Result<()> {
     let config = ArchiveConfig::load(&options.config)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let report = runtime.block_on(async {
-        let history = History::open(Store::open(&Env::real(), &config).await?).await?;
+        let store = Store::open(&Env::real(), &config).await?;
+        let history = History::open(store.clone());
         match &options.command {
-            Command::List { count } => list(&history, *count).await,
-            Command::Verify => verify(&history).await,
-            Command::Extract(options) => extract(&history, options).await,
+            Command::List { count } => {
+                standby::add_to_list(list(&history.await?, *count).await?, &store, &config).await
+            }
+            Command::Verify => verify(&history.await?).await,
+            Command::Extract(options) => extract(&history.await?, options).await,
+            Command::Promote(options) => options.run(&config).await,
         }
     });
     // A folder that hangs is not waited for.

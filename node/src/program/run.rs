@@ -34,12 +34,13 @@ const OPEN_FILES_DESIRED: u64 = 16_384;
 /// The exit code after an error: once its cause is mended, the node can be started again.
 const FAILURE_EXIT: u8 = 1;
 
-/// The exit code of a node that was removed from its cluster: starting it again in this data directory is of no use.
+/// The exit code of a node that was removed or fenced: starting it again in this data directory is of no use.
 const REMOVED_EXIT: u8 = 3;
 
 /// Returns the exit code of a process that ends with this error.
 pub fn exit_code(error: &anyhow::Error) -> ExitCode {
-    let is_removed = error.downcast_ref().is_some_and(StartError::is_removed);
+    let is_removed =
+        error.downcast_ref().is_some_and(|error: &StartError| error.is_removed() || error.is_fenced());
     ExitCode::from(if is_removed { REMOVED_EXIT } else { FAILURE_EXIT })
 }
 
@@ -315,7 +316,7 @@ async fn start_node(
 /// Ends the process at once, without another write: the state in memory may be ahead of the disk, and the other nodes
 /// have all confirmed entries.
 fn fail(failure: &NodeFailure) -> ! {
-    if let NodeFailure::Removed { .. } = failure {
+    if matches!(failure, NodeFailure::Removed { .. }) || failure.is_fenced() {
         tracing::error!(%failure, "the node stops");
         std::process::exit(REMOVED_EXIT.into())
     }

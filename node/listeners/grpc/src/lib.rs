@@ -18,7 +18,7 @@ mod status;
 mod transactions;
 
 use skein_node_env::watches::ReadWatch as _;
-use skein_node_peer::Identity;
+use skein_node_peer::{Identity, cluster_ids};
 use skein_node_service::{Error, ErrorKind, ServiceLimits, ServiceSlot, StreamLimit};
 use skein_proto::{
     CLUSTER_ID_METADATA,
@@ -123,7 +123,14 @@ impl Interceptor for SameCluster {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         let identity = self.0.current();
         // A node without a cluster serves no call anyway.
-        let Some(ours) = identity.cluster_id.as_deref() else { return Ok(request) };
+        let Some(ours) = identity.cluster_id.as_deref().map(cluster_ids::for_clients) else {
+            return Ok(request);
+        };
+        if ours == cluster_ids::STANDBY {
+            let message =
+                "this node is a standby, and serves no clients until it is promoted; connect to the primary";
+            return Err(Error::new(ErrorKind::Unavailable, Reason::NoLeader, message).into());
+        }
         if request.metadata().get_all(CLUSTER_ID_METADATA).iter().all(|theirs| theirs == ours) {
             return Ok(request);
         }

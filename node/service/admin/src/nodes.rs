@@ -136,7 +136,7 @@ impl NodeAdmin {
         match self.change_nodes(NodeCommand::Join { token, directory, addresses }).await? {
             NodeOutcome::Joined(node) => Ok(JoinNodeResponse {
                 node_id: node.get(),
-                cluster_id: self.handles.cluster_id.clone(),
+                cluster_id: self.handles.connections.cluster_id(),
                 shard_count: self.handles.shard_count,
             }),
             outcome => Err(refused(outcome, 0)),

@@ -31,7 +31,7 @@ use skein_node_service_amqp::AmqpDeps;
 pub use skein_node_service_amqp::{
     AmqpService, DeadLetterSources, PublishOutcomes, Publisher, Refusal, subscription,
 };
-use skein_node_service_archive::Archiver;
+use skein_node_service_archive::{Archiver, NodeArchive};
 use skein_node_service_base::Opaque;
 #[doc(hidden)]
 pub use skein_node_service_base::time_slice::TimeSlice;
@@ -141,13 +141,22 @@ impl Service {
 
     /// Begins to take part in the archive, if the node has one.
     #[doc(hidden)]
-    pub fn start_archive(&self, config: &NodeConfig, metrics: &Metrics, tasks: &TaskGroup) {
-        let Some(settings) = config.archive.clone() else { return };
+    pub fn start_archive(
+        &self,
+        config: &NodeConfig,
+        metrics: &Metrics,
+        tasks: &TaskGroup,
+        on_fenced: Box<dyn FnOnce() + Send>,
+    ) {
         let ServiceParts { archive, handles, router, .. } = &*self.parts;
+        let Some(settings) = config.archive.clone() else {
+            return tasks.spawn(NodeArchive::keep_writable(Arc::clone(handles)));
+        };
         archive.start(
             Archiver::new(handles, router, settings, config.base.log.segment_bytes),
             metrics,
             tasks,
+            on_fenced,
         );
     }
 
