@@ -20,7 +20,7 @@ impl Shard {
             self.changed_queues.insert(id);
         }
         let outcome = self.home.skip_serials(self.epoch.number);
-        self.home.abort_kafka_transactions(self.time);
+        self.home.abort_after_loss(self.time);
         outcome.into()
     }
 }

@@ -245,33 +245,37 @@ fn acks_from_before_a_loss_are_void_even_if_their_group_was_lost() {
 fn after_a_loss_a_transactional_producer_must_abort_and_goes_on() {
     let at = |epoch| ProducerEpoch { id: 7, epoch };
     let step = |command| Command::from(TransactionCommand::Home { home: ShardId::new(1), command });
-    let end = |epoch, is_commit| {
-        step(HomeCommand::End {
-            name: "a".into(),
-            producer: at(epoch),
-            is_commit,
-            bumps_epoch: true,
-            fresh_id: None,
-        })
+    let init = |producer, id| {
+        step(HomeCommand::Init { name: "a".into(), producer, timeout_ms: 9, fresh_id: Some(id) })
     };
-    let fenced = Outcome::from(TransactionOutcome::Fenced);
-    for epoch in [0, 5] {
-        let mut core = Core::new(topic());
-        core.apply(step(HomeCommand::Init {
-            name: "a".into(),
-            producer: None,
-            timeout_ms: 9,
-            fresh_id: Some(7),
-        }));
-        core.apply(step(HomeCommand::Enlist { name: "a".into(), producer: at(0), scope: Scope::default() }));
-        assert_eq!(core.apply(end(5, false)), fenced);
-        core.apply(loss_before(1_000));
-        assert_eq!(core.apply(end(epoch, true)), fenced);
-        assert_eq!(
-            core.apply(end(epoch, false)),
-            Outcome::from(TransactionOutcome::Continues(at(epoch + 1)))
-        );
+    let enlist = |producer| step(HomeCommand::Enlist { name: "a".into(), producer, scope: Scope::default() });
+    let end = |producer, is_commit, bumps_epoch| {
+        step(HomeCommand::End { name: "a".into(), producer, is_commit, bumps_epoch, fresh_id: Some(8) })
+    };
+    let fresh = ProducerEpoch { id: 8, epoch: 0 };
+    let [fenced, continues] =
+        [TransactionOutcome::Fenced, TransactionOutcome::Continues(fresh)].map(Outcome::from);
+    let history =
+        [init(None, 7), enlist(at(0)), end(at(0), true, false), enlist(at(0)), end(at(0), true, true)];
+    for (surviving, epoch) in [(1, 0), (2, 0), (2, 1), (2, 5), (3, 0), (5, 1), (5, 2)] {
+        let old = at(epoch);
+        for way_out in [end(old, false, true), init(Some(old), 8), init(None, 8)] {
+            let mut core = Core::new(topic());
+            core.apply_all(&history[..surviving]);
+            core.apply(loss_before(1_000));
+            core.saved.restart();
+            for refused in [enlist(old), end(old, true, false), end(old, true, true)] {
+                assert_eq!(core.apply(refused), fenced);
+            }
+            assert_eq!(core.apply(way_out), continues);
+            assert_eq!(core.apply(init(Some(at(9)), 9)), fenced, "an older instance has taken over");
+            assert_eq!(core.apply_all(&[enlist(fresh), end(fresh, true, false)])[1], continues);
+        }
     }
+    let mut core = Core::new(topic());
+    core.apply_all(&history);
+    core.apply(loss_before(1_000));
+    assert_eq!(core.apply(end(at(0), true, true)), continues, "this commit has survived");
 }
 
 #[test]

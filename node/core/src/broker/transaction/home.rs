@@ -145,15 +145,24 @@ impl Home {
         TransactionOutcome::Done
     }
 
-    /// Aborts Kafka's open transactions as their timeouts would. After a loss of entries, they may lack records.
-    pub(in crate::broker) fn abort_kafka_transactions(&mut self, time: LogTime) {
-        let of_kafka = self.owners.values().filter(|record| matches!(record.owner, Owner::Kafka(_)));
-        for serial in Vec::from_iter(of_kafka.filter_map(|record| record.open)) {
+    /// Aborts all open transactions after a loss of entries, and uses up the epochs of all Kafka producers. Any epoch
+    /// may have begun a transaction in those entries, so a producer goes on only with a new id.
+    pub(in crate::broker) fn abort_after_loss(&mut self, time: LogTime) {
+        for serial in Vec::from_iter(self.owners.values().filter_map(|record| record.open)) {
             let _ = self.decide(serial, Ending::Abort, time);
+        }
+        for (&number, record) in &mut self.owners {
+            let OwnerState::Kafka(kafka) = &mut record.state else { continue };
+            // A client that still has its previous epoch has begun nothing since, and may repeat its request.
+            if kafka.previous.is_none_or(|previous| previous.id != kafka.current.id) {
+                (kafka.previous, record.has_committed) = (Some(kafka.current), Some(false));
+            }
+            kafka.current.epoch = EPOCH_MAX + 1;
+            self.changed.insert(TransactionKey::Owner(number));
         }
     }
 
-    /// Accepts an epoch that only lost entries can have given out, once its producer gives its transaction up.
+    /// Accepts an epoch from before a loss of entries as the previous one, once its producer gives its transaction up.
     pub(in crate::broker) fn adopt_lost_epoch(&mut self, command: &HomeCommand, time: LogTime) {
         let (HomeCommand::Init { name, producer: Some(producer), .. }
         | HomeCommand::End { name, producer, is_commit: false, .. }) = command
@@ -161,12 +170,12 @@ impl Home {
             return;
         };
         if let Some((record, kafka)) = self.kafka(name)
-            && kafka.current.id == producer.id
-            && kafka.current.epoch < producer.epoch
+            && kafka.current.epoch > EPOCH_MAX
+            && kafka.previous.is_some_and(|known| known.id == producer.id && known.epoch < producer.epoch)
             && producer.epoch <= EPOCH_MAX
         {
-            let state = OwnerState::Kafka(KafkaOwner { current: *producer, previous: None, ..kafka });
-            self.store(OwnerRecord { state, ..record }, time);
+            let state = OwnerState::Kafka(KafkaOwner { previous: Some(*producer), ..kafka });
+            self.store(OwnerRecord { state, has_committed: Some(false), ..record }, time);
         }
     }
 
