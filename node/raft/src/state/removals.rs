@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, ops::Range};
 
+use prost::Message as _;
 use skein_node_core::broker::{Catalog, Command, EntryMeta, QueueChange, Shard};
 use skein_node_env::lock::Mutex;
 use skein_proto::{ids::QueueId, limits::PARTITIONS_MAX, schema::storage::RemovalRecord};
@@ -10,6 +11,9 @@ use crate::codec::metadata::Position;
 
 /// The archive asks every few seconds. What is forgotten before that can still be restored by its time.
 const REMOVALS_MAX: usize = 2 * PARTITIONS_MAX as usize;
+
+/// Every checkpoint writes its position anew, and a value above 100 KiB takes a file of its own.
+const SAVED_BYTES_MAX: usize = 64 << 10;
 
 /// The purge or deletion of a queue with messages. In the catalog, the deletion of any queue, without a name.
 #[derive(Debug, Clone)]
@@ -83,6 +87,7 @@ impl Removals {
         }
     }
 
+    /// Returns the newest that fit into a position, oldest first.
     pub(super) fn records(&self) -> Vec<RemovalRecord> {
         let record = |removal: &Removal| RemovalRecord {
             index: removal.entry.index,
@@ -94,7 +99,14 @@ impl Removals {
             message_count: removal.message_count,
             is_deletion: removal.is_deletion,
         };
-        self.applied.lock().iter().map(record).collect()
+        let mut bytes = 0;
+        let fits = |record: &RemovalRecord| {
+            bytes += record.encoded_len();
+            bytes <= SAVED_BYTES_MAX
+        };
+        let mut records: Vec<_> = self.applied.lock().iter().rev().map(record).take_while(fits).collect();
+        records.reverse();
+        records
     }
 
     /// Notes the queues that an entry has just deleted from a catalog of this revision.
@@ -131,6 +143,19 @@ mod tests {
 
     use super::*;
     use crate::codec::metadata::{decode_position, encode_position};
+
+    #[test]
+    fn a_position_stays_small_and_has_the_newest() {
+        let removals = Removals::default();
+        for index in 1..=1_000 {
+            let entry = EntryMeta { index, leader_time_ms: 50, replicated_index: 0 };
+            let (queue, name) = (QueueId::new(index), "a".repeat(255));
+            removals.push(Removal { entry, command: 0, queue, name, message_count: 1, is_deletion: true });
+        }
+        let position = Position { removals: removals.records(), ..Position::default() };
+        assert_eq!(position.removals.last().unwrap().index, 1_000);
+        assert!(encode_position(&position).len() < 100 << 10);
+    }
 
     #[test]
     fn an_announced_purge_outlasts_a_checkpoint() {
