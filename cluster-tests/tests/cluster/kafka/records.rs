@@ -248,7 +248,7 @@ async fn a_follower_names_the_leader(cluster: &Cluster) -> Result<()> {
     let topics = vec![OffsetForLeaderTopic::default().with_topic(topic(name)).with_partitions(earlier)];
     let ends = connection.call(4, &OffsetForLeaderEpochRequest::default().with_topics(topics)).await?;
     let end = &ends.topics[0].partitions[0];
-    ensure!((end.error_code, end.leader_epoch, end.end_offset) == (0, hint.leader_epoch - 1, 1), "{end:?}");
+    ensure!((end.error_code, end.leader_epoch, end.end_offset) == (0, hint.leader_epoch, 1), "{end:?}");
     Ok(())
 }
 

@@ -75,9 +75,8 @@ pub(super) async fn offset_for_leader_epoch(
             let answer = EpochEndOffset::default().with_partition(partition.partition);
             match result {
                 Ok((current, end)) => {
-                    // Never -1, for which Java resets its position.
-                    let epoch = partition.leader_epoch.clamp(0, current);
-                    answer.with_leader_epoch(epoch).with_end_offset(end.cast_signed())
+                    // Records are served in the current epoch too. kafka-python 3.0.0 asks again until it gets that.
+                    answer.with_leader_epoch(current).with_end_offset(end.cast_signed())
                 }
                 Err(error) => answer.with_error_code(read_code_of(&error)),
             }

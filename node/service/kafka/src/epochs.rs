@@ -48,14 +48,10 @@ impl Placement {
     }
 
     /// Returns the leader epoch that is served with records and offsets. Clients keep it with their position, and ask
-    /// each new leader where it ends. It changes only with a loss of entries, since nothing else truncates a partition.
-    pub(crate) fn served_epoch(self, shard: &Shard) -> i32 {
+    /// each new leader where it ends. Even old records get the current one, or kafka-python 3.0.0 would stall.
+    pub(crate) fn served_epoch(self, shard: &Shard, term: u64) -> i32 {
         // Older nodes would send the reader of a recreated topic to its end.
-        if shard.feature_level() >= FeatureLevel::LOST_QUORUMS {
-            self.epoch(shard.epoch().first_term())
-        } else {
-            -1
-        }
+        if shard.feature_level() >= FeatureLevel::LOST_QUORUMS { self.epoch(term) } else { -1 }
     }
 }
 

@@ -407,7 +407,7 @@ impl FetchService {
             let group = of_shard[0].local.server.group();
             group.replica().with_messages(|shard| {
                 for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
-                    cursor.served_epoch = cursor.local.placement.served_epoch(shard);
+                    cursor.served_epoch = cursor.local.placement.served_epoch(shard, cursor.local.term);
                     cursor.locate(shard.queue(cursor.local.queue.id), plan);
                 }
             });

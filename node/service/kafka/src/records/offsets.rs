@@ -182,7 +182,7 @@ impl PartitionOffsets {
         let bounds = local.bounds()?;
         let end = bounds.end_for(isolation);
         let replica = local.server.group().replica();
-        let leader_epoch = replica.with_messages(|shard| local.placement.served_epoch(shard));
+        let leader_epoch = replica.with_messages(|shard| local.placement.served_epoch(shard, local.term));
         let listed = |offset, timestamp_ms| ListedOffset { offset, timestamp_ms, leader_epoch };
         let hit = match query {
             OffsetQuery::Start => return Ok(Some(listed(bounds.start, None))),
