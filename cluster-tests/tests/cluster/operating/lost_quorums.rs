@@ -18,10 +18,10 @@ use skein_cluster_tests::{
     cluster::{Cluster, Setup},
     faults::kill,
     kafka::{
-        self, Sequenced,
+        self, ResponseError, Sequenced,
         messages::{
-            EndTxnRequest, GroupId, InitProducerIdRequest, MetadataRequest, OffsetCommitRequest,
-            OffsetForLeaderEpochRequest, TransactionalId,
+            ConsumerGroupHeartbeatRequest, EndTxnRequest, GroupId, InitProducerIdRequest, MetadataRequest,
+            OffsetCommitRequest, OffsetForLeaderEpochRequest, TransactionalId,
             offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
             offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
         },
@@ -79,7 +79,43 @@ async fn fill(client: &Client) -> Result<(Vec<String>, Vec<String>)> {
 async fn served_epoch(cluster: &Cluster) -> Result<i32> {
     on_some_node(cluster, async |at| {
         let records = kafka::records_in(&at.fetch("q1", 0, 0, 0).await?)?;
-        Ok(records.last().context("no records")?.partition_leader_epoch)
+        let epoch = records.last().context("no records")?.partition_leader_epoch;
+        let described = at.call(12, &MetadataRequest::default().with_topics(None)).await?.topics;
+        let topic =
+            described.iter().find(|topic| topic.name == Some(kafka::topic("q1"))).context("no topic")?;
+        ensure!(topic.partitions[0].leader_epoch == epoch, "it is not the current one");
+        Ok(epoch)
+    })
+    .await
+}
+
+/// Joins a group whose coordinator is in the shard of `q1`. Returns a commit of that member, without a leader epoch.
+async fn bare_commit(cluster: &Cluster) -> Result<OffsetCommitRequest> {
+    let shard = cluster.shard_of("q1").await?;
+    let group = GroupId(kafka::text(&owners(shard, 4).next().context("no group")?));
+    let join = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group.clone())
+        .with_member_id(kafka::text("old"))
+        .with_rebalance_timeout_ms(60_000)
+        .with_subscribed_topic_names(Some(vec![kafka::topic("q1")]))
+        .with_topic_partitions(Some(Vec::new()));
+    let epoch = on_some_node(cluster, async |at| {
+        let joined = at.call(1, &join).await?;
+        ensure!(joined.error_code == 0, "{joined:?}");
+        Ok(joined.member_epoch)
+    })
+    .await?;
+    let partitions = vec![OffsetCommitRequestPartition::default().with_committed_offset(201)];
+    let topic = OffsetCommitRequestTopic::default().with_name(kafka::topic("q1")).with_partitions(partitions);
+    let commit = OffsetCommitRequest::default().with_group_id(group).with_member_id(join.member_id);
+    Ok(commit.with_generation_id_or_member_epoch(epoch).with_topics(vec![topic]))
+}
+
+async fn is_accepted(cluster: &Cluster, commit: &OffsetCommitRequest) -> Result<bool> {
+    on_some_node(cluster, async |at| {
+        let code = at.call(9, commit).await?.topics[0].partitions[0].error_code;
+        ensure!([0, ResponseError::UnknownMemberId.code()].contains(&code), "error {code}");
+        Ok(code == 0)
     })
     .await
 }
@@ -116,6 +152,7 @@ async fn five_nodes_lose_two_and_go_on_in_place() {
         let (cluster, shell) = (&mut scenario.cluster, Shell(tempfile::tempdir()?));
         let client = cluster.admin_client().await?;
         let (queues, bodies) = fill(&client).await?;
+        let commit = bare_commit(cluster).await?;
         cluster.wait_replicated().await?;
         let lost_epoch = served_epoch(cluster).await?;
         let placed = replicas(cluster, &queues).await?;
@@ -151,6 +188,7 @@ async fn five_nodes_lose_two_and_go_on_in_place() {
             let mut consumer = client.consumer(queue, "mail").build().await?;
             ensure!(take_bodies(&mut consumer, 1).await? == ["50"], "the group has lost its position");
         }
+        ensure!(!is_accepted(cluster, &commit).await?, "a member has outlasted the loss");
         ensure!(resumed_at(cluster, lost_epoch).await? == [200; 2], "a Kafka consumer skips the new record");
         ensure!(resumed_at(cluster, served_epoch(cluster).await?).await? == [201; 2]);
         says(cluster, "cluster wait --healthy", true, &[]).await
@@ -302,7 +340,7 @@ async fn a_backup_of_stopped_nodes_completes_a_commit_that_reached_only_one_shar
         }
         let (home, lost) = (cluster.shard_of("left/0").await?, cluster.replicas_of("right/0").await?[0]);
         ensure!(cluster.replicas_of("left/0").await? != [lost], "one node has both queues");
-        let owner = owners(home).next().context("no owner")?;
+        let owner = owners(home, 3).next().context("no owner")?;
         let producer = open_transaction(cluster, &owner, &["left", "right"]).await?;
         open_transaction(cluster, "undecided", &["right"]).await?;
         cluster.kill(lost)?;
@@ -342,10 +380,10 @@ fn offline_backup(cluster: &Cluster, node_ids: &[u64]) -> Result<String> {
     Ok(format!("skein-node backup {} rescue", dirs.collect::<Result<Vec<_>>>()?.join(" ")))
 }
 
-/// Returns transactional ids whose home is this one of three shards.
-fn owners(home: u32) -> impl Iterator<Item = String> {
+/// Returns transactional ids or groups whose home is this shard.
+fn owners(home: u32, shard_count: u32) -> impl Iterator<Item = String> {
     let all = (0..).map(|number| format!("payer-{number}"));
-    all.filter(move |owner| 1 + crc32c::crc32c(owner.as_bytes()) % 3 == home)
+    all.filter(move |owner| 1 + crc32c::crc32c(owner.as_bytes()) % shard_count == home)
 }
 
 /// Each shard has one replica. Two transactions have their home on the lost node, and block a queue on another one.
@@ -408,7 +446,7 @@ async fn open_two_transactions_elsewhere(cluster: &Cluster, topic: &str) -> Resu
         .skip(1)
         .find(|shard| shard.replica_node_ids != own)
         .context("one node has all shards")?;
-    for owner in owners(home.shard_id).take(2) {
+    for owner in owners(home.shard_id, 3).take(2) {
         open_transaction(cluster, &owner, &[topic]).await?;
     }
     Ok((home.shard_id, home.replica_node_ids[0]))

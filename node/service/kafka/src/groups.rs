@@ -5,6 +5,7 @@ mod coordinators;
 mod eviction;
 mod expiry;
 mod lag;
+mod lost_members;
 mod matcher;
 mod pending;
 mod re2;

@@ -202,6 +202,10 @@ impl CoordinatorSlot {
     }
 
     async fn serve(&self, number: u64, counters: &Counters) {
+        // A loss of entries is known only once the entries of earlier terms are applied.
+        let mut delivery = self.server.delivery();
+        let _ =
+            delivery.wait_for(|serving| serving.as_ref().is_some_and(|handle| handle.term() >= number)).await;
         let Some(term) = Term::begin(&self.handles, self.server.group(), number, counters).await else {
             return;
         };

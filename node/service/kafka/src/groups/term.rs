@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     eviction::Eviction,
-    expiry,
+    expiry, lost_members,
     pending::{PendingChanges, Receipt},
 };
 
@@ -72,6 +72,7 @@ impl Term {
         number: u64,
         counters: &Counters,
     ) -> Option<Self> {
+        Box::pin(lost_members::dismiss(raft)).await?;
         let fence = Command::Coordinate { term: number, change: Coordination::Fence };
         verdict_of(&raft.proposals().propose(ProposedCommand::for_shard(&fence)).await)?.ok()?;
         let stored: Vec<_> = raft.replica().with_messages(|shard| {
