@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod catalog;
 mod change;
+mod cold;
 pub(super) mod digest;
 mod entry;
 mod invitations;

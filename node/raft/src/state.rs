@@ -1,6 +1,7 @@
 //! A replica's state on this node: in memory, in its checkpoint, and which of its entries are corrupt.
 
 mod appends;
+pub(super) mod cold;
 pub(super) mod damage;
 pub(super) mod frozen;
 pub(super) mod heads;

@@ -1,5 +1,6 @@
 //! A queue's messages, as references to the batches in the log that hold them.
 
+mod cold;
 mod erased;
 mod invariants;
 
@@ -86,6 +87,8 @@ pub(super) struct Blocks {
     /// The messages that compaction has dropped from blocks that keep others.
     erased: OffsetSet,
     has_erased_changed: bool,
+    /// `None` until a block goes cold.
+    cold: Option<Box<cold::ColdBlocks>>,
 }
 
 impl Blocks {
@@ -294,6 +297,7 @@ impl Blocks {
             self.note_freed(first, if is_left { self.pages[0].first_place().index } else { last });
         }
         self.forget_erased(OffsetRange::between(Offset::ZERO, first_offset));
+        self.drop_passed_extents();
     }
 
     /// Drops the blocks that lie entirely in `range`.
@@ -309,6 +313,7 @@ impl Blocks {
             }
         }
         self.forget_erased(range);
+        self.drop_passed_extents();
     }
 
     /// Replaces publish times in as many pages as are left. Returns whether any has changed.
@@ -358,9 +363,9 @@ impl Blocks {
             if !tally.take_turn() {
                 return Some(page.number());
             }
-            let asked = tally.next_asked(page.first_place().index)?;
+            let asked = tally.next_asked(page.first_place().index.max(self.cold_end()))?;
             if asked <= page.last_place().index {
-                tally.add_page(page);
+                tally.add_page(page, self.cold_end());
                 place += 1;
             } else {
                 place = self.pages.partition_point(|page| page.last_place().index < asked);
@@ -525,7 +530,10 @@ impl Blocks {
         self.load(&self.pages[place]);
         let page = &mut self.pages[place];
         self.sums -= page.sums();
-        change(page);
+        match &mut self.cold {
+            Some(cold) => cold.change_page(page, change),
+            None => change(page),
+        }
         self.sums += page.sums();
         if !page.is_empty() {
             return true;

@@ -160,6 +160,8 @@ pub enum Command {
     },
     /// Takes one step in setting the shard's time back to the entry's, or in undoing that.
     CorrectTime,
+    /// Registers an object that the archive has stored. Its blocks are cold from then on.
+    Offload(super::Offload),
     /// Follows a loss of entries. Other shards may remember serials and sequences from those, so new ones must differ.
     BeginEpoch {
         /// Above every epoch and serial that the shard has used, even if it has lost its whole state.

@@ -130,15 +130,15 @@ impl LiveTally {
         Some(self.asked.get(self.asked.partition_point(|range| range.end <= from))?.start.max(from))
     }
 
-    /// Looks into the page only if a border divides it.
-    pub(super) fn add_page(&mut self, page: &Page) {
+    /// Looks into the page only if a border divides it. Blocks in entries before `cold_end` do not count.
+    pub(super) fn add_page(&mut self, page: &Page, cold_end: u64) {
         let (first, last, live) = (page.first_place().index, page.last_place().index, page.sums().live());
         let (first_slot, last_slot) = (self.slot(first), self.slot(last));
-        if first_slot == last_slot {
+        if first_slot == last_slot && first >= cold_end {
             self.slots[first_slot].live.add(live);
-        } else if page.is_resident() || self.precision == Precision::Exact {
+        } else if page.is_resident() || self.precision == Precision::Exact || first < cold_end {
             self.step_pages += SCAN_PAGES;
-            page.scan().for_each(|block| self.add(&block));
+            page.scan().filter(|block| block.index >= cold_end).for_each(|block| self.add(&block));
         } else {
             let (start, end) = (u128::from(first), u128::from(last) + 1);
             for (place, amount) in [live.bytes, live.parts].into_iter().enumerate() {

@@ -10,6 +10,7 @@ mod blocks;
 mod catalog;
 mod change;
 mod closed_queues;
+mod cold;
 mod command;
 mod coordination;
 mod dedup_window;
@@ -59,6 +60,8 @@ pub use backup::{BackupItem, BackupTotals, Exporter};
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
 pub use change::{ConsumerSummary, FittedPublish, QueueChange, RecordsPublish};
+#[doc(hidden)]
+pub use cold::{ColdChunk, ColdExtent, ColdExtents, ColdObject, ColdPlace, Offload};
 pub use command::{
     BlockSpan, CatalogCommand, Command, EntryMeta, MessageMeta, Position, PublishPart, Return, ReturnKind,
     Routed, TransactionCommand, Unpark,

@@ -3,6 +3,7 @@
 mod adoption;
 mod append;
 mod checkpoint;
+mod cold;
 mod deletion;
 mod earlier_ttls;
 mod expansion_barrier;
@@ -263,10 +264,10 @@ impl Queue {
         slices
     }
 
-    /// Returns the size of its blocks.
+    /// Returns the size of its blocks, without the cold ones.
     #[doc(hidden)]
-    pub const fn live_size(&self) -> LiveSize {
-        self.blocks.sums().live()
+    pub fn live_size(&self) -> LiveSize {
+        self.blocks.hot_sums().live()
     }
 
     /// Returns the offset of the first kept message from `from` on.
@@ -359,7 +360,7 @@ impl Queue {
 
     /// Returns the parts of these entries that hold kept messages.
     pub(super) fn live_parts(&self, entries: Range<u64>) -> impl Iterator<Item = LivePart> {
-        let kept = self.blocks.in_entries(entries.clone());
+        let kept = self.blocks.in_entries(entries.start.max(self.cold_end())..entries.end);
         kept.chain(self.aborted_blocks().filter(move |block| entries.contains(&block.index))).map(
             |Block { index, span: BlockSpan { position, length }, .. }| LivePart { index, position, length },
         )
@@ -368,7 +369,11 @@ impl Queue {
     /// Returns the lowest raft index from `from` on whose entry holds kept messages.
     pub(super) fn next_live_index(&self, from: u64) -> Option<u64> {
         let aborted = self.aborted_blocks().find(|block| block.index >= from);
-        self.blocks.next_index(from).into_iter().chain(aborted.map(|block| block.index)).min()
+        self.blocks
+            .next_index(from.max(self.cold_end()))
+            .into_iter()
+            .chain(aborted.map(|block| block.index))
+            .min()
     }
 
     /// Returns how much memory the blocks take, in bytes.

@@ -11,8 +11,8 @@ use skein_proto::{
 };
 
 use super::{
-    AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts,
-    EarlierTtl, Epoch, Growth, IdHash, Invitation, KafkaKey, KafkaStateRecord, Layout, LogTime,
+    AccessKey, AccessRecord, Binding, Block, ClusterNode, ColdExtent, ConsumerSummary, DeadLetterRun,
+    DropCounts, EarlierTtl, Epoch, Growth, IdHash, Invitation, KafkaKey, KafkaStateRecord, Layout, LogTime,
     PublishedBatch, RestoreKey, RestoreRecord, Returned, Rewind, Settings, TopologyKey, TopologyRecord,
     TransactionKey, TransactionRecord,
 };
@@ -139,6 +139,8 @@ pub enum QueuePart {
     Producer(ProducerId),
     /// An [`IdsRecord`], by the number of the page.
     Ids(u64),
+    /// A [`ColdExtent`], by the index after its last entry.
+    Cold(u64),
 }
 
 /// One piece of the state.
@@ -156,6 +158,8 @@ pub enum Record {
     Producer(ProducerRecord),
     /// Under [`QueuePart::Ids`].
     Ids(IdsRecord),
+    /// Under [`QueuePart::Cold`].
+    Cold(ColdExtent),
     /// Under [`RecordKey::Ready`].
     Ready(ReadyRecord),
     /// Under [`RecordKey::Catalog`].
@@ -203,6 +207,8 @@ pub struct ShardRecord {
     pub rewind: Option<Rewind>,
     /// Changes whenever the shard goes on after a loss of entries.
     pub epoch: Epoch,
+    /// The entry that registered its last cold object. An upload that began earlier can no longer be registered.
+    pub cold_floor: u64,
     /// The highest index known to be on the disks of all replicas.
     pub replicated_index: u64,
     /// The queues that were closed and never open again: the first and the last id of each range, lowest first.

@@ -56,11 +56,30 @@ pub struct Settings {
     pub compaction: Option<Compaction>,
     /// Whether publishers choose a key's partition as Kafka's Java client does.
     pub murmur2: bool,
-    /// The topic configuration that Kafka clients have set. The core reads only what bounds the active segment.
+    /// The topic configuration that Kafka clients have set. The core reads the active segment and the local limits.
     pub kafka_config: BTreeMap<String, String>,
 }
 
 impl Settings {
+    /// The entry of `kafka_config` that turns cold retention on. Clients write and read `true`, which earlier versions
+    /// stored without effect.
+    #[doc(hidden)]
+    pub const COLD_RETENTION: (&str, &str) = ("remote.storage.enable", "archive");
+
+    /// Whether the queue may have cold blocks.
+    #[doc(hidden)]
+    pub fn has_cold_retention(&self) -> bool {
+        let (name, on) = Self::COLD_RETENTION;
+        self.kafka_config.get(name).is_some_and(|value| value == on)
+    }
+
+    /// Returns the age in milliseconds and the bytes beyond which blocks go cold. [`u64::MAX`] is no limit.
+    pub(super) fn local_limits(&self) -> Option<(u64, u64)> {
+        let limit =
+            |name: &str| self.kafka_config.get(name).and_then(|it| it.parse().ok()).unwrap_or(u64::MAX);
+        self.has_cold_retention().then(|| (limit("local.retention.ms"), limit("local.retention.bytes")))
+    }
+
     /// Whether it limits the number or the bytes of messages.
     pub const fn has_limits(&self) -> bool {
         self.max_messages.is_some() || self.max_bytes.is_some()

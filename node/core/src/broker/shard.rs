@@ -2,6 +2,7 @@
 
 mod change;
 mod checkpoint;
+mod cold;
 mod invariants;
 mod lost_entries;
 mod parking;
@@ -46,6 +47,8 @@ pub struct Shard {
     time: LogTime,
     rewind: Option<Rewind>,
     epoch: Epoch,
+    /// See [`ShardRecord::cold_floor`](super::ShardRecord::cold_floor).
+    cold_floor: u64,
     replicated_index: u64,
     /// Ids are not used again: a command that opens one of these comes from a node that does not know of the deletion.
     closed_queues: ClosedQueues,
@@ -323,6 +326,7 @@ impl Shard {
                 self.settle(*queue, *group, settlement)
             }
             Command::Trim { queue } => self.trim(*queue),
+            Command::Offload(extents) => self.offload(index, extents),
             Command::CorrectTime => self.correct_time(),
             Command::BeginEpoch { epoch_min, is_prefix, term } => {
                 self.begin_epoch(index, *term, *epoch_min, *is_prefix)

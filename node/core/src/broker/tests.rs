@@ -4,6 +4,7 @@ mod access;
 mod blocks;
 mod catalog;
 mod clocks;
+mod cold;
 mod coordination;
 mod holes;
 mod homes;

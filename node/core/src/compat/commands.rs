@@ -59,7 +59,7 @@ frozen! {
         Self::Coordinate { change: Coordination::Transaction(step), .. } => live::Command::Transaction(step),
     ]
     freeze [
-        Self::CorrectTime | Self::BeginEpoch { .. } => return None,
+        Self::CorrectTime | Self::Offload(_) | Self::BeginEpoch { .. } => return None,
         Self::Transaction(step) => Command::Coordinate { term: 0, change: Coordination::Transaction(step) },
     ]
 }

@@ -60,6 +60,9 @@ frozen! {
         Producer(a: ProducerId),
         Ids(a: u64),
     }
+    freeze [
+        Self::Cold(_) => return None,
+    ]
 }
 
 frozen! {
@@ -87,6 +90,7 @@ frozen! {
         Self::Access(AccessRecord::Layout(layout)) => live::Record::Layout(layout),
     ]
     freeze [
+        Self::Cold(_) => return None,
         Self::Transaction(record) => Record::Kafka(KafkaStateRecord::Transaction(record)),
         Self::Invitation(invitation) => Record::Access(AccessRecord::Invitation(invitation)),
         Self::Layout(layout) => Record::Access(AccessRecord::Layout(layout)),
@@ -98,7 +102,7 @@ frozen! {
     struct ShardRecord {
         time: LogTime, replicated_index: u64, closed_queues: Vec<(QueueId, QueueId)>, feature_level: FeatureLevel,
         drops: DropCounts,
-    } only live { rewind: None, epoch: crate::broker::Epoch::default() }
+    } only live { rewind: None, cold_floor: 0, epoch: crate::broker::Epoch::default() }
 }
 
 frozen! {

@@ -43,7 +43,7 @@ pub struct SourceError(String);
 /// A shard that this node has led in one term.
 #[derive(Clone)]
 pub struct ArchiveSource {
-    group: Arc<RaftGroup>,
+    pub(super) group: Arc<RaftGroup>,
     term: u64,
     /// As of before any position that it has given.
     write_mode: WriteMode,
@@ -261,10 +261,12 @@ impl PinnedRecords {
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, SourceError> {
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, SourceError> {
     tasks::spawn_blocking(work).await.map_err(failed)
 }
 
-fn failed(cause: impl Display) -> SourceError {
+pub(super) fn failed(cause: impl Display) -> SourceError {
     SourceError(cause.to_string())
 }

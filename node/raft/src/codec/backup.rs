@@ -25,8 +25,8 @@ pub struct PieceEncoder {
     exporter: Exporter,
     /// Items whose messages have not been read yet.
     pending: VecDeque<BackupItem>,
-    /// The item that the previous piece had no room for.
-    carried: Option<wire::BackupItem>,
+    /// The item that the previous piece had no room for, or those before a failed read.
+    carried: Vec<wire::BackupItem>,
     has_all_records: bool,
     /// `None` after the last piece.
     next_number: Option<u64>,
@@ -39,7 +39,7 @@ impl PieceEncoder {
             shard,
             exporter: Exporter::default(),
             pending: VecDeque::new(),
-            carried: None,
+            carried: Vec::new(),
             has_all_records: false,
             next_number: Some(0),
         }
@@ -50,25 +50,28 @@ impl PieceEncoder {
     /// `next_record` gives the records of the state at one index, in key order. `read` gives the bytes of a block.
     ///
     /// # Errors
-    /// Those of the two functions. The encoder must not be used after one.
+    /// Those of the two functions. After one of `read`, the next call goes on with the same block.
     pub fn encode_next<E>(
         &mut self,
         next_record: &mut dyn FnMut() -> Result<Option<(RecordKey, Record)>, E>,
         read: &mut dyn FnMut(&Block) -> Result<Bytes, E>,
     ) -> Result<Option<Bytes>, E> {
         let Some(number) = self.next_number else { return Ok(None) };
-        let mut items: Vec<_> = self.carried.take().into_iter().collect();
+        let mut items = std::mem::take(&mut self.carried);
         let mut bytes: usize = items.iter().map(wire::BackupItem::encoded_len).sum();
         while let Some(item) = self.next_item(next_record)? {
-            let item = item_to_wire(&item, read)?;
+            let item = item_to_wire(&item, read).inspect_err(|_| {
+                self.pending.push_front(item);
+                self.carried = std::mem::take(&mut items);
+            })?;
             bytes += item.encoded_len();
             if bytes > PIECE_BYTES && !items.is_empty() {
-                self.carried = Some(item);
+                self.carried.push(item);
                 break;
             }
             items.push(item);
         }
-        let is_last = self.carried.is_none();
+        let is_last = self.carried.is_empty();
         self.next_number = (!is_last).then_some(number + 1);
         let (shard_id, feature_level) = (self.shard.get(), FeatureLevel::NEWEST.get());
         Ok(Some(wire::BackupPiece { shard_id, number, is_last, items, feature_level }.encode_to_vec().into()))

@@ -22,8 +22,8 @@ use skein_proto::{
 };
 
 use super::{
-    DecodeError, catalog, change, kafka, level, range_from_wire, range_to_wire, required_range, restore,
-    return_from_wire, return_to_wire,
+    DecodeError, catalog, change, cold, kafka, level, range_from_wire, range_to_wire, required_range,
+    restore, return_from_wire, return_to_wire,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
     span_in, transaction,
 };
@@ -302,6 +302,7 @@ impl ProposedCommand {
                 WireCommand::SeekGroup(wire::SeekGroup { queue_id, group_id, start, offset, time_ms })
             }
             Command::Trim { queue } => WireCommand::Trim(wire::Trim { queue_id: queue.get() }),
+            Command::Offload(extents) => WireCommand::Offload(cold::command_to_wire(extents)),
             Command::CorrectTime => WireCommand::CorrectTime(wire::CorrectTime {}),
             &Command::BeginEpoch { epoch_min, is_prefix, term } => {
                 WireCommand::BeginEpoch(wire::BeginEpoch { epoch_min, is_prefix, term })
@@ -522,6 +523,7 @@ fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Comm
             group: GroupId::new(command.group_id),
             to: position_from_wire(command.start, command.offset, command.time_ms)?,
         },
+        WireCommand::Offload(command) => cold::command_from_wire(command),
         WireCommand::CorrectTime(wire::CorrectTime {}) => Command::CorrectTime,
         WireCommand::BeginEpoch(wire::BeginEpoch { epoch_min, is_prefix, term }) => {
             Command::BeginEpoch { epoch_min, is_prefix, term }

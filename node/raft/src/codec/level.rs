@@ -3,7 +3,7 @@
 //! An older node stops at a command that it does not know, and silently skips a field that it does not know. So every
 //! command and field that was added after the first level must be named here.
 
-use skein_node_core::broker::{AccessRecord, PasswordVerifier, Record, ReturnKind, TopologyRecord};
+use skein_node_core::broker::{self, AccessRecord, PasswordVerifier, Record, ReturnKind, TopologyRecord};
 use skein_proto::{
     arguments::{ONLY_FOR_STREAMS, REJECT_PUBLISH_DLX, has_any_key, has_text},
     features::FeatureLevel,
@@ -35,7 +35,7 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
         Command::BeginEpoch(_) | Command::CatalogSkipIds(_) | Command::CatalogSetUnavailableShards(_) => {
             FeatureLevel::LOST_QUORUMS
         }
-        Command::CatalogPromote(_) => FeatureLevel::ARCHIVE,
+        Command::CatalogPromote(_) | Command::Offload(_) => FeatureLevel::ARCHIVE,
         Command::Home(_) | Command::Resolve(_) => FeatureLevel::TRANSACTIONS,
         Command::CatalogRestore(restore) => needed_by_definitions(restore),
         Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::GROUP_REDRIVE,
@@ -147,6 +147,7 @@ fn needed_by_record(record: &Record) -> FeatureLevel {
         {
             FeatureLevel::REJECT_PUBLISH_DLX
         }
+        Record::CatalogQueue(queue) if queue.settings.has_cold_retention() => FeatureLevel::ARCHIVE,
         Record::CatalogQueue(queue) if queue.settings.is_stream() => FeatureLevel::STREAMS,
         Record::CatalogQueue(queue)
             if queue
@@ -244,6 +245,10 @@ fn needed_by_queue(name: &str, settings: Option<&Settings>) -> FeatureLevel {
 
 fn needed_by_settings(settings: Option<&Settings>) -> FeatureLevel {
     let Some(settings) = settings else { return FeatureLevel::FIRST };
+    let (name, on) = broker::Settings::COLD_RETENTION;
+    if settings.kafka_config.get(name).is_some_and(|value| value == on) {
+        return FeatureLevel::ARCHIVE;
+    }
     if settings.declaration.iter().any(|it| dead_letters_refused(&it.arguments, "x-overflow")) {
         return FeatureLevel::REJECT_PUBLISH_DLX;
     }

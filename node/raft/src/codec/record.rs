@@ -19,7 +19,7 @@ use skein_proto::{
 
 pub(super) use self::restore::{keyed_from_wire, keyed_to_wire};
 use super::{
-    DecodeError, access, change, id_from_wire, invitations, kafka, layout, nodes,
+    DecodeError, access, change, cold, id_from_wire, invitations, kafka, layout, nodes,
     page::{page_from_wire, page_to_wire},
     range_from_wire, range_to_wire, required_range,
     settings::{settings_from_wire, settings_to_wire},
@@ -64,6 +64,7 @@ mod part {
     pub(super) const PAGE: u8 = 3;
     pub(super) const PRODUCER: u8 = 4;
     pub(super) const IDS: u8 = 5;
+    pub(super) const COLD: u8 = 6;
 }
 
 /// The byte after [`kind::ACCESS`] in the keys of the records for user logins, node joins and the layout.
@@ -104,6 +105,7 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
                     bytes.push(part::IDS);
                     bytes.extend(number.to_be_bytes());
                 }
+                QueuePart::Cold(end) => bytes.extend([part::COLD].into_iter().chain(end.to_be_bytes())),
             }
         }
         RecordKey::Ready { queue } => {
@@ -219,6 +221,7 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
         Record::Group(record) => encode_value(&group_to_wire(record)),
         Record::Page(record) => encode_value(&page_to_wire(record)),
         Record::Producer(record) => encode_value(&producer_to_wire(record)),
+        Record::Cold(extent) => encode_value(&cold::to_wire(extent)),
         Record::Ids(record) => encode_value(&ids_to_wire(record)),
         Record::Ready(record) => encode_value(&change::record_to_wire(record)),
         Record::Catalog(record) => encode_value(&wire::CatalogRecord {
@@ -277,6 +280,9 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
         }
         RecordKey::Queue { part: QueuePart::Ids(_), .. } => {
             Record::Ids(ids_from_wire(Message::decode(value)?)?)
+        }
+        RecordKey::Queue { part: QueuePart::Cold(_), .. } => {
+            Record::Cold(cold::from_wire(Message::decode(value)?))
         }
         RecordKey::Ready { .. } => Record::Ready(change::record_from_wire(Message::decode(value)?)?),
         RecordKey::Catalog => Record::Catalog(catalog_from_wire(Message::decode(value)?)),
@@ -367,6 +373,7 @@ pub(crate) fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
                 }
                 part::PAGE => QueuePart::Page(number()?),
                 part::PRODUCER => QueuePart::Producer(ProducerId::new(number()?)),
+                part::COLD => QueuePart::Cold(number()?),
                 part::IDS => QueuePart::Ids(number()?),
                 part::HEAD => return Err(length()),
                 unknown => {
@@ -419,6 +426,7 @@ fn shard_to_wire(record: &ShardRecord) -> wire::ShardRecord {
         feature_level: record.feature_level.stored(),
         drops: drops_to_wire(record.drops),
         epoch: record.epoch.number,
+        cold_floor: record.cold_floor,
         former_epoch: record.epoch.former.as_ref().map(former_epoch_to_wire),
         truncations: record.epoch.truncations.iter().map(truncation_to_wire).collect(),
         rewind: record.rewind.map(|Rewind { from_ms, to_ms, undo_to_ms }| wire::TimeRewind {
@@ -479,6 +487,7 @@ fn shard_from_wire(record: wire::ShardRecord) -> Result<ShardRecord, DecodeError
         elapsed_ms: record.elapsed_ms,
     };
     Ok(ShardRecord {
+        cold_floor: record.cold_floor,
         time,
         epoch: Epoch {
             number: record.epoch,

@@ -259,6 +259,7 @@ fn keyed_record() -> impl Strategy<Value = (RecordKey, Record)> {
             (passed_ms % 2 == 0).then_some(Rewind { from_ms: highest_ms, to_ms: leader_ms, undo_to_ms });
         let epoch = epoch_of(numbers);
         Record::Shard(ShardRecord {
+            cold_floor: elapsed_ms,
             time,
             rewind,
             epoch,

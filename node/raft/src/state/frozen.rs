@@ -3,15 +3,18 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use skein_node_core::broker::{BlockSpan, Record, RecordKey, SavedRecords};
+use skein_node_core::broker::{
+    BlockSpan, ColdExtents, ColdPlace, QueuePart, Record, RecordKey, SavedRecords,
+};
 use skein_node_storage::{
     checkpoint::{Checkpoint, CheckpointError},
     log::{EntryId, LogReader, Part, ReadError, RetainedEntry},
 };
-use skein_proto::ids::ShardId;
+use skein_proto::ids::{QueueId, ShardId};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
 
 use super::{
+    cold::ColdError,
     load::{self, LoadError},
     store::ShardStore,
 };
@@ -40,6 +43,19 @@ pub enum FrozenError {
         /// The error from reading the log.
         cause: ReadError,
     },
+    /// The next messages have left the disks.
+    #[error(
+        "shard {shard} has cold messages, which only the archive holds; use `skein-node archive extract`"
+    )]
+    Cold {
+        /// The shard.
+        shard: ShardId,
+        /// Their chunk, and the next ones.
+        places: Vec<ColdPlace>,
+    },
+    /// The archive does not give them now.
+    #[error(transparent)]
+    Archive(#[from] ColdError),
 }
 
 impl From<CheckpointError> for FrozenError {
@@ -123,6 +139,17 @@ impl FrozenState {
         let key = codec::encode_key(key);
         let value = self.checkpoint.reader().get(&key)?;
         value.map(|value| Ok(self.decode(&key, &value)?.1)).transpose()
+    }
+
+    /// Returns where the cold blocks of a queue are, which [`body`](Self::body) cannot read.
+    pub fn cold_extents(&self, queue: QueueId) -> Result<ColdExtents, FrozenError> {
+        let (mut key, mut extents) = (RecordKey::Queue { queue, part: QueuePart::Cold(0) }, Vec::new());
+        // The next queue begins with its head.
+        while let Some((next, Record::Cold(extent))) = self.record_after(Some(key))? {
+            key = next;
+            extents.push(extent);
+        }
+        Ok(extents.into())
     }
 
     /// Returns a block as it is stored. It may share its memory with all that was read with it.

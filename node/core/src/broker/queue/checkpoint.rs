@@ -23,7 +23,8 @@ impl Queue {
         let ids = self.ids.records().map(|(page, record)| (QueuePart::Ids(page), Record::Ids(record)));
         let head = [(QueuePart::Head, self.head())].into_iter();
         let parts = head.chain(groups).chain(pages).chain(producers).chain(ids);
-        parts.map(|(part, record)| (self.key(part), record))
+        let cold = self.cold_extents().map(|it| (QueuePart::Cold(it.end_index()), Record::Cold(it.clone())));
+        parts.chain(cold).map(|(part, record)| (self.key(part), record))
     }
 
     /// Returns the record that is no part, and sorts after all queues.
@@ -56,6 +57,8 @@ impl Queue {
         parts.extend(producers.map(|(id, record)| (QueuePart::Producer(id), record.map(Record::Producer))));
         let ids = self.ids.take_changes().into_iter();
         parts.extend(ids.map(|(page, record)| (QueuePart::Ids(page), record.map(Record::Ids))));
+        let cold = self.blocks.take_changed_extents().into_iter();
+        parts.extend(cold.map(|(end, extent)| (QueuePart::Cold(end), extent.map(Record::Cold))));
         let is_changed = self.ready.as_mut().is_some_and(|ready| std::mem::take(&mut ready.is_changed));
         let ready =
             is_changed.then(|| self.ready_record()).flatten().map(|(key, record)| (key, Some(record)));
@@ -78,6 +81,7 @@ impl Queue {
         let head = [QueuePart::Head].into_iter();
         let ready = self.ready.is_some().then_some(RecordKey::Ready { queue: self.id });
         let parts = head.chain(groups).chain(pages).chain(producers).chain(ids);
+        let parts = parts.chain(self.blocks.saved_extents().map(QueuePart::Cold));
         let transactions = self.transactions.is_some().then(|| TransactionKey::Queue(self.id).into());
         parts.map(|part| self.key(part)).chain(ready).chain(self.saved_kafka_keys()).chain(transactions)
     }
@@ -149,6 +153,9 @@ impl Queue {
             (QueuePart::Ids(page), Record::Ids(record)) => {
                 self.ids.restore_page(page, &record).map_err(contradiction)?;
             }
+            (QueuePart::Cold(end), Record::Cold(extent)) if end == extent.end_index() => {
+                self.blocks.restore_extent(extent).map_err(contradiction)?;
+            }
             _ => return Err(RestoreError::Misplaced(key)),
         }
         Ok(())
@@ -184,6 +191,7 @@ impl Queue {
 
     /// Runs the checks that need all parts to be loaded.
     pub(in crate::broker) fn finish_restore(&mut self, message_count: u64) -> Result<(), RestoreError> {
+        self.blocks.count_cold();
         self.blocks.drop_below(self.first_offset);
         self.check_blocks(message_count)
             .map_err(|what| RestoreError::Contradiction { key: self.key(QueuePart::Head), what })

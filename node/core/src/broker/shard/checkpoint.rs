@@ -119,7 +119,7 @@ impl Shard {
                 (RecordKey::Shard, Record::Shard(record)) => {
                     (shard.time, shard.rewind, shard.epoch) = (record.time, record.rewind, record.epoch);
                     shard.raised_to = Some(record.feature_level);
-                    shard.drops = record.drops;
+                    (shard.drops, shard.cold_floor) = (record.drops, record.cold_floor);
                     shard.replicated_index = record.replicated_index;
                     shard.closed_queues = ClosedQueues::restore(&record.closed_queues)
                         .map_err(|what| RestoreError::Contradiction { key, what })?;
@@ -189,6 +189,7 @@ impl Shard {
         Record::Shard(ShardRecord {
             time: self.time,
             rewind: self.rewind,
+            cold_floor: self.cold_floor,
             epoch: self.epoch.clone(),
             replicated_index: self.replicated_index,
             closed_queues: self.closed_queues.record(),

@@ -74,6 +74,7 @@ impl Model {
             Command::RaiseFeatureLevel { .. }
             | Command::Unpark { .. }
             | Command::CorrectTime
+            | Command::Offload(_)
             | Command::BeginEpoch { .. }
             | Command::Change { .. }
             | Command::Restore { .. }

@@ -155,3 +155,20 @@ fn records_round_trip_and_their_keys_sort_after_all_others() {
         before = key;
     }
 }
+
+#[test]
+fn cold_extents_round_trip_and_need_the_level_of_the_archive() {
+    use skein_node_core::broker::{ColdChunk, ColdExtent, ColdObject, QueuePart};
+    let object = ColdObject { cut: 1, index: 20, nonce: 3, key_id: 4 };
+    let chunks = vec![ColdChunk { end_index: 6, number: 7, position: 8, length: 9 }];
+    let extent = ColdExtent { object, first_index: 5, chunks };
+    let command = Command::Offload(vec![(QUEUE, extent.clone())]);
+    let proposed = ProposedCommand::for_shard(&command);
+    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::ARCHIVE);
+    assert_eq!(
+        decode_entry(&encode_entry(HEAD, &[proposed])).unwrap().commands,
+        Commands::Shard(vec![command])
+    );
+    let (key, record) = (RecordKey::Queue { queue: QUEUE, part: QueuePart::Cold(6) }, Record::Cold(extent));
+    assert_eq!(decode_record(&encode_key(key), &encode_record(&record)).unwrap(), (key, record));
+}

@@ -114,6 +114,7 @@ impl ModelQueue {
             | Command::RaiseFeatureLevel { .. }
             | Command::Unpark { .. }
             | Command::CorrectTime
+            | Command::Offload(_)
             | Command::BeginEpoch { .. }
             | Command::Change { .. }
             | Command::Coordinate { .. }
