@@ -1,11 +1,16 @@
 //! Queues and consumer groups: creating, changing, describing and deleting them.
 
-use std::{collections::BTreeMap, mem, time::SystemTime};
+use std::{
+    collections::BTreeMap,
+    mem,
+    time::{Duration, SystemTime},
+};
 
 use skein_proto::{
     broker::{self, Reason, queues_client::QueuesClient},
     ids::{NodeId, Offset, QueueId, ShardId},
     partitions::KeyHash,
+    schema,
 };
 use tonic::{Code, Status};
 
@@ -66,6 +71,8 @@ pub struct Queue {
     pub message_count: u64,
     /// The size of these messages in bytes.
     pub message_bytes: u64,
+    /// The part of those bytes that only the archive has. Only [`Client::get_queue`] reports it.
+    pub cold_bytes: u64,
     /// The consumer groups that read the queue.
     pub groups: Vec<Group>,
 }
@@ -205,6 +212,21 @@ impl CreateOptions {
     #[must_use]
     pub const fn partitioner(mut self, partitioner: KeyHash) -> Self {
         self.extra.partitioner = partitioner;
+        self
+    }
+
+    /// Moves older messages from the disks to the cluster's archive, where they can still be read. Only for a retained
+    /// queue without compaction. It shows in [`Queue::kafka_config`] as `local.retention.ms`.
+    #[must_use]
+    pub fn local_max_age(mut self, age: Duration) -> Self {
+        self.extra.set_local_limit("ms", Some(age.as_millis()));
+        self
+    }
+
+    /// Like [`Self::local_max_age`], for all but the newest bytes of each partition: `local.retention.bytes`.
+    #[must_use]
+    pub fn local_max_bytes(mut self, bytes: u64) -> Self {
+        self.extra.set_local_limit("bytes", Some(bytes.into()));
         self
     }
 
@@ -354,12 +376,17 @@ impl Client {
     }
 
     /// Repeats the call until the answer satisfies `will_do`.
-    async fn get_queue_if(&self, name: &str, will_do: fn(&broker::Queue) -> bool) -> Result<Queue, Error> {
+    async fn get_queue_if(
+        &self,
+        name: &str,
+        will_do: fn(&schema::broker::Queue) -> bool,
+    ) -> Result<Queue, Error> {
         let answer = self
             .call(Repeat::Reads, self.router().shard_of(name), |channel| {
                 let request = broker::GetQueueRequest { name: name.to_owned() };
                 async move {
-                    let answer = QueuesClient::new(channel).get_queue(request).await?;
+                    let answer =
+                        schema::broker::queues_client::QueuesClient::new(channel).get_queue(request).await?;
                     match &answer.get_ref().queue {
                         Some(queue) if !will_do(queue) => {
                             Err(Status::unavailable("the queue's shard has no leader now"))
@@ -369,7 +396,9 @@ impl Client {
                 }
             })
             .await?;
-        let mut queue = Queue::from(answer.queue.unwrap_or_default());
+        let wire = answer.queue.unwrap_or_default();
+        let cold_bytes = wire.counts.as_ref().map_or(0, |counts| counts.cold_bytes);
+        let mut queue = Queue { cold_bytes, ..Queue::from(broker::Queue::from(wire)) };
         queue.groups.iter_mut().for_each(|group| self.estimate_ready(group));
         self.router().remember_shard(name, queue.shard);
         Ok(queue)
@@ -604,6 +633,7 @@ impl From<broker::Queue> for Queue {
             next_offset: Offset::new(counts.next_offset),
             message_count: counts.messages,
             message_bytes: counts.bytes,
+            cold_bytes: 0,
             groups: counts.groups.into_iter().map(Group::from).collect(),
         }
     }

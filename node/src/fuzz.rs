@@ -66,6 +66,11 @@ pub fn entry(bytes: &[u8]) -> bool {
     raft::fuzz::entries(shard_of(shard), payloads)
 }
 
+/// Opens an object of the archive, and decodes its chunks.
+pub fn archive(bytes: &[u8]) -> bool {
+    skein_node_service_archive::fuzz::object(bytes)
+}
+
 /// Decodes what an AMQP client sends, and takes its messages to a consumer.
 pub fn amqp(bytes: &[u8]) -> bool {
     amqp::frames(bytes)

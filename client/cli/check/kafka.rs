@@ -58,7 +58,7 @@ const BROKER_ADVICE: &[(&str, &[&str], &str)] = &[
     ("num.partitions", &["1"], "set default_partitions in [kafka] of Skein's nodes"),
     ("offset.metadata.max.bytes", &["4096"], "Skein takes 4 KiB"),
     ("principal.builder.class", &["DefaultKafkaPrincipalBuilder"], NO_PLUGINS),
-    ("remote.log.storage.system.enable", &["false"], "Skein has no tiered storage"),
+    ("remote.log.storage.system.enable", &["false"], "Skein needs [archive] for tiered storage"),
     (
         "ssl.principal.mapping.rules",
         &["DEFAULT"],

@@ -19,7 +19,7 @@ const EVERYTHING: &str = r#"{"version": 1, "namespaces": {"shop": {
       "groups": {"all": {}, "eu": {"filter": "key = eu"}}},
     "b": {"dead-letter-route": "", "dead-letter-key": "-k", "hold-unroutable": true, "priority-max": 0,
       "limits-spare-leased": true, "compaction": true, "tombstone-retention": "0ms", "compaction-lag": "1s",
-      "kafka-config": {"flush.ms": "1"}},
+      "local-max-age": "1h", "local-max-bytes": 9, "kafka-config": {"flush.ms": "1"}},
     "c": {"declared": {"transient": true, "auto-delete": true, "arguments": {"x": [{"hex": "ff"}, {"hex": "61"}]}},
       "groups": {"default": {}}}},
   "topics": {"t": {"alternate": "b"},

@@ -40,6 +40,12 @@ pub(crate) struct ExtraArgs {
     /// With --compaction: how long every message stays at least [default: 0s]
     #[arg(long, value_name = "TIME", value_parser = args::duration, requires = "compaction")]
     pub(super) compaction_lag: Option<Duration>,
+    /// Move older messages from the disks to the archive, where they can still be read; requires --retention limits.
+    #[arg(long, value_name = "TIME", value_parser = args::duration)]
+    pub(super) local_max_age: Option<Duration>,
+    /// Like --local-max-age, for all but this much of each partition's newest messages.
+    #[arg(long, value_name = "SIZE", value_parser = args::size)]
+    pub(super) local_max_bytes: Option<u64>,
     /// Configuration for Kafka clients, such as max.message.bytes=2000000; may be repeated. Retention and compaction
     /// also need their own options, which take precedence.
     #[arg(long, value_name = "NAME=VALUE", value_parser = args::header)]
@@ -73,6 +79,8 @@ impl ExtraArgs {
             .kafka_config
             .iter()
             .fold(options, |options, (name, value)| options.kafka_config(name, value));
+        let options = self.local_max_age.into_iter().fold(options, CreateOptions::local_max_age);
+        let options = self.local_max_bytes.into_iter().fold(options, CreateOptions::local_max_bytes);
         if self.limits_spare_leased { options.limits_spare_leased() } else { options }
     }
 
@@ -82,6 +90,8 @@ impl ExtraArgs {
         let update = self.compaction().map(Some).into_iter().fold(update, QueueUpdate::compaction);
         let entries = self.kafka_config.iter().cloned();
         let update = entries.fold(update, |update, (name, value)| update.kafka_config(name, Some(value)));
+        let update = self.local_max_age.map(Some).into_iter().fold(update, QueueUpdate::local_max_age);
+        let update = self.local_max_bytes.map(Some).into_iter().fold(update, QueueUpdate::local_max_bytes);
         if self.limits_spare_leased { update.limits_spare_leased(true) } else { update }
     }
 
@@ -89,6 +99,27 @@ impl ExtraArgs {
         let compaction =
             self.tombstone_retention.into_iter().fold(Compaction::new(), Compaction::tombstone_retention);
         self.compaction.then_some(compaction.min_lag(self.compaction_lag.unwrap_or_default()))
+    }
+
+    /// Replaces the entries of `kafka_config` that the options of local limits stand for.
+    pub(super) fn with_local_limits(mut self) -> Self {
+        let turns_on = |(name, value): &(String, String)| name == "remote.storage.enable" && value == "true";
+        let has_limit = |of: &Self| of.local_max_age.is_some() || of.local_max_bytes.is_some();
+        if has_limit(&self) || self.kafka_config.iter().any(turns_on) {
+            let mut take = |wanted: &str| {
+                let limit =
+                    self.kafka_config.iter().rfind(|(name, _)| name == wanted)?.1.parse::<u64>().ok()?;
+                self.kafka_config.retain(|(name, _)| name != wanted);
+                Some(limit)
+            };
+            let (age_ms, bytes) = (take("local.retention.ms"), take("local.retention.bytes"));
+            self.local_max_age = self.local_max_age.or(age_ms.map(Duration::from_millis));
+            self.local_max_bytes = self.local_max_bytes.or(bytes);
+        }
+        if has_limit(&self) {
+            self.kafka_config.retain(|entry| !turns_on(entry));
+        }
+        self
     }
 
     fn route(&self) -> Option<DeadLetterRoute> {
@@ -119,13 +150,18 @@ pub(super) fn extra_text(queue: &Queue) -> Vec<Vec<String>> {
     let compaction = queue.compaction.map(|times| {
         format!("tombstones stay {}, lag {}", span(times.tombstone_retention), span(times.min_lag))
     });
+    let kafka_config = queue.kafka_config.clone().into_iter().collect();
+    let local = ExtraArgs { kafka_config, ..ExtraArgs::default() }.with_local_limits();
     let kafka_config: Vec<_> =
-        queue.kafka_config.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        local.kafka_config.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let rows = [
         ("dead-letter route", route),
         ("priority max", queue.priority_max.map(|priority| priority.to_string())),
         ("limits spare leased", queue.limits_spare_leased.then(|| "yes".to_owned())),
         ("compaction", compaction),
+        ("local max age", local.local_max_age.map(span)),
+        ("local max bytes", local.local_max_bytes.map(|bytes| bytes.to_string())),
+        ("cold bytes", (queue.cold_bytes > 0).then(|| queue.cold_bytes.to_string())),
         ("partitioner", (queue.partitioner != KeyHash::Jump).then(|| partitioner_name(queue).to_owned())),
         ("kafka config", (!kafka_config.is_empty()).then(|| kafka_config.join(" "))),
         ("declared", declared),
@@ -154,6 +190,9 @@ pub(super) fn add_extra(value: &mut Value, queue: &Queue) {
     value["compaction"] = json!(compaction);
     value["partitioner"] = json!(partitioner_name(queue));
     value["kafka_config"] = json!(queue.kafka_config);
+    if queue.cold_bytes > 0 {
+        value["cold_bytes"] = json!(queue.cold_bytes);
+    }
 }
 
 fn partitioner_name(queue: &Queue) -> &'static str {

@@ -89,6 +89,8 @@ pub(crate) enum Cleared {
     PriorityMax,
     LimitsSpareLeased,
     Compaction,
+    LocalMaxAge,
+    LocalMaxBytes,
     KafkaConfig,
 }
 
@@ -159,6 +161,8 @@ impl SettingsArgs {
             Cleared::PriorityMax => update.priority_max(None),
             Cleared::LimitsSpareLeased => update.limits_spare_leased(false),
             Cleared::Compaction => update.compaction(None),
+            Cleared::LocalMaxAge => update.local_max_age(None),
+            Cleared::LocalMaxBytes => update.local_max_bytes(None),
             Cleared::KafkaConfig => update.no_kafka_config(),
         });
         let update = self.extra.add_to_update(update);
@@ -192,6 +196,8 @@ pub(crate) fn setting(text: &str) -> Result<Cleared, String> {
         ("priority-max", Cleared::PriorityMax),
         ("limits-spare-leased", Cleared::LimitsSpareLeased),
         ("compaction", Cleared::Compaction),
+        ("local-max-age", Cleared::LocalMaxAge),
+        ("local-max-bytes", Cleared::LocalMaxBytes),
         ("kafka-config", Cleared::KafkaConfig),
     ];
     let settings = Setting::ALL.map(|setting| (setting.name().replace('_', "-"), Cleared::Setting(setting)));

@@ -111,6 +111,15 @@ impl ExtraSettings {
             .then_some((FeatureLevel::AMQP, "dead-letter routes, priority_max and limits_spare_leased"))
     }
 
+    /// Sets or removes the entry of a local limit. Setting one turns cold retention on.
+    pub(crate) fn set_local_limit(&mut self, unit: &str, limit: Option<u128>) {
+        let value = limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX).to_string());
+        self.kafka_config.insert(format!("local.retention.{unit}"), value);
+        if limit.is_some() {
+            self.kafka_config.insert("remote.storage.enable".to_owned(), Some("true".to_owned()));
+        }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -313,6 +313,20 @@ impl QueueUpdate {
         self
     }
 
+    /// Sets or removes [`CreateOptions::local_max_age`](crate::CreateOptions::local_max_age). Cold messages stay cold.
+    #[must_use]
+    pub fn local_max_age(mut self, age: Option<Duration>) -> Self {
+        self.extra.set_local_limit("ms", age.map(|age| age.as_millis()));
+        self
+    }
+
+    /// Sets or removes [`CreateOptions::local_max_bytes`](crate::CreateOptions::local_max_bytes).
+    #[must_use]
+    pub fn local_max_bytes(mut self, bytes: Option<u64>) -> Self {
+        self.extra.set_local_limit("bytes", bytes.map(u128::from));
+        self
+    }
+
     /// Sets or removes one entry of [`Queue::kafka_config`](crate::Queue::kafka_config).
     #[must_use]
     pub fn kafka_config(mut self, name: impl Into<String>, value: Option<String>) -> Self {

@@ -1,8 +1,9 @@
-//! Reads message bodies, to which the core only refers, from the log.
+//! Reads message bodies, to which the core only refers, from the log or the archive.
 
+mod cold;
 mod conversions;
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use skein_kafka::records;
@@ -13,7 +14,10 @@ use skein_node_core::{
 };
 use skein_node_env::{lock::Mutex, tasks, watches::ReadWatch as _};
 use skein_node_planted::{Bug, is_planted};
-use skein_node_raft::RaftGroup;
+use skein_node_raft::{
+    RaftGroup,
+    archive::{ColdError, ColdReader},
+};
 use skein_node_storage::log::{Log, Part, ReadError, RetainedEntry};
 use skein_proto::{
     ids::{Offset, QueueId, ShardId},
@@ -22,7 +26,7 @@ use skein_proto::{
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub(super) use self::conversions::Conversions;
-use self::conversions::ConvertedBatch;
+use self::{cold::ColdCursor, conversions::ConvertedBatch};
 
 /// How much a stream reads from disk at once, in bytes: messages published one after the other lie near each other.
 const READ_AHEAD_BYTES: usize = 256 << 10;
@@ -42,6 +46,9 @@ const CONCURRENT_READS_MAX: usize = 8;
 /// memory while it waits to be sent.
 const COPIED_BYTES_MAX: usize = READ_AHEAD_BYTES / 4;
 
+/// How long a reader waits for a cold chunk before its client is told to try again.
+const COLD_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// Reads one shard's messages. Cheap to clone.
 #[derive(Clone)]
 pub struct Bodies {
@@ -50,6 +57,7 @@ pub struct Bodies {
     reads: Arc<Mutex<VecDeque<ReadAheadEntries>>>,
     read_slots: Arc<Semaphore>,
     conversions: Arc<Conversions>,
+    cold: ColdReader,
 }
 
 /// Entries that were read from disk together, by index.
@@ -60,6 +68,7 @@ pub struct BodyReader {
     bodies: Bodies,
     /// The entries that it used last.
     ahead: ReadAheadEntries,
+    cold: ColdCursor,
 }
 
 /// The first messages of a slice.
@@ -81,7 +90,7 @@ enum BlockSource {
 /// Why messages could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
-    /// The log could not read the entry.
+    /// The entry could not be read from the log or, for cold messages, from the archive.
     #[error(transparent)]
     Log(#[from] ReadError),
     /// The entry is not in the log: its queue was purged or deleted meanwhile.
@@ -110,19 +119,50 @@ pub enum BodyError {
     },
 }
 
+impl BodyError {
+    /// Returns the cause, if the archive does not give the messages now. The reader must then try again.
+    #[doc(hidden)]
+    pub fn as_cold(&self) -> Option<&ColdError> {
+        let Self::Log(ReadError::Io { source, .. }) = self else { return None };
+        source.get_ref()?.downcast_ref()
+    }
+
+    fn cold(cause: ColdError) -> Self {
+        Self::Log(ReadError::Io { path: "archive".into(), source: io::Error::other(cause) })
+    }
+}
+
 impl Bodies {
     pub(super) fn new(log: Log, group: Arc<RaftGroup>, conversions: Arc<Conversions>) -> Self {
         let read_slots = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
-        Self { log, group, reads: Arc::default(), read_slots, conversions }
+        Self { log, group, reads: Arc::default(), read_slots, conversions, cold: ColdReader::default() }
+    }
+
+    pub(super) fn with_cold(self, cold: ColdReader) -> Self {
+        Self { cold, ..self }
+    }
+
+    /// Returns the node's reader of cold chunks.
+    #[doc(hidden)]
+    pub const fn cold(&self) -> &ColdReader {
+        &self.cold
+    }
+
+    /// Like [`Self::reader`], for a caller that holds memory or a task which hot queues need. A read fails at once if
+    /// its cold chunk is not in memory, and the download goes on.
+    #[doc(hidden)]
+    pub fn nonblocking_reader(&self) -> BodyReader {
+        BodyReader { cold: ColdCursor::default(), ..self.reader() }
     }
 
     /// Creates a reader for one stream, which remembers the entries that it read last.
     pub fn reader(&self) -> BodyReader {
-        BodyReader { bodies: self.clone(), ahead: Arc::default() }
+        let cold = ColdCursor { wait_max: COLD_WAIT_MAX, ..ColdCursor::default() };
+        BodyReader { bodies: self.clone(), ahead: Arc::default(), cold }
     }
 
     /// Whether no replica can read an entry any more, as far as is known.
-    pub(super) fn is_lost(&self, index: u64) -> bool {
+    fn is_lost(&self, index: u64) -> bool {
         self.group.repairs().is_lost(self.group.shard(), index)
     }
 
@@ -263,17 +303,37 @@ impl Bodies {
 impl BodyReader {
     /// Whether no replica can read an entry any more, as far as is known.
     pub fn is_lost(&self, index: u64) -> bool {
-        self.bodies.is_lost(index)
+        // The lost part of an entry may belong to another queue.
+        self.bodies.is_lost(index) && self.cold.boundary.is_none_or(|(_, end)| index >= end)
+    }
+
+    /// Whether the last read has failed for lack of a cold chunk.
+    #[doc(hidden)]
+    pub fn awaits_cold(&self) -> bool {
+        !self.cold.awaited.is_empty()
+    }
+
+    /// Waits for that chunk, if there is one. Afterwards none is awaited. Cancel-safe.
+    #[doc(hidden)]
+    pub async fn wait_cold(&mut self, wait_max: Duration) -> Result<(), BodyError> {
+        let waited =
+            self.cold.wait((&self.bodies.cold, &*self.bodies.group), wait_max.min(COLD_WAIT_MAX)).await;
+        self.cold.awaited.clear();
+        waited.map_err(BodyError::cold)
     }
 
     /// Returns the size of the entries that it keeps from its last read from disk.
     pub fn read_ahead_bytes(&self) -> usize {
-        self.ahead.iter().map(|entry| entry.parts.bytes()).sum()
+        self.ahead
+            .iter()
+            .map(|entry| entry.parts.bytes())
+            .chain(self.cold.chunk.iter().map(|it| it.bytes))
+            .sum()
     }
 
     /// Forgets those entries.
     pub fn drop_read_ahead(&mut self) {
-        self.ahead = Arc::default();
+        (self.ahead, self.cold.chunk) = (Arc::default(), None);
     }
 
     /// Reads the messages that a slice names, as a native batch in its wire form. Those of a Kafka batch are converted,
@@ -338,7 +398,8 @@ impl BodyReader {
         let skip =
             if is_planted(Bug::NeighbourDelivered) { slice.skip.saturating_sub(1) } else { slice.skip };
         let cut = batch::cut(&block, skip, slice.take).ok_or(self.mismatch(slice))?;
-        let pins_disk_read = cut.len() < block.len() / 4 && place_of(&self.ahead, slice.index).is_some();
+        let pins_disk_read = cut.len() < block.len() / 4
+            && (self.cold.chunk.is_some() || place_of(&self.ahead, slice.index).is_some());
         Ok(if pins_disk_read { Bytes::copy_from_slice(&cut) } else { cut })
     }
 
@@ -347,16 +408,48 @@ impl BodyReader {
     /// # Errors
     /// See [`BodyError`].
     pub async fn read_stored(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Bytes, BodyError> {
-        match self.block(slice).await {
-            Err(BodyError::Gone { shard, index }) => {
-                let retained = self.bodies.retained(queue, slice);
-                if retained.iter().map(|block| block.take).sum::<u32>() < slice.take {
-                    return Err(BodyError::Gone { shard, index });
-                }
-                self.retained_blocks(index, &retained).await
+        if let Some(block) = self.cold_block(queue, slice).await? {
+            return Ok(block);
+        }
+        let read = self.block(slice).await;
+        match self.or_cold(read, queue, slice).await {
+            Err(BodyError::Gone { index, .. }) => {
+                let retained = self.all_retained(queue, slice)?;
+                let read = self.retained_blocks(index, &retained).await;
+                self.or_cold(read, queue, slice).await
             }
             block => block,
         }
+    }
+
+    /// Returns the blocks of a slice, unless the core has freed any.
+    fn all_retained(&self, queue: QueueId, slice: &BlockSlice) -> Result<Vec<BlockSlice>, BodyError> {
+        let retained = self.bodies.retained(queue, slice);
+        if retained.iter().map(|block| block.take).sum::<u32>() < slice.take {
+            return Err(BodyError::Gone { shard: self.bodies.group.shard(), index: slice.index });
+        }
+        Ok(retained)
+    }
+
+    /// A block that the log lacks may have gone cold since the last look.
+    async fn or_cold(
+        &mut self,
+        read: Result<Bytes, BodyError>,
+        queue: QueueId,
+        slice: &BlockSlice,
+    ) -> Result<Bytes, BodyError> {
+        let Err(error) = read else { return read };
+        self.cold.boundary = None;
+        self.cold_block(queue, slice).await?.ok_or(error)
+    }
+
+    async fn cold_block(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Option<Bytes>, BodyError> {
+        let read = self.cold.read((&self.bodies.cold, &*self.bodies.group), queue, slice).await;
+        if read.is_err() && !self.awaits_cold() {
+            // Some of the slice may have been freed before its upload.
+            self.all_retained(queue, slice)?;
+        }
+        Ok(read.map_err(BodyError::cold)?.map(detached))
     }
 
     /// Reads the remaining parts of a slice that cannot be read whole, because some of its blocks were freed. Returns
@@ -428,8 +521,12 @@ impl BodyReader {
             // Another copy of the entry has it.
             None => self.bodies.read_part(Part { index, position, length }).await?,
         };
-        Ok(if block.len() < COPIED_BYTES_MAX { Bytes::copy_from_slice(&block) } else { block })
+        Ok(detached(block))
     }
+}
+
+fn detached(block: Bytes) -> Bytes {
+    if block.len() < COPIED_BYTES_MAX { Bytes::copy_from_slice(&block) } else { block }
 }
 
 /// Returns the blocks of slices in rising order, and the place of each among the slices.

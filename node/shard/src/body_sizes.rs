@@ -122,7 +122,7 @@ fn sample_of(queue: &Queue, range: OffsetRange) -> Vec<BlockSlice> {
 
 /// Rounds up, so that no message is dropped for bytes that it does not have.
 async fn mean_overhead(bodies: &Bodies, queue: QueueId, sample: &[BlockSlice]) -> Result<u32, BodyError> {
-    let (mut reader, mut overhead, mut count) = (bodies.reader(), 0, 0);
+    let (mut reader, mut overhead, mut count) = (bodies.nonblocking_reader(), 0, 0);
     for slice in sample {
         let messages = match reader.read(queue, slice).await {
             Ok(messages) => messages,

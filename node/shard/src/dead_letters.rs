@@ -370,14 +370,14 @@ async fn read_round<T>(
     round: &Round,
     prepare: impl Fn(&DeadLetter, &Bytes) -> (usize, T),
 ) -> Result<Vec<(Sequence, Option<T>)>, MoveError> {
-    let mut reader = bodies.reader();
+    let mut reader = bodies.nonblocking_reader();
     let matches = round.filter.as_ref().map(|filter| client.filter(filter));
     let mut read = Vec::new();
     let mut bytes = 0;
     for (letter, slice) in &round.letters {
         let message = match reader.read(queue, slice).await {
             Ok(batch) => Some(batch::messages(&batch).next().unwrap_or_default()),
-            Err(_) if bodies.is_lost(slice.index) => None,
+            Err(_) if reader.is_lost(slice.index) => None,
             Err(error) if read.is_empty() => return Err(error.into()),
             // The dead letters before it need not wait for it.
             Err(_) => break,

@@ -79,7 +79,7 @@ pub(super) async fn run(bodies: Bodies, client: Arc<dyn InternalClient>, deliver
 async fn find_unmatched(bodies: &Bodies, client: &dyn InternalClient, scan: &mut FilterScan) -> OffsetSet {
     let matches = client.filter(&scan.filter);
     // A new one each time, since a reader keeps what it has read in memory.
-    let mut reader = bodies.reader();
+    let mut reader = bodies.nonblocking_reader();
     let mut unmatched = OffsetSet::new();
     for block in &scan.blocks {
         let queue = scan.run.key.queue;
@@ -91,7 +91,7 @@ async fn find_unmatched(bodies: &Bodies, client: &dyn InternalClient, scan: &mut
         let parts = match parts {
             Ok(parts) => parts,
             // An unreadable message cannot be tested against the filter.
-            Err(_) if bodies.is_lost(block.index) => continue,
+            Err(_) if reader.is_lost(block.index) => continue,
             Err(_) => {
                 scan.range = OffsetRange::between(scan.range.first, range_of(block).first);
                 break;

@@ -8,6 +8,7 @@ use skein_node_env::{
 };
 use skein_node_raft::{
     CommandOutcome, Leadership, ProposeError, ProposedCommand, RaftGroup, RaftGroups, ShardTable,
+    archive::ColdReader,
 };
 use skein_node_storage::log::Log;
 use skein_proto::ids::{QueueId, ShardId};
@@ -200,6 +201,7 @@ pub struct ShardServers {
     groups: ShardTable<Arc<RaftGroup>>,
     servers: ShardTable<Arc<ShardServer>>,
     create: Arc<CreateServer>,
+    cold: ColdReader,
 }
 
 type CreateServer = dyn Fn(&Arc<RaftGroup>) -> Arc<ShardServer> + Send + Sync;
@@ -216,13 +218,22 @@ impl ShardServers {
         let env = DeliveryEnv { clock: clock.clone(), random: random.clone(), grace };
         let (log, conversions) = (log.clone(), Conversions::new());
         let pass_slots = Arc::new(Semaphore::new(key_compaction::CONCURRENT_PASSES_MAX));
+        let cold = ColdReader::default();
+        let shared = cold.clone();
         let create = move |group: &Arc<RaftGroup>| {
-            let bodies = Bodies::new(log.clone(), Arc::clone(group), Arc::clone(&conversions));
+            let bodies = Bodies::new(log.clone(), Arc::clone(group), Arc::clone(&conversions))
+                .with_cold(shared.clone());
             Arc::new(ShardServer::new(Arc::clone(group), bodies, env.clone(), Arc::clone(&pass_slots)))
         };
         let servers = ShardTable::starting_at(ShardId::new(1));
         groups.iter().skip(1).for_each(|group| servers.push(create(group)));
-        Self { groups: groups.table().clone(), servers, create: Arc::new(create) }
+        Self { groups: groups.table().clone(), servers, create: Arc::new(create), cold }
+    }
+
+    /// Returns the node's reader of cold chunks.
+    #[doc(hidden)]
+    pub const fn cold(&self) -> &ColdReader {
+        &self.cold
     }
 
     /// Starts to serve the shards that this node leads, including those that are added later. `client` publishes dead

@@ -15,7 +15,7 @@ use skein_node_raft as raft;
 use skein_node_storage::log;
 use skein_proto::ids::ShardId;
 
-use super::{LENGTH_BYTES, amqp, checkpoint, entry, kafka, record, segment, snapshot};
+use super::{LENGTH_BYTES, amqp, archive, checkpoint, entry, kafka, record, segment, snapshot};
 
 type Target = fn(&[u8]) -> bool;
 
@@ -27,6 +27,12 @@ const CUTS_MAX: usize = 100;
 fn records() {
     let seeds = log::fuzz::seeds::records().into_iter();
     replay("record", record, &seeds.map(|(name, seed)| (name.to_owned(), seed)).collect::<Vec<_>>());
+}
+
+#[test]
+fn archive_objects() {
+    let seed = include_bytes!("../../fuzz/corpus/archive/cold-chunk");
+    replay("archive", archive, &[("cold-chunk".to_owned(), seed.to_vec())]);
 }
 
 #[test]

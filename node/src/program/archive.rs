@@ -153,6 +153,12 @@ async fn verify(history: &History) -> Result<Report> {
         Report { lines: Vec::new(), json: json!({}), faults }
     });
     report.lines.insert(0, format!("checked {} objects", verified.object_count));
+    if verified.old_key_count > 0 {
+        report
+            .lines
+            .push(format!("{} cold objects need an older key; keep it in the file", verified.old_key_count));
+    }
+    report.json["old_key_object_count"] = verified.old_key_count.into();
     report.json["object_count"] = verified.object_count.into();
     report.faults.splice(..0, verified.faults.iter().map(ToString::to_string));
     Ok(report)
@@ -234,7 +240,7 @@ async fn extract_backup(
     })?;
     for (shard, mut section) in restored.sections {
         // All objects were intact, so a message that is not there had no intact replica in the cluster.
-        while let Some(piece) = section.next_piece(&|_| Remedy::Replace)? {
+        while let Some(piece) = restored.cold.next_piece(&mut section, &|_| Remedy::Replace).await? {
             writer.add_piece(shard, &piece)?;
         }
         writer.end_shard(shard, &section.summary())?;

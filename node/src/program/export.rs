@@ -88,23 +88,26 @@ fn export_to(options: &ExportOptions, out: &mut dyn Write) -> anyhow::Result<()>
         };
         gaps.extend(replayed.cut_short.take());
         let group = options.unacked_by.as_deref();
-        match (Export { state: &replayed.state, queue, partition, group, out: &mut *out }).print()? {
-            0 => {}
-            count => gaps.push(format!("{what} has {count} damaged messages")),
-        }
+        let (damaged, cold) =
+            (Export { state: &replayed.state, queue, partition, group, out: &mut *out }).print()?;
+        gaps.extend((damaged > 0).then(|| format!("{what} has {damaged} damaged messages")));
+        gaps.extend(
+            (cold > 0).then(|| format!("{what} has {cold} cold messages, which only the archive holds")),
+        );
     }
     ensure!(gaps.is_empty(), "messages are missing: {}", gaps.join("; "));
     Ok(())
 }
 
 impl Export<'_> {
-    /// Returns how many messages could not be read.
-    fn print(mut self) -> anyhow::Result<u64> {
+    /// Returns how many messages are damaged, and how many are cold.
+    fn print(mut self) -> anyhow::Result<(u64, usize)> {
         let mut key = RecordKey::Queue { queue: self.queue, part: QueuePart::Head };
         // A queue that was created a moment before the end is not in its shard yet.
-        let Some(Record::Queue(head)) = self.state.record(key)? else { return Ok(0) };
+        let Some(Record::Queue(head)) = self.state.record(key)? else { return Ok((0, 0)) };
         let undecided = self.state.undecided(self.queue)?;
         let (mut reader, mut erased, mut damaged_count) = (None, None, 0);
+        let (cold_end, mut cold_count) = (self.state.cold_extents(self.queue)?.end_index(), 0);
         let erased_key = RecordKey::Queue { queue: self.queue, part: QueuePart::Group(ERASED_RECORD) };
         while let Some((next @ RecordKey::Queue { queue, .. }, record)) =
             self.state.record_after(Some(key))?
@@ -122,7 +125,13 @@ impl Export<'_> {
                             && !reader.iter().chain(&erased).any(|group| has_acked(group, offset))
                     };
                     for block in &page.blocks {
-                        damaged_count += self.print_block(block, &is_wanted)?;
+                        if block.index >= cold_end {
+                            damaged_count += self.print_block(block, &is_wanted)?;
+                        } else {
+                            cold_count += (0..u64::from(block.count))
+                                .filter(|at| is_wanted(block.first.plus(*at)))
+                                .count();
+                        }
                     }
                 }
                 _ => {}
@@ -130,7 +139,7 @@ impl Export<'_> {
         }
         match self.group {
             Some(group) if reader.is_none() => bail!("the queue has no consumer group {group:?}"),
-            _ => Ok(damaged_count),
+            _ => Ok((damaged_count, cold_count)),
         }
     }
 

@@ -12,6 +12,8 @@ use self::Values::{
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
 pub const COMPRESSION_TYPE: &str = "compression.type";
 pub const DELETE_RETENTION_MS: &str = "delete.retention.ms";
+const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
+const LOCAL_RETENTION_MS: &str = "local.retention.ms";
 pub const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
 pub const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
 pub const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
@@ -72,8 +74,8 @@ pub const TOPIC_CONFIGS: &[ConfigDefinition] = &[
     define("index.interval.bytes", "4096", Int(0, i32::MAX), "log.index.interval.bytes"),
     define(INTERNAL_SEGMENT_BYTES, "1073741824", Int(1, i32::MAX), ""),
     define("leader.replication.throttled.replicas", "", Replicas, ""),
-    define("local.retention.bytes", "-2", Long(-2), "log.local.retention.bytes"),
-    define("local.retention.ms", "-2", Long(-2), "log.local.retention.ms"),
+    define(LOCAL_RETENTION_BYTES, "-2", Long(-2), "log.local.retention.bytes"),
+    define(LOCAL_RETENTION_MS, "-2", Long(-2), "log.local.retention.ms"),
     define(MAX_COMPACTION_LAG_MS, NEVER, Long(1), "log.cleaner.max.compaction.lag.ms"),
     define(MAX_DECOMPRESSED_BYTES, "2147483639", Int(1, i32::MAX - 8), MAX_DECOMPRESSED_BYTES),
     define(MAX_MESSAGE_BYTES, "1048588", Int(0, i32::MAX), "message.max.bytes"),
@@ -189,9 +191,10 @@ pub fn shortfall(name: &str, value: &str, replicas: Option<usize>) -> Option<(St
                 format!("a write is confirmed once {quorum} of {replicas} replicas have it"),
             ))
         }
-        (REMOTE_STORAGE, _) if value.trim().eq_ignore_ascii_case("true") => {
-            Some(("false".to_owned(), "Skein has no tiered storage".to_owned()))
-        }
+        (REMOTE_STORAGE, _) if value.trim().eq_ignore_ascii_case("true") => Some((
+            "false".to_owned(),
+            "tiered storage needs [archive] in the nodes' configuration".to_owned(),
+        )),
         _ => None,
     }
 }
@@ -242,7 +245,8 @@ impl ConfigDefinition {
         let segment = [INTERNAL_SEGMENT_BYTES, MAX_COMPACTION_LAG_MS, SEGMENT_BYTES, SEGMENT_MS];
         // Values that Skein does not meet are refused.
         let met = [MIN_INSYNC_REPLICAS, REMOTE_STORAGE];
-        [&mapped[..], &sizes, &times, &segment, &met].iter().any(|names| names.contains(&self.name))
+        let local = [LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS];
+        [&mapped[..], &sizes, &times, &segment, &met, &local].iter().any(|names| names.contains(&self.name))
     }
 
     /// Whether it is described for a topic that does not set it.

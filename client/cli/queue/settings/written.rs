@@ -33,6 +33,8 @@ pub(crate) fn args_of(queue: &Queue) -> CreateArgs {
         compaction: queue.compaction.is_some(),
         tombstone_retention: queue.compaction.map(|times| times.tombstone_retention),
         compaction_lag: queue.compaction.map(|times| times.min_lag),
+        local_max_age: None,
+        local_max_bytes: None,
         kafka_config: queue.kafka_config.clone().into_iter().collect(),
     };
     let settings = SettingsArgs {
@@ -68,7 +70,7 @@ pub(crate) fn args_of(queue: &Queue) -> CreateArgs {
 /// Returns each option that differs from its default, by name. Equal settings give equal maps, however they were
 /// written. Clusters do not record what a queue is colocated with, so that is left out.
 pub(crate) fn options(args: &CreateArgs) -> Map<String, Value> {
-    let (given, extra) = (&args.settings, &args.settings.extra);
+    let (given, extra) = (&args.settings, args.settings.extra.clone().with_local_limits());
     let unless =
         |time: Option<Duration>, default| Value::from(time.filter(|time| *time != default).map(span));
     let time = |time| unless(time, Duration::ZERO);
@@ -79,7 +81,7 @@ pub(crate) fn options(args: &CreateArgs) -> Map<String, Value> {
     let delay_max = given.redelivery_delay.unwrap_or_default().max(REDELIVERY_DELAY_MAX_DEFAULT);
     let kafka_config = extra.kafka_config.iter().map(|(name, value)| (name.clone(), value.as_str().into()));
     let kafka_config = Some(kafka_config.collect::<Map<_, _>>()).filter(|config| !config.is_empty());
-    let options: [(&str, Value); 29] = [
+    let options: [(&str, Value); 31] = [
         ("max-deliveries", count(given.max_deliveries, MAX_DELIVERIES_DEFAULT)),
         ("dead-letter-queue", given.dead_letter_queue().into()),
         ("lease", unless(given.lease, LEASE_DEFAULT)),
@@ -110,6 +112,8 @@ pub(crate) fn options(args: &CreateArgs) -> Map<String, Value> {
             (extra.tombstone_retention.filter(is_unusual_for_tombstones).map(span)).into(),
         ),
         ("compaction-lag", time(extra.compaction_lag)),
+        ("local-max-age", extra.local_max_age.map(span).into()),
+        ("local-max-bytes", extra.local_max_bytes.into()),
         ("kafka-config", kafka_config.into()),
         ("partitioner", (args.partitioner == PartitionerArg::Murmur2).then_some("murmur2").into()),
     ];

@@ -5,11 +5,12 @@ pub(crate) mod changes;
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
-use skein_node_core::broker::{Command, Outcome};
+use skein_node_core::broker::{Command, Outcome, Settings};
 use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Error, ErrorKind, NodeHandles, Origin, RequestContext, errors,
     feature_levels::require_level,
+    kafka_config::cold,
     partition::{self, Expansion},
     resolver::{self, QueueRef, Resolver},
     response_size,
@@ -180,6 +181,7 @@ impl QueueAdmin {
         let (command, settings) = self
             .resolver
             .with_catalog(|catalog| changes::creation(catalog, shard_count, context, &request))?;
+        self.check_archive(&request.name, &settings)?;
         let outcome = self.catalog.propose(&command).await?;
         let created =
             self.resolver.with_catalog(|catalog| changes::created(catalog, outcome, &request, &settings))?;
@@ -201,6 +203,7 @@ impl QueueAdmin {
         for _ in 0..UPDATES_MAX {
             let (command, settings) =
                 self.resolver.with_catalog(|catalog| changes::update(catalog, shard_count, &request))?;
+            self.check_archive(name, &settings)?;
             let outcome = self.catalog.propose(&command).await?;
             if self.resolver.with_catalog(|catalog| changes::updated(catalog, &outcome, name, &settings))? {
                 return Ok(UpdateQueueResponse { queue: Some(self.wait_all_open(context, name).await?) });
@@ -210,6 +213,18 @@ impl QueueAdmin {
         let message =
             format!("others keep changing the settings of queue {name:?}; nothing was changed, try again");
         Err(Error::new(ErrorKind::Aborted, Reason::Busy, message))
+    }
+
+    /// Refuses to turn cold retention on without an archive. A restored queue may have it on already.
+    fn check_archive(&self, name: &str, settings: &Settings) -> Result<(), Error> {
+        let is_refused = settings.has_cold_retention()
+            && !self.handles.shards.cold().is_connected()
+            && self.resolver.with_catalog(|catalog| {
+                catalog
+                    .queue_or_first_partition(name)
+                    .is_none_or(|queue| !queue.settings.has_cold_retention())
+            });
+        if is_refused { Err(cold::no_archive()) } else { Ok(()) }
     }
 
     /// Deletes a queue. This node leads the catalog.

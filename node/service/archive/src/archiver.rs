@@ -22,6 +22,7 @@ use tokio::time::{self, Instant};
 use crate::{
     bases,
     calls::{ArchiveRequest, ArchiveResponse},
+    cold::ReopeningStore,
     collector,
     coordinator::Coordinator,
     fence,
@@ -64,6 +65,12 @@ impl NodeArchive {
             "skein_archive_problem",
             "1 while the archive has a problem, which skein cluster status names.",
             move || (!failing.status().problem.is_empty()).into(),
+        );
+        let cold = archiver.node.handles.shards.cold().clone();
+        metrics.register_reading(
+            "skein_archive_cold_read_problem",
+            "1 while readers on this node wait for cold messages that the archive does not give.",
+            move || cold.problem().is_some().into(),
         );
         let watching = Arc::clone(&archiver);
         tasks.spawn(async move {
@@ -114,6 +121,7 @@ impl Archiver {
         config: ArchiveConfig,
         segment_bytes: u64,
     ) -> Self {
+        handles.shards.cold().connect(ReopeningStore::new(handles.connections.env(), &config));
         let node = Participant::new(handles, config, segment_bytes);
         Self { node, router: router.clone(), started_at: Instant::now() }
     }

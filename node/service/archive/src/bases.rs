@@ -13,7 +13,7 @@ use std::{
 use anyhow::Result;
 use skein_node_env::{clock::millis, lock::Mutex, tasks};
 use skein_node_planted::{Bug, is_planted};
-use skein_node_raft::archive::ArchiveSource;
+use skein_node_raft::archive::{ArchiveSource, ColdListing, cold_name};
 use skein_node_service_base::NodeHandles;
 use skein_node_storage::log::RetainedEntry;
 use skein_proto::ids::ShardId;
@@ -227,9 +227,11 @@ impl Upload {
     async fn upload_checkpoint(&mut self, index_min: u64) -> Result<Option<(u64, u64)>> {
         let Some(mut pinned) = self.source.pin(index_min).await? else { return Ok(None) };
         let (mut writer, mut bytes) = (self.writer(), 0);
+        let mut cold = ColdListing::default();
         let copy = async {
             while let Some(records) = pinned.read(self.object_bytes / 16).await? {
                 bytes += records.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>();
+                records.iter().try_for_each(|(key, value)| cold.add(key, value))?;
                 let (keys, values) = records.into_iter().unzip();
                 writer.push(Records { keys, values }).await?;
             }
@@ -241,6 +243,8 @@ impl Upload {
             reached = self.source.pin_limit(self.handles.disk.clone()) => return Err(reached.into()),
         }
         self.manifest.records = writer.finish().await?;
+        let named = cold.objects.into_iter().map(|it| (cold_name(ShardId::new(self.shard), it), it.key_id));
+        (self.manifest.cold, self.manifest.cold_floor) = (named.collect(), cold.floor);
         let (position, index) = pinned.position;
         self.manifest.position = position;
         Ok(Some((index, bytes)))

@@ -1,6 +1,6 @@
 //! S3 and folders as a [`Bucket`]. The only user of `object_store`.
 
-use std::{fmt, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -142,6 +142,11 @@ impl Bucket for ObjectBucket {
             }
             found.bytes().await.map_err(to_io)
         })
+    }
+
+    fn get_range(&self, name: &str, range: Range<u64>) -> BoxFuture<'static, io::Result<Bytes>> {
+        let (store, path) = (Arc::clone(&self.store), Path::from(name));
+        call(async move { store.get_range(&path, range).await.map_err(to_io) })
     }
 
     fn list(&self, folder: &str, after: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {

@@ -11,7 +11,7 @@ use skein_node_env::clock::millis;
 use skein_node_planted::{Bug, is_planted};
 
 use crate::{
-    format::{self, CUTS, Manifest, REPORTS, TAILS},
+    format::{self, CUTS, Manifest, ManifestRef, REPORTS, TAILS},
     history::History,
     participant::IDLE_INTERVALS,
     store::{Store, Unreadable},
@@ -59,8 +59,27 @@ pub(crate) async fn collect(history: &History, config: &ArchiveConfig, now_ms: u
         }
         let before = at.newest.as_ref().map_or(0, |manifest| manifest.cut).max(at.since_cut);
         delete_before(store, &format::shard_folder(*shard), before, &used).await?;
+        if let Some(base) = at.base.as_ref().filter(|_| oldest.is_whole()) {
+            collect_cold(store, *shard, base).await?;
+        }
     }
     Ok(())
+}
+
+/// Deletes the cold objects that the oldest base does not list, and that the shard has refused to register ever since.
+async fn collect_cold(store: &Store, shard: u32, base: &ManifestRef) -> Result<()> {
+    let Manifest { cold, cold_floor, .. } = store.read(&base.name).await?;
+    if cold_floor == 0 {
+        return Ok(());
+    }
+    let unused = store.list(&format::cold_folder(shard), 0).await?.into_iter().filter(|(cut, name)| {
+        // Indexes go back with a loss of entries, but cuts do not.
+        *cut < base.cut
+            && format::cold_index_of(name).is_some_and(|index| index < cold_floor)
+            && (!cold.contains_key(name) || is_planted(Bug::ColdObjectCollected))
+    });
+    let unused: Vec<_> = unused.map(|(_, name)| name).collect();
+    store.delete(&unused).await
 }
 
 async fn delete_before(store: &Store, folder: &str, cut: u64, used: &BTreeSet<String>) -> Result<()> {

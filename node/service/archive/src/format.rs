@@ -186,6 +186,12 @@ pub(crate) struct Manifest {
     /// The objects with the checkpoint's records.
     #[prost(string, repeated, tag = "3")]
     pub records: Vec<String>,
+    /// The cold objects that the checkpoint refers to, each with the id of its key.
+    #[prost(btree_map = "string, fixed64", tag = "4")]
+    pub cold: BTreeMap<String, u64>,
+    /// No later state refers to any other cold object that was begun below this index.
+    #[prost(uint64, tag = "5")]
+    pub cold_floor: u64,
 }
 
 /// An object with all parts of a range of entries that were live when it was written.
@@ -357,6 +363,15 @@ pub(crate) fn cut_name(number: u64) -> String {
 /// Returns the folder of a shard's manifests, packs and records.
 pub(crate) fn shard_folder(shard: u32) -> String {
     format!("shards/{shard}")
+}
+
+pub(crate) fn cold_folder(shard: u32) -> String {
+    format!("cold/{shard}")
+}
+
+/// Returns the index at which the upload of a cold object began.
+pub(crate) fn cold_index_of(name: &str) -> Option<u64> {
+    u64::from_str_radix(name.rsplit_once('-')?.1.get(..16)?, 16).ok()
 }
 
 /// Returns the name of an object that is written during a cut. `unique` has 32 hexadecimal digits.

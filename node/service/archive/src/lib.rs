@@ -6,6 +6,7 @@
 //! | [`coordinator`] | on the catalog's leader, takes a cut every few seconds |
 //! | [`participant`] | on each node, holds the shards that it leads, and uploads their entries |
 //! | [`bases`] | uploads a shard's checkpoint and its live messages |
+//! | [`offload`], [`cold`] | upload the messages that leave the disks, and read them back |
 //! | [`collector`] | deletes what no cut of the window needs |
 //! | [`restore`], [`mod@verify`] | rebuild the shards at a cut, and check all objects, without a cluster |
 //! | [`standby`], [`reports`] | on a standby's node, follow the cuts and report on that |
@@ -26,11 +27,14 @@ mod archiver;
 mod bases;
 mod buckets;
 mod calls;
+mod cold;
 mod collector;
 mod coordinator;
 mod fence;
 mod format;
+pub mod fuzz;
 mod history;
+mod offload;
 mod participant;
 mod promotion;
 mod reports;

@@ -16,6 +16,7 @@ use crate::{
     bases::Bases,
     calls::{Announcement, ArchiveRequest, ArchiveResponse, Step},
     format::{Cut, Entries, Entry, Removal, ShardCut, TAILS},
+    offload::Offloads,
     store::{ObjectWriter, Store, if_readable},
 };
 
@@ -35,6 +36,7 @@ pub(crate) struct Participant {
     /// The store, the archive that it was found to hold, and when.
     store: Mutex<Option<(Store, String, Instant)>>,
     bases: Bases,
+    offloads: Offloads,
 }
 
 #[derive(Default)]
@@ -49,6 +51,7 @@ impl Participant {
         let object_bytes = OBJECT_BYTES_MAX.min(segment_bytes / 4) as usize;
         handles.groups.iter().for_each(|group| ArchiveSource::note_archived(group, 0));
         Self {
+            offloads: Offloads::new(handles, config.interval, object_bytes),
             bases: Bases::new(handles, config.window, object_bytes),
             handles: Arc::clone(handles),
             config,
@@ -91,9 +94,10 @@ impl Participant {
         Ok(store)
     }
 
-    /// Ends the uploads of bases.
+    /// Ends the uploads of bases and cold objects.
     pub(crate) fn stop(&self) {
         self.bases.retain(|_| false);
+        self.offloads.retain(|_| false);
     }
 
     fn hold(&self, id: u64, limit: Duration) {
@@ -146,7 +150,10 @@ impl Participant {
                             .removals
                             .extend(source.removals_in(&entries).into_iter().map(|it| stored(shard, it)));
                         let advanced = self.bases.advance(&store, &source, previous, shard, &mut next);
-                        response.problems.extend(advanced.err().map(|why| format!("shard {shard}: {why}")));
+                        let cold = self.offloads.advance(&store, &source, shard, number);
+                        response
+                            .problems
+                            .extend(cold.or(advanced.err()).map(|why| format!("shard {shard}: {why}")));
                     } else {
                         tracing::warn!(
                             shard,
@@ -163,6 +170,7 @@ impl Participant {
             next.is_read_only = follow_hand_over(&source, previous).await;
             response.shards.insert(shard, next);
         }
+        response.problems.extend(self.handles.shards.cold().problem().map(|error| error.to_string()));
         response.tails = tails.finish().await?;
         Ok(response)
     }
@@ -199,7 +207,9 @@ impl Participant {
                 announcement.indexes.get(&group.shard().get()).copied().unwrap_or(0),
             );
         }
-        self.bases.retain(|shard| groups.get(shard).is_some_and(|group| group.is_leader()));
+        let is_led = |shard| groups.get(shard).is_some_and(|group| group.is_leader());
+        self.bases.retain(is_led);
+        self.offloads.retain(is_led);
         *self.announced.lock() = (announcement, Instant::now());
     }
 

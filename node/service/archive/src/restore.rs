@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use skein_node_planted::{Bug, is_planted};
-use skein_node_raft::{Section, archive::Rebuilder};
+use skein_node_raft::{
+    Section,
+    archive::{ColdReader, Rebuilder},
+};
 use skein_node_storage::log;
 use skein_proto::ids::ShardId;
 
@@ -47,6 +50,8 @@ pub struct Restored {
     pub sections: Vec<(ShardId, Section)>,
     /// The shards that passed a mark, and whether their state had the cluster's digest there.
     pub digests: BTreeMap<u32, bool>,
+    /// Reads the sections with their cold messages.
+    pub cold: ColdReader,
 }
 
 impl Target {
@@ -128,7 +133,9 @@ impl Target {
         for (shard, _) in sections.iter().skip(1).filter(|_| !is_planted(Bug::ArchiveCommitTorn)) {
             into.complete_commits(*shard)?;
         }
-        Ok(Restored { sections, digests })
+        let cold = ColdReader::default();
+        cold.connect(store.clone());
+        Ok(Restored { sections, digests, cold })
     }
 
     fn stop_before(&mut self, cut: &Cut, removal: &Removal) -> Result<()> {
@@ -180,7 +187,7 @@ impl ShardTarget {
 }
 
 async fn load_base(store: &Store, shard: ShardId, base: &ManifestRef, into: &Rebuilder) -> Result<()> {
-    let Manifest { packs, position, records } = store.read(&base.name).await?;
+    let Manifest { packs, position, records, .. } = store.read(&base.name).await?;
     let mut objects = store.download::<Entries>(packs.into_iter().map(|pack| pack.name).collect());
     while let Some(chunks) = objects.try_next().await? {
         let entries = chunks.into_iter().map(Entries::into_parts).collect::<Result<Vec<_>>>()?;

@@ -13,6 +13,9 @@ const MAGIC: &[u8; 8] = b"SKEINARC";
 const VERSION: u32 = 1;
 const SALT_BYTES: usize = 32;
 
+/// A cold object's name is random and never sealed twice, so it needs no salt. A chunk then opens without the header.
+const COLD_SALT: [u8; SALT_BYTES] = [0; SALT_BYTES];
+
 /// LZ4 cannot shrink anything by more.
 const COMPRESSION_MAX: usize = 255;
 
@@ -66,8 +69,34 @@ impl Keys {
 
     pub(crate) fn seal(&self, name: &str, random: &Random) -> Sealer {
         let salt: Vec<u8> = (0..SALT_BYTES / 8).flat_map(|_| random.u64().to_le_bytes()).collect();
-        let content = [&MAGIC[..], &VERSION.to_le_bytes(), &self.sealing_id().to_le_bytes(), &salt].concat();
-        Sealer { key: self.0[0].derive(&salt, name), chunk_count: 0, content }
+        self.seal_with(name, &salt)
+    }
+
+    pub(crate) fn seal_cold(&self, name: &str) -> Sealer {
+        self.seal_with(name, &COLD_SALT)
+    }
+
+    pub(crate) fn has(&self, id: u64) -> bool {
+        self.0.iter().any(|key| key.id == id)
+    }
+
+    /// Opens a chunk that [`Sealer::push_placed`] has added to a cold object.
+    pub(crate) fn open_cold(
+        &self,
+        name: &str,
+        id: u64,
+        number: u32,
+        mut sealed: Vec<u8>,
+    ) -> Result<Bytes, Fault> {
+        let key = self.0.iter().find(|key| key.id == id).ok_or(Fault::UnknownKey(id))?;
+        let opened =
+            key.derive(&COLD_SALT, name).open_in_place(nonce(number.into()), Aad::empty(), &mut sealed);
+        decompress(opened.or(Err(Fault::Damaged))?).ok_or(Fault::Damaged)
+    }
+
+    fn seal_with(&self, name: &str, salt: &[u8]) -> Sealer {
+        let content = [&MAGIC[..], &VERSION.to_le_bytes(), &self.sealing_id().to_le_bytes(), salt].concat();
+        Sealer { key: self.0[0].derive(salt, name), chunk_count: 0, content }
     }
 
     /// Returns the chunks of an object, if all of it is as it was written under this name.
@@ -100,13 +129,21 @@ impl Sealer {
         self.push_sealed(lz4_flex::compress_prepend_size(chunk));
     }
 
+    /// Like [`Self::push`], and returns the chunk's number, position and length; `None` beyond 4 GiB.
+    pub(crate) fn push_placed(&mut self, chunk: &[u8]) -> Option<(u32, u32, u32)> {
+        let (number, position) = (self.chunk_count, self.content.len() + size_of::<u32>());
+        self.push(chunk);
+        let length = self.content.len() - position;
+        Some((number.try_into().ok()?, position.try_into().ok()?, length.try_into().ok()?))
+    }
+
     /// Ends the object with an empty chunk, so that it cannot be cut short unnoticed.
     pub(crate) fn finish(mut self) -> Bytes {
         self.push_sealed(Vec::new());
         self.content.into()
     }
 
-    fn push_sealed(&mut self, mut bytes: Vec<u8>) {
+    pub(crate) fn push_sealed(&mut self, mut bytes: Vec<u8>) {
         let sealed = self.key.seal_in_place_append_tag(nonce(self.chunk_count), Aad::empty(), &mut bytes);
         let length = sealed.ok().and(u32::try_from(bytes.len()).ok()).expect("a chunk has less than 4 GiB");
         self.chunk_count += 1;
@@ -120,15 +157,19 @@ fn open_chunks(key: &LessSafeKey, mut rest: &[u8]) -> Option<Vec<Bytes>> {
     loop {
         let length = rest.try_get_u32_le().ok()? as usize;
         let mut sealed = rest.split_off(..length)?.to_vec();
-        let mut opened: &[u8] =
-            key.open_in_place(nonce(chunks.len() as u64), Aad::empty(), &mut sealed).ok()?;
+        let opened: &[u8] = key.open_in_place(nonce(chunks.len() as u64), Aad::empty(), &mut sealed).ok()?;
         if opened.is_empty() {
             return rest.is_empty().then_some(chunks);
         }
-        let size =
-            Some(opened.try_get_u32_le().ok()? as usize).filter(|size| size / COMPRESSION_MAX <= length)?;
-        chunks.push(lz4_flex::decompress(opened, size).ok()?.into());
+        chunks.push(decompress(opened)?);
     }
+}
+
+fn decompress(mut opened: &[u8]) -> Option<Bytes> {
+    let size = opened.try_get_u32_le().ok()? as usize;
+    (size / COMPRESSION_MAX <= opened.len())
+        .then(|| lz4_flex::decompress(opened, size).ok())?
+        .map(Bytes::from)
 }
 
 fn nonce(chunk: u64) -> Nonce {
@@ -162,6 +203,18 @@ mod tests {
         assert_eq!(keys(&[2, 1]).open("a", &object).unwrap(), chunks);
         assert_eq!(keys(&[2]).open("a", &object), Err(Fault::UnknownKey(keys(&[1]).sealing_id())));
         assert_eq!(keys(&[1]).open("b", &object), Err(Fault::Damaged));
+    }
+
+    #[test]
+    fn a_cold_chunk_opens_alone_and_only_in_its_place() {
+        let keys = keys(&[1]);
+        let mut sealer = keys.seal_cold("a");
+        sealer.push(b"ducks");
+        let (number, position, length) = sealer.push_placed(b"geese").unwrap();
+        let chunk = sealer.finish()[position as usize..][..length as usize].to_vec();
+        let open = |name, number| keys.open_cold(name, keys.sealing_id(), number, chunk.clone());
+        assert_eq!(open("a", number).unwrap(), "geese");
+        assert_eq!([open("b", number), open("a", 0)], [Err(Fault::Damaged), Err(Fault::Damaged)]);
     }
 
     #[test]

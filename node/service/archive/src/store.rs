@@ -10,13 +10,15 @@ use futures::{
 };
 use prost::Message;
 use skein_node_config::{ArchiveConfig, ArchiveLocation};
+use skein_node_core::broker::ColdChunk;
 use skein_node_env::{Env, bucket::Bucket, disk, random::Random, tasks};
+use skein_node_storage::log::RetainedEntry;
 use tokio::time;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     buckets,
-    format::{self, CUTS, Cut},
+    format::{self, CUTS, Cut, Entries},
     seal::{Fault, Keys, Sealer},
 };
 
@@ -148,6 +150,39 @@ impl Store {
         reads.map(|(store, name)| async move { store.chunks(&name).await }).buffered(DOWNLOADS_MAX).boxed()
     }
 
+    /// Reads one chunk of a cold object. Fails like [`Self::chunks`].
+    pub(crate) async fn cold_chunk(
+        &self,
+        name: String,
+        key_id: u64,
+        chunk: ColdChunk,
+    ) -> Result<Vec<RetainedEntry>> {
+        let range = u64::from(chunk.position)..u64::from(chunk.position) + u64::from(chunk.length);
+        let sealed = match within(CALL_TIME_MAX, self.bucket.get_range(&name, range)).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                bail!(Unreadable { name, fault: Fault::Missing })
+            }
+            sealed => sealed.with_context(|| format!("the archive's object {name} cannot be read"))?,
+        };
+        let keys = Arc::clone(&self.keys);
+        let open = move || {
+            let decode = |opened: Bytes| Entries::decode(opened).ok()?.into_parts().ok();
+            let opened = keys.open_cold(&name, key_id, chunk.number, sealed.into());
+            opened
+                .and_then(|opened| decode(opened).ok_or(Fault::Damaged))
+                .map_err(|fault| Unreadable { name, fault })
+        };
+        Ok(tasks::spawn_blocking(open).await??)
+    }
+
+    pub(crate) fn cold_sealer(&self, name: &str) -> Sealer {
+        self.keys.seal_cold(name)
+    }
+
+    pub(crate) fn has_key(&self, id: u64) -> bool {
+        self.keys.has(id)
+    }
+
     /// Reads an object of one chunk.
     pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M> {
         Ok(self
@@ -190,7 +225,7 @@ impl Store {
         ObjectWriter { store, folder, cut, object_bytes, open: None, names: Vec::new(), upload: None }
     }
 
-    async fn upload(self, name: String, content: Bytes) -> Result<()> {
+    pub(crate) async fn upload(self, name: String, content: Bytes) -> Result<()> {
         match within(CALL_TIME_MAX, self.bucket.create(&name, content)).await {
             // The name is unique, so an earlier attempt has arrived. It may also be still under way.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

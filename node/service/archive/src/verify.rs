@@ -1,6 +1,6 @@
 //! Reads and authenticates every object that a cut of the window needs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use futures::{StreamExt as _, stream};
@@ -15,6 +15,8 @@ use crate::{
 pub struct Verification {
     pub object_count: u64,
     pub faults: Vec<Unreadable>,
+    /// How many cold objects need another key than the first. They are never sealed again.
+    pub old_key_count: usize,
 }
 
 /// Which cuts need an object.
@@ -46,9 +48,12 @@ pub async fn verify(history: &History) -> Result<Verification> {
             cut.shards.into_values().filter_map(|shard| shard.base).filter(|_| number >= oldest.number);
         manifests.extend(bases.map(|base| (base.name, Use::Base(number))));
     }
+    let mut with_old_keys = BTreeSet::new();
     for (name, used) in manifests {
         let manifest: Manifest = tally.note(used, store.read(&name).await)?.unwrap_or_default();
-        for name in manifest.objects() {
+        let old = manifest.cold.iter().filter(|(_, key_id)| **key_id != store.key_id());
+        with_old_keys.extend(old.map(|(name, _)| name.clone()));
+        for name in manifest.objects().chain(manifest.cold.keys()) {
             objects.entry(name.clone()).and_modify(|known| *known = used.max(*known)).or_insert(used);
         }
     }
@@ -63,7 +68,11 @@ pub async fn verify(history: &History) -> Result<Verification> {
         Use::Replay(number) => number >= oldest.oldest_needed(),
         Use::Base(number) => number >= oldest.number,
     });
-    Ok(Verification { object_count: tally.object_count, faults: faults.map(|(_, fault)| fault).collect() })
+    Ok(Verification {
+        old_key_count: with_old_keys.len(),
+        object_count: tally.object_count,
+        faults: faults.map(|(_, fault)| fault).collect(),
+    })
 }
 
 impl Tally {

@@ -469,6 +469,9 @@ pub fn from_settle(error: SettleError) -> Error {
 }
 
 pub fn from_body(error: &BodyError) -> Error {
+    if let Some(cause) = error.as_cold() {
+        return Error::new(ErrorKind::Unavailable, Reason::Busy, format!("{cause}; try again"));
+    }
     tracing::error!(%error, "a stored message cannot be read");
     let message = format!(
         "a stored message cannot be read ({error}); ask whoever runs the cluster to look at the node's log"

@@ -137,6 +137,7 @@ fn counts(queue: &Queue) -> QueueCounts {
         next_offset: queue.next_offset().get(),
         messages: queue.listed_count(),
         bytes: queue.kept_bytes(),
+        cold_bytes: queue.cold_bytes(),
         published_total: queue.next_offset().get(),
         groups: queue.groups().map(|group| describe_group(queue, group)).collect(),
     }

@@ -18,7 +18,9 @@ use crate::{
     Error,
     durations::{DURATION_MS_MAX, check_duration},
     errors,
-    kafka_config::{INHERITED, LISTED_REPLICAS, check_kafka_config, effect::in_effect, needs_segments_level},
+    kafka_config::{
+        INHERITED, LISTED_REPLICAS, check_kafka_config, cold, effect::in_effect, needs_segments_level,
+    },
     resolver,
 };
 
@@ -128,6 +130,7 @@ pub fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error> {
 pub fn newest_given(given: &QueueSettings) -> Option<(&'static str, FeatureLevel)> {
     let inherits = given.kafka_config.keys().any(|name| name.starts_with(INHERITED));
     let settings = [
+        ("cold retention", FeatureLevel::ARCHIVE, cold::is_asked_for(&given.kafka_config)),
         ("inherited entries of kafka_config", FeatureLevel::KAFKA_DEFAULTS, inherits),
         (LISTED_REPLICAS, FeatureLevel::LISTED_REPLICAS, given.kafka_config.contains_key(LISTED_REPLICAS)),
         ("this number of partitions", FeatureLevel::MORE_PARTITIONS, given.partitions > PARTITIONS_RESERVED),
@@ -165,8 +168,10 @@ pub fn update(
             "partitioner cannot be changed, since keys would move to other partitions; create another queue";
         return Err(errors::invalid_setting(message));
     }
+    let check_merged =
+        |merged| check(queue, merged).and_then(|new| cold::check_change(current, &new).map(|()| new));
     if current.declaration.is_none() {
-        return check(queue, merged);
+        return check_merged(merged);
     }
     // A declaration has wider ranges. Its values are not checked again unless they change.
     let keeps_ttl = merged.message_ttl_ms == current.message_ttl_ms.unwrap_or_default();
@@ -186,7 +191,7 @@ pub fn update(
         // It needs no limit here: a policy may set one later.
         merged.overflow = OverflowChoice::RejectPublish.into();
     }
-    let checked = check(queue, merged)?;
+    let checked = check_merged(merged)?;
     // A limit of 0 reads as none on the wire, and needs `limits_spare_leased`.
     let limit = |field: &str, current: Option<u64>, checked_limit: Option<u64>| {
         let stays = checked.limits_spare_leased && !fields.iter().any(|named| named == field);
@@ -351,8 +356,13 @@ fn is_murmur2(given: &QueueSettings) -> Result<bool, Error> {
 }
 
 fn kafka_config(given: &QueueSettings) -> Result<BTreeMap<String, String>, Error> {
-    check_kafka_config(&given.kafka_config)
-        .map_err(|why| errors::invalid_setting(format!("kafka_config: {why}")))
+    let mut config = check_kafka_config(&given.kafka_config)
+        .map_err(|why| errors::invalid_setting(format!("kafka_config: {why}")))?;
+    if cold::is_asked_for(&config) {
+        let (name, on) = Settings::COLD_RETENTION;
+        config.insert(name.to_owned(), on.to_owned());
+    }
+    Ok(config)
 }
 
 fn check_lease(lease_ms: u32, default_ms: u32) -> Result<u32, Error> {

@@ -194,6 +194,11 @@ impl ShardBackupSender {
             });
             let (piece, rest) = read.await.map_err(|_| errors::shutting_down())?;
             section = rest;
+            if let Err(FrozenError::Cold { places, .. }) = &piece {
+                let loaded = section.load(self.handles.shards.cold(), places).await;
+                loaded.map_err(|error| unreadable(shard, &error))?;
+                continue;
+            }
             let Some(piece) = piece.map_err(|error| unreadable(shard, &error))? else { break };
             self.responder.send(ReadShardResponse { piece, end: None });
         }
@@ -240,6 +245,9 @@ fn unreadable(shard: ShardId, error: &FrozenError) -> Error {
         FrozenError::Body { .. } => {
             let message = format!("{error}; it is being repaired, for which the other replicas must be up");
             Error::new(ErrorKind::Unavailable, Reason::Busy, message)
+        }
+        FrozenError::Cold { .. } | FrozenError::Archive(_) => {
+            Error::new(ErrorKind::Unavailable, Reason::Busy, error.to_string())
         }
         FrozenError::State(_) => {
             let message =

@@ -163,7 +163,7 @@ impl BrowseSession {
         let (responder, responses) = Responder::new();
         let session = Self {
             reader: BudgetedReader::new(
-                node.shards.server(queue.shard)?.bodies().reader(),
+                node.shards.server(queue.shard)?.bodies().nonblocking_reader(),
                 node.budget.clone(),
             ),
             replica: Arc::clone(node.shards.group(queue.shard)?.replica()),
@@ -254,6 +254,7 @@ impl BrowseSession {
             // The rest of the range may have been consumed, purged or deleted meanwhile.
             let Some(last) = blocks.last() else { break };
             from = last.first.plus(last.slice.take.into());
+            self.reader.wait_cold(Duration::MAX).await?;
             let reservation = self.reader.reserve(bytes, STREAMED_BYTES).await?;
             let mut packer = Packer::default();
             let read = self.read_blocks(blocks, &mut packer).await;

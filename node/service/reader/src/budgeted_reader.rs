@@ -3,8 +3,11 @@
 //! The size of a Kafka batch says little about the size of its messages. So they are read only up to the reserved
 //! capacity, and a reader that encounters such a batch reserves capacity for its next response.
 
+use std::time::Duration;
+
+use bytes::Bytes;
 use skein_node_core::broker::BlockSlice;
-use skein_node_service_base::{DeliveryBudget, Error, admission::Reservation};
+use skein_node_service_base::{DeliveryBudget, Error, admission::Reservation, errors};
 use skein_node_shard::{BodyError, BodyReader, Piece};
 use skein_proto::ids::QueueId;
 
@@ -24,6 +27,11 @@ impl BudgetedReader {
         Self { bodies, budget, read_ahead: None, capacity_bytes: 0, next_bytes: None }
     }
 
+    /// Waits for the cold chunk at which the last read has stopped, if any. No memory may be reserved meanwhile.
+    pub(super) async fn wait_cold(&mut self, wait_max: Duration) -> Result<(), Error> {
+        self.bodies.wait_cold(wait_max).await.map_err(|error| errors::from_body(&error))
+    }
+
     /// Reserves the memory for a response: its `estimated_bytes` or, after a Kafka batch, as many as fill it.
     pub(super) async fn reserve(
         &mut self,
@@ -34,9 +42,15 @@ impl BudgetedReader {
         self.budget.reserve(estimated_bytes.max(self.capacity_bytes)).await
     }
 
-    /// Reads a slice. If the piece has fewer messages, the next reservation has room for at least one more.
+    /// Reads a slice. If the piece has fewer messages, the next reservation has room for at least one more, or
+    /// the caller has to [wait](Self::wait_cold).
     pub(super) async fn read(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Piece, BodyError> {
-        let piece = self.bodies.read_within(queue, slice, self.capacity_bytes).await?;
+        let piece = match self.bodies.read_within(queue, slice, self.capacity_bytes).await {
+            Err(_) if self.bodies.awaits_cold() => {
+                Piece { count: 0, batch: Bytes::new(), next_bytes: (self.capacity_bytes > 0).then_some(0) }
+            }
+            read => read?,
+        };
         self.capacity_bytes = self.capacity_bytes.saturating_sub(piece.batch.len());
         self.next_bytes = piece.next_bytes.or(self.next_bytes);
         Ok(piece)

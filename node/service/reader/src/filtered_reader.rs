@@ -1,6 +1,6 @@
 //! Reads the messages that were handed to one consumer, and acks those that its group's filter does not match.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use skein_node_core::{
     batch::{self, Fields},
@@ -65,6 +65,38 @@ impl FilteredReader {
         full_bytes: usize,
     ) -> Result<Reservation, Error> {
         self.reader.reserve(estimated_bytes, full_bytes).await
+    }
+
+    /// Whether the last read has stopped at a cold chunk that is not in memory.
+    pub(super) fn awaits_cold(&self) -> bool {
+        self.reader.bodies.awaits_cold()
+    }
+
+    /// Waits for that chunk, but not so long that leases end. Cancel-safe.
+    pub(super) async fn wait_cold(&mut self) -> Result<(), Error> {
+        if !self.awaits_cold() {
+            return Ok(());
+        }
+        let wait_max = self.renewal_period() / 2;
+        Box::pin(self.reader.wait_cold(wait_max)).await
+    }
+
+    /// Returns how often the leases of messages that wait for the archive are renewed.
+    pub(super) fn renewal_period(&self) -> Duration {
+        let lease_ms =
+            self.replica.with_messages(|shard| Some(shard.queue(self.key.queue)?.settings().lease_ms));
+        Duration::from_millis(lease_ms.unwrap_or(u32::MAX).into()) / 4
+    }
+
+    /// Lets the leases of unsent messages begin again, so that waiting for the archive costs no attempt.
+    pub(super) async fn renew(&self, unsent: &[OutboxItem]) {
+        let items = unsent.iter().map(|OutboxItem { delivery, .. }| SettleItem {
+            consumer: delivery.consumer,
+            range: OffsetRange::new(delivery.first, delivery.count.into()),
+            kind: SettleKind::Extend { lease_ms: 0 },
+        });
+        let items = items.collect();
+        drop(self.delivery.settle_later(self.key, items).await);
     }
 
     /// See [`BudgetedReader::is_short`].

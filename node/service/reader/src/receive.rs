@@ -131,19 +131,21 @@ impl Subscriptions {
         let bytes_max = alone.fold(limits::RESPONSE_BYTES_MAX, usize::max);
         let full_bytes = usize::try_from(answer.bytes_max.min(ENOUGH_BYTES)).unwrap_or(usize::MAX);
         let mut waiting = UnsentGuard(Some((reader, items)));
-        let mut is_first = true;
+        let mut turn = 1;
         let (mut reader, reservation) = loop {
             let (reader, _) = waiting.0.as_mut().expect("only its drop takes them otherwise");
+            reader.wait_cold().await?;
             let reservation = reader.reserve(bytes.min(bytes_max), full_bytes).await?;
             let (mut reader, items) = waiting.0.take().expect("they were just there");
             answer = answer.fill(&mut reader, items).await;
-            // The first turn may only find out that the messages are in a Kafka batch, and need more memory.
-            let should_continue = is_first && reader.is_short() && answer.messages.is_empty();
+            // A turn may only find out that the messages are cold, or in a Kafka batch that needs more memory.
+            let should_continue =
+                turn < 3 && (reader.is_short() || reader.awaits_cold()) && answer.messages.is_empty();
             if !should_continue {
                 break (reader, reservation);
             }
             reader.pause();
-            (is_first, waiting.0) = (false, Some((reader, std::mem::take(&mut answer.left))));
+            (turn, waiting.0) = (turn + 1, Some((reader, std::mem::take(&mut answer.left))));
         };
         let Answer { messages, encoded_bytes, left, unreadable, .. } = answer;
         let has_unmatched = reader.ack_unmatched().await;

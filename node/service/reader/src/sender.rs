@@ -56,6 +56,8 @@ pub(super) struct DeliverySender {
     /// Deliveries that are taken from the outbox, and not sent yet.
     pub items: Vec<OutboxItem>,
     pub items_bytes: usize,
+    /// Set while the items wait for the archive: when to renew their leases.
+    pub renew_at: Option<Instant>,
 }
 
 /// A request whose answer is sent in order with the deliveries.
@@ -108,6 +110,10 @@ impl DeliverySender {
             }
         };
         let ended = unless_stopping(&mut stopping, sending).await;
+        if self.renew_at.is_some() && ended.is_some() {
+            self.take_waiting();
+            Box::pin(self.reader.leave_unsent(&self.items)).await;
+        }
         // Release the consumer's unacked messages now, not only when the client has read the last response. If this
         // node stops, the consumer has not failed: it keeps them, and claims them from the next leader.
         let kept = ended.is_none().then_some(self.subscription);
@@ -160,17 +166,25 @@ impl DeliverySender {
                 return Err(End::ByClient);
             }
             let answer_count = self.answers.unread_count();
+            let awaits_cold = self.reader.awaits_cold();
             let has_any = answer_count > 0
-                || !self.items.is_empty()
-                || self.ordered_request.is_some()
+                || (!awaits_cold && (!self.items.is_empty() || self.ordered_request.is_some()))
                 || self.next != ConsumeResponse::default();
             let backlog = turns + self.items.len() / ITEMS_PER_TURN + self.items_bytes / STREAMED_BYTES;
+            // The client is not to blame for the archive.
+            let backlog = if awaits_cold { 0 } else { backlog };
             let takes_items = self.answers.is_client_there() && backlog <= BEHIND_RESPONSES;
             if backlog + answer_count > BEHIND_RESPONSES {
                 stalled_at.get_or_insert_with(|| Instant::now() + self.stalled_after);
             }
             tokio::select! {
                 biased;
+                () = sleep_until(self.renew_at), if awaits_cold => {
+                    self.renew_at = Some(Instant::now() + self.reader.renewal_period());
+                    Box::pin(self.reader.renew(&self.items)).await;
+                }
+                // After a failure, the next read finds out whether the messages are still kept.
+                _ = self.reader.wait_cold(), if awaits_cold => {}
                 () = self.answers.advance() => stalled_at = None,
                 Some(update) = self.updates.next() => match update {
                     Update::Group(update) => {
@@ -239,6 +253,7 @@ impl DeliverySender {
             }
             // The first turn may only find out how much memory the message needs.
             while response.polled.is_some() && !self.items.is_empty() {
+                self.reader.wait_cold().await.inspect_err(|_| response.polled = None)?;
                 self.deliver(response, responder).await.inspect_err(|_| response.polled = None)?;
             }
             if response.polled.is_none() {
@@ -261,6 +276,8 @@ impl DeliverySender {
         let reservation = self.reader.reserve(bytes, STREAMED_BYTES).await?;
         let mut packer = Packer::default();
         let read = self.read(count, &mut packer).await;
+        let first_renewal = || Instant::now() + self.reader.renewal_period();
+        self.renew_at = self.reader.awaits_cold().then(|| self.renew_at.unwrap_or_else(first_renewal));
         let charge = reservation.hand_over(packer.bytes(), &self.context);
         for deliveries in packer.into_responses() {
             let response = ConsumeResponse { deliveries, ..mem::take(response) };

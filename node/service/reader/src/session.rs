@@ -131,6 +131,7 @@ impl ConsumeSession {
             next: first,
             items: Vec::new(),
             items_bytes: 0,
+            renew_at: None,
         })
     }
 }

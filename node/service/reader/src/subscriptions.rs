@@ -99,7 +99,7 @@ impl Subscriptions {
         delivery: DeliveryHandle,
     ) -> Result<FilteredReader, Error> {
         let server = self.shards.server(queue.shard)?;
-        let bodies = BudgetedReader::new(server.bodies().reader(), self.budget.clone());
+        let bodies = BudgetedReader::new(server.bodies().nonblocking_reader(), self.budget.clone());
         Ok(FilteredReader::new(key, Arc::clone(server.group().replica()), delivery, bodies))
     }
 }

@@ -119,7 +119,8 @@ impl GroupAdmin {
         let delivery = self.shards.delivery(queue.shard).await?;
         let key = self.key_of(queue, &request.group).await?;
         let unacked = delivery.unacked(key, Offset::ZERO, request.messages_max as usize).await;
-        let (mut messages, mut reader) = (Vec::new(), self.shards.server(queue.shard)?.bodies().reader());
+        let (mut messages, mut reader) =
+            (Vec::new(), self.shards.server(queue.shard)?.bodies().nonblocking_reader());
         for unacked in unacked.ok_or_else(errors::leader_moved)? {
             // A message that cannot be read is listed without its key: it may be the very one to get rid of.
             let read = reader.read(queue.id, &unacked.slice).await.ok();

@@ -4,7 +4,7 @@
 use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, Settings};
 use skein_node_service_base::{
     Error, ErrorKind, Principal, RequestContext, errors,
-    kafka_config::{cluster::ClusterConfig, effect},
+    kafka_config::{REMOTE_STORAGE, cluster::ClusterConfig, cold, effect},
     replicas, resolver, settings,
 };
 use skein_proto::{
@@ -56,6 +56,10 @@ pub(super) fn creation(
         }
         if settings.kafka_config.is_empty() {
             settings.kafka_config.clone_from(&existing.settings.kafka_config);
+        }
+        // The same goes for an entry that an earlier version has recorded without effect.
+        if settings.has_cold_retention() && cold::is_asked_for(&existing.settings.kafka_config) {
+            settings.kafka_config.insert(REMOTE_STORAGE.to_owned(), "true".to_owned());
         }
     } else {
         resolver::check_new_queue_name(&name)?;

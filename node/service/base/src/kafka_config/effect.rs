@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use skein_node_core::broker::Settings;
 
 use super::{
-    CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS, items,
+    CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS, cold, items,
     shortfall,
 };
 use crate::{Error, errors};
@@ -20,6 +20,9 @@ pub fn check_value(name: &str, value: &str, replicas: usize) -> Result<(), Strin
 /// Returns a stored configuration with the values that are in effect. Earlier versions accepted others.
 pub fn in_effect(config: &BTreeMap<String, String>, replicas: Option<usize>) -> BTreeMap<String, String> {
     let value = |name: &str, stored: &String| {
+        if (name, stored.as_str()) == Settings::COLD_RETENTION {
+            return "true".to_owned();
+        }
         shortfall(name, stored, replicas).map_or_else(|| stored.clone(), |(instead, _)| instead)
     };
     config.iter().map(|(name, stored)| (name.clone(), value(name, stored))).collect()
@@ -27,6 +30,7 @@ pub fn in_effect(config: &BTreeMap<String, String>, replicas: Option<usize>) -> 
 
 /// Checks the entries of `kafka_config` that a change of a queue's settings adds or alters.
 pub fn check_change(before: &Settings, after: &Settings, replicas: usize) -> Result<(), Error> {
+    cold::check_change(before, after)?;
     let refuse = |why| errors::invalid_setting(format!("kafka_config: {why}"));
     let mut changed =
         after.kafka_config.iter().filter(|(name, new)| before.kafka_config.get(*name) != Some(new));

@@ -118,11 +118,12 @@ pub fn describe(queue: &str, partitions: impl Iterator<Item = QueueInfo>) -> Opt
     for partition in partitions {
         settings = settings.or(partition.settings);
         are_known &= partition.counts.is_some();
-        let QueueCounts { messages, bytes, groups: of_partition, published_total, .. } =
+        let QueueCounts { messages, bytes, groups: of_partition, published_total, cold_bytes, .. } =
             partition.counts.unwrap_or_default();
         counts.messages += messages;
         counts.bytes += bytes;
         counts.published_total += published_total;
+        counts.cold_bytes += cold_bytes;
         for group in of_partition {
             let sum = match groups.remove(&group.name) {
                 Some(sum) => added(sum, group),

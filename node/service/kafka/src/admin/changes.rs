@@ -10,7 +10,7 @@ use skein_node_env::tasks::boxed;
 use skein_node_service_base::{
     Effect, Error, RequestContext, errors,
     guard::Action,
-    kafka_config::{LISTED_REPLICAS, effect},
+    kafka_config::{LISTED_REPLICAS, cold, effect},
     retry::across_leaders,
     settings,
 };
@@ -333,9 +333,11 @@ impl Administration {
 
     /// Refuses values that would not take effect, even if an earlier version has stored them.
     fn check_effect(&self, changes: &[ConfigChange<'_>]) -> Result<(), TopicError> {
-        let (replicas, mut set) =
+        let has_archive = self.handles.shards.cold().is_connected();
+        let (replicas, set) =
             (self.replica_count(), changes.iter().filter(|change| change.operation == ConfigOperation::Set));
-        set.try_for_each(|change| effect::check_value(change.name, change.value, replicas))
+        set.filter(|change| !(has_archive && cold::turns_on(change.name, change.value)))
+            .try_for_each(|change| effect::check_value(change.name, change.value, replicas))
             .map_err(|why| TopicError::refused(ResponseError::InvalidConfig, why))
     }
 

@@ -7,10 +7,10 @@ use skein_node_core::broker::{self, Settings};
 use skein_node_service_base::kafka_config::{
     CLEANUP_POLICY, COMPRESSION_TYPE, ConfigDefinition, ConfigType, DELETE_RETENTION_MS, INHERITED,
     LISTED_REPLICAS, MAX_COMPACTION_LAG_MS, MAX_DECOMPRESSED_BYTES, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS,
-    RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS,
+    REMOTE_STORAGE, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS,
     TIMESTAMP_DIFFERENCE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS,
     cluster::{ClusterConfig, TopicDefault},
-    effect, items,
+    cold, effect, items,
 };
 use skein_proto::schema::node::{Compaction, Overflow, Partitioner, QueueSettings, Retention};
 
@@ -99,6 +99,10 @@ impl ConfigOverrides {
     /// Returns the recorded overrides, corrected where the settings have been changed natively.
     pub(super) fn of(settings: &Settings) -> Self {
         let mut overrides = Self(settings.kafka_config.clone());
+        if cold::is_asked_for(&overrides.0) {
+            // An earlier version has recorded it without effect.
+            overrides.0.insert(REMOTE_STORAGE.to_owned(), "false".to_owned());
+        }
         let policy = Policy::in_effect(settings);
         if policy != Policy::recorded(&overrides.0) {
             overrides.0.insert(CLEANUP_POLICY.to_owned(), policy.text().to_owned());
@@ -214,7 +218,10 @@ impl ConfigOverrides {
         let settings = settings.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.to_owned());
         let names = self.0.keys().chain(current.kafka_config.keys());
         let names: BTreeSet<_> = names.filter(|name| *name != LISTED_REPLICAS).collect();
-        let entries = names.into_iter().filter(|name| self.0.get(*name) != current.kafka_config.get(*name));
+        let entries = names.into_iter().filter(|name| {
+            let value = self.0.get(*name);
+            value != current.kafka_config.get(*name) || value.is_some_and(|value| cold::turns_on(name, value))
+        });
         let fields = settings.chain(entries.map(|name| format!("kafka_config.{name}"))).collect();
         (desired.into_wire(self.0), fields)
     }

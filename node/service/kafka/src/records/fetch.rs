@@ -20,6 +20,7 @@ use skein_node_env::{
     lock::Mutex,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
+use skein_node_raft::archive::ColdReader;
 use skein_node_service_base::{
     Charge, DeliveryBudget, NodeHandles, RequestContext, errors,
     guard::{Action, Guard},
@@ -128,6 +129,8 @@ struct FetchCursor<'a> {
     erased: OffsetSet,
     /// Its limit in a response that cannot take all that the partitions have.
     fair_bytes: usize,
+    /// Whether only the archive has its next block.
+    is_archived: bool,
     /// The follower that the client is redirected to.
     redirect: Option<i32>,
     failure: Option<PartitionError>,
@@ -347,6 +350,7 @@ impl FetchService {
         let (mut waiter, mut watches) = (None, Vec::new());
         let (mut is_confirmed, mut has_ended) = (false, false);
         cold::prefetch_pages(cursors).await;
+        let mut downloads = self.handles.shards.cold().finished();
         loop {
             Self::plan_round(cursors, plan);
             if plan.is_full && cursors.len() > 1 {
@@ -377,10 +381,12 @@ impl FetchService {
                 waiter = Some(appended);
                 continue;
             };
+            let awaits_archive = cursors.iter().any(|cursor| cursor.is_archived);
             tokio::select! {
                 biased;
                 () = &mut ended => has_ended = true,
                 () = Notify::notified(appended) => {}
+                Ok(()) = downloads.changed(), if awaits_archive => {}
             }
         }
     }
@@ -456,6 +462,7 @@ impl<'a> FetchCursor<'a> {
             erased: OffsetSet::new(),
             fair_bytes: usize::MAX,
             redirect: None,
+            is_archived: false,
             served_epoch: -1,
             failure: None,
         }
@@ -499,6 +506,7 @@ impl<'a> FetchCursor<'a> {
         if let (Some(queue), Some(offset)) = (queue, self.offset())
             && offset < end
             && self.redirect.is_none()
+            && self.is_at_hand(queue, offset)
         {
             let parts = until_bytes(parts_of(queue, offset..end, self.isolation), self.fair_bytes);
             self.allotment = plan.add(parts, offset..end, self.from.bytes_max);
@@ -510,6 +518,17 @@ impl<'a> FetchCursor<'a> {
                 _ => OffsetSet::new(),
             };
         }
+    }
+
+    /// Whether its next block can be read without waiting for the archive. If not, the download begins.
+    fn is_at_hand(&mut self, queue: &Queue, offset: u64) -> bool {
+        let parts = (queue.cold_end() > 0).then(|| parts_of(queue, offset..self.end(), self.isolation));
+        let first = parts.into_iter().flatten().find(|part| matches!(part, Part::Block(_)));
+        let Some(slice) = first.and_then(|part| part.slice()) else { return true };
+        let places: Vec<_> = queue.cold_places(&slice).take(ColdReader::WINDOW).collect();
+        self.is_archived = !places.is_empty();
+        let cold = self.local.server.bodies().cold();
+        !self.is_archived || matches!(cold.poll(self.local.queue.shard, &places), Some(Ok(_)))
     }
 
     async fn write(
@@ -528,7 +547,7 @@ impl<'a> FetchCursor<'a> {
                 writer.cover(hole, is_old_client, has_transactions, settings);
             }
             Allotment::Parts(range) => {
-                let mut reader = self.local.server.bodies().reader();
+                let mut reader = self.local.server.bodies().nonblocking_reader();
                 for (place, part) in parts[range.clone()].iter().enumerate() {
                     let slice = match part {
                         Part::Block(slice) | Part::Aborted(slice) => slice,
@@ -547,6 +566,7 @@ impl<'a> FetchCursor<'a> {
                     };
                     match has_fitted {
                         Ok(true) => tokio::task::consume_budget().await,
+                        Err(_) if reader.awaits_cold() => break,
                         // An aborted block that cannot be read must not hold its reader up.
                         Err(_) if place == 0 && matches!(part, Part::Aborted(_)) => {
                             let first = slice.block_first.get() + u64::from(slice.skip);

@@ -75,16 +75,27 @@ impl TimeSearch {
         mut least_ms: i64,
         goal: SearchMode,
     ) -> Result<Option<Hit>, PartitionError> {
-        let _turn = self.turns.acquire().await;
+        let mut turn = self.turns.acquire().await;
         // Producers may be faster than the search.
         let end = local.read(Queue::next_offset)?.unwrap_or(Offset::ZERO);
-        let (mut reader, mut best) = (local.server.bodies().reader(), None);
+        let (mut reader, mut best) = (local.server.bodies().nonblocking_reader(), None);
         loop {
             let slices = local.read(|queue| next_slices(queue, from, end, least_ms))?.unwrap_or_default();
             let Some((last, _)) = slices.last() else { return Ok(best) };
             from = last.block_first.plus(last.block_count.into());
             for (slice, erased) in slices {
-                let block = match reader.read_stored(local.queue.id, &slice).await {
+                let mut read = reader.read_stored(local.queue.id, &slice).await;
+                if reader.awaits_cold() {
+                    // Searches in hot partitions go on meanwhile.
+                    drop(turn);
+                    reader
+                        .wait_cold(std::time::Duration::MAX)
+                        .await
+                        .map_err(|error| errors::from_body(&error))?;
+                    turn = self.turns.acquire().await;
+                    read = reader.read_stored(local.queue.id, &slice).await;
+                }
+                let block = match read {
                     Ok(block) => block,
                     Err(BodyError::Gone { .. }) => continue,
                     Err(error) => return Err(errors::from_body(&error).into()),

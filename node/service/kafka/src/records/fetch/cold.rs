@@ -165,10 +165,10 @@ impl Continuation {
 }
 
 impl FetchCursor<'_> {
-    /// Returns the places of its parts in the plan.
+    /// Returns the places of its parts in the plan, unless they come from the archive.
     fn planned(&self) -> Range<usize> {
         match &self.allotment {
-            Allotment::Parts(places) if self.failure.is_none() => places.clone(),
+            Allotment::Parts(places) if self.failure.is_none() && !self.is_archived => places.clone(),
             _ => 0..0,
         }
     }

@@ -75,7 +75,7 @@ impl ShareSource<'_> {
         self.consumer.takes_one = items.first().is_some_and(|item| item.delivery.attempt >= lone_attempt);
         let mut pass = ReadPass {
             local: &self.local,
-            reader: self.local.server.bodies().reader(),
+            reader: self.local.server.bodies().nonblocking_reader(),
             writer: RecordWriter::new(&mut out, bytes_left, capacity.used_bytes == 0),
             // It was checked before it was replicated.
             filter: filter.and_then(|filter| Filter::new(&filter).ok()),
