@@ -3,6 +3,7 @@
 mod archive;
 pub(crate) mod backup;
 mod catch_up;
+mod cold;
 mod damage;
 mod damage_sweep;
 mod damaged_tails;
