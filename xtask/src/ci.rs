@@ -160,6 +160,7 @@ fn soak_steps(seed: u64) -> Result<Vec<Step>> {
         chaos("chaos-5", "--minutes 15 --nodes 5 --secure")?,
         chaos("chaos-gray", "gray --rounds 3")?,
         xtask("sim", &format!("sim --optimised --keep-going --seed {seed} --seeds 3000"))?,
+        xtask("sim-standby", &format!("sim --optimised --keep-going --standby --seed {seed} --seeds 1000"))?,
         xtask("sim-growth", &format!("sim --optimised --seed {seed} {GROWTH}"))?,
         xtask("sim-scale", "sim --optimised --scale 4,8,16,32")?,
         xtask("upgrade", "upgrade")?,

@@ -22,7 +22,7 @@ struct Plant {
     is_sampled: bool,
 }
 
-const PLANTS: [Plant; 51] = [
+const PLANTS: [Plant; 57] = [
     plant("never-synced", "storage::power_loss::all_nodes_lose_their_power_at_once", "is damaged at byte"),
     plant(
         "vote-forgotten",
@@ -230,6 +230,32 @@ const PLANTS: [Plant; 51] = [
         "the archive has faults",
     ),
     plant("archive-commit-torn", "archive::no_cut_has_half_of_a_transaction", "a transfer is torn"),
+    plant("hand-over-keeps-writing", "standby::a_hand_over_under_load_loses_nothing", "a confirm is lost"),
+    plant(
+        "primary-not-fenced",
+        "standby::a_forced_promotion_stops_the_primary_and_leads_its_readers_back",
+        "the former primary to stop",
+    ),
+    plant(
+        "promotion-torn",
+        "standby::a_forced_promotion_passes_over_the_partial_cuts_of_a_dying_primary",
+        "a confirm is lost",
+    ),
+    plant(
+        "lost-epoch-hidden",
+        "standby::a_forced_promotion_stops_the_primary_and_leads_its_readers_back",
+        "a Kafka reader is not led back",
+    ),
+    plant(
+        "cold-before-stored",
+        "standby::cold_messages_outlive_failed_uploads_a_promotion_and_collections",
+        "the queue cold",
+    ),
+    plant(
+        "cold-object-collected",
+        "standby::cold_messages_outlive_failed_uploads_a_promotion_and_collections",
+        "the queue cold",
+    ),
 ];
 
 const fn plant(bug: &'static str, test: &'static str, check: &'static str) -> Plant {

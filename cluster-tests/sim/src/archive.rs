@@ -16,7 +16,7 @@ use skein_proto::schema::broker::{GetArchiveRequest, backups_client::BackupsClie
 use tokio::time;
 
 use self::bucket::Objects;
-pub(crate) use self::image::Image;
+pub(crate) use self::image::{Image, command_env};
 use crate::{
     clients::Clients,
     cluster::roster,
@@ -32,6 +32,13 @@ pub(crate) const KEY_FILE: &str = "/keys/archive.key";
 /// The settings of [`Pace::Quick`]. A shard gets four bases in a window.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(400);
 const WINDOW: Duration = Duration::from_secs(8);
+
+/// The settings of [`Pace::Brisk`]. No shorter window is allowed with this interval.
+pub(crate) const BRISK_INTERVAL: Duration = Duration::from_millis(200);
+const BRISK_WINDOW: Duration = Duration::from_secs(4);
+
+/// A node that loses its power during a call never answers it.
+const ANSWER_LIMIT: Duration = Duration::from_secs(3);
 
 /// How many images are judged besides the last. Each costs two or three rebuilds.
 const IMAGES: usize = 2;
@@ -50,6 +57,9 @@ thread_local! {
 pub(crate) enum Pace {
     /// A lifetime has several windows.
     Quick,
+    /// For the short lifetimes with a standby.
+    #[value(skip)]
+    Brisk,
     Default,
 }
 
@@ -58,6 +68,9 @@ impl Pace {
     pub(crate) fn section(self) -> String {
         let times = match self {
             Self::Quick => format!("interval_ms = {}\nwindow_s = {}", millis(INTERVAL), WINDOW.as_secs()),
+            Self::Brisk => {
+                format!("interval_ms = {}\nwindow_s = {}", millis(BRISK_INTERVAL), BRISK_WINDOW.as_secs())
+            }
             Self::Default => String::new(),
         };
         format!("[archive]\nurl = 'file:///simulated-bucket'\nkey_file = '{KEY_FILE}'\n{times}")
@@ -95,8 +108,9 @@ pub(crate) async fn until_current(cx: &Clients) -> Result<()> {
     let since = system::now();
     cx.retry("the archive to be current", async || {
         for node in roster::live(cx.world.nodes) {
+            let mut backups = BackupsClient::new(cx.channel(node));
             let status =
-                BackupsClient::new(cx.channel(node)).get_archive(GetArchiveRequest {}).await?.into_inner();
+                time::timeout(ANSWER_LIMIT, backups.get_archive(GetArchiveRequest {})).await??.into_inner();
             let is_current = (since..system::now()).contains(&since_start(status.restorable_at_ms));
             ensure!(is_current && status.problem.is_empty(), "node {node}: {status:?}");
         }
@@ -122,6 +136,15 @@ pub(crate) async fn until_current(cx: &Clients) -> Result<()> {
     );
     take_image();
     Ok(())
+}
+
+/// Verifies all images that were taken, and returns them in order.
+pub(crate) async fn open_images() -> Result<Vec<Image>> {
+    let mut images = Vec::new();
+    for (at, objects) in TAKEN.take() {
+        images.push(Image::open(objects).await.with_context(|| format!("the bucket at {at:?}"))?);
+    }
+    Ok(images)
 }
 
 /// Judges the last image, and some of the others.
@@ -197,6 +220,6 @@ async fn judge_image(objects: Objects, index: usize, faults: &[Fault]) -> Result
     Ok(image)
 }
 
-fn since_start(wall_ms: u64) -> Duration {
+pub(crate) fn since_start(wall_ms: u64) -> Duration {
     Duration::from_millis(wall_ms).saturating_sub(system::EPOCH)
 }

@@ -13,7 +13,7 @@ use crate::{
     network::{Host, Interface, address},
     placement::SeenLayout,
     system,
-    world::{Fault, GRPC_PORT, World},
+    world::{Fault, World},
 };
 
 /// The time limit for each step after the last fault. Leases of 30 s may have to expire first.
@@ -40,7 +40,8 @@ impl Clients {
         network: Interface,
         recorder: &Recorder,
     ) -> Result<Self> {
-        let builder = Client::builder().servers(addresses(world, GRPC_PORT)).request_timeout(STEP_LIMIT);
+        let builder =
+            Client::builder().servers(addresses(world, world.grpc_port())).request_timeout(STEP_LIMIT);
         let client = builder.connector(Arc::new(network.clone())).connect().await?;
         Ok(Self {
             world: world.clone(),
@@ -60,7 +61,7 @@ impl Clients {
     /// Returns a new channel, which connects when it is used. Its calls have no time limit.
     pub(crate) fn channel(&self, node: Host) -> Channel {
         let network: Arc<dyn Network> = Arc::new(self.network.clone());
-        let endpoint = Endpoint::from_shared(format!("http://{}", address(node, GRPC_PORT)));
+        let endpoint = Endpoint::from_shared(format!("http://{}", address(node, self.world.grpc_port())));
         skein_node_peer::dial(&network, &endpoint.expect("an address is a valid URI"), CONNECT_TIMEOUT)
     }
 

@@ -10,7 +10,7 @@ use self::machine::Machine;
 use crate::{
     archive::bucket,
     leaders,
-    network::{CLIENTS, Interface},
+    network::{CLIENTS, Host, Interface},
     observation::Observation,
     system, trace,
     world::{Fault, World},
@@ -25,7 +25,10 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(world: World, network: Interface) -> Self {
-        leaders::reset();
+        // A standby continues the terms of its primary.
+        if !world.is_standby() {
+            leaders::reset();
+        }
         let machines = (1..=world.nodes).map(|id| Machine::new(id, network.of(id), None)).collect();
         let mut cluster = Self { world, network, machines, faults: Vec::new() };
         cluster.apply_faults();
@@ -60,6 +63,18 @@ impl Cluster {
             machine.step(&self.world).with_context(|| format!("node {} exited", machine.id))?;
         }
         Ok(())
+    }
+
+    /// Restarts a founder with a new disk.
+    pub(crate) fn empty_directory(&mut self, node: Host) {
+        trace::enter(node);
+        self.machines[usize::from(node - 1)].replace_disk();
+        self.apply_faults();
+    }
+
+    /// Returns how often each node has exited because a standby was promoted.
+    pub(crate) fn fenced_exits(&self) -> Vec<u32> {
+        self.machines.iter().map(|machine| machine.fenced_exits).collect()
     }
 
     fn apply_faults(&mut self) {

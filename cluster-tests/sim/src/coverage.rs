@@ -105,6 +105,25 @@ const COUNTED_PATHS: &[&str] = &[
     "archives current after a recovery",
 ];
 
+/// The paths that a large run with `--standby` must reach instead.
+const STANDBY_PATHS: &[&str] = &[
+    "hand-overs",
+    "dropped hand-overs outlived",
+    "forced promotions",
+    "promotions after a partial cut",
+    "promotions with a node down",
+    "returns to the first site",
+    "standby directories emptied",
+    "shards added before a promotion",
+    "gaps in the archive",
+    "digests compared by standbys",
+    "confirms judged after a promotion",
+    "restarts of fenced nodes refused",
+    "cuts restored across a promotion",
+    "Kafka readers led back",
+    "reads of cold objects",
+];
+
 /// The counters that a large run need not reach.
 const OTHER_COUNTERS: &[&str] = &[
     "AMQP confirms",
@@ -163,21 +182,30 @@ const OTHER_COUNTERS: &[&str] = &[
 
 /// Whether a counter of this name exists. This distinguishes a counter that is still 0 from a misspelled name.
 pub fn is_counter(name: &str) -> bool {
-    paths().any(|path| path == name) || OTHER_COUNTERS.contains(&name)
+    paths().any(|path| path == name) || STANDBY_PATHS.contains(&name) || OTHER_COUNTERS.contains(&name)
 }
 
 pub(crate) fn check(counts: &BTreeMap<String, usize>) -> Result<()> {
-    let count = |name| {
+    let count = |name: &str| {
         assert!(is_counter(name), "there is no counter {name:?}");
         counts.get(name).copied().unwrap_or_default()
     };
-    let missed: Vec<_> = paths().filter(|path| count(*path) == 0).collect();
-    ensure!(missed.is_empty(), "no seed had any {}", missed.join(", or "));
+    check_reached(paths(), counts)?;
     let (judged, excused) = (count("checks judged"), count("checks excused"));
     ensure!(
         100 * judged > JUDGED_PERCENT_MIN * (judged + excused),
         "{excused} checks were excused, and {judged} judged"
     );
+    Ok(())
+}
+
+pub(crate) fn check_standby(counts: &BTreeMap<String, usize>) -> Result<()> {
+    check_reached(STANDBY_PATHS.iter().copied(), counts)
+}
+
+fn check_reached(paths: impl Iterator<Item = &'static str>, counts: &BTreeMap<String, usize>) -> Result<()> {
+    let missed: Vec<_> = paths.filter(|path| counts.get(*path).is_none_or(|count| *count == 0)).collect();
+    ensure!(missed.is_empty(), "no seed had any {}", missed.join(", or "));
     Ok(())
 }
 

@@ -21,6 +21,7 @@ mod process;
 mod replicas;
 mod runner;
 mod scale;
+mod standby;
 mod system;
 mod trace;
 mod workloads;

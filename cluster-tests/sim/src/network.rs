@@ -32,6 +32,9 @@ pub(crate) type Host = u8;
 /// The host of all clients.
 pub(crate) const CLIENTS: Host = 100;
 
+/// Faults and the timeline add this to a node's id for each site before its own.
+pub(crate) const HOSTS_PER_SITE: Host = 10;
+
 /// The bytes that may be unread in one direction before a write waits.
 const WINDOW_BYTES: usize = 128 << 10;
 

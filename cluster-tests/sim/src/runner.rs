@@ -15,7 +15,7 @@ use clap::{Args as _, Parser};
 use futures::{StreamExt as _, stream};
 
 use crate::{
-    coverage, lifetime, scale, system,
+    coverage, lifetime, scale, standby, system,
     trace::{self, Report},
     world,
 };
@@ -83,7 +83,11 @@ fn simulate(options: &Options) {
     let faults: Vec<_> =
         options.fault_numbers().into_iter().filter_map(|number| all.get(number).cloned()).collect();
     let captured = trace::capture_logs(options.timeline.as_deref().unwrap_or_default());
-    if let Err(error) = captured.and_then(|()| lifetime::run(&world, &faults)) {
+    let outcome = captured.and_then(|()| match &world.plan {
+        Some(plan) => standby::run(&world, plan, &faults),
+        None => lifetime::run(&world, &faults),
+    });
+    if let Err(error) = outcome {
         trace::fail(format!("{error:#}"));
     }
     // Only two threads are expected: this one, and the main thread, which enforces the time limit.
@@ -105,7 +109,7 @@ async fn run_all(options: &Options) -> Result<()> {
     // A scripted fault of a node that never exists would pass without testing anything.
     let (world, faults) = world::draw(options.seed, &options.overrides);
     let last = world.last_node(&faults);
-    for node in faults.iter().flat_map(|fault| &fault.nodes) {
+    for node in faults.iter().flat_map(|fault| &fault.nodes).filter(|node| !world.has_standby_node(**node)) {
         ensure!((1..=last).contains(node), "there is no node {node}; the nodes are 1 to {last}");
     }
     let seeds =
@@ -145,6 +149,8 @@ async fn run_all(options: &Options) -> Result<()> {
     ensure!(failed.is_empty(), "these seeds failed: {failed:?}");
     if options.seeds >= coverage::LARGE_RUN && override_arguments().next().is_none() {
         coverage::check(&counts)?;
+    } else if options.seeds >= coverage::LARGE_RUN && override_arguments().eq(["--standby"]) {
+        coverage::check_standby(&counts)?;
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use tracing_subscriber::{Layer, filter::Targets, layer::Context, prelude::*};
 use crate::{
     coverage::{self, RARE_PATHS},
     leaders, meter,
-    network::{CLIENTS, Host},
+    network::{CLIENTS, HOSTS_PER_SITE, Host},
     system,
 };
 
@@ -37,6 +37,7 @@ struct Trace {
     report: Report,
     hasher: DefaultHasher,
     host: Host,
+    site: u8,
 }
 
 struct LogLines {
@@ -55,6 +56,10 @@ pub(crate) fn capture_logs(filter: &str) -> anyhow::Result<()> {
 pub(crate) fn enter(host: Host) {
     TRACE.with_borrow_mut(|trace| trace.host = host);
     meter::enter(host);
+}
+
+pub(crate) fn enter_site(site: u8) {
+    TRACE.with_borrow_mut(|trace| trace.site = site);
 }
 
 pub(crate) fn hash(event: impl Hash) {
@@ -96,7 +101,8 @@ pub(crate) fn finish() -> Report {
 
 impl<S: Subscriber> Layer<S> for LogLines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let host = TRACE.with_borrow(|trace| trace.host);
+        let (host, site) = TRACE.with_borrow(|trace| (trace.host, trace.site));
+        let host = if host == CLIENTS { host } else { site * HOSTS_PER_SITE + host };
         let mut line = if host == CLIENTS { "client:".to_owned() } else { format!("node {host}:") };
         let (name, target) = (event.metadata().name(), event.metadata().target());
         let mut named = leaders::Event { name, target, fields: BTreeMap::new() };

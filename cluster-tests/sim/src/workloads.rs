@@ -14,6 +14,7 @@ mod kafka_transactions;
 mod limits;
 mod partitions;
 mod poison;
+pub(crate) mod promoted;
 mod queues;
 mod reads;
 mod redrive;

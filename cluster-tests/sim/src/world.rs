@@ -2,6 +2,7 @@
 
 mod fault;
 mod schedule;
+mod sites;
 
 use std::{collections::BTreeSet, ops::Range, path::Path, time::Duration};
 
@@ -19,11 +20,12 @@ use self::schedule::{Schedule, bucket_kinds, named_kinds, pick};
 pub(crate) use self::{
     fault::{Directory, Fault, Kind},
     schedule::FAULTS_MS,
+    sites::{Ending, Plan, Promotion},
 };
 use crate::{
     archive::Pace,
     disk::DiskFault,
-    network::{Host, address},
+    network::{HOSTS_PER_SITE, Host, address},
 };
 
 pub(crate) const GRPC_PORT: u16 = 7101;
@@ -84,6 +86,10 @@ pub(crate) struct World {
     pub(crate) page_memory_bytes: u64,
     pub(crate) direct_io: bool,
     pub(crate) archive: Option<Pace>,
+    /// The promotions, in a lifetime with standbys.
+    pub(crate) plan: Option<Plan>,
+    /// The number of the cluster in such a lifetime. The first primary has 0.
+    pub(crate) site: u8,
     pub(crate) tuning: Tuning,
 }
 
@@ -130,6 +136,18 @@ pub(crate) struct Overrides {
     /// Turn the archive on, as the workload `archive` does too.
     #[arg(long, num_args = 0..=1, default_missing_value = "quick")]
     archive: Option<Pace>,
+    /// Run a primary and a standby, and promote that. In a script, the standby has the nodes 11 to 13.
+    #[arg(long, conflicts_with_all = [
+        "work", "rules", "kinds", "disaster", "archive", "nodes", "shards", "zones", "shards_per_node",
+        "dead_after_s", "level", "lag_kib",
+    ])]
+    standby: bool,
+    /// End each primary in this way.
+    #[arg(long, requires = "standby")]
+    ending: Option<Ending>,
+    /// Give the primary a cold queue in every seed.
+    #[arg(long, requires = "standby")]
+    cold: bool,
     /// Start with this many nodes.
     #[arg(long, value_parser = clap::value_parser!(Host).range(1..=7))]
     nodes: Option<Host>,
@@ -196,6 +214,9 @@ fn released_levels() -> impl TypedValueParser<Value = FeatureLevel> {
 
 /// Returns a seed's world, and its faults in the order of their start times.
 pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
+    if overrides.standby {
+        return draw_sites(seed, overrides);
+    }
     let (mut world, mut faults) = draw_cluster(seed, overrides);
     // The archive has its own generator, so that it changes no seed's settings and other faults.
     let random = &mut SmallRng::seed_from_u64(seed.rotate_left(24));
@@ -217,6 +238,17 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
         faults.sort_by_key(|fault| fault.during.start);
     }
     (world, faults)
+}
+
+fn draw_sites(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
+    let (mut world, faults) = match &overrides.script {
+        Some(faults) => (sites::scripted(overrides.ending, faults), faults.clone()),
+        None => sites::draw(overrides.ending, &mut SmallRng::seed_from_u64(seed)),
+    };
+    if let Some(plan) = world.plan.as_mut().filter(|_| overrides.cold) {
+        plan.local_bytes.get_or_insert(0);
+    }
+    (World { tuning: overrides.tuning.clone(), ..world }, faults)
 }
 
 fn draw_cluster(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
@@ -380,6 +412,28 @@ impl Overrides {
 }
 
 impl World {
+    /// Whether the cluster begins as a standby.
+    pub(crate) fn is_standby(&self) -> bool {
+        self.site > 0 && self.archive.is_some()
+    }
+
+    pub(crate) fn site_name(&self) -> String {
+        format!("site-{}", self.site)
+    }
+
+    /// A standby has other addresses than its primary. The way back leads to those of the first site.
+    pub(crate) fn grpc_port(&self) -> u16 {
+        GRPC_PORT + u16::from(self.site % 2)
+    }
+
+    /// Whether a fault names a node that a standby has.
+    pub(crate) fn has_standby_node(&self, node: Host) -> bool {
+        let mut standbys = (1_u8..).zip(self.plan.iter().flat_map(|plan| &plan.promotions));
+        standbys.any(|(site, it)| {
+            node / HOSTS_PER_SITE == site && (1..=it.nodes).contains(&(node % HOSTS_PER_SITE))
+        })
+    }
+
     /// Returns a node's zone. Without zones, each node counts as a zone of its own.
     pub(crate) fn zone(&self, node: Host) -> u8 {
         node.checked_rem(self.zones).unwrap_or(node)
@@ -445,7 +499,8 @@ impl World {
     }
 
     pub(crate) fn config(&self, node: Host) -> Result<NodeConfig> {
-        let ports = |node| format!("grpc = '{}', http = '{}'", address(node, GRPC_PORT), address(node, 7201));
+        let ports =
+            |node| format!("grpc = '{}', http = '{}'", address(node, self.grpc_port()), address(node, 7201));
         let members: Vec<_> =
             (1..=self.nodes).map(|id| format!("{{ node_id = {id}, {} }}", ports(id))).collect();
         let [amqp, kafka] = [AMQP_PORT, KAFKA_PORT].map(|port| address(node, port));
@@ -467,6 +522,9 @@ impl World {
         let mut config = NodeConfig::parse(Path::new("node.toml"), &text, None)?;
         config.base.auto_raise_feature_level = self.first_level > FeatureLevel::FIRST;
         config.automatic_level_max = self.first_level;
+        if let Some(archive) = &mut config.archive {
+            archive.standby = self.is_standby().then(|| self.site_name());
+        }
         // A configuration file cannot set these values so low.
         let log = &mut config.base.log;
         (log.segment_bytes, log.cache_bytes) = (self.segment_bytes, self.cache_bytes);
@@ -503,6 +561,8 @@ impl Default for World {
             page_memory_bytes: 128 << 20,
             direct_io: false,
             archive: None,
+            plan: None,
+            site: 0,
             tuning: Tuning::default(),
         }
     }

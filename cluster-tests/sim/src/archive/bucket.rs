@@ -74,6 +74,15 @@ pub(crate) fn cut_count() -> usize {
     with(|state| state.cuts.len())
 }
 
+pub(crate) fn object_count(folder: &str) -> usize {
+    with(|state| list(&state.objects, folder, "").len())
+}
+
+/// Returns when the oldest remaining cut was stored.
+pub(crate) fn oldest_cut_at() -> Option<Duration> {
+    with(|state| state.objects.keys().find_map(|name| cut_number(name)).map(|number| state.cuts[&number].0))
+}
+
 pub(super) fn with<T>(access: impl FnOnce(&mut State) -> T) -> T {
     STATE.with_borrow_mut(access)
 }
@@ -109,6 +118,9 @@ impl Bucket for FaultyBucket {
     }
 
     fn get(&self, name: &str) -> BoxFuture<'static, io::Result<Bytes>> {
+        if name.starts_with("cold/") {
+            trace::count("reads of cold objects", 1);
+        }
         let name = name.to_owned();
         request(move |state| Ok(state.objects.get(&name).ok_or(ErrorKind::NotFound)?.clone()))
     }

@@ -87,7 +87,7 @@ impl Image {
         let (backup_id, time_ms, shard_count) = ("archive".to_owned(), target.time_ms, target.shard_count);
         writer.begin(BackupHead { backup_id, time_ms, shard_count, ..BackupHead::default() })?;
         for (shard, mut section) in restored.sections {
-            while let Some(piece) = section.next_piece(&|_| Remedy::Replace)? {
+            while let Some(piece) = restored.cold.next_piece(&mut section, &|_| Remedy::Replace).await? {
                 writer.add_piece(shard, &piece)?;
             }
             writer.end_shard(shard, &section.summary())?;
@@ -99,16 +99,17 @@ impl Image {
     }
 }
 
+/// Returns the environment of a command that has only the key and a bucket.
+pub(crate) fn command_env(bucket: Arc<dyn Bucket>, seed: u64) -> io::Result<Env> {
+    let (disk, network) = (Arc::new(super::key_disk()?), Arc::new(Interface::default()));
+    Ok(Env::new(Clock::real(), Random::seeded(seed), disk, network).with_bucket(bucket))
+}
+
 async fn open_history(objects: Objects) -> Result<(History, Arc<ReadOnly>)> {
     let bucket = Arc::new(ReadOnly { objects, read: Mutex::default() });
-    let env = Env::new(
-        Clock::real(),
-        Random::seeded(0),
-        Arc::new(super::key_disk()?),
-        Arc::new(Interface::default()),
-    );
+    let env = command_env(bucket.clone(), 0)?;
     let config = World { archive: Some(Pace::Default), ..World::default() }.config(1)?.archive;
-    let store = Store::open(&env.with_bucket(bucket.clone()), &config.expect("it was asked for")).await?;
+    let store = Store::open(&env, &config.expect("it was asked for")).await?;
     Ok((History::open(store).await?, bucket))
 }
 

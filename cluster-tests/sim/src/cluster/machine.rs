@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures::future::LocalBoxFuture;
 use skein_node::{
     datadir::DataDirError,
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{mount::Mount, roster};
 use crate::{
-    archive::bucket::FaultyBucket,
+    archive::bucket::{self, FaultyBucket},
     disk::{DiskFault, Storage},
     lock,
     network::{Host, Interface},
@@ -38,6 +38,7 @@ const LONE_CLOCK_ERROR: Duration = Duration::from_hours(3 * 365 * 24);
 
 pub(super) struct Machine {
     pub(super) id: Host,
+    pub(super) fenced_exits: u32,
     join_token: Option<String>,
     network: Interface,
     storage: Storage,
@@ -67,6 +68,7 @@ impl Machine {
     pub(super) fn new(id: Host, network: Interface, join_token: Option<String>) -> Self {
         Self {
             id,
+            fenced_exits: 0,
             join_token,
             network,
             storage: Storage::new(id),
@@ -81,6 +83,11 @@ impl Machine {
 
     pub(super) fn storage(&self) -> Storage {
         self.storage.clone()
+    }
+
+    pub(super) fn replace_disk(&mut self) {
+        self.kill();
+        self.storage = Storage::new(self.id);
     }
 
     /// Applies the lasting effects of those faults that name this machine. `neighbour` is the next founder's storage.
@@ -154,7 +161,7 @@ impl Machine {
         }
         if let Some(node) = &mut self.node {
             if let Some(exit) = node.process.step(node.main.as_mut()) {
-                exit.or_else(|error| self.excuse(error))?;
+                exit.or_else(|error| self.excuse(world, error))?;
                 self.kill();
             }
         } else if now >= self.down_until
@@ -171,11 +178,17 @@ impl Machine {
     }
 
     /// Schedules the restart after an exit that a fault explains. Returns any other error.
-    fn excuse(&mut self, error: anyhow::Error) -> Result<()> {
+    fn excuse(&mut self, world: &World, error: anyhow::Error) -> Result<()> {
         trace::note(format!("node {}: EXITED: {error:#}", self.id));
         self.down_until = system::now() + RESTART_AFTER;
         let is_removed = roster::with(|roster| roster.removed.contains(&self.id));
+        let is_fenced = error.downcast_ref().is_some_and(StartError::is_fenced)
+            || error.downcast_ref().is_some_and(NodeFailure::is_fenced);
         match error.downcast_ref() {
+            _ if is_fenced && bucket::object_count("promotions") > usize::from(world.site) => {
+                trace::count("restarts of fenced nodes refused", usize::from(self.fenced_exits > 0));
+                self.fenced_exits += 1;
+            }
             _ if self.mount.as_ref().is_some_and(|mount| mount.is_refused_by(&error)) => {}
             Some(StartError::Join(JoinError::DataDir(DataDirError::Removed { .. }))) if is_removed => {
                 trace::count("restarts of removed nodes refused", 1);
@@ -204,12 +217,13 @@ impl Machine {
             .with_bucket(Arc::new(FaultyBucket));
         let (config, token, stop) =
             (world.config(self.id)?, self.join_token.clone(), CancellationToken::new());
-        let stopped = stop.clone();
+        let (stopped, is_fenced) = (stop.clone(), self.fenced_exits > 0);
         let main = Box::pin(async move {
             let starting = Box::pin(Node::start_with_store(env, config, token.as_deref(), &storage));
             let Some(mut node) = stopped.run_until_cancelled(starting).await.transpose()? else {
                 return Ok(());
             };
+            ensure!(!is_fenced, "a fenced node has started again");
             if let Some(failure) = stopped.run_until_cancelled(Box::pin(node.failed())).await {
                 return Err(failure.into());
             }

@@ -13,6 +13,7 @@ mod maintenance;
 mod rules;
 mod scenarios;
 mod seeds;
+mod standby;
 
 use std::{ops::Range, process::Command};
 
