@@ -120,7 +120,7 @@ impl Operator<'_> {
             let mut node = BackupsClient::new(cx.channel(1));
             loop {
                 let status = node.get_archive(GetArchiveRequest {}).await;
-                if status.is_ok_and(|status| status.get_ref().problem.contains("read-only")) {
+                if status.is_ok_and(|status| status.get_ref().problem.contains("for a hand-over")) {
                     break;
                 }
                 time::sleep(POLL_EVERY).await;
