@@ -1,19 +1,21 @@
-//! The workload of native transactions, for chaos and the simulator.
+//! The workload of native transactions, for chaos, the simulator and the standby.
 //!
 //! A transfer publishes a debit and a credit to two accounts, and its number to a pipeline of three steps. In each
 //! step, the library's worker competes with one that commits after it has lost its lease.
 
 mod ledger;
+mod protocols;
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use futures::future::try_join_all;
+use futures::{TryStreamExt as _, future::try_join_all};
 use skein_client::{
-    Client, Consumer, Message, Position, QueueSettings, Reason, Retention, ServeError, ShardId,
+    Client, Consumer, Message, Offset, Position, QueueSettings, Reason, Retention, ServeError, ShardId,
     TransactionError,
 };
 use skein_proto::broker::ListOpenTransactionsRequest;
@@ -23,10 +25,14 @@ use tokio::{
     time::{self, Instant},
 };
 
-pub use self::ledger::Counts;
-use self::ledger::{Entry, Ledger, Outcome, Transfer};
+pub use self::ledger::{Counts, Progress};
+use self::{
+    ledger::{Entry, Ledger, Outcome, Transfer},
+    protocols::{Protocol, Publishes, THROUGH_AMQP, THROUGH_KAFKA},
+};
 use crate::{
     by_hand::{body, stored_bodies},
+    cluster::Cluster,
     wait,
     workload::join_all,
 };
@@ -52,6 +58,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(300);
 const TELLERS: usize = 2;
 const TELLER_PAUSE_MAX: Duration = Duration::from_millis(1_500);
 
+/// Limit for a transfer in another protocol.
+const TRANSFER_LIMIT: Duration = Duration::from_secs(5);
+
+const WITHIN_SHARD: &str = "transfers within a shard";
+const ACROSS_SHARDS: &str = "transfers across shards";
+
 /// The running workload. Dropping it stops it at once.
 #[derive(Debug)]
 pub struct TransactionWorkload {
@@ -68,6 +80,8 @@ struct Bank {
     /// The shard of each account.
     shards: Vec<ShardId>,
     ledger: Mutex<Ledger>,
+    /// The last failure of each teller that speaks another protocol.
+    failures: Mutex<BTreeMap<String, String>>,
 }
 
 impl TransactionWorkload {
@@ -77,7 +91,11 @@ impl TransactionWorkload {
     /// When the queues cannot be created. The call may then be repeated.
     pub async fn start(client: Client, aimed: &[Instant]) -> Result<Self> {
         let shards = create_queues(&client).await?;
-        let bank = Arc::new(Bank { client, shards, ledger: Mutex::default() });
+        let bank = Bank { client, shards, ledger: Mutex::default(), failures: Mutex::default() };
+        Ok(Self::run(Arc::new(bank), aimed))
+    }
+
+    fn run(bank: Arc<Bank>, aimed: &[Instant]) -> Self {
         let (stop, mut tellers, mut consumers) = (watch::Sender::new(false), JoinSet::new(), JoinSet::new());
         for _ in 0..TELLERS {
             tellers.spawn(Arc::clone(&bank).transfer_until(stop.subscribe()));
@@ -92,7 +110,62 @@ impl TransactionWorkload {
         for queue in RESULTS {
             consumers.spawn(Arc::clone(&bank).read(queue));
         }
-        Ok(Self { bank, stop, tellers, consumers })
+        Self { bank, stop, tellers, consumers }
+    }
+
+    /// Adds transfers through AMQP and Kafka's protocol, which are tried whether or not this cluster serves.
+    ///
+    /// # Errors
+    /// When it has no node 1.
+    pub fn add_protocols(&mut self, cluster: &Cluster) -> Result<()> {
+        let nodes = cluster.node_ids().into_iter().map(|id| Ok((id, cluster.kafka_address(id)?)));
+        for protocol in
+            [Protocol::Amqp(cluster.amqp_address(1)?), Protocol::Kafka(nodes.collect::<Result<_>>()?)]
+        {
+            self.tellers.spawn(Arc::clone(&self.bank).transfer_through(protocol, self.stop.subscribe()));
+        }
+        Ok(())
+    }
+
+    /// Waits for two more transfers in each of the three protocols, and two more outputs of the pipeline.
+    ///
+    /// # Errors
+    /// When that takes longer than `limit`, or a consumer has ended.
+    pub async fn wait_progress(&mut self, limit: Duration) -> Result<Progress> {
+        let (bank, before) = (&self.bank, self.bank.totals());
+        let grown = wait::until("more through gRPC, AMQP, Kafka and the pipeline", limit, async || {
+            let now = bank.totals();
+            let has_grown = now.into_iter().zip(before).all(|(now, before)| now >= before + 2);
+            ensure!(has_grown, "from {before:?} to {now:?}; {:?}", bank.failures);
+            Ok(bank.ledger().progress())
+        });
+        tokio::select! {
+            biased;
+            Err(error) = join_all(&mut self.consumers) => Err(error),
+            progress = grown => progress,
+        }
+    }
+
+    /// Stops all tellers and consumers at once, so that no offset is delivered both before and after a loss.
+    pub async fn interrupt(&mut self) {
+        self.tellers.shutdown().await;
+        self.consumers.shutdown().await;
+    }
+
+    /// Starts the native load again after [`Self::interrupt`], on a cluster that may have lost all after `kept`.
+    ///
+    /// # Errors
+    /// When it has lost more, or cannot be read.
+    pub async fn resume_after_loss(self, kept: &Progress) -> Result<Self> {
+        let mut stored = BTreeSet::new();
+        for queue in RESULTS {
+            let mut messages = self.bank.client.browse(queue, Offset::ZERO, None).await?;
+            while let Some(found) = messages.try_next().await? {
+                stored.insert((Entry::parse(queue, &body(&found.message))?, found.offset));
+            }
+        }
+        self.bank.ledger().allow_loss(kept, &stored)?;
+        Ok(Self::run(self.bank, &[]))
     }
 
     /// Stops the transfers, and checks the results. The cluster must be healthy. Each phase may take up to `limit`.
@@ -150,6 +223,33 @@ impl Bank {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn totals(&self) -> [usize; 4] {
+        let ledger = self.ledger();
+        let native = ledger.counted(WITHIN_SHARD) + ledger.counted(ACROSS_SHARDS);
+        [native, ledger.counted(THROUGH_AMQP), ledger.counted(THROUGH_KAFKA), ledger.delivered_count(OUTPUT)]
+    }
+
+    async fn transfer_through(
+        self: Arc<Self>,
+        protocol: Protocol,
+        stop: watch::Receiver<bool>,
+    ) -> Result<()> {
+        while !*stop.borrow() {
+            let from = rand::random_range(0..ACCOUNTS.len());
+            let (number, publishes) = self.begin(from, (from + 1) % ACCOUNTS.len());
+            let committed = time::timeout(TRANSFER_LIMIT, protocol.commit(publishes)).await;
+            if let Err(error) = committed.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+                failures.insert(format!("{protocol:?}"), format!("{error:#}"));
+            } else {
+                self.ledger().transfers[number].outcome = Outcome::Committed;
+                self.ledger().count(protocol.counter());
+            }
+            time::sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
     async fn transfer_until(self: Arc<Self>, stop: watch::Receiver<bool>) -> Result<()> {
         while !*stop.borrow() {
             let at = Instant::now() + rand::random_range(Duration::ZERO..TELLER_PAUSE_MAX);
@@ -166,23 +266,29 @@ impl Bank {
         Ok(())
     }
 
-    async fn transfer(&self, from: usize, overflows: bool) -> Result<(), TransactionError> {
-        let (to, amount) = ((from + 1) % ACCOUNTS.len(), rand::random_range(1..1_000_i64));
+    /// Enters a transfer in the ledger, and returns its number and its messages.
+    fn begin(&self, from: usize, to: usize) -> (usize, Publishes) {
+        let amount = rand::random_range(1..1_000_i64);
         let amounts = [(ACCOUNTS[from], -amount), (ACCOUNTS[to], amount), (OUTPUT, 0)];
         let number = self.ledger().begin(Transfer { amounts, outcome: Outcome::Unknown });
+        let published = [amounts[0], amounts[1], (STEPS[0].0, 0)];
+        (number, published.map(|(queue, amount)| (queue, format!("{number} {amount}"))))
+    }
+
+    async fn transfer(&self, from: usize, overflows: bool) -> Result<(), TransactionError> {
+        let to = (from + 1) % ACCOUNTS.len();
+        let (number, publishes) = self.begin(from, to);
         let mut transaction = self.client.transaction();
-        for (queue, amount) in [amounts[0], amounts[1], (STEPS[0].0, 0)] {
-            transaction = transaction.publish(queue, Message::new(format!("{number} {amount}")));
+        for (queue, text) in publishes {
+            transaction = transaction.publish(queue, Message::new(text));
         }
         if overflows {
             transaction = transaction.publish(FULL, Message::new("too much"));
         }
         let committed = transaction.commit().await;
         let (outcome, name) = match &committed {
-            Ok(()) if self.shards[from] == self.shards[to] => {
-                (Outcome::Committed, "transfers within a shard")
-            }
-            Ok(()) => (Outcome::Committed, "transfers across shards"),
+            Ok(()) if self.shards[from] == self.shards[to] => (Outcome::Committed, WITHIN_SHARD),
+            Ok(()) => (Outcome::Committed, ACROSS_SHARDS),
             Err(TransactionError::OutcomeUnknown(_)) => (Outcome::Unknown, "transfers with unknown outcomes"),
             Err(_) => (Outcome::Refused, "refused transfers"),
         };

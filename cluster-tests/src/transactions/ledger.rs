@@ -17,6 +17,13 @@ pub(super) struct Ledger {
     counts: Counts,
 }
 
+/// The commits and the deliveries that clients have seen up to some time.
+#[derive(Debug)]
+pub struct Progress {
+    outcomes: Vec<Outcome>,
+    delivered: BTreeSet<(Entry, Offset)>,
+}
+
 #[derive(Debug)]
 pub(super) struct Transfer {
     /// The entries that a commit leads to, by queue. They add up to zero.
@@ -56,6 +63,32 @@ impl Ledger {
 
     pub(super) fn count(&mut self, name: &'static str) {
         *self.counts.entry(name).or_default() += 1;
+    }
+
+    pub(super) fn counted(&self, name: &str) -> usize {
+        self.counts.get(name).copied().unwrap_or(0)
+    }
+
+    pub(super) fn delivered_count(&self, queue: &str) -> usize {
+        self.delivered.iter().filter(|(entry, _)| entry.queue == queue).count()
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let outcomes = self.transfers.iter().map(|transfer| transfer.outcome).collect();
+        Progress { outcomes, delivered: self.delivered.clone() }
+    }
+
+    /// Lets the transfers after `kept` be missing, each as a whole, and forgets the deliveries of lost messages.
+    pub(super) fn allow_loss(&mut self, kept: &Progress, stored: &BTreeSet<(Entry, Offset)>) -> Result<()> {
+        let missing: Vec<_> = kept.delivered.difference(stored).collect();
+        ensure!(missing.is_empty(), "lost, or at other offsets: {missing:?}");
+        self.delivered.retain(|delivery| stored.contains(delivery));
+        for (number, transfer) in self.transfers.iter_mut().enumerate() {
+            if transfer.outcome == Outcome::Committed {
+                transfer.outcome = kept.outcomes.get(number).copied().unwrap_or(Outcome::Unknown);
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn check(&self, stored: &[Entry]) -> Result<Counts> {

@@ -1,7 +1,7 @@
 //! Tests the archive through the two programs: on a real S3 server, in a folder, and with an operator's mistakes.
 
-mod minio;
-mod site;
+pub(super) mod minio;
+pub(super) mod site;
 
 use std::{collections::BTreeMap, env, fs, sync::mpsc, time::Duration};
 
@@ -23,11 +23,11 @@ use tokio::net::TcpListener;
 use self::{minio::Minio, site::Site};
 
 /// Limit for one wait.
-const LIMIT: Duration = Duration::from_secs(45);
+pub(super) const LIMIT: Duration = Duration::from_secs(45);
 
 /// With this environment variable, the archive of [`PACKED`] and [`REMOVALS`] is saved in `fixtures/`, under the name
 /// that is its value.
-const RECORD_VARIABLE: &str = "SKEIN_RECORD_ARCHIVE";
+pub(super) const RECORD_VARIABLE: &str = "SKEIN_RECORD_ARCHIVE";
 
 const KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
 const OTHER_KEY: &str = "AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=";
@@ -36,11 +36,11 @@ const USER: &str = "skein";
 const PASSWORD: &str = "seven-geese";
 
 /// With this window, each shard gets one base, and nothing is deleted.
-const LONG_WINDOW: &str = "window_s = 3600\n";
+pub(super) const LONG_WINDOW: &str = "window_s = 3600\n";
 const SHORT_WINDOW: &str = "window_s = 3\n";
 
 /// Runs before the archive begins, so these messages are only in packs. Nothing expires, so a recording stays valid.
-const PACKED: &str = "
+pub(super) const PACKED: &str = "
 skein queue create clicks --partitions 3 && skein queue create jobs && skein queue create kept
 for queue in clicks jobs; do skein group create $queue mail && skein group create $queue audit; done
 for n in 1 2 3 4 5 6; do skein publish clicks $n --key $n; done
@@ -48,7 +48,7 @@ seq 1 10 | skein publish jobs && seq 1 500 | skein publish kept
 ";
 
 /// These messages and acks are only in tails.
-const REMOVALS: &str = r#"
+pub(super) const REMOVALS: &str = r#"
 skein consume clicks --group mail --count 6 && skein consume jobs --group mail --count 4
 seq 7 60 | sed 's/.*/{"key":"&","body":"&"}/' | skein publish clicks --format json && skein queue purge clicks
 seq 11 20 | skein publish jobs && skein queue delete jobs
@@ -64,8 +64,9 @@ async fn a_bucket_outlives_a_leader_its_own_outages_and_the_whole_cluster() -> R
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
-    let minio = Minio::prepare(dir.path())?;
+    let mut minio = Minio::prepare(dir.path())?;
     let site = Site::with_bucket(minio.address)?;
+    site.use_tls(&minio.require_tls()?)?;
     let mut source = site.start(3, SHORT_WINDOW).await?;
     let groups = "for q in orders clicks; do skein group create $q mail && skein group create $q audit; done";
     site.run(
@@ -199,7 +200,7 @@ async fn a_purge_and_a_deletion_through_amqp_are_undone() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_archive_of_the_first_format_is_restored() -> Result<()> {
-    let (site, cluster) = open_fixture().await?;
+    let (site, cluster) = open_fixture("archive-1").await?;
     site.run(&cluster, "archive verify; archive extract newest; skein restore newest").await?;
     ensure!(!site.run(&cluster, "skein cluster status").await?.contains("archive"));
     ensure!(site.json(&cluster, "skein --json cluster status").await?.get("archive") == Some(&Value::Null));
@@ -207,7 +208,7 @@ async fn an_archive_of_the_first_format_is_restored() -> Result<()> {
     undo_removals(&site, &cluster).await
 }
 
-async fn check_list(site: &Site, cluster: &Cluster) -> Result<()> {
+pub(super) async fn check_list(site: &Site, cluster: &Cluster) -> Result<()> {
     let listed = site.json(cluster, "archive list --json").await?;
     let removals = listed["removals"].as_array().into_iter().flatten();
     let removals: Value =
@@ -216,7 +217,7 @@ async fn check_list(site: &Site, cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-async fn undo_removals(site: &Site, cluster: &Cluster) -> Result<()> {
+pub(super) async fn undo_removals(site: &Site, cluster: &Cluster) -> Result<()> {
     let script =
         "archive extract purged --before-removal clicks; skein restore purged --queue clicks --as back
                   archive extract deleted --before-removal jobs; skein restore deleted --queue jobs";
@@ -236,7 +237,7 @@ async fn undo_removals(site: &Site, cluster: &Cluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_or_missing_object_is_named_and_no_file_is_written() -> Result<()> {
-    let (site, cluster) = open_fixture().await?;
+    let (site, cluster) = open_fixture("archive-1").await?;
     fs::create_dir(site.path("out"))?;
     // A pack, a tail, and the two newest cuts.
     let pick = "cd store; ls -S shards/*/* | head -1; ls -S tails/* | head -1; ls cuts/* | tail -2";
@@ -385,10 +386,11 @@ async fn a_store_that_overwrites_objects_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// Returns a copy of the recorded archive, and an empty cluster.
-async fn open_fixture() -> Result<(Site, Cluster)> {
+/// Returns a copy of a recorded archive, and an empty cluster.
+pub(super) async fn open_fixture(name: &str) -> Result<(Site, Cluster)> {
     let (site, cluster) = (Site::with_folder()?, start_without_archive().await?);
-    site.run(&cluster, &format!("tar -xzf {:?}", fixture::directory().join("archive-1/data.tar.gz"))).await?;
+    site.run(&cluster, &format!("tar -xzf {:?}", fixture::directory().join(name).join("data.tar.gz")))
+        .await?;
     Ok((site, cluster))
 }
 

@@ -17,3 +17,4 @@ mod power_loss;
 mod queue_restore;
 mod rebuilding;
 mod spilling;
+mod standby;
