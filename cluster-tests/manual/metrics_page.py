@@ -7,6 +7,7 @@ name.
 import base64
 import re
 import ssl
+import subprocess
 import sys
 import tempfile
 import time
@@ -17,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from confluent_kafka import Consumer
-from nodes import PATIENCE, Cluster
+from nodes import PATIENCE, Cluster, program, until
 
 from markup import ROOT, read, table
 
@@ -53,7 +54,7 @@ SECTIONS = {
     "Clients and limits": "skein_(admission|connections|delivery|evicted|limit|quota|streams)",
     "AMQP and Kafka": "skein_(amqp|kafka)_",
     "Security": "skein_(access|jwt|logins|tls)_",
-    "Storage": "skein_(archive|checkpoints|disk|log|page)_",
+    "Storage": "skein_(archive|checkpoints|disk|log|page|standby)_",
     "Shards and replication": "skein_(confirm|replicas|shard|snapshot|state)",
     "Nodes and the cluster": "(?!rabbitmq_)",
     RABBITMQ: "rabbitmq_",
@@ -88,13 +89,14 @@ def collect() -> dict[str, Metric]:
         prepare(Path(directory)) as cluster,
         exercise(cluster) as consumer,
     ):
+        of_standby = scrape_standby(Path(directory))
         deadline = time.monotonic() + 2 * PATIENCE
         while missing:
             if time.monotonic() > deadline:
                 sys.exit(f"no node reports {sorted(missing)}: give them a sample in exercise() of {__file__}")
             cluster.cli("--timeout", f"{PATIENCE}s", "publish", "dropping", input="one\ntwo\n")
             consumer.poll(0.3)
-            text = "".join(scrape(cluster))
+            text = "".join(scrape(cluster, "metrics", "metrics/rabbitmq/per-object")) + of_standby
             for name, about, kind, samples in re.findall(r"# HELP (\w+) (.*)\n# TYPE \1 (\w+)\n((?:\w.*\n)+)", text):
                 metric = metrics.setdefault(name, Metric(kind, about))
                 metric.labels.update(re.findall(r'[{,](\w+)="', samples))
@@ -114,11 +116,35 @@ def names_in_sources() -> set[str]:
 def prepare(directory: Path) -> Cluster:
     """Returns a cluster with every feature that has metrics."""
     cluster = Cluster(directory, node_count=3, is_secure=True, has_all_protocols=True)
+    cluster.configure(archive_in(directory))
+    return cluster
+
+
+def archive_in(directory: Path) -> str:
     archive, key = directory / "archive", directory / "archive.key"
     archive.mkdir()
     key.write_bytes(base64.b64encode(bytes(32)))
-    cluster.configure(f'[archive]\nurl = "file://{archive}"\nkey_file = "{key}"\n')
-    return cluster
+    return f'[archive]\nurl = "file://{archive}"\nkey_file = "{key}"\n'
+
+
+def scrape_standby(directory: Path) -> str:
+    home = directory / "standby"
+    home.mkdir()
+    standby = Cluster(home, node_count=1, is_secure=True)
+    standby.configure(archive_in(home) + 'standby = "west"\n')
+
+    def answer() -> str:
+        try:
+            return "".join(scrape(standby, "metrics"))
+        except OSError:
+            return ""
+
+    command = [program("SKEIN_NODE_BIN"), "run", "--config", standby.dir / "node-1/node.toml"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as node:
+        try:
+            return str(until(answer))
+        finally:
+            node.kill()
 
 
 def exercise(cluster: Cluster) -> Consumer:
@@ -146,13 +172,13 @@ def exercise(cluster: Cluster) -> Consumer:
     return consumer
 
 
-def scrape(cluster: Cluster) -> Iterator[str]:
+def scrape(cluster: Cluster, *paths: str) -> Iterator[str]:
     tls = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=cluster.ca))
     opener = urllib.request.build_opener(tls, urllib.request.ProxyHandler({}))
     login = base64.b64encode("{user}:{password}".format(**cluster.login).encode()).decode()
     opener.addheaders = [("Authorization", f"Basic {login}")]
     for config in cluster.dir.glob("node-*/node.toml"):
         address = tomllib.loads(read(config))["listen"]["http"]
-        for path in ("metrics", "metrics/rabbitmq/per-object"):
+        for path in paths:
             with opener.open(f"https://{address}/{path}", timeout=PATIENCE) as response:
                 yield response.read().decode()

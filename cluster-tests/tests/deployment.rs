@@ -127,11 +127,16 @@ fn alerts() -> Vec<Value> {
     sequence(&document("prometheus/alerts.yaml")["groups"][0]["rules"]).to_vec()
 }
 
+/// Writes a key, and returns the settings.
+fn archive_in(dir: &Path) -> anyhow::Result<String> {
+    let key = dir.join("key");
+    fs::write(&key, "A".repeat(43) + "=")?;
+    Ok(format!("[archive]\nurl = 'file://{}'\nkey_file = {key:?}\n", dir.display()))
+}
+
 async fn metrics_with_an_archive_and_a_kafka_group() -> anyhow::Result<String> {
     let dir = tempfile::tempdir()?;
-    let key = dir.path().join("key");
-    fs::write(&key, "A".repeat(43) + "=")?;
-    let settings = format!("[archive]\nurl = 'file://{}'\nkey_file = {key:?}\n", dir.path().display());
+    let settings = archive_in(dir.path())?;
     let cluster = Cluster::start_with(&Setup { node_count: 1, settings, ..Setup::default() }).await?;
     kafka::create_topic(&cluster, "events", 1, &[]).await?;
     let offsets = OffsetCommitRequestTopic::default().with_name(kafka::topic("events"));
@@ -148,6 +153,14 @@ async fn metrics_with_an_archive_and_a_kafka_group() -> anyhow::Result<String> {
     .await
 }
 
+async fn metrics_of_a_standby() -> anyhow::Result<String> {
+    let dir = tempfile::tempdir()?;
+    let settings = archive_in(dir.path())? + "standby = 'west'\n";
+    let mut standby = Cluster::prepare(&Setup { node_count: 1, settings, ..Setup::default() }).await?;
+    standby.restart(1)?;
+    wait::until("a standby's metrics", Duration::from_secs(20), async || standby.metrics(1).await).await
+}
+
 #[tokio::test]
 async fn the_dashboard_and_the_alerts_name_figures_that_a_node_gives() {
     let cluster = Cluster::start_with(&Setup::secure()).await.unwrap();
@@ -157,6 +170,7 @@ async fn the_dashboard_and_the_alerts_name_figures_that_a_node_gives() {
     client.create_queue("orders", settings).await.unwrap();
     client.create_group("orders", "mail", Position::First).await.unwrap();
     let mut metrics = metrics_with_an_archive_and_a_kafka_group().await.unwrap();
+    metrics += &metrics_of_a_standby().await.unwrap();
     for node_id in cluster.node_ids() {
         metrics += &cluster.metrics(node_id).await.unwrap();
     }
@@ -496,7 +510,8 @@ fn the_kustomizations_build_the_pods_of_the_chart_and_keep_the_released_immutabl
 fn the_values_of_the_chart_reach_the_nodes_and_mistakes_are_refused() {
     let values = r#"initialNodes=5 replicas=32 security.mode="cert-manager" monitoring.prometheus=true
         resources.requests.cpu="2500m" externalKafka.address="k{ordinal}.example.com:9094"
-        settings={"log":{"cache_bytes":67108864},"tls":{"ca_key":null},"auth":{"jwt":{"audience":"mq"}}}"#;
+        settings={"log":{"cache_bytes":67108864},"tls":{"ca_key":null},"auth":{"jwt":{"audience":"mq"}}}
+        settings.archive={"standby":"west"}"#;
     let Some(manifests) = chart("mq", values).transpose().unwrap() else { return };
     let config = string(&object(&manifests, "ConfigMap", "mq-node")["data"]["node.toml"]);
     let config: toml::Value = toml::from_str(config).unwrap();
@@ -507,6 +522,7 @@ fn the_values_of_the_chart_reach_the_nodes_and_mistakes_are_refused() {
     assert_eq!(config["auth"]["jwt"]["audience"].as_str(), Some("mq"));
     assert_eq!(config["auth"]["required"].as_bool(), Some(true));
     let container = &pod(&manifests)["containers"][0];
+    assert_eq!(container["readinessProbe"]["httpGet"]["path"], "/readyz?exclude=disk&exclude=standby");
     assert_eq!(container["image"], concat!("skein:", env!("CARGO_PKG_VERSION")));
     assert_eq!(
         named(&container["env"], "SKEIN_KAFKA_ADVERTISE")["value"],

@@ -306,3 +306,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="SkeinArchiveBehind"}', value: 1}
           - {labels: '{alertname="SkeinArchiveProblem"}', value: 1}
+
+  - name: a standby raises no alert while its primary is idle, even at the longest interval, and later only its own
+    interval: 1m
+    input_series:
+      - {series: 'up{job="skein", instance="1"}', values: 1x60}
+      - {series: 'skein_standby_lag_seconds{job="skein", instance="1"}', values: 10+60x12 10+60x12 10+60x34}
+      - {series: 'skein_standby_problem{job="skein", instance="1"}', values: 1x3 0x25 1x30}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[35m])', eval_time: 35m, exp_samples: []}
+      - expr: *firing
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="SkeinStandbyBehind"}', value: 1}
+          - {labels: '{alertname="SkeinStandbyProblem"}', value: 1}

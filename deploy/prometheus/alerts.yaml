@@ -248,6 +248,21 @@ groups:
         annotations:
           summary: "The archive has a problem, which skein cluster status names."
 
+      - alert: SkeinStandbyBehind
+        # An idle primary writes a cut only every 12 intervals: after a minute by default, and after 12 at most.
+        expr: skein_standby_lag_seconds > 300
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The standby's node {{ $labels.instance }} is {{ $value | humanizeDuration }} behind."
+
+      - alert: SkeinStandbyProblem
+        expr: skein_standby_problem > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby's node {{ $labels.instance }} has a problem, which its log names."
+
       - alert: SkeinCertificateExpires
         # Two weeks. cert-manager renews its certificates a month before their end.
         expr: skein_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400

@@ -147,7 +147,8 @@ spec:
             failureThreshold: 6
           # Disks tend to fill up together, and the consumers that free space must still reach a node.
           readinessProbe:
-            httpGet: {path: "/readyz?exclude=disk", port: http{{ if $secure }}, scheme: HTTPS{{ end }}}
+            {{- $standby := empty (.Values.settings.archive).standby | ternary "" "&exclude=standby" }}
+            httpGet: {path: "/readyz?exclude=disk{{ $standby }}", port: http{{ if $secure }}, scheme: HTTPS{{ end }}}
             periodSeconds: 2
             timeoutSeconds: 3
             failureThreshold: 2
