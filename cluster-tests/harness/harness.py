@@ -162,6 +162,8 @@ class Skein(Processes):
     name = "skein"
     ports = (5672, 5673, 5674)
     nodes: tuple[int, ...] = (1, 2, 3)
+    # A node adds its id to these ports.
+    grpc_base, http_base = 7100, 7200
     tls_port = 5672
     kafka_ports = (9092, 9093, 9094)
 
@@ -190,14 +192,15 @@ class Skein(Processes):
 
     def start(self, node: int) -> None:
         members = "".join(
-            f'{{ node_id = {n}, grpc = "127.0.0.1:{7100 + n}", http = "127.0.0.1:{7200 + n}" }},\n' for n in self.nodes
+            f'{{ node_id = {n}, grpc = "127.0.0.1:{self.grpc_base + n}", http = "127.0.0.1:{self.http_base + n}" }},\n'
+            for n in self.nodes
         )
         listeners = f'amqp = "127.0.0.1:{self.ports[node - 1]}"\nkafka = "127.0.0.1:{self.kafka_ports[node - 1]}"'
         text = f"""node_id = {node}
 data_dir = {json.dumps(str(self.directory / f"data-{node}"))}
 [listen]
-grpc = "127.0.0.1:{7100 + node}"
-http = "127.0.0.1:{7200 + node}"
+grpc = "127.0.0.1:{self.grpc_base + node}"
+http = "127.0.0.1:{self.http_base + node}"
 {"" if self.is_grpc_only else listeners}
 [cluster]
 members = [{members}]
@@ -222,7 +225,7 @@ members = [{members}]
         def is_ready() -> bool:
             if self.running[f"node-{node}"].poll() is not None:
                 raise RuntimeError(self.log(f"node-{node}").read_text())
-            return answers(f"http://127.0.0.1:{7200 + node}/readyz")
+            return answers(f"http://127.0.0.1:{self.http_base + node}/readyz?exclude=standby")
 
         wait_until(f"node {node}", is_ready)
 

@@ -18,6 +18,7 @@ import kafka_move
 import kafka_operators
 import kafka_tools
 import librdkafka
+import promoted_standby
 import renewed_tokens
 import restarted_coordinator
 import rolling_protocol
@@ -57,6 +58,7 @@ def parse() -> argparse.Namespace:
     commands.add_parser("rolling", help="groups that change between the classic protocol and KIP-848, under kills")
     commands.add_parser("tokens", help="Java and librdkafka with OAuth tokens that expire every few seconds")
     commands.add_parser("frozen", help="librdkafka with short timeouts, whose leader freezes")
+    commands.add_parser("standby", help="librdkafka consumers that have read records which a promotion loses")
     workers = commands.add_parser("workers", help="an exactly-once librdkafka worker, whose coordinator restarts")
     workers.add_argument("--kafka", action="store_true", help="against Kafka")
     workers.add_argument("--down", type=float, default=2, help="for how many seconds the coordinator is down")
@@ -73,6 +75,8 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
     if options.command == "frozen":
         with Skein(options.node, scratch / "skein") as skein:
             return frozen_kafka.run(skein)
+    if options.command == "standby":
+        return promoted_standby.run(options.node, options.programs / "skein", scratch)
     if options.command == "workers":
         with Kafka(java, scratch / "kafka") if options.kafka else Skein(options.node, scratch / "skein") as brokers:
             return restarted_coordinator.run(brokers, options.down)
@@ -140,7 +144,7 @@ def main() -> None:
     options = parse()
     java = Java(options.tools)
     if ISOLATED not in os.environ:
-        if options.command != "frozen":
+        if options.command not in ("frozen", "standby"):
             java.build()
         if options.command == "librdkafka":
             librdkafka.build(options.tools)
