@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import archive_bench
 import cores
 import drivers
 import jetstream
@@ -79,6 +80,8 @@ def parse() -> argparse.Namespace:
         add(name, type=at_least(least), default=default, metavar="N", help=f"{meaning} (default: {default})")
     add("--set", type=setting, action="append", default=[], help="for this tree's nodes, such as runtime.threads=2")
     add("--cores", action="store_true", help="measure only the serial parts of a node, and model 16 cores")
+    parts = list(archive_bench.PARTS)
+    add("--archive", type=among(parts), nargs="?", const=parts, help=f"measure only the archive: {', '.join(parts)}")
     add("--install", action="store_true", help="install missing peers, with micromamba, Maven and Go")
     add("--render", type=Path, metavar="FILE", help="measure nothing, and publish the results in this file")
     add("--only-failovers", action="store_true", help="with --render: keep the published results of all other loads")
@@ -243,10 +246,13 @@ def main() -> None:
             for program in (programs.node, programs.own_command_line):
                 if not program.is_file():
                     sys.exit(f"there is no program {program}")
-        if not options.cores:
+        if not (options.cores or options.archive):
             prepare(options)
         isolate()
     allow_all_files()
+    if options.archive:
+        programs = programs_of("skein", options)
+        return archive_bench.run(programs, options.archive, options.rounds)
     if options.cores:
         programs = programs_of("skein", options)
         return cores.run(programs.node, programs.own_command_line, programs.sections(), options.seconds)
