@@ -112,8 +112,9 @@ impl Intake {
         }
         let lag = self.measure_lag(leader, after_index).await.ok().flatten();
         let space = self.space().expect("a disk that was measured stays so");
-        // An older release does not answer, and a distant leader may not in time.
-        let Some(lag) = lag else { return Some(space.floors(self.role(false), false)) };
+        // An older release does not answer, and a distant leader may not in time. Nor does the archive, whose next
+        // base is how a full standby learns of acks.
+        let Some(lag) = lag else { return Some(space.floors(self.role(false), self.is_standby())) };
         let size = |queue: &Queue| queue.live_size().disk_bytes();
         let held_bytes = self.handle.replica().with_messages(|shard| shard.stored_queues().map(size).sum());
         let verdict = space.judge_snapshot(self.role(lag.lacks_quorum), &lag, held_bytes);
@@ -201,11 +202,18 @@ impl Intake {
 
     fn role(&self, is_needed: bool) -> Role {
         let was_named_voter = self.state.lock().was_named_voter;
-        match was_named_voter || self.handle.voters().contains(&self.handle.node) {
+        match was_named_voter || self.is_standby() || self.handle.voters().contains(&self.handle.node) {
             false => Role::Learner,
             true if is_needed => Role::NeededVoter,
             true => Role::Voter,
         }
+    }
+
+    /// Only a replica that follows the archive has a state and no members.
+    fn is_standby(&self) -> bool {
+        self.handle.voters().is_empty()
+            && self.handle.last_log_index() > 0
+            && !self.handle.replica().is_hollow()
     }
 
     fn now(&self) -> Duration {

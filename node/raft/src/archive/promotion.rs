@@ -32,7 +32,9 @@ pub struct PromotionEntries {
 impl PromotionEntries {
     /// Returns the term and the payloads for a shard of the placement, given its highest archived term.
     pub fn of(&self, shard: ShardId, archived_term: u64) -> (u64, Vec<Bytes>) {
-        let (term, mut commands) = (archived_term + SKIPPED_TERMS, Vec::new());
+        // The primary may hold further elections. Only a loss of entries may look like a recovery.
+        let skipped = if self.forced_at_ms.is_some() { SKIPPED_TERMS } else { SKIPPED_TERMS / 10 };
+        let (term, mut commands) = (archived_term + skipped, Vec::new());
         if shard == ShardId::CATALOG {
             let promote =
                 CatalogCommand::Promote { nodes: self.nodes.clone(), placement: self.placement.clone() };

@@ -29,12 +29,10 @@ pub type BasePieces = BoxStream<'static, Result<SnapshotPiece, String>>;
 #[derive(Debug, thiserror::Error)]
 pub enum SinkError {
     /// The archive may have another history than the replica.
-    #[error(
-        "it may have entries that the primary has lost since; start this node again with an empty data_dir"
-    )]
+    #[error("it may have entries that the primary has lost since; empty data_dir, and start again")]
     Diverged,
     /// Its state or its messages are damaged.
-    #[error("it is damaged; start this node again with an empty data_dir")]
+    #[error("it is damaged; empty data_dir, and start again")]
     Damaged,
     /// The entries do not continue its log.
     #[error("the archive lacks its entry {0}")]
@@ -135,7 +133,8 @@ impl ArchiveSink {
         self.0.replica().digests().iter().find(|mark| mark.index == index).map(|mark| mark.digest)
     }
 
-    fn last(&self) -> Option<EntryId> {
+    /// Returns its last entry.
+    pub fn last(&self) -> Option<EntryId> {
         self.0.handle.store.log.shard_state(self.0.shard()).last.max(self.0.replica().applied().0)
     }
 

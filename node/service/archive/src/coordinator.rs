@@ -57,6 +57,8 @@ pub(crate) struct Coordinator<'a> {
     unwritten: Option<Cut>,
     /// The cut that asked for the last hand-over, and when this coordinator first saw it.
     hand_over: (u64, Instant),
+    /// Whether every reachable node has taken the last announcement.
+    is_announced: bool,
 }
 
 /// The instant of a cut, and the nodes that took part.
@@ -83,6 +85,7 @@ impl<'a> Coordinator<'a> {
             problems: Vec::new(),
             unwritten: None,
             hand_over: (0, Instant::now()),
+            is_announced: false,
         }
     }
 
@@ -95,8 +98,11 @@ impl<'a> Coordinator<'a> {
             let taken = self.take_cut(newest.take()).await;
             newest = taken.inspect_err(|error| self.problems.push(format!("{error:#}"))).ok();
             let is_handing_over = newest.as_ref().is_some_and(|cut| cut.hand_over_cut != 0);
-            self.problems
-                .extend(is_handing_over.then(|| "the cluster is read-only for a hand-over".to_owned()));
+            let catalog = ArchiveSource::of(self.node.handles.groups.catalog());
+            if catalog.is_some_and(|catalog| catalog.read_only_since().is_some()) {
+                let other = self.problems.first().map(|problem| format!("; {problem}")).unwrap_or_default();
+                self.problems.insert(0, format!("the cluster holds all writes for a hand-over{other}"));
+            }
             self.announcement.is_primary = newest.is_some() && !is_handing_over;
             self.announce().await;
             quick_count = if newest.as_ref().is_some_and(Cut::is_whole) { 0 } else { quick_count + 1 };
@@ -130,12 +136,14 @@ impl<'a> Coordinator<'a> {
             }
             return Err(refusal);
         }
-        let next = Cut {
+        let mut next = Cut {
             feature_level: self.node.handles.groups.catalog().feature_level().get(),
             initial_shard_count: self.node.handles.shard_count,
             hand_over_cut: self.unexpired(previous.hand_over_cut),
             ..following(&previous, &held, uploads.into_values(), 2 * idle_ms)
         };
+        // A node without an archive would make the shards writable again that it comes to lead.
+        next.shards.values_mut().for_each(|shard| shard.is_read_only &= self.is_announced);
         self.problems
             .extend(next.absent_shards.first().map(|shard| format!("shard {shard} has no working leader")));
         self.problems
@@ -273,7 +281,9 @@ impl<'a> Coordinator<'a> {
             _ => {}
         }
         self.announcement.status.problem = problem.unwrap_or_default();
-        self.ask(&self.reachable(), 0, Step::Announce(self.announcement.clone()), ANSWER_WAIT_MAX).await;
+        let nodes = self.reachable();
+        let answers = self.ask(&nodes, 0, Step::Announce(self.announcement.clone()), ANSWER_WAIT_MAX).await;
+        self.is_announced = answers.len() == nodes.len();
         self.problems.clear();
     }
 

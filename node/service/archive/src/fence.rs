@@ -14,7 +14,8 @@ use tokio::time;
 
 use crate::{
     format::PROMOTIONS,
-    store::{Store, if_readable},
+    seal::Fault,
+    store::{Store, Unreadable},
 };
 
 /// How long a start waits for the bucket. The running node asks again.
@@ -38,6 +39,10 @@ pub(crate) async fn write(store: &Store, cluster_id: &str) -> Result<()> {
     }
 }
 
+/// The name is enough, since the keys may have changed while the former primary was down.
 async fn exists(store: &Store, cluster_id: &str) -> Result<bool> {
-    Ok(if_readable(store.read::<()>(&format!("{PROMOTIONS}/{cluster_id}")).await)?.is_some())
+    match store.read::<()>(&format!("{PROMOTIONS}/{cluster_id}")).await {
+        Ok(()) => Ok(true),
+        Err(error) => Ok(error.downcast::<Unreadable>()?.fault != Fault::Missing),
+    }
 }

@@ -62,6 +62,9 @@ pub struct Cut {
     /// The newest promotion up to this cut.
     #[prost(message, optional, tag = "14")]
     pub(crate) promotion: Option<Promotion>,
+    /// The newest cut that has asked the standbys to report at once.
+    #[prost(uint64, tag = "15")]
+    pub(crate) roll_call_cut: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -110,6 +113,9 @@ pub struct Report {
     /// Set in its last report.
     #[prost(bool, tag = "11")]
     pub is_promoted: bool,
+    /// The newest roll call that it has seen.
+    #[prost(uint64, tag = "12")]
+    pub(crate) roll_call_cut: u64,
 }
 
 /// A node's addresses.

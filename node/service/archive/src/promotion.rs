@@ -12,7 +12,10 @@ use skein_node_env::Env;
 use skein_node_peer::cluster_ids;
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::archive::PromotionEntries;
-use skein_proto::ids::{NodeId, ShardId};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{NodeId, ShardId},
+};
 use tokio::time::{self, Instant};
 
 use crate::{
@@ -25,6 +28,9 @@ use crate::{
 
 /// How often a cut is tried again after the primary has written its own first.
 const ATTEMPTS_MAX: u32 = 20;
+
+/// No hand-over begins if the standby has last reported a cut that is so much older than the newest.
+const CUTS_BEHIND_MAX: u64 = 60;
 
 /// How a standby is promoted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,21 +61,23 @@ pub async fn promote(env: &Env, config: &ArchiveConfig, name: &str, mode: Promot
         Promoter { env, config, name, store, newest: Cut::default(), reports: BTreeMap::new() };
     let is_ready = |promoter: &Promoter<'_>| match promoter.own_promotion() {
         Some(_) => Ok(()),
-        None => promoter.check_standby(u64::from(mode == PromotionMode::HandOver)),
+        None if mode == PromotionMode::HandOver => {
+            promoter.check_standby(promoter.newest.number.saturating_sub(CUTS_BEHIND_MAX).max(1))
+        }
+        None => promoter.check_standby(0),
     };
     promoter.wait_until(config.interval, &is_ready).await.context("nothing was changed")?;
     if promoter.own_promotion().is_none() {
         promoter.store.probe().await?;
-        if mode == PromotionMode::HandOver {
-            promoter.hand_over().await?;
+        match mode {
+            PromotionMode::HandOver => promoter.hand_over().await?,
+            _ => promoter.force(mode).await?,
         }
-        promoter.append(Step::Promote(mode)).await?;
     }
     fence::write(&promoter.store, &promoter.newest.cluster_id).await?;
     let lost_after_ms = promoter.own_promotion().and_then(|promotion| promotion.lost_after_ms);
-    let has_taken_over =
-        |promoter: &Promoter<'_>| promoter.check_quorums(&|it| (!it.is_promoted).then(String::new));
-    let is_complete = promoter.wait_until(hand_over_limit(config), &has_taken_over).await.is_ok();
+
+    let is_complete = promoter.wait_until(hand_over_limit(config), &Promoter::check_taken_over).await.is_ok();
     let members = promoter.newest_report()?.members.keys().copied();
     let waiting = members.filter(|node| !promoter.reports.get(node).is_some_and(|report| report.is_promoted));
     Ok(Promoted { lost_after_ms, waiting_nodes: waiting.collect(), is_complete })
@@ -87,24 +95,40 @@ struct Promoter<'a> {
 
 #[derive(Clone, Copy)]
 enum Step {
+    RollCall,
     Request,
     Cancel,
     Promote(PromotionMode),
 }
 
 impl Promoter<'_> {
-    /// Waits until the primary is read-only and the standby has all of it, or else lets the primary go on.
+    /// Promotes the standby once it has all of a read-only primary, or else lets the primary go on.
     async fn hand_over(&mut self) -> Result<()> {
         self.append(Step::Request).await?;
         let limit = hand_over_limit(self.config) / 2;
         let ready = async {
             self.wait_until(limit, &Self::check_read_only).await?;
             let last = self.newest.number;
-            self.wait_until(limit, &|promoter| promoter.check_standby(last)).await
+            self.wait_until(limit, &|promoter| promoter.check_standby(last)).await?;
+            self.append(Step::Promote(PromotionMode::HandOver)).await
         };
         let Err(error) = ready.await else { return Ok(()) };
         self.append(Step::Cancel).await?;
-        Err(error.context("the hand-over is called off"))
+        self.own_promotion().map(drop).ok_or_else(|| error.context("the hand-over is called off"))
+    }
+
+    /// Promotes the standby once it has answered. Its reports may be from nodes that have died or been emptied since.
+    async fn force(&mut self, mode: PromotionMode) -> Result<()> {
+        self.append(Step::RollCall).await?;
+        let asked = self.newest.roll_call_cut;
+        let is_silent = |report: &Report| {
+            (report.roll_call_cut < asked).then(|| "it is down, or still catching up".to_owned())
+        };
+        let has_answered = |promoter: &Self| promoter.check_quorums(&is_silent);
+        self.wait_until(hand_over_limit(self.config) / 2, &has_answered)
+            .await
+            .context("nothing was changed")?;
+        self.append(Step::Promote(mode)).await
     }
 
     /// Writes the next cut, unless the newest one already has its effect.
@@ -118,6 +142,9 @@ impl Promoter<'_> {
             let next = match (step, self.newest.hand_over_cut) {
                 (Step::Request, 1..) | (Step::Cancel, 0) => return Ok(()),
                 (Step::Request, _) => Cut { hand_over_cut: self.newest.number + 1, ..self.newest.repeated() },
+                (Step::RollCall, _) => {
+                    Cut { roll_call_cut: self.newest.number + 1, ..self.newest.repeated() }
+                }
                 (Step::Cancel, _) => Cut { hand_over_cut: 0, ..self.newest.repeated() },
                 (Step::Promote(mode), _) => self.promotion(mode).await?,
             };
@@ -126,6 +153,7 @@ impl Promoter<'_> {
                 return Ok(());
             };
             failure = error;
+            time::sleep(self.config.interval / ATTEMPTS_MAX).await;
             self.refresh().await.context("the outcome is unknown; run the command again")?;
         }
         Err(failure.context("the outcome is unknown; run the command again"))
@@ -134,7 +162,7 @@ impl Promoter<'_> {
     /// Uploads the promotion's entries, and returns its cut.
     async fn promotion(&self, mode: PromotionMode) -> Result<Cut> {
         let (last, site) = (self.last_cut(mode).await?, self.newest_report()?);
-        let (number, time_ms) = (self.newest.number + 1, self.newest.time_ms);
+        let (number, time_ms) = (self.newest.number + 1, self.newest.time_ms.max(self.env.clock().wall_ms()));
         let lost_after_ms = (mode != PromotionMode::HandOver).then_some(last.time_ms);
         let member =
             |(id, Member { grpc, http, clients })| (NodeId::new(id), NodeAddresses { grpc, http, clients });
@@ -145,7 +173,7 @@ impl Promoter<'_> {
             archive_id: last.archive_id.clone(),
             cut: number,
             time_ms: last.time_ms,
-            forced_at_ms: lost_after_ms.map(|_| self.env.clock().wall_ms()),
+            forced_at_ms: lost_after_ms.map(|_| time_ms),
         };
         let (mut cut, mut tail) = (last.repeated(), self.store.writer(TAILS, number, usize::MAX));
         cut.shards.retain(|shard, _| entries.placement.contains_key(&ShardId::new(*shard)));
@@ -190,8 +218,13 @@ impl Promoter<'_> {
         }
         let unknown =
             self.newest.absent_shards.iter().copied().find(|id| !self.newest.shards.contains_key(id));
-        match self.newest.shards_without_base().next().or(unknown) {
-            Some(shard) => Err(anyhow!("shard {shard} has a gap in the newest cut; leave out --partial")),
+        // After a gap, the standby may have entries that a recovery has replaced.
+        let interrupted =
+            self.newest.shards.iter().find(|(_, at)| at.since_cut > whole.last).map(|(shard, _)| *shard);
+        match interrupted.or(unknown) {
+            Some(shard) => {
+                Err(anyhow!("shard {shard} has a gap since the last restorable time; leave out --partial"))
+            }
             None => Ok(self.newest.clone()),
         }
     }
@@ -213,6 +246,14 @@ impl Promoter<'_> {
         let now_ms = self.env.clock().wall_ms();
         let is_behind = |report: &Report| (report.cut < cut_min).then(|| "it has not caught up".to_owned());
         self.check_quorums(&|report| report.obstacle(self.config, now_ms).or_else(|| is_behind(report)))
+    }
+
+    /// A node that restarts right after its promotion does not report it, but the cluster's first cut tells as much.
+    fn check_taken_over(&self) -> Result<()> {
+        match self.own_promotion().zip(self.newest.whole) {
+            Some((promotion, whole)) if whole.last > promotion.cut => Ok(()),
+            _ => self.check_quorums(&|report| (!report.is_promoted).then(String::new)),
+        }
     }
 
     /// Fails unless each shard has a quorum of nodes without an obstacle.
@@ -269,7 +310,12 @@ impl Promoter<'_> {
         let reports = standby_reports(&self.store).await?.into_iter().filter(|it| it.standby == self.name);
         self.reports.extend(reports.map(|report| (report.node_id, report)));
         let known = self.reports.values().map(|report| report.cut).fold(self.newest.number, u64::max);
-        self.newest = self.store.newest_cut(known).await?.context("there is no archive at archive.url")?;
+        let newest = self.store.newest_cut(known).await?.context("there is no archive at archive.url")?;
+        ensure!(
+            FeatureLevel::new(newest.feature_level) <= FeatureLevel::NEWEST,
+            "the cluster runs a newer version of Skein than this program"
+        );
+        self.newest = newest;
         Ok(())
     }
 }

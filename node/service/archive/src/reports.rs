@@ -49,6 +49,11 @@ pub(crate) async fn write(store: &Store, newest_cut: u64, report: &Report, rando
 }
 
 impl Report {
+    /// Whether the node cannot call a majority of its standby.
+    pub fn is_isolated(&self) -> bool {
+        2 * self.unreachable.len() >= self.members.len()
+    }
+
     /// Returns why a promotion cannot count on this node.
     pub fn obstacle(&self, config: &ArchiveConfig, now_ms: u64) -> Option<String> {
         let age_ms = now_ms.saturating_sub(self.time_ms);
@@ -56,7 +61,7 @@ impl Report {
             Some("it has been promoted, and is no longer a standby".to_owned())
         } else if age_ms > millis(2 * IDLE_INTERVALS * config.interval + CLOCK_DIFFERENCE_MAX) {
             Some(format!("it has not reported for {} s", age_ms / 1_000))
-        } else if 2 * self.unreachable.len() >= self.members.len() {
+        } else if self.is_isolated() {
             Some(format!("it cannot call the nodes {:?}", self.unreachable))
         } else {
             Some(self.problem.clone()).filter(|problem| !problem.is_empty())

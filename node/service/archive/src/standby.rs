@@ -144,8 +144,17 @@ impl Standby {
         let number = own.map(|own| own.cut).or(newest.whole.map(|whole| whole.last));
         let number = number.context("the archive has no state of the whole cluster yet")?;
         if replicas.applied.number < number {
-            let cut = if number == newest.number { newest.clone() } else { store.cut(number).await? };
-            replicas.catch_up(&store, cut, own.is_some()).await?;
+            let advance = async {
+                replicas.compare()?;
+                let cut = if number == newest.number { newest.clone() } else { store.cut(number).await? };
+                replicas.catch_up(&store, cut, own.is_some()).await
+            };
+            advance.await.map_err(|error| match own {
+                Some(_) => error.context(
+                    "this node cannot take up its promotion; `skein cluster replace` can replace it",
+                ),
+                None => error,
+            })?;
         }
         if own.is_some() {
             // The command may have ended before it wrote this.
@@ -180,7 +189,10 @@ impl Standby {
             head.newest = next;
         }
         let is_first = self.head.lock().replace(head.clone()).is_none();
-        self.report.send_if_modified(|_| is_first);
+        let asked = head.newest.roll_call_cut;
+        self.report.send_if_modified(|report| {
+            std::mem::replace(&mut report.roll_call_cut, asked) != asked || is_first
+        });
         Ok(head)
     }
 

@@ -37,7 +37,7 @@ pub(super) fn router(standby: &Arc<Standby>) -> Router {
 /// A standby is not ready for clients. With `?exclude=standby` it is ready while it follows, for rolling restarts.
 async fn ready(State(standby): State<Arc<Standby>>, RawQuery(query): RawQuery) -> (StatusCode, String) {
     let (report, unavailable) = (standby.report(), StatusCode::SERVICE_UNAVAILABLE);
-    if !report.problem.is_empty() {
+    if !report.problem.is_empty() || report.is_isolated() {
         return (unavailable, "this standby has a problem, which its log names\n".to_owned());
     }
     if report.cut == 0 {

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use skein_node_raft::{
-    SnapshotPiece, StandbyGroups,
+    StandbyGroups,
     archive::{ArchiveSink, BasePieces},
+    wire::SnapshotPiece,
 };
 use skein_proto::{features::FeatureLevel, ids::ShardId};
 
@@ -52,7 +53,10 @@ impl Replicas {
         for (shard, at) in target.consecutive_shards() {
             let sink = self.groups.sink(ShardId::new(shard)).await?;
             if self.node.voters(shard).contains(&self.node.node_id) {
-                let first_cut = self.reach_tails(store, &sink, at).await;
+                let first_cut = match sink.last() == Some(at.last()) {
+                    true => Ok(target.number),
+                    false => self.reach_tails(store, &sink, at).await,
+                };
                 first_cuts.insert(shard, first_cut.with_context(|| format!("shard {shard}"))?);
                 self.sinks.insert(shard, sink);
             }
@@ -92,7 +96,7 @@ impl Replicas {
             };
             ensure!(
                 digest == at.digest,
-                "shard {shard} differs from the primary's; start this node again with an empty data_dir"
+                "shard {shard} differs from the primary's; empty data_dir, and start again"
             );
             self.compared_count +=
                 u64::from(self.compared.insert(*shard, at.digest_index) != Some(at.digest_index));
