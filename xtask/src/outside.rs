@@ -42,7 +42,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 31] = [
+const JOBS: [(&str, &str); 32] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -66,6 +66,7 @@ const JOBS: [(&str, &str); 31] = [
     ("kafka/librdkafka", "kafka librdkafka --part"),
     ("kafka/mirror", "kafka mirror"),
     ("kafka/shares", "kafka shares"),
+    ("kafka/standby", "kafka standby"),
     ("kafka/tokens", "kafka tokens"),
     ("kafka/tools", "kafka tools"),
     ("libraries/go", "libraries go"),
@@ -100,7 +101,8 @@ pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
         // Build the old release first: its build takes its programs out of the directory in which this tree's are
         // built.
         let wants_old = value("--systems").is_none_or(|systems| systems.split(',').any(|name| name == "old"));
-        if wants_old && !arguments.contains(&"--cores") && value("--old").is_none() {
+        let is_comparison = !arguments.contains(&"--cores") && !arguments.contains(&"--archive");
+        if wants_old && is_comparison && value("--old").is_none() {
             command.arg("--old").arg(upgrade::latest_release(root, Profile::Release)?);
         }
         command.arg("--programs").arg(upgrade::build(root, Profile::Release, &BENCH_PROGRAMS)?);

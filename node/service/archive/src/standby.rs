@@ -38,7 +38,7 @@ pub struct StandbyNode {
 }
 
 /// Is given the id of the archive that was found, and fails if the node has followed another one.
-pub type ArchiveCheck<'a> = &'a (dyn Fn(&str) -> Result<()> + Sync);
+type ArchiveCheck<'a> = &'a (dyn Fn(&str) -> Result<()> + Sync);
 
 pub struct Standby {
     env: Env,

@@ -64,7 +64,7 @@ impl Reader {
         let end = topic.in_time(Box::pin(link.call("OffsetForLeaderEpoch", ask))).await?;
         match self.cut_at.get() {
             Some(cut_at) => {
-                ensure!(end == cut_at, "a Kafka reader is not led back to {cut_at}, but to {end}")
+                ensure!(end == cut_at, "a Kafka reader is not led back to {cut_at}, but to {end}");
             }
             None => ensure!(end >= next, "a hand-over sets a Kafka reader back from {next} to {end}"),
         }
