@@ -114,7 +114,10 @@ impl Scheduler {
         for group in self.groups.iter() {
             group.update_replicated_index();
             let replica = group.replica();
-            if replica.bytes_since_checkpoint() >= CHECKPOINT_EVERY_BYTES || replica.has_unsaved_mark() {
+            if replica.offloads.take_checkpoint_request()
+                || replica.bytes_since_checkpoint() >= CHECKPOINT_EVERY_BYTES
+                || replica.has_unsaved_mark()
+            {
                 group.checkpoint().await?;
             }
         }

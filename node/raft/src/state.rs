@@ -7,6 +7,7 @@ pub(super) mod frozen;
 pub(super) mod heads;
 pub(super) mod load;
 pub(super) mod offline;
+mod offloads;
 pub(super) mod pages;
 pub(super) mod removals;
 pub(super) mod replica;

@@ -133,13 +133,14 @@ impl BodyError {
 }
 
 impl Bodies {
-    pub(super) fn new(log: Log, group: Arc<RaftGroup>, conversions: Arc<Conversions>) -> Self {
+    pub(super) fn new(
+        log: Log,
+        group: Arc<RaftGroup>,
+        conversions: Arc<Conversions>,
+        cold: ColdReader,
+    ) -> Self {
         let read_slots = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
-        Self { log, group, reads: Arc::default(), read_slots, conversions, cold: ColdReader::default() }
-    }
-
-    pub(super) fn with_cold(self, cold: ColdReader) -> Self {
-        Self { cold, ..self }
+        Self { log, group, reads: Arc::default(), read_slots, conversions, cold }
     }
 
     /// Returns the node's reader of cold chunks.
@@ -563,7 +564,8 @@ mod tests {
     async fn an_entry_that_was_read_ahead_and_then_replaced_is_read_again() {
         let node = IsolatedNode::start(None).await;
         let (log, shard) = (&node.log, node.group().shard());
-        let bodies = Bodies::new(log.clone(), Arc::clone(node.group()), Conversions::new());
+        let bodies =
+            Bodies::new(log.clone(), Arc::clone(node.group()), Conversions::new(), ColdReader::default());
         let first = log.shard_state(shard).last.map_or(1, |last| last.index + 1);
         // So many that the first ones leave the cache.
         append(log, shard, first..first + 250, 8).await;
@@ -584,7 +586,12 @@ mod tests {
             send(node.group(), snapshot_without_entries()).await.unwrap();
             let locate = |shard: &mut Shard| shard.locate(QUEUE, Offset::new(0), 1).unwrap();
             let slice = node.group().replica().with_messages(locate);
-            let bodies = Bodies::new(node.log.clone(), Arc::clone(node.group()), Conversions::new());
+            let bodies = Bodies::new(
+                node.log.clone(),
+                Arc::clone(node.group()),
+                Conversions::new(),
+                ColdReader::default(),
+            );
             match bodies.reader().read(QUEUE, &slice).await {
                 Ok(batch) => assert!(theirs.is_some() && batch.len() == BATCH_BYTES),
                 Err(error) => assert!(theirs.is_none() && matches!(error, BodyError::Lost { .. }), "{error}"),

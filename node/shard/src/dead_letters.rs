@@ -560,7 +560,12 @@ mod tests {
             is_last: true,
             filter: Some(Arc::new([1])),
         };
-        let bodies = Bodies::new(node.log.clone(), Arc::clone(node.group()), Conversions::new());
+        let bodies = Bodies::new(
+            node.log.clone(),
+            Arc::clone(node.group()),
+            Conversions::new(),
+            skein_node_raft::archive::ColdReader::default(),
+        );
         let read = read_round(&bodies, &NoMatchClient, QUEUE, &round, |letter, message| {
             (message.len(), with_origin(&round, letter, message))
         });

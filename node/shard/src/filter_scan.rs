@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use skein_node_core::{
     batch,
     broker::{BlockSlice, Shard},
-    dispatch::GroupRun,
+    dispatch::{GroupKey, GroupRun},
     offsets::{OffsetRange, OffsetSet},
 };
 use tokio::time;
@@ -66,17 +66,30 @@ pub(super) fn plan_scan(shard: &Shard, run: GroupRun, range: OffsetRange) -> Opt
 
 /// Runs the scans that the delivery task assigns, until that task ends.
 pub(super) async fn run(bodies: Bodies, client: Arc<dyn InternalClient>, delivery: DeliveryHandle) {
+    // The groups that have missed a cold chunk since the last progress or long pause.
+    let mut waiting: Vec<GroupKey> = Vec::new();
     while let Some(mut scan) = delivery.next_filter_scan().await {
-        let unmatched = find_unmatched(&bodies, &*client, &mut scan).await;
-        let pause = if scan.range.is_empty() { RETRY_PAUSE } else { PAUSE };
+        let (unmatched, awaits_cold) = find_unmatched(&bodies, &*client, &mut scan).await;
+        // Groups take turns, so a second miss means that no other group can go on.
+        let yields = awaits_cold && scan.range.is_empty() && !waiting.contains(&scan.run.key);
+        if yields {
+            waiting.push(scan.run.key);
+        } else {
+            waiting.clear();
+        }
+        let pause = if scan.range.is_empty() && !yields { RETRY_PAUSE } else { PAUSE };
         delivery.scanned(scan, unmatched).await;
         time::sleep(pause).await;
     }
 }
 
 /// Reads the messages, and returns the ones that do not match the filter. If some cannot be read for now, the range
-/// ends before them.
-async fn find_unmatched(bodies: &Bodies, client: &dyn InternalClient, scan: &mut FilterScan) -> OffsetSet {
+/// ends before them. Also returns whether that is for lack of a cold chunk.
+async fn find_unmatched(
+    bodies: &Bodies,
+    client: &dyn InternalClient,
+    scan: &mut FilterScan,
+) -> (OffsetSet, bool) {
     let matches = client.filter(&scan.filter);
     // A new one each time, since a reader keeps what it has read in memory.
     let mut reader = bodies.nonblocking_reader();
@@ -107,7 +120,7 @@ async fn find_unmatched(bodies: &Bodies, client: &dyn InternalClient, scan: &mut
             }
         }
     }
-    unmatched
+    (unmatched, reader.awaits_cold())
 }
 
 fn range_of(block: &BlockSlice) -> OffsetRange {
@@ -116,10 +129,7 @@ fn range_of(block: &BlockSlice) -> OffsetRange {
 
 #[cfg(test)]
 mod tests {
-    use skein_node_core::{
-        broker::{BlockSpan, Command, EntryMeta, Position, Settings},
-        dispatch::GroupKey,
-    };
+    use skein_node_core::broker::{BlockSpan, Command, EntryMeta, Position, Settings};
     use skein_proto::ids::{GroupId, Offset, QueueId};
 
     use super::*;

@@ -221,8 +221,8 @@ impl ShardServers {
         let cold = ColdReader::default();
         let shared = cold.clone();
         let create = move |group: &Arc<RaftGroup>| {
-            let bodies = Bodies::new(log.clone(), Arc::clone(group), Arc::clone(&conversions))
-                .with_cold(shared.clone());
+            let bodies =
+                Bodies::new(log.clone(), Arc::clone(group), Arc::clone(&conversions), shared.clone());
             Arc::new(ShardServer::new(Arc::clone(group), bodies, env.clone(), Arc::clone(&pass_slots)))
         };
         let servers = ShardTable::starting_at(ShardId::new(1));

@@ -160,7 +160,9 @@ async fn verify(history: &History) -> Result<Report> {
     }
     report.json["old_key_object_count"] = verified.old_key_count.into();
     report.json["object_count"] = verified.object_count.into();
-    report.faults.splice(..0, verified.faults.iter().map(ToString::to_string));
+    report
+        .faults
+        .splice(..0, verified.faults.iter().map(skein_node_service_archive::Unreadable::with_advice));
     Ok(report)
 }
 

@@ -14,6 +14,11 @@ use skein_cluster_tests::{
     cluster::{Cluster, Setup},
     disk_use, kafka, wait,
 };
+use skein_proto::broker::{
+    Cancel, ConsumeRequest, Credit, Subscribe, broker_client::BrokerClient, consume_request::Request,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::backup::Shell;
 
@@ -52,6 +57,7 @@ async fn cold_messages_leave_the_disk_and_wait_out_a_missing_object() -> Result<
     .await?;
 
     shell.run(&cluster, "mv store/cold/1 away").await?;
+    tokio::time::timeout(LIMIT, Box::pin(cancel(&cluster))).await.context("the cancel got no answer")??;
     let consume = "skein consume log --group all --count 400 | cut -d ' ' -f 1 | cmp - numbers";
     tokio::try_join!(shell.run(&cluster, consume), read_stream(&cluster), mend(&shell, &cluster))?;
     fetch_all(&cluster).await?;
@@ -62,6 +68,25 @@ async fn cold_messages_leave_the_disk_and_wait_out_a_missing_object() -> Result<
         Box::pin(Cluster::start_with(&Setup { node_count: 1, shards: 1, ..Setup::default() })).await?;
     shell.run(&target, "skein restore file").await?;
     fetch_all(&target).await
+}
+
+/// Cancels a consumer whose messages wait for the archive, as `basic.cancel` does. That must cost them no attempt.
+async fn cancel(cluster: &Cluster) -> Result<()> {
+    let credit = Some(Credit { messages: 5, bytes: 0 });
+    let subscribe =
+        Subscribe { queue: "log".to_owned(), group: "all".to_owned(), credit, ..Subscribe::default() };
+    let (requests, outgoing) = mpsc::unbounded_channel();
+    requests.send(ConsumeRequest { request: Some(Request::Subscribe(subscribe)) })?;
+    let mut client = BrokerClient::new(cluster.channel(1)?);
+    let mut responses = client.consume(UnboundedReceiverStream::new(outgoing)).await?.into_inner();
+    wait::until("the consumer to miss the object", LIMIT, async || {
+        ensure!(cluster.metric(1, "skein_archive_cold_read_problem").await? == 1);
+        Ok(())
+    })
+    .await?;
+    requests.send(ConsumeRequest { request: Some(Request::Cancel(Cancel {})) })?;
+    while !responses.message().await?.context("the stream has ended")?.cancelled {}
+    Ok(())
 }
 
 /// Puts the objects back once readers have missed them, and a hot queue was served meanwhile.

@@ -1,6 +1,6 @@
 //! A leader's side of cold retention: it finds the blocks that are due, reads them, and registers their object.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use skein_node_core::broker::{
@@ -17,6 +17,9 @@ const QUEUES_MAX: usize = 2_048;
 
 /// A queue with so many extents waits until a whole chunk is due. Its state then grows with its bytes, not with time.
 const SMALL_EXTENTS_MAX: usize = 64;
+
+/// How long a registration holds snapshots up. Its quorum may depend on one of them.
+const REGISTER_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A message shard that this node leads.
 pub struct Offloader(pub ArchiveSource);
@@ -64,8 +67,10 @@ impl Offloader {
         now_ms: u64,
         object_bytes: u64,
         chunk_bytes: u64,
+        excluded: &BTreeSet<QueueId>,
     ) -> Result<DueBlocks, SourceError> {
-        let (group, queues) = (Arc::clone(&self.0.group), self.queues());
+        let (group, mut queues) = (Arc::clone(&self.0.group), self.queues());
+        queues.retain(|id| !excluded.contains(id));
         blocking(move || {
             let (mut due, mut bytes_left) = (DueBlocks::default(), object_bytes);
             for id in queues {
@@ -109,7 +114,9 @@ impl Offloader {
                     Err(_) if is_kept().is_none() => {}
                     Err(error) => {
                         store.repairs.report(shard, part.index);
-                        return Err(failed(format!("a queue's messages cannot go cold: {error}")));
+                        let name = store.replica.with_messages(|it| Some(it.queue(queue)?.name().to_owned()));
+                        let name = name.unwrap_or_default();
+                        return Err(failed(format!("messages of queue {name:?} cannot go cold: {error}")));
                     }
                 }
             }
@@ -120,10 +127,13 @@ impl Offloader {
 
     /// Makes the blocks of a stored object cold. After an error that may still happen, so the object must stay.
     pub async fn register(&self, extents: Offload) -> Result<(), SourceError> {
+        let _turn = self.0.group.replica().offloads.turn.write().await;
         // A state that was discarded meanwhile would have shown blocks as dropped.
         self.0.confirm(self.0.applied_index()).await?;
         let command = ProposedCommand::for_shard(&Command::Offload(extents));
-        self.0.group.proposals().propose(command).await.map(drop).map_err(failed)
+        let proposed = async { self.0.group.proposals().propose(command).await.map(drop).map_err(failed) };
+        let answer = tokio::time::timeout(REGISTER_WAIT_MAX, proposed).await;
+        answer.map_err(|_| failed("a cold object was not registered in time"))?
     }
 }
 

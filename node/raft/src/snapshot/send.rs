@@ -39,6 +39,10 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long the receiver may be silent while it installs the snapshot. Earlier versions say nothing until the end.
 const INSTALL_WAIT_MAX: Duration = Duration::from_secs(120);
 
+/// How long to wait for a checkpoint with the newest offload, and how often to look. Without it, only entries are sent.
+const SAVE_WAIT_MAX: Duration = Duration::from_secs(10);
+const SAVE_CHECK_EVERY: Duration = Duration::from_millis(70);
+
 /// Why a snapshot did not arrive.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
@@ -62,7 +66,7 @@ pub(crate) enum SendError {
         /// How long it was waited for.
         waited: Duration,
     },
-    /// Sending the entries took so long that the checkpoint was released.
+    /// Sending the entries took so long that the checkpoint was released, or blocks went cold after it.
     #[error("the state has changed while its entries were sent")]
     Outdated,
     /// The checkpoint had to be released before all of it was sent.
@@ -133,8 +137,10 @@ impl SnapshotSender {
         pin_max: Duration,
     ) -> Result<Vote, SendError> {
         let store = &self.store;
+        let turn = store.replica.offloads.turn.read().await;
+        tokio::time::timeout(SAVE_WAIT_MAX, self.save_offloads()).await.unwrap_or(Ok(()))?;
         // While this is held, no checkpoint is saved, so no later entries are purged: the receiver will need them next.
-        let mut guard = Some(store.checkpoint.hold().await);
+        let mut guard = Some((store.checkpoint.hold().await, turn));
         let limits = PinLimits::new(store.log.clone(), self.shared.disk.clone(), pin_max);
         let position = store.checkpoint.position()?;
         let position = position.ok_or_else(|| SendError::NoCheckpoint("none was saved yet".to_owned()))?;
@@ -158,6 +164,9 @@ impl SnapshotSender {
         tracing::info!(shard = %store.replica.shard(), %to, last, from = staged + 1, "sending a snapshot");
         call.meter = self.shared.meter(to, self.progress(staged, last).await);
         release_at(limits.soft(), &mut guard, self.send_entries(&mut call, staged + 1..last + 1)).await?;
+        // Blocks that went cold after the checkpoint were left out, and it does not know their object.
+        let is_whole = store.replica.offloads.last_index() <= last;
+        let mut guard = guard.filter(|_| is_whole).map(|(pin, _turn)| pin);
         if guard.is_none() {
             call.leave_off().await;
             return Err(SendError::Outdated);
@@ -168,6 +177,22 @@ impl SnapshotSender {
             sent = self.send_records(&mut call, digest) => sent?,
         }
         release_at(limits.hard(), &mut guard, call.finish()).await
+    }
+
+    /// Waits until the checkpoint has every offload that was applied.
+    async fn save_offloads(&self) -> Result<(), SendError> {
+        let offloads = &self.store.replica.offloads;
+        while offloads.last_index() > 0 && self.saved_index().await? < offloads.last_index() {
+            offloads.request_checkpoint();
+            tokio::time::sleep(SAVE_CHECK_EVERY).await;
+        }
+        Ok(())
+    }
+
+    async fn saved_index(&self) -> Result<u64, SendError> {
+        let _held = self.store.checkpoint.hold().await;
+        let Some(position) = self.store.checkpoint.position()? else { return Ok(0) };
+        Ok(metadata::decode_position(&position)?.applied.map_or(0, |applied| applied.index))
     }
 
     async fn progress(&self, staged: u64, last: u64) -> SnapshotProgress {

@@ -135,6 +135,11 @@ impl ColdReader {
         }
     }
 
+    /// Whether a chunk is in memory. Begins no download.
+    pub fn has(&self, shard: ShardId, place: ColdPlace) -> bool {
+        self.0.cache.lock().slots.get(&(shard, place)).is_some_and(|slot| slot.loaded.is_ok())
+    }
+
     /// Begins to download these chunks, and returns the first or its last failure; `None` while it is on its way.
     pub fn poll(&self, shard: ShardId, places: &[ColdPlace]) -> Option<Loaded> {
         let (mut cache, mut started) = (self.0.cache.lock(), Vec::new());

@@ -20,6 +20,7 @@ use tokio::sync::{Notify, watch};
 
 use super::{
     appends::{self, AppendWaiters, AppendWatch},
+    offloads::OffloadGate,
     removals::Removals,
 };
 use crate::{
@@ -77,6 +78,7 @@ pub struct Replica {
     applied_index: watch::Sender<u64>,
     appends: AppendWaiters,
     pub(crate) removals: Removals,
+    pub(crate) offloads: OffloadGate,
     /// Changes under the state's lock. Read without the lock, because every append reads it.
     is_hollow: AtomicBool,
     /// The same goes for the catalog's feature level, which every proposal reads.
@@ -210,6 +212,7 @@ impl Replica {
             catalog: catalog.map(|catalog| Box::new(RwLock::new(catalog))),
             applied_index,
             appends: AppendWaiters::default(),
+            offloads: OffloadGate::default(),
             removals,
             is_hollow,
             feature_level,
@@ -227,6 +230,7 @@ impl Replica {
         let mut state = self.lock();
         self.is_read_only.store(new.write_mode.read_only, Ordering::Release);
         *state = new;
+        self.offloads.reset();
         self.replace_catalog(catalog, is_hollow);
         drop(state);
         self.applied_index.send_replace(index);
@@ -467,6 +471,7 @@ impl Replica {
             (Some(shard), Commands::Shard(commands)) => {
                 resolved = appends::resolved_by(shard, commands);
                 self.removals.note_commands(shard, meta, commands);
+                self.offloads.note_commands(index, commands);
                 Outcomes::Shard(shard.apply_entry(meta, commands))
             }
             (None, Commands::Catalog(commands)) => Outcomes::Catalog(self.change_catalog(|catalog| {

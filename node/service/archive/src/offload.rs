@@ -15,7 +15,7 @@ use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::archive::{ArchiveSource, DueBlocks, Offloader, cold_name};
 use skein_node_service_base::NodeHandles;
 use skein_node_storage::log::Part;
-use skein_proto::ids::ShardId;
+use skein_proto::ids::{QueueId, ShardId};
 use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -75,6 +75,13 @@ struct Pass {
     cut: u64,
 }
 
+/// The queues that a pass could not read. It leaves them out, or they would fill each of its objects.
+#[derive(Default)]
+struct FailedQueues {
+    ids: BTreeSet<QueueId>,
+    problem: Option<String>,
+}
+
 impl Offloads {
     pub(crate) fn new(handles: &Arc<NodeHandles>, interval: Duration, object_bytes: usize) -> Self {
         let (handles, turns) = (Arc::clone(handles), Semaphore::new(UPLOADS_MAX));
@@ -121,8 +128,9 @@ impl Pass {
             let mut progress = self.progress.lock();
             (progress.check_at, progress.check_problem) = (Some(Instant::now() + pause), problem);
         }
-        let problem = self.upload_due().await.err().map(|error| format!("{error:#}"));
-        self.progress.lock().upload_problem = problem;
+        let mut failed = FailedQueues::default();
+        let problem = self.upload_due(&mut failed).await.err().map(|error| format!("{error:#}"));
+        self.progress.lock().upload_problem = problem.or(failed.problem);
     }
 
     /// Notices a changed `archive.url`, a rule that expires objects, or a key that was given up, before readers do.
@@ -145,15 +153,17 @@ impl Pass {
         Ok(())
     }
 
-    async fn upload_due(&self) -> Result<()> {
+    async fn upload_due(&self, failed: &mut FailedQueues) -> Result<()> {
         let Shared { handles, interval, object_bytes, turns } = &*self.shared;
         loop {
             let _turn = turns.acquire().await;
             let (index, now_ms) = (self.source.0.applied_index(), handles.clock.wall_ms());
             let chunk_bytes = object_bytes / CHUNKS_PER_OBJECT;
-            let due = self.source.due(now_ms, *object_bytes as u64, chunk_bytes as u64).await?;
+            let due = self.source.due(now_ms, *object_bytes as u64, chunk_bytes as u64, &failed.ids).await?;
             if due.queues.is_empty() {
-                self.progress.lock().due_since = None;
+                if failed.ids.is_empty() {
+                    self.progress.lock().due_since = None;
+                }
                 return Ok(());
             }
             let waited = self.progress.lock().due_since.get_or_insert_with(Instant::now).elapsed();
@@ -162,23 +172,30 @@ impl Pass {
             }
             let nonce = handles.connections.env().random().u64();
             let object = ColdObject { cut: self.cut, index, nonce, key_id: self.store.key_id() };
-            self.upload(object, due, chunk_bytes).await?;
-            let mut progress = self.progress.lock();
-            (progress.due_since, progress.upload_problem) = (None, None);
+            if self.upload(object, due, chunk_bytes, failed).await? {
+                let mut progress = self.progress.lock();
+                (progress.due_since, progress.upload_problem) = (None, failed.problem.clone());
+            }
         }
     }
 
-    /// A queue that cannot be read is left out, and its error is returned once the others are done.
-    async fn upload(&self, object: ColdObject, due: DueBlocks, chunk_bytes: usize) -> Result<()> {
+    /// Returns whether an object was stored. A queue that cannot be read is left out, and added to `failed`.
+    async fn upload(
+        &self,
+        object: ColdObject,
+        due: DueBlocks,
+        chunk_bytes: usize,
+        failed: &mut FailedQueues,
+    ) -> Result<bool> {
         let (name, shard) = (cold_name(self.shard, object), self.shard.get());
-        let (mut sealer, mut extents, mut unread) =
-            (Box::new(self.store.cold_sealer(&name)), Vec::new(), Ok(()));
+        let (mut sealer, mut extents) = (Box::new(self.store.cold_sealer(&name)), Vec::new());
         for (queue, blocks) in due.queues {
             let first_index = blocks[0].index;
             let parts = match self.source.read(queue, blocks).await {
                 Ok(parts) => parts,
                 Err(error) => {
-                    unread = Err(error);
+                    failed.ids.insert(queue);
+                    failed.problem = Some(error.to_string());
                     continue;
                 }
             };
@@ -187,7 +204,8 @@ impl Pass {
             sealer = rest;
             extents.push((queue, ColdExtent { object, first_index, chunks: chunks? }));
         }
-        if !extents.is_empty() {
+        let has_any = !extents.is_empty();
+        if has_any {
             if is_planted(Bug::ColdBeforeStored) {
                 self.source.register(extents.clone()).await?;
             }
@@ -195,7 +213,7 @@ impl Pass {
             stored.inspect_err(|_| self.store.discard(vec![name]))?;
             self.source.register(extents).await?;
         }
-        Ok(unread?)
+        Ok(has_any)
     }
 }
 

@@ -50,6 +50,17 @@ pub struct Unreadable {
     pub(crate) fault: Fault,
 }
 
+impl Unreadable {
+    /// Returns the line for an operator, who may delete other damaged objects.
+    pub fn with_advice(&self) -> String {
+        if self.name.starts_with("cold/") {
+            format!("{self}; never delete an object in cold/, since it has the only copy of its messages")
+        } else {
+            self.to_string()
+        }
+    }
+}
+
 /// Writes chunks into a series of objects. It fills one while the one before is uploaded.
 pub(crate) struct ObjectWriter {
     store: Store,

@@ -111,8 +111,7 @@ impl DeliverySender {
         };
         let ended = unless_stopping(&mut stopping, sending).await;
         if self.renew_at.is_some() && ended.is_some() {
-            self.take_waiting();
-            Box::pin(self.reader.leave_unsent(&self.items)).await;
+            Box::pin(self.give_back()).await;
         }
         // Release the consumer's unacked messages now, not only when the client has read the last response. If this
         // node stops, the consumer has not failed: it keeps them, and claims them from the next leader.
@@ -148,8 +147,7 @@ impl DeliverySender {
             End::ByClient => None,
             End::Failed(error) => Some(error),
             End::Undeliverable(error) => {
-                self.take_waiting();
-                Box::pin(self.reader.leave_unsent(&self.items)).await;
+                Box::pin(self.give_back()).await;
                 Some(error)
             }
         }
@@ -168,6 +166,7 @@ impl DeliverySender {
             let answer_count = self.answers.unread_count();
             let awaits_cold = self.reader.awaits_cold();
             let has_any = answer_count > 0
+                || self.ordered_request == Some(OrderedRequest::Cancel)
                 || (!awaits_cold && (!self.items.is_empty() || self.ordered_request.is_some()))
                 || self.next != ConsumeResponse::default();
             let backlog = turns + self.items.len() / ITEMS_PER_TURN + self.items_bytes / STREAMED_BYTES;
@@ -184,7 +183,7 @@ impl DeliverySender {
                     Box::pin(self.reader.renew(&self.items)).await;
                 }
                 // After a failure, the next read finds out whether the messages are still kept.
-                _ = self.reader.wait_cold(), if awaits_cold => {}
+                _ = self.reader.wait_cold(), if awaits_cold => self.reader.pause(),
                 () = self.answers.advance() => stalled_at = None,
                 Some(update) = self.updates.next() => match update {
                     Update::Group(update) => {
@@ -226,7 +225,12 @@ impl DeliverySender {
             Some(OrderedRequest::Poll) => self.poll(&mut response, responder).await,
             _ => self.deliver(&mut response, responder).await,
         };
-        if self.ordered_request == Some(OrderedRequest::Cancel) && self.items.is_empty() && read.is_ok() {
+        let is_cancelled = self.ordered_request == Some(OrderedRequest::Cancel);
+        if is_cancelled && self.reader.awaits_cold() {
+            // The answer must not wait for the archive.
+            self.give_back().await;
+        }
+        if is_cancelled && self.items.is_empty() && read.is_ok() {
             (self.ordered_request, response.cancelled) = (None, true);
         }
         if response != ConsumeResponse::default() {
@@ -254,6 +258,7 @@ impl DeliverySender {
             // The first turn may only find out how much memory the message needs.
             while response.polled.is_some() && !self.items.is_empty() {
                 self.reader.wait_cold().await.inspect_err(|_| response.polled = None)?;
+                self.reader.pause();
                 self.deliver(response, responder).await.inspect_err(|_| response.polled = None)?;
             }
             if response.polled.is_none() {
@@ -284,6 +289,14 @@ impl DeliverySender {
             responder.send(Charged { response, charge: charge.clone() });
         }
         read
+    }
+
+    /// Gives back all unsent items, which costs no attempt. The consumer gets nothing more.
+    async fn give_back(&mut self) {
+        self.take_waiting();
+        self.reader.leave_unsent(&self.items).await;
+        self.items.clear();
+        (self.items_bytes, self.renew_at) = (0, None);
     }
 
     /// Takes all that is in the outbox now.

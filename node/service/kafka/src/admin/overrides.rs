@@ -147,7 +147,19 @@ impl ConfigOverrides {
                 self.0.extend([(marker(name), value.clone()), (name.to_owned(), value)]);
             }
         }
+        let (name, on) = Settings::COLD_RETENTION;
+        if self.get(name) == Some(on) {
+            self.drop_inherited_compaction();
+        }
         self
+    }
+
+    /// A topic with cold retention cannot be compacted, so such a default does not apply to it.
+    fn drop_inherited_compaction(&mut self) {
+        if self.is_inherited(CLEANUP_POLICY) && Policy::recorded(&self.0).compacts {
+            self.0.remove(CLEANUP_POLICY);
+            self.0.remove(&marker(CLEANUP_POLICY));
+        }
     }
 
     /// Whether the topic has this value from the cluster's defaults.
@@ -204,7 +216,11 @@ impl ConfigOverrides {
 
     /// Returns the settings and the fields of the update that gives a queue this configuration. It names only the
     /// fields that differ, so that concurrent changes of other configurations are preserved.
-    pub(super) fn into_update(self, current: &Settings) -> (QueueSettings, Vec<String>) {
+    pub(super) fn into_update(mut self, current: &Settings) -> (QueueSettings, Vec<String>) {
+        // A request that names cold retention again has replaced the stored value.
+        if current.has_cold_retention() {
+            self.drop_inherited_compaction();
+        }
         let (mut desired, actual) = (self.mapped(), MappedSettings::of(current));
         if current.retention == broker::Retention::UntilAcked && self.get(RETENTION_MS).is_none() {
             // A work queue has no age limit, so Kafka's default is none of its own.
@@ -400,6 +416,18 @@ mod tests {
         for cluster in [ClusterConfig::default(), elsewhere] {
             assert_eq!(altered_in(&cluster, &topic, &[unset]), topic, "it was restored into another cluster");
         }
+    }
+
+    #[test]
+    fn a_cold_topic_inherits_all_defaults_but_compaction() {
+        let cluster = ClusterConfig::from([("log.cleanup.policy", "compact"), ("log.retention.ms", "1000")]);
+        let turn_on = [set(REMOTE_STORAGE, "true")];
+        for changes in [&turn_on[..0], &turn_on[..]] {
+            let topic = altered_in(&cluster, &created(&turn_on), changes);
+            assert!(topic.has_cold_retention() && topic.compaction.is_none());
+            assert_eq!(topic.max_age_ms, Some(1_000));
+        }
+        assert!(altered_in(&cluster, &created(&[]), &[]).compaction.is_some());
     }
 
     #[test]

@@ -47,6 +47,9 @@ use crate::{cluster::Leaders, shared::SharedParts};
 /// The most bytes of a response, besides a first batch that is larger. More would cost memory and gain no throughput.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 
+/// The most missing cold chunks that a round asks for. They fill a response; more would only displace unread ones.
+const DOWNLOADS_MAX: usize = 8;
+
 /// A response takes at most one part in so many of the delivery budget.
 const BUDGET_PARTS: usize = 8;
 
@@ -352,6 +355,7 @@ impl FetchService {
         cold::prefetch_pages(cursors).await;
         let mut downloads = self.handles.shards.cold().finished();
         loop {
+            plan.downloads_left = DOWNLOADS_MAX;
             Self::plan_round(cursors, plan);
             if plan.is_full && cursors.len() > 1 {
                 Self::plan_fairly(cursors, plan);
@@ -393,6 +397,7 @@ impl FetchService {
 
     /// Plans a full response again, with a share for each partition.
     fn plan_fairly(cursors: &mut [FetchCursor<'_>], plan: &mut FetchPlan) {
+        plan.downloads_left = 0;
         let lags: Vec<_> = cursors.iter().map(FetchCursor::lag).collect();
         for (cursor, bytes) in cursors.iter_mut().zip(fair_shares(plan.bytes_max, &lags)) {
             cursor.fair_bytes = bytes;
@@ -506,7 +511,8 @@ impl<'a> FetchCursor<'a> {
         if let (Some(queue), Some(offset)) = (queue, self.offset())
             && offset < end
             && self.redirect.is_none()
-            && self.is_at_hand(queue, offset)
+            && !plan.is_full
+            && self.is_at_hand(queue, offset, plan)
         {
             let parts = until_bytes(parts_of(queue, offset..end, self.isolation), self.fair_bytes);
             self.allotment = plan.add(parts, offset..end, self.from.bytes_max);
@@ -520,15 +526,22 @@ impl<'a> FetchCursor<'a> {
         }
     }
 
-    /// Whether its next block can be read without waiting for the archive. If not, the download begins.
-    fn is_at_hand(&mut self, queue: &Queue, offset: u64) -> bool {
+    /// Whether its next block can be read without waiting for the archive. If not, the download may begin.
+    fn is_at_hand(&mut self, queue: &Queue, offset: u64, plan: &mut FetchPlan) -> bool {
         let parts = (queue.cold_end() > 0).then(|| parts_of(queue, offset..self.end(), self.isolation));
         let first = parts.into_iter().flatten().find(|part| matches!(part, Part::Block(_)));
         let Some(slice) = first.and_then(|part| part.slice()) else { return true };
         let places: Vec<_> = queue.cold_places(&slice).take(ColdReader::WINDOW).collect();
         self.is_archived = !places.is_empty();
         let cold = self.local.server.bodies().cold();
-        !self.is_archived || matches!(cold.poll(self.local.queue.shard, &places), Some(Ok(_)))
+        let Some(&place) = places.first() else { return true };
+        if plan.downloads_left == 0 {
+            return cold.has(self.local.queue.shard, place);
+        }
+        let polled = cold.poll(self.local.queue.shard, &places);
+        // A chunk that has failed does not count, so that the partitions behind it get their turn.
+        plan.downloads_left -= usize::from(polled.is_none());
+        matches!(polled, Some(Ok(_)))
     }
 
     async fn write(

@@ -45,6 +45,8 @@ pub(super) struct FetchPlan {
     /// The bytes of per-partition limits left unused because the next block did not fit.
     unused_bytes: usize,
     pub(super) bytes_max: usize,
+    /// How many more missing cold chunks this round may ask for.
+    pub(super) downloads_left: usize,
 }
 
 /// One partition's part of a response.
@@ -60,7 +62,7 @@ pub(super) enum Allotment {
 
 impl FetchPlan {
     pub(super) const fn new(bytes_max: usize) -> Self {
-        Self { parts: Vec::new(), bytes: 0, is_full: false, unused_bytes: 0, bytes_max }
+        Self { parts: Vec::new(), bytes: 0, is_full: false, unused_bytes: 0, bytes_max, downloads_left: 0 }
     }
 
     pub(super) fn clear(&mut self) {

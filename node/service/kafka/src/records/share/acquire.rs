@@ -17,6 +17,9 @@ use crate::records::{PartitionError, fetch::response_bytes_max};
 /// The most records of a response, as for the native Receive.
 const RECORDS_MAX: u32 = 10_000;
 
+/// While a download is awaited, the other partitions are looked at this often.
+const COLD_PAUSE_MAX: Duration = Duration::from_millis(50);
+
 impl ShareFetchService {
     /// Adds the records that are ready to a response, or else the first that come.
     pub(super) async fn acquire(
@@ -57,17 +60,31 @@ impl ShareFetchService {
             let reservation = if may_read { self.deliveries.reserve(bytes).await.ok() } else { None };
             let records = if reservation.is_some() { records } else { 0 };
             let (mut capacity, mut has_unmatched) = (Capacity { records, bytes_max, used_bytes: 0 }, false);
+            let mut awaited = None;
             for source in &mut sources {
                 if !source.items.is_empty() {
                     let outcome = response.partitions.entry(source.partition).or_default();
-                    has_unmatched |= source.read(&self.compressor, &mut capacity, outcome).await;
+                    let downloads = source.local.server.bodies().cold().finished();
+                    let (has_settled, awaits_cold) =
+                        source.read(&self.compressor, &mut capacity, outcome).await;
+                    has_unmatched |= has_settled;
+                    awaited = awaited.or(awaits_cold.then_some(downloads));
                 }
             }
-            if capacity.used_bytes > 0 || !has_unmatched || has_ended || (&mut ended).now_or_never().is_some()
+            let may_find_more = has_unmatched || awaited.is_some();
+            if capacity.used_bytes > 0 || !may_find_more || has_ended || (&mut ended).now_or_never().is_some()
             {
                 let charge = reservation.map(|reserved| reserved.hand_over(capacity.used_bytes, context));
                 response.charge = charge.unwrap_or_default();
                 return;
+            }
+            drop(reservation);
+            if let Some(mut downloads) = awaited.filter(|_| !has_unmatched) {
+                tokio::select! {
+                    biased;
+                    () = &mut ended => return,
+                    _ = time::timeout(COLD_PAUSE_MAX, downloads.changed()) => {}
+                }
             }
         }
     }

@@ -58,13 +58,14 @@ impl ShareSource<'_> {
         while self.consumer.subscription.outbox().take_waiting(&mut self.items) {}
     }
 
-    /// Empties `items`. Returns whether it has settled some records itself, so that others may be ready.
+    /// Empties `items`. Returns whether it has settled some records itself, so that others may be ready, and whether
+    /// it has stopped at a cold chunk that is not in memory.
     pub(super) async fn read(
         &mut self,
         compressor: &Compressor,
         capacity: &mut Capacity,
         outcome: &mut ShareOutcome,
-    ) -> bool {
+    ) -> (bool, bool) {
         let (mut items, mut out) = (std::mem::take(&mut self.items), BytesMut::new());
         let filter = items.last().and_then(|item| filter::decode(item.filter.as_ref()?));
         items.sort_by_key(|item| item.delivery.first);
@@ -87,6 +88,7 @@ impl ShareSource<'_> {
             settled: Vec::new(),
         };
         let result = pass.write_all(&items).await;
+        let awaits_cold = pass.reader.awaits_cold();
         pass.writer.finish();
         let compression = pass.writer.compression;
         let ReadPass { records_left, acquired, settled, .. } = { pass };
@@ -95,7 +97,7 @@ impl ShareSource<'_> {
         for (range, _) in &acquired {
             unsent.remove(*range);
         }
-        let failure = result.err().filter(|_| acquired.is_empty());
+        let failure = result.err().filter(|_| acquired.is_empty() && !awaits_cold);
         outcome.fetch_error = failure.map(|error| errors::from_body(&error).into());
         (outcome.batches, outcome.acquired) =
             (compressor.compress(out, compression).await.freeze(), acquired);
@@ -105,7 +107,7 @@ impl ShareSource<'_> {
             drop(self.consumer.settle_later(settled).await);
         }
         self.consumer.release_unsent(unsent).await;
-        has_settled
+        (has_settled, awaits_cold)
     }
 }
 
