@@ -6,7 +6,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use skein_cluster_tests::{history::Reader, scopes::Leases};
 use skein_node_env::telemetry::events;
 
-use crate::system;
+use crate::{network::HOSTS_PER_SITE, system};
+
+/// A promotion raises the term of each shard beyond this.
+const PROMOTED_TERM_MIN: u64 = 100;
 
 /// The log target of the events about leases.
 pub(crate) const LEASES: &str = "leases";
@@ -60,8 +63,14 @@ impl Seen {
         match event.name {
             events::LEADER_STARTED => {
                 let (shard, term) = (event.field("shard")?, event.field("term")?);
-                let is_rival =
-                    |other: &&Tenure| (other.shard, other.term) == (shard, term) && other.node != node;
+                // A shard that was added after the primary's last cut is founded anew by its successor.
+                let is_same_group =
+                    |other: u8| other / HOSTS_PER_SITE == node / HOSTS_PER_SITE || term >= PROMOTED_TERM_MIN;
+                let is_rival = |other: &&Tenure| {
+                    (other.shard, other.term) == (shard, term)
+                        && other.node != node
+                        && is_same_group(other.node)
+                };
                 if let Some(rival) = self.tenures.iter().find(is_rival) {
                     bail!("two leaders in one term: nodes {} and {node}", rival.node);
                 }

@@ -175,6 +175,8 @@ impl Ledger {
     }
 
     fn check_never_paused(&self, recovery: &Range<Duration>) -> Result<()> {
+        // A recovery is shorter than the pause between two publishes.
+        let recovery = recovery.start..recovery.end + QUICK;
         let confirmed = self.confirmed.borrow();
         for Confirmed { during, .. } in
             confirmed.iter().filter(|confirmed| recovery.contains(&confirmed.during.start))

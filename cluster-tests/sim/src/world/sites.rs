@@ -64,7 +64,7 @@ pub(crate) enum Ending {
 }
 
 pub(super) fn draw(ending: Option<Ending>, random: &mut SmallRng) -> (World, Vec<Fault>) {
-    let sizes: [Host; 2] = [(); 2].map(|()| pick(random, &[1, 1, 1, 1, 3, 3, 3, 3, 3, 3, 4, 5]));
+    let sizes: [Host; 2] = [(); 2].map(|()| pick(random, &[1, 1, 1, 1, 3, 3, 3, 3, 3, 3, 3, 5]));
     let (mut at_ms, mut faults) = (random.random_range(FIRST_PROMOTION_MS), Vec::new());
     if random.random_ratio(1, 6) {
         let during = FIRST_FAULT_MS..FIRST_FAULT_MS + OUTAGE_MS;

@@ -12,7 +12,7 @@ use serde_json::Value;
 use skein_cluster_tests::{
     amqp,
     cluster::{Cluster, Setup},
-    disk_use, kafka, wait,
+    kafka, wait,
 };
 use skein_proto::broker::{
     Cancel, ConsumeRequest, Credit, Subscribe, broker_client::BrokerClient, consume_request::Request,
@@ -32,6 +32,7 @@ const FILL: &str = "
 skein queue create log --retention limits --max-deliveries 1 --lease 2s && skein group create log all
 seq 1 400 > numbers && printf '%-100000s.\\n' $(cat numbers) | skein publish log
 skein queue update log --local-max-bytes 1MB
+skein queue create filler --retention limits --max-messages 1
 skein queue create hot && skein publish hot 1
 (! skein queue update hot --local-max-age 1h 2>&1) | grep 'only for retention'
 ";
@@ -48,10 +49,14 @@ async fn cold_messages_leave_the_disk_and_wait_out_a_missing_object() -> Result<
     let settings = archive + "[log]\nsegment_bytes = 16777216\n";
     let cluster = Box::pin(Cluster::start_with(&Setup { settings, ..setup })).await?;
     shell.run(&cluster, FILL).await?;
+    let first_segment = cluster.data_dir(1)?.join("log/00000000000000000001.seg");
+    ensure!(first_segment.exists());
     wait::until("the first segment to go", LIMIT, async || {
         let queue: Value = shell.run(&cluster, "skein --json queue show log").await?.parse()?;
         ensure!(queue["cold_bytes"].as_u64() > Some(30_000_000), "{queue}");
-        ensure!(disk_use::segments_gone(&cluster, 1)? > 0);
+        // The log is compacted as it grows, or else only twice a minute.
+        shell.run(&cluster, "printf '%-100000s.\\n' $(cat numbers) | skein publish filler").await?;
+        ensure!(!first_segment.exists());
         Ok(())
     })
     .await?;

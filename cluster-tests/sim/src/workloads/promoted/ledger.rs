@@ -134,7 +134,10 @@ pub(super) async fn browse(cx: &Clients, queue: &str) -> Result<Vec<Bytes>> {
         trace::fail(format!("the queue {queue} is damaged: {error}"));
     }
     let stored = read.with_context(|| format!("reading the queue {queue}"))?;
-    if let Some((offset, _)) = (0_u64..).zip(&stored).find(|(offset, it)| *offset != it.0 || it.1.is_empty())
+    // An aborted transaction leaves its offsets unused.
+    let is_dense = !HALVES.contains(&queue);
+    if let Some((offset, _)) =
+        (0_u64..).zip(&stored).find(|(offset, it)| is_dense && *offset != it.0 || it.1.is_empty())
     {
         trace::fail(format!("the queue {queue} lacks message {offset}"));
     }
