@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
+from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
@@ -46,7 +47,8 @@ def bucket(programs: Programs) -> Iterator[tuple[Archive, Processes]]:
     variables = {"HOME": str(scratch), "MINIO_ROOT_USER": USER, "MINIO_ROOT_PASSWORD": PASSWORD, "MINIO_CI_CD": "on"}
     variables |= dict.fromkeys(("MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"), "off")
     with Processes(scratch / "minio") as server:
-        server.spawn("minio", ["minio", "server", "--quiet", "--address", ADDRESS, "data"], variables)
+        # It stands for a store on other machines, so the nodes go first.
+        server.spawn("minio", ["nice", "-n19", "minio", "server", "--quiet", "--address", ADDRESS, "data"], variables)
         wait_until("MinIO", lambda: answers(f"http://{ADDRESS}/minio/health/cluster"))
         yield Archive(programs.node, programs.command_line, scratch, lines), server
     shutil.rmtree(scratch)
@@ -128,14 +130,20 @@ def written_mib(server: Processes) -> float:
     return int(re.findall(r"wchar: (\d+)", Path(f"/proc/{server.process_ids()[0]}/io").read_text())[0]) / 2**20
 
 
-def read(archive: Archive, site: Skein, server: Processes, topic: str, group: str) -> float:
-    """Returns the MiB/s of one consumer, without the page cache."""
+def read(site: Skein, server: Processes, topic: str, group: str) -> float:
+    """Returns the MiB/s of one librdkafka consumer, without the page cache."""
     site.evict_data()
     server.evict_data()
-    consume = archive.skein(site, "consume", topic, "--group", group, "--raw", "--count", str(READ_MIB * 1024))
-    before_mib, begun = written_mib(server), time.monotonic()
-    subprocess.run(consume, stdout=subprocess.DEVNULL, check=True, timeout=START_LIMIT_S)
+    consumer = Consumer({"bootstrap.servers": SERVERS, "group.id": group, "fetch.queue.backoff.ms": 10})
+    consumer.list_topics(topic, START_LIMIT_S)
+    before_mib, begun, count = written_mib(server), time.monotonic(), 0
+    consumer.assign([TopicPartition(topic, 0, 0)])
+    while count < READ_MIB * 1024:
+        if not (records := consumer.consume(1024, START_LIMIT_S)) or records[-1].error():
+            raise RuntimeError(f"{topic} cannot be read")
+        count += len(records)
     seconds, sent_mib = time.monotonic() - begun, written_mib(server) - before_mib
+    consumer.close()
     print(f"{topic}: {READ_MIB} MiB in {seconds:.2f} s, while MinIO wrote or sent {sent_mib:.0f} MiB")
     return READ_MIB / seconds
 
@@ -151,7 +159,7 @@ def reads(programs: Programs, rounds: int) -> None:
             wait_until("the uploads", lambda: sum(it.stat().st_size for it in cold.rglob("*")) > wanted, pause_s=0.5)
             archive.wait_archived(east)
             groups = (f"readers-{turn}" for turn in range(rounds))
-            pairs = [(read(archive, east, server, "cold", g), read(archive, east, server, "local", g)) for g in groups]
+            pairs = [(read(east, server, "cold", g), read(east, server, "local", g)) for g in groups]
     report("One consumer, MiB/s, bucket against local disk", pairs)
 
 

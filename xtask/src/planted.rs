@@ -254,7 +254,7 @@ const PLANTS: [Plant; 57] = [
     plant(
         "cold-object-collected",
         "standby::cold_messages_outlive_failed_uploads_a_promotion_and_collections",
-        "the queue cold",
+        "cold/",
     ),
 ];
 

@@ -23,7 +23,7 @@ pub(crate) use self::{
     sites::{Ending, Plan, Promotion},
 };
 use crate::{
-    archive::Pace,
+    archive::{Pace, bucket::BucketFault},
     disk::DiskFault,
     network::{HOSTS_PER_SITE, Host, address},
 };
@@ -172,7 +172,7 @@ pub(crate) struct Overrides {
     /// Further kinds are `drain`, `disaster`, the directories `old-copy`, `other-node` and `other-cluster`,
     /// `detour-from=NODE`, and `death`, which needs --dead-after-s; and without nodes `add-shards=TOTAL`,
     /// `resize=TOTAL`, `replicas=COUNT`, `pause-planner`, `bucket-slow=MS`, `bucket-down`, `bucket-full`,
-    /// `bucket-loses-answers` and `bucket-late`.
+    /// `bucket-denies-cold`, `bucket-loses-answers` and `bucket-late`.
     #[arg(long, num_args = 0.., value_parser = parse_fault, conflicts_with = "kinds")]
     script: Option<Vec<Fault>>,
     /// Raise the level at this time.
@@ -596,6 +596,7 @@ fn parse_fault(text: &str) -> Result<Fault> {
             .into_iter()
             .chain(more)
             .chain(bucket_kinds(argument))
+            .chain([("bucket-denies-cold", Kind::Bucket(BucketFault::ColdDenied))])
             .find_map(|(known, kind)| (known == name).then_some(kind))
     };
     ensure!(argument != "0" || with(0) == with(1), "{name} needs a number after =");

@@ -94,7 +94,10 @@ async fn watch_members(opener: &ReplicaOpener<'_>, standby: &Standby, every: Dur
     loop {
         let (found, known) = (unreachable(opener).await, standby.report().unreachable);
         for (node, why) in found.iter().filter(|(node, _)| !known.contains(&node.get())) {
-            tracing::warn!(%node, why, "a member cannot be called; if the others have been promoted without this node, replace it");
+            tracing::warn!(
+                %node, why,
+                "a member cannot be called; if the others were promoted without this node, replace this node"
+            );
         }
         standby.note_unreachable(found.keys().map(|node| node.get()).collect());
         time::sleep(if found.is_empty() { every } else { every / 5 }).await;

@@ -30,6 +30,8 @@ pub(crate) enum BucketFault {
     Slow(Duration),
     Down,
     Full,
+    /// A policy forbids new cold objects, while cuts go on.
+    ColdDenied,
     /// Some requests take effect, and fail.
     LostAnswers,
     /// Some requests fail, and take effect at any time until the fault ends.
@@ -105,6 +107,11 @@ impl Bucket for FaultyBucket {
             if state.faults.iter().any(|(fault, _)| *fault == BucketFault::Full) {
                 trace::count("writes to a full bucket", 1);
                 return Err(ErrorKind::StorageFull.into());
+            }
+            if name.starts_with("cold/")
+                && state.faults.iter().any(|(fault, _)| *fault == BucketFault::ColdDenied)
+            {
+                return Err(ErrorKind::PermissionDenied.into());
             }
             if state.objects.contains_key(&name) {
                 return Err(ErrorKind::AlreadyExists.into());

@@ -24,10 +24,13 @@ fn a_forced_promotion_passes_over_the_partial_cuts_of_a_dying_primary() {
     reaches("--ending destroyed --script", &["promotions after a partial cut"]);
 }
 
-/// An upload becomes due while the bucket is full, and its node does not live to repeat it.
+/// An upload is refused, and its node does not live to repeat it.
 #[test]
 fn cold_messages_outlive_failed_uploads_a_promotion_and_collections() {
-    reaches("--cold --script bucket-full::2000..4000 crash:1,2,3:3900..4100", &["reads of cold objects"]);
+    reaches(
+        "--cold --script bucket-denies-cold::2000..4000 crash:1,2,3:3900..4100",
+        &["reads of cold objects"],
+    );
 }
 
 #[test]

@@ -11,9 +11,10 @@ use skein_proto::{
     names, partitions,
     routing::CONSISTENT_HASH_MARKER,
     schema::storage::{
-        self as wire, BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings,
-        backup_item::Item, catalog_access::Command as AccessCommand, catalog_restore::Step,
-        catalog_topology::Command as TopologyCommand, change_queue::Change, command::Command,
+        self as wire, BackupItem, CatalogAccess, CatalogCreateOwnedQueue, CatalogRestore, ChangeQueue,
+        Restore, Settings, backup_item::Item, catalog_access::Command as AccessCommand,
+        catalog_restore::Step, catalog_topology::Command as TopologyCommand, change_queue::Change,
+        command::Command,
     },
 };
 
@@ -48,14 +49,8 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
         Command::ChangeQueue(change) => needed_by_change(change),
         Command::PublishEach(each) if each.partial || !each.body_lengths.is_empty() => FeatureLevel::AMQP,
         Command::CatalogAccess(access) => needed_by_access(access),
-        Command::CatalogCreateOwnedQueue(create) => {
-            let settings = create.queue.as_ref().and_then(|queue| queue.settings.as_ref());
-            needed_by_settings(settings).max(FeatureLevel::USERS)
-        }
-        Command::CatalogDeclareQueue(declare) => {
-            let settings = declare.queue.as_ref().and_then(|queue| queue.settings.as_ref());
-            needed_by_settings(settings).max(FeatureLevel::AMQP)
-        }
+        Command::CatalogCreateOwnedQueue(create) => needed_by_owned(create).max(FeatureLevel::USERS),
+        Command::CatalogDeclareQueue(declare) => needed_by_owned(declare).max(FeatureLevel::AMQP),
         Command::CatalogTopology(topology) => needed_by_topology(topology),
         // The name is that of one partition, if the queue has any.
         Command::OpenQueue(open) => {
@@ -95,6 +90,10 @@ fn needed_by_kind(command: &Command) -> FeatureLevel {
         | Command::CatalogSetReplicas(_)
         | Command::CatalogKeepNode(_) => FeatureLevel::FIRST,
     }
+}
+
+fn needed_by_owned(create: &CatalogCreateOwnedQueue) -> FeatureLevel {
+    needed_by_settings(create.queue.as_ref().and_then(|queue| queue.settings.as_ref()))
 }
 
 const fn needed_by_change(change: &ChangeQueue) -> FeatureLevel {

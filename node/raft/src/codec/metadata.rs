@@ -9,6 +9,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use openraft::{BasicNode, EntryPayload, entry::RaftEntry as _};
 use prost::Message as _;
 use skein_node_storage::log::{Entry, EntryId};
+pub(crate) use skein_proto::schema::storage::RemovalRecord;
 use skein_proto::{ids::NodeId, schema::storage};
 
 use super::{
@@ -106,7 +107,7 @@ pub(crate) struct Position {
     /// The digest of the checkpoint's records; `None` in format 1.
     pub digest: Option<Digest>,
     pub write_mode: WriteMode,
-    pub removals: Vec<storage::RemovalRecord>,
+    pub removals: Vec<RemovalRecord>,
 }
 
 impl Position {

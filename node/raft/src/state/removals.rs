@@ -5,9 +5,9 @@ use std::{collections::VecDeque, ops::Range};
 use prost::Message as _;
 use skein_node_core::broker::{Catalog, Command, EntryMeta, QueueChange, Shard};
 use skein_node_env::lock::Mutex;
-use skein_proto::{ids::QueueId, limits::PARTITIONS_MAX, schema::storage::RemovalRecord};
+use skein_proto::{ids::QueueId, limits::PARTITIONS_MAX};
 
-use crate::codec::metadata::Position;
+use crate::codec::metadata::{Position, RemovalRecord};
 
 /// The archive asks every few seconds. What is forgotten before that can still be restored by its time.
 const REMOVALS_MAX: usize = 2 * PARTITIONS_MAX as usize;

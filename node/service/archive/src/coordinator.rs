@@ -24,6 +24,7 @@ use crate::{
     calls::{Announcement, ArchiveRequest, ArchiveResponse, Step},
     format::{Cut, WholeCuts},
     participant::{IDLE_INTERVALS, Participant},
+    reports::POLLS_PER_INTERVAL,
     store::{Store, if_readable},
 };
 
@@ -106,7 +107,11 @@ impl<'a> Coordinator<'a> {
             self.announcement.is_primary = newest.is_some() && !is_handing_over;
             self.announce().await;
             quick_count = if newest.as_ref().is_some_and(Cut::is_whole) { 0 } else { quick_count + 1 };
-            let part = if is_handing_over || (1..=QUICK_CUTS_MAX).contains(&quick_count) { 5 } else { 1 };
+            let part = match quick_count {
+                _ if is_handing_over => POLLS_PER_INTERVAL,
+                1..=QUICK_CUTS_MAX => 5,
+                _ => 1,
+            };
             time::sleep_until(begun + self.node.config.interval / part).await;
         }
     }

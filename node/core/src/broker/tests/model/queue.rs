@@ -103,6 +103,14 @@ impl ModelQueue {
         }
     }
 
+    fn purge(&mut self) -> Outcome {
+        let messages = self.message_count();
+        self.first = self.messages.len();
+        self.retained.fill(false);
+        self.groups.values_mut().for_each(|group| group.states.fill(State::Acked));
+        Outcome::Purged { messages }
+    }
+
     pub(super) fn apply(&mut self, index: u64, time: LogTime, command: &Command) -> Outcome {
         let now_ms = time.highest_ms;
         self.note_use(index, command);
@@ -121,13 +129,7 @@ impl ModelQueue {
             | Command::Transaction(_)
             | Command::Restore { .. }
             | Command::PublishTogether { .. } => unreachable!("done by the model"),
-            Command::PurgeQueue { .. } => {
-                let messages = self.message_count();
-                self.first = self.messages.len();
-                self.retained.fill(false);
-                self.groups.values_mut().for_each(|group| group.states.fill(State::Acked));
-                Outcome::Purged { messages }
-            }
+            Command::PurgeQueue { .. } => self.purge(),
             Command::Publish { producer, count, block, runs, partitions, .. } => {
                 self.publish((*producer, *partitions), *count, *block, runs, (index, time))
             }
