@@ -12,6 +12,7 @@ mod trust;
 
 use skein_node_config::{Config, NodeConfig, TlsMode};
 use skein_node_env::Env;
+use skein_node_grpc::NO_ARCHIVE_METADATA;
 use skein_node_peer::dial_member;
 use skein_node_tls::{NodeTls, pki::JoinToken};
 use skein_proto::{
@@ -144,7 +145,7 @@ async fn enroll_and_join(
     let members = others(&config.base, &token.members);
     Enrollment::ensure(env, config, token, &request.directory, &members).await?;
     let ask = |address: String| async move {
-        trust::call_member(env, &address, token, |channel| ask(channel, request.clone())).await
+        trust::call_member(env, &address, token, |channel| ask(channel, config, request.clone())).await
     };
     ask_all(&members, ask).await
 }
@@ -160,7 +161,8 @@ async fn join_as_configured(
     let tls = tls.map_err(|error| JoinError::Refused(format!("{:#}", anyhow::Error::from(error))))?;
     let tls = tls.as_ref();
     let ask = |address: String| async move {
-        ask(dial_member(env.network(), &endpoint(&address)?, CALL_TIMEOUT, tls), request.clone()).await
+        ask(dial_member(env.network(), &endpoint(&address)?, CALL_TIMEOUT, tls), config, request.clone())
+            .await
     };
     ask_all(&others(&config.base, &[]), ask).await
 }
@@ -176,6 +178,14 @@ fn others(config: &Config, of_token: &[String]) -> Vec<String> {
     others
 }
 
-async fn ask(channel: Channel, request: JoinNodeRequest) -> Result<JoinNodeResponse, Failure> {
+async fn ask(
+    channel: Channel,
+    config: &NodeConfig,
+    request: JoinNodeRequest,
+) -> Result<JoinNodeResponse, Failure> {
+    let mut request = tonic::Request::new(request);
+    if config.archive.is_none() {
+        request.metadata_mut().insert(NO_ARCHIVE_METADATA, 1.into());
+    }
     Ok(ClusterClient::new(channel).join_node(request).await?.into_inner())
 }

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use skein_client::{BackupSummary, BackupWriter};
 use skein_node_config::ArchiveConfig;
 use skein_node_env::{Env, clock::millis, disk::RealDisk, random::Random};
+use skein_node_peer::cluster_ids;
 use skein_node_raft::{Remedy, archive::Rebuilder};
 use skein_node_service_archive::{History, QueueRemoval, Store, Target};
 use skein_node_storage::{
@@ -115,7 +116,8 @@ pub fn archive(options: &ArchiveOptions) -> Result<()> {
 
 async fn list(history: &History, count: usize) -> Result<Report> {
     let (periods, removals) = (history.periods(count).await?, history.removals(None, u64::MAX, count).await?);
-    let mut lines = vec![format!("archive of the cluster {}", history.newest.cluster_id)];
+    let cluster_id = cluster_ids::for_clients(&history.newest.cluster_id);
+    let mut lines = vec![format!("archive of the cluster {cluster_id}")];
     lines.extend(
         periods.iter().map(|it| format!("restorable from {} to {}", time(*it.start()), time(*it.end()))),
     );
@@ -137,7 +139,7 @@ async fn list(history: &History, count: usize) -> Result<Report> {
     }
     let periods: Value =
         periods.iter().map(|it| json!({ "from_ms": it.start(), "to_ms": it.end() })).collect();
-    let json = json!({ "cluster_id": history.newest.cluster_id, "periods": periods, "removals": listed });
+    let json = json!({ "cluster_id": cluster_id, "periods": periods, "removals": listed });
     let fault = history.check_newest().await.err().map(|error| format!("{error:#}"));
     Ok(Report { lines, json, faults: fault.into_iter().collect() })
 }

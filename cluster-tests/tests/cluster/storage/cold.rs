@@ -35,6 +35,7 @@ skein queue update log --local-max-bytes 1MB
 skein queue create filler --retention limits --max-messages 1
 skein queue create hot && skein publish hot 1
 (! skein queue update hot --local-max-age 1h 2>&1) | grep 'only for retention'
+(! skein queue update log --kafka-config remote.log.copy.disable=true 2>&1) | grep 'to stop uploads'
 ";
 
 #[tokio::test(flavor = "multi_thread")]

@@ -122,6 +122,7 @@ async fn a_promoted_node_restarts_and_is_joined_and_the_old_primary_stays_out() 
     site.run(&east, "skein publish orders 10").await?;
     site.wait_archived(&east).await?;
     east.kill(1)?;
+    site.refused(&west, "archive promote west --force", "it is down").await?;
     follow(&site, &mut west, "west").await?;
     promote(&site, &mut west, "west --force").await?;
     east.restart(1)?;
@@ -130,9 +131,13 @@ async fn a_promoted_node_restarts_and_is_joined_and_the_old_primary_stays_out() 
     site.run(&west, "skein publish orders 11").await?;
     west.kill(1)?;
     west.heal().await.with_context(|| west.log_tails())?;
-    // The nodes of a site share their settings, so a new one has archive.standby too.
     let invitation = west.invite(None).await?;
-    west.join(&invitation, &format!("[archive]\n{}", archive_lines(&site, Some("west"))?))?;
+    west.join(&invitation, "")?;
+    west.wait_ended(invitation.node_id, LIMIT).await?;
+    ensure!(west.log_text(invitation.node_id)?.contains("the cluster has an archive"));
+    // The nodes of a site share their settings, so a new one has archive.standby too.
+    west.set_section(invitation.node_id, "archive", Some(&archive_lines(&site, Some("west"))?))?;
+    west.start_with_token(invitation.node_id, &invitation.token)?;
     west.wait_settled(LIMIT).await.with_context(|| west.log_tails())?;
     west.make_leader("orders", invitation.node_id).await?;
     site.counts(&west, "skein consume orders --group mail", 5, 11).await?;

@@ -65,6 +65,10 @@ pub use self::{
 /// The HTTP/2 streams of a connection that are kept for short calls.
 const SHORT_CALLS_MAX: u32 = 1_024;
 
+/// The metadata with which a joining node says that its configuration has no archive.
+#[doc(hidden)]
+pub const NO_ARCHIVE_METADATA: &str = "skein-no-archive";
+
 /// Returns the services for clients. They answer once `slot` is open.
 pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes {
     request_limits::read_schema();
@@ -81,6 +85,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
             InterceptedService::new(WithLogin { slot: slot.clone(), inner: $inner }, same_cluster.clone())
         };
     }
+    let cluster = checked!(ClusterServer::new(ClusterService(slot.clone())));
     Routes::new(checked!(WithDeliveryBodies(broker)))
         .add_service(checked!(QueuesServer::new(QueuesService(slot.clone()))))
         .add_service(checked!(DeadLettersServer::new(DeadLettersService(slot.clone()))))
@@ -88,7 +93,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(DeclarationsServer::new(DeclarationsService(slot.clone()))))
         .add_service(checked!(DefinitionsServer::new(DefinitionsService(slot.clone()))))
         .add_service(checked!(KafkaGroupsServer::new(KafkaGroupsService(slot.clone()))))
-        .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
+        .add_service(InterceptedService::new(cluster, NeedsArchive(slot.clone())))
         .add_service(checked!(HealthServer::new(HealthService(slot.clone()))))
         .add_service(checked!(InvitationsServer::new(InvitationsService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
@@ -113,6 +118,22 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
 pub fn http2_streams_max(limits: ServiceLimits) -> u32 {
     let streams_max = u32::try_from(StreamLimit::per_connection(limits.streams_max)).unwrap_or(u32::MAX);
     streams_max.saturating_add(SHORT_CALLS_MAX)
+}
+
+/// Keeps a node without an archive from joining a cluster with one. The shards that it led would not be archived.
+#[derive(Clone)]
+struct NeedsArchive(ServiceSlot);
+
+impl Interceptor for NeedsArchive {
+    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+        if request.metadata().contains_key(NO_ARCHIVE_METADATA) && self.0.service()?.has_archive() {
+            return Err(Status::failed_precondition(
+                "the cluster has an archive; add the same [archive] and its key to this node's configuration \
+                 (without --config, that is node.toml in its data directory), and start it again with this token",
+            ));
+        }
+        Ok(request)
+    }
 }
 
 /// Lets calls pass that name this node's cluster, or none.

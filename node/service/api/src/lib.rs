@@ -160,6 +160,12 @@ impl Service {
         );
     }
 
+    /// Whether this node's configuration has an archive.
+    #[doc(hidden)]
+    pub fn has_archive(&self) -> bool {
+        self.parts.handles.shards.cold().is_connected()
+    }
+
     /// Gives the other nodes the traffic that the history lacks yet. For a node that stops, once it no longer leads.
     #[doc(hidden)]
     #[boxed]

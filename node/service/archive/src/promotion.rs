@@ -5,10 +5,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use skein_node_config::ArchiveConfig;
 use skein_node_core::broker::NodeAddresses;
-use skein_node_env::Env;
+use skein_node_env::{Env, clock::millis};
 use skein_node_peer::cluster_ids;
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::archive::PromotionEntries;
@@ -22,6 +22,7 @@ use crate::{
     coordinator::hand_over_limit,
     fence,
     format::{Cut, Entries, Entry, Member, Promotion, Report, TAILS, WholeCuts},
+    participant::IDLE_INTERVALS,
     reports::{POLLS_PER_INTERVAL, standby_reports},
     store::Store,
 };
@@ -32,13 +33,18 @@ const ATTEMPTS_MAX: u32 = 20;
 /// No hand-over begins if the standby has last reported a cut that is so much older than the newest.
 const CUTS_BEHIND_MAX: u64 = 60;
 
+/// A primary that dies node by node may leave cuts that are not whole for this long, without asking for a choice.
+const DECLINE_MAX: Duration = Duration::from_secs(60);
+
 /// How a standby is promoted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PromotionMode {
     /// With the primary's help, and without loss.
     HandOver,
-    /// At the newest whole cut.
+    /// At the newest whole cut, unless the primary has archived other shards for long after it.
     Forced,
+    /// At the newest whole cut, however old it is.
+    ForcedWhole,
     /// At the newest cut, even if some shards are behind in it.
     ForcedPartial,
 }
@@ -69,9 +75,10 @@ pub async fn promote(env: &Env, config: &ArchiveConfig, name: &str, mode: Promot
     promoter.wait_until(config.interval, &is_ready).await.context("nothing was changed")?;
     if promoter.own_promotion().is_none() {
         promoter.store.probe().await?;
+        promoter.roll_call().await?;
         match mode {
             PromotionMode::HandOver => promoter.hand_over().await?,
-            _ => promoter.force(mode).await?,
+            _ => promoter.append(Step::Promote(mode)).await?,
         }
     }
     fence::write(&promoter.store, &promoter.newest.cluster_id).await?;
@@ -117,18 +124,15 @@ impl Promoter<'_> {
         self.own_promotion().map(drop).ok_or_else(|| error.context("the hand-over is called off"))
     }
 
-    /// Promotes the standby once it has answered. Its reports may be from nodes that have died or been emptied since.
-    async fn force(&mut self, mode: PromotionMode) -> Result<()> {
+    /// Waits until the standby answers. Its earlier reports may be from nodes that have died or been emptied since.
+    async fn roll_call(&mut self) -> Result<()> {
         self.append(Step::RollCall).await?;
         let asked = self.newest.roll_call_cut;
         let is_silent = |report: &Report| {
             (report.roll_call_cut < asked).then(|| "it is down, or still catching up".to_owned())
         };
         let has_answered = |promoter: &Self| promoter.check_quorums(&is_silent);
-        self.wait_until(hand_over_limit(self.config) / 2, &has_answered)
-            .await
-            .context("nothing was changed")?;
-        self.append(Step::Promote(mode)).await
+        self.wait_until(hand_over_limit(self.config) / 2, &has_answered).await.context("nothing was changed")
     }
 
     /// Writes the next cut, unless the newest one already has its effect.
@@ -211,10 +215,15 @@ impl Promoter<'_> {
         let whole = self.newest.whole.context("the archive has no state of the whole cluster yet")?;
         match mode {
             PromotionMode::HandOver => self.check_read_only()?,
-            PromotionMode::Forced if !is_planted(Bug::PromotionTorn) => {
+            PromotionMode::Forced if is_outdated(whole, &self.newest, self.config.interval) => bail!(
+                "some shards were not archived in the primary's last {} s; add --whole to give up that time in all \
+                 shards, or --partial to keep it in the others",
+                (self.newest.time_ms - whole.last_time_ms) / 1_000
+            ),
+            PromotionMode::Forced | PromotionMode::ForcedWhole if !is_planted(Bug::PromotionTorn) => {
                 return self.store.cut(whole.last).await;
             }
-            PromotionMode::Forced | PromotionMode::ForcedPartial => {}
+            _ => {}
         }
         let unknown =
             self.newest.absent_shards.iter().copied().find(|id| !self.newest.shards.contains_key(id));
@@ -223,7 +232,7 @@ impl Promoter<'_> {
             self.newest.shards.iter().find(|(_, at)| at.since_cut > whole.last).map(|(shard, _)| *shard);
         match interrupted.or(unknown) {
             Some(shard) => {
-                Err(anyhow!("shard {shard} has a gap since the last restorable time; leave out --partial"))
+                Err(anyhow!("shard {shard} has a gap since the last restorable time; use --whole"))
             }
             None => Ok(self.newest.clone()),
         }
@@ -317,5 +326,21 @@ impl Promoter<'_> {
         );
         self.newest = newest;
         Ok(())
+    }
+}
+
+fn is_outdated(whole: WholeCuts, newest: &Cut, interval: Duration) -> bool {
+    newest.time_ms > whole.last_time_ms + millis(interval * IDLE_INTERVALS + DECLINE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_cut_of_an_idle_primary_is_not_outdated_by_its_decline() {
+        let whole = WholeCuts { last_time_ms: 1_000_000, ..WholeCuts::default() };
+        let at = |time_ms| is_outdated(whole, &Cut { time_ms, ..Cut::default() }, Duration::from_secs(5));
+        assert_eq!([900_000, 1_090_000, 1_130_000].map(at), [false, false, true]);
     }
 }

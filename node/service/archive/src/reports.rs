@@ -62,7 +62,7 @@ impl Report {
         } else if age_ms > millis(2 * IDLE_INTERVALS * config.interval + CLOCK_DIFFERENCE_MAX) {
             Some(format!("it has not reported for {} s", age_ms / 1_000))
         } else if self.is_isolated() {
-            Some(format!("it cannot call the nodes {:?}", self.unreachable))
+            Some(format!("the nodes {:?} do not answer, or were promoted without it", self.unreachable))
         } else {
             Some(self.problem.clone()).filter(|problem| !problem.is_empty())
         }

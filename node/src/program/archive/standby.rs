@@ -19,12 +19,16 @@ pub(super) struct Promote {
     /// Take the newest state even if some shards were behind in it. Transactions may then be incomplete.
     #[arg(long, requires = "force")]
     partial: bool,
+    /// Take the newest state of the whole cluster, even if most shards were archived for long after it.
+    #[arg(long, requires = "force", conflicts_with = "partial")]
+    whole: bool,
 }
 
 impl Promote {
     pub(super) async fn run(&self, config: &ArchiveConfig) -> Result<Report> {
         let mode = match (self.force, self.partial) {
             (false, _) => PromotionMode::HandOver,
+            (true, false) if self.whole => PromotionMode::ForcedWhole,
             (true, false) => PromotionMode::Forced,
             (true, true) => PromotionMode::ForcedPartial,
         };

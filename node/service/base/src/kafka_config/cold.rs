@@ -27,11 +27,18 @@ pub fn no_archive() -> Error {
 /// Keeps a queue that may have cold messages from becoming one that frees messages out of order.
 pub(crate) fn check_change(before: &Settings, after: &Settings) -> Result<(), Error> {
     let why = if before.has_cold_retention() && !after.has_cold_retention() {
-        "must stay true, since the queue may have cold messages; remove only its local limits"
+        "must stay true, since the queue may have cold messages; in definitions, keep it under kafka-config"
     } else if after.has_cold_retention()
         && (after.retention != Retention::Limits || after.compaction.is_some())
     {
         "and local limits are only for retention \"limits\" without compaction"
+    } else if after.has_cold_retention()
+        && after
+            .kafka_config
+            .get("remote.log.copy.disable")
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    {
+        "does not go with remote.log.copy.disable; remove the local limits to stop uploads"
     } else {
         return Ok(());
     };
