@@ -61,7 +61,8 @@ export const notice = (tone, ...content) => h("div", { class: `notice ${tone}` }
 
 /** @type {(label: Child, onclick: () => unknown, kind?: "primary" | "danger") => HTMLElement} */
 export const button = (label, onclick, kind) =>
-  h("button", { type: "button", class: `button ${kind ?? ""}`, onclick }, label);
+  // Without the key, a refresh could give the focused button the action of its neighbour.
+  h("button", { type: "button", class: `button ${kind ?? ""}`, "data-key": String(label), onclick }, label);
 
 /**
  * A count in a table. Zeros recede, so that the rest stands out.
