@@ -27,22 +27,22 @@ pub async fn has_successor(env: &Env, config: &ArchiveConfig, cluster_id: &str) 
     matches!(time::timeout(START_WAIT_MAX, Box::pin(asked)).await, Ok(Ok(true)))
 }
 
+/// The keys may have changed while a former primary was down, so any sealed object counts. Other bytes do not: a proxy
+/// may answer every request with a page.
 pub(crate) async fn is_fenced(store: &Store, cluster_id: &str) -> Result<bool> {
-    Ok(exists(store, &cluster_ids::successor(cluster_id)).await? && !is_planted(Bug::PrimaryNotFenced))
+    let fault = fault_of(store, &cluster_ids::successor(cluster_id)).await?;
+    Ok(!matches!(fault, Some(Fault::Missing | Fault::Damaged)) && !is_planted(Bug::PrimaryNotFenced))
 }
 
 /// Fences the predecessor of this cluster.
 pub(crate) async fn write(store: &Store, cluster_id: &str) -> Result<()> {
     match store.write(&format!("{PROMOTIONS}/{cluster_id}"), &()).await {
-        Err(error) if !exists(store, cluster_id).await? => Err(error),
+        Err(error) if fault_of(store, cluster_id).await? == Some(Fault::Missing) => Err(error),
         _ => Ok(()),
     }
 }
 
-/// The name is enough, since the keys may have changed while the former primary was down.
-async fn exists(store: &Store, cluster_id: &str) -> Result<bool> {
-    match store.read::<()>(&format!("{PROMOTIONS}/{cluster_id}")).await {
-        Ok(()) => Ok(true),
-        Err(error) => Ok(error.downcast::<Unreadable>()?.fault != Fault::Missing),
-    }
+async fn fault_of(store: &Store, cluster_id: &str) -> Result<Option<Fault>> {
+    let read = store.read::<()>(&format!("{PROMOTIONS}/{cluster_id}")).await;
+    read.err().map(|error| Ok(error.downcast::<Unreadable>()?.fault)).transpose()
 }
