@@ -13,7 +13,6 @@ use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::ids::NodeId;
 use tokio::sync::oneshot;
 
-use super::source::ArchiveSource;
 use crate::{
     codec::metadata::{self, Position, RecordError},
     group::RaftGroup,
@@ -57,7 +56,8 @@ impl ArchiveSink {
         self.last().map_or(0, |last| last.index)
     }
 
-    /// Installs a base, unless the replica is past it. `pieces` gets the index up to which no entries are needed.
+    /// Installs a base of the same history, unless the replica is past it. `pieces`
+    /// gets the index up to which no entries are needed.
     pub async fn install(
         &self,
         position: &[u8],
@@ -65,10 +65,8 @@ impl ArchiveSink {
     ) -> Result<(), SinkError> {
         let position = metadata::decode_position(position)?;
         let base = position.applied.ok_or(SinkError::Missing(0))?;
-        match self.last() {
-            Some(last) if ArchiveSource::was_recovered(last, base) => return Err(SinkError::Diverged),
-            Some(last) if last.index >= base.index => return Ok(()),
-            _ => {}
+        if self.last().is_some_and(|last| last.index >= base.index) {
+            return Ok(());
         }
         let position = Position { membership: Membership::default(), membership_id: Some(base), ..position };
         let (shard, position) = (self.0.shard(), metadata::encode_position(&position).into());

@@ -164,6 +164,9 @@ pub(crate) struct ShardCut {
     /// Whether the current hand-over has made it read-only, so that it has confirmed nothing after this position.
     #[prost(bool, tag = "8")]
     pub is_read_only: bool,
+    /// A recovery may have replaced archived entries of lower terms than this; 0 without one.
+    #[prost(uint64, tag = "9")]
+    pub recovered_term: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

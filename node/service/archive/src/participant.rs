@@ -137,7 +137,8 @@ impl Participant {
         for (shard, (source, last)) in positions {
             let mut next = at(last, ShardCut { since_cut: number, ..ShardCut::default() });
             match previous.shards.get(&shard).map(|before| (before, source.continuity(before.last(), last))) {
-                None | Some((_, Continuity::Recovered)) => {}
+                None => {}
+                Some((_, Continuity::Recovered)) => next.recovered_term = last.term,
                 Some((_, Continuity::Diverged)) => {
                     response.has_diverged = true;
                     break;
@@ -161,6 +162,7 @@ impl Participant {
                         );
                         // After another term, nothing shows that the packs are from this log.
                         next.newest = before.newest.clone().filter(|_| before.term == last.term);
+                        next.recovered_term = before.recovered_term;
                     }
                 }
             }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use skein_node_raft::{
     StandbyGroups,
-    archive::{ArchiveSink, BasePieces},
+    archive::{ArchiveSink, BasePieces, SinkError},
     wire::SnapshotPiece,
 };
 use skein_proto::{features::FeatureLevel, ids::ShardId};
@@ -106,6 +106,7 @@ impl Replicas {
 
     /// Installs the shard's base if the replica is before it. Returns the first cut whose tails it may need.
     async fn reach_tails(&self, store: &Store, sink: &ArchiveSink, at: &ShardCut) -> Result<u64> {
+        ensure!(sink.last().is_none_or(|last| last.term >= at.recovered_term), SinkError::Diverged);
         let base = at.base.as_ref().context("it has no base")?;
         if base.cut <= self.applied.number {
             return Ok(self.applied.number + 1);
