@@ -223,6 +223,26 @@ async fn a_wrong_shard_count_and_a_directory_of_the_other_kind_are_refused() -> 
     site.counts(&west, "skein consume orders --group mail", 5, 9).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_with_entries_that_a_recovery_has_lost_stops_following() -> Result<()> {
+    let site = Site::with_folder()?;
+    fs::create_dir(site.path("store"))?;
+    let (mut east, mut west) = (site.start(3, LONG_WINDOW).await?, prepare(1, 2).await?);
+    site.run(&east, ORDERS).await?;
+    site.wait_archived(&east).await?;
+    east.kill(3)?;
+    site.run(&east, "skein publish orders lost").await?;
+    site.wait_archived(&east).await?;
+    follow(&site, &mut west, "west").await?;
+    east.kill(1)?;
+    east.kill(2)?;
+    east.restart(3)?;
+    for script in ["SKEIN_YES=1 skein cluster recover 1 2", "archive list | grep 'the primary has lost'"] {
+        wait::until(script, LIMIT, async || site.run(&east, script).await).await?;
+    }
+    site.refused(&west, "archive promote west --force", "the primary has lost").await
+}
+
 /// With [`RECORD_VARIABLE`], this archive is saved.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_promoted_cluster_reads_cold_messages_and_continues_the_archive() -> Result<()> {
