@@ -15,7 +15,7 @@ pub(crate) struct OffloadGate {
 }
 
 impl OffloadGate {
-    /// Called under the state's lock, so that whoever misses a block also sees the index.
+    /// Called under the state's lock, so that a snapshot sender that misses a block also sees the index.
     pub(super) fn note_commands(&self, index: u64, commands: &[Command]) {
         if commands.iter().any(|command| matches!(command, Command::Offload(_))) {
             self.last_index.store(index, Ordering::Release);
