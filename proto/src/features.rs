@@ -111,6 +111,8 @@ impl FeatureLevel {
     pub const QUEUE_RESTORE: Self = Self(11);
     /// Every node knows the steps of the archive's cuts.
     pub const ARCHIVE: Self = Self(11);
+    /// Keeps the sections of AMQP 1.0 messages, releases messages, and lets any consumer poll.
+    pub const AMQP1: Self = Self(11);
 }
 
 /// The level of the last release.
